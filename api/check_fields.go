@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"math"
 	"strconv"
+	"strings"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -97,6 +98,8 @@ func (c *checker) text(path, v string, limit bound, known bool) {
 	switch size := float64(len(v)); {
 	case !utf8.ValidString(v):
 		c.add(path, "is not valid UTF-8", "text in UTF-8")
+	case strings.ContainsRune(v, 0):
+		c.add(path, "contains a NUL byte", "remove it; only input files may contain one")
 	case !known:
 	case size > limit.max && limit.max == 1:
 		c.add(path, "is "+quoted(v), "one byte")

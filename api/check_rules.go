@@ -114,7 +114,7 @@ func (c *checker) csv(s *pb.Source) {
 	for _, field := range []struct{ name, value string }{
 		{"delimiter", csv.GetDelimiter()}, {"quote", csv.GetQuote()}, {"escape", csv.GetEscape()},
 	} {
-		if strings.ContainsAny(field.value, "\r\n\x00") {
+		if strings.ContainsAny(field.value, "\r\n") {
 			c.add("source.csv."+field.name, "is "+quoted(field.value), "a byte that is no end of a line")
 		}
 	}
@@ -201,7 +201,7 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(options.GetEnv())) {
-		if strings.ContainsAny(name, "=\x00") {
+		if strings.Contains(name, "=") {
 			c.add(join(at+".env", name), "has = in its name", "a name without it")
 		}
 	}

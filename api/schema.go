@@ -74,9 +74,9 @@ func addRules(o object, message protoreflect.Name) {
 	case "JobSpec":
 		o["required"] = []string{"source", "stages"}
 	case "Source":
-		o["oneOf"] = oneEach("files", "stdin", "records", "range")
+		o["oneOf"] = append(oneEach("stdin", "records", "range"), object{"anyOf": oneEach("files", "kafka")})
 	case "Stage":
-		o["oneOf"] = oneEach("sql", "command", "function")
+		o["oneOf"] = oneEach("sql", "command", "python", "function")
 	case "FileSink":
 		o["required"] = []string{"folder"}
 	case "IntegerRange":

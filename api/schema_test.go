@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"os"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -145,5 +146,39 @@ func TestUnits(t *testing.T) {
 func TestSchemaIsJSON(t *testing.T) {
 	if !json.Valid(Schema()) {
 		t.Error("not JSON")
+	}
+}
+
+// satisfies evaluates the rules about which fields an object must have.
+func satisfies(rules object, fields []string) bool {
+	required, _ := rules["required"].([]string)
+	if slices.ContainsFunc(required, func(name string) bool { return !slices.Contains(fields, name) }) {
+		return false
+	}
+	count := func(keyword string) (n int) {
+		for _, alternative := range rules[keyword].([]object) {
+			if satisfies(alternative, fields) {
+				n++
+			}
+		}
+		return n
+	}
+	return (rules["oneOf"] == nil || count("oneOf") == 1) && (rules["anyOf"] == nil || count("anyOf") > 0)
+}
+
+func TestSchemaAcceptsEveryProcessorAndSource(t *testing.T) {
+	stage, source := object{}, object{}
+	addRules(stage, "Stage")
+	addRules(source, "Source")
+	processors := (&pb.Stage{}).ProtoReflect().Descriptor().Oneofs().ByName("processor").Fields()
+	for i := range processors.Len() {
+		if name := string(processors.Get(i).Name()); !satisfies(stage, []string{name}) {
+			t.Errorf("a stage with %s is refused", name)
+		}
+	}
+	for fields, want := range map[string]bool{"files": true, "kafka": true, "files kafka": true, "range": true, "": false, "stdin kafka": false} {
+		if got := satisfies(source, strings.Fields(fields)); got != want {
+			t.Errorf("a source with %q: accepted is %t", fields, got)
+		}
 	}
 }

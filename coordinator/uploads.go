@@ -34,6 +34,8 @@ func checkUploads(files []*pb.Upload, most int64) error {
 		switch {
 		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName())) > api.MaxPathBytes:
 			return api.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, api.Clip(f.GetPath(), maxNameShown), api.MaxPathBytes)
+		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
+			return api.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, api.Clip(f.GetPath(), maxNameShown))
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
 			return api.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
 		case f.GetSizeBytes() < 0, same > i, same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):

@@ -159,6 +159,27 @@ func TestNoTestSleeps(t *testing.T) {
 	}
 }
 
+// Workers open a job's files through package roots, which keeps to the data roots and never
+// blocks on a pipe.
+func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
+	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
+	exempt := []string{ // these open only the worker's own files
+		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/tables.go", "duckdb/memfile_", "exchange/sorted/run.go",
+		"processor/command/box/group.go", "processor/command/process_linux.go", "stream/servers/",
+	}
+	for _, path := range goFiles(t, "worker", func(name string) bool { return !strings.HasSuffix(name, "_test.go") }) {
+		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(path, "worker/"+start) }) {
+			continue
+		}
+		inspect(t, path, func(n ast.Node) {
+			s, ok := n.(*ast.SelectorExpr)
+			if ok && slices.Contains(opens, s.Sel.Name) && (isPackage(s.X, "os") || isPackage(s.X, "syscall") || isPackage(s.X, "unix")) {
+				t.Errorf("%s uses %s.%s: use package roots, or exempt the file if no job controls the path", path, s.X, s.Sel.Name)
+			}
+		})
+	}
+}
+
 func isPackage(e ast.Expr, name string) bool {
 	id, ok := e.(*ast.Ident)
 	return ok && id.Name == name

@@ -84,7 +84,7 @@ func (w *world) cluster(args ...string) *cluster {
 func (c *cluster) worker(name string, args ...string) *process {
 	c.Helper()
 	p := c.serve(append([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", name, "--slots", "2",
-		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*"}, args...)...)
+		"--data-root", c.dir, "--temp-dir", c.temp, "--allow-command", "*", "--sandbox", "auto"}, args...)...)
 	for {
 		for _, known := range c.workers() {
 			if known.Name == name && known.State != "unattached" {

@@ -213,7 +213,7 @@ func TestRolesByCertificate(t *testing.T) {
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
 	c := &cluster{w, w.serve(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0"}, as("coordinator"), gossip)...)}
-	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc"},
+	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
 		as("worker"), gossip)...)
 	submit := append([]string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}, as("client")...)
 	c.want(c.ask(submit...), 0, "3\n")

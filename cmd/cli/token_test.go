@@ -46,7 +46,7 @@ func TestJoiningByToken(t *testing.T) {
 	c.token("worker.token", "--role", "worker")
 	c.token("anna.token", "--role", "client", "--name", "anna", "--group", "data")
 	start := func() *process {
-		return c.serve("worker", "--join", c.coordinator.told["gossip"], "--token", "worker.token", "--data-root", ".", "--allow-command", "wc")
+		return c.serve("worker", "--join", c.coordinator.told["gossip"], "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto")
 	}
 	c.want(c.ask("login", "anna.token"), 0, "Logged in at "+c.coordinator.told["listen"]+" as anna\n")
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"runtime/debug"
+	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -85,7 +86,6 @@ func (a *app) workerCommand() *cobra.Command {
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
 		Join: []string{defaultGossip}, DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
-		Programs: box.Config{Sandbox: box.Auto},
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
@@ -97,11 +97,11 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Bytes(&c.MemoryBytes, "max-memory", "70% of what is free", 64<<20, "memory for batches")
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "keep temporary files in a folder of its own in this one")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "let queries that don't fit in memory write at most so much there")
-	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder", nil)
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only", nil)
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, as they write it; * for all", nil)
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this variable on to programs, and let jobs set it; NAME* for all that begin so", nil)
 	f.List(&c.Programs.Read, "allow-read", "path", "", "let programs read this folder, file or device, too", nil)
-	f.Choice(&c.Programs.Sandbox, "sandbox", "", "let programs see only what they may, if that works, always, or never", box.Sandboxes...)
+	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "let programs see only what they may, if that works, always, or never", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "a free port", "gossip there")
 	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "from where it reaches --join")
 	f.Secret(&c.Token, "token", "token", "join by this token, or the one in a file of this name: no certificate and no key are needed then")
@@ -130,11 +130,12 @@ func (a *app) workerConfig(c *server.Config) error {
 		c.TempDir = os.TempDir()
 	}
 	for i, root := range c.DataRoots {
-		absolute, err := filepath.Abs(root)
+		folder := strings.TrimSuffix(root, ":ro")
+		absolute, err := filepath.Abs(folder)
 		if err != nil {
 			return failed(err)
 		}
-		c.DataRoots[i] = absolute
+		c.DataRoots[i] = absolute + root[len(folder):]
 	}
 	if a.configFile != "" {
 		c.Programs.Secrets = []string{a.configFile}

@@ -1,10 +1,10 @@
 # Workers: kubectl scale, or an autoscaler, at any time. A pod that is stopped
 # drains, and has longer for it than its drain takes.
 #
-# The programs of jobs see what is in the pod, the worker's key among it: a pod of the
-# "restricted" standard may not make sandboxes. Where clients don't trust each other
-# give the workers a namespace without that label, and their pods `hostUsers: false`,
-# `procMount: Unmasked`, `seccompProfile: {type: Unconfined}` and `MILLRACE_SANDBOX: "on"`.
+# A worker that allows programs starts only with a sandbox, which a pod of the "restricted"
+# standard may not make. Give such workers a namespace without that label, and their pods
+# `hostUsers: false`, `procMount: Unmasked` and `seccompProfile: {type: Unconfined}`.
+# If every client may read the worker's key, set `MILLRACE_SANDBOX: "off"` instead.
 # The memory of all programs together is bounded by the pod's limit.
 apiVersion: apps/v1
 kind: Deployment

@@ -63,7 +63,7 @@ gossip=$(sed -n 's/^gossip //p' "$folder/coordinator")
 mapfile -t own < <(certificate worker)
 srun --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=0 --output=/dev/null --error="$folder/worker-%t.log" \
   "$millrace" worker --join "$gossip" --slots "$SLURM_CPUS_PER_TASK" --drain-within 20s \
-  --data-root "${DATA_ROOT:-$SLURM_SUBMIT_DIR}" ${COMMANDS:+--allow-command "$COMMANDS"} \
+  --data-root "${DATA_ROOT:-$SLURM_SUBMIT_DIR}" ${COMMANDS:+--allow-command "$COMMANDS"} --sandbox "${MILLRACE_SANDBOX:-auto}" \
   --temp-dir "${TEMP_DIR:-${TMPDIR:-/tmp}}" "${secured[@]}" "${own[@]}" &
 workers=$!
 

@@ -43,13 +43,16 @@ func (a *Agent) confine() (err error) {
 		return nil
 	}
 	c := *a.config.Programs
-	c.Roots, c.Temp, c.Logger = a.config.Roots.Folders(), a.temp.Path(), a.log
+	c.Roots, c.ReadOnly, c.Temp, c.Logger = a.config.Roots.Folders(), a.config.Roots.ReadOnly(), a.temp.Path(), a.log
+	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
+		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)
+	}
 	a.box, err = box.Open(c)
 	return err
 }
 
 func (a *Agent) sqlOptions() sql.Options {
-	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, Folders: a.config.Roots.Folders()}
+	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, Folders: a.config.Roots.Folders(), Roots: a.config.Roots}
 }
 
 // processors is what this worker can run, as plans ask for it.
@@ -96,6 +99,6 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 	return planner.Plan(ctx, job, planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Slots, Queries: a.engine.Planner, Derived: &a.derived,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files, Alone: a.config.Alone,
-		IndexBytes: a.config.IndexBytes, Begin: a.beginning,
+		IndexBytes: a.config.IndexBytes, Begin: a.beginning, TempDir: a.temp.Path(),
 	})
 }

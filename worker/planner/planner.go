@@ -7,6 +7,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"time"
 
@@ -48,6 +49,8 @@ type Deps struct {
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.
 	Roots *roots.Roots
+	// TempDir is the folder for temporary files; the system's when empty.
+	TempDir string
 	// Uploads are the files that the job's client has uploaded.
 	Uploads *uploads.Files
 	// Begin waits for the first records of an input that never ends.
@@ -76,6 +79,7 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 	p := &planner{
 		spec: job.GetSpec(), before: job.GetPlan(), told: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
+		pins:   pins{temp: deps.TempDir},
 	}
 	p.source.Note = func(sentence string) { p.plan.Notes = append(p.plan.Notes, sentence) }
 	if p.spec.GetSink().GetFiles() != nil {
@@ -83,7 +87,10 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 	}
 	defer p.close()
 	if err := p.make(ctx); err != nil {
-		return nil, failure(err)
+		return nil, cmp.Or(context.Cause(ctx), p.pins.restorePaths(failure(err)))
+	}
+	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
+		return nil, context.Cause(ctx)
 	}
 	return p.plan, nil
 }

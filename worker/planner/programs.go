@@ -119,7 +119,7 @@ func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Colum
 	if text == "" {
 		return nil, nil
 	}
-	engine, err := p.engine()
+	engine, err := p.engine(ctx)
 	if err != nil {
 		return nil, err
 	}

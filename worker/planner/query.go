@@ -133,7 +133,7 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 
 // derive has a query derived over what the steps so far make.
 func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation, error) {
-	engine, err := b.engine()
+	engine, err := b.engine(ctx)
 	if err != nil {
 		return nil, err
 	}

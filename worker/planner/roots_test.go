@@ -16,11 +16,11 @@ import (
 // What one worker does not see another may; what is wrong for all is final.
 func TestFailuresOfFiles(t *testing.T) {
 	base := t.TempDir()
-	if err := errors.Join(os.Mkdir(base+"/root", 0o755), os.WriteFile(base+"/root/a.txt", []byte("x\n"), 0o644), os.Mkdir(base+"/root/full", 0o755),
+	if err := errors.Join(os.Mkdir(base+"/fixed", 0o755), os.Mkdir(base+"/root", 0o755), os.WriteFile(base+"/root/a.txt", []byte("x\n"), 0o644), os.Mkdir(base+"/root/full", 0o755),
 		os.WriteFile(base+"/root/full/x", nil, 0o644), os.Symlink("/etc", base+"/root/etc")); err != nil {
 		t.Fatal(err)
 	}
-	r, err := roots.Open([]string{base + "/root"})
+	r, err := roots.Open([]string{base + "/root", base + "/fixed:ro"})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +32,7 @@ func TestFailuresOfFiles(t *testing.T) {
 	}{
 		{"root/a.txt", "", 0}, {"root/a.txt", "root/out", 0},
 		{"root/b.txt", "", gone}, {"root/*.csv", "", gone}, {"a.txt", "", gone}, {"root/etc/passwd", "", gone},
-		{"root/[", "", fatal},
+		{"root/[", "", fatal}, {"root/a.txt", "fixed", gone}, {"root/a.txt", "fixed/out", gone},
 		{"root/a.txt", "root/full", fatal}, {"root/a.txt", "out", gone}, {"root/a.txt", "root/etc/out", gone}, {"root/b.txt", "root/out2", gone},
 	} {
 		job := &pb.JobContext{JobId: "job", Spec: &pb.JobSpec{

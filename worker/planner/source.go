@@ -57,16 +57,19 @@ type planner struct {
 	tables []*pb.Table
 	// textFault is why nobody knows how the source's CSV is written.
 	textFault error
+	// pins are the files that DuckDB reads during planning.
+	pins pins
 }
 
 func (p *planner) close() {
+	defer p.pins.close()
 	if p.queries != nil {
 		_ = p.queries.Close()
 	}
 }
 
 // engine is the SQL engine that answers for queries.
-func (p *planner) engine() (*sql.Planner, error) {
+func (p *planner) engine(ctx context.Context) (*sql.Planner, error) {
 	if p.queries == nil {
 		opened, err := p.deps.Queries()
 		if err != nil {
@@ -76,7 +79,7 @@ func (p *planner) engine() (*sql.Planner, error) {
 			return nil, errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
 		}
 		p.queries = opened
-		if err := opened.Know(context.Background(), p.tables); err != nil {
+		if err := p.describeTables(ctx); err != nil {
 			return nil, err
 		}
 	}
@@ -186,7 +189,7 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 
 // typeColumns finds the types of the source's columns, for SQL.
 func (p *planner) typeColumns(ctx context.Context) error {
-	engine, err := p.engine()
+	engine, err := p.engine(ctx)
 	if err != nil {
 		return err
 	}
@@ -251,7 +254,10 @@ func (p *planner) paths() ([]string, error) {
 func (p *planner) opened(paths []string) ([]string, error) {
 	for i, path := range paths {
 		var err error
-		if paths[i], err = p.source.Path(path); err != nil {
+		if paths[i], err = p.source.Path(path); err == nil && len(p.source.Uploads.Inputs()) == 0 {
+			paths[i], err = p.pins.add(p.source.Roots, paths[i])
+		}
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"context"
 	"maps"
 	"slices"
 	"strings"
@@ -40,4 +41,17 @@ func (p *planner) others() []string {
 		names[i] = strings.ToLower(t.GetName())
 	}
 	return names
+}
+
+// describeTables gives the SQL engine the tables' columns.
+func (p *planner) describeTables(ctx context.Context) error {
+	pinned := make([]*pb.Table, len(p.tables))
+	for i, t := range p.tables {
+		path, err := p.pins.add(p.deps.Roots, t.GetPath())
+		if err != nil {
+			return err
+		}
+		pinned[i] = &pb.Table{Name: t.GetName(), Path: path}
+	}
+	return p.queries.Know(ctx, pinned)
 }

@@ -110,7 +110,7 @@ func (p *planner) headerOnly(s started) int {
 // sniffCSV asks DuckDB about the first file, and then about the texts of all that
 // begin as it does, for types that fit all.
 func (p *planner) sniffCSV(ctx context.Context, starts []started) error {
-	engine, err := p.engine()
+	engine, err := p.engine(ctx)
 	if err != nil {
 		return err
 	}
@@ -385,7 +385,7 @@ func (p *planner) place(f *pb.Fragment, columns []*pb.Column, leader int) (uint3
 
 // readJSON finds the columns of JSON files.
 func (p *planner) readJSON(ctx context.Context) (err error) {
-	engine, err := p.engine()
+	engine, err := p.engine(ctx)
 	if err != nil {
 		return err
 	}

@@ -1,6 +1,6 @@
 //go:build linux
 
-package source
+package roots
 
 import (
 	"errors"
@@ -19,10 +19,10 @@ type rawFile struct {
 	path string
 }
 
-// openFile opens a file for reading.
+// openFile opens a file for reading. A pipe opens at once, and fails at the first read.
 func openFile(path string) (File, error) {
 	for {
-		fd, err := syscall.Open(path, syscall.O_RDONLY|syscall.O_CLOEXEC, 0)
+		fd, err := syscall.Open(path, syscall.O_RDONLY|syscall.O_CLOEXEC|syscall.O_NONBLOCK, 0)
 		if err == nil {
 			return &rawFile{fd, path}, nil
 		}

@@ -1,8 +1,8 @@
 //go:build !linux
 
-package source
+package roots
 
 import "os"
 
 // openFile opens a file for reading.
-func openFile(path string) (File, error) { return os.Open(path) }
+func openFile(path string) (File, error) { return open(os.OpenFile, path, os.O_RDONLY) }

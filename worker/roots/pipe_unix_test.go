@@ -3,11 +3,11 @@
 package roots
 
 import (
+	"io"
 	"path/filepath"
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 )
 
 // A pipe in the place of a file holds up nobody who opens it.
@@ -17,19 +17,17 @@ func TestPipes(t *testing.T) {
 	if err := syscall.Mkfifo(path, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for what, do := range everything(r) {
-		if what != "open" && what != "read" && what != "read dir" && what != "real" {
-			continue
-		}
-		done := make(chan error, 1)
-		go func() { done <- do(path) }()
-		select {
-		case err := <-done:
-			if err == nil || !strings.Contains(err.Error(), path+": it is neither a file nor a folder") {
+	for _, r := range []*Roots{r, nil} {
+		for _, what := range []string{"open", "read", "read dir", "real", "create"} {
+			if err := everything(r)[what](path); err == nil || !strings.Contains(err.Error(), path) {
 				t.Errorf("%s: %v", what, err)
 			}
-		case <-time.After(10 * time.Second):
-			t.Errorf("%s waits for ever", what)
+		}
+		if file, err := r.OpenAt(path); err == nil {
+			if _, err := file.ReadAt(make([]byte, 1), 0); err == nil || err == io.EOF {
+				t.Errorf("a read at an offset: %v", err)
+			}
+			file.Close()
 		}
 	}
 }

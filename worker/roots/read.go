@@ -17,15 +17,35 @@ func (r *Roots) Open(path string) (*os.File, error) {
 		return nil, err
 	}
 	if r.Plain() {
-		return os.Open(path)
+		return open(os.OpenFile, path, os.O_RDONLY)
 	}
-	return reach(r, path, open)
+	return reach(r, path, func(dir *os.Root, name string) (*os.File, error) { return open(dir.OpenFile, name, os.O_RDONLY) })
 }
 
-// open opens a file or a folder, and nothing else: a pipe that somebody has put in the place
-// of a file would hold whoever opens or reads it for ever.
-func open(dir *os.Root, name string) (*os.File, error) {
-	file, err := dir.OpenFile(name, os.O_RDONLY|syscall.O_NONBLOCK, 0)
+// File is a file that is read at offsets. *os.File is one.
+type File interface {
+	io.ReaderAt
+	io.Closer
+	Stat() (os.FileInfo, error)
+}
+
+// OpenAt opens a file for reads at offsets. It is faster than Open for many tiny files.
+func (r *Roots) OpenAt(path string) (File, error) {
+	if r.Plain() && r.Check(path) == nil {
+		return openFile(path)
+	}
+	return r.Open(path)
+}
+
+// OpenForProgram opens a file whose descriptor a program inherits. It refuses files in
+// read-only roots: the program could reopen the descriptor for writing, through /proc.
+func (r *Roots) OpenForProgram(path string) (*os.File, error) {
+	return r.openWritable(path, os.O_RDONLY)
+}
+
+// open opens a regular file or a folder. It refuses a named pipe, which would block for ever.
+func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string, flags int) (*os.File, error) {
+	file, err := openFile(name, flags|syscall.O_NONBLOCK, 0o644)
 	if err != nil {
 		return nil, err
 	}
@@ -81,7 +101,7 @@ func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
 	if r.Plain() {
 		return os.Lstat(path)
 	}
-	at, err := r.findEntry(path)
+	at, err := findEntry(path, r.find)
 	if err != nil {
 		return nil, err
 	}
@@ -103,13 +123,7 @@ func (r *Roots) ReadDir(path string) ([]fs.DirEntry, error) {
 
 // ReadFile reads a small file.
 func (r *Roots) ReadFile(path string) ([]byte, error) {
-	if err := r.Check(path); err != nil {
-		return nil, err
-	}
-	if r.Plain() {
-		return os.ReadFile(path)
-	}
-	file, err := reach(r, path, open)
+	file, err := r.Open(path)
 	if err != nil {
 		return nil, err
 	}

@@ -25,16 +25,20 @@ import (
 // that works for its own user: they serve all that it can reach, and relative
 // paths too.
 type Roots struct {
-	all     bool // the folder "/" is among them
+	all     bool // the folder "/" is among them, and is writable
 	folders []folder
 }
 
 // folder is one of the roots.
 type folder struct {
-	given string // as the operator named it, absolute
-	real  string // with its links resolved
-	dir   *os.Root
+	given    string // as the operator named it, absolute
+	real     string // with its links resolved
+	dir      *os.Root
+	readOnly bool
 }
+
+// readOnlySuffix follows the path of a root that jobs may only read.
+const readOnlySuffix = ":ro"
 
 // Outside is the error of a path that is not served.
 type Outside struct {
@@ -59,7 +63,7 @@ func (o *Outside) Error() string {
 }
 
 // Open takes the folders, each an absolute or relative path of a folder that is
-// there. None at all serves nothing.
+// there, followed by ":ro" if it is read-only. None at all serves nothing.
 func Open(folders []string) (*Roots, error) {
 	r := &Roots{}
 	var faults []error
@@ -70,7 +74,14 @@ func Open(folders []string) (*Roots, error) {
 			continue
 		}
 		r.folders = append(r.folders, f)
-		r.all = r.all || f.real == "/"
+		r.all = r.all || f.real == "/" && !f.readOnly
+	}
+	for _, f := range r.folders {
+		// A job could rename the folders above it, or swap in a link to it.
+		if at, _ := r.below(f.real); f.readOnly && !at.readOnly {
+			faults = append(faults, fmt.Errorf("the read-only data root %s is inside the writable root %s: "+
+				"make the outer root read-only, and name the writable folders in it (--data-root)", f.given, at.given))
+		}
 	}
 	if len(faults) > 0 {
 		return nil, errors.Join(append(faults, r.Close())...)
@@ -79,6 +90,7 @@ func Open(folders []string) (*Roots, error) {
 }
 
 func openFolder(given string) (folder, error) {
+	given, readOnly := strings.CutSuffix(given, readOnlySuffix)
 	path, err := filepath.Abs(given)
 	if err != nil {
 		return folder{}, err
@@ -88,7 +100,7 @@ func openFolder(given string) (folder, error) {
 		return folder{}, err
 	}
 	dir, err := os.OpenRoot(real)
-	return folder{path, real, dir}, err
+	return folder{path, real, dir, readOnly}, err
 }
 
 // Close lets go of the folders.
@@ -111,6 +123,19 @@ func (r *Roots) Folders() []string {
 	names := make([]string, len(r.folders))
 	for i, f := range r.folders {
 		names[i] = f.given
+	}
+	return names
+}
+
+// ReadOnly lists the Folders that jobs may only read.
+func (r *Roots) ReadOnly() (names []string) {
+	if r == nil {
+		return nil
+	}
+	for _, f := range r.folders {
+		if f.readOnly {
+			names = append(names, f.given)
+		}
 	}
 	return names
 }
@@ -156,6 +181,10 @@ func realPath(path string) (string, error) {
 	if err != nil {
 		return "", err
 	}
+	info, err := os.Stat(real)
+	if err = cmp.Or(err, plain(info, path)); err != nil {
+		return "", err
+	}
 	return filepath.Abs(real)
 }
 
@@ -196,9 +225,9 @@ func (r *Roots) find(path string) (place, error) {
 }
 
 // findEntry is find for what is done to a path itself, be it a link.
-func (r *Roots) findEntry(path string) (place, error) {
+func findEntry(path string, find func(string) (place, error)) (place, error) {
 	path = filepath.Clean(path)
-	at, err := r.find(filepath.Dir(path))
+	at, err := find(filepath.Dir(path))
 	if err != nil {
 		var out *Outside
 		if errors.As(err, &out) {
@@ -210,15 +239,15 @@ func (r *Roots) findEntry(path string) (place, error) {
 	return at, nil
 }
 
-// below finds the folder that holds a real path.
-func (r *Roots) below(real string) (place, bool) {
+// below finds the folder that holds a real path. It prefers a writable one.
+func (r *Roots) below(real string) (at place, found bool) {
 	for i := range r.folders {
 		f := &r.folders[i]
-		if rel, ok := inside(f.real, real); ok {
-			return place{f, rel}, true
+		if rel, ok := inside(f.real, real); ok && (!found || at.readOnly) {
+			at, found = place{f, rel}, true
 		}
 	}
-	return place{}, false
+	return at, found
 }
 
 // lexically finds the folder that holds a path as it is written.

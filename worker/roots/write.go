@@ -5,20 +5,42 @@ import (
 	"os"
 )
 
+// CheckWritable refuses a path that is outside the writable roots.
+func (r *Roots) CheckWritable(path string) error {
+	if r.Plain() {
+		return r.Check(path)
+	}
+	_, err := r.findWritable(path)
+	return err
+}
+
+// findWritable is find for a path that will be changed.
+func (r *Roots) findWritable(path string) (place, error) {
+	at, err := r.find(path)
+	if err == nil && at.readOnly {
+		return place{}, r.outside(path, "is in the read-only data root "+at.given+": write to a root without "+readOnlySuffix)
+	}
+	return at, err
+}
+
 // Create opens a file for writing, made anew or emptied.
 func (r *Roots) Create(path string) (*os.File, error) {
-	const flags, mode = os.O_CREATE | os.O_TRUNC | os.O_WRONLY, 0o644
+	return r.openWritable(path, os.O_CREATE|os.O_TRUNC|os.O_WRONLY)
+}
+
+// openWritable opens a file in a writable root.
+func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
 	if err := r.Check(path); err != nil {
 		return nil, err
 	}
 	if r.Plain() {
-		return os.OpenFile(path, flags, mode)
+		return open(os.OpenFile, path, flags)
 	}
-	at, err := r.find(path)
+	at, err := r.findWritable(path)
 	if err != nil {
 		return nil, err
 	}
-	file, err := at.dir.OpenFile(at.rel, flags, mode)
+	file, err := open(at.dir.OpenFile, at.rel, flags)
 	return file, named(err, path)
 }
 
@@ -51,7 +73,7 @@ func (r *Roots) make(path string, plainly func(string, os.FileMode) error, below
 	if r.Plain() {
 		return plainly(path, mode)
 	}
-	at, err := r.find(path)
+	at, err := r.findWritable(path)
 	if err != nil {
 		return err
 	}
@@ -68,11 +90,11 @@ func (r *Roots) Rename(from, to string) error {
 	if r.Plain() {
 		return os.Rename(from, to)
 	}
-	old, err := r.findEntry(from)
+	old, err := findEntry(from, r.findWritable)
 	if err != nil {
 		return err
 	}
-	now, err := r.findEntry(to)
+	now, err := findEntry(to, r.findWritable)
 	if err != nil {
 		return err
 	}
@@ -97,7 +119,7 @@ func (r *Roots) remove(path string, plainly func(string) error, below func(*os.R
 	if r.Plain() {
 		return plainly(path)
 	}
-	at, err := r.findEntry(path)
+	at, err := findEntry(path, r.findWritable)
 	if err != nil {
 		return err
 	}

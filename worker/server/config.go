@@ -56,13 +56,14 @@ type Config struct {
 	TempDir string
 	// TempBytes is how much queries may write there; agent.DefaultTempBytes when 0.
 	TempBytes int64
-	// DataRoots are the folders whose files it reads and writes for jobs.
+	// DataRoots are the folders whose files it reads and writes for jobs. A folder
+	// followed by ":ro" is read-only.
 	DataRoots []string
 	// AllowCommands are the programs that jobs may run, as they write them;
 	// "*" allows all.
 	AllowCommands []string
 	// Programs says what those may see and use. The files of its certificate and its
-	// gossip key are kept from them.
+	// gossip key are kept from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
 	// Labels say which jobs it may run.
 	Labels map[string]string
@@ -89,6 +90,9 @@ type Config struct {
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, inventedName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
+	if c.TLS.Set() { // a token has set it by now
+		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
+	}
 	if c.Logger == nil {
 		c.Logger = slog.Default()
 	}

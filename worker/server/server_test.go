@@ -136,6 +136,7 @@ func start(t *testing.T, join string, change ...func(*Config)) *hand {
 		Name: "w1", Join: []string{join}, Slots: 2, MemoryBytes: 1 << 28, TempDir: t.TempDir(),
 		AllowCommands: []string{"cat", "sleep"}, Zone: "here", Version: "v1", Logger: quiet(),
 	}
+	config.Programs.Sandbox = "auto" // the machine may lack bubblewrap
 	for _, c := range change {
 		c(&config)
 	}

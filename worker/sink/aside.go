@@ -47,7 +47,7 @@ func (f *Folder) appears(aside string) bool {
 // Mark makes the folder aside, and tells what its marker says. Done again it tells
 // the same: of several who plan a job the first one's marker stays.
 func (f *Folder) Mark() (string, error) {
-	if err := f.roots.Check(f.path); err != nil {
+	if err := f.roots.CheckWritable(f.path); err != nil {
 		return "", f.unusable("can't be used", err)
 	}
 	aside, beside := f.asides()
@@ -83,6 +83,9 @@ func (f *Folder) marked(aside string) (string, error) {
 // find finds the folder aside by its marker. Only a worker that shares the sink's
 // folder with the one that planned the job sees it.
 func (f *Folder) find() (string, error) {
+	if err := f.roots.CheckWritable(f.path); errors.As(err, new(*roots.Outside)) {
+		return "", processor.Unable("the output folder: %v", err)
+	}
 	inside, beside := f.asides()
 	said, err := f.marked(inside)
 	if err == nil && said == f.marker {

@@ -35,7 +35,7 @@ const (
 
 // files are those that a worker may reach: [roots.Roots]. Tests stop at any change.
 type files interface {
-	Check(path string) error
+	CheckWritable(path string) error
 	Real(path string) (string, error)
 	Stat(path string) (fs.FileInfo, error)
 	Lstat(path string) (fs.FileInfo, error)

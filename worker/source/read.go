@@ -81,7 +81,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 		p.Check = func() error { return check(f, r.options) }
 		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
 		if !r.options.uploaded() {
-			p.File = func() (*os.File, error) { return r.options.Roots.Open(f.GetPath()) }
+			p.File = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
 		}
 	}
 	switch {

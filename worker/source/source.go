@@ -8,9 +8,7 @@ package source
 import (
 	"errors"
 	"fmt"
-	"io"
 	"io/fs"
-	"os"
 	"path/filepath"
 	"runtime"
 	"strings"
@@ -23,11 +21,7 @@ import (
 )
 
 // A File is an opened input. *os.File is one.
-type File interface {
-	io.ReaderAt
-	io.Closer
-	Stat() (os.FileInfo, error)
-}
+type File = roots.File
 
 // Options says how a source is reached.
 type Options struct {
@@ -91,13 +85,7 @@ func (o Options) open(path string) (File, error) {
 	if o.uploaded() {
 		return o.Uploads.Open(path)
 	}
-	if o.Roots.Plain() {
-		if err := o.Roots.Check(path); err != nil {
-			return nil, err
-		}
-		return openFile(path)
-	}
-	return o.Roots.Open(path)
+	return o.Roots.OpenAt(path)
 }
 
 func (o Options) threads() int {

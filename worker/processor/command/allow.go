@@ -3,6 +3,7 @@ package command
 import (
 	"cmp"
 	"maps"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -68,4 +69,17 @@ func (a Allowed) Check(step *pb.CommandStep, brought bool, in *box.Box) error {
 		}
 	}
 	return nil
+}
+
+// launchers are common programs that run another program if their arguments ask for it.
+var launchers = strings.Fields(`sh bash dash zsh ksh fish busybox env xargs parallel nice nohup time timeout stdbuf setsid flock watch
+	awk gawk mawk nawk sed ed vi vim less find sort split tar zip rsync ssh scp wget git make rg mlr gcc go
+	python pypy perl ruby node php lua java julia R Rscript sqlite duckdb psql mysql`)
+
+// Launchers lists the allowed programs that are known to run others. It is empty if every
+// program is allowed.
+func (a Allowed) Launchers() []string {
+	return slices.DeleteFunc(slices.Clone(a), func(name string) bool {
+		return slices.Contains(a, Any) || !slices.Contains(launchers, strings.TrimRight(filepath.Base(name), "0123456789."))
+	})
 }

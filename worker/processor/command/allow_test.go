@@ -75,3 +75,12 @@ func TestWhatAWorkerSaysThatItRuns(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestLaunchers(t *testing.T) {
+	if got := (Allowed{"wc", "/usr/bin/sort", "python3.12", "jq"}).Launchers(); !slices.Equal(got, []string{"/usr/bin/sort", "python3.12"}) {
+		t.Errorf("got %q", got)
+	}
+	if got := (Allowed{"sh", Any}).Launchers(); len(got) > 0 {
+		t.Errorf("with every program allowed: %q", got)
+	}
+}

@@ -210,3 +210,39 @@ func TestAProgramThatTakesTooMuch(t *testing.T) {
 		s.Close()
 	}
 }
+
+func TestANULByteIsRefused(t *testing.T) {
+	f := newFort(t)
+	env := map[string]string{"LANG": "a\x00--bind\x00/\x00/host"}
+	s := New(&pb.CommandStep{Argv: []string{"cat", "/host" + f.dir + "/keys/worker.key"}, Options: &pb.CommandOptions{Env: env}}, f.Box)
+	defer s.Close()
+	if out, err := run(t, s, texts("")); err == nil || !strings.Contains(err.Error(), "NUL byte") {
+		t.Errorf("got %q, %v", out, err)
+	}
+}
+
+func TestProgramsCreateNoUserNamespaces(t *testing.T) {
+	f := newFort(t)
+	if out, err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: bubblewrap can't disable them here: %s", out)
+	}
+	if _, err := f.run(t, "unshare -U true"); err == nil {
+		t.Error("a program created a user namespace")
+	}
+}
+
+func TestReadOnlyRootsInTheSandbox(t *testing.T) {
+	f := newFort(t)
+	config := f.Config
+	config.Roots, config.ReadOnly = []string{f.dir + "/data", f.dir}, []string{f.dir}
+	var err error
+	if f.Box, err = box.Open(config); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.run(t, "touch @/home/notes || rm @/home/notes || ln @/home/notes @/data/link"); err == nil {
+		t.Error("a program changed a read-only root")
+	}
+	if _, err := f.run(t, "cp @/home/notes @/data/copy"); err != nil {
+		t.Error(err)
+	}
+}

@@ -67,11 +67,13 @@ var functions = regexp.MustCompile(`(?m)^def (\w+)`)
 // gives them.
 func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	program := Command(step)
+	// Newer versions of Python import modules before the runner can clean the path.
+	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
 	if step.GetOptions().GetInterpreter() == "" {
 		program.Argv[0] = activated(program.Argv[0])
 	}
 	path, name, _ := api.SplitPython(step.GetFunction())
-	f := &function{path: path, name: name, options: step.GetOptions()}
+	f := &function{path: path, name: name, options: step.GetOptions(), shared: in != nil}
 	f.pace.Store(fewRecords)
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	return command.NewWarm(program, f.called, in, func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) command.Talk {
@@ -95,6 +97,7 @@ func activated(interpreter string) string {
 type function struct {
 	path, name string
 	called     string // in messages
+	shared     bool   // the worker runs other people's jobs
 	options    *pb.PythonOptions
 	pace       atomic.Int64 // how many records go into a block
 }

@@ -13,6 +13,11 @@
 #   F  a failure, likewise; nothing follows but the answer's end, if it says so
 #   E  the answer's end
 # Pickles hold plain values only, so that either side reads and writes them at once.
+import sys
+
+# Python puts the working folder first on the path. Other jobs may write there.
+sys.path[:] = [folder for folder in sys.path if folder]
+
 import datetime
 import faulthandler
 import io
@@ -20,7 +25,6 @@ import linecache
 import os
 import pickle
 import struct
-import sys
 import traceback
 
 HEADER = struct.Struct("<cI")
@@ -334,14 +338,14 @@ def fail(wire, error, **where):
     os._exit(1)
 
 
-def load(path, text, function, batches):
+def load(path, text, function, batches, search):
     """Makes the module of its text, and finds the function in it."""
     if sys.version_info < (3, 8):
         raise Refused("Python is %s, and must be 3.8 or later" % sys.version.split()[0], "unable")
     whole = os.path.abspath(path)
-    if sys.path and sys.path[0] == "":
-        del sys.path[0]
-    sys.path.insert(0, os.path.dirname(whole))
+    os.environ.pop("PYTHONSAFEPATH", None)  # not meant for the function's subprocesses
+    if search != "never":
+        sys.path.insert(0 if search == "first" else len(sys.path), os.path.dirname(whole))
     name = os.path.splitext(os.path.basename(path))[0]
     while name in sys.modules:
         name += "_"

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"path/filepath"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -95,7 +96,24 @@ func (t *talk) introduce(to io.Writer) error {
 	p := append(make(pickle, headerBytes), 0x80, 4, '}', '(')
 	p = p.text("path").text(t.path).text("function").text(t.name)
 	p = p.text("text").text(t.options.GetModule()).text("batches").boolean(t.options.GetBatches())
+	p = p.text("search").text(t.search())
 	return send(to, 'M', append(p, 'u', '.'))
+}
+
+// search says when imports look in the module's folder. A file that another job wrote there
+// must not replace an installed module.
+func (t *talk) search() string {
+	switch {
+	case !t.shared:
+		return "first"
+	case filepath.IsAbs(t.path):
+		return "last"
+	case t.attempt.Programs != nil:
+		if uploads, _ := t.attempt.Programs(); uploads != "" {
+			return "first"
+		}
+	}
+	return "never" // it would be the worker's working folder
 }
 
 // send writes a frame, whose header has its room at the beginning.

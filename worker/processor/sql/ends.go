@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"context"
 	"io"
-	"os"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -46,7 +45,7 @@ func closed(relations []relation) error {
 func (t relation) unclosed(path string) (bool, error) {
 	d := format.NewDialect(t.csv)
 	for _, n := range []int64{tailBytes, 2 * t.buffer()} {
-		end, err := endOf(path, n)
+		end, err := t.endOf(path, n)
 		if err != nil {
 			return false, err
 		}
@@ -60,7 +59,7 @@ func (t relation) unclosed(path string) (bool, error) {
 	if t.csv.GetComment() != "" {
 		return false, nil // quotes in comments mean nothing
 	}
-	file, err := os.Open(path)
+	file, err := t.roots.Open(path)
 	if err != nil {
 		return false, err
 	}
@@ -121,7 +120,7 @@ func (r *run) share() int64 {
 // endsWell says that there is no bad record where the last thread may begin, which takes
 // a share, or a record.
 func (r *run) endsWell(ctx context.Context, i *instance, t relation, path string, share int64) (bool, error) {
-	end, err := endOf(path, max(share, t.longest)+tailBytes)
+	end, err := t.endOf(path, max(share, t.longest)+tailBytes)
 	if err != nil {
 		return false, err
 	}
@@ -141,8 +140,8 @@ func (r *run) endsWell(ctx context.Context, i *instance, t relation, path string
 }
 
 // endOf is the last bytes of a file, without a byte order mark.
-func endOf(path string, n int64) ([]byte, error) {
-	file, err := os.Open(path)
+func (t relation) endOf(path string, n int64) ([]byte, error) {
+	file, err := t.roots.Open(path)
 	if err != nil {
 		return nil, err
 	}

@@ -7,7 +7,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -166,7 +165,7 @@ func (r *run) complete(ctx context.Context, relations []relation) error {
 }
 
 func (m *members) check(ctx context.Context, path string, t relation) error {
-	file, err := os.Open(path)
+	file, err := t.roots.Open(path)
 	if err != nil {
 		return err
 	}

@@ -12,7 +12,7 @@ import (
 )
 
 // parquet runs the query over rows of Parquet files, which DuckDB reads by
-// their paths. Whether they are still what was planned is looked up afterwards.
+// their paths. Whether they are still what was planned is checked before and after.
 func (r *run) parquet(ctx context.Context) error {
 	query, err := r.union(r.virtual())
 	if err != nil {
@@ -67,6 +67,9 @@ func (r *run) union(virtual []string) (string, error) {
 func (r *run) files(parts []processor.Part, virtual []string) (string, error) {
 	paths := make([]string, len(parts))
 	for i, part := range parts {
+		if err := part.Check(); err != nil { // DuckDB would block on a pipe
+			return "", err
+		}
 		paths[i] = part.Name
 		if part.Path != nil {
 			var err error

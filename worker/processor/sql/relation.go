@@ -14,6 +14,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/roots"
 )
 
 const (
@@ -31,7 +32,9 @@ const (
 // relation is how DuckDB reads text: from which files, with everything said
 // explicitly. A sniffer would decide anew for each batch.
 type relation struct {
-	paths  []string
+	paths []string
+	// roots open the paths; nil if they are the worker's own files.
+	roots  *roots.Roots
 	format pb.Format
 	// csv is the dialect, every field set.
 	csv *pb.Csv
@@ -68,7 +71,7 @@ func (t relation) sql(more string) string {
 func (t relation) buffer() int64 { return max(csvBuffer, 2*t.longest, 4*t.share) }
 
 func (t relation) json(more string) string {
-	options := fmt.Sprintf("hive_partitioning = false, format = '%s', maximum_object_size = %d%s", formOf(t.paths, t.whole), t.longest, more)
+	options := fmt.Sprintf("hive_partitioning = false, format = '%s', maximum_object_size = %d%s", t.form(t.whole), t.longest, more)
 	if !t.apart() {
 		return fmt.Sprintf("read_json(%s, records = '%s', columns = %s, %s%s)", pathList(t.paths), recordsOf(t.columns), structList(t.columns), options, timeList(t.csv))
 	}

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"os"
 	"slices"
 	"strconv"
 	"strings"
@@ -81,15 +80,15 @@ func (p *Planner) SniffJSONFiles(ctx context.Context, paths []string, all bool, 
 	return sniffJSON(ctx, p.db, paths, true, rows, s)
 }
 
-// formOf is the form of JSON files for DuckDB's readers. What isn't an object a line
+// form is the form of JSON files for DuckDB's readers. What isn't an object a line
 // they find out themselves, but for arrays behind a byte order mark.
-func formOf(paths []string, whole bool) string {
+func (t relation) form(whole bool) string {
 	if !whole {
 		return "newline_delimited"
 	}
 	marked := false
-	for _, path := range paths {
-		text, mark := bytes.CutPrefix(startOf(path), []byte("\xef\xbb\xbf"))
+	for _, path := range t.paths {
+		text, mark := bytes.CutPrefix(t.startOf(path), []byte("\xef\xbb\xbf"))
 		if marked = marked || mark; !bytes.HasPrefix(bytes.TrimSpace(text), []byte("[")) {
 			return "auto"
 		}
@@ -101,8 +100,8 @@ func formOf(paths []string, whole bool) string {
 }
 
 // startOf is the first bytes of a file; whoever reads it next tells why there are none.
-func startOf(path string) []byte {
-	file, err := os.Open(path)
+func (t relation) startOf(path string) []byte {
+	file, err := t.roots.Open(path)
 	if err != nil {
 		return nil
 	}
@@ -259,15 +258,16 @@ var (
 
 // sniffJSON looks at so many objects of each file; at all when rows is -1.
 func sniffJSON(ctx context.Context, db *duckdb.DB, paths []string, whole bool, rows int, s Sniffing) (*pb.Csv, []*pb.Column, error) {
+	t := relation{paths: paths, format: pb.Format_FORMAT_JSON, csv: s.Csv, whole: whole, longest: s.MaxRecordBytes}
 	options := fmt.Sprintf("format = '%s', sample_size = %d, maximum_object_size = %d, ignore_errors = %t, maximum_sample_files = %d",
-		formOf(paths, whole), rows, s.MaxRecordBytes, s.SkipBad, len(paths))
+		t.form(whole), rows, s.MaxRecordBytes, s.SkipBad, len(paths))
 	found := fmt.Sprintf("read_json(%s, %s)", pathList(paths), options)
 	columns, err := db.Describe(ctx, "FROM "+found)
 	if err != nil {
 		return nil, nil, refused(err)
 	}
 	spellable(ctx, db, columns, "JSON")
-	t := relation{paths: paths, format: pb.Format_FORMAT_JSON, csv: s.Csv, columns: columns, whole: whole, longest: s.MaxRecordBytes}
+	t.columns = columns
 	if err := nameMembers(ctx, db, t); err != nil {
 		return nil, nil, err
 	}
@@ -290,7 +290,7 @@ func nameMembers(ctx context.Context, db *duckdb.DB, t relation) error {
 		return nil // whole values, not members
 	}
 	rows, err := db.Rows(ctx, fmt.Sprintf(`SELECT k FROM (SELECT k, min(n) AS n FROM (SELECT unnest(json_keys(json)) AS k, row_number() OVER () AS n
-		FROM read_json_objects(%s, format = '%s', ignore_errors = true, maximum_object_size = %d) WHERE json_type(json) = 'OBJECT') GROUP BY k) ORDER BY n`, pathList(t.paths), formOf(t.paths, true), t.longest))
+		FROM read_json_objects(%s, format = '%s', ignore_errors = true, maximum_object_size = %d) WHERE json_type(json) = 'OBJECT') GROUP BY k) ORDER BY n`, pathList(t.paths), t.form(true), t.longest))
 	if err != nil {
 		return refused(err)
 	}

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/roots"
 )
 
 // Options are what a step needs beside the query.
@@ -32,6 +33,8 @@ type Options struct {
 	// Folders are those in which queries over Parquet may read, as far as the
 	// parse tree lets them: what a worker serves anyhow. None when empty.
 	Folders []string
+	// Roots open the input files that the step reads without DuckDB; nil allows every file.
+	Roots *roots.Roots
 }
 
 // query is a stage's query.

@@ -16,9 +16,9 @@ import (
 
 // paths are those of tables, which an instance must be allowed to read.
 func paths(tables []*pb.Table) string {
-	list := make([]string, len(tables))
-	for i, t := range tables {
-		list[i] = t.GetPath()
+	var list []string
+	for _, t := range tables {
+		list = append(list, t.GetPath(), literally.Replace(t.GetPath())) // DuckDB checks the pattern, too
 	}
 	return strings.Join(list, "\x00")
 }
@@ -30,6 +30,9 @@ func (i *instance) load(ctx context.Context, tables []*pb.Table) error {
 		before, there := i.tables[t.GetName()]
 		stays := there && t.ModifiedUnixNanos == nil
 		info, err := os.Stat(t.GetPath())
+		if err == nil && !info.Mode().IsRegular() { // DuckDB would block on a pipe
+			err = fmt.Errorf("%s is not a regular file", t.GetPath())
+		}
 		if err != nil && stays {
 			continue
 		}
@@ -60,7 +63,7 @@ func (i *instance) load(ctx context.Context, tables []*pb.Table) error {
 
 // tableOf makes a table of a file, as DuckDB reads it by itself.
 func tableOf(t *pb.Table, limit string) string {
-	return fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s AS FROM %s%s", duckdb.QuoteName(t.GetName()), duckdb.QuoteString(t.GetPath()), limit)
+	return fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s AS FROM %s%s", duckdb.QuoteName(t.GetName()), duckdb.QuoteString(literally.Replace(t.GetPath())), limit)
 }
 
 // Know tells a planner of tables, of which it needs the columns alone.

@@ -233,9 +233,13 @@ func (r *run) open(ctx context.Context, i *instance, run partRun) (*relation, *g
 	if run.byPath {
 		var paths []string
 		for _, part := range run.parts {
+			if err := part.Check(); err != nil { // DuckDB would block on a pipe
+				return nil, nil, err
+			}
 			paths = append(paths, part.Name)
 		}
 		t := r.relation(run.parts, withNewline(r.in.Csv, run.newline), paths...)
+		t.roots = r.q.engine.opts.Roots
 		return &t, nil, nil
 	}
 	g, err := r.gather(ctx, i.mem, run.parts)

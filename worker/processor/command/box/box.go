@@ -46,6 +46,8 @@ type Config struct {
 	Secrets []string
 	// Roots are the data folders.
 	Roots []string
+	// ReadOnly lists the Roots that programs may only read.
+	ReadOnly []string
 	// Temp is the worker's folder for temporary files.
 	Temp string
 	// Logger is told, once, what is not to be had.
@@ -75,10 +77,14 @@ func Open(config Config) (*Box, error) {
 	if err := b.openSandbox(); err != nil {
 		const hint = "install bubblewrap, and let the worker's user make user namespaces"
 		if b.Sandbox == On {
-			return nil, fmt.Errorf("no sandbox for programs (--sandbox on): %w: %s", err, hint)
+			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
+				"or use --sandbox off if every client may read this worker's key", err, hint)
 		}
 		b.Logger.Warn("the programs of jobs run without a sandbox, and can read all that the worker's user can, its keys among it",
 			"reason", err, "hint", hint+"; or say --sandbox off")
+	}
+	if b.bwrap == "" && len(b.ReadOnly) > 0 {
+		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
 	}
 	var err error
 	if b.groups, err = openGroups(); err != nil {
@@ -100,6 +106,24 @@ func (b *Box) openSandbox() (err error) {
 		return err
 	}
 	b.arrange()
+	basic := b.system
+	b.system = append([]string{"--unshare-user", "--disable-userns"}, basic...)
+	strict := b.try()
+	if strict == nil {
+		return nil
+	}
+	b.system = basic
+	if err := b.try(); err != nil {
+		b.bwrap = ""
+		return err
+	}
+	b.Logger.Warn("the sandbox can't stop programs from creating user namespaces, which expose more of the kernel",
+		"reason", strict, "hint", "install bubblewrap 0.8 or later, without setuid")
+	return nil
+}
+
+// try runs a program in the sandbox.
+func (b *Box) try() error {
 	cell, err := b.Cell(0)
 	if err != nil {
 		return err
@@ -116,9 +140,6 @@ func (b *Box) openSandbox() (err error) {
 		if out, err = try.CombinedOutput(); err != nil {
 			err = fmt.Errorf("%w: %s", err, bytes.TrimSpace(out))
 		}
-	}
-	if err != nil {
-		b.bwrap = ""
 	}
 	return err
 }

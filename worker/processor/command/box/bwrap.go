@@ -1,6 +1,7 @@
 package box
 
 import (
+	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -21,19 +22,24 @@ const settings = "/etc/millrace"
 
 // arrange makes the arguments for what all programs see.
 func (b *Box) arrange() {
-	var roots []string
+	bind := map[string]string{} // bwrap's option for each root
 	for _, root := range b.Roots {
-		roots = append(roots, bothWays(root)...)
+		for _, path := range bothWays(root) {
+			bind[path] = "--bind-try"
+			if slices.Contains(b.ReadOnly, root) {
+				bind[path] = "--ro-bind-try"
+			}
+		}
 	}
-	slices.Sort(roots) // what lies in another one comes after it
+	roots := slices.Sorted(maps.Keys(bind)) // what lies in another one comes after it
 	b.seen = slices.Concat(systemFolders, roots)
 	b.system = []string{"--die-with-parent", "--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
-	if root { // who could do everything, and may still read what others own
+	if root { // keep only the capability to ignore file permissions
 		b.system = append(b.system, "--cap-drop", "ALL", "--cap-add", "CAP_DAC_OVERRIDE")
 	}
 	if slices.Contains(roots, "/") {
-		b.system = append(b.system, "--bind", "/", "/")
+		b.system = append(b.system, bind["/"], "/", "/")
 	} else {
 		b.system = append(b.system, readable(systemFolders)...)
 	}
@@ -43,7 +49,7 @@ func (b *Box) arrange() {
 	}
 	for _, root := range roots {
 		if root != "/" {
-			b.data = append(b.data, "--bind-try", root, root)
+			b.data = append(b.data, bind[root], root, root)
 		}
 	}
 	var more []string

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"slices"
 	"strings"
 )
 
@@ -59,6 +60,11 @@ type Command struct {
 // Command is what to start for a program, given as its file, the folder that its job has
 // brought (empty for none), its command line and its environment.
 func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error) {
+	for _, text := range slices.Concat(argv, env, []string{path, folder}) {
+		if strings.ContainsRune(text, 0) { // bwrap would read the rest as its own arguments
+			return nil, errors.New("an argument or an environment variable contains a NUL byte")
+		}
+	}
 	if !c.Sandboxed() {
 		return &Command{Path: path, Argv: argv, Env: env}, nil
 	}

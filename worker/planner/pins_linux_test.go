@@ -1,0 +1,47 @@
+//go:build cgo
+
+package planner
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor/sql"
+	"github.com/millrace/millrace/worker/roots"
+)
+
+func TestPlanningReadsNoTableOutsideTheRoots(t *testing.T) {
+	base := t.TempDir()
+	root, secret := base+"/root/", base+"/secret.csv"
+	if err := errors.Join(os.MkdirAll(root+"d[", 0o755), os.WriteFile(secret, []byte("password\n1\n"), 0o644), os.Symlink(secret, root+"tok.csv")); err != nil {
+		t.Fatal(err)
+	}
+	r, err := roots.Open([]string{root})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Close()
+	for name, want := range map[string]string{"to[k].csv": "harmless", `d[\..\..\secret.csv`: "backslash", "swapped.csv": "lies outside"} {
+		if err := os.WriteFile(root+name, []byte("harmless\n1\n"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		afterTheCheck := func() (*sql.Planner, error) {
+			if err := errors.Join(os.RemoveAll(root+"swapped.csv"), os.Symlink(secret, root+"swapped.csv")); err != nil {
+				return nil, err
+			}
+			return sql.OpenPlanner()
+		}
+		plan, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{
+			Source: &pb.Source{Records: []string{"x"}}, Tables: map[string]string{"t": root + name},
+			Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "SELECT t.* FROM input, t"}}},
+		}}, Deps{Roots: r, Queries: afterTheCheck})
+		if got := fmt.Sprint(plan, err); strings.Contains(got, "password") || !strings.Contains(got, want) {
+			t.Errorf("%s: %s", name, got)
+		}
+		os.Remove(root + "swapped.csv")
+	}
+}

@@ -1,0 +1,41 @@
+//go:build cgo && unix
+
+package sql
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/source"
+)
+
+func TestAPipeInPlaceOfAFile(t *testing.T) {
+	path := filepath.Join(t.TempDir(), "pipe.csv")
+	if err := syscall.Mkfifo(path, 0o600); err != nil {
+		t.Fatal(err)
+	}
+	split := &pb.Split{To: byPathBytes, Source: &pb.Fragment{Path: path, SizeBytes: byPathBytes, Extent: byPathBytes}}
+	for _, as := range []pb.Format{pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_LINES} {
+		reader := source.NewReader(&pb.Source{}, &pb.Plan{Format: as, Csv: format.Written(), Columns: columns("a BIGINT")}, source.Options{})
+		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*pb.Split{split})); err == nil {
+			t.Errorf("a pipe was read as %v", as)
+		}
+	}
+	if _, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{{Name: "t", Path: path}}}, linesInput()); err == nil {
+		t.Error("a pipe was read as a table")
+	}
+}
+
+func TestATablesPathIsNoPattern(t *testing.T) {
+	dir, err := filepath.EvalSymlinks(t.TempDir())
+	if err := errors.Join(err, os.WriteFile(dir+"/to[k].csv", []byte("a\n1\n"), 0o600), os.WriteFile(dir+"/tok.csv", []byte("a\n2\n"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{{Name: "t", Path: dir + "/to[k].csv"}}}, linesInput())
+	wantRows(t, rows, err, "1")
+}

@@ -1,0 +1,17 @@
+package server
+
+import (
+	"testing"
+
+	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/worker/processor/command/box"
+)
+
+func TestAWorkerWithAKeyRequiresTheSandbox(t *testing.T) {
+	tls := identity.Files{Key: "worker.key"}
+	for want, c := range map[string]Config{"": {}, box.On: {TLS: tls}, box.Off: {TLS: tls, Programs: box.Config{Sandbox: box.Off}}} {
+		if got := c.withDefaults().Programs.Sandbox; got != want {
+			t.Errorf("the sandbox is %q, want %q", got, want)
+		}
+	}
+}

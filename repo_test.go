@@ -118,6 +118,7 @@ func TestImportDirections(t *testing.T) {
 		"coordinator": {"worker", "cmd", "sim"},
 		"worker":      {"coordinator", "cmd", "sim"},
 		"telemetry":   {"coordinator", "worker", "fleet", "store", "cmd", "sim"},
+		"connlimit":   {"coordinator", "worker", "fleet", "identity", "store", "cmd", "sim"},
 		"api":         {"coordinator", "worker", "fleet", "identity", "telemetry", "cmd", "sim"},
 		"fleet":       {"coordinator", "worker", "identity", "cmd", "sim"},
 		"identity":    {"coordinator", "worker", "fleet", "cmd", "sim"},

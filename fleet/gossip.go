@@ -99,7 +99,7 @@ func (g *Gossip) start(ctx context.Context) error {
 	logger := newLibraryLog(g.log, g.trouble)
 	calls, hangUp := context.WithCancel(context.WithoutCancel(ctx))
 	g.hangUp = hangUp
-	t, port, err := listen(calls, place.bind, place.bindPort, logger)
+	t, port, err := listen(calls, place.bind, place.bindPort, logger, g.log)
 	if err != nil {
 		hangUp()
 		return err

@@ -12,6 +12,9 @@ import (
 // sayAgain is how long the same trouble is kept quiet about.
 const sayAgain = time.Minute
 
+// maxTroubles bounds the warnings in that time: the sender of a packet can be forged.
+const maxTroubles = 100
+
 // libraryLog takes what memberlist logs: noise at debug, and trouble with keys as
 // the warning that an operator needs.
 type libraryLog struct {
@@ -91,6 +94,9 @@ func (t *trouble) say(log *slog.Logger, what, key, peer string) {
 	quiet := ok && now.Sub(last) < sayAgain
 	if !quiet {
 		t.forget(now)
+		quiet = len(t.said) >= maxTroubles
+	}
+	if !quiet {
 		t.said[what+peer] = now
 	}
 	t.mu.Unlock()

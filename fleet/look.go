@@ -94,7 +94,7 @@ func (p *pipe) StreamCh() <-chan net.Conn { return nil }
 // DialTimeout calls the member.
 func (p *pipe) DialTimeout(string, time.Duration) (net.Conn, error) {
 	here, there := net.Pipe()
-	go p.to.IngestStream(there) //nolint:errcheck // it has none
+	go func() { p.to.calls <- there }() // past the limits for callers from outside
 	return here, nil
 }
 

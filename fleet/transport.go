@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log"
+	"log/slog"
 	"net"
 	"net/netip"
 	"strconv"
@@ -21,11 +22,13 @@ const bindTries = 20
 // member does.
 type transport struct {
 	*memberlist.NetTransport
-	ctx context.Context
+	ctx          context.Context
+	calls        chan net.Conn // incoming connections that are within the limits
+	stopLimiting func()
 }
 
 // listen binds to every address of host, or to that one.
-func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logger) (*transport, uint16, error) {
+func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logger, warnings *slog.Logger) (*transport, uint16, error) {
 	host := ""
 	if bind.IsValid() {
 		host = bind.String()
@@ -39,7 +42,10 @@ func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logge
 	for range tries {
 		var t *memberlist.NetTransport
 		if t, err = memberlist.NewNetTransport(c); err == nil {
-			return &transport{t, ctx}, uint16(t.GetAutoBindPort()), nil
+			open, stop := context.WithCancel(context.Background())
+			limited := &transport{t, ctx, make(chan net.Conn), stop}
+			go limited.limitCalls(open.Done(), warnings)
+			return limited, uint16(t.GetAutoBindPort()), nil
 		}
 	}
 	return nil, 0, fmt.Errorf("gossip on %s: %w", net.JoinHostPort(host, strconv.Itoa(int(port))), err)

@@ -18,9 +18,9 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 	"github.com/prometheus/client_golang/prometheus/promhttp"
-	"golang.org/x/net/netutil"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/millrace/millrace/connlimit"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -36,7 +36,8 @@ type Addresses struct {
 
 // What a reader is held to.
 const (
-	maxReaders     = 16 // connections to one address at a time
+	maxReaders     = 16 // requests to one address at a time
+	maxHandshakes  = 32 // connections to one address that have sent no request yet
 	maxHeaderBytes = 16 << 10
 	requestWithin  = 5 * time.Second
 	idleWithin     = 2 * time.Minute
@@ -89,9 +90,6 @@ func Listen(a Addresses, keeper *identity.Keeper, log *slog.Logger) (*Server, er
 	if a.Check(keeper != nil, false) != nil {
 		log.Warn("strangers can watch this process, as --insecure says", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
-	if keeper != nil && s.metrics != nil {
-		s.metrics = tls.NewListener(s.metrics, keeper.Server())
-	}
 	return s, nil
 }
 
@@ -103,7 +101,7 @@ func listen(flag, address string) (net.Listener, error) {
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", flag, err)
 	}
-	return netutil.LimitListener(listener, maxReaders), nil
+	return listener, nil
 }
 
 // Close gives back the addresses.
@@ -133,20 +131,33 @@ func addressOf(l net.Listener) string {
 func (s *Server) Run(ctx context.Context, figures ...prometheus.Collector) error {
 	var serving errgroup.Group
 	if s.metrics != nil {
-		serving.Go(func() error { return s.serve(ctx, s.metrics, s.figures(figures)) })
+		serving.Go(func() error { return s.serve(ctx, s.metrics, s.keeper, s.figures(figures)) })
 	}
 	if s.profiles != nil {
-		serving.Go(func() error { return s.serve(ctx, s.profiles, profiles()) })
+		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profiles()) })
 	}
 	err := serving.Wait()
 	<-ctx.Done()
 	return err
 }
 
-func (s *Server) serve(ctx context.Context, at net.Listener, what http.Handler) error {
+// serve serves HTTP, or HTTPS if there is a keeper.
+func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Keeper, what http.Handler) error {
+	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
+	if at = limited; keeper != nil {
+		at = tls.NewListener(at, keeper.Server())
+	}
 	server := &http.Server{
 		Handler: what, ReadTimeout: requestWithin, WriteTimeout: answerWithin, IdleTimeout: idleWithin, MaxHeaderBytes: maxHeaderBytes,
 		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug), // of strangers, mostly
+		ConnState: func(c net.Conn, state http.ConnState) {
+			switch state {
+			case http.StateActive:
+				limited.Admit(c.RemoteAddr(), connlimit.Host(c.RemoteAddr()), maxReaders)
+			case http.StateClosed:
+				limited.Closed(c.RemoteAddr())
+			}
+		},
 	}
 	server.SetKeepAlivesEnabled(false) // who was thrown out is let in no more
 	defer context.AfterFunc(ctx, func() { server.Close() })()

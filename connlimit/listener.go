@@ -1,0 +1,73 @@
+package connlimit
+
+import (
+	"log/slog"
+	"net"
+	"sync"
+	"time"
+)
+
+// handshakeWithin is how long a new connection may take until its peer is known.
+const handshakeWithin = 5 * time.Second
+
+// Listener limits connections in their handshake, and those of known peers, separately:
+// strangers never displace a known peer.
+//
+// Accept returns TCP connections unwrapped, because servers set socket options on them. A
+// connection is identified by the pointer that its RemoteAddr returns, which TLS and gRPC pass on.
+type Listener struct {
+	net.Listener
+	handshakes, known *Pool
+	conns             sync.Map // net.Addr to *handshake, and after Admit to the release function
+}
+
+type handshake struct {
+	conn    net.Conn
+	timeout *time.Timer
+	release func()
+}
+
+// Listen limits a TCP listener to so many open handshakes and so many admitted connections.
+func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
+	limited := &Listener{
+		Listener:   l,
+		handshakes: NewPool(handshakes, log, "too many open handshakes: the host with the most loses its oldest"),
+		known:      NewPool(known, log, "too many connections: the peer with the most loses its newest"),
+	}
+	limited.known.keepOld = true
+	return limited
+}
+
+// Accept returns the next connection. It is closed unless Admit is called for it in time.
+func (l *Listener) Accept() (net.Conn, error) {
+	c, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err
+	}
+	h := &handshake{conn: c, release: l.handshakes.Add(c)}
+	l.conns.Store(c.RemoteAddr(), h)
+	h.timeout = time.AfterFunc(handshakeWithin, func() {
+		l.conns.Delete(c.RemoteAddr())
+		h.release()
+		c.Close()
+	})
+	return c, nil
+}
+
+// Admit ends the handshake of a connection, and counts it for a peer until Closed is called.
+// The connection is closed if the peer already has the most that it may.
+func (l *Listener) Admit(remote net.Addr, peer string, most int) {
+	found, _ := l.conns.Load(remote)
+	if h, ok := found.(*handshake); ok && h.timeout.Stop() {
+		h.release()
+		l.conns.Store(remote, l.known.add(h.conn, peer, most))
+	}
+}
+
+// Closed records that a connection has ended.
+func (l *Listener) Closed(remote net.Addr) {
+	found, _ := l.conns.LoadAndDelete(remote)
+	if release, ok := found.(func()); ok {
+		release()
+	}
+}

@@ -1,0 +1,71 @@
+package connlimit
+
+import (
+	"log/slog"
+	"net"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+)
+
+type fakeConn struct {
+	net.Conn
+	from   net.Addr
+	closed atomic.Bool
+}
+
+func (c *fakeConn) RemoteAddr() net.Addr { return c.from }
+func (c *fakeConn) LocalAddr() net.Addr  { return &net.TCPAddr{} }
+func (c *fakeConn) Close() error         { c.closed.Store(true); return nil }
+
+type fakeListener struct {
+	net.Listener
+	next net.Conn
+}
+
+func (l *fakeListener) Accept() (net.Conn, error) { return l.next, nil }
+
+// A letter is a connection from a host, and a capital completes its handshake. A dot is a
+// connection that was closed. There is room for 3 handshakes and 4 connections, 3 of one peer.
+func TestWhichConnectionIsClosed(t *testing.T) {
+	for _, c := range []struct{ arrive, open, later string }{
+		{"abbbb", "a..bb", "....."},
+		{"abcd", ".bcd", "...."},
+		{"aaaA", ".aaA", "...A"},
+		{"Aaaaa", "A.aaa", "A...."},
+		{"AAAA", "AAA.", "AAA."},
+		{"AAABBB", "AA.BB.", "AA.BB."},
+		{"ABCDE", "ABCD.", "ABCD."},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			inner := &fakeListener{}
+			l := Listen(inner, 3, 4, slog.New(slog.DiscardHandler))
+			var conns []*fakeConn
+			for _, host := range []byte(c.arrive) {
+				conn := &fakeConn{from: &net.TCPAddr{IP: net.IPv4(10, 0, 0, host%32)}}
+				inner.next, conns = conn, append(conns, conn)
+				if _, err := l.Accept(); err != nil {
+					t.Fatal(err)
+				}
+				if host <= 'Z' {
+					l.Admit(conn.from, string(host), 3)
+				}
+			}
+			for _, want := range []string{c.open, c.later} {
+				for i, conn := range conns {
+					if conn.closed.Load() != (want[i] == '.') {
+						t.Errorf("%s: connection %d is not as in %s", c.arrive, i, want)
+					}
+				}
+				<-time.After(handshakeWithin + time.Second)
+			}
+			for _, conn := range conns {
+				l.Closed(conn.from)
+			}
+			if l.known.open+l.handshakes.open+len(l.known.peers)+len(l.handshakes.peers) != 0 {
+				t.Errorf("%s: closed connections still count", c.arrive)
+			}
+		})
+	}
+}

@@ -1,0 +1,112 @@
+// Package connlimit bounds the connections that a process accepts, so that one peer can't take
+// all of its files or memory. It decides which connection is closed when there are too many. It
+// doesn't authenticate peers: the server reports who they are.
+package connlimit
+
+import (
+	"log/slog"
+	"net"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+)
+
+// logEvery is how often a pool logs that it closes connections.
+const logEvery = time.Minute
+
+// Pool holds a bounded number of connections. When it is full, it closes a connection of the
+// peer that has the most. So a peer that holds connections open locks no other peer out.
+type Pool struct {
+	size    int
+	log     *slog.Logger
+	warning string
+	keepOld bool // close a peer's newest connection instead of its oldest
+	logged  rate.Sometimes
+
+	mu     sync.Mutex
+	peers  map[string][]*entry // oldest first
+	open   int
+	serial uint64 // of the newest entry
+}
+
+type entry struct {
+	conn   net.Conn
+	peer   string
+	serial uint64
+}
+
+// NewPool returns a pool for short-lived connections: it closes the oldest first, and logs the
+// warning when it does.
+func NewPool(size int, log *slog.Logger, warning string) *Pool {
+	return &Pool{size: size, log: log, warning: warning, logged: rate.Sometimes{Interval: logEvery}, peers: map[string][]*entry{}}
+}
+
+// Add counts a connection for the host that it comes from, until release is called. Release may
+// be called more than once.
+func (p *Pool) Add(c net.Conn) (release func()) { return p.add(c, Host(c.RemoteAddr()), p.size) }
+
+// add counts a connection for a peer that may have at most so many.
+func (p *Pool) add(c net.Conn, peer string, most int) (release func()) {
+	p.mu.Lock()
+	p.open++
+	p.serial++
+	e := &entry{c, peer, p.serial}
+	p.peers[peer] = append(p.peers[peer], e)
+	victim := p.victim(peer, most)
+	if victim != nil {
+		p.remove(victim)
+	}
+	p.mu.Unlock()
+	if victim != nil && victim.conn.Close() == nil {
+		p.logged.Do(func() {
+			p.log.Warn(p.warning, "peer", victim.peer, "at", c.LocalAddr().String(), "limit", min(most, p.size))
+		})
+	}
+	return func() {
+		p.mu.Lock()
+		defer p.mu.Unlock()
+		p.remove(e)
+	}
+}
+
+// victim returns the connection to close after a peer has added one, or nil.
+func (p *Pool) victim(peer string, most int) *entry {
+	largest := p.peers[peer]
+	if len(largest) <= most {
+		if p.open <= p.size {
+			return nil
+		}
+		for _, list := range p.peers {
+			older := !p.keepOld && list[0].serial < largest[0].serial
+			if len(list) > len(largest) || len(list) == len(largest) && older {
+				largest = list
+			}
+		}
+	}
+	if p.keepOld {
+		return largest[len(largest)-1]
+	}
+	return largest[0]
+}
+
+func (p *Pool) remove(e *entry) {
+	list := p.peers[e.peer]
+	i := slices.Index(list, e)
+	if i < 0 {
+		return
+	}
+	p.open--
+	if p.peers[e.peer] = slices.Delete(list, i, i+1); len(list) == 1 {
+		delete(p.peers, e.peer)
+	}
+}
+
+// Host returns an address without its port.
+func Host(a net.Addr) string {
+	if host, _, err := net.SplitHostPort(a.String()); err == nil {
+		return host
+	}
+	return a.String()
+}

@@ -1,0 +1,50 @@
+package fleet
+
+import (
+	"errors"
+	"io"
+	"log"
+	"net"
+	"net/netip"
+	"testing"
+)
+
+// The test reads connections as memberlist does before it checks the key.
+func TestStrangersTakeLittleMemory(t *testing.T) {
+	host := netip.MustParseAddr("127.0.0.1")
+	transport, port, err := listen(t.Context(), host, 0, log.New(io.Discard, "", 0), testLog(t, nil))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer transport.Shutdown()
+	call := func(bytes int64) (net.Conn, error) {
+		caller, err := net.Dial("tcp", netip.AddrPortFrom(host, port).String())
+		if err != nil {
+			t.Fatal(err)
+		}
+		go caller.Write(make([]byte, bytes))
+		accepted := <-transport.StreamCh()
+		t.Cleanup(func() { caller.Close(); accepted.Close() })
+		_, err = io.CopyN(io.Discard, accepted, bytes)
+		return accepted, err
+	}
+	for _, c := range []struct{ calls, bytes, most int64 }{{30, 2 * smallCallBytes, maxLargeCalls}, {maxCalls + 10, 1, maxCalls}} {
+		conns, open := make([]net.Conn, c.calls), int64(0)
+		for i := range conns {
+			if conns[i], err = call(c.bytes); err != nil {
+				t.Fatalf("call %d is locked out: %v", i, err)
+			}
+		}
+		for _, conn := range conns {
+			if conn.Close() == nil {
+				open++
+			}
+		}
+		if open > c.most {
+			t.Errorf("%d calls of %d bytes were open, want at most %d", open, c.bytes, c.most)
+		}
+	}
+	if _, err := call(maxCallBytes + 1); !errors.Is(err, errCallTooLarge) {
+		t.Errorf("a message that is too large: %v", err)
+	}
+}

@@ -27,7 +27,7 @@ func TestADiskFullOfAFormerSelf(t *testing.T) {
 	if !IsFull(err) {
 		t.Fatal(err)
 	}
-	open(t, parent)
+	<-open(t, parent).clean.done // Open may find room before the cleaning is over
 	if there(former) {
 		t.Error("what its former self left is still there")
 	}

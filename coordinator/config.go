@@ -35,6 +35,8 @@ type Config struct {
 	// of several coordinators with one store one leads, and the others stand by.
 	// Without it nothing is kept, and everything is promised at once.
 	Lasting bool
+	// Secured marks the log as that of a fleet with certificates.
+	Secured bool
 	// Address is where clients and workers reach this coordinator, as others are
 	// told; at most 255 bytes. It is needed with Lasting.
 	Address string

@@ -43,6 +43,7 @@ type Coordinator struct {
 	door     *admission.Door
 	results  *admission.Budget // for what is on its way to those who read
 	asking   *admission.Budget // calls that wait for the owner
+	claimed  atomic.Int64      // bytes of the submissions that are on their way into the log
 
 	probe  string        // an object that workers look for in the store
 	probes chan struct{} // holds one for each worker that is being probed
@@ -71,6 +72,11 @@ func New(config Config) (*Coordinator, error) {
 	c.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	c.health.SetServingStatus(leadership, healthpb.HealthCheckResponse_NOT_SERVING)
 	return c, nil
+}
+
+// Limits returns MaxMemory and MaxSessions, with their defaults applied.
+func (c *Coordinator) Limits() (memory int64, workers int) {
+	return c.config.MaxMemory, c.config.MaxSessions
 }
 
 // Run serves until the context ends, and returns when everything that it

@@ -68,6 +68,7 @@ func (f *follower) apply(facts log.Facts) error {
 // join returns the fact that a piece ends, nil while there are more to come.
 func (f *follower) join(piece []byte) (state.Fact, error) {
 	if len(piece) == 0 || piece[0] != more && piece[0] != last {
+		f.begun = nil // left by a leader that died; every term starts with a small fact
 		return state.Decode(piece)
 	}
 	f.begun = append(f.begun, piece[1:]...)

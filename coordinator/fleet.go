@@ -37,6 +37,7 @@ func (o *owner) observe(m fleet.Member) {
 	}
 	if m.Role == fleet.Coordinator {
 		o.buried(m)
+		o.checkSuccessor()
 	}
 	if o.leader != nil {
 		o.leader.gossiped(m)

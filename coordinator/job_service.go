@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -62,7 +63,13 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
+	fits, release := s.c.claimSpace(proto.Size(r))
+	defer release()
 	return ask(ctx, l, func(answer func(*pb.SubmitJobResponse, error)) {
+		if !fits && l.ledger.State().Key(whose.user, r.GetKey()) == nil { // a repeated submission takes no space
+			answer(nil, errStoreFull)
+			return
+		}
 		writer, err := l.replaced(old, r)
 		if err != nil {
 			answer(nil, err)
@@ -208,7 +215,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), func(ctx context.Context) error { return l.watch(ctx, id, stream) })
+	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.watch(ctx, id, stream) })
 }
 
 // CancelJob ends a job.
@@ -290,7 +297,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), func(ctx context.Context) error { return l.read(ctx, id, r.GetSkipOutputs(), &messages{stream: stream}) })
+	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.read(ctx, id, r.GetSkipOutputs(), &messages{stream: stream}) })
 }
 
 // ReadDeadLetters streams the records that a job has set aside.
@@ -299,7 +306,7 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), func(ctx context.Context) error { return l.letters(ctx, id, stream) })
+	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.letters(ctx, id, stream) })
 }
 
 // DropDeadLetters forgets them.

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -29,6 +30,7 @@ type leader struct {
 	owners owners
 	chores *chores
 	fence  plan.Fence // that of no lease
+	uptime atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
 	log    *log.Log // nil when nothing is kept
@@ -88,6 +90,7 @@ func newLeader(o *owner, n log.Leading) *leader {
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
 	l.chores = newChores(l)
+	l.uptime.Store(newUptime())
 	l.tick()
 	l.ledger = ledger.New(o.c.config.ledger(), o.state, l.fence.Log, l.fence.Term, l.now)
 	l.now = l.ledger.Now()
@@ -137,20 +140,6 @@ func (l *leader) step(e ledger.Event) {
 		l.unsent = l.unsent[1:]
 		l.step(credit)
 	}
-}
-
-// stall notes that the store fails, which calls need not wait for; or, with nil, that
-// it works again. What those wanted that wait is known here, and may still become durable.
-func (l *leader) stall(why error) {
-	l.stalled = why
-	if why == nil {
-		return
-	}
-	unsure := api.Errorf(api.CodeOf(why), "%s; what was asked for may be done by then: look first", api.AsError(why).Message)
-	for fail := range l.calls {
-		(*fail)(unsure)
-	}
-	clear(l.calls)
 }
 
 // promise has an order carried out, or a function called, once all that is known by

@@ -29,7 +29,7 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), func(ctx context.Context) error {
+	return l.hostClient(stream.Context(), func(ctx context.Context) error {
 		return l.readLogs(ctx, id, r.GetFollow(), stream.Send)
 	})
 }

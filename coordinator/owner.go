@@ -50,7 +50,7 @@ func (o *owner) begin() (news <-chan struct{}, err error) {
 		o.lead(one)
 		return nil, nil
 	}
-	o.log, err = log.Open(o.c.config.Store, log.Options{Writer: o.c.config.Address, Logger: o.logger})
+	o.log, err = log.Open(o.c.config.Store, log.Options{Writer: o.c.config.Address, Secured: o.c.config.Secured, Logger: o.logger})
 	if err != nil {
 		return nil, err
 	}
@@ -165,7 +165,7 @@ func (o *owner) hear(n log.News) error {
 	case log.Facts:
 		return o.apply(n)
 	case log.Led:
-		o.led(n)
+		return o.led(n)
 	case log.Leading:
 		o.lead(n)
 	case log.Durable:
@@ -194,6 +194,7 @@ var errDeposed = api.Errorf(api.Unavailable, "another coordinator has taken over
 // lead begins a term.
 func (o *owner) lead(n log.Leading) {
 	o.unwatch()
+	o.standby.led = n.Term
 	o.leader = newLeader(o, n)
 	for _, m := range o.members {
 		o.leader.gossiped(m)
@@ -215,16 +216,4 @@ func (o *owner) resign(why error) {
 	o.leader = nil
 	o.c.stand(nil, nil)
 	o.c.config.Leads(0)
-}
-
-// stall notes that the store fails, or that it works again. While nobody is known to
-// lead, calls wait for that no longer.
-func (o *owner) stall(why error) {
-	o.stalled = why
-	if o.leader != nil {
-		o.leader.stall(why)
-		o.c.tellLeads(why == nil)
-	} else if o.standby.stop == nil {
-		o.c.stand(nil, why)
-	}
 }

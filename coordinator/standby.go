@@ -2,12 +2,8 @@ package coordinator
 
 import (
 	"context"
+	"slices"
 	"time"
-
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	healthpb "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/keepalive"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/log"
@@ -24,8 +20,6 @@ const (
 	patience, mostPatience = 500 * time.Millisecond, 20 * time.Second
 	// shortTerm is a term that was too short: something is wrong with who leads.
 	shortTerm = 30 * time.Second
-	// askEvery is how often a leader is asked that does not answer.
-	askEvery = 50 * time.Millisecond
 )
 
 // standby is what belongs to a coordinator that does not lead.
@@ -35,24 +29,37 @@ type standby struct {
 	since    time.Time
 	patience time.Duration
 	stop     context.CancelFunc // ends the watch; nil when there is none
+	doubt    chan struct{}      // holds a token when gossip calls the watched leader dead
+
+	led   log.Term // the last term in which this process led
+	asked log.Term // the highest term that this process has tried to take over
 }
 
-// led notes who leads. An earlier life of this coordinator needs no watching.
-func (o *owner) led(n log.Led) {
+// led records the leader of a term. The error says that another live coordinator has this
+// one's address: each would take the other for its own dead predecessor, and depose it.
+func (o *owner) led(n log.Led) error {
 	s := &o.standby
 	s.term, s.leader, s.since, s.patience = n.Term, n.Leader, time.Now(), max(s.patience, patience)
-	if n.Leader == o.c.config.Address {
+	switch {
+	case n.Term <= s.led: // it was deposed and reads the log again; a later term follows
+		o.unwatch()
+		o.c.stand(nil, o.stalled)
+	case n.Leader != o.c.config.Address:
+		o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
+		o.watch()
+	case s.led > 0 && n.Term > s.asked:
+		return errAddressTaken(n.Leader)
+	default: // the term of a predecessor, which needs no watching
 		o.takeOver()
-		return
 	}
-	o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
-	o.watch()
+	return nil
 }
 
 // takeOver asks to begin the next term. Calls wait meanwhile, unless the store fails.
 func (o *owner) takeOver() {
 	o.unwatch()
 	o.c.stand(nil, o.stalled)
+	o.standby.asked = max(o.standby.asked, o.standby.term+1)
 	o.log.Lead(o.standby.term + 1)
 }
 
@@ -70,11 +77,11 @@ func (o *owner) watch() {
 		Code: api.NotLeader, Leader: o.standby.leader, Message: "this coordinator stands by; the one at " + o.standby.leader + " leads: ask that one",
 	})
 	ctx, cancel := context.WithCancel(context.Background())
+	o.standby.stop, o.standby.doubt = cancel, make(chan struct{}, 1)
 	s := o.standby
-	o.standby.stop = cancel
 	o.c.work.run(func() {
 		defer cancel()
-		if o.c.outlives(ctx, s.leader, s.patience) {
+		if o.c.outlives(ctx, s) {
 			o.c.post(func() { o.lost(s.term, "it does not say that it leads") })
 		}
 	})
@@ -93,60 +100,16 @@ func (o *owner) lost(term log.Term, why string) {
 	o.takeOver()
 }
 
-// buried takes over from a leader that gossip calls dead.
+// buried takes over from a leader that has left. A leader that gossip calls dead is asked
+// first, because gossip is often wrong on a busy machine.
 func (o *owner) buried(m fleet.Member) {
-	if m.Opinion != fleet.Dead && m.Opinion != fleet.Left {
+	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return
 	}
-	for _, address := range m.Addresses {
-		if address == o.standby.leader && m.Incarnation >= o.members[m.Name].Incarnation {
-			o.lost(o.standby.term, "gossip says that it is "+m.Opinion.String())
-		}
+	switch m.Opinion {
+	case fleet.Left:
+		o.lost(o.standby.term, "gossip says that it has left")
+	case fleet.Dead:
+		token(o.standby.doubt)
 	}
-}
-
-// outlives returns true once a leader has not said for some time that it leads, and
-// false when the context ends.
-func (c *Coordinator) outlives(ctx context.Context, leader string, patience time.Duration) bool {
-	conn, err := grpc.NewClient(leader, append([]grpc.DialOption{
-		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}), // it may be frozen
-	}, c.config.Peers...)...)
-	if err != nil {
-		c.config.Logger.Error("the leader's address makes no sense", "leader", leader, "error", err)
-		return true
-	}
-	defer conn.Close()
-	pause := time.NewTicker(askEvery)
-	defer pause.Stop()
-	for said := time.Now(); time.Since(said) < patience; {
-		if leads(ctx, conn, patience) {
-			said = time.Now()
-		}
-		select {
-		case <-pause.C:
-		case <-ctx.Done():
-			return false
-		}
-	}
-	return true
-}
-
-// leads says whether a coordinator has said that it leads. It returns when it says
-// so no more.
-func leads(ctx context.Context, conn *grpc.ClientConn, patience time.Duration) (said bool) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	silence := time.AfterFunc(patience, cancel)
-	defer silence.Stop()
-	stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{Service: leadership})
-	for err == nil {
-		var answer *healthpb.HealthCheckResponse
-		if answer, err = stream.Recv(); answer.GetStatus() != healthpb.HealthCheckResponse_SERVING {
-			break
-		}
-		silence.Stop()
-		said = true
-	}
-	return said
 }

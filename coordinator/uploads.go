@@ -61,7 +61,7 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 		return err
 	}
 	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData(), watch: newWatcher(stream.Context()), heard: time.Now()}
-	if err := l.host(stream.Context(), u.take, u.jobEnds); err != nil {
+	if err := l.hostClient(stream.Context(), u.take, u.jobEnds); err != nil {
 		return err
 	}
 	return stream.SendAndClose(&pb.UploadFileResponse{})

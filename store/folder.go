@@ -105,10 +105,7 @@ func (f *Folder) Create(ctx context.Context, name string, content io.Reader) err
 }
 
 func (f *Folder) create(ctx context.Context, name string, content io.Reader) error {
-	if err := f.room(name); err != nil {
-		return err
-	}
-	file, err := f.write(ctx, &roomy{Reader: content, in: f, name: name})
+	file, err := f.write(ctx, f.guard(name, content))
 	if err != nil {
 		return err
 	}

@@ -3,47 +3,78 @@ package store
 import (
 	"fmt"
 	"io"
+	"math"
 	"strings"
 	"syscall"
 )
 
-// The log needs room to say that jobs are cancelled and removed, which is what makes room. So
-// everything else leaves it some: reserve bytes, or this part of a small file system.
+// Cancelling and removing jobs frees space, but needs space in the log first. So all other
+// objects leave a reserve: reserve bytes, or 1/reservePart of a small file system.
 const (
 	reserve     = 64 << 20
 	reservePart = 50
-	// lookAfter is after how many bytes it is looked again whether there is room.
+	// A writer checks the free space again after lookAfter bytes, or after 1/lookPart of the
+	// spare space if that is less: other writers use the same space meanwhile.
 	lookAfter = 4 << 20
-	logPrefix = "log/"
+	lookPart  = 1024
+
+	logPrefix      = "log/"
+	snapshotPrefix = logPrefix + "snapshot-"
 )
 
-// room is nil while there is room for an object of a name.
-func (f *Folder) room(name string) error {
-	if strings.HasPrefix(name, logPrefix) {
-		return nil
+// Spare returns how many bytes a store can take before only the log's reserve is left. It is
+// negative when the reserve is in use. A store without a Spare method has no limit.
+func Spare(s Store) int64 {
+	if limited, ok := s.(interface{ Spare() int64 }); ok {
+		return limited.Spare()
 	}
-	if left, all := free(f.root.Name()); left >= min(reserve, all/reservePart) {
-		return nil
-	}
-	return fmt.Errorf("the rest is for the log: %w", syscall.ENOSPC)
+	return math.MaxInt64
 }
 
-// roomy reads what becomes an object, as long as there is room for that.
-type roomy struct {
+// Spare returns the free bytes above the log's reserve.
+func (f *Folder) Spare() int64 { return f.freeAbove(reserve) }
+
+// freeAbove returns the free bytes above a floor, or above the reserve if that is lower.
+func (f *Folder) freeAbove(floor int64) int64 {
+	left, all := free(f.root.Name())
+	if all == 0 { // the file system doesn't report its size
+		return math.MaxInt64
+	}
+	return left - min(floor, reserve, all/reservePart)
+}
+
+// guard returns a reader of an object's content that fails before the object takes the
+// reserve. Entries of the log may take all of it.
+func (f *Folder) guard(name string, content io.Reader) io.Reader {
+	snapshot := strings.HasPrefix(name, snapshotPrefix)
+	if strings.HasPrefix(name, logPrefix) && !snapshot {
+		return content
+	}
+	return &guarded{Reader: content, folder: f, snapshot: snapshot}
+}
+
+type guarded struct {
 	io.Reader
-	in   *Folder
-	name string
-	read int // since it was last looked
+	folder   *Folder
+	snapshot bool
+	read     int64 // bytes so far
+	checkAt  int64 // the value of read at which the free space is checked next
 }
 
-// Read reads.
-func (r *roomy) Read(p []byte) (int, error) {
-	n, err := r.Reader.Read(p)
-	if r.read += n; r.read >= lookAfter {
-		r.read = 0
-		if full := r.in.room(r.name); full != nil {
-			return n, full
-		}
+// Read fails with ENOSPC if there is no room for the bytes that it has read.
+func (g *guarded) Read(p []byte) (int, error) {
+	n, err := g.Reader.Read(p)
+	if g.read += int64(n); g.read < g.checkAt {
+		return n, err
 	}
+	floor := int64(reserve)
+	if g.snapshot { // it frees space, so it may take half of what is left
+		floor = g.read
+	}
+	spare := g.folder.freeAbove(floor) - int64(n)
+	if spare < 0 {
+		return 0, fmt.Errorf("the rest is for the log: %w", syscall.ENOSPC)
+	}
+	g.checkAt = g.read + min(lookAfter, spare/lookPart)
 	return n, err
 }

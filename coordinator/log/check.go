@@ -72,7 +72,7 @@ func (a *audit) run(ctx context.Context) error {
 		}
 		if strings.HasPrefix(object.Name, consensus.SnapshotPrefix) {
 			snapshots = append(snapshots, object.Name)
-		} else {
+		} else if object.Name != securedMark {
 			entries = append(entries, object.Name)
 		}
 	}

@@ -89,6 +89,7 @@ const MaxFact = consensus.MaxFact
 type Options struct {
 	Writer        string // its name, as others are told; at most 255 bytes
 	SnapshotBytes int    // what the facts since a snapshot must exceed to be worth another; 0 is 1 MiB
+	Secured       bool   // mark the log before writing to it; see [Secured]
 	Logger        *slog.Logger
 }
 
@@ -127,7 +128,7 @@ func open(s store.Store, o Options, rename bool) *Log {
 	rand.Read(c.Fresh[:])
 	l := &Log{
 		machine: consensus.New(c),
-		objects: objects{s, o.Logger},
+		objects: objects{store: s, logger: o.Logger, needsMark: o.Secured},
 		born:    time.Now(),
 		answers: make(chan consensus.Answer, 4),
 		ready:   make(chan struct{}, 1),

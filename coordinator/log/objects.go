@@ -20,16 +20,22 @@ const (
 	entryPatience    = 30 * time.Second // for a request about entries
 	snapshotPatience = 10 * time.Minute // for a snapshot, or all that it makes needless
 	requestsAtOnce   = 16
+	// lowSpace is the free space above the reserve, in bytes, below which the log is kept
+	// short. It is the size of the largest submission.
+	lowSpace = 64 << 20
 )
 
 // objects does in a store what is ordered.
 type objects struct {
 	store  store.Store
 	logger *slog.Logger
+	// needsMark means that securedMark must be created before the next entry. Only create
+	// uses it, and entries are created one at a time.
+	needsMark bool
 }
 
 // do carries out an order and returns its answer, or nil if it has none.
-func (s objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
+func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 	patience := entryPatience
 	switch o.(type) {
 	case consensus.Load, consensus.Save, consensus.Sweep:
@@ -39,7 +45,7 @@ func (s objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 	defer cancel()
 	switch o := o.(type) {
 	case consensus.Create:
-		return consensus.Created{Err: s.store.Create(ctx, o.Number.Object(), bytes.NewReader(o.Data))}
+		return s.create(ctx, o)
 	case consensus.Fetch:
 		entries, err := s.fetch(ctx, o)
 		return consensus.Fetched{Entries: entries, Err: err}
@@ -58,13 +64,22 @@ func (s objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 	panic(fmt.Sprintf("log: an order that nobody knows: %T", o))
 }
 
-func (s objects) warn(ctx context.Context, what string, err error) {
+// create writes an entry.
+func (s *objects) create(ctx context.Context, o consensus.Create) consensus.Created {
+	err := s.mark(ctx)
+	if err == nil {
+		err = s.store.Create(ctx, o.Number.Object(), bytes.NewReader(o.Data))
+	}
+	return consensus.Created{Err: err, LowSpace: store.Spare(s.store) < lowSpace}
+}
+
+func (s *objects) warn(ctx context.Context, what string, err error) {
 	if err != nil && s.logger != nil && !errors.Is(err, context.Canceled) {
 		s.logger.WarnContext(ctx, what, "error", err)
 	}
 }
 
-func (s objects) read(ctx context.Context, name string, length int64) ([]byte, error) {
+func (s *objects) read(ctx context.Context, name string, length int64) ([]byte, error) {
 	r, err := s.store.Read(ctx, name, 0, length)
 	if err != nil {
 		return nil, err
@@ -78,7 +93,7 @@ func (s objects) read(ctx context.Context, name string, length int64) ([]byte, e
 }
 
 // fetch reads entries, and returns those before the first that is missing.
-func (s objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error) {
+func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error) {
 	names := make([]string, o.Count)
 	for i := range names {
 		names[i] = (o.From + consensus.Number(i)).Object()
@@ -96,7 +111,7 @@ func (s objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error)
 
 // readAll reads entries, all at once. One that is too long loses its end, and
 // is found to be torn.
-func (s objects) readAll(ctx context.Context, names []string) ([][]byte, []error) {
+func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []error) {
 	entries, errs := make([][]byte, len(names)), make([]error, len(names))
 	var group sync.WaitGroup
 	for i, name := range names[1:] {
@@ -108,7 +123,7 @@ func (s objects) readAll(ctx context.Context, names []string) ([][]byte, []error
 }
 
 // look lists entries before snapshots: what is deleted has a snapshot by then.
-func (s objects) look(ctx context.Context, o consensus.Look) (next consensus.Number, snapshots []consensus.Ref, err error) {
+func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Number, snapshots []consensus.Ref, err error) {
 	for object, err := range s.store.List(ctx, consensus.Prefix, o.After.Object()) {
 		if err != nil {
 			return 0, nil, err
@@ -138,7 +153,7 @@ func (s objects) look(ctx context.Context, o consensus.Look) (next consensus.Num
 }
 
 // save writes a snapshot. One that exists is the same: its name has a checksum.
-func (s objects) save(ctx context.Context, snapshot *consensus.Snapshot) error {
+func (s *objects) save(ctx context.Context, snapshot *consensus.Snapshot) error {
 	err := s.store.Create(ctx, snapshot.Ref().Object(), snapshot.Content())
 	if errors.Is(err, store.ErrExists) {
 		return nil
@@ -148,7 +163,7 @@ func (s objects) save(ctx context.Context, snapshot *consensus.Snapshot) error {
 }
 
 // sweep deletes what is needless. What fails is left to the next time.
-func (s objects) sweep(ctx context.Context, o consensus.Sweep) error {
+func (s *objects) sweep(ctx context.Context, o consensus.Sweep) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(requestsAtOnce)
 	for object, err := range s.store.List(ctx, consensus.Prefix, "") {

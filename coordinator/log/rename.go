@@ -14,7 +14,7 @@ import (
 // leases that were granted after the backup was made, and under the old name
 // new ones could be taken for them. No coordinator may use the store meanwhile.
 func Rename(ctx context.Context, s store.Store) (Name, error) {
-	next, snapshots, err := objects{store: s}.look(ctx, consensus.Look{})
+	next, snapshots, err := (&objects{store: s}).look(ctx, consensus.Look{})
 	if err == nil && next == 0 && len(snapshots) == 0 {
 		err = errors.New("there is none in this store")
 	}

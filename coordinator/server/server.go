@@ -132,6 +132,9 @@ func (s *Server) open() error {
 	if s.watched, err = telemetry.Listen(s.config.Watch, s.keeper, s.config.Logger); err != nil {
 		return err
 	}
+	if err := s.checkAdvertised(peers); err != nil {
+		return err
+	}
 	if s.listener, err = net.Listen("tcp", s.config.Listen); err != nil {
 		return fmt.Errorf("listen for clients and workers: %w", err)
 	}
@@ -146,12 +149,13 @@ func (s *Server) open() error {
 	}
 	c := s.config.Coordinator
 	c.Store, c.StoreURL, c.Lasting, c.Address, c.Peers = timed{s.store, s.logTimes}, s.config.Store, true, s.addr, peers
+	c.Secured = s.config.TLS.Set()
 	c.Leads = func(term uint64) { s.gossip.Lead(term) }
 	c.Leave = func() { s.drained() }
 	if s.boss, err = coordinator.New(c); err != nil {
 		return err
 	}
-	s.grpc = grpc.NewServer(slices.Concat(s.boss.ServerOptions(), countCalls(s.calls), secured)...)
+	s.grpc = grpc.NewServer(slices.Concat(s.boss.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
 	pb.RegisterIdentityServiceServer(s.boss.Register(s.grpc), &identityService{signer: signer, caFile: s.config.TLS.CA, gossipKeyFile: s.config.GossipKeyFile})
 	return s.join(addresses)
 }
@@ -274,32 +278,14 @@ func (s *Server) openStore() (err error) {
 		return err
 	}
 	s.store = opened
+	if err := s.checkSecured(ctx); err != nil {
+		return err
+	}
 	if err = store.Check(ctx, s.store); err != nil && !errors.Is(err, store.ErrUnfit) {
 		s.config.Logger.Warn("the store could not be tested", "error", err) // which may pass
 		return nil
 	}
-	return cmp.Or(err, s.checkSecured(ctx))
-}
-
-// securedMark is an object in a store whose jobs are those of people with certificates.
-const securedMark = "secured/by-certificates"
-
-// checkSecured refuses to open such a store to everybody, which a forgotten flag would do.
-func (s *Server) checkSecured(ctx context.Context) error {
-	if s.config.TLS.Set() {
-		if err := s.store.Create(ctx, securedMark, strings.NewReader("")); !errors.Is(err, store.ErrExists) {
-			return err
-		}
-		return nil
-	}
-	for _, err := range s.store.List(ctx, securedMark, "") {
-		if err == nil && !s.config.Insecure {
-			err = fmt.Errorf("the jobs in %s are those of a fleet with certificates, and everybody could read them here: "+
-				"give --tls-cert, --tls-key and --tls-ca, or say that it is meant with --insecure", s.config.Store)
-		}
-		return err
-	}
-	return nil
+	return err
 }
 
 // ownFolder makes the place where a coordinator keeps what must last when nobody

@@ -56,3 +56,6 @@ func (t timed) Create(ctx context.Context, name string, content io.Reader) error
 	defer func() { t.took.Observe(time.Since(began).Seconds()) }()
 	return t.Store.Create(ctx, name, content)
 }
+
+// Spare passes on the store's free space.
+func (t timed) Spare() int64 { return store.Spare(t.Store) }

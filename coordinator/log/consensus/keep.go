@@ -13,6 +13,16 @@ const (
 	snapshotPause = time.Minute
 )
 
+// On a store that is nearly full, snapshots are more frequent. Only a snapshot frees the space
+// of removed jobs, and of the entry that every call writes.
+const (
+	blockBytes     = 4 << 10         // disk space of the smallest entry
+	reclaimEntries = 16              // entries that are worth a snapshot
+	reclaimPause   = 2 * time.Second // between snapshots of a small state
+	reclaimRate    = 4 << 20         // bytes of state that add a second to that pause
+	keptSnapshots  = 2               // a removed job takes space until so many were written
+)
+
 // keeping is what a machine knows of snapshots and of what they make needless.
 type keeping struct {
 	last    Ref // the newest one that is known to exist
@@ -24,6 +34,15 @@ type keeping struct {
 	entries int  // since the last one
 	covered struct{ grown, entries int }
 	create  time.Duration // what an entry takes, smoothed
+
+	lowSpace bool // the store was nearly full at the last entry
+	tried    Time // when the last snapshot was written, or failed
+	repeats  int  // snapshots since the last fact
+}
+
+// reclaimAt returns when a snapshot is due to free space, and false if none is needed.
+func (k *keeping) reclaimAt() (Time, bool) {
+	return k.tried + reclaimPause + Time(k.size/reclaimRate)*time.Second, k.lowSpace && k.repeats < keptSnapshots
 }
 
 func (k *keeping) count(bytes int) {
@@ -34,11 +53,21 @@ func (k *keeping) count(bytes int) {
 func (k *keeping) time(d time.Duration) { k.create += (d - k.create) / 8 }
 
 // WantsSnapshot says whether it is time to call Snapshot: the entries since the
-// last one have outgrown it, or would take long to read.
+// last one have outgrown it, would take long to read, or take space that is needed.
 func (m *Machine) WantsSnapshot() bool {
 	k := &m.keeping
-	return m.phase == leading && !k.busy && m.now >= k.after &&
-		(k.grown >= max(m.config.SnapshotBytes, k.size) || time.Duration(k.entries)*k.create >= worthSnapshot)
+	at, reclaims := k.reclaimAt()
+	switch {
+	case m.phase != leading || k.busy:
+		return false
+	case reclaims && m.now >= at:
+		return true
+	case m.now < k.after:
+		return false
+	case k.lowSpace && k.entries >= max(reclaimEntries, k.size/blockBytes):
+		return true
+	}
+	return k.grown >= max(m.config.SnapshotBytes, k.size) || time.Duration(k.entries)*k.create >= worthSnapshot
 }
 
 // save writes what all entries so far came to.
@@ -58,9 +87,9 @@ func (m *Machine) saved(a Saved) {
 	if a.Snapshot != k.saving {
 		return // of an earlier term
 	}
-	k.busy, k.saving = false, Ref{}
+	k.busy, k.saving, k.tried, k.after = false, Ref{}, m.now, 0
 	if a.Err != nil {
-		k.after = m.now + snapshotPause
+		k.after, k.repeats = m.now+snapshotPause, 0
 		return
 	}
 	k.grown -= k.covered.grown

@@ -34,6 +34,7 @@ func (m *Machine) Append(facts ...[]byte) {
 	if m.phase != leading || len(facts) == 0 {
 		return
 	}
+	m.keeping.repeats = 0
 	together := 0
 	for _, f := range facts {
 		together += room(f)
@@ -68,6 +69,7 @@ func (m *Machine) Snapshot(state []byte) {
 	d := m.draft(0)
 	d.state, d.sealed = state, true
 	m.keeping.busy = true
+	m.keeping.repeats++
 }
 
 // draft is an entry that isn't under way yet, and has room.
@@ -127,6 +129,7 @@ func (m *Machine) finish(d *draft) {
 }
 
 func (m *Machine) created(a Created) {
+	m.keeping.lowSpace = a.LowSpace
 	if a.Err == nil {
 		m.made()
 		return

@@ -201,5 +201,8 @@ func (m *Machine) Due() (Time, bool) {
 	if m.wanting && !m.stalled {
 		due = min(due, m.since+StallsAfter)
 	}
+	if at, ok := m.keeping.reclaimAt(); ok && at > m.now {
+		due = min(due, at)
+	}
 	return due, due != math.MaxInt64
 }

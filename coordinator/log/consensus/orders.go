@@ -37,7 +37,10 @@ type Answer any
 type (
 	// Created says without an error that the entry was made by this very
 	// order. With one it may have been, also with "it exists".
-	Created struct{ Err error }
+	Created struct {
+		Err      error
+		LowSpace bool // the store is nearly full
+	}
 	// Fetched has the entries in a row that are there: fewer than were asked
 	// for if one is missing.
 	Fetched struct {

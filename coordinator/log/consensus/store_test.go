@@ -17,7 +17,7 @@ func (w *world) obey(p *proc, o Order) {
 	switch o := o.(type) {
 	case Create:
 		w.say("p%d creates %d", p.id, o.Number)
-		w.create(o, func(err error) { answer(Created{err}) })
+		w.create(o, func(err error) { answer(Created{Err: err}) })
 	case Fetch:
 		w.fetch(o, func(a Fetched) { answer(a) })
 	case Look:

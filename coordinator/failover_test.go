@@ -1,0 +1,159 @@
+package coordinator
+
+import (
+	"context"
+	"io"
+	"net"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/store"
+)
+
+func peerAt(address string, term uint64, opinion fleet.Opinion) fleet.Member {
+	return fleet.Member{Name: address, Incarnation: 1, Role: fleet.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
+}
+
+// Waiting clients move to the new leader, even if they know only the old one's address.
+func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
+	files := filesOf(t, "content")
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		own := &gated{Store: s}
+		first := newWorld(t, net, lasting(own, one))
+		defer first.close()
+		client, err := api.Dial(one, net.options()...)
+		first.must(err)
+		defer client.Close()
+		job, err := client.Submit(first.ctx, spec(), "")
+		first.must(err)
+		second := newWorld(t, net, lasting(s, two))
+		defer second.close()
+		var waiting sync.WaitGroup
+		defer waiting.Wait()
+		wait := func(what string, do func() error) {
+			waiting.Go(func() {
+				if err := do(); err != nil {
+					t.Errorf("%s: %v", what, err)
+				}
+			})
+		}
+		wait("watch", func() (err error) {
+			for _, err = range client.Watch(first.ctx, job.GetId()) {
+			}
+			return err
+		})
+		wait("logs", func() (err error) {
+			for _, err = range client.Logs(first.ctx, job.GetId(), true) {
+			}
+			return err
+		})
+		wait("result", func() error {
+			r, err := client.Result(first.ctx, job.GetId())
+			if err == nil {
+				_, err = io.ReadAll(r)
+			}
+			return err
+		})
+		uploading, err := client.Submit(first.ctx, spec(), "", api.With(files))
+		first.must(err)
+		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
+		first.must(err)
+		first.must(upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
+		pass(time.Second)
+
+		own.closed.Store(true)
+		_, err = first.client.List(first.ctx, 0)
+		first.refused("a call", err, api.Unavailable)
+		first.refused("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
+		pass(5 * time.Second)
+		first.c.Observe(peerAt(two, 2, fleet.Alive))
+		f := second.attach("w1", 1)
+		f.credit(2)
+		f.plan(planOf(1))
+		f.done(f.grant(), "a")
+	})
+}
+
+func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := store.NewMemory()
+		first := newWorld(t, &network{}, lasting(s, one))
+		defer first.close()
+		first.submit("")
+		second := newWorld(t, &network{}, lasting(s, two)) // it can't reach the first
+		defer second.close()
+		pass(5 * time.Second)
+		first.c.Observe(peerAt(two, 2, fleet.Alive))
+		synctest.Wait()
+		if first.c.standing.Load().leader != nil {
+			t.Error("the first coordinator still leads")
+		}
+	})
+}
+
+// runAlone runs a coordinator without a server until the test ends. The channel gets Run's result.
+func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
+	t.Helper()
+	c, err := New(config)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ended := make(chan error, 1)
+	go func() { ended <- c.Run(t.Context()) }()
+	return c, ended
+}
+
+// Containers on two hosts have the same address, and each reaches only itself there.
+func TestOneAddressOnTwoHosts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := store.NewMemory()
+		first, ended := runAlone(t, lasting(s, one))
+		pass(time.Second)
+		second := newWorld(t, &network{}, lasting(s, one))
+		defer second.close()
+		second.submit("")
+		first.post(func() { first.owner.log.Wake() }) // it writes, as for any call
+		select {
+		case err := <-ended:
+			if err == nil || !strings.Contains(err.Error(), "--advertise") {
+				t.Errorf("the first coordinator ended with %v", err)
+			}
+		case <-time.After(time.Minute):
+			t.Error("both coordinators keep running")
+		}
+		second.submit("")
+	})
+}
+
+// Neither a slow connection nor wrong gossip deposes a leader that answers.
+func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, peers := store.NewMemory(), &network{}
+		first := newWorld(t, peers, lasting(s, one))
+		defer first.close()
+		first.submit("")
+		config := lasting(s, two)
+		config.Peers = []grpc.DialOption{grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
+			select {
+			case <-time.After(3 * time.Second):
+			case <-ctx.Done():
+			}
+			return peers.dial(ctx, address)
+		})}
+		second, _ := runAlone(t, config)
+		for range 10 {
+			pass(time.Second)
+			second.Observe(peerAt(one, 1, fleet.Dead))
+		}
+		first.submit("")
+	})
+}

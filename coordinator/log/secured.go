@@ -1,0 +1,45 @@
+package log
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/store"
+)
+
+const (
+	// securedMark is an empty object that marks the log of a fleet with certificates. It lies
+	// among the entries, so every backup has it and a full store has room for it. It is not a
+	// fact, because a coordinator must know it before it listens, even if the log is damaged.
+	securedMark = consensus.Prefix + "secured"
+	// oldSecuredMark is where earlier versions put the mark.
+	oldSecuredMark = "secured/by-certificates"
+)
+
+// Secured reports whether a coordinator with certificates has written to the log in a store.
+func Secured(ctx context.Context, s store.Store) (bool, error) {
+	for _, mark := range []string{securedMark, oldSecuredMark} {
+		for _, err := range s.List(ctx, mark, "") {
+			if err != nil {
+				return false, fmt.Errorf("check whether the store needs certificates: %w", err)
+			}
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// mark creates securedMark if that is still to be done.
+func (s *objects) mark(ctx context.Context) error {
+	if !s.needsMark {
+		return nil
+	}
+	if err := s.store.Create(ctx, securedMark, strings.NewReader("")); err != nil && !errors.Is(err, store.ErrExists) {
+		return err
+	}
+	s.needsMark = false
+	return nil
+}

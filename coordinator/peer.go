@@ -1,0 +1,117 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"time"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/keepalive"
+)
+
+const (
+	// firstAnswer is how long another coordinator may take to answer on a new connection. It
+	// includes the name lookup and the TLS handshake. A refused connection fails at once.
+	firstAnswer = 5 * time.Second
+	// askEvery is the pause before a leader is asked again.
+	askEvery = 50 * time.Millisecond
+)
+
+// dialPeer makes a connection to another coordinator.
+func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
+	return grpc.NewClient(address, append([]grpc.DialOption{
+		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}), // it may be frozen
+	}, options...)...)
+}
+
+// CheckAddressFree returns an error if a coordinator answers at an address.
+func CheckAddressFree(ctx context.Context, address string, options []grpc.DialOption) error {
+	conn, err := dialPeer(address, options)
+	if err != nil {
+		return fmt.Errorf("--advertise %s: %w", address, err)
+	}
+	defer conn.Close()
+	if answers(ctx, conn, firstAnswer) {
+		return errAddressTaken(address)
+	}
+	return nil
+}
+
+func errAddressTaken(address string) error {
+	return fmt.Errorf("another running coordinator has the address %s: give each coordinator its own with --advertise", address)
+}
+
+// answers reports whether a coordinator, leader or standby, answers in time.
+func answers(ctx context.Context, conn *grpc.ClientConn, within time.Duration) bool {
+	ctx, cancel := context.WithTimeout(ctx, within)
+	defer cancel()
+	_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{Service: leadership})
+	return err == nil
+}
+
+// outlives watches the leader of a standby. It returns true when the leader is lost, and false
+// when the context ends.
+func (c *Coordinator) outlives(ctx context.Context, s standby) bool {
+	conn, err := dialPeer(s.leader, c.config.Peers)
+	if err != nil {
+		c.config.Logger.Error("the leader's address is invalid", "leader", s.leader, "error", err)
+		return true
+	}
+	defer conn.Close()
+	wait := max(firstAnswer, s.patience)
+	if _, _, err := net.SplitHostPort(s.leader); err != nil { // millrace run, or a restored backup
+		wait = s.patience
+	}
+	pause := time.NewTicker(askEvery)
+	defer pause.Stop()
+	for heard := time.Now(); ; {
+		switch said, frozen := followLeader(ctx, conn, wait, s.doubt); {
+		case frozen, !said && time.Since(heard) >= s.patience:
+			return ctx.Err() == nil
+		case said:
+			heard, wait = time.Now(), s.patience
+		}
+		select {
+		case <-pause.C:
+		case <-s.doubt:
+			return true
+		case <-ctx.Done():
+			return false
+		}
+	}
+}
+
+// followLeader waits for a coordinator to say that it leads, and returns when that has ended.
+// Frozen means that gossip called the leader dead, and the leader then failed to answer.
+func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, doubt <-chan struct{}) (said, frozen bool) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	silence := time.AfterFunc(wait, cancel)
+	stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{Service: leadership})
+	if err == nil {
+		answer, _ := stream.Recv() // nil after an error
+		said = answer.GetStatus() == healthpb.HealthCheckResponse_SERVING
+	}
+	silence.Stop()
+	if !said {
+		return false, false
+	}
+	go func() {
+		defer cancel()
+		_, _ = stream.Recv() // only a change is sent
+	}()
+	for {
+		select {
+		case <-ctx.Done():
+			return true, false
+		case <-doubt:
+			if !answers(ctx, conn, patience) {
+				return true, true
+			}
+		}
+	}
+}

@@ -1,0 +1,40 @@
+package server
+
+import (
+	"context"
+	"fmt"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/fleet"
+)
+
+// checkSecured refuses to serve the store of a fleet with certificates without TLS.
+// Otherwise a forgotten flag would show all jobs to everyone.
+func (s *Server) checkSecured(ctx context.Context) error {
+	if s.config.TLS.Set() || s.config.Insecure {
+		return nil
+	}
+	secured, err := log.Secured(ctx, s.store)
+	if secured {
+		return fmt.Errorf("the jobs in %s belong to a fleet with certificates, and everyone could read them here: "+
+			"give --tls-cert, --tls-key and --tls-ca, or allow it with --insecure", s.config.Store)
+	}
+	return err
+}
+
+// checkAdvertised refuses to advertise the address of another coordinator. It runs before
+// this process listens, so any answer comes from another process.
+func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
+	if s.config.Advertise == "" {
+		return nil // it advertises the port that it binds
+	}
+	ctx := context.Background()
+	addresses, err := fleet.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen, nil)
+	if err != nil {
+		return nil // reported later, when the port is known
+	}
+	return coordinator.CheckAddressFree(ctx, addresses[0], peers)
+}

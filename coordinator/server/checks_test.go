@@ -1,0 +1,77 @@
+package server
+
+import (
+	"context"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"google.golang.org/grpc/credentials/insecure"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/store"
+)
+
+// fullStore has room only for the log.
+type fullStore struct{ store.Store }
+
+func (f fullStore) Create(ctx context.Context, name string, content io.Reader) error {
+	if !strings.HasPrefix(name, "log/") {
+		return syscall.ENOSPC
+	}
+	return f.Store.Create(ctx, name, content)
+}
+
+func openFull(_ context.Context, folder string) (store.Store, error) {
+	opened, err := store.OpenFolder(folder)
+	return fullStore{opened}, err
+}
+
+func TestASecuredStoreStaysSecured(t *testing.T) {
+	original, backup, old := t.TempDir(), t.TempDir(), t.TempDir()
+	must := func(err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	s, dir := secured(t, func(c *Config) { c.Store, c.OpenStore = original, openFull })
+	_, err := api.NewClient(people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(within(t), 0)
+	must(err)
+	if report, err := coordinator.Check(within(t), s.store); err != nil || len(report.Findings) > 0 {
+		t.Errorf("the check finds %v, %v", report.Findings, err)
+	}
+	must(os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))
+	must(os.Mkdir(filepath.Join(old, "secured"), 0o700))
+	must(os.WriteFile(filepath.Join(old, "secured", "by-certificates"), nil, 0o600))
+	c := loopback()
+	for what, folder := range map[string]string{"the store": original, "a backup": backup, "an earlier version's store": old} {
+		c.Store, c.OpenStore = folder, openFull
+		if _, err := New(c); err == nil || !strings.Contains(err.Error(), "--insecure") {
+			t.Errorf("%s without TLS: %v", what, err)
+		}
+	}
+	c.Store, c.Insecure = backup, true
+	start(t, c)
+}
+
+func TestTwoCoordinatorsWithOneAddress(t *testing.T) {
+	c := loopback()
+	c.Store = t.TempDir()
+	first, stop := start(t, c)
+	if _, err := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials())).List(within(t), 0); err != nil {
+		t.Fatal(err)
+	}
+	c.Advertise = first.Addr()
+	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "--advertise") {
+		t.Fatalf("the second coordinator: %v", err)
+	}
+	stop()
+	c.Advertise = "127.0.0.1:1" // no coordinator answers there, as after a crash
+	start(t, c)
+}

@@ -1,0 +1,71 @@
+package server
+
+import (
+	"context"
+	"math"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
+
+	"github.com/millrace/millrace/connlimit"
+	"github.com/millrace/millrace/coordinator/admission"
+	"github.com/millrace/millrace/identity"
+)
+
+const (
+	// maxHandshakes bounds the connections whose peer is not known yet.
+	maxHandshakes = 2_048
+	// workerConnections is how many connections are allowed for each worker: one for its
+	// session, one for the store, and one that replaces either.
+	workerConnections = 3
+	// connectionBytes is how much of --max-memory allows a name one more connection.
+	connectionBytes = 1 << 20
+)
+
+// limitConnections limits the listener, and returns the options that the gRPC server needs for
+// that. Handshakes get an eighth of the process's files and known peers get half. The rest is
+// for the store, gossip and metrics.
+func (s *Server) limitConnections() []grpc.ServerOption {
+	files := connlimit.MaxFiles()
+	limited := connlimit.Listen(s.listener, min(files/8, maxHandshakes), files/2, s.config.Logger)
+	s.listener = limited
+	memory, workers := s.boss.Limits()
+	return []grpc.ServerOption{grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections})}
+}
+
+// connections reports to the listener when gRPC has finished a handshake or closed a connection.
+type connections struct {
+	listener *connlimit.Listener
+	perName  int
+	perFleet int
+}
+
+// HandleConn counts a connection for its caller.
+func (c connections) HandleConn(ctx context.Context, event stats.ConnStats) {
+	from, _ := peer.FromContext(ctx)
+	switch event.(type) {
+	case *stats.ConnBegin:
+		c.listener.Admit(from.Addr, admission.Caller(ctx), c.limit(ctx))
+	case *stats.ConnEnd:
+		c.listener.Closed(from.Addr)
+	}
+}
+
+// limit returns how many connections a caller may have. All workers of a fleet may share one
+// host without TLS, or one certificate that is not bound to a worker's name.
+func (c connections) limit(ctx context.Context) int {
+	if identity.Require(ctx, identity.Worker) == nil && identity.RequireName(ctx, "") == nil {
+		return c.perName + c.perFleet
+	}
+	return c.perName
+}
+
+// TagConn does nothing.
+func (connections) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context { return ctx }
+
+// TagRPC does nothing.
+func (connections) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+
+// HandleRPC does nothing.
+func (connections) HandleRPC(context.Context, stats.RPCStats) {}

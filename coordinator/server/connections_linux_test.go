@@ -1,0 +1,82 @@
+package server
+
+import (
+	"log/slog"
+	"net"
+	"syscall"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/identity"
+)
+
+func TestIdleConnectionsLockNoClientOut(t *testing.T) {
+	var files syscall.Rlimit
+	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
+		t.Fatal(err)
+	}
+	if err := syscall.Setrlimit(syscall.RLIMIT_NOFILE, &syscall.Rlimit{Cur: 512, Max: files.Max}); err != nil {
+		t.Fatal(err)
+	}
+	defer syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)
+	log := logged{"too many open handshakes", make(chan string, 100)}
+	s, dir := secured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	ann := people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]
+	for range 300 { // both ends are in this process: 600 files without a limit
+		idle, err := net.Dial("tcp", s.Addr())
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer idle.Close()
+	}
+	if _, err := api.NewClient(ann).List(within(t), 0); err != nil {
+		t.Error(err)
+	}
+	if len(log.lines) != 1 {
+		t.Errorf("%d warnings, want 1", len(log.lines))
+	}
+}
+
+func TestOneCertificateHasLimitedConnections(t *testing.T) {
+	const most = 64
+	s, dir := secured(t, func(c *Config) { c.Coordinator.MaxMemory = most * connectionBytes })
+	files, err := identity.Issue(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	keeper, err := identity.Open(files)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx := within(t)
+	connect := func() *grpc.ClientConn { return dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator)) }
+	works := func(conn *grpc.ClientConn) bool {
+		_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
+		if err != nil {
+			conn.Close() // or it would connect again
+		}
+		return err == nil
+	}
+	var last *grpc.ClientConn
+	for i := range most {
+		if last = connect(); !works(last) {
+			t.Fatalf("connection %d fails", i)
+		}
+	}
+	if works(connect()) {
+		t.Error("a connection over the limit works")
+	}
+	if !works(people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]) {
+		t.Error("another client is locked out")
+	}
+	last.Close()
+	for !works(connect()) {
+		if ctx.Err() != nil {
+			t.Fatal("a closed connection still counts")
+		}
+	}
+}

@@ -1,0 +1,79 @@
+package coordinator
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
+)
+
+// smallDisk is a store with the limits of a folder on a small disk.
+type smallDisk struct{ store.Store }
+
+const diskBytes, diskReserve, diskBlock = 4 << 20, 1 << 20, 4 << 10
+
+func (d smallDisk) Spare() int64 {
+	spare := int64(diskBytes - diskReserve)
+	for object := range d.List(context.Background(), "", "") {
+		spare -= object.Size + diskBlock
+	}
+	return spare
+}
+
+func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) error {
+	data, err := io.ReadAll(content)
+	if err != nil {
+		return err
+	}
+	needs := int64(len(data))
+	if strings.Contains(name, "snapshot") {
+		needs += min(needs, diskReserve)
+	}
+	if needs > d.Spare()+diskReserve {
+		return syscall.ENOSPC
+	}
+	return d.Store.Create(ctx, name, bytes.NewReader(data))
+}
+
+func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
+	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
+		large := spec(func(s *pb.JobSpec) { s.Source = &pb.Source{Records: []string{strings.Repeat("x", 200<<10)}} })
+		var err error
+		for i := 0; err == nil; i++ {
+			_, err = w.client.Submit(w.ctx, large, fmt.Sprint(i))
+		}
+		w.refused("a submission", err, api.Full)
+		_, err = w.client.Submit(w.ctx, large, "0") // the job exists
+		w.must(err)
+		jobs, err := w.client.List(w.ctx, 0)
+		w.must(err)
+		for _, job := range jobs {
+			_, err = w.client.Cancel(w.ctx, job.GetId(), "")
+			w.must(err)
+			w.must(w.client.Remove(w.ctx, job.GetId()))
+		}
+		pass(10 * time.Second)
+		_, err = w.client.Submit(w.ctx, large, "")
+		w.must(err)
+	})
+}
+
+// Every call writes an entry, which takes a block of the disk.
+func TestCallsDoNotUseUpTheReserve(t *testing.T) {
+	inWorld(t, lasting(smallDisk{store.NewMemory()}, one), func(w *world) {
+		w.must(w.store.Create(w.ctx, "other", bytes.NewReader(make([]byte, diskBytes-diskReserve))))
+		for range 2 * diskReserve / diskBlock {
+			_, err := w.client.List(w.ctx, 0)
+			w.must(err)
+			pass(time.Millisecond)
+		}
+	})
+}

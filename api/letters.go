@@ -34,10 +34,10 @@ func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 	return wire(err)
 }
 
-// RetryDeadLetters has those processed again that broke a stage of a job, which must be
-// done, and lives again until its result has them, too: Watch tells how that goes.
-func (c *Client) RetryDeadLetters(ctx context.Context, id string) (*pb.RetryDeadLettersResponse, error) {
-	answer, err := c.jobs.RetryDeadLetters(ctx, &pb.RetryDeadLettersRequest{Id: id})
+// Retry continues a job that failed, was cancelled or has set records aside. Finished
+// batches stay finished. It returns at once: Watch follows the job.
+func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, error) {
+	answer, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
 	return answer, wire(err)
 }
 

@@ -67,6 +67,8 @@ type Config struct {
 	Quotas map[string]int
 	// DefaultQuota is the quota of every user that Quotas does not name: none.
 	DefaultQuota int
+	// MaxBatchTime is the longest time for one attempt at a batch: no limit.
+	MaxBatchTime time.Duration
 
 	// KeepFor is how long an ended job, and its result, is kept when its client
 	// did not say: 1 h.
@@ -186,6 +188,7 @@ func (c Config) checkTimes() error {
 		within("Heartbeat (--heartbeat)", c.Heartbeat, minHeartbeat, c.Lease/3),
 		within("TargetLease (--target-lease)", c.TargetLease, 0, maxLease),
 		within("WorkerGone (--worker-gone)", c.WorkerGone, c.Lease, maxKeep),
+		within("MaxBatchTime (--max-batch-time)", c.MaxBatchTime, 0, maxKeep),
 		within("KeepFor (--keep-for)", c.KeepFor, time.Millisecond, maxKeep),
 		within("WaitForWorker (--wait-for-worker)", c.WaitForWorker, time.Millisecond, maxKeep),
 	)
@@ -233,7 +236,7 @@ func (c Config) ledger() ledger.Config {
 	l.Sizes.Target = c.TargetLease
 	l.Sizes.Least = min(l.Sizes.Least, c.TargetLease)
 	l.MaxJobs, l.KeepJobs, l.MaxHeld, l.WaitForWorker = c.MaxJobs, c.KeepJobs, c.MaxMemory/memoryShares, c.WaitForWorker
-	l.LoneWorker = c.LoneWorker
+	l.LoneWorker, l.MaxBatchTime = c.LoneWorker, c.MaxBatchTime
 	return l
 }
 

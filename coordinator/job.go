@@ -98,7 +98,7 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 		j.spec, j.contexts = wire.Spec(sj.Spec), make(map[int]*pb.JobContext)
 	}
 	j.learnUploads(sj)
-	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again)}
+	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(first)
 	}
@@ -167,11 +167,8 @@ func (l *leader) changed(id plan.JobID) {
 // its workers those that may keep something of it.
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.chores.do(e)
-	for worker, s := range l.sessions {
-		if s.known.forget(e.Job) {
-			out := l.to(worker, s.number)
-			out.EndedJobs = append(out.EndedJobs, uint64(e.Job))
-		}
+	for _, s := range l.sessions {
+		l.release(s, e.Job)
 	}
 	told, err := l.view(e.Job)
 	if err != nil {
@@ -191,6 +188,9 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	l.chores.do(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.owners.forget(e.Job)
+	for _, s := range l.sessions {
+		l.release(s, e.Job)
+	}
 	if j := l.jobs[e.Job]; j != nil {
 		j.hurry()
 		delete(l.jobs, e.Job)

@@ -170,6 +170,9 @@ func (l *leader) refusal(a ledger.Answer, key string) error {
 		return api.Errorf(api.Conflict, "job %s is done, and its files are being put in place: it can't be stopped any more", name)
 	case ledger.AnswerFull:
 		return api.Errorf(api.Full, "%d jobs may be there that have not ended, and nobody may have more than he leaves to others (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
+	case ledger.AnswerKept:
+		return api.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
+			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
 	case ledger.AnswerHeavy:
 		return api.Errorf(api.Full, "what jobs name may take %d MiB, and nobody may have more than he leaves to others (the coordinator's --max-memory): "+
 			"remove jobs that have ended (millrace rm), or name folders and patterns in place of files", l.c.config.MaxMemory/memoryShares>>20)

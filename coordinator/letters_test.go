@@ -129,7 +129,7 @@ func TestDeadLettersThatAreTriedAgain(t *testing.T) {
 		}
 		first := f.contexts[leases[0].GetContext()]
 		clear(f.contexts) // the job had ended
-		begun, err := w.client.RetryDeadLetters(w.ctx, told.GetId())
+		begun, err := w.client.Retry(w.ctx, told.GetId())
 		w.must(err)
 		if got := begun.GetJob(); got.GetState() != pb.JobState_JOB_STATE_RUNNING || begun.GetRecords() != 1 || got.GetStats().GetCounters().GetRecordsSkipped() != 1 {
 			t.Errorf("it begins as %v", begun)
@@ -138,7 +138,7 @@ func TestDeadLettersThatAreTriedAgain(t *testing.T) {
 		if c := f.contexts[again.GetContext()]; c.GetRetry() != 1 || c.GetDigest() == first.GetDigest() {
 			t.Errorf("its context is %v", c)
 		}
-		repeated, err := w.client.RetryDeadLetters(w.ctx, told.GetId()) // the answer may have been lost
+		repeated, err := w.client.Retry(w.ctx, told.GetId()) // the answer may have been lost
 		if w.must(err); repeated.GetRecords() != 1 {
 			t.Errorf("asked again it is %v", repeated)
 		}

@@ -103,7 +103,7 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 	case f.Range.Stage == 0:
 		return nil, nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
 	case f.Range.Stage > 1 || f.Kind == plan.KindMerge:
-		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read what stage %s had made, which went with the job's end: "+
+		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read what stage %s had made: "+
 			"such a batch can be replayed as long as the job runs, or is paused", r.name, r.job.Plan.Stages[max(f.Range.Stage-2, 0)].Name)
 	}
 	splits, size := make([]*pb.Split, len(f.Inputs)), plan.Position(0)

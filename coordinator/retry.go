@@ -12,18 +12,18 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 )
 
-// RetryDeadLetters has a job that is done go on with the records that broke a stage.
-func (s *jobService) RetryDeadLetters(ctx context.Context, r *pb.RetryDeadLettersRequest) (*pb.RetryDeadLettersResponse, error) {
+// RetryJob continues a job that has ended.
+func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
 	for err == nil {
-		var told *pb.RetryDeadLettersResponse
+		var told *pb.RetryJobResponse
 		var tidied <-chan struct{}
-		told, err = ask(ctx, l, func(answer func(*pb.RetryDeadLettersResponse, error)) {
+		told, err = ask(ctx, l, func(answer func(*pb.RetryJobResponse, error)) {
 			if tidied = l.tidied(id); tidied != nil {
 				answer(nil, nil)
 				return
 			}
-			l.retryLetters(id, answer)
+			l.retry(id, answer)
 		})
 		if err != nil || told != nil {
 			return told, err
@@ -55,38 +55,67 @@ func (l *leader) tidied(id plan.JobID) <-chan struct{} {
 	return l.chores.dropping(id)
 }
 
-// retryLetters has the ledger reopen a job. Asking again while it does so changes nothing.
-func (l *leader) retryLetters(id plan.JobID, answer func(*pb.RetryDeadLettersResponse, error)) {
-	e := ledger.LettersRetried{Job: id}
-	if sj := l.ledger.State().Job(id); sj != nil && wire.HasFiles(sj.Spec) {
+// retry has the ledger reopen a job. Asking again while the retry runs changes nothing.
+func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) {
+	sj := l.ledger.State().Job(id)
+	if sj == nil {
+		answer(nil, l.unknown(id))
+		return
+	}
+	e, response := ledger.JobRetried{Job: id}, &pb.RetryJobResponse{}
+	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
 		e.Spec = wire.Beside(sj.Spec, sj.Again+1)
 	}
 	e.Request = l.await(func(a ledger.Answer) {
-		sj := l.ledger.State().Job(id)
+		var err error
 		switch {
 		case a.Code == ledger.AnswerNothing:
-			answer(nil, l.nothingToRetry(sj))
-		case a.Code == ledger.AnswerRunning && sj.Before == nil:
-			answer(nil, api.Errorf(api.Conflict, "job %s has not ended: what it sets aside can be tried again once it is done", l.names.name(id)))
+			err = l.nothingToRetry(sj)
+		case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
+			err = api.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(id))
 		case a.Code == ledger.AnswerOK, a.Code == ledger.AnswerRunning:
-			told, err := l.view(id)
-			answer(&pb.RetryDeadLettersResponse{
-				Job: told, Folder: wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder(), Records: sj.Before.Stages[1].AsideSum.RecordsSkipped,
-			}, err)
+			response.Job, err = l.view(id)
+			if sj.Before != nil {
+				response.Folder, response.Records = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder(), sj.Before.Stages[1].AsideSum.RecordsSkipped
+			}
 		default:
-			answer(nil, l.refusal(a, ""))
+			err = l.refusal(a, "")
 		}
+		answer(response, err)
 	})
 	l.step(e)
 }
 
-// nothingToRetry says why no record of a job that has ended can be tried again.
+// keepsFiles says whether an ended job has uncommitted output files that a retry needs.
+func keepsFiles(sj *state.Job) bool {
+	return sj != nil && sj.Resumable && sj.SourceBatches() > 0 && wire.HasFiles(sj.Spec)
+}
+
+// release tells a worker that a job has ended, if the worker has anything of it.
+func (l *leader) release(s *session, id plan.JobID) {
+	if s.known[id] == nil {
+		return
+	}
+	switch out := l.to(s.worker, s.number); {
+	case out == nil:
+	case keepsFiles(l.ledger.State().Job(id)):
+		out.StoppedJobs = append(out.StoppedJobs, uint64(id))
+	default:
+		delete(s.known, id)
+		out.EndedJobs = append(out.EndedJobs, uint64(id))
+	}
+}
+
+// nothingToRetry says why an ended job can't be retried.
 func (l *leader) nothingToRetry(sj *state.Job) error {
 	name, left := l.names.name(sj.ID), sj.Letters.Width-sj.Gone.Size
 	switch {
+	case wire.Spec(sj.Spec).GetFollow() != nil:
+		return api.Errorf(api.Conflict, "job %s follows its input: millrace update %[1]s continues it", name)
+	case sj.Phase != state.PhaseDone && sj.Settings.Once:
+		return api.Errorf(api.Conflict, "job %s has kept no results (--keep 0): submit it again", name)
 	case sj.Phase != state.PhaseDone:
-		return api.Errorf(api.Conflict, "job %s is not done, but %s: there is no result that its records could be added to; submit it again once all is mended",
-			name, shown(pb.JobState(sj.Phase)))
+		return api.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): submit it again", name)
 	case sj.Letters.Width == 0:
 		return api.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
 	case len(sj.Letters.Done.List) == 0:

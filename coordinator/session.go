@@ -73,14 +73,6 @@ func (k knownJobs) learn(c *pb.JobContext) bool {
 	return true
 }
 
-// forget says whether a worker must be told that a job is over, and that it will
-// be.
-func (k knownJobs) forget(id plan.JobID) bool {
-	_, ok := k[id]
-	delete(k, id)
-	return ok
-}
-
 // sessionStream is the stream of a session.
 type sessionStream interface {
 	Recv() (*pb.SessionRequest, error)
@@ -198,10 +190,9 @@ func (l *leader) attached(e ledger.Attached) {
 // Jobs of another log, that its coordinator does not know, have ended too.
 func (l *leader) endAbsent(s *session, jobs []uint64) {
 	for _, id := range jobs {
-		if sj := l.ledger.State().Job(plan.JobID(id)); sj != nil && !sj.Phase.Over() {
-			s.known.add(sj.ID)
-		} else if out := l.to(s.worker, s.number); out != nil {
-			out.EndedJobs = append(out.EndedJobs, id)
+		s.known.add(plan.JobID(id))
+		if sj := l.ledger.State().Job(plan.JobID(id)); sj == nil || sj.Phase.Over() {
+			l.release(s, plan.JobID(id))
 		}
 	}
 }

@@ -75,11 +75,12 @@ func TestAJobWithUploads(t *testing.T) {
 		}
 		_, err = w.client.Cancel(w.ctx, told.GetId(), "enough")
 		w.must(err)
+		w.refused("a file for a job that has ended", w.client.Upload(w.ctx, told.GetId(), files, nil), api.Conflict)
+		w.must(w.client.Remove(w.ctx, told.GetId()))
 		pass(time.Second)
 		if got := w.objects(); len(got) > 0 {
 			t.Errorf("left are %v", got)
 		}
-		w.refused("a file for a job that has ended", w.client.Upload(w.ctx, told.GetId(), files, nil), api.Conflict)
 	})
 }
 

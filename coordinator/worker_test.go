@@ -89,6 +89,7 @@ func (f *fakeWorker) file(m *pb.SessionResponse) {
 	f.said.Grants = append(f.said.Grants, m.Grants...)
 	f.said.Acks = append(f.said.Acks, m.Acks...)
 	f.said.Revokes = append(f.said.Revokes, m.Revokes...)
+	f.said.StoppedJobs = append(f.said.StoppedJobs, m.StoppedJobs...)
 	f.said.EndedJobs = append(f.said.EndedJobs, m.EndedJobs...)
 }
 

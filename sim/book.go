@@ -38,6 +38,7 @@ type record struct {
 	stages []tally                // of the plan
 	halves map[plan.Position]bool // where batches that failed were cut
 	over   bool
+	done   bool // it did not fail, and was not cancelled
 	took   time.Duration
 	before []tally // it was reopened
 }
@@ -218,7 +219,16 @@ func (b *book) attempts(job plan.JobID) int {
 
 // reopened: what was set aside is not done any more, nor is what follows the source.
 func (b *book) reopened(j *record, committed bool) {
-	j.over, j.before, j.stages = false, j.stages, slices.Clone(j.stages)
+	j.over = false
+	switch {
+	case j.done:
+		j.before, j.stages = j.stages, slices.Clone(j.stages)
+	case j.stages == nil || len(j.stages[0].won) == 0: // it is planned again
+		j.stages = nil
+		return
+	case !slices.ContainsFunc(j.stages[0].won, func(x win) bool { return x.aside }):
+		return
+	}
 	for i := range j.stages {
 		t := &j.stages[i]
 		t.won = slices.DeleteFunc(slices.Clone(t.won), func(x win) bool { return i > 0 || x.aside })
@@ -368,7 +378,7 @@ func (b *book) look(id plan.JobID) {
 	if j.over || !now.Phase.Over() {
 		return
 	}
-	j.over, j.took = true, now.Ended.Sub(now.Submitted)
+	j.over, j.done, j.took = true, now.Phase == state.PhaseDone, now.Ended.Sub(now.Submitted)
 	b.w.note(fmt.Sprint("phase ", now.Phase), uint64(id))
 	switch now.Phase {
 	case state.PhaseDone:
@@ -409,6 +419,8 @@ func (b *book) mayFail(j *record, now *state.Job) bool {
 	switch {
 	case string(now.Fault.Detail) == "gone":
 		return false
+	case d.runsOnce() && now.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
+		return true
 	case s.Deadline > 0 && now.Ended >= now.Submitted.Add(s.Deadline):
 		return true
 	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // of what was read
@@ -418,6 +430,9 @@ func (b *book) mayFail(j *record, now *state.Job) bool {
 		return true
 	}
 	runs := b.founded(now.ID)
+	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
+		return true // planning has run out of time
+	}
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); j.stages != nil && len(j.stages[0].won) == 0 && len(failed) > b.w.law.ledger.Alike {
 		return true // it was tried again and again, in vain
 	}

@@ -17,7 +17,7 @@ type client struct {
 	id     plan.JobID // 0 before it is accepted
 	over   bool
 	again  bool // it was submitted once more
-	retry  bool // what it had set aside was tried again
+	retry  bool // it was retried
 	asks   bool // for that
 	got    plan.Position
 	result []piece
@@ -86,6 +86,9 @@ func (c *client) uploaded() {
 func (c *client) submitted(a ledger.Answer) {
 	switch a.Code {
 	case ledger.AnswerOK:
+	case ledger.AnswerKept:
+		c.def.settings.KeepFor = 0
+		fallthrough
 	case ledger.AnswerFull:
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
 		return
@@ -193,17 +196,17 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	})
 }
 
-// finish has what was set aside tried again at times; it removes the job at others, or
+// finish retries the job at times; it removes the job at others, or
 // submits it once more: that must change nothing.
 func (c *client) finish() {
 	switch j := c.w.book.truth.Job(c.id); {
-	case j != nil && j.Phase == state.PhaseDone && j.Retriable() && !c.retry && c.w.chance(0.7):
+	case j != nil && j.CanReopen() && !c.retry && c.w.chance(0.7):
 		c.retry, c.asks, c.got, c.result = true, true, 0, nil
 		if c.w.chance(0.7) {
 			c.def.flaws, c.def.mended = nil, true
 		}
-		e := ledger.LettersRetried{Job: c.id}
-		if j.ResultStage() == 0 {
+		e := ledger.JobRetried{Job: c.id}
+		if j.Phase == state.PhaseDone && j.ResultStage() == 0 {
 			e.Spec = c.spec()
 		}
 		c.insist(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.asks = false })

@@ -40,6 +40,28 @@ func TestFairness(t *testing.T) {
 	}
 }
 
+// A user with one light job gets as much time as a user with several heavy ones.
+func TestUsersShareEqually(t *testing.T) {
+	for seed := range uint64(10) {
+		w := hungryWorld(seed)
+		for _, c := range w.clients {
+			c.def.settings = plan.Settings{User: "ann", Weight: 1000}
+		}
+		ben := w.clients[0].def
+		ben.settings = plan.Settings{User: "ben"}
+		w.begin()
+		w.faulty = false
+		w.run(120*time.Second, func() bool { return false })
+		var all time.Duration
+		for _, c := range w.clients {
+			all += c.def.worked
+		}
+		if share := ben.worked.Seconds() / all.Seconds(); w.book.fault != nil || !(share > 0.4 && share < 0.6) {
+			t.Errorf("seed %d: ben had %v of %v (%v)", seed, ben.worked, all, w.book.fault)
+		}
+	}
+}
+
 // hungryWorld has no faults, and more to do than can be done. The first job has a low
 // priority.
 func hungryWorld(seed uint64) *world {

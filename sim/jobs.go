@@ -234,6 +234,9 @@ func (w *world) drawStages(d *def) []plan.Stage {
 	}
 	if d.needs != "" && w.chance(0.5) {
 		first.Requires = []string{d.needs} // otherwise it turns out
+		if d.records%2 == 0 {
+			d.settings.MaxAttempts = 1
+		}
 	}
 	list := []plan.Stage{first}
 	for i := range w.pick(0, 3) {

@@ -151,6 +151,12 @@ func (b *book) started(k *worker, a *attempt) {
 	if b.w.law.steady && a.def.steady() && slices.ContainsFunc(b.founded(job), again) {
 		b.fail("%v runs twice", a.Range)
 	}
+	rerun := func(r *run) bool { // by the same leader, in the same run of the job
+		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= now.Basis && r.class != plan.ClassInputGone
+	}
+	if a.def.runsOnce() && a.def.settings.MaxBad == (plan.Allowance{}) && n == 1 && now != nil && !before && slices.ContainsFunc(b.founded(job), rerun) {
+		b.fail("%v runs twice, and has no retries", a.Range)
+	}
 	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0}
 	b.runs[job] = append(b.runs[job], a.run)
 }
@@ -158,6 +164,12 @@ func (b *book) started(k *worker, a *attempt) {
 // steady says whether every attempt at a job succeeds.
 func (d *def) steady() bool {
 	return d.flaky == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.mended && d.bad == 0 && d.hidden == 0 && d.needs == ""
+}
+
+// runsOnce says whether the job's first stage is a program without retries.
+func (d *def) runsOnce() bool {
+	first := &d.plan.Stages[0]
+	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.Serial
 }
 
 // missing: an output that is needed is there.

@@ -88,6 +88,7 @@ func (w *world) drawConfig(grain int64) ledger.Config {
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck, c.StuckPart = w.between(2*time.Second, 20*time.Second), w.between(100*time.Millisecond, 2*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
+	c.PreemptAfter = c.Stuck / 2
 	c.LoneBytes = int64(w.pick(0, 1000)) * grain
 	c.MergeFanIn, c.MergeBytes, c.InlineBytes = w.pick(2, 8), int64(w.pick(0, 2000)), w.pick(0, 2000)
 	if w.chance(0.4) {

@@ -215,7 +215,7 @@ func (k *worker) kill(e session.Kill) {
 			k.later(k.w.between(0, 300*time.Millisecond), func() {
 				if slices.Contains(k.attempts, a) {
 					a.killed = true
-					k.finish(a, plan.Outcome{Class: class})
+					k.finish(a, plan.Outcome{Class: class, Elapsed: max(k.w.now-a.began, 1)})
 				}
 			})
 		}

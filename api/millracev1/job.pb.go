@@ -337,7 +337,7 @@ type JobSpec struct {
 	Labels map[string]string `protobuf:"bytes,9,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// A job of higher priority is served first; -1000 to 1000, 0 when absent.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
-	// Share against jobs of the same priority; 1 when absent, 0.001 to 1000.
+	// Share against the user's jobs of the same priority; 1 when absent, 0.001 to 1000.
 	Weight *float64 `protobuf:"fixed64,11,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	// The time zone of the job, by its name in the IANA's database (Europe/Vienna):
 	// queries read and show times with a zone in it, on every worker. UTC when

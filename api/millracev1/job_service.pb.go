@@ -130,7 +130,9 @@ type Job struct {
 	// Its client has not uploaded all of its files, and started it, yet.
 	Uploading bool `protobuf:"varint,15,opt,name=uploading,proto3" json:"uploading,omitempty"`
 	// When it should be done, if its client said so.
-	FinishBy      *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
+	FinishBy *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
+	// The job has ended, and RetryJob can continue it.
+	Retriable     bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -275,6 +277,13 @@ func (x *Job) GetFinishBy() *timestamppb.Timestamp {
 		return x.FinishBy
 	}
 	return nil
+}
+
+func (x *Job) GetRetriable() bool {
+	if x != nil {
+		return x.Retriable
+	}
+	return false
 }
 
 // JobStats is a job's progress in numbers.
@@ -2214,8 +2223,8 @@ func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{32}
 }
 
-// RetryDeadLettersRequest names a job.
-type RetryDeadLettersRequest struct {
+// RetryJobRequest names a job.
+type RetryJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The identifier.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2223,20 +2232,20 @@ type RetryDeadLettersRequest struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RetryDeadLettersRequest) Reset() {
-	*x = RetryDeadLettersRequest{}
+func (x *RetryJobRequest) Reset() {
+	*x = RetryJobRequest{}
 	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RetryDeadLettersRequest) String() string {
+func (x *RetryJobRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RetryDeadLettersRequest) ProtoMessage() {}
+func (*RetryJobRequest) ProtoMessage() {}
 
-func (x *RetryDeadLettersRequest) ProtoReflect() protoreflect.Message {
+func (x *RetryJobRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_v1_job_service_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2248,46 +2257,47 @@ func (x *RetryDeadLettersRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RetryDeadLettersRequest.ProtoReflect.Descriptor instead.
-func (*RetryDeadLettersRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use RetryJobRequest.ProtoReflect.Descriptor instead.
+func (*RetryJobRequest) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{33}
 }
 
-func (x *RetryDeadLettersRequest) GetId() string {
+func (x *RetryJobRequest) GetId() string {
 	if x != nil {
 		return x.Id
 	}
 	return ""
 }
 
-// RetryDeadLettersResponse answers RetryDeadLetters.
-type RetryDeadLettersResponse struct {
+// RetryJobResponse answers RetryJob.
+type RetryJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job, with the records that are tried again no longer among its bad ones.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The folder that gets what becomes of the records, for a job that writes files:
 	// those that it wrote stay as they are.
 	Folder string `protobuf:"bytes,2,opt,name=folder,proto3" json:"folder,omitempty"`
-	// How many records are tried again.
+	// How many set-aside records of a job that was done are tried again. It is 0, and
+	// folder is empty, for a job that had failed or was cancelled.
 	Records       int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RetryDeadLettersResponse) Reset() {
-	*x = RetryDeadLettersResponse{}
+func (x *RetryJobResponse) Reset() {
+	*x = RetryJobResponse{}
 	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RetryDeadLettersResponse) String() string {
+func (x *RetryJobResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RetryDeadLettersResponse) ProtoMessage() {}
+func (*RetryJobResponse) ProtoMessage() {}
 
-func (x *RetryDeadLettersResponse) ProtoReflect() protoreflect.Message {
+func (x *RetryJobResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_millrace_v1_job_service_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2299,26 +2309,26 @@ func (x *RetryDeadLettersResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RetryDeadLettersResponse.ProtoReflect.Descriptor instead.
-func (*RetryDeadLettersResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use RetryJobResponse.ProtoReflect.Descriptor instead.
+func (*RetryJobResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{34}
 }
 
-func (x *RetryDeadLettersResponse) GetJob() *Job {
+func (x *RetryJobResponse) GetJob() *Job {
 	if x != nil {
 		return x.Job
 	}
 	return nil
 }
 
-func (x *RetryDeadLettersResponse) GetFolder() string {
+func (x *RetryJobResponse) GetFolder() string {
 	if x != nil {
 		return x.Folder
 	}
 	return ""
 }
 
-func (x *RetryDeadLettersResponse) GetRecords() int64 {
+func (x *RetryJobResponse) GetRecords() int64 {
 	if x != nil {
 		return x.Records
 	}
@@ -2760,7 +2770,7 @@ var File_millrace_v1_job_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\xe5\x04\n" +
+	"\x1dmillrace/v1/job_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15millrace/v1/job.proto\x1a\x16millrace/v1/plan.proto\x1a\x19millrace/v1/session.proto\"\x83\x05\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12+\n" +
@@ -2778,7 +2788,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aexpires\x18\r \x01(\v2\x1a.google.protobuf.TimestampR\aexpires\x12!\n" +
 	"\fresult_bytes\x18\x0e \x01(\x03R\vresultBytes\x12\x1c\n" +
 	"\tuploading\x18\x0f \x01(\bR\tuploading\x127\n" +
-	"\tfinish_by\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\"\xd6\x05\n" +
+	"\tfinish_by\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x1c\n" +
+	"\tretriable\x18\x11 \x01(\bR\tretriable\"\xd6\x05\n" +
 	"\bJobStats\x12!\n" +
 	"\fbatches_done\x18\x01 \x01(\x03R\vbatchesDone\x12'\n" +
 	"\x0fbatches_running\x18\x02 \x01(\x03R\x0ebatchesRunning\x12%\n" +
@@ -2896,10 +2907,10 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\aletters\x18\x01 \x03(\v2\x17.millrace.v1.DeadLetterR\aletters\"(\n" +
 	"\x16DropDeadLettersRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
-	"\x17DropDeadLettersResponse\")\n" +
-	"\x17RetryDeadLettersRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"p\n" +
-	"\x18RetryDeadLettersResponse\x12\"\n" +
+	"\x17DropDeadLettersResponse\"!\n" +
+	"\x0fRetryJobRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"h\n" +
+	"\x10RetryJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
 	"\arecords\x18\x03 \x01(\x03R\arecords\"u\n" +
@@ -2936,7 +2947,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x14JOB_STATE_COMMITTING\x10\x03\x12\x12\n" +
 	"\x0eJOB_STATE_DONE\x10\x04\x12\x14\n" +
 	"\x10JOB_STATE_FAILED\x10\x05\x12\x17\n" +
-	"\x13JOB_STATE_CANCELLED\x10\x062\xc9\n" +
+	"\x13JOB_STATE_CANCELLED\x10\x062\xb1\n" +
 	"\n" +
 	"\n" +
 	"JobService\x12J\n" +
@@ -2956,8 +2967,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"ReadResult\x12\x1e.millrace.v1.ReadResultRequest\x1a\x1f.millrace.v1.ReadResultResponse0\x01\x12J\n" +
 	"\tRemoveJob\x12\x1d.millrace.v1.RemoveJobRequest\x1a\x1e.millrace.v1.RemoveJobResponse\x12^\n" +
 	"\x0fReadDeadLetters\x12#.millrace.v1.ReadDeadLettersRequest\x1a$.millrace.v1.ReadDeadLettersResponse0\x01\x12\\\n" +
-	"\x0fDropDeadLetters\x12#.millrace.v1.DropDeadLettersRequest\x1a$.millrace.v1.DropDeadLettersResponse\x12_\n" +
-	"\x10RetryDeadLetters\x12$.millrace.v1.RetryDeadLettersRequest\x1a%.millrace.v1.RetryDeadLettersResponse\x12I\n" +
+	"\x0fDropDeadLetters\x12#.millrace.v1.DropDeadLettersRequest\x1a$.millrace.v1.DropDeadLettersResponse\x12G\n" +
+	"\bRetryJob\x12\x1c.millrace.v1.RetryJobRequest\x1a\x1d.millrace.v1.RetryJobResponse\x12I\n" +
 	"\bReadLogs\x12\x1c.millrace.v1.ReadLogsRequest\x1a\x1d.millrace.v1.ReadLogsResponse0\x01\x12G\n" +
 	"\bGetBatch\x12\x1c.millrace.v1.GetBatchRequest\x1a\x1d.millrace.v1.GetBatchResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
@@ -2976,65 +2987,65 @@ func file_millrace_v1_job_service_proto_rawDescGZIP() []byte {
 var file_millrace_v1_job_service_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_millrace_v1_job_service_proto_msgTypes = make([]protoimpl.MessageInfo, 42)
 var file_millrace_v1_job_service_proto_goTypes = []any{
-	(JobState)(0),                    // 0: millrace.v1.JobState
-	(*Job)(nil),                      // 1: millrace.v1.Job
-	(*JobStats)(nil),                 // 2: millrace.v1.JobStats
-	(*SlotTime)(nil),                 // 3: millrace.v1.SlotTime
-	(*SubmitJobRequest)(nil),         // 4: millrace.v1.SubmitJobRequest
-	(*SubmitJobResponse)(nil),        // 5: millrace.v1.SubmitJobResponse
-	(*UploadFileRequest)(nil),        // 6: millrace.v1.UploadFileRequest
-	(*UploadFileResponse)(nil),       // 7: millrace.v1.UploadFileResponse
-	(*StartJobRequest)(nil),          // 8: millrace.v1.StartJobRequest
-	(*StartJobResponse)(nil),         // 9: millrace.v1.StartJobResponse
-	(*GetJobRequest)(nil),            // 10: millrace.v1.GetJobRequest
-	(*GetJobResponse)(nil),           // 11: millrace.v1.GetJobResponse
-	(*ListJobsRequest)(nil),          // 12: millrace.v1.ListJobsRequest
-	(*ListJobsResponse)(nil),         // 13: millrace.v1.ListJobsResponse
-	(*WatchJobRequest)(nil),          // 14: millrace.v1.WatchJobRequest
-	(*WatchJobResponse)(nil),         // 15: millrace.v1.WatchJobResponse
-	(*CancelJobRequest)(nil),         // 16: millrace.v1.CancelJobRequest
-	(*CancelJobResponse)(nil),        // 17: millrace.v1.CancelJobResponse
-	(*PauseJobRequest)(nil),          // 18: millrace.v1.PauseJobRequest
-	(*PauseJobResponse)(nil),         // 19: millrace.v1.PauseJobResponse
-	(*ResumeJobRequest)(nil),         // 20: millrace.v1.ResumeJobRequest
-	(*ResumeJobResponse)(nil),        // 21: millrace.v1.ResumeJobResponse
-	(*ExplainJobRequest)(nil),        // 22: millrace.v1.ExplainJobRequest
-	(*ExplainJobResponse)(nil),       // 23: millrace.v1.ExplainJobResponse
-	(*RunningBatch)(nil),             // 24: millrace.v1.RunningBatch
-	(*ReadResultRequest)(nil),        // 25: millrace.v1.ReadResultRequest
-	(*ReadResultResponse)(nil),       // 26: millrace.v1.ReadResultResponse
-	(*ResultHeader)(nil),             // 27: millrace.v1.ResultHeader
-	(*RemoveJobRequest)(nil),         // 28: millrace.v1.RemoveJobRequest
-	(*RemoveJobResponse)(nil),        // 29: millrace.v1.RemoveJobResponse
-	(*ReadDeadLettersRequest)(nil),   // 30: millrace.v1.ReadDeadLettersRequest
-	(*ReadDeadLettersResponse)(nil),  // 31: millrace.v1.ReadDeadLettersResponse
-	(*DropDeadLettersRequest)(nil),   // 32: millrace.v1.DropDeadLettersRequest
-	(*DropDeadLettersResponse)(nil),  // 33: millrace.v1.DropDeadLettersResponse
-	(*RetryDeadLettersRequest)(nil),  // 34: millrace.v1.RetryDeadLettersRequest
-	(*RetryDeadLettersResponse)(nil), // 35: millrace.v1.RetryDeadLettersResponse
-	(*GetBatchRequest)(nil),          // 36: millrace.v1.GetBatchRequest
-	(*ReadLogsRequest)(nil),          // 37: millrace.v1.ReadLogsRequest
-	(*ReadLogsResponse)(nil),         // 38: millrace.v1.ReadLogsResponse
-	(*LogPage)(nil),                  // 39: millrace.v1.LogPage
-	(*LogEntry)(nil),                 // 40: millrace.v1.LogEntry
-	(*Place)(nil),                    // 41: millrace.v1.Place
-	(*GetBatchResponse)(nil),         // 42: millrace.v1.GetBatchResponse
-	(*Failure)(nil),                  // 43: millrace.v1.Failure
-	(OutcomeClass)(0),                // 44: millrace.v1.OutcomeClass
-	(*timestamppb.Timestamp)(nil),    // 45: google.protobuf.Timestamp
-	(*Counters)(nil),                 // 46: millrace.v1.Counters
-	(*durationpb.Duration)(nil),      // 47: google.protobuf.Duration
-	(*BadRecord)(nil),                // 48: millrace.v1.BadRecord
-	(*JobSpec)(nil),                  // 49: millrace.v1.JobSpec
-	(*Upload)(nil),                   // 50: millrace.v1.Upload
-	(*Plan)(nil),                     // 51: millrace.v1.Plan
-	(LeaseKind)(0),                   // 52: millrace.v1.LeaseKind
-	(Format)(0),                      // 53: millrace.v1.Format
-	(*Column)(nil),                   // 54: millrace.v1.Column
-	(*DeadLetter)(nil),               // 55: millrace.v1.DeadLetter
-	(*Range)(nil),                    // 56: millrace.v1.Range
-	(*JobContext)(nil),               // 57: millrace.v1.JobContext
-	(*Lease)(nil),                    // 58: millrace.v1.Lease
+	(JobState)(0),                   // 0: millrace.v1.JobState
+	(*Job)(nil),                     // 1: millrace.v1.Job
+	(*JobStats)(nil),                // 2: millrace.v1.JobStats
+	(*SlotTime)(nil),                // 3: millrace.v1.SlotTime
+	(*SubmitJobRequest)(nil),        // 4: millrace.v1.SubmitJobRequest
+	(*SubmitJobResponse)(nil),       // 5: millrace.v1.SubmitJobResponse
+	(*UploadFileRequest)(nil),       // 6: millrace.v1.UploadFileRequest
+	(*UploadFileResponse)(nil),      // 7: millrace.v1.UploadFileResponse
+	(*StartJobRequest)(nil),         // 8: millrace.v1.StartJobRequest
+	(*StartJobResponse)(nil),        // 9: millrace.v1.StartJobResponse
+	(*GetJobRequest)(nil),           // 10: millrace.v1.GetJobRequest
+	(*GetJobResponse)(nil),          // 11: millrace.v1.GetJobResponse
+	(*ListJobsRequest)(nil),         // 12: millrace.v1.ListJobsRequest
+	(*ListJobsResponse)(nil),        // 13: millrace.v1.ListJobsResponse
+	(*WatchJobRequest)(nil),         // 14: millrace.v1.WatchJobRequest
+	(*WatchJobResponse)(nil),        // 15: millrace.v1.WatchJobResponse
+	(*CancelJobRequest)(nil),        // 16: millrace.v1.CancelJobRequest
+	(*CancelJobResponse)(nil),       // 17: millrace.v1.CancelJobResponse
+	(*PauseJobRequest)(nil),         // 18: millrace.v1.PauseJobRequest
+	(*PauseJobResponse)(nil),        // 19: millrace.v1.PauseJobResponse
+	(*ResumeJobRequest)(nil),        // 20: millrace.v1.ResumeJobRequest
+	(*ResumeJobResponse)(nil),       // 21: millrace.v1.ResumeJobResponse
+	(*ExplainJobRequest)(nil),       // 22: millrace.v1.ExplainJobRequest
+	(*ExplainJobResponse)(nil),      // 23: millrace.v1.ExplainJobResponse
+	(*RunningBatch)(nil),            // 24: millrace.v1.RunningBatch
+	(*ReadResultRequest)(nil),       // 25: millrace.v1.ReadResultRequest
+	(*ReadResultResponse)(nil),      // 26: millrace.v1.ReadResultResponse
+	(*ResultHeader)(nil),            // 27: millrace.v1.ResultHeader
+	(*RemoveJobRequest)(nil),        // 28: millrace.v1.RemoveJobRequest
+	(*RemoveJobResponse)(nil),       // 29: millrace.v1.RemoveJobResponse
+	(*ReadDeadLettersRequest)(nil),  // 30: millrace.v1.ReadDeadLettersRequest
+	(*ReadDeadLettersResponse)(nil), // 31: millrace.v1.ReadDeadLettersResponse
+	(*DropDeadLettersRequest)(nil),  // 32: millrace.v1.DropDeadLettersRequest
+	(*DropDeadLettersResponse)(nil), // 33: millrace.v1.DropDeadLettersResponse
+	(*RetryJobRequest)(nil),         // 34: millrace.v1.RetryJobRequest
+	(*RetryJobResponse)(nil),        // 35: millrace.v1.RetryJobResponse
+	(*GetBatchRequest)(nil),         // 36: millrace.v1.GetBatchRequest
+	(*ReadLogsRequest)(nil),         // 37: millrace.v1.ReadLogsRequest
+	(*ReadLogsResponse)(nil),        // 38: millrace.v1.ReadLogsResponse
+	(*LogPage)(nil),                 // 39: millrace.v1.LogPage
+	(*LogEntry)(nil),                // 40: millrace.v1.LogEntry
+	(*Place)(nil),                   // 41: millrace.v1.Place
+	(*GetBatchResponse)(nil),        // 42: millrace.v1.GetBatchResponse
+	(*Failure)(nil),                 // 43: millrace.v1.Failure
+	(OutcomeClass)(0),               // 44: millrace.v1.OutcomeClass
+	(*timestamppb.Timestamp)(nil),   // 45: google.protobuf.Timestamp
+	(*Counters)(nil),                // 46: millrace.v1.Counters
+	(*durationpb.Duration)(nil),     // 47: google.protobuf.Duration
+	(*BadRecord)(nil),               // 48: millrace.v1.BadRecord
+	(*JobSpec)(nil),                 // 49: millrace.v1.JobSpec
+	(*Upload)(nil),                  // 50: millrace.v1.Upload
+	(*Plan)(nil),                    // 51: millrace.v1.Plan
+	(LeaseKind)(0),                  // 52: millrace.v1.LeaseKind
+	(Format)(0),                     // 53: millrace.v1.Format
+	(*Column)(nil),                  // 54: millrace.v1.Column
+	(*DeadLetter)(nil),              // 55: millrace.v1.DeadLetter
+	(*Range)(nil),                   // 56: millrace.v1.Range
+	(*JobContext)(nil),              // 57: millrace.v1.JobContext
+	(*Lease)(nil),                   // 58: millrace.v1.Lease
 }
 var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Job.state:type_name -> millrace.v1.JobState
@@ -3081,7 +3092,7 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	53, // 41: millrace.v1.ResultHeader.format:type_name -> millrace.v1.Format
 	54, // 42: millrace.v1.ResultHeader.columns:type_name -> millrace.v1.Column
 	55, // 43: millrace.v1.ReadDeadLettersResponse.letters:type_name -> millrace.v1.DeadLetter
-	1,  // 44: millrace.v1.RetryDeadLettersResponse.job:type_name -> millrace.v1.Job
+	1,  // 44: millrace.v1.RetryJobResponse.job:type_name -> millrace.v1.Job
 	56, // 45: millrace.v1.GetBatchRequest.range:type_name -> millrace.v1.Range
 	41, // 46: millrace.v1.GetBatchRequest.place:type_name -> millrace.v1.Place
 	39, // 47: millrace.v1.ReadLogsResponse.page:type_name -> millrace.v1.LogPage
@@ -3103,7 +3114,7 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	28, // 63: millrace.v1.JobService.RemoveJob:input_type -> millrace.v1.RemoveJobRequest
 	30, // 64: millrace.v1.JobService.ReadDeadLetters:input_type -> millrace.v1.ReadDeadLettersRequest
 	32, // 65: millrace.v1.JobService.DropDeadLetters:input_type -> millrace.v1.DropDeadLettersRequest
-	34, // 66: millrace.v1.JobService.RetryDeadLetters:input_type -> millrace.v1.RetryDeadLettersRequest
+	34, // 66: millrace.v1.JobService.RetryJob:input_type -> millrace.v1.RetryJobRequest
 	37, // 67: millrace.v1.JobService.ReadLogs:input_type -> millrace.v1.ReadLogsRequest
 	36, // 68: millrace.v1.JobService.GetBatch:input_type -> millrace.v1.GetBatchRequest
 	5,  // 69: millrace.v1.JobService.SubmitJob:output_type -> millrace.v1.SubmitJobResponse
@@ -3120,7 +3131,7 @@ var file_millrace_v1_job_service_proto_depIdxs = []int32{
 	29, // 80: millrace.v1.JobService.RemoveJob:output_type -> millrace.v1.RemoveJobResponse
 	31, // 81: millrace.v1.JobService.ReadDeadLetters:output_type -> millrace.v1.ReadDeadLettersResponse
 	33, // 82: millrace.v1.JobService.DropDeadLetters:output_type -> millrace.v1.DropDeadLettersResponse
-	35, // 83: millrace.v1.JobService.RetryDeadLetters:output_type -> millrace.v1.RetryDeadLettersResponse
+	35, // 83: millrace.v1.JobService.RetryJob:output_type -> millrace.v1.RetryJobResponse
 	38, // 84: millrace.v1.JobService.ReadLogs:output_type -> millrace.v1.ReadLogsResponse
 	42, // 85: millrace.v1.JobService.GetBatch:output_type -> millrace.v1.GetBatchResponse
 	69, // [69:86] is the sub-list for method output_type

@@ -21,23 +21,23 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	JobService_SubmitJob_FullMethodName        = "/millrace.v1.JobService/SubmitJob"
-	JobService_UploadFile_FullMethodName       = "/millrace.v1.JobService/UploadFile"
-	JobService_StartJob_FullMethodName         = "/millrace.v1.JobService/StartJob"
-	JobService_GetJob_FullMethodName           = "/millrace.v1.JobService/GetJob"
-	JobService_ListJobs_FullMethodName         = "/millrace.v1.JobService/ListJobs"
-	JobService_WatchJob_FullMethodName         = "/millrace.v1.JobService/WatchJob"
-	JobService_CancelJob_FullMethodName        = "/millrace.v1.JobService/CancelJob"
-	JobService_PauseJob_FullMethodName         = "/millrace.v1.JobService/PauseJob"
-	JobService_ResumeJob_FullMethodName        = "/millrace.v1.JobService/ResumeJob"
-	JobService_ExplainJob_FullMethodName       = "/millrace.v1.JobService/ExplainJob"
-	JobService_ReadResult_FullMethodName       = "/millrace.v1.JobService/ReadResult"
-	JobService_RemoveJob_FullMethodName        = "/millrace.v1.JobService/RemoveJob"
-	JobService_ReadDeadLetters_FullMethodName  = "/millrace.v1.JobService/ReadDeadLetters"
-	JobService_DropDeadLetters_FullMethodName  = "/millrace.v1.JobService/DropDeadLetters"
-	JobService_RetryDeadLetters_FullMethodName = "/millrace.v1.JobService/RetryDeadLetters"
-	JobService_ReadLogs_FullMethodName         = "/millrace.v1.JobService/ReadLogs"
-	JobService_GetBatch_FullMethodName         = "/millrace.v1.JobService/GetBatch"
+	JobService_SubmitJob_FullMethodName       = "/millrace.v1.JobService/SubmitJob"
+	JobService_UploadFile_FullMethodName      = "/millrace.v1.JobService/UploadFile"
+	JobService_StartJob_FullMethodName        = "/millrace.v1.JobService/StartJob"
+	JobService_GetJob_FullMethodName          = "/millrace.v1.JobService/GetJob"
+	JobService_ListJobs_FullMethodName        = "/millrace.v1.JobService/ListJobs"
+	JobService_WatchJob_FullMethodName        = "/millrace.v1.JobService/WatchJob"
+	JobService_CancelJob_FullMethodName       = "/millrace.v1.JobService/CancelJob"
+	JobService_PauseJob_FullMethodName        = "/millrace.v1.JobService/PauseJob"
+	JobService_ResumeJob_FullMethodName       = "/millrace.v1.JobService/ResumeJob"
+	JobService_ExplainJob_FullMethodName      = "/millrace.v1.JobService/ExplainJob"
+	JobService_ReadResult_FullMethodName      = "/millrace.v1.JobService/ReadResult"
+	JobService_RemoveJob_FullMethodName       = "/millrace.v1.JobService/RemoveJob"
+	JobService_ReadDeadLetters_FullMethodName = "/millrace.v1.JobService/ReadDeadLetters"
+	JobService_DropDeadLetters_FullMethodName = "/millrace.v1.JobService/DropDeadLetters"
+	JobService_RetryJob_FullMethodName        = "/millrace.v1.JobService/RetryJob"
+	JobService_ReadLogs_FullMethodName        = "/millrace.v1.JobService/ReadLogs"
+	JobService_GetBatch_FullMethodName        = "/millrace.v1.JobService/GetBatch"
 )
 
 // JobServiceClient is the client API for JobService service.
@@ -83,11 +83,10 @@ type JobServiceClient interface {
 	ReadDeadLetters(ctx context.Context, in *ReadDeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadDeadLettersResponse], error)
 	// DropDeadLetters forgets them.
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
-	// RetryDeadLetters tries those again that a stage could not process: the job, which
-	// must be done, is running again until its result has them, too. FAILED_PRECONDITION:
-	// there are none, or no result that they could be added to. If the retry fails, the
-	// job is what it was before, with the failure.
-	RetryDeadLetters(ctx context.Context, in *RetryDeadLettersRequest, opts ...grpc.CallOption) (*RetryDeadLettersResponse, error)
+	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
+	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
+	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
 	// ReadLogs streams what the programs of a job have written to their standard error, about
 	// in the order in which they did. It is kept as long as the job.
 	ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error)
@@ -274,10 +273,10 @@ func (c *jobServiceClient) DropDeadLetters(ctx context.Context, in *DropDeadLett
 	return out, nil
 }
 
-func (c *jobServiceClient) RetryDeadLetters(ctx context.Context, in *RetryDeadLettersRequest, opts ...grpc.CallOption) (*RetryDeadLettersResponse, error) {
+func (c *jobServiceClient) RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(RetryDeadLettersResponse)
-	err := c.cc.Invoke(ctx, JobService_RetryDeadLetters_FullMethodName, in, out, cOpts...)
+	out := new(RetryJobResponse)
+	err := c.cc.Invoke(ctx, JobService_RetryJob_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -356,11 +355,10 @@ type JobServiceServer interface {
 	ReadDeadLetters(*ReadDeadLettersRequest, grpc.ServerStreamingServer[ReadDeadLettersResponse]) error
 	// DropDeadLetters forgets them.
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
-	// RetryDeadLetters tries those again that a stage could not process: the job, which
-	// must be done, is running again until its result has them, too. FAILED_PRECONDITION:
-	// there are none, or no result that they could be added to. If the retry fails, the
-	// job is what it was before, with the failure.
-	RetryDeadLetters(context.Context, *RetryDeadLettersRequest) (*RetryDeadLettersResponse, error)
+	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
+	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
+	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
+	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)
 	// ReadLogs streams what the programs of a job have written to their standard error, about
 	// in the order in which they did. It is kept as long as the job.
 	ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error
@@ -419,8 +417,8 @@ func (UnimplementedJobServiceServer) ReadDeadLetters(*ReadDeadLettersRequest, gr
 func (UnimplementedJobServiceServer) DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DropDeadLetters not implemented")
 }
-func (UnimplementedJobServiceServer) RetryDeadLetters(context.Context, *RetryDeadLettersRequest) (*RetryDeadLettersResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method RetryDeadLetters not implemented")
+func (UnimplementedJobServiceServer) RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RetryJob not implemented")
 }
 func (UnimplementedJobServiceServer) ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error {
 	return status.Error(codes.Unimplemented, "method ReadLogs not implemented")
@@ -669,20 +667,20 @@ func _JobService_DropDeadLetters_Handler(srv interface{}, ctx context.Context, d
 	return interceptor(ctx, in, info, handler)
 }
 
-func _JobService_RetryDeadLetters_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RetryDeadLettersRequest)
+func _JobService_RetryJob_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RetryJobRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(JobServiceServer).RetryDeadLetters(ctx, in)
+		return srv.(JobServiceServer).RetryJob(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: JobService_RetryDeadLetters_FullMethodName,
+		FullMethod: JobService_RetryJob_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(JobServiceServer).RetryDeadLetters(ctx, req.(*RetryDeadLettersRequest))
+		return srv.(JobServiceServer).RetryJob(ctx, req.(*RetryJobRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -764,8 +762,8 @@ var JobService_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _JobService_DropDeadLetters_Handler,
 		},
 		{
-			MethodName: "RetryDeadLetters",
-			Handler:    _JobService_RetryDeadLetters_Handler,
+			MethodName: "RetryJob",
+			Handler:    _JobService_RetryJob_Handler,
 		},
 		{
 			MethodName: "GetBatch",

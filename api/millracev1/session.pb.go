@@ -1516,7 +1516,10 @@ type SessionResponse struct {
 	// worker's own time when absent.
 	DrainWithin *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_within,json=drainWithin,proto3" json:"drain_within,omitempty"`
 	// Jobs that are over: everything of theirs can be deleted.
-	EndedJobs     []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
+	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
+	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
+	// and keeps their contexts and uncommitted output files until ended_jobs names them.
+	StoppedJobs   []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1610,6 +1613,13 @@ func (x *SessionResponse) GetDrainWithin() *durationpb.Duration {
 func (x *SessionResponse) GetEndedJobs() []uint64 {
 	if x != nil {
 		return x.EndedJobs
+	}
+	return nil
+}
+
+func (x *SessionResponse) GetStoppedJobs() []uint64 {
+	if x != nil {
+		return x.StoppedJobs
 	}
 	return nil
 }
@@ -2349,7 +2359,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x16\n" +
 	"\x06object\x18\x05 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
-	"\x04data\x18\a \x01(\fR\x04data\"\x8a\x03\n" +
+	"\x04data\x18\a \x01(\fR\x04data\"\xad\x03\n" +
 	"\x0fSessionResponse\x121\n" +
 	"\battached\x18\x01 \x01(\v2\x15.millrace.v1.AttachedR\battached\x12+\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x17.millrace.v1.JobContextR\x04jobs\x12*\n" +
@@ -2360,7 +2370,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05drain\x18\a \x01(\bR\x05drain\x12<\n" +
 	"\fdrain_within\x18\b \x01(\v2\x19.google.protobuf.DurationR\vdrainWithin\x12\x1d\n" +
 	"\n" +
-	"ended_jobs\x18\t \x03(\x04R\tendedJobs\"\xc5\x02\n" +
+	"ended_jobs\x18\t \x03(\x04R\tendedJobs\x12!\n" +
+	"\fstopped_jobs\x18\n" +
+	" \x03(\x04R\vstoppedJobs\"\xc5\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +

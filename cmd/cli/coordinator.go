@@ -66,7 +66,7 @@ const coordinatorExample = `  # For this machine
 var coordinatorGroups = []flagGroup{
 	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
 	{"Security", append([]string{"tls-ca-key", "cert-valid"}, securityFlags...)},
-	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "access", "wait-for-worker"}},
+	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
 	{"Watching it", watchFlags},
 	{"Others", []string{"help"}},
@@ -115,13 +115,14 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, usual.KeepJobs, usual.MaxJobs, coordinator.DefaultMaxUpload
 	c.WaitForWorker = usual.WaitForWorker
 	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "keep an ended job and its result this long, if it says nothing itself")
-	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "remember at most so many ended jobs")
+	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "remember at most so many ended jobs, beside those submitted with --keep")
 	f.Count(&c.MaxJobs, "max-jobs", "", 1, "refuse jobs beyond so many that have not ended; nobody gets more than is left for others")
 	f.Bytes(&c.MaxMemory, "max-memory", "70% of what is free", 64<<20, "memory for calls, jobs and results; nobody gets more than is left for others")
 	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "refuse jobs whose clients upload more than so much")
 	f.Choice((*string)(&c.Access), "access", "own", "what clients may do with the jobs of others, where certificates tell them apart",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
 	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job that no worker of the fleet could run for so long")
+	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop a batch that runs longer, whatever its job's --timeout says")
 	f.Pairs(&o.quotas, "quota", "user=slots", "give a user at most so many slots at once; * for all others", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
 			return fmt.Errorf("%s=%s: the slots of a user are a whole number from 1 on", user, slots)

@@ -32,14 +32,14 @@ func (a *app) deadCommand() *cobra.Command {
   millrace dead show k3x9a-7 12
 
   # Mend the program, or the service that it needs, and try them again
-  millrace dead retry k3x9a-7
+  millrace retry k3x9a-7
 
   # Or mend the records, and run them as a job of their own
   millrace dead export k3x9a-7 -o bad.csv
   millrace run job.yaml bad.csv`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
-	cmd.AddCommand(a.deadListCommand(), a.deadShowCommand(), a.deadRetryCommand(), a.deadExportCommand(), a.deadDropCommand())
+	cmd.AddCommand(a.deadListCommand(), a.deadShowCommand(), a.deadExportCommand(), a.deadDropCommand())
 	return cmd
 }
 

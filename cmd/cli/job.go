@@ -28,6 +28,7 @@ type job struct {
 	lasting  store.Store     // where the job lies that another process can go on with; nil for none
 	leave    func(error)     // ends what runs the job, and not the job
 	over     bool            // the job has ended, and its result was passed on
+	retried  bool            // this process has retried the job of an earlier one
 	alive    context.Context // ends with what runs the job
 	started  time.Time       // when it was submitted
 	running  atomic.Bool     // it has begun, and not ended
@@ -77,6 +78,7 @@ func (r *job) follow(ctx context.Context) error {
 	} else {
 		r.over = r.spec.GetFollow() == nil // the next one goes on behind its results
 	}
+	r.over = r.over && !r.keepForRetry(last.job)
 	return r.ended(ctx, last.job, broken)
 }
 

@@ -189,7 +189,7 @@ func (f *jobFlags) limits() {
 func (f *jobFlags) sharing() {
 	flag(f, "priority", "", "N", "serve it before jobs of lower priority (0; -1000 to 1000)", wholeNumber,
 		func(s *pb.JobSpec, v int32) { s.Priority = v })
-	flag(f, "weight", "", "number", "its share against jobs of the same priority (1)", fraction,
+	flag(f, "weight", "", "number", "its share against your jobs of the same priority (1)", fraction,
 		func(s *pb.JobSpec, v float64) { s.Weight = &v })
 	f.boolean("speculate", "have a free worker begin a slow batch, too: the first to be done wins (=false: not that)",
 		func(s *pb.JobSpec, v bool) { s.Speculate = &v })

@@ -281,6 +281,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 	b.WriteString(jobText(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		tellFailure(&b, job.GetFailure(), "")
+		suggestRetry(&b, job)
 	}
 	tellSetAside(&b, job.GetStats(), seeLetters(job.GetId()))
 	return b.String()

@@ -89,6 +89,9 @@ func (r *job) begin(ctx context.Context) (*pb.Job, error) {
 		return r.goOn(ctx)
 	}
 	job, err := r.client.Submit(ctx, r.spec, lastingKey, api.KeepFor(lastingResult))
+	if err == nil {
+		job, err = r.retryStored(ctx, job)
+	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
 		fmt.Fprintf(r.progress, "millrace: going on where an earlier run was: %s done\n", count(done, "batch is", "batches are"))
 	}

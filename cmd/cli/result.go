@@ -93,5 +93,6 @@ func (a *app) noResult(job *pb.Job) error {
 		return failed(errors.New(cancelled(job.GetNotes())))
 	}
 	tellFailure(a.stderr, job.GetFailure(), "")
+	suggestRetry(a.stderr, job)
 	return &failure{status: statusFailed}
 }

@@ -123,7 +123,7 @@ func (a *app) runCommand() *cobra.Command {
 func addRunSettings(cmd *cobra.Command, o *runOptions) {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Count(&o.slots, "slots", "all cores", 1, "run this many batches at once")
-	f.StringVar(&o.store, "store", "", "keep the job in this store (a folder's path or a `url`), and go on with it there after a crash or an interruption")
+	f.StringVar(&o.store, "store", "", "keep the job in this store (a folder's path or a `url`), and go on with it there after a failure, a crash or an interruption")
 	f.StringVar(&o.key, "key", "", "know the job there by this `text`, and not by what it does with which files")
 	f.Bytes(&o.memory, "max-memory", "70% of what is free, at most 768MiB", 1, "memory for batches")
 }

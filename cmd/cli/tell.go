@@ -23,6 +23,11 @@ func (r *job) tell(last *pb.Job) error {
 	if last.GetState() == pb.JobState_JOB_STATE_FAILED {
 		tellFailure(r.app.stderr, last.GetFailure(), r.spec.GetLimits().GetMaxBad())
 		r.tellUnnamed(last.GetFailure())
+		if r.lasting == nil {
+			suggestRetry(r.app.stderr, last)
+		} else if r.keepForRetry(last) {
+			fmt.Fprintln(r.app.stderr, "  to continue it once the cause is fixed, run the same command again")
+		}
 	}
 	if !r.options.quiet || r.options.hasBad(last) {
 		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last.GetId()))

@@ -19,7 +19,7 @@ var changing = map[string]bool{
 	pb.JobService_ResumeJob_FullMethodName:          true,
 	pb.JobService_RemoveJob_FullMethodName:          true,
 	pb.JobService_DropDeadLetters_FullMethodName:    true,
-	pb.JobService_RetryDeadLetters_FullMethodName:   true,
+	pb.JobService_RetryJob_FullMethodName:           true,
 	pb.FleetService_DrainCoordinator_FullMethodName: true,
 	pb.FleetService_DrainWorkers_FullMethodName:     true,
 	pb.FleetService_CordonWorkers_FullMethodName:    true,

@@ -37,8 +37,11 @@ func (t *task) parts() bool {
 		return false
 	}
 	c := &t.work.plan.Cut
-	return !c.Whole() && !(c.Seen && t.work.job.Settings.MaxBad == plan.Allowance{})
+	return !c.Whole() && (!c.Seen || t.work.job.allowsBad())
 }
+
+// allowsBad says whether the job may set records aside.
+func (j *job) allowsBad() bool { return j.Settings.MaxBad != plan.Allowance{} }
 
 // anywhere says whether the source may be cut wherever there is a record.
 func (k *work) anywhere() bool {

@@ -45,14 +45,15 @@ func (b *breaker) note(from, to plan.Position, mark string) int {
 func (l *Ledger) trips(t *task, mark string) bool {
 	k := t.work
 	b := &k.breaker
-	never := k.durable.Batches == 0
+	never := k.durable.Batches == k.job.EarlierBatches // in this run of the job
+	redoing := k.job.Before != nil || never && k.job.EarlierBatches > 0 && k.job.allowsBad()
 	if k.hides() && t.parts() {
 		return false
 	}
 	b.origin = 0
 	// The data is to blame, if anything has succeeded, of what failed before others did.
 	data := t.inherited > 0 || failures[t.said.class].certain || k.doneAt() > t.since
-	if !t.ofSource() || k.job.Before != nil || b.over || b.until == 0 && (data && !never || b.note(t.from, t.to, mark) < max(l.cfg.Alike, k.job.leases)) {
+	if !t.ofSource() || redoing || b.over || b.until == 0 && (data && !never || b.note(t.from, t.to, mark) < max(l.cfg.Alike, k.job.leases)) {
 		return false
 	}
 	switch {
@@ -71,7 +72,7 @@ func (l *Ledger) trips(t *task, mark string) bool {
 		b.wait = min(2*b.wait, l.cfg.BreakerMax)
 	}
 	b.until = l.now.Add(b.wait)
-	l.at(b.until, jobDue{k.job})
+	l.at(b.until, jobDue{k.job.ID})
 	return true
 }
 
@@ -81,7 +82,7 @@ const fewTrials = 1
 // hides says whether a batch that fails tells nothing while it can be cut: nothing has ever
 // succeeded, and one bad record in each, which is allowed, would be enough for that.
 func (k *work) hides() bool {
-	return k.durable.Batches == 0 && k.job.Settings.MaxBad != (plan.Allowance{})
+	return k.durable.Batches == 0 && k.job.allowsBad()
 }
 
 // broken returns the stage of a job that is held back now, nil if there is none. While one

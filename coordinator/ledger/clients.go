@@ -34,18 +34,27 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) {
 
 // room says whether there is any for a job: in number, and in memory.
 func (l *Ledger) room(e *JobSubmitted) AnswerCode {
-	user, own := e.Settings.User, int64(0)
-	if u := l.users[user]; u != nil {
-		own = int64(len(u.jobs))
-	}
-	if !plan.Fair(own, int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs)) {
+	user := e.Settings.User
+	if !l.roomForLive(user) {
 		return AnswerFull
 	}
 	l.countHeld()
+	if l.pinned(&e.Settings) && !plan.Fair(l.held.ownPinned[user], l.held.pinned, 1, int64(l.cfg.MaxJobs)) {
+		return AnswerKept
+	}
 	if !plan.Fair(l.held.own[user], l.held.all+min(l.held.plans, l.cfg.MaxHeld/2), int64(len(e.Spec)+len(e.Uploads)), l.cfg.MaxHeld) {
 		return AnswerHeavy
 	}
 	return AnswerOK
+}
+
+// roomForLive says whether a user may have one more job that has not ended.
+func (l *Ledger) roomForLive(user string) bool {
+	own := 0
+	if u := l.users[user]; u != nil {
+		own = len(u.jobs)
+	}
+	return plan.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
 
 // holding is about how much memory it takes what each user has submitted, and all that there is.
@@ -54,6 +63,14 @@ type holding struct {
 	own        map[string]int64
 	all, plans int64
 	until      plan.Time // when it is counted anew
+
+	// The number of jobs with a keep time of their own.
+	ownPinned map[string]int64
+	pinned    int64
+}
+
+func newHolding(until plan.Time) holding {
+	return holding{own: map[string]int64{}, ownPinned: map[string]int64{}, until: until}
 }
 
 // countEvery is how seldom that is: there may be thousands of submissions a second, and of jobs.
@@ -63,7 +80,7 @@ func (l *Ledger) countHeld() {
 	if l.now < l.held.until {
 		return
 	}
-	l.held = holding{own: map[string]int64{}, until: l.now.Add(countEvery)}
+	l.held = newHolding(l.now.Add(countEvery))
 	for _, j := range l.state.Jobs {
 		l.held.add(j, 1)
 	}
@@ -75,6 +92,10 @@ func (h *holding) add(j *state.Job, n int64) {
 	h.own[j.Settings.User] += submitted
 	h.all += submitted
 	h.plans += n * j.Planned()
+	if j.Settings.KeepFor > 0 {
+		h.ownPinned[j.Settings.User] += n
+		h.pinned += n
+	}
 }
 
 // answerKnown answers a submission whose key is taken: well, if it is by the same
@@ -140,16 +161,19 @@ func (l *Ledger) jobRemoved(e JobRemoved) {
 	}
 }
 
-func (l *Ledger) lettersRetried(e LettersRetried) {
+func (l *Ledger) jobRetried(e JobRetried) {
 	switch j := l.state.Job(e.Job); {
 	case j == nil:
 		l.answer(e.Request, AnswerNotFound, e.Job)
 	case !j.Phase.Over():
 		l.answer(e.Request, AnswerRunning, e.Job)
-	case j.Phase != state.PhaseDone || !j.Retriable():
+	case !j.CanReopen():
 		l.answer(e.Request, AnswerNothing, e.Job)
+	case !l.roomForLive(j.Settings.User):
+		l.answer(e.Request, AnswerFull, e.Job)
 	default:
 		l.fact(&state.JobReopened{At: l.now, Job: e.Job, Spec: e.Spec})
+		l.countEnded(j, -1)
 		l.takeUp(j)
 		l.answer(e.Request, AnswerOK, e.Job)
 		l.change(e.Job)
@@ -158,6 +182,7 @@ func (l *Ledger) lettersRetried(e LettersRetried) {
 
 func (l *Ledger) forget(j *state.Job) {
 	l.held.add(j, -1)
+	l.countEnded(j, -1)
 	l.fact(&state.JobForgotten{At: l.now, Job: j.ID})
 	l.promise(JobForgotten{j.ID})
 }
@@ -231,15 +256,26 @@ func (l *Ledger) pruneKeys() {
 	}
 }
 
+// pinned says whether a job is kept for the time that its submission named, however many jobs
+// end after it. The store of a lone worker needs only its latest job.
+func (l *Ledger) pinned(s *plan.Settings) bool { return s.KeepFor > 0 && !l.cfg.LoneWorker }
+
+// countEnded counts an ended job toward KeepJobs, or with -1 takes it off.
+func (l *Ledger) countEnded(j *state.Job, n int) {
+	if !l.pinned(&j.Settings) {
+		l.prunable += n
+	}
+}
+
 // prune forgets ended jobs when there are too many, and then some: those that ended first of
 // whoever has most of them, so that nobody's go for another's.
 func (l *Ledger) prune() {
-	if len(l.state.Jobs)-len(l.jobs) <= l.cfg.KeepJobs {
+	if l.prunable <= l.cfg.KeepJobs {
 		return
 	}
 	ended, users := map[string][]*state.Job{}, []string{}
 	for _, j := range l.state.Jobs {
-		if user := j.Settings.User; j.Phase.Over() {
+		if user := j.Settings.User; j.Phase.Over() && !l.pinned(&j.Settings) {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
@@ -249,7 +285,7 @@ func (l *Ledger) prune() {
 	for _, list := range ended {
 		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(a.Ended, b.Ended) })
 	}
-	for len(l.state.Jobs)-len(l.jobs) > l.cfg.KeepJobs-l.cfg.KeepJobs/pruned {
+	for l.prunable > l.cfg.KeepJobs-l.cfg.KeepJobs/pruned {
 		most := slices.MaxFunc(users, func(a, b string) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
 		l.forget(ended[most][0])
 		ended[most] = ended[most][1:]

@@ -59,6 +59,11 @@ type Config struct {
 	// DefaultQuota is that of everybody else, and no limit when 0.
 	Quotas       map[string]int
 	DefaultQuota int
+	// PreemptAfter is how long a user waits before slots are taken from a user who has more.
+	PreemptAfter time.Duration
+	// PlanTime is the time limit of planning for a job without a batch timeout. MaxBatchTime
+	// caps every job's time limit, unless it is 0.
+	PlanTime, MaxBatchTime time.Duration
 	// KeepFor is how long an ended job, and its result, is kept where the job does
 	// not say so itself, and KeepKey how much longer the key of its submission.
 	KeepFor, KeepKey time.Duration
@@ -95,6 +100,7 @@ func DefaultConfig() Config {
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,
 		BackoffMin: 100 * time.Millisecond, BackoffMax: 30 * time.Second, RecallAfter: 20 * time.Millisecond,
 		LoneBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, StuckPart: time.Second, Race: 1.5, Alike: 4, BreakerMax: time.Minute,
+		PreemptAfter: 30 * time.Second, PlanTime: 10 * time.Minute,
 		MergeFanIn: 64, MergeBytes: 8 << 20,
 		InlineBytes: 16 << 10, MaxInline: 8 << 20, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,
 		KeepFor: time.Hour, KeepKey: 24 * time.Hour, KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000,
@@ -129,6 +135,8 @@ func (c Config) Check() error {
 	check(c.Race == 0 || c.Race >= 1, "Race is %g: it must be at least 1; with 0 nothing is raced", c.Race)
 	check(c.Alike > 0 && c.BreakerMax >= c.BackoffMin, "Alike and BreakerMax are %d and %v: the first must be positive, the other at least BackoffMin (%v)", c.Alike, c.BreakerMax, c.BackoffMin)
 	check(c.RecallAfter > 0, "RecallAfter is %v: it must be positive", c.RecallAfter)
+	check(c.PreemptAfter > 0 && c.PlanTime > 0, "PreemptAfter and PlanTime are %v and %v: they must be positive", c.PreemptAfter, c.PlanTime)
+	check(c.MaxBatchTime >= 0, "MaxBatchTime is %v: it must not be negative; 0 is no limit", c.MaxBatchTime)
 	check(c.MergeFanIn >= 2, "MergeFanIn is %d: it must be at least 2", c.MergeFanIn)
 	check(c.UnreadBytes > 0 && c.UnreadOutputs > 0, "UnreadBytes and UnreadOutputs are %d and %d: they must be positive", c.UnreadBytes, c.UnreadOutputs)
 	check(c.DefaultQuota >= 0, "DefaultQuota is %d: it must not be negative; 0 is no limit", c.DefaultQuota)

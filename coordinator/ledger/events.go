@@ -53,9 +53,9 @@ type (
 		Request plan.RequestID
 		Job     plan.JobID
 	}
-	// LettersRetried: a client wants the records tried again that a job has set aside,
-	// since a stage could not process them. With a Spec their output goes elsewhere.
-	LettersRetried struct {
+	// JobRetried: a client wants an ended job to continue. Spec names another output
+	// folder for a job whose files were committed.
+	JobRetried struct {
 		Request plan.RequestID
 		Job     plan.JobID
 		Spec    []byte
@@ -168,8 +168,8 @@ type Ticked struct{}
 type (
 	workerDue  struct{ worker *fleet.Worker } // something about it may have changed
 	taskDue    struct{ task *task }           // it may be tried again
-	jobDue     struct{ job *job }             // it may go on, or must have ended
-	uploadDue  struct{ job *job }             // its client may be gone
+	jobDue     struct{ job plan.JobID }       // it may go on, or must have ended
+	uploadDue  struct{ job plan.JobID }       // its client may be gone
 	hopeDue    struct{ job plan.JobID }       // it may have waited for a worker in vain
 	awaitedDue struct{}                       // nobody is waited for any more
 	expiryDue  struct{}                       // an ended job may be forgotten

@@ -110,6 +110,7 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 			leased++
 		case t.suspect:
 			suspects++
+		case t.usedUp() && k.job.leases > 0: // it is not tried again
 		case t.retryAt > l.now:
 			failed++
 			if t.retryAt < first {

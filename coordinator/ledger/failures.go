@@ -75,6 +75,7 @@ func (l *Ledger) fail(x *lease, o *plan.Outcome) {
 		return
 	}
 	l.totals.Failed[o.Class]++
+	t.ran = t.ran || t.runsOnce() && row.left != giveUp // else the worker lacked what it takes to start
 	spends := row.spends
 	if row.free {
 		t.lost++
@@ -87,7 +88,7 @@ func (l *Ledger) fail(x *lease, o *plan.Outcome) {
 	if before := t.said.worker; row.blames && before != "" && before != w.Worker {
 		l.fleet.Excuse(w, batch)
 	} else if row.blames && l.fleet.Fail(w, batch, k.othersDo(w), l.now) {
-		l.handBack(w)
+		l.handBack(w, "the worker is in quarantine")
 		l.watch(w)
 	}
 	if said := (complaint{o.Class, o.Failure, o.Reason, w.Worker, t.tries}); t.kind < plan.KindHalve || row.ends {
@@ -103,7 +104,7 @@ func (l *Ledger) fail(x *lease, o *plan.Outcome) {
 	l.exclude(t, w, o)
 	spentOn := &k.job.time.Retried
 	switch {
-	case row.alike && l.trips(t, o.Mark):
+	case row.alike && (!t.usedUp() || k.hides()) && l.trips(t, o.Mark):
 		if l.jobs[k.job.ID] == k.job && !t.parked {
 			l.makeReady(t)
 		}
@@ -125,6 +126,9 @@ func (l *Ledger) goOn(t *task, class plan.Class, spends bool) (cuts bool) {
 		l.lastFailure(t, FailedForGood)
 	case spends && k.job.overBudget():
 		l.lastFailure(t, spentReason(t)+", and so many others that the job has no attempt left")
+	case t.usedUp():
+		l.abandon(t)
+		return t.kind == plan.KindHalve
 	case row.halves && l.halves(t):
 		l.become(t, plan.KindHalve)
 		return true
@@ -178,11 +182,11 @@ func (k *work) othersDo(w *fleet.Worker) bool {
 }
 
 // handBack asks a worker for all that waits there.
-func (l *Ledger) handBack(w *fleet.Worker) {
+func (l *Ledger) handBack(w *fleet.Worker, reason string) {
 	for _, x := range l.hands[w].leases {
 		if !x.started && !x.recalled && w.Attached {
 			x.recalled = true
-			l.order(Revoke{w.Worker, w.Session, x.fence, true, "the worker is in quarantine"})
+			l.order(Revoke{w.Worker, w.Session, x.fence, true, reason})
 		}
 	}
 }
@@ -236,8 +240,10 @@ func (l *Ledger) isSpent(t *task) bool {
 	switch {
 	case t.work.job.placing():
 		return t.spent >= max(most, leastPlacings)
-	case t.work.plan != nil && t.work.plan.Commits:
+	case t.work.commits():
 		return t.spent >= max(most, leastCommits)
+	case t.kind == plan.KindPlan && t.said.class == plan.ClassKilledTime:
+		return t.spent >= timedPlans
 	case !t.ofSource():
 		return t.spent >= most
 	case t.work.isSerial() && t.work.job.Settings.MaxAttempts == 0: // what never ends waits for what it needs
@@ -248,7 +254,7 @@ func (l *Ledger) isSpent(t *task) bool {
 
 // overBudget says whether more attempts have failed than may in the whole job.
 func (j *job) overBudget() bool {
-	return j.Settings.RetryBudget > 0 && uint64(j.Retries) > j.Settings.RetryBudget
+	return j.Settings.RetryBudget > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.RetryBudget
 }
 
 // FailedForGood is why a job ends of which an attempt said that no other could do
@@ -262,6 +268,9 @@ func spentReason(t *task) string {
 	}
 	if t.said.class == plan.ClassExpired {
 		return fmt.Sprintf("a batch failed%s: its worker (%s, the last one) fell silent or was lost while it ran it; it may be what ends the process", times, t.said.worker)
+	}
+	if t.said.class == plan.ClassKilledTime && len(t.said.failure) == 0 && t.said.reason != "" { // the ledger has ended it
+		times += ": " + t.said.reason
 	}
 	return "a batch failed" + times
 }
@@ -341,7 +350,12 @@ func (l *Ledger) backOff(t *task) {
 	} else if n < 16 {
 		wait = min(l.cfg.BackoffMin<<n, wait)
 	}
-	t.retryAt = l.now.Add(l.jitter(wait))
+	l.waitFor(t, l.jitter(wait))
+}
+
+// waitFor has taskDue look at a batch after a time.
+func (l *Ledger) waitFor(t *task, d time.Duration) {
+	t.retryAt = l.now.Add(d)
 	l.at(t.retryAt, taskDue{t})
 }
 
@@ -362,10 +376,15 @@ func (l *Ledger) taskDue(t *task) {
 	if k.job.works[k.epoch] != k || k.tasks.Get(t.from, t.to) == nil || k.tasks.Get(t.from, t.to).Value != t || t.lease != nil || t.parked {
 		return
 	}
-	if t.retryAt <= l.now {
+	switch {
+	case t.retryAt > l.now:
+		return
+	case t.usedUp():
+		l.abandon(t)
+	default:
 		l.makeReady(t)
-		l.touch(k.job)
 	}
+	l.touch(k.job)
 }
 
 // strand looks at the batches from which every worker is kept out that may come to

@@ -50,8 +50,10 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 			}
 		}
 	}
-	for _, j := range l.queue {
-		f.Hungry = max(f.Hungry, at.Sub(j.hungry))
+	for _, q := range l.queues {
+		for _, j := range q.jobs {
+			f.Hungry = max(f.Hungry, at.Sub(j.hungry))
+		}
 	}
 	for _, j := range l.unfitted {
 		f.Hungry = max(f.Hungry, at.Sub(j.hoped))

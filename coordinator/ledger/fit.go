@@ -58,7 +58,7 @@ func (l *Ledger) fit(t *task, w *fleet.Worker) why.Reason {
 		return why.Reason{Kind: why.Kept}
 	}
 	if hunger := w.Hunger(); hunger != fleet.Sated { // who is on trial may have one, too
-		if hunger == fleet.Ahead && !t.short(w) {
+		if hunger == fleet.Ahead && (!t.short(w) || l.hands[w].stalled) {
 			return why.Reason{Kind: why.Busy}
 		}
 		return why.Reason{}

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 	"time"
@@ -17,6 +18,8 @@ type hands struct {
 	due    plan.Time // of its next timer
 	// claimer waits until it has nothing to do; nil for none.
 	claimer *job
+	// stalled: the worker gets no lease ahead until it has a free slot again.
+	stalled bool
 }
 
 // match brings hungry workers and batches together: those whom something has
@@ -31,12 +34,13 @@ func (l *Ledger) match() {
 	for _, j := range l.freed {
 		l.look = l.look || j.queued
 	}
+	clear(l.freed)
 	l.freed = l.freed[:0]
 	for l.look {
 		l.look = false
 		for h := range fleet.Hungers {
 			for w := range l.fleet.Hungry(h) {
-				if len(l.queue) == 0 {
+				if len(l.queues) == 0 {
 					return
 				}
 				if l.feed(w) {
@@ -55,7 +59,7 @@ func (l *Ledger) feed(w *fleet.Worker) bool {
 	if w.Hunger() == fleet.Sated {
 		return false
 	}
-	for _, j := range l.queue {
+	for j := range l.turns {
 		for _, k := range j.works {
 			if k == nil {
 				continue
@@ -119,6 +123,10 @@ func (l *Ledger) kept(w *fleet.Worker, t *task) bool {
 	if h == nil || h.claimer == nil || t.wantsAll() {
 		return false
 	}
+	own := func(x *lease) bool { return x.task.work.job.user == h.claimer.user && !x.task.work.isSerial() }
+	if t.work.job.user != h.claimer.user && slices.ContainsFunc(h.leases, own) {
+		return false // else one endless batch of the claimer's user would block the whole worker
+	}
 	return t.work.job.Settings.Priority <= h.claimer.Settings.Priority
 }
 
@@ -140,7 +148,7 @@ func (l *Ledger) chooseNew(k *work, w *fleet.Worker) (t *task, busy bool) {
 func (l *Ledger) grant(t *task, w *fleet.Worker) {
 	l.last++
 	k, slots := t.work, 1
-	if t.wantsAll() || t.lone() && l.bytesOf(t) >= l.cfg.LoneBytes {
+	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && l.bytesOf(t) >= l.cfg.LoneBytes {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
 			slots = min(slots, u.quota-u.slots)
@@ -149,12 +157,12 @@ func (l *Ledger) grant(t *task, w *fleet.Worker) {
 	}
 	if k.breaker.until > 0 {
 		k.breaker.began, k.breaker.origin = l.now, t.origin()
-		l.at(l.now.Add(l.cfg.Stuck), jobDue{k.job})
+		l.at(l.now.Add(l.cfg.Stuck), jobDue{k.job.ID})
 	}
 	w.Credit--
 	x := l.hand(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.last, Basis: k.since}, slots)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
-	if k.plan != nil && k.plan.Commits {
+	if k.commits() || t.runsOnce() { // neither can be undone
 		g.After = k.since // what it places, others see
 	}
 	if at := k.durable.HandedOut; t.kind == plan.KindProcess && t.to+k.durable.Step()/2 > at && at < k.durable.Width {
@@ -187,22 +195,28 @@ func (l *Ledger) bytesOf(t *task) int64 {
 
 // hand makes a worker the holder of a lease.
 func (l *Ledger) hand(t *task, w *fleet.Worker, fence plan.Fence, slots int) *lease {
-	x := &lease{fence: fence, task: t, worker: w, granted: l.now, slots: slots}
+	x := &lease{fence: fence, task: t, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	t.work.unready(t)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence] = x
 	h := l.hands[w]
 	h.leases = append(h.leases, x)
+	l.fillSlots(w)
+	h.stalled = h.stalled && !x.running
 	l.fleet.Take(w, slots)
 	l.crowd(w)
 	l.watch(w)
 
 	j := t.work.job
 	j.leases, j.user.slots, j.hungry, j.hoped = j.leases+1, j.user.slots+slots, l.now, l.now
-	l.clocks[j.Settings.Priority] = max(l.clocks[j.Settings.Priority], j.spent-float64(j.out)/float64(j.weight))
+	q := j.queue
+	if q.owed {
+		q.owed, q.preemptAt = false, l.now
+	}
+	q.clock = max(q.clock, j.spent-float64(j.out)/float64(j.weight))
 	j.out += x.cost
-	l.charge(j, x.cost)
+	j.charge(x.cost)
 	l.touch(j)
 	l.change(j.ID)
 	return x
@@ -255,20 +269,14 @@ func appendOutput(list []plan.Output, o plan.Output) []plan.Output {
 	return append(list, o)
 }
 
-// timeout is how long an attempt at a batch may take; 0 for as long as it likes.
-func (l *Ledger) timeout(t *task) time.Duration {
-	if given := t.work.job.Settings.BatchTimeout; given > 0 || !t.timed {
-		return given
-	}
-	return l.patience(t)
-}
-
 // ending is why a lease ends.
 type ending uint8
 
 const (
 	reported   ending = iota // its worker has said what came of it
-	returned                 // its worker has not begun, or was told to stop
+	returned                 // its worker has not begun
+	stopped                  // its worker has begun, and was told to stop
+	preempted                // another user gets its slot
 	lost                     // its worker is dead, or does not have it
 	expired                  // its worker was silent for too long
 	stuck                    // it takes far too long
@@ -281,7 +289,7 @@ var endings = [...]struct {
 	told  bool
 	class plan.Class
 }{
-	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {told: true},
+	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {told: true}, preempted: {told: true},
 }
 
 // end ends a lease, and says what becomes of its batch. It is the one place where
@@ -291,6 +299,7 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	waited := x.waited || l.waits(x)
 	delete(l.leases, x.fence)
 	l.hands[w].release(x)
+	l.fillSlots(w)
 	if x.over {
 		t.work.over = slices.DeleteFunc(t.work.over, func(o *lease) bool { return o == x })
 	} else {
@@ -316,6 +325,8 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	case how == superseded:
 		j.time.Refused += l.cost(x, o)
 	case x.over:
+	case t.runsOnce() && how != returned && how != stuck:
+		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
 	case o.Class != plan.ClassUnspecified && !waited:
 		l.fail(x, o)
 	default:
@@ -366,8 +377,11 @@ func (l *Ledger) settle(x *lease) {
 	j := x.task.work.job
 	limited, quota := j.full(), j.user.full()
 	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
+	if x.running {
+		j.user.run(-x.slots, l.now)
+	}
 	j.out -= x.cost
-	l.charge(j, int64(l.now.Sub(x.granted))*int64(x.slots)-x.cost)
+	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
 	if limited {
 		l.freed = append(l.freed, j)
 	}
@@ -434,7 +448,7 @@ func (l *Ledger) crowd(w *fleet.Worker) {
 // recall asks leases back that wait for a slot while a worker is idle that could
 // have them: there are few, since only short ones wait.
 func (l *Ledger) recall() {
-	if len(l.crowded) == 0 || len(l.queue) > 0 {
+	if len(l.crowded) == 0 || len(l.queues) > 0 {
 		return
 	}
 	from := 0

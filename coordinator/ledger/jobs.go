@@ -17,6 +17,7 @@ type job struct {
 	*state.Job
 	works   []*work // what is to be done, one for each epoch
 	user    *user
+	queue   *queue // where it waits while it is queued
 	leases  int    // that are out
 	batches uint32 // numbered so far
 	wasted  int64
@@ -37,14 +38,6 @@ type job struct {
 	arriving plan.Time // when its client was last heard of that uploads files
 	hoped    plan.Time // when a worker was last seen to run it, or to be able to
 	unfit    bool      // no worker could run it when one was last looked for
-}
-
-// user is somebody who has jobs. A quota bounds his slots over all of them.
-type user struct {
-	name  string
-	quota int // no limit when 0
-	slots int
-	jobs  []*job
 }
 
 // work is what is to be done of the stage that an epoch is at: positions are done,
@@ -86,17 +79,19 @@ type success struct {
 
 // task is a batch to be done, with what is known of its failures.
 type task struct {
-	work     *work
-	kind     plan.Kind
-	from, to plan.Position
-	number   uint32
-	tries    uint32 // leases so far
-	lease    *lease // that is out, or nil
-	retryAt  plan.Time
-	parked   bool       // it failed for the last time, and may turn out not to be needed
-	spent    uint32     // attempts of its kind
-	lost     uint32     // how often in a row with its worker
-	excluded exclusions // workers that leave it to others
+	work      *work
+	kind      plan.Kind
+	from, to  plan.Position
+	number    uint32
+	tries     uint32 // leases so far
+	lease     *lease // that is out, or nil
+	retryAt   plan.Time
+	preempted bool       // it has lost its slots to another user, and takes only one from now on
+	ran       bool       // it may be started only once, and was
+	parked    bool       // it failed for the last time, and may turn out not to be needed
+	spent     uint32     // attempts of its kind
+	lost      uint32     // how often in a row with its worker
+	excluded  exclusions // workers that leave it to others
 
 	// Of a batch that breaks what processes it:
 	said      complaint // last
@@ -117,8 +112,11 @@ type lease struct {
 	worker   *fleet.Worker
 	granted  plan.Time
 	slots    int
-	cost     int64 // what its job was charged for it, in nanoseconds
-	started  bool
+	cost     int64         // what its job was charged for it, in nanoseconds
+	limit    time.Duration // of its time; 0 for none
+	running  bool          // it has a slot, by the order of the grants
+	began    plan.Time     // since when
+	started  bool          // its worker has said so
 	over     bool          // others do its batch, too
 	waited   bool          // for a slot, when its worker was lost
 	read     plan.Progress // how far it was
@@ -134,11 +132,13 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 		j.weight = max(int64(w*1000), 1)
 	}
 	j.user = l.userOf(sj.Settings.User)
+	j.queue = j.user.queueFor(sj.Settings.Priority)
 	j.user.jobs = append(j.user.jobs, j)
 	l.jobs[j.ID] = j
 	for _, g := range sj.Epochs[0].Stages {
 		j.batches += uint32(g.Batches)
 	}
+	j.batches = max(j.batches, sj.Numbered)
 	for epoch := range sj.Epochs {
 		l.beginWork(j, epoch)
 		if k := j.works[epoch]; k != nil && len(l.awaited) > 0 {
@@ -150,30 +150,17 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 	}
 	for _, when := range []plan.Duration{sj.Settings.Delay, sj.Settings.Deadline} {
 		if when > 0 {
-			l.at(sj.Began().Add(when), jobDue{j})
+			l.at(sj.Began().Add(when), jobDue{j.ID})
 		}
 	}
 	if j.Uploading {
 		l.fileArriving(FileArriving{j.ID})
-		l.at(j.arriving.Add(l.cfg.UploadGone), uploadDue{j})
+		l.at(j.arriving.Add(l.cfg.UploadGone), uploadDue{j.ID})
 	}
 	j.hoped = l.now
 	l.lookLater(j)
 	l.touch(j)
 	return j
-}
-
-func (l *Ledger) userOf(name string) *user {
-	u := l.users[name]
-	if u == nil {
-		quota, own := l.cfg.Quotas[name]
-		if !own {
-			quota = l.cfg.DefaultQuota
-		}
-		u = &user{name: name, quota: quota}
-		l.users[name] = u
-	}
-	return u
 }
 
 // beginWork finds what is to be done of the stage that an epoch is at: all but
@@ -204,6 +191,7 @@ func (l *Ledger) beginWork(j *job, epoch int) {
 	for _, x := range g.Failed.List {
 		t := l.addTask(k, x.From, x.To)
 		t.spent, t.since, t.said = x.Value.Spent, l.now, complaint{class: x.Value.Class, failure: x.Value.Detail}
+		t.ran = t.runsOnce() && t.spent > 0 && (!j.allowsBad() || t.said.class == plan.ClassExpired) // else it may be a new half
 		l.backOff(t)
 	}
 }
@@ -281,6 +269,10 @@ func (k *work) readyIndex(t *task) (int, bool) {
 
 func (l *Ledger) makeReady(t *task) {
 	t.retryAt, t.parked, t.suspect = 0, false, false
+	if t.usedUp() {
+		l.waitFor(t, 1) // not in this step: it may end the job
+		return
+	}
 	if i, found := t.work.readyIndex(t); !found {
 		t.work.ready = slices.Insert(t.work.ready, i, t)
 	}
@@ -303,7 +295,7 @@ func (t *task) rangeOf() plan.Range {
 func (l *Ledger) touch(j *job) {
 	switch can := l.jobs[j.ID] == j && l.holds(j).Kind == 0 && j.open(l); {
 	case can && !j.queued:
-		j.spent, j.hungry = max(j.spent, l.clockOf(j)), l.now
+		j.spent, j.hungry = max(j.spent, j.queue.clockFor(j)), l.now
 		l.enqueue(j)
 		l.look = true
 	case !can && j.queued:
@@ -320,21 +312,6 @@ func (l *Ledger) needsAll(j *job, w *fleet.Worker) bool {
 	return slices.ContainsFunc(j.works, func(k *work) bool { return k != nil && slices.ContainsFunc(k.ready, could) })
 }
 
-// clockOf is the virtual time at which a job joins others: that of the one served last, or that
-// of those that have the same few workers, where they are behind.
-func (l *Ledger) clockOf(j *job) float64 {
-	clock := l.clocks[j.Settings.Priority]
-	if len(j.Settings.Labels) == 0 {
-		return clock
-	}
-	for _, o := range l.queue {
-		if o.Settings.Priority == j.Settings.Priority && slices.Equal(o.Settings.Labels, j.Settings.Labels) {
-			clock = min(clock, o.spent)
-		}
-	}
-	return clock
-}
-
 // open says whether a job has anything that could be leased now.
 func (j *job) open(l *Ledger) bool {
 	for _, k := range j.works {
@@ -348,41 +325,11 @@ func (j *job) open(l *Ledger) bool {
 	return false
 }
 
-func (l *Ledger) rank(j *job) int {
-	i, _ := slices.BinarySearchFunc(l.queue, j, func(a, b *job) int {
-		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.spent, b.spent), cmp.Compare(a.ID, b.ID))
-	})
-	return i
-}
-
-func (l *Ledger) enqueue(j *job) {
-	l.queue = slices.Insert(l.queue, l.rank(j), j)
-	j.queued = true
-}
-
-func (l *Ledger) dequeue(j *job) {
-	i := l.rank(j)
-	l.queue = slices.Delete(l.queue, i, i+1)
-	j.queued = false
-}
-
-// charge adds nanoseconds of work to what a job has had, or takes some off.
-func (l *Ledger) charge(j *job, cost int64) {
-	queued := j.queued
-	if queued {
-		l.dequeue(j)
-	}
-	j.spent += float64(cost) / float64(j.weight)
-	if queued {
-		l.enqueue(j)
-	}
-}
-
 // placing says whether a worker has begun to put a job's files in their places. That is
 // finished whatever comes: what was there before may be half gone.
 func (j *job) placing() bool {
 	for _, k := range j.works {
-		if k != nil && k.plan != nil && k.plan.Commits && k.stage == len(j.Plan.Stages) && k.begun() {
+		if k != nil && k.places() && k.begun() {
 			return true
 		}
 	}
@@ -395,8 +342,9 @@ func (k *work) begun() bool {
 }
 
 // jobDue looks at a job whose delay is over, or whose time.
-func (l *Ledger) jobDue(j *job) {
-	if l.jobs[j.ID] != j {
+func (l *Ledger) jobDue(id plan.JobID) {
+	j := l.jobs[id]
+	if j == nil {
 		return
 	}
 	if d := j.Settings.Deadline; d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
@@ -413,9 +361,24 @@ func (l *Ledger) jobDue(j *job) {
 
 // endJob ends a job otherwise than done.
 func (l *Ledger) endJob(j *job, phase state.Phase, why state.Fault) {
-	l.fact(&state.JobEnded{At: l.now, Job: j.ID, Phase: phase, Fault: why, Time: l.timeOf(j)})
+	l.fact(&state.JobEnded{At: l.now, Job: j.ID, Phase: phase, Fault: why, Time: l.timeOf(j), Resumable: j.resumable(), Numbered: j.batches})
 	l.close(j)
 }
+
+// resumable says whether a job could be continued if it failed now. The last step of a commit
+// can't: it follows a listing of the output folder, which would be stale by then.
+func (j *job) resumable() bool {
+	if j.Settings.Once || j.Settings.Stream || j.PlanOnly || j.Uploading || j.Before != nil {
+		return false
+	}
+	return !slices.ContainsFunc(j.works, func(k *work) bool { return k != nil && (k.isSerial() || k.places()) })
+}
+
+// places says whether the stage moves the job's files into the output folder.
+func (k *work) places() bool { return k.commits() && k.stage == len(k.job.Plan.Stages) }
+
+// commits says whether the stage is a step of the commit of the job's files.
+func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
 // close lets go of a job that has ended.
 func (l *Ledger) close(j *job) {
@@ -444,5 +407,7 @@ func (l *Ledger) close(j *job) {
 	l.promise(JobEnded{j.ID, j.Phase, !result && !letters})
 	l.packRest(j.Job)
 	l.expireAt(l.expires(j.Job))
+	l.countEnded(j.Job, 1)
 	l.prune()
+	l.sweepTimers()
 }

@@ -44,10 +44,9 @@ type Ledger struct {
 	awaitBy plan.Time // until when they are waited for
 
 	jobs   map[plan.JobID]*job // that have not ended
-	queue  []*job              // those with something to lease, by priority and share
+	queues []*queue            // that are not empty
 	users  map[string]*user
-	clocks map[int32]float64 // the virtual time of the job served last, by priority
-	freed  []*job            // a limit has kept them back, and does no longer
+	freed  []*job // a limit has kept them back, and does no longer
 	// unfitted jobs are in no queue, since no worker can run them.
 	unfitted []*job
 	leases   map[plan.Fence]*lease
@@ -56,6 +55,7 @@ type Ledger struct {
 	timers   timers
 	expiry   plan.Time // when ended jobs are looked through
 	held     holding
+	prunable int // ended jobs that are not pinned
 	decision Decision
 	early    Decision   // of New, for the first step
 	changed  plan.JobID // told last in this step
@@ -91,8 +91,8 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
 		fleet: fleet.New(cfg.Fleet), hands: map[*fleet.Worker]*hands{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
-		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, clocks: map[int32]float64{}, leases: map[plan.Fence]*lease{},
-		held: holding{own: map[string]int64{}},
+		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
+		held: newHolding(0),
 	}
 	for _, id := range s.Workers {
 		l.fleet.Expect(id, at)
@@ -103,6 +103,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 		if j.Phase.Over() {
 			l.expireAt(l.expires(j))
 			l.packRest(j)
+			l.countEnded(j, 1)
 		} else {
 			l.takeUp(j)
 		}
@@ -130,6 +131,7 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	}
 	l.take(e)
 	l.match()
+	l.preempt()
 	l.recall()
 	l.race()
 	l.decision.Wake = l.timers.next()
@@ -187,8 +189,8 @@ func (l *Ledger) take(e Event) {
 		l.jobRemoved(e)
 	case LettersDropped:
 		l.lettersDropped(e)
-	case LettersRetried:
-		l.lettersRetried(e)
+	case JobRetried:
+		l.jobRetried(e)
 	case ResultSent:
 		l.resultSent(e)
 	case ResultConsumed:

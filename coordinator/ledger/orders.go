@@ -96,6 +96,7 @@ const (
 	AnswerNothing                     // there is nothing of the kind
 	AnswerHeavy                       // the jobs that are kept take too much memory
 	AnswerPlacing                     // the job's files are being put in place
+	AnswerKept                        // too many jobs have a keep time of their own
 )
 
 // To the store, and to all who keep something of a job.

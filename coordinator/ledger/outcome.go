@@ -50,6 +50,8 @@ func (l *Ledger) outcome(w *fleet.Worker, o *plan.Outcome) {
 		}
 	case o.Class.Done():
 		l.done(x, w, o)
+	case x != nil && o.Elapsed > 0 && (o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
+		l.end(x, stopped, "")
 	case x != nil && (x.again || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, returned, "")
 	case x != nil:

@@ -256,6 +256,12 @@ func (p *play) configure(a args) {
 			c.MaxHeld = a.num(name)
 		case "wait":
 			c.WaitForWorker = a.time(name)
+		case "batchtime":
+			c.MaxBatchTime = a.time(name)
+		case "plantime":
+			c.PlanTime = a.time(name)
+		case "lease":
+			c.Fleet.Lease, c.Fleet.Gone, c.Fleet.Heartbeat = a.time(name), a.time(name), a.time(name)/2
 		case "still":
 			c.StandStill = a.time(name)
 		default:
@@ -310,7 +316,7 @@ func (p *play) event(a args) ledger.Event {
 	case "remove":
 		return ledger.JobRemoved{Request: p.ask(), Job: p.job(a)}
 	case "again":
-		return ledger.LettersRetried{Request: p.ask(), Job: p.job(a), Spec: []byte(a.named["spec"])}
+		return ledger.JobRetried{Request: p.ask(), Job: p.job(a), Spec: []byte(a.named["spec"])}
 	case "sent":
 		return ledger.ResultSent{Job: p.job(a), To: plan.Position(a.num("to"))}
 	case "consume":
@@ -382,6 +388,7 @@ func (p *play) submitted(a args) ledger.Event {
 			MaxAttempts: uint32(a.num("attempts")), RetryBudget: uint64(a.num("budget")), MaxBad: plan.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			MaxConcurrency: uint32(a.num("limit")), Labels: labels(a.list("labels")), Requires: a.list("requires"),
 			User: a.named["user"], Once: a.has("once"), NoRace: a.has("no-race"), KeepFor: a.time("for"),
+			BatchTimeout: a.time("timeout"), Stream: a.has("stream"),
 		},
 	}
 }

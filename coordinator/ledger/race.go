@@ -107,7 +107,7 @@ func (l *Ledger) explore(j *job) {
 	for _, k := range j.works {
 		for i := 0; k != nil && i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
 			t := k.tasks.List[i].Value
-			if !t.ofSource() || t.single || !k.anywhere() || t.lease == nil || l.patience(t) > 0 || j.Settings.BatchTimeout > 0 {
+			if !t.ofSource() || t.single || !k.anywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.patience(t) > 0 || j.Settings.BatchTimeout > 0 {
 				continue
 			}
 			if x := t.lease; x.started && l.now.Sub(x.moved) > l.cfg.Stuck {
@@ -129,7 +129,7 @@ func (l *Ledger) slowest(w *fleet.Worker, jobs []*job) (found *task) {
 	}
 	for _, j := range jobs {
 		for _, k := range j.works {
-			if k == nil || k.kind != plan.KindProcess {
+			if k == nil || k.kind == plan.KindMerge || k.runsOnce() {
 				continue
 			}
 			shared += len(k.over)
@@ -154,7 +154,13 @@ const raceShare = 2
 // 0 when that is not worth it.
 func (l *Ledger) saves(t *task, w *fleet.Worker) time.Duration {
 	x := t.lease
-	if t.kind != plan.KindProcess || t.work.isSerial() || t.since > 0 || x == nil || x.worker == w || l.waits(x) || t.work.shared.Overlaps(t.from, t.to) {
+	if t.work.isSerial() || t.work.job.Settings.Stream || t.since > 0 || x == nil || x.worker == w || l.waits(x) || t.work.shared.Overlaps(t.from, t.to) {
+		return 0
+	}
+	if age := l.now.Sub(x.granted); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {
+		return age // planning has no usual time to compare with
+	}
+	if t.kind != plan.KindProcess {
 		return 0
 	}
 	left, anew := l.left(x), t.estimate(w)

@@ -54,7 +54,11 @@ func (l *Ledger) packInputs(k *work) {
 // packRest puts what an ended job keeps into objects.
 func (l *Ledger) packRest(j *state.Job) {
 	l.packAll(j.ID, state.LetterStage, &j.Letters)
-	if result, _ := j.Keeps(); result && j.Result() != nil && !j.Settings.Once {
+	if j.Resumable {
+		for i, g := range j.Epochs[0].Stages {
+			l.packAll(j.ID, i, g)
+		}
+	} else if result, _ := j.Keeps(); result && j.Result() != nil && !j.Settings.Once {
 		l.packAll(j.ID, j.ResultStage(), j.Result())
 	}
 }
@@ -107,7 +111,7 @@ func wants(j *state.Job, r plan.Range) bool {
 	if r.Stage == state.LetterStage {
 		return j.Letters.Done.Overlaps(r.From, r.To)
 	}
-	return !j.Phase.Over() || j.ResultStage() == r.Stage
+	return !j.Phase.Over() || j.Resumable || j.ResultStage() == r.Stage
 }
 
 // lettersDropped gives up the records that a job has set aside. Workers may be writing

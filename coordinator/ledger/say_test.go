@@ -58,7 +58,7 @@ func (p *play) say(o ledger.Order) string {
 
 var (
 	phases    = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
-	codes     = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed"}
+	codes     = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept"}
 	kinds     = [...]string{"", "plan", "process", "merge", "index", "halve", "set aside"}
 	standings = [...]string{"nothing", "ready", "cordoned", "draining", "quarantined", "suspected", "away", "unattached"}
 	sessions  = [...]string{"none", "alive", "silent", "broken"}
@@ -88,7 +88,7 @@ func (p *play) sayGrant(o ledger.Grant) string {
 	if x.Kind == plan.KindSetAside {
 		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Reason)
 	}
-	if x.Timeout > 0 {
+	if x.Timeout > 0 && (x.Kind != plan.KindPlan || x.Timeout != ledger.DefaultConfig().PlanTime) {
 		s += fmt.Sprintf(" within %v", x.Timeout)
 	}
 	if x.Slots != 1 {

@@ -2,12 +2,12 @@ package ledger
 
 import (
 	"container/heap"
+	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// timer is an event that is due at a time. It is never taken back: who it is about
-// looks whether it still means anything.
+// timer is an event that is due at a time. Its handler checks whether it still applies.
 type timer struct {
 	at    plan.Time
 	seq   uint64 // of two at the same time, what was set first comes first
@@ -16,8 +16,9 @@ type timer struct {
 
 // timers is a heap by time.
 type timers struct {
-	list []timer
-	seq  uint64
+	list  []timer
+	seq   uint64
+	ended int // jobs that have ended since the last sweep
 }
 
 // Len, Less, Swap, Push and Pop are for container/heap.
@@ -58,4 +59,24 @@ func (l *Ledger) at(when plan.Time, e Event) {
 		l.timers.seq++
 		heap.Push(&l.timers, timer{when, l.timers.seq, e})
 	}
+}
+
+// sweepTimers is called when a job ends. Now and then it removes the timers of ended jobs,
+// whose deadlines may be years ahead.
+func (l *Ledger) sweepTimers() {
+	const timersPerJob = 8 // that a sweep may look at
+	t := &l.timers
+	if t.ended++; t.ended*timersPerJob < len(t.list) {
+		return
+	}
+	t.ended, t.list = 0, slices.DeleteFunc(t.list, func(x timer) bool {
+		switch e := x.event.(type) {
+		case jobDue:
+			return l.jobs[e.job] == nil
+		case hopeDue:
+			return l.jobs[e.job] == nil
+		}
+		return false
+	})
+	heap.Init(t)
 }

@@ -29,13 +29,15 @@ func (l *Ledger) filesUploaded(e FilesUploaded) {
 }
 
 // uploadDue ends a job whose client was not heard of for too long.
-func (l *Ledger) uploadDue(j *job) {
-	switch due := j.arriving.Add(l.cfg.UploadGone); {
-	case l.jobs[j.ID] != j || !j.Uploading:
-	case due > l.now:
-		l.at(due, uploadDue{j})
-	default:
-		reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
-		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassInputGone, Reason: reason})
+func (l *Ledger) uploadDue(id plan.JobID) {
+	j := l.jobs[id]
+	if j == nil || !j.Uploading {
+		return
 	}
+	if due := j.arriving.Add(l.cfg.UploadGone); due > l.now {
+		l.at(due, uploadDue{id})
+		return
+	}
+	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
+	l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassInputGone, Reason: reason})
 }

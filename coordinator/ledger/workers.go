@@ -263,6 +263,8 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 			l.progress(x, &e.Progress[i])
 		}
 	}
+	l.endOverdue(w)
+	l.recallStalled(w)
 	l.wake(w)
 }
 

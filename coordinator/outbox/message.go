@@ -11,7 +11,7 @@ func count(m *pb.SessionResponse) int {
 	if m == nil {
 		return 0
 	}
-	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs)
+	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs)
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain {
 		n++
 	}
@@ -43,6 +43,7 @@ func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 	m.Grants = append(m.Grants, later.Grants...)
 	m.Acks = append(m.Acks, later.Acks...)
 	m.Revokes = append(m.Revokes, later.Revokes...)
+	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
 	return m
 }
@@ -66,6 +67,7 @@ func split(m *pb.SessionResponse, room int) (first, rest *pb.SessionResponse) {
 	first = &pb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Acks, m.Acks = cut(&c, m.Acks, ackSize)
+	first.StoppedJobs, m.StoppedJobs = cut(&c, m.StoppedJobs, jobSize) // before the grants of a retry
 	first.Jobs, m.Jobs = cut(&c, m.Jobs, contextSize)
 	first.Grants, m.Grants = cut(&c, m.Grants, leaseSize)
 	first.Revokes, m.Revokes = cut(&c, m.Revokes, revokeSize)

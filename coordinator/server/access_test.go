@@ -95,7 +95,7 @@ func TestJobsBelongToSomebody(t *testing.T) {
 				"resume":       func() error { _, err := of.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id}); return err },
 				"remove":       func() error { _, err := of.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id}); return err },
 				"drop letters": func() error { _, err := of.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id}); return err },
-				"retry":        func() error { _, err := of.RetryDeadLetters(ctx, &pb.RetryDeadLettersRequest{Id: id}); return err },
+				"retry":        func() error { _, err := of.RetryJob(ctx, &pb.RetryJobRequest{Id: id}); return err },
 				"start":        func() error { _, err := of.StartJob(ctx, &pb.StartJobRequest{Id: id}); return err },
 				"replace":      func() error { _, err := client.Submit(ctx, waits(), "", api.Replacing(id)); return err },
 			}

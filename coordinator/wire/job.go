@@ -100,7 +100,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
 	if spec.GetFollow() != nil { // a delay is that of each record, and nothing has an end that has none by itself
-		s.Delay = 0
+		s.Stream, s.Delay = true, 0
 		if spec.Retries == nil {
 			s.MaxAttempts = 0
 		}

@@ -41,6 +41,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Submitted: Moment(v.Submitted),
 		Notes:     notes(v),
 		User:      v.Settings.User,
+		Retriable: v.CanReopen(),
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasFiles(v.Spec),
 	}
 	if v.Settings.FinishBy > 0 {

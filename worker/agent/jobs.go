@@ -8,7 +8,7 @@ import (
 )
 
 // ended is a job that is over, with what was there of it then. It may live again, when
-// what it had set aside is tried again: what begins then waits until this is tidied.
+// it is retried: what begins then waits until this is tidied.
 type ended struct {
 	job      uint64
 	contexts []*pb.JobContext
@@ -19,19 +19,25 @@ type ended struct {
 
 // end notes that a job is over.
 func (a *Agent) end(job uint64) {
-	e := &ended{job: job, tidied: make(chan struct{})}
+	e := a.release(job)
 	for digest, c := range a.contexts {
 		if c.GetJob() == job {
 			e.contexts = append(e.contexts, c)
 			delete(a.contexts, digest)
 		}
 	}
+}
+
+// release has a job's programs and uploads freed. Its output files stay.
+func (a *Agent) release(job uint64) *ended {
+	e := &ended{job: job, tidied: make(chan struct{})}
 	for _, r := range a.running {
 		if r.lease.GetRange().GetJob() == job {
 			e.running = append(e.running, r)
 		}
 	}
 	a.ending = append(a.ending, e)
+	return e
 }
 
 // endJobs tidies up after the jobs that are over, once nothing of theirs runs.

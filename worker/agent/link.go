@@ -153,6 +153,9 @@ func (a *Agent) heard(l *link, from messages, r *pb.SessionResponse) {
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(from, attached)
 	}
+	for _, job := range r.GetStoppedJobs() { // first: the grants may be those of its retry
+		a.release(job)
+	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})
 	for _, job := range r.GetEndedJobs() {
 		a.end(job)

@@ -305,12 +305,15 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	switch cause := context.Cause(ctx); {
 	case errors.Is(cause, ErrTimeout):
-		whose := "that the job allows"
-		if job.GetSpec().GetLimits().GetBatchTimeout() == nil {
-			whose = "that others of its size take at most (--timeout gives it more)"
+		what, whose := "the batch", "that the job allows"
+		if lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN {
+			what = "planning"
+		}
+		if job.GetSpec().GetLimits().GetBatchTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
+			whose = "that it may take (--timeout gives it more, up to the coordinator's --max-batch-time)"
 		}
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-			"the batch ran longer than the %s %s", lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
+			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
 		return f.Class, withEvidence(f.Detail, err)
 	case errors.Is(cause, ErrDrained):
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil

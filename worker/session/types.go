@@ -9,7 +9,12 @@ import (
 type Time int64
 
 // Add returns the instant d later.
-func (t Time) Add(d time.Duration) Time { return t + Time(d) }
+func (t Time) Add(d time.Duration) Time {
+	if d > 0 && t > never-Time(d) {
+		return never
+	}
+	return t + Time(d)
+}
 
 // Sub returns how long t is after u.
 func (t Time) Sub(u Time) time.Duration { return time.Duration(t - u) }

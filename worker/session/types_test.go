@@ -40,3 +40,9 @@ func TestStrangeFinishedPanics(t *testing.T) {
 	}()
 	attachedMachine(1).Step(0, 1, Finished{})
 }
+
+func TestALongTimeDoesNotOverflow(t *testing.T) {
+	if got := Time(1 << 61).Add(99999 * 24 * time.Hour); got != never {
+		t.Errorf("the deadline is %d", got)
+	}
+}

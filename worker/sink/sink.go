@@ -117,8 +117,12 @@ func (f *Folder) Check() error {
 	}
 	for _, entry := range entries {
 		if !strings.HasPrefix(entry.Name()+".", f.hidden()+".") {
+			held := entry.Name()
+			if strings.HasPrefix(held, asidePrefix) && !strings.HasSuffix(held, beforeSuffix) {
+				held += ", the files of a job that still runs or can be retried"
+			}
 			return processor.Fatal("the output folder %s is not empty (it holds %s): name another one, or have it overwritten by the job's sink.files.overwrite",
-				f.path, entry.Name())
+				f.path, held)
 		}
 	}
 	return nil

@@ -11,8 +11,13 @@ type Time int64
 // Never is later than every moment that is.
 const Never = Time(1<<63 - 1)
 
-// Add returns the moment d later.
-func (t Time) Add(d Duration) Time { return t + Time(d) }
+// Add returns the moment d later, or Never if that is out of range.
+func (t Time) Add(d Duration) Time {
+	if d > 0 && t > Never-Time(d) {
+		return Never
+	}
+	return t + Time(d)
+}
 
 // Sub returns the time from u to t.
 func (t Time) Sub(u Time) Duration { return Duration(t - u) }

@@ -33,6 +33,8 @@ type Settings struct {
 	Groups []string
 	// Once: the result is read once, while the job runs, and goes as it is read.
 	Once bool
+	// Stream: the job follows an input that never ends.
+	Stream bool
 	// KeepFor is how long the job, and its result, is kept once it has ended;
 	// 0 means the ledger's own time.
 	KeepFor Duration

@@ -72,7 +72,12 @@ func (s *State) applyToJob(f Fact) error {
 	case *FragmentIndexed:
 		return s.live(f.Range.Job, func(j *Job) error { return j.indexed(f) })
 	case *JobEnded:
-		return s.live(f.Job, func(j *Job) error { j.Time.Add(&f.Time); j.end(f.Phase, f.At, &f.Fault); return nil })
+		return s.live(f.Job, func(j *Job) error {
+			j.Time.Add(&f.Time)
+			j.Resumable, j.Numbered = f.Resumable, f.Numbered
+			j.end(f.Phase, f.At, &f.Fault)
+			return nil
+		})
 	case *LettersDropped:
 		return s.known(f.Job, func(j *Job) error { return j.dropLetters() })
 	case *JobReopened:
@@ -230,7 +235,7 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 		j.restore()
 	}
 	j.Before = nil
-	result, again := j.Result(), j.Retriable()
+	result, again := j.Result(), j.Resumable || j.Retriable()
 	for _, e := range j.Epochs {
 		for i, g := range e.Stages {
 			g.Failed = cut.Spans[Failure]{}

@@ -80,8 +80,8 @@ type RangeSplit struct {
 	Cuts  []plan.Position
 }
 
-// JobReopened: a job that is done tries the records again that it has set aside. Spec is
-// another one where its output is to go elsewhere, since it was committed.
+// JobReopened: an ended job is retried. Spec replaces the spec of a job whose files were
+// committed, and names another output folder.
 type JobReopened struct {
 	At   plan.Time
 	Job  plan.JobID
@@ -116,6 +116,10 @@ type JobEnded struct {
 	Phase Phase
 	Fault Fault
 	Time  plan.SlotTime
+	// Resumable: the job keeps its uploads and the outputs of its finished batches.
+	Resumable bool
+	// Numbered is the highest batch number so far. A retry continues after it.
+	Numbered uint32
 }
 
 // JobForgotten: an ended job, and its result, is kept no longer.

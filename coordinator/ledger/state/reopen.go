@@ -27,33 +27,59 @@ func (j *Job) Retriable() bool {
 	return j.Plan != nil && !j.Settings.Once && !j.PlanOnly && j.Epochs[0].Stages[1].Aside.Size > 0
 }
 
-// reopen has a job that is done go on with what it had set aside. What follows the
-// source is done anew.
+// CanReopen says whether the job has ended and can be retried.
+func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j.Retriable() }
+
+// SourceBatches is the number of finished batches of the first stage.
+func (j *Job) SourceBatches() int64 {
+	if j.Plan == nil {
+		return 0
+	}
+	return j.Epochs[0].Stages[1].Batches
+}
+
+// reopen makes an ended job live again. A job without a finished batch is planned again.
 func (j *Job) reopen(f *JobReopened) error {
-	if j.Phase != PhaseDone || !j.Retriable() {
+	if !j.CanReopen() {
 		return fmt.Errorf("job %d is reopened, and has nothing to try again", j.ID)
 	}
-	stages := j.Epochs[0].Stages
-	j.Before = &Before{
-		Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(stages), Gone: j.Gone, Width: j.Letters.Width,
-		Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested,
+	if j.Phase == PhaseDone {
+		j.Again++
+		j.Before = &Before{
+			Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(j.Epochs[0].Stages), Gone: j.Gone, Width: j.Letters.Width,
+			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested,
+		}
 	}
+	j.Rested += f.At.Sub(j.Ended)
+	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, f.At, 0, nil, false
+	j.EarlierRetries, j.EarlierBatches = j.Retries, j.SourceBatches()
+	if j.EarlierBatches == 0 {
+		j.Replanned++
+		j.Phase, j.Plan, j.Fragments, j.Epochs[0].Stages = PhasePlanning, nil, 0, []*Stage{{Width: 1, HandedOut: 1}}
+		return nil
+	}
+	if j.Retriable() {
+		j.undoSetAside(f.Spec)
+	}
+	j.layout = cut.New(j.Plan.Fragments, j.Plan.Stages[0].Cut)
+	return nil
+}
+
+// undoSetAside marks the set-aside ranges and all later stages as not done. With a new spec,
+// the job is also planned again.
+func (j *Job) undoSetAside(spec []byte) {
+	stages := j.Epochs[0].Stages
 	for i := range stages[2:] {
 		stages[2+i] = &Stage{Width: 1, HandedOut: 1}
 	}
-	stages[1] = stages[1].undo(len(f.Spec) > 0)
-	if len(f.Spec) > 0 {
-		j.Spec, stages[0] = f.Spec, &Stage{Width: 1, HandedOut: 1}
+	stages[1] = stages[1].undo(len(spec) > 0)
+	if len(spec) > 0 {
+		j.Spec, stages[0] = spec, &Stage{Width: 1, HandedOut: 1}
 	}
-	j.Gone.List = slices.Clone(j.Gone.List)
+	j.Breaks, j.Gone.List = nil, slices.Clone(j.Gone.List)
 	for _, x := range j.Broken.List {
 		j.Gone.Add(x.From, x.To)
 	}
-	j.Again++
-	j.Rested += f.At.Sub(j.Ended)
-	j.Phase, j.Reopened, j.Ended, j.Fault, j.Breaks = PhaseRunning, f.At, 0, nil, nil
-	j.layout = cut.New(j.Plan.Fragments, j.Plan.Stages[0].Cut)
-	return nil
 }
 
 // undo returns a stage whose ranges that were set aside are not done, and without the
@@ -108,7 +134,7 @@ func (j *Job) SamePlan(p *plan.Plan) bool {
 func (j *Job) dropLetters() error {
 	n := j.Letters.Width
 	j.Letters, j.Broken, j.Gone = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}
-	if j.Phase.Over() && j.Plan != nil {
+	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
 		for i, g := range j.Epochs[0].Stages {
 			g.Aside = cut.Set{}
 			if i != j.ResultStage() || j.Phase != PhaseDone {

@@ -81,8 +81,13 @@ type Job struct {
 	Uploads   []byte // the files that its client uploads
 	Uploading bool   // they are not all there yet
 	Submitted plan.Time
-	Reopened  plan.Time // when what it had set aside was last tried again; 0 for never
-	Again     int       // how often it was
+	Reopened  plan.Time // when it was last retried; 0 for never
+	Again     int       // how often it was retried after it was done
+	Replanned int       // how often it was retried before any batch had finished
+	Resumable bool      // it failed or was cancelled, and has kept what a retry needs
+	Numbered  uint32    // the highest batch number when it failed or was cancelled
+	// EarlierRetries and EarlierBatches are Retries and SourceBatches at the last retry.
+	EarlierRetries, EarlierBatches int64
 	// Rested is how long the job had ended before.
 	Rested    plan.Duration
 	Basis     uint64 // how many facts there were then: no attempt counts that rests on less
@@ -291,7 +296,7 @@ func (j *Job) Checkpoint() *plan.Output {
 // Keeps says what of a job that has ended is still needed: its result, or how far it was,
 // and the records that it has set aside.
 func (j *Job) Keeps() (result, letters bool) {
-	return j.Phase == PhaseDone && j.ResultStage() > 0 || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
+	return j.Resumable || j.Phase == PhaseDone && j.ResultStage() > 0 || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
 // Objects returns the outputs of a job that lie in the store and are still needed:
@@ -307,7 +312,7 @@ func (j *Job) Objects() iter.Seq[plan.Output] {
 		for _, epoch := range j.Epochs {
 			for i, g := range epoch.Stages {
 				result := i == j.ResultStage()
-				if g == nil || j.Phase.Over() && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil || i+1 < len(epoch.Stages) && epoch.Stages[i+1].Complete() {
+				if g == nil || j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil || i+1 < len(epoch.Stages) && epoch.Stages[i+1].Complete() {
 					continue
 				}
 				for _, x := range g.Done.List {

@@ -49,12 +49,12 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	c := breaking(t)
 	id := c.submitPicky()
 	c.write("broken", "n0321\n")
-	c.want(c.ask("dead", "retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; all of the result: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
+	c.want(c.ask("retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; all of the result: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
 	c.want(c.ask("result", id), 0, strings.Replace(numbers(400), "n0321\n", "", 1))
 	c.write("broken", "none\n")
-	c.want(c.ask("dead", "retry", "--json", id), 0, `{"id":"`+id+`","state":"done","records":1,"succeeded":1}`+"\n")
+	c.want(c.ask("retry", "--json", id), 0, `{"id":"`+id+`","state":"done","records":1,"succeeded":1}`+"\n")
 	c.want(c.ask("result", id), 0, numbers(400))
-	c.want(c.ask("dead", "retry", id), 1, "", "all records that job "+id+" had set aside were tried again")
+	c.want(c.ask("retry", id), 1, "", "all records that job "+id+" had set aside were tried again")
 	c.want(c.ask("watch", id), 0, "", "done in")
 }
 
@@ -73,7 +73,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	c.want(c.ask("result", id), 0, "n,last\n398,n0399\n")
 	c.write("broken", "none\n")
 	c.restart("--store", "jobs")
-	c.want(c.ask("dead", "retry", id), 0, "2 records were tried again: 2 succeeded, 0 set aside again; all of the result: millrace result "+id+"\n")
+	c.want(c.ask("retry", id), 0, "2 records were tried again: 2 succeeded, 0 set aside again; all of the result: millrace result "+id+"\n")
 	c.want(c.ask("result", id), 0, "n,last\n400,n0399\n")
 }
 
@@ -96,9 +96,9 @@ func TestRetriedRecordsGetAFolderOfTheirOwn(t *testing.T) {
 	c.write("broken", "n0321\n")
 	c.write("0.txt", "it has come since\n")
 	first, second := filepath.Join(c.dir, "out-retry-1"), filepath.Join(c.dir, "out-retry-2")
-	c.want(c.ask("dead", "retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; what became of them is in "+first+"\n")
+	c.want(c.ask("retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; what became of them is in "+first+"\n")
 	c.write("broken", "none\n")
-	c.want(c.ask("dead", "retry", id), 0, "1 record was tried again: 1 succeeded, 0 set aside again; what became of them is in "+second+"\n")
+	c.want(c.ask("retry", id), 0, "1 record was tried again: 1 succeeded, 0 set aside again; what became of them is in "+second+"\n")
 	for folder, want := range map[string]string{
 		filepath.Join(c.dir, "out"): strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400)),
 		first:                       "n0123\n",
@@ -136,13 +136,13 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 	if err := os.Remove(filepath.Join(c.dir, "a.txt")); err != nil {
 		t.Fatal(err)
 	}
-	c.want(c.ask("dead", "retry", id), 1, "", "the retry failed", "a.txt", "is as it was before")
+	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is as it was before")
 	c.want(c.ask("result", id), 0, before.stdout)
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "all is as it was before") {
 		t.Errorf("it is told as %+v", got)
 	}
 	c.write("a.txt", numbers(400)) // written anew, it is another one
-	c.want(c.ask("dead", "retry", id), 1, "", "the retry failed", "a.txt")
+	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt")
 }
 
 // Who has nothing to try again is told why.
@@ -150,9 +150,84 @@ func TestNothingToRetry(t *testing.T) {
 	c := ofBooks(t)
 	id := c.submit("--command", "cat", "books/a.txt")
 	c.ask("watch", "-q", id)
-	c.want(c.ask("dead", "retry", id), 1, "", "has set no record aside")
-	failed := c.submit("--command", "false", "--retries", "0", "books/a.txt")
+	c.want(c.ask("retry", id), 1, "", "has set no record aside")
+	failed := c.submit("--command", "false", "--retries", "0", "--keep", "0", "--output", "out", "books/a.txt")
 	c.ask("watch", "-q", failed)
-	c.want(c.ask("dead", "retry", failed), 1, "", "is not done, but failed")
-	c.want(c.ask("dead", "retry", "nonsense"), 1, "", "nonsense")
+	c.want(c.ask("retry", failed), 1, "", "has kept no results")
+	c.want(c.ask("retry", "nonsense"), 1, "", "nonsense")
+}
+
+// logging is a program that notes each run, and fails on 3.txt until the file "fixed" exists.
+func logging(dir string) []string {
+	return []string{"--retries", "0", "--max-concurrency", "1", "--shell", "--command",
+		"cd '" + dir + "'; x=$(cat); echo $x >>ran; [ \"$(echo $x)\" != 'c d' -o -e fixed ] && echo $x", "?.txt"}
+}
+
+var fourFiles = map[string]string{"1.txt": "a\n", "2.txt": "b\n", "3.txt": "c\nd\n", "4.txt": "e\n"}
+
+// wantRuns checks that only the failed file ran twice, and whole.
+func wantRuns(t *testing.T, dir string) {
+	t.Helper()
+	if ran, err := os.ReadFile(filepath.Join(dir, "ran")); string(ran) != "a\nb\nc d\nc d\ne\n" {
+		t.Errorf("the program ran on %q (%v)", ran, err)
+	}
+}
+
+// A failed job keeps its uploads and its finished output files, also across a restart.
+func TestAFailedJobContinues(t *testing.T) {
+	ports, err := storetest.FreePorts(2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := place(t, fourFiles).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c.worker("w1")
+	id := c.submit(append(logging(c.dir), "--upload", "--output", "out")...)
+	c.want(c.ask("watch", id), 1, "", "millrace retry "+id)
+	c.restart("--store", "jobs")
+	c.write("fixed", "")
+	c.want(c.ask("retry", id), 0, "", "done in")
+	if got := c.parts(filepath.Join(c.dir, "out")); got != "a\nb\nc d\ne\n" {
+		t.Errorf("the result is %q", got)
+	}
+	wantRuns(t, c.dir)
+}
+
+// A retry never reads a changed file by an old plan.
+func TestRetryWithChangedInput(t *testing.T) {
+	c := place(t, fourFiles).cluster()
+	c.worker("w1")
+	args := logging(c.dir)
+	some, none := c.submit(args...), c.submit(append(args[:len(args)-1], "3.txt", "--output", "out")...)
+	c.want(c.ask("watch", some), 1, "", "millrace retry")
+	c.want(c.ask("watch", none), 1, "", "millrace retry")
+	c.write("3.txt", "changed\n")
+	c.want(c.ask("retry", some), 1, "", "3.txt has changed")
+	c.want(c.ask("retry", none), 0, "", "done in") // no batch had finished: it is planned again
+	if got := c.parts(filepath.Join(c.dir, "out")); got != "changed\n" {
+		t.Errorf("the result is %q", got)
+	}
+}
+
+func TestRunContinuesAfterAFailure(t *testing.T) {
+	for want, more := range map[string][]string{"a\nb\nc d\ne\n": nil, "": {"--output", "out"}} {
+		t.Run(fmt.Sprint(len(more)), func(t *testing.T) {
+			w := place(t, fourFiles)
+			args := append(append([]string{"run", "--store", "store"}, logging(w.dir)...), more...)
+			w.want(w.run("", args...), 1, "", "run the same command again")
+			w.write("fixed", "")
+			w.want(w.run("", args...), 0, want, "2 batches are done")
+			wantRuns(t, w.dir)
+			if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
+				t.Errorf("left in the store: %v", left)
+			}
+		})
+	}
+}
+
+func TestRunRetriesSetAsideRecords(t *testing.T) {
+	w := place(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
+	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}
+	w.want(w.run("", args...), 1, "n0001\n", "1 bad record was set aside")
+	w.write("broken", "n0001\n") // which is finished
+	w.want(w.run("", args...), 0, numbers(2), "going on")
 }

@@ -1,0 +1,155 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+const retryLong = `Continue a job that failed, was cancelled, or has set records aside. Finished
+batches stay finished: only failed, set-aside and unfinished ones run. The job
+keeps its identifier, and can be retried as long as it is kept (--keep).
+
+Queries, Python modules and uploaded files are those of the submission. Programs
+are those that the workers find now. Input files that are still to be read must
+be unchanged.
+
+If the job was done and wrote files, those stay as they are, and the retried
+records go to a folder beside them: FOLDER-retry-1, and -2 the next time.
+
+The command waits for the job. The exit status is 1 if the job fails or sets
+records aside again.`
+
+// retriedJSON is what came of a retry, as JSON.
+type retriedJSON struct {
+	ID        string       `json:"id"`
+	State     string       `json:"state"`
+	Records   int64        `json:"records"`   // that were tried again
+	Succeeded int64        `json:"succeeded"` // of them, once it is done
+	Folder    string       `json:"folder,omitempty"`
+	Failure   *failureJSON `json:"failure,omitempty"`
+}
+
+func (a *app) retryCommand() *cobra.Command {
+	leave := false
+	cmd := &cobra.Command{
+		Use: "retry ID", Short: "Continue a job that failed, was cancelled or set records aside", Long: retryLong,
+		Example: "  millrace retry k3x9a-7 && millrace result k3x9a-7\n  millrace retry --no-wait k3x9a-7",
+		Args:    exactlyOne("of " + whichJob),
+	}
+	client, o := addClientFlags(cmd), &submitOptions{}
+	cmd.Flags().BoolVar(&leave, "no-wait", false, "do not wait for the job")
+	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "no progress and no summary")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.with(cmd.Context(), client, func(l *link) error {
+			begun, err := l.Retry(cmd.Context(), args[0])
+			if err != nil {
+				return l.told(cmd.Context(), err)
+			}
+			if leave {
+				return a.tellRetrying(begun)
+			}
+			return a.awaitRetry(cmd.Context(), l, begun, o)
+		})
+	}
+	return cmd
+}
+
+// tellRetrying tells of a retry that nobody waits for.
+func (a *app) tellRetrying(begun *pb.RetryJobResponse) error {
+	job := begun.GetJob()
+	if a.json {
+		return a.printLine(retriedJSON{ID: job.GetId(), State: stateName(job.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder()})
+	}
+	if begun.GetRecords() == 0 {
+		return a.print("%s continues: millrace watch %[1]s\n", job.GetId())
+	}
+	return a.print("%s tries %s again: millrace watch %s\n", job.GetId(), count(begun.GetRecords(), "record", "records"), job.GetId())
+}
+
+func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobResponse, o *submitOptions) error {
+	r := &remote{job: a.jobOnCluster(l, &o.run), link: l, ask: o}
+	r.started = time.Now()
+	if begun.GetRecords() > 0 || a.json {
+		r.finish = func(last *pb.Job) error { return a.tellRetried(begun, last) }
+	}
+	return r.wait(ctx, begun.GetJob().GetId())
+}
+
+// tellRetried tells what came of a retry.
+func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
+	id, skipped := last.GetId(), func(j *pb.Job) int64 { return j.GetStats().GetCounters().GetRecordsSkipped() }
+	v := retriedJSON{ID: id, State: stateName(last.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder()}
+	again := skipped(last) - skipped(begun.GetJob())
+	if last.GetFailure() != nil {
+		again, v.Failure, v.Folder = v.Records, viewFailure(last), ""
+	}
+	v.Succeeded = max(v.Records-again, 0)
+	var err error
+	switch {
+	case a.json:
+		err = a.printLine(v)
+	case v.Failure != nil:
+		tellWhy(a.stderr, "the retry", last.GetFailure())
+		fmt.Fprintf(a.stderr, "millrace: job %s is as it was before, with all that it had set aside\n", id)
+	default:
+		err = a.print("%s\n", v)
+	}
+	if again > 0 && !a.json && v.Failure == nil {
+		tellSetAside(a.stderr, last.GetStats(), seeLetters(id))
+	}
+	if err == nil && (again > 0 || last.GetState() != pb.JobState_JOB_STATE_DONE) {
+		return &failure{status: statusFailed}
+	}
+	return err
+}
+
+// String tells people how many records have succeeded, and where the result is.
+func (v retriedJSON) String() string {
+	text := fmt.Sprintf("%s tried again: %s succeeded, %s set aside again", count(v.Records, "record was", "records were"), grouped(v.Succeeded), grouped(v.Records-v.Succeeded))
+	switch {
+	case v.Succeeded == 0:
+		return text
+	case v.Folder != "":
+		return text + "; what became of them is in " + plain(v.Folder)
+	}
+	return text + "; all of the result: millrace result " + v.ID
+}
+
+// suggestRetry names the command that continues a failed job of a cluster.
+func suggestRetry(to io.Writer, job *pb.Job) {
+	if job.GetRetriable() {
+		fmt.Fprintf(to, "  to continue it once the cause is fixed: millrace retry %s\n", job.GetId())
+	}
+}
+
+// retryStored continues a job of `run --store` that has ended with work left.
+func (r *job) retryStored(ctx context.Context, job *pb.Job) (*pb.Job, error) {
+	if !r.hasWorkLeft(job) {
+		return job, nil
+	}
+	r.retried = true
+	begun, err := r.client.Retry(ctx, job.GetId())
+	return begun.GetJob(), err
+}
+
+// hasWorkLeft says whether `run --store` retries an ended job. Committed files are final, and so
+// is a result whose bad records the user accepts.
+func (r *job) hasWorkLeft(job *pb.Job) bool {
+	return job.GetRetriable() && (job.GetState() != pb.JobState_JOB_STATE_DONE || r.streams() && !r.options.allowBad)
+}
+
+// keepForRetry says whether an ended job stays in the store of `run --store`. A job whose files
+// are still missing or changed at its retry is given up, so that the next run starts anew.
+func (r *job) keepForRetry(job *pb.Job) bool {
+	if r.lasting == nil || !r.hasWorkLeft(job) || job.GetStats().GetBatchesDone() == 0 {
+		return false
+	}
+	class := job.GetFailureClass()
+	return !r.retried || class != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE && class != pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+}

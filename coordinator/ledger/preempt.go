@@ -1,0 +1,99 @@
+package ledger
+
+import (
+	"cmp"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/fleet"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+// costlyWait is how many times longer a user waits for the slot of a batch that can't simply run
+// again beside others: it has no retries, or needs a whole worker.
+const costlyWait = 10
+
+// preempt takes a slot back for each user who has waited for long. The next slot follows as soon
+// as the user has used this one. It needs no timer, since heartbeats step the ledger.
+func (l *Ledger) preempt() {
+	due := func(q *queue) bool { return q.preemptAt <= l.now }
+	for len(l.users) > 1 {
+		i := slices.IndexFunc(l.queues, due)
+		if i < 0 {
+			return
+		}
+		q := l.queues[i]
+		x := l.victim(q)
+		q.preemptAt, q.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
+		if x != nil {
+			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
+			x.task.preempted = true
+			l.end(x, preempted, "another user has waited for its slot")
+			l.match()
+		}
+	}
+}
+
+// victim returns the lease whose slot a queue should get, or nil: a cheap one before a costly one,
+// then that of the user with the most slots, then the youngest.
+func (l *Ledger) victim(q *queue) (found *lease) {
+	for w, h := range l.hands { // in any order: compareVictims is a total order
+		best := found
+		for _, x := range h.leases {
+			if l.mustYield(x, q) && (best == nil || l.compareVictims(x, best) < 0) {
+				best = x
+			}
+		}
+		if best != found && l.canUse(q, w) {
+			found = best
+		}
+	}
+	return found
+}
+
+// patienceWith is how long a lease runs, and another user waits, before it is preempted.
+func (l *Ledger) patienceWith(x *lease) time.Duration {
+	if x.task.runsOnce() || x.task.wantsAll() {
+		return costlyWait * l.cfg.PreemptAfter
+	}
+	return l.cfg.PreemptAfter
+}
+
+// mustYield says whether a lease may be preempted for a queue. Its user must be two slots
+// ahead, or the two users would only swap places.
+func (l *Ledger) mustYield(x *lease, q *queue) bool {
+	j := x.task.work.job
+	return x.running && j.user.running >= q.user.running+2 && j.Settings.Priority <= q.priority &&
+		!x.task.work.commits() && l.now.Sub(max(x.began, q.since)) >= l.patienceWith(x)
+}
+
+func (l *Ledger) compareVictims(a, b *lease) int {
+	return cmp.Or(cmp.Compare(l.patienceWith(a), l.patienceWith(b)), cmp.Compare(b.task.work.job.user.running, a.task.work.job.user.running),
+		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
+}
+
+// canUse says whether a job of a queue lacks only a free slot on a worker.
+func (l *Ledger) canUse(q *queue, w *fleet.Worker) bool {
+	for _, j := range q.jobs {
+		for _, k := range j.works {
+			if k == nil {
+				continue
+			}
+			if t := l.next(k); t != nil && l.fit(t, w).Kind == why.Busy {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// recallStalled asks a worker for the leases that have waited there for long, behind batches that
+// may never end. Their users then wait at the coordinator, where preempt sees them.
+func (l *Ledger) recallStalled(w *fleet.Worker) {
+	h := l.hands[w]
+	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= l.cfg.PreemptAfter }
+	if len(l.users) > 1 && slices.ContainsFunc(h.leases, stalled) {
+		h.stalled = true
+		l.handBack(w, "it has waited for a slot for too long")
+	}
+}

@@ -1,0 +1,47 @@
+package ledger
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/fleet"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// timedPlans is how many attempts planning has once it has run out of time.
+const timedPlans = 2
+
+// timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
+// input, and commits have no limit from the operator.
+func (l *Ledger) timeout(t *task) time.Duration {
+	s := &t.work.job.Settings
+	limit := s.BatchTimeout
+	if limit == 0 && t.timed {
+		limit = l.patience(t)
+	}
+	if s.Stream || t.work.isSerial() || t.work.commits() {
+		return limit
+	}
+	if t.kind == plan.KindPlan {
+		limit = cmp.Or(limit, l.cfg.PlanTime)
+	}
+	if most := l.cfg.MaxBatchTime; most > 0 {
+		return min(cmp.Or(limit, most), most)
+	}
+	return limit
+}
+
+// endOverdue ends the leases that a worker should have stopped itself. The ledger knows only
+// roughly when an attempt began, so it allows twice the limit and the time of a lease.
+func (l *Ledger) endOverdue(w *fleet.Worker) {
+	overdue := func(x *lease) bool {
+		return x.running && x.limit > 0 && l.now > x.began.Add(x.limit).Add(x.limit).Add(l.cfg.Fleet.Lease)
+	}
+	h := l.hands[w]
+	for i := slices.IndexFunc(h.leases, overdue); i >= 0; i = slices.IndexFunc(h.leases, overdue) {
+		x := h.leases[i]
+		l.end(x, stuck, fmt.Sprintf("the batch did not stop at its time limit of %v (--timeout)", x.limit))
+	}
+}

@@ -10,11 +10,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/store"
 )
 
 // RetryJob continues a job that has ended.
 func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.RetryJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
+	if err == nil && store.Spare(s.c.config.Store) <= 0 {
+		err = errStoreFull
+	}
 	for err == nil {
 		var told *pb.RetryJobResponse
 		var tidied <-chan struct{}

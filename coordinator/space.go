@@ -6,7 +6,7 @@ import (
 )
 
 var errStoreFull = api.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
-	"cancel or remove jobs (millrace cancel, millrace rm), or free space on its disk")
+	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
 
 // claimSpace reports whether a submission of so many bytes leaves the log's reserve free,
 // together with the other submissions that are not yet written. Call release in either case.

@@ -57,7 +57,7 @@ const workerExample = `  # Beside a coordinator on this machine
 
 var workerGroups = []flagGroup{
 	{"The fleet", []string{"join", "name", "label", "zone"}},
-	{"What it may use", []string{"slots", "max-memory", "temp-dir", "temp-bytes", "data-root", "allow-command", "allow-env", "allow-read", "sandbox"}},
+	{"What it may use", []string{"slots", "max-memory", "temp-dir", "temp-bytes", "data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "sandbox"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
 	{"Security", append([]string{"token"}, securityFlags...)},
 	{"Watching it", watchFlags},
@@ -99,6 +99,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "let queries that don't fit in memory write at most so much there")
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only", nil)
 	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, as they write it; * for all", nil)
+	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all", nil)
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this variable on to programs, and let jobs set it; NAME* for all that begin so", nil)
 	f.List(&c.Programs.Read, "allow-read", "path", "", "let programs read this folder, file or device, too", nil)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "let programs see only what they may, if that works, always, or never", box.Sandboxes...)

@@ -65,7 +65,7 @@ func (c *cluster) gossip() string { return c.coordinator.said["gossip"] }
 // start starts a worker of this name with one slot; flags come last and win.
 func (c *cluster) start(name string, flags ...string) *process {
 	c.Helper()
-	return c.startProgram(c.program, name, append([]string{"--data-root", c.dir, "--allow-command", "*", "--sandbox", "auto"}, flags...)...)
+	return c.startProgram(c.program, name, append([]string{"--data-root", c.dir, "--allow-command", "*", "--allow-connect", "*", "--sandbox", "auto"}, flags...)...)
 }
 
 // startProgram starts a worker that may do only what its flags say.

@@ -182,3 +182,19 @@ sink: {format: csv, files: {folder: out, every: 1s}}
 	}
 	w.fails(c.run("update", next.stdout[:5]+"-99", "--follow", "--sql", "SELECT 1", "log.json"), "there is no job")
 }
+
+// A worker without --allow-connect opens no connection for a job, not even to plan it.
+func TestWorkersConnectOnlyWhereAllowed(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"a.json": "{\"id\":1}\n"})
+	c := w.newCluster(0)
+	c.startProgram(millrace, "w1", "--data-root", c.dir)
+	const kafka, from = "{kafka: {brokers: ['127.0.0.1:1'], topics: [t]}}", "source: {files: [a.json]}\nsink: "
+	for _, ends := range []string{
+		"source: " + kafka + "\nsink: {files: {folder: out}}", from + kafka,
+		from + "{postgres: {url: 'postgres://me@127.0.0.1:1/db', table: t}}", from + "{webhook: {url: 'http://127.0.0.1:1/'}}",
+	} {
+		w.write("job.yaml", "follow: {}\nstages: [{sql: SELECT id FROM input}]\n"+ends)
+		w.fails(c.run("submit", "--wait", "job.yaml"), "--allow-connect 127.0.0.1:1")
+	}
+}

@@ -1,5 +1,6 @@
 # Clicks from Kafka, with what a table knows of who clicked, counted for each country and
 # minute in PostgreSQL: each click once, whatever is killed. Change users.csv while it runs.
+# On a fleet, workers need --allow-connect 127.0.0.1:9092,127.0.0.1:5432.
 name: clicks by country
 source:
   kafka: {brokers: ["127.0.0.1:9092"], topics: [clicks], group: clicks-by-country}

@@ -97,7 +97,7 @@ func (f *fleet) coordinator(args ...string) (*exec.Cmd, map[string]string, error
 // add starts a worker of one slot.
 func (f *fleet) add(name string) error {
 	cmd, _, err := f.launch("worker", "--log", "error", "--name", name, "--join", f.gossip, "--slots", "1",
-		"--data-root", "/", "--allow-command", "*", "--temp-dir", f.folder)
+		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", f.folder)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.workers[name] = cmd

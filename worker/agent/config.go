@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/worker/processor/function"
 	"github.com/millrace/millrace/worker/roots"
 	"github.com/millrace/millrace/worker/session"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // DefaultTempBytes bounds temporary files when Config says nothing.
@@ -54,6 +55,8 @@ type Config struct {
 	// Roots are the folders whose files it serves. When nil it works for its own user,
 	// who may read everything, by relative paths too.
 	Roots *roots.Roots
+	// Network holds the addresses that streams may connect to; nil allows all.
+	Network *network.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowed
 	// Programs says what those may see and use, but for data roots and temporary files;

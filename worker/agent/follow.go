@@ -58,7 +58,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 		return a.config.Console.Input, nil
 	case s.GetKafka() != nil:
 		text := s.GetFormat() == pb.Format_FORMAT_LINES || s.GetFormat() == pb.Format_FORMAT_CSV
-		topics := &sources.Kafka{Of: s.GetKafka(), JSON: !text, SkipGaps: of.GetFollow().GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends}
+		topics := &sources.Kafka{Network: a.config.Network, Of: s.GetKafka(), JSON: !text, SkipGaps: of.GetFollow().GetOnGap() == pb.Gap_GAP_SKIP, Ends: ends}
 		if len(s.GetFiles()) == 0 {
 			return topics, nil
 		}
@@ -74,11 +74,11 @@ func (a *Agent) results(job *pb.JobContext) (sinks.Sink, error) {
 	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
 	switch to := job.GetSpec().GetSink(); {
 	case to.GetKafka() != nil:
-		return &sinks.Kafka{To: to.GetKafka(), Job: writer}, nil
+		return &sinks.Kafka{Network: a.config.Network, To: to.GetKafka(), Job: writer}, nil
 	case to.GetPostgres() != nil:
-		return &sinks.Postgres{To: to.GetPostgres(), Job: writer}, nil
+		return &sinks.Postgres{Network: a.config.Network, To: to.GetPostgres(), Job: writer}, nil
 	case to.GetWebhook() != nil:
-		w := &sinks.Webhook{To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
+		w := &sinks.Webhook{Network: a.config.Network, To: to.GetWebhook(), Name: cmp.Or(job.GetSpec().GetName(), job.GetJobId()), Job: writer, Log: a.log}
 		if c != nil && job.GetSpec().GetFollow().GetUntil() != "" {
 			w.Print = c.Results.To
 		}

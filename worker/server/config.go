@@ -59,6 +59,8 @@ type Config struct {
 	// DataRoots are the folders whose files it reads and writes for jobs. A folder
 	// followed by ":ro" is read-only.
 	DataRoots []string
+	// AllowConnect lists the addresses that streams may connect to; see network.Parse.
+	AllowConnect []string
 	// AllowCommands are the programs that jobs may run, as they write them;
 	// "*" allows all.
 	AllowCommands []string

@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/telemetry"
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/roots"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // Server is a worker's process.
@@ -28,6 +29,7 @@ type Server struct {
 	keeper       *identity.Keeper // nil without TLS
 	own          *own             // nil where the certificate is not its own to renew
 	roots        *roots.Roots
+	network      *network.Rules
 	coordinators *coordinators
 	agent        *agent.Agent
 	gossip       *fleet.Gossip
@@ -64,6 +66,9 @@ func New(ctx context.Context, config Config) (*Server, error) {
 func (s *Server) open() (err error) {
 	var faults []error
 	if s.roots, err = roots.Open(s.config.DataRoots); err != nil {
+		faults = append(faults, err)
+	}
+	if s.network, err = network.Parse(s.config.AllowConnect); err != nil {
 		faults = append(faults, err)
 	}
 	if s.config.TLS.Set() {
@@ -114,7 +119,7 @@ func (s *Server) hire() (err error) {
 	programs.Secrets = append(programs.Secrets, s.secrets()...)
 	s.agent, err = agent.New(agent.Config{
 		Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempDir: c.TempDir, TempBytes: c.TempBytes,
-		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation,
+		Labels: c.Labels, Zone: c.Zone, Version: c.Version, Incarnation: s.incarnation, Network: s.network,
 		Roots: s.roots, AllowCommands: c.AllowCommands, Programs: &programs, Functions: c.Functions, DrainWithin: c.DrainWithin,
 		Dial: s.dial, OpenStore: c.OpenStore, Logger: c.Logger,
 	})

@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/kafka"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // marks is the topic that says how far each job is. Only the last message of a job counts.
@@ -24,6 +25,8 @@ const marks = "millrace-progress"
 // Kafka writes to a topic: the messages of an epoch and its mark in one transaction.
 type Kafka struct {
 	To *pb.Kafka
+	// Network holds the allowed addresses.
+	Network *network.Rules
 	// Job names who writes.
 	Job string
 
@@ -37,7 +40,7 @@ type Kafka struct {
 // in this order, since theirs might still be committed before.
 func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
 	for i := range k.clients {
-		client, err := kafka.Connect(ctx, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(time.Minute),
+		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(time.Minute),
 			kgo.ProducerLinger(0), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute))
 		if err != nil {
 			return nil, err
@@ -57,7 +60,7 @@ func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
 
 // Last returns the last mark of the job.
 func (k *Kafka) Last(ctx context.Context) (mark []byte, err error) {
-	reader, err := kafka.Connect(ctx, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
+	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
 		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords())
 	if err != nil {
 		return nil, err

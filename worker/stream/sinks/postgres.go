@@ -19,11 +19,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // Postgres writes into a table: the rows of an epoch and its mark in one transaction.
 type Postgres struct {
 	To *pb.PostgresSink
+	// Network holds the allowed addresses.
+	Network *network.Rules
 	// Job names who writes.
 	Job string
 
@@ -33,9 +36,9 @@ type Postgres struct {
 }
 
 func (p *Postgres) connect(ctx context.Context) error {
-	config, err := pgx.ParseConfig(p.To.GetUrl())
+	config, err := postgresConfig(p.Network, p.To.GetUrl())
 	if err != nil {
-		return processor.Fatal("sink.postgres.url can't be read: postgres://user@host:port/database")
+		return err
 	}
 	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers know no prepared statements
 	if p.conn, err = pgx.ConnectConfig(ctx, config); err != nil {

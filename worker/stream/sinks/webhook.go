@@ -2,6 +2,7 @@ package sinks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/json"
@@ -10,6 +11,7 @@ import (
 	"io"
 	"log/slog"
 	"maps"
+	"net"
 	"net/http"
 	"net/url"
 	"slices"
@@ -18,12 +20,15 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // Webhook tells somebody of alerts, when they begin and when they are over. What was not
 // taken is sent again with the next window or after a while, for as long as it is true.
 type Webhook struct {
 	To *pb.Webhook
+	// Network holds the allowed addresses.
+	Network *network.Rules
 	// Name of the job, and its identifier.
 	Name, Job string
 	// Print takes requests in the place of whoever is to be told; nil to send them.
@@ -72,17 +77,27 @@ const (
 )
 
 // Begin knows nothing that is not in the checkpoint.
-func (w *Webhook) Begin(context.Context) ([]byte, error) {
+func (w *Webhook) Begin(ctx context.Context) ([]byte, error) {
 	if w.alerts == nil {
 		w.alerts = map[string]*alert{}
 	}
 	w.client.Timeout = sendWithin
-	w.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // it would be asked, and not told
-	return nil, nil
+	w.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // a redirect could lead to any address
+	return w.Last(ctx)
 }
 
-// Last knows nothing of another job's alerts.
-func (w *Webhook) Last(context.Context) ([]byte, error) { return nil, nil }
+// Last checks that the webhook's address is allowed. A webhook keeps no mark.
+func (w *Webhook) Last(context.Context) ([]byte, error) {
+	to, err := url.Parse(w.To.GetUrl())
+	if err != nil {
+		return nil, processor.Fatal("sink.webhook.url can't be read: write https://host/path")
+	}
+	port := "443"
+	if to.Scheme == "http" {
+		port = "80"
+	}
+	return nil, w.Network.Check(net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port)))
+}
 
 // Remember gives the alerts that there are.
 func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }

@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/kafka"
+	"github.com/millrace/millrace/worker/stream/network"
 )
 
 const (
@@ -35,6 +36,8 @@ const (
 // only told of it.
 type Kafka struct {
 	Of *pb.Kafka
+	// Network holds the allowed addresses.
+	Network *network.Rules
 	// JSON says that messages are JSON: a newline in one is a space.
 	JSON bool
 	// SkipGaps says to go on where messages are gone that were to be read next.
@@ -48,7 +51,7 @@ func partition(topic string, number int32) string { return topic + "/" + strconv
 
 // Sample waits for the first messages of the topics.
 func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
-	client, err := kafka.Connect(ctx, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
 		kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes))
 	if err != nil {
 		return nil, "", err
@@ -125,7 +128,7 @@ func failed(fetches kgo.Fetches) error {
 
 // Run follows the topics, those of their partitions included that come later.
 func (k *Kafka) Run(ctx context.Context, _ Text, from Positions, to *Buffer) error {
-	client, err := kafka.Connect(ctx, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
 	if err != nil {
 		return err
@@ -177,7 +180,7 @@ func (r *consumer) ended() bool {
 
 // Since returns the first messages of each partition after a moment.
 func (k *Kafka) Since(ctx context.Context, at time.Time) (Positions, error) {
-	client, err := kafka.Connect(ctx, k.Of)
+	client, err := kafka.Connect(ctx, k.Network, k.Of)
 	if err != nil {
 		return nil, err
 	}

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -112,17 +113,29 @@ func (r *job) goOn(ctx context.Context) (*pb.Job, error) {
 		return nil, err
 	}
 	options := []api.SubmitOption{api.KeepFor(lastingResult)}
-	if len(before) > 0 {
-		last := before[0]
-		if !api.Ended(last.GetState()) {
-			if same, err := r.client.Submit(ctx, r.spec, key(before[1:]), options...); err == nil || api.CodeOf(err) != api.Invalid {
-				return same, err
-			}
+	if len(before) == 0 {
+		if len(r.spec.GetSource().GetFiles()) > 1 && r.options.key == "" {
+			fmt.Fprintln(r.progress, "millrace: reading from the start: a later run continues only if it names the same files; quote patterns, or give --key")
 		}
-		fmt.Fprintf(r.progress, "millrace: going on behind the results of job %s\n", last.GetId())
-		options = append(options, api.Replacing(last.GetId()))
+		return r.client.Submit(ctx, r.spec, key(before), options...)
 	}
-	return r.client.Submit(ctx, r.spec, key(before), options...)
+	if !api.Ended(before[0].GetState()) {
+		if same, err := r.client.Submit(ctx, r.spec, key(before[1:]), options...); err == nil || api.CodeOf(err) != api.Invalid {
+			return same, err
+		}
+	}
+	// A run that failed before its first checkpoint doesn't know the position.
+	last := before[max(0, slices.IndexFunc(before, func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 }))]
+	if last.GetState() != pb.JobState_JOB_STATE_DONE {
+		fmt.Fprintf(r.progress, "millrace: going on behind the results of job %s\n", last.GetId())
+	}
+	next, err := r.client.Submit(ctx, r.spec, key(before), append(options, api.Replacing(last.GetId()))...)
+	for _, old := range before[1:] { // before[0] stays, because the new job's key names it
+		if err == nil && old != last && api.Ended(old.GetState()) {
+			err = r.client.Remove(ctx, old.GetId())
+		}
+	}
+	return next, err
 }
 
 // errLeft ends a cluster whose job another process may go on with.
@@ -145,7 +158,7 @@ func (r *job) close() (err error) {
 	}
 	ctx, cancel := context.WithTimeout(context.Background(), cleanWithin)
 	defer cancel()
-	if r.over {
+	if r.over && r.spec.GetFollow() == nil { // the next run of a stream continues from its checkpoint
 		err = store.DeleteAll(ctx, r.lasting, "")
 	}
 	return errors.Join(err, r.lasting.Close())

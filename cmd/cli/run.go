@@ -320,7 +320,7 @@ func (r *job) console(ctx context.Context) *agent.Console {
 	if r.spec.GetFollow() == nil {
 		return nil
 	}
-	c := &agent.Console{Results: &sinks.Writer{To: r.out, Format: r.spec.GetSink().GetFormat()}}
+	c := &agent.Console{Results: &sinks.Writer{To: r.out, Format: r.spec.GetSink().GetFormat()}, Resumable: r.lasting != nil}
 	if r.spec.GetSource().GetStdin() {
 		c.Input = sources.NewPipe(r.app.stdin)
 	}

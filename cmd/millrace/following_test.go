@@ -198,3 +198,19 @@ func TestWorkersConnectOnlyWhereAllowed(t *testing.T) {
 		w.fails(c.run("submit", "--wait", "job.yaml"), "--allow-connect 127.0.0.1:1")
 	}
 }
+
+// Each run with --until now and --store reads only the records that earlier runs have not.
+func TestRunsReadOnlyNewRecords(t *testing.T) {
+	needSQL(t)
+	w := parallel(t, map[string]string{"a.json": "{\"n\":1}\n"})
+	run := func(column string) outcome {
+		return w.run("run", "-q", "--store", "store", "--until", "now", "--sql", "SELECT "+column+" FROM input", "*.json")
+	}
+	w.done(run("n"), "n\n1\n")
+	w.done(run("n"), "")
+	w.fails(run("typo"), "typo")
+	w.write("b.json", "{\"n\":2}\n{\"n\":")
+	w.want(run("n"), 0, "n\n2\n", "left for a later run")
+	w.write("b.json", "{\"n\":2}\n{\"n\":3}\n")
+	w.done(run("n"), "n\n3\n")
+}

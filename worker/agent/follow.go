@@ -23,6 +23,8 @@ type Console struct {
 	Results *sinks.Writer
 	// Stop is closed when a job that never ends is to end where it is; nil for never.
 	Stop <-chan struct{}
+	// Resumable says that a later run continues where this one ends.
+	Resumable bool
 }
 
 // follow makes the step that follows the input of a job.
@@ -30,12 +32,9 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 	options := a.sqlOptions()
 	options.Idle = stream.Instances
 	engine := sql.NewEngine(options) // which has nothing to close once its steps are
-	var stop <-chan struct{}
-	if a.config.Console != nil {
-		stop = a.config.Console.Stop
-	}
+	console := cmp.Or(a.config.Console, &Console{})
 	return stream.New(step, job, stream.Deps{
-		Stop:    stop,
+		Stop: console.Stop, Resumable: console.Resumable,
 		TempDir: a.temp.Path(), Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		Make: func(step *pb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
@@ -64,7 +63,13 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 		}
 		return &sources.Backfill{Past: &sources.Files{Source: s, Roots: a.config.Roots, Ends: true}, Live: topics}, nil
 	case len(s.GetFiles()) > 0:
-		return &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends}, nil
+		files := &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends}
+		if c := a.config.Console; c != nil && c.Resumable {
+			files.Postponed = func(name string) {
+				a.log.Warn("the last line has no newline yet, and is left for a later run", "file", name)
+			}
+		}
+		return files, nil
 	}
 	return nil, processor.Fatal("records and ranges end: leave `follow` out")
 }

@@ -25,6 +25,12 @@ type place struct {
 	Name string
 	// Job is the first that has kept what is kept, and Plan what it did to that.
 	Job, Plan string
+	// Spec identifies the source, stages and sink of the job that last owned the sink.
+	Spec string `json:",omitempty"`
+	// Window identifies the length and origin of the windows.
+	Window string `json:",omitempty"`
+	// Inherited identifies the replaced job's mark that this place already includes.
+	Inherited string `json:",omitempty"`
 	// Epoch counts the epochs up to here.
 	Epoch uint64
 	// Positions of the next records.
@@ -113,11 +119,9 @@ func (k *keeper) catchUp(ctx context.Context, a *processor.Attempt) error {
 			return err
 		}
 		if e.Ended > k.Ended {
-			gone, _, err := k.kept.ended(ctx, int64(e.Ended))
-			if err != nil {
+			if err := k.kept.drop(ctx, int64(e.Ended)); err != nil {
 				return err
 			}
-			release(gone)
 			k.Ended = e.Ended
 		}
 		k.Epoch = e.Epoch
@@ -136,6 +140,10 @@ func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sour
 	late := time.NewTimer(patience)
 	defer late.Stop()
 	for {
+		_, _, ended, err := k.buffer.Waiting()
+		if err != nil {
+			return false, err
+		}
 		pieces := k.buffer.Take(k.pace.Most(), time.Now(), until)
 		if len(pieces) > 0 {
 			e := k.begin(ctx, a)
@@ -167,6 +175,9 @@ func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sour
 		if len(missing) == 0 {
 			return true, nil
 		}
+		if ended { // The missing records can't come any more.
+			late.Reset(0)
+		}
 		select {
 		case <-k.buffer.News():
 		case <-late.C:
@@ -179,9 +190,6 @@ func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sour
 			late.Reset(patience)
 		case <-ctx.Done():
 			return false, context.Cause(ctx)
-		}
-		if _, _, _, err := k.buffer.Waiting(); err != nil {
-			return false, err
 		}
 	}
 }
@@ -233,7 +241,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	if from.head == nil {
 		return nil
 	}
-	if k.first && (from.head.Plan != k.Plan || from.head.Over || k.plan.Since != nil) { // another job's, which has kept other things
+	if k.first && (from.head.Plan != k.Plan && from.head.Spec != k.specDigest() || from.head.Over || k.plan.Since != nil) { // another job's, which has kept other things
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
 	}
@@ -290,16 +298,5 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	if k.kept == nil {
 		return nil
 	}
-	batches, err := k.kept.all(ctx)
-	if err != nil {
-		return err
-	}
-	defer release(batches)
-	w := ipc.NewWriter(to, ipc.WithSchema(batches[0].Schema()))
-	for _, batch := range batches {
-		if err := w.Write(batch); err != nil {
-			return err
-		}
-	}
-	return w.Close()
+	return k.kept.write(ctx, to)
 }

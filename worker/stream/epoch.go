@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -181,7 +182,6 @@ func (e *epoch) run(pieces []sources.Piece) error {
 	defer func() { release(rows.Records) }()
 	switch {
 	case e.plan.GetWindow() != nil:
-		pieces = slices.SortedStableFunc(slices.Values(pieces), func(a, b sources.Piece) int { return strings.Compare(a.Fragment, b.Fragment) })
 		if err := e.timed(pieces, rows); err != nil {
 			return err
 		}
@@ -196,52 +196,72 @@ func (e *epoch) run(pieces []sources.Piece) error {
 		e.made.Records, rows.Records = rows.Records, nil
 		return nil
 	}
-	return e.through(e.partial, rows.Records, &e.made)
+	return e.through(e.partial, records(rows.Records), &e.made)
 }
 
-// timed makes rows whose fragments are known, since each has a time of its own. Pieces are in
-// the order of their fragments: where there is a row for each record, one run does for all.
+// timed makes the rows of each fragment and drops the late ones. Each fragment has its own
+// watermark, so the steps run once per fragment, unless one run's rows can be divided exactly.
 func (e *epoch) timed(pieces []sources.Piece, rows *gathered) error {
-	if err := chain.Run(e.ctx, e.a, e.rows, e.input(pieces), rows); err != nil {
-		return err
-	}
-	dialect, total := format.DialectOf(e.job.GetPlan().GetFormat(), e.job.GetPlan().GetCsv()), int64(0)
-	records := map[string]int64{}
-	for _, p := range pieces {
-		n := p.Records(dialect)
-		records[p.Fragment], total = records[p.Fragment]+n, total+n
-	}
-	made := rows.Records
-	rows.Records = nil
-	defer func() { release(made) }()
-	for len(pieces) > 0 {
-		n := slices.IndexFunc(pieces, func(p sources.Piece) bool { return p.Fragment != pieces[0].Fragment })
-		if n < 0 {
-			n = len(pieces)
-		}
-		var of gathered
-		switch {
-		case n == len(pieces) && len(records) == 1:
-			of.Records, made = made, nil
-		case rowsOf(made) == total:
-			of.Records, made = split(made, records[pieces[0].Fragment])
-			total -= records[pieces[0].Fragment]
-		default:
-			quiet := *e.a
-			quiet.Read = func(int64, int64) {} // which it was counted as
-			if err := chain.Run(e.ctx, &quiet, e.rows, e.input(pieces[:n]), &of); err != nil {
-				release(of.Records)
-				return err
-			}
-		}
-		timely, err := e.timely(&pieces[0], of.Records)
-		rows.Records = append(rows.Records, timely...)
-		if err != nil {
+	fragments, attempt := byFragment(pieces), *e.a
+	// The last step adds the time. Without another step, no record makes more than one row.
+	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
+		if divided, err := e.timedTogether(fragments, rows); divided || err != nil {
 			return err
 		}
-		pieces = pieces[n:]
+		// That run has counted the records and set the bad ones aside.
+		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
+	}
+	for _, pieces := range fragments {
+		var made gathered
+		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
+			release(made.Records)
+			return err
+		}
+		timely, err := e.timely(&pieces[0], made.Records)
+		if rows.Records = append(rows.Records, timely...); err != nil {
+			return err
+		}
 	}
 	return nil
+}
+
+// timedTogether runs the steps once and divides the rows by the fragments' record counts. It
+// returns false and adds no rows if a record made no row.
+func (e *epoch) timedTogether(fragments [][]sources.Piece, rows *gathered) (divided bool, err error) {
+	dialect := format.DialectOf(e.job.GetPlan().GetFormat(), e.job.GetPlan().GetCsv())
+	counts, total := make([]int64, len(fragments)), int64(0)
+	for i, pieces := range fragments {
+		for _, p := range pieces {
+			counts[i] += int64(dialect.Scan(format.RecordStart, p.Text).Records)
+		}
+		total += counts[i]
+	}
+	var made gathered
+	defer func() { release(made.Records) }()
+	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || rowsOf(made.Records) != total {
+		return false, err
+	}
+	for i, pieces := range fragments {
+		var own []arrow.RecordBatch
+		own, made.Records = split(made.Records, counts[i])
+		timely, err := e.timely(&pieces[0], own)
+		if rows.Records = append(rows.Records, timely...); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// byFragment groups pieces by fragment, and keeps their order within each.
+func byFragment(pieces []sources.Piece) (fragments [][]sources.Piece) {
+	grouped := map[string][]sources.Piece{}
+	for _, p := range pieces {
+		grouped[p.Fragment] = append(grouped[p.Fragment], p)
+	}
+	for _, name := range slices.Sorted(maps.Keys(grouped)) {
+		fragments = append(fragments, grouped[name])
+	}
+	return fragments
 }
 
 // split takes the first rows off batches.
@@ -301,12 +321,12 @@ func (e *epoch) input(pieces []sources.Piece) processor.Input {
 func (e *epoch) longest() int64 { return source.MaxRecordBytes(e.job.GetSpec().GetSource()) }
 
 // through runs steps over records.
-func (e *epoch) through(links []chain.Link, batches []arrow.RecordBatch, to processor.Output) error {
+func (e *epoch) through(links []chain.Link, batches processor.Records, to processor.Output) error {
 	quiet := *e.a
 	quiet.Read = func(int64, int64) {} // it is no input
 	in := processor.Input{
 		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: e.longest(),
-		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return records(batches) }}},
+		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
 	}
 	return chain.Run(e.ctx, &quiet, links, in, to)
 }
@@ -378,12 +398,7 @@ func (e *epoch) keep(now time.Time) error {
 		return err
 	}
 	if e.plan.GetChanges() {
-		changed, err := e.kept.changed(e.ctx)
-		if err != nil {
-			return err
-		}
-		defer release(changed)
-		if err := e.tell(changed); err != nil {
+		if err := e.tell(e.kept.changed(e.ctx)); err != nil {
 			return err
 		}
 	}
@@ -460,8 +475,8 @@ func (e *epoch) tellWindow(start int64) error {
 // endBefore ends the windows that start before a time, and tells their groups. Later ones that
 // are over may yet have records where nothing but the wall clock says so.
 func (e *epoch) endBefore(start int64, idle bool) error {
-	ended, last, err := e.kept.ended(e.ctx, start)
-	if err != nil || idle && rowsOf(ended) == 0 {
+	last, found, err := e.kept.lastStart(e.ctx, start)
+	if err != nil || idle && !found {
 		return err
 	}
 	if idle {
@@ -470,15 +485,19 @@ func (e *epoch) endBefore(start int64, idle bool) error {
 	e.Ended = clock.Micros(start)
 	e.Epoch++
 	e.ends = append(e.ends, end{e.Epoch, e.Positions.Clone(), e.Ended})
-	defer release(ended)
-	if rowsOf(ended) == 0 || e.plan.GetChanges() {
+	if !found {
 		return nil
 	}
-	return e.tell(ended)
+	if !e.plan.GetChanges() {
+		if err := e.tell(e.kept.windows(e.ctx, start)); err != nil {
+			return err
+		}
+	}
+	return e.kept.drop(e.ctx, start)
 }
 
 // tell makes results of what is kept of some groups.
-func (e *epoch) tell(of []arrow.RecordBatch) error {
+func (e *epoch) tell(of processor.Records) error {
 	to := gathered{e.results}
 	err := e.through(e.merge, of, &to)
 	e.results = to.Results

@@ -50,6 +50,7 @@ type keeper struct {
 	ends         []end  // since an epoch
 	since, saved uint64 // which epoch that is, and that of the last checkpoint
 	ahead        *mark  // of the results, which what is kept is behind of; nil for none
+	resumable    bool   // a later job continues when the input has ended
 	first        bool   // nobody has kept the job before
 	old          *place // of the job whose place this one takes, where it has kept other things
 }
@@ -77,7 +78,8 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 	}
 	return &keeper{
 		delay: delay,
-		place: place{Job: job.GetJobId(), Plan: planned(plan), Positions: positions, Ended: clock.Never, Since: since}, plan: plan, job: job, buffer: buffer,
+		place: place{Job: job.GetJobId(), Plan: planned(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}), Positions: positions, Ended: clock.Never, Since: since},
+		plan:  plan, job: job, buffer: buffer,
 		clock: clock.New(or(said.GetLate(), said.Late != nil, DefaultLate), or(said.GetIdle(), said.Idle != nil, DefaultIdle)),
 		pace:  pace.Pace{Ceiling: or(said.GetLatency(), said.Latency != nil, DefaultLatency)},
 	}
@@ -272,10 +274,15 @@ func (k *keeper) idle(ctx context.Context, a *processor.Attempt, now time.Time) 
 			return err
 		}
 	}
-	if k.kept == nil || k.kept.rows == 0 || k.plan.GetWindow() == nil {
+	if k.kept == nil || k.kept.rows == 0 || k.plan.GetWindow() == nil || !k.buffer.Started() {
 		return nil
 	}
 	k.tick()
+	return k.closeWindows(ctx, a, now)
+}
+
+// closeWindows commits the results of the windows that are over.
+func (k *keeper) closeWindows(ctx context.Context, a *processor.Attempt, now time.Time) error {
 	e := k.begin(ctx, a)
 	defer e.release()
 	if err := e.end(now); err != nil {
@@ -285,30 +292,44 @@ func (k *keeper) idle(ctx context.Context, a *processor.Attempt, now time.Time) 
 	return k.commit(ctx, &e.results)
 }
 
-// finish gives what is left when the input has ended.
+// finish commits the remaining results when the input has ended. If a later job continues,
+// the input only counts as idle: windows that are open by the wall clock stay open.
 func (k *keeper) finish(ctx context.Context, a *processor.Attempt) error {
+	windowed := k.plan.GetWindow() != nil
+	if windowed && k.resumable {
+		clear(k.clock.Fragments)
+		return k.closeWindows(ctx, a, time.Now())
+	}
 	if k.kept == nil || k.plan.GetChanges() {
 		return nil
 	}
 	k.Over = true
-	if _, each := k.sink.(sinks.Rememberer); each && k.plan.GetWindow() != nil {
+	if k.kept.rows == 0 && k.job.GetWriter() != "" { // no record came after the replaced job
+		return nil
+	}
+	if !windowed {
+		return k.tellAll(ctx, a)
+	}
+	if _, each := k.sink.(sinks.Rememberer); each {
 		e := k.begin(ctx, a)
 		defer e.release()
 		return e.endEach(math.MaxInt64, true)
 	}
-	return k.tellAll(ctx, a)
-}
-
-// tellAll tells all groups that are kept.
-func (k *keeper) tellAll(ctx context.Context, a *processor.Attempt) error {
-	all, err := k.kept.all(ctx)
+	last, found, err := k.kept.lastStart(ctx, math.MaxInt64)
 	if err != nil {
 		return err
 	}
-	defer release(all)
+	if found { // A job that replaces this one must not write these windows again.
+		k.Ended = clock.Micros(last + 1)
+	}
+	return k.tellAll(ctx, a)
+}
+
+// tellAll commits the results of all kept groups.
+func (k *keeper) tellAll(ctx context.Context, a *processor.Attempt) error {
 	e := k.begin(ctx, a)
 	defer e.release()
-	if err := e.tell(all); err != nil {
+	if err := e.tell(k.kept.all(ctx)); err != nil {
 		return err
 	}
 	k.Epoch++

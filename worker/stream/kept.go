@@ -4,10 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -114,22 +116,24 @@ func (k *kept) anew(ctx context.Context, query string) error {
 	return err
 }
 
-// ended takes out what is kept of windows that start before a time, and says when the last
-// of them does, in microseconds.
-func (k *kept) ended(ctx context.Context, before int64) (closed []arrow.RecordBatch, last int64, err error) {
-	start := k.plan.GetWindow().GetStart()
-	latest, err := k.db.Rows(ctx, fmt.Sprintf("SELECT CAST(max(%s) AS VARCHAR) FROM kept WHERE %[1]s < %d", start, before))
+// lastStart returns the latest start of a kept window before a time, in microseconds.
+func (k *kept) lastStart(ctx context.Context, before int64) (last int64, found bool, err error) {
+	latest, err := k.db.Rows(ctx, fmt.Sprintf("SELECT CAST(max(%s) AS VARCHAR) FROM kept WHERE %[1]s < %d", k.plan.GetWindow().GetStart(), before))
 	if err != nil || latest[0][0] == "" {
-		return nil, 0, err
+		return 0, false, err
 	}
-	if _, err := fmt.Sscan(latest[0][0], &last); err != nil {
-		return nil, 0, err
-	}
-	closed, err = k.query(ctx, fmt.Sprintf("FROM kept WHERE %s < %d", start, before))
-	if err != nil {
-		return nil, 0, err
-	}
-	return closed, last, k.anew(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", start, before))
+	_, err = fmt.Sscan(latest[0][0], &last)
+	return last, true, err
+}
+
+// windows streams the rows of the windows that start before a time.
+func (k *kept) windows(ctx context.Context, before int64) processor.Records {
+	return k.query(ctx, fmt.Sprintf("FROM kept WHERE %s < %d", k.plan.GetWindow().GetStart(), before))
+}
+
+// drop removes the windows that start before a time.
+func (k *kept) drop(ctx context.Context, before int64) error {
+	return k.anew(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
 }
 
 // starts are those of the windows of which something is kept, before a time.
@@ -146,13 +150,13 @@ func (k *kept) starts(ctx context.Context, before int64) (starts []int64, err er
 	return starts, err
 }
 
-// all takes out all that is kept.
-func (k *kept) all(ctx context.Context) ([]arrow.RecordBatch, error) {
+// all streams the whole table.
+func (k *kept) all(ctx context.Context) processor.Records {
 	return k.query(ctx, "FROM kept")
 }
 
 // changed gives what is kept of the groups to which the last rows belong.
-func (k *kept) changed(ctx context.Context) ([]arrow.RecordBatch, error) {
+func (k *kept) changed(ctx context.Context) processor.Records {
 	var same []string
 	for _, c := range k.plan.GetKept()[:k.plan.GetKeys()] {
 		same = append(same, fmt.Sprintf("kept.%s IS NOT DISTINCT FROM fresh.%[1]s", duckdb.QuoteName(c.GetName())))
@@ -163,21 +167,36 @@ func (k *kept) changed(ctx context.Context) ([]arrow.RecordBatch, error) {
 	return k.query(ctx, "SELECT kept.* FROM kept SEMI JOIN fresh ON "+strings.Join(same, " AND "))
 }
 
-func (k *kept) query(ctx context.Context, query string) ([]arrow.RecordBatch, error) {
-	result, err := k.db.Query(ctx, query)
-	if err != nil {
-		return nil, err
-	}
-	defer result.Close()
-	batches := []arrow.RecordBatch{processor.None(result.Schema())}
-	for batch, err := range result.Records() {
+// query streams an answer, so that spilled rows are never all in memory. The first batch is
+// empty and carries the schema.
+func (k *kept) query(ctx context.Context, query string) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		result, err := k.db.Query(ctx, query)
 		if err != nil {
-			return nil, err
+			yield(nil, err)
+			return
 		}
-		batch.Retain()
-		batches = append(batches, batch)
+		defer result.Close()
+		empty := processor.None(result.Schema())
+		defer empty.Release()
+		if yield(empty, nil) {
+			result.Records()(yield)
+		}
 	}
-	return batches, nil
+}
+
+// write writes the table as an Arrow stream.
+func (k *kept) write(ctx context.Context, to io.Writer) error {
+	w := ipc.NewWriter(to)
+	for batch, err := range k.all(ctx) {
+		if err == nil {
+			err = w.Write(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return w.Close()
 }
 
 func rowsOf(batches []arrow.RecordBatch) (n int64) {

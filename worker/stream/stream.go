@@ -59,6 +59,8 @@ type Deps struct {
 	Every time.Duration
 	// Stop is closed when the job is to end where it is; nil for never.
 	Stop <-chan struct{}
+	// Resumable says that a later job continues when the input has ended.
+	Resumable bool
 	// TempDir is where what is kept goes that does not fit into memory; it stays there when
 	// empty.
 	TempDir string
@@ -176,7 +178,7 @@ func (s *step) Close() error {
 // begin makes a keeper that goes on from a checkpoint.
 func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
 	k := newKeeper(s.plan, s.job)
-	k.halt, k.first = s.deps.Stop, a.Position == 0
+	k.halt, k.resumable, k.first = s.deps.Stop, s.deps.Resumable, a.Position == 0
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, k.close())

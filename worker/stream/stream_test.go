@@ -14,6 +14,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -200,9 +201,9 @@ func newPlayer(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow
 func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
 	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
 	t.Cleanup(func() { engine.Close() })
-	job.Spec = &pb.JobSpec{
-		Source: &pb.Source{Format: pb.Format_FORMAT_JSON}, Follow: follow,
-		Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: query}}},
+	job.Spec = &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_JSON}, Follow: follow, Delay: job.GetSpec().GetDelay()}
+	for stage := range strings.SplitSeq(query, ";") {
+		job.Spec.Stages = append(job.Spec.Stages, &pb.Stage{Processor: &pb.Stage_Sql{Sql: stage}})
 	}
 	plan, err := planner.Plan(t.Context(), job, planner.Deps{Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
 		text, _, err := from.Sample(ctx)

@@ -22,10 +22,22 @@ func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 // planned tells apart what is kept by different jobs: those that make the same of the same
 // records can go on with each other's.
 func planned(plan *pb.StreamStep) string {
-	same := &pb.StreamStep{
+	return digest(&pb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
-	}
-	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(same)
+	})
+}
+
+// specDigest is equal for two runs of one job, even if their samples of the input differ.
+func (k *keeper) specDigest() string {
+	s := k.job.GetSpec()
+	state := &pb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
+	source := proto.CloneOf(s.GetSource())
+	source.Files = nil // a shell may expand a pattern differently for each run
+	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+}
+
+func digest(m proto.Message) string {
+	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // which was decoded here
 	}
@@ -35,7 +47,8 @@ func planned(plan *pb.StreamStep) string {
 // succeed takes the place of another job, whose mark this is. What is kept is made anew of the
 // input up to there, but for windows of which that one has told.
 func (k *keeper) succeed(ctx context.Context, m *mark) error {
-	if k.Alone {
+	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
+	if k.Alone || k.Inherited == inherited {
 		return nil
 	}
 	for fragment, at := range k.Positions { // which may leave out what was not told yet
@@ -45,6 +58,8 @@ func (k *keeper) succeed(ctx context.Context, m *mark) error {
 			k.Positions[fragment] = told
 		}
 	}
+	next := k.place
+	next.Inherited = inherited
 	to := end{m.Epoch, m.Positions, clock.Never}
 	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
 		start, err := k.kept.window(ctx, int64(m.Ended))
@@ -52,9 +67,12 @@ func (k *keeper) succeed(ctx context.Context, m *mark) error {
 			return err
 		}
 		to.Ended = clock.Micros(start)
+		// Ended may lie just after the start of a closed window. Old marks have no Window.
+		if m.Window == k.Window || m.Window == "" && m.Ended == to.Ended+1 {
+			to.Ended = m.Ended
+		}
 		k.Since = max(k.Since, to.Ended)
 	}
-	next := k.place
 	next.Epoch, next.Positions, next.Ended = m.Epoch, m.Positions, to.Ended
 	if k.kept == nil || m.Over { // nothing of what was is needed
 		k.place = next
@@ -64,14 +82,16 @@ func (k *keeper) succeed(ctx context.Context, m *mark) error {
 	return nil
 }
 
-// relieve is the moment at which this job takes the place of another. Groups that change are
-// told once more: that one may have told them otherwise.
+// relieve takes over from the replaced job. If the query or the sink has changed, all groups
+// that change are written again, because the sink may hold other results for them.
 func (k *keeper) relieve(ctx context.Context, a *processor.Attempt) error {
+	before := k.Spec
+	k.Spec = k.specDigest()
 	if k.Alone || k.job.GetWriter() == "" {
 		return nil
 	}
 	k.Alone = true
-	if !k.plan.GetChanges() {
+	if !k.plan.GetChanges() || k.Spec == before {
 		return nil
 	}
 	return k.tellAll(ctx, a)

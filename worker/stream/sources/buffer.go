@@ -10,7 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -37,14 +36,6 @@ type End struct {
 	Bytes int
 	// Position behind it.
 	Position int64
-}
-
-// Records is how many records a piece has.
-func (p *Piece) Records(dialect *format.Dialect) int64 {
-	if p.Ends != nil {
-		return int64(len(p.Ends))
-	}
-	return int64(dialect.Scan(format.RecordStart, p.Text).Records)
 }
 
 // Cut takes a piece apart behind n bytes of its text, which is behind a record.
@@ -319,6 +310,13 @@ func (b *Buffer) Fragments() map[string]time.Time {
 		all[p.Fragment] = time.Time{}
 	}
 	return all
+}
+
+// Started reports whether the source has announced a fragment yet.
+func (b *Buffer) Started() bool {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return len(b.fragments) > 0
 }
 
 // Clone returns a copy.

@@ -5,12 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"hash/fnv"
 	"io"
 	"io/fs"
 	"maps"
 	"math"
-	"os"
 	"slices"
 	"strings"
 	"time"
@@ -56,6 +54,9 @@ type Files struct {
 	Roots  *roots.Roots
 	// Ends says that the input ends with what the files have.
 	Ends bool
+	// Postponed is set if a later run continues. A recently changed file's last line without a
+	// newline is then left for that run, and Postponed is called with the file's name.
+	Postponed func(name string)
 }
 
 // list lists the files that there are now. What names none yet is left out.
@@ -156,65 +157,6 @@ func (f *Files) passOver(of *pb.Fragment, at time.Time, positions Positions) err
 	last, err := file.read(max(end-chunkBytes, 0), min(end, chunkBytes))
 	positions[key] = end - int64(len(last)-bytes.LastIndexByte(last, '\n')-1)
 	return err
-}
-
-// errNoText says that a file does not grow, or that nobody can read it.
-var errNoText = errors.New("it is compressed, or of a format that is no text")
-
-// content is a file, or what is in it where it is compressed and all files end.
-type content struct {
-	*os.File
-	unpack   func() (io.ReadCloser, error) // nil for a file as it is
-	unpacked io.ReadCloser
-	at       int64 // of that
-}
-
-// size is up to where a file that was listed can be read: of a compressed one nobody knows.
-func (c *content) size(listed *pb.Fragment) int64 {
-	if c.unpack != nil {
-		return math.MaxInt64
-	}
-	return listed.GetSizeBytes()
-}
-
-// read reads up to n bytes at a position; none at the end.
-func (c *content) read(from, n int64) ([]byte, error) {
-	text := make([]byte, n)
-	if c.unpack == nil {
-		got, err := c.ReadAt(text, from)
-		if err == io.EOF {
-			err = nil
-		}
-		return text[:got], err
-	}
-	if c.unpacked == nil || from < c.at {
-		c.repack()
-		var err error
-		if c.unpacked, err = c.unpack(); err != nil {
-			return nil, err
-		}
-	}
-	if _, err := io.CopyN(io.Discard, c.unpacked, from-c.at); err != nil && err != io.EOF {
-		return nil, err
-	}
-	got, err := io.ReadFull(c.unpacked, text)
-	if c.at = from + int64(got); err == io.EOF || err == io.ErrUnexpectedEOF {
-		err = nil
-	}
-	return text[:got], err
-}
-
-func (c *content) repack() {
-	if c.unpacked != nil {
-		c.unpacked.Close()
-		c.unpacked, c.at = nil, 0
-	}
-}
-
-// Close closes the file.
-func (c *content) Close() error {
-	c.repack()
-	return c.File.Close()
 }
 
 // Run follows the files.
@@ -388,57 +330,6 @@ func idOf(key string, emptied int) string {
 	return fmt.Sprintf("%s~%d", key, emptied)
 }
 
-// open opens a file and says which it is. There is none where it was renamed or removed,
-// or has no whole record yet.
-func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
-	file, err := f.Roots.Open(of.GetPath())
-	if errors.Is(err, os.ErrNotExist) {
-		return nil, "", nil
-	}
-	if err != nil {
-		return nil, "", err
-	}
-	key, start, err := identify(file, f.Ends)
-	opened = &content{File: file}
-	switch {
-	case err != nil || source.IsText(start):
-	case !f.Ends:
-		err = errNoText
-	default:
-		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
-		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
-			err = errNoText
-		}
-	}
-	if err != nil || key == "" {
-		opened.Close()
-		return nil, "", err
-	}
-	return opened, key, nil
-}
-
-// identify says what a file is: when it was made, where it lies on its disk, and how it begins.
-// It is empty until the file has a whole record, unless all files end.
-func identify(file *os.File, ends bool) (key string, start []byte, err error) {
-	info, err := file.Stat()
-	if err != nil {
-		return "", nil, err
-	}
-	start = make([]byte, idBytes)
-	n, err := file.ReadAt(start, 0)
-	if err != nil && err != io.EOF {
-		return "", nil, err
-	}
-	start = start[:n]
-	head, _, whole := bytes.Cut(start, []byte{'\n'})
-	if !whole && n < idBytes && !ends && source.IsText(start) {
-		return "", start, nil
-	}
-	sum := fnv.New64a()
-	sum.Write(head)
-	return fmt.Sprintf("%s-%x", place(info, birth(file)), sum.Sum64()), start, nil
-}
-
 // read reads on in all files that have grown, a chunk of each, and says whether any has.
 func (r *tailer) read(ctx context.Context) (grown bool, err error) {
 	r.open = 0
@@ -518,6 +409,8 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 	if !r.files.Ends {
 		t.before = append(t.before, chunk[max(len(chunk)-lastBytes, 0):]...)
 		t.before = bytes.Clone(t.before[max(len(t.before)-lastBytes, 0):])
+	} else if t.read >= t.size {
+		t.close()
 	}
 	records, from := t.add(chunk)
 	if len(records) == 0 {
@@ -546,6 +439,11 @@ func (r *tailer) finish(ctx context.Context) error {
 	for _, t := range r.order {
 		record, from := t.last()
 		if len(record) == 0 || t.head > 0 {
+			continue
+		}
+		compressed := t.size == math.MaxInt64
+		if r.files.Postponed != nil && !compressed && time.Since(time.Unix(0, t.of.GetModifiedUnixNanos())) < keptOpen {
+			r.files.Postponed(t.name)
 			continue
 		}
 		if err := r.to.Put(ctx, Piece{Fragment: t.id, Name: t.name, From: from, To: t.at, Columns: t.columns, Text: record, Came: time.Now()}); err != nil {

@@ -1,0 +1,32 @@
+//go:build cgo
+
+package stream
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
+)
+
+// The table's last row fails. Rows are in the checkpoint only if they were written before
+// the whole table was in memory.
+func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
+	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Threads: 1, MemoryBytes: 64 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer table.close() //nolint:errcheck // the test is over
+	const view = "DROP TABLE kept; CREATE TEMP VIEW kept AS SELECT if(n < 1999999, n, error('last row')) AS n FROM range(2000000) t(n)"
+	if err := table.db.Exec(t.Context(), view); err != nil {
+		t.Fatal(err)
+	}
+	k := newKeeper(table.plan, &pb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}})
+	k.kept = table
+	var out bytes.Buffer
+	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
+		t.Errorf("%d of 16,000,000 bytes were written before the error: %v", out.Len(), err)
+	}
+}

@@ -1,0 +1,124 @@
+package sources
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"io"
+	"math"
+	"os"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/source"
+)
+
+// errNoText says that a file does not grow, or that nobody can read it.
+var errNoText = errors.New("it is compressed, or of a format that is no text")
+
+// content is a file, or what is in it where it is compressed and all files end.
+type content struct {
+	*os.File
+	unpack   func() (io.ReadCloser, error) // nil for a file as it is
+	unpacked io.ReadCloser
+	at       int64 // of that
+}
+
+// size is up to where a file that was listed can be read: of a compressed one nobody knows.
+func (c *content) size(listed *pb.Fragment) int64 {
+	if c.unpack != nil {
+		return math.MaxInt64
+	}
+	return listed.GetSizeBytes()
+}
+
+// read reads up to n bytes at a position; none at the end.
+func (c *content) read(from, n int64) ([]byte, error) {
+	text := make([]byte, n)
+	if c.unpack == nil {
+		got, err := c.ReadAt(text, from)
+		if err == io.EOF {
+			err = nil
+		}
+		return text[:got], err
+	}
+	if c.unpacked == nil || from < c.at {
+		c.repack()
+		var err error
+		if c.unpacked, err = c.unpack(); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := io.CopyN(io.Discard, c.unpacked, from-c.at); err != nil && err != io.EOF {
+		return nil, err
+	}
+	got, err := io.ReadFull(c.unpacked, text)
+	if c.at = from + int64(got); err == io.EOF || err == io.ErrUnexpectedEOF {
+		err = nil
+	}
+	return text[:got], err
+}
+
+func (c *content) repack() {
+	if c.unpacked != nil {
+		c.unpacked.Close()
+		c.unpacked, c.at = nil, 0
+	}
+}
+
+// Close closes the file.
+func (c *content) Close() error {
+	c.repack()
+	return c.File.Close()
+}
+
+// open opens a file and says which it is. There is none where it was renamed or removed,
+// or has no whole record yet.
+func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
+	file, err := f.Roots.Open(of.GetPath())
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, "", nil
+	}
+	if err != nil {
+		return nil, "", err
+	}
+	key, start, err := identify(file, f.Ends)
+	opened = &content{File: file}
+	switch {
+	case err != nil || source.IsText(start):
+	case !f.Ends:
+		err = errNoText
+	default:
+		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
+		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
+			err = errNoText
+		}
+	}
+	if err != nil || key == "" {
+		opened.Close()
+		return nil, "", err
+	}
+	return opened, key, nil
+}
+
+// identify says what a file is: when it was made, where it lies on its disk, and how it begins.
+// It is empty until the file has a whole record, unless all files end.
+func identify(file *os.File, ends bool) (key string, start []byte, err error) {
+	info, err := file.Stat()
+	if err != nil {
+		return "", nil, err
+	}
+	start = make([]byte, idBytes)
+	n, err := file.ReadAt(start, 0)
+	if err != nil && err != io.EOF {
+		return "", nil, err
+	}
+	start = start[:n]
+	head, _, whole := bytes.Cut(start, []byte{'\n'})
+	if !whole && n < idBytes && !ends && source.IsText(start) {
+		return "", start, nil
+	}
+	sum := fnv.New64a()
+	sum.Write(head)
+	return fmt.Sprintf("%s-%x", place(info, birth(file)), sum.Sum64()), start, nil
+}

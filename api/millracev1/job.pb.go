@@ -784,9 +784,9 @@ func (x *Source) GetTypes() string {
 	return ""
 }
 
-// Kafka is brokers that speak the protocol of Apache Kafka, and topics there. Whoever
-// connects takes the password of a user from the worker's environment, where it is called
-// MILLRACE_KAFKA_PASSWORD.
+// Kafka names brokers and topics. `millrace run` takes the user's password from
+// MILLRACE_KAFKA_PASSWORD. A worker needs `--allow-connect` for each broker, which also gives
+// the password.
 type Kafka struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Some of the brokers, as host:port; 1 to 100.
@@ -1578,8 +1578,9 @@ func (x *Webhook) GetRepeat() *durationpb.Duration {
 // PostgresSink writes into a table, each epoch's results in one transaction.
 type PostgresSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The database, as postgres://user@host/name. The password is better left to the
-	// worker's environment (PGPASSWORD, PGPASSFILE). At most 4,096 bytes.
+	// The database, as postgres://user@host/name. `millrace run` reads PGPASSWORD and
+	// ~/.pgpass. A worker needs `--allow-connect` for the address, which can also give the
+	// password. At most 4,096 bytes.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
 	// The table, with its schema or without; made when absent. At most 200 bytes.
 	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`

@@ -74,13 +74,12 @@ func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
 // List tells of the newest jobs, newest first: at most limit, at most 1,000,
 // and 100 for 0.
 func (c *Client) List(ctx context.Context, limit int) ([]*pb.Job, error) {
-	answer, err := c.jobs.ListJobs(ctx, &pb.ListJobsRequest{Limit: uint32(max(limit, 0))})
-	return answer.GetJobs(), wire(err)
+	return c.Find(ctx, &pb.ListJobsRequest{Limit: uint32(max(limit, 0))})
 }
 
-// Live is List of jobs that have not ended.
-func (c *Client) Live(ctx context.Context, limit int) ([]*pb.Job, error) {
-	answer, err := c.jobs.ListJobs(ctx, &pb.ListJobsRequest{Limit: uint32(max(limit, 0)), Live: true})
+// Find lists the jobs that match a filter, newest first.
+func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Job, error) {
+	answer, err := c.jobs.ListJobs(ctx, filter)
 	return answer.GetJobs(), wire(err)
 }
 

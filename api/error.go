@@ -158,15 +158,15 @@ func contextCode(err error) Code {
 // asked about nil.
 func CodeOf(err error) Code { return AsError(err).Code }
 
-// refusedCertificate is what TLS says where the other side takes no certificate of ours: it was
-// revoked, or its time is over. Asking again does not help.
+// refusedCertificate is what TLS says when the server refuses the client's
+// certificate. Asking again does not help.
 const refusedCertificate = "remote error: tls: "
 
 func fromStatus(s *status.Status) *Error {
 	e := &Error{Code: statusCode(s.Code()), Message: s.Message()}
 	if e.Code == Unavailable && strings.Contains(e.Message, refusedCertificate) {
 		e.Code = Forbidden
-		e.Message = "the coordinator refuses this certificate: it was revoked, or has expired, or another authority signed it; the coordinator's log says which"
+		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, or another authority signed it; the coordinator's log says which"
 	}
 	for _, detail := range s.Details() {
 		switch d := detail.(type) {

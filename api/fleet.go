@@ -57,3 +57,28 @@ func (c *Client) Uncordon(ctx context.Context, who *pb.WorkerSelector) ([]*pb.Wo
 	answer, err := c.fleet.UncordonWorkers(ctx, &pb.UncordonWorkersRequest{Workers: who})
 	return answer.GetWorkers(), wire(err)
 }
+
+// Ban makes all coordinators refuse a person, a worker or a token by name. It returns
+// the number of connections that the leader closed.
+func (c *Client) Ban(ctx context.Context, name string) (closed int, err error) {
+	answer, err := c.fleet.Ban(ctx, &pb.BanRequest{Name: name})
+	return int(answer.GetClosed()), wire(err)
+}
+
+// Unban lifts a ban. The error has the code NotFound if the name is not banned.
+func (c *Client) Unban(ctx context.Context, name string) error {
+	_, err := c.fleet.Ban(ctx, &pb.BanRequest{Name: name, Lift: true})
+	return wire(err)
+}
+
+// Bans returns the banned names, sorted.
+func (c *Client) Bans(ctx context.Context) ([]string, error) {
+	answer, err := c.fleet.ListBans(ctx, &pb.ListBansRequest{})
+	return answer.GetNames(), wire(err)
+}
+
+// CreateToken has a coordinator sign a token. The caller must be an operator.
+func (c *Client) CreateToken(ctx context.Context, request *pb.CreateTokenRequest) (string, error) {
+	answer, err := pb.NewIdentityServiceClient(c.conn).CreateToken(ctx, request)
+	return answer.GetToken(), wire(err)
+}

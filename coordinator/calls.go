@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
+	"github.com/millrace/millrace/identity"
 )
 
 // leadership is what health says of the service by this name: it is served by the
@@ -44,6 +45,10 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	for {
 		s := c.standing.Load()
 		if s.leader != nil || s.refuse != nil {
+			who, _ := identity.PeerOf(ctx) // it may have connected before the log was read
+			if err := c.config.Bans.Check(who); err != nil {
+				return nil, err
+			}
 			return s.leader, s.refuse
 		}
 		select {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store"
 )
 
@@ -48,6 +49,9 @@ type Config struct {
 
 	// Leave ends this coordinator's process, which an operator has drained. It must not block.
 	Leave func()
+
+	// Bans is kept equal to the banned names in the log, on the leader and on standbys.
+	Bans *identity.Bans
 
 	// Lease is how long a lease lasts without a renewal: 10 s.
 	Lease time.Duration
@@ -143,6 +147,9 @@ func (c Config) withDefaults() Config {
 	}
 	if c.Leads == nil {
 		c.Leads = func(uint64) {}
+	}
+	if c.Bans == nil {
+		c.Bans = &identity.Bans{}
 	}
 	if c.Leave == nil {
 		c.Leave = func() {}

@@ -313,7 +313,7 @@ func FuzzHostileWorker(f *testing.F) {
 		for len(h.dice) > 0 {
 			h.act()
 		}
-		for _, v := range h.ledger.Jobs(100, false, h.now) {
+		for _, v := range h.ledger.Jobs(100, func(*state.Job) bool { return true }, h.now) {
 			wire.Job(v, fmt.Sprint(v.ID))
 			wire.Explained(v, h.ledger.Explain(v.ID))
 			r := &reading{l: h.leader, id: v.ID}

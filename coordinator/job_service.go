@@ -12,6 +12,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/identity"
 )
@@ -199,9 +200,13 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	if err != nil {
 		return nil, err
 	}
+	match := func(j *state.Job) bool {
+		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
+			(!r.GetChangeable() || s.c.config.Access.allows(ctx, possessionOf(&j.Settings), toChange))
+	}
 	return ask(ctx, l, func(answer func(*pb.ListJobsResponse, error)) {
 		list := &pb.ListJobsResponse{}
-		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), r.GetLive(), l.now) {
+		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
 			told := wire.Job(v, l.names.name(v.ID))
 			if !s.c.config.Access.allows(ctx, possessionOf(&v.Settings), toRead) {
 				told = bare(told)

@@ -144,6 +144,9 @@ func (o *owner) follow() error {
 		if err := o.hear(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
+		if o.leader == nil {
+			o.c.config.Bans.Set(o.state.Banned)
+		}
 	}
 	if o.log.WantsSnapshot() {
 		snapshot, err := o.leader.ledger.State().Snapshot()

@@ -28,6 +28,8 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 		fix = append(fix, "--tls-cert, --tls-key and --tls-ca (millrace certs makes them)")
 		if role == Worker {
 			fix[0] = "a --token (millrace token create makes it), or " + fix[0]
+		} else {
+			fix[0] = "--pki, or " + fix[0]
 		}
 	}
 	if !hasKey {

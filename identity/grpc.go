@@ -26,7 +26,7 @@ func (k *Keeper) ServerCredentials() credentials.TransportCredentials {
 
 // ClientCredentials are Client for gRPC, with errors that say what to do.
 func (k *Keeper) ClientCredentials(want ...Role) credentials.TransportCredentials {
-	return &clientCredentials{credentials.NewTLS(k.Client(want...)), k}
+	return &clientCredentials{credentials.NewTLS(k.Client(want...))}
 }
 
 type serverCredentials struct {
@@ -43,14 +43,14 @@ func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.A
 	k := &kept{TCPConn: tcp, open: true}
 	secured, info, err := s.handshake(k)
 	k.open = false
+	if err == nil {
+		secured, err = s.keeper.bans.track(secured, peerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
+	}
 	if err != nil && !errors.Is(err, io.EOF) { // which is a port scan, or a check of health
 		s.keeper.tellRefused(c.RemoteAddr(), err)
 		hangUp(tcp)
 	}
-	if err != nil {
-		return nil, nil, err
-	}
-	return s.keeper.stand(secured, info), info, nil
+	return secured, info, err
 }
 
 func (s *serverCredentials) handshake(k *kept) (net.Conn, credentials.AuthInfo, error) {
@@ -118,7 +118,7 @@ const (
 	// plainStart is how HTTP/2 without TLS begins.
 	plainStart = "PRI *"
 	// plainHint is what a client without TLS is told.
-	plainHint = "this server wants TLS: use --tls-cert, --tls-key and --tls-ca, or a token (millrace login, millrace worker --token)"
+	plainHint = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
 	// plainFrames is how many frames of such a client are looked at until it
 	// calls.
 	plainFrames = 20
@@ -172,14 +172,13 @@ func refusal() []byte {
 
 type clientCredentials struct {
 	credentials.TransportCredentials
-	keeper *Keeper
 }
 
 // ClientHandshake introduces both sides.
 func (c *clientCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secured, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	if err == nil {
-		return c.keeper.stand(secured, info), info, nil
+		return secured, info, nil
 	}
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok || strings.Contains(err.Error(), "first record does not look like a TLS handshake") {
 		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", host(conn.RemoteAddr()))
@@ -189,5 +188,5 @@ func (c *clientCredentials) ClientHandshake(ctx context.Context, authority strin
 
 // Clone is another of the same.
 func (c *clientCredentials) Clone() credentials.TransportCredentials {
-	return &clientCredentials{c.TransportCredentials.Clone(), c.keeper}
+	return &clientCredentials{c.TransportCredentials.Clone()}
 }

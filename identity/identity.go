@@ -33,17 +33,20 @@ const (
 	Worker Role = "worker"
 	// Client submits jobs, follows them and reads results.
 	Client Role = "client"
-	// Operator may do what a client may, and drains and cordons workers.
+	// Operator may do what a client may, with all jobs. It also drains workers, creates
+	// tokens and bans names.
 	Operator Role = "operator"
 	// Coordinator serves clients and workers.
 	Coordinator Role = "coordinator"
+	// Monitor only reads metrics.
+	Monitor Role = "monitor"
 	// Newcomer gets a certificate with the roles that it was promised, and may
 	// nothing else: who has a token.
 	Newcomer Role = "newcomer"
 )
 
 // Roles are all roles that last.
-func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator} }
+func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
 
 // unitPrefix marks the organizational units that are roles here, among those
 // that a company's own CA may give, groupPrefix those that are groups,
@@ -71,6 +74,15 @@ type Peer struct {
 // Has says whether the peer has one of the roles.
 func (p Peer) Has(roles ...Role) bool {
 	return slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(p.Roles, r) })
+}
+
+// Names are the names under which the peer can be banned: its own, and that of the
+// token with which it joined.
+func (p Peer) Names() []string {
+	if p.token == "" {
+		return []string{p.Name}
+	}
+	return []string{p.Name, p.token}
 }
 
 // has is p's roles for people.

@@ -25,6 +25,14 @@ const (
 	caKey  = "ca.key"
 )
 
+// Authority has the paths of a CA's certificate and key.
+type Authority struct{ Cert, Key string }
+
+// AuthorityIn returns the paths that MakeCA writes in a folder.
+func AuthorityIn(dir string) Authority {
+	return Authority{filepath.Join(dir, caCert), filepath.Join(dir, caKey)}
+}
+
 // maxName is how long the name of a certificate and those of its groups may be, in
 // bytes.
 const maxName = 63
@@ -54,7 +62,7 @@ func MakeCA(dir string, validity time.Duration) error {
 		return err
 	}
 	c.IsCA, c.BasicConstraintsValid, c.MaxPathLenZero = true, true, true
-	c.KeyUsage = x509.KeyUsageCertSign | x509.KeyUsageCRLSign
+	c.KeyUsage = x509.KeyUsageCertSign
 	der, err := x509.CreateCertificate(rand.Reader, c, c, key.Public(), key)
 	if err != nil {
 		return err
@@ -81,10 +89,15 @@ func Issue(dir, name string, roles []Role, hosts []string, validity time.Duratio
 	return sign(dir, c)
 }
 
-// sign signs what a certificate is to say, and writes it.
+// FilesIn returns the paths of a name's certificate in a CA's folder.
+func FilesIn(dir, name string) Files {
+	return Files{Cert: filepath.Join(dir, name+".crt"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, caCert)}
+}
+
+// sign signs a certificate for a new key, and writes both into the CA's folder.
 func sign(dir string, c *x509.Certificate) (Files, error) {
 	name := c.Subject.CommonName
-	f := Files{Cert: filepath.Join(dir, name+".crt"), Key: filepath.Join(dir, name+".key"), CA: filepath.Join(dir, caCert)}
+	f := FilesIn(dir, name)
 	ca, err := openIssuer(f.CA, filepath.Join(dir, caKey))
 	if err != nil {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)

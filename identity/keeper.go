@@ -37,8 +37,8 @@ func (f Files) check() error {
 
 // Keeper holds a certificate and the CA, and reads them again when their files
 // have changed: before a handshake it looks at the files' times and sizes.
-// Of the connections that stand only those end whose owner was revoked. What it reads
-// must fit together, or what it had before stays, and that is logged.
+// Open connections stay. If the new files don't fit together, the keeper logs that
+// and keeps the old certificate.
 type Keeper struct {
 	files Files
 
@@ -49,15 +49,14 @@ type Keeper struct {
 	timer  *time.Timer // of the next look at its own time; nil before LogTo
 
 	refusals refusals
-	standing standing
+	bans     Bans
 }
 
 // holding is what the files held at one time.
 type holding struct {
-	cert    tls.Certificate
-	cas     *x509.CertPool
-	revoked revocations
-	ca      string // the file, for messages
+	cert tls.Certificate
+	cas  *x509.CertPool
+	ca   string // the file, for messages
 }
 
 // stamps tell one content of the three files from the next; nil for a file that
@@ -89,9 +88,6 @@ func Open(f Files) (*Keeper, error) {
 	if k.now, err = f.read(); err != nil {
 		return nil, err
 	}
-	if err := k.now.revoked.check(k.now.cert.Leaf); err != nil {
-		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
-	}
 	return k, nil
 }
 
@@ -111,6 +107,9 @@ func (k *Keeper) logger() *slog.Logger {
 	return k.log
 }
 
+// Bans are the names that the keeper refuses.
+func (k *Keeper) Bans() *Bans { return &k.bans }
+
 // Name is the name in the certificate.
 func (k *Keeper) Name() string { return peerOf(k.current().cert.Leaf).Name }
 
@@ -128,11 +127,8 @@ func (k *Keeper) Require(role Role) error {
 func (k *Keeper) current() *holding {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	if k.refresh() {
-		go k.expel()
-		if k.timer != nil {
-			k.judge(time.Now())
-		}
+	if k.refresh() && k.timer != nil {
+		k.judge(time.Now())
 	}
 	return k.now
 }
@@ -177,7 +173,7 @@ func (f Files) read() (*holding, error) {
 
 // fit sees whether what is or shall be in the files fits together.
 func (f Files) fit(cert, key, ca []byte) (*holding, error) {
-	cas, revoked, err := readCAs(f.CA, ca)
+	cas, err := readCAs(f.CA, ca)
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +181,10 @@ func (f Files) fit(cert, key, ca []byte) (*holding, error) {
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s with key %s: %w", f.Cert, f.Key, err)
 	}
-	h := &holding{cert: pair, cas: x509.NewCertPool(), revoked: revoked, ca: f.CA}
+	if peerOf(pair.Leaf).Has(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
+		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace ban)", f.CA)
+	}
+	h := &holding{cert: pair, cas: x509.NewCertPool(), ca: f.CA}
 	for _, c := range cas {
 		h.cas.AddCert(c)
 	}
@@ -195,34 +194,25 @@ func (f Files) fit(cert, key, ca []byte) (*holding, error) {
 	return h, nil
 }
 
-// readCAs reads the certificates of CAs, and what their lists revoke.
-func readCAs(path string, text []byte) (cas []*x509.Certificate, revoked revocations, err error) {
-	var lists [][]byte
+// readCAs parses the certificates in a CA file.
+func readCAs(path string, text []byte) (cas []*x509.Certificate, err error) {
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		switch block.Type {
-		case revocationBlock:
-			lists = append(lists, block.Bytes)
-		case "CERTIFICATE":
-			c, err := x509.ParseCertificate(block.Bytes)
-			if err != nil {
-				return nil, nil, fmt.Errorf("CA file %s: %w", path, err)
-			}
-			if !c.IsCA {
-				return nil, nil, fmt.Errorf("CA file %s: the certificate of %q is not a CA's", path, c.Subject.CommonName)
-			}
-			cas = append(cas, c)
+		if block.Type != "CERTIFICATE" {
+			continue
 		}
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, fmt.Errorf("CA file %s: %w", path, err)
+		}
+		if !c.IsCA {
+			return nil, fmt.Errorf("CA file %s: the certificate of %q is not a CA's", path, c.Subject.CommonName)
+		}
+		cas = append(cas, c)
 	}
 	if len(cas) == 0 {
-		return nil, nil, fmt.Errorf("CA file %s: no certificate in it%s", path, keyHint(text))
+		return nil, fmt.Errorf("CA file %s: no certificate in it%s", path, keyHint(text))
 	}
-	revoked = revocations{}
-	for _, list := range lists {
-		if err := revoked.add(cas, list); err != nil {
-			return nil, nil, fmt.Errorf("CA file %s: %w", path, err)
-		}
-	}
-	return cas, revoked, nil
+	return cas, nil
 }
 
 func keyHint(text []byte) string {

@@ -15,6 +15,7 @@ import (
 	"log/slog"
 	"os"
 	"path/filepath"
+	"strings"
 	"sync"
 	"time"
 
@@ -27,8 +28,9 @@ import (
 // The files of an Own, beside ca.crt. Certificate and key are one file, so that they
 // always fit together.
 const (
-	ownPair = "own.pem"
-	ownKeys = "gossip.key"
+	ownPair    = "own.pem"
+	ownKeys    = "gossip.key"
+	ownServers = "coordinators"
 )
 
 // askWithin is how long a coordinator may take to sign.
@@ -86,6 +88,12 @@ func (o *Own) GossipKeyFile() string {
 	return path
 }
 
+// Servers are the coordinators' addresses at the last renewal, each as HOST:PORT.
+func (o *Own) Servers() []string {
+	text, _ := os.ReadFile(filepath.Join(o.dir, ownServers)) // missing before the first renewal
+	return strings.Fields(string(text))
+}
+
 func (o *Own) leaf() (*x509.Certificate, error) {
 	pair, err := tls.LoadX509KeyPair(o.Files().Cert, o.Files().Key)
 	return pair.Leaf, err
@@ -103,7 +111,7 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 		return err
 	}
 	isNew, now := peerOf(has).Has(Newcomer), time.Now()
-	if !isNew && has.NotAfter.Sub(now) > has.NotAfter.Sub(has.NotBefore)/3 {
+	if !isNew && !dueForRenewal(has, now) {
 		return nil
 	}
 	got, err := o.renew(ctx, name, dial)
@@ -145,6 +153,9 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 	}
 	if err := o.keep(keyDER, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
+	}
+	if err := replace(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n")), 0o600); err != nil {
+		return nil, err
 	}
 	return o.leaf()
 }

@@ -1,6 +1,7 @@
 package identity
 
 import (
+	"bytes"
 	"context"
 	"crypto"
 	"crypto/ecdsa"
@@ -34,10 +35,9 @@ const (
 
 // issuer is a CA that can sign.
 type issuer struct {
-	cert    *x509.Certificate
-	key     crypto.Signer
-	cas     []*x509.Certificate // all in its file
-	revoked revocations
+	cert *x509.Certificate
+	key  crypto.Signer
+	cas  []*x509.Certificate // all in its file
 }
 
 // openIssuer reads a CA's key, and the certificate that belongs to it among
@@ -48,7 +48,7 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 	if err := errors.Join(errCA, errKey); err != nil {
 		return nil, err
 	}
-	cas, revoked, err := readCAs(caFile, text)
+	cas, err := readCAs(caFile, text)
 	if err != nil {
 		return nil, err
 	}
@@ -56,20 +56,14 @@ func openIssuer(caFile, keyFile string) (*issuer, error) {
 		var pair tls.Certificate
 		pair, err = tls.X509KeyPair(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw}), keyText)
 		if key, ok := pair.PrivateKey.(crypto.Signer); err == nil && ok {
-			return &issuer{ca, key, cas, revoked}, nil
+			return &issuer{ca, key, cas}, nil
 		}
 	}
 	return nil, fmt.Errorf("the key %s belongs to no CA in %s: %w", keyFile, caFile, err)
 }
 
-// sign signs what a certificate is to say. Its time begins after that of all that
-// were revoked of its names, and ends with the CA's at the latest.
+// sign signs a certificate for a key. It expires with the CA at the latest.
 func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error) {
-	for _, name := range append(unitsIn(c, tokenPrefix), c.Subject.CommonName) {
-		if at, is := a.revoked.ofName(name); is && at.After(c.NotBefore) {
-			c.NotBefore = at
-		}
-	}
 	if c.NotAfter.After(a.cert.NotAfter) {
 		c.NotAfter = a.cert.NotAfter
 	}
@@ -103,7 +97,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 		return nil, Peer{}, api.Errorf(api.Invalid, "only who shows a certificate gets another one: use TLS")
 	}
 	shown := info.State.PeerCertificates
-	if err := s.keeper.current().accept(shown, x509.ExtKeyUsageClientAuth); err != nil {
+	if err := s.keeper.accept(shown, x509.ExtKeyUsageClientAuth); err != nil {
 		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // since it was shown
 	}
 	if !s.limit.Allow() {
@@ -121,16 +115,58 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, err
 	}
-	if at, is := ca.revoked.ofName(c.Subject.CommonName); is && shown[0].NotBefore.Add(backdate).Before(at) {
-		return nil, Peer{}, api.Errorf(api.Forbidden, "%s was thrown out after this token was made: it takes another one (millrace token create)", c.Subject.CommonName)
+	owner := peerOf(c)
+	if err := s.keeper.bans.Check(owner); err != nil {
+		return nil, Peer{}, err
 	}
 	der, err := ca.sign(c, wanted.PublicKey)
-	owner := peerOf(c)
 	if err == nil {
 		s.keeper.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
 			"by", shown[0].Subject.CommonName, "from", host(p.Addr), "expires", c.NotAfter)
 	}
 	return der, owner, err
+}
+
+// RenewOwn extends the certificate in f.Cert when two thirds of its lifetime are
+// over, also after it has expired. The key and the length of the lifetime stay the
+// same. caKeyFile holds the key of the CA that signed the certificate.
+func RenewOwn(f Files, caKeyFile string) error {
+	own, err := tls.LoadX509KeyPair(f.Cert, f.Key)
+	if err != nil || !dueForRenewal(own.Leaf, time.Now()) {
+		return err
+	}
+	ca, err := openIssuer(f.CA, caKeyFile)
+	if err != nil {
+		return err
+	}
+	if own.Leaf.CheckSignatureFrom(ca.cert) != nil {
+		return fmt.Errorf("the certificate %s was not signed with %s", f.Cert, caKeyFile)
+	}
+	c, err := successor(own.Leaf, "", own.Leaf.NotAfter.Sub(own.Leaf.NotBefore)-backdate)
+	if err != nil {
+		return err
+	}
+	der, err := ca.sign(c, own.Leaf.PublicKey)
+	if err != nil {
+		return err
+	}
+	old, err := os.ReadFile(f.Cert)
+	if err != nil {
+		return err
+	}
+	var text []byte // the file may also hold the key
+	for block, rest := pem.Decode(old); block != nil; block, rest = pem.Decode(rest) {
+		if bytes.Equal(block.Bytes, own.Leaf.Raw) {
+			block.Bytes = der
+		}
+		text = append(text, pem.EncodeToMemory(block)...)
+	}
+	return replace(f.Cert, text, 0o600)
+}
+
+// dueForRenewal reports whether two thirds of a certificate's lifetime are over.
+func dueForRenewal(c *x509.Certificate, now time.Time) bool {
+	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
 }
 
 // readRequest reads a signing request, whose sender has the key in it.

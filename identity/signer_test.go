@@ -78,7 +78,7 @@ func freshKey(t testing.TB) *ecdsa.PrivateKey {
 // holder is who has a token, in a folder of its own.
 func holder(t *testing.T, dir, name string, groups []string, roles ...Role) *Own {
 	t.Helper()
-	text, err := NewToken(dir, name, roles, groups, nil, time.Hour)
+	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Valid: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -174,4 +174,34 @@ func FuzzSigningRequest(f *testing.F) {
 			t.Errorf("it becomes %+v", p)
 		}
 	})
+}
+
+func TestACoordinatorRenewsItsOwnCertificate(t *testing.T) {
+	dir := authority(t)
+	c, err := request("c", []Role{Coordinator}, nil, time.Hour)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.NotBefore, c.NotAfter = time.Now().Add(-4*time.Hour), time.Now().Add(-time.Hour)
+	files, err := sign(dir, c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	_, err = Open(files)
+	wantError(t, err, "expired")
+	stranger := AuthorityIn(authority(t))
+	wantError(t, RenewOwn(Files{files.Cert, files.Key, stranger.Cert}, stranger.Key), "was not signed with")
+	var versions [2]string
+	for i := range versions {
+		if err := RenewOwn(files, AuthorityIn(dir).Key); err != nil {
+			t.Fatal(err)
+		}
+		versions[i] = string(read(t, files.Cert))
+	}
+	if err := open(t, files).Require(Coordinator); err != nil {
+		t.Error(err)
+	}
+	if versions[0] != versions[1] {
+		t.Error("a fresh certificate was renewed")
+	}
 }

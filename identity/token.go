@@ -11,7 +11,6 @@ import (
 	"encoding/pem"
 	"errors"
 	"fmt"
-	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -31,41 +30,66 @@ type Token struct {
 	cas  []*x509.Certificate
 	// gossipKeys are those of the fleet, one a line; nil where it has none.
 	gossipKeys []byte
+	addresses  Addresses
 }
 
-// written is a token as text holds it, in ASN.1.
+// Addresses say where a fleet's coordinators are, each as HOST:PORT.
+type Addresses struct {
+	Servers []string // for clients
+	Gossip  []string // for joining workers
+}
+
+// written is the encoding of a token, in ASN.1.
 type written struct {
 	Seed, Certificate, Authorities, GossipKeys []byte
+	Addresses                                  Addresses `asn1:"optional"`
 }
 
-// NewToken makes a token, as text, for certificates with the roles and groups that
-// the CA in the folder dir would give a name now. Workers choose names of their own.
-func NewToken(dir, name string, roles []Role, groups []string, gossipKeys []byte, validity time.Duration) (string, error) {
-	c, err := request(name, roles, groups, validity)
+// TokenSpec describes a token.
+type TokenSpec struct {
+	// Name is the person's name. Workers choose their own, and Name names the token.
+	Name string
+	// Roles and Groups are those of the certificate that the token is exchanged for.
+	Roles  []Role
+	Groups []string
+	// Valid is how long the token can be used.
+	Valid time.Duration
+	// GossipKeys is the content of the gossip key file. Only tokens for workers get it.
+	GossipKeys []byte
+	// Addresses may be empty.
+	Addresses Addresses
+}
+
+// NewToken returns a token as text, signed with the key of one of the CAs in ca.Cert.
+func NewToken(ca Authority, spec TokenSpec) (string, error) {
+	c, err := request(spec.Name, spec.Roles, spec.Groups, spec.Valid)
 	if err != nil {
 		return "", err
 	}
-	if slices.Contains(roles, Coordinator) {
-		return "", errors.New("coordinators don't come by token: make a certificate (millrace certs)")
-	}
-	for i := range roles {
-		c.Subject.OrganizationalUnit[i] = promisePrefix + string(roles[i])
+	for i, role := range spec.Roles {
+		if role == Coordinator || role == Monitor {
+			return "", fmt.Errorf("%ss don't come by token: make a certificate (millrace certs)", role)
+		}
+		c.Subject.OrganizationalUnit[i] = promisePrefix + string(role)
 	}
 	c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unitPrefix+string(Newcomer))
 	useFor(c, nil)
-	ca, err := openIssuer(filepath.Join(dir, caCert), filepath.Join(dir, caKey))
+	signer, err := openIssuer(ca.Cert, ca.Key)
 	if err != nil {
-		return "", fmt.Errorf("the CA in %s: %w", dir, err)
+		return "", err
 	}
 	public, private, err := ed25519.GenerateKey(rand.Reader)
 	if err != nil {
 		return "", err
 	}
-	w := written{Seed: private.Seed(), GossipKeys: gossipKeys}
-	if w.Certificate, err = ca.sign(c, public); err != nil {
+	w := written{Seed: private.Seed(), Addresses: spec.Addresses}
+	if slices.Contains(spec.Roles, Worker) {
+		w.GossipKeys = spec.GossipKeys
+	}
+	if w.Certificate, err = signer.sign(c, public); err != nil {
 		return "", err
 	}
-	for _, c := range ca.cas {
+	for _, c := range signer.cas {
 		w.Authorities = append(w.Authorities, c.Raw...)
 	}
 	der, err := asn1.Marshal(w)
@@ -107,7 +131,7 @@ func decode(encoded string) (*Token, error) {
 	} else if len(rest) > 0 {
 		return nil, fmt.Errorf("%d bytes too many", len(rest))
 	}
-	t := &Token{gossipKeys: w.GossipKeys}
+	t := &Token{gossipKeys: w.GossipKeys, addresses: w.Addresses}
 	leaf, err := x509.ParseCertificate(w.Certificate)
 	if err != nil {
 		return nil, err
@@ -144,6 +168,10 @@ func (t *Token) before(c *x509.Certificate) bool {
 
 // Name is the name in the token: for workers its own, for others theirs.
 func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
+
+// Addresses are the coordinators that ran when the token was created. They are empty
+// in a token that was created without a coordinator.
+func (t *Token) Addresses() Addresses { return t.addresses }
 
 // For is nil for a token that promises one of the roles.
 func (t *Token) For(roles ...Role) error {

@@ -12,7 +12,7 @@ import (
 
 func token(t testing.TB, dir string, valid time.Duration) string {
 	t.Helper()
-	text, err := NewToken(dir, "anna", []Role{Client}, []string{"data"}, []byte("a key\n"), valid)
+	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "anna", Roles: []Role{Client}, Groups: []string{"data"}, GossipKeys: []byte("only for workers\n"), Valid: valid})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -22,7 +22,7 @@ func token(t testing.TB, dir string, valid time.Duration) string {
 func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
 	dir := authority(t)
 	text := token(t, dir, time.Hour)
-	if got, err := ReadToken(" " + text + "\n"); err != nil || got.Name() != "anna" || string(got.gossipKeys) != "a key\n" {
+	if got, err := ReadToken(" " + text + "\n"); err != nil || got.Name() != "anna" || len(got.gossipKeys) != 0 {
 		t.Errorf("%+v, %v", got, err)
 	}
 	for n := range len(text) {
@@ -47,9 +47,9 @@ func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
 func TestForgedTokens(t *testing.T) {
 	ours, theirs := parts(t, token(t, authority(t), time.Hour)), parts(t, token(t, authority(t), time.Hour))
 	for says, w := range map[string]written{
-		"another one's": {theirs.Seed, ours.Certificate, ours.Authorities, nil},
-		"no authority":  {ours.Seed, ours.Certificate, theirs.Authorities, nil},
-		"wrong size":    {ours.Seed[1:], ours.Certificate, ours.Authorities, nil},
+		"another one's": {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
+		"no authority":  {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
+		"wrong size":    {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
 	} {
 		_, err := ReadToken(whole(t, w))
 		wantError(t, err, says)
@@ -58,7 +58,7 @@ func TestForgedTokens(t *testing.T) {
 	if bytes.Equal(bent, ours.Certificate) {
 		t.Fatal("the certificate does not name its role")
 	}
-	_, err := ReadToken(whole(t, written{ours.Seed, bent, ours.Authorities, nil}))
+	_, err := ReadToken(whole(t, written{ours.Seed, bent, ours.Authorities, nil, Addresses{}}))
 	wantError(t, err, "no authority in it has signed it")
 }
 
@@ -95,7 +95,7 @@ func TestBadTokensAreNotMade(t *testing.T) {
 		"the group":           {Client, "", 0},
 		"and may have":        {Worker, "g", maxToken},
 	} {
-		_, err := NewToken(dir, "x", []Role{c.role}, []string{c.group}, make([]byte, c.keys), time.Hour)
+		_, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Valid: time.Hour})
 		wantError(t, err, says)
 	}
 }

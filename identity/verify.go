@@ -53,7 +53,7 @@ func (k *Keeper) verify(s tls.ConnectionState, usage x509.ExtKeyUsage, want []Ro
 	if len(shown) == 0 {
 		return errors.New("the other side shows no certificate")
 	}
-	if err := k.current().accept(shown, usage); err != nil {
+	if err := k.accept(shown, usage); err != nil {
 		return err
 	}
 	if p := peerOf(shown[0]); want != nil && !p.Has(want...) {
@@ -62,17 +62,12 @@ func (k *Keeper) verify(s tls.ConnectionState, usage x509.ExtKeyUsage, want []Ro
 	return nil
 }
 
-// accept checks a chain that somebody shows, and that nothing of it was revoked.
-func (h *holding) accept(shown []*x509.Certificate, usage x509.ExtKeyUsage) error {
-	if err := h.verify(shown[:1], usage, shown[1:]); err != nil {
+// accept checks a peer's chain, and that the peer is not banned.
+func (k *Keeper) accept(shown []*x509.Certificate, usage x509.ExtKeyUsage) error {
+	if err := k.current().verify(shown[:1], usage, shown[1:]); err != nil {
 		return err
 	}
-	for _, c := range shown {
-		if err := h.revoked.check(c); err != nil {
-			return err
-		}
-	}
-	return nil
+	return k.bans.Check(peerOf(shown[0]))
 }
 
 // verify checks a certificate's chain, and says in an operator's words what is

@@ -179,6 +179,9 @@ func (s *Server) figures(given []prometheus.Collector) http.Handler {
 	}
 	mux := http.NewServeMux()
 	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{}))
+	if s.keeper != nil {
+		return s.keeper.Bans().Guard(mux)
+	}
 	return mux
 }
 

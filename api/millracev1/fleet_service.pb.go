@@ -958,6 +958,191 @@ func (x *DrainCoordinatorResponse) GetNext() string {
 	return ""
 }
 
+// BanRequest names a person, a worker or a token.
+type BanRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The common name of a certificate, or the name of a token. A token's name
+	// covers every certificate that was obtained with it.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Lift the ban. NOT_FOUND: the name is not banned.
+	Lift          bool `protobuf:"varint,2,opt,name=lift,proto3" json:"lift,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BanRequest) Reset() {
+	*x = BanRequest{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BanRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BanRequest) ProtoMessage() {}
+
+func (x *BanRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BanRequest.ProtoReflect.Descriptor instead.
+func (*BanRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *BanRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *BanRequest) GetLift() bool {
+	if x != nil {
+		return x.Lift
+	}
+	return false
+}
+
+// BanResponse is sent when the change is in the log.
+type BanResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of connections that the leader closed.
+	Closed        uint32 `protobuf:"varint,1,opt,name=closed,proto3" json:"closed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BanResponse) Reset() {
+	*x = BanResponse{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BanResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BanResponse) ProtoMessage() {}
+
+func (x *BanResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BanResponse.ProtoReflect.Descriptor instead.
+func (*BanResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *BanResponse) GetClosed() uint32 {
+	if x != nil {
+		return x.Closed
+	}
+	return 0
+}
+
+// ListBansRequest asks for the banned names.
+type ListBansRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBansRequest) Reset() {
+	*x = ListBansRequest{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBansRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBansRequest) ProtoMessage() {}
+
+func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBansRequest.ProtoReflect.Descriptor instead.
+func (*ListBansRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
+}
+
+// ListBansResponse answers ListBans.
+type ListBansResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The banned names, sorted.
+	Names         []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListBansResponse) Reset() {
+	*x = ListBansResponse{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListBansResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListBansResponse) ProtoMessage() {}
+
+func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListBansResponse.ProtoReflect.Descriptor instead.
+func (*ListBansResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ListBansResponse) GetNames() []string {
+	if x != nil {
+		return x.Names
+	}
+	return nil
+}
+
 var File_millrace_v1_fleet_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_fleet_service_proto_rawDesc = "" +
@@ -1017,7 +1202,16 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x17DrainCoordinatorRequest\"B\n" +
 	"\x18DrainCoordinatorResponse\x12\x12\n" +
 	"\x04ends\x18\x01 \x01(\tR\x04ends\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next*\xe7\x01\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"4\n" +
+	"\n" +
+	"BanRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
+	"\x04lift\x18\x02 \x01(\bR\x04lift\"%\n" +
+	"\vBanResponse\x12\x16\n" +
+	"\x06closed\x18\x01 \x01(\rR\x06closed\"\x11\n" +
+	"\x0fListBansRequest\"(\n" +
+	"\x10ListBansResponse\x12\x14\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names*\xe7\x01\n" +
 	"\vWorkerState\x12\x1c\n" +
 	"\x18WORKER_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12WORKER_STATE_READY\x10\x01\x12\x19\n" +
@@ -1037,13 +1231,15 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x14GOSSIP_OPINION_ALIVE\x10\x01\x12\x1a\n" +
 	"\x16GOSSIP_OPINION_SUSPECT\x10\x02\x12\x17\n" +
 	"\x13GOSSIP_OPINION_DEAD\x10\x03\x12\x17\n" +
-	"\x13GOSSIP_OPINION_LEFT\x10\x042\xcc\x03\n" +
+	"\x13GOSSIP_OPINION_LEFT\x10\x042\xcf\x04\n" +
 	"\fFleetService\x12P\n" +
 	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12S\n" +
 	"\fDrainWorkers\x12 .millrace.v1.DrainWorkersRequest\x1a!.millrace.v1.DrainWorkersResponse\x12V\n" +
 	"\rCordonWorkers\x12!.millrace.v1.CordonWorkersRequest\x1a\".millrace.v1.CordonWorkersResponse\x12\\\n" +
 	"\x0fUncordonWorkers\x12#.millrace.v1.UncordonWorkersRequest\x1a$.millrace.v1.UncordonWorkersResponse\x12_\n" +
-	"\x10DrainCoordinator\x12$.millrace.v1.DrainCoordinatorRequest\x1a%.millrace.v1.DrainCoordinatorResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x10DrainCoordinator\x12$.millrace.v1.DrainCoordinatorRequest\x1a%.millrace.v1.DrainCoordinatorResponse\x128\n" +
+	"\x03Ban\x12\x17.millrace.v1.BanRequest\x1a\x18.millrace.v1.BanResponse\x12G\n" +
+	"\bListBans\x12\x1c.millrace.v1.ListBansRequest\x1a\x1d.millrace.v1.ListBansResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_fleet_service_proto_rawDescOnce sync.Once
@@ -1058,7 +1254,7 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(WorkerState)(0),                 // 0: millrace.v1.WorkerState
 	(SessionOpinion)(0),              // 1: millrace.v1.SessionOpinion
@@ -1075,22 +1271,26 @@ var file_millrace_v1_fleet_service_proto_goTypes = []any{
 	(*UncordonWorkersResponse)(nil),  // 12: millrace.v1.UncordonWorkersResponse
 	(*DrainCoordinatorRequest)(nil),  // 13: millrace.v1.DrainCoordinatorRequest
 	(*DrainCoordinatorResponse)(nil), // 14: millrace.v1.DrainCoordinatorResponse
-	nil,                              // 15: millrace.v1.Worker.LabelsEntry
-	nil,                              // 16: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),    // 17: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),      // 18: google.protobuf.Duration
+	(*BanRequest)(nil),               // 15: millrace.v1.BanRequest
+	(*BanResponse)(nil),              // 16: millrace.v1.BanResponse
+	(*ListBansRequest)(nil),          // 17: millrace.v1.ListBansRequest
+	(*ListBansResponse)(nil),         // 18: millrace.v1.ListBansResponse
+	nil,                              // 19: millrace.v1.Worker.LabelsEntry
+	nil,                              // 20: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),    // 21: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),      // 22: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
 	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
-	15, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	17, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	17, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	19, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
+	21, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	21, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
 	3,  // 6: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	16, // 7: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	20, // 7: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
 	6,  // 8: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	18, // 9: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	22, // 9: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
 	3,  // 10: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
 	6,  // 11: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
 	3,  // 12: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
@@ -1101,13 +1301,17 @@ var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	9,  // 17: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
 	11, // 18: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
 	13, // 19: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	5,  // 20: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	8,  // 21: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	10, // 22: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	12, // 23: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	14, // 24: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	20, // [20:25] is the sub-list for method output_type
-	15, // [15:20] is the sub-list for method input_type
+	15, // 20: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	17, // 21: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	5,  // 22: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	8,  // 23: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	10, // 24: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	12, // 25: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	14, // 26: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	16, // 27: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	18, // 28: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	22, // [22:29] is the sub-list for method output_type
+	15, // [15:22] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
 	15, // [15:15] is the sub-list for extension extendee
 	0,  // [0:15] is the sub-list for field type_name
@@ -1124,7 +1328,7 @@ func file_millrace_v1_fleet_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   14,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

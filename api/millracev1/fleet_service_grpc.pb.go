@@ -26,6 +26,8 @@ const (
 	FleetService_CordonWorkers_FullMethodName    = "/millrace.v1.FleetService/CordonWorkers"
 	FleetService_UncordonWorkers_FullMethodName  = "/millrace.v1.FleetService/UncordonWorkers"
 	FleetService_DrainCoordinator_FullMethodName = "/millrace.v1.FleetService/DrainCoordinator"
+	FleetService_Ban_FullMethodName              = "/millrace.v1.FleetService/Ban"
+	FleetService_ListBans_FullMethodName         = "/millrace.v1.FleetService/ListBans"
 )
 
 // FleetServiceClient is the client API for FleetService service.
@@ -48,6 +50,12 @@ type FleetServiceClient interface {
 	// DrainCoordinator has the coordinator that leads end, and another one take over, with
 	// all jobs. FAILED_PRECONDITION: none stands by.
 	DrainCoordinator(ctx context.Context, in *DrainCoordinatorRequest, opts ...grpc.CallOption) (*DrainCoordinatorResponse, error)
+	// Ban makes all coordinators refuse a name and close its connections, or lifts
+	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
+	// hit the caller.
+	Ban(ctx context.Context, in *BanRequest, opts ...grpc.CallOption) (*BanResponse, error)
+	// ListBans returns the banned names.
+	ListBans(ctx context.Context, in *ListBansRequest, opts ...grpc.CallOption) (*ListBansResponse, error)
 }
 
 type fleetServiceClient struct {
@@ -108,6 +116,26 @@ func (c *fleetServiceClient) DrainCoordinator(ctx context.Context, in *DrainCoor
 	return out, nil
 }
 
+func (c *fleetServiceClient) Ban(ctx context.Context, in *BanRequest, opts ...grpc.CallOption) (*BanResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BanResponse)
+	err := c.cc.Invoke(ctx, FleetService_Ban_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *fleetServiceClient) ListBans(ctx context.Context, in *ListBansRequest, opts ...grpc.CallOption) (*ListBansResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListBansResponse)
+	err := c.cc.Invoke(ctx, FleetService_ListBans_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // FleetServiceServer is the server API for FleetService service.
 // All implementations must embed UnimplementedFleetServiceServer
 // for forward compatibility.
@@ -128,6 +156,12 @@ type FleetServiceServer interface {
 	// DrainCoordinator has the coordinator that leads end, and another one take over, with
 	// all jobs. FAILED_PRECONDITION: none stands by.
 	DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error)
+	// Ban makes all coordinators refuse a name and close its connections, or lifts
+	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
+	// hit the caller.
+	Ban(context.Context, *BanRequest) (*BanResponse, error)
+	// ListBans returns the banned names.
+	ListBans(context.Context, *ListBansRequest) (*ListBansResponse, error)
 	mustEmbedUnimplementedFleetServiceServer()
 }
 
@@ -152,6 +186,12 @@ func (UnimplementedFleetServiceServer) UncordonWorkers(context.Context, *Uncordo
 }
 func (UnimplementedFleetServiceServer) DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DrainCoordinator not implemented")
+}
+func (UnimplementedFleetServiceServer) Ban(context.Context, *BanRequest) (*BanResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Ban not implemented")
+}
+func (UnimplementedFleetServiceServer) ListBans(context.Context, *ListBansRequest) (*ListBansResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListBans not implemented")
 }
 func (UnimplementedFleetServiceServer) mustEmbedUnimplementedFleetServiceServer() {}
 func (UnimplementedFleetServiceServer) testEmbeddedByValue()                      {}
@@ -264,6 +304,42 @@ func _FleetService_DrainCoordinator_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FleetService_Ban_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BanRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServiceServer).Ban(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FleetService_Ban_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServiceServer).Ban(ctx, req.(*BanRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _FleetService_ListBans_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListBansRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServiceServer).ListBans(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FleetService_ListBans_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServiceServer).ListBans(ctx, req.(*ListBansRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // FleetService_ServiceDesc is the grpc.ServiceDesc for FleetService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -290,6 +366,14 @@ var FleetService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DrainCoordinator",
 			Handler:    _FleetService_DrainCoordinator_Handler,
+		},
+		{
+			MethodName: "Ban",
+			Handler:    _FleetService_Ban_Handler,
+		},
+		{
+			MethodName: "ListBans",
+			Handler:    _FleetService_ListBans_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

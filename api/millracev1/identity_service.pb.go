@@ -11,6 +11,7 @@ package millracev1
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	durationpb "google.golang.org/protobuf/types/known/durationpb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -76,11 +77,13 @@ type RenewCertificateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The certificate, in DER.
 	Certificate []byte `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// The authorities that the fleet trusts, with their revocation lists, in PEM.
+	// The authorities that the fleet trusts, in PEM.
 	Authorities []byte `protobuf:"bytes,2,opt,name=authorities,proto3" json:"authorities,omitempty"`
 	// The keys of the fleet's gossip, one a line, for workers; empty where gossip
 	// is plain.
-	GossipKeys    []byte `protobuf:"bytes,3,opt,name=gossip_keys,json=gossipKeys,proto3" json:"gossip_keys,omitempty"`
+	GossipKeys []byte `protobuf:"bytes,3,opt,name=gossip_keys,json=gossipKeys,proto3" json:"gossip_keys,omitempty"`
+	// The coordinators' addresses for clients, HOST:PORT.
+	Coordinators  []string `protobuf:"bytes,4,rep,name=coordinators,proto3" json:"coordinators,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -136,20 +139,155 @@ func (x *RenewCertificateResponse) GetGossipKeys() []byte {
 	return nil
 }
 
+func (x *RenewCertificateResponse) GetCoordinators() []string {
+	if x != nil {
+		return x.Coordinators
+	}
+	return nil
+}
+
+// CreateTokenRequest describes the certificate that the token is exchanged for.
+type CreateTokenRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The person's name. Workers choose their own names, and this names the token.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// One or more of client, operator and worker.
+	Roles []string `protobuf:"bytes,2,rep,name=roles,proto3" json:"roles,omitempty"`
+	// The groups whose jobs the person shares.
+	Groups []string `protobuf:"bytes,3,rep,name=groups,proto3" json:"groups,omitempty"`
+	// How long the token can be used.
+	Valid         *durationpb.Duration `protobuf:"bytes,4,opt,name=valid,proto3" json:"valid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateTokenRequest) Reset() {
+	*x = CreateTokenRequest{}
+	mi := &file_millrace_v1_identity_service_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateTokenRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateTokenRequest) ProtoMessage() {}
+
+func (x *CreateTokenRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_identity_service_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateTokenRequest.ProtoReflect.Descriptor instead.
+func (*CreateTokenRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_identity_service_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CreateTokenRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CreateTokenRequest) GetRoles() []string {
+	if x != nil {
+		return x.Roles
+	}
+	return nil
+}
+
+func (x *CreateTokenRequest) GetGroups() []string {
+	if x != nil {
+		return x.Groups
+	}
+	return nil
+}
+
+func (x *CreateTokenRequest) GetValid() *durationpb.Duration {
+	if x != nil {
+		return x.Valid
+	}
+	return nil
+}
+
+// CreateTokenResponse answers CreateToken.
+type CreateTokenResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The token, a secret line of text. It includes the coordinators' addresses.
+	Token         string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreateTokenResponse) Reset() {
+	*x = CreateTokenResponse{}
+	mi := &file_millrace_v1_identity_service_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreateTokenResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreateTokenResponse) ProtoMessage() {}
+
+func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_identity_service_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
+func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_identity_service_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *CreateTokenResponse) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
 var File_millrace_v1_identity_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_identity_service_proto_rawDesc = "" +
 	"\n" +
-	"\"millrace/v1/identity_service.proto\x12\vmillrace.v1\"B\n" +
+	"\"millrace/v1/identity_service.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"B\n" +
 	"\x17RenewCertificateRequest\x12'\n" +
-	"\x0fsigning_request\x18\x01 \x01(\fR\x0esigningRequest\"\x7f\n" +
+	"\x0fsigning_request\x18\x01 \x01(\fR\x0esigningRequest\"\xa3\x01\n" +
 	"\x18RenewCertificateResponse\x12 \n" +
 	"\vcertificate\x18\x01 \x01(\fR\vcertificate\x12 \n" +
 	"\vauthorities\x18\x02 \x01(\fR\vauthorities\x12\x1f\n" +
 	"\vgossip_keys\x18\x03 \x01(\fR\n" +
-	"gossipKeys2r\n" +
+	"gossipKeys\x12\"\n" +
+	"\fcoordinators\x18\x04 \x03(\tR\fcoordinators\"\x87\x01\n" +
+	"\x12CreateTokenRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05roles\x18\x02 \x03(\tR\x05roles\x12\x16\n" +
+	"\x06groups\x18\x03 \x03(\tR\x06groups\x12/\n" +
+	"\x05valid\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05valid\"+\n" +
+	"\x13CreateTokenResponse\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token2\xc4\x01\n" +
 	"\x0fIdentityService\x12_\n" +
-	"\x10RenewCertificate\x12$.millrace.v1.RenewCertificateRequest\x1a%.millrace.v1.RenewCertificateResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x10RenewCertificate\x12$.millrace.v1.RenewCertificateRequest\x1a%.millrace.v1.RenewCertificateResponse\x12P\n" +
+	"\vCreateToken\x12\x1f.millrace.v1.CreateTokenRequest\x1a .millrace.v1.CreateTokenResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_identity_service_proto_rawDescOnce sync.Once
@@ -163,19 +301,25 @@ func file_millrace_v1_identity_service_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_identity_service_proto_rawDescData
 }
 
-var file_millrace_v1_identity_service_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_millrace_v1_identity_service_proto_msgTypes = make([]protoimpl.MessageInfo, 4)
 var file_millrace_v1_identity_service_proto_goTypes = []any{
 	(*RenewCertificateRequest)(nil),  // 0: millrace.v1.RenewCertificateRequest
 	(*RenewCertificateResponse)(nil), // 1: millrace.v1.RenewCertificateResponse
+	(*CreateTokenRequest)(nil),       // 2: millrace.v1.CreateTokenRequest
+	(*CreateTokenResponse)(nil),      // 3: millrace.v1.CreateTokenResponse
+	(*durationpb.Duration)(nil),      // 4: google.protobuf.Duration
 }
 var file_millrace_v1_identity_service_proto_depIdxs = []int32{
-	0, // 0: millrace.v1.IdentityService.RenewCertificate:input_type -> millrace.v1.RenewCertificateRequest
-	1, // 1: millrace.v1.IdentityService.RenewCertificate:output_type -> millrace.v1.RenewCertificateResponse
-	1, // [1:2] is the sub-list for method output_type
-	0, // [0:1] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	4, // 0: millrace.v1.CreateTokenRequest.valid:type_name -> google.protobuf.Duration
+	0, // 1: millrace.v1.IdentityService.RenewCertificate:input_type -> millrace.v1.RenewCertificateRequest
+	2, // 2: millrace.v1.IdentityService.CreateToken:input_type -> millrace.v1.CreateTokenRequest
+	1, // 3: millrace.v1.IdentityService.RenewCertificate:output_type -> millrace.v1.RenewCertificateResponse
+	3, // 4: millrace.v1.IdentityService.CreateToken:output_type -> millrace.v1.CreateTokenResponse
+	3, // [3:5] is the sub-list for method output_type
+	1, // [1:3] is the sub-list for method input_type
+	1, // [1:1] is the sub-list for extension type_name
+	1, // [1:1] is the sub-list for extension extendee
+	0, // [0:1] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_identity_service_proto_init() }
@@ -189,7 +333,7 @@ func file_millrace_v1_identity_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_identity_service_proto_rawDesc), len(file_millrace_v1_identity_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   4,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -46,36 +46,26 @@ func (o *ownerOptions) addFlags(cmd *cobra.Command, name, valid string) {
 // certsOptions are the flags of `certs`.
 type certsOptions struct {
 	ownerOptions
-	hosts  []string
-	revoke string
-	// revoking says that somebody is to be thrown out, if only by an empty name.
-	revoking bool
+	hosts []string
 }
 
 func (a *app) certsCommand() *cobra.Command {
 	o := &certsOptions{ownerOptions: ownerOptions{valid: defaultValidity}}
 	cmd := &cobra.Command{
-		Use: "certs folder", Short: "Make a small certificate authority, for trying TLS out",
-		Long: `Make a certificate authority in a folder, a certificate each for a coordinator,
-a worker, a client and an operator, and a key for gossip; then say how they are
-used. Nothing that is there is replaced: in a folder that has an authority, what
-is missing is made, and with --name one more certificate.
+		Use: "certs folder", Short: "Create the keys of a fleet",
+		Long: `Create the keys of a fleet in a folder: a certificate authority, a certificate
+for each role, and the keys for gossip and leases. A coordinator uses the folder
+with --pki. Existing files are kept. With --name, one more certificate is made.
 
-What a certificate permits is in it: a worker's can't submit jobs, a client's
-can't lease batches, and only an operator's can drain and cordon. Its name is
-the user whose jobs and quota count; members of a group share their jobs.
-Servers are known by their role, not by the name of their host, since addresses
-change.
+A certificate holds a name, roles and groups. The name is the user who owns
+jobs. The role decides what is permitted: a worker can't submit jobs, a client
+can't lease batches, a monitor only reads metrics. Members of a group share
+their jobs. Servers are recognized by role, not by host name.
 
-With --revoke whoever has a name is thrown out, wherever ca.crt is read; what
-the name gets later counts.
-
-For a cluster of importance use the authority that you have: the roles are
-organizational units (OU) of a certificate's subject, millrace:worker and so on,
-its name is the common name (CN).`,
+You can also use an authority of your own: the name is the common name (CN), and
+roles are organizational units (OU) such as millrace:worker.`,
 		Example: `  millrace certs pki
   millrace certs pki --name anna --role client --group data
-  millrace certs pki --revoke anna
   millrace certs pki --name rack7-3 --role worker --valid 30d`,
 		Args: exactlyOne("into which folder?"),
 	}
@@ -83,11 +73,7 @@ its name is the common name (CN).`,
 	flags.SortFlags = false
 	o.addFlags(cmd, "make one certificate with this `name`", "make certificates valid for so long (365d)")
 	flags.StringArrayVar(&o.hosts, "host", nil, "a host's name or `address` to have in it too, for clients that look at it")
-	flags.StringVar(&o.revoke, "revoke", "", "throw out everybody with this `name`, or who came by the token of this name")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		o.revoking = cmd.Flags().Changed("revoke")
-		return a.certs(args[0], o)
-	}
+	cmd.RunE = func(_ *cobra.Command, args []string) error { return a.certs(args[0], o) }
 	return cmd
 }
 
@@ -112,31 +98,7 @@ func (o *certsOptions) check() error {
 	if (o.name == "") != (len(o.roles) == 0) {
 		return usage("--name and --role go together: a certificate's name, and what it is for")
 	}
-	if o.revoking && o.revoke == "" {
-		return usage("--revoke takes a name: whom is it about?")
-	}
-	if o.revoking && o.name != "" {
-		return usage("--revoke and --name exclude each other: throw out first, and make a new certificate then")
-	}
 	return nil
-}
-
-// revokedJSON is what `certs --revoke` prints as JSON.
-type revokedJSON struct {
-	Folder  string `json:"folder"`
-	Revoked string `json:"revoked"`
-}
-
-func (a *app) revoke(folder, name string) error {
-	if err := identity.Revoke(folder, name); err != nil {
-		return failed(err)
-	}
-	if a.json {
-		return a.printJSON(revokedJSON{folder, name})
-	}
-	return a.print(`Revoked: all certificates of %s until now, and of who came by a token of this name.
-It holds wherever %s is read: copy it to every coordinator within the hour.
-`, name, filepath.Join(folder, "ca.crt"))
 }
 
 // madeJSON is what `certs` prints as JSON.
@@ -148,9 +110,6 @@ type madeJSON struct {
 func (a *app) certs(folder string, o *certsOptions) error {
 	if err := o.check(); err != nil {
 		return err
-	}
-	if o.revoking {
-		return a.revoke(folder, o.revoke)
 	}
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return failed(err)
@@ -215,8 +174,7 @@ func (m *maker) see(name string) {
 	if m.err != nil || m.options.name == "" {
 		return
 	}
-	at := func(file string) string { return filepath.Join(m.folder, file) }
-	if _, err := identity.Open(identity.Files{Cert: at(name + ".crt"), Key: at(name + ".key"), CA: at("ca.crt")}); err != nil {
+	if _, err := identity.Open(identity.FilesIn(m.folder, name)); err != nil {
 		m.err = fmt.Errorf("%w\nIt was there already, and is good for nothing: move it and its key away, and make another one", err)
 	}
 }
@@ -253,29 +211,22 @@ func (m *maker) text() string {
 
 // howToUse says what to do with the files.
 func howToUse(folder, name string) string {
-	at := func(file string) string { return filepath.Join(folder, file) }
-	tls := func(name string) string {
-		return fmt.Sprintf("--tls-cert %s --tls-key %s --tls-ca %s", at(name+".crt"), at(name+".key"), at("ca.crt"))
-	}
 	if name != "" {
-		return fmt.Sprintf("\nUse it with:\n  %s\n", tls(name))
+		f := identity.FilesIn(folder, name)
+		return fmt.Sprintf("\nUse it with:\n  --tls-cert %s --tls-key %s --tls-ca %s\n", f.Cert, f.Key, f.CA)
 	}
 	return fmt.Sprintf(`
-A coordinator:
-  millrace coordinator --listen 0.0.0.0:7400 --gossip-key-file %s \
-    --tls-ca-key %s \
-    %s
+Start a coordinator:
+  millrace coordinator --pki %[1]s
 
-Workers and people join it by a token each, and need none of these files:
-  millrace token create --ca %[4]s --role worker
-  millrace worker --join COORDINATOR:7401 --token TOKEN
-  millrace token create --ca %[4]s --role operator --name YOU
-  millrace login TOKEN --server COORDINATOR:7400
+Create a token for workers, and use it on their machines:
+  millrace token create --pki %[1]s --role worker
+  millrace worker --token TOKEN
 
-Or they have certificates that somebody copies and replaces in time:
-  %s
+Create a token for each person:
+  millrace token create --pki %[1]s --role client --name NAME
+  millrace login TOKEN
 
-Keep ca.key to yourself and to coordinators: whoever has it makes certificates of
-any role.
-`, at("gossip.key"), at("ca.key"), tls("coordinator"), folder, tls("operator"))
+Copy %[1]s only to coordinators: its keys give full control of the fleet.
+`, folder)
 }

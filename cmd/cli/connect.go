@@ -25,17 +25,19 @@ const connectWithin = 5 * time.Second
 // clientOptions say which coordinator a command talks to, and as whom.
 type clientOptions struct {
 	server string
+	pki    string
 	tls    identity.Files
 }
 
 // clientFlags are the flags of every command that talks to a coordinator.
-var clientFlags = []string{"server", "tls-cert", "tls-key", "tls-ca"}
+var clientFlags = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
 
 func addClientFlags(cmd *cobra.Command) *clientOptions {
 	o := &clientOptions{}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
 	addServerFlag(f, o)
+	addPKIFlag(f, &o.pki)
 	addTLSFlags(f, &o.tls)
 	completeFiles(cmd)
 	return o
@@ -54,6 +56,11 @@ type link struct {
 
 // connect makes a link. Nothing is sent yet, unless the certificate is to be renewed.
 func (a *app) connect(ctx context.Context, o *clientOptions) (*link, error) {
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
+			return nil, err
+		}
+	}
 	if err := a.useLogin(ctx, o); err != nil {
 		return nil, err
 	}

@@ -1,11 +1,13 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
 	"os"
+	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strconv"
@@ -19,6 +21,7 @@ import (
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/server"
+	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store/open"
 )
 
@@ -29,14 +32,15 @@ const coordinatorName = "coordinator"
 const (
 	defaultListen = "127.0.0.1:7400"
 	defaultGossip = "127.0.0.1:7401"
+	sharedListen  = "0.0.0.0:7400"
 )
 
 const coordinatorLong = `Run a coordinator until a signal ends it. It prints where it listens, for
 clients and for workers that join, a line each, and logs to standard error.
 
 Workers need its gossip address (millrace worker --join), clients the other one
-(millrace submit --server). Beyond this machine it takes TLS and a gossip key;
-millrace certs makes both for trying it out.
+(millrace submit --server). Beyond this machine it needs keys: millrace certs
+makes a folder of them, for --pki.
 
 Jobs and their results are in its store, and survive it: started again with the
 same store, it goes on where it was, and nothing that was done is done again. Of
@@ -46,12 +50,8 @@ dies; --join lets them find each other and the same workers.`
 const coordinatorExample = `  # For this machine
   millrace coordinator
 
-  # For others, with certificates that millrace certs made; who joins by a token
-  # gets one
-  millrace coordinator --listen 0.0.0.0:7400 --gossip-key-file pki/gossip.key \
-    --tls-ca-key pki/ca.key \
-    --tls-cert pki/coordinator.crt --tls-key pki/coordinator.key \
-    --tls-ca pki/ca.crt
+  # For other machines and other people, with the keys that millrace certs made
+  millrace coordinator --pki pki
 
   # On ports that are free, told to a script
   millrace coordinator --listen 127.0.0.1:0 --json
@@ -65,7 +65,7 @@ const coordinatorExample = `  # For this machine
 
 var coordinatorGroups = []flagGroup{
 	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
-	{"Security", append([]string{"tls-ca-key", "cert-valid"}, securityFlags...)},
+	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid"}, securityFlags...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
 	{"Watching it", watchFlags},
@@ -75,6 +75,7 @@ var coordinatorGroups = []flagGroup{
 // coordinatorOptions are the settings of a coordinator.
 type coordinatorOptions struct {
 	config server.Config
+	pki    string
 	quotas map[string]string
 }
 
@@ -95,13 +96,13 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c := &o.config
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	c.Listen = defaultListen
-	f.Text(&c.Listen, "listen", "host:port", "", "listen for clients and workers; port 0 chooses a free one")
+	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "listen for clients and workers; port 0 chooses a free one")
 	f.Text(&c.Gossip, "gossip", "host:port", "the port after that of --listen", "gossip with workers")
 	f.List(&c.Join, "join", "host:port", "", "join the fleet that these are members of, such as another coordinator", nil)
+	addPKIFlag(f, &o.pki)
 	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "found by itself")
 	c.CertValid = server.DefaultCertValid
-	f.Text(&c.CAKey, "tls-ca-key", "file", "", "sign certificates for who has one, or a token, with this key of --tls-ca")
+	f.Text(&c.CAKey, "tls-ca-key", "file", "", "sign tokens and certificates with this key of --tls-ca")
 	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "make those valid for so long; they are renewed when two thirds are over")
 	o.jobFlags(f)
 	o.workerFlags(f)
@@ -144,6 +145,18 @@ func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 // finish settles what depends on other settings.
 func (o *coordinatorOptions) finish() error {
 	c := &o.config
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Coordinator, &c.TLS); err != nil {
+			return err
+		}
+		c.Listen = cmp.Or(c.Listen, sharedListen)
+		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
+		key := identity.AuthorityIn(o.pki).Key
+		if _, err := os.Stat(key); err == nil { // the CA's key may be kept offline
+			c.CAKey = cmp.Or(c.CAKey, key)
+		}
+	}
+	c.Listen = cmp.Or(c.Listen, defaultListen)
 	if c.Gossip == "" {
 		next, err := portAfter(c.Listen)
 		if err != nil {

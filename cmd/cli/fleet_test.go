@@ -200,7 +200,7 @@ func TestProcessesThatCantStart(t *testing.T) {
 
 func TestRolesByCertificate(t *testing.T) {
 	w := place(t, books)
-	if got := w.run("", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "pki/operator.crt") {
+	if got := w.run("", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
 		t.Fatalf("%+v", got)
 	}
 	if got := w.run("", "certs", "pki"); !strings.Contains(got.stdout, "nothing was made") {

@@ -16,20 +16,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
+// maxListed is how many jobs a coordinator lists in one answer.
+const maxListed = 1000
+
 func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list", Short: "List the jobs, newest first", Aliases: []string{"ls", "jobs"},
-		Example: "  millrace list\n  millrace list --json | jq -r '.[] | select(.state == \"running\").id'",
+		Example: "  millrace list\n  millrace list --user anna --live\n  millrace list --json | jq -r '.[] | select(.state == \"running\").id'",
 		Args:    cobra.NoArgs,
 	}
 	o := addClientFlags(cmd)
 	limit := cmd.Flags().IntP("limit", "n", 100, "list at most `N` of them, up to 1000")
+	user := cmd.Flags().String("user", "", "list only the jobs of the user with this `name`")
+	live := cmd.Flags().Bool("live", false, "list only jobs that have not ended")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if *limit < 1 || *limit > 1000 {
+		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d: 1 to 1000", *limit)
 		}
 		return a.with(cmd.Context(), o, func(l *link) error {
-			jobs, err := l.List(cmd.Context(), *limit)
+			jobs, err := l.Find(cmd.Context(), &pb.ListJobsRequest{Limit: uint32(*limit), User: *user, Live: *live})
 			if err != nil {
 				return l.told(cmd.Context(), err)
 			}
@@ -160,19 +165,6 @@ func eachJob(ctx context.Context, l *link, ids []string, do func(context.Context
 		return nil
 	}
 	return &failure{max(status, statusFailed), errors.Join(faults...)}
-}
-
-func (a *app) cancelCommand() *cobra.Command {
-	var why string
-	cmd := a.jobCommand("cancel", "End jobs; nothing of their sinks is committed",
-		"End jobs before they are done. What runs of them is stopped, and nothing of\ntheir sinks is committed.",
-		"  millrace cancel k3x9a-7 --reason 'wrong input'",
-		func(ctx context.Context, l *link, id string) error {
-			job, err := l.Cancel(ctx, id, why)
-			return a.tellChanged(job, err)
-		})
-	cmd.Flags().StringVar(&why, "reason", "", "say why, in a `sentence`")
-	return cmd
 }
 
 func (a *app) pauseCommand() *cobra.Command {

@@ -27,14 +27,15 @@ func (a *app) loginCommand() *cobra.Command {
 	o := &clientOptions{}
 	cmd := &cobra.Command{
 		Use: "login token", Short: "Exchange a token for a certificate, which all commands use",
-		Long: `Exchange a token for a certificate. It lies in $XDG_STATE_HOME/millrace, and is
-renewed as long as it is used now and then. All commands that talk to a
-coordinator use it, unless --tls-cert names another one, and go to the server of
-the login, unless --server names another one.
+		Long: `Exchange a token for a certificate. The certificate is kept in
+$XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
+use it and the fleet's coordinators, unless --pki, --tls-cert or --server say
+otherwise.
 
-Instead of the token the name of a file can be given that holds it.`,
-		Example: `  millrace login mr1-MIID… --server coordinator.example
-  millrace login /dev/stdin --server coordinator.example`,
+The argument is the token, or a file that holds it. The token includes the
+coordinators' addresses; give --server if you reach them by another one.`,
+		Example: `  millrace login anna.token
+  millrace login mr1-MIID… --server coordinator.example`,
 		Args: exactlyOne("with which token? An operator makes one: millrace token create"),
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
@@ -79,7 +80,7 @@ func (a *app) login(ctx context.Context, o *clientOptions, said string) error {
 	if err != nil {
 		return usage("%w", err)
 	}
-	server, err := serverAddresses(cmp.Or(o.server, defaultListen))
+	server, err := serverAddresses(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListen))
 	if err != nil {
 		return err
 	}
@@ -154,17 +155,22 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 	if err != nil {
 		return failed(err)
 	}
+	own, err := identity.OpenOwn(dir, nil)
+	if err != nil {
+		return failed(err)
+	}
 	server := strings.TrimSpace(string(made))
+	for _, other := range own.Servers() {
+		if address, err := serverAddresses(other); err == nil && !sharesServer(address, server) {
+			server += "," + address
+		}
+	}
 	o.server = cmp.Or(o.server, server)
 	at, err := serverAddresses(o.server)
 	if err != nil || identity.IsLocal(at) && !sharesServer(at, server) {
 		return err
 	}
-	own, err := identity.OpenOwn(dir, nil)
-	if err == nil {
-		err = a.refresh(ctx, own, at)
-	}
-	if err != nil {
+	if err := a.refresh(ctx, own, at); err != nil {
 		return failed(fmt.Errorf("the login at %s: %w\nAn operator makes a token for another one (millrace login)", server, err))
 	}
 	o.tls = own.Files()

@@ -1,6 +1,9 @@
 package cli
 
 import (
+	"cmp"
+	"os"
+
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/cmd/cli/settings"
@@ -15,6 +18,20 @@ func addTLSFlags(f settings.Flags, files *identity.Files) {
 	f.Text(&files.Cert, "tls-cert", "file", "", "this end's certificate, in PEM, for TLS both ways")
 	f.Text(&files.Key, "tls-key", "file", "", "its key")
 	f.Text(&files.CA, "tls-ca", "file", "", "the authority that signed the other end's certificate")
+}
+
+func addPKIFlag(f settings.Flags, folder *string) {
+	f.Text(folder, "pki", "folder", "", "use the keys that millrace certs made in this folder; a client uses the operator's")
+}
+
+// usePKI fills in the files that no flag has named with a role's files in a key folder.
+func usePKI(folder string, role identity.Role, files *identity.Files) error {
+	in := identity.FilesIn(folder, string(role))
+	*files = identity.Files{Cert: cmp.Or(files.Cert, in.Cert), Key: cmp.Or(files.Key, in.Key), CA: cmp.Or(files.CA, in.CA)}
+	if _, err := os.Stat(files.Cert); err != nil {
+		return usage("--pki: %w\nCreate the keys with: millrace certs %s", err, folder)
+	}
+	return nil
 }
 
 // exposure are the settings of a process that others reach.

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"context"
 	"crypto/rand"
 	"errors"
 	"io/fs"
@@ -11,7 +12,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli/settings"
 	"github.com/millrace/millrace/identity"
 )
@@ -36,6 +39,7 @@ func (a *app) tokenCommand() *cobra.Command {
 // tokenOptions are the flags of `token create`.
 type tokenOptions struct {
 	ownerOptions
+	client            *clientOptions
 	ca, gossipKeyFile string
 }
 
@@ -43,24 +47,23 @@ func (a *app) tokenCreateCommand() *cobra.Command {
 	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
 	cmd := &cobra.Command{
 		Use: "create", Short: "Print a token, which is exchanged for a certificate",
-		Long: `Print a token, a line of text that is exchanged for a certificate which renews
-itself. Workers take one with --token, people with millrace login. It takes the
-folder of an authority that millrace certs made, and a coordinator that signs
-(--tls-ca-key).
+		Long: `Print a token: a line of text that is exchanged for a certificate. Workers use
+it with --token, people with millrace login. A coordinator signs the token and
+adds the coordinators' addresses. You must be logged in as an operator, or name
+the key folder with --pki.
 
-Until its time is over, everybody who has a token may use it, again and again. A
-token for workers has the keys of the fleet's gossip in it.`,
-		Example: `  millrace token create --role worker --ca pki
-  millrace token create --role client --name anna --group data --ca pki`,
+Treat a token like a password. It can be used any number of times until it
+expires, and a token for workers includes the gossip keys.`,
+		Example: `  millrace token create --pki pki --role worker
+  millrace token create --role client --name anna --group data`,
 		Args: cobra.NoArgs,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.SortFlags = false
-	o.ca = "pki"
-	f.Text(&o.ca, "ca", "folder", "", "the authority's folder, with ca.crt and ca.key")
-	o.addFlags(cmd, "a person's `name`; workers have their own, and this is the token's", "let the token be used for so long (1h)")
-	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the authority's folder, if it is there", "give workers the keys in this file")
-	cmd.RunE = func(*cobra.Command, []string) error { return a.createToken(o) }
+	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "let the token be used for so long (1h)")
+	o.client = addClientFlags(cmd)
+	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then has no addresses")
+	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the folder of --ca, if it is there", "with --ca, give workers the keys in this file")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
 	return cmd
 }
 
@@ -71,31 +74,49 @@ type tokenJSON struct {
 	Expires time.Time `json:"expires"`
 }
 
-func (a *app) createToken(o *tokenOptions) error {
+func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	isWorker := slices.Contains(o.roles, identity.Worker)
 	switch {
 	case len(o.roles) == 0:
-		return usage("--role is missing: what is the token for? one or more of %s", strings.Join(roleNames(), ", "))
+		return usage("--role is missing: what is the token for? one or more of worker, client, operator")
 	case o.name == "" && len(o.roles) == 1 && isWorker:
 		o.name = "token-" + strings.ToLower(rand.Text()[:8])
 	case o.name == "":
 		return usage("--name is missing: whose jobs will it be?")
 	}
-	var keys []byte
-	if isWorker {
-		var err error
-		if keys, err = o.gossipKeys(); err != nil {
-			return failed(err)
-		}
-	}
-	token, err := identity.NewToken(o.ca, o.name, o.roles, o.groups, keys, o.valid)
+	token, err := a.signToken(ctx, o)
 	if err != nil {
-		return failed(err)
+		return err
 	}
 	if a.json {
 		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
 	}
 	return a.print("%s\n", token)
+}
+
+// signToken asks a coordinator for the token, or signs it with the key in --ca.
+func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
+	if o.ca != "" {
+		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
+		if spec.GossipKeys, err = o.gossipKeys(); err == nil {
+			token, err = identity.NewToken(identity.AuthorityIn(o.ca), spec)
+		}
+		if err != nil {
+			return "", failed(err)
+		}
+		return token, nil
+	}
+	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.valid)}
+	for _, role := range o.roles {
+		request.Roles = append(request.Roles, string(role))
+	}
+	err = a.with(ctx, o.client, func(l *link) error {
+		if token, err = l.CreateToken(ctx, request); err != nil {
+			return l.told(ctx, err)
+		}
+		return nil
+	})
+	return token, err
 }
 
 // gossipKeys are what workers need for gossip; nil where it is plain.

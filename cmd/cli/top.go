@@ -77,7 +77,7 @@ func (a *app) top(ctx context.Context, l *link, every time.Duration) error {
 
 // lookAround returns the jobs that have not ended, and the workers.
 func (l *link) lookAround(ctx context.Context) ([]*pb.Job, *pb.ListWorkersResponse, error) {
-	jobs, err := l.Live(ctx, 1000)
+	jobs, err := l.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
 	if err != nil {
 		return nil, nil, err
 	}

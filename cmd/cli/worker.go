@@ -42,7 +42,7 @@ const workerExample = `  # Beside a coordinator on this machine
   millrace worker --data-root /data
 
   # On another one, with a token that millrace token create made
-  millrace worker --join coordinator.example:7401 --token mr1-MIID…
+  millrace worker --token mr1-MIID… --data-root /data
 
   # With a certificate of your own
   millrace worker --join coordinator.example:7401 --data-root /data \
@@ -85,11 +85,11 @@ func (a *app) workerCommand() *cobra.Command {
 // once they are settled; workerConfig fills in the rest.
 func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	c := &server.Config{
-		Join: []string{defaultGossip}, DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
+		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.List(&c.Join, "join", "host:port", "", "join the fleet that these are members of; names are looked up again and again", nil)
+	f.List(&c.Join, "join", "host:port", "those in --token, or "+defaultGossip, "join the fleet that these are members of; names are looked up again and again", nil)
 	f.Text(&c.Name, "name", "name", "the host's and random letters", "its name, unique in the fleet; a cordon goes by it")
 	f.Pairs(&c.Labels, "label", "name=value", "say for which jobs it is", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "say where it is: a rack, a building")
@@ -103,7 +103,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this variable on to programs, and let jobs set it; NAME* for all that begin so", nil)
 	f.List(&c.Programs.Read, "allow-read", "path", "", "let programs read this folder, file or device, too", nil)
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "let programs see only what they may, if that works, always, or never", box.Sandboxes...)
-	f.Text(&c.Gossip, "gossip", "host:port", "a free port", "gossip there")
+	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "gossip there")
 	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "from where it reaches --join")
 	f.Secret(&c.Token, "token", "token", "join by this token, or the one in a file of this name: no certificate and no key are needed then")
 	addWatchFlags(f, &c.Watch)
@@ -121,6 +121,9 @@ func checkLabel(name, v string) error {
 
 // workerConfig fills in what flags don't say.
 func (a *app) workerConfig(c *server.Config) error {
+	if len(c.Join) == 0 && c.Token == "" {
+		c.Join = []string{defaultGossip}
+	}
 	if c.Slots == 0 {
 		c.Slots = runtime.GOMAXPROCS(0)
 	}

@@ -253,13 +253,18 @@ func (l *log) has(words []string) (bool, <-chan struct{}) {
 // launch starts a process that prints what it is, and waits until it has.
 func (c *cluster) launch(program string, args ...string) *process {
 	c.Helper()
-	p := c.spawn(program, args...)
-	for _, key := range map[string][]string{"coordinator": {"listen", "gossip"}, "worker": {"name", "gossip"}}[args[0]] {
+	return c.started(c.spawn(program, args...), args[0])
+}
+
+// started waits until a "coordinator" or a "worker" has printed its addresses.
+func (c *cluster) started(p *process, kind string) *process {
+	c.Helper()
+	for _, key := range map[string][]string{"coordinator": {"listen", "gossip"}, "worker": {"name", "gossip"}}[kind] {
 		for p.said[key] == "" {
 			line, err := p.out.ReadString('\n')
 			if err != nil {
 				<-p.done
-				c.Fatalf("%q ended: %v\n%s", args, err, p.log)
+				c.Fatalf("%q ended: %v\n%s", p.cmd.Args, err, p.log)
 			}
 			name, value, _ := strings.Cut(strings.TrimSpace(line), " ")
 			p.said[name] = value

@@ -24,6 +24,8 @@ var changing = map[string]bool{
 	pb.FleetService_DrainWorkers_FullMethodName:     true,
 	pb.FleetService_CordonWorkers_FullMethodName:    true,
 	pb.FleetService_UncordonWorkers_FullMethodName:  true,
+	pb.FleetService_Ban_FullMethodName:              true,
+	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
 
 // maxTold is how much of a request a line of the log has, in bytes.
@@ -43,12 +45,19 @@ func (d *Door) audit(ctx context.Context, method string, request, answer any, er
 	d.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(meant(request, answer), maxTold), "from", origin(ctx), "result", result)
 }
 
-// meant is what a call was about: a job, or workers.
+// meant is what a call was about: a job, workers, or a name.
 func meant(request, answer any) string {
 	if a, ok := answer.(*pb.SubmitJobResponse); ok && a != nil {
 		return a.GetJob().GetId()
 	}
 	switch r := request.(type) {
+	case *pb.BanRequest:
+		if r.GetLift() {
+			return "lift " + r.GetName()
+		}
+		return r.GetName()
+	case *pb.CreateTokenRequest:
+		return r.GetName() + " as " + strings.Join(r.GetRoles(), ",")
 	case interface{ GetId() string }:
 		return r.GetId()
 	case interface{ GetWorkers() *pb.WorkerSelector }:

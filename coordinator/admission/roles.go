@@ -50,5 +50,6 @@ func table(services ...service) map[string][]identity.Role {
 	}
 	byMethod[pb.StoreService_ReadObject_FullMethodName] = []identity.Role{identity.Client, identity.Operator, identity.Worker}
 	byMethod[pb.FleetService_ListWorkers_FullMethodName] = users
+	byMethod[pb.IdentityService_CreateToken_FullMethodName] = []identity.Role{identity.Operator}
 	return byMethod
 }

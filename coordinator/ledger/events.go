@@ -89,6 +89,11 @@ type (
 		Workers  []plan.WorkerID
 		Cordoned bool
 	}
+	// NameBanned: an operator banned a name, or lifted the ban.
+	NameBanned struct {
+		Name   string
+		Banned bool
+	}
 	// WorkersDrained: workers finish what they run within a time, return what
 	// waits, and leave. Those that are not attached are left out.
 	WorkersDrained struct {

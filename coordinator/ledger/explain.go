@@ -21,14 +21,14 @@ func (l *Ledger) Job(id plan.JobID, at plan.Time) (why.Job, bool) {
 	return l.view(sj, max(at, l.now)), true
 }
 
-// Jobs returns at most limit jobs, newest first; of live ones, if only they are asked for.
-func (l *Ledger) Jobs(limit int, live bool, at plan.Time) []why.Job {
+// Jobs returns at most limit jobs that match, newest first.
+func (l *Ledger) Jobs(limit int, match func(*state.Job) bool, at plan.Time) []why.Job {
 	var list []why.Job
 	for _, sj := range slices.Backward(l.state.Jobs) {
 		if len(list) == limit {
 			break
 		}
-		if live && sj.Phase.Over() {
+		if !match(sj) {
 			continue
 		}
 		list = append(list, l.view(sj, max(at, l.now)))

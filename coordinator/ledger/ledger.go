@@ -197,6 +197,8 @@ func (l *Ledger) take(e Event) {
 		l.resultConsumed(e)
 	case OutputPacked:
 		l.outputPacked(e)
+	case NameBanned:
+		l.fact(&state.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:
 		l.workersCordoned(e)
 	case WorkersDrained:

@@ -46,6 +46,7 @@ func (s *Server) Run(ctx context.Context) error {
 		{"gossip", func() error { return s.gossip.Run(serving) }},
 		{"members", func() error { return members.run(serving) }},
 		{"store", func() error { return rivals.run(serving) }},
+		{"certificate", func() error { return s.keepRenewing(serving) }},
 		{"telemetry", func() error { return s.serveWatchers(serving) }},
 	}
 	ended := make(chan error, len(parts))

@@ -156,7 +156,7 @@ func (s *Server) open() error {
 		return err
 	}
 	s.grpc = grpc.NewServer(slices.Concat(s.boss.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
-	pb.RegisterIdentityServiceServer(s.boss.Register(s.grpc), &identityService{signer: signer, caFile: s.config.TLS.CA, gossipKeyFile: s.config.GossipKeyFile})
+	pb.RegisterIdentityServiceServer(s.boss.Register(s.grpc), &identityService{server: s, signer: signer})
 	return s.join(addresses)
 }
 
@@ -233,6 +233,7 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		}
 		return nil, nil, nil, nil
 	}
+	s.renewOwn()
 	keeper, err := identity.Open(s.config.TLS)
 	if err != nil {
 		return nil, nil, nil, err
@@ -241,7 +242,7 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		return nil, nil, nil, err
 	}
 	keeper.LogTo(s.config.Logger)
-	s.keeper = keeper
+	s.keeper, s.config.Coordinator.Bans = keeper, keeper.Bans()
 	var signer *identity.Signer
 	if s.config.CAKey != "" {
 		if signer, err = keeper.Signer(s.config.CAKey, s.config.CertValid); err != nil {

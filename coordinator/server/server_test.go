@@ -436,6 +436,7 @@ func TestRoles(t *testing.T) {
 		identity.Operator:    {submit: true, drain: true},
 		identity.Worker:      {lease: true},
 		identity.Coordinator: {},
+		identity.Monitor:     {},
 	} {
 		keeper, err := identity.Open(of(role))
 		if err != nil {
@@ -469,9 +470,9 @@ func TestRoles(t *testing.T) {
 		if status.Code(err) == codes.NotFound { // it was looked for
 			err = nil
 		}
-		permitted(t, role, "read an output", err, role != identity.Coordinator)
+		permitted(t, role, "read an output", err, may.submit || may.lease)
 		_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
-		permitted(t, role, "ask for the health", err, true)
+		permitted(t, role, "ask for the health", err, role != identity.Monitor)
 	}
 	plain := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
 	if _, err := plain.List(ctx, 1); err == nil {

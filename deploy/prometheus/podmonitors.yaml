@@ -1,7 +1,7 @@
 # For the Prometheus operator: where it finds the pods of deploy/kubernetes. They show their
 # figures to whoever has a certificate of the fleet's CA, whatever its role:
 #
-#   millrace certs pki --name prometheus --role client
+#   millrace certs pki --name prometheus --role monitor
 #   kubectl -n millrace create secret generic millrace-prometheus-tls \
 #     --from-file=tls.crt=pki/prometheus.crt --from-file=tls.key=pki/prometheus.key \
 #     --from-file=ca.crt=pki/ca.crt

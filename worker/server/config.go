@@ -23,10 +23,11 @@ type Config struct {
 	// Name is the worker's name, unique in the fleet, of 1 to 63 bytes; the
 	// host's name and a few random letters when empty.
 	Name string
-	// Join has addresses of members of the fleet, each HOST:PORT; at least one.
+	// Join has addresses of members of the fleet, each HOST:PORT. When it is empty, the
+	// addresses in Token are used.
 	Join []string
-	// Gossip is where it gossips, HOST:PORT, and nothing else reaches it; when empty a
-	// free port of the address from which it reaches Join, or of Advertise where that is
+	// Gossip is where it gossips, HOST:PORT, and nothing else reaches it; when empty port
+	// 7403 or a free port of the address from which it reaches Join, or of Advertise where that is
 	// the machine's own, or else of all addresses. A coordinator whose session with it
 	// breaks looks there whether it lives.
 	Gossip string
@@ -86,6 +87,8 @@ type Config struct {
 	Resolve fleet.Resolver
 	// Logger takes a line for each transition; slog's default when nil.
 	Logger *slog.Logger
+
+	spareGossip string // replaces the default of Gossip if another worker has that port
 }
 
 // withDefaults fills in what was left out, but for addresses.

@@ -20,9 +20,11 @@ func (c Config) place(ctx context.Context) (Config, error) {
 		if err != nil {
 			return c, fmt.Errorf("find the address that others reach: %w", err)
 		}
-		port := "0"
+		port := defaultPort(host)
 		if _, told, err := net.SplitHostPort(c.Advertise); err == nil {
 			port = told
+		} else if port != "0" {
+			c.spareGossip = net.JoinHostPort(host, "0")
 		}
 		c.Gossip = net.JoinHostPort(host, port)
 	}
@@ -32,6 +34,18 @@ func (c Config) place(ctx context.Context) (Config, error) {
 			"put the name right, or say where to gossip (--gossip); with the guess: %w", strings.Join(c.Join, ", "), err)
 	}
 	return c, err
+}
+
+// gossipPort is the port on which a worker gossips by default, so that a firewall can
+// name it.
+const gossipPort = "7403"
+
+// defaultPort is gossipPort, or 0 for any free port on loopback, where no firewall is.
+func defaultPort(host string) string {
+	if identity.IsLocal(net.JoinHostPort(host, gossipPort)) {
+		return "0"
+	}
+	return gossipPort
 }
 
 // host is where a worker gossips that was not told: the address from which it

@@ -105,6 +105,10 @@ func (s *Server) join(ctx context.Context) (err error) {
 		Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
 		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
 	})
+	if err != nil && c.spareGossip != "" {
+		c.Gossip, c.spareGossip = c.spareGossip, ""
+		return s.join(ctx)
+	}
 	return err
 }
 

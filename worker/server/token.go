@@ -48,6 +48,9 @@ func (c Config) enrol() (Config, *own, error) {
 	if err != nil {
 		return c, nil, fmt.Errorf("--token: %w", err)
 	}
+	if len(c.Join) == 0 {
+		c.Join = token.Addresses().Gossip
+	}
 	state, err := store.StateFolder()
 	if err != nil {
 		return c, nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)

@@ -19,7 +19,7 @@ func TestHomesOfWorkers(t *testing.T) {
 		t.Fatal(err)
 	}
 	token := func(role identity.Role, valid time.Duration) Config {
-		text, err := identity.NewToken(dir, "t", []identity.Role{role}, nil, []byte("a key"), valid)
+		text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "t", Roles: []identity.Role{role}, GossipKeys: []byte("a key"), Valid: valid})
 		if err != nil {
 			t.Fatal(err)
 		}

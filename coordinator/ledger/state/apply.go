@@ -34,6 +34,12 @@ func (s *State) apply(f Fact) error {
 				s.Cordoned = without(s.Cordoned, w)
 			}
 		}
+	case *BanSet:
+		if f.Banned {
+			s.Banned = with(s.Banned, f.Name)
+		} else {
+			s.Banned = without(s.Banned, f.Name)
+		}
 	case *JobAdded:
 		return s.jobAdded(f)
 	case *KeysDropped:
@@ -110,7 +116,7 @@ func (s *State) live(id plan.JobID, do func(*Job) error) error {
 }
 
 // with and without return a sorted list that has a name, or has it not.
-func with(list []plan.WorkerID, w plan.WorkerID) []plan.WorkerID {
+func with[T ~string](list []T, w T) []T {
 	i, found := slices.BinarySearch(list, w)
 	if found {
 		return list
@@ -118,7 +124,7 @@ func with(list []plan.WorkerID, w plan.WorkerID) []plan.WorkerID {
 	return slices.Insert(list, i, w)
 }
 
-func without(list []plan.WorkerID, w plan.WorkerID) []plan.WorkerID {
+func without[T ~string](list []T, w T) []T {
 	i, found := slices.BinarySearch(list, w)
 	if !found {
 		return list

@@ -22,6 +22,12 @@ type CordonSet struct {
 	Cordoned bool
 }
 
+// BanSet: an operator banned a name, or lifted the ban.
+type BanSet struct {
+	Name   string
+	Banned bool
+}
+
 // JobAdded: a job was submitted. Its number is the next one.
 type JobAdded struct {
 	At       plan.Time
@@ -135,6 +141,7 @@ func (*TermBegan) fact()       {}
 func (*WorkerJoined) fact()    {}
 func (*WorkerForgotten) fact() {}
 func (*CordonSet) fact()       {}
+func (*BanSet) fact()          {}
 func (*JobAdded) fact()        {}
 func (*FilesUploaded) fact()   {}
 func (*PauseSet) fact()        {}

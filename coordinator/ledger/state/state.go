@@ -22,6 +22,8 @@ type State struct {
 	// Cordoned workers get no new leases. Workers have been attached, and may come
 	// back with leases. Both by name.
 	Cordoned, Workers []plan.WorkerID
+	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
+	Banned []string
 
 	jobs map[plan.JobID]*Job
 	keys map[keyOf]*Key

@@ -41,7 +41,7 @@ type newcomer struct {
 
 func arrive(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
 	t.Helper()
-	text, err := identity.NewToken(dir, "n", []identity.Role{role}, nil, nil, time.Hour)
+	text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "n", Roles: []identity.Role{role}, Valid: time.Hour})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,0 +1,94 @@
+package cli
+
+import (
+	"context"
+
+	"github.com/spf13/cobra"
+)
+
+func (a *app) banCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "ban NAME", Short: "Lock a person, a worker or a token out of the fleet",
+		Long: `Lock a name out of the fleet. All coordinators close its connections and refuse
+its certificates and tokens, until millrace unban lifts the ban. The person's
+jobs keep running unless you add --cancel.
+
+NAME is the name in a certificate, or the name of a token. Banning a token also
+bans every worker that joined with it. Only operators can ban.`,
+		Example: "  millrace ban anna --cancel\n  millrace ban rack7-3\n  millrace ban --list",
+	}
+	o := addClientFlags(cmd)
+	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
+	listing := cmd.Flags().Bool("list", false, "print the banned names")
+	cmd.MarkFlagsMutuallyExclusive("cancel", "list")
+	cmd.Args = func(cmd *cobra.Command, args []string) error {
+		if *listing {
+			return cobra.NoArgs(cmd, args)
+		}
+		return exactlyOne("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
+	}
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.with(cmd.Context(), o, func(l *link) error {
+			if *listing {
+				return a.listBans(cmd.Context(), l)
+			}
+			return a.ban(cmd.Context(), l, args[0], *cancel)
+		})
+	}
+	return cmd
+}
+
+func (a *app) ban(ctx context.Context, l *link, name string, cancel bool) error {
+	closed, err := l.Ban(ctx, name)
+	switch {
+	case err != nil:
+		return l.told(ctx, err)
+	case a.json:
+		err = a.printLine(map[string]any{"name": name, "banned": true, "closed": closed})
+	default:
+		err = a.print("%s is banned; %s closed\n", name, count(int64(closed), "connection", "connections"))
+	}
+	if err != nil || !cancel {
+		return err
+	}
+	return a.cancelLive(ctx, l, name, name+" is banned")
+}
+
+func (a *app) listBans(ctx context.Context, l *link) error {
+	names, err := l.Bans(ctx)
+	if err != nil {
+		return l.told(ctx, err)
+	}
+	if a.json {
+		return a.printJSON(list(names))
+	}
+	for _, name := range names {
+		if err := a.print("%s\n", plain(name)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *app) unbanCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "unban NAME", Short: "Lift a ban",
+		Long: `Lift a ban. The name's certificates work again until they expire, stolen copies
+too. After a theft, keep the ban and give the owner a token with another name.`,
+		Example: "  millrace unban anna",
+		Args:    exactlyOne("which name? millrace ban --list shows the banned names"),
+	}
+	o := addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.with(cmd.Context(), o, func(l *link) error {
+			if err := l.Unban(cmd.Context(), args[0]); err != nil {
+				return l.told(cmd.Context(), err)
+			}
+			if a.json {
+				return a.printLine(map[string]any{"name": args[0], "banned": false})
+			}
+			return a.print("%s is no longer banned\n", args[0])
+		})
+	}
+	return cmd
+}

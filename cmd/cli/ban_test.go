@@ -1,0 +1,67 @@
+package cli
+
+import (
+	"strings"
+	"syscall"
+	"testing"
+)
+
+// output returns what a command printed, which must have succeeded.
+func (c *cluster) output(got outcome) string {
+	c.Helper()
+	if got.status != 0 {
+		c.Fatalf("%+v", got)
+	}
+	return strings.TrimSpace(got.stdout)
+}
+
+func TestListAndCancelByUser(t *testing.T) {
+	c := guarded(t)
+	c.token("anna.token", "--role", "client", "--name", "anna")
+	c.output(c.ask("login", "anna.token"))
+	submit := func(args ...string) string {
+		return c.output(c.ask(append([]string{"submit", "--command", "wc", "books/a.txt"}, args...)...))
+	}
+	first, others := submit(), submit("--pki", "pki")
+	c.want(c.ask("cancel", "--user", "operator"), 0, "", "no live job that you may cancel")
+	c.want(c.ask("cancel", "--user", "", "--live"), 2, "", "--user is empty")
+	c.want(c.ask("cancel", "--live"), 0, first+" cancelled\n")
+	second := submit()
+	if got := c.output(c.ask("list", "--user", "anna", "--live")); !strings.Contains(got, second) || strings.Count(got, "\n") != 1 {
+		t.Errorf("want only %s:\n%s", second, got)
+	}
+	if got := c.output(c.ask("ban", "--pki", "pki", "anna", "--cancel")); !strings.HasSuffix(got, "closed\n"+second+" cancelled") {
+		t.Errorf("want only %s cancelled:\n%s", second, got)
+	}
+	c.want(c.ask("cancel", "--pki", "pki", "--user", "operator"), 0, others+" cancelled\n")
+}
+
+// A ban holds on the standby, before and after it takes over. A login that named only
+// the first coordinator finds the second.
+func TestABanHoldsOnEveryCoordinator(t *testing.T) {
+	w := place(t, nil)
+	w.run("", "certs", "pki")
+	first := w.cluster("--pki", "pki", "--store", "store")
+	first.token("anna.token", "--role", "client", "--name", "anna")
+	second := w.cluster("--pki", "pki", "--store", "store", "--join", first.coordinator.told["gossip"])
+	for !strings.Contains(first.output(w.run("", "login", "anna.token")), ",") { // until gossip knows both
+		first.token("anna.token", "--role", "client", "--name", "anna")
+	}
+	first.output(first.ask("login", "anna.token"))
+	w.want(first.ask("ban", "operator"), 1, "", "this call takes operator")
+	w.want(first.ask("token", "create", "--role", "operator", "--name", "eve"), 1, "", "this call takes operator")
+	w.want(first.ask("ban", "--pki", "pki", "operator"), 1, "", "would lock you out")
+
+	first.output(first.ask("ban", "--pki", "pki", "anna"))
+	for _, c := range []*cluster{first, second} {
+		w.want(c.ask("list"), 1, "", "banned")
+		w.want(c.ask("login", "anna.token"), 1, "", "banned")
+	}
+	first.coordinator.signal(syscall.SIGKILL)
+	first.coordinator.wait()
+	w.want(second.ask("ban", "--pki", "pki", "--list"), 0, "anna\n")
+	w.want(second.ask("list"), 1, "", "banned")
+	w.want(second.ask("unban", "--pki", "pki", "ben"), 1, "", "ben is not banned")
+	w.want(second.ask("unban", "--pki", "pki", "anna"), 0, "anna is no longer banned\n")
+	second.output(w.run("", "list"))
+}

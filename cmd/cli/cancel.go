@@ -1,0 +1,75 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func (a *app) cancelCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "cancel [ID…]", Short: "End jobs; nothing of their sinks is committed",
+		Long: `End jobs before they are done. Running batches are stopped, and no output is
+committed. Name the jobs, or select them with --user or --live.`,
+		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
+	}
+	o := addClientFlags(cmd)
+	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
+	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, those of all users")
+	why := cmd.Flags().String("reason", "", "say why, in a `sentence`")
+	cmd.Args = func(cmd *cobra.Command, ids []string) error {
+		switch {
+		case *user == "" && cmd.Flags().Changed("user"): // an unset shell variable must not mean everybody
+			return usage("--user is empty: give a name")
+		case *user == "" && !*live:
+			return oneOrMore("which jobs?"+listsJobs)(cmd, ids)
+		case len(ids) > 0:
+			return usage("give either job identifiers, or --user and --live")
+		}
+		return nil
+	}
+	cmd.RunE = func(cmd *cobra.Command, ids []string) error {
+		return a.with(cmd.Context(), o, func(l *link) error {
+			if len(ids) > 0 {
+				return a.cancelJobs(cmd.Context(), l, ids, *why)
+			}
+			return a.cancelLive(cmd.Context(), l, *user, *why)
+		})
+	}
+	return cmd
+}
+
+func (a *app) cancelJobs(ctx context.Context, l *link, ids []string, why string) error {
+	return eachJob(ctx, l, ids, func(ctx context.Context, l *link, id string) error {
+		return a.tellChanged(l.Cancel(ctx, id, why))
+	})
+}
+
+// cancelLive cancels the live jobs that the caller may cancel: those of one user, or of
+// all users if the name is empty. It lists again as long as a list is full.
+func (a *app) cancelLive(ctx context.Context, l *link, user, why string) (faults error) {
+	for tried := map[string]bool{}; ; {
+		jobs, err := l.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		var ids []string
+		for _, job := range jobs {
+			if !tried[job.GetId()] {
+				tried[job.GetId()] = true
+				ids = append(ids, job.GetId())
+			}
+		}
+		if len(tried) == 0 {
+			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
+		}
+		faults = errors.Join(faults, a.cancelJobs(ctx, l, ids, why))
+		if len(jobs) < maxListed || len(ids) == 0 {
+			return faults
+		}
+	}
+}

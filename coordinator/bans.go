@@ -1,0 +1,60 @@
+package coordinator
+
+import (
+	"context"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/identity"
+)
+
+// maxBans is how many names can be banned at a time.
+const maxBans = 10_000
+
+// Ban bans a name, or lifts the ban. Standbys read the change from the log.
+func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanResponse, error) {
+	name := r.GetName()
+	switch caller, secured := identity.PeerOf(ctx); {
+	case name == "" || len(name) > maxName:
+		return nil, api.Errorf(api.Invalid, "the name has %d bytes; it must have 1 to %d", len(name), maxName)
+	case !secured:
+		return nil, api.Errorf(api.Conflict, "bans need certificates, and this coordinator has none: start it with --pki")
+	case !r.GetLift() && slices.Contains(caller.Names(), name):
+		return nil, api.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
+	}
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ask(ctx, l, func(answer func(*pb.BanResponse, error)) {
+		switch banned := l.ledger.State().Banned; {
+		case r.GetLift() && !slices.Contains(banned, name):
+			answer(nil, api.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name))
+		case !r.GetLift() && len(banned) >= maxBans:
+			answer(nil, api.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans))
+		default:
+			l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
+			answer(&pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil)
+		}
+	})
+}
+
+// ListBans returns the banned names.
+func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb.ListBansResponse, error) {
+	l, err := s.c.leading(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return ask(ctx, l, func(answer func(*pb.ListBansResponse, error)) {
+		answer(&pb.ListBansResponse{Names: slices.Clone(l.ledger.State().Banned)}, nil)
+	})
+}
+
+// Confirm returns nil if this coordinator leads and the caller is not banned. Services
+// outside this package call it, since only the leader is sure to know all bans.
+func (c *Coordinator) Confirm(ctx context.Context) error {
+	_, err := c.leading(ctx)
+	return err
+}

@@ -1,0 +1,124 @@
+package server
+
+import (
+	"context"
+	"os"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/identity"
+)
+
+const (
+	// maxAddresses is how many coordinators a token or a login names.
+	maxAddresses = 8
+	// renewEvery is how often a coordinator checks whether to renew its own certificate.
+	renewEvery = 10 * time.Minute
+)
+
+// errNoCAKey has the code Unavailable because another coordinator may have the key.
+var errNoCAKey = api.Errorf(api.Unavailable, "this coordinator signs no certificates: start it with the authority's key (--pki or --tls-ca-key)")
+
+// identityService signs certificates and tokens with the CA's key.
+type identityService struct {
+	pb.UnimplementedIdentityServiceServer
+	server *Server
+	signer *identity.Signer // nil without the key
+}
+
+// RenewCertificate signs a certificate that permits what the caller's does.
+func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCertificateRequest) (*pb.RenewCertificateResponse, error) {
+	if s.signer == nil {
+		return nil, errNoCAKey
+	}
+	if err := s.server.boss.Confirm(ctx); err != nil {
+		return nil, err
+	}
+	cert, owner, err := s.signer.Renew(ctx, r.GetSigningRequest())
+	if err != nil {
+		return nil, api.AsError(err)
+	}
+	answer := &pb.RenewCertificateResponse{Certificate: cert, Coordinators: s.server.coordinators().Servers}
+	if answer.Authorities, err = os.ReadFile(s.server.config.TLS.CA); err != nil {
+		return nil, api.AsError(err)
+	}
+	if owner.Has(identity.Worker) {
+		if answer.GossipKeys, err = s.gossipKeys(); err != nil {
+			return nil, api.AsError(err)
+		}
+	}
+	return answer, nil
+}
+
+// CreateToken signs a token that includes the coordinators' addresses.
+func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequest) (*pb.CreateTokenResponse, error) {
+	if s.signer == nil {
+		return nil, errNoCAKey
+	}
+	if err := s.server.boss.Confirm(ctx); err != nil {
+		return nil, err
+	}
+	if err := s.server.keeper.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {
+		return nil, err
+	}
+	keys, err := s.gossipKeys()
+	if err != nil {
+		return nil, api.AsError(err)
+	}
+	spec := identity.TokenSpec{Name: r.GetName(), Groups: r.GetGroups(), Valid: r.GetValid().AsDuration(), GossipKeys: keys, Addresses: s.server.coordinators()}
+	for _, role := range r.GetRoles() {
+		spec.Roles = append(spec.Roles, identity.Role(role))
+	}
+	token, err := identity.NewToken(identity.Authority{Cert: s.server.config.TLS.CA, Key: s.server.config.CAKey}, spec)
+	if err != nil {
+		return nil, api.Errorf(api.Invalid, "%v", err)
+	}
+	return &pb.CreateTokenResponse{Token: token}, nil
+}
+
+// gossipKeys returns the content of the gossip key file, or nil if there is none.
+func (s *identityService) gossipKeys() ([]byte, error) {
+	if s.server.config.GossipKeyFile == "" {
+		return nil, nil
+	}
+	return os.ReadFile(s.server.config.GossipKeyFile)
+}
+
+// coordinators returns the addresses of the live coordinators, this one first.
+func (s *Server) coordinators() identity.Addresses {
+	all := identity.Addresses{Servers: []string{s.addr}, Gossip: []string{s.GossipAddr()}}
+	for _, m := range s.gossip.Members() {
+		if m.Role != fleet.Coordinator || m.Opinion != fleet.Alive || len(m.Addresses) == 0 {
+			continue
+		}
+		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxAddresses {
+			all.Servers, all.Gossip = append(all.Servers, m.Addresses[0]), append(all.Gossip, m.Gossip)
+		}
+	}
+	return all
+}
+
+// renewOwn renews the coordinator's certificate if that is due and the CA's key is here.
+func (s *Server) renewOwn() {
+	if s.config.CAKey == "" {
+		return
+	}
+	if err := identity.RenewOwn(s.config.TLS, s.config.CAKey); err != nil {
+		s.config.Logger.Warn("the coordinator can't renew its certificate: replace the file before it expires", "file", s.config.TLS.Cert, "error", err)
+	}
+}
+
+// keepRenewing calls renewOwn regularly until the context ends.
+func (s *Server) keepRenewing(ctx context.Context) error {
+	for tick := time.Tick(renewEvery); ; {
+		select {
+		case <-tick:
+			s.renewOwn()
+		case <-ctx.Done():
+			return nil
+		}
+	}
+}

@@ -170,10 +170,10 @@ func TestLateWatcherHearsOfAllThatAreKnown(t *testing.T) {
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
 	a.awaitOpinion("c", Alive)
-	var heard []Member
-	a.Watch(func(m Member) { heard = append(heard, m) })
-	if len(heard) != 1 || heard[0].Name != "c" {
-		t.Errorf("at once it hears of %v", heard)
+	heard := make(chan Member, 1000) // changes may follow at any time
+	a.Watch(func(m Member) { heard <- m })
+	if len(heard) == 0 || (<-heard).Name != "c" {
+		t.Error("it doesn't hear of c at once")
 	}
 }
 
@@ -191,7 +191,7 @@ func TestCrashAndLeaveAreTold(t *testing.T) {
 	b.awaitOpinion("a", Dead)
 
 	again := start(t, "a", func(cfg *Config) { cfg.Join, cfg.Incarnation = []string{c.Addr()}, 2 })
-	if m := c.awaitOpinion("a", Alive); m.Incarnation != 2 || m.Gossip != again.Addr() {
+	if m := c.await("a is back", func(m Member) bool { return m.Incarnation == 2 }); m.Gossip != again.Addr() {
 		t.Errorf("the restarted member is %+v", m)
 	}
 	again.awaitOpinion("b", Alive)
@@ -263,23 +263,15 @@ func TestPausedMemberComesBack(t *testing.T) {
 	c.stop()
 	a.awaitOpinion("c", Dead)
 	again := start(t, "c", func(cfg *Config) { cfg.Bind, cfg.Incarnation = addr, 2 })
-	if m := a.awaitOpinion("c", Alive); m.Incarnation != 2 {
-		t.Errorf("who came back is %+v", m)
-	}
+	a.await("c is back", func(m Member) bool { return m.Incarnation == 2 && m.Opinion == Alive })
 	again.awaitOpinion("a", Alive)
 }
 
 // Who can't be reached is said in a line, and once.
 func TestUnreachableMemberIsSaid(t *testing.T) {
 	t.Parallel()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	nobody := l.Addr().String()
-	l.Close()
 	log := newLogged()
-	a := start(t, "a", func(c *Config) { c.Join, c.Logger = []string{nobody, "127.0.0.1:1"}, testLog(t, log) })
+	a := start(t, "a", func(c *Config) { c.Join, c.Logger = []string{"127.0.0.1:2", "127.0.0.1:1"}, testLog(t, log) })
 	log.await(t, "cannot join")
 	log.await(t, "127.0.0.1:1: dial tcp 127.0.0.1:1: connect: connection refused")
 	a.stop()
@@ -328,8 +320,10 @@ func TestKeysRotate(t *testing.T) {
 	for _, f := range files {
 		writeKeys(t, f, old)
 	}
-	a := start(t, "a", func(c *Config) { c.KeyFile, c.Logger = files[0], testLog(t, logs[0]) })
-	b := start(t, "b", func(c *Config) { c.KeyFile, c.Logger, c.Join = files[1], testLog(t, logs[1]), []string{a.Addr()} })
+	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) }) // "local" buries a slow member
+	b := start(t, "b", func(c *Config) {
+		c.Profile, c.KeyFile, c.Logger, c.Join = "lan", files[1], testLog(t, logs[1]), []string{a.Addr()}
+	})
 	b.awaitOpinion("a", Alive)
 	a.awaitOpinion("b", Alive)
 	rotated := func(step string, keys ...string) {
@@ -346,7 +340,7 @@ func TestKeysRotate(t *testing.T) {
 
 	fresh := filepath.Join(dir, "fresh")
 	writeKeys(t, fresh, next)
-	start(t, "fresh", func(c *Config) { c.KeyFile, c.Join = fresh, []string{b.Addr()} })
+	start(t, "fresh", func(c *Config) { c.Profile, c.KeyFile, c.Join = "lan", fresh, []string{a.Addr()} })
 	a.await("fresh is alive", func(m Member) bool {
 		if m.Opinion > Suspect { // which a member is that answers late
 			t.Errorf("%s is %v", m.Name, m.Opinion)

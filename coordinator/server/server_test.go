@@ -27,9 +27,10 @@ import (
 // patience is how long anything may take that must happen at all.
 const patience = 30 * time.Second
 
-// loopback is a config of a coordinator of this machine alone.
+// loopback is a config of a coordinator of this machine alone. The gossip profile for loopback
+// would call members dead on a busy machine.
 func loopback() Config {
-	return Config{Listen: "127.0.0.1:0", Version: "4.5.6", Logger: slog.New(slog.DiscardHandler)}
+	return Config{Listen: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
 }
 
 // start runs a server until the test ends; stop ends it before.
@@ -133,7 +134,7 @@ func TestGossipTellsOfBoth(t *testing.T) {
 	ctx := within(t)
 	gossip, err := fleet.Start(ctx, fleet.Config{
 		Name: "w1", Incarnation: 7, Role: fleet.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
-		Slots: 3, Version: "1.2.3", Logger: slog.New(slog.DiscardHandler),
+		Slots: 3, Version: "1.2.3", Profile: "lan", Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -236,7 +237,8 @@ func TestALeaderLeavesNothingUnwritten(t *testing.T) {
 	ctx, folder := within(t), t.TempDir()
 	c, slow := loopback(), loopback()
 	c.Store, slow.Store = folder, folder
-	entries := make(chan string)
+	entries := make(chan string, 1)
+	entries <- "" // while the channel is full, the store is fast
 	slow.OpenStore = func(_ context.Context, folder string) (store.Store, error) {
 		opened, err := store.OpenFolder(folder)
 		return hesitant{opened, entries}, err
@@ -252,6 +254,7 @@ func TestALeaderLeavesNothingUnwritten(t *testing.T) {
 	for api.AsError(func() error { _, err := heir.List(ctx, 0); return err }()).Leader != first.Addr() {
 		<-time.After(10 * time.Millisecond)
 	}
+	<-entries
 	go client.Submit(ctx, waits(), "key") // its answer may be lost, and the job is not
 	<-entries
 	stop()

@@ -63,6 +63,33 @@ type known struct {
 	probe  context.CancelFunc   // ends the probing of its address; nil when there is none
 	state  ledgerfleet.Standing // when a line was last written about it
 	reason string
+	fullAt plan.Time // when it last reported a full disk; 0 for never
+}
+
+// fullShownFor is how long a worker's full disk is shown after its last report.
+const fullShownFor = 10 * time.Minute
+
+func (k *known) diskFull(now plan.Time) bool { return k.fullAt > 0 && now.Sub(k.fullAt) < fullShownFor }
+
+// withDisk adds a recent full disk to the reason for a worker's state. It doesn't quote the
+// failure, because all clients see the reason.
+func (k *known) withDisk(reason string, now plan.Time) string {
+	if !k.diskFull(now) {
+		return reason
+	}
+	return strings.TrimSuffix(fmt.Sprintf("a disk was full %v ago (see its log); %s", now.Sub(k.fullAt).Round(time.Second), reason), "; ")
+}
+
+// noteFullDisk records a full disk that a worker reports with its outcomes.
+func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*pb.Outcome) {
+	k := l.fleet.workers[id]
+	if k == nil || !slices.ContainsFunc(outcomes, (*pb.Outcome).GetDiskFull) {
+		return
+	}
+	if !k.diskFull(l.now) {
+		l.logger.Warn("worker has a full disk", "worker", string(id))
+	}
+	k.fullAt = l.now
 }
 
 func (k *known) stopProbe() {
@@ -136,6 +163,12 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	if !news || before == ledgerfleet.StandingNone && v.State == ledgerfleet.StandingReady {
 		return
 	}
+	v.Reason = k.withDisk(v.Reason, l.now)
+	if v.State == ledgerfleet.StandingQuarantined {
+		if out := l.to(id, v.Worker.Session); out != nil {
+			out.Warning = "this worker is quarantined: " + v.Reason
+		}
+	}
 	level := slog.LevelInfo
 	if v.State == ledgerfleet.StandingQuarantined || v.State == ledgerfleet.StandingSuspected {
 		level = slog.LevelWarn
@@ -153,6 +186,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	m := wire.Worker(v)
 	if k := l.fleet.workers[v.Worker.Worker]; k != nil {
 		m.Version, m.DataRoots = k.said.version, k.said.roots
+		m.Reason = k.withDisk(m.Reason, l.now)
 	}
 	member := l.members[m.GetName()]
 	if m.GetAttached() == nil && member.Name != "" {

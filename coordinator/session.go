@@ -136,6 +136,7 @@ func (l *leader) hear(ctx context.Context, s *session, said *pb.SessionRequest) 
 	}
 	return l.post(ctx, func() {
 		s.left = s.left || said.GetDrain()
+		l.noteFullDisk(s.worker, said.GetOutcomes())
 		for _, e := range events {
 			if r, ok := e.(ledger.OutcomeReported); ok {
 				l.warn(s.worker, &r.Outcome)

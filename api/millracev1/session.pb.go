@@ -904,7 +904,10 @@ type Outcome struct {
 	// The records that were set aside: frames with a DeadLetter each.
 	Letters *Output `protobuf:"bytes,11,opt,name=letters,proto3" json:"letters,omitempty"`
 	// Of a serial stage: the input has ended, and no batch follows.
-	Last          bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
+	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
+	// The attempt failed, probably because a disk is full. For operators only: the
+	// class decides what happens to the batch.
+	DiskFull      bool `protobuf:"varint,15,opt,name=disk_full,json=diskFull,proto3" json:"disk_full,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1019,6 +1022,13 @@ func (x *Outcome) GetLetters() *Output {
 func (x *Outcome) GetLast() bool {
 	if x != nil {
 		return x.Last
+	}
+	return false
+}
+
+func (x *Outcome) GetDiskFull() bool {
+	if x != nil {
+		return x.DiskFull
 	}
 	return false
 }
@@ -1519,7 +1529,9 @@ type SessionResponse struct {
 	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
 	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
 	// and keeps their contexts and uncommitted output files until ended_jobs names them.
-	StoppedJobs   []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
+	StoppedJobs []uint64 `protobuf:"varint,10,rep,packed,name=stopped_jobs,json=stoppedJobs,proto3" json:"stopped_jobs,omitempty"`
+	// A warning for the worker's log, such as that it is quarantined.
+	Warning       string `protobuf:"bytes,11,opt,name=warning,proto3" json:"warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1622,6 +1634,13 @@ func (x *SessionResponse) GetStoppedJobs() []uint64 {
 		return x.StoppedJobs
 	}
 	return nil
+}
+
+func (x *SessionResponse) GetWarning() string {
+	if x != nil {
+		return x.Warning
+	}
+	return ""
 }
 
 // Attached answers an attach.
@@ -2301,7 +2320,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x03R\arecords\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x16\n" +
-	"\x06status\x18\x04 \x01(\tR\x06status\"\xfd\x03\n" +
+	"\x06status\x18\x04 \x01(\tR\x06status\"\x9a\x04\n" +
 	"\aOutcome\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2315,7 +2334,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x04cuts\x18\n" +
 	" \x03(\x03R\x04cuts\x12-\n" +
 	"\aletters\x18\v \x01(\v2\x13.millrace.v1.OutputR\aletters\x12\x12\n" +
-	"\x04last\x18\f \x01(\bR\x04last\"\xad\x01\n" +
+	"\x04last\x18\f \x01(\bR\x04last\x12\x1b\n" +
+	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\xad\x01\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -2359,7 +2379,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05count\x18\x04 \x01(\x03R\x05count\x12\x16\n" +
 	"\x06object\x18\x05 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x06 \x01(\x03R\vobjectBytes\x12\x12\n" +
-	"\x04data\x18\a \x01(\fR\x04data\"\xad\x03\n" +
+	"\x04data\x18\a \x01(\fR\x04data\"\xc7\x03\n" +
 	"\x0fSessionResponse\x121\n" +
 	"\battached\x18\x01 \x01(\v2\x15.millrace.v1.AttachedR\battached\x12+\n" +
 	"\x04jobs\x18\x02 \x03(\v2\x17.millrace.v1.JobContextR\x04jobs\x12*\n" +
@@ -2372,7 +2392,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\n" +
 	"ended_jobs\x18\t \x03(\x04R\tendedJobs\x12!\n" +
 	"\fstopped_jobs\x18\n" +
-	" \x03(\x04R\vstoppedJobs\"\xc5\x02\n" +
+	" \x03(\x04R\vstoppedJobs\x12\x18\n" +
+	"\awarning\x18\v \x01(\tR\awarning\"\xc5\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +

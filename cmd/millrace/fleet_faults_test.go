@@ -236,7 +236,7 @@ func TestWorkerThatFailsEverything(t *testing.T) {
 		q := g.next()
 		if q.worker == "w1" {
 			failed++
-			q.fail("this machine is ill")
+			q.fail("write secret.txt: No space left on device")
 		} else {
 			q.pass()
 		}
@@ -244,9 +244,12 @@ func TestWorkerThatFailsEverything(t *testing.T) {
 			t.Fatalf("w1 failed %d batches and still gets more:\n%s", failed, c.logs())
 		}
 	}
-	if w := c.worker("w1"); !strings.Contains(w.Reason, "failed") {
+	if w := c.worker("w1"); !strings.Contains(w.Reason, "failed") || !strings.Contains(w.Reason, "disk was full") || strings.Contains(w.Reason, "secret") {
 		t.Errorf("%+v", w)
 	}
+	c.hears(c.members["w1"], "full disk", "secret.txt")
+	c.hears(c.members["w1"], "this worker is quarantined", "secret.txt")
+	c.hears(c.coordinator, "worker has a full disk", "w1")
 	g.opens()
 	c.has(id, "line", 40)
 }

@@ -1,6 +1,7 @@
 package outbox
 
 import (
+	"cmp"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -12,7 +13,7 @@ func count(m *pb.SessionResponse) int {
 		return 0
 	}
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs)
-	if m.Attached != nil || m.Heartbeat != 0 || m.Drain {
+	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning != "" {
 		n++
 	}
 	return n
@@ -36,6 +37,7 @@ func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 	}
 	m.Heartbeat = max(m.Heartbeat, later.Heartbeat)
 	m.Drain = m.Drain || later.Drain
+	m.Warning = cmp.Or(later.Warning, m.Warning)
 	if later.DrainWithin != nil {
 		m.DrainWithin = later.DrainWithin
 	}
@@ -66,6 +68,7 @@ func split(m *pb.SessionResponse, room int) (first, rest *pb.SessionResponse) {
 	c := cutter{room: room}
 	first = &pb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
+	first.Warning, m.Warning = m.Warning, ""
 	first.Acks, m.Acks = cut(&c, m.Acks, ackSize)
 	first.StoppedJobs, m.StoppedJobs = cut(&c, m.StoppedJobs, jobSize) // before the grants of a retry
 	first.Jobs, m.Jobs = cut(&c, m.Jobs, contextSize)

@@ -59,7 +59,8 @@ type Agent struct {
 	slots    chan *running // to the goroutines that run attempts
 	ending   []*ended      // jobs that are over
 
-	totals totals
+	totals  totals
+	trouble trouble
 }
 
 // running is an attempt under way.

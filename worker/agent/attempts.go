@@ -47,6 +47,7 @@ func (a *Agent) attempt(r *running) {
 	ctx, traced := a.trace(ctx, r)
 	outcome := a.runner.Run(ctx, r.lease, r.job, &r.live)
 	traced(outcome)
+	a.noteFailure(outcome)
 	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}
 	a.totals.add(outcome)
 	a.post(func() {

@@ -147,6 +147,7 @@ func (a *Agent) heard(l *link, from messages, r *pb.SessionResponse) {
 	if l != a.link {
 		return
 	}
+	a.logWarning(r.GetWarning())
 	for _, job := range r.GetJobs() {
 		a.contexts[job.GetDigest()] = job
 	}

@@ -27,8 +27,17 @@ func TestADiskFullOfAFormerSelf(t *testing.T) {
 	if !IsFull(err) {
 		t.Fatal(err)
 	}
-	<-open(t, parent).clean.done // Open may find room before the cleaning is over
+	f := open(t, parent)
+	<-f.clean.done // Open may find room before the cleaning is over
 	if there(former) {
 		t.Error("what its former self left is still there")
+	}
+	for i := 0; ; i++ {
+		full := f.Full()
+		if err := os.WriteFile(filepath.Join(f.Path(), fmt.Sprint(i)), nil, 0o600); full != (err != nil) {
+			t.Fatalf("Full is %v, and writing gives %v", full, err)
+		} else if full {
+			return
+		}
 	}
 }

@@ -91,6 +91,12 @@ func IsFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
+// Full reports whether the folder's file system has no free block or no free inode.
+func (f *Folder) Full() bool {
+	var s syscall.Statfs_t
+	return syscall.Statfs(f.path, &s) == nil && (s.Blocks > 0 && s.Bavail == 0 || s.Files > 0 && s.Ffree == 0)
+}
+
 // Made is how often the folder was made, which Excuse wants to know.
 func (f *Folder) Made() int {
 	f.mu.Lock()

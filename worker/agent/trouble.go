@@ -1,0 +1,59 @@
+package agent
+
+import (
+	"strings"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// maxLoggedFailure is how many bytes of a failure's message go into the log.
+const maxLoggedFailure = 1_000
+
+// trouble holds what the worker logs about its own failures.
+type trouble struct {
+	mu         sync.Mutex
+	last       string    // the message of the last failure
+	fullLogged time.Time // when a full disk was last logged
+}
+
+// noteFailure remembers a failed outcome. If a disk is full, it logs that and marks the outcome.
+func (a *Agent) noteFailure(o *pb.Outcome) {
+	switch o.GetClass() {
+	case pb.OutcomeClass_OUTCOME_CLASS_DONE, pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS,
+		pb.OutcomeClass_OUTCOME_CLASS_RETURNED, pb.OutcomeClass_OUTCOME_CLASS_CANCELLED:
+		return
+	}
+	if a.config.Alone { // the user sees the failure itself
+		return
+	}
+	o.DiskFull = o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM || mentionsFullDisk(o.GetFailure()) || a.temp.Full()
+	t := &a.trouble
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.last = api.Clip(o.GetFailure().GetMessage(), maxLoggedFailure)
+	if o.DiskFull && time.Since(t.fullLogged) >= repeatAfter {
+		t.fullLogged = time.Now()
+		a.log.Warn("a batch failed on a full disk: check --temp-dir, the output folder and the store", "temp", a.temp.Path(), "error", t.last)
+	}
+}
+
+// mentionsFullDisk reports whether a program has complained of a full disk. Its temporary
+// files are deleted by now, so the disk itself may have room again.
+func mentionsFullDisk(f *pb.Failure) bool {
+	text := strings.ToLower(f.GetMessage() + f.GetDetail())
+	return strings.Contains(text, syscall.ENOSPC.Error()) || strings.Contains(text, syscall.EDQUOT.Error())
+}
+
+// logWarning logs a warning from the coordinator, if there is one.
+func (a *Agent) logWarning(warning string) {
+	if warning == "" {
+		return
+	}
+	a.trouble.mu.Lock()
+	defer a.trouble.mu.Unlock()
+	a.log.Warn(warning, "last_failure", a.trouble.last)
+}

@@ -22,12 +22,22 @@ func peerAt(address string, term uint64, opinion fleet.Opinion) fleet.Member {
 	return fleet.Member{Name: address, Incarnation: 1, Role: fleet.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
 }
 
+// unreachable is a gated store that can't be read either while it is closed.
+type unreachable struct{ gated }
+
+func (u *unreachable) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	if u.closed.Load() {
+		return nil, io.ErrClosedPipe
+	}
+	return u.Store.Read(ctx, name, offset, length)
+}
+
 // Waiting clients move to the new leader, even if they know only the old one's address.
 func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 	files := filesOf(t, "content")
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
-		own := &gated{Store: s}
+		own := &unreachable{gated{Store: s}}
 		first := newWorld(t, net, lasting(own, one))
 		defer first.close()
 		client, err := api.Dial(one, net.options()...)

@@ -90,6 +90,7 @@ func (l *Ledger) fail(x *lease, o *plan.Outcome) {
 	} else if row.blames && l.fleet.Fail(w, batch, k.othersDo(w), l.now) {
 		l.handBack(w, "the worker is in quarantine")
 		l.watch(w)
+		l.changeWorker(w)
 	}
 	if said := (complaint{o.Class, o.Failure, o.Reason, w.Worker, t.tries}); t.kind < plan.KindHalve || row.ends {
 		if t.single && !row.ends {

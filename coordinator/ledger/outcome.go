@@ -158,6 +158,9 @@ func (l *Ledger) succeeded(k *work, x *lease, w *fleet.Worker, o *plan.Outcome) 
 	if x != nil {
 		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
 	}
+	if w.Standing() == fleet.StandingQuarantined {
+		l.changeWorker(w)
+	}
 	l.fleet.Succeed(w)
 	if k.lately[0].worker != w {
 		k.lately[1] = k.lately[0]

@@ -75,3 +75,13 @@ func TestTwoCoordinatorsWithOneAddress(t *testing.T) {
 	c.Advertise = "127.0.0.1:1" // no coordinator answers there, as after a crash
 	start(t, c)
 }
+
+type noSpare struct{ store.Store }
+
+func (noSpare) Spare() int64 { return 0 }
+
+func TestTheServerPassesOnTheFreeSpace(t *testing.T) {
+	if got := store.Spare(timed{Store: noSpare{}}); got != 0 {
+		t.Errorf("a full store has %d bytes to spare", got)
+	}
+}

@@ -69,7 +69,6 @@ func New(config Config) (*Coordinator, error) {
 	}
 	c.owner = newOwner(c)
 	c.standing.Store(&standing{over: make(chan struct{})})
-	c.health.SetServingStatus("", healthpb.HealthCheckResponse_NOT_SERVING)
 	c.health.SetServingStatus(leadership, healthpb.HealthCheckResponse_NOT_SERVING)
 	return c, nil
 }
@@ -83,8 +82,6 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // started has ended: streams that are open get UNAVAILABLE. It is called once.
 // Calls that arrive before it wait; calls that arrive after it fail.
 func (c *Coordinator) Run(ctx context.Context) error {
-	c.health.Resume()
-	c.tellLeads(false)
 	c.layProbe(ctx)
 	err := c.owner.run(ctx)
 	close(c.ended)

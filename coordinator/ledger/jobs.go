@@ -148,10 +148,11 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 			}
 		}
 	}
-	for _, when := range []plan.Duration{sj.Settings.Delay, sj.Settings.Deadline} {
-		if when > 0 {
-			l.at(sj.Began().Add(when), jobDue{j.ID})
-		}
+	if d := sj.Settings.Delay; d > 0 {
+		l.at(max(sj.Submitted.Add(d), l.now), jobDue{j.ID})
+	}
+	if d := sj.Settings.Deadline; d > 0 {
+		l.at(sj.Began().Add(d), jobDue{j.ID})
 	}
 	if j.Uploading {
 		l.fileArriving(FileArriving{j.ID})

@@ -92,7 +92,7 @@ func (l *Ledger) canUse(q *queue, w *fleet.Worker) bool {
 func (l *Ledger) recallStalled(w *fleet.Worker) {
 	h := l.hands[w]
 	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= l.cfg.PreemptAfter }
-	if len(l.users) > 1 && slices.ContainsFunc(h.leases, stalled) {
+	if slices.ContainsFunc(h.leases, stalled) {
 		h.stalled = true
 		l.handBack(w, "it has waited for a slot for too long")
 	}

@@ -202,10 +202,12 @@ func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string
 // running it. Anything but a SELECT is refused.
 func (d *DB) Describe(ctx context.Context, query string) ([]*pb.Column, error) {
 	d.lock.Lock()
+	release := d.interruptOn(ctx)
 	kind, err := d.statementKind(query)
+	release()
 	d.lock.Unlock()
 	if err != nil {
-		return nil, err
+		return nil, orCancelled(ctx, err)
 	}
 	if kind != bindings.StatementTypeSelect {
 		return nil, &Error{Kind: KindQuery, Message: "only a SELECT can be run here"}

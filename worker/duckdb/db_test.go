@@ -166,3 +166,18 @@ func TestAFileThatBecomesALink(t *testing.T) {
 		t.Errorf("a link in its place: %v", err)
 	}
 }
+
+func TestNoQueryStartsAfterACancel(t *testing.T) {
+	db, err := Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	for _, query := range []string{"SELECT 1", "no SQL"} {
+		if _, err := db.Rows(ctx, query); !errors.Is(err, context.Canceled) {
+			t.Errorf("%s: %v", query, err)
+		}
+	}
+}

@@ -40,6 +40,9 @@ func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 }
 
 func (d *DB) query(ctx context.Context, query string, args []string, again bool) (*Result, error) {
+	if ctx.Err() != nil { // a short query would end before the interrupt reaches it
+		return nil, context.Cause(ctx)
+	}
 	d.lock.Lock()
 	r := &Result{db: d, ctx: ctx, release: d.interruptOn(ctx)}
 	if err := r.start(query, args, again); err != nil {

@@ -202,6 +202,9 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	case batches > 0 && len(types) > 0:
 		return nil, refuse("each batch would have other columns: write the values of the PIVOT, as in ON k IN ('a', 'b'), or let it read input (all records)")
 	}
+	if err := checkSize(t.document); err != nil {
+		return nil, err
+	}
 	if len(d.in.Columns) == 0 {
 		return overUnknown(query, batches > 0), nil
 	}

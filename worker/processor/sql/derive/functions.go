@@ -64,8 +64,9 @@ func functionNames(v any) []string {
 	return slices.Compact(names)
 }
 
-// lookUp finds the nature of every function that is called in a tree.
-func lookUp(ctx context.Context, q Querier, v any) (natures, error) {
+// lookUp finds the nature of every function that is called in a tree. Within names the
+// macros whose definitions led here.
+func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, error) {
 	found := natures{}
 	var unknown []string
 	if anywhere(v, isAgeOfToday) {
@@ -88,7 +89,11 @@ func lookUp(ctx context.Context, q Querier, v any) (natures, error) {
 		return nil, fmt.Errorf("look up functions: %w", err)
 	}
 	for _, r := range rows {
-		if found[r[0]], err = natureOf(ctx, q, r[1], r[2], r[3]); err != nil {
+		name, macro := r[0], r[3]
+		if slices.Contains(within, name) { // the macro calls a built-in function of its own name
+			macro = ""
+		}
+		if found[name], err = natureOf(ctx, q, r[1], r[2], macro, append(within, name)); err != nil {
 			return nil, err
 		}
 	}
@@ -104,26 +109,26 @@ func places(n int) string {
 	return strings.TrimSuffix(strings.Repeat("CAST(? AS VARCHAR), ", n), ", ")
 }
 
-func natureOf(ctx context.Context, q Querier, types, stability, macro string) (nature, error) {
+func natureOf(ctx context.Context, q Querier, types, stability, macro string, within []string) (nature, error) {
 	switch {
 	case strings.Contains(types, "aggregate"):
 		return folding, nil
 	case strings.Contains(stability, "VOLATILE"):
 		return volatile, nil
 	case strings.Contains(types, "macro") && macro != "":
-		return macroNature(ctx, q, macro)
+		return macroNature(ctx, q, macro, within)
 	default:
 		return plain, nil
 	}
 }
 
 // macroNature is opaque where a macro does more than compute on its arguments.
-func macroNature(ctx context.Context, q Querier, definition string) (nature, error) {
+func macroNature(ctx context.Context, q Querier, definition string, within []string) (nature, error) {
 	t, err := parse(ctx, q, "SELECT "+definition)
 	if err != nil {
-		return opaque, nil //nolint:nilerr // what can't be read is not split
+		return opaque, context.Cause(ctx) // what can't be read is not split
 	}
-	inner, err := lookUp(ctx, q, t.root())
+	inner, err := lookUp(ctx, q, t.root(), within...)
 	if err != nil {
 		return opaque, err
 	}

@@ -39,7 +39,7 @@ func (m *Memo) Derive(ctx context.Context, q Querier, query string, table Table)
 	table.Columns, table.Virtual = clones(table.Columns), clones(table.Virtual)
 	asked := &lasting{Querier: q}
 	d, err := Derive(ctx, asked, query, table)
-	if err == nil && !asked.passing {
+	if err == nil && !asked.passing && ctx.Err() == nil { // a cancelled derivation may be incomplete
 		m.keep(key, d)
 	}
 	return d, err

@@ -1,0 +1,70 @@
+package derive
+
+import "strings"
+
+const (
+	// maxGrowth is how many parse tree nodes a query may gain when its aliases are expanded,
+	// beyond four times its own size.
+	maxGrowth = 20_000
+	// maxReads is how many tables a query may read when its WITH queries are expanded.
+	maxReads = 100_000
+)
+
+// checkSize refuses common queries that grow exponentially during planning, such as a chain
+// of aliases that each use the previous one twice. The expansion can't be interrupted.
+// Sizes are floats, which don't wrap around.
+func checkSize(document node) error {
+	written := 0.0
+	walk(document, func(node) bool { written++; return true })
+	if expandedSize(document, nil) > 4*written+maxGrowth || expandedReads(document, map[string]float64{}) > maxReads {
+		return refuse("the query is too large to plan: its aliases, WITH queries or nested expressions repeat each other too often; split it into several stages")
+	}
+	return nil
+}
+
+// expandedSize counts the nodes in v, given the sizes of the aliases in scope.
+func expandedSize(v any, aliases map[string]float64) (sum float64) {
+	walk(v, func(n node) bool {
+		size, scope := 1+aliases[plainName(n)], aliases
+		if kind(n) == "SELECT_NODE" {
+			scope = map[string]float64{}
+		}
+		for _, item := range nodes(n, "select_list") {
+			own := expandedSize(item, scope)
+			if name := strings.ToLower(text(item, "alias")); name != "" {
+				scope[name] = own
+			}
+			size += own
+		}
+		for key, v := range n {
+			if key != "select_list" {
+				size += expandedSize(v, scope)
+			}
+		}
+		if class(n) == "BETWEEN" || strings.EqualFold(text(n, "function_name"), "nullif") { // DuckDB copies the operand
+			size *= 2
+		}
+		sum += size
+		return false
+	})
+	return sum
+}
+
+// expandedReads counts the tables that v reads, given the counts of the WITH queries so far.
+func expandedReads(v any, with map[string]float64) (sum float64) {
+	walk(v, func(n node) bool {
+		if isTable(n) {
+			sum += max(1, with[tableName(n)])
+		}
+		for _, entry := range nodes(child(n, "cte_map"), "map") {
+			with[strings.ToLower(text(entry, "key"))] = expandedReads(entry, with)
+		}
+		for key, v := range n {
+			if key != "cte_map" {
+				sum += expandedReads(v, with)
+			}
+		}
+		return false
+	})
+	return sum
+}

@@ -1,0 +1,42 @@
+//go:build cgo
+
+package derive
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+var oneColumn = Table{Columns: []*pb.Column{{Name: "a", Type: "BIGINT"}}}
+
+func TestMacrosThatCallTheirOwnName(t *testing.T) {
+	if _, err := Derive(t.Context(), openWorld(t).db, "SELECT current_database(), current_schema() FROM input", oneColumn); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestQueriesThatDoubleAreRefused(t *testing.T) {
+	w := openWorld(t)
+	for n, want := range map[int]bool{4: false, 40: true} {
+		chain := func(link string) (text string) {
+			for i := range n {
+				text += fmt.Sprintf(link, i, i+1)
+			}
+			return text
+		}
+		for _, query := range []string{
+			"SELECT sum(a) AS c0" + chain(", c%[1]d + c%[1]d AS c%d") + " FROM input",
+			"WITH c0 AS (FROM input)" + chain(", c%[2]d AS (FROM c%[1]d UNION ALL FROM c%[1]d)") + fmt.Sprint(" FROM c", n),
+			"SELECT " + strings.Repeat("nullif(", n) + "a" + strings.Repeat(", 2)", n) + " FROM input",
+			"SELECT " + strings.Repeat("(", n) + "a" + strings.Repeat(" BETWEEN 0 AND 2)::INT", n) + " FROM input",
+		} {
+			_, err := Derive(t.Context(), w.db, query, oneColumn)
+			if (err != nil) != want || want && !strings.Contains(err.Error(), "too large to plan") {
+				t.Errorf("%.60s with %d links: %v", query, n, err)
+			}
+		}
+	}
+}

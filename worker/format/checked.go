@@ -8,7 +8,8 @@ import (
 
 // Checked are records that others have written, if who reads them will not go out of their
 // bounds; the caller releases them.
-func Checked(b arrow.RecordBatch) (arrow.RecordBatch, error) {
+func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
+	defer recoverMalformed(&err)
 	b = withNulls(b)
 	if err := array.ValidateRecordFull(b); err != nil {
 		b.Release()

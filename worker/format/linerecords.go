@@ -2,6 +2,7 @@ package format
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"unicode/utf8"
@@ -14,8 +15,13 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// batchBytes is about how much text makes one record batch.
-const batchBytes = 1 << 20
+const (
+	// batchBytes is about how much input makes one record batch, newlines included.
+	batchBytes = 1 << 20
+	// batchLines is the most lines in a record batch. Even an empty line takes memory for its
+	// offset and its file's name.
+	batchLines = 32 << 10
+)
 
 // LineColumns are the columns of text lines; `*` stands for the first.
 func LineColumns() []*pb.Column { return lineColumns }
@@ -46,7 +52,7 @@ func LineRecords(ctx context.Context, part processor.Part, limit int64, skip Ski
 		for from, more := int64(-1), true; more && l.at > from; {
 			from = l.at
 			batch, err := l.batch()
-			if err != nil {
+			if err = cmp.Or(err, ctx.Err()); err != nil {
 				yield(nil, err)
 				return
 			}
@@ -76,11 +82,11 @@ type liner struct {
 func (l *liner) batch() (arrow.RecordBatch, error) {
 	spare := min(bufferSize, l.room)
 	l.text, l.ends, l.offsets = make([]byte, 0, l.room+spare), make([]int32, 1, l.room/32+1), make([]int64, 0, l.room/32)
-	for len(l.text) < batchBytes {
+	for from := l.at; l.at-from < batchBytes && len(l.offsets) < batchLines; {
 		if err := l.addWhole(); err != nil {
 			return nil, err
 		}
-		if !l.Next() { // reads on
+		if len(l.offsets) == batchLines || !l.Next() { // reads on
 			break
 		}
 		if err := l.add(l.Bytes(), l.Offset(), false); err != nil {
@@ -104,7 +110,7 @@ func (l *liner) addWhole() (err error) {
 	text, _ := l.in.Peek(l.in.Buffered())
 	text = text[:bytes.LastIndexByte(text, '\n')+1]
 	at := 0
-	for valid := utf8.Valid(text); at < len(text) && err == nil; {
+	for valid := utf8.Valid(text); at < len(text) && len(l.offsets) < batchLines && err == nil; {
 		n := bytes.IndexByte(text[at:], '\n')
 		if int64(n) > l.limit {
 			break // of which Next tells

@@ -6,6 +6,7 @@ package processor
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"iter"
@@ -133,6 +134,10 @@ type Output interface {
 	// their memory is never used again by who wrote them.
 	WriteRecords(batch arrow.RecordBatch) error
 }
+
+// ErrEnough is returned by an Output whose reader has succeeded without the rest, as after a
+// LIMIT. A step that returns it has not failed.
+var ErrEnough = errors.New("the next step needs no more input")
 
 // Attempt is what a step knows about the attempt that it runs. Its functions
 // may be called from several goroutines.

@@ -12,6 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 )
 
 var errArrowFile = errors.New("not a complete Arrow file")
@@ -27,7 +28,7 @@ func openArrow(f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
 	if start, _ := buffered.Peek(8); bytes.HasPrefix(start, []byte("ARROW1")) {
 		buffered.Discard(8)
 	}
-	r, err := ipc.NewReader(buffered)
+	r, err := format.ReadArrowStream(buffered)
 	if err != nil {
 		in.Close()
 		return nil, nil, err

@@ -8,7 +8,6 @@ import (
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
@@ -222,7 +221,7 @@ func (s *sniffer) arrowTable(in File, i int) (*arrow.Schema, error) {
 		defer in.Close()
 		return r.Schema(), nil
 	}
-	fr, err := ipc.NewFileReader(section(in, f.GetSizeBytes()))
+	fr, err := format.ReadArrowFile(section(in, f.GetSizeBytes()))
 	if err != nil {
 		return nil, err
 	}

@@ -8,12 +8,12 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -217,7 +217,7 @@ func arrowStream(ctx context.Context, s *pb.Split, o Options, yield func(arrow.R
 
 func arrowRows(ctx context.Context, in File, s *pb.Split, yield func(arrow.RecordBatch) bool) error {
 	size := s.GetSource().GetSizeBytes()
-	fr, err := ipc.NewFileReader(section(in, size))
+	fr, err := format.ReadArrowFile(section(in, size))
 	if err != nil {
 		return err
 	}

@@ -24,17 +24,23 @@ type Link struct {
 	// Encodes says that the step only writes the records of the one before in
 	// another form.
 	Encodes bool
+	// stops says that the step ends when the next one has enough. This holds for a program, and
+	// for queries that pass its output on. Other steps finish their batch.
+	stops bool
 }
 
 // New makes the links of a plan's steps. Those that were made are there to be closed when
 // it fails.
 func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links []Link, err error) {
+	stops := false
 	for _, step := range steps {
 		made, err := make(step)
 		if err != nil {
 			return links, err
 		}
-		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil})
+		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
+		stops = program || stops && (step.GetSql() != nil || step.GetEncode() != nil)
+		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, stops: stops})
 	}
 	return links, nil
 }
@@ -71,11 +77,16 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 		}
 		err = Run(ctx, inner(a), links[1:], rest, out)
 	}
-	if err != nil {
+	switch {
+	case err != nil:
 		cancel(err)
+		pipe.stop(errUnwanted)
+	case links[0].stops:
+		pipe.stop(processor.ErrEnough)
+	default:
+		pipe.stop(nil)
 	}
-	pipe.stop(err)
-	if first := <-upstream; first != nil && !follows(first, err) {
+	if first := <-upstream; first != nil && !errors.Is(first, processor.ErrEnough) && !follows(first, err) {
 		return first
 	}
 	return err
@@ -176,11 +187,9 @@ func (p *pipe) end(err error) {
 	close(p.ended)
 }
 
-// stop says that nothing more will be read: err, if any, is why.
+// stop says that nothing more will be read. Later writes return err.
 func (p *pipe) stop(err error) {
-	if err != nil {
-		p.quit = errUnwanted
-	}
+	p.quit = err
 	close(p.done)
 }
 

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"io"
 
-	"github.com/apache/arrow-go/v18/arrow/ipc"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
@@ -31,7 +29,7 @@ func (p *program) take(proc *process, out processor.Output) error {
 
 func (p *program) badArrow(err error) error {
 	var failure *processor.Failure
-	if errors.As(err, &failure) {
+	if errors.As(err, &failure) || errors.Is(err, processor.ErrEnough) {
 		return err
 	}
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE,
@@ -42,7 +40,7 @@ func (p *program) badArrow(err error) error {
 // the number. It returns io.EOF when there is no stream.
 func CopyArrow(from io.Reader, out processor.Output) (rows int64, err error) {
 	first := &firstByte{Reader: from}
-	stream, err := ipc.NewReader(first)
+	stream, err := format.ReadArrowStream(first)
 	if err != nil {
 		if !first.seen {
 			return 0, io.EOF

@@ -9,6 +9,7 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/millrace/millrace/worker/processor/chain"
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
@@ -115,7 +116,7 @@ func (p *process) feed(in *input) error {
 		return in.follow()
 	}
 	defer p.stdin.Close()
-	err := ignoreClosed(in.writeTo(p.stdin))
+	err := ignoreClosed(chain.Caught(func() error { return in.writeTo(p.stdin) }))
 	if in.over.Load() {
 		return nil // its input was stopped with it
 	}

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/chain"
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
@@ -97,8 +98,11 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	go func() { fed <- proc.feed(input) }()
 	exited := make(chan struct{})
 	go func() { defer close(exited); proc.wait(); input.ended() }()
-	outErr := p.take(proc, out)
-	if outErr != nil {
+	outErr := chain.Caught(func() error { return p.take(proc, out) })
+	enough := errors.Is(outErr, processor.ErrEnough)
+	if enough {
+		proc.stdout.Close() // as in a shell: its next write gets SIGPIPE, and its exit status is ignored
+	} else if outErr != nil {
 		proc.kill() // nobody reads it any more
 	}
 	<-exited
@@ -109,7 +113,7 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 		return p.stopped(ctx, proc)
 	case inErr != nil:
 		return inErr
-	case outErr != nil && !proc.died():
+	case enough, outErr != nil && !proc.died():
 		return outErr
 	}
 	if err := p.judge(proc); err != nil {

@@ -11,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/chain"
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
@@ -142,13 +143,13 @@ func (w *warm) answer(ctx context.Context, k *kept, a *processor.Attempt, in pro
 	k.fresh = false
 	sent := make(chan error, 1)
 	go func() {
-		err := talk.Send(k.stdin, first)
+		err := chain.Caught(func() error { return talk.Send(k.stdin, first) })
 		if err != nil {
 			k.kill()
 		}
 		sent <- err
 	}()
-	err := talk.Receive(k.out)
+	err := chain.Caught(func() error { return talk.Receive(k.out) })
 	var spared Spared
 	if err != nil && !errors.As(err, &spared) {
 		k.letEnd()

@@ -202,7 +202,10 @@ func (r *run) headed(ctx context.Context, outputs []output, s Sniffing) (*bool, 
 	}
 	defer p.Close()
 	csv, _, err := p.SniffCSV(ctx, firstLines(sample, dialectRows), s)
-	return csv.Header, err
+	if err != nil {
+		return nil, err
+	}
+	return csv.Header, nil
 }
 
 // repeated are the headers of the outputs behind the first.

@@ -28,13 +28,14 @@ func (p *Planner) Members(ctx context.Context, query string, columns []*pb.Colum
 	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), filename) }) {
 		columns = append(slices.Clone(columns), &pb.Column{Name: filename, Type: "VARCHAR"})
 	}
-	err := p.db.Exec(ctx, fmt.Sprintf(`SET disabled_optimizers = 'statistics_propagation,filter_pushdown'; BEGIN; CREATE TEMP TABLE batch (%s, %s INTEGER); CREATE TEMP VIEW input AS FROM batch`,
+	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
+	err := p.db.Exec(uninterrupted, fmt.Sprintf(`SET disabled_optimizers = 'statistics_propagation,filter_pushdown'; BEGIN; CREATE TEMP TABLE batch (%s, %s INTEGER); CREATE TEMP VIEW input AS FROM batch`,
 		duckdb.ColumnList(columns), duckdb.QuoteName(more)))
 	if err != nil {
 		return nil, err
 	}
 	read, failed := readBy(ctx, p.db, query)
-	if err := p.db.Exec(ctx, "ROLLBACK; RESET disabled_optimizers"); err != nil {
+	if err := p.db.Exec(uninterrupted, "ROLLBACK; RESET disabled_optimizers"); err != nil {
 		return nil, err
 	}
 	if failed != nil {

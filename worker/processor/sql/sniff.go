@@ -59,7 +59,7 @@ func onlyObjects(text []byte) []byte {
 	var objects []byte
 	for rest := text; len(rest) > 0; {
 		end := lineEnd(rest, 0)
-		if line := bytes.TrimSpace(rest[:end]); bytes.HasPrefix(line, []byte("{")) && json.Valid(line) {
+		if line := bytes.TrimSpace(rest[:end]); bytes.HasPrefix(line, []byte("{")) && json.Valid(line) && new(nesting).scan(line) {
 			objects = append(objects, rest[:end]...)
 		}
 		rest = rest[end:]
@@ -259,6 +259,11 @@ var (
 // sniffJSON looks at so many objects of each file; at all when rows is -1.
 func sniffJSON(ctx context.Context, db *duckdb.DB, paths []string, whole bool, rows int, s Sniffing) (*pb.Csv, []*pb.Column, error) {
 	t := relation{paths: paths, format: pb.Format_FORMAT_JSON, csv: s.Csv, whole: whole, longest: s.MaxRecordBytes}
+	for _, path := range paths {
+		if err := t.checkDepth(ctx, path); err != nil {
+			return nil, nil, err
+		}
+	}
 	options := fmt.Sprintf("format = '%s', sample_size = %d, maximum_object_size = %d, ignore_errors = %t, maximum_sample_files = %d",
 		t.form(whole), rows, s.MaxRecordBytes, s.SkipBad, len(paths))
 	found := fmt.Sprintf("read_json(%s, %s)", pathList(paths), options)
@@ -313,10 +318,15 @@ func nameMembers(ctx context.Context, db *duckdb.DB, t relation) error {
 	return nil
 }
 
+// querier runs small queries. *duckdb.DB is one.
+type querier interface {
+	Rows(ctx context.Context, query string, args ...string) ([][]string, error)
+}
+
 // timesOf finds how dates and times are written, where DuckDB would read others
 // than by itself when it is told the columns' types: all in one way, or each column
 // in its own.
-func timesOf(ctx context.Context, db *duckdb.DB, found string, t relation) *pb.Csv {
+func timesOf(ctx context.Context, db querier, found string, t relation) *pb.Csv {
 	var timed []*pb.Column
 	for _, c := range t.columns {
 		if strings.Contains(c.GetType(), "TIMESTAMP") || strings.Contains(c.GetType(), "DATE") {
@@ -326,10 +336,10 @@ func timesOf(ctx context.Context, db *duckdb.DB, found string, t relation) *pb.C
 	if len(timed) == 0 || sameTimes(ctx, db, found, t, timed) {
 		return t.csv
 	}
-	for _, date := range append([]string{""}, jsonDates...) {
-		for _, time := range append([]string{""}, jsonTimes...) {
+	for _, date := range formsFor(timed, "DATE", jsonDates) {
+		for _, time := range formsFor(timed, "TIMESTAMP", jsonTimes) {
 			t.csv = &pb.Csv{DateFormat: &date, TimestampFormat: &time}
-			if sameTimes(ctx, db, found, t, timed) {
+			if formFits(ctx, db, found, t, timed) {
 				return t.csv
 			}
 		}
@@ -343,13 +353,13 @@ func timesOf(ctx context.Context, db *duckdb.DB, found string, t relation) *pb.C
 
 // timeOf finds how one column's times are written. Text that is several forms side by
 // side loses nothing.
-func (t relation) timeOf(ctx context.Context, db *duckdb.DB, found string, c *pb.Column) {
+func (t relation) timeOf(ctx context.Context, db querier, found string, c *pb.Column) {
 	only := []*pb.Column{c}
-	if sameTimes(ctx, db, found, t, only) {
+	if formFits(ctx, db, found, t, only) {
 		return
 	}
 	for _, form := range slices.Concat(jsonTimes, jsonDates) {
-		if c.TimeFormat = &form; sameTimes(ctx, db, found, t, only) {
+		if c.TimeFormat = &form; formFits(ctx, db, found, t, only) {
 			return
 		}
 	}
@@ -358,8 +368,24 @@ func (t relation) timeOf(ctx context.Context, db *duckdb.DB, found string, c *pb
 	}
 }
 
+// formsFor lists the forms to try for a type: the default, and the others if a column has the type.
+func formsFor(columns []*pb.Column, kind string, others []string) []string {
+	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.Contains(c.GetType(), kind) }) {
+		return []string{""}
+	}
+	return append([]string{""}, others...)
+}
+
+// formFits is sameTimes for a guessed form. A plain read rejects most guesses at the first
+// value, while sameTimes detects the types of the whole text again.
+func formFits(ctx context.Context, db querier, found string, t relation, columns []*pb.Column) bool {
+	t.columns = columns
+	_, err := db.Rows(ctx, "SELECT count(COLUMNS(*)) FROM "+t.sql(""))
+	return err == nil && sameTimes(ctx, db, found, t, columns)
+}
+
 // sameTimes says whether the text, read in columns, has the times that were found.
-func sameTimes(ctx context.Context, db *duckdb.DB, found string, t relation, columns []*pb.Column) bool {
+func sameTimes(ctx context.Context, db querier, found string, t relation, columns []*pb.Column) bool {
 	t.columns = columns
 	list := duckdb.NameList(columns)
 	rows, err := db.Rows(ctx, fmt.Sprintf("SELECT count(*) FROM (SELECT row(%s) AS v FROM %s) a POSITIONAL JOIN (SELECT row(%s) AS v FROM %s) b WHERE a.v IS DISTINCT FROM b.v",

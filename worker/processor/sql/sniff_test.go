@@ -3,7 +3,13 @@
 package sql
 
 import (
+	"bytes"
+	"compress/gzip"
+	"context"
+	"errors"
 	"fmt"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 
@@ -95,5 +101,52 @@ func TestSniffJSONWithBadLines(t *testing.T) {
 		if got := sniffedAs(csv, columns); err != nil || got != want {
 			t.Errorf("%q: got %q, want %q, %v", text, got, want, err)
 		}
+	}
+}
+
+func TestDeeplyNestedJSON(t *testing.T) {
+	p, s := openPlanner(t), Sniffing{MaxRecordBytes: 1 << 20}
+	nested := func(n int) string { return `{"\"":` + strings.Repeat("[", n-1) + strings.Repeat("]", n-1) + "}\n" }
+	deep, table := nested(400_000), filepath.Join(t.TempDir(), "t.json.gz")
+	var packed bytes.Buffer
+	w := gzip.NewWriter(&packed)
+	fmt.Fprint(w, deep)
+	if err := errors.Join(w.Close(), os.WriteFile(table, packed.Bytes(), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	_, _, sample := p.SniffJSON(t.Context(), []byte(deep), true, s)
+	_, output := runQuery(t, newAttempt(t), "FROM batch", jsonInput(nil, textPart("", 0, deep)))
+	for i, err := range []error{sample, output, p.Know(t.Context(), []*pb.Table{{Name: "t", Path: table}})} {
+		if err == nil || !strings.Contains(err.Error(), "levels deep") {
+			t.Errorf("case %d: %v", i, err)
+		}
+	}
+	if _, _, err := p.SniffJSON(t.Context(), []byte(nested(100)+`{"b":"`+strings.Repeat("[", 2*maxDepth)+`"}`), false, s); err != nil {
+		t.Error(err)
+	}
+}
+
+// detections counts the queries that detect the types of a whole text.
+type detections struct {
+	querier
+	n int
+}
+
+func (d *detections) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+	d.n += strings.Count(query, "sample_size = -1")
+	return d.querier.Rows(ctx, query, args...)
+}
+
+func TestWrongTimeFormsAreRejectedEarly(t *testing.T) {
+	mem, err := held([]byte(`{"a":"2026-01-02T03:04:05+02:00","b":"30-04-2024 10:06:21"}`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer mem.Close()
+	db := &detections{querier: openPlanner(t)}
+	text := relation{paths: []string{mem.Path()}, format: pb.Format_FORMAT_JSON, columns: columns("a TIMESTAMP", "b TIMESTAMP"), longest: 1 << 20}
+	timesOf(t.Context(), db, "read_json("+pathList(text.paths)+", sample_size = -1)", text)
+	if db.n > 5 || text.columns[1].GetTimeFormat() != "%d-%m-%Y %H:%M:%S" {
+		t.Errorf("%d detections found %v", db.n, text.columns)
 	}
 }

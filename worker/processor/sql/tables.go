@@ -46,7 +46,7 @@ func (i *instance) load(ctx context.Context, tables []*pb.Table) error {
 		if there && before == modified {
 			continue
 		}
-		if err := i.db.Exec(ctx, tableOf(t, "")); err != nil {
+		if err := createTable(ctx, i.db, t, ""); err != nil {
 			if stays {
 				continue
 			}
@@ -61,15 +61,20 @@ func (i *instance) load(ctx context.Context, tables []*pb.Table) error {
 	return nil
 }
 
-// tableOf makes a table of a file, as DuckDB reads it by itself.
-func tableOf(t *pb.Table, limit string) string {
-	return fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s AS FROM %s%s", duckdb.QuoteName(t.GetName()), duckdb.QuoteString(literally.Replace(t.GetPath())), limit)
+// createTable makes a table of a file, as DuckDB reads it by itself.
+func createTable(ctx context.Context, db *duckdb.DB, t *pb.Table, limit string) error {
+	if jsonName.MatchString(t.GetPath()) {
+		if err := (relation{whole: true}).checkDepth(ctx, t.GetPath()); err != nil {
+			return err
+		}
+	}
+	return db.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s AS FROM %s%s", duckdb.QuoteName(t.GetName()), duckdb.QuoteString(literally.Replace(t.GetPath())), limit))
 }
 
 // Know tells a planner of tables, of which it needs the columns alone.
 func (p *Planner) Know(ctx context.Context, tables []*pb.Table) error {
 	for _, t := range tables {
-		if err := p.db.Exec(ctx, tableOf(t, " LIMIT 0")); err != nil {
+		if err := createTable(ctx, p.db, t, " LIMIT 0"); err != nil {
 			return processor.Fatal("the table %s: %v", t.GetName(), err)
 		}
 		p.known = append(p.known, "DROP TABLE "+duckdb.QuoteName(t.GetName()))

@@ -1,0 +1,78 @@
+package format
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// streamBatch and fileBatch read the first record batch of an Arrow file in the two ways.
+func streamBatch(data []byte) (arrow.RecordBatch, error) {
+	r, err := ReadArrowStream(bytes.NewReader(data[8:]))
+	if err != nil || !r.Next() {
+		return nil, io.EOF
+	}
+	return r.RecordBatch(), nil
+}
+
+func fileBatch(data []byte) (arrow.RecordBatch, error) {
+	r, err := ReadArrowFile(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))
+	if err != nil {
+		return nil, err
+	}
+	return r.Read()
+}
+
+// checkedValues reads every value of a record batch that passes the check.
+func checkedValues(batch arrow.RecordBatch, err error) (text string) {
+	if err == nil {
+		batch, err = Checked(batch)
+	}
+	if err != nil {
+		return ""
+	}
+	for _, column := range batch.Columns() {
+		for row := range int(batch.NumRows()) {
+			text += column.ValueStr(row)
+		}
+	}
+	return text
+}
+
+// A damaged byte gives an error or readable values: no panic, and no huge allocation.
+func TestDamagedArrow(t *testing.T) {
+	schema := arrow.NewSchema([]arrow.Field{
+		{Name: "l", Type: arrow.ListOf(arrow.BinaryTypes.String), Metadata: arrow.NewMetadata([]string{"k"}, []string{"v"})},
+		{Name: "v", Type: arrow.BinaryTypes.StringView},
+		{Name: "d", Type: &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}},
+	}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"l":["a"],"v":"more than twelve bytes","d":"x"},{"l":["b"],"d":"y"}]`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var file bytes.Buffer
+	w, err := ipc.NewFileWriter(&file, ipc.WithSchema(schema))
+	if err := errors.Join(err, w.Write(batch), w.Close()); err != nil {
+		t.Fatal(err)
+	}
+	read := func(data []byte) string {
+		return checkedValues(streamBatch(data)) + checkedValues(fileBatch(data))
+	}
+	if got := read(file.Bytes()); strings.Count(got, "twelve") != 2 {
+		t.Fatalf("undamaged: %q", got)
+	}
+	for at := range file.Len() {
+		for _, value := range []byte{0, 0x7f, 0xff} {
+			data := bytes.Clone(file.Bytes())
+			data[at] = value
+			read(data)
+		}
+	}
+}

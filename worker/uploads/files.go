@@ -188,7 +188,8 @@ func (f *Files) fetch(object string, in *os.Root, name string) error {
 	}
 	defer content.Close()
 	part := name + ".part"
-	file, err := in.Create(part)
+	_ = in.Remove(part) // a program may have put a pipe there; if it stays, the next call fails
+	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if err != nil {
 		return err
 	}

@@ -82,6 +82,18 @@ func columnsOf(batch arrow.RecordBatch, s style) []column {
 	return columns
 }
 
+// ValueTexts returns a function that appends one of the batch's values as in CSV, but unquoted.
+func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
+	var unquoted style
+	columns := columnsOf(batch, unquoted)
+	return func(to []byte, row, column int) ([]byte, bool) {
+		if columns[column].null(row) {
+			return to, true
+		}
+		return columns[column].text(to, row), false
+	}
+}
+
 func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
 
 // isNull says that a row has no value. Arrow says so of no row of a column that has only nulls.

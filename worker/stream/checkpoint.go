@@ -2,6 +2,7 @@ package stream
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"crypto/rand"
 	"encoding/json"
@@ -35,7 +36,9 @@ type place struct {
 	Epoch uint64
 	// Positions of the next records.
 	Positions sources.Positions
-	// Clock is how far time was.
+	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
+	Missing map[string]int64 `json:",omitempty"`
+	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
 	// Ended is what the starts of windows that are over are below.
 	Ended clock.Micros
@@ -49,30 +52,6 @@ type place struct {
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// end is where windows have ended. Whoever goes on from a checkpoint before it ends them
-// there, too: so the same records are late, however the input is cut.
-type end struct {
-	Epoch     uint64
-	Positions sources.Positions
-	Ended     clock.Micros
-}
-
-// mark is what lies with the results in their sink.
-type mark struct {
-	place
-	// By is the job that has told them.
-	By string
-	// Ends are all ends after an epoch.
-	Ends  []end
-	After uint64
-}
-
-// marked is the mark of what is committed now.
-func (k *keeper) marked() ([]byte, error) {
-	k.Name, k.Clock = "", k.clock
-	return json.Marshal(&mark{place: k.place, By: k.job.GetJobId(), Ends: k.ends, After: k.since})
-}
-
 // behind takes the last mark in the sink. Results up to there are told, and what is kept is
 // to catch up.
 func (k *keeper) behind(ctx context.Context, data []byte) error {
@@ -82,8 +61,8 @@ func (k *keeper) behind(ctx context.Context, data []byte) error {
 		}
 		return nil
 	}
-	m := &mark{}
-	if err := json.Unmarshal(data, m); err != nil {
+	m, err := decodeMark(data)
+	if err != nil {
 		return fmt.Errorf("read how far the results are: %w", err)
 	}
 	m.Alone = m.Alone && m.By == k.job.GetJobId()
@@ -128,9 +107,6 @@ func (k *keeper) catchUp(ctx context.Context, a *processor.Attempt) error {
 	}
 	k.place, k.ends, k.since = k.ahead.place, k.ahead.Ends, k.ahead.After
 	k.ahead = nil
-	if k.Clock != nil {
-		k.takeClock()
-	}
 	return nil
 }
 
@@ -241,6 +217,7 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	if from.head == nil {
 		return nil
 	}
+	k.missing = from.head.Missing
 	if k.first && (from.head.Plan != k.Plan && from.head.Spec != k.specDigest() || from.head.Over || k.plan.Since != nil) { // another job's, which has kept other things
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
@@ -273,6 +250,29 @@ func (k *keeper) takeClock() {
 	k.clock.Late, k.clock.Idle = late, idle
 }
 
+// forgetAfter is how long the position of a deleted file is kept. The file may come back, as
+// after a failed mount, and would be read twice without its position.
+const forgetAfter = 24 * time.Hour
+
+// forgetDeleted drops the positions of files that have been gone for forgetAfter.
+func (k *keeper) forgetDeleted(now time.Time) {
+	deleted, known := k.buffer.Deleted(k.Positions)
+	if !known || k.ahead != nil {
+		return
+	}
+	missing := map[string]int64{}
+	for _, fragment := range deleted {
+		if since := cmp.Or(k.missing[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < forgetAfter {
+			missing[fragment] = since
+			continue
+		}
+		delete(k.Positions, fragment)
+		delete(k.moved, fragment)
+		k.buffer.Forget(fragment)
+	}
+	k.missing = missing
+}
+
 // save writes a checkpoint, which the next lease gets.
 func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	err := k.flush(ctx)
@@ -282,7 +282,8 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	if err != nil {
 		return err
 	}
-	k.Name, k.Clock = rand.Text(), k.clock
+	k.forgetDeleted(time.Now())
+	k.Name, k.Clock, k.Missing = rand.Text(), k.clock, k.missing
 	line, err := json.Marshal(&k.place)
 	if err != nil {
 		return err
@@ -291,9 +292,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 		return err
 	}
 	k.left = k.Name
-	for len(k.ends) > 0 && k.ends[0].Epoch <= k.saved { // the checkpoint before this one may yet be needed
-		k.ends = k.ends[1:]
-	}
+	k.ends = endsAfter(k.ends, k.saved) // the previous checkpoint may still be needed
 	k.since, k.saved = k.saved, k.Epoch
 	if k.kept == nil {
 		return nil

@@ -484,7 +484,7 @@ func (e *epoch) endBefore(start int64, idle bool) error {
 	}
 	e.Ended = clock.Micros(start)
 	e.Epoch++
-	e.ends = append(e.ends, end{e.Epoch, e.Positions.Clone(), e.Ended})
+	e.ends, e.moved = append(e.ends, end{e.Epoch, e.moved, e.Ended}), sources.Positions{}
 	if !found {
 		return nil
 	}

@@ -47,6 +47,10 @@ type keeper struct {
 	age     time.Duration // of the oldest record of the last epoch
 	waiting sinks.Results // for the next checkpoint, where the sink wants many at a time
 
+	marks   markEncoder
+	moved   sources.Positions // of the fragments that were read since the last end
+	missing map[string]int64  // see place.Missing
+
 	ends         []end  // since an epoch
 	since, saved uint64 // which epoch that is, and that of the last checkpoint
 	ahead        *mark  // of the results, which what is kept is behind of; nil for none
@@ -77,7 +81,7 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 		buffer.Most = delayedBytes
 	}
 	return &keeper{
-		delay: delay,
+		delay: delay, moved: sources.Positions{},
 		place: place{Job: job.GetJobId(), Plan: planned(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}), Positions: positions, Ended: clock.Never, Since: since},
 		plan:  plan, job: job, buffer: buffer,
 		clock: clock.New(or(said.GetLate(), said.Late != nil, DefaultLate), or(said.GetIdle(), said.Idle != nil, DefaultIdle)),
@@ -217,19 +221,27 @@ func (k *keeper) begin(ctx context.Context, a *processor.Attempt) *epoch {
 // pass notes that pieces are processed.
 func (k *keeper) pass(pieces []sources.Piece) {
 	for _, p := range pieces {
-		k.Positions[p.Fragment] = p.To
+		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
 	}
 }
 
-// tick tells the clock of fragments that have nothing more to read.
+// tick updates the clock's fragments. It drops the idle ones, which hold no window open.
 func (k *keeper) tick() {
-	for fragment, since := range k.buffer.Fragments() {
-		if since.IsZero() {
+	fragments, now := k.buffer.Fragments(), time.Now()
+	for fragment, since := range fragments {
+		switch {
+		case since.IsZero():
 			k.clock.Expect(fragment)
-		} else {
+		case now.Sub(since) < k.clock.Idle:
 			k.clock.Rest(fragment, clock.At(since))
+		default:
+			delete(fragments, fragment)
 		}
 	}
+	maps.DeleteFunc(k.clock.Fragments, func(name string, _ *clock.Fragment) bool {
+		_, active := fragments[name]
+		return !active
+	})
 }
 
 // epoch processes what waits.

@@ -23,7 +23,7 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 	if err := table.db.Exec(t.Context(), view); err != nil {
 		t.Fatal(err)
 	}
-	k := newKeeper(table.plan, &pb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}})
+	k := bareKeeper()
 	k.kept = table
 	var out bytes.Buffer
 	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {

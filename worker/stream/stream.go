@@ -122,6 +122,9 @@ func (k *keeper) lease(ctx context.Context, a *processor.Attempt, out processor.
 			k.close() //nolint:errcheck // nobody has it any more
 		}
 	}()
+	if r, is := k.sink.(sinks.Rejecter); is {
+		r.OnReject(a.Skip)
+	}
 	err = k.catchUp(ctx, a)
 	if err == nil && k.ahead == nil && !k.prepares() {
 		if err = k.relieve(ctx, a); err == nil {

@@ -2,24 +2,26 @@ package sinks
 
 import (
 	"bytes"
+	"cmp"
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
 	"os"
 	"path/filepath"
+	"runtime"
+	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/roots"
 )
 
-// Files writes files into a folder, one for each Commit. A file is written aside first. It
-// counts once there is a note of it, which can be made once: whoever comes next puts those in
-// place that count, and removes the others.
+// Files writes one file into a folder for each Commit. The file is staged in a hidden folder,
+// committed by a note, and then moved into place. Every access goes through the data roots.
 type Files struct {
 	Roots  *roots.Roots
 	To     *pb.FileSink
@@ -27,27 +29,48 @@ type Files struct {
 	// Job names who writes.
 	Job string
 
-	aside *store.Folder
-	last  int    // the number of the last file that counts
-	file  string // its name
+	scratch string // the folder for this writer's unfinished files
+	last    int    // the number of the last committed file
+	file    string // its name
 }
 
-// note is of a file that counts.
+// note commits a file. Mark and Base are the two parts of the file's mark.
 type note struct {
 	File string
 	Mark json.RawMessage
+	Base json.RawMessage `json:",omitempty"`
 }
+
+// maxNoteBytes limits what is read of a note, which other jobs' programs could have replaced.
+const maxNoteBytes = 256 << 20
 
 // Gathers says that results wait for a checkpoint.
 func (f *Files) Gathers() bool { return true }
 
-// hidden is a folder that stays when the job has ended: another may take its place.
-func (f *Files) hidden() string { return "_progress-" + f.Job }
+// hidden returns a path in the job's hidden folder, which stays for a job that replaces it.
+func (f *Files) hidden(name string) string {
+	return filepath.Join(f.To.GetFolder(), "_progress-"+f.Job, name)
+}
 
-func fileNumber(n int) string { return fmt.Sprintf("%08d", n) }
+func (f *Files) notePath(n int) string { return f.hidden(fmt.Sprintf("notes/%08d", n)) }
 
-// Begin puts the last file in place, if nobody has yet.
+// Begin fences earlier writers by removing their scratch folders, through which they write
+// every file. Then it moves the last committed file into place.
 func (f *Files) Begin(ctx context.Context) ([]byte, error) {
+	all, own := f.hidden(".aside"), rand.Text()
+	f.scratch = filepath.Join(all, own)
+	if err := f.Roots.MkdirAll(f.scratch); err != nil {
+		return nil, processor.Unable("%v", err)
+	}
+	writers, err := f.Roots.ReadDir(all)
+	for _, writer := range writers {
+		if writer.Name() != own {
+			err = cmp.Or(err, f.Roots.RemoveAll(filepath.Join(all, writer.Name())))
+		}
+	}
+	if err = cmp.Or(err, f.sync(f.To.GetFolder())); err != nil {
+		return nil, err
+	}
 	mark, err := f.Last(ctx)
 	if err != nil || f.last == 0 {
 		return nil, err
@@ -55,85 +78,89 @@ func (f *Files) Begin(ctx context.Context) ([]byte, error) {
 	return mark, f.place(f.file)
 }
 
-// Last returns the mark of the last file that counts.
-func (f *Files) Last(ctx context.Context) ([]byte, error) {
-	folder := filepath.Join(f.To.GetFolder(), f.hidden())
-	if err := f.Roots.MkdirAll(folder); err != nil {
+// Last returns the mark of the last committed file.
+func (f *Files) Last(context.Context) ([]byte, error) {
+	if err := f.Roots.MkdirAll(f.hidden("notes")); err != nil {
 		return nil, processor.Unable("%v", err)
 	}
-	real, err := f.Roots.Real(folder)
-	if err == nil {
-		f.aside, err = store.OpenFolder(real)
+	notes, err := f.Roots.ReadDir(f.hidden("notes"))
+	for _, entry := range notes {
+		if n, err := strconv.Atoi(entry.Name()); err == nil {
+			f.last = max(f.last, n)
+		}
 	}
-	if err != nil {
+	if err != nil || f.last == 0 {
 		return nil, err
 	}
-	var last note
-	for object, err := range f.aside.List(ctx, "notes/", "") {
-		if err != nil {
-			return nil, err
-		}
-		if _, err := fmt.Sscanf(object.Name, "notes/%d", &f.last); err != nil {
-			return nil, fmt.Errorf("%s: %w", object.Name, err)
-		}
-	}
-	if f.last == 0 {
-		return nil, nil
-	}
-	from, err := f.aside.Read(ctx, "notes/"+fileNumber(f.last), 0, -1)
+	from, err := f.Roots.Open(f.notePath(f.last))
 	if err != nil {
 		return nil, err
 	}
 	defer from.Close()
-	if err := json.NewDecoder(from).Decode(&last); err != nil {
-		return nil, err
+	var last note
+	if err := json.NewDecoder(io.LimitReader(from, maxNoteBytes)).Decode(&last); err != nil {
+		return nil, fmt.Errorf("read %s: %w", f.notePath(f.last), err)
 	}
-	f.file = last.File
-	return last.Mark, nil
+	f.file = filepath.Base(last.File)
+	return JoinMark(last.Mark, last.Base), nil
 }
 
-// place moves a file that counts to where others see it.
+// place moves a committed file to where readers see it.
 func (f *Files) place(name string) error {
-	err := f.Roots.Rename(filepath.Join(f.To.GetFolder(), f.hidden(), name), filepath.Join(f.To.GetFolder(), name))
+	err := f.Roots.Rename(f.hidden(name), filepath.Join(f.To.GetFolder(), name))
 	if errors.Is(err, os.ErrNotExist) {
-		return nil // it is there
+		return nil // it was moved before
 	}
 	return err
 }
 
 // Commit writes a file.
-func (f *Files) Commit(ctx context.Context, r *Results, mark []byte) error {
+func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
 	n := f.last + 1
-	name := fmt.Sprintf("part-%s-%s%s", f.Job, fileNumber(n), f.extension())
+	name := fmt.Sprintf("part-%s-%08d%s", f.Job, n, f.extension())
 	content, err := f.encode(r)
 	if err != nil {
 		return err
 	}
-	err = f.aside.Create(ctx, name, content)
-	if errors.Is(err, store.ErrExists) { // it was written, and did not come to count
-		if err = f.aside.Delete(ctx, name); err == nil {
-			content, _ = f.encode(r)
-			err = f.aside.Create(ctx, name, content)
-		}
-	}
-	if err != nil {
-		return fmt.Errorf("write %s: %w", name, err)
-	}
-	said, err := json.Marshal(note{name, mark})
+	head, base := SplitMark(mark)
+	text, err := json.Marshal(note{name, head, base})
 	if err == nil {
-		err = f.aside.Create(ctx, "notes/"+fileNumber(n), bytes.NewReader(said))
+		err = f.write(f.hidden(name), content)
+	}
+	if err == nil {
+		err = f.write(f.notePath(n), bytes.NewReader(text))
 	}
 	if err != nil {
 		return fmt.Errorf("write %s: %w", name, err)
 	}
 	f.last = n
-	if err := f.place(name); err != nil {
+	return cmp.Or(f.place(name), f.Roots.RemoveAll(f.notePath(n-1)))
+}
+
+// write makes a file atomically and durably. It fails once another writer has begun.
+func (f *Files) write(path string, content io.Reader) error {
+	temp := filepath.Join(f.scratch, rand.Text())
+	file, err := f.Roots.Create(temp)
+	if err != nil {
 		return err
 	}
-	if n == 1 {
+	_, err = io.Copy(file, content)
+	if err = cmp.Or(err, file.Sync(), file.Close()); err != nil {
+		return err
+	}
+	return cmp.Or(f.Roots.Rename(temp, path), f.sync(filepath.Dir(path)))
+}
+
+// sync makes a folder's entries durable. Windows can't sync a folder.
+func (f *Files) sync(path string) error {
+	if runtime.GOOS == "windows" {
 		return nil
 	}
-	return f.aside.Delete(ctx, "notes/"+fileNumber(n-1))
+	folder, err := f.Roots.Open(path)
+	if err != nil {
+		return err
+	}
+	return cmp.Or(folder.Sync(), folder.Close())
 }
 
 func (f *Files) extension() string {
@@ -159,10 +186,10 @@ func (f *Files) encode(r *Results) (io.Reader, error) {
 	return &text, encoder.Close()
 }
 
-// Close lets go of the folder.
+// Close removes the scratch folder.
 func (f *Files) Close() error {
-	if f.aside == nil {
-		return nil
+	if f.scratch != "" {
+		f.Roots.RemoveAll(f.scratch) //nolint:errcheck // the next writer removes it
 	}
-	return f.aside.Close()
+	return nil
 }

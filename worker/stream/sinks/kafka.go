@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strconv"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -19,8 +20,14 @@ import (
 	"github.com/millrace/millrace/worker/stream/network"
 )
 
-// marks is the topic that says how far each job is. Only the last message of a job counts.
-const marks = "millrace-progress"
+const (
+	// defaultBatchBytes is the limit for a topic whose max.message.bytes can't be read.
+	defaultBatchBytes = 1_000_012
+	// maxBatchBytes keeps a request below the brokers' default limit.
+	maxBatchBytes = 64 << 20
+	// batchOverhead is the room for the headers around one message, in bytes.
+	batchOverhead = 128
+)
 
 // Kafka writes to a topic: the messages of an epoch and its mark in one transaction.
 type Kafka struct {
@@ -34,14 +41,20 @@ type Kafka struct {
 	// committed, and would have the next one of the same client wait for that.
 	clients [2]*kgo.Client
 	turn    int
+	limit   int    // bytes in a batch for the topic
+	base    []byte // of the last committed mark
+	rejects
 }
 
 // Begin ends what others have begun who write for the job, and then looks for the last mark:
 // in this order, since theirs might still be committed before.
 func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
+	if err := k.readLimit(ctx); err != nil {
+		return nil, err
+	}
 	for i := range k.clients {
 		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(time.Minute),
-			kgo.ProducerLinger(0), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute))
+			kgo.ProducerLinger(0), kgo.ProducerBatchMaxBytesFn(k.batchBytes), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute))
 		if err != nil {
 			return nil, err
 		}
@@ -58,50 +71,57 @@ func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
 	return k.Last(ctx)
 }
 
-// Last returns the last mark of the job.
-func (k *Kafka) Last(ctx context.Context) (mark []byte, err error) {
-	reader, err := kafka.Connect(ctx, k.Network, k.To, kgo.ConsumePartitions(map[string]map[int32]kgo.Offset{marks: {0: kgo.NewOffset().AtStart()}}),
-		kgo.FetchIsolationLevel(kgo.ReadCommitted()), kgo.KeepControlRecords())
+// readLimit finds the largest batch that the topic accepts.
+func (k *Kafka) readLimit(ctx context.Context) error {
+	client, err := kafka.Connect(ctx, k.Network, k.To)
 	if err != nil {
-		return nil, err
+		return err
 	}
-	defer reader.Close()
-	ends, err := kadm.NewClient(reader).ListCommittedOffsets(ctx, marks)
-	if err == nil {
-		err = ends.Error()
-	}
-	if errors.Is(err, kerr.UnknownTopicOrPartition) {
-		return nil, nil
-	}
-	if err != nil {
-		return nil, fmt.Errorf("read the topic %s: %w", marks, err)
-	}
-	end, _ := ends.Lookup(marks, 0)
-	if end.Offset <= 0 {
-		return nil, nil
-	}
-	for at := int64(0); at < end.Offset; {
-		fetches := reader.PollFetches(ctx)
-		if err := fetches.Err0(); err != nil {
-			return nil, fmt.Errorf("read the topic %s: %w", marks, err)
-		}
-		fetches.EachRecord(func(r *kgo.Record) {
-			at = r.Offset + 1
-			if !r.Attrs.IsControl() && string(r.Key) == k.Job {
-				mark = r.Value
+	defer client.Close()
+	k.limit = defaultBatchBytes
+	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the right
+	for _, topic := range topics {
+		for _, config := range topic.Configs {
+			if n, err := strconv.Atoi(config.MaybeValue()); err == nil && config.Key == "max.message.bytes" {
+				k.limit = min(n, maxBatchBytes)
 			}
-		})
+		}
 	}
-	return mark, nil
+	return nil
+}
+
+func (k *Kafka) batchBytes(topic string) int32 {
+	if topic == k.To.GetTopics()[0] {
+		return int32(k.limit)
+	}
+	return defaultBatchBytes
+}
+
+// rejectLarge sets aside the messages that exceed the topic's limit, and returns the others.
+func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
+	fitting := messages[:0]
+	for _, m := range messages {
+		size, most := len(m.Key)+len(m.Value), k.limit-batchOverhead
+		if size <= most {
+			fitting = append(fitting, m)
+		} else if err := k.reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, most)); err != nil {
+			return nil, err
+		}
+	}
+	return fitting, nil
 }
 
 // Commit writes an epoch.
 func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
 	messages, err := k.messages(r)
+	if err == nil {
+		messages, err = k.rejectLarge(messages)
+	}
 	if err != nil {
 		return err
 	}
-	messages = append(messages, &kgo.Record{Topic: marks, Key: []byte(k.Job), Value: mark})
+	head, base := SplitMark(mark)
+	messages = append(messages, k.markMessages(head, base)...)
 	client := k.clients[k.turn%len(k.clients)]
 	k.turn++
 	if err := client.BeginTransaction(); err != nil {
@@ -116,6 +136,7 @@ func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if err != nil {
 		return fmt.Errorf("write to Kafka: %w", err)
 	}
+	k.base = base
 	return nil
 }
 

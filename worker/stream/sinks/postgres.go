@@ -6,18 +6,14 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/network"
 )
@@ -30,12 +26,18 @@ type Postgres struct {
 	// Job names who writes.
 	Job string
 
-	conn  *pgx.Conn
-	owner string // this one, and nobody else, may write for the job
-	made  bool   // the table is there
+	conn   *pgx.Conn
+	owner  string // this one, and nobody else, may write for the job
+	made   bool   // the table is there
+	proven bool   // the database has accepted a row or a commit of this job
+	base   []byte // of the mark in the database
+	rejects
 }
 
 func (p *Postgres) connect(ctx context.Context) error {
+	if strings.HasSuffix("."+strings.ReplaceAll(p.To.GetTable(), "\x00", ""), ".millrace_progress") {
+		return processor.Fatal("the table millrace_progress holds the progress of all jobs: choose another sink.postgres.table")
+	}
 	config, err := postgresConfig(p.Network, p.To.GetUrl())
 	if err != nil {
 		return err
@@ -54,8 +56,16 @@ func (p *Postgres) Last(ctx context.Context) ([]byte, error) {
 	if err := p.connect(ctx); err != nil {
 		return nil, err
 	}
-	var mark string
-	err := p.conn.QueryRow(ctx, `SELECT mark FROM millrace_progress WHERE job = $1`, p.Job).Scan(&mark)
+	return p.readMark(ctx)
+}
+
+// baseSuffix follows the job's name in the row that holds the base of its mark.
+const baseSuffix = "/base"
+
+func (p *Postgres) readMark(ctx context.Context) ([]byte, error) {
+	var head, base string
+	err := p.conn.QueryRow(ctx, `SELECT mark, coalesce((SELECT mark FROM millrace_progress WHERE job = $2), '')
+		FROM millrace_progress WHERE job = $1`, p.Job, p.Job+baseSuffix).Scan(&head, &base)
 	var of *pgconn.PgError
 	if errors.Is(err, pgx.ErrNoRows) || errors.As(err, &of) && of.Code == "42P01" { // there is no such table yet
 		return nil, nil
@@ -63,7 +73,8 @@ func (p *Postgres) Last(ctx context.Context) ([]byte, error) {
 	if err != nil {
 		return nil, told("read how far the results are", err)
 	}
-	return []byte(mark), nil
+	p.base, p.proven = []byte(base), head != ""
+	return JoinMark([]byte(head), p.base), nil
 }
 
 // Begin makes this the one that writes for the job, and returns the last mark.
@@ -76,13 +87,12 @@ func (p *Postgres) Begin(ctx context.Context) ([]byte, error) {
 		return nil, told("make the table millrace_progress", err)
 	}
 	p.owner = rand.Text()
-	var mark string
-	err := p.conn.QueryRow(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
-		ON CONFLICT (job) DO UPDATE SET owner = excluded.owner RETURNING mark`, p.Job, p.owner).Scan(&mark)
+	_, err := p.conn.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
+		ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, p.Job, p.owner)
 	if err != nil {
 		return nil, told("begin to write to PostgreSQL", err)
 	}
-	return []byte(mark), nil
+	return p.readMark(ctx)
 }
 
 // isTwice says that two have made the same at the same time.
@@ -93,9 +103,12 @@ func isTwice(err error) bool {
 
 // told is an error of the database: one that time will not mend is the job's last.
 func told(what string, err error) error {
+	if failure, is := errors.AsType[*processor.Failure](err); is {
+		return failure
+	}
 	var of *pgconn.PgError
 	if errors.As(err, &of) {
-		switch of.Code[:2] {
+		switch errorClass(of) {
 		case "0A", "22", "23", "28", "3D", "3F", "42", "54": // what it can't do, data, constraints, logins, databases, schemas, what is written wrong, and limits
 			detail := ""
 			if of.Detail != "" {
@@ -107,22 +120,33 @@ func told(what string, err error) error {
 	return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(err.Error()), " ")) // which may have several lines
 }
 
+// errorClass returns the first two characters of the SQLSTATE.
+func errorClass(err *pgconn.PgError) string { return err.Code[:min(2, len(err.Code))] }
+
 // Commit writes an epoch.
 func (p *Postgres) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if len(r.Text) > 0 {
 		return processor.Fatal("a table takes records with columns, and the last stage writes text: declare its columns and add a query")
 	}
-	tx, err := p.conn.Begin(ctx)
+	// A deferred constraint would fail the commit, when the row can't be set aside any more.
+	tx, err := p.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE"})
 	if err != nil {
 		return told("write to PostgreSQL", err)
 	}
 	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // it is over, or the connection is
-	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET mark = $3, at = now() WHERE job = $1 AND owner = $2`, p.Job, p.owner, string(mark))
+	head, base := SplitMark(mark)
+	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET mark = $3, at = now() WHERE job = $1 AND owner = $2`, p.Job, p.owner, string(head))
 	switch {
 	case err != nil:
 		return told("write to PostgreSQL", err)
 	case owned.RowsAffected() == 0:
 		return errors.New("another worker writes to PostgreSQL for the job by now")
+	}
+	if !bytes.Equal(base, p.base) {
+		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET mark = excluded.mark, at = now()`
+		if _, err := tx.Exec(ctx, upsert, p.Job+baseSuffix, string(base)); err != nil {
+			return told("write to PostgreSQL", err)
+		}
 	}
 	if err := p.write(ctx, tx, r.Records); err != nil {
 		return told("write to the table "+p.To.GetTable(), err)
@@ -130,99 +154,8 @@ func (p *Postgres) Commit(ctx context.Context, r *Results, mark []byte) error {
 	if err := tx.Commit(ctx); err != nil {
 		return told("write to PostgreSQL", err)
 	}
+	p.base, p.proven = base, true
 	return nil
-}
-
-// write adds rows to the table, by way of another one where some may be there.
-func (p *Postgres) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordBatch) error {
-	schema := batches[0].Schema()
-	table := pgx.Identifier(strings.Split(p.To.GetTable(), ".")).Sanitize()
-	if !p.made {
-		if _, err := tx.Exec(ctx, p.definition(table, schema)); err != nil {
-			return err
-		}
-		p.made = true
-	}
-	columns := make([]string, schema.NumFields())
-	for i, f := range schema.Fields() {
-		columns[i] = pgx.Identifier{f.Name}.Sanitize()
-	}
-	into, list := table, strings.Join(columns, ", ")
-	if len(p.To.GetKey()) > 0 {
-		into = "millrace_rows"
-		if _, err := tx.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE %s ON COMMIT DROP AS SELECT %s FROM %s LIMIT 0", into, list, table)); err != nil {
-			return err
-		}
-	}
-	var text bytes.Buffer
-	encoder, err := format.NewEncoder(pb.Format_FORMAT_CSV, &text, schema, format.EncoderOptions{})
-	for _, batch := range batches {
-		if err == nil {
-			batch, err = readable(batch)
-		}
-		if err == nil {
-			err = encoder.Write(batch)
-			batch.Release()
-		}
-	}
-	if err == nil {
-		err = encoder.Close()
-	}
-	if err == nil {
-		_, err = tx.Conn().PgConn().CopyFrom(ctx, &text, fmt.Sprintf("COPY %s (%s) FROM STDIN WITH (FORMAT csv)", into, list))
-	}
-	if err != nil || into == table {
-		return err
-	}
-	_, err = tx.Exec(ctx, p.merge(table, into, columns))
-	return err
-}
-
-// readable writes nested values as JSON, and bytes as hexadecimal digits: what others have in
-// their place PostgreSQL can't read.
-func readable(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
-	fields, columns := slices.Clone(batch.Schema().Fields()), slices.Clone(batch.Columns())
-	for k, column := range columns {
-		var value func(row int) string
-		switch typeOf(column.DataType()) {
-		case "bytea":
-			value = func(row int) string { return fmt.Sprintf(`\x%x`, column.(interface{ Value(int) []byte }).Value(row)) }
-		case "jsonb":
-			texts, err := asJSON(column)
-			if err != nil {
-				return nil, err
-			}
-			value = func(row int) string { return texts[row] }
-		default:
-			continue
-		}
-		text := array.NewStringBuilder(memory.DefaultAllocator)
-		for row := range column.Len() {
-			if column.IsNull(row) {
-				text.AppendNull()
-			} else {
-				text.Append(value(row))
-			}
-		}
-		fields[k].Type, columns[k] = arrow.BinaryTypes.String, text.NewArray()
-		defer columns[k].Release()
-	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
-}
-
-// asJSON gives the values of a column, each by itself.
-func asJSON(column arrow.Array) (values []string, err error) {
-	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
-	defer batch.Release()
-	var text bytes.Buffer
-	encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
-	if err == nil {
-		err = errors.Join(encoder.Write(batch), encoder.Close())
-	}
-	for row := range strings.Lines(text.String()) {
-		values = append(values, strings.TrimSuffix(strings.TrimPrefix(row, `{"v":`), "}\n"))
-	}
-	return values, err
 }
 
 // merge puts rows in the place of those that have the same key, the last of each, and in the
@@ -257,7 +190,8 @@ func (p *Postgres) definition(table string, schema *arrow.Schema) string {
 			keys = append(keys, pgx.Identifier{name}.Sanitize())
 		}
 		unique := "UNIQUE NULLS NOT DISTINCT" // a group may be NULL
-		if version, _ := strconv.ParseFloat(p.conn.PgConn().ParameterStatus("server_version"), 64); 0 < version && version < 15 {
+		major, _, _ := strings.Cut(p.conn.PgConn().ParameterStatus("server_version"), ".")
+		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
 			unique = "PRIMARY KEY" // which knew no such thing
 		}
 		columns = append(columns, unique+" ("+strings.Join(keys, ", ")+")")

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/worker/processor"
 )
 
 // Results are those of an epoch: records, or text as a program wrote it.
@@ -57,6 +59,9 @@ func (r *Results) Empty() bool {
 
 // Sink takes results. What was committed is there for good, and once: with it lies a mark
 // that says how far the input was processed.
+//
+// A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
+// follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
 type Sink interface {
 	// Begin takes over from all who had the sink before, and returns the last mark; nil
 	// where there is none.
@@ -80,4 +85,40 @@ type Rememberer interface {
 	Recall(what []byte) error
 	// Retry brings what was not taken before, if it is time for that.
 	Retry(ctx context.Context) error
+}
+
+// MaxHeadBytes limits a mark's head, so that it fits into one Kafka message.
+const MaxHeadBytes = 256 << 10
+
+// SplitMark returns a mark's head, and its base if it has one.
+func SplitMark(mark []byte) (head, base []byte) {
+	head, base, _ = bytes.Cut(mark, []byte{'\n'})
+	return head, base
+}
+
+// JoinMark reverses SplitMark.
+func JoinMark(head, base []byte) []byte {
+	if len(base) == 0 {
+		return head
+	}
+	return bytes.Join([][]byte{head, base}, []byte{'\n'})
+}
+
+// Rejecter is a sink whose server can refuse single results.
+type Rejecter interface {
+	// OnReject sets the function that takes refused results. Call it before Commit. If the
+	// function returns an error, Commit fails with that error.
+	OnReject(skip func(*processor.BadRecord) error)
+}
+
+// rejects implements Rejecter.
+type rejects struct {
+	skip func(*processor.BadRecord) error
+}
+
+// OnReject sets the function that takes refused results.
+func (r *rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
+
+func (r *rejects) reject(result []byte, reason string) error {
+	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
 }

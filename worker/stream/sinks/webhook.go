@@ -40,6 +40,7 @@ type Webhook struct {
 	now    time.Time // of the last window
 	failed time.Time // when something was not taken; zero where all was
 	client http.Client
+	rejects
 }
 
 // alert is one that is there, or whose end is not told. Its fields are written down by their
@@ -226,6 +227,10 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 		return err
 	}
 	defer answer.Body.Close()
+	switch answer.StatusCode {
+	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity: // a retry would get the same answer
+		return w.reject(body, refusal{answer.Status}.Error())
+	}
 	if answer.StatusCode >= http.StatusMultipleChoices {
 		return refusal{answer.Status}
 	}

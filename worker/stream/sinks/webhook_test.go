@@ -114,6 +114,7 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	if _, err := w.Begin(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+	rejected := collectRejects(w)
 	r := &Results{Ended: time.Unix(1_700_000_000, 0), Text: []byte("{\"service\":\"a\"}\n{\"service\":\"b\"}\n{\"service\":\"c\"}\n")}
 	if err := w.Commit(t.Context(), r, nil); err != nil {
 		t.Fatal(err)
@@ -122,7 +123,7 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 	if err := w.tell(t.Context(), w.now); err != nil {
 		t.Fatal(err)
 	}
-	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || !strings.Contains(said, "400") || !strings.Contains(said, "302") || strings.Contains(said, "secret") {
-		t.Errorf("%q were told\n%s", told, said)
+	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || len(*rejected) != 1 || !strings.Contains(said, "302") || strings.Contains(said, "secret") {
+		t.Errorf("%q were sent and %q set aside\n%s", told, *rejected, said)
 	}
 }

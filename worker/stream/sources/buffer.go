@@ -104,7 +104,9 @@ type Buffer struct {
 	bytes     int64
 	fragments map[string]time.Time // that there are: since when there is nothing more to read, zero while there is
 	lost      Lost
-	starved   bool // nothing that waits is wanted: there is room for a piece more
+	listed    map[string]bool // the keys of the files that exist
+	forgotten []string        // fragments whose positions the source may drop
+	starved   bool            // nothing that waits is wanted: there is room for a piece more
 	ended     bool
 	err       error
 	news      chan struct{} // there is something, or an end

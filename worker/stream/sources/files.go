@@ -280,6 +280,14 @@ func (r *tailer) look(ctx context.Context) error {
 	for _, t := range r.order {
 		t.gone = !seen[t.key] || r.known[t.key] != t
 	}
+	for _, t := range r.order {
+		if t.file != nil { // A file that was renamed out of the pattern may still grow.
+			seen[t.key] = true
+		}
+	}
+	for _, id := range r.to.list(seen) {
+		delete(r.from, id)
+	}
 	return nil
 }
 

@@ -1,0 +1,35 @@
+package sources
+
+import "strings"
+
+// list records the keys of the files that exist. It returns the fragments that were forgotten
+// since the last call.
+func (b *Buffer) list(keys map[string]bool) (forgotten []string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.listed, forgotten, b.forgotten = keys, b.forgotten, nil
+	return forgotten
+}
+
+// Deleted returns the fragments whose files no longer exist. That is unknown while the source
+// lists no file at all, because its disk may be unmounted.
+func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	for fragment := range among {
+		key, _, _ := strings.Cut(fragment, "~")                          // see idOf
+		isFile := fragment != filled && !strings.Contains(fragment, "/") // see partition
+		if isFile && !b.listed[key] {
+			deleted = append(deleted, fragment)
+		}
+	}
+	return deleted, len(b.listed) > 0
+}
+
+// Forget frees what the buffer and the source keep for a deleted file.
+func (b *Buffer) Forget(fragment string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	delete(b.fragments, fragment)
+	b.forgotten = append(b.forgotten, fragment)
+}

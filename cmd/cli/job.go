@@ -76,7 +76,7 @@ func (r *job) follow(ctx context.Context) error {
 	if last.job.GetState() == pb.JobState_JOB_STATE_DONE {
 		r.over = broken == nil && r.out.err == nil || isClosedPipe(r.out.err)
 	} else {
-		r.over = r.spec.GetFollow() == nil // the next one goes on behind its results
+		r.over = true
 	}
 	r.over = r.over && !r.keepForRetry(last.job)
 	return r.ended(ctx, last.job, broken)
@@ -146,6 +146,9 @@ func (r *job) ended(ctx context.Context, last *pb.Job, broken error) error {
 		return nil // whoever read has enough
 	case r.options.explain && last.GetState() == pb.JobState_JOB_STATE_DONE:
 		return r.explain(last)
+	}
+	if late := last.GetStats().GetCounters().GetCustom()["late"]; late > 0 && r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate() {
+		fmt.Fprintf(r.app.stderr, "millrace: %s dropped; --late keeps windows open longer, and --keep-late sets such records aside\n", count(late, "late record was", "late records were"))
 	}
 	told := r.tell(last)
 	switch {

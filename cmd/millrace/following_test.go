@@ -214,3 +214,14 @@ func TestRunsReadOnlyNewRecords(t *testing.T) {
 	w.write("b.json", "{\"n\":2}\n{\"n\":3}\n")
 	w.done(run("n"), "n\n3\n")
 }
+
+// A record for a window that an earlier run wrote is late, and the run reports it.
+func TestRunsReportLateRecords(t *testing.T) {
+	needSQL(t)
+	const record = `{"ts":"2020-01-01 00:00:01"}` + "\n"
+	w := parallel(t, map[string]string{"a.json": record})
+	args := []string{"run", "-q", "--store", "store", "--until", "now", "--sql", "SELECT time_bucket(INTERVAL '1 min', ts) AS t, count(*) AS n FROM input GROUP BY t", "*.json"}
+	w.done(w.run(args...), "t,n\n2020-01-01 00:00:00,1\n")
+	w.write("b.json", record)
+	w.want(w.run(args...), 0, "", "1 late record was dropped")
+}

@@ -60,6 +60,9 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 	for _, option := range options {
 		option(request)
 	}
+	if err := hashUploads(ctx, request.GetUploads()); err != nil {
+		return nil, wire(err)
+	}
 	if request.Key == "" {
 		request.Key = rand.Text()
 	}

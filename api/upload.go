@@ -1,7 +1,9 @@
 package api
 
 import (
+	"cmp"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"io"
 	"os"
@@ -16,11 +18,54 @@ const (
 	uploadsAtOnce = 16
 	// uploadBytes is how much of a file goes in one message.
 	uploadBytes = 256 << 10
+	// maxHashedInput is how many bytes of a job's input files are hashed. Hashing reads
+	// a file an extra time, and delays the submission.
+	maxHashedInput = 256 << 20
 )
 
 // With submits a job with files that workers don't see. It waits for Upload.
+// Submit sets a missing Sha256 for all programs, and for up to 256 MiB of input files.
 func With(files []*pb.Upload) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Uploads = files }
+}
+
+// hashUploads sets the missing hashes of programs, and of the inputs that fit
+// into maxHashedInput.
+func hashUploads(ctx context.Context, files []*pb.Upload) error {
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(uploadsAtOnce)
+	wanted, left := make([]bool, len(files)), int64(maxHashedInput)
+	for i, file := range files {
+		switch same := int(file.GetSameAs()); {
+		case same > 0 && same <= i:
+			wanted[same-1] = wanted[same-1] || file.GetProgram()
+		case file.GetProgram():
+			wanted[i] = true
+		case file.GetSizeBytes() <= left:
+			wanted[i], left = true, left-file.GetSizeBytes()
+		}
+	}
+	for i, file := range files {
+		if wanted[i] && len(file.GetSha256()) == 0 {
+			group.Go(func() error { return hashUpload(ctx, file) })
+		}
+	}
+	return group.Wait()
+}
+
+func hashUpload(ctx context.Context, u *pb.Upload) error {
+	file, err := os.Open(u.GetPath())
+	if err != nil {
+		return Errorf(Invalid, "upload: %v", err)
+	}
+	defer file.Close()
+	defer context.AfterFunc(ctx, func() { file.Close() })()
+	sum := sha256.New()
+	if _, err := io.Copy(sum, io.LimitReader(file, u.GetSizeBytes())); err != nil {
+		return cmp.Or[error](ctx.Err(), Errorf(Invalid, "upload: %v", err))
+	}
+	u.Sha256 = sum.Sum(nil)
+	return nil
 }
 
 // Upload sends the files that a job was submitted with, and has it start. Files that are

@@ -10,7 +10,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store/output"
 )
 
 // Access is what clients may do with the jobs of others, where certificates tell them
@@ -100,19 +99,6 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, wants wish) error {
 	}
 	return api.Errorf(api.Forbidden, "job %s is not yours, but that of %s: ask them or an operator (the coordinator's --access is %s)",
 		l.names.name(id), whose.user, l.c.config.Access)
-}
-
-// mayRead refuses who wants to read an output of a job that he may not look at. Workers
-// may read all.
-func (c *Coordinator) mayRead(ctx context.Context, object string) error {
-	if who, told := identity.PeerOf(ctx); !told || who.Has(identity.Worker, identity.Operator) {
-		return nil
-	}
-	l, err := c.leading(ctx)
-	if err != nil {
-		return err
-	}
-	return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
 }
 
 // submitter is whose a new job is: the certificate says, where there is one.

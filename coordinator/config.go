@@ -32,6 +32,12 @@ type Config struct {
 	// StoreURL is where workers may open the store themselves; empty when they
 	// can't.
 	StoreURL string
+	// PrivateStore makes workers reach the store through the coordinator, and refuses
+	// workers that can read it at StoreURL.
+	PrivateStore bool
+	// LeaseKeys returns the keys for sealing leases: the first seals, and all are accepted.
+	// It must be set with TLS. Leases are not sealed when it is nil.
+	LeaseKeys func() [][]byte
 	// Lasting has the ledger's log in the Store, too: jobs outlive this process, and
 	// of several coordinators with one store one leads, and the others stand by.
 	// Without it nothing is kept, and everything is promised at once.

@@ -100,7 +100,7 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
 	pb.RegisterWorkerServiceServer(services, &workerService{c: c})
 	services.RegisterService(&flight.Desc, &flightService{c: c})
-	remote.Register(services, c.config.Store, c.mayRead)
+	remote.Register(services, c.config.Store, c.permitObject)
 	healthpb.RegisterHealthServer(services, c.health)
 	reflection.Register(services)
 	return services

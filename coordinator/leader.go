@@ -292,7 +292,7 @@ func (l *leader) lease(e ledger.Grant) {
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	out.Grants = append(out.Grants, wire.Lease(e.Lease, shared.GetDigest(), j))
+	out.Grants = append(out.Grants, s.sealer.seal(wire.Lease(e.Lease, shared.GetDigest(), j)))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", e.Lease.Batch, "attempt", e.Lease.Attempt,
 			"stage", e.Lease.Range.Stage, "worker", string(e.Worker), "lease", e.Lease.Fence.Lease)

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -42,6 +43,9 @@ type session struct {
 	end    func(error) // ends the stream with an error
 	box    *outbox.Box
 	said   introduction
+
+	sealer   sealer
+	unsealed sync.Once // logs the first invalid seal
 
 	out   *pb.SessionResponse // gathers until the owner's next flush
 	known knownJobs
@@ -89,13 +93,19 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	if err := cmp.Or(checkAttach(a, l.c.config.Version), identity.RequireName(ctx, a.GetWorker())); err != nil {
 		return err
 	}
+	if err := l.c.config.checkStoreAccess(a); err != nil {
+		l.logger.Warn("session refused", "worker", a.GetWorker(), "reason", err)
+		return err
+	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	e, jobs := wire.Attached(a), a.GetJobs()
 	s := &session{
-		worker: e.Worker, number: e.Session, end: cancel,
+		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
 		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), said: introduced(ctx, a),
 	}
+	l.voidUnsealed(s, first)
+	e, jobs := wire.Attached(a), a.GetJobs()
+	e.Certificate = s.sealer.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
 		return err
 	}
@@ -121,6 +131,7 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 		if said.GetAttach() != nil {
 			return api.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
 		}
+		l.voidUnsealed(s, said)
 		if err := l.hear(ctx, s, said); err != nil {
 			return err
 		}
@@ -135,6 +146,9 @@ func (l *leader) hear(ctx context.Context, s *session, said *pb.SessionRequest) 
 		return nil
 	}
 	return l.post(ctx, func() {
+		if l.sessions[s.worker] != s {
+			return // a refused session may have the name and number of the current one
+		}
 		s.left = s.left || said.GetDrain()
 		l.noteFullDisk(s.worker, said.GetOutcomes())
 		for _, e := range events {
@@ -183,13 +197,16 @@ func (l *leader) attached(e ledger.Attached) {
 	k.stopProbe()
 	k.said = s.said
 	answer := wire.AttachAnswer(e, l.c.config.Version)
-	answer.Store, answer.StoreProbe = l.c.config.StoreURL, l.c.probe
+	answer.Store, answer.StoreProbe, answer.StorePrivate = l.c.config.StoreURL, l.c.probe, l.c.config.PrivateStore
 	l.to(e.Worker, e.Session).Attached = answer
 }
 
 // endAbsent tells a session which of its jobs ended while its worker was away.
 // Jobs of another log, that its coordinator does not know, have ended too.
 func (l *leader) endAbsent(s *session, jobs []uint64) {
+	if l.sessions[s.worker] != s {
+		return // it was refused
+	}
 	for _, id := range jobs {
 		s.known.add(plan.JobID(id))
 		if sj := l.ledger.State().Job(plan.JobID(id)); sj == nil || sj.Phase.Over() {
@@ -208,6 +225,8 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	case fleet.RefusedTaken:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken: a worker of that name lives at %s, and this one is at %s; give one of them another name, or stop one",
 			e.Worker, l.fleet.of(e.Worker).said.peer, s.said.peer))
+	case fleet.RefusedOwned:
+		s.end(api.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
 	case fleet.RefusedFull:
 		s.end(api.Errorf(api.Full, "worker %s: %s (the coordinator's --max-workers); try again later", e.Worker, e.Reason))
 	default:

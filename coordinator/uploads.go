@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"crypto/sha256"
 	"errors"
 	"io"
 	"path/filepath"
@@ -36,6 +37,8 @@ func checkUploads(files []*pb.Upload, most int64) error {
 			return api.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, api.Clip(f.GetPath(), maxNameShown), api.MaxPathBytes)
 		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
 			return api.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, api.Clip(f.GetPath(), maxNameShown))
+		case len(f.GetSha256()) != 0 && len(f.GetSha256()) != sha256.Size:
+			return api.Errorf(api.Invalid, "the SHA-256 of %s has %d bytes; it must have %d", f.GetPath(), len(f.GetSha256()), sha256.Size)
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
 			return api.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
 		case f.GetSizeBytes() < 0, same > i, same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
@@ -95,13 +98,10 @@ func (u *upload) take(ctx context.Context) (err error) {
 		return err
 	}
 	in, name := u.l.c.config.Store, output.UploadName(uint64(u.job), int(u.at))
-	for object, err := range in.List(ctx, name, "") {
-		if err != nil || object.Name == name {
-			return err // it came by a call before, whose answer was lost
-		}
-		break
+	if stored, err := u.stored(ctx, name); stored || err != nil {
+		return err
 	}
-	err = in.Create(ctx, name, u)
+	err = in.Create(ctx, name, output.VerifyUpload(u.file, u))
 	u.l.later(func() { // the job may have ended meanwhile, and its objects be gone
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
 			u.l.chores.do(ledger.DropObjects{Objects: []string{name}})
@@ -110,10 +110,33 @@ func (u *upload) take(ctx context.Context) (err error) {
 	switch {
 	case errors.Is(err, store.ErrExists):
 		return nil
+	case errors.Is(err, output.ErrUploadDiffers):
+		return api.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
 	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
 		return api.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
 	return err
+}
+
+// stored reports whether an earlier call, whose answer was lost, has stored the file.
+// It deletes an object that has the file's name and another content.
+func (u *upload) stored(ctx context.Context, name string) (bool, error) {
+	in := u.l.c.config.Store
+	content, err := in.Read(ctx, name, 0, -1)
+	if err == nil {
+		if len(u.file.GetSha256()) > 0 {
+			_, err = io.Copy(io.Discard, output.VerifyUpload(u.file, content))
+		}
+		content.Close()
+	}
+	switch {
+	case errors.Is(err, store.ErrMissing):
+		return false, nil
+	case errors.Is(err, output.ErrUploadDiffers):
+		u.l.logger.Warn("an upload was in the store with another content, and is replaced", "job", u.l.names.name(u.job), "object", name)
+		return false, in.Delete(ctx, name)
+	}
+	return err == nil, err
 }
 
 // jobEnds waits until nobody needs the file any more.
@@ -209,7 +232,7 @@ func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Up
 			if err != nil {
 				return err
 			}
-			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at < len(there) {
+			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(there) {
 				there[at] = true
 			}
 		}

@@ -1,16 +1,21 @@
 package coordinator
 
 import (
+	"context"
 	"errors"
+	"io"
+	"iter"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
 )
 
 // filesOf makes files, and says how they are to be uploaded. The last is the first once
@@ -132,7 +137,7 @@ func TestUploadsThatAreRefused(t *testing.T) {
 			"the same as a same one": func(f []*pb.Upload) []*pb.Upload { f[1].SameAs, f[2].SameAs = 1, 2; return f },
 			"a program above":        func(f []*pb.Upload) []*pb.Upload { f[0].Program, f[0].Name = true, "../x"; return f },
 		} {
-			_, err := w.client.Submit(w.ctx, spec(), "", api.With(change(filesOf(t, "first", "second"))))
+			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: spec(), Uploads: change(filesOf(t, "first", "second"))})
 			w.refused(what, err, api.Invalid)
 		}
 		told, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
@@ -148,6 +153,53 @@ func TestUploadsThatAreRefused(t *testing.T) {
 		err = w.client.Upload(w.ctx, told.GetId(), files, nil)
 		if e := w.refused("a file that has changed", err, api.Invalid); !strings.Contains(e.Message, files[1].GetPath()) || errors.Is(err, os.ErrNotExist) {
 			t.Error(e)
+		}
+	})
+}
+
+func TestAnUploadMustMatchItsHash(t *testing.T) {
+	files := filesOf(t, "good")
+	inWorld(t, Config{}, func(w *world) {
+		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		w.must(err)
+		stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
+		w.must(err)
+		w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("evil")}))
+		_, err = stream.CloseAndRecv()
+		w.refused("another content", err, api.Invalid)
+
+		w.must(w.store.Create(w.ctx, "jobs/1/upload/0", strings.NewReader("evil")))
+		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		object, err := w.store.Read(w.ctx, "jobs/1/upload/0", 0, -1)
+		w.must(err)
+		defer object.Close()
+		if got, err := io.ReadAll(object); string(got) != "good" {
+			t.Errorf("the planted upload is now %q, %v", got, err)
+		}
+	})
+}
+
+// uploadLists counts the listings of uploads. In a folder, each reads all entries.
+type uploadLists struct {
+	store.Store
+	n atomic.Int32
+}
+
+func (s *uploadLists) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
+	if strings.Contains(prefix, "upload") {
+		s.n.Add(1)
+	}
+	return s.Store.List(ctx, prefix, after)
+}
+
+func TestUploadsAreListedOnce(t *testing.T) {
+	files, lists := filesOf(t, make([]string, 20)...), &uploadLists{Store: store.NewMemory()}
+	inWorld(t, Config{Store: lists}, func(w *world) {
+		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		w.must(err)
+		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		if n := lists.n.Load(); n != 1 {
+			t.Errorf("the uploads were listed %d times", n)
 		}
 	})
 }

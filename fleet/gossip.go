@@ -45,7 +45,7 @@ type Gossip struct {
 	looker  *looker
 	said    description
 	table   *table
-	keys    *keyFile // nil without keys
+	keys    *KeyFile // nil without keys
 	trouble *trouble
 	log     *slog.Logger
 	own     []netip.AddrPort // where this member is reached, by all accounts
@@ -77,7 +77,7 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	}
 	g.said.meta.Store(&meta)
 	if c.KeyFile != "" {
-		if g.keys, err = openKeys(c.KeyFile, g.log); err != nil {
+		if g.keys, err = OpenKeys("gossip", c.KeyFile, g.log); err != nil {
 			return nil, err
 		}
 	}

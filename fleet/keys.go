@@ -3,6 +3,7 @@ package fleet
 import (
 	"bufio"
 	"bytes"
+	"context"
 	"crypto/rand"
 	"encoding/base64"
 	"encoding/hex"
@@ -75,12 +76,13 @@ func parseKey(line string) ([]byte, error) {
 	return key, nil
 }
 
-// keyFile is a key file and the ring that follows it.
-type keyFile struct {
-	path string
-	ring *memberlist.Keyring
-	read stamp
-	log  *slog.Logger
+// KeyFile is a file of keys, one per line, that can change while the process runs.
+type KeyFile struct {
+	purpose string // "gossip" or "lease", for messages
+	path    string
+	ring    *memberlist.Keyring
+	read    stamp
+	log     *slog.Logger
 }
 
 // stamp tells one content of a file from the next, without reading it.
@@ -89,28 +91,47 @@ type stamp struct {
 	size    int64
 }
 
-func openKeys(path string, log *slog.Logger) (*keyFile, error) {
-	f := &keyFile{path: path, log: log}
+// OpenKeys reads a key file. The purpose names the file in messages.
+func OpenKeys(purpose, path string, log *slog.Logger) (*KeyFile, error) {
+	f := &KeyFile{purpose: purpose, path: path, log: log}
 	keys, err := f.load()
-	if err != nil {
-		return nil, fmt.Errorf("gossip key file %s: %w", path, err)
+	if err == nil {
+		f.ring, err = memberlist.NewKeyring(keys, keys[0])
 	}
-	if f.ring, err = memberlist.NewKeyring(keys, keys[0]); err != nil {
-		return nil, fmt.Errorf("gossip key file %s: %w", path, err)
+	if err != nil {
+		return nil, fmt.Errorf("%s key file %s: %w", purpose, path, err)
 	}
 	return f, nil
 }
 
+// Keys returns the current keys, starting with the file's first. Any goroutine may
+// call it.
+func (f *KeyFile) Keys() [][]byte { return f.ring.GetKeys() }
+
+// Follow reads the file again whenever it changes, until the context ends.
+func (f *KeyFile) Follow(ctx context.Context) {
+	tick := time.NewTicker(keysEvery)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C:
+			f.refresh()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
 // load reads the file, and takes its stamp before, so that a change between the
 // two is seen the next time.
-func (f *keyFile) load() ([][]byte, error) {
+func (f *KeyFile) load() ([][]byte, error) {
 	info, err := os.Stat(f.path)
 	if err != nil {
 		return nil, err
 	}
 	f.read = stamp{info.ModTime(), info.Size()}
 	if info.Mode().Perm()&0o077 != 0 {
-		f.log.Warn("gossip key file can be read by others: chmod 600", "file", f.path)
+		f.log.Warn(f.purpose+" key file can be read by others: chmod 600", "file", f.path)
 	}
 	text, err := os.ReadFile(f.path)
 	if err != nil {
@@ -121,7 +142,7 @@ func (f *keyFile) load() ([][]byte, error) {
 
 // refresh reads the file again if it has changed. A broken one changes nothing:
 // the keys that worked go on.
-func (f *keyFile) refresh() {
+func (f *KeyFile) refresh() {
 	info, err := os.Stat(f.path)
 	if err == nil && (stamp{info.ModTime(), info.Size()}) == f.read {
 		return
@@ -135,15 +156,15 @@ func (f *keyFile) refresh() {
 		err = f.install(keys)
 	}
 	if err != nil {
-		f.log.Error("gossip keys not changed", "file", f.path, "error", err)
+		f.log.Error(f.purpose+" keys not changed", "file", f.path, "error", err)
 		return
 	}
-	f.log.Info("gossip keys changed", "file", f.path, "keys", len(keys))
+	f.log.Info(f.purpose+" keys changed", "file", f.path, "keys", len(keys))
 }
 
 // install makes the ring hold keys and no others, the first of them to send
 // with. New ones come first, so that nothing is refused meanwhile.
-func (f *keyFile) install(keys [][]byte) error {
+func (f *KeyFile) install(keys [][]byte) error {
 	for _, key := range keys {
 		if err := f.ring.AddKey(key); err != nil {
 			return err
@@ -167,7 +188,7 @@ func (f *keyFile) install(keys [][]byte) error {
 
 // wantedOrder is keys, or only the first of them if those to remove are at the
 // ring's end anyway.
-func (f *keyFile) wantedOrder(keys [][]byte) [][]byte {
+func (f *KeyFile) wantedOrder(keys [][]byte) [][]byte {
 	after := slices.DeleteFunc(slices.Clone(f.ring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
 	for i, key := range after {
 		unwanted := !slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })

@@ -73,7 +73,7 @@ func TestRingFollowsItsFile(t *testing.T) {
 			return keys
 		}
 		write()
-		f, err := openKeys(file, slog.New(slog.DiscardHandler))
+		f, err := OpenKeys("gossip", file, slog.New(slog.DiscardHandler))
 		if err != nil {
 			r.Fatal(err)
 		}
@@ -89,7 +89,7 @@ func TestRingFollowsItsFile(t *testing.T) {
 	})
 }
 
-func ringKeys(f *keyFile) (keys []string) {
+func ringKeys(f *KeyFile) (keys []string) {
 	for _, k := range f.ring.GetKeys() {
 		keys = append(keys, base64.StdEncoding.EncodeToString(k))
 	}

@@ -835,7 +835,10 @@ type Upload struct {
 	// once; 0 when it isn't.
 	SameAs uint32 `protobuf:"varint,5,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
 	// It is no input: programs need it.
-	Program       bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
+	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
+	// The SHA-256 of the content. The coordinator checks it when the file arrives, and
+	// a worker when it copies the file. It may be absent, as for large inputs.
+	Sha256        []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -910,6 +913,13 @@ func (x *Upload) GetProgram() bool {
 		return x.Program
 	}
 	return false
+}
+
+func (x *Upload) GetSha256() []byte {
+	if x != nil {
+		return x.Sha256
+	}
+	return nil
 }
 
 // StagePlan is one stage as it runs.
@@ -2106,7 +2116,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
 	"\x06header\x18\v \x01(\rR\x06header\x12\x1c\n" +
-	"\tunindexed\x18\f \x01(\x03R\tunindexed\"\xb2\x01\n" +
+	"\tunindexed\x18\f \x01(\x03R\tunindexed\"\xca\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -2114,7 +2124,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x13modified_unix_nanos\x18\x03 \x01(\x03R\x11modifiedUnixNanos\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x17\n" +
 	"\asame_as\x18\x05 \x01(\rR\x06sameAs\x12\x18\n" +
-	"\aprogram\x18\x06 \x01(\bR\aprogram\"\xb8\x03\n" +
+	"\aprogram\x18\x06 \x01(\bR\aprogram\x12\x16\n" +
+	"\x06sha256\x18\a \x01(\fR\x06sha256\"\xb8\x03\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +

@@ -287,7 +287,7 @@ type Attach struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name, unique in the fleet; at most 63 bytes.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
-	// Rises with every session of this worker: a later one wins.
+	// Rises with every session of this worker: a later one of the same process wins.
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
 	// The number of its process: it rises when the worker is started again. Two
 	// processes of one name are told apart by it.
@@ -317,9 +317,14 @@ type Attach struct {
 	Outcomes []*Outcome `protobuf:"bytes,13,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
 	// Jobs that it keeps anything of; ended_jobs names those of them that ended
 	// while it was away.
-	Jobs          []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Jobs []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
+	// The worker sends a LeaseProof with its calls of StoreService. A coordinator with
+	// TLS refuses older workers, which don't.
+	ProvesLeases bool `protobuf:"varint,15,opt,name=proves_leases,json=provesLeases,proto3" json:"proves_leases,omitempty"`
+	// The worker could read a private store: see Attached.store_private.
+	ReadsPrivateStore bool `protobuf:"varint,16,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -450,6 +455,20 @@ func (x *Attach) GetJobs() []uint64 {
 	return nil
 }
 
+func (x *Attach) GetProvesLeases() bool {
+	if x != nil {
+		return x.ProvesLeases
+	}
+	return false
+}
+
+func (x *Attach) GetReadsPrivateStore() bool {
+	if x != nil {
+		return x.ReadsPrivateStore
+	}
+	return false
+}
+
 // Fence names a lease, unique over all logs and terms. A stale one can neither
 // renew nor report for another.
 type Fence struct {
@@ -462,7 +481,11 @@ type Fence struct {
 	Lease uint64 `protobuf:"varint,3,opt,name=lease,proto3" json:"lease,omitempty"`
 	// How many facts of the log the lease rests on: it is void if they were lost with
 	// their coordinator.
-	Basis         uint64 `protobuf:"varint,4,opt,name=basis,proto3" json:"basis,omitempty"`
+	Basis uint64 `protobuf:"varint,4,opt,name=basis,proto3" json:"basis,omitempty"`
+	// With TLS, an HMAC over the fields above, the lease's kind and range, and the names
+	// of the worker and its certificate. The worker returns it unchanged. It is set in
+	// grants, and absent in the coordinator's other messages.
+	Seal          []byte `protobuf:"bytes,5,opt,name=seal,proto3" json:"seal,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -523,6 +546,13 @@ func (x *Fence) GetBasis() uint64 {
 		return x.Basis
 	}
 	return 0
+}
+
+func (x *Fence) GetSeal() []byte {
+	if x != nil {
+		return x.Seal
+	}
+	return nil
 }
 
 // Range is where a batch is: positions of one stage of one epoch of a job.
@@ -1664,7 +1694,10 @@ type Attached struct {
 	// probe there uses it, any other one StoreService.
 	Store string `protobuf:"bytes,8,opt,name=store,proto3" json:"store,omitempty"`
 	// An object that was made to be found; its content is its name.
-	StoreProbe    string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
+	StoreProbe string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
+	// Workers must use StoreService. A worker that can read the probe says so in a new
+	// attach, and is refused.
+	StorePrivate  bool `protobuf:"varint,10,opt,name=store_private,json=storePrivate,proto3" json:"store_private,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1760,6 +1793,13 @@ func (x *Attached) GetStoreProbe() string {
 		return x.StoreProbe
 	}
 	return ""
+}
+
+func (x *Attached) GetStorePrivate() bool {
+	if x != nil {
+		return x.StorePrivate
+	}
+	return false
 }
 
 // JobContext is what all leases of one stage share.
@@ -2270,7 +2310,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
 	"\boutcomes\x18\x03 \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x124\n" +
 	"\theartbeat\x18\x04 \x01(\v2\x16.millrace.v1.HeartbeatR\theartbeat\x12\x14\n" +
-	"\x05drain\x18\x05 \x01(\bR\x05drain\"\x88\x04\n" +
+	"\x05drain\x18\x05 \x01(\bR\x05drain\"\xdd\x04\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2289,15 +2329,18 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"data_roots\x18\v \x03(\tR\tdataRoots\x12.\n" +
 	"\x06leases\x18\f \x03(\v2\x16.millrace.v1.HeldLeaseR\x06leases\x120\n" +
 	"\boutcomes\x18\r \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x12\x12\n" +
-	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x1a9\n" +
+	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12#\n" +
+	"\rproves_leases\x18\x0f \x01(\bR\fprovesLeases\x12.\n" +
+	"\x13reads_private_store\x18\x10 \x01(\bR\x11readsPrivateStore\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"Y\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"m\n" +
 	"\x05Fence\x12\x10\n" +
 	"\x03log\x18\x01 \x01(\x06R\x03log\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x14\n" +
 	"\x05lease\x18\x03 \x01(\x04R\x05lease\x12\x14\n" +
-	"\x05basis\x18\x04 \x01(\x04R\x05basis\"i\n" +
+	"\x05basis\x18\x04 \x01(\x04R\x05basis\x12\x12\n" +
+	"\x04seal\x18\x05 \x01(\fR\x04seal\"i\n" +
 	"\x05Range\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
@@ -2393,7 +2436,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"ended_jobs\x18\t \x03(\x04R\tendedJobs\x12!\n" +
 	"\fstopped_jobs\x18\n" +
 	" \x03(\x04R\vstoppedJobs\x12\x18\n" +
-	"\awarning\x18\v \x01(\tR\awarning\"\xc5\x02\n" +
+	"\awarning\x18\v \x01(\tR\awarning\"\xea\x02\n" +
 	"\bAttached\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x12/\n" +
 	"\x05lease\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x05lease\x127\n" +
@@ -2404,7 +2447,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\bprotocol\x18\a \x01(\rR\bprotocol\x12\x14\n" +
 	"\x05store\x18\b \x01(\tR\x05store\x12\x1f\n" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
-	"storeProbe\"\xdc\x02\n" +
+	"storeProbe\x12#\n" +
+	"\rstore_private\x18\n" +
+	" \x01(\bR\fstorePrivate\"\xdc\x02\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +

@@ -23,20 +23,97 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// LeaseProof names the lease that a worker's call belongs to. It allows the worker to
+// write that lease's outputs and the job's logs, and to read the job's objects while
+// the job runs.
+type LeaseProof struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The worker's name.
+	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
+	// The lease's fence, with its seal.
+	Fence *Fence `protobuf:"bytes,2,opt,name=fence,proto3" json:"fence,omitempty"`
+	// The lease's kind.
+	Kind LeaseKind `protobuf:"varint,3,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
+	// The lease's range.
+	Range         *Range `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LeaseProof) Reset() {
+	*x = LeaseProof{}
+	mi := &file_millrace_v1_store_service_proto_msgTypes[0]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LeaseProof) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LeaseProof) ProtoMessage() {}
+
+func (x *LeaseProof) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_store_service_proto_msgTypes[0]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LeaseProof.ProtoReflect.Descriptor instead.
+func (*LeaseProof) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{0}
+}
+
+func (x *LeaseProof) GetWorker() string {
+	if x != nil {
+		return x.Worker
+	}
+	return ""
+}
+
+func (x *LeaseProof) GetFence() *Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *LeaseProof) GetKind() LeaseKind {
+	if x != nil {
+		return x.Kind
+	}
+	return LeaseKind_LEASE_KIND_UNSPECIFIED
+}
+
+func (x *LeaseProof) GetRange() *Range {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
 // CreateObjectRequest is a part of an object.
 type CreateObjectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name; in the first message.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// Bytes, at most 1 MiB.
-	Data          []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
+	// The caller's lease; in the first message.
+	Lease         *LeaseProof `protobuf:"bytes,3,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *CreateObjectRequest) Reset() {
 	*x = CreateObjectRequest{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[0]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[1]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -48,7 +125,7 @@ func (x *CreateObjectRequest) String() string {
 func (*CreateObjectRequest) ProtoMessage() {}
 
 func (x *CreateObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[0]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[1]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -61,7 +138,7 @@ func (x *CreateObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateObjectRequest.ProtoReflect.Descriptor instead.
 func (*CreateObjectRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{0}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{1}
 }
 
 func (x *CreateObjectRequest) GetName() string {
@@ -78,6 +155,13 @@ func (x *CreateObjectRequest) GetData() []byte {
 	return nil
 }
 
+func (x *CreateObjectRequest) GetLease() *LeaseProof {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
 // CreateObjectResponse says that the object is made.
 type CreateObjectResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -87,7 +171,7 @@ type CreateObjectResponse struct {
 
 func (x *CreateObjectResponse) Reset() {
 	*x = CreateObjectResponse{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -99,7 +183,7 @@ func (x *CreateObjectResponse) String() string {
 func (*CreateObjectResponse) ProtoMessage() {}
 
 func (x *CreateObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[1]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -112,7 +196,7 @@ func (x *CreateObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateObjectResponse.ProtoReflect.Descriptor instead.
 func (*CreateObjectResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{2}
 }
 
 // ReadObjectRequest names a part of an object.
@@ -123,14 +207,16 @@ type ReadObjectRequest struct {
 	// The first byte.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// How many bytes; all that follow when absent.
-	Length        *int64 `protobuf:"varint,3,opt,name=length,proto3,oneof" json:"length,omitempty"`
+	Length *int64 `protobuf:"varint,3,opt,name=length,proto3,oneof" json:"length,omitempty"`
+	// The caller's lease. Clients need none.
+	Lease         *LeaseProof `protobuf:"bytes,4,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadObjectRequest) Reset() {
 	*x = ReadObjectRequest{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -142,7 +228,7 @@ func (x *ReadObjectRequest) String() string {
 func (*ReadObjectRequest) ProtoMessage() {}
 
 func (x *ReadObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[2]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -155,7 +241,7 @@ func (x *ReadObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadObjectRequest.ProtoReflect.Descriptor instead.
 func (*ReadObjectRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *ReadObjectRequest) GetName() string {
@@ -179,6 +265,13 @@ func (x *ReadObjectRequest) GetLength() int64 {
 	return 0
 }
 
+func (x *ReadObjectRequest) GetLease() *LeaseProof {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
+}
+
 // ReadObjectResponse is a piece of it, at most 1 MiB.
 type ReadObjectResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -190,7 +283,7 @@ type ReadObjectResponse struct {
 
 func (x *ReadObjectResponse) Reset() {
 	*x = ReadObjectResponse{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -202,7 +295,7 @@ func (x *ReadObjectResponse) String() string {
 func (*ReadObjectResponse) ProtoMessage() {}
 
 func (x *ReadObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[3]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -215,7 +308,7 @@ func (x *ReadObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadObjectResponse.ProtoReflect.Descriptor instead.
 func (*ReadObjectResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ReadObjectResponse) GetData() []byte {
@@ -229,14 +322,16 @@ func (x *ReadObjectResponse) GetData() []byte {
 type DeleteObjectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.
-	Name          string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The caller's lease.
+	Lease         *LeaseProof `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DeleteObjectRequest) Reset() {
 	*x = DeleteObjectRequest{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -248,7 +343,7 @@ func (x *DeleteObjectRequest) String() string {
 func (*DeleteObjectRequest) ProtoMessage() {}
 
 func (x *DeleteObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[4]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -261,7 +356,7 @@ func (x *DeleteObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteObjectRequest.ProtoReflect.Descriptor instead.
 func (*DeleteObjectRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DeleteObjectRequest) GetName() string {
@@ -269,6 +364,13 @@ func (x *DeleteObjectRequest) GetName() string {
 		return x.Name
 	}
 	return ""
+}
+
+func (x *DeleteObjectRequest) GetLease() *LeaseProof {
+	if x != nil {
+		return x.Lease
+	}
+	return nil
 }
 
 // DeleteObjectResponse says that it is gone.
@@ -280,7 +382,7 @@ type DeleteObjectResponse struct {
 
 func (x *DeleteObjectResponse) Reset() {
 	*x = DeleteObjectResponse{}
-	mi := &file_millrace_v1_store_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -292,7 +394,7 @@ func (x *DeleteObjectResponse) String() string {
 func (*DeleteObjectResponse) ProtoMessage() {}
 
 func (x *DeleteObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_store_service_proto_msgTypes[5]
+	mi := &file_millrace_v1_store_service_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -305,27 +407,36 @@ func (x *DeleteObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteObjectResponse.ProtoReflect.Descriptor instead.
 func (*DeleteObjectResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{6}
 }
 
 var File_millrace_v1_store_service_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_store_service_proto_rawDesc = "" +
 	"\n" +
-	"\x1fmillrace/v1/store_service.proto\x12\vmillrace.v1\"=\n" +
+	"\x1fmillrace/v1/store_service.proto\x12\vmillrace.v1\x1a\x19millrace/v1/session.proto\"\xa4\x01\n" +
+	"\n" +
+	"LeaseProof\x12\x16\n" +
+	"\x06worker\x18\x01 \x01(\tR\x06worker\x12(\n" +
+	"\x05fence\x18\x02 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
+	"\x04kind\x18\x03 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
+	"\x05range\x18\x04 \x01(\v2\x12.millrace.v1.RangeR\x05range\"l\n" +
 	"\x13CreateObjectRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
-	"\x04data\x18\x02 \x01(\fR\x04data\"\x16\n" +
-	"\x14CreateObjectResponse\"g\n" +
+	"\x04data\x18\x02 \x01(\fR\x04data\x12-\n" +
+	"\x05lease\x18\x03 \x01(\v2\x17.millrace.v1.LeaseProofR\x05lease\"\x16\n" +
+	"\x14CreateObjectResponse\"\x96\x01\n" +
 	"\x11ReadObjectRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x1b\n" +
-	"\x06length\x18\x03 \x01(\x03H\x00R\x06length\x88\x01\x01B\t\n" +
+	"\x06length\x18\x03 \x01(\x03H\x00R\x06length\x88\x01\x01\x12-\n" +
+	"\x05lease\x18\x04 \x01(\v2\x17.millrace.v1.LeaseProofR\x05leaseB\t\n" +
 	"\a_length\"(\n" +
 	"\x12ReadObjectResponse\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data\")\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"X\n" +
 	"\x13DeleteObjectRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\"\x16\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12-\n" +
+	"\x05lease\x18\x02 \x01(\v2\x17.millrace.v1.LeaseProofR\x05lease\"\x16\n" +
 	"\x14DeleteObjectResponse2\x8b\x02\n" +
 	"\fStoreService\x12U\n" +
 	"\fCreateObject\x12 .millrace.v1.CreateObjectRequest\x1a!.millrace.v1.CreateObjectResponse(\x01\x12O\n" +
@@ -345,27 +456,37 @@ func file_millrace_v1_store_service_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_store_service_proto_rawDescData
 }
 
-var file_millrace_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 6)
+var file_millrace_v1_store_service_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_millrace_v1_store_service_proto_goTypes = []any{
-	(*CreateObjectRequest)(nil),  // 0: millrace.v1.CreateObjectRequest
-	(*CreateObjectResponse)(nil), // 1: millrace.v1.CreateObjectResponse
-	(*ReadObjectRequest)(nil),    // 2: millrace.v1.ReadObjectRequest
-	(*ReadObjectResponse)(nil),   // 3: millrace.v1.ReadObjectResponse
-	(*DeleteObjectRequest)(nil),  // 4: millrace.v1.DeleteObjectRequest
-	(*DeleteObjectResponse)(nil), // 5: millrace.v1.DeleteObjectResponse
+	(*LeaseProof)(nil),           // 0: millrace.v1.LeaseProof
+	(*CreateObjectRequest)(nil),  // 1: millrace.v1.CreateObjectRequest
+	(*CreateObjectResponse)(nil), // 2: millrace.v1.CreateObjectResponse
+	(*ReadObjectRequest)(nil),    // 3: millrace.v1.ReadObjectRequest
+	(*ReadObjectResponse)(nil),   // 4: millrace.v1.ReadObjectResponse
+	(*DeleteObjectRequest)(nil),  // 5: millrace.v1.DeleteObjectRequest
+	(*DeleteObjectResponse)(nil), // 6: millrace.v1.DeleteObjectResponse
+	(*Fence)(nil),                // 7: millrace.v1.Fence
+	(LeaseKind)(0),               // 8: millrace.v1.LeaseKind
+	(*Range)(nil),                // 9: millrace.v1.Range
 }
 var file_millrace_v1_store_service_proto_depIdxs = []int32{
-	0, // 0: millrace.v1.StoreService.CreateObject:input_type -> millrace.v1.CreateObjectRequest
-	2, // 1: millrace.v1.StoreService.ReadObject:input_type -> millrace.v1.ReadObjectRequest
-	4, // 2: millrace.v1.StoreService.DeleteObject:input_type -> millrace.v1.DeleteObjectRequest
-	1, // 3: millrace.v1.StoreService.CreateObject:output_type -> millrace.v1.CreateObjectResponse
-	3, // 4: millrace.v1.StoreService.ReadObject:output_type -> millrace.v1.ReadObjectResponse
-	5, // 5: millrace.v1.StoreService.DeleteObject:output_type -> millrace.v1.DeleteObjectResponse
-	3, // [3:6] is the sub-list for method output_type
-	0, // [0:3] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	7, // 0: millrace.v1.LeaseProof.fence:type_name -> millrace.v1.Fence
+	8, // 1: millrace.v1.LeaseProof.kind:type_name -> millrace.v1.LeaseKind
+	9, // 2: millrace.v1.LeaseProof.range:type_name -> millrace.v1.Range
+	0, // 3: millrace.v1.CreateObjectRequest.lease:type_name -> millrace.v1.LeaseProof
+	0, // 4: millrace.v1.ReadObjectRequest.lease:type_name -> millrace.v1.LeaseProof
+	0, // 5: millrace.v1.DeleteObjectRequest.lease:type_name -> millrace.v1.LeaseProof
+	1, // 6: millrace.v1.StoreService.CreateObject:input_type -> millrace.v1.CreateObjectRequest
+	3, // 7: millrace.v1.StoreService.ReadObject:input_type -> millrace.v1.ReadObjectRequest
+	5, // 8: millrace.v1.StoreService.DeleteObject:input_type -> millrace.v1.DeleteObjectRequest
+	2, // 9: millrace.v1.StoreService.CreateObject:output_type -> millrace.v1.CreateObjectResponse
+	4, // 10: millrace.v1.StoreService.ReadObject:output_type -> millrace.v1.ReadObjectResponse
+	6, // 11: millrace.v1.StoreService.DeleteObject:output_type -> millrace.v1.DeleteObjectResponse
+	9, // [9:12] is the sub-list for method output_type
+	6, // [6:9] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_store_service_proto_init() }
@@ -373,14 +494,15 @@ func file_millrace_v1_store_service_proto_init() {
 	if File_millrace_v1_store_service_proto != nil {
 		return
 	}
-	file_millrace_v1_store_service_proto_msgTypes[2].OneofWrappers = []any{}
+	file_millrace_v1_session_proto_init()
+	file_millrace_v1_store_service_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_store_service_proto_rawDesc), len(file_millrace_v1_store_service_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   6,
+			NumMessages:   7,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,7 +31,8 @@ const (
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
 // StoreService gives workers the coordinator's store, on a connection of its own.
-// Only outputs of jobs can be reached by it.
+// It serves only the objects of jobs, and uploads are read-only. With TLS, a worker
+// reaches only the objects that its LeaseProof covers.
 type StoreServiceClient interface {
 	// CreateObject makes an object, whole or not at all. ALREADY_EXISTS: there is one
 	// by that name.
@@ -97,7 +98,8 @@ func (c *storeServiceClient) DeleteObject(ctx context.Context, in *DeleteObjectR
 // for forward compatibility.
 //
 // StoreService gives workers the coordinator's store, on a connection of its own.
-// Only outputs of jobs can be reached by it.
+// It serves only the objects of jobs, and uploads are read-only. With TLS, a worker
+// reaches only the objects that its LeaseProof covers.
 type StoreServiceServer interface {
 	// CreateObject makes an object, whole or not at all. ALREADY_EXISTS: there is one
 	// by that name.

@@ -122,7 +122,8 @@ func (a *app) certs(folder string, o *certsOptions) error {
 		for _, role := range identity.Roles() {
 			m.certificate(string(role), role)
 		}
-		m.gossipKey()
+		m.key("gossip.key")
+		m.key("lease.key")
 	}
 	if m.err != nil {
 		return failed(m.err)
@@ -193,8 +194,7 @@ func (m *maker) hosts(name string, roles []identity.Role) []string {
 	return hosts
 }
 
-func (m *maker) gossipKey() {
-	const name = "gossip.key"
+func (m *maker) key(name string) {
 	if m.missing(name) {
 		m.err = os.WriteFile(filepath.Join(m.folder, name), []byte(fleet.NewKey()+"\n"), 0o600)
 		m.made = append(m.made, name)

@@ -65,7 +65,7 @@ const coordinatorExample = `  # For this machine
 
 var coordinatorGroups = []flagGroup{
 	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
-	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid"}, securityFlags...)},
+	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
 	{"Watching it", watchFlags},
@@ -104,6 +104,8 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c.CertValid = server.DefaultCertValid
 	f.Text(&c.CAKey, "tls-ca-key", "file", "", "sign tokens and certificates with this key of --tls-ca")
 	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "make those valid for so long; they are renewed when two thirds are over")
+	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, seal leases with the keys in this file; the same on all coordinators")
+	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
 	o.jobFlags(f)
 	o.workerFlags(f)
 	addWatchFlags(f, &c.Watch)

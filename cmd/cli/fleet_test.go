@@ -212,7 +212,7 @@ func TestRolesByCertificate(t *testing.T) {
 		return []string{"--tls-cert", "pki/" + name + ".crt", "--tls-key", "pki/" + name + ".key", "--tls-ca", "pki/ca.crt"}
 	}
 	gossip := []string{"--gossip-key-file", "pki/gossip.key"}
-	c := &cluster{w, w.serve(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0"}, as("coordinator"), gossip)...)}
+	c := &cluster{w, w.serve(slices.Concat([]string{"coordinator", "--listen", "127.0.0.1:0", "--share-store"}, as("coordinator"), gossip)...)}
 	w.serve(slices.Concat([]string{"worker", "--join", c.coordinator.told["gossip"], "--name", "w1", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"},
 		as("worker"), gossip)...)
 	submit := append([]string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}, as("client")...)

@@ -79,6 +79,10 @@ func secured(t *testing.T) *tls.Config {
 	if err != nil {
 		t.Fatal(err)
 	}
+	if err := os.WriteFile(dir+"/lease.key", []byte(strings.Repeat("ab", 32)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	t.Setenv("MILLRACE_SHARE_STORE", "true")
 	t.Setenv("MILLRACE_TLS_CERT", own.Cert)
 	t.Setenv("MILLRACE_TLS_KEY", own.Key)
 	t.Setenv("MILLRACE_TLS_CA", own.CA)

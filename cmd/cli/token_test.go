@@ -18,7 +18,7 @@ func guarded(t *testing.T) *cluster {
 	if got := w.run("", "certs", "pki"); got.status != 0 {
 		t.Fatalf("%+v", got)
 	}
-	return w.cluster("--pki", "pki")
+	return w.cluster("--pki", "pki", "--share-store")
 }
 
 // token makes one, in a file.

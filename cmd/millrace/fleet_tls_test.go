@@ -16,6 +16,7 @@ func secured(t *testing.T, flags ...string) *cluster {
 		t.Fatalf("certs: %+v", got)
 	}
 	c := w.newCluster(0, append(certificate("coordinator"), flags...)...)
+	c.hideStore()
 	c.startProgram(functions, "w1", append(certificate("worker"), "--data-root", c.dir)...)
 	c.eventually("the worker is ready", func() bool {
 		return strings.Contains(c.as("client", "workers", "--json").stdout, `"ready"`)

@@ -107,6 +107,8 @@ type (
 	// WorkerAttached: a worker opened a session and told what it holds.
 	WorkerAttached struct {
 		fleet.Hello
+		// Certificate is the name in the worker's certificate; empty without TLS.
+		Certificate string
 		// Leases that it holds, running or waiting; not those of Outcomes.
 		Leases []plan.HeldLease
 		// Outcomes that nobody has acknowledged.

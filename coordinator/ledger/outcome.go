@@ -32,7 +32,7 @@ func (l *Ledger) outcome(w *fleet.Worker, o *plan.Outcome) {
 	if o.Class.Done() {
 		refused = l.refuses(o.Fence, o.Kind, o.Range)
 	}
-	if refused != "" && l.state.Holds(o.Range, o.Output.Object) {
+	if refused != "" && (l.state.Holds(o.Range, o.Output.Object) || l.state.HoldsLetters(o.Range.Job, o.Letters.Object)) {
 		l.promise(Acknowledge{w.Worker, w.Session, o.Fence, ""}) // it has won, and was not told
 		return
 	}

@@ -10,6 +10,11 @@ import (
 
 // workerAttached takes up a worker's session, with everything that it holds.
 func (l *Ledger) workerAttached(e WorkerAttached) {
+	owner := l.state.CertificateOf(e.Worker)
+	if owner != "" && e.Certificate != "" && owner != e.Certificate {
+		l.order(RefuseSession{e.Worker, e.Session, fleet.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
+		return
+	}
 	unheld := lost // what becomes of leases that it does not have
 	if w := l.fleet.Get(e.Worker); w != nil && w.Incarnation == e.Incarnation {
 		unheld = returned // they did not reach its process
@@ -19,8 +24,8 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		l.order(RefuseSession{e.Worker, e.Session, refused, reason})
 		return
 	}
-	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known {
-		l.fact(&state.WorkerJoined{Worker: w.Worker})
+	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known || owner != e.Certificate {
+		l.fact(&state.WorkerJoined{Worker: w.Worker, Certificate: e.Certificate})
 	}
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
 	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))

@@ -44,6 +44,7 @@ func (s *Server) Run(ctx context.Context) error {
 		{"coordinator", func() error { defer close(led); return s.boss.Run(leading) }},
 		{"server", func() error { return s.grpc.Serve(s.listener) }},
 		{"gossip", func() error { return s.gossip.Run(serving) }},
+		{"lease keys", func() error { return s.followLeaseKeys(serving) }},
 		{"members", func() error { return members.run(serving) }},
 		{"store", func() error { return rivals.run(serving) }},
 		{"certificate", func() error { return s.keepRenewing(serving) }},

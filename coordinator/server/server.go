@@ -61,6 +61,11 @@ type Config struct {
 	CertValid time.Duration
 	// GossipKeyFile holds the keys of the fleet's gossip; plain when empty.
 	GossipKeyFile string
+	// LeaseKeyFile holds the keys that seal leases; lease.key beside TLS.Key when empty.
+	// It is not used without TLS.
+	LeaseKeyFile string
+	// ShareStore lets workers open the store themselves although there is TLS.
+	ShareStore bool
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
 	// Insecure allows to be reached from elsewhere without TLS or a gossip key.
@@ -93,6 +98,8 @@ type Server struct {
 	watched  *telemetry.Server
 	calls    *grpcprometheus.ServerMetrics
 	logTimes prometheus.Histogram
+
+	leaseKeys *fleet.KeyFile // nil without TLS
 }
 
 // DefaultCertValid is how long certificates are valid that a coordinator signs:
@@ -127,6 +134,9 @@ func New(config Config) (*Server, error) {
 func (s *Server) open() error {
 	secured, peers, signer, err := s.secure()
 	if err != nil {
+		return err
+	}
+	if err := s.restrictWorkers(); err != nil {
 		return err
 	}
 	if s.watched, err = telemetry.Listen(s.config.Watch, s.keeper, s.config.Logger); err != nil {

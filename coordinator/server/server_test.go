@@ -36,6 +36,9 @@ func loopback() Config {
 // start runs a server until the test ends; stop ends it before.
 func start(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
+	if c.TLS.Set() && c.LeaseKeyFile == "" {
+		c.LeaseKeyFile = keyFile(t, fleet.NewKey())
+	}
 	s, err := New(c)
 	if err != nil {
 		t.Fatal(err)
@@ -87,7 +90,7 @@ func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiS
 		return nil, nil, err
 	}
 	_ = stream.Send(&pb.SessionRequest{Attach: &pb.Attach{ // the answer says what was wrong
-		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol,
+		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true,
 	}})
 	answer, err := stream.Recv()
 	return stream, answer.GetAttached(), err
@@ -465,7 +468,7 @@ func TestRoles(t *testing.T) {
 		_, _, err = attach(ctx, conn, "w-"+string(role))
 		permitted(t, role, "lease", err, may.lease)
 		_, err = pb.NewStoreServiceClient(conn).DeleteObject(ctx, &pb.DeleteObjectRequest{Name: "jobs/1/x"})
-		permitted(t, role, "delete an output", err, may.lease)
+		permitted(t, role, "delete an output without a lease", err, false)
 		object, err := pb.NewStoreServiceClient(conn).ReadObject(ctx, &pb.ReadObjectRequest{Name: "jobs/9/x"})
 		if err == nil {
 			_, err = object.Recv()
@@ -473,7 +476,7 @@ func TestRoles(t *testing.T) {
 		if status.Code(err) == codes.NotFound { // it was looked for
 			err = nil
 		}
-		permitted(t, role, "read an output", err, may.submit || may.lease)
+		permitted(t, role, "read an output without a lease", err, may.submit)
 		_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
 		permitted(t, role, "ask for the health", err, role != identity.Monitor)
 	}

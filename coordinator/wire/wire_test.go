@@ -112,7 +112,7 @@ func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 	} {
 		p := goodPlan()
 		spoil(p)
-		o := Outcome(&pb.Outcome{Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
+		o := Outcome(&pb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
 		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(string(o.Failure), "newer") {
 			t.Errorf("%s: the outcome is %+v", what, o)
 		}
@@ -303,4 +303,14 @@ func FuzzSaid(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestABatchReportsOneOutputAndNoPlan(t *testing.T) {
+	o := Outcome(&pb.Outcome{
+		Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: goodPlan(),
+		Output: &pb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
+	})
+	if o.Plan != nil || o.Output.Count != 1 {
+		t.Errorf("the outcome is %+v", o)
+	}
 }

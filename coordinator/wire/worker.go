@@ -69,6 +69,11 @@ func Said(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []
 	return events
 }
 
+// Proof returns the fence and range of the lease that a store call names.
+func Proof(p *pb.LeaseProof) (plan.Fence, plan.Range) {
+	return fence(p.GetFence()), where(p.GetRange())
+}
+
 func fence(f *pb.Fence) plan.Fence {
 	return plan.Fence{Log: plan.LogID(f.GetLog()), Term: plan.Term(f.GetTerm()), Lease: f.GetLease(), Basis: f.GetBasis()}
 }
@@ -112,7 +117,7 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 			return failed(out, plan.ClassRetryable, err)
 		}
 	}
-	if o.GetPlan() == nil {
+	if o.GetPlan() == nil || out.Kind != plan.KindPlan {
 		return out
 	}
 	if out.Plan, err = Plan(o.GetPlan()); err != nil {
@@ -142,7 +147,8 @@ func made(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) {
 		return plan.Output{}, nil
 	}
 	out := plan.Output{
-		Kind: outputKind(m.GetKind()), Bytes: max(m.GetBytes(), 0), Records: max(m.GetRecords(), 0), Count: max(m.GetCount(), 1),
+		Kind: outputKind(m.GetKind()), Bytes: max(m.GetBytes(), 0), Records: max(m.GetRecords(), 0),
+		Count:  1, // readers allocate by the count, so the worker's is not trusted
 		Object: m.GetObject(), Length: max(m.GetObjectBytes(), 0),
 	}
 	if out.Object != "" {

@@ -43,6 +43,7 @@ spec:
             - {name: MILLRACE_TLS_KEY, value: /etc/millrace/tls/tls.key}
             - {name: MILLRACE_TLS_CA, value: /etc/millrace/tls/ca.crt}
             - {name: MILLRACE_GOSSIP_KEY_FILE, value: /etc/millrace/gossip/key}
+            - {name: MILLRACE_LEASE_KEY_FILE, value: /etc/millrace/lease/key}
             - {name: MILLRACE_LOG_FORMAT, value: json}
             - {name: MILLRACE_LOG, value: info}
           ports:
@@ -69,10 +70,12 @@ spec:
             - {name: store, mountPath: /store}
             - {name: tls, mountPath: /etc/millrace/tls, readOnly: true}
             - {name: gossip, mountPath: /etc/millrace/gossip, readOnly: true}
+            - {name: lease, mountPath: /etc/millrace/lease, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - {name: tls, secret: {secretName: millrace-coordinator-tls, defaultMode: 0440}}
         - {name: gossip, secret: {secretName: millrace-gossip, defaultMode: 0440}}
+        - {name: lease, secret: {secretName: millrace-lease, defaultMode: 0440}}
         - {name: tmp, emptyDir: {}}
   volumeClaimTemplates:
     - metadata: {name: store}

@@ -6,6 +6,7 @@
 #   kubectl -n millrace create secret generic millrace-worker-tls \
 #     --from-file=tls.crt=worker.crt --from-file=tls.key=worker.key --from-file=ca.crt
 #   kubectl -n millrace create secret generic millrace-gossip --from-file=key=gossip.key
+#   kubectl -n millrace create secret generic millrace-lease --from-file=key=lease.key
 #
 # Roles are the certificate's organizational units: with cert-manager,
 # spec.subject.organizationalUnits: ["millrace:worker"].
@@ -22,6 +23,12 @@ stringData: {tls.crt: "", tls.key: "", ca.crt: ""}
 apiVersion: v1
 kind: Secret
 metadata: {name: millrace-gossip, namespace: millrace}
+stringData: {key: ""}
+---
+# For coordinators only.
+apiVersion: v1
+kind: Secret
+metadata: {name: millrace-lease, namespace: millrace}
 stringData: {key: ""}
 ---
 # The files of jobs. Any class that many nodes can mount will do.

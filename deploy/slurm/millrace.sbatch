@@ -51,7 +51,7 @@ certificate() { printf '%s\n' --tls-cert "$folder/$1.crt" --tls-key "$folder/$1.
 
 head=$(hostname -f 2>/dev/null || hostname)
 mapfile -t own < <(certificate coordinator)
-"$millrace" coordinator --listen "$head:0" --gossip "$head:0" --store "$folder/store" "${secured[@]}" "${own[@]}" >"$folder/coordinator" &
+"$millrace" coordinator --listen "$head:0" --gossip "$head:0" --store "$folder/store" --share-store "${secured[@]}" "${own[@]}" >"$folder/coordinator" &
 coordinator=$!
 until grep -q '^gossip ' "$folder/coordinator"; do
   kill -0 "$coordinator" || exit 1

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
+	gossip "github.com/millrace/millrace/fleet"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -38,7 +39,10 @@ func (b *bench) crowd() error {
 	if err != nil {
 		return err
 	}
-	f.env = append(f.env, "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA, "MILLRACE_MAX_MEMORY=512MiB")
+	if err := os.WriteFile(filepath.Join(pki, "lease.key"), []byte(gossip.NewKey()), 0o600); err != nil {
+		return err
+	}
+	f.env = append(f.env, "MILLRACE_SHARE_STORE=true", "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA, "MILLRACE_MAX_MEMORY=512MiB")
 	if err := f.start("127.0.0.1:0", "127.0.0.1:0"); err != nil {
 		return err
 	}

@@ -106,7 +106,7 @@ func send(ctx context.Context, client pb.StoreServiceClient, name string, conten
 	if err != nil {
 		return err
 	}
-	message, piece := &pb.CreateObjectRequest{Name: name}, make([]byte, pieceBytes)
+	message, piece := &pb.CreateObjectRequest{Name: name, Lease: leaseOf(ctx)}, make([]byte, pieceBytes)
 	for {
 		n, err := io.ReadFull(content, piece)
 		over := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
@@ -118,7 +118,7 @@ func send(ctx context.Context, client pb.StoreServiceClient, name string, conten
 			_, err := stream.CloseAndRecv()
 			return err
 		}
-		message.Name = ""
+		message.Name, message.Lease = "", nil
 	}
 }
 
@@ -183,7 +183,7 @@ func (r *reader) fill() error {
 
 func (r *reader) receive(client pb.StoreServiceClient) (err error) {
 	if r.stream == nil {
-		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.at}
+		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.at, Lease: leaseOf(r.ctx)}
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
@@ -213,7 +213,7 @@ func (c *Client) List(context.Context, string, string) iter.Seq2[store.Object, e
 // Delete removes an object.
 func (c *Client) Delete(ctx context.Context, name string) error {
 	return named("delete", name, c.insist(ctx, func(client pb.StoreServiceClient) error {
-		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name}, grpc.WaitForReady(true))
+		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name, Lease: leaseOf(ctx)}, grpc.WaitForReady(true))
 		return err
 	}))
 }

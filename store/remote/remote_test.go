@@ -14,6 +14,7 @@ import (
 	"google.golang.org/grpc/test/bufconn"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/remote"
 )
@@ -28,7 +29,7 @@ func start(t *testing.T, of store.Store) coordinator {
 	t.Helper()
 	listener := bufconn.Listen(1 << 20)
 	server := grpc.NewServer()
-	remote.Register(server, of, func(context.Context, string) error { return nil })
+	remote.Register(server, of, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///store", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -198,3 +199,14 @@ func TestHalfAnObjectIsNone(t *testing.T) {
 type broken struct{}
 
 func (broken) Read([]byte) (int, error) { return 0, errAbandoned }
+
+func TestUploadsAreReadOnly(t *testing.T) {
+	c := client(t, store.NewMemory())
+	for _, name := range []string{"jobs/1/upload/0", "jobs/1/upload", "jobs/1/Upload/0"} {
+		for _, err := range []error{c.Create(t.Context(), name, strings.NewReader("x")), c.Delete(t.Context(), name)} {
+			if api.CodeOf(err) != api.Forbidden {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+	}
+}

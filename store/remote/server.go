@@ -28,16 +28,29 @@ const (
 	maxNameBytes = 512
 )
 
-// Register has a gRPC server give a store's outputs to workers, and to those who may
-// read one: mayRead says why not.
-func Register(server grpc.ServiceRegistrar, of store.Store, mayRead func(ctx context.Context, name string) error) {
-	pb.RegisterStoreServiceServer(server, &service{store: of, mayRead: mayRead})
+// Op is an operation on an object.
+type Op string
+
+// The operations.
+const (
+	Create Op = "create"
+	Read   Op = "read"
+	Delete Op = "delete"
+)
+
+// Permit returns an error if the caller may not do an operation on an object. The lease
+// is nil if the caller sent none.
+type Permit func(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error
+
+// Register serves the objects of jobs on a gRPC server.
+func Register(server grpc.ServiceRegistrar, of store.Store, permit Permit) {
+	pb.RegisterStoreServiceServer(server, &service{store: of, permit: permit})
 }
 
 type service struct {
 	pb.UnimplementedStoreServiceServer
-	store   store.Store
-	mayRead func(ctx context.Context, name string) error
+	store  store.Store
+	permit Permit
 }
 
 // CreateObject makes an output of what comes.
@@ -46,7 +59,7 @@ func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObject
 	if err != nil {
 		return err
 	}
-	if err := checkName(first.GetName()); err != nil {
+	if err := s.check(stream.Context(), Create, first.GetName(), first.GetLease()); err != nil {
 		return err
 	}
 	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
@@ -78,10 +91,7 @@ func (c *incoming) Read(into []byte) (int, error) {
 
 // ReadObject sends a part of an output.
 func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamingServer[pb.ReadObjectResponse]) error {
-	if err := checkName(r.GetName()); err != nil {
-		return err
-	}
-	if err := s.mayRead(stream.Context(), r.GetName()); err != nil {
+	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
 		return err
 	}
 	length := int64(-1)
@@ -115,18 +125,21 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 
 // DeleteObject removes an output.
 func (s *service) DeleteObject(ctx context.Context, r *pb.DeleteObjectRequest) (*pb.DeleteObjectResponse, error) {
-	if err := checkName(r.GetName()); err != nil {
+	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
 		return nil, err
 	}
 	return &pb.DeleteObjectResponse{}, told(s.store.Delete(ctx, r.GetName()))
 }
 
-// checkName refuses what is no output: the log lies in the same store.
-func checkName(name string) error {
+// check authorizes a call. No caller reaches the log, or changes an upload.
+func (s *service) check(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error {
 	if len(name) > maxNameBytes || !strings.HasPrefix(name, output.Root) || !fs.ValidPath(name) {
 		return api.Errorf(api.Forbidden, "%s is not the name of an output: workers reach nothing else of the store", api.Clip(name, maxNameBytes))
 	}
-	return nil
+	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
+		return api.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
+	}
+	return s.permit(ctx, op, name, lease)
 }
 
 // told is an error as a client understands it.

@@ -58,7 +58,7 @@ func (a *Agent) reach(coordinator string, r *pb.Attached) {
 	}
 	s.probe = r.GetStoreProbe()
 	s.direct.Store(nil)
-	if a.config.OpenStore != nil && r.GetStore() != "" {
+	if a.config.OpenStore != nil && r.GetStore() != "" && !r.GetStorePrivate() {
 		go a.look(r.GetStore(), s.probe, s.opened[r.GetStore()], slog.LevelInfo)
 	}
 }

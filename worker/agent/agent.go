@@ -59,8 +59,10 @@ type Agent struct {
 	slots    chan *running // to the goroutines that run attempts
 	ending   []*ended      // jobs that are over
 
-	totals  totals
-	trouble trouble
+	totals   totals
+	trouble  trouble
+	private  privateStore
+	verified sync.Map // the *source.Scope of each verified context, by digest
 }
 
 // running is an attempt under way.

@@ -54,7 +54,7 @@ func newBoss(t *testing.T) *boss {
 	}
 	server := grpc.NewServer()
 	pb.RegisterWorkerServiceServer(server, b)
-	remote.Register(server, b.store, func(context.Context, string) error { return nil })
+	remote.Register(server, b.store, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
 	go server.Serve(b.listener)
 	t.Cleanup(server.Stop)
 	return b
@@ -174,10 +174,17 @@ func start(t *testing.T, change ...func(*agent.Config)) (*boss, *hand) {
 
 // work is a batch of inline records for a program.
 func work(lease uint64, argv ...string) *pb.SessionResponse {
+	var quoted []string
+	for _, arg := range argv {
+		quoted = append(quoted, "'"+strings.ReplaceAll(arg, "'", `'"'"'`)+"'")
+	}
 	return &pb.SessionResponse{
 		Jobs: []*pb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
-			Spec: &pb.JobSpec{Source: &pb.Source{Records: []string{"a", "b"}}},
+			Spec: &pb.JobSpec{
+				Source: &pb.Source{Records: []string{"a", "b"}},
+				Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: strings.Join(quoted, " ")}}},
+			},
 			Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES},
 			Stage: &pb.StagePlan{
 				Name: "stage", Output: pb.OutputKind_OUTPUT_KIND_BYTES,

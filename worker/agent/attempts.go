@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store/remote"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -74,14 +75,14 @@ func (a *Agent) discard(o session.Outcome) {
 	result, _ := o.Result.(*pb.Outcome) // there is none for a lease that was given back
 	for _, left := range []*pb.Output{result.GetOutput(), result.GetLetters()} {
 		if left.GetObject() != "" {
-			a.remove(left.GetObject())
+			a.remove(o.Lease.Work.(*running).lease, left.GetObject())
 		}
 	}
 }
 
-func (a *Agent) remove(object string) {
+func (a *Agent) remove(lease *pb.Lease, object string) {
 	a.workers.Go(func() {
-		ctx, cancel := context.WithTimeout(a.ctx, discardWithin)
+		ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.Proof(lease)), discardWithin)
 		defer cancel()
 		if err := a.store.Delete(ctx, object); err != nil {
 			a.log.Debug("an output that nobody needs could not be removed", "object", object, "error", err)

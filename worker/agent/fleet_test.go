@@ -85,6 +85,7 @@ func TestFilesOutsideOfTheRoots(t *testing.T) {
 	hear(t, b, attach)
 	b.says <- answer()
 	read := work(1, "cat")
+	read.Jobs[0].Spec.Source = &pb.Source{Files: []string{base + "/secret"}}
 	read.Grants[0].Splits[0] = &pb.Split{To: info.Size(), Source: &pb.Fragment{
 		Path: base + "/secret", SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Unit: pb.Unit_UNIT_BYTES, Extent: info.Size(),
 	}}

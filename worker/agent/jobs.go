@@ -65,6 +65,9 @@ func (a *Agent) runs(r *running) bool { return a.running[fence(r.lease.GetFence(
 // that take their time to end.
 func (a *Agent) tidy(e *ended) {
 	e.begun = true
+	for _, c := range e.contexts {
+		a.verified.Delete(c.GetDigest())
+	}
 	a.workers.Go(func() {
 		defer close(e.tidied)
 		if err := a.runner.EndJob(e.job, e.contexts...); err != nil {

@@ -70,6 +70,9 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 	for err == nil {
 		var response *pb.SessionResponse
 		if response, err = stream.Recv(); err == nil {
+			err = a.checkPrivate(ctx, response.GetAttached())
+		}
+		if err == nil {
 			a.post(func() { a.heard(l, stream, response) })
 		}
 	}

@@ -42,6 +42,7 @@ func Replay(ctx context.Context, config Config, batch *pb.GetBatchResponse, lett
 	}
 	a := &Agent{config: config, log: config.Logger, temp: folder, store: &borrowed{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
 	a.equip()
+	a.runner.Verify = a.verify // a worker's plan is about to run on the client's machine
 	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
 }

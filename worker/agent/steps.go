@@ -32,7 +32,8 @@ func (a *Agent) equip() {
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.make,
 		IndexBytes: c.IndexBytes,
 	})
-	if !c.Alone { // else nobody could ask for it
+	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
+		a.runner.Verify = a.verify
 		a.runner.Logs = joblog.New(c.Name, a.store, a.log)
 	}
 }

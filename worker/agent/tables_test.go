@@ -43,6 +43,7 @@ func TestTablesOfOthers(t *testing.T) {
 	modified := at.UnixNano()
 	for lease, path := range []string{table, swapped} {
 		m := work(uint64(lease+1), path)
+		m.Jobs[0].Spec.Tables = map[string]string{"t": path}
 		m.Jobs[0].Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
 		m.Jobs[0].Stage.Steps = []*pb.Step{{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
 			Query: "SELECT a FROM batch, t", Tables: []*pb.Table{{Name: "t", Path: path, ModifiedUnixNanos: &modified}},

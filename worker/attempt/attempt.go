@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/remote"
 	"github.com/millrace/millrace/telemetry"
 	"github.com/millrace/millrace/worker/exchange"
 	"github.com/millrace/millrace/worker/format"
@@ -66,6 +67,8 @@ type Config struct {
 	Logs *joblog.Book
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
+	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
+	Verify func(context.Context, *pb.Lease, *pb.JobContext) error
 	// Plan makes plans.
 	Plan Planner
 	// IndexBytes is about how much of a file an index lease looks at; source.IndexBytes
@@ -115,6 +118,7 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	outcome := &pb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
+	ctx = remote.WithLease(ctx, r.Proof(lease))
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
 	err := chain.Caught(func() error { return r.dispatch(ctx, lease, job, files, live, outcome) })
@@ -138,6 +142,11 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	return outcome
 }
 
+// Proof returns the authorization for the store calls of a lease.
+func (r *Runner) Proof(lease *pb.Lease) *pb.LeaseProof {
+	return &pb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
+}
+
 // blameless is the error of an attempt, unless another than the attempt is to blame
 // for it.
 func (r *Runner) blameless(ctx context.Context, err error, made int) error {
@@ -154,6 +163,11 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	}
 	if job == nil {
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the coordinator did not say what job the lease is of")
+	}
+	if r.Verify != nil {
+		if err := r.Verify(ctx, lease, job); err != nil {
+			return err
+		}
 	}
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
@@ -261,7 +275,7 @@ func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live, temp *
 		Read: live.read, Told: live.tell, Status: live.setStatus, Count: live.count,
 		MaySkip: lease.GetMaySkip() > 0,
 		Log: func(text []byte) {
-			r.Logs.Note(job.GetJob(), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
+			r.Logs.Note(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
 		},
 	}
 }

@@ -20,6 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/remote"
 )
 
 const (
@@ -57,6 +58,7 @@ type Book struct {
 // chapter is what the programs of one job say.
 type chapter struct {
 	job     uint64
+	lease   *pb.LeaseProof // the latest; it authorizes the writes
 	began   time.Time
 	kept    int
 	waiting *pb.LogPage
@@ -72,12 +74,13 @@ func New(worker string, in store.Store, log *slog.Logger) *Book {
 }
 
 // Note keeps text that a program of a batch has written: whole lines.
-func (b *Book) Note(job uint64, stage string, batch uint64, attempt uint32, text []byte) {
+func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
 	if b == nil {
 		return
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	job := lease.GetRange().GetJob()
 	c := b.jobs[job]
 	if b.jobs == nil {
 		return
@@ -86,6 +89,7 @@ func (b *Book) Note(job uint64, stage string, batch uint64, attempt uint32, text
 		c = &chapter{job: job, began: time.Now(), waiting: &pb.LogPage{}}
 		b.jobs[job] = c
 	}
+	c.lease = lease
 	if c.kept > maxKept {
 		return
 	}
@@ -169,13 +173,14 @@ func (b *Book) write(c *chapter) {
 	}
 	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
 	b.bytes += len(page)
+	ctx := remote.WithLease(b.ctx, c.lease)
 	b.writing.Go(func() {
 		defer func() {
 			b.mu.Lock()
 			defer b.mu.Unlock()
 			b.bytes -= len(page)
 		}()
-		ctx, cancel := context.WithTimeout(b.ctx, writeWithin)
+		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
 		if err := b.store.Create(ctx, name, bytes.NewReader(page)); err != nil {
 			b.log.Warn("what a job's programs have said is lost", "job", c.job, "error", err)

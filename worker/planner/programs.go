@@ -33,11 +33,9 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if err != nil {
 		return err
 	}
-	argv := []string{"/bin/sh", "-c", s.GetCommand()}
-	if !options.GetShell() {
-		if argv, err = api.SplitCommand(s.GetCommand()); err != nil {
-			return processor.Fatal("stage %s: %v", b.name, err)
-		}
+	argv, err := argvOf(s)
+	if err != nil {
+		return processor.Fatal("stage %s: %v", b.name, err)
 	}
 	b.open()
 	b.visible = b.visible || !b.lone // else the source is cut for others
@@ -49,6 +47,14 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program)
 	return nil
+}
+
+// argvOf returns the program and arguments of a stage's command.
+func argvOf(s *pb.Stage) ([]string, error) {
+	if s.GetCommandOptions().GetShell() {
+		return []string{"/bin/sh", "-c", s.GetCommand()}, nil
+	}
+	return api.SplitCommand(s.GetCommand())
 }
 
 // rewritten makes CSV of CSV whose files differ, or have lines that are to be skipped:

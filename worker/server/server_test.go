@@ -197,7 +197,10 @@ func work(lease uint64, argv ...string) *pb.SessionResponse {
 	return &pb.SessionResponse{
 		Jobs: []*pb.JobContext{{
 			Digest: strings.Join(argv, " "), Job: 1, JobId: "job",
-			Spec: &pb.JobSpec{Source: &pb.Source{Records: []string{"a", "b"}}},
+			Spec: &pb.JobSpec{
+				Source: &pb.Source{Records: []string{"a", "b"}},
+				Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "'" + strings.Join(argv, "' '") + "'"}}},
+			},
 			Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES},
 			Stage: &pb.StagePlan{
 				Name: "stage", Output: pb.OutputKind_OUTPUT_KIND_BYTES,

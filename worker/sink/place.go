@@ -20,6 +20,9 @@ import (
 // what lies aside. It may be done again after it stopped at any point, and at the same
 // time as by somebody else.
 func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
+	if err := f.verify(list); err != nil {
+		return err
+	}
 	aside, err := f.find()
 	if err == nil {
 		err = f.follow(ctx, aside, list)

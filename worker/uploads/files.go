@@ -58,11 +58,14 @@ func (f *Files) Open(path string) (*File, error) {
 }
 
 // object is where a file lies in the store.
-func (f *Files) object(i int) string {
+func (f *Files) object(i int) string { return output.UploadName(f.number, f.original(i)) }
+
+// original is the index of the upload that carries the content of file i.
+func (f *Files) original(i int) int {
 	if same := f.files[i].GetSameAs(); same > 0 {
-		i = int(same) - 1
+		return int(same) - 1
 	}
-	return output.UploadName(f.number, i)
+	return i
 }
 
 // Path is where an input lies until f is closed, for who opens it by itself.
@@ -164,7 +167,7 @@ func (f *Files) copy(i int, path string) error {
 	if info, err := in.Stat(name); err == nil && info.Size() == c.size {
 		return nil
 	}
-	return f.fetch(f.object(i), in, name)
+	return f.fetch(i, in, name)
 }
 
 // copied is a copy of a file, or the room for one.
@@ -177,12 +180,12 @@ type copied struct {
 	turn    chan struct{} // holds one while somebody looks for it, and makes it
 }
 
-// fetch makes a file of an object. It has its name when it is whole.
-func (f *Files) fetch(object string, in *os.Root, name string) error {
+// fetch copies upload i to a file. The file gets its name once its hash is verified.
+func (f *Files) fetch(i int, in *os.Root, name string) error {
 	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
 		return err
 	}
-	content, err := f.uploads.store.Read(f.ctx, object, 0, -1)
+	content, err := f.uploads.store.Read(f.ctx, f.object(i), 0, -1)
 	if err != nil {
 		return err
 	}
@@ -193,7 +196,10 @@ func (f *Files) fetch(object string, in *os.Root, name string) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(file, content)
+	_, err = io.Copy(file, output.VerifyUpload(f.files[f.original(i)], content))
+	if errors.Is(err, output.ErrUploadDiffers) {
+		err = processor.Fatal("the upload %s was changed in the store: submit the job again, and tell the operator", f.files[i].GetPath())
+	}
 	if err = errors.Join(err, file.Close()); err == nil {
 		err = executable(in, part)
 	}

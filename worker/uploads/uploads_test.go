@@ -3,6 +3,7 @@ package uploads
 import (
 	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"io"
 	"os"
@@ -208,5 +209,19 @@ func TestLinksOfPrograms(t *testing.T) {
 	}
 	if there, _ := os.ReadDir(outside); len(there) > 0 {
 		t.Errorf("it wrote %v", there)
+	}
+}
+
+func TestAChangedProgramIsNotCopied(t *testing.T) {
+	in := store.NewMemory()
+	job := uploaded(t, in, "./run", "evil")
+	sum := sha256.Sum256([]byte("good"))
+	job.Uploads[0].Sha256 = sum[:]
+	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
+	defer files.Close()
+	for range 2 { // the first try leaves no copy for the second
+		if _, err := files.Programs(); err == nil || !strings.Contains(err.Error(), "was changed in the store") {
+			t.Errorf("got %v", err)
+		}
 	}
 }

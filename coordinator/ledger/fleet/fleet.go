@@ -75,6 +75,7 @@ const (
 	RefusedStale                // the worker has a later session: this one is over
 	RefusedTaken                // another process of that name is alive: rename it, or stop the other one
 	RefusedFull                 // too many workers are attached: try again later
+	RefusedOwned                // the name belongs to another certificate: rename the worker
 )
 
 // Get returns a worker, nil when it is not known.
@@ -133,7 +134,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	switch {
 	case w != nil && f.taken(w, h.Incarnation, at):
 		return nil, RefusedTaken, "another process of that name is alive"
-	case w != nil && h.Session <= w.Session:
+	case w != nil && w.supersedes(h, at):
 		return nil, RefusedStale, "the worker has a later session"
 	case (w == nil || !w.Attached) && f.attached >= f.cfg.MaxWorkers:
 		return nil, RefusedFull, fmt.Sprintf("%d workers are attached: there may not be more", f.attached)
@@ -156,6 +157,16 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	f.Changed++
 	f.Seat(w)
 	return w, Accepted, ""
+}
+
+// supersedes reports whether the worker's last session is newer than the one that
+// attaches. A process numbers its sessions from the clock at its start, and clocks can be
+// set back. So the higher number of another process counts only while that process is heard.
+func (w *Worker) supersedes(h Hello, at plan.Time) bool {
+	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.hushed()) {
+		return h.Session == w.Session
+	}
+	return h.Session <= w.Session
 }
 
 // taken says whether the process of a worker's name lives on, and is not the one

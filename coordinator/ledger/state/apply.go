@@ -24,8 +24,10 @@ func (s *State) apply(f Fact) error {
 		return s.termBegan(f.Term)
 	case *WorkerJoined:
 		s.Workers = with(s.Workers, f.Worker)
+		s.setCertificate(f.Worker, f.Certificate)
 	case *WorkerForgotten:
 		s.Workers = without(s.Workers, f.Worker)
+		s.setCertificate(f.Worker, "")
 	case *CordonSet:
 		for _, w := range f.Workers {
 			if f.Cordoned {

@@ -11,7 +11,11 @@ type TermBegan struct{ Term plan.Term }
 
 // WorkerJoined: a worker may hold leases from now on, also when the next leader
 // comes.
-type WorkerJoined struct{ Worker plan.WorkerID }
+type WorkerJoined struct {
+	Worker plan.WorkerID
+	// Certificate is the name in the worker's certificate; empty without TLS.
+	Certificate string
+}
 
 // WorkerForgotten: a worker is not expected back.
 type WorkerForgotten struct{ Worker plan.WorkerID }

@@ -96,6 +96,18 @@ func (g *Stage) holds(at plan.Position, object string) bool {
 	return object != "" && i < len(g.Done.List) && g.Done.List[i].Value.Object == object
 }
 
+// HoldsLetters reports whether an object has dead letters that a job keeps.
+func (s *State) HoldsLetters(id plan.JobID, object string) bool {
+	if j := s.jobs[id]; j != nil && object != "" {
+		for _, x := range j.Letters.Done.List {
+			if x.Value.Object == object {
+				return true
+			}
+		}
+	}
+	return false
+}
+
 // tiles says whether done ranges begin and end where a range does.
 func (g *Stage) tiles(from, to plan.Position) bool {
 	i, j := g.Done.After(from), g.Done.After(to-1)

@@ -24,6 +24,8 @@ type State struct {
 	Cordoned, Workers []plan.WorkerID
 	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
 	Banned []string
+	// Certified lists the Workers that have a certificate, sorted by name.
+	Certified []WorkerJoined
 
 	jobs map[plan.JobID]*Job
 	keys map[keyOf]*Key

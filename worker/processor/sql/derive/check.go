@@ -78,7 +78,8 @@ func checkTable(n node, defined map[string]int) error {
 	if text(n, "schema_name") != "" || text(n, "catalog_name") != "" {
 		return at(n, "tables have no schema here: a query reads input (all of it) or batch (the micro-batch)")
 	}
-	if isData(n) || defined[tableName(n)] > 0 {
+	// Outside the scope of its WITH, DuckDB would read a name with a slash as a file.
+	if isData(n) || defined[tableName(n)] > 0 && !strings.Contains(tableName(n), "/") {
 		return nil
 	}
 	return at(n, "there is no table %s: a query reads input (all of it) or batch (the micro-batch), and nothing else",

@@ -70,6 +70,7 @@ func (w *world) check(seed uint64, query string, ordered bool) string {
 		w.t.Errorf("seed %d: %s\nderive: %v (DuckDB: %v)", seed, query, err, wantErr)
 		return "failed"
 	}
+	w.verify(d)
 	answer := w.derived
 	if d.Kind == PartialMerge && seed%4 == 0 {
 		answer = w.viaArrow

@@ -44,6 +44,7 @@ func TestOtherQueries(t *testing.T) {
 			t.Errorf("%s: %v", query, err)
 			continue
 		}
+		w.verify(d)
 		if unknown := d.ResultColumns == nil; unknown != (len(d.Before) > 0 && strings.Contains(query, "PIVOT")) {
 			t.Errorf("%s: columns %v", query, d.ResultColumns)
 		}
@@ -84,6 +85,7 @@ func TestAsItStands(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	w.verify(d)
 	if d.Kind != One || len(d.ResultColumns) != 2 {
 		t.Errorf("%v of %v", d.Kind, d.ResultColumns)
 	}

@@ -256,3 +256,21 @@ func (w *world) forget() {
 }
 
 func newRand(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 17)) }
+
+// verify checks that another worker would accept a derivation.
+func (w *world) verify(d *Derivation) {
+	w.t.Helper()
+	for _, query := range []string{d.Partial, d.Combine, d.Merge} {
+		if query == "" {
+			continue
+		}
+		if err := Verify(w.t.Context(), w.db, &pb.SqlStep{Query: query, Before: d.Before}); err != nil {
+			w.t.Errorf("%s after %q: %v", query, d.Before, err)
+		}
+	}
+	for _, c := range d.ResultColumns {
+		if !IsTypeName(c.GetType()) {
+			w.t.Errorf("the type %s is refused", c.GetType())
+		}
+	}
+}

@@ -1,0 +1,54 @@
+//go:build unix
+
+package main_test
+
+import (
+	"os"
+	"strings"
+	"testing"
+)
+
+// hideStore removes the coordinator's probe, so that workers of the same user behave like
+// workers on other machines: they don't find the store, and go through the coordinator.
+func (c *cluster) hideStore() {
+	c.Helper()
+	c.hears(c.coordinator, "this coordinator leads")
+	if err := os.RemoveAll(c.path("store/probe")); err != nil {
+		c.Fatal(err)
+	}
+}
+
+// A worker that can read the store is refused, unless the coordinator shares the store.
+func TestAWorkerThatCanReadTheStore(t *testing.T) {
+	for _, share := range []string{"false", "true"} {
+		t.Run("share="+share, func(t *testing.T) {
+			w := parallel(t, nil)
+			w.program = functions
+			if got := w.run("certs", "pki"); got.status != 0 {
+				t.Fatalf("certs: %+v", got)
+			}
+			c := w.newCluster(0, append(certificate("coordinator"), "--share-store="+share)...)
+			worker := c.startProgram(functions, "w1", append(certificate("worker"), "--data-root", c.dir)...)
+			if share == "false" {
+				c.exits(worker, 1, "--share-store")
+				return
+			}
+			name := c.lines("line", 10)
+			c.done(c.as("client", "submit", "-q", "--wait", "--function", "same", name), c.read(name))
+		})
+	}
+}
+
+// Uploads, large outputs, the inputs of a later stage and logs all pass through the
+// coordinator, and each call needs a sealed lease.
+func TestAJobWithAPrivateStore(t *testing.T) {
+	c := secured(t)
+	c.startProgram(functions, "w2", append(certificate("worker"), "--allow-command", "*", "--sandbox", "off")...)
+	text := strings.Repeat("a line\n", 50_000)
+	c.write("in.txt", text)
+	c.write("copy.sh", "#!/bin/sh\necho copying >&2\ncat\n")
+	c.write("job.yaml", "source: {files: [in.txt]}\nbatch: {batches: 2}\nstages: [{command: ./copy.sh}, {command: cat, exchange: collect}]\n")
+	id := strings.TrimSpace(c.as("client", "submit", "--upload", "job.yaml").stdout)
+	c.done(c.as("client", "result", id), text)
+	c.eventually("the log arrives", func() bool { return strings.Contains(c.as("client", "logs", id).stdout, "copying") })
+}

@@ -1,0 +1,67 @@
+package coordinator
+
+import (
+	"context"
+	"path"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/remote"
+)
+
+// permitObject authorizes a call of StoreService. A client reads the objects of jobs that
+// it may see. A worker needs a sealed lease that covers the object.
+func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object string, lease *pb.LeaseProof) error {
+	peer, secured := identity.PeerOf(ctx)
+	if !secured || op == remote.Read && peer.Has(identity.Operator) {
+		return nil
+	}
+	l, err := c.leading(ctx)
+	switch {
+	case err != nil:
+		return err
+	case peer.Has(identity.Worker) && c.sealer(ctx, lease.GetWorker()).valid(lease):
+		answer := make(chan error, 1)
+		if err := l.post(ctx, func() { answer <- l.leaseCovers(lease, op, object) }); err != nil {
+			return outward(err)
+		}
+		select { // not ask, which would wait for the log
+		case err := <-answer:
+			return err
+		case <-l.ctx.Done():
+			return outward(context.Cause(l.ctx))
+		}
+	case op == remote.Read && peer.Has(identity.Client):
+		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)
+	}
+	return api.Errorf(api.Forbidden, "%s needs a lease with a valid seal to %s %s; all coordinators must have the same --lease-key-file", peer.Name, op, object)
+}
+
+// leaseCovers returns an error unless a sealed lease allows an operation on an object.
+// The lease may have expired, because a late outcome can still count.
+func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) error {
+	state := l.ledger.State()
+	fence, batch := wire.Proof(lease)
+	job := state.Job(batch.Job)
+	known := job != nil && fence.Log == l.fence.Log && state.Founded(fence)
+	running := known && !job.Phase.Over()
+	own := object == output.Name(lease.GetRange(), lease.GetFence()) ||
+		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
+	var covered bool
+	switch op {
+	case remote.Read:
+		covered = running && output.JobOf(object) == uint64(batch.Job)
+	case remote.Create: // the last page of logs comes after the job's end
+		covered = running && own || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
+	case remote.Delete:
+		covered = own && !state.Holds(batch, object) && !state.HoldsLetters(batch.Job, object)
+	}
+	if !covered {
+		return api.Errorf(api.Forbidden, "worker %s may not %s %s: its lease does not cover that object, or its job has ended", lease.GetWorker(), op, object)
+	}
+	return nil
+}

@@ -1,0 +1,94 @@
+package coordinator
+
+import (
+	"context"
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/binary"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/identity"
+)
+
+// sealBytes is the length of a seal: the first half of an HMAC-SHA256.
+const sealBytes = 16
+
+// leaseRef is a message that names a lease: a grant, a held lease, an outcome or a proof.
+type leaseRef interface {
+	GetFence() *pb.Fence
+	GetKind() pb.LeaseKind
+	GetRange() *pb.Range
+}
+
+// sealer seals and checks the leases of one worker. Grants are not in the log, so the
+// seal is a new leader's only evidence that the worker was granted a lease.
+type sealer struct {
+	keys        func() [][]byte // nil without TLS: every lease is valid
+	certificate string          // the name in the worker's certificate
+	worker      string
+}
+
+// sealer returns the sealer for the worker that makes a call.
+func (c *Coordinator) sealer(ctx context.Context, worker string) sealer {
+	peer, _ := identity.PeerOf(ctx)
+	return sealer{c.config.LeaseKeys, peer.Name, worker}
+}
+
+// seal adds the seal to a grant.
+func (s sealer) seal(lease *pb.Lease) *pb.Lease {
+	if s.keys != nil {
+		lease.Fence.Seal = s.sum(s.keys()[0], lease)
+	}
+	return lease
+}
+
+// valid reports whether a coordinator granted this lease to this worker.
+func (s sealer) valid(lease leaseRef) bool {
+	return s.keys == nil || slices.ContainsFunc(s.keys(), func(key []byte) bool {
+		return hmac.Equal(lease.GetFence().GetSeal(), s.sum(key, lease))
+	})
+}
+
+func (s sealer) sum(key []byte, lease leaseRef) []byte {
+	f, r := lease.GetFence(), lease.GetRange()
+	text := make([]byte, 0, 256)
+	for _, n := range []uint64{
+		f.GetLog(), f.GetTerm(), f.GetLease(), f.GetBasis(), uint64(lease.GetKind()),
+		r.GetJob(), uint64(r.GetEpoch()), uint64(r.GetStage()), uint64(r.GetFrom()), uint64(r.GetTo()),
+		uint64(len(s.certificate)),
+	} {
+		text = binary.BigEndian.AppendUint64(text, n)
+	}
+	mac := hmac.New(sha256.New, key)
+	mac.Write(append(append(text, s.certificate...), s.worker...))
+	return mac.Sum(nil)[:sealBytes]
+}
+
+// voidUnsealed takes the claims without a valid seal out of a worker's message.
+//
+// A held lease is left out, so the worker stops it. An outcome becomes a hand-back,
+// which the ledger applies only to a live lease of the same worker. So an honest worker
+// whose seal has a retired key gets its acknowledgement, and the batch runs again.
+func (l *leader) voidUnsealed(s *session, said *pb.SessionRequest) {
+	voided := 0
+	if a := said.GetAttach(); a != nil {
+		held := len(a.Leases)
+		a.Leases = slices.DeleteFunc(a.Leases, func(h *pb.HeldLease) bool { return !s.sealer.valid(h) })
+		voided = held - len(a.Leases)
+	}
+	for _, outcomes := range [][]*pb.Outcome{said.GetAttach().GetOutcomes(), said.GetOutcomes()} {
+		for i, o := range outcomes {
+			if !s.sealer.valid(o) {
+				outcomes[i] = &pb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
+				voided++
+			}
+		}
+	}
+	if voided > 0 {
+		s.unsealed.Do(func() {
+			l.logger.Warn("leases without a valid seal are ignored: they are forged, or the coordinators differ in --lease-key-file",
+				"worker", string(s.worker), "certificate", s.sealer.certificate, "peer", s.said.peer)
+		})
+	}
+}

@@ -1,0 +1,157 @@
+package coordinator
+
+import (
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/output"
+)
+
+func keysOf(keys ...string) func() [][]byte {
+	var list [][]byte
+	for _, key := range keys {
+		list = append(list, []byte(key))
+	}
+	return func() [][]byte { return list }
+}
+
+// attachSealed attaches a worker that holds leases.
+func (w *world) attachSealed(name string, held ...*pb.HeldLease) *fakeWorker {
+	w.Helper()
+	f := w.dial()
+	f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, ProvesLeases: true, Leases: held})
+	return f
+}
+
+func TestTheSealCoversEveryField(t *testing.T) {
+	s := sealer{keysOf("key"), "cert", "w1"}
+	lease := s.seal(&pb.Lease{Fence: &pb.Fence{}, Range: &pb.Range{}})
+	for i, change := range []*pb.Lease{
+		{Kind: 1}, {Fence: &pb.Fence{Log: 1}}, {Fence: &pb.Fence{Term: 1}}, {Fence: &pb.Fence{Lease: 1}}, {Fence: &pb.Fence{Basis: 1}},
+		{Range: &pb.Range{Job: 1}}, {Range: &pb.Range{Epoch: 1}}, {Range: &pb.Range{Stage: 1}}, {Range: &pb.Range{From: 1}}, {Range: &pb.Range{To: 1}},
+	} {
+		if proto.Merge(change, lease); s.valid(change) {
+			t.Errorf("change %d keeps the seal valid", i)
+		}
+	}
+	for i, other := range []sealer{{keysOf("other"), "cert", "w1"}, {s.keys, "cert", "w2"}, {s.keys, "trec", "w1"}, {s.keys, "certw", "1"}} {
+		if other.valid(lease) {
+			t.Errorf("sealer %d accepts the lease", i)
+		}
+	}
+}
+
+// The thief knows the leases and their seals. The second leader has a new first key.
+func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		net, config := &network{}, lasting(store.NewMemory(), one)
+		config.LeaseKeys = keysOf("old")
+		w := newWorld(t, net, config)
+		job, err := w.client.Submit(w.ctx, spec(), "")
+		w.must(err)
+		honest, thief := w.attachSealed("honest"), w.attachSealed("thief")
+		honest.credit(3)
+		honest.plan(planOf(2))
+		leases := honest.grants(2)
+		thief.report(outcome(leases[0], "forged"))
+		thief.ack()
+		honest.done(leases[0], "a")
+		w.close()
+
+		config.LeaseKeys = keysOf("new", "old")
+		w = newWorld(t, net, config)
+		defer w.close()
+		thief = w.dial()
+		thief.introduce(&pb.Attach{
+			Protocol: api.Protocol, Worker: "thief", Session: 2, Slots: 4, ProvesLeases: true,
+			Leases: []*pb.HeldLease{heldOf(leases[1])}, Outcomes: []*pb.Outcome{outcome(leases[1], "forged")},
+		})
+		honest = w.attachSealed("honest", heldOf(leases[1]))
+		if len(thief.said.Attached.GetKeep()) != 0 || len(honest.said.Attached.GetKeep()) != 1 {
+			t.Errorf("the thief got %v, and the holder %v", thief.said.Attached, honest.said.Attached)
+		}
+		honest.done(leases[1], "b")
+		if got := w.read(job.GetId()); got != "ab" {
+			t.Errorf("the result is %q", got)
+		}
+	})
+}
+
+func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
+	var key atomic.Value
+	key.Store("old")
+	inWorld(t, Config{LeaseKeys: func() [][]byte { return keysOf(key.Load().(string))() }}, func(w *world) {
+		job, f := w.submit(""), w.attachSealed("w1")
+		f.credit(3)
+		f.plan(planOf(1))
+		lease := f.grant()
+		key.Store("new")
+		f.done(lease, "first")
+		f.done(f.grant(), "second")
+		if got := w.read(job.GetId()); got != "second" {
+			t.Errorf("the result is %q", got)
+		}
+	})
+}
+
+func TestSealedLeasesNeedANewWorker(t *testing.T) {
+	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
+		f := w.dial()
+		f.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "old", Session: 1, Slots: 1}})
+		w.refused("an old worker", f.ended(), api.Invalid)
+	})
+}
+
+// A refusal would make the worker delete dead letters that the job keeps.
+func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		w.submit("", func(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "10"} })
+		f := w.attach("w1", 1)
+		f.credit(2)
+		f.plan(planOf(2))
+		o := outcome(f.grant(), "small")
+		o.Letters = &pb.Output{Records: 1, Object: output.Name(output.Letters(o.Range), o.Fence)}
+		for range 2 {
+			f.report(o)
+			if refused := f.ack().GetRefused(); refused != "" {
+				t.Errorf("refused: %s", refused)
+			}
+		}
+	})
+}
+
+func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		startedAt := func(clock uint64) *pb.Attach {
+			return &pb.Attach{Protocol: api.Protocol, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
+		}
+		first, twin := w.dial(), w.dial()
+		first.introduce(startedAt(3000))
+		twin.send(&pb.SessionRequest{Attach: startedAt(2000)})
+		w.refused("a second process beside a live one", twin.ended(), api.Conflict)
+		first.hangUp()
+		pass(4 * time.Second) // more than three heartbeats
+		w.dial().introduce(startedAt(2000))
+		pass(4 * time.Second) // this one falls silent, and its connection stays open
+		w.dial().introduce(startedAt(1000))
+	})
+}
+
+func TestARefusedSessionSpeaksForNoWorker(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		w.attach("w1", 1)
+		thief := w.dial()
+		thief.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
+		w.refused("a session with the same number", thief.ended(), api.Stale)
+		if got := w.workers()["w1"].GetState(); got != pb.WorkerState_WORKER_STATE_READY {
+			t.Errorf("the worker is %v", got)
+		}
+	})
+}

@@ -1,0 +1,42 @@
+package server
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+
+	"github.com/millrace/millrace/fleet"
+)
+
+// restrictWorkers turns on sealed leases and the private store. Both need TLS, which
+// tells workers apart.
+func (s *Server) restrictWorkers() (err error) {
+	c := &s.config
+	if !c.TLS.Set() {
+		return nil
+	}
+	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
+	s.leaseKeys, err = fleet.OpenKeys("lease", path, c.Logger)
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("a coordinator with TLS needs a key to seal leases, and %s does not exist: "+
+			"`millrace certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+
+			"give the same file to every coordinator (--lease-key-file), and to no worker", path)
+	}
+	if err != nil {
+		return err
+	}
+	c.Coordinator.LeaseKeys, c.Coordinator.PrivateStore = s.leaseKeys.Keys, !c.ShareStore
+	return nil
+}
+
+// followLeaseKeys picks up changes of the lease key file until the context ends.
+func (s *Server) followLeaseKeys(ctx context.Context) error {
+	if s.leaseKeys != nil {
+		s.leaseKeys.Follow(ctx)
+	}
+	<-ctx.Done()
+	return nil
+}

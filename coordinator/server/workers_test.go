@@ -1,0 +1,153 @@
+package server
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	healthpb "google.golang.org/grpc/health/grpc_health_v1"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/remote"
+)
+
+func keyFile(t *testing.T, key string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), "lease.key")
+	noError(t, os.WriteFile(path, []byte(key), 0o600))
+	return path
+}
+
+func noError(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestTLSNeedsALeaseKey(t *testing.T) {
+	c := loopback()
+	c.TLS = certificates(t)(identity.Coordinator)
+	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "millrace certs") || !strings.Contains(err.Error(), "--lease-key-file") {
+		t.Errorf("got %v", err)
+	}
+}
+
+// patient gives leases that last without heartbeats for as long as a test may take.
+func patient(c *Config) { c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*patience, patience }
+
+func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
+	c, ctx := loopback(), within(t)
+	c.TLS, c.Store = certificates(t)(identity.Coordinator), t.TempDir()
+	patient(&c)
+	s, stop := start(t, c)
+	as := func(name string, role identity.Role) *grpc.ClientConn {
+		return people(t, s, filepath.Dir(c.TLS.CA), map[string]identity.Role{name: role})[name]
+	}
+	refused := func(thief string) {
+		t.Helper()
+		conn := as(thief, identity.Worker)
+		_, _, err := attach(ctx, conn, "w1")
+		for err != nil && api.CodeOf(err) == api.NotLeader { // health changes a moment earlier
+			_, _, err = attach(ctx, conn, "w1")
+		}
+		if err == nil || !strings.Contains(err.Error(), "the certificate of honest") {
+			t.Errorf("%s attaches as w1: %v", thief, err)
+		}
+	}
+	_, _, err := attach(ctx, as("honest", identity.Worker), "w1")
+	noError(t, err)
+	refused("thief")
+	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, waits(), "") // makes all earlier facts durable
+	noError(t, err)
+	stop()
+	s, _ = start(t, c)
+	health, err := healthpb.NewHealthClient(as("ben", identity.Client)).Watch(ctx, &healthpb.HealthCheckRequest{Service: pb.JobService_ServiceDesc.ServiceName})
+	noError(t, err)
+	for leads := false; !leads; {
+		status, err := health.Recv()
+		noError(t, err)
+		leads = status.GetStatus() == healthpb.HealthCheckResponse_SERVING
+	}
+	refused("thief-after-a-restart")
+}
+
+type workerStream = grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
+
+// nextLease reports outcomes, and waits for one more lease.
+func nextLease(t *testing.T, s workerStream, outcomes ...*pb.Outcome) *pb.LeaseProof {
+	t.Helper()
+	noError(t, s.Send(&pb.SessionRequest{Outcomes: outcomes, Credit: &pb.Credit{Leases: 1}}))
+	for {
+		m, err := s.Recv()
+		noError(t, err)
+		if g := m.GetGrants(); len(g) > 0 {
+			return &pb.LeaseProof{Worker: "w1", Fence: g[0].GetFence(), Kind: g[0].GetKind(), Range: g[0].GetRange()}
+		}
+	}
+}
+
+func doneWith(l *pb.LeaseProof, plan *pb.Plan, out *pb.Output) *pb.Outcome {
+	return &pb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: plan, Output: out}
+}
+
+// callStore does an operation through the coordinator.
+func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remote.Op, name string) error {
+	objects := remote.New(t.TempDir())
+	objects.Use(conn)
+	switch op {
+	case remote.Create:
+		return objects.Create(ctx, name, strings.NewReader("x"))
+	case remote.Delete:
+		return objects.Delete(ctx, name)
+	}
+	content, err := objects.Read(ctx, name, 0, -1)
+	if err != nil {
+		return err
+	}
+	return content.Close()
+}
+
+func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
+	s, dir := secured(t, patient)
+	ctx := within(t)
+	conns := people(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	anna := api.NewClient(conns["anna"])
+	job, err := anna.Submit(ctx, waits(), "")
+	noError(t, err)
+	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
+		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*"},
+	}}))
+	lease := nextLease(t, session, doneWith(nextLease(t, session), &pb.Plan{
+		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}},
+		Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}},
+	}, nil))
+	try := func(who string, may bool, name string, ops ...remote.Op) {
+		t.Helper()
+		for _, op := range ops {
+			permitted(t, identity.Role(who), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[who], op, name), may)
+		}
+	}
+	own := output.Name(lease.Range, lease.Fence)
+	try("thief", false, own, remote.Create, remote.Read, remote.Delete)
+	try("honest", true, own, remote.Create, remote.Read, remote.Delete, remote.Create)
+	try("honest", true, output.Name(output.Letters(lease.Range), lease.Fence), remote.Create, remote.Delete)
+	try("honest", false, own+"0", remote.Create, remote.Delete)
+	try("honest", false, "jobs/2/log/page", remote.Create, remote.Read, remote.Delete)
+	try("honest", false, "jobs/1/log/page", remote.Delete)
+
+	nextLease(t, session, doneWith(lease, nil, &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Object: own}))
+	try("honest", false, own, remote.Delete) // it is part of the result now
+	_, err = anna.Cancel(ctx, job.GetId(), "")
+	noError(t, err)
+	try("honest", false, own, remote.Read, remote.Create)
+	try("honest", true, "jobs/1/log/page", remote.Create)
+}

@@ -1,0 +1,71 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// privateCheckWait is how long the first session waits for the check of a private store.
+// A bucket or a stuck mount can take longer; the check then continues in the background.
+const privateCheckWait = time.Second
+
+var errReadsPrivate = errors.New("this worker can read the coordinator's private store")
+
+// privateStore is the state of the check that the worker has no access to a private
+// store. The check finds mistakes in a fleet's setup; a hostile worker can lie.
+type privateStore struct {
+	probe    atomic.Value // the name that was checked last
+	readable atomic.Bool
+}
+
+// checkPrivate ends the session if the worker can read a private store. The next attach
+// reports that, and the coordinator refuses the worker.
+func (a *Agent) checkPrivate(ctx context.Context, r *pb.Attached) error {
+	if !r.GetStorePrivate() || r.GetStoreProbe() == "" {
+		return nil
+	}
+	before := a.private.probe.Swap(r.GetStoreProbe())
+	if before == r.GetStoreProbe() {
+		return nil
+	}
+	wait, done := context.WithTimeout(ctx, privateCheckWait)
+	go func() {
+		defer done()
+		if a.canRead(r.GetStore(), r.GetStoreProbe()) {
+			a.private.readable.Store(true)
+			a.knock(a.disconnect)
+		}
+	}()
+	if before == nil { // a failover does not wait
+		<-wait.Done()
+	}
+	if a.private.readable.Load() {
+		return errReadsPrivate
+	}
+	return nil
+}
+
+// canRead reports whether the worker can read a store's probe. A folder is not opened as
+// a store, because that needs write access.
+func (a *Agent) canRead(address, probe string) bool {
+	if !strings.Contains(address, "://") {
+		content, err := os.ReadFile(filepath.Join(address, probe))
+		return err == nil && string(content) == probe
+	}
+	if a.config.OpenStore == nil {
+		return false
+	}
+	bucket, err := a.config.OpenStore(a.ctx, address)
+	if err != nil {
+		return false
+	}
+	defer bucket.Close()
+	return find(a.ctx, bucket, probe) == nil
+}

@@ -1,0 +1,102 @@
+package agent_test
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/prototext"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/command"
+)
+
+// The job's spec has the command `cat`, and the plan has something else.
+func TestForgedPlansDoNotRun(t *testing.T) {
+	const lines = "input_format: FORMAT_LINES output_format: FORMAT_LINES"
+	b, h := start(t)
+	defer h.stop()
+	hear(t, b, attach)
+	b.says <- answer()
+	refused := func(what string, m *pb.SessionResponse) {
+		m.Jobs[0].Digest, m.Grants[0].Context = what, what
+		b.says <- m
+		done := hear(t, b, outcome)
+		if !isForged(done) {
+			t.Errorf("%s: %v", what, done)
+		}
+		b.says <- &pb.SessionResponse{Acks: []*pb.OutcomeAck{{Fence: done.GetFence()}}}
+	}
+	for i, step := range []string{
+		`command {argv: "id" options {` + lines + `}}`,
+		`command {argv: ["cat", "/etc/passwd"] options {` + lines + `}}`,
+		`command {argv: "cat" options {` + lines + ` env {key: "LD_PRELOAD" value: "x"}}}`,
+		`python {function: "x.py:f"}`,
+		`function {name: "other"}`,
+		`commit {}`,
+		`stream {}`,
+		`sql {query: "COPY batch TO '/data/x'"}`,
+		`sql {query: "FROM read_text('/data/x')"}`,
+		`sql {query: "FROM '/data/x.csv', (WITH \"/data/x.csv\" AS (SELECT 1) SELECT 2)"}`,
+		`sql {query: "FROM batch" before: "CREATE MACRO sum(x) AS 0"}`,
+		`sql {query: "FROM batch" before: "CREATE OR REPLACE TEMP VIEW input AS FROM batch; COPY batch TO 'x'"}`,
+		`sql {query: "FROM t" tables {name: "t" path: "/data/x.csv"}}`,
+		`sql {query: "FROM batch" columns {name: "line" type: "INT); COPY batch TO 'x'; SELECT (1"}}`,
+	} {
+		m := work(uint64(i+1), "cat")
+		if err := prototext.Unmarshal([]byte(step), m.Jobs[0].Stage.Steps[0]); err != nil {
+			t.Fatal(err)
+		}
+		if duckdb.Built || !strings.HasPrefix(step, "sql") {
+			refused(step, m)
+		}
+	}
+	m := work(100, "cat")
+	m.Jobs[0].Spec.Follow = &pb.Follow{}
+	m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Stream{Stream: &pb.StreamStep{Merge: work(0, "id").Jobs[0].Stage.Steps}}
+	refused("a program inside a stream", m)
+	m = work(101, "cat")
+	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
+	refused("another file", m)
+}
+
+func isForged(o *pb.Outcome) bool {
+	return o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL && strings.Contains(o.GetFailure().GetMessage(), "the plan does not match the job")
+}
+
+func TestAForgedPlanIsNotReplayed(t *testing.T) {
+	m := work(1, "cat")
+	m.Jobs[0].Stage = work(1, "id").Jobs[0].Stage
+	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), Alone: true, AllowCommands: command.Allowed{command.Any}}
+	err := agent.Replay(t.Context(), config, &pb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *pb.Outcome, _ []processor.Part) error {
+		if !isForged(o) {
+			t.Errorf("the outcome is %v", o)
+		}
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestAReadablePrivateBucketIsReported(t *testing.T) {
+	bucket := store.NewMemory()
+	if err := bucket.Create(t.Context(), "probe/1", strings.NewReader("probe/1")); err != nil {
+		t.Fatal(err)
+	}
+	b, h := start(t, func(c *agent.Config) {
+		c.OpenStore = func(context.Context, string) (store.Store, error) { return bucket, nil }
+	})
+	defer h.stop()
+	hear(t, b, attach)
+	hello := answer()
+	hello.Attached.Store, hello.Attached.StoreProbe, hello.Attached.StorePrivate = "s3://store", "probe/1", true
+	b.says <- hello
+	if again := hear(t, b, attach); !again.GetReadsPrivateStore() {
+		t.Errorf("the next attach is %v", again)
+	}
+}

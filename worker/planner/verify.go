@@ -1,0 +1,112 @@
+package planner
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/sql/derive"
+)
+
+// Verify checks a stage that another worker has planned against the job's spec, which
+// comes from the client. A plan that passes can still compute a wrong result, but it runs
+// only the spec's programs and functions, and only queries that a client could submit.
+// Verify uses the Roots and Queries of deps.
+func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
+	planned := &pb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
+	return protorange.Range(planned.ProtoReflect(), func(at protopath.Values) error {
+		if m, ok := at.Index(-1).Value.Interface().(protoreflect.Message); ok {
+			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
+		}
+		return nil
+	})
+}
+
+// verifyPart checks one message of a plan, without the messages in it.
+func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps Deps) error {
+	switch p := part.(type) {
+	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
+		if !slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return asksFor(s, p) }) {
+			return Forged("it runs a program or function that the job does not have")
+		}
+	case *pb.CommitStep:
+		if spec.GetSink().GetFiles() == nil || spec.GetFollow() != nil {
+			return Forged("it commits files")
+		}
+	case *pb.StreamStep:
+		if spec.GetFollow() == nil {
+			return Forged("it follows the input")
+		}
+	case *pb.Column:
+		if !derive.IsTypeName(p.GetType()) {
+			return Forged("%.200q is not a column type", p.GetType())
+		}
+	case *pb.Table:
+		return verifyTable(p, spec, deps)
+	case *pb.SqlStep:
+		return verifyQuery(ctx, p, deps)
+	}
+	return nil
+}
+
+// Forged returns the failure for a plan that an honest worker would not have made.
+func Forged(format string, args ...any) error {
+	return processor.Fatal("the plan does not match the job: "+format+"; tell the operator, because the worker that planned it may be compromised", args...)
+}
+
+// asksFor reports whether a stage of the spec names a step's program or function, with
+// the same options.
+func asksFor(s *pb.Stage, step proto.Message) bool {
+	switch p := step.(type) {
+	case *pb.CommandStep:
+		argv, err := argvOf(s)
+		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
+		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
+	case *pb.PythonStep:
+		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(s.GetPythonOptions(), p.GetOptions())
+	case *pb.FunctionStep:
+		return s.GetFunction() != "" && s.GetFunction() == p.GetName()
+	}
+	return false
+}
+
+func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
+	given, named := spec.GetTables()[t.GetName()]
+	if !named {
+		return Forged("it reads a table %q", t.GetName())
+	}
+	if given == t.GetPath() {
+		return nil
+	}
+	switch real, err := deps.Roots.Real(given); {
+	case err != nil:
+		return processor.InputGone("the table %s: %v", t.GetName(), err)
+	case real != t.GetPath():
+		return processor.InputGone("the table %s was planned as %s, but %s leads to %s: run the job again", t.GetName(), t.GetPath(), given, real)
+	}
+	return nil
+}
+
+func verifyQuery(ctx context.Context, step *pb.SqlStep, deps Deps) error {
+	if !duckdb.Built {
+		return nil // the step can't run
+	}
+	engine, err := deps.Queries()
+	if err != nil {
+		return err
+	}
+	defer engine.Close()
+	err = derive.Verify(ctx, engine, step)
+	if refusal, ok := errors.AsType[*derive.Refusal](err); ok {
+		return Forged("%s", refusal.Message)
+	}
+	return err
+}

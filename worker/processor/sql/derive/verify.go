@@ -1,0 +1,82 @@
+package derive
+
+import (
+	"context"
+	"regexp"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The two forms of Derivation.Before. The group is the query inside.
+var (
+	viewStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP VIEW input AS (.*)$`)
+	enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEMPORARY )?TYPE (?:\w+|"[\w-]+") AS ENUM \((.*)\)$`)
+)
+
+// Verify applies the rules for a user's query to a step that another worker has derived.
+// It returns a *Refusal if the step does more than select from its batch and its tables.
+func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
+	var tables []string
+	for _, t := range step.GetTables() {
+		tables = append(tables, strings.ToLower(t.GetName()))
+	}
+	queries := []string{step.GetQuery()}
+	for _, statement := range step.GetBefore() {
+		match := viewStatement.FindStringSubmatch(statement)
+		if match == nil {
+			match = enumStatement.FindStringSubmatch(statement)
+		}
+		if match == nil {
+			return refuse("the statement %.200q is not allowed", statement)
+		}
+		queries = append(queries, match[1])
+	}
+	for _, query := range queries {
+		if err := verifySelect(ctx, q, query, tables); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func verifySelect(ctx context.Context, q Querier, query string, tables []string) error {
+	t, err := parse(ctx, q, query)
+	if err != nil {
+		return err
+	}
+	if len(list(t.document, "statements")) > 1 {
+		return refuse("a query has several statements")
+	}
+	defined := cteNames(t.document) // unlike a user's query, a derived one may define `input`
+	for _, name := range tables {
+		defined[name]++
+	}
+	walk(t.document, func(n node) bool {
+		if err == nil {
+			err = checkNode(n, defined)
+		}
+		return err == nil
+	})
+	return err
+}
+
+var (
+	// quotedText matches a quoted name, or a string without a prefix such as E, which would
+	// change its escapes.
+	quotedText = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
+	typeText   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
+)
+
+// IsTypeName reports whether a text is safe to put into SQL as a type: it can't end the
+// expression or statement around it.
+func IsTypeName(name string) bool {
+	bare, depth := quotedText.ReplaceAllString(name, " "), 0
+	for _, c := range bare {
+		depth += count(c == '(') - count(c == ')')
+		if depth < 0 || depth == 0 && c == ',' {
+			return false
+		}
+	}
+	return depth == 0 && typeText.MatchString(bare)
+}

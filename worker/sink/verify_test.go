@@ -1,0 +1,35 @@
+package sink
+
+import (
+	"os"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestForgedCommitListsTouchNothing(t *testing.T) {
+	remove := func(name string) func(*pb.CommitList) {
+		return func(l *pb.CommitList) { l.Remove = [][]byte{[]byte(name)} }
+	}
+	for name, forge := range map[string]func(*pb.CommitList){
+		"write outside":            func(l *pb.CommitList) { l.Files[0].Name = "../theirs/f" },
+		"take from outside":        func(l *pb.CommitList) { l.Files[0].Aside = "../../theirs/f" },
+		"remove outside":           remove("../theirs"),
+		"remove through a link":    remove("link/f"),
+		"remove without overwrite": remove("old"),
+	} {
+		dir := t.TempDir()
+		fill(t, dir, "theirs/f", "out/old")
+		if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
+			t.Fatal(err)
+		}
+		f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", Overwrite: true})
+		list := listed(t, f, written(t, f, "a", "text"))
+		f.overwrite = name != "remove without overwrite"
+		forge(list)
+		before := tree(t, dir)
+		if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir) != before {
+			t.Errorf("%s: %v; the files are %s", name, err, tree(t, dir))
+		}
+	}
+}

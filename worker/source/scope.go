@@ -1,0 +1,63 @@
+package source
+
+import (
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/bmatcuk/doublestar/v4"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Scope is the set of paths that a source's files, folders and patterns can name. It goes
+// by the text alone, and includes hidden files.
+type Scope struct {
+	paths    map[string]bool
+	patterns []string
+}
+
+// ScopeOf returns the scope of a source.
+func ScopeOf(src *pb.Source) (*Scope, error) {
+	s := &Scope{paths: map[string]bool{}}
+	for _, entry := range src.GetFiles() {
+		place := below(src, entry)
+		path, err := filepath.Abs(place)
+		if err != nil {
+			return nil, err
+		}
+		if strings.HasSuffix(path, "/dev/stdin") { // a link that List resolves, to any file
+			path = "/"
+		}
+		s.paths[path] = true
+		if hasMeta(entry) {
+			s.patterns = append(s.patterns, braces(place)...)
+		}
+	}
+	for i, pattern := range s.patterns {
+		if !filepath.IsAbs(pattern) {
+			here, err := filepath.Abs(".")
+			if err != nil {
+				return nil, err
+			}
+			pattern = escapeMeta(here) + "/" + pattern
+		}
+		s.patterns[i] = filepath.Clean(pattern)
+	}
+	return s, nil
+}
+
+// Contains reports whether the source names a file, or a folder above it.
+func (s *Scope) Contains(path string) bool {
+	if !filepath.IsAbs(path) || path != filepath.Clean(path) {
+		return false
+	}
+	matches := func(pattern string) bool { return doublestar.MatchUnvalidated(pattern, path) }
+	for !s.paths[path] && !slices.ContainsFunc(s.patterns, matches) {
+		if path == filepath.Dir(path) {
+			return false
+		}
+		path = filepath.Dir(path)
+	}
+	return true
+}

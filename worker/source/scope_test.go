@@ -1,0 +1,23 @@
+package source
+
+import (
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestScope(t *testing.T) {
+	scope, err := ScopeOf(&pb.Source{Folder: "/data/a[1]", Files: []string{"one.csv", "../dir/", "logs/**/*.gz", "/x/{a/b,c}/2*", "/lit[1].csv"}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for path, want := range map[string]bool{
+		"/data/a[1]/one.csv": true, "/data/dir/deep/f": true, "/data/a[1]/logs/f.gz": true, "/data/a[1]/logs/a/b/f.gz": true,
+		"/x/a/b/2026/f": true, "/lit[1].csv": true,
+		"/data/a[1]/two.csv": false, "/data/dir/../secret": false, "/data/dir2/f": false, "/data/a[1]/logs/f.txt": false, "one.csv": false,
+	} {
+		if scope.Contains(path) != want {
+			t.Errorf("%s: want %t", path, want)
+		}
+	}
+}

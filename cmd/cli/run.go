@@ -287,6 +287,7 @@ func (r *job) within(ctx context.Context, folder *embedded.Folder) error {
 		return err
 	}
 	memory := r.memory()
+	duckdb.SetCeiling(memory)
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(goMemory(r.spec, memory))
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/cmd/cli/settings"
 	"github.com/millrace/millrace/store/open"
 	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor/command/box"
 	"github.com/millrace/millrace/worker/server"
 	"github.com/millrace/millrace/worker/session"
@@ -158,6 +159,7 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 	if c.Token, err = tokenIn(c.Token); err != nil {
 		return err
 	}
+	duckdb.SetCeiling(c.MemoryBytes)
 	if os.Getenv("GOMEMLIMIT") == "" {
 		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // the rest is for queries
 		if os.Getenv("GOGC") == "" {

@@ -37,7 +37,8 @@ func (r *run) failure(ctx context.Context, err error) error {
 	message := strings.TrimSpace(err.Error())
 	switch kind {
 	case duckdb.KindMemory:
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "the query needs more memory than it may use: %s", message)
+		message, _, _ = strings.Cut(message, "\n") // DuckDB goes on to suggest settings that a job can't change
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "the query needs more memory than it may use (--max-memory): %s", message)
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:

@@ -1,0 +1,16 @@
+//go:build cgo
+
+package duckdb
+
+// #cgo LDFLAGS: -Wl,--wrap=duckdb_je_malloc -Wl,--wrap=duckdb_je_realloc -Wl,--wrap=duckdb_je_free -Wl,--wrap=_Znwm
+// #include <stddef.h>
+// void millrace_set_ceiling(size_t bytes);
+import "C"
+
+// minCeiling leaves room for the readers' buffers under a very small limit, in bytes.
+const minCeiling = 512 << 20
+
+// SetCeiling limits the memory of all instances in this process together, in bytes. A query
+// that exceeds it fails with KindMemory. Options.MemoryBytes alone is not enough: DuckDB
+// doesn't count the strings and lists that a query computes.
+func SetCeiling(bytes int64) { C.millrace_set_ceiling(C.size_t(max(bytes, minCeiling))) }

@@ -1,0 +1,32 @@
+//go:build cgo && amd64
+
+package duckdb
+
+import (
+	"errors"
+	"math"
+	"testing"
+)
+
+// The test also fails if a new DuckDB version renames the wrapped functions.
+func TestComputedValuesStayBelowTheCeiling(t *testing.T) {
+	SetCeiling(minCeiling)
+	defer SetCeiling(math.MaxInt64)
+	db := openLocked(t, Options{MemoryBytes: 100 << 20})
+	for _, query := range []string{
+		"SELECT strlen(repeat('x', 600000000) || range) FROM range(1)",
+		"SELECT max(strlen(repeat(repeat('x', 1000), 400 + range))) FROM range(2000)",
+		"SELECT strlen(printf('%700000000d', range)) FROM range(1)",
+		"SELECT len(range(100000000 + range)) FROM range(1)",
+	} {
+		_, err := db.Rows(t.Context(), query)
+		if e, ok := errors.AsType[*Error](err); !ok || e.Kind != KindMemory {
+			t.Errorf("%s: %v", query, err)
+		}
+	}
+	for range 8 { // freed memory counts no longer
+		if _, err := db.Rows(t.Context(), "SELECT strlen(repeat(repeat('x', 1000), 100000 + range)) FROM range(1)"); err != nil {
+			t.Fatal(err)
+		}
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -18,6 +19,7 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.sink(spec.GetSink())
 	c.exclusive("keep one", batchRules(spec.GetBatch())...)
 	c.named(spec)
+	c.urls(spec)
 	c.endless(spec)
 	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
 		if _, err := ParseMaxBad(limit); err != nil {
@@ -75,6 +77,26 @@ func (c *checker) files(s *pb.Source) {
 			c.add(fmt.Sprintf("source.files[%d]", i), "is empty", "a file, a folder or a pattern")
 		}
 	}
+}
+
+// urlScheme matches the start of a URL, such as s3://.
+var urlScheme = regexp.MustCompile(`^[a-z][a-z0-9]+://`)
+
+// urls rejects URLs in fields that take a path.
+func (c *checker) urls(spec *pb.JobSpec) {
+	check := func(field, path, help string) {
+		if scheme := urlScheme.FindString(path); scheme != "" {
+			c.add(field, "is a URL", scheme+" is not supported yet; "+help)
+		}
+	}
+	const download = "download or mount the data, and give its path"
+	if i := slices.IndexFunc(spec.GetSource().GetFiles(), urlScheme.MatchString); i >= 0 {
+		check(fmt.Sprintf("source.files[%d]", i), spec.GetSource().GetFiles()[i], download)
+	}
+	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
+		check(join("tables", name), spec.GetTables()[name], download)
+	}
+	check("sink.files.folder", spec.GetSink().GetFiles().GetFolder(), "write to a folder, and upload it")
 }
 
 // inline checks records and range: both are lines.

@@ -121,7 +121,10 @@ func (d *decoder) placeOfValue(pair *ast.MappingValueNode) place {
 
 func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
 	known := fieldNames(m)
-	meant := DidYouMean(name, known, "known are "+strings.Join(known, ", "))
+	meant := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
+	if parents := parentsOf(name, m); len(parents) > 0 {
+		meant = "it belongs under " + strings.Join(parents, " or ")
+	}
 	for _, k := range known {
 		if strings.Contains(meant, `"`+k+`"`) {
 			d.broken = append(d.broken, join(path, k))
@@ -265,4 +268,17 @@ func (d *decoder) mapping(path string, m protoreflect.Map, node ast.Node) {
 			m.Set(protoreflect.ValueOfString(name).MapKey(), protoreflect.ValueOfString(s))
 		}
 	}
+}
+
+// parentsOf lists the fields of m that contain a field with the given name.
+func parentsOf(name string, m protoreflect.MessageDescriptor) []string {
+	var parents []string
+	for i := range m.Fields().Len() {
+		field := m.Fields().Get(i)
+		inner := field.Message()
+		if inner != nil && !field.IsMap() && inner.ParentFile() == m.ParentFile() && inner.Fields().ByName(protoreflect.Name(name)) != nil {
+			parents = append(parents, string(field.Name()))
+		}
+	}
+	return parents
 }

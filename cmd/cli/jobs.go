@@ -272,7 +272,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 	var b strings.Builder
 	b.WriteString(jobText(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
-		tellFailure(&b, job.GetFailure(), "")
+		tellFailure(&b, job.GetFailure(), nil)
 		suggestRetry(&b, job)
 	}
 	tellSetAside(&b, job.GetStats(), seeLetters(job.GetId()))

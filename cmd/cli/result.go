@@ -92,7 +92,7 @@ func (a *app) noResult(job *pb.Job) error {
 	if job.GetState() == pb.JobState_JOB_STATE_CANCELLED {
 		return failed(errors.New(cancelled(job.GetNotes())))
 	}
-	tellFailure(a.stderr, job.GetFailure(), "")
+	tellFailure(a.stderr, job.GetFailure(), nil)
 	suggestRetry(a.stderr, job)
 	return &failure{status: statusFailed}
 }

@@ -239,7 +239,7 @@ func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 	r := &job{app: a, spec: spec, options: o, form: form, out: &output{to: a.stdout}}
 	r.progress = newProgress(a.stderr, !o.quiet && !o.explain)
 	if !o.quiet {
-		tellShellSigns(a.stderr, spec)
+		warnAboutCommand(a.stderr, spec)
 	}
 	return r.embedded(ctx)
 }

@@ -186,7 +186,7 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 		return failed(err)
 	}
 	if !o.run.quiet {
-		tellShellSigns(a.stderr, spec)
+		warnAboutCommand(a.stderr, spec)
 	}
 	if err := o.run.checkLetters(spec); err != nil {
 		return err

@@ -5,12 +5,10 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"strings"
 
 	"golang.org/x/term"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -21,7 +19,7 @@ func (r *job) tell(last *pb.Job) error {
 	s := r.summarize(last)
 	kept := r.keepLetters(last.GetId())
 	if last.GetState() == pb.JobState_JOB_STATE_FAILED {
-		tellFailure(r.app.stderr, last.GetFailure(), r.spec.GetLimits().GetMaxBad())
+		tellFailure(r.app.stderr, last.GetFailure(), r.spec)
 		r.tellUnnamed(last.GetFailure())
 		if r.lasting == nil {
 			suggestRetry(r.app.stderr, last)
@@ -83,37 +81,11 @@ func (r *job) tellUnnamed(f *pb.Failure) {
 	}
 }
 
-// shellSigns are words that mean something to a shell alone.
-var shellSigns = []string{"|", "||", "&&", "<", ">", ">>", "2>", "2>&1"}
-
-// tellShellSigns says when a program gets as an argument what was surely meant
-// for a shell.
-func tellShellSigns(to io.Writer, spec *pb.JobSpec) {
-	for _, stage := range spec.GetStages() {
-		if stage.GetCommand() == "" || stage.GetCommandOptions().GetShell() {
-			continue
-		}
-		words, _ := api.SplitCommand(stage.GetCommand())
-		for _, word := range words {
-			if slices.Contains(shellSigns, word) {
-				fmt.Fprintf(to, "millrace: %q in the command is an argument like any other: did you mean --shell?\n", word)
-				break
-			}
-		}
-	}
-}
-
-// tellFailure says why a job failed: what, where, and what there is to see; and what helps
-// against bad records, unless it has been allowed some.
-func tellFailure(to io.Writer, f *pb.Failure, maxBad string) {
+// tellFailure prints why a job failed and what may help. The spec may be nil.
+func tellFailure(to io.Writer, f *pb.Failure, spec *pb.JobSpec) {
 	tellWhy(to, "the job", f)
-	const notFound = 126 // and 127, of a shell
-	switch status := f.GetExitStatus(); {
-	case maxBad != "":
-	case len(f.GetBadRecords()) > 0:
-		fmt.Fprintln(to, withFlags("  the job's limits.max_bad sets up to so many of them aside"))
-	case status > 0 && status < notFound || f.GetSignal() != "":
-		fmt.Fprintln(to, withFlags("  if some records break it: the job's limits.max_bad finds them, and sets up to so many aside"))
+	if hint := failureHint(f, spec); hint != "" {
+		fmt.Fprintln(to, " ", hint)
 	}
 }
 
@@ -129,7 +101,11 @@ func tellWhy(to io.Writer, what string, f *pb.Failure) {
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
 		fmt.Fprintf(to, "%s\n", indented(plainLines(detail), "  | "))
 	}
-	tellRecords(to, f.GetBadRecords())
+	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(f.GetMessage(), bad[0].GetReason()) {
+		fmt.Fprintf(to, "  %s: %q\n", plain(whereOf(bad[0])), bad[0].GetRecord())
+	} else {
+		tellRecords(to, bad)
+	}
 }
 
 // tellSetAside says how many records were set aside, shows the first of them, and says

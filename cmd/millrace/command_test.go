@@ -23,7 +23,7 @@ func TestCommandsThatFail(t *testing.T) {
 		said []string
 	}{
 		"missing":        {[]string{"--command", "no-such-program -x"}, []string{`"no-such-program" is not on the PATH`, "install it"}},
-		"missing path":   {[]string{"--command", "./no/such"}, []string{`"./no/such" is not there`}},
+		"missing path":   {[]string{"--command", "./no/such"}, []string{`"./no/such" does not exist`}},
 		"no program":     {[]string{"--command", "./a.txt"}, []string{`"./a.txt" can't be run`, "permission denied"}},
 		"a folder":       {[]string{"--command", "/tmp"}, []string{`"/tmp" can't be run`, "is a directory"}},
 		"no interpreter": {[]string{"--command", "./script"}, []string{"./script", "#!"}},

@@ -174,7 +174,7 @@ func (l *Ledger) conclude(k *work) {
 		}
 		t.suspect = false
 		if k.durable.Batches == 0 {
-			l.lastFailure(t, "nothing of the stage has succeeded")
+			l.lastFailure(t, "no batch succeeded")
 			return
 		} else if l.condemn(t); k.job.Phase.Over() {
 			return
@@ -232,7 +232,7 @@ const manyBad = 1000
 func tooMany(bad int64, allowed plan.Allowance) string {
 	switch {
 	case allowed == plan.Allowance{}:
-		return "a record breaks the stage, and none may"
+		return "bad record"
 	case allowed.Share > 0:
 		return fmt.Sprintf("%d records are bad: at most %g%% may be", bad, 100*allowed.Share)
 	}

@@ -62,7 +62,7 @@ func (l *Ledger) trips(t *task, mark string) bool {
 	case l.now < b.until:
 		return true // it had begun before
 	case b.tried >= fewTrials && never:
-		l.lastFailure(t, "all batches fail alike, and none has succeeded")
+		l.lastFailure(t, "no batch succeeded, and all failed with the same error")
 		return true
 	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last ones may be bad
 		b.over, b.until = true, 0

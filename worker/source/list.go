@@ -167,7 +167,7 @@ func (l *lister) entry(entry, place string) error {
 	if _, err := l.roots.Lstat(path); err == nil {
 		return &Problem{Kind: Unreadable, Path: entry, Text: "is a link to nothing"}
 	}
-	return &Problem{Kind: NoMatch, Path: entry, Text: "no such file or folder"}
+	return &Problem{Kind: NoMatch, Path: entry, Text: "no such file or folder" + pathHint(entry)}
 }
 
 // missing says that a path names nothing; an odd name or a pattern may be too
@@ -315,4 +315,15 @@ func eachRun(ctx context.Context, n, run, threads int, f func(i int) error) erro
 		}
 	}
 	return nil
+}
+
+// pathHint adds advice for a missing path that uses the syntax of a shell or of GNU parallel.
+func pathHint(entry string) string {
+	switch {
+	case strings.HasPrefix(entry, "~/"):
+		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
+	case filepath.Base(entry) == ":::":
+		return " (list the files without :::)"
+	}
+	return ""
 }

@@ -180,7 +180,11 @@ func (d *decompressor) failed(err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) {
 		what = "ends too early"
 	}
-	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v", d.fragment.GetPath(), compressionName(d.fragment.GetCompression()), what, d.offset, err)
+	hint := ""
+	if d.offset == 0 {
+		hint = "; if the file is not compressed, rename it or use --compression none"
+	}
+	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), compressionName(d.fragment.GetCompression()), what, d.offset, err, hint)
 }
 
 func compressionName(c pb.Compression) string {

@@ -144,7 +144,7 @@ func (l *lister) pattern(entry, pattern string) error {
 	for _, f := range slices.Compact(w.files) {
 		l.hit(f)
 	}
-	return l.among(w, &Problem{Kind: NoMatch, Path: entry, Text: "no file matches"})
+	return l.among(w, &Problem{Kind: NoMatch, Path: entry, Text: "no file matches" + pathHint(entry)})
 }
 
 // byFolder orders paths as a walk meets them.

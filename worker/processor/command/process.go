@@ -28,9 +28,6 @@ const (
 	bySignal, lastSignal = 128, 64
 )
 
-// errNotExecutable is a file that the system can't run.
-var errNotExecutable = syscall.ENOEXEC
-
 // stdin is a file for a program's standard input; nil for a pipe.
 type stdin = *os.File
 
@@ -38,6 +35,7 @@ type stdin = *os.File
 type process struct {
 	pid    int
 	handle *os.Process
+	path   string // the executable
 	mark   string
 	cell   *box.Cell
 	state  *os.ProcessState // set by wait

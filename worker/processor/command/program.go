@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -63,15 +62,10 @@ func lookUp(argv []string) (string, error) {
 		return "", processor.Fatal("the command is empty")
 	}
 	path, err := exec.LookPath(argv[0])
-	switch {
-	case err == nil:
-		return path, nil
-	case errors.Is(err, exec.ErrNotFound):
-		return "", processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path", argv[0])
-	case errors.Is(err, fs.ErrNotExist):
-		return "", processor.Unable("the program %q is not there: install it on every worker, or mend the path", argv[0])
+	if err != nil {
+		return "", lookUpFailure(argv[0], err)
 	}
-	return "", processor.Unable("the program %q can't be run: %v", argv[0], err)
+	return path, nil
 }
 
 // Run runs the program over one batch. When it returns, the program and all that
@@ -148,6 +142,9 @@ func (p *program) judge(proc *process) error {
 		f.Detail.Signal, f.Detail.Detail = signal, proc.report.end()
 		return f
 	}
+	if code == 127 && strings.HasSuffix(shebang(proc.path), "\r") { // from #!/usr/bin/env
+		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
+	}
 	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
 	if p.step.GetOptions().GetShell() {
 		class, hint = lacking(code)
@@ -221,9 +218,9 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file stdin, r 
 	}
 	proc, err := startProcess(cell, command, folder, file, r)
 	if err != nil {
-		return nil, errors.Join(startFailure(p.name, err), cell.Close())
+		return nil, errors.Join(startFailure(p.name, path, err), cell.Close())
 	}
-	proc.mark = mark
+	proc.mark, proc.path = mark, path
 	return proc, nil
 }
 
@@ -245,12 +242,4 @@ func (p *program) place(a *processor.Attempt) (path, folder string, err error) {
 // isRelative says that a program is named by a path from the folder that it runs in.
 func isRelative(argv []string) bool {
 	return len(argv) > 0 && strings.Contains(argv[0], "/") && !filepath.IsAbs(argv[0])
-}
-
-// startFailure says whether another attempt, or that of another worker, may start.
-func startFailure(name string, err error) error {
-	if errors.Is(err, errNotExecutable) {
-		return processor.Unable("%s can't be run: its file is no program (does the script lack its #! line?)", name)
-	}
-	return fmt.Errorf("start %s: %w", name, err)
 }

@@ -62,7 +62,7 @@ func checkNode(n node, defined map[string]int) error {
 		return checkTable(n, defined)
 	case kind(n) == "TABLE_FUNCTION":
 		if name := strings.ToLower(text(child(n, "function"), "function_name")); !slices.Contains(tableFunctions, name) {
-			return at(n, "the table function %s is not allowed: a query reads input (all of it) or batch (the micro-batch), and nothing else", name)
+			return at(n, "the table function %s is not allowed: give input files as arguments and write FROM input; add other files with --table NAME=FILE", name)
 		}
 	case kind(n) == "SHOW_REF" && n["query"] == nil:
 		return at(n, "there are no tables but input (all of it) and batch (the micro-batch)")
@@ -82,8 +82,11 @@ func checkTable(n node, defined map[string]int) error {
 	if isData(n) || defined[tableName(n)] > 0 && !strings.Contains(tableName(n), "/") {
 		return nil
 	}
-	return at(n, "there is no table %s: a query reads input (all of it) or batch (the micro-batch), and nothing else",
-		quote(text(n, "table_name")))
+	name := text(n, "table_name")
+	if strings.ContainsAny(name, "./") {
+		return at(n, "there is no table %s: give input files as arguments and write FROM input; to join a file, add --table t=%s and write JOIN t", quote(name), name)
+	}
+	return at(n, "there is no table %s: write FROM input to read the job's input, or add the table with --table %s=FILE", quote(name), name)
 }
 
 // at is a refusal with the place of n.

@@ -33,7 +33,7 @@ func (t *tree) setRoot(n node) { t.last()["node"] = n }
 func (t *tree) copy() *tree { return &tree{document: copyOf(t.document)} }
 
 // errNoTree is for a statement that DuckDB gives no tree of.
-var errNoTree = refuse("only a SELECT statement can be run over input or batch")
+var errNoTree = refuse("only a SELECT statement can be run: to write its result to files, use --output")
 
 // parse gives the tree of SELECT statements, mostly one. Everything else is
 // refused.

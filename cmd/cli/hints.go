@@ -1,0 +1,73 @@
+package cli
+
+import (
+	"fmt"
+	"io"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+var (
+	// shellSyntax matches a word that only a shell interprets.
+	shellSyntax = regexp.MustCompile(`^(\||&&$|<|[12&]?>)`)
+	// placeholder matches GNU parallel's {}, {.}, {/}, {//} and {/.} at the start of a word or file name.
+	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
+	// usesBraces matches programs that interpret {} themselves.
+	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
+	// usageError matches a program's complaint about its arguments.
+	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
+)
+
+// commandHint describes a likely mistake in one of the job's command lines, or is empty.
+func commandHint(spec *pb.JobSpec) string {
+	for _, stage := range spec.GetStages() {
+		line := stage.GetCommand()
+		if found := placeholder.FindString(line); found != "" && !usesBraces.MatchString(line) {
+			return found[1:] + ` is not replaced: the program gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+		}
+		if stage.GetCommandOptions().GetShell() {
+			continue
+		}
+		words, _ := api.SplitCommand(line)
+		unquoted := strings.Fields(line)
+		for _, word := range words {
+			if shellSyntax.MatchString(word) && slices.Contains(unquoted, word) || strings.HasPrefix(word, "$MILLRACE_") {
+				return fmt.Sprintf("%q is passed to the program as an argument: add --shell for pipes, redirections and variables", word)
+			}
+		}
+	}
+	return ""
+}
+
+// warnAboutCommand prints commandHint before the job starts, because such a job may succeed.
+func warnAboutCommand(to io.Writer, spec *pb.JobSpec) {
+	if hint := commandHint(spec); hint != "" {
+		fmt.Fprintln(to, "millrace:", hint)
+	}
+}
+
+// failureHint suggests the next step after a job has failed, or is empty. It offers
+// --max-bad only if single records may be the cause. The spec may be nil.
+func failureHint(f *pb.Failure, spec *pb.JobSpec) string {
+	const cannotRun = 126 // a shell's exit status; 127 is "not found"
+	switch status, mistake := f.GetExitStatus(), commandHint(spec); {
+	case status > 0 && mistake != "":
+		return mistake
+	case status == 1 && f.GetDetail() == "" && strings.Contains(f.GetMessage(), "the command "):
+		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
+	case status > 0 && usageError.MatchString(f.GetDetail()):
+		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case spec.GetLimits().GetMaxBad() != "", strings.Contains(f.GetMessage(), "--max-bad"):
+	case len(f.GetBadRecords()) > 0:
+		if !strings.HasPrefix(f.GetMessage(), "no batch succeeded") {
+			return "--max-bad N sets up to N bad records aside and finishes the rest"
+		}
+	case status > 0 && status < cannotRun || f.GetSignal() != "":
+		return "if only a few records cause this, --max-bad N finds up to N and sets them aside"
+	}
+	return ""
+}

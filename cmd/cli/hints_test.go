@@ -1,0 +1,83 @@
+package cli
+
+import (
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// wantHelp runs a job with a mistake that is not in its records, and checks the advice.
+func (w *world) wantHelp(help string, args ...string) {
+	w.Helper()
+	got := w.run("", append([]string{"run", "-q", "--retries", "0"}, args...)...)
+	if got.status == 0 || !strings.Contains(got.stderr, help) || strings.Contains(got.stderr, "--max-bad") {
+		w.Errorf("%q: want a failure that names %q and not --max-bad, got status %d:\n%s", args, help, got.status, got.stderr)
+	}
+}
+
+func TestMistakesInCommandsNameWhatHelps(t *testing.T) {
+	// Alone, because a script can't start while a child of a parallel test holds it open for writing.
+	w := alone(t, map[string]string{
+		"a.txt": "one\n", "private.sh": "#!/bin/sh\ncat\n",
+		"dos.sh": "#!/bin/sh\r\ncat\r\n", "env.sh": "#!/usr/bin/env sh\r\ncat\r\n", "lost.sh": "#!/no/such/shell\n",
+	})
+	for name, mode := range map[string]os.FileMode{"private.sh": 0o644, "dos.sh": 0o755, "env.sh": 0o755, "lost.sh": 0o755} {
+		if err := os.Chmod(filepath.Join(w.dir, name), mode); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for command, help := range map[string]string{
+		"grep two": "--ok-exit 0,1", "wc | sort": "add --shell", "wc {}": "$MILLRACE_FILE", "wc --nope": "arguments", "A=1 wc": "--env",
+		"./private.sh": "chmod +x", "./dos.sh": "carriage return", "./env.sh": "carriage return", "./lost.sh": "interpreter",
+	} {
+		w.wantHelp(help, "--command", command, "a.txt")
+	}
+}
+
+func TestMistakesInPathsNameWhatHelps(t *testing.T) {
+	w := place(t, map[string]string{"a.txt": "one\n", "a.txt.gz": "this is plain text\n", "job.yaml": "input: a.txt\nsql: FROM input\n"})
+	for path, help := range map[string]string{"a.txt.gz": "--compression none", "s3://b/x": "s3:// is not supported", ":::": "without :::", "~/*.txt": "$HOME"} {
+		w.wantHelp(help, "--command", "cat", path)
+	}
+	w.wantHelp("s3:// is not supported", "--command", "cat", "a.txt", "-o", "s3://b/out")
+	w.wantHelp("it belongs under stages", "job.yaml")
+}
+
+func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.csv": "id\n1\n"})
+	w.wantHelp("--table t=customers.csv", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
+	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
+	w.wantHelp("FROM input", "--sql", "FROM read_csv('a.csv')", "a.csv")
+	w.wantHelp("--output", "--sql", "COPY (FROM input) TO 'x.parquet'", "a.csv")
+	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
+	for folder, value := range map[string]string{"nulls": "NULL", "text": "'x'"} {
+		w.want(w.run("", "run", "--sql", "SELECT "+value+" AS v FROM input", "a.csv", "-o", folder, "--output-format", "parquet"), 0, "")
+	}
+	w.wantHelp("--union-by-name", "--sql", "FROM input", "nulls", "text")
+}
+
+func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skip(err)
+	}
+	w := place(t, map[string]string{"a.txt": "1\nx\n", "f.py": "def parse(line):\n    int(line)\ndef typo(line):\n    lien\n"})
+	w.want(w.run("", "run", "--python", "f.py:parse", "a.txt"), 1, "", "a.txt at offset 2: ValueError", "line 2, in parse", `a.txt at 2: "x"`, "--max-bad N")
+	w.wantHelp("NameError", "--python", "f.py:typo", "a.txt", "--retries", "1")
+}
+
+func TestCommandHint(t *testing.T) {
+	for line, want := range map[string]bool{
+		"a | b": true, "a >f": true, "a 2>&1": true, `a "$MILLRACE_FILE"`: true, "convert - out/{/.}.png": true,
+		"tr '|' ,": false, "awk '$1 > 2'": false, "xargs -I {} echo {}": false, `sh -c 'wc "$MILLRACE_FILE"'`: false,
+	} {
+		spec := &pb.JobSpec{Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: line}}}}
+		if hint := commandHint(spec); (hint != "") != want {
+			t.Errorf("%s: the hint is %q", line, hint)
+		}
+	}
+}

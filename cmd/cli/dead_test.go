@@ -107,7 +107,7 @@ func TestDeadLettersAreSeenTo(t *testing.T) {
 		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
 		Columns: []*pb.Column{{Name: "k;1"}, {Name: "v"}},
 	}, badLetters()...)
-	c.want(c.ask("watch", "-q", id), 1, "", "3 bad records were set aside; to see more: millrace dead list "+id)
+	c.want(c.ask("watch", "-q", id), 1, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
 	c.want(c.ask("watch", "-q", "--allow-bad", id), 0, "")
 	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
       2      2  /a.csv   4  could not convert "lots"
@@ -170,7 +170,7 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	}()
 	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
 	c.want(<-waited, 1, "",
-		"3 bad records were set aside; all of it is in bad.jsonl", `/a.csv at 4: no number: "x,lots"`, "and 2 more", "done in")
+		"3 bad records were set aside; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
 	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
 	if err != nil {
 		t.Fatal(err)

@@ -115,11 +115,11 @@ func (o *runOptions) hasBad(last *pb.Job) bool {
 func (r *job) whereLetters(id string) string {
 	switch {
 	case r.options.letters != "":
-		return "all of it is in " + r.options.letters
+		return "see " + r.options.letters
 	case r.options.slots > 0: // which ends with this process
-		return "--dead-letters FILE keeps all of it"
+		return "use --dead-letters FILE to save bad records"
 	}
 	return seeLetters(id)
 }
 
-func seeLetters(id string) string { return "to see more: millrace dead list " + id }
+func seeLetters(id string) string { return "for details, run: millrace dead list " + id }

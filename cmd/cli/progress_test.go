@@ -51,16 +51,3 @@ func TestCancellingStays(t *testing.T) {
 		t.Errorf("the headline is %q", got)
 	}
 }
-
-func TestWrapped(t *testing.T) {
-	const list = "done in 1s: 2 batches, 4 records, batch size 2 records, peak memory 9 MB"
-	for width, want := range map[int]string{
-		200: list,
-		50:  "done in 1s: 2 batches, 4 records,\n  batch size 2 records, peak memory 9 MB",
-		30:  "done in 1s: 2 batches,\n  4 records,\n  batch size 2 records,\n  peak memory 9 MB",
-	} {
-		if got := wrapped(list, width); got != want {
-			t.Errorf("in %d cells: %q, want %q", width, got, want)
-		}
-	}
-}

@@ -36,7 +36,7 @@ func TestTheBatchThatEndedAJobIsReplayed(t *testing.T) {
 	id := c.submit(append(job, "a.csv")...)
 	ended, replayed := c.ask("watch", id), c.ask("replay", id)
 	said := saidOf(ended.stderr)
-	c.want(replayed, 1, "", "the batch failed", "exit status: 3")
+	c.want(replayed, 1, "", "the batch failed", "status 3")
 	if again := saidOf(replayed.stderr); said == "" || again != said || !strings.HasPrefix(said, id+" ") || !strings.HasSuffix(said, "/a.csv") {
 		t.Errorf("first it said %q, and then %q", said, again)
 	}
@@ -53,7 +53,7 @@ func TestADeadLetterIsReplayed(t *testing.T) {
 	c.want(c.ask("watch", "-q", id), 1, "")
 	said := saidOf(c.ask("dead", "show", id).stdout)
 	replayed := c.ask("replay", id, "letter", "1")
-	c.want(replayed, 1, "", "the batch failed", "exit status: 3")
+	c.want(replayed, 1, "", "the batch failed", "status 3")
 	if again := saidOf(replayed.stderr); said == "" || again != said {
 		t.Errorf("first it said %q, and then %q", said, again)
 	}
@@ -100,7 +100,7 @@ func TestABatchOfUploadedFilesIsReplayed(t *testing.T) {
 	if err := os.Remove(filepath.Join(c.dir, "a.txt")); err != nil {
 		t.Fatal(err)
 	}
-	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the batch failed", "exit status: 1")
+	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the batch failed", "status 1")
 	c.want(c.ask("replay", id, "a.txt:0-4"), 0, "")
 }
 

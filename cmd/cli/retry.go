@@ -124,7 +124,7 @@ func (v retriedJSON) String() string {
 // suggestRetry names the command that continues a failed job of a cluster.
 func suggestRetry(to io.Writer, job *pb.Job) {
 	if job.GetRetriable() {
-		fmt.Fprintf(to, "  to continue it once the cause is fixed: millrace retry %s\n", job.GetId())
+		fmt.Fprintf(to, "  Fix the cause, then continue with: millrace retry %s\n", job.GetId())
 	}
 }
 

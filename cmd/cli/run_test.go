@@ -29,7 +29,7 @@ var books = map[string]string{
 
 func TestCommandForEachFileInOrder(t *testing.T) {
 	w := place(t, books)
-	w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "done in", "3 batches")
+	w.want(w.run("", "run", "--command", "wc -w", "books/**/*.txt"), 0, "3\n1\n3\n", "done in", "4 records")
 	w.want(w.run("", "run", "--quiet", "--command", "wc -w", "books/deep", "books/a.txt"), 0, "3\n3\n")
 }
 
@@ -205,8 +205,8 @@ func TestBadRecordsAreShown(t *testing.T) {
 	needSQL(t)
 	w := place(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat("x,1\n", 1_000_000) + "x,lots\nx,1\n"})
 	const query = "SELECT sum(v) AS s FROM input"
-	w.want(w.run("", "run", "--sql", query, "a.csv", "--batches", "4"), 1, "", "a.csv at 4000004", "lots", "--max-bad")
-	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 1, "s\n1000001\n", "1 bad record was set aside", "a.csv at 4000004")
+	w.want(w.run("", "run", "--sql", query, "a.csv", "--batches", "4"), 1, "", "a.csv at offset 4000004", "lots", "--max-bad")
+	w.want(w.run("", "run", "--sql", query, "a.csv", "--max-bad", "5"), 1, "s\n1000001\n", "1 bad record was set aside", "a.csv at offset 4000004")
 	if got := w.run("", "run", "-q", "--sql", query, "a.csv", "--max-bad", "1%", "--allow-bad"); got.status != 0 || got.stderr != "" {
 		t.Errorf("where they are allowed it ends with %d: %s", got.status, got.stderr)
 	}
@@ -276,7 +276,7 @@ func TestTablesInJobFiles(t *testing.T) {
 func TestFailuresSayWhatAndWhere(t *testing.T) {
 	w := place(t, books)
 	w.want(w.run("", "run", "--retries", "0", "--shell", "--command", "echo for you >&2; exit 3", "books/a.txt"),
-		1, "", "the job failed", "exit status: 3", "  | for you")
+		1, "", "the job failed", "status 3", "  | for you")
 	w.want(w.run("", "run", "--command", "cat", "nowhere/*.txt"), 1, "", "nowhere/*.txt")
 	w.want(w.run("", "run", "--command", "no-such-program-here", "books/a.txt"), 1, "", "no-such-program-here")
 	w.want(w.run("", "run", "-q", "--command", "grep four", "--ok-exit", "0,1", "books"), 0, "four\n")
@@ -300,12 +300,12 @@ func TestOutputFolder(t *testing.T) {
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "wc -w", "--output", "out", "books"}, more...)...)
 	}
-	w.want(run(), 0, "", "3 files, 6 B, in out\ndone in")
+	w.want(run(), 0, "", "wrote 3 files (6 B) to out\ndone in")
 	if left := w.list("out"); len(left) != 4 || !slices.Contains(left, "_SUCCESS") {
 		t.Errorf("files: %v", left)
 	}
 	w.want(run(), 1, "", "out")
-	w.want(run("--overwrite", "--single"), 0, "", "1 file, 6 B, in out\n")
+	w.want(run("--overwrite", "--single"), 0, "", "wrote 1 file (6 B) to out\n")
 	if left := w.list("out"); len(left) != 2 || !slices.Contains(left, "_SUCCESS") {
 		t.Errorf("files: %v", left)
 	}
@@ -322,8 +322,8 @@ func TestOutputNamedAfterInput(t *testing.T) {
 	run := func(more ...string) outcome {
 		return w.run("", append([]string{"run", "--command", "grep -o e.*", "--ok-exit", "0,1", "--output", "out", "books"}, more...)...)
 	}
-	w.want(run("--output-name", "{stem}.txt"), 0, "", "3 files, 21 B, in out\n")
-	w.want(run("--output-name", "{dir}/{stem}.e", "--overwrite"), 0, "", "3 files, 21 B, in out\n")
+	w.want(run("--output-name", "{stem}.txt"), 0, "", "wrote 3 files (21 B) to out\n")
+	w.want(run("--output-name", "{dir}/{stem}.e", "--overwrite"), 0, "", "wrote 3 files (21 B) to out\n")
 	w.wantFiles("out", map[string]string{"a.e": "e two\nee\n", "b.e": "", "deep/c.e": "e six seven\n"})
 	w.want(run("--output-name", "all.txt", "--overwrite"), 1, "", "books/a.txt", "books/b.txt", "all.txt", "--output-name")
 	w.wantFiles("out", map[string]string{"a.e": "e two\nee\n", "b.e": "", "deep/c.e": "e six seven\n"})
@@ -378,8 +378,7 @@ func (w *world) list(folder string) []string {
 func TestStats(t *testing.T) {
 	w := place(t, books)
 	got := w.run("", "run", "--command", "cat", "--stats", "stats.json", "books")
-	line := regexp.MustCompile(`(?m)^done in \S+: 3 batches, 4 records, 34 B, 0 retries, batch size 1 record, ` +
-		`processing speed \S+ records/s, delay time \S+, slot time \S+ useful, (\S+ idle, )?peak memory \S+ MB$`)
+	line := regexp.MustCompile(`(?m)^done in \S+: 4 records, 34 B, 0 retries$`)
 	if !line.MatchString(got.stderr) {
 		t.Errorf("summary: %s", got.stderr)
 	}

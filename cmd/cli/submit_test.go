@@ -15,7 +15,7 @@ import (
 func TestSubmitAndComeBack(t *testing.T) {
 	c := ofBooks(t)
 	id := c.submit("--name", "count", "--command", "wc -w", "books/**/*.txt")
-	c.want(c.ask("watch", id), 0, "", "done in", "3 batches")
+	c.want(c.ask("watch", id), 0, "", "done in", "4 records")
 	for range 2 { // as often as wanted
 		c.want(c.ask("result", id), 0, "3\n1\n3\n")
 	}
@@ -100,7 +100,7 @@ func TestSubmitSQL(t *testing.T) {
 
 func TestSubmitIntoAFolder(t *testing.T) {
 	c := ofBooks(t)
-	c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 0, "", "3 files, 6 B, in "+filepath.Join(c.dir, "out"))
+	c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "books"), 0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
 	if left := c.list("out"); len(left) != 4 || !slices.Contains(left, "_SUCCESS") {
 		t.Errorf("files: %v", left)
 	}
@@ -112,7 +112,7 @@ func TestSubmitNamesFilesAfterInputs(t *testing.T) {
 	c.worker("w2")
 	for range 2 {
 		c.want(c.ask("submit", "--wait", "--command", "wc -w", "--output", "out", "--output-name", "{dir}/{stem}.n", "--overwrite", "books"),
-			0, "", "3 files, 6 B, in "+filepath.Join(c.dir, "out"))
+			0, "", "wrote 3 files (6 B) to "+filepath.Join(c.dir, "out"))
 		c.wantFiles("out", map[string]string{"a.n": "3\n", "b.n": "1\n", "deep/c.n": "3\n"})
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
-	"strings"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -43,8 +42,7 @@ type summary struct {
 	Notes           []string         `json:"notes,omitempty"`
 	Failure         string           `json:"failure,omitempty"`
 
-	wall, delay time.Duration
-	slots       []string
+	wall time.Duration
 }
 
 func (r *job) summarize(last *pb.Job) summary {
@@ -68,7 +66,7 @@ func (r *job) summarize(last *pb.Job) summary {
 		ProcessingSpeed: stats.GetRecordsPerSecond(), DelayTime: stats.GetDelayTime().AsDuration().Seconds(),
 		Elapsed: stats.GetElapsed().AsDuration().Seconds(), PeakMemory: own, PeakChildMemory: child,
 		Slots: r.options.slots, SlotTime: viewSlots(stats.GetSlotTime()), Notes: last.GetNotes(), Failure: last.GetFailure().GetMessage(),
-		Wall: wall.Seconds(), wall: wall, delay: stats.GetDelayTime().AsDuration(), slots: slotTimes(stats.GetSlotTime()),
+		Wall: wall.Seconds(), wall: wall,
 	}
 }
 
@@ -91,28 +89,11 @@ func (r *job) written(last *pb.Job) (folder string, files int) {
 	return folder, files
 }
 
-// String is the summary in one line.
+// String returns the line printed after a job: its time, the records and bytes it read, and its retries.
 func (s summary) String() string {
+	text := s.State + " in " + rounded(s.wall.Round(time.Millisecond))
 	if s.Batches == 0 && s.Retries == 0 {
-		return fmt.Sprintf("%s in %s", s.State, rounded(s.wall)) // nothing was done
+		return text
 	}
-	parts := []string{
-		count(s.Batches, "batch", "batches"),
-		count(s.RecordsIn, "record", "records"),
-		size(s.BytesIn),
-		count(s.Retries, "retry", "retries"),
-		"batch size " + count(int64(s.BatchSize), "record", "records"),
-		"processing speed " + short(s.ProcessingSpeed) + " records/s",
-		"delay time " + rounded(s.delay),
-	}
-	if len(s.slots) > 0 {
-		parts = append(parts, "slot time "+strings.Join(s.slots, ", "))
-	}
-	if s.PeakMemory > 0 {
-		parts = append(parts, "peak memory "+size(s.PeakMemory))
-	}
-	if s.PeakChildMemory > 0 {
-		parts = append(parts, "of a program "+size(s.PeakChildMemory))
-	}
-	return fmt.Sprintf("%s in %s: %s", s.State, rounded(s.wall), strings.Join(parts, ", "))
+	return fmt.Sprintf("%s: %s, %s, %s", text, count(s.RecordsIn, "record", "records"), size(s.BytesIn), count(s.Retries, "retry", "retries"))
 }

@@ -7,13 +7,11 @@ import (
 	"os"
 	"strings"
 
-	"golang.org/x/term"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// tell tells what happened: the failure, bad records, the summary. The error is
-// of the files for --stats and --dead-letters.
+// tell prints the failure, the bad records and the summary, and writes the files of --stats and
+// --dead-letters.
 func (r *job) tell(last *pb.Job) error {
 	r.nameStdin(last)
 	s := r.summarize(last)
@@ -24,7 +22,7 @@ func (r *job) tell(last *pb.Job) error {
 		if r.lasting == nil {
 			suggestRetry(r.app.stderr, last)
 		} else if r.keepForRetry(last) {
-			fmt.Fprintln(r.app.stderr, "  to continue it once the cause is fixed, run the same command again")
+			fmt.Fprintln(r.app.stderr, "  Fix the cause, then run the same command again to continue.")
 		}
 	}
 	if !r.options.quiet || r.options.hasBad(last) {
@@ -51,15 +49,11 @@ func (r *job) tellSummary(s summary) error {
 	if !r.app.json {
 		switch {
 		case s.OutputFiles > 0:
-			fmt.Fprintf(r.app.stderr, "%s, %s, in %s\n", count(int64(s.OutputFiles), "file", "files"), size(s.BytesOut), plain(s.Output))
-		case s.Output != "": // perhaps not to be seen from here
-			fmt.Fprintf(r.app.stderr, "%s in %s\n", size(s.BytesOut), plain(s.Output))
+			fmt.Fprintf(r.app.stderr, "wrote %s (%s) to %s\n", count(int64(s.OutputFiles), "file", "files"), size(s.BytesOut), plain(s.Output))
+		case s.Output != "": // this machine may not see the workers' folder
+			fmt.Fprintf(r.app.stderr, "wrote %s to %s\n", size(s.BytesOut), plain(s.Output))
 		}
-		text := s.String()
-		if width, _, err := term.GetSize(int(r.app.stderr.Fd())); err == nil {
-			text = wrapped(text, width)
-		}
-		_, err := fmt.Fprintln(r.app.stderr, text)
+		_, err := fmt.Fprintln(r.app.stderr, s)
 		return err
 	}
 	if !r.streams() {
@@ -68,16 +62,14 @@ func (r *job) tellSummary(s summary) error {
 	return json.NewEncoder(r.app.stderr).Encode(s)
 }
 
-// tellUnnamed says how to make up for a name that standard input has not, or that files have
-// which are more than lines, such as app.log: a query over what was taken for lines finds none
-// of its columns.
+// tellUnnamed suggests --format when a query misses its columns because the input was read as lines.
 func (r *job) tellUnnamed(f *pb.Failure) {
 	switch {
 	case r.spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`):
 	case r.unnamed:
-		fmt.Fprintln(r.app.stderr, "  standard input has no name that tells its format: say --format csv, or what it is")
+		fmt.Fprintln(r.app.stderr, "  Standard input was read as lines of text. Set its format with --format csv or --format json.")
 	default:
-		fmt.Fprintln(r.app.stderr, "  the input is taken for lines of text: say --format json, or what it is")
+		fmt.Fprintln(r.app.stderr, "  The input was read as lines of text. Set its format with --format csv or --format json.")
 	}
 }
 
@@ -89,19 +81,20 @@ func tellFailure(to io.Writer, f *pb.Failure, spec *pb.JobSpec) {
 	}
 }
 
-// tellWhy is tellFailure for whatever has failed.
+// tellWhy prints a failure's message, and then the details that the message doesn't include.
 func tellWhy(to io.Writer, what string, f *pb.Failure) {
-	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(indented(plainLines(withFlags(f.GetMessage())), "  ")))
-	if f.GetExitStatus() > 0 {
-		fmt.Fprintf(to, "  exit status: %d\n", f.GetExitStatus())
+	message := f.GetMessage()
+	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(indented(plainLines(withFlags(message)), "  ")))
+	if status := f.GetExitStatus(); status > 0 && !strings.Contains(message, fmt.Sprint("status ", status)) {
+		fmt.Fprintf(to, "  exit status: %d\n", status)
 	}
-	if f.GetSignal() != "" {
+	if !strings.Contains(message, f.GetSignal()) {
 		fmt.Fprintf(to, "  signal: %s\n", plain(f.GetSignal()))
 	}
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
 		fmt.Fprintf(to, "%s\n", indented(plainLines(detail), "  | "))
 	}
-	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(f.GetMessage(), bad[0].GetReason()) {
+	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
 		fmt.Fprintf(to, "  %s: %q\n", plain(whereOf(bad[0])), bad[0].GetRecord())
 	} else {
 		tellRecords(to, bad)
@@ -124,7 +117,7 @@ func tellSetAside(to io.Writer, stats *pb.JobStats, more string) {
 
 func tellRecords(to io.Writer, records []*pb.BadRecord) {
 	for _, bad := range records {
-		fmt.Fprintf(to, "  %s: %s: %q\n", plain(whereOf(bad)), plain(bad.GetReason()), bad.GetRecord())
+		fmt.Fprintf(to, "  %s: %s (record: %q)\n", plain(whereOf(bad)), plain(bad.GetReason()), bad.GetRecord())
 	}
 }
 
@@ -134,9 +127,9 @@ func whereOf(bad *pb.BadRecord) string {
 	case bad.GetFile() == "" && bad.GetOffset() < 0:
 		return "a record"
 	case bad.GetFile() == "":
-		return fmt.Sprintf("at %d", bad.GetOffset())
+		return fmt.Sprintf("at offset %d", bad.GetOffset())
 	case bad.GetOffset() < 0:
 		return bad.GetFile()
 	}
-	return fmt.Sprintf("%s at %d", bad.GetFile(), bad.GetOffset())
+	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
 }

@@ -120,8 +120,7 @@ func TestExampleClassic(t *testing.T) {
 		fmt.Fprintln(&want, i)
 	}
 	started := time.Now()
-	w.done(w.run("run", "--slots", "2", "--stats", stats, "examples/classic/job.yaml"), want.String(),
-		"10 batches, 10,000 records", "batch size 1,000 records")
+	w.done(w.run("run", "--slots", "2", "--stats", stats, "examples/classic/job.yaml"), want.String(), "10,000 records")
 	if took := time.Since(started); took < 10*time.Second { // 5 s of delay, 10 batches of 1 s on 2 slots
 		t.Errorf("it took %v", took)
 	}

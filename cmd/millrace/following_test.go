@@ -55,7 +55,7 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"a record that is too long": {
 			args: []string{"--follow", "--format", "json", "--max-record", "1MiB", "--sql", "SELECT a FROM input", "-"}, stdin: "{\"a\":1}\n" + long + "\n{\"a\":2}\n",
-			status: 1, stdout: "a\n1\n2\n", said: []string{"/dev/stdin at 8: the record is longer than 1048576 bytes"},
+			status: 1, stdout: "a\n1\n2\n", said: []string{"/dev/stdin at offset 8: the record is longer than 1048576 bytes"},
 		},
 		"a rotated log, of which some is packed": {
 			files: map[string]string{"a.json.1": gzipped(t, `{"n":1}`+"\n"+`{"n":2}`), "a.json": `{"n":3}` + "\n"},
@@ -89,11 +89,11 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"a pipe without a format": {
 			args: []string{"--follow", "--sql", "SELECT id FROM input", "-"}, stdin: "id\n1\n",
-			status: 1, said: []string{"standard input has no name that tells its format: say --format csv"},
+			status: 1, said: []string{"Standard input was read as lines of text. Set its format with --format csv"},
 		},
 		"JSON in a log": {
 			files: map[string]string{"a.log": "{\"id\":1}\n"}, args: []string{"--until", "now", "--sql", "SELECT id FROM input", "a.log"},
-			status: 1, said: []string{"the input is taken for lines of text: say --format json"},
+			status: 1, said: []string{"The input was read as lines of text"},
 		},
 		"windows that overlap": {
 			files: map[string]string{"a.json": `{"t":"2026-01-01 00:00:05"}` + "\n" + `{"t":"2026-01-01 00:00:15"}` + "\n", "hop.yaml": `

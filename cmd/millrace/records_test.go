@@ -63,7 +63,7 @@ func TestBadRecords(t *testing.T) {
 				text = "k,v\n"
 			}
 			text += strings.Repeat(record, lead)
-			place := fmt.Sprintf("%s at %d", w.path(c.file), len(text))
+			place := fmt.Sprintf("%s at offset %d", w.path(c.file), len(text))
 			w.write(c.file, text+c.record+strings.Repeat(record, tail))
 			w.fails(w.run("run", "--sql", query, c.file), "a bad record in "+w.path(c.file), place, c.reason, "--max-bad")
 			got := w.run("run", "--max-bad", "1", "--stats", "stats.json", "--sql", query, c.file)
@@ -86,7 +86,7 @@ func TestAnotherTypeOnRowFiveMillion(t *testing.T) {
 	text := "k,v\n" + strings.Repeat("x,1\n", row-1)
 	w.write("a.csv", text+"x,many\n"+strings.Repeat("x,1\n", 1_000_000))
 	const query = "SELECT count(*) AS n, sum(v) AS s FROM input"
-	place := fmt.Sprintf("a.csv at %d", len(text))
+	place := fmt.Sprintf("a.csv at offset %d", len(text))
 	w.fails(w.run("run", "--sql", query, "a.csv"), place, "many")
 	w.done(w.run("run", "--sql", query, "--max-bad", "1", "--allow-bad", "a.csv"), "n,s\n5999999,5999999\n", "1 bad record was set aside", place)
 }
@@ -96,7 +96,7 @@ func TestMoreBadRecordsThanAllowed(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, map[string]string{"a.csv": "k,v\n" + strings.Repeat(strings.Repeat("x,1\n", 1000)+"bad\n", 9)})
 	const query = "SELECT count(*) AS n FROM (SELECT k, v FROM input)"
-	w.fails(w.run("run", "--max-bad", "8", "--sql", query, "a.csv"), "a.csv at 4004", "a.csv at 8008", "--max-bad")
+	w.fails(w.run("run", "--max-bad", "8", "--sql", query, "a.csv"), "a.csv at offset 4004", "a.csv at offset 8008", "--max-bad")
 	w.want(w.run("run", "--max-bad", "9", "--sql", query, "a.csv"), 1, "n\n9000\n", "9 bad records were set aside")
 }
 
@@ -114,7 +114,7 @@ func TestBadRecordsOfFunctions(t *testing.T) {
 	needSQL(t) // it finds the columns of CSV
 	w := parallel(t, map[string]string{"a.jsonl": "{\"k\":\"x\",\"v\":1}\n{\"k\":\"y\",\n{\"k\":\"z\",\"v\":3}\n", "a.csv": "k,v\nx,1\ny,2,3\nz,3\n"})
 	w.program = functions
-	for file, place := range map[string]string{"a.jsonl": "a.jsonl at 16", "a.csv": "a.csv at 8"} {
+	for file, place := range map[string]string{"a.jsonl": "a.jsonl at offset 16", "a.csv": "a.csv at offset 8"} {
 		run := func(more ...string) outcome {
 			if file == "a.csv" { // too short to find out
 				more = append(more, "--csv-delimiter", ",", "--csv-header")

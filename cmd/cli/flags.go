@@ -25,6 +25,8 @@ type jobFlags struct {
 	try map[string]func(*pb.JobSpec)
 	// filed says that a job file is what the flags say more of.
 	filed bool
+	// file is the single file that --output names, or nil.
+	file *outputFile
 }
 
 // value is a flag's value: text that parse must accept.

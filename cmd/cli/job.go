@@ -74,6 +74,9 @@ func (r *job) follow(ctx context.Context) error {
 		return r.left(ctx, last.err)
 	}
 	if last.job.GetState() == pb.JobState_JOB_STATE_DONE {
+		if broken == nil && r.streams() {
+			r.out.commit()
+		}
 		r.over = broken == nil && r.out.err == nil || isClosedPipe(r.out.err)
 	} else {
 		r.over = true

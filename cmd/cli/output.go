@@ -1,8 +1,10 @@
 package cli
 
 import (
+	"cmp"
 	stdcsv "encoding/csv"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -24,6 +26,26 @@ type outputForm struct {
 	format string
 	// terminal says that people look at it.
 	terminal bool
+}
+
+// chooseForm is chooseOutput for the options of a command. The extension of an output file
+// takes the place of a missing --output-format.
+func (a *app) chooseForm(spec *pb.JobSpec, o *runOptions) (outputForm, error) {
+	if o.file == nil {
+		return a.chooseOutput(spec, o.format, term.IsTerminal(int(a.stdout.Fd())))
+	}
+	if path := filepath.Clean(o.file.path); path == filepath.Clean(o.stats) || path == filepath.Clean(o.letters) {
+		return outputForm{}, usage("--output, --stats and --dead-letters must name different files")
+	}
+	made := lastStage(spec).GetCommandOptions().GetOutputFormat()
+	if a.makesRecords(spec) {
+		made = pb.Format_FORMAT_ARROW
+	}
+	form, err := a.chooseOutput(spec, cmp.Or(o.format, o.file.formatFor(made)), false)
+	if form.format == "csv" && o.file.delimiter() != 0 {
+		sink(spec).Format = pb.Format_FORMAT_ARROW // workers write CSV with commas only
+	}
+	return form, err
 }
 
 // chooseOutput settles in which format a result is written here, and what the
@@ -139,7 +161,8 @@ func writes(stage *pb.Stage, format pb.Format) bool {
 // when it is about to write for the first time.
 type output struct {
 	to     *os.File
-	before func() // nil once called
+	file   *outputFile // nil for standard output
+	before func()      // nil once called
 	err    error
 }
 
@@ -154,7 +177,11 @@ func (o *output) Write(p []byte) (int, error) {
 		o.before()
 	}
 	o.before = nil
-	n, err := o.to.Write(p)
+	write := o.to.Write
+	if o.file != nil {
+		write = o.file.Write
+	}
+	n, err := write(p)
 	o.err = err
 	return n, err
 }

@@ -117,6 +117,9 @@ func (r *remote) wait(ctx context.Context, id string) error {
 	if alive.Err() != nil {
 		return r.gone(alive, id, broken)
 	}
+	if (r.once || r.kept) && broken == nil && last.job.GetState() == pb.JobState_JOB_STATE_DONE {
+		r.out.commit()
+	}
 	if r.finish != nil {
 		return r.finish(last.job)
 	}
@@ -150,7 +153,7 @@ func (r *remote) pass(id string) error {
 	}
 	defer result.Close()
 	r.out.before = r.progress.stop
-	form, err := r.form.of(result.Header())
+	form, err := r.form.of(result.Header(), r.out.file)
 	if err != nil {
 		return err
 	}
@@ -158,9 +161,14 @@ func (r *remote) pass(id string) error {
 }
 
 // of is the form in which a result is written that is as its header says.
-func (f outputForm) of(header *pb.ResultHeader) (outputForm, error) {
+func (f outputForm) of(header *pb.ResultHeader, file *outputFile) (outputForm, error) {
 	made := header.GetFormat()
+	if file != nil && f.format == "" {
+		f.format = file.formatFor(made)
+	}
 	switch {
+	case made == pb.Format_FORMAT_CSV && file.delimiter() != 0:
+		return f, fmt.Errorf("the job's result is comma-separated: use .csv instead of %s", file.extension())
 	case made == pb.Format_FORMAT_ARROW && f.format == "" && f.terminal:
 		f.format = formatTable
 	case made == pb.Format_FORMAT_ARROW && f.format == "":

@@ -172,7 +172,7 @@ func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor
 // would be written.
 func (a *app) writeParts(ctx context.Context, parts []processor.Part, asked string) error {
 	out := &output{to: a.stdout}
-	form, err := outputForm{asked, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW})
+	form, err := outputForm{asked, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW}, nil)
 	if err != nil {
 		return err
 	}

@@ -24,6 +24,7 @@ result in that one; others are written as --output-format says here.`
 func (a *app) resultCommand() *cobra.Command {
 	var asked string
 	var quiet bool
+	var file outputFile
 	cmd := &cobra.Command{
 		Use: "result ID", Short: "Read the result of a job", Long: resultLong,
 		Example: `  millrace result k3x9a-7
@@ -32,14 +33,20 @@ func (a *app) resultCommand() *cobra.Command {
 	}
 	o := addClientFlags(cmd)
 	cmd.Flags().StringVar(&asked, "output-format", "", "the result's `format`: "+strings.Join(outputFormats, ", "))
+	cmd.Flags().StringVarP(&file.path, "output", "o", "", "write the result to this `file`, in the format of its extension")
+	cmd.Flags().BoolVar(&file.overwrite, "overwrite", false, "replace the output file if it exists")
 	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "no progress while the job is not done")
 	complete(cmd, "output-format", outputFormats...)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if asked != "" && !slices.Contains(outputFormats, asked) {
 			return usage("--output-format %q is not one of %s", asked, strings.Join(outputFormats, ", "))
 		}
+		options := &runOptions{format: asked, quiet: quiet, allowBad: true}
+		if file.path != "" && file.path != stdoutName {
+			options.file = &file
+		}
 		return a.with(cmd.Context(), o, func(l *link) error {
-			return a.result(cmd.Context(), l, args[0], asked, quiet)
+			return a.result(cmd.Context(), l, args[0], options)
 		})
 	}
 	return cmd
@@ -47,21 +54,27 @@ func (a *app) resultCommand() *cobra.Command {
 
 // result reads a result and writes it. While the job is not done it shows how
 // that goes, as `submit --wait` does.
-func (a *app) result(ctx context.Context, l *link, id, asked string, quiet bool) error {
+func (a *app) result(ctx context.Context, l *link, id string, o *runOptions) error {
+	out, err := a.openOutput(ctx, nil, o.file)
+	if err != nil {
+		return err
+	}
+	defer out.close()
+	form := outputForm{o.format, terminalWidth(out.to) > 0}
 	job, err := l.Get(ctx, id)
 	if err != nil {
 		return l.told(ctx, err)
 	}
 	if !api.Ended(job.GetState()) {
-		r := &remote{job: a.jobOnCluster(l, &runOptions{quiet: quiet, allowBad: true}), link: l, ask: &submitOptions{}, once: !job.GetKept(), kept: job.GetKept()}
-		r.form = outputForm{asked, terminalWidth(a.stdout) > 0}
+		r := &remote{job: a.jobOnCluster(l, o), link: l, ask: &submitOptions{}, once: !job.GetKept(), kept: job.GetKept()}
+		r.form, r.out = form, out
 		r.started = job.GetSubmitted().AsTime()
 		return r.wait(ctx, id)
 	}
-	return a.printResult(ctx, l, job, asked)
+	return a.printResult(ctx, l, job, form, out)
 }
 
-func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, asked string) error {
+func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, form outputForm, out *output) error {
 	if job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return a.noResult(job)
 	}
@@ -70,18 +83,18 @@ func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, asked strin
 		return l.told(ctx, err)
 	}
 	defer result.Close()
-	form, err := outputForm{asked, terminalWidth(a.stdout) > 0}.of(result.Header())
+	form, err = form.of(result.Header(), out.file)
 	if err != nil {
 		return failed(err)
 	}
-	out := &output{to: a.stdout}
-	if err := form.write(result, out); err != nil {
-		switch {
-		case isClosedPipe(out.err):
-			return nil // whoever read has enough
-		case out.err != nil:
-			return failed(fmt.Errorf("write the result: %w", out.err))
-		}
+	if err = form.write(result, out); err == nil {
+		out.commit()
+	}
+	switch {
+	case isClosedPipe(out.err): // the reader has enough
+	case out.err != nil:
+		return failed(fmt.Errorf("write the result: %w", out.err))
+	case err != nil:
 		return l.told(ctx, err)
 	}
 	return nil

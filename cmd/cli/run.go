@@ -13,7 +13,6 @@ import (
 	"strings"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -29,7 +28,8 @@ import (
 type runOptions struct {
 	slots   int // 0 on a cluster
 	memory  int64
-	format  string // of the result; empty for what fits best
+	format  string      // of the result; empty for what fits best
+	file    *outputFile // nil unless --output names a single file
 	stats   string
 	explain bool
 	quiet   bool
@@ -114,6 +114,7 @@ func (a *app) runCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
+		o.file = flags.file
 		return a.run(cmd.Context(), spec, o)
 	}
 	return cmd
@@ -170,6 +171,9 @@ func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
 		replaceSource(spec, args)
 	}
 	flags.spec(spec)
+	if err := flags.takeOutput(spec); err != nil {
+		return nil, err
+	}
 	if err := a.whatIsMissing(spec); err != nil {
 		return nil, err
 	}
@@ -222,21 +226,25 @@ func (a *app) whatIsMissing(spec *pb.JobSpec) error {
 
 // run runs a job, or explains it.
 func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
-	screen := term.IsTerminal(int(a.stdout.Fd()))
 	if o.slots == 0 {
 		o.slots = runtime.GOMAXPROCS(0)
 	}
-	form, err := a.chooseOutput(spec, o.format, screen)
+	form, err := a.chooseForm(spec, o)
 	if err != nil {
 		return err
 	}
 	if err := a.ableTo(spec); err != nil {
 		return failed(err)
 	}
+	out, err := a.openOutput(ctx, spec, o.file)
+	if err != nil {
+		return err
+	}
+	defer out.close()
 	if err := o.checkLetters(spec); err != nil {
 		return err
 	}
-	r := &job{app: a, spec: spec, options: o, form: form, out: &output{to: a.stdout}}
+	r := &job{app: a, spec: spec, options: o, form: form, out: out}
 	r.progress = newProgress(a.stderr, !o.quiet && !o.explain)
 	if !o.quiet {
 		warnAboutCommand(a.stderr, spec)

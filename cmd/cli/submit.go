@@ -137,6 +137,7 @@ func (a *app) submitting(cmd *cobra.Command, take func(*submitOptions, []string)
 		if err != nil {
 			return err
 		}
+		o.run.file = flags.file
 		return a.submit(cmd.Context(), spec, o)
 	}
 	return cmd
@@ -169,14 +170,22 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 	if o.run.letters != "" && !o.wait {
 		return usage("--dead-letters takes --wait: millrace dead reads them later")
 	}
-	said := spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
-	form, err := a.chooseOutput(spec, o.run.format, terminalWidth(a.stdout) > 0)
+	if o.run.file != nil && !o.wait && !o.run.explain {
+		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", o.run.file.path)
+	}
+	said := o.run.file != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_UNSPECIFIED
+	form, err := a.chooseForm(spec, &o.run)
 	if err != nil {
 		return err
 	}
 	if !said && o.run.format == "" && form.format != "" {
 		sink(spec).Format = pb.Format_FORMAT_ARROW // `result` can make anything of it
 	}
+	out, err := a.openOutput(ctx, spec, o.run.file)
+	if err != nil {
+		return err
+	}
+	defer out.close()
 	if reads(spec) && !o.upload {
 		if err := a.takeAlong(ctx, spec); err != nil {
 			return err
@@ -192,7 +201,7 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 		return err
 	}
 	return a.with(ctx, o.client, func(l *link) error {
-		r := &job{app: a, spec: spec, options: &o.run, form: form, out: &output{to: a.stdout}, client: l.Client}
+		r := &job{app: a, spec: spec, options: &o.run, form: form, out: out, client: l.Client}
 		return (&remote{job: r, link: l, ask: o}).submit(ctx)
 	})
 }

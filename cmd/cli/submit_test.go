@@ -271,7 +271,7 @@ func TestFormOfAResult(t *testing.T) {
 		{lines, "", false, "-"}, {lines, "lines", false, "lines"}, {lines, "csv", false, ""},
 		{bytes, "", true, "-"}, {bytes, "parquet", false, ""},
 	} {
-		form, err := outputForm{test.asked, test.term}.of(&pb.ResultHeader{Format: test.made})
+		form, err := outputForm{test.asked, test.term}.of(&pb.ResultHeader{Format: test.made}, nil)
 		got := orElse(form.format, "-")
 		if err != nil {
 			got = ""

@@ -37,8 +37,8 @@ type summary struct {
 	Slots           int              `json:"slots,omitempty"`
 	SlotTime        *slotJSON        `json:"slot_seconds,omitempty"`
 	Counters        map[string]int64 `json:"counters,omitempty"`
-	Output          string           `json:"output,omitempty"`       // the folder of the result
-	OutputFiles     int              `json:"output_files,omitempty"` // how many are in it
+	Output          string           `json:"output,omitempty"`       // the result's file or folder
+	OutputFiles     int              `json:"output_files,omitempty"` // files in that folder
 	Notes           []string         `json:"notes,omitempty"`
 	Failure         string           `json:"failure,omitempty"`
 
@@ -54,12 +54,16 @@ func (r *job) summarize(last *pb.Job) summary {
 	}
 	wall := time.Since(r.started)
 	folder, files := r.written(last)
+	bytesOut := counters.GetBytesOut()
+	if f := r.out.file; f != nil && f.saved != nil {
+		folder, bytesOut = f.path, f.saved.Size()
+	}
 	return summary{
 		Output: folder, OutputFiles: files,
 		Job: last.GetId(), Name: last.GetName(), State: stateName(last.GetState()),
 		Batches: stats.GetBatchesDone(), Merges: stats.GetMerges(),
 		RecordsIn: counters.GetRecordsIn(), BytesIn: counters.GetBytesIn(),
-		RecordsOut: counters.GetRecordsOut(), BytesOut: counters.GetBytesOut(),
+		RecordsOut: counters.GetRecordsOut(), BytesOut: bytesOut,
 		RecordsSkipped: counters.GetRecordsSkipped(), Counters: counters.GetCustom(),
 		Retries: stats.GetRetries(), Wasted: stats.GetWasted(),
 		BatchSize: stats.GetBatchRecords(), BatchTime: stats.GetBatchTime().AsDuration().Seconds(),

@@ -50,13 +50,13 @@ func (r *job) tellSummary(s summary) error {
 		switch {
 		case s.OutputFiles > 0:
 			fmt.Fprintf(r.app.stderr, "wrote %s (%s) to %s\n", count(int64(s.OutputFiles), "file", "files"), size(s.BytesOut), plain(s.Output))
-		case s.Output != "": // this machine may not see the workers' folder
+		case s.Output != "": // a single file, or a folder that only the workers see
 			fmt.Fprintf(r.app.stderr, "wrote %s to %s\n", size(s.BytesOut), plain(s.Output))
 		}
 		_, err := fmt.Fprintln(r.app.stderr, s)
 		return err
 	}
-	if !r.streams() {
+	if !r.streams() || r.out.file != nil {
 		return r.app.printJSON(s)
 	}
 	return json.NewEncoder(r.app.stderr).Encode(s)

@@ -73,13 +73,13 @@ func (w *Writer) open(start []byte) error {
 		return fmt.Errorf("make an output file: %w", err)
 	}
 	w.file, w.buffer = file, bufio.NewWriterSize(file, writeBuffer)
-	w.to, err = compressed(w.buffer, w.said.GetName(), start)
+	w.to, err = Compressed(w.buffer, w.said.GetName(), start)
 	return err
 }
 
-// compressed compresses what goes to a file whose name says so, unless it begins as
-// what a program has compressed already.
-func compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
+// Compressed returns a writer that compresses as the extension of path says. If start, the first
+// bytes, shows that a program has already compressed the data, it is written unchanged.
+func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error) {
 	switch kind, _ := api.CompressionOf(path); {
 	case kind == pb.Compression_COMPRESSION_GZIP && !bytes.HasPrefix(start, []byte("\x1f\x8b")):
 		return gzip.NewWriter(to), nil

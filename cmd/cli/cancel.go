@@ -12,7 +12,7 @@ import (
 
 func (a *app) cancelCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "cancel [ID…]", Short: "End jobs; nothing of their sinks is committed",
+		Use: "cancel [ID…]", Short: "Cancel jobs",
 		Long: `End jobs before they are done. Running batches are stopped, and no output is
 committed. Name the jobs, or select them with --user or --live.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
@@ -20,7 +20,7 @@ committed. Name the jobs, or select them with --user or --live.`,
 	o := addClientFlags(cmd)
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
 	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, those of all users")
-	why := cmd.Flags().String("reason", "", "say why, in a `sentence`")
+	why := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
 		case *user == "" && cmd.Flags().Changed("user"): // an unset shell variable must not mean everybody

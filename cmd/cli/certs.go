@@ -34,8 +34,8 @@ type ownerOptions struct {
 func (o *ownerOptions) addFlags(cmd *cobra.Command, name, valid string) {
 	flags := cmd.Flags()
 	flags.StringVar(&o.name, "name", "", name)
-	flags.Var(&value{kind: "name", parse: o.addRole}, "role", "what it is for, any number of: "+strings.Join(roleNames(), ", "))
-	flags.StringArrayVar(&o.groups, "group", nil, "a `group` whose members share their jobs, any number")
+	flags.Var(&value{kind: "name", parse: o.addRole}, "role", "the roles to grant (repeatable): "+strings.Join(roleNames(), ", "))
+	flags.StringArrayVar(&o.groups, "group", nil, "a `group` whose members share their jobs (repeatable)")
 	flags.Var(&value{kind: "time", parse: func(s string) (err error) {
 		o.valid, err = settings.Time(time.Second)(s)
 		return err
@@ -67,12 +67,12 @@ roles are organizational units (OU) such as millrace:worker.`,
 		Example: `  millrace certs pki
   millrace certs pki --name anna --role client --group data
   millrace certs pki --name rack7-3 --role worker --valid 30d`,
-		Args: exactlyOne("into which folder?"),
+		Args: exactlyOne("missing the folder for the keys"),
 	}
 	flags := cmd.Flags()
 	flags.SortFlags = false
-	o.addFlags(cmd, "make one certificate with this `name`", "make certificates valid for so long (365d)")
-	flags.StringArrayVar(&o.hosts, "host", nil, "a host's name or `address` to have in it too, for clients that look at it")
+	o.addFlags(cmd, "make one certificate with this `name`", "how long certificates are valid (default 365d)")
+	flags.StringArrayVar(&o.hosts, "host", nil, "add a host name or `address`, for clients that verify it")
 	cmd.RunE = func(_ *cobra.Command, args []string) error { return a.certs(args[0], o) }
 	return cmd
 }
@@ -88,7 +88,7 @@ func roleNames() []string {
 
 func (o *ownerOptions) addRole(name string) error {
 	if !slices.Contains(roleNames(), name) {
-		return fmt.Errorf("it is not one of %s", strings.Join(roleNames(), ", "))
+		return fmt.Errorf("expected one of %s", strings.Join(roleNames(), ", "))
 	}
 	o.roles = append(o.roles, identity.Role(name))
 	return nil
@@ -96,7 +96,7 @@ func (o *ownerOptions) addRole(name string) error {
 
 func (o *certsOptions) check() error {
 	if (o.name == "") != (len(o.roles) == 0) {
-		return usage("--name and --role go together: a certificate's name, and what it is for")
+		return usage("--name and --role must be used together")
 	}
 	return nil
 }
@@ -176,7 +176,7 @@ func (m *maker) see(name string) {
 		return
 	}
 	if _, err := identity.Open(identity.FilesIn(m.folder, name)); err != nil {
-		m.err = fmt.Errorf("%w\nIt was there already, and is good for nothing: move it and its key away, and make another one", err)
+		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again.", err)
 	}
 }
 
@@ -204,9 +204,9 @@ func (m *maker) key(name string) {
 // text says what was made.
 func (m *maker) text() string {
 	if len(m.made) == 0 {
-		return "Everything was there already: nothing was made.\n"
+		return "All files already exist: nothing was created.\n"
 	}
-	return fmt.Sprintf("Made in %s: %s\n", m.folder, strings.Join(m.made, ", "))
+	return fmt.Sprintf("Created in %s: %s\n", m.folder, strings.Join(m.made, ", "))
 }
 
 // howToUse says what to do with the files.

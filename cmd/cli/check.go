@@ -14,9 +14,9 @@ import (
 
 func (a *app) checkCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "check job.yaml…", Short: "Tell everything that is wrong with job files",
-		Long: `Tell everything that is wrong with job files, each fault with its file, line and
-column, and what was meant. Nothing runs, and no data is looked at.`,
+		Use: "check job.yaml…", Short: "Check job files for errors",
+		Long: `Check job files and print every error with its line, its column and a suggested
+fix. The job doesn't run, and no data is read.`,
 		Example: `  millrace check job.yaml
   millrace check --json *.yaml`,
 		Args: oneOrMore("which job files?"),

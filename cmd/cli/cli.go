@@ -215,28 +215,27 @@ func (a *app) root() *cobra.Command {
 	root := &cobra.Command{
 		Use:   "millrace",
 		Short: "Run a query, a program or a function over many files",
-		Long: `Millrace cuts files into micro-batches, runs a query, a program or a function
-over them on all cores of one machine or of many, tries again what fails, and
-gathers the results in order.`,
-		Example: `  # A query over all files, a program for each file, a job as its file says
+		Long: `Millrace runs a query, a program or a Python function over your files, on every
+core of one machine or on many machines. It splits the input into batches,
+retries failed batches, and returns the results in order.`,
+		Example: `  # Run a query over all files, a program for each file, or a job file
   millrace run --sql 'SELECT max(bytes) FROM input' 'logs/*.csv'
   millrace run --command 'wc -w' 'books/**/*.txt'
   millrace run job.yaml
 
-  # The same on a cluster: a coordinator, workers, a job
+  # Start a cluster and submit a job, each in its own terminal
   millrace coordinator
   millrace worker --data-root /data
   millrace submit --wait job.yaml
 
-  # What can be said of a job, by example
+  # See more examples and all job options
   millrace run --help
 
 Exit statuses:
-  0    done
-  1    the job failed, or has set records aside, or what was asked for could not
-       be done
-  2    a wrong command line, job file or setting
-  130  interrupted (143 by SIGTERM)`,
+  0    success
+  1    the job or the command failed, or bad records were set aside
+  2    invalid command line, job file or setting
+  130  interrupted (143 for SIGTERM)`,
 		SilenceErrors: true, SilenceUsage: true, SuggestionsMinimumDistance: 2,
 		Args: rootArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
@@ -278,10 +277,10 @@ func nearFlag(cmd *cobra.Command, err error) string {
 }
 
 func (a *app) addCommands(root *cobra.Command) {
-	root.AddGroup(&cobra.Group{ID: groupHere, Title: "A job in this process:"},
-		&cobra.Group{ID: groupCluster, Title: "A cluster's processes:"},
-		&cobra.Group{ID: groupJobs, Title: "Jobs on a cluster:"},
-		&cobra.Group{ID: groupFleet, Title: "Workers, for operators:"})
+	root.AddGroup(&cobra.Group{ID: groupHere, Title: "Run a job on this machine:"},
+		&cobra.Group{ID: groupCluster, Title: "Set up a cluster:"},
+		&cobra.Group{ID: groupJobs, Title: "Run jobs on a cluster:"},
+		&cobra.Group{ID: groupFleet, Title: "Operate a cluster:"})
 	add := func(group string, cmds ...*cobra.Command) {
 		for _, cmd := range cmds {
 			cmd.GroupID = group
@@ -298,11 +297,11 @@ func (a *app) addCommands(root *cobra.Command) {
 
 func (a *app) addRootFlags(root *cobra.Command) {
 	flags := settings.Flags{FlagSet: root.PersistentFlags()}
-	flags.BoolVar(&a.json, "json", false, "print JSON on standard output (a result keeps its own format)")
+	flags.BoolVar(&a.json, "json", false, "print JSON (for a job's result, use --output-format json)")
 	flags.Choice(&a.logLevel, logName, "warn; info in coordinator and worker",
-		"log from this level on to standard error", logLevels...)
+		"the lowest level to log", logLevels...)
 	a.logFormat = "text"
-	flags.Choice(&a.logFormat, "log-format", "", "write the log as", logFormats...)
+	flags.Choice(&a.logFormat, "log-format", "", "the log format", logFormats...)
 	flags.StringVar(&a.configPath, "config", "", "read settings from this `file`")
 	complete(root, "log", logLevels...)
 	complete(root, "log-format", logFormats...)

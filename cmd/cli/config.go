@@ -58,20 +58,19 @@ const configName = "config"
 
 func (a *app) configCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: configName, Short: "Print the settings that are in force, and where each comes from",
-		Long: `Print the settings that are in force, of all commands or of one with the flags
-that are given to it, and where each comes from. It is the first of these that
-says anything:
+		Use: configName, Short: "Show the current settings and their sources",
+		Long: `Show each setting's value and source, for all commands or for one command with
+its flags. The first of these sources wins:
 
-  1. the flag, --keep-for 2h
-  2. the environment, MILLRACE_KEEP_FOR=2h
-  3. the config file, under the command's name, coordinator: {keep-for: 2h}
-  4. the config file, at its top, keep-for: 2h
+  1. a flag                          --keep-for 2h
+  2. the environment                 MILLRACE_KEEP_FOR=2h
+  3. the command's config section    coordinator: {keep-for: 2h}
+  4. the top of the config file      keep-for: 2h
   5. the default
 
-The config file is the one that --config or MILLRACE_CONFIG names, or else
-$XDG_CONFIG_HOME/millrace/config.yaml (~/.config where that is not set), or else
-/etc/millrace/config.yaml. Tokens are not shown; of keys it is their files.`,
+--config or MILLRACE_CONFIG names the config file. Otherwise Millrace looks for
+$XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
+/etc/millrace/config.yaml. Tokens and the contents of keys are never shown.`,
 		Example: `  millrace config
   MILLRACE_SLOTS=2 millrace config worker --json
   millrace config coordinator --config fleet.yaml --keep-for 2h`,
@@ -97,10 +96,10 @@ type configured struct {
 
 func (a *app) settingsOf() []configured {
 	of := func(name, what string) *cobra.Command {
-		return &cobra.Command{Use: name, Short: "Print the settings of " + what}
+		return &cobra.Command{Use: name, Short: "Show the settings of " + what}
 	}
 	coordinator, worker := of(coordinatorName, "a coordinator"), of(workerName, "a worker")
-	submit, run := of(submitName, "clients, of which submit has the most"), of(runName, "a job in this process")
+	submit, run := of(submitName, "submit and the other client commands"), of(runName, "a job on this machine")
 	boss, hand := addCoordinatorFlags(coordinator), addWorkerFlags(worker)
 	ask, here := addSubmitFlags(submit), &runOptions{}
 	addRunSettings(run, here)
@@ -218,7 +217,7 @@ func (a *app) tellStrangers() {
 	for _, variable := range os.Environ() {
 		name, _, _ := strings.Cut(variable, "=")
 		if strings.HasPrefix(name, settings.Prefix) && !slices.Contains(known, name) {
-			fmt.Fprintf(a.stderr, "millrace: %s is no setting: %s\n", name, api.DidYouMean(name, known, "it has no effect"))
+			fmt.Fprintf(a.stderr, "millrace: %s is not a setting: %s\n", name, api.DidYouMean(name, known, "it has no effect"))
 		}
 	}
 }

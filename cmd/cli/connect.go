@@ -44,8 +44,8 @@ func addClientFlags(cmd *cobra.Command) *clientOptions {
 }
 
 func addServerFlag(f settings.Flags, o *clientOptions) {
-	f.Text(&o.server, "server", "host:port", "that of the login, or "+defaultListen,
-		"the coordinator's address, or those of several with commas; port 7400 if it has none")
+	f.Text(&o.server, "server", "host:port", "from your login, or "+defaultListen,
+		"coordinator addresses, separated by commas; the port defaults to 7400")
 }
 
 // link leads to a coordinator.
@@ -115,11 +115,11 @@ func serverAddress(text string) (string, error) {
 		_, port, _ = net.SplitHostPort(defaultListen)
 		host = strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
 		if strings.Contains(host, ":") && net.ParseIP(host) == nil {
-			return "", errors.New("HOST:PORT is meant, such as coordinator.example:7400")
+			return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
 		}
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsAny(host, "/ ") {
-		return "", errors.New("HOST:PORT is meant, such as coordinator.example:7400")
+		return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
 	}
 	return net.JoinHostPort(host, port), nil
 }
@@ -131,12 +131,12 @@ func (l *link) told(ctx context.Context, err error) error {
 	}
 	switch text := err.Error(); {
 	case strings.Contains(text, "unknown service millrace."):
-		return failed(fmt.Errorf("what answers at %s is no coordinator (%w)", l.server, err))
+		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", l.server, err))
 	case strings.Contains(text, "error reading server preface"):
-		return failed(fmt.Errorf("what answers at %s does not speak gRPC as we do: a gossip port, or one that wants TLS? (%s)", l.server, undressed(err)))
+		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", l.server, undressed(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("no coordinator answers at %s: %s\nIs it running? --server or MILLRACE_SERVER names another one", l.server, undressed(err))
+		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER.", l.server, undressed(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
 		return &failure{statusUsage, err}

@@ -35,32 +35,31 @@ const (
 	sharedListen  = "0.0.0.0:7400"
 )
 
-const coordinatorLong = `Run a coordinator until a signal ends it. It prints where it listens, for
-clients and for workers that join, a line each, and logs to standard error.
+const coordinatorLong = `Run a coordinator, which accepts jobs and assigns their batches to workers. It
+prints its addresses, logs to standard error, and runs until you stop it.
 
-Workers need its gossip address (millrace worker --join), clients the other one
-(millrace submit --server). Beyond this machine it needs keys: millrace certs
-makes a folder of them, for --pki.
+Clients use the listen address (millrace submit --server), and workers use the
+gossip address (millrace worker --join). To serve other machines, create keys
+with millrace certs and pass their folder to --pki.
 
-Jobs and their results are in its store, and survive it: started again with the
-same store, it goes on where it was, and nothing that was done is done again. Of
-several coordinators with one store one leads, and another takes over when it
-dies; --join lets them find each other and the same workers.`
+Jobs and results are kept in the store. After a restart, jobs continue without
+repeating finished work. If coordinators share a store, one leads and the others
+are standbys. Connect them with --join.`
 
-const coordinatorExample = `  # For this machine
+const coordinatorExample = `  # Serve this machine only
   millrace coordinator
 
-  # For other machines and other people, with the keys that millrace certs made
+  # Serve other machines, with keys from millrace certs
   millrace coordinator --pki pki
 
-  # On ports that are free, told to a script
+  # Pick free ports and print them as JSON
   millrace coordinator --listen 127.0.0.1:0 --json
 
-  # One of two that can stand in for each other: both see this folder
+  # Add a standby that shares the first coordinator's store
   millrace coordinator --listen 10.0.0.2:7400 --store /shared/millrace \
-    --join 10.0.0.1:7401 --insecure
+    --join 10.0.0.1:7401 --pki pki
 
-  # At most 8 slots for anna, 2 for everybody else
+  # Limit anna to 8 slots and every other user to 2
   millrace coordinator --quota anna=8 --quota '*=2'`
 
 var coordinatorGroups = []flagGroup{
@@ -68,8 +67,8 @@ var coordinatorGroups = []flagGroup{
 	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
 	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
 	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
-	{"Watching it", watchFlags},
-	{"Others", []string{"help"}},
+	{"Monitoring", watchFlags},
+	{"Other flags", []string{"help"}},
 }
 
 // coordinatorOptions are the settings of a coordinator.
@@ -96,14 +95,14 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	c := &o.config
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "listen for clients and workers; port 0 chooses a free one")
-	f.Text(&c.Gossip, "gossip", "host:port", "the port after that of --listen", "gossip with workers")
-	f.List(&c.Join, "join", "host:port", "", "join the fleet that these are members of, such as another coordinator", nil)
+	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
+	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
+	f.List(&c.Join, "join", "host:port", "", "the gossip address of a fleet member, such as another coordinator", nil)
 	addPKIFlag(f, &o.pki)
-	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "found by itself")
+	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValid = server.DefaultCertValid
-	f.Text(&c.CAKey, "tls-ca-key", "file", "", "sign tokens and certificates with this key of --tls-ca")
-	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "make those valid for so long; they are renewed when two thirds are over")
+	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
+	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
 	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, seal leases with the keys in this file; the same on all coordinators")
 	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
 	o.jobFlags(f)
@@ -113,22 +112,22 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 }
 
 func (o *coordinatorOptions) jobFlags(f settings.Flags) {
-	f.Text(&o.config.Store, "store", "url", "a folder for the port of --listen in $XDG_STATE_HOME/millrace", "keep jobs and results there: a folder, s3://…, gs://… or azblob://…")
+	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or azblob://…")
 	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
 	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, usual.KeepJobs, usual.MaxJobs, coordinator.DefaultMaxUpload
 	c.WaitForWorker = usual.WaitForWorker
-	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "keep an ended job and its result this long, if it says nothing itself")
-	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "remember at most so many ended jobs, beside those submitted with --keep")
-	f.Count(&c.MaxJobs, "max-jobs", "", 1, "refuse jobs beyond so many that have not ended; nobody gets more than is left for others")
-	f.Bytes(&c.MaxMemory, "max-memory", "70% of what is free", 64<<20, "memory for calls, jobs and results; nobody gets more than is left for others")
-	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "refuse jobs whose clients upload more than so much")
-	f.Choice((*string)(&c.Access), "access", "own", "what clients may do with the jobs of others, where certificates tell them apart",
+	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep")
+	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
+	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
+	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; a user can take only as much as remains for others")
+	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "the maximum size of a job's uploaded files")
+	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
 		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
-	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job that no worker of the fleet could run for so long")
-	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop a batch that runs longer, whatever its job's --timeout says")
-	f.Pairs(&o.quotas, "quota", "user=slots", "give a user at most so many slots at once; * for all others", func(user, slots string) error {
+	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer, regardless of its job's --timeout")
+	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
 		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
-			return fmt.Errorf("%s=%s: the slots of a user are a whole number from 1 on", user, slots)
+			return fmt.Errorf("%s=%s: slots must be a whole number, 1 or more", user, slots)
 		}
 		return nil
 	})
@@ -137,11 +136,11 @@ func (o *coordinatorOptions) jobFlags(f settings.Flags) {
 func (o *coordinatorOptions) workerFlags(f settings.Flags) {
 	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
 	c.Lease, c.TargetLease, c.MaxSessions = usual.Fleet.Lease, usual.Sizes.Target, usual.Fleet.MaxWorkers
-	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "a lease ends when its worker was silent this long")
-	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "have workers say this often that they live")
-	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "don't expect a worker back that was away this long")
-	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "cut batches so that each takes about this long")
-	f.Count(&c.MaxSessions, "max-workers", "", 1, "refuse workers beyond so many")
+	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
+	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
+	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
+	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
 }
 
 // finish settles what depends on other settings.
@@ -188,7 +187,7 @@ func (o *coordinatorOptions) finish() error {
 func (o *coordinatorOptions) checkTimes() error {
 	c := &o.config.Coordinator
 	if c.Heartbeat > c.Lease/3 {
-		return usage("--heartbeat %s is more than a third of --lease %s: two that are lost would end a lease",
+		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
 			api.FormatDuration(c.Heartbeat), api.FormatDuration(c.Lease))
 	}
 	if c.WorkerGone > 0 && c.WorkerGone < c.Lease {
@@ -201,14 +200,14 @@ func (o *coordinatorOptions) checkTimes() error {
 func portAfter(address string) (string, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err != nil {
-		return "", errors.New("HOST:PORT is meant, such as 0.0.0.0:7400")
+		return "", errors.New("expected HOST:PORT, such as 0.0.0.0:7400")
 	}
 	n, err := strconv.ParseUint(port, 10, 16)
 	switch {
 	case err != nil:
-		return "", errors.New("its port is to be a number up to 65535")
+		return "", errors.New("the port must be a number up to 65535")
 	case n == 1<<16-1:
-		return "", errors.New("there is no port after it for gossip: name one with --gossip")
+		return "", errors.New("there is no higher port for gossip: set one with --gossip")
 	case n > 0:
 		n++
 	}

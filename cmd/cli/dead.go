@@ -20,21 +20,21 @@ import (
 	sources "github.com/millrace/millrace/worker/source"
 )
 
-const deadLong = `See to the records that jobs have set aside, their dead letters: those that
-could not be read, and those that break what processes them. A job sets as many
-aside as --max-bad says, and does all else. They are kept as long as the job.`
+const deadLong = `Inspect dead letters: the bad records that a job set aside because it couldn't
+read or process them. A job sets aside up to --max-bad records and finishes the
+rest. Dead letters are kept as long as the job.`
 
 func (a *app) deadCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "dead", Short: "See to the records that jobs have set aside", Long: deadLong, Args: cobra.NoArgs,
-		Example: `  # What is wrong, and how often? Then all of one record, with its error
+		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: cobra.NoArgs,
+		Example: `  # List the errors, then show one record in full
   millrace dead list k3x9a-7
   millrace dead show k3x9a-7 12
 
-  # Mend the program, or the service that it needs, and try them again
+  # Fix the program, then retry the records
   millrace retry k3x9a-7
 
-  # Or mend the records, and run them as a job of their own
+  # Or export the records, fix them, and run them as a new job
   millrace dead export k3x9a-7 -o bad.csv
   millrace run job.yaml bad.csv`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
@@ -60,12 +60,12 @@ func (l *link) letters(ctx context.Context, id string, take func(int, *pb.DeadLe
 
 func (a *app) deadListCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "list ID", Short: "List what is wrong with them, the most frequent first", Aliases: []string{"ls"},
-		Long: `List what is wrong with the records that a job has set aside, the most frequent
-first, each with its first record: dead show tells all of that by its number.
-With --json each record is an object on a line.`,
+		Use: "list ID", Short: "List the errors, most frequent first", Aliases: []string{"ls"},
+		Long: `List the errors of a job's bad records, most frequent first, each with its first
+record. Pass a record's number to millrace dead show for details. With --json,
+every record is printed as one line of JSON.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
-		Args:    exactlyOne("of " + whichJob),
+		Args:    exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -130,16 +130,15 @@ func placeIn(offset int64) string {
 
 func (a *app) deadShowCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "show ID [NUMBER]", Short: "Show all of one: the record, its error, what was said",
-		Long: `Show all that is known of one record that a job has set aside: where it stands,
-what is wrong, the end of standard error or a stack, and the record itself. The
-first is shown unless its number says otherwise.`,
+		Use: "show ID [NUMBER]", Short: "Show one bad record and its error",
+		Long: `Show one bad record with its file, its offset, its error, and the stack trace or
+the end of standard error. Without a number, the first record is shown.`,
 		Example: "  millrace dead show k3x9a-7\n  millrace dead show k3x9a-7 12",
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 2 {
 				return nil
 			}
-			return exactlyOne("of "+whichJob)(cmd, args)
+			return exactlyOne(whichJob)(cmd, args)
 		},
 	}
 	o := addClientFlags(cmd)
@@ -159,7 +158,7 @@ first is shown unless its number says otherwise.`,
 func letterNumber(text string) (int, error) {
 	number, err := strconv.Atoi(text)
 	if err != nil || number < 1 {
-		return 0, usage("%q is no number of a record: 1 is the first, and millrace dead list tells others", text)
+		return 0, usage("%q is not a record number: numbers start at 1, and millrace dead list shows them", text)
 	}
 	return number, nil
 }
@@ -228,7 +227,7 @@ func isCut(letter *pb.DeadLetter) bool {
 
 func cutNote(letter *pb.DeadLetter) string {
 	if isCut(letter) {
-		return ", of which the start was kept"
+		return ", truncated"
 	}
 	return ""
 }
@@ -236,17 +235,17 @@ func cutNote(letter *pb.DeadLetter) string {
 func (a *app) deadExportCommand() *cobra.Command {
 	var file string
 	cmd := &cobra.Command{
-		Use: "export ID", Short: "Write the records themselves, to be mended and run again",
-		Long: `Write the records that a job has set aside as their files have them, one after
-the other, each ended by a newline; those of CSV below the names of their
-columns, with an empty line for each that the job skips before them, and rows of
-Parquet as JSON. The file can be mended, and run again: it is encoded as the
-job's own files are.`,
+		Use: "export ID", Short: "Export the bad records, so you can fix and rerun them",
+		Long: `Export a job's bad records in the format and encoding of its input, so you can
+fix them and run the same job on the file.
+
+CSV gets a header, after one empty line for each line that the job skips.
+Parquet rows are exported as JSON.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
-		Args:    exactlyOne("of " + whichJob),
+		Args:    exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
-	cmd.Flags().StringVarP(&file, "output", "o", "", "write them into this `file`, in place of standard output")
+	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error {
 			return intoFile(file, a.stdout, func(to io.Writer) error { return a.exportLetters(cmd.Context(), l, args[0], to) })
@@ -270,7 +269,7 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 	err = l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if isCut(letter) {
 			missing++
-			fmt.Fprintf(a.stderr, "millrace: record %d is left out: %s of it, at %s in %s, were not kept\n",
+			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (at %s in %s)\n",
 				n, size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), plain(letter.GetFile()))
 			return nil
 		}
@@ -311,7 +310,7 @@ func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, 
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
 		return c, nil
 	case len(plan.GetHeaders()) > 0:
-		fmt.Fprintln(a.stderr, "millrace: the files differ in their columns, so no line names them")
+		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
 		return c, nil
 	}
 	c.dialect, c.names = format.NewDialect(plan.GetCsv()), format.NamesOf(plan.GetColumns())
@@ -348,8 +347,8 @@ func (c csvColumns) record(text []byte) []byte {
 }
 
 func (a *app) deadDropCommand() *cobra.Command {
-	return a.jobCommand("drop", "Forget them",
-		"Forget the records that jobs have set aside. The jobs and their results stay.",
+	return a.jobCommand("drop", "Delete the bad records of jobs",
+		"Delete the bad records that jobs set aside. The jobs and their results are kept.",
 		"  millrace dead drop k3x9a-7",
 		func(ctx context.Context, l *link, id string) error {
 			if err := l.DropDeadLetters(ctx, id); err != nil {

@@ -129,7 +129,7 @@ record    8 B
 		t.Errorf("the third is %+v", got)
 	}
 	c.want(c.ask("dead", "show", id, "4"), 1, "", "there is no record 4", "3 records")
-	c.want(c.ask("dead", "show", id, "x"), 2, "", `"x" is no number`)
+	c.want(c.ask("dead", "show", id, "x"), 2, "", `"x" is not a record number`)
 	c.wantLetters(c.ask("dead", "list", "--json", id).stdout)
 
 	const records = "\"k;1\";v\n\"y\n\xff\",3\nx,lots\nx,many\n"
@@ -187,7 +187,7 @@ func TestRecordsThatWereCutAreNotExported(t *testing.T) {
 	long.RecordBytes = 2_000_009
 	c.clerk().does(&pb.Plan{}, long, letter(5, "whole", "bad"))
 	c.ask("watch", "-q", id)
-	c.want(c.ask("dead", "export", id), 1, "whole\n", "record 1 is left out: 2.0 MB of it, at 4 in /a.csv, were not kept")
+	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (at 4 in /a.csv)")
 }
 
 // What a program breaks on is found, mended and run again, in the encoding that the job reads.

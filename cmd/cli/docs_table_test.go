@@ -157,7 +157,7 @@ func cell(text string) string {
 func meaning(flag *pflag.Flag) string {
 	usage := flag.Usage
 	if otherwise := settings.Default(flag); otherwise != flag.DefValue {
-		usage = strings.TrimSuffix(usage, " ("+otherwise+")")
+		usage = strings.TrimSuffix(usage, " (default: "+otherwise+")")
 	}
 	return strings.ReplaceAll(usage, "|", `\|`)
 }

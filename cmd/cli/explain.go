@@ -17,11 +17,11 @@ import (
 
 func (a *app) explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "explain ID", Short: "Tell what a job does and why, and why it waits",
-		Long: `Tell the plan of a job, its stages and their queries, how each is cut and why
-so, and why what waits of it is waiting. What a job would do is told without
-running it by: millrace submit --explain, or millrace run --explain`,
-		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq -r .waiting[]",
+		Use: "explain ID", Short: "Show a job's plan and why it is waiting",
+		Long: `Show a job's stages and queries, how its input is split into batches, and why it
+is waiting. To see a plan without running the job, use millrace run --explain or
+millrace submit --explain.`,
+		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
 		Args:    exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
@@ -72,7 +72,7 @@ func planText(told *pb.ExplainJobResponse, job *pb.Job) string {
 		writeSentences(&b, "cut", told.GetCutting())
 		writeSentences(&b, "waits", told.GetWaiting())
 		if told.GetPlan() == nil && len(told.GetWaiting()) == 0 {
-			b.WriteString("its plan is being made\n")
+			b.WriteString("the job is still being planned\n")
 		}
 	}
 	return plainLines(b.String())
@@ -108,7 +108,7 @@ func writePlan(to io.Writer, told *pb.ExplainJobResponse) {
 	for i, stage := range plan.GetStages() {
 		writeStage(to, i, stage)
 	}
-	fmt.Fprintf(to, "result: %s\n", orElse(api.ShortName(plan.GetResultFormat()), "as the last stage makes it"))
+	fmt.Fprintf(to, "result: %s\n", orElse(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
 }
 
@@ -159,7 +159,7 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 func writeStage(to io.Writer, i int, stage *pb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
-		input = "collects all outputs of the stage before in one batch"
+		input = "collects all outputs of the previous stage in one batch"
 	}
 	fmt.Fprintf(to, "stage %d%s: %s\n", i+1, called(stage.GetName()), input)
 	if stage.GetReason() != "" {
@@ -169,7 +169,7 @@ func writeStage(to io.Writer, i int, stage *pb.StagePlan) {
 		writeStep(to, "step", step)
 	}
 	if stage.GetCombine() != nil {
-		writeStep(to, "merges neighbours by", stage.GetCombine())
+		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
 	if len(stage.GetRequires()) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", plain(strings.Join(stage.GetRequires(), ", ")))
@@ -197,13 +197,13 @@ func cutLine(cut *pb.Cut) string {
 	case pb.CutRule_CUT_RULE_BYTES:
 		line = "in batches of about " + size(cut.GetSize())
 	default:
-		line = "cut by measured speed"
+		line = "in batches sized by measured speed"
 	}
 	if cut.GetWholeFiles() {
 		line += ", whole files"
 	}
 	if cut.GetMaxFiles() > 0 {
-		line += fmt.Sprintf(", at most %s a batch", count(int64(cut.GetMaxFiles()), "file", "files"))
+		line += fmt.Sprintf(", at most %s per batch", count(int64(cut.GetMaxFiles()), "file", "files"))
 	}
 	return line
 }

@@ -76,7 +76,7 @@ func (f *jobFlags) count(name, usage string, bits int, apply func(*pb.JobSpec, u
 	flag(f, name, "", "N", usage, func(s string) (uint64, error) {
 		n, err := strconv.ParseUint(s, 10, bits)
 		if err != nil {
-			return 0, fmt.Errorf("%q is not a whole number from 0 on", s)
+			return 0, fmt.Errorf("%q is not a whole number, 0 or more", s)
 		}
 		return n, nil
 	}, apply)

@@ -203,7 +203,7 @@ func TestRolesByCertificate(t *testing.T) {
 	if got := w.run("", "certs", "pki"); got.status != 0 || !strings.Contains(got.stdout, "--pki pki") {
 		t.Fatalf("%+v", got)
 	}
-	if got := w.run("", "certs", "pki"); !strings.Contains(got.stdout, "nothing was made") {
+	if got := w.run("", "certs", "pki"); !strings.Contains(got.stdout, "nothing was created") {
 		t.Errorf("%+v", got)
 	}
 	w.want(w.run("", "certs", "pki", "--name", "x"), 2, "", "--role")
@@ -288,11 +288,11 @@ func TestSettingsInForce(t *testing.T) {
 	if all := read(nil, "config"); all["slots"].Command != "run" || all["keep"].Command != "submit" {
 		t.Errorf("%+v", all)
 	}
-	w.want(w.run("", "list", "--config", "bad.yaml"), 2, "", "bad.yaml:1:1: wroker is no setting", "bad.yaml:2:1: slots can't be used")
+	w.want(w.run("", "list", "--config", "bad.yaml"), 2, "", "bad.yaml:1:1: wroker is not a setting", "bad.yaml:2:1: slots can't be used")
 	w.want(w.run("", "list", "--config", "none.yaml"), 2, "", "none.yaml")
 	cmd := w.command("config", "worker")
 	cmd.Env = append(cmd.Env, "MILLRACE_SLOT=3")
-	if got := w.finish(cmd); !strings.Contains(got.stderr, `MILLRACE_SLOT is no setting: did you mean "MILLRACE_SLOTS"?`) || !strings.Contains(got.stdout, file) {
+	if got := w.finish(cmd); !strings.Contains(got.stderr, `MILLRACE_SLOT is not a setting: did you mean "MILLRACE_SLOTS"?`) || !strings.Contains(got.stdout, file) {
 		t.Errorf("%+v", got)
 	}
 }

@@ -17,20 +17,20 @@ type flagGroup struct {
 	flags []string
 }
 
-// runGroups are those of `run`, in the order in which somebody new needs them.
+// runGroups are the flags of `run` by task, the most used first.
 var runGroups = []flagGroup{
-	{"What is done", append(processorFlags, "table", "time-zone")},
-	{"Input", []string{"format", "compression", "types", "encoding", "union-by-name", "hive-partitioning", "max-record"}},
-	{"Input that never ends", []string{"follow", "latency", "late", "idle", "results", "since", "until", "on-gap", "keep-late"}},
-	{"CSV, where it is told wrong", []string{"csv-delimiter", "csv-quote", "csv-escape", "csv-header", "csv-skip", "csv-comment",
+	{"Process the input", append(processorFlags, "table")},
+	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "single"}},
+	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "max-record"}},
+	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", "timeout", "deadline", "store", "key"}},
+	{"Inspect the job", []string{"explain", "stats", "quiet", "name", "help"}},
+	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
+	{"Call a Python function (--python)", []string{"python-batches", "python-interpreter"}},
+	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
+	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "max-memory", "max-concurrency",
+		"batches", "batch-records", "batch-bytes", "batch-files", "delay"}},
+	{"Set the CSV dialect (detected by default)", []string{"csv-delimiter", "csv-header", "csv-skip", "csv-quote", "csv-escape", "csv-comment",
 		"csv-date-format", "csv-timestamp-format", "csv-strict"}},
-	{"Result", []string{"output-format", "output", "overwrite", "single", "output-name"}},
-	{"Batches", []string{"slots", "batches", "batch-records", "batch-bytes", "batch-files", "delay", "max-concurrency"}},
-	{"Failures and limits", []string{"retries", "max-bad", "allow-bad", "dead-letters", "timeout", "deadline", "max-memory"}},
-	{"Programs (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "warm", "columns"}},
-	{"Python functions (--python)", []string{"python-batches", "python-interpreter"}},
-	{"After a crash", []string{"store", "key"}},
-	{"What is told", []string{"explain", "name", "quiet", "stats", "help"}},
 }
 
 // usageTemplate is cobra's own, but for flags that are wrapped.
@@ -49,7 +49,7 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 				fmt.Fprintf(to, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
 			}
 		}
-		_, err := fmt.Fprintf(to, "\nEverywhere:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(helpWidth))
+		_, err := fmt.Fprintf(to, "\nGlobal Flags:\n%s", cmd.InheritedFlags().FlagUsagesWrapped(helpWidth))
 		return err
 	})
 }

@@ -75,7 +75,7 @@ func TestCommandLinesSayWhatWasMeant(t *testing.T) {
 	}{
 		{[]string{"rum"}, "did you mean run"},
 		{[]string{"job.yaml"}, "millrace run job.yaml"},
-		{[]string{"run", "--sql", "SELECT 1", "--command", "cat", "books"}, "exclude each other"},
+		{[]string{"run", "--sql", "SELECT 1", "--command", "cat", "books"}, "use only one of"},
 		{[]string{"run", "--command", "cat", "--single", "books"}, "--output"},
 	} {
 		w.want(w.run("", test.args...), 2, "", test.said)

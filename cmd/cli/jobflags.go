@@ -62,120 +62,120 @@ func (f *jobFlags) changed(names ...string) int {
 }
 
 func (f *jobFlags) processors() {
-	f.text("sql", "", "query", "run a query; FROM input is all of the input, FROM batch one micro-batch",
+	f.text("sql", "", "query", "run a SQL query; FROM input reads the whole input, FROM batch one batch at a time",
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: v}}} })
-	f.text("command", "", "program", "run a program for each batch: records on its standard input, results on its output",
+	f.text("command", "", "program", "run a program for each file or batch, with the records on its standard input",
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Command{Command: v}}} })
 	f.text("python", "", "FILE.py:FUNCTION", "call a Python function for each record",
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Python{Python: v}}} })
-	f.text("function", "", "name", "call a function of this binary",
+	f.text("function", "", "name", "call a Go function that is compiled into this binary",
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Function{Function: v}}} })
-	f.text("columns", "", "columns", "the columns of what the program or Python function writes, as in 'id BIGINT, name VARCHAR'",
+	f.text("columns", "", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'",
 		func(s *pb.JobSpec, v string) {
 			writers := stagesOf(s, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
 			for _, last := range writers[max(len(writers)-1, 0):] {
 				last.Columns = v
 			}
 		})
-	f.pairs("table", "a table that the query may join with the input, and its file: users=users.csv",
+	f.pairs("table", "add a file as a table that the query can join, such as users=users.csv",
 		func(s *pb.JobSpec, v map[string]string) { s.Tables = merged(s.GetTables(), v) })
-	f.text("time-zone", "", "name", "the time zone of queries, as in Europe/Vienna (this machine's)",
+	f.text("time-zone", "", "name", "the time zone for queries, such as Europe/Vienna (default local)",
 		func(s *pb.JobSpec, v string) { s.TimeZone = v })
-	f.text("name", "", "name", "name the job, for people", func(s *pb.JobSpec, v string) { s.Name = v })
+	f.text("name", "", "name", "a name for the job, shown in lists", func(s *pb.JobSpec, v string) { s.Name = v })
 }
 
 func (f *jobFlags) source() {
 	format, compression := pb.Format(0).Descriptor(), pb.Compression(0).Descriptor()
-	f.enum("format", "f", "the input's format, if it can't be told from names and content", format,
+	f.enum("format", "f", "the input format (detected by default)", format,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { source(s).Format = pb.Format(v) })
-	f.enum("compression", "", "the input's compression, likewise", compression,
+	f.enum("compression", "", "the input compression (detected by default)", compression,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { source(s).Compression = pb.Compression(v) })
-	flag(f, "csv-delimiter", "", "byte", `the byte between fields (\t is a tab)`, oneByte,
+	flag(f, "csv-delimiter", "", "byte", `the field separator; \t is a tab`, oneByte,
 		func(s *pb.JobSpec, v string) { csv(s).Delimiter = &v })
-	flag(f, "csv-quote", "", "byte", "the byte around fields; '' for none", oneByte,
+	flag(f, "csv-quote", "", "byte", "the quote character; '' for none", oneByte,
 		func(s *pb.JobSpec, v string) { csv(s).Quote = &v })
-	flag(f, "csv-escape", "", "byte", "the byte before a quote within a quoted field", oneByte,
+	flag(f, "csv-escape", "", "byte", "the character that escapes a quote inside a quoted field", oneByte,
 		func(s *pb.JobSpec, v string) { csv(s).Escape = &v })
-	f.boolean("csv-header", "the first line of each file names the columns (=false: it doesn't)",
+	f.boolean("csv-header", "the first line of each file is a header; =false if it is data",
 		func(s *pb.JobSpec, v bool) { csv(s).Header = &v })
-	f.count("csv-skip", "leave out this many lines at the start of each file", 32,
+	f.count("csv-skip", "skip this many lines at the start of each file", 32,
 		func(s *pb.JobSpec, v uint64) { n := uint32(v); csv(s).Skip = &n })
-	flag(f, "csv-comment", "", "byte", "the byte that begins a comment", oneByte,
+	flag(f, "csv-comment", "", "byte", "the character that starts a comment", oneByte,
 		func(s *pb.JobSpec, v string) { csv(s).Comment = &v })
-	f.text("csv-date-format", "", "format", "how dates are written, as in strftime: %d.%m.%Y",
+	f.text("csv-date-format", "", "format", "the strftime format of dates, such as %d.%m.%Y",
 		func(s *pb.JobSpec, v string) { csv(s).DateFormat = &v })
-	f.text("csv-timestamp-format", "", "format", "how times are written, likewise",
+	f.text("csv-timestamp-format", "", "format", "the strftime format of timestamps",
 		func(s *pb.JobSpec, v string) { csv(s).TimestampFormat = &v })
-	f.boolean("csv-strict", "a record that breaks the rules of CSV is bad (=false: it is read as well as it can be)",
+	f.boolean("csv-strict", "treat malformed CSV as bad records; =false reads it leniently",
 		func(s *pb.JobSpec, v bool) { csv(s).Strict = &v })
-	f.text("types", "", "'name TYPE, …'", "the types of columns that the first records don't show",
+	f.text("types", "", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'",
 		func(s *pb.JobSpec, v string) { source(s).Types = v })
-	f.text("encoding", "", "name", "the encoding of text (utf-8), as in latin-1 or utf-16",
+	f.text("encoding", "", "name", "the text encoding, such as latin-1 or utf-16 (default utf-8)",
 		func(s *pb.JobSpec, v string) { source(s).Encoding = v })
-	f.boolean("hive-partitioning", "folders named like country=AT are columns (=false: they aren't)",
+	f.boolean("hive-partitioning", "read folder names such as country=AT as columns; =false turns this off",
 		func(s *pb.JobSpec, v bool) { source(s).HivePartitioning = &v })
-	f.boolean("union-by-name", "unite files of different columns by name",
+	f.boolean("union-by-name", "combine files that have different columns, matching them by name",
 		func(s *pb.JobSpec, v bool) { source(s).UnionByName = v })
-	f.bytes("max-record", "the longest record allowed (16MiB)",
+	f.bytes("max-record", "the maximum size of a record (default 16MiB)",
 		func(s *pb.JobSpec, v int64) { source(s).MaxRecordBytes = &v })
 }
 
 func (f *jobFlags) endless() {
-	f.boolean("follow", "the input never ends: process it as it comes", func(s *pb.JobSpec, v bool) {
+	f.boolean("follow", "keep running and process new input as it arrives", func(s *pb.JobSpec, v bool) {
 		if follow(s); !v {
 			s.Follow = nil
 		}
 	})
-	f.duration("latency", "how old a record may be when its results are there (200ms)",
+	f.duration("latency", "the target time from a record's arrival to its result (default 200ms)",
 		func(s *pb.JobSpec, v time.Duration) { follow(s).Latency = durationpb.New(v) })
-	f.duration("late", "how far behind others of its time a record may come and still count (1s)",
+	f.duration("late", "how late a record can be and still count in its window (default 1s)",
 		func(s *pb.JobSpec, v time.Duration) { follow(s).Late = durationpb.New(v) })
-	f.duration("idle", "how long windows wait for a file or partition that says nothing (5s)",
+	f.duration("idle", "how long windows wait for an idle file or partition (default 5s)",
 		func(s *pb.JobSpec, v time.Duration) { follow(s).Idle = durationpb.New(v) })
-	f.text("since", "", "time", "leave out what was before: 2026-01-31, a span such as 7d, or now",
+	f.text("since", "", "time", "skip input before this time: 2026-01-31, an age such as 7d, or now",
 		func(s *pb.JobSpec, v string) { follow(s).Since = v })
-	f.text("until", "", "now", "end with what there is now, as if the input did; alerts are printed",
+	f.text("until", "", "now", "stop at the current end of the input, and print alerts instead of sending them",
 		func(s *pb.JobSpec, v string) { follow(s).Until = v })
-	f.enum("results", "", "when groups are told (final for windows of time, else changes)", pb.Results(0).Descriptor(),
+	f.enum("results", "", "when to emit groups (default final for time windows, otherwise changes)", pb.Results(0).Descriptor(),
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { follow(s).Results = pb.Results(v) })
-	f.enum("on-gap", "", "what to do when messages are gone that were to be read next (fail)", pb.Gap(0).Descriptor(),
+	f.enum("on-gap", "", "the action to take if unread messages were deleted (default fail)", pb.Gap(0).Descriptor(),
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { follow(s).OnGap = pb.Gap(v) })
-	f.boolean("keep-late", "set records aside that are too late for their window",
+	f.boolean("keep-late", "set late records aside instead of dropping them",
 		func(s *pb.JobSpec, v bool) { follow(s).KeepLate = v })
 }
 
 func (f *jobFlags) sink() {
-	f.text("output", "o", "path", "write files into this folder, in place of standard output",
+	f.text("output", "o", "path", "write to one file (out.parquet, out.csv.gz), to a folder (out/), or to standard output (-)",
 		func(s *pb.JobSpec, v string) { files(s).Folder = v })
-	f.boolean("overwrite", "remove what is in that folder, once the result is complete",
+	f.boolean("overwrite", "replace the output file, or everything in the output folder, once the result is complete",
 		func(s *pb.JobSpec, v bool) { files(s).Overwrite = v })
-	f.boolean("single", "write one file in all, in place of one for each batch",
+	f.boolean("single", "in the output folder, write one file instead of one per batch",
 		func(s *pb.JobSpec, v bool) { files(s).Single = v })
-	f.text("output-name", "", "pattern", "write one file for each input file, named after it: {stem}.txt; {name}, {ext}, {dir} too",
+	f.text("output-name", "", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}",
 		func(s *pb.JobSpec, v string) { files(s).Name = v })
 }
 
 func (f *jobFlags) cut() {
-	f.count("batches", "cut the input into this many batches (by measured speed otherwise)", 64,
+	f.count("batches", "split the input into this many batches", 64,
 		func(s *pb.JobSpec, v uint64) { batch(s).Batches = v })
-	f.count("batch-records", "cut it into batches of this many records", 64,
+	f.count("batch-records", "put this many records in each batch", 64,
 		func(s *pb.JobSpec, v uint64) { batch(s).Records = v })
-	f.bytes("batch-bytes", "cut it into batches of about this size",
+	f.bytes("batch-bytes", "put about this much data in each batch",
 		func(s *pb.JobSpec, v int64) { batch(s).Bytes = v })
-	f.count("batch-files", "let a batch hold as many whole files", 32,
+	f.count("batch-files", "put up to this many whole files in each batch", 32,
 		func(s *pb.JobSpec, v uint64) { batch(s).Files = uint32(v) })
-	f.duration("delay", "process nothing before it is this old, from the start on (5s, 1m30s)",
+	f.duration("delay", "wait until input is this old before processing it, counted from the job's start",
 		func(s *pb.JobSpec, v time.Duration) { s.Delay = durationpb.New(v) })
 }
 
 func (f *jobFlags) limits() {
-	f.count("retries", "try a failed batch this many times more (3)", 32,
+	f.count("retries", "retry a failed batch this many times (default 3)", 32,
 		func(s *pb.JobSpec, v uint64) { n := uint32(v); s.Retries = &n })
-	f.duration("timeout", "kill an attempt at a batch after this time",
+	f.duration("timeout", "stop a batch attempt that runs longer than this",
 		func(s *pb.JobSpec, v time.Duration) { limits(s).BatchTimeout = durationpb.New(v) })
-	f.duration("deadline", "fail the job when it is not done in this time",
+	f.duration("deadline", "fail the job if it takes longer than this",
 		func(s *pb.JobSpec, v time.Duration) { limits(s).Deadline = durationpb.New(v) })
-	flag(f, "max-bad", "", "N or N%", "set aside up to this many bad records, or this share of all, in place of failing (0)",
+	flag(f, "max-bad", "", "N or N%", "set aside up to this many bad records instead of failing (default 0)",
 		func(v string) (string, error) { _, err := api.ParseMaxBad(v); return v, err },
 		func(s *pb.JobSpec, v string) { limits(s).MaxBad = v })
 	f.count("max-concurrency", "run at most this many batches at once", 32,
@@ -184,33 +184,33 @@ func (f *jobFlags) limits() {
 
 // sharing adds what says how a job shares a cluster with others.
 func (f *jobFlags) sharing() {
-	flag(f, "priority", "", "N", "serve it before jobs of lower priority (0; -1000 to 1000)", wholeNumber,
+	flag(f, "priority", "", "N", "jobs with a higher priority run first; -1000 to 1000 (default 0)", wholeNumber,
 		func(s *pb.JobSpec, v int32) { s.Priority = v })
-	flag(f, "weight", "", "number", "its share against your jobs of the same priority (1)", fraction,
+	flag(f, "weight", "", "number", "the job's share of slots among your jobs of the same priority (default 1)", fraction,
 		func(s *pb.JobSpec, v float64) { s.Weight = &v })
-	f.boolean("speculate", "have a free worker begin a slow batch, too: the first to be done wins (=false: not that)",
+	f.boolean("speculate", "also start a slow batch on an idle worker and use the first result; =false turns this off",
 		func(s *pb.JobSpec, v bool) { s.Speculate = &v })
-	f.pairs("label", "run it on workers with this label only; of several labels, all",
+	f.pairs("label", "run only on workers that have this label (repeatable; all must match)",
 		func(s *pb.JobSpec, v map[string]string) { s.Labels = merged(s.GetLabels(), v) })
 }
 
 func (f *jobFlags) command() {
 	format := pb.Format(0).Descriptor()
-	f.enum("command-format", "", "what the program reads, if not the input's own format", format,
+	f.enum("command-format", "", "convert the program's input to this format", format,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) {
 			options(s, func(o *pb.CommandOptions) { o.InputFormat = pb.Format(v) })
 		}, "parquet")
-	f.enum("command-output", "", "what the program writes (lines)", format,
+	f.enum("command-output", "", "the format of the program's output (default lines)", format,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) {
 			options(s, func(o *pb.CommandOptions) { o.OutputFormat = pb.Format(v) })
 		}, "parquet")
-	flag(f, "ok-exit", "", "statuses", "the program's exit statuses that mean success (0), as in 0,1", statuses,
+	flag(f, "ok-exit", "", "statuses", "the exit statuses that mean success, such as 0,1 for grep (default 0)", statuses,
 		func(s *pb.JobSpec, v []uint32) { options(s, func(o *pb.CommandOptions) { o.OkExit = v }) })
-	f.boolean("shell", "give the program's line to /bin/sh -c",
+	f.boolean("shell", "run the command with /bin/sh -c, for pipes, redirection and variables",
 		func(s *pb.JobSpec, v bool) { options(s, func(o *pb.CommandOptions) { o.Shell = v }) })
-	f.boolean("warm", "keep one process for many batches, with Arrow on its standard input and output",
+	f.boolean("warm", "reuse one process for many batches; it must read and write Arrow",
 		func(s *pb.JobSpec, v bool) { options(s, func(o *pb.CommandOptions) { o.Warm = v }) })
-	f.pairs("env", "give the program a variable",
+	f.pairs("env", "set an environment variable for the program (repeatable)",
 		func(s *pb.JobSpec, v map[string]string) {
 			options(s, func(o *pb.CommandOptions) { o.Env = merged(o.GetEnv(), v) })
 		})

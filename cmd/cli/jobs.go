@@ -21,17 +21,17 @@ const maxListed = 1000
 
 func (a *app) listCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "list", Short: "List the jobs, newest first", Aliases: []string{"ls", "jobs"},
+		Use: "list", Short: "List jobs, newest first", Aliases: []string{"ls", "jobs"},
 		Example: "  millrace list\n  millrace list --user anna --live\n  millrace list --json | jq -r '.[] | select(.state == \"running\").id'",
 		Args:    cobra.NoArgs,
 	}
 	o := addClientFlags(cmd)
-	limit := cmd.Flags().IntP("limit", "n", 100, "list at most `N` of them, up to 1000")
+	limit := cmd.Flags().IntP("limit", "n", 100, "list at most `N` jobs, up to 1000")
 	user := cmd.Flags().String("user", "", "list only the jobs of the user with this `name`")
 	live := cmd.Flags().Bool("live", false, "list only jobs that have not ended")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if *limit < 1 || *limit > maxListed {
-			return usage("--limit is %d: 1 to 1000", *limit)
+			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
 		return a.with(cmd.Context(), o, func(l *link) error {
 			jobs, err := l.Find(cmd.Context(), &pb.ListJobsRequest{Limit: uint32(*limit), User: *user, Live: *live})
@@ -120,8 +120,8 @@ func (a *app) jobCommand(use, short, long, example string, do func(context.Conte
 
 // What is asked where no job was given, and where identifiers come from.
 const (
-	whichJob  = "which job? Give its identifier; millrace list tells it"
-	listsJobs = " Give their identifiers; millrace list tells them"
+	whichJob  = "which job? Give a job ID from millrace list"
+	listsJobs = " Give job IDs from millrace list"
 )
 
 // exactlyOne wants one argument, and asks for it.
@@ -133,7 +133,7 @@ func exactlyOne(question string) cobra.PositionalArgs {
 		case 1:
 			return nil
 		}
-		return usage("%s takes one, and not %s\nSee: %s --help", cmd.Name(), strings.Join(args, " "), cmd.CommandPath())
+		return usage("%s takes one argument, but got %s\nSee: %s --help", cmd.Name(), strings.Join(args, " "), cmd.CommandPath())
 	}
 }
 
@@ -168,8 +168,8 @@ func eachJob(ctx context.Context, l *link, ids []string, do func(context.Context
 }
 
 func (a *app) pauseCommand() *cobra.Command {
-	return a.jobCommand("pause", "Give jobs no new leases; what runs finishes",
-		"Give jobs no new leases, until they are resumed. What runs of them finishes.",
+	return a.jobCommand("pause", "Pause jobs",
+		"Pause jobs until you resume them. Running batches finish, and no new ones start.",
 		"  millrace pause k3x9a-7",
 		func(ctx context.Context, l *link, id string) error {
 			job, err := l.Pause(ctx, id)
@@ -178,7 +178,7 @@ func (a *app) pauseCommand() *cobra.Command {
 }
 
 func (a *app) resumeCommand() *cobra.Command {
-	return a.jobCommand("resume", "Let paused jobs go on", "Let paused jobs go on.", "  millrace resume k3x9a-7",
+	return a.jobCommand("resume", "Resume paused jobs", "Resume paused jobs.", "  millrace resume k3x9a-7",
 		func(ctx context.Context, l *link, id string) error {
 			job, err := l.Resume(ctx, id)
 			return a.tellChanged(job, err)
@@ -186,8 +186,8 @@ func (a *app) resumeCommand() *cobra.Command {
 }
 
 func (a *app) removeCommand() *cobra.Command {
-	return a.jobCommand("rm", "Forget jobs that have ended, and their results",
-		"Forget jobs that have ended, and the results that are kept of them. Files that\nthey wrote stay.",
+	return a.jobCommand("rm", "Remove ended jobs and their stored results",
+		"Remove ended jobs and their stored results. Their output files are kept.",
 		"  millrace rm k3x9a-7\n  millrace list --json | jq -r '.[] | select(.state == \"failed\").id' |\n    xargs millrace rm",
 		func(ctx context.Context, l *link, id string) error {
 			if err := l.Remove(ctx, id); err != nil {
@@ -213,19 +213,17 @@ func (a *app) tellChanged(job *pb.Job, err error) error {
 
 func (a *app) getCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "get ID", Short: "Tell how a job is",
-		Long: `Tell how a job is: its state, its figures, why it waits or failed. Batches that
-were done and had to run again, since their outputs were lost with their worker,
-are counted apart.
+		Use: "get ID", Short: "Show a job's status",
+		Long: `Show a job's state, its statistics, and why it is waiting or has failed. Batches
+that ran again because their output was lost are counted separately.
 
-With --leases it tells what runs of the job now: each batch with its worker,
-what it reads, since when, how long such a batch usually takes, and how long it
-will go on, the oldest first.`,
+--leases lists the running batches, oldest first, each with its worker, its
+input, and its elapsed, typical and remaining time.`,
 		Example: "  millrace get k3x9a-7\n  millrace get --json k3x9a-7 | jq .retries\n  millrace get --leases k3x9a-7",
 		Args:    exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
-	leases := cmd.Flags().Bool("leases", false, "tell the batches that run")
+	leases := cmd.Flags().Bool("leases", false, "list the running batches")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error {
 			if *leases {
@@ -303,13 +301,13 @@ func jobText(job *pb.Job, waiting []string) string {
 	}
 	line("time", timeLine(stats))
 	if stats.GetPositionsTotal() > 0 {
-		line("input", fmt.Sprintf("%s of it done: %s, %s", percent(stats), count(counters.GetRecordsIn(), "record", "records"), size(counters.GetBytesIn())))
+		line("input", fmt.Sprintf("%s done: %s, %s", percent(stats), count(counters.GetRecordsIn(), "record", "records"), size(counters.GetBytesIn())))
 		line("batches", batchLine(stats))
 	}
 	line("stream", stats.GetStatus())
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
-		line("speed", fmt.Sprintf("%s records/s a batch, batch size %s, delay time %s", short(stats.GetRecordsPerSecond()),
+		line("speed", fmt.Sprintf("%s records/s per batch, batch size %s, delay time %s", short(stats.GetRecordsPerSecond()),
 			count(int64(stats.GetBatchRecords()), "record", "records"), rounded(stats.GetDelayTime().AsDuration())))
 		line("output", fmt.Sprintf("%s, %s", count(counters.GetRecordsOut(), "record", "records"), size(counters.GetBytesOut())))
 	}
@@ -347,8 +345,8 @@ func batchLine(stats *pb.JobStats) string {
 		n    int64
 		what string
 	}{
-		{stats.GetBatchesRunning(), "running"}, {stats.GetRetries(), "tried again"},
-		{stats.GetWasted(), "thrown away"},
+		{stats.GetBatchesRunning(), "running"}, {stats.GetRetries(), "retried"},
+		{stats.GetWasted(), "discarded"},
 	} {
 		if more.n > 0 {
 			text += ", " + grouped(more.n) + " " + more.what

@@ -39,7 +39,7 @@ func (r *job) openStore(ctx context.Context) (store.Store, error) {
 		return nil, nil
 	}
 	if r.stdin != "" {
-		return nil, usage("--store can't go on with standard input: nobody could read it again; write it to a file, and name that")
+		return nil, usage("--store doesn't work with standard input, which can't be read twice: save the input to a file first")
 	}
 	name := []byte(r.options.key)
 	if len(name) == 0 {
@@ -94,7 +94,7 @@ func (r *job) begin(ctx context.Context) (*pb.Job, error) {
 		job, err = r.retryStored(ctx, job)
 	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
-		fmt.Fprintf(r.progress, "millrace: going on where an earlier run was: %s done\n", count(done, "batch is", "batches are"))
+		fmt.Fprintf(r.progress, "millrace: continuing an earlier run: %s done\n", count(done, "batch is", "batches are"))
 	}
 	return job, err
 }
@@ -127,7 +127,7 @@ func (r *job) goOn(ctx context.Context) (*pb.Job, error) {
 	// A run that failed before its first checkpoint doesn't know the position.
 	last := before[max(0, slices.IndexFunc(before, func(j *pb.Job) bool { return j.GetStats().GetBatchesDone() > 0 }))]
 	if last.GetState() != pb.JobState_JOB_STATE_DONE {
-		fmt.Fprintf(r.progress, "millrace: going on behind the results of job %s\n", last.GetId())
+		fmt.Fprintf(r.progress, "millrace: continuing from the last checkpoint of job %s\n", last.GetId())
 	}
 	next, err := r.client.Submit(ctx, r.spec, key(before), append(options, api.Replacing(last.GetId()))...)
 	for _, old := range before[1:] { // before[0] stays, because the new job's key names it
@@ -147,7 +147,7 @@ func (r *job) left(ctx context.Context, err error) error {
 	if !ok || r.lasting == nil {
 		return failed(cmp.Or(context.Cause(r.alive), err))
 	}
-	return &failure{status, errors.New("interrupted: the same command goes on where this one was")}
+	return &failure{status, errors.New("interrupted: run the same command again to continue")}
 }
 
 // close lets go of the place of this job, and clears it when the job is over. What

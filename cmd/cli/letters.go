@@ -95,7 +95,7 @@ func (r *job) keepLetters(id string) error {
 		lines, n := json.NewEncoder(to), 0
 		for letter, err := range r.client.DeadLetters(r.alive, id) {
 			if err != nil {
-				return fmt.Errorf("read what the job has set aside: %w", err)
+				return fmt.Errorf("read the job's bad records: %w", err)
 			}
 			n++
 			if err := lines.Encode(viewLetter(n, letter)); err != nil {

@@ -26,7 +26,7 @@ const loginServer = "server"
 func (a *app) loginCommand() *cobra.Command {
 	o := &clientOptions{}
 	cmd := &cobra.Command{
-		Use: "login token", Short: "Exchange a token for a certificate, which all commands use",
+		Use: "login token", Short: "Log in to a cluster with a token",
 		Long: `Exchange a token for a certificate. The certificate is kept in
 $XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
 use it and the fleet's coordinators, unless --pki, --tls-cert or --server say
@@ -36,7 +36,7 @@ The argument is the token, or a file that holds it. The token includes the
 coordinators' addresses; give --server if you reach them by another one.`,
 		Example: `  millrace login anna.token
   millrace login mr1-MIID… --server coordinator.example`,
-		Args: exactlyOne("with which token? An operator makes one: millrace token create"),
+		Args: exactlyOne("missing the token: an operator can create one with millrace token create"),
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
@@ -47,7 +47,7 @@ coordinators' addresses; give --server if you reach them by another one.`,
 
 func (a *app) logoutCommand() *cobra.Command {
 	return &cobra.Command{
-		Use: "logout", Short: "Forget the certificate of the login", Args: cobra.NoArgs,
+		Use: "logout", Short: "Log out and delete the saved certificate", Args: cobra.NoArgs,
 		RunE: func(*cobra.Command, []string) error {
 			dir, err := loginFolder()
 			if err == nil {
@@ -171,7 +171,7 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 		return err
 	}
 	if err := a.refresh(ctx, own, at); err != nil {
-		return failed(fmt.Errorf("the login at %s: %w\nAn operator makes a token for another one (millrace login)", server, err))
+		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login.", server, err))
 	}
 	o.tls = own.Files()
 	return nil

@@ -15,16 +15,15 @@ import (
 
 func (a *app) logsCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "logs ID", Short: "Print what the programs of a job have written to standard error",
-		Long: `Print what the programs of a job have written to their standard error, each
-line after its worker and the number of its batch. It is kept as long as the
-job, also of batches that succeeded. Workers pass it on every second, and less
-often the longer a job runs.`,
+		Use: "logs ID", Short: "Print the standard error of a job's programs",
+		Long: `Print the standard error of a job's programs. Each line starts with its worker
+and batch number. Logs are kept as long as the job, even for successful batches.
+Workers send new lines every second at first, and less often in long jobs.`,
 		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == 12).text'",
 		Args:    exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
-	follow := cmd.Flags().BoolP("follow", "f", false, "go on until the job has ended")
+	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error { return a.logs(cmd.Context(), l, args[0], *follow) })
 	}

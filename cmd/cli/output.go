@@ -86,7 +86,7 @@ func (a *app) endlessOutput(spec *pb.JobSpec, asked string) (outputForm, error) 
 		asked = "json"
 	}
 	if asked == formatTable || formatNamed(asked) > pb.Format_FORMAT_JSON {
-		return outputForm{}, usage("--output-format %s needs all of a result, and this one has no end: lines, csv or json", asked)
+		return outputForm{}, usage("--output-format %s needs a complete result, but a stream never ends: use lines, csv or json", asked)
 	}
 	sink(spec).Format = formatNamed(asked)
 	return outputForm{format: asked}, nil
@@ -97,7 +97,7 @@ func fileOutput(spec *pb.JobSpec, asked string) error {
 	switch asked {
 	case "":
 	case formatTable:
-		return usage("--output-format table is for terminals; files are one of %s",
+		return usage("--output-format table is for terminals; for a folder, use one of %s",
 			strings.Join(api.ShortNames(pb.Format(0).Descriptor()), ", "))
 	default:
 		sink(spec).Format = formatNamed(asked)

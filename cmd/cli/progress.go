@@ -133,7 +133,7 @@ func (n *news) headline() string {
 	case n.job.GetState() <= pb.JobState_JOB_STATE_PLANNING:
 		return "planning "
 	case n.job.GetState() == pb.JobState_JOB_STATE_COMMITTING:
-		return "moving files in place "
+		return "moving files into place "
 	}
 	if stats.GetPositionsTotal() == 0 {
 		return "following "

@@ -10,9 +10,9 @@ import (
 
 // python adds what says how Python functions are called.
 func (f *jobFlags) python() {
-	f.boolean("python-batches", "call it once for each batch, with a pyarrow.Table",
+	f.boolean("python-batches", "call the function once per batch, with a pyarrow.Table",
 		func(s *pb.JobSpec, v bool) { pythonOptions(s, func(o *pb.PythonOptions) { o.Batches = v }) })
-	f.text("python-interpreter", "", "program", "the interpreter (that of the active virtual environment, or python3)",
+	f.text("python-interpreter", "", "program", "the Python to run (default: the active virtual environment, or python3)",
 		func(s *pb.JobSpec, v string) { pythonOptions(s, func(o *pb.PythonOptions) { o.Interpreter = v }) })
 }
 

@@ -103,7 +103,7 @@ func sameColumns(first, next *arrow.Schema) error {
 	if one == other {
 		return nil
 	}
-	return fmt.Errorf("outputs have different columns, and so make no one table: first (%s), then (%s)", one, other)
+	return fmt.Errorf("can't combine batches that have different columns: first (%s), then (%s); declare the columns with --columns", one, other)
 }
 
 func columnsOf(schema *arrow.Schema) string {

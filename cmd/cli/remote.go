@@ -141,7 +141,7 @@ func (r *remote) gone(alive context.Context, id string, err error) error {
 	if !ok {
 		return r.link.told(context.Background(), err)
 	}
-	fmt.Fprintf(r.app.stderr, "millrace: no longer waiting for job %s, which goes on; millrace watch %s, or cancel %s\n", id, id, id)
+	fmt.Fprintf(r.app.stderr, "millrace: stopped waiting, but job %s is still running; use millrace watch %s or millrace cancel %s\n", id, id, id)
 	return &failure{status: status}
 }
 
@@ -177,7 +177,7 @@ func (f outputForm) of(header *pb.ResultHeader, file *outputFile) (outputForm, e
 	case f.format == formatTable && made == pb.Format_FORMAT_CSV:
 		f.format = "csv" // its columns' widths are not known
 	case f.format != api.ShortName(made):
-		return f, fmt.Errorf("the result is %s, as its job made it, and can't be written as %s: leave --output-format out",
+		return f, fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
 			orElse(api.ShortName(made), "bytes"), f.format)
 	}
 	if f.format == "" && made == pb.Format_FORMAT_CSV {

@@ -20,20 +20,19 @@ import (
 	"github.com/millrace/millrace/worker/processor/command"
 )
 
-const replayLong = `Run one batch of a job alone, in this process, as a worker would: with the same
-input, query or program, and environment. What it makes goes to standard output,
-and if it fails, that is told as the job would tell it, with exit status 1.
-Nothing of the job changes, and nothing is written where its results go.
+const replayLong = `Run one batch of a job on this machine, with the input, code and environment
+that a worker would use. The result goes to standard output, and the exit status
+is 1 if the batch fails. The job and its output are not changed.
 
-BATCH is one of
-  (nothing)      the batch that ended the job, or that fails while it runs
-  FILE:FROM-TO   a part of a file, as messages name it; FROM-TO where there is
-                 one file, and FILE for all of it
-  letter N       a record that was set aside; millrace dead list numbers them
+BATCH is one of:
+  (nothing)      the batch that failed the job, or that is failing now
+  FILE:FROM-TO   part of a file, as error messages show it; use FILE for a whole
+                 file, or FROM-TO if the job has only one
+  letter N       a bad record, by its number in millrace dead list
 
-Files are read from this machine, where they must be as they were. What lies in
-the coordinator's store comes from there, and so does a record that was set
-aside, if its file is not here. The job's program runs here, with your rights.`
+Input files must be on this machine and unchanged. Data in the coordinator's
+store is downloaded, and so is a bad record whose file is missing here. The
+job's program runs with your permissions.`
 
 // replayed is which batch is to be replayed.
 type replayed struct {
@@ -44,16 +43,16 @@ type replayed struct {
 func (a *app) replayCommand() *cobra.Command {
 	var asked string
 	cmd := &cobra.Command{
-		Use: "replay ID [BATCH]", Short: "Run one batch of a job alone, here", Long: replayLong,
-		Example: `  # What has ended the job? And does it work now?
+		Use: "replay ID [BATCH]", Short: "Run one batch of a job on this machine, to debug it", Long: replayLong,
+		Example: `  # Run the batch that failed the job
   millrace replay k3x9a-7
 
-  # A part of a file, and a record that was set aside
+  # Run part of a file, or one bad record
   millrace replay k3x9a-7 /data/a.csv:1048576-2097152
   millrace replay k3x9a-7 letter 12`,
 		Args: func(cmd *cobra.Command, args []string) error {
 			if len(args) == 0 || len(args) > 3 {
-				return exactlyOne("of "+whichJob)(cmd, args)
+				return exactlyOne(whichJob)(cmd, args)
 			}
 			return nil
 		},
@@ -88,7 +87,7 @@ func whichBatch(args []string) (replayed, error) {
 		which.letter, err = letterNumber(rest[1])
 		return which, err
 	case len(rest) > 1:
-		return which, usage("which batch is %q? One is FILE:FROM-TO, or letter N", strings.Join(rest, " "))
+		return which, usage("%q is not a batch: use FILE:FROM-TO or letter N", strings.Join(rest, " "))
 	default:
 		place := &pb.Place{File: rest[0]}
 		if parts := placed.FindStringSubmatch(rest[0]); parts != nil {
@@ -96,7 +95,7 @@ func whichBatch(args []string) (replayed, error) {
 			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // it has digits alone, and few
 			place.To, _ = strconv.ParseInt(parts[3], 10, 64)
 			if place.From >= place.To {
-				return which, usage("there is nothing from %d to %d", place.From, place.To)
+				return which, usage("the range from %d to %d is empty", place.From, place.To)
 			}
 		}
 		which.request.Place = place
@@ -161,7 +160,7 @@ func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor
 	}
 	if !done {
 		bad := o.GetCounters().GetRecordsSkipped()
-		fmt.Fprintf(a.stderr, "millrace: %s left out\n", count(bad, "bad record was", "bad records were"))
+		fmt.Fprintf(a.stderr, "millrace: %s skipped\n", count(bad, "bad record was", "bad records were"))
 		tellRecords(a.stderr, o.GetFailure().GetBadRecords())
 		return &failure{status: statusFailed}
 	}

@@ -112,8 +112,8 @@ func TestWhatCantBeReplayedSaysWhy(t *testing.T) {
 	id := c.submit("two.yaml")
 	c.want(c.ask("watch", "-q", id), 1, "")
 	c.want(c.ask("replay", id), 1, "", "what stage first had made", "as long as the job runs")
-	c.want(c.ask("replay"), 2, "", "of which job?")
-	c.want(c.ask("replay", id, "letter", "x"), 2, "", "no number of a record")
+	c.want(c.ask("replay"), 2, "", "which job?")
+	c.want(c.ask("replay", id, "letter", "x"), 2, "", "not a record number")
 }
 
 // A batch of a later stage that fails again and again is replayed while its job is paused:

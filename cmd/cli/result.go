@@ -13,29 +13,28 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-const resultLong = `Read the result of a job, as often as wanted for as long as it is kept. It waits
-until the job is done.
+const resultLong = `Wait for a job to finish, then print its result or save it to a file. You can
+read the result again as long as the job is kept.
 
-On a terminal records are a table; in a pipe they are CSV with a header, and
-what a program writes is passed on as it is. A job that was submitted with
-lines, csv or json as its format (--output-format, or format under sink) has its
-result in that one; others are written as --output-format says here.`
+Records are printed as a table on a terminal, and as CSV in a pipe. A program's
+output is passed on unchanged. If the job was submitted with the output format
+lines, csv or json, its result is available in that format only.`
 
 func (a *app) resultCommand() *cobra.Command {
 	var asked string
 	var quiet bool
 	var file outputFile
 	cmd := &cobra.Command{
-		Use: "result ID", Short: "Read the result of a job", Long: resultLong,
+		Use: "result ID", Short: "Print or save a job's result", Long: resultLong,
 		Example: `  millrace result k3x9a-7
-  millrace result k3x9a-7 --output-format parquet >result.parquet`,
+  millrace result k3x9a-7 -o result.parquet`,
 		Args: exactlyOne(whichJob),
 	}
 	o := addClientFlags(cmd)
 	cmd.Flags().StringVar(&asked, "output-format", "", "the result's `format`: "+strings.Join(outputFormats, ", "))
 	cmd.Flags().StringVarP(&file.path, "output", "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&file.overwrite, "overwrite", false, "replace the output file if it exists")
-	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "no progress while the job is not done")
+	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "hide progress while waiting")
 	complete(cmd, "output-format", outputFormats...)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if asked != "" && !slices.Contains(outputFormats, asked) {

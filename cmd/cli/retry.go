@@ -11,16 +11,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-const retryLong = `Continue a job that failed, was cancelled, or has set records aside. Finished
-batches stay finished: only failed, set-aside and unfinished ones run. The job
-keeps its identifier, and can be retried as long as it is kept (--keep).
+const retryLong = `Continue a job that failed, was cancelled, or set records aside. Only failed,
+set-aside and unfinished work runs again. The job keeps its ID, and you can
+retry it as long as it is kept (submit --keep).
 
-Queries, Python modules and uploaded files are those of the submission. Programs
-are those that the workers find now. Input files that are still to be read must
-be unchanged.
+The retry uses the original queries, Python modules and uploaded files, but the
+programs that are on the workers now. Unread input files must be unchanged.
 
-If the job was done and wrote files, those stay as they are, and the retried
-records go to a folder beside them: FOLDER-retry-1, and -2 the next time.
+If the job already wrote its output folder, retried records go to a new folder:
+FOLDER-retry-1, then FOLDER-retry-2. If it was submitted with -o FILE, save the
+new result with millrace result ID -o FILE.
 
 The command waits for the job. The exit status is 1 if the job fails or sets
 records aside again.`
@@ -40,11 +40,11 @@ func (a *app) retryCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "retry ID", Short: "Continue a job that failed, was cancelled or set records aside", Long: retryLong,
 		Example: "  millrace retry k3x9a-7 && millrace result k3x9a-7\n  millrace retry --no-wait k3x9a-7",
-		Args:    exactlyOne("of " + whichJob),
+		Args:    exactlyOne(whichJob),
 	}
 	client, o := addClientFlags(cmd), &submitOptions{}
 	cmd.Flags().BoolVar(&leave, "no-wait", false, "do not wait for the job")
-	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "no progress and no summary")
+	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), client, func(l *link) error {
 			begun, err := l.Retry(cmd.Context(), args[0])
@@ -69,7 +69,7 @@ func (a *app) tellRetrying(begun *pb.RetryJobResponse) error {
 	if begun.GetRecords() == 0 {
 		return a.print("%s continues: millrace watch %[1]s\n", job.GetId())
 	}
-	return a.print("%s tries %s again: millrace watch %s\n", job.GetId(), count(begun.GetRecords(), "record", "records"), job.GetId())
+	return a.print("%s is retrying %s: millrace watch %s\n", job.GetId(), count(begun.GetRecords(), "record", "records"), job.GetId())
 }
 
 func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobResponse, o *submitOptions) error {
@@ -96,7 +96,7 @@ func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 		err = a.printLine(v)
 	case v.Failure != nil:
 		tellWhy(a.stderr, "the retry", last.GetFailure())
-		fmt.Fprintf(a.stderr, "millrace: job %s is as it was before, with all that it had set aside\n", id)
+		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", id)
 	default:
 		err = a.print("%s\n", v)
 	}
@@ -111,20 +111,20 @@ func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 
 // String tells people how many records have succeeded, and where the result is.
 func (v retriedJSON) String() string {
-	text := fmt.Sprintf("%s tried again: %s succeeded, %s set aside again", count(v.Records, "record was", "records were"), grouped(v.Succeeded), grouped(v.Records-v.Succeeded))
+	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again", count(v.Records, "record was", "records were"), grouped(v.Succeeded), grouped(v.Records-v.Succeeded))
 	switch {
 	case v.Succeeded == 0:
 		return text
 	case v.Folder != "":
-		return text + "; what became of them is in " + plain(v.Folder)
+		return text + "; their output is in " + plain(v.Folder)
 	}
-	return text + "; all of the result: millrace result " + v.ID
+	return text + "; for the full result, run: millrace result " + v.ID
 }
 
 // suggestRetry names the command that continues a failed job of a cluster.
 func suggestRetry(to io.Writer, job *pb.Job) {
 	if job.GetRetriable() {
-		fmt.Fprintf(to, "  Fix the cause, then continue with: millrace retry %s\n", job.GetId())
+		fmt.Fprintf(to, "  fix the cause, then continue with: millrace retry %s\n", job.GetId())
 	}
 }
 

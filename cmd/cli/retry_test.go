@@ -49,7 +49,7 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	c := breaking(t)
 	id := c.submitPicky()
 	c.write("broken", "n0321\n")
-	c.want(c.ask("retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; all of the result: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
+	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; for the full result, run: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
 	c.want(c.ask("result", id), 0, strings.Replace(numbers(400), "n0321\n", "", 1))
 	c.write("broken", "none\n")
 	c.want(c.ask("retry", "--json", id), 0, `{"id":"`+id+`","state":"done","records":1,"succeeded":1}`+"\n")
@@ -73,7 +73,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 	c.want(c.ask("result", id), 0, "n,last\n398,n0399\n")
 	c.write("broken", "none\n")
 	c.restart("--store", "jobs")
-	c.want(c.ask("retry", id), 0, "2 records were tried again: 2 succeeded, 0 set aside again; all of the result: millrace result "+id+"\n")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; for the full result, run: millrace result "+id+"\n")
 	c.want(c.ask("result", id), 0, "n,last\n400,n0399\n")
 }
 
@@ -96,9 +96,9 @@ func TestRetriedRecordsGetAFolderOfTheirOwn(t *testing.T) {
 	c.write("broken", "n0321\n")
 	c.write("0.txt", "it has come since\n")
 	first, second := filepath.Join(c.dir, "out-retry-1"), filepath.Join(c.dir, "out-retry-2")
-	c.want(c.ask("retry", id), 1, "2 records were tried again: 1 succeeded, 1 set aside again; what became of them is in "+first+"\n")
+	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; their output is in "+first+"\n")
 	c.write("broken", "none\n")
-	c.want(c.ask("retry", id), 0, "1 record was tried again: 1 succeeded, 0 set aside again; what became of them is in "+second+"\n")
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+second+"\n")
 	for folder, want := range map[string]string{
 		filepath.Join(c.dir, "out"): strings.NewReplacer("n0123\n", "", "n0321\n", "").Replace(numbers(400)),
 		first:                       "n0123\n",
@@ -136,7 +136,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 	if err := os.Remove(filepath.Join(c.dir, "a.txt")); err != nil {
 		t.Fatal(err)
 	}
-	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is as it was before")
+	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
 	c.want(c.ask("result", id), 0, before.stdout)
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "all is as it was before") {
 		t.Errorf("it is told as %+v", got)
@@ -229,5 +229,5 @@ func TestRunRetriesSetAsideRecords(t *testing.T) {
 	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}
 	w.want(w.run("", args...), 1, "n0001\n", "1 bad record was set aside")
 	w.write("broken", "n0001\n") // which is finished
-	w.want(w.run("", args...), 0, numbers(2), "going on")
+	w.want(w.run("", args...), 0, numbers(2), "continuing")
 }

@@ -43,64 +43,62 @@ type runOptions struct {
 
 const runName = "run"
 
-const runLong = `Run a job in this process, on all cores: over files, folders and patterns (**
-too), or as a job file says. Files are taken in the order given, those of a
-pattern in the order of their names; - is standard input. Relative paths, in job
-files too, are relative to the working directory.
+const runLong = `Run a job on all cores of this machine. The input is files, folders, patterns
+(** matches subfolders), or - for standard input. Files are read in the order
+given, and a pattern's matches in name order.
 
-What is done to the records is one of
-  --sql       a query. FROM input is the whole input, however it is cut. The
-              columns are the file's own (column0, column1, … for CSV without a
-              header); of text it is line. Every input has filename, too.
-  --command   a program, for each file or batch. The line is split as a shell
-              would quote, and nothing in it is expanded.
-  --python    a Python function, called for each record: a dict, or a str where
-              the input is lines. It returns one, or None, or yields several.
-  --function  a function of this binary.
+Choose one way to process the input:
+  --sql       A DuckDB query over the table input. Plain text has one column,
+              line. CSV without a header has column0, column1 and so on. You can
+              also select filename.
+  --command   A program that runs for each file or batch. Quotes work as in a
+              shell, but pipes and variables need --shell.
+  --python    A Python function that gets each record as a dict (a str for plain
+              text). It returns a record or None, or yields several records.
+  --function  A Go function that is compiled into this binary.
 
-The result goes to standard output, everything else to standard error. On a
-terminal records are a table; in a pipe they are CSV with a header, and what a
-program writes is passed on as it is. With a job file, flags override what it
-says, and files given after it replace its source.`
+The result goes to standard output unless you use -o. Records are printed as a
+table on a terminal, and as CSV in a pipe. A program's output is passed on
+unchanged. Progress and errors go to standard error.
 
-const runExample = `  # How many requests of each status?
+With a job file, flags override its settings, and files named after it replace
+its input. All relative paths start at the working directory.`
+
+const runExample = `  # Count requests by status
   millrace run 'logs/*.csv' --sql \
     'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
 
-  # The words of each book, four programs at a time
+  # Combine many CSV files into one Parquet file
+  millrace run --sql 'SELECT * FROM input' 'logs/*.csv' -o logs.parquet
+
+  # Join the input with another file
+  millrace run 'logs/*.csv' --table users=users.csv \
+    --sql 'SELECT * FROM input JOIN users USING (user_id)'
+
+  # Count the words in each file, four files at a time
   millrace run --slots 4 --command 'wc -w' 'books/**/*.txt'
 
-  # Lines that match, from what is piped in; grep says 1 when there is none
-  ssh host cat big.log |
+  # Write one output file per input file
+  millrace run --shell --command 'sort | uniq -c' 'books/**/*.txt' \
+    -o counts/ --output-name '{dir}/{stem}.txt'
+
+  # Search standard input; grep exits with 1 if nothing matches
+  cat big.log |
     millrace run --command 'grep ERROR' --ok-exit 0,1 --batch-bytes 16MB -
 
-  # A text file for each page, in folders of the same shape
-  millrace run --command 'pandoc -t plain' 'books/**/*.html' \
-    --output text/ --output-name '{dir}/{stem}.txt'
+  # Call a Python function for each record, and allow 10 bad records
+  millrace run --python clean.py:parse --max-bad 10 'logs/*.csv'
 
-  # A pipeline of programs needs a shell
-  millrace run --shell --command 'sort -u | wc -l' 'books/*.txt'
-
-  # Each record through the function parse of a Python file
-  millrace run --python clean.py:parse 'logs/*.csv'
-
-  # JSON lines to Parquet files, one for each batch
-  millrace run --sql 'SELECT * FROM input' 'events/*.json' \
-    --output out/ --output-format parquet
-
-  # What would be done, and why so?
-  millrace run --explain --sql 'SELECT median(x) FROM input' 'data/*.csv'
-
-  # Errors a minute, of a log that is being written
+  # Count requests per minute in a growing log
   millrace run access.csv --follow --sql "SELECT count(*) AS n,
     time_bucket(INTERVAL '1 minute', ts) AS minute FROM input GROUP BY minute"
 
-  # Everything as a file says, but with other batches
-  millrace run job.yaml --batches 10`
+  # Run a job file; after a failure, the same command continues it
+  millrace run job.yaml --store state`
 
 func (a *app) runCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: runName + " [job.yaml] [file, folder or pattern…]", Short: "Run a job in this process",
+		Use: runName + " [job.yaml] [file, folder or pattern…]", Short: "Run a job on this machine",
 		Long: runLong, Example: runExample,
 	}
 	flags := addJobFlags(cmd)
@@ -124,9 +122,9 @@ func (a *app) runCommand() *cobra.Command {
 func addRunSettings(cmd *cobra.Command, o *runOptions) {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.Count(&o.slots, "slots", "all cores", 1, "run this many batches at once")
-	f.StringVar(&o.store, "store", "", "keep the job in this store (a folder's path or a `url`), and go on with it there after a failure, a crash or an interruption")
-	f.StringVar(&o.key, "key", "", "know the job there by this `text`, and not by what it does with which files")
-	f.Bytes(&o.memory, "max-memory", "70% of what is free, at most 768MiB", 1, "memory for batches")
+	f.StringVar(&o.store, "store", "", "save progress in this `folder` or bucket URL, so the same command continues after a failure or an interruption")
+	f.StringVar(&o.key, "key", "", "identify the job in --store by this `text` instead of by its settings and files")
+	f.Bytes(&o.memory, "max-memory", "70% of free memory, at most 768MiB", 1, "the memory limit for batches")
 }
 
 // finish gives what this process may use where nobody said.
@@ -141,11 +139,11 @@ func (o *runOptions) addTelling(cmd *cobra.Command) {
 	set := cmd.Flags()
 	set.StringVar(&o.format, "output-format", "", "the result's `format`: "+strings.Join(outputFormats, ", "))
 	complete(cmd, "output-format", outputFormats...)
-	set.BoolVar(&o.explain, "explain", false, "tell what would be done and why, and stop")
-	set.BoolVarP(&o.quiet, "quiet", "q", false, "no progress and no summary")
-	set.BoolVar(&o.allowBad, "allow-bad", false, "the exit status is 0 though records were set aside (1 otherwise)")
-	set.StringVar(&o.letters, "dead-letters", "", "write the records that were set aside to this `file`, with their errors, as JSON lines")
-	set.StringVar(&o.stats, "stats", "", "write what happened to this `file`, as JSON")
+	set.BoolVar(&o.explain, "explain", false, "show the plan without running the job")
+	set.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
+	set.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
+	set.StringVar(&o.letters, "dead-letters", "", "write bad records and their errors to this `file`, as JSON lines")
+	set.StringVar(&o.stats, "stats", "", "write detailed statistics to this `file`, as JSON")
 }
 
 func (a *app) completeFunctions(cmd *cobra.Command) {
@@ -156,7 +154,7 @@ func (a *app) completeFunctions(cmd *cobra.Command) {
 // and paths say.
 func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
 	if flags.changed(processorFlags...) > 1 {
-		return nil, usage("--sql, --command, --python and --function exclude each other: a chain of stages takes a job file")
+		return nil, usage("use only one of --sql, --command, --python and --function; to chain stages, write a job file")
 	}
 	spec := &pb.JobSpec{}
 	if !flags.anyChanged(processorFlags...) && len(args) > 0 && isJobFile(args[0]) {
@@ -197,8 +195,8 @@ func (a *app) tellJobAsInput(flags *jobFlags, args []string) {
 		return
 	}
 	if _, err := a.readJob(args[0]); err == nil {
-		fmt.Fprintf(a.stderr, "millrace: the job file %s is read as input here: "+
-			"with --sql, --command, --python or --function the command line is the job\n", plain(args[0]))
+		fmt.Fprintf(a.stderr, "millrace: the job file %s is read as input: "+
+			"to run it as a job, remove --sql, --command, --python or --function\n", plain(args[0]))
 	}
 }
 
@@ -274,7 +272,7 @@ func (a *app) functionsToChoose() string {
 	if names := a.functions.Names(); len(names) > 0 {
 		return "it has " + strings.Join(names, ", ")
 	}
-	return "it has none; functions are given to cli.Main by a program of your own"
+	return "it has none; build your own binary that passes Go functions to cli.Main, or use --python"
 }
 
 // embedded runs the job in this process, and leaves nothing behind.

@@ -473,7 +473,7 @@ func TestRunGoesOnAfterACrash(t *testing.T) {
 	first.Wait() // it was killed
 	waiting.Close()
 	w.write("again", "")
-	w.want(w.run("", args...), 0, lines.String(), "going on where an earlier run was")
+	w.want(w.run("", args...), 0, lines.String(), "continuing an earlier run")
 	if ran, err := os.ReadFile(filepath.Join(w.dir, "ran")); err != nil || strings.Count(string(ran), "\n") > last+last/2 {
 		t.Errorf("%v: ran %q", err, ran)
 	}

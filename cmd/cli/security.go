@@ -15,13 +15,13 @@ var gossipProfiles = []string{"local", "lan", "wan"}
 
 // addTLSFlags adds the files of a certificate.
 func addTLSFlags(f settings.Flags, files *identity.Files) {
-	f.Text(&files.Cert, "tls-cert", "file", "", "this end's certificate, in PEM, for TLS both ways")
-	f.Text(&files.Key, "tls-key", "file", "", "its key")
-	f.Text(&files.CA, "tls-ca", "file", "", "the authority that signed the other end's certificate")
+	f.Text(&files.Cert, "tls-cert", "file", "", "this process's certificate for mutual TLS, in PEM")
+	f.Text(&files.Key, "tls-key", "file", "", "the private key of --tls-cert")
+	f.Text(&files.CA, "tls-ca", "file", "", "the certificate authority that verifies peers")
 }
 
 func addPKIFlag(f settings.Flags, folder *string) {
-	f.Text(folder, "pki", "folder", "", "use the keys that millrace certs made in this folder; a client uses the operator's")
+	f.Text(folder, "pki", "folder", "", "the key folder from millrace certs; a client uses its operator certificate")
 }
 
 // usePKI fills in the files that no flag has named with a role's files in a key folder.
@@ -42,11 +42,11 @@ type exposure struct {
 }
 
 func addExposureFlags(f settings.Flags, e exposure, advertise string) {
-	f.Text(e.advertise, "advertise", "host[:port]", advertise, "tell others to reach this process at")
-	f.Text(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file, the first one for sending")
-	f.Choice(e.gossipProfile, "gossip-profile", "by the address", "how soon gossip takes silence for death", gossipProfiles...)
+	f.Text(e.advertise, "advertise", "host[:port]", advertise, "the address that other machines use to reach this process")
+	f.Text(e.gossipKeyFile, "gossip-key-file", "file", "", "encrypt gossip with the keys in this file; the first key is used for sending")
+	f.Choice(e.gossipProfile, "gossip-profile", "chosen by address", "the network type, which sets how fast gossip detects a dead member", gossipProfiles...)
 	addTLSFlags(f, e.tls)
-	f.Switch(e.insecure, "insecure", "let everybody who reaches this process do everything: listen beyond this machine without TLS or without a gossip key")
+	f.Switch(e.insecure, "insecure", "listen on the network without TLS or a gossip key; anyone who can connect gets full control")
 }
 
 // securityFlags are those of the functions above, for a command's help.

@@ -17,30 +17,29 @@ import (
 	"github.com/millrace/millrace/store/open"
 )
 
-const storeLong = `Look after the store of coordinators: the folder or bucket of their --store,
-which holds the log of all jobs, and outputs.
+const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
+job log and the results.
 
-A backup is a copy of it, made in this order: the folder log, and then the rest.
-To use one, copy it to a place of its own, run millrace store restored there,
-and start coordinators with that.`
+To back up a store, copy its log folder first and then the rest. To restore it,
+copy the backup to a new location, run millrace store restored on the copy, and
+start the coordinators with it.`
 
 func (a *app) storeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "store", Short: "Check the store of coordinators, or a backup of it", Long: storeLong, Args: cobra.NoArgs,
+		Use: "store", Short: "Check a store, or prepare a restored backup", Long: storeLong, Args: cobra.NoArgs,
 		Example: `  millrace store check /shared/millrace
   millrace store restored s3://backup/millrace`,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
 	var force bool
-	restored := a.storeTask("restored URL", "Make a copy fit for use", `Give the log of a restored backup a name of its own. Workers may hold leases
-that were granted after the backup was made; with the old name new ones could be
-taken for them. The names of its jobs change with it. No coordinator may use the
-copy meanwhile.`, func(ctx context.Context, s store.Store) error { return a.restoredStore(ctx, s, force) })
-	restored.Flags().BoolVar(&force, "force", false, "it is a copy, though the coordinator that wrote the log still runs")
+	restored := a.storeTask("restored URL", "Prepare a restored backup for use", `Give a restored backup's log a new name, so that new leases can't be confused
+with leases granted after the backup. This changes the job IDs. Run this command
+before any coordinator uses the copy.`, func(ctx context.Context, s store.Store) error { return a.restoredStore(ctx, s, force) })
+	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
 	cmd.AddCommand(
-		a.storeTask("check URL", "Read all of it, and tell what is damaged or gone", `Read the log, its snapshots and the list of outputs, and tell what is damaged or
-gone. Nothing is changed, and coordinators may go on meanwhile. The exit status
-is 1 where something is wrong.`, a.checkStore),
+		a.storeTask("check URL", "Check a store for damaged or missing data", `Check the log, its snapshots and the list of outputs for damaged or missing
+data. The check only reads, so coordinators can keep running. The exit status is
+1 if it finds a problem.`, a.checkStore),
 		restored,
 	)
 	return cmd
@@ -49,7 +48,7 @@ is 1 where something is wrong.`, a.checkStore),
 func (a *app) storeTask(use, short, long string, do func(context.Context, store.Store) error) *cobra.Command {
 	return &cobra.Command{
 		Use: use, Short: short, Long: long,
-		Args: exactlyOne("which store? Give what coordinators have as --store"),
+		Args: exactlyOne("which store? Give the coordinator's --store folder or URL"),
 		RunE: func(cmd *cobra.Command, args []string) error {
 			if _, err := os.Stat(args[0]); err != nil && !strings.Contains(args[0], "://") {
 				return failed(err) // it would be made
@@ -114,12 +113,12 @@ func (a *app) tellStore(r log.Report) error {
 			return err
 		}
 	}
-	state := "all is well"
+	state := "no problems found"
 	switch {
 	case !r.Readable:
-		state = "a coordinator can't begin with it: restore a backup"
+		state = "a coordinator can't start with this store: restore a backup"
 	case len(r.Findings) > 0:
-		state = "a coordinator can begin with it all the same; jobs whose outputs are gone will fail"
+		state = "a coordinator can still start with this store, but jobs with missing outputs will fail"
 	}
 	return a.print("log %s: %d entries up to %d, %d snapshots, term %d of %s: %s\n",
 		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, orElse(plain(r.Leader), "nobody"), state)
@@ -131,12 +130,12 @@ func (a *app) restoredStore(ctx context.Context, s store.Store, force bool) erro
 	if report, err := log.Check(ctx, s, func(log.News) {}); err == nil && !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
 			conn.Close()
-			return failed(fmt.Errorf("the coordinator at %s, which wrote this log, still runs: is this the store that it uses? If it is a copy, add --force", plain(report.Leader)))
+			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", plain(report.Leader)))
 		}
 	}
 	log, err := log.Rename(ctx, s)
 	if err != nil {
 		return failed(err)
 	}
-	return a.print("the log is %s now: start coordinators with this store; millrace list tells the new names of its jobs\n", log)
+	return a.print("the log is %s now: start the coordinators with this store, and see millrace list for the new job IDs\n", log)
 }

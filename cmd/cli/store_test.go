@@ -21,7 +21,7 @@ func TestStoreIsChecked(t *testing.T) {
 	if got := c.run("", "store", "check", store); got.status != 0 {
 		t.Errorf("%+v", got)
 	}
-	w.want(w.run("", "store", "restored", store), 1, "", "still runs", "--force")
+	w.want(w.run("", "store", "restored", store), 1, "", "still running", "--force")
 	c.coordinator.signal(syscall.SIGKILL)
 	c.coordinator.wait()
 	backup := filepath.Join(w.dir, "backup")

@@ -38,50 +38,44 @@ type submitOptions struct {
 	replaces string
 }
 
-const submitLong = `Submit a job to a coordinator: over files, folders and patterns, or as a job
-file says, as millrace run does in this process. It prints the job's identifier;
-with --wait it shows how the job goes and why it waits, prints the result, and
-ends as millrace run does.
+const submitLong = `Submit a job to a cluster and print its ID. The input and the job options are
+the same as for millrace run. With --wait, the command shows progress and prints
+the result. Ctrl-C stops the waiting, but the job keeps running.
 
-Relative paths are relative to the working directory here, and are made absolute
-but not looked at: it is the workers that read and write files, those below
-their data roots. Standard input is no file that they can read; what is small
-enough for a job itself, up to 1 MiB of lines or JSON lines, goes along with it.
+Workers read the input and write output folders, so these paths must be below
+their data roots. Relative paths start at your working directory. A single
+output file (-o out.parquet) is written on this machine, and needs --wait.
 
-With --upload the input is read here, and goes to the coordinator's store for as
-long as the job is kept. So do files that programs need: those that a command
-names with ./, and modules that lie beside a Python file and are imported there.
-A folder for results is still one of the workers'.
+Use --upload if the workers can't see your files. It copies the input to the
+coordinator's store, along with files that the command names with ./ and local
+modules that a Python file imports. Up to 1 MiB of text or JSON lines on
+standard input is sent even without --upload.`
 
-Whoever waits and is interrupted no longer waits; the job goes on, unless
---cancel-on-interrupt was said.`
-
-const submitExample = `  # How many requests of each status? Wait for the answer
+const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
     'SELECT status, count(*) AS n FROM input GROUP BY status ORDER BY n DESC'
 
-  # As a job file says; come back later
+  # Submit a job file, and fetch the result later
   id=$(millrace submit job.yaml)
-  millrace watch $id && millrace result $id --output-format csv
+  millrace result $id -o result.csv
 
-  # Files that only this machine has
+  # Upload a script and files that the workers don't have
   millrace submit --wait --upload --command ./clean.sh data/*.csv
 
-  # Once, however often it is submitted
+  # Create only one job, even if this command is repeated
   millrace submit --key nightly-2026-01-31 job.yaml
 
-  # To another coordinator, the result kept for a day
+  # Use another coordinator, and keep the result for a day
   millrace submit --server coordinator.example:7400 --keep 1d job.yaml
 
-  # What would be done, and why so?
+  # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
 // submitGroups are those of `run`, with what a cluster has in place of slots and
 // memory.
 func submitGroups() []flagGroup {
 	groups := []flagGroup{
-		{"The cluster", append(slices.Clone(clientFlags), "wait", "cancel-on-interrupt", "upload", "key", "user", "keep", "finish-by", "speculate")},
-		{"Beside other jobs", []string{"priority", "weight", "label"}},
+		{"Submit the job", []string{"wait", "upload", "keep", "key", "cancel-on-interrupt"}},
 	}
 	for _, group := range runGroups {
 		group.flags = slices.DeleteFunc(slices.Clone(group.flags), func(name string) bool {
@@ -89,34 +83,36 @@ func submitGroups() []flagGroup {
 		})
 		groups = append(groups, group)
 	}
-	return groups
+	return append(groups,
+		flagGroup{"Share the cluster", []string{"label", "priority", "weight", "finish-by", "speculate", "user"}},
+		flagGroup{"Connect to the cluster", clientFlags})
 }
 
 func (a *app) submitCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: submitName + " [job.yaml] [file, folder or pattern…]", Short: "Submit a job",
+		Use: submitName + " [job.yaml] [file, folder or pattern…]", Short: "Submit a job to a cluster",
 		Long: submitLong, Example: submitExample,
 	}
 	return a.submitting(cmd, func(o *submitOptions, args []string) []string { return args })
 }
 
-const updateLong = `Have a new job take the place of one that never ends: to change its query, or to
-go on after it has failed or was cancelled. It goes on with what the old one has
-kept, where it keeps the same, and else reads the input again up to there. Then
-the old one is cancelled. No record is left out, and none counts twice.
+const updateLong = `Replace a streaming job, to change its query or to continue after it failed or
+was cancelled. The new job reuses the old job's state if it is compatible, and
+otherwise rereads the input. Then the old job is cancelled. No record is lost or
+counted twice.
 
-With --since 7d no more than that is read again, and with --since now nothing.
-An ended job can be replaced for as long as it is kept (submit --keep).`
+--since 7d rereads at most seven days, and --since now rereads nothing. You can
+replace an ended job as long as it is kept (submit --keep).`
 
-const updateExample = `  # Another query into the same table
+const updateExample = `  # Switch to the query in job.yaml
   millrace update xk3fp-17 job.yaml
 
-  # Counts begin at 0
+  # Switch without rereading old input
   millrace update xk3fp-17 job.yaml --since now`
 
 func (a *app) updateCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "update job [job.yaml] [file, folder or pattern…]", Short: "Change a job that never ends",
+		Use: "update ID [job.yaml] [file, folder or pattern…]", Short: "Replace a streaming job with a new version",
 		Long: updateLong, Example: updateExample, Args: cobra.MinimumNArgs(1),
 	}
 	return a.submitting(cmd, func(o *submitOptions, args []string) []string {
@@ -147,28 +143,28 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	o := &submitOptions{client: addClientFlags(cmd)}
 	o.run.addTelling(cmd)
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	f.BoolVar(&o.wait, "wait", false, "wait for the job's end, and print its result")
-	f.BoolVar(&o.cancel, "cancel-on-interrupt", false, "with --wait: the first signal cancels the job")
-	f.BoolVar(&o.upload, "upload", false, "send the input along, and the files that programs need: workers see none of them")
-	f.StringVar(&o.key, "key", "", "a `text` of your own, so that submitting again makes no second job")
-	f.Text(&o.user, "user", "name", "the login's", "who submits, where no certificate says so")
+	f.BoolVar(&o.wait, "wait", false, "wait for the job and print its result")
+	f.BoolVar(&o.cancel, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
+	f.BoolVar(&o.upload, "upload", false, "upload the input and the program's files, if the workers can't see them")
+	f.StringVar(&o.key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
+	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(&value{kind: "time", parse: func(s string) error {
 		keep, err := settings.Time(0)(s)
 		o.keep = &keep
 		return err
-	}}, "keep", "", "keep the job and its result this long after its end (as the coordinator says, 1h); 0 to read the result once, while the job runs")
-	settings.Mark(cmd.Flags().Lookup("keep"), "as the coordinator says")
+	}}, "keep", "", "how long to keep the ended job and its result; 0 streams the result once (default: the coordinator's --keep-for)")
+	settings.Mark(cmd.Flags().Lookup("keep"), "the coordinator's --keep-for")
 	f.VarP(&value{kind: "time", parse: func(s string) (err error) {
 		o.finishBy, err = api.ParseUntil(s, time.Now())
 		return err
-	}}, "finish-by", "", "have as many workers wanted as it takes to be done by then: 07:00 (the next one, local time), 2h, 2030-12-31T07:00 (10m)")
+	}}, "finish-by", "", "the target for autoscaling (workers --wanted): 07:00 local time, 2h, or 2030-12-31T07:00 (default 10m)")
 	return o
 }
 
 // submit submits a job, and does with it what was asked for.
 func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) error {
 	if o.run.letters != "" && !o.wait {
-		return usage("--dead-letters takes --wait: millrace dead reads them later")
+		return usage("--dead-letters needs --wait; or read the bad records later with millrace dead")
 	}
 	if o.run.file != nil && !o.wait && !o.run.explain {
 		return usage("this command writes %s itself, so it needs --wait; or submit without --output, and later run: millrace result ID -o %[1]s", o.run.file.path)
@@ -241,7 +237,7 @@ func loginName() string {
 func placeFiles(spec *pb.JobSpec) error {
 	here, err := os.Getwd()
 	if err != nil {
-		return fmt.Errorf("the working directory, which relative paths are relative to: %w", err)
+		return fmt.Errorf("find the working directory: %w", err)
 	}
 	if s := spec.GetSource(); len(s.GetFiles()) > 0 {
 		s.Folder = filepath.Clean(absolute(here, s.GetFolder()))
@@ -273,7 +269,7 @@ func (a *app) takeAlong(ctx context.Context, spec *pb.JobSpec) error {
 	s := spec.GetSource()
 	switch {
 	case len(s.GetFiles()) > 1:
-		return cantRead("it stands among files")
+		return cantRead("it is combined with files")
 	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:
 		return cantRead("it is compressed")
 	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):
@@ -288,7 +284,7 @@ func (a *app) takeAlong(ctx context.Context, spec *pb.JobSpec) error {
 	case len(data) == 0:
 		return cantRead("it is empty")
 	case bytes.ContainsRune(data, 0):
-		return cantRead("it is no text")
+		return cantRead("it is not text")
 	}
 	lines := strings.Split(strings.TrimSuffix(string(data), "\n"), "\n")
 	s.Files, s.Stdin, s.Records = nil, false, lines
@@ -300,8 +296,8 @@ func (a *app) takeAlong(ctx context.Context, spec *pb.JobSpec) error {
 
 // cantRead says why standard input can't be a part of the job, and what to do.
 func cantRead(why string) error {
-	return usage("workers can't read standard input of this process, and it can't go along with the job: %s\n"+
-		"Send it with --upload, or write it to a file that all workers see, and name that; or: millrace run", why)
+	return usage("can't send standard input with the job: %s\n"+
+		"Add --upload, save it to a file that the workers can read, or use millrace run.", why)
 }
 
 // readAll reads standard input, up to a number of bytes, or until ctx ends.

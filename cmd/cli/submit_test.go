@@ -95,7 +95,7 @@ func TestSubmitSQL(t *testing.T) {
 		}
 	}
 	id = c.submit("--sql", query, "a.csv", "--output-format", "csv")
-	c.want(c.ask("result", id, "--output-format", "json"), 1, "", "is csv", "leave --output-format out")
+	c.want(c.ask("result", id, "--output-format", "json"), 1, "", "is csv", "another --output-format")
 }
 
 func TestSubmitIntoAFolder(t *testing.T) {
@@ -141,7 +141,7 @@ func TestSubmitTakesSmallInputAlong(t *testing.T) {
 		strings.Repeat("y\n", 10_000): {"--compression", "gzip", "-"},
 	} {
 		got := c.askWith(stdin, append([]string{"submit", "--command", "cat"}, args...)...)
-		c.want(got, 2, "", "workers can't read standard input", "--upload", "millrace run")
+		c.want(got, 2, "", "can't send standard input", "--upload", "millrace run")
 	}
 }
 
@@ -154,7 +154,7 @@ func TestInterruptEndsTheWaiting(t *testing.T) {
 		}
 		cmd := c.client(args...)
 		got := c.interrupted(cmd, "waits: ", syscall.SIGINT)
-		c.want(got, 130, "", "lacks the processor `function:nobody`", "goes on", "millrace watch", "cancel")
+		c.want(got, 130, "", "lacks the processor `function:nobody`", "still running", "millrace watch", "cancel")
 		jobs := c.jobs() // the last one first
 		if jobs[0].State != "planning" {
 			t.Errorf("%+v", jobs)

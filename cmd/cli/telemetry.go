@@ -11,8 +11,8 @@ import (
 var watchFlags = []string{"metrics", "pprof"}
 
 func addWatchFlags(f settings.Flags, at *telemetry.Addresses) {
-	f.Text(&at.Metrics, "metrics", "host:port", "", "serve figures for Prometheus there, at /metrics: with TLS where this process has a certificate")
-	f.Text(&at.Profiles, "pprof", "host:port", "", "serve profiles for go tool pprof there, at /debug/pprof/")
+	f.Text(&at.Metrics, "metrics", "host:port", "", "serve Prometheus metrics at /metrics on this address, with TLS if this process has a certificate")
+	f.Text(&at.Profiles, "pprof", "host:port", "", "serve Go profiles at /debug/pprof/ on this address")
 }
 
 // sendTraces has the command's spans sent, where the environment says to whom.

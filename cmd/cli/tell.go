@@ -22,7 +22,7 @@ func (r *job) tell(last *pb.Job) error {
 		if r.lasting == nil {
 			suggestRetry(r.app.stderr, last)
 		} else if r.keepForRetry(last) {
-			fmt.Fprintln(r.app.stderr, "  Fix the cause, then run the same command again to continue.")
+			fmt.Fprintln(r.app.stderr, "  fix the cause, then run the same command again to continue")
 		}
 	}
 	if !r.options.quiet || r.options.hasBad(last) {
@@ -67,9 +67,9 @@ func (r *job) tellUnnamed(f *pb.Failure) {
 	switch {
 	case r.spec.GetSource().GetFormat() != pb.Format_FORMAT_UNSPECIFIED || !strings.Contains(f.GetMessage(), `Candidate bindings: "line"`):
 	case r.unnamed:
-		fmt.Fprintln(r.app.stderr, "  Standard input was read as lines of text. Set its format with --format csv or --format json.")
+		fmt.Fprintln(r.app.stderr, "  standard input was read as lines of text: set its format with --format csv or --format json")
 	default:
-		fmt.Fprintln(r.app.stderr, "  The input was read as lines of text. Set its format with --format csv or --format json.")
+		fmt.Fprintln(r.app.stderr, "  the input was read as lines of text: set its format with --format csv or --format json")
 	}
 }
 

@@ -28,7 +28,7 @@ const (
 
 func (a *app) tokenCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "token", Short: "Let workers and people join by one line",
+		Use: "token", Short: "Create tokens that let workers and people join",
 		Args: cobra.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
@@ -46,7 +46,7 @@ type tokenOptions struct {
 func (a *app) tokenCreateCommand() *cobra.Command {
 	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
 	cmd := &cobra.Command{
-		Use: "create", Short: "Print a token, which is exchanged for a certificate",
+		Use: "create", Short: "Create a token and print it",
 		Long: `Print a token: a line of text that is exchanged for a certificate. Workers use
 it with --token, people with millrace login. A coordinator signs the token and
 adds the coordinators' addresses. You must be logged in as an operator, or name
@@ -59,10 +59,10 @@ expires, and a token for workers includes the gossip keys.`,
 		Args: cobra.NoArgs,
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
-	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "let the token be used for so long (1h)")
+	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
 	o.client = addClientFlags(cmd)
 	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then has no addresses")
-	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the folder of --ca, if it is there", "with --ca, give workers the keys in this file")
+	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
 	return cmd
 }
@@ -78,11 +78,11 @@ func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
 	isWorker := slices.Contains(o.roles, identity.Worker)
 	switch {
 	case len(o.roles) == 0:
-		return usage("--role is missing: what is the token for? one or more of worker, client, operator")
+		return usage("--role is missing: use one or more of worker, client, operator")
 	case o.name == "" && len(o.roles) == 1 && isWorker:
 		o.name = "token-" + strings.ToLower(rand.Text()[:8])
 	case o.name == "":
-		return usage("--name is missing: whose jobs will it be?")
+		return usage("--name is missing: give the name of the person who will use the token")
 	}
 	token, err := a.signToken(ctx, o)
 	if err != nil {
@@ -139,10 +139,10 @@ func tokenIn(said string) (string, error) {
 	}
 	text, err := os.ReadFile(said)
 	if err != nil {
-		return "", usage("a token begins with %s, and anything else names a file that holds one: %w", identity.TokenPrefix, err)
+		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, err)
 	}
 	if len(text) > maxTokenFile {
-		return "", usage("%s has %d bytes, and no token is as long", said, len(text))
+		return "", usage("%s has %d bytes, which is too large for a token", said, len(text))
 	}
 	return strings.TrimSpace(string(text)), nil
 }

@@ -19,10 +19,9 @@ const redraw = "\x1b[H\x1b[J"
 
 func (a *app) topCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "top", Short: "Show jobs and workers as they are, live",
-		Long: `Show the jobs that have not ended and the workers, and how busy the fleet is,
-again and again until a signal ends it. Where standard output is no terminal,
-and with --json, it shows them once.`,
+		Use: "top", Short: "Show a live view of jobs and workers",
+		Long: `Show live jobs, workers and the cluster's load, and refresh until you press
+Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Example: "  millrace top\n  millrace top --every 5s",
 		Args:    cobra.NoArgs,
 	}
@@ -31,7 +30,7 @@ and with --json, it shows them once.`,
 	cmd.Flags().Var(&value{kind: "time", parse: func(s string) (err error) {
 		every, err = settings.Time(100 * time.Millisecond)(s)
 		return err
-	}}, "every", "look again this often (1s)")
+	}}, "every", "the refresh interval (default 1s)")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error { return a.top(cmd.Context(), l, every) })
 	}

@@ -102,7 +102,7 @@ func (u *uploads) program(path string) error {
 	path = absolute(u.here, path)
 	name, err := filepath.Rel(u.here, path)
 	if err != nil || !filepath.IsLocal(name) {
-		return usage("%s can't go along with the job: it does not lie below the working directory, in which programs will run; start from a folder above it", path)
+		return usage("can't upload %s, because it is outside the working directory: run the command from a folder that contains it", path)
 	}
 	if u.taken[name] {
 		return nil
@@ -155,7 +155,7 @@ func (r *remote) upload(ctx context.Context, job *pb.Job) error {
 	if err == nil {
 		return nil
 	}
-	why := "its client could not upload its files: " + err.Error()
+	why := "the client could not upload its files: " + err.Error()
 	if ctx.Err() != nil {
 		err = context.Cause(ctx)
 		why = err.Error()
@@ -163,7 +163,7 @@ func (r *remote) upload(ctx context.Context, job *pb.Job) error {
 	last, cancel := context.WithTimeout(context.Background(), cancelWithin)
 	defer cancel()
 	if _, failed := r.client.Cancel(last, job.GetId(), api.Clip(why, maxReasonBytes)); failed != nil && api.CodeOf(failed) != api.Conflict {
-		fmt.Fprintf(r.progress, "millrace: job %s waits for its files, and could not be cancelled: %v\n", job.GetId(), failed)
+		fmt.Fprintf(r.progress, "millrace: job %s is waiting for its files and could not be cancelled: %v\n", job.GetId(), failed)
 	}
 	return err
 }

@@ -70,7 +70,7 @@ func TestProgramsOfACommand(t *testing.T) {
 	if err := u.programs(&pb.Stage{Processor: &pb.Stage_Command{Command: "../run"}}); err != nil {
 		t.Errorf("it is not there: %v", err)
 	}
-	if err := u.program(filepath.Join(folder, "run")); err == nil || !strings.Contains(err.Error(), "start from a folder above it") {
+	if err := u.program(filepath.Join(folder, "run")); err == nil || !strings.Contains(err.Error(), "from a folder that contains it") {
 		t.Errorf("a program above the working directory: %v", err)
 	}
 }

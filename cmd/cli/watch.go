@@ -12,19 +12,18 @@ import (
 
 func (a *app) watchCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "watch ID", Short: "Show how a job goes, until it has ended",
-		Long: `Show how a job goes, and why it waits, until it has ended; then tell what
-happened. The exit status is 0 when it is done, and 1 when it failed, was
-cancelled or has set records aside. With --json each change is an object on a
-line of standard output. An interrupt ends the watching, not the job.`,
+		Use: "watch ID", Short: "Show a job's progress until it ends",
+		Long: `Show a job's progress until it ends, then print a summary. The exit status is 1
+if the job failed, was cancelled or set records aside. With --json, each change
+is printed as one line of JSON. Ctrl-C stops watching; the job keeps running.`,
 		Example: "  millrace watch k3x9a-7\n  millrace watch --json k3x9a-7 | jq .positions_done",
 		Args:    exactlyOne(whichJob),
 	}
 	client := addClientFlags(cmd)
 	o := &submitOptions{}
-	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "no progress and no summary")
-	cmd.Flags().BoolVar(&o.run.allowBad, "allow-bad", false, "the exit status is 0 though records were set aside")
-	cmd.Flags().StringVar(&o.run.stats, "stats", "", "write what happened to this `file`, as JSON")
+	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
+	cmd.Flags().BoolVar(&o.run.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
+	cmd.Flags().StringVar(&o.run.stats, "stats", "", "write detailed statistics to this `file`, as JSON")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), client, func(l *link) error { return a.watch(cmd.Context(), l, args[0], o) })
 	}

@@ -30,20 +30,19 @@ const defaultWeb = "127.0.0.1:7480"
 func (a *app) webCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "web", Short: "Show jobs and workers in a browser",
-		Long: `Serve a page that shows the jobs, what each of them does and why it waits, and
-the workers, as they are now. It can be read, and changes nothing.
+		Long: `Serve a read-only web page that shows jobs, their plans and the workers.
 
-The page sees what the commands here may see. It is for browsers of this
-machine, and only for those that know the key in the address that is printed.`,
+The page uses your permissions. It is reachable only from this machine, and only
+with the key in the printed address.`,
 		Example: "  millrace web\n  ssh -L 7480:127.0.0.1:7480 gateway millrace web   # for a browser elsewhere",
 		Args:    cobra.NoArgs,
 	}
 	o := addClientFlags(cmd)
 	listen := defaultWeb
-	settings.Flags{FlagSet: cmd.Flags()}.Text(&listen, "page", "host:port", "", "serve the page here, on this machine's own address; port 0 for any")
+	settings.Flags{FlagSet: cmd.Flags()}.Text(&listen, "page", "host:port", "", "the loopback address for the page; port 0 picks a free port")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if !identity.IsLocal(listen) {
-			return usage("--page %s: the page is for this machine alone, as at %s; a browser elsewhere reaches it through ssh -L", listen, defaultWeb)
+			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L", listen, defaultWeb)
 		}
 		return a.with(cmd.Context(), o, func(l *link) error { return a.web(cmd.Context(), l, listen) })
 	}
@@ -95,7 +94,7 @@ func (d *door) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		header.Set(name, value)
 	}
 	if host := (&url.URL{Host: r.Host}).Hostname(); !identity.IsLocal(net.JoinHostPort(host, "")) { // a name of somebody else's that leads here
-		http.Error(w, "this page is at "+defaultWeb+", or where millrace web says", http.StatusMisdirectedRequest)
+		http.Error(w, "this page is at "+defaultWeb+", or at the address that millrace web printed", http.StatusMisdirectedRequest)
 		return
 	}
 	first, _, _ := strings.Cut(strings.TrimPrefix(r.URL.Path, "/"), "/")
@@ -238,9 +237,9 @@ func (l *link) jobPage(r *http.Request) (*webPage, error) {
 		if err != nil {
 			return nil, err
 		}
-		p.Parts = append(p.Parts, section{Title: "What runs now", Table: webTableOf(runningTable(running), nil)})
+		p.Parts = append(p.Parts, section{Title: "Running batches", Table: webTableOf(runningTable(running), nil)})
 	}
-	p.Parts = append(p.Parts, section{Title: "The plan", Text: planText(told, job)})
+	p.Parts = append(p.Parts, section{Title: "Plan", Text: planText(told, job)})
 	return p, nil
 }
 

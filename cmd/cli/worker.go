@@ -26,43 +26,42 @@ import (
 
 const workerName = "worker"
 
-const workerLong = `Run a worker until it is drained or a signal ends it. It finds the coordinator
-by gossip: any member of the fleet's will do for --join. It prints its name and
-where it gossips, a line each, and logs to standard error.
+const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
+address of any fleet member, or use a --token. The worker prints its name and
+gossip address, and logs to standard error.
 
-Jobs read and write files below its data roots only, and run the programs that
-it allows; without any it has ranges, inline records, queries and functions to
-run. All workers of a job that reads or writes files should see the same ones by
-the same paths.
+Jobs can use only the files below --data-root and the programs listed with
+--allow-command. All workers should see the same files at the same paths.
 
-The first SIGTERM or SIGINT drains it: it takes no new leases, finishes what
-runs within --drain-within, gives back the rest, and leaves. The second stops it
-at once.`
+The first Ctrl-C or SIGTERM drains the worker: it takes no new batches, waits up
+to --drain-within for running ones, hands back the rest, and exits. A second
+signal stops it immediately.`
 
-const workerExample = `  # Beside a coordinator on this machine
+const workerExample = `  # Join a coordinator on this machine
   millrace worker --data-root /data
 
-  # On another one, with a token that millrace token create made
+  # Join from another machine, with a token from millrace token create
   millrace worker --token mr1-MIID… --data-root /data
 
-  # With a certificate of your own
+  # Join with your own certificate
   millrace worker --join coordinator.example:7401 --data-root /data \
     --gossip-key-file pki/gossip.key --tls-cert pki/worker.crt \
     --tls-key pki/worker.key --tls-ca pki/ca.crt
 
-  # Four batches at once, and which programs jobs may run
+  # Run four batches at once, and let jobs run wc and jq
   millrace worker --slots 4 --data-root . --allow-command wc --allow-command jq
 
-  # A label that jobs can ask for
+  # Add a label that jobs can require
   millrace worker --label gpu=yes --data-root /data`
 
 var workerGroups = []flagGroup{
-	{"The fleet", []string{"join", "name", "label", "zone"}},
-	{"What it may use", []string{"slots", "max-memory", "temp-dir", "temp-bytes", "data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "sandbox"}},
+	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
+	{"Give jobs access", []string{"data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "sandbox"}},
+	{"Limit resources", []string{"slots", "max-memory", "temp-dir", "temp-bytes"}},
 	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
-	{"Security", append([]string{"token"}, securityFlags...)},
-	{"Watching it", watchFlags},
-	{"Others", []string{"drain-within", "help"}},
+	{"Security", securityFlags},
+	{"Monitoring", watchFlags},
+	{"Other flags", []string{"drain-within", "help"}},
 }
 
 func (a *app) workerCommand() *cobra.Command {
@@ -90,32 +89,32 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.List(&c.Join, "join", "host:port", "those in --token, or "+defaultGossip, "join the fleet that these are members of; names are looked up again and again", nil)
-	f.Text(&c.Name, "name", "name", "the host's and random letters", "its name, unique in the fleet; a cordon goes by it")
-	f.Pairs(&c.Labels, "label", "name=value", "say for which jobs it is", checkLabel)
-	f.Text(&c.Zone, "zone", "zone", "", "say where it is: a rack, a building")
+	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any fleet member; host names are resolved again periodically", nil)
+	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name; cordons apply to this name")
+	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
+	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
 	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
-	f.Bytes(&c.MemoryBytes, "max-memory", "70% of what is free", 64<<20, "memory for batches")
-	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "keep temporary files in a folder of its own in this one")
-	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "let queries that don't fit in memory write at most so much there")
+	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", 64<<20, "the memory limit for batches")
+	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
+	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for queries that don't fit in memory")
 	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only", nil)
-	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, as they write it; * for all", nil)
+	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all", nil)
 	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all", nil)
-	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this variable on to programs, and let jobs set it; NAME* for all that begin so", nil)
-	f.List(&c.Programs.Read, "allow-read", "path", "", "let programs read this folder, file or device, too", nil)
-	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "let programs see only what they may, if that works, always, or never", box.Sandboxes...)
-	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "gossip there")
-	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "from where it reaches --join")
-	f.Secret(&c.Token, "token", "token", "join by this token, or the one in a file of this name: no certificate and no key are needed then")
+	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix", nil)
+	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device", nil)
+	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
+	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
+	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
+	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
 	addWatchFlags(f, &c.Watch)
-	f.Duration(&c.DrainWithin, "drain-within", "", 0, "a drain waits so long for running batches")
+	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
 	return c
 }
 
 // checkLabel refuses what no worker can carry.
 func checkLabel(name, v string) error {
 	if len(name) > api.MaxLabelBytes || len(v) > api.MaxLabelBytes {
-		return fmt.Errorf("%s=%s: a label's name and value have at most %d bytes each", name, v, api.MaxLabelBytes)
+		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, api.MaxLabelBytes)
 	}
 	return nil
 }
@@ -190,7 +189,7 @@ func (a *app) stoppedOr(ctx context.Context, err error) error {
 		return &failure{status, nil}
 	}
 	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
-		err = errors.New("stopped for no reason that is known")
+		err = errors.New("stopped for an unknown reason")
 	}
 	return failed(err)
 }

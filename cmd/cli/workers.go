@@ -17,23 +17,23 @@ import (
 
 func (a *app) workersCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "workers", Short: "List the workers",
-		Long: `List the workers that the coordinator or gossip knows, with what both say of
-their lives: SESSION is the worker's own link to the coordinator, GOSSIP what
-the other members see. One that is dead by both gives its leases back at once.
+		Use: "workers", Short: "List workers",
+		Long: `List workers and their states. SESSION is the worker's connection to the
+coordinator, and GOSSIP is its health as other members see it. If both show that
+a worker is dead, its batches are reassigned immediately.
 
-  ready        takes leases
-  cordoned     gets no new leases, since an operator said so
-  draining     finishes what it runs, and leaves
-  quarantined  failed all that it got; it is tried with one batch at a time
-  suspected    one of session and gossip doubts that it lives: no new leases
-  away         has no session; its leases and outputs wait for it
-  unattached   gossip knows it, but it has never attached here`,
+  ready        accepts batches
+  cordoned     gets no new batches until an operator uncordons it
+  draining     finishes its running batches, then exits
+  quarantined  failed all its batches, and now gets one at a time
+  suspected    may be dead, and gets no new batches
+  away         is disconnected; its batches and outputs wait for its return
+  unattached   is known to gossip, but never connected to this coordinator`,
 		Example: "  millrace workers\n  millrace workers --json | jq -r '.[] | select(.state != \"ready\").name'",
 		Args:    cobra.NoArgs,
 	}
 	o := addClientFlags(cmd)
-	wanted := cmd.Flags().Bool("wanted", false, "print only how many workers there should be, for all jobs to be done in time")
+	wanted := cmd.Flags().Bool("wanted", false, "print only the number of workers needed to finish all jobs on time")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error {
 			fleet, err := l.Fleet(cmd.Context())
@@ -169,11 +169,11 @@ func labelText(labels map[string]string) string {
 func (a *app) selecting(use, short, long, example string, do func(context.Context, *link, *pb.WorkerSelector) ([]*pb.Worker, error)) (*cobra.Command, *clientOptions) {
 	cmd := &cobra.Command{Use: use + " [NAME…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)
-	labels := cmd.Flags().StringToStringP("label", "l", nil, "also those that carry this label, `name=value`; of several labels, all")
+	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
 	cmd.Flag("label").DefValue = ""
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if len(names) == 0 && len(*labels) == 0 {
-			return usage("which workers? Name them, or a label of theirs with --label")
+			return usage("which workers? Give their names, or select them with --label")
 		}
 		return a.with(cmd.Context(), o, func(l *link) error {
 			workers, err := do(cmd.Context(), l, &pb.WorkerSelector{Names: names, Labels: *labels})
@@ -191,21 +191,21 @@ func (a *app) selecting(use, short, long, example string, do func(context.Contex
 
 func (a *app) drainCommand() *cobra.Command {
 	within := time.Duration(-1)
-	cmd, o := a.selecting("drain", "Have workers finish what they run, and leave",
-		`Have workers take no new leases, finish what they run, give back what waits, and
-end. What still runs after --within is given back too, and runs elsewhere from
-its beginning. Those that are meant are listed, as they are now.`,
+	cmd, o := a.selecting("drain", "Let workers finish their batches and exit",
+		`Drain workers: they take no new batches, finish the running ones, and exit.
+Batches that are still running after --within restart on other workers. The
+command lists the selected workers.`,
 		"  millrace drain rack7-3 rack7-4\n  millrace drain --label rack=7 --within 5m\n  millrace drain --coordinator",
 		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
 			return l.Drain(ctx, who, within)
 		})
-	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "have the coordinator that leads end, and another one take over, with all jobs")
+	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
 		if !*coordinator {
 			return workers(cmd, names)
 		}
 		if len(names) > 0 {
-			return usage("--coordinator drains the one that leads: leave out %s", strings.Join(names, " "))
+			return usage("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
 		}
 		return a.with(cmd.Context(), o, func(l *link) error {
 			ends, next, err := l.DrainCoordinator(cmd.Context())
@@ -218,7 +218,7 @@ its beginning. Those that are meant are listed, as they are now.`,
 	cmd.Flags().Var(&value{kind: "time", parse: func(s string) (err error) {
 		within, err = settings.Time(0)(s)
 		return err
-	}}, "within", "give running batches so long (30s)")
+	}}, "within", "how long to wait for running batches (default 30s)")
 	return cmd
 }
 
@@ -227,14 +227,14 @@ func (a *app) tellHandover(ends, next string) error {
 	if a.json {
 		return a.printLine(map[string]string{"ends": ends, "next": next})
 	}
-	return a.print("%s ends, and %s takes over\n", ends, next)
+	return a.print("%s is stopping, and %s takes over\n", ends, next)
 }
 
 func (a *app) cordonCommand() *cobra.Command {
-	cmd, _ := a.selecting("cordon", "Give workers no new leases",
-		`Give workers no new leases, until they are uncordoned. What they run finishes,
-and what they hold can be read. A cordon goes by the worker's name, and outlives
-its restart.`,
+	cmd, _ := a.selecting("cordon", "Stop giving new batches to workers",
+		`Stop giving new batches to workers until you uncordon them. Running batches
+finish, and their outputs stay readable. A cordon applies to the worker's name,
+so it survives a restart.`,
 		"  millrace cordon rack7-3\n  millrace cordon --label rack=7",
 		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
 			return l.Cordon(ctx, who)
@@ -243,7 +243,7 @@ its restart.`,
 }
 
 func (a *app) uncordonCommand() *cobra.Command {
-	cmd, _ := a.selecting("uncordon", "Give workers leases again", "Give workers leases again that were cordoned.",
+	cmd, _ := a.selecting("uncordon", "Give batches to cordoned workers again", "Give batches to cordoned workers again.",
 		"  millrace uncordon rack7-3",
 		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
 			return l.Uncordon(ctx, who)

@@ -89,11 +89,11 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"a pipe without a format": {
 			args: []string{"--follow", "--sql", "SELECT id FROM input", "-"}, stdin: "id\n1\n",
-			status: 1, said: []string{"Standard input was read as lines of text. Set its format with --format csv"},
+			status: 1, said: []string{"standard input was read as lines of text: set its format with --format csv"},
 		},
 		"JSON in a log": {
 			files: map[string]string{"a.log": "{\"id\":1}\n"}, args: []string{"--until", "now", "--sql", "SELECT id FROM input", "a.log"},
-			status: 1, said: []string{"The input was read as lines of text"},
+			status: 1, said: []string{"the input was read as lines of text"},
 		},
 		"windows that overlap": {
 			files: map[string]string{"a.json": `{"t":"2026-01-01 00:00:05"}` + "\n" + `{"t":"2026-01-01 00:00:15"}` + "\n", "hop.yaml": `

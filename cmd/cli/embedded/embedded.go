@@ -153,7 +153,7 @@ func (c *Cluster) last(boss *coordinator.Config) {
 }
 
 // errTaken ends a cluster whose store another process works with.
-var errTaken = errors.New("the same job was begun again elsewhere, and goes on there")
+var errTaken = errors.New("another process started the same job and has taken it over")
 
 // join makes the worker and the client, each with a connection of its own, so
 // that a result never stands in a lease's way. The worker is alone if no other

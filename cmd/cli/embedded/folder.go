@@ -35,7 +35,7 @@ func MakeFolder(parent string) (*Folder, error) {
 	removeStale(parent)
 	path, err := os.MkdirTemp(parent, newPrefix)
 	if err != nil {
-		return nil, fmt.Errorf("make a temporary folder (TMPDIR says where): %w", err)
+		return nil, fmt.Errorf("create a temporary folder (set TMPDIR to use another location): %w", err)
 	}
 	lock, err := lockFile(filepath.Join(path, lockName))
 	if err != nil {

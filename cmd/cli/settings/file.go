@@ -100,7 +100,7 @@ func (f *field) give(flag *pflag.Flag) error {
 	v, ours := flag.Value.(*value)
 	switch {
 	case f.list && !(ours && v.many):
-		return errors.New("one value is meant, and no list")
+		return errors.New("expected one value, not a list")
 	case ours && v.many:
 		v.reset()
 	}
@@ -134,9 +134,9 @@ func (f *File) checkField(section, name string, found *field, known map[string]m
 	flag := known[section][name]
 	switch {
 	case flag == nil && section != "" && known[""][name] != nil:
-		f.fault(found, path, "is no setting of "+section, "others have it: millrace config")
+		f.fault(found, path, "is not a setting of "+section, "it belongs to another command; see millrace config")
 	case flag == nil:
-		f.fault(found, path, "is no setting", api.DidYouMean(name, slices.Sorted(maps.Keys(known[section])), "millrace config lists them"))
+		f.fault(found, path, "is not a setting", api.DidYouMean(name, slices.Sorted(maps.Keys(known[section])), "millrace config lists all settings"))
 	default:
 		if err := found.give(flag); err != nil {
 			f.fault(found, path, "can't be used", err.Error())
@@ -186,7 +186,7 @@ func (f *File) syntax(err error) {
 func (f *File) section(section string, node ast.Node, sections []string) {
 	fields, ok := pairsOf(node)
 	if !ok {
-		f.fault(placed(node), cmp.Or(section, "the file"), "has no fields", "settings by their names are meant, such as slots: 4")
+		f.fault(placed(node), cmp.Or(section, "the file"), "has no fields", "expected names with values, such as slots: 4")
 		return
 	}
 	if f.fields[section] == nil {
@@ -206,11 +206,11 @@ func (f *File) field(section, name string, pair *ast.MappingValueNode) {
 	found := placed(pair.Key)
 	path := strings.TrimPrefix(section+"."+name, ".")
 	if before := f.fields[section][name]; before != nil {
-		f.fault(found, path, "is there twice", fmt.Sprintf("it stands in line %d already", before.line))
+		f.fault(found, path, "appears twice", fmt.Sprintf("it is already set in line %d", before.line))
 		return
 	}
 	if !found.read(pair.Value) {
-		f.fault(found, path, "has a value that can't be used", "a word, a number, a list of them, or fields with them")
+		f.fault(found, path, "has an invalid value", "expected text, a number, or a list or map of them")
 		return
 	}
 	f.fields[section][name] = found

@@ -43,7 +43,7 @@ func add[T any](f Flags, to *T, name, kind, otherwise, usage string, parse func(
 		return err
 	}
 	if otherwise != "" {
-		usage += " (" + otherwise + ")"
+		usage += " (default: " + otherwise + ")"
 	}
 	flag := f.VarPF(v, name, "", usage)
 	Mark(flag, otherwise)
@@ -82,7 +82,7 @@ func Time(least time.Duration) func(string) (time.Duration, error) {
 	return func(s string) (time.Duration, error) {
 		d, err := api.ParseDuration(s)
 		if err == nil && d < least {
-			err = fmt.Errorf("%s is too short: at least %s", s, api.FormatDuration(least))
+			err = fmt.Errorf("%s is too short: use at least %s", s, api.FormatDuration(least))
 		}
 		return d, err
 	}
@@ -104,7 +104,7 @@ func (f Flags) Bytes(to *int64, name, otherwise string, least int64, usage strin
 	add(f, to, name, "size", otherwise, usage, func(s string) (int64, error) {
 		n, err := api.ParseBytes(s)
 		if err == nil && n < least {
-			err = fmt.Errorf("%s is too little: at least %s", s, showBytes(least))
+			err = fmt.Errorf("%s is too small: use at least %s", s, showBytes(least))
 		}
 		return n, err
 	}, func(n int64) string {
@@ -130,7 +130,7 @@ func (f Flags) Count(to *int, name, otherwise string, least int, usage string) {
 	add(f, to, name, "N", otherwise, usage, func(s string) (int, error) {
 		n, err := strconv.Atoi(s)
 		if err != nil || n < least {
-			return 0, fmt.Errorf("%q is not a whole number from %d on", s, least)
+			return 0, fmt.Errorf("%q is not a whole number, %d or more", s, least)
 		}
 		return n, nil
 	}, func(n int) string {
@@ -231,7 +231,7 @@ func split(s string) ([]string, error) {
 	}
 	texts, err := encodingcsv.NewReader(strings.NewReader(s)).Read()
 	if err != nil {
-		return nil, fmt.Errorf("%q is no list: values with commas between them, each that has one itself in double quotes", s)
+		return nil, fmt.Errorf("%q is not a list: separate values with commas, and put double quotes around a value that contains a comma", s)
 	}
 	return texts, nil
 }

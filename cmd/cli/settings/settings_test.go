@@ -177,14 +177,14 @@ slots: {a: {b: c}}
 		t.Fatal(err)
 	}
 	for i, want := range []string{
-		`:1:1: slot is no setting: did you mean "slots"?`,
-		`:3:3: worker.slots can't be used: "many" is not a whole number from 1 on`,
-		`:4:3: worker.keep-for can't be used: 1ms is too short: at least 1s`,
-		`:5:3: worker.max-memory can't be used: 1kB is too little: at least 1MiB`,
-		`:6:3: worker.listen can't be used: one value is meant, and no list`,
-		`:7:3: worker.private is no setting`,
+		`:1:1: slot is not a setting: did you mean "slots"?`,
+		`:3:3: worker.slots can't be used: "many" is not a whole number, 1 or more`,
+		`:4:3: worker.keep-for can't be used: 1ms is too short: use at least 1s`,
+		`:5:3: worker.max-memory can't be used: 1kB is too small: use at least 1MiB`,
+		`:6:3: worker.listen can't be used: expected one value, not a list`,
+		`:7:3: worker.private is not a setting`,
 		`:8:3: worker.label can't be used: no such label`,
-		`:9:1: slots has a value that can't be used`,
+		`:9:1: slots has an invalid value`,
 	} {
 		if i >= len(faults) || !strings.Contains(faults[i].String(), want) {
 			t.Errorf("%q is not told in its place:\n%v", want, err)
@@ -195,9 +195,9 @@ slots: {a: {b: c}}
 func TestFilesThatAreNone(t *testing.T) {
 	for text, want := range map[string]string{
 		"": "", "# nothing\n": "", "---\n": "",
-		"slots": "has no fields", "- slots": "has no fields", "slots: 1\nslots: 2": "is there twice",
+		"slots": "has no fields", "- slots": "has no fields", "slots: 1\nslots: 2": "appears twice",
 		"slots: [": "can't be read as YAML", "worker: 3": "worker has no fields",
-		"listen:": "has a value that can't be used",
+		"listen:": "has an invalid value",
 	} {
 		_, err := read(t, text)
 		if (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {

@@ -4,7 +4,7 @@ SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
 
 .DEFAULT_GOAL := help
-.PHONY: help build test race sim combos large upgrade fuzz lint proto generate nocgo bench check
+.PHONY: help build release test long race sim combos large upgrade fuzz lint proto generate nocgo macos bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -12,11 +12,18 @@ help: ## Print this help.
 build: ## Build the program into bin/.
 	go build -o bin/millrace ./cmd/millrace
 
-test: ## Run the tests.
+release: ## Build archives for Linux with checksums into dist/.
+	scripts/release
+
+test: ## Run the quick tests.
 	go test ./...
 
+long: ## Run all tests, with fleets, servers (scripts/servers) and large sizes.
+	LONG_TESTS=1 go test -timeout 30m ./...
+
+# The tests of cmd/millrace only start programs that are built without the detector.
 race: ## Run the tests with the race detector.
-	go test -race -short -timeout 20m ./...
+	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -v /cmd/millrace$$)
 
 sim: ## Run the simulation over SEEDS seeds.
 	go test ./sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
@@ -47,11 +54,14 @@ generate: ## Generate code from the contract.
 	$(TOOL) buf generate
 	go generate ./api/...
 
-nocgo: ## Check what is there without cgo: everything but SQL.
+nocgo: ## Test the build without cgo, which has everything but SQL.
 	CGO_ENABLED=0 go vet ./...
-	CGO_ENABLED=0 go test -short ./cmd/... ./worker/...
+	CGO_ENABLED=0 go test ./cmd/... ./worker/...
+
+macos: ## Compile for macOS, without cgo.
+	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/millrace
 
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench
 
-check: lint proto nocgo test race ## All that CI runs.
+check: lint proto nocgo macos test long upgrade race large ## Run everything that CI runs.

@@ -15,12 +15,13 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli"
+	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/worker/duckdb"
 )
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 200 when 0, 40 with -short")
+	manySeeds = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 200 in make long")
 	again     = flag.String("job", "", "the folder of a job that failed, to be run again")
 	asItIs    = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
 	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
@@ -122,7 +123,7 @@ func TestSeeds(t *testing.T) {
 	seeds := *manySeeds
 	if seeds == 0 {
 		seeds = 200
-		if testing.Short() {
+		if !longtest.Full() {
 			seeds = 40
 		}
 	}

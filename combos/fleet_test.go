@@ -10,11 +10,13 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"testing"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // fleet is a coordinator and workers, each a process of its own.
@@ -106,6 +108,8 @@ func (f *fleet) strike() {
 
 // run runs a job; while every other one runs, a worker dies.
 func (f *fleet) run(ctx context.Context, _ int, file []byte) (*output, error) {
+	// Without retries, a program whose worker dies fails its job.
+	file = regexp.MustCompile(`("?retries"?: ?)0`).ReplaceAll(file, []byte("${1}1"))
 	f.jobs++
 	struck := f.jobs%2 == 0
 	return run(ctx, f.client, file, func(job *pb.Job) {
@@ -119,8 +123,8 @@ func (f *fleet) run(ctx context.Context, _ int, file []byte) (*output, error) {
 // TestFleet runs some jobs on several processes, workers of which are killed. The
 // answers must be the same.
 func TestFleet(t *testing.T) {
-	if testing.Short() {
-		t.Skip("SKIPPED: fleets of processes are not for -short")
+	if !longtest.Full() {
+		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
 	const jobs = 30
 	if err := os.MkdirAll(*keepIn, 0o755); err != nil {

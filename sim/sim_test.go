@@ -5,11 +5,13 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 300 when 0, 40 with -short")
+	manySeeds = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -17,7 +19,7 @@ var (
 func TestSeeds(t *testing.T) {
 	seeds := *manySeeds
 	switch {
-	case seeds == 0 && testing.Short():
+	case seeds == 0 && !longtest.Full():
 		seeds = 40
 	case seeds == 0:
 		seeds = 300

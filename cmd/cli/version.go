@@ -3,7 +3,6 @@ package cli
 import (
 	"fmt"
 	"runtime"
-	"runtime/debug"
 
 	"github.com/spf13/cobra"
 
@@ -27,8 +26,8 @@ func (a *app) versionCommand() *cobra.Command {
 func (a *app) schemaCommand() *cobra.Command {
 	return &cobra.Command{
 		Use: "schema", Short: "Print the JSON Schema of job files",
-		Long: `Print the JSON Schema (draft 2020-12) of job files. Editors complete and check
-with it.`,
+		Long: `Print the JSON Schema (draft 2020-12) of job files. Editors use it to complete
+and check job files.`,
 		Example: `  millrace schema >job.schema.json
 
   # then, at the top of a job file, for editors with a YAML language server:
@@ -41,7 +40,7 @@ with it.`,
 	}
 }
 
-// versionInfo is what `version` tells.
+// versionInfo is what `version` prints.
 type versionInfo struct {
 	Version string `json:"version"`
 	Go      string `json:"go"`
@@ -53,11 +52,9 @@ func (v versionInfo) String() string {
 	return fmt.Sprintf("millrace %s %s %s/%s", v.Version, v.Go, v.System, v.Machine)
 }
 
-// version is that of the build.
+// Version is the release that this code is, or will become. scripts/release reads it.
+const Version = "0.1.0"
+
 func version() versionInfo {
-	v := versionInfo{"development", runtime.Version(), runtime.GOOS, runtime.GOARCH}
-	if info, ok := debug.ReadBuildInfo(); ok && info.Main.Version != "" && info.Main.Version != "(devel)" {
-		v.Version = info.Main.Version
-	}
-	return v
+	return versionInfo{Version, runtime.Version(), runtime.GOOS, runtime.GOARCH}
 }

@@ -17,6 +17,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/store/storetest"
 )
 
@@ -33,8 +34,8 @@ type cluster struct {
 // w1, w2 and so on, that may do everything. They end with the test.
 func (w *world) newCluster(workers int, flags ...string) *cluster {
 	w.Helper()
-	if testing.Short() {
-		w.Skip("SKIPPED: clusters of processes are not for -short")
+	if !longtest.Full() {
+		w.Skip("SKIPPED: clusters of processes run in make long")
 	}
 	c := &cluster{world: w, flags: flags, members: map[string]*process{}}
 	ports, err := storetest.FreePorts(2) // where it can be started again

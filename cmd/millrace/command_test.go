@@ -10,6 +10,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 func TestCommandsThatCantBeSplit(t *testing.T) {
@@ -116,7 +118,7 @@ func TestCommandsThatLeaveChildren(t *testing.T) {
 // Much output is passed on without being held in memory.
 func TestCommandsThatSayMuch(t *testing.T) {
 	size := 400 << 20
-	if testing.Short() {
+	if !longtest.Full() {
 		size = 100 << 20
 	}
 	w := parallel(t, map[string]string{"a.txt": "a\n", "b.txt": "b\n"})

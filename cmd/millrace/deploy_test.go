@@ -17,6 +17,8 @@ import (
 	"time"
 
 	"github.com/goccy/go-yaml"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 const deploy = "../../deploy"
@@ -283,7 +285,7 @@ func TestSlurmScales(t *testing.T) {
 
 // The Slurm script runs a job on a Slurm of two nodes, and leaves nothing behind.
 func TestSlurmScript(t *testing.T) {
-	if testing.Short() || !hasSQL {
+	if !longtest.Full() || !hasSQL {
 		t.Skip("SKIPPED: takes a while, and SQL")
 	}
 	needTool(t, "sbatch", "Debian's slurm-wlm and munge")

@@ -17,6 +17,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // atRoot makes a world whose processes run in the repository, as its examples
@@ -110,7 +112,7 @@ func TestExampleBillionRows(t *testing.T) {
 }
 
 func TestExampleClassic(t *testing.T) {
-	if testing.Short() {
+	if !longtest.Full() {
 		t.Skip("takes its ten seconds")
 	}
 	w := atRoot(t)

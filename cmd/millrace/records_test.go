@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // unsampled is how many good records stand before a bad one that no sample of the file
@@ -78,7 +80,7 @@ func TestBadRecords(t *testing.T) {
 // A value of another type lies far behind every sample.
 func TestAnotherTypeOnRowFiveMillion(t *testing.T) {
 	needSQL(t)
-	if testing.Short() {
+	if !longtest.Full() {
 		t.Skip("long")
 	}
 	w := parallel(t, nil)

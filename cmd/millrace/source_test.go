@@ -11,6 +11,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 func TestSourcesThatAreNotThere(t *testing.T) {
@@ -180,6 +182,7 @@ func appendTo(path, text string) error {
 
 // What DuckDB reads by itself is checked too, before and after.
 func TestTablesThatChange(t *testing.T) {
+	longtest.Skip(t)
 	needSQL(t)
 	for _, format := range []string{"csv", "parquet", "arrow"} {
 		t.Run(format, func(t *testing.T) {
@@ -254,7 +257,7 @@ func TestTinyFiles(t *testing.T) {
 	switch {
 	case os.Getenv("MILLRACE_TEST_LARGE") != "":
 		n = 100_000
-	case testing.Short():
+	case !longtest.Full():
 		n = 2_000
 	}
 	w := parallel(t, nil)
@@ -272,7 +275,7 @@ func TestTinyFiles(t *testing.T) {
 
 // A large file that is mostly a hole: nothing of it is kept.
 func TestOneLargeFile(t *testing.T) {
-	if testing.Short() {
+	if !longtest.Full() {
 		t.Skip("long")
 	}
 	w := parallel(t, nil)

@@ -14,6 +14,8 @@ import (
 	"time"
 
 	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // kind is a program that speaks a service's protocol. scripts/servers installs all of
@@ -89,6 +91,7 @@ type Server struct {
 // NewServer starts a server. Where its program is not installed the test is skipped.
 func NewServer(t testing.TB, scheme string) *Server {
 	t.Helper()
+	longtest.Skip(t)
 	s := &Server{kind: kinds[scheme]}
 	var err error
 	if s.path, err = find(s.program); err != nil {

@@ -23,6 +23,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/planner"
 	"github.com/millrace/millrace/worker/processor"
@@ -287,7 +288,7 @@ func (l *log) counts() map[row]int {
 // Whatever the cut, the interleaving and the faults, each window is told once, and has all of
 // its records, unless they were too late, which are counted.
 func TestWindows(t *testing.T) {
-	for seed := range uint64(40) {
+	for seed := range longtest.Size[uint64](10, 40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 1))
@@ -398,7 +399,7 @@ func TestNobodyIsIdleBehindAPause(t *testing.T) {
 // A job that takes the place of another tells of each window that one has not told of, with
 // all of its records, wherever that happens.
 func TestReplaced(t *testing.T) {
-	for seed := range uint64(40) {
+	for seed := range longtest.Size[uint64](10, 40) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 4))
@@ -445,7 +446,7 @@ func TestReplaced(t *testing.T) {
 
 // The last that is told of each group is what a query over all records gives.
 func TestChanges(t *testing.T) {
-	for seed := range uint64(20) {
+	for seed := range longtest.Size[uint64](5, 20) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			t.Parallel()
 			r := rand.New(rand.NewPCG(seed, 2))
@@ -470,7 +471,7 @@ func TestChanges(t *testing.T) {
 
 // Rows that are only filtered are told once.
 func TestRows(t *testing.T) {
-	for seed := range uint64(10) {
+	for seed := range longtest.Size[uint64](2, 10) {
 		r := rand.New(rand.NewPCG(seed, 3))
 		from, to := random(r, 5), &table{random: r, fails: 0.3}
 		play(t, "SELECT ts AS t, key, 1 AS n FROM input WHERE key <> 'b'", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)

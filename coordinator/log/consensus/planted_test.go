@@ -8,6 +8,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // planted are edits of this package that break it. They are compiled together,
@@ -44,7 +46,7 @@ func unless(n int) int { if bug == n { return 0 }; return 1 }
 
 // TestPlanted: what is broken on purpose is found.
 func TestPlanted(t *testing.T) {
-	if testing.Short() {
+	if !longtest.Full() {
 		t.Skip("compiles the package")
 	}
 	program := compile(t)

@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"flag"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 var (
-	seeds = flag.Int("seeds", 0, "how many worlds to play; 300 when 0, 30 with -short")
+	seeds = flag.Int("seeds", 0, "how many worlds to play; 30 when 0, or 300 in make long")
 	seed  = flag.Int("seed", -1, "the one world to play, and to tell of")
 )
 
@@ -21,7 +23,7 @@ func TestSeeds(t *testing.T) {
 		return
 	}
 	many := cmp.Or(*seeds, 300)
-	if *seeds == 0 && testing.Short() {
+	if *seeds == 0 && !longtest.Full() {
 		many = 30
 	}
 	var all counts

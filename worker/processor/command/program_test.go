@@ -15,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -157,7 +158,7 @@ type discard struct{ n int64 }
 func (d *discard) Write(p []byte) (int, error) { d.n += int64(len(p)); return len(p), nil }
 
 func TestAGigabyteIsStreamed(t *testing.T) {
-	if testing.Short() {
+	if !longtest.Full() {
 		t.Skip("a gigabyte takes a second")
 	}
 	var out struct {

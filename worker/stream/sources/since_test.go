@@ -12,6 +12,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/stream/servers"
 )
@@ -69,6 +70,7 @@ func TestBackfill(t *testing.T) {
 
 // Messages that are gone end a job, or are counted.
 func TestKafkaGap(t *testing.T) {
+	longtest.Skip(t)
 	broker, err := servers.Kafka()
 	if errors.Is(err, servers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)

@@ -1,0 +1,3 @@
+def parse(line):
+    item, price = line.split()
+    return {"item": item, "price": float(price)}

@@ -8,7 +8,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// The limits of a job, as the comments of its messages promise them.
+// The limits of a job.
 const (
 	MaxJobNameBytes      = 200
 	MaxKeyBytes          = 200

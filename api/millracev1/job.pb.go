@@ -4,7 +4,7 @@
 // 	protoc        (unknown)
 // source: millrace/v1/job.proto
 
-// The job as its user wrote it.
+// The job as its user wrote it. `millrace schema` prints the size limits of the fields.
 
 package millracev1
 
@@ -24,15 +24,15 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Gap is what becomes of a job whose input has lost what it was to read next.
+// What a stream does if unread messages have been deleted.
 type Gap int32
 
 const (
 	// Fail.
 	Gap_GAP_UNSPECIFIED Gap = 0
-	// The job ends, and says what is missing.
+	// Fail, and name the missing messages.
 	Gap_GAP_FAIL Gap = 1
-	// It goes on with what there is, and counts what is missing.
+	// Continue, and count the missing messages.
 	Gap_GAP_SKIP Gap = 2
 )
 
@@ -77,15 +77,15 @@ func (Gap) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{0}
 }
 
-// Results is when the groups of a query over an input that never ends are told.
+// When a stream writes the groups of a query.
 type Results int32
 
 const (
-	// By the query.
+	// Depends on the query.
 	Results_RESULTS_UNSPECIFIED Results = 0
-	// Once, when the group's window of time has ended.
+	// Once, when the group's window closes.
 	Results_RESULTS_FINAL Results = 1
-	// Whenever a group has changed, as it is then.
+	// Each time the group changes.
 	Results_RESULTS_CHANGES Results = 2
 )
 
@@ -130,17 +130,17 @@ func (Results) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{1}
 }
 
-// Format is how records are written.
+// A record format.
 type Format int32
 
 const (
-	// Known from the name and the content.
+	// Detected from the name and the content.
 	Format_FORMAT_UNSPECIFIED Format = 0
-	// Text, a record a line.
+	// Text, one record per line.
 	Format_FORMAT_LINES Format = 1
-	// Delimited text (RFC 4180 unless told otherwise).
+	// Delimited text, by default as in RFC 4180.
 	Format_FORMAT_CSV Format = 2
-	// A JSON object a line.
+	// One JSON object per line.
 	Format_FORMAT_JSON Format = 3
 	// Apache Parquet.
 	Format_FORMAT_PARQUET Format = 4
@@ -195,15 +195,15 @@ func (Format) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{2}
 }
 
-// Compression is how a file is compressed. A compressed file is never cut.
+// A file's compression. A compressed file is not split into batches.
 type Compression int32
 
 const (
-	// Known from the name and the content.
+	// Detected from the name and the content.
 	Compression_COMPRESSION_UNSPECIFIED Compression = 0
 	// Not compressed.
 	Compression_COMPRESSION_NONE Compression = 1
-	// gzip (RFC 1952), several members too.
+	// gzip (RFC 1952), with one or more members.
 	Compression_COMPRESSION_GZIP Compression = 2
 	// Zstandard (RFC 8878).
 	Compression_COMPRESSION_ZSTD Compression = 3
@@ -256,13 +256,13 @@ func (Compression) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{3}
 }
 
-// Exchange is how a stage's output reaches the next stage.
+// How a stage's output reaches the next stage.
 type Exchange int32
 
 const (
 	// Forward.
 	Exchange_EXCHANGE_UNSPECIFIED Exchange = 0
-	// Each batch goes on in the same lease.
+	// Each batch continues on the same worker.
 	Exchange_EXCHANGE_FORWARD Exchange = 1
 	// All outputs, in source order, in one batch.
 	Exchange_EXCHANGE_COLLECT Exchange = 2
@@ -309,50 +309,39 @@ func (Exchange) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_proto_rawDescGZIP(), []int{4}
 }
 
-// JobSpec is a whole job: where records come from, what is done to them, and
-// where the results go. A job file in YAML or JSON has the same fields by the
-// same names.
+// A job: its source, its stages and its sink. A job file has the same fields.
 type JobSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A name for people; at most 200 bytes. It need not be unique.
+	// A display name. It need not be unique.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// Where the records come from.
+	// The input.
 	Source *Source `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
-	// What is done to them, in order; 1 to 64 stages.
+	// The processing steps, in order.
 	Stages []*Stage `protobuf:"bytes,3,rep,name=stages,proto3" json:"stages,omitempty"`
-	// Where the results go; the client's stream when absent.
+	// Where results go. Default: to the client.
 	Sink *Sink `protobuf:"bytes,4,opt,name=sink,proto3" json:"sink,omitempty"`
-	// How the source is cut; by measured speed when absent.
+	// The batch size. Default: by measured speed.
 	Batch *Batching `protobuf:"bytes,5,opt,name=batch,proto3" json:"batch,omitempty"`
-	// No batch is cut before its data is this old, counted from submission.
-	// At most 30 days.
+	// Wait this long after submission; in a stream, until each record is this old.
 	Delay *durationpb.Duration `protobuf:"bytes,6,opt,name=delay,proto3" json:"delay,omitempty"`
-	// How often a failed batch is tried again, after its first attempt; 3 when
-	// absent, at most 100.
+	// Retries of a failed batch. Default: 3.
 	Retries *uint32 `protobuf:"varint,7,opt,name=retries,proto3,oneof" json:"retries,omitempty"`
-	// Bounds on what the job may use.
+	// Limits on time, memory and failures.
 	Limits *Limits `protobuf:"bytes,8,opt,name=limits,proto3" json:"limits,omitempty"`
-	// Labels that a worker must carry to run any batch of this job; at most 64,
-	// keys and values of at most 63 bytes.
+	// Run only on workers that have all these labels.
 	Labels map[string]string `protobuf:"bytes,9,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// A job of higher priority is served first; -1000 to 1000, 0 when absent.
+	// Higher priorities run first; -1000 to 1000.
 	Priority int32 `protobuf:"varint,10,opt,name=priority,proto3" json:"priority,omitempty"`
-	// Share against the user's jobs of the same priority; 1 when absent, 0.001 to 1000.
+	// The share among the user's jobs of equal priority. Default: 1.
 	Weight *float64 `protobuf:"fixed64,11,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
-	// The time zone of the job, by its name in the IANA's database (Europe/Vienna):
-	// queries read and show times with a zone in it, on every worker. UTC when
-	// empty; a client fills in its own.
+	// The time zone of queries, such as Europe/Vienna. Default: UTC; the command line fills in
+	// the local zone.
 	TimeZone string `protobuf:"bytes,12,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
-	// The input never ends, and is processed as it comes. What is in it when the job
-	// begins comes first. Without it, the job is over what there is when it begins.
+	// Keep reading new data. Without it, the job reads the data that exists when it starts.
 	Follow *Follow `protobuf:"bytes,13,opt,name=follow,proto3" json:"follow,omitempty"`
-	// Tables that queries may join with the input, by their names: each a file of CSV, JSON or
-	// Parquet that every worker sees. A job that follows its input reads one again when it has
-	// changed. At most 100, names of at most 63 bytes, paths of at most 4,096.
+	// Tables for joins: names, each with a CSV, JSON or Parquet file that every worker can read.
 	Tables map[string]string `protobuf:"bytes,14,rep,name=tables,proto3" json:"tables,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Whether a batch that takes far longer than others is begun by a free worker, too: who is
-	// first wins, and the other one is stopped. True when absent. With false a batch runs again
-	// only after it has failed or its worker was lost.
+	// Run stragglers on idle workers too; the first result wins. Default: true.
 	Speculate     *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -493,33 +482,25 @@ func (x *JobSpec) GetSpeculate() bool {
 	return false
 }
 
-// Follow is what there is to say of an input that never ends.
+// The options of a stream: a job whose input never ends.
 type Follow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How old a record may be, from when it was produced (and, with a delay, from the end
-	// of that), until its results are there; 200ms when absent, 1ms to 1 hour. Batches are
-	// as large as that allows.
+	// The target time from a record to its result, not counting `delay`; 1ms to 1h. Default:
+	// 200ms.
 	Latency *durationpb.Duration `protobuf:"bytes,1,opt,name=latency,proto3" json:"latency,omitempty"`
-	// How late a record may be behind others of its window's time, and still count; 1s
-	// when absent, at most 30 days. A window ends only then.
+	// How long a window stays open for late records. Default: 1s.
 	Late *durationpb.Duration `protobuf:"bytes,2,opt,name=late,proto3" json:"late,omitempty"`
-	// How long a file, a partition or a pipe says nothing until windows no longer wait for
-	// it; 5s when absent, at most 30 days.
+	// How long windows wait for a silent file, partition or pipe. Default: 5s.
 	Idle *durationpb.Duration `protobuf:"bytes,3,opt,name=idle,proto3" json:"idle,omitempty"`
-	// When groups are told; final for windows of time, and changes for all else, when
-	// unspecified.
+	// When groups are written. Default: final for windows, otherwise changes.
 	Results Results `protobuf:"varint,4,opt,name=results,proto3,enum=millrace.v1.Results" json:"results,omitempty"`
-	// Leave out what was produced before: a time such as 2026-01-31T07:00:00Z, a date, a span
-	// up to now such as 7d, or now. At most 40 bytes. A file that has grown since is read whole,
-	// unless it is now, and the records of windows that begin before are left out. Where files
-	// come before topics, it is where the topics begin, and nothing else.
+	// Skip data before this time: 2026-01-31T07:00:00Z, a date, an age such as 7d, or `now`.
 	Since string `protobuf:"bytes,5,opt,name=since,proto3" json:"since,omitempty"`
-	// End with what there is when the job begins, as if the input did: now. Alerts are
-	// printed then, and not sent.
+	// With `now`, stop after the existing data, and print alerts instead of sending them.
 	Until string `protobuf:"bytes,6,opt,name=until,proto3" json:"until,omitempty"`
-	// What to do when messages are no longer there that were not read yet.
+	// What to do if Kafka has deleted unread messages. Default: fail.
 	OnGap Gap `protobuf:"varint,7,opt,name=on_gap,json=onGap,proto3,enum=millrace.v1.Gap" json:"on_gap,omitempty"`
-	// Set records aside that are too late for their window; otherwise they are only counted.
+	// Set late records aside. By default they are only counted.
 	KeepLate      bool `protobuf:"varint,8,opt,name=keep_late,json=keepLate,proto3" json:"keep_late,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -611,46 +592,38 @@ func (x *Follow) GetKeepLate() bool {
 	return false
 }
 
-// Source says where records come from: exactly one of files, stdin, records, range and
-// kafka; or files and then kafka, where the input never ends.
+// The input: exactly one of files, stdin, records, range and kafka. A stream may have both
+// files and kafka.
 type Source struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Files, folders and globs (`**` too), in the order given; a glob's and a
-	// folder's matches in the order of their names. At most 100,000 entries, of
-	// at most 4,096 bytes each.
+	// Files, folders and patterns (also `**`), read in this order. Matches are sorted by name.
 	Files []string `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// Read the client's standard input. The client puts it where workers can
-	// read it, and submits that as a file; lines up to 1 MiB may go along as
-	// records, one batch unless the job says otherwise.
+	// Read the client's standard input. The client submits it as a file or as `records`.
 	Stdin bool `protobuf:"varint,2,opt,name=stdin,proto3" json:"stdin,omitempty"`
-	// Inline records, each one line; at most 1 MiB in all.
+	// Inline lines; at most 1 MiB in total.
 	Records []string `protobuf:"bytes,3,rep,name=records,proto3" json:"records,omitempty"`
-	// The integers of a half-open range, as lines.
+	// A range of integers, as lines.
 	Range *IntegerRange `protobuf:"bytes,4,opt,name=range,proto3" json:"range,omitempty"`
-	// The format of the files; known from name and content when unspecified.
+	// The file format. Default: detected.
 	Format Format `protobuf:"varint,5,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The compression of the files; known from name and content when
-	// unspecified.
+	// The compression. Default: detected.
 	Compression Compression `protobuf:"varint,6,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
-	// How CSV is written, where it can't be guessed.
+	// The CSV dialect.
 	Csv *Csv `protobuf:"bytes,7,opt,name=csv,proto3" json:"csv,omitempty"`
-	// The longest record allowed, in bytes; 16 MiB when absent, at most 1 GiB.
+	// The longest record; at most 1 GiB. Default: 16 MiB.
 	MaxRecordBytes *int64 `protobuf:"varint,8,opt,name=max_record_bytes,json=maxRecordBytes,proto3,oneof" json:"max_record_bytes,omitempty"`
-	// Unite files of different columns by name; otherwise they are an error.
+	// Allow files with different columns, and match them by name.
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`
-	// The encoding of text: utf-8 when empty, utf-16 or latin-1.
+	// The text encoding, such as utf-16 or latin-1. Default: utf-8.
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`
-	// Whether folders named like country=AT/year=2026 are columns; known from the
-	// paths when absent.
+	// Read folder names such as country=AT as columns. Default: detected.
 	HivePartitioning *bool `protobuf:"varint,11,opt,name=hive_partitioning,json=hivePartitioning,proto3,oneof" json:"hive_partitioning,omitempty"`
-	// The folder that relative paths in `files` start from; the worker's own when
-	// empty. A client that submits to a fleet fills in its own. At most 4,096
-	// bytes.
+	// The base of relative paths in `files`. Default: the worker's working directory; `submit`
+	// fills in its own.
 	Folder string `protobuf:"bytes,12,opt,name=folder,proto3" json:"folder,omitempty"`
-	// Topics of Kafka, for a job that follows its input: each message is a record.
+	// The topics of a stream. Each message is a record.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
-	// The types of columns of CSV and JSON that the first records don't show, as in CREATE
-	// TABLE: "price DOUBLE, seen TIMESTAMP".
+	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
 	Types         string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -784,26 +757,23 @@ func (x *Source) GetTypes() string {
 	return ""
 }
 
-// Kafka names brokers and topics. `millrace run` takes the user's password from
-// MILLRACE_KAFKA_PASSWORD. A worker needs `--allow-connect` for each broker, which also gives
-// the password.
+// Kafka brokers and topics.
 type Kafka struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Some of the brokers, as host:port; 1 to 100.
+	// Bootstrap brokers, as host:port.
 	Brokers []string `protobuf:"bytes,1,rep,name=brokers,proto3" json:"brokers,omitempty"`
-	// The topics that are read, or the one that is written to; 1 to 1,000.
+	// The topics to read, or the one topic to write.
 	Topics []string `protobuf:"bytes,2,rep,name=topics,proto3" json:"topics,omitempty"`
-	// The consumer group that is told how far the job is, for other tools to see; none when
-	// empty. At most 200 bytes.
+	// A consumer group that gets the job's offsets, for monitoring.
 	Group string `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
-	// Connect by TLS.
+	// Connect with TLS.
 	Tls bool `protobuf:"varint,4,opt,name=tls,proto3" json:"tls,omitempty"`
-	// Who connects, by SASL; nobody when empty. At most 200 bytes.
+	// The SASL user. The password comes from MILLRACE_KAFKA_PASSWORD, or on a worker from
+	// `--allow-connect`.
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
-	// SASL's mechanism; PLAIN when empty, or SCRAM-SHA-256, or SCRAM-SHA-512.
+	// PLAIN (the default), SCRAM-SHA-256 or SCRAM-SHA-512.
 	Mechanism string `protobuf:"bytes,6,opt,name=mechanism,proto3" json:"mechanism,omitempty"`
-	// The column of results that is the key of their messages; none when empty. At most 200
-	// bytes.
+	// In a sink, the column that becomes the message key.
 	Key           string `protobuf:"bytes,7,opt,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -888,12 +858,12 @@ func (x *Kafka) GetKey() string {
 	return ""
 }
 
-// IntegerRange is the integers from `from` up to, but not including, `to`.
+// A half-open range of integers.
 type IntegerRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The first integer.
 	From int64 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
-	// The integer after the last; at least `from`.
+	// The integer after the last.
 	To            int64 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -943,32 +913,28 @@ func (x *IntegerRange) GetTo() int64 {
 	return 0
 }
 
-// Csv is a dialect of delimited text. What is absent is found from a sample.
+// A CSV dialect. Missing options are detected from a sample.
 type Csv struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One byte between fields.
+	// The byte between fields.
 	Delimiter *string `protobuf:"bytes,1,opt,name=delimiter,proto3,oneof" json:"delimiter,omitempty"`
-	// One byte around fields that hold delimiters or newlines, `"` when absent;
-	// the empty string for none.
+	// The quote byte; empty for none. Default: `"`.
 	Quote *string `protobuf:"bytes,2,opt,name=quote,proto3,oneof" json:"quote,omitempty"`
-	// One byte before a quote inside a quoted field; the quote itself when
-	// absent.
+	// The byte that escapes a quote. Default: the quote.
 	Escape *string `protobuf:"bytes,3,opt,name=escape,proto3,oneof" json:"escape,omitempty"`
-	// Whether the first line of each file names the columns.
+	// Each file starts with the column names.
 	Header *bool `protobuf:"varint,4,opt,name=header,proto3,oneof" json:"header,omitempty"`
-	// One byte that begins a comment; none when empty.
+	// The byte that starts a comment.
 	Comment *string `protobuf:"bytes,5,opt,name=comment,proto3,oneof" json:"comment,omitempty"`
-	// Lines at the start of each file that are neither header nor records; at most
-	// 10,000.
+	// Lines to skip at the start of each file.
 	Skip *uint32 `protobuf:"varint,6,opt,name=skip,proto3,oneof" json:"skip,omitempty"`
-	// How dates are written, as in strftime (%d.%m.%Y); a plan has it for JSON, too.
+	// The strftime format of dates, such as %d.%m.%Y.
 	DateFormat *string `protobuf:"bytes,7,opt,name=date_format,json=dateFormat,proto3,oneof" json:"date_format,omitempty"`
-	// How times are written, likewise.
+	// The strftime format of timestamps.
 	TimestampFormat *string `protobuf:"bytes,8,opt,name=timestamp_format,json=timestampFormat,proto3,oneof" json:"timestamp_format,omitempty"`
-	// Whether records must keep the rules of RFC 4180; true when absent.
+	// Records must follow RFC 4180. Default: true.
 	Strict *bool `protobuf:"varint,9,opt,name=strict,proto3,oneof" json:"strict,omitempty"`
-	// What ends a record: a carriage return alone (\r), as on old Macs; found for
-	// each file when empty.
+	// Set to \r if a carriage return alone ends each record.
 	NewLine       *string `protobuf:"bytes,10,opt,name=new_line,json=newLine,proto3,oneof" json:"new_line,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1074,10 +1040,10 @@ func (x *Csv) GetNewLine() string {
 	return ""
 }
 
-// Stage is one processor applied to every micro-batch of its input.
+// One processing step: exactly one of sql, command, function and python.
 type Stage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stage's name, for `reads` and for people; at most 63 bytes.
+	// The stage's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The processor: exactly one.
 	//
@@ -1088,19 +1054,16 @@ type Stage struct {
 	//	*Stage_Function
 	//	*Stage_Python
 	Processor isStage_Processor `protobuf_oneof:"processor"`
-	// The stage whose output this one reads; the one before it when absent.
-	// Stages form a chain: only the stage before can be named.
+	// The stage to read. Only the previous stage is allowed.
 	Reads string `protobuf:"bytes,5,opt,name=reads,proto3" json:"reads,omitempty"`
-	// How the output of the stage before reaches this one; forward when
-	// unspecified.
+	// With collect, the previous stage's whole output becomes one batch. Default: forward.
 	Exchange Exchange `protobuf:"varint,6,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
-	// How a command is run.
+	// Options for `command`.
 	CommandOptions *CommandOptions `protobuf:"bytes,7,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
-	// The columns of what a command or a Python function writes, as in CREATE
-	// TABLE: `id BIGINT, seen TIMESTAMP`. Found in what it wrote when empty. At most
-	// 64 KiB.
+	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Default:
+	// detected.
 	Columns string `protobuf:"bytes,9,opt,name=columns,proto3" json:"columns,omitempty"`
-	// How a Python function is run.
+	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,10,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1226,25 +1189,22 @@ type isStage_Processor interface {
 }
 
 type Stage_Sql struct {
-	// A query. `FROM input` is the whole input, `FROM batch` the micro-batch.
-	// At most 1 MiB.
+	// A query. `FROM input` is the whole input, `FROM batch` one batch.
 	Sql string `protobuf:"bytes,2,opt,name=sql,proto3,oneof"`
 }
 
 type Stage_Command struct {
-	// A program: records on its standard input, results on its standard
-	// output. Split as a shell would quote, without any expansion. At most
-	// 1 MiB.
+	// A program that reads standard input and writes standard output.
 	Command string `protobuf:"bytes,3,opt,name=command,proto3,oneof"`
 }
 
 type Stage_Function struct {
-	// A function of the worker's binary, by name; at most 100 bytes.
+	// The name of a Go function in the worker's binary.
 	Function string `protobuf:"bytes,4,opt,name=function,proto3,oneof"`
 }
 
 type Stage_Python struct {
-	// A Python function, as FILE.py:FUNCTION, called for each record.
+	// A Python function, as FILE.py:FUNCTION.
 	Python string `protobuf:"bytes,8,opt,name=python,proto3,oneof"`
 }
 
@@ -1256,15 +1216,14 @@ func (*Stage_Function) isStage_Processor() {}
 
 func (*Stage_Python) isStage_Processor() {}
 
-// PythonOptions is how a Python function is run.
+// How to run a Python function.
 type PythonOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The text of the module that has the function; a client fills it in. At most
-	// 1 MiB.
+	// The module's source code. The client fills it in.
 	Module string `protobuf:"bytes,1,opt,name=module,proto3" json:"module,omitempty"`
-	// The interpreter, of a virtual environment perhaps; python3 when empty.
+	// The interpreter. Default: python3.
 	Interpreter string `protobuf:"bytes,2,opt,name=interpreter,proto3" json:"interpreter,omitempty"`
-	// Call it once for each batch, with a pyarrow.Table, in place of each record.
+	// Call the function once per batch, with a pyarrow.Table.
 	Batches       bool `protobuf:"varint,3,opt,name=batches,proto3" json:"batches,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1321,23 +1280,20 @@ func (x *PythonOptions) GetBatches() bool {
 	return false
 }
 
-// CommandOptions is how a command is run.
+// How to run a program.
 type CommandOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The format of its standard input; the source's own when unspecified
-	// (Parquet and Arrow arrive as CSV).
+	// The format of standard input. Default: the source's; CSV for Parquet and Arrow.
 	InputFormat Format `protobuf:"varint,1,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
-	// The format of its standard output; lines when unspecified: bytes that
-	// are passed on untouched.
+	// The format of standard output. Default: lines, passed on unchanged.
 	OutputFormat Format `protobuf:"varint,2,opt,name=output_format,json=outputFormat,proto3,enum=millrace.v1.Format" json:"output_format,omitempty"`
-	// Exit statuses that mean success; 0 when empty. 0 to 255, at most 256.
+	// Exit statuses that mean success. Default: 0.
 	OkExit []uint32 `protobuf:"varint,3,rep,packed,name=ok_exit,json=okExit,proto3" json:"ok_exit,omitempty"`
-	// Give the string to `/bin/sh -c`.
+	// Run the command with `/bin/sh -c`.
 	Shell bool `protobuf:"varint,4,opt,name=shell,proto3" json:"shell,omitempty"`
-	// Keep one process for many batches: it answers each Arrow IPC stream on
-	// its standard input with one on its standard output.
+	// Reuse the process for many batches, exchanged as Arrow IPC streams.
 	Warm bool `protobuf:"varint,5,opt,name=warm,proto3" json:"warm,omitempty"`
-	// More environment variables; at most 256, of at most 128 KiB each.
+	// Extra environment variables.
 	Env           map[string]string `protobuf:"bytes,6,rep,name=env,proto3" json:"env,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1415,20 +1371,18 @@ func (x *CommandOptions) GetEnv() map[string]string {
 	return nil
 }
 
-// Sink is where the results go.
+// Where results go. Only streams can use kafka, postgres and webhook.
 type Sink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A folder for files; the client's stream when absent.
+	// Files in a folder.
 	Files *FileSink `protobuf:"bytes,1,opt,name=files,proto3" json:"files,omitempty"`
-	// The format of the results: as the last stage makes them when unspecified.
+	// The result's format. Default: that of the last stage.
 	Format Format `protobuf:"varint,2,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// A topic, for a job that follows its input: each row is a message in JSON, each line of
-	// a program one as it is, and each epoch's are one transaction.
+	// A topic. Each row becomes a JSON message; a program's lines are sent unchanged.
 	Kafka *Kafka `protobuf:"bytes,3,opt,name=kafka,proto3" json:"kafka,omitempty"`
-	// A table of PostgreSQL, for a job that follows its input.
+	// A PostgreSQL table.
 	Postgres *PostgresSink `protobuf:"bytes,4,opt,name=postgres,proto3" json:"postgres,omitempty"`
-	// Somebody who is told when rows begin to be there, and when they are no longer, for a job
-	// that follows its input.
+	// A receiver of alerts.
 	Webhook       *Webhook `protobuf:"bytes,5,opt,name=webhook,proto3" json:"webhook,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1499,19 +1453,17 @@ func (x *Sink) GetWebhook() *Webhook {
 	return nil
 }
 
-// Webhook gets a request by HTTP for each alert: a row of the results with a key of its own,
-// which is there from one window to the next. It begins with the first, and is over with the
-// first window that has none. Requests are JSON; one that is sent twice has the same
-// Idempotency-Key.
+// A webhook gets a JSON request when an alert starts or ends. An alert lasts while consecutive
+// windows have a row with its key.
 type Webhook struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Where requests go: http:// or https://. At most 4,096 bytes.
+	// An http:// or https:// address.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The columns that tell alerts apart; all alerts are one when empty. At most 100.
+	// The columns that identify an alert. Default: all rows are one alert.
 	Key []string `protobuf:"bytes,2,rep,name=key,proto3" json:"key,omitempty"`
-	// How long an alert must be there until it is told; at once when absent. At most 30 days.
+	// Send an alert only after it has lasted this long.
 	Hold *durationpb.Duration `protobuf:"bytes,3,opt,name=hold,proto3" json:"hold,omitempty"`
-	// How often an alert is told again that is still there; never when absent. At most 30 days.
+	// Resend an active alert at this interval.
 	Repeat        *durationpb.Duration `protobuf:"bytes,4,opt,name=repeat,proto3" json:"repeat,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1575,17 +1527,14 @@ func (x *Webhook) GetRepeat() *durationpb.Duration {
 	return nil
 }
 
-// PostgresSink writes into a table, each epoch's results in one transaction.
+// A PostgreSQL table.
 type PostgresSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The database, as postgres://user@host/name. `millrace run` reads PGPASSWORD and
-	// ~/.pgpass. A worker needs `--allow-connect` for the address, which can also give the
-	// password. At most 4,096 bytes.
+	// The database, as postgres://user@host/name.
 	Url string `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
-	// The table, with its schema or without; made when absent. At most 200 bytes.
+	// The table, optionally with its schema. It is created if missing.
 	Table string `protobuf:"bytes,2,opt,name=table,proto3" json:"table,omitempty"`
-	// Columns of which rows have other values each: a row that has the same as one before
-	// takes its place. Rows are only added when empty. At most 100.
+	// A row replaces an earlier row with the same values in these columns. Default: append.
 	Key           []string `protobuf:"bytes,3,rep,name=key,proto3" json:"key,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1642,22 +1591,18 @@ func (x *PostgresSink) GetKey() []string {
 	return nil
 }
 
-// FileSink writes files into a folder, and `_SUCCESS`, which lists them, when all are
-// there.
+// Result files in a folder.
 type FileSink struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The folder; made when absent, refused when not empty. At most 4,096
-	// bytes.
+	// The folder. It must be empty or missing.
 	Folder string `protobuf:"bytes,1,opt,name=folder,proto3" json:"folder,omitempty"`
-	// Remove what is in the folder, once the job's results are complete.
+	// Replace the folder's contents when the result is complete.
 	Overwrite bool `protobuf:"varint,2,opt,name=overwrite,proto3" json:"overwrite,omitempty"`
-	// One file in all, in place of one for each batch.
+	// Write one file instead of one per batch.
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
-	// How files are named after the one input file of their batch: `{stem}.txt`;
-	// part-JOB-00000 and so on when empty. At most 255 bytes.
+	// Write one file per input file, with a name such as `{stem}.txt`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// How often a file is finished by a job that follows its input; each minute when absent,
-	// 1 second to 10 minutes. Larger ones than 128 MiB are finished before.
+	// How often a stream finishes a file; 1s to 10m. Default: 1m.
 	Every         *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1728,18 +1673,17 @@ func (x *FileSink) GetEvery() *durationpb.Duration {
 	return nil
 }
 
-// Batching is how the source is cut: at most one of batches, records and
-// bytes; by measured speed when none is given.
+// The batch size: at most one of batches, records and bytes.
 type Batching struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Cut into this many batches; at most 10,000,000.
+	// The number of batches.
 	Batches uint64 `protobuf:"varint,1,opt,name=batches,proto3" json:"batches,omitempty"`
-	// Cut into batches of this many records.
+	// Records per batch.
 	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
-	// Cut into batches of about this many bytes.
+	// Approximate bytes per batch.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// How many files a batch of whole files may hold; 1 for commands and
-	// `FROM batch`, as many as fit otherwise.
+	// The most whole files per batch. Default: 1 for programs and `FROM batch`, otherwise as many
+	// as fit.
 	Files         uint32 `protobuf:"varint,4,opt,name=files,proto3" json:"files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1803,23 +1747,21 @@ func (x *Batching) GetFiles() uint32 {
 	return 0
 }
 
-// Limits bounds what a job may use.
+// A job's limits.
 type Limits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Leases at one time; no limit when 0.
+	// The most batches that run at once. Default: no limit.
 	MaxConcurrency uint32 `protobuf:"varint,1,opt,name=max_concurrency,json=maxConcurrency,proto3" json:"max_concurrency,omitempty"`
-	// The job fails when it is not done in this time from its submission.
+	// Fail the job this long after its submission.
 	Deadline *durationpb.Duration `protobuf:"bytes,2,opt,name=deadline,proto3" json:"deadline,omitempty"`
-	// An attempt is killed after this time.
+	// Kill an attempt after this time.
 	BatchTimeout *durationpb.Duration `protobuf:"bytes,3,opt,name=batch_timeout,json=batchTimeout,proto3" json:"batch_timeout,omitempty"`
-	// Memory for the job on each worker, in bytes; the worker's own limit when
-	// 0.
+	// The job's memory on each worker. Default: the worker's limit.
 	MaxMemoryBytes int64 `protobuf:"varint,4,opt,name=max_memory_bytes,json=maxMemoryBytes,proto3" json:"max_memory_bytes,omitempty"`
-	// Records that can't be read, or that break a stage, and are set aside before the
-	// job fails: a number, or a share of all records such as 1%. None when empty: the
-	// first one ends the job.
+	// How many bad records to set aside before failing: a number, or a share such as 1%. Default:
+	// 0; no limit in a stream.
 	MaxBad string `protobuf:"bytes,5,opt,name=max_bad,json=maxBad,proto3" json:"max_bad,omitempty"`
-	// Attempts that may fail in the whole job before it fails; no limit when 0.
+	// How many attempts may fail in the whole job. Default: no limit.
 	RetryBudget   uint64 `protobuf:"varint,6,opt,name=retry_budget,json=retryBudget,proto3" json:"retry_budget,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

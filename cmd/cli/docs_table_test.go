@@ -19,7 +19,7 @@ const (
 )
 
 // The table of all settings is made of the flags.
-func TestDocsTellEverySetting(t *testing.T) {
+func TestDocsListEverySetting(t *testing.T) {
 	generated(t, docs+"settings.md", settingsBegin, settingsTable(t), settingsEnd)
 }
 
@@ -44,46 +44,6 @@ func generated(t *testing.T, path, begin, part, end string) {
 	}
 }
 
-const (
-	flagsBegin = "<!-- flags: begin; go test ./cmd/cli -run TestDocs -update -->\n"
-	flagsEnd   = "<!-- flags: end -->"
-)
-
-// The table of flags and fields is made of the flags of run, and of those that
-// submit has besides, but for settings, which have a table of their own.
-func TestDocsMapFlagsToFields(t *testing.T) {
-	a := docsApp(t)
-	run, submit := a.runCommand().Flags(), a.submitCommand().Flags()
-	var b strings.Builder
-	b.WriteString("| flag | field | |\n|---|---|---|\n| paths | `source.files` | read these files, folders and patterns |\n")
-	row := func(f *pflag.Flag, of string) {
-		name := "`--" + f.Name + "`"
-		if f.Shorthand != "" {
-			name += ", `-" + f.Shorthand + "`"
-		}
-		_, usage := pflag.UnquoteUsage(f)
-		fmt.Fprintf(&b, "| %s | %s | %s%s |\n", name, fieldCell(f.Name), of, strings.ReplaceAll(usage, "|", `\|`))
-	}
-	run.VisitAll(func(f *pflag.Flag) { row(f, "") })
-	submit.VisitAll(func(f *pflag.Flag) {
-		if run.Lookup(f.Name) == nil && !settings.Is(f) {
-			row(f, "`submit`: ")
-		}
-	})
-	a.root().PersistentFlags().VisitAll(func(f *pflag.Flag) { row(f, "") })
-	generated(t, docs+"job-file.md", flagsBegin, b.String(), flagsEnd)
-}
-
-// fieldCell is the field that a flag sets.
-func fieldCell(flag string) string {
-	for _, known := range jobFields() {
-		if known.flag == flag {
-			return "`" + known.field + "`"
-		}
-	}
-	return "none"
-}
-
 // settingRow is a setting, and the commands that have it alike.
 type settingRow struct {
 	flag *pflag.Flag
@@ -103,21 +63,22 @@ func settingsTable(t *testing.T) string {
 		}
 	}
 	var b strings.Builder
-	b.WriteString("| flag | of | environment | in the file | default | |\n|---|---|---|---|---|---|\n")
+	b.WriteString("| flag | commands | default | meaning |\n|---|---|---|---|\n")
 	for _, row := range rows {
-		fmt.Fprintf(&b, "| `--%s` | %s | `%s` | %s | %s | %s |\n", row.flag.Name, strings.Join(row.of, ", "),
-			settings.Variable(row.flag.Name), row.places(), cell(settings.Default(row.flag)), meaning(row.flag))
+		fmt.Fprintf(&b, "| `--%s` | %s | %s | %s |\n", row.flag.Name, strings.Join(row.of, ", "),
+			cell(settings.Default(row.flag)), meaning(row.flag))
 	}
 	return b.String()
 }
 
-// addSetting adds a setting to the row of its like.
+// addSetting adds a row, or adds the command to the row of an identical flag.
 func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywhere bool) []settingRow {
-	of := cmd.Name()
+	of := strings.TrimPrefix(cmd.CommandPath(), cmd.Root().Name()+" ")
+	keys := flag.Name == "pki" || strings.HasPrefix(flag.Name, "tls-")
 	switch {
 	case everywhere:
 		of = "all"
-	case flag.Name == "server", strings.HasPrefix(flag.Name, "tls-") && of != coordinatorName && of != workerName:
+	case flag.Name == "server", keys && of != coordinatorName && of != workerName:
 		of = "clients"
 	}
 	for i, row := range rows {
@@ -129,17 +90,6 @@ func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywh
 		}
 	}
 	return append(rows, settingRow{flag, []string{of}})
-}
-
-// places are the fields of the config file that hold a setting.
-func (r settingRow) places() string {
-	places := []string{"`" + r.flag.Name + "`"}
-	for _, of := range r.of {
-		if of != "all" && of != "clients" {
-			places = append(places, "`"+of+"."+r.flag.Name+"`")
-		}
-	}
-	return strings.Join(places, ", ")
 }
 
 // cell is a default in a table.

@@ -49,15 +49,41 @@ func page(t *testing.T, path string) string {
 	return string(data)
 }
 
-func TestDocsLinkToWhatIsThere(t *testing.T) {
-	link := regexp.MustCompile(`\]\(([^)#:]+)(#[^)]*)?\)`)
-	for path, text := range pages(t) {
-		for _, found := range link.FindAllStringSubmatch(text, -1) {
-			if _, err := os.Stat(filepath.Join(filepath.Dir(path), found[1])); err != nil {
+func TestDocsLinksAndAnchorsExist(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	texts := pages(t)
+	for _, pattern := range []string{docs + "adr/*.md", "../../*.md", "../../deploy/*.md", "../../examples/*.md"} {
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			texts[path] = page(t, path)
+		}
+	}
+	for path, text := range texts {
+		for _, found := range link.FindAllStringSubmatch(prose(text), -1) {
+			target, anchor := path, found[2]
+			if found[1] != "" {
+				target = filepath.Join(filepath.Dir(path), found[1])
+			}
+			if _, err := os.Stat(target); err != nil {
 				t.Errorf("%s links to %s: %v", path, found[1], err)
+			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
+				t.Errorf("%s links to %s#%s: no such heading", path, found[1], anchor)
 			}
 		}
 	}
+}
+
+// prose returns a page without its code blocks.
+func prose(text string) string { return regexp.MustCompile("(?s)```.*?```").ReplaceAllString(text, "") }
+
+// anchors returns the anchors that GitHub gives to the headings of a page.
+func anchors(text string) []string {
+	var all []string
+	punctuation := regexp.MustCompile(`[^\w -]`)
+	for _, found := range regexp.MustCompile(`(?m)^#+ (.*)`).FindAllStringSubmatch(prose(text), -1) {
+		all = append(all, strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(found[1]), ""), " ", "-"))
+	}
+	return all
 }
 
 func TestDocsShowJobFilesThatAreRight(t *testing.T) {
@@ -148,7 +174,7 @@ const (
 )
 
 // The reference of the job file is made of its schema.
-func TestDocsTellEveryField(t *testing.T) {
+func TestDocsListEveryField(t *testing.T) {
 	generated(t, docs+"job-file.md", fieldsBegin, reference(t), fieldsEnd)
 }
 
@@ -173,39 +199,51 @@ func reference(t *testing.T) string {
 	if err := json.Unmarshal(api.Schema(), &root); err != nil {
 		t.Fatal(err)
 	}
-	var b strings.Builder
-	writeFields(&b, "JobSpec", &root, (&pb.JobSpec{}).ProtoReflect().Descriptor(), root.Defs)
-	return b.String()
+	r := fieldTables{defs: root.Defs, titles: map[string]string{}}
+	return r.table("Top level", "", &root, (&pb.JobSpec{}).ProtoReflect().Descriptor())
 }
 
-// writeFields writes the table of a message, and those of the messages in it.
-func writeFields(b *strings.Builder, path string, p *part, m protoreflect.MessageDescriptor, defs map[string]*part) {
-	title := strings.TrimPrefix(path, "JobSpec.")
-	if path == "JobSpec" {
-		title = "the job"
-	}
-	fmt.Fprintf(b, "### %s\n%s\n\n| field | type | meaning |\n|---|---|---|\n", title, p.Description)
-	fields := m.Fields()
-	for i := range fields.Len() {
-		name := string(fields.Get(i).Name())
-		f := p.Properties[name]
-		needed := ""
-		if slices.Contains(p.Required, name) {
-			needed = "; required"
-		}
-		fmt.Fprintf(b, "| `%s` | %s | %s |\n", name, f.kind(defs)+needed, strings.ReplaceAll(f.Description, "|", `\|`))
-	}
-	b.WriteString("\n")
-	for i := range fields.Len() {
-		field := fields.Get(i)
-		if below := defs[p.Properties[string(field.Name())].target()]; below != nil {
-			name := string(field.Name())
+// fieldTables writes one table for each message of the schema.
+type fieldTables struct {
+	defs   map[string]*part
+	titles map[string]string // of the tables so far, by message
+}
+
+// table returns the table of a message, followed by those of the messages in it.
+func (r fieldTables) table(title, prefix string, p *part, m protoreflect.MessageDescriptor) string {
+	var b, nested strings.Builder
+	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | meaning |\n|---|---|---|\n", title, p.Description)
+	for i := range m.Fields().Len() {
+		field := m.Fields().Get(i)
+		name := string(field.Name())
+		f, path := p.Properties[name], prefix+name
+		kind := f.kind()
+		if message := f.target(); message != "" {
 			if field.IsList() {
-				name += "[]"
+				path += "[]"
 			}
-			writeFields(b, path+"."+name, below, field.Message(), defs)
+			if r.titles[message] == "" {
+				r.titles[message] = path
+				nested.WriteString(r.table(path, path+".", r.defs[message], field.Message()))
+			}
+			kind = fmt.Sprintf("[%s](#%s)", kind, anchors("# " + r.titles[message])[0])
+		}
+		if slices.Contains(p.Required, name) {
+			kind += ", required"
+		}
+		fmt.Fprintf(&b, "| `%s`%s | %s | %s |\n", name, flagsOfField(path), kind, strings.ReplaceAll(f.Description, "|", `\|`))
+	}
+	return b.String() + "\n" + nested.String()
+}
+
+// flagsOfField returns the flags that set a field, each after a comma.
+func flagsOfField(path string) (flags string) {
+	for _, known := range jobFields() {
+		if known.field == path && known.flag != "" {
+			flags += ", `--" + known.flag + "`"
 		}
 	}
+	return flags
 }
 
 // target is the definition that a field refers to; empty for none.
@@ -217,24 +255,24 @@ func (p *part) target() string {
 }
 
 // kind is a type in words.
-func (p *part) kind(defs map[string]*part) string {
+func (p *part) kind() string {
 	switch {
 	case p.Items != nil:
-		return "list of " + strings.Replace(p.Items.kind(defs), "whole number", "whole numbers", 1)
+		return "list"
 	case p.Ref != "":
-		return "fields, below"
+		return "object"
 	case len(p.AnyOf) > 0 && strings.Contains(p.AnyOf[1].Pattern, "%"):
-		return "whole number or share"
+		return "integer or percentage"
 	case len(p.AnyOf) > 0:
 		return "size"
 	case len(p.OneOf) > 0:
 		return p.choices()
 	case p.Type == "object":
-		return "names with texts"
+		return "map"
 	case strings.Contains(p.Pattern, "ms"):
 		return "duration"
 	}
-	return map[string]string{"string": "text", "boolean": "true or false", "integer": "whole number", "number": "number"}[p.Type]
+	return p.Type
 }
 
 func (p *part) choices() string {
@@ -243,4 +281,17 @@ func (p *part) choices() string {
 		words[i] = "`" + value.Const + "`"
 	}
 	return strings.Join(words, ", ")
+}
+
+func TestDocsArchitectureNamesExist(t *testing.T) {
+	named := regexp.MustCompile("`(\\w+)` in `([\\w/]+\\.go)`")
+	for _, found := range named.FindAllStringSubmatch(page(t, docs+"architecture.md"), -1) {
+		path := "../../" + found[2]
+		if _, err := os.Stat(path); err != nil {
+			path = "../../coordinator/ledger/" + found[2]
+		}
+		if !regexp.MustCompile(`(?m)^(func( \(.*?\))?|type|var) ` + found[1] + `\b`).MatchString(page(t, path)) {
+			t.Errorf("%s does not declare %s", found[2], found[1])
+		}
+	}
 }

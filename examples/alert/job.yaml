@@ -1,5 +1,5 @@
-# Tell somebody when more than 5 % of a service's requests fail for two minutes, and again
-# when that is over. When would it have fired? That is told, and nobody is called, by
+# Calls a webhook when more than 5 % of a service's requests fail for two minutes, and again
+# when the service recovers. To print past alerts without sending them:
 #
 #	millrace run --until now examples/alert/job.yaml
 name: many requests fail

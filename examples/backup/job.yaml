@@ -1,7 +1,6 @@
-# Copies a folder tree, compressed, a file a batch, and verifies each copy: what
-# comes out is the SHA-256 of each file, as `sha256sum --check` reads it. The
-# copies go to BACKUP_FOLDER. An attempt that is tried again writes the same
-# file again: the copy is made aside and renamed.
+# Compresses each file of a folder tree into BACKUP_FOLDER, and verifies the copy. Prints
+# checksums for `sha256sum --check`. Retries are safe, because each attempt writes a
+# temporary file and renames it.
 name: backup
 source:
   files: [examples]

@@ -1,5 +1,5 @@
-# The micro-batch classic: 10,000 integers in 10 batches, each of which takes a
-# second, none before its data is 5 seconds old, gathered in order.
+# The micro-batch classic: 10,000 integers in 10 batches of one second each.
+# The job starts after 5 seconds, and its output keeps the input's order.
 #
 #   batch_size       = data_size / num_batches         = 10,000 / 10 = 1,000
 #   processing_speed = batch_size / processing_time    = 1,000 / 1 s

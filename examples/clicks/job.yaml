@@ -1,5 +1,5 @@
-# Clicks from Kafka, with what a table knows of who clicked, counted for each country and
-# minute in PostgreSQL: each click once, whatever is killed. Change users.csv while it runs.
+# Joins clicks from Kafka with a table of users, and writes counts per country and minute to
+# PostgreSQL, exactly once. You can change users.csv while the job runs.
 # On a fleet, workers need --allow-connect 127.0.0.1:9092,127.0.0.1:5432.
 name: clicks by country
 source:

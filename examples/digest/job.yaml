@@ -1,5 +1,4 @@
-# The micro-batch classic: hold what comes for a chosen time, then process it together. Each
-# line waits for five seconds, and a program gets all lines that did.
+# Holds each line for five seconds, then prints the most frequent lines of each batch.
 #
 #	tail -F /var/log/syslog | millrace run examples/digest/job.yaml
 name: digest

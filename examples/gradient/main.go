@@ -20,7 +20,7 @@ type point struct {
 	Y float64 `json:"y"`
 }
 
-// model is y = Slope·x + Intercept, found from so many points.
+// model is y = Slope·x + Intercept, with the number of points that it was fitted to.
 type model struct {
 	Slope     float64 `json:"slope"`
 	Intercept float64 `json:"intercept"`
@@ -54,7 +54,7 @@ func train(ctx context.Context, batch *worker.Input[point], emit func(model)) er
 	return nil
 }
 
-// average makes one model of many.
+// average combines the models of all batches.
 func average(_ context.Context, batch *worker.Input[model], emit func(model)) error {
 	var sum model
 	for m := range batch.All() {

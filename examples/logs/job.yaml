@@ -1,5 +1,4 @@
-# Status codes of a web server's log: the query reads the column `line` of text
-# files, and answers for all of them, however many batches they were cut into.
+# Counts the status codes in a web server's logs. Text files have the column `line`.
 name: status codes
 source:
   files: [examples/logs/*.log]

@@ -1,5 +1,5 @@
-# A Python function makes records of text, and SQL answers over all of them.
-name: who asks for what is not there
+# Parses log lines with a Python function, then counts the errors per host with SQL.
+name: errors by host
 source:
   files: [examples/logs/access.log]
   format: lines

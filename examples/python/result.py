@@ -1,5 +1,5 @@
 """Reads the result of a job as an Arrow table, from the coordinator by Arrow Flight.
-It waits until the job is done. All that it needs is pyarrow.
+It waits until the job is done. It needs only pyarrow.
 
     id=$(millrace submit --sql 'SELECT * FROM input' '/data/*.csv')
     python3 examples/python/result.py 127.0.0.1:7400 $id

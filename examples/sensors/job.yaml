@@ -1,4 +1,4 @@
-# Readings that jump about, made smooth: mean and middle of each sensor's last five minutes.
+# Smooths noisy readings: each sensor's mean and median per five-minute window.
 name: smooth readings
 source:
   files: [examples/sensors/*.csv]

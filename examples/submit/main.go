@@ -1,5 +1,5 @@
-// Command submit runs a job as a client of a cluster does: it submits, watches,
-// and reads the result. The files are read by the workers, where they are.
+// Command submit submits a job to a fleet, waits for it, and prints the result.
+// The workers must be able to read the files.
 //
 //	go run ./examples/submit 127.0.0.1:7400 examples/wordcount/*.txt
 package main
@@ -42,7 +42,7 @@ func run(ctx context.Context, server string, files []string, to io.Writer) error
 	return count(ctx, client, files, to)
 }
 
-// count is the same for any coordinator that a client leads to.
+// count submits the job and writes its result.
 func count(ctx context.Context, client *api.Client, files []string, to io.Writer) error {
 	spec := &pb.JobSpec{
 		Name:   "words",
@@ -60,7 +60,7 @@ func count(ctx context.Context, client *api.Client, files []string, to io.Writer
 	}
 	result, err := client.Result(ctx, job.GetId())
 	if err != nil {
-		return err // the job's own, if it failed
+		return err // the job's error, if it failed
 	}
 	defer result.Close()
 	if _, err := io.Copy(to, result); err != nil {

@@ -1,5 +1,4 @@
-# Counts words with a program a file: `wc` is run once for each text, and its
-# answers come out in the order of the files.
+# Runs `wc` once per file. The counts come out in the order of the files.
 name: words of each file
 source:
   files: [examples/wordcount/*.txt]

@@ -112,7 +112,7 @@ func (a *app) openOutput(ctx context.Context, spec *pb.JobSpec, f *outputFile) (
 	case !old.Mode().IsRegular():
 		return nil, usage("%s is not a regular file: give --output a file name, or redirect standard output", f.path)
 	case a.isInput(ctx, spec, old):
-		return nil, usage("%s is also an input of the job: choose another --output, or remove the file first", f.path)
+		return nil, usage("%s is also an input of the job: choose another --output, or narrow the input", f.path)
 	case !f.overwrite:
 		return nil, failed(f.errExists())
 	}

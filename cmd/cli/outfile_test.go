@@ -41,6 +41,8 @@ func TestOutputFileFormats(t *testing.T) {
 		w.want(w.run("", "run", "--sql", "FROM input WHERE v > 2", "in", "-o", name), 0, "")
 		w.want(w.run("", "run", "--sql", "FROM input", name), 0, "k,v\n")
 	}
+	w.want(w.run("", "run", "--command", "true", "--command-output", "json", "in", "-o", "no-columns.arrow"), 0, "")
+	w.want(w.run("", "run", "--sql", "SELECT count(*) AS n FROM input", "no-columns.arrow"), 0, "n\n0\n")
 }
 
 func TestOutputFileOfAProgram(t *testing.T) {

@@ -51,11 +51,9 @@ func (w *recordWriter) begin(schema *arrow.Schema) (err error) {
 		w.encoder = format.NewTable(w.to, schema, w.table())
 		return nil
 	}
-	if ext := w.to.file.extension(); w.format == "arrow" && ext != "" && ext != ".arrows" { // .arrows is the stream format
-		w.encoder, err = ipc.NewFileWriter(w.to, ipc.WithSchema(schema))
-		return err
-	}
-	w.encoder, err = format.NewEncoder(formatNamed(w.format), w.to, schema, format.EncoderOptions{Header: true, Delimiter: w.to.file.delimiter()})
+	file := w.to.file
+	options := format.EncoderOptions{Header: true, Delimiter: file.delimiter(), ArrowFile: file != nil && file.extension() != ".arrows"}
+	w.encoder, err = format.NewEncoder(formatNamed(w.format), w.to, schema, options)
 	return err
 }
 

@@ -25,6 +25,8 @@ type EncoderOptions struct {
 	Header bool
 	// Delimiter of CSV; a comma when 0.
 	Delimiter byte
+	// ArrowFile selects the Arrow IPC file format instead of the stream format.
+	ArrowFile bool
 }
 
 // NewEncoder makes an encoder of records of one schema: CSV, JSON (an object
@@ -51,6 +53,9 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	case pb.Format_FORMAT_PARQUET:
 		return newParquetEncoder(w, schema)
 	case pb.Format_FORMAT_ARROW:
+		if o.ArrowFile {
+			return ipc.NewFileWriter(w, ipc.WithSchema(schema))
+		}
 		return ipc.NewWriter(w, ipc.WithSchema(schema)), nil
 	}
 	return nil, processor.Fatal("records can't be written as %s", f)

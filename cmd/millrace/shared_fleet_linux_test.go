@@ -2,37 +2,11 @@ package main_test
 
 import (
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"strings"
 	"testing"
 )
-
-// guideStep is a command of a guide, with the machine in its prompt and its output.
-type guideStep struct{ machine, command, output string }
-
-func readGuide(t *testing.T, path string) (steps []guideStep) {
-	text, err := os.ReadFile(path)
-	if err != nil {
-		t.Fatal(err)
-	}
-	prompt := regexp.MustCompile(`^(\w+)\$ (.*)`)
-	for _, block := range regexp.MustCompile("(?s)```console\n(.*?)```").FindAllStringSubmatch(string(text), -1) {
-		for line := range strings.Lines(block[1]) {
-			if found := prompt.FindStringSubmatch(line); found != nil {
-				steps = append(steps, guideStep{machine: found[1], command: found[2]})
-			} else {
-				steps[len(steps)-1].output += line
-			}
-		}
-	}
-	if len(steps) == 0 {
-		t.Fatalf("%s has no commands", path)
-	}
-	return steps
-}
 
 // onMachine begins a script. It mounts a machine's own disk at /srv, and replaces scp by a
 // copy to another machine's disk.
@@ -70,8 +44,7 @@ func TestSharedFleetAsDocumented(t *testing.T) {
 		}
 		c.program = shells[s.machine]
 		got := c.run("-c", script+s.command)
-		want := regexp.MustCompile("(?s)^" + strings.ReplaceAll(regexp.QuoteMeta(s.output), "…", ".*") + "$")
-		if fails := strings.HasPrefix(s.output, "millrace: "); fails != (got.status != 0) || !want.MatchString(got.stdout+got.stderr) {
+		if !s.matches(got) {
 			t.Fatalf("%s$ %s\n%+v\nwant:\n%s\n%s", s.machine, s.command, got, s.output, c.logs())
 		}
 	}

@@ -22,7 +22,19 @@ var tableFunctions = []string{
 var otherFunctions = []string{
 	"write_log", "nextval", "currval", "current_setting", "getvariable", "getenv",
 	"json_execute_serialized_sql", "json_serialize_plan",
+	"pg_get_viewdef", "pg_get_constraintdef", "format_type", "get_block_size", // macros that read the catalog
 }
+
+// systemViews are the views that DuckDB finds without a schema. They show its settings and
+// the worker's paths. A WITH query of the same name hides one only within its own scope, so
+// the names are reserved.
+var systemViews = strings.Fields(`
+	duckdb_columns duckdb_constraints duckdb_databases duckdb_indexes duckdb_logs duckdb_schemas
+	duckdb_tables duckdb_types duckdb_views pragma_database_list
+	sqlite_master sqlite_schema sqlite_temp_master sqlite_temp_schema
+	pg_am pg_attrdef pg_attribute pg_class pg_collation pg_constraint pg_database pg_depend
+	pg_description pg_enum pg_index pg_indexes pg_namespace pg_prepared_statements pg_proc
+	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
 // check refuses what a query may not do, and says how often it reads the two
 // tables. It is the only place that decides this: batches run what was planned,
@@ -77,6 +89,9 @@ func checkNode(n node, defined map[string]int) error {
 func checkTable(n node, defined map[string]int) error {
 	if text(n, "schema_name") != "" || text(n, "catalog_name") != "" {
 		return at(n, "tables have no schema here: a query reads input (all of it) or batch (the micro-batch)")
+	}
+	if defined[tableName(n)] > 0 && slices.Contains(systemViews, tableName(n)) {
+		return at(n, "the name %s is reserved by DuckDB: give the table or WITH query another name", tableName(n))
 	}
 	// Outside the scope of its WITH, DuckDB would read a name with a slash as a file.
 	if isData(n) || defined[tableName(n)] > 0 && !strings.Contains(tableName(n), "/") {

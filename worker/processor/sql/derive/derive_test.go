@@ -450,3 +450,26 @@ func BenchmarkDerive(b *testing.B) {
 		}
 	}
 }
+
+// The names come from DuckDB, so this test finds those that an upgrade adds.
+func TestTheCatalogIsOutOfReach(t *testing.T) {
+	w := openWorld(t)
+	for _, c := range []struct{ names, query, want string }{
+		{`SELECT DISTINCT view_name FROM duckdb_views() WHERE internal AND schema_name != 'information_schema'`,
+			`FROM input, (WITH @ AS (FROM @) FROM @)`, "is reserved"},
+		{`SELECT DISTINCT function_name FROM duckdb_functions()
+		  WHERE function_type = 'macro' AND regexp_matches(macro_definition, 'duckdb_|pragma_|FROM pg_|current_setting')`,
+			`SELECT @(1) FROM input`, "is not allowed"},
+	} {
+		names, err := w.db.Rows(t.Context(), c.names)
+		if err != nil || len(names) == 0 {
+			t.Fatal(names, err)
+		}
+		for _, name := range names {
+			query := strings.ReplaceAll(c.query, "@", name[0])
+			if _, err := Derive(t.Context(), w.db, query, w.table()); err == nil || !strings.Contains(err.Error(), c.want) {
+				t.Errorf("%s: %v", query, err)
+			}
+		}
+	}
+}

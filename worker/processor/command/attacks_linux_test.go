@@ -2,6 +2,7 @@ package command
 
 import (
 	"context"
+	"fmt"
 	"log/slog"
 	"maps"
 	"os"
@@ -9,6 +10,7 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -244,5 +246,18 @@ func TestReadOnlyRootsInTheSandbox(t *testing.T) {
 	}
 	if _, err := f.run(t, "cp @/home/notes @/data/copy"); err != nil {
 		t.Error(err)
+	}
+}
+
+func TestProgramsReachNoKeyrings(t *testing.T) {
+	f := newFort(t)
+	if _, err := f.run(t, "perl -e 1"); err != nil {
+		t.Skipf("SKIPPED: no perl to make system calls: %v", err)
+	}
+	for _, call := range []int{syscall.SYS_ADD_KEY, syscall.SYS_REQUEST_KEY, syscall.SYS_KEYCTL} {
+		out, err := f.run(t, fmt.Sprintf(`cat /proc/keys; perl -e 'syscall(%d, 0, 0, 0, 0, 0); print $!+0'`, call))
+		if err != nil || strings.TrimSpace(out) != strconv.Itoa(int(syscall.ENOSYS)) {
+			t.Errorf("system call %d: got %q, %v; want ENOSYS", call, out, err)
+		}
 	}
 }

@@ -76,7 +76,7 @@ func (o *outlet) Read(p []byte) (int, error) {
 // startProcess starts a program in a folder, or this process's own when that is empty.
 // The cell is the process's from then on.
 func startProcess(cell *box.Cell, command *box.Command, folder string, file stdin, r *report) (*process, error) {
-	defer command.More.Close()
+	defer command.Close()
 	p := &process{report: r, cell: cell, stdout: &outlet{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
@@ -87,10 +87,7 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, file stdi
 	p.stderr, theirs[2], errs[2] = os.Pipe()
 	err := errors.Join(errs[:]...)
 	if err == nil {
-		files := theirs[:]
-		if command.More != nil {
-			files = append(files, command.More)
-		}
+		files := append(theirs[:], command.More...)
 		p.handle, err = os.StartProcess(command.Path, command.Argv, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
 	}
 	for i, f := range theirs {

@@ -131,11 +131,11 @@ func (b *Box) try() error {
 	defer cell.Close()
 	command, err := cell.Command("/bin/sh", "", []string{"sh", "-c", ":"}, nil)
 	if err == nil {
-		defer command.More.Close()
+		defer command.Close()
 		ctx, cancel := context.WithTimeout(context.Background(), patience)
 		defer cancel()
 		try := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
-		try.ExtraFiles = []*os.File{command.More}
+		try.ExtraFiles = command.More
 		var out []byte
 		if out, err = try.CombinedOutput(); err != nil {
 			err = fmt.Errorf("%w: %s", err, bytes.TrimSpace(out))

@@ -44,6 +44,9 @@ func (b *Box) arrange() {
 		b.system = append(b.system, readable(systemFolders)...)
 	}
 	b.system = append(b.system, "--proc", "/proc", "--dev", "/dev")
+	if _, err := os.Stat("/proc/keys"); err == nil { // lists the names of the worker's keys
+		b.system = append(b.system, "--ro-bind", "/dev/null", "/proc/keys")
+	}
 	if root { // whose are the switches of the machine
 		b.system = append(b.system, readable([]string{"/proc/sys", "/proc/sysrq-trigger"})...)
 	}

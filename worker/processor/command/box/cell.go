@@ -52,9 +52,29 @@ func (c *Cell) Sandboxed() bool { return c != nil && c.box.bwrap != "" }
 type Command struct {
 	Path      string
 	Argv, Env []string
-	// More is the open file after standard error; nil for none. Who starts the command closes
-	// it.
-	More *os.File
+	// More are the open files after standard error.
+	More []*os.File
+}
+
+// Close closes the command's files. Call it after starting the command.
+func (c *Command) Close() {
+	for _, file := range c.More {
+		file.Close()
+	}
+}
+
+// pipe adds a file from which the command reads data.
+func (c *Command) pipe(data []byte) error {
+	out, in, err := os.Pipe()
+	if err != nil {
+		return err
+	}
+	c.More = append(c.More, out)
+	go func() { // the data may exceed the pipe's buffer
+		defer in.Close()
+		_, _ = in.Write(data) // fails only if the command does, which is reported elsewhere
+	}()
+	return nil
 }
 
 // Command is what to start for a program, given as its file, the folder that its job has
@@ -74,19 +94,24 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 			return nil, fmt.Errorf("%s is in none of the folders that programs see on this worker (--allow-read names more)", at)
 		}
 	}
-	own, more, err := surround(env)
+	filter, err := keyringFilter()
 	if err != nil {
 		return nil, err
 	}
-	line := append([]string{"bwrap", "--args", "3"}, c.box.arguments(c, folder)...)
-	return &Command{c.box.bwrap, append(append(line, "--", ways[0]), argv[1:]...), own, more}, nil
+	own, arguments := surround(env)
+	line := slices.Concat([]string{"bwrap", "--args", "3", "--seccomp", "4"}, c.box.arguments(c, folder), []string{"--", ways[0]}, argv[1:])
+	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
+	if err := errors.Join(command.pipe(arguments), command.pipe(filter)); err != nil {
+		command.Close()
+		return nil, err
+	}
+	return command, nil
 }
 
 // surround parts an environment into what bwrap itself gets, so that it can be found, and a
-// file from which it reads the program's. A job's LD_PRELOAD would be obeyed by bwrap before
+// text from which it reads the program's. A job's LD_PRELOAD would be obeyed by bwrap before
 // there is a sandbox, and arguments can be seen by everybody.
-func surround(env []string) (own []string, more *os.File, err error) {
-	var text []byte
+func surround(env []string) (own []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")
 		if strings.HasPrefix(name, "MILLRACE_") {
@@ -94,15 +119,7 @@ func surround(env []string) (own []string, more *os.File, err error) {
 		}
 		text = fmt.Appendf(text, "--setenv\x00%s\x00%s\x00", name, value)
 	}
-	more, in, err := os.Pipe()
-	if err != nil {
-		return nil, nil, err
-	}
-	go func() { // a pipe holds less than an environment may have
-		defer in.Close()
-		_, _ = in.Write(text) // else nobody reads it, and that is told elsewhere
-	}()
-	return own, more, nil
+	return own, text
 }
 
 // Give sets how much memory the program may use from now on, in bytes.

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"slices"
 	"strings"
 	"testing"
 
@@ -51,5 +52,19 @@ func TestAClippedFailureCanBeSent(t *testing.T) {
 	if len(f.GetMessage()) > MaxFailureBytes || len(f.GetDetail()) > MaxDetailBytes || len(f.GetBadRecords()) != MaxBadRecords ||
 		len(f.GetBadRecords()[0].GetRecord()) > MaxBadRecordBytes || f.GetExitStatus() != 3 || f.GetBadRecords()[0].GetOffset() != 7 {
 		t.Errorf("%d bytes of message, %d of detail, %d records", len(f.GetMessage()), len(f.GetDetail()), len(f.GetBadRecords()))
+	}
+}
+
+func TestCheckLimitsItsWork(t *testing.T) {
+	if DidYouMean("a", []string{"a" + strings.Repeat("_", 1000)}, "") != "" {
+		t.Error("a very long name was compared")
+	}
+	spec := &pb.JobSpec{Stages: slices.Repeat([]*pb.Stage{{Reads: "x"}}, 1000)}
+	if n := len(Check(spec)); n > 3*MaxStages {
+		t.Errorf("%d faults: stages beyond the limit were compared", n)
+	}
+	spec.Source = &pb.Source{Records: slices.Repeat([]string{"\n"}, maxCheckFaults)}
+	if n := len(Check(spec)); n != maxCheckFaults {
+		t.Errorf("got %d faults, want %d", n, maxCheckFaults)
 	}
 }

@@ -16,8 +16,13 @@ type checker struct {
 	faults Faults
 }
 
+// maxCheckFaults limits the memory for the faults of one job.
+const maxCheckFaults = MaxFiles
+
 func (c *checker) add(path, problem, meant string) {
-	c.faults = append(c.faults, Fault{Path: path, Problem: problem, Meant: meant})
+	if len(c.faults) < maxCheckFaults {
+		c.faults = append(c.faults, Fault{Path: path, Problem: problem, Meant: meant})
+	}
 }
 
 // message checks each field that is set, and those below it, against bounds.

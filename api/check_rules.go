@@ -149,6 +149,7 @@ func (c *checker) stages(stages []*pb.Stage) {
 	if len(stages) == 0 {
 		c.add("stages", "are missing", "say what is done to the records: a list, each entry with one of sql, command, python and function")
 	}
+	stages = stages[:min(len(stages), MaxStages)] // more are a fault already, and reads takes quadratic time
 	names := make(map[string]int, len(stages))
 	for i, stage := range stages {
 		at := fmt.Sprintf("stages[%d]", i)

@@ -71,6 +71,9 @@ func DidYouMean(given string, known []string, otherwise string) string {
 	}
 	best, distance := "", max(1, len(given)/3)+1
 	for _, name := range known {
+		if len(name) > 2*maxQuoted { // too long to be similar, and expensive to compare
+			continue
+		}
 		if d := edits(folded(given), folded(name)); d < distance {
 			best, distance = name, d
 		}

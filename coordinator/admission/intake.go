@@ -13,6 +13,7 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/raw"
@@ -25,6 +26,9 @@ const (
 	// copies is how often there is a message while its call lasts: as it came, decoded, and
 	// as it is kept.
 	copies = 3
+	// maxListBytes limits the memory for the decoded lists of one request. It has room for
+	// a job with the most uploads and inline records.
+	maxListBytes = 64 << 20
 	// begins is how long a large message may take to come, and slowest how many bytes a second
 	// beside that: others could have its memory.
 	begins, slowest = 10 * time.Second, 1 << 20
@@ -84,9 +88,38 @@ func (i *intake) read(m any) error {
 	if err != nil {
 		return err
 	}
-	defer data.Free()
-	if err := i.codec.Unmarshal(data, m); err != nil {
+	whole := data.MaterializeToBuffer(mem.DefaultBufferPool())
+	data.Free()
+	defer whole.Free()
+	if err := i.reserveLists(whole.ReadOnlyData(), m); err != nil {
+		return err
+	}
+	if err := i.codec.Unmarshal(mem.BufferSlice{whole}, m); err != nil {
 		return status.Errorf(codes.Internal, "decode a request: %v", err)
+	}
+	return nil
+}
+
+// reserveLists takes more memory for a message whose decoded lists exceed its reservation. It
+// doesn't wait for the memory, because the message is already here.
+func (i *intake) reserveLists(data []byte, m any) error {
+	message, ok := m.(proto.Message)
+	if !ok {
+		return nil
+	}
+	lists, reserved := api.ListBytes(data, message.ProtoReflect().Descriptor()), copies*int64(len(data))
+	switch {
+	case lists > maxListBytes:
+		return api.Errorf(api.Invalid, "the request has too many entries in its lists: put records in a file, and name folders or patterns in place of files")
+	case lists <= max(reserved, callBytes):
+		return nil
+	}
+	i.hold(0)
+	if !i.door.messages.Try(i.who, reserved+lists) {
+		return i.door.messages.Full()
+	}
+	if !i.hold(reserved + lists) {
+		return status.Error(codes.Canceled, "the call is over")
 	}
 	return nil
 }

@@ -4,14 +4,17 @@ import (
 	"context"
 	"encoding/binary"
 	"log/slog"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
 
 	"google.golang.org/grpc/mem"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/raw"
 )
 
 // silent is a call that announces a message, and then sends nothing.
@@ -56,4 +59,45 @@ func TestMessagesThatNeverCome(t *testing.T) {
 			d.messages.Give("y", copies*size)
 		}
 	})
+}
+
+// encoded is a call that sends one message.
+type encoded []byte
+
+func (e encoded) ReadMessageHeader(header []byte) error {
+	return silent{size: uint32(len(e))}.ReadMessageHeader(header)
+}
+
+func (e encoded) Read(int) (mem.BufferSlice, error) { return mem.BufferSlice{mem.SliceBuffer(e)}, nil }
+
+func TestListsAreCountedBeforeDecoding(t *testing.T) {
+	d := New(slog.New(slog.DiscardHandler), 100<<20, 64<<20)
+	read := func(who string, spec *pb.JobSpec, uploads int) error {
+		data, err := proto.Marshal(&pb.SubmitJobRequest{Spec: spec, Uploads: slices.Repeat([]*pb.Upload{{}}, uploads)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		in := &intake{door: d, ctx: t.Context(), from: encoded(data), codec: raw.Codec(), who: who}
+		if err = in.read(&pb.SubmitJobRequest{}); err != nil {
+			in.close()
+		}
+		return err
+	}
+	for name, spec := range map[string]*pb.JobSpec{
+		"messages": {Stages: slices.Repeat([]*pb.Stage{{}}, 300_000)},
+		"numbers":  {Stages: []*pb.Stage{{CommandOptions: &pb.CommandOptions{OkExit: make([]uint32, 2<<20)}}}},
+	} {
+		if err := read(name, spec, 0); err == nil || api.CodeOf(err) != api.Invalid {
+			t.Errorf("too many %s: %v", name, err)
+		}
+	}
+	if err := read("ben", &pb.JobSpec{Source: &pb.Source{Records: make([]string, api.MaxInlineBytes)}}, api.MaxFiles); err != nil {
+		t.Fatalf("the longest valid lists: %v", err)
+	}
+	if err := read("ben", nil, 30_000); err == nil || api.CodeOf(err) != api.Full {
+		t.Errorf("a small message beyond the caller's share: %v", err)
+	}
+	if err := read("anna", nil, 30_000); err != nil {
+		t.Errorf("another caller: %v", err)
+	}
 }

@@ -1,0 +1,48 @@
+package api
+
+import (
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/reflect/protoreflect"
+)
+
+// The estimated memory for one entry of a decoded list or map, without its text.
+const (
+	messageEntryBytes = 256
+	scalarEntryBytes  = 32
+)
+
+// ListBytes estimates the memory that the lists and maps of an encoded message take once it is
+// decoded. That can be a hundred times the message's size, since an empty entry is encoded in
+// two bytes. The count ends at malformed data. The message type must not be recursive.
+func ListBytes(data []byte, message protoreflect.MessageDescriptor) (total int64) {
+	for len(data) > 0 {
+		number, wireType, size := protowire.ConsumeField(data)
+		if size < 0 {
+			break
+		}
+		var content []byte
+		if wireType == protowire.BytesType {
+			_, _, tag := protowire.ConsumeTag(data)
+			content, _ = protowire.ConsumeBytes(data[tag:])
+		}
+		if field := message.Fields().ByNumber(number); field != nil {
+			total += fieldListBytes(content, field)
+		}
+		data = data[size:]
+	}
+	return total
+}
+
+func fieldListBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
+	switch repeated := field.Cardinality() == protoreflect.Repeated; {
+	case field.Message() != nil && repeated:
+		return messageEntryBytes + ListBytes(content, field.Message())
+	case field.Message() != nil:
+		return ListBytes(content, field.Message())
+	case field.IsPacked(): // each byte can be an entry
+		return scalarEntryBytes * int64(max(len(content), 1))
+	case repeated:
+		return scalarEntryBytes
+	}
+	return 0
+}

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/grpc/backoff"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli/settings"
 	"github.com/millrace/millrace/identity"
 )
@@ -52,6 +53,17 @@ func addServerFlag(f settings.Flags, o *clientOptions) {
 type link struct {
 	*api.Client
 	server string
+	tls    identity.Files
+}
+
+// isForeign reports whether another person submitted a job. Without certificates, all callers
+// count as one person.
+func (l *link) isForeign(job *pb.Job) bool {
+	if !l.tls.Set() {
+		return false
+	}
+	keeper, err := identity.Open(l.tls)
+	return err != nil || keeper.Name() != job.GetUser()
 }
 
 // connect makes a link. Nothing is sent yet, unless the certificate is to be renewed.
@@ -72,7 +84,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*link, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &link{client, server}, nil
+	return &link{client, server, o.tls}, nil
 }
 
 // dial makes a client of the coordinators at some addresses.

@@ -248,7 +248,13 @@ Parquet rows are exported as JSON.`,
 	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return a.with(cmd.Context(), o, func(l *link) error {
-			return intoFile(file, a.stdout, func(to io.Writer) error { return a.exportLetters(cmd.Context(), l, args[0], to) })
+			job, err := l.Get(cmd.Context(), args[0])
+			if err != nil {
+				return l.told(cmd.Context(), err)
+			}
+			out := &output{to: a.stdout}
+			out.guard(l, job)
+			return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(cmd.Context(), l, args[0], to) })
 		})
 	}
 	return cmd

@@ -41,7 +41,7 @@ func viewLetter(number int, letter *pb.DeadLetter) letterJSON {
 }
 
 // intoFile has a file written, or what is there where it has no name.
-func intoFile(name string, otherwise *os.File, write func(io.Writer) error) error {
+func intoFile(name string, otherwise io.Writer, write func(io.Writer) error) error {
 	if name == "" {
 		return write(otherwise)
 	}

@@ -3,7 +3,6 @@ package cli
 import (
 	"bytes"
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"time"
@@ -57,7 +56,7 @@ func (a *app) logs(ctx context.Context, l *link, id string, follow bool) error {
 
 func (a *app) tellSaid(out io.Writer, e *pb.LogEntry) error {
 	if a.json {
-		return json.NewEncoder(out).Encode(saidJSON{e.GetTime().AsTime(), e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), string(e.GetText())})
+		return writeJSONLine(out, saidJSON{e.GetTime().AsTime(), e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), string(e.GetText())})
 	}
 	return writeSaid(out, e)
 }

@@ -164,6 +164,12 @@ type output struct {
 	file   *outputFile // nil for standard output
 	before func()      // nil once called
 	err    error
+	plain  bool // replace control characters
+}
+
+// guard keeps the data of another person's job from controlling the terminal.
+func (o *output) guard(l *link, job *pb.Job) {
+	o.plain = term.IsTerminal(int(o.to.Fd())) && l.isForeign(job)
 }
 
 func (o *output) Write(p []byte) (int, error) {
@@ -177,6 +183,10 @@ func (o *output) Write(p []byte) (int, error) {
 		o.before()
 	}
 	o.before = nil
+	if o.plain {
+		_, o.err = o.to.WriteString(plainLines(string(p)))
+		return len(p), o.err
+	}
 	write := o.to.Write
 	if o.file != nil {
 		write = o.file.Write

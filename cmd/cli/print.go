@@ -3,10 +3,12 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
+	"io"
 	"strconv"
 	"strings"
 	"time"
 	"unicode"
+	"unicode/utf8"
 )
 
 // printJSON prints a value on standard output.
@@ -15,7 +17,30 @@ func (a *app) printJSON(v any) error {
 	if err != nil {
 		return failed(err)
 	}
-	_, err = a.stdout.Write(append(data, '\n'))
+	_, err = a.stdout.Write(jsonLine(data))
+	return err
+}
+
+// jsonLine adds a newline to JSON, and escapes the characters that encoding/json keeps but
+// terminals obey: C1 controls and changes of the text's direction.
+func jsonLine(data []byte) []byte {
+	line := make([]byte, 0, len(data)+1)
+	for _, r := range string(data) {
+		if r > '~' && unicode.In(r, unicode.Cc, unicode.Bidi_Control) {
+			line = fmt.Appendf(line, `\u%04x`, r)
+		} else {
+			line = utf8.AppendRune(line, r)
+		}
+	}
+	return append(line, '\n')
+}
+
+// writeJSONLine writes a value as JSON on one line.
+func writeJSONLine(to io.Writer, v any) error {
+	data, err := json.Marshal(v)
+	if err == nil {
+		_, err = to.Write(jsonLine(data))
+	}
 	return err
 }
 
@@ -115,4 +140,4 @@ func enumWord(name, prefix string) string {
 }
 
 // printLine prints a value as JSON on one line of standard output.
-func (a *app) printLine(v any) error { return json.NewEncoder(a.stdout).Encode(v) }
+func (a *app) printLine(v any) error { return writeJSONLine(a.stdout, v) }

@@ -32,7 +32,8 @@ BATCH is one of:
 
 Input files must be on this machine and unchanged. Data in the coordinator's
 store is downloaded, and so is a bad record whose file is missing here. The
-job's program runs with your permissions.`
+job's program runs with your permissions and without a sandbox, so another
+person's job needs --trust.`
 
 // replayed is which batch is to be replayed.
 type replayed struct {
@@ -42,6 +43,7 @@ type replayed struct {
 
 func (a *app) replayCommand() *cobra.Command {
 	var asked string
+	var trust bool
 	cmd := &cobra.Command{
 		Use: "replay ID [BATCH]", Short: "Run one batch of a job on this machine, to debug it", Long: replayLong,
 		Example: `  # Run the batch that failed the job
@@ -59,6 +61,7 @@ func (a *app) replayCommand() *cobra.Command {
 	}
 	o := addClientFlags(cmd)
 	cmd.Flags().StringVar(&asked, "output-format", "", "write records in this `format`: "+strings.Join(outputFormats, ", "))
+	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
 	complete(cmd, "output-format", outputFormats...)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if asked != "" && !slices.Contains(outputFormats, asked) {
@@ -68,7 +71,16 @@ func (a *app) replayCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.with(cmd.Context(), o, func(l *link) error { return a.replay(cmd.Context(), l, which, asked) })
+		return a.with(cmd.Context(), o, func(l *link) error {
+			job, err := l.Get(cmd.Context(), args[0])
+			if err != nil {
+				return l.told(cmd.Context(), err)
+			}
+			if !trust && l.isForeign(job) {
+				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], plain(job.GetUser())))
+			}
+			return a.replay(cmd.Context(), l, which, asked)
+		})
 	}
 	return cmd
 }

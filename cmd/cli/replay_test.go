@@ -130,3 +130,15 @@ func TestABatchOfALaterStageIsReplayed(t *testing.T) {
 	c.want(c.ask("replay", id), 0, "200001\n") // with a newline between the two
 	c.want(c.ask("cancel", id), 0, id+" cancelled\n")
 }
+
+func TestReplayOfAForeignJobNeedsTrust(t *testing.T) {
+	c := guarded(t)
+	c.token("anna.token", "--role", "client", "--name", "anna")
+	c.output(c.ask("login", "anna.token"))
+	id := c.output(c.ask("submit", "--command", "wc", "books/a.txt"))
+	c.want(c.ask("replay", "--pki", "pki", id), 1, "", "belongs to anna", "--trust")
+	own, trusted := c.ask("replay", id), c.ask("replay", "--pki", "pki", "--trust", id)
+	if strings.Contains(own.stderr+trusted.stderr, "--trust") {
+		t.Errorf("refused: %+v, %+v", own, trusted)
+	}
+}

@@ -86,6 +86,7 @@ func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, form output
 	if err != nil {
 		return failed(err)
 	}
+	out.guard(l, job)
 	if err = form.write(result, out); err == nil {
 		out.commit()
 	}

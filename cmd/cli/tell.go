@@ -59,7 +59,7 @@ func (r *job) tellSummary(s summary) error {
 	if !r.streams() || r.out.file != nil {
 		return r.app.printJSON(s)
 	}
-	return json.NewEncoder(r.app.stderr).Encode(s)
+	return writeJSONLine(r.app.stderr, s)
 }
 
 // tellUnnamed suggests --format when a query misses its columns because the input was read as lines.

@@ -2,6 +2,7 @@ package agent
 
 import (
 	"context"
+	"fmt"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -44,6 +45,11 @@ func (a *Agent) confine() (err error) {
 		return nil
 	}
 	c := *a.config.Programs
+	for _, path := range c.Read {
+		if err := a.config.Roots.CheckFixed(path); err != nil {
+			return fmt.Errorf("--allow-read: %w", err)
+		}
+	}
 	c.Roots, c.ReadOnly, c.Temp, c.Logger = a.config.Roots.Folders(), a.config.Roots.ReadOnly(), a.temp.Path(), a.log
 	if launchers := a.config.AllowCommands.Launchers(); len(launchers) > 0 {
 		a.log.Warn("some allowed programs can run any other program, so --allow-command does not limit jobs; only the sandbox does", "programs", launchers)

@@ -81,12 +81,46 @@ func Open(folders []string) (*Roots, error) {
 		if at, _ := r.below(f.real); f.readOnly && !at.readOnly {
 			faults = append(faults, fmt.Errorf("the read-only data root %s is inside the writable root %s: "+
 				"make the outer root read-only, and name the writable folders in it (--data-root)", f.given, at.given))
+		} else if err := r.CheckFixed(f.given); err != nil {
+			faults = append(faults, fmt.Errorf("the data root %w (--data-root)", err))
 		}
 	}
 	if len(faults) > 0 {
 		return nil, errors.Join(append(faults, r.Close())...)
 	}
 	return r, nil
+}
+
+// CheckFixed refuses a path of the worker's settings that passes through a writable root. A job
+// could replace it with a link to any folder, which the worker would serve after a restart.
+func (r *Roots) CheckFixed(path string) error {
+	if r.Plain() {
+		return nil
+	}
+	absolute, err := filepath.Abs(path)
+	if err != nil {
+		return err
+	}
+	const maxLinks = 255 // a longer chain can't be opened
+	dir, rest := "/", strings.Split(absolute, "/")
+	for links := 0; len(rest) > 0 && links <= maxLinks; {
+		next := filepath.Join(dir, rest[0])
+		rest = rest[1:]
+		if at, found := r.below(dir); found && !at.readOnly && next != dir {
+			return fmt.Errorf("%s is reached through the writable root %s, where a job could replace it with a link: "+
+				"leave it out, or give a path outside that root", path, at.given)
+		}
+		target, err := os.Readlink(next)
+		if err != nil {
+			dir = next
+			continue
+		}
+		if links++; filepath.IsAbs(target) {
+			dir = "/"
+		}
+		rest = append(strings.Split(target, "/"), rest...)
+	}
+	return nil
 }
 
 func openFolder(given string) (folder, error) {

@@ -40,3 +40,20 @@ func TestReadOnlyRoots(t *testing.T) {
 		t.Error("a read-only root inside a writable one was accepted")
 	}
 }
+
+func TestRootsThatJobsCouldReplaceAreRefused(t *testing.T) {
+	base, _ := world(t)
+	if err := errors.Join(os.Symlink("../second", base+"/root/planted"), os.Symlink(base+"/root/planted", base+"/chain")); err != nil {
+		t.Fatal(err)
+	}
+	for inner, refused := range map[string]bool{
+		"/root/sub": true, "/alias/sub": true, "/root/planted": true, "/root/planted:ro": true, "/chain": true,
+		"/alias": false, "/second": false,
+	} {
+		r, err := Open([]string{base + "/root", base + inner})
+		if (err != nil) != refused {
+			t.Errorf("%s: %v", inner, err)
+		}
+		r.Close()
+	}
+}

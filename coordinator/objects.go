@@ -53,8 +53,9 @@ func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) 
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())
 	var covered bool
 	switch op {
-	case remote.Read:
-		covered = running && output.JobOf(object) == uint64(batch.Job)
+	case remote.Read: // a stream starts from the checkpoint of the job that it replaces
+		owner := plan.JobID(output.JobOf(object))
+		covered = running && (owner == batch.Job || owner != 0 && owner == job.Settings.Replaces && job.Checkpoint() == nil)
 	case remote.Create: // the last page of logs comes after the job's end
 		covered = running && own || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
 	case remote.Delete:

@@ -151,3 +151,26 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	try("honest", false, own, remote.Read, remote.Create)
 	try("honest", true, "jobs/1/log/page", remote.Create)
 }
+
+// The checkpoint that an updated stream starts from is an object of the replaced job.
+func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
+	s, dir := secured(t, patient)
+	ctx := within(t)
+	conns := people(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), waits()
+	spec.Source, spec.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}
+	spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
+	old, err := anna.Submit(ctx, spec, "")
+	noError(t, err)
+	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
+	noError(t, err)
+	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
+		Worker: "w1", Session: 1, Slots: 2, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*", "stream"},
+	}}))
+	first := nextLease(t, session)
+	object := output.Name(first.Range, first.Fence)
+	noError(t, callStore(remote.WithLease(ctx, first), t, conns["honest"], remote.Create, object))
+	_, err = anna.Submit(ctx, spec, "", api.Replacing(old.GetId()))
+	noError(t, err)
+	noError(t, callStore(remote.WithLease(ctx, nextLease(t, session)), t, conns["honest"], remote.Read, object))
+}

@@ -28,6 +28,8 @@ type job struct {
 	lasting  store.Store     // where the job lies that another process can go on with; nil for none
 	leave    func(error)     // ends what runs the job, and not the job
 	over     bool            // the job has ended, and its result was passed on
+	kept     string          // the identifier of the ended job, if it stays in the store for a retry
+	leftover *leftover       // describes that job to later runs; may be nil
 	retried  bool            // this process has retried the job of an earlier one
 	alive    context.Context // ends with what runs the job
 	started  time.Time       // when it was submitted
@@ -73,15 +75,15 @@ func (r *job) follow(ctx context.Context) error {
 	if last.err != nil {
 		return r.left(ctx, last.err)
 	}
-	if last.job.GetState() == pb.JobState_JOB_STATE_DONE {
-		if broken == nil && r.streams() {
-			r.out.commit()
-		}
-		r.over = broken == nil && r.out.err == nil || isClosedPipe(r.out.err)
-	} else {
-		r.over = true
+	done := last.job.GetState() == pb.JobState_JOB_STATE_DONE
+	if done && broken == nil && r.streams() {
+		r.out.commit()
 	}
-	r.over = r.over && !r.keepForRetry(last.job)
+	if r.keepForRetry(last.job) {
+		r.kept = id
+	} else {
+		r.over = !done || broken == nil && r.out.err == nil || isClosedPipe(r.out.err)
+	}
 	return r.ended(ctx, last.job, broken)
 }
 

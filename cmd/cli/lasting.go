@@ -33,6 +33,8 @@ const (
 	cleanWithin = time.Minute
 )
 
+var deterministic = proto.MarshalOptions{Deterministic: true}
+
 // openStore opens the place of this job, nil where none was asked for.
 func (r *job) openStore(ctx context.Context) (store.Store, error) {
 	if r.options.store == "" || r.options.explain {
@@ -52,7 +54,17 @@ func (r *job) openStore(ctx context.Context) (store.Store, error) {
 	if err != nil {
 		return nil, failed(err)
 	}
-	return store.Under(all, fmt.Sprintf("%s%x", runsFolder, sha256.Sum256(name))), nil
+	run := fmt.Sprintf("%s%x", runsFolder, sha256.Sum256(name))
+	if r.leftover, err = r.newLeftover(all, run); r.leftover != nil {
+		var removed bool
+		if removed, err = r.leftover.replace(ctx); removed {
+			fmt.Fprintln(r.progress, "millrace: starting anew: the job or its input has changed since the run that failed")
+		}
+	}
+	if err != nil {
+		return nil, failed(errors.Join(err, all.Close()))
+	}
+	return store.Under(all, run), nil
 }
 
 // identity is the same for two jobs that do the same with the same files. Where the input
@@ -74,7 +86,7 @@ func (r *job) identity(ctx context.Context) ([]byte, error) {
 		return nil, err
 	}
 	for _, m := range same {
-		if all, err = (proto.MarshalOptions{Deterministic: true}).MarshalAppend(all, m); err != nil {
+		if all, err = deterministic.MarshalAppend(all, m); err != nil {
 			return nil, err
 		}
 	}
@@ -95,6 +107,9 @@ func (r *job) begin(ctx context.Context) (*pb.Job, error) {
 	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
 		fmt.Fprintf(r.progress, "millrace: continuing an earlier run: %s done\n", count(done, "batch is", "batches are"))
+		if r.options.key != "" {
+			fmt.Fprintln(r.progress, "millrace: with --key, the input is that of the first run: new files and changes to finished files are ignored; another --key starts anew")
+		}
 	}
 	return job, err
 }
@@ -160,6 +175,8 @@ func (r *job) close() (err error) {
 	defer cancel()
 	if r.over && r.spec.GetFollow() == nil { // the next run of a stream continues from its checkpoint
 		err = store.DeleteAll(ctx, r.lasting, "")
+	} else if r.kept != "" && r.leftover != nil {
+		err = r.leftover.save(ctx, r.kept)
 	}
 	return errors.Join(err, r.lasting.Close())
 }

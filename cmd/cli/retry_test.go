@@ -224,6 +224,30 @@ func TestRunContinuesAfterAFailure(t *testing.T) {
 	}
 }
 
+// A failed job that is kept for a retry blocks neither its output folder nor its key.
+func TestRunReplacesAFailedJob(t *testing.T) {
+	w := place(t, map[string]string{"1.txt": "a\n", "2.txt": "b\n"})
+	const onlyA = `sh -c "grep a || exit 3"`
+	run := func(status int, stdout, stderr, command string, more ...string) {
+		t.Helper()
+		args := []string{"run", "--store", "store", "--slots", "1", "--retries", "0", "--command", command, "?.txt"}
+		w.want(w.run("", append(args, more...)...), status, stdout, stderr)
+	}
+	run(1, "", "same command again", onlyA, "--key", "k")
+	run(1, "", "the input is that of the first run", onlyA, "--key", "k")
+	run(0, "a\nb\n", "starting anew", "cat", "--key", "k")
+
+	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	run(1, "", "same command again", onlyA, "--output", "out")
+	w.write("2.txt", "aa\n")
+	run(0, "", "starting anew", onlyA, "--output", "out")
+	if left, _ := filepath.Glob(filepath.Join(w.dir, "store", "runs", "*")); len(left) > 0 {
+		t.Errorf("left in the store: %v", left)
+	}
+}
+
 func TestRunRetriesSetAsideRecords(t *testing.T) {
 	w := place(t, map[string]string{"a.txt": numbers(2), "broken": "n0000\n", "picky.sh": picky})
 	args := []string{"run", "--store", "store", "--max-bad", "1", "--retries", "0", "--command", "/bin/sh " + filepath.Join(w.dir, "picky.sh"), "a.txt"}

@@ -213,6 +213,19 @@ func TestRunsReadOnlyNewRecords(t *testing.T) {
 	w.want(run("n"), 0, "n\n2\n", "left for a later run")
 	w.write("b.json", "{\"n\":2}\n{\"n\":3}\n")
 	w.done(run("n"), "n\n3\n")
+	w.write("b.json", "{\"n\":2}\n{\"n\":4}\n") // overwritten in place
+	w.done(run("n"), "n\n2\n4\n")
+}
+
+// Only the first run starts at --since. Later runs keep its totals.
+func TestRunsApplySinceOnce(t *testing.T) {
+	needSQL(t)
+	const record = `{"k":"a"}` + "\n"
+	w := parallel(t, map[string]string{"a.json": record})
+	args := []string{"run", "-q", "--store", "store", "--since", "1h", "--until", "now", "--sql", "SELECT k, count(*) AS n FROM input GROUP BY k", "*.json"}
+	w.done(w.run(args...), "k,n\na,1\n")
+	w.write("b.json", record)
+	w.done(w.run(args...), "k,n\na,2\n")
 }
 
 // A record for a window that an earlier run wrote is late, and the run reports it.

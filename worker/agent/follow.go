@@ -65,8 +65,8 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 	case len(s.GetFiles()) > 0:
 		files := &sources.Files{Source: s, Roots: a.config.Roots, Ends: ends}
 		if c := a.config.Console; c != nil && c.Resumable {
-			files.Postponed = func(name string) {
-				a.log.Warn("the last line has no newline yet, and is left for a later run", "file", name)
+			files.Postponed = func(name, reason string) {
+				a.log.Warn(reason+", and is left for a later run", "file", name)
 			}
 		}
 		return files, nil

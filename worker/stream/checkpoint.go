@@ -38,6 +38,8 @@ type place struct {
 	Positions sources.Positions
 	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
 	Missing map[string]int64 `json:",omitempty"`
+	// Fingerprints recognize the content of the files. Marks omit them.
+	Fingerprints map[string]sources.Fingerprint `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
 	// Ended is what the starts of windows that are over are below.
@@ -218,7 +220,12 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		return nil
 	}
 	k.missing = from.head.Missing
-	if k.first && (from.head.Plan != k.Plan && from.head.Spec != k.specDigest() || from.head.Over || k.plan.Since != nil) { // another job's, which has kept other things
+	for fragment, f := range from.head.Fingerprints {
+		k.buffer.SetFingerprint(fragment, f)
+	}
+	same := from.head.Spec == k.specDigest()
+	restarts := k.plan.Since != nil && !(same && k.resumable)                         // a repeated run ignores --since
+	if k.first && (from.head.Plan != k.Plan && !same || from.head.Over || restarts) { // the replaced job's state is of no use
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
 	}
@@ -283,7 +290,7 @@ func (k *keeper) save(ctx context.Context, to io.Writer) error {
 		return err
 	}
 	k.forgetDeleted(time.Now())
-	k.Name, k.Clock, k.Missing = rand.Text(), k.clock, k.missing
+	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
 	line, err := json.Marshal(&k.place)
 	if err != nil {
 		return err

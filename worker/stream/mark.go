@@ -32,7 +32,7 @@ type mark struct {
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
 	m := mark{place: k.place, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
-	m.Name, m.Clock, m.Missing, m.Sink = "", nil, nil, nil
+	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Sink = "", nil, nil, nil, nil
 	return k.marks.encode(m)
 }
 

@@ -111,11 +111,13 @@ type Buffer struct {
 	err       error
 	news      chan struct{} // there is something, or an end
 	room      chan struct{} // something was taken
+
+	fingerprints map[string]Fingerprint
 }
 
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
-	return &Buffer{Most: maxBuffer, fragments: map[string]time.Time{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+	return &Buffer{Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 }
 
 // Put adds a piece, as soon as there is room. One from the future came now: a clock that runs

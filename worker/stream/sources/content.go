@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"hash/fnv"
 	"io"
 	"math"
 	"os"
@@ -114,11 +113,14 @@ func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 		return "", nil, err
 	}
 	start = start[:n]
-	head, _, whole := bytes.Cut(start, []byte{'\n'})
-	if !whole && n < idBytes && !ends && source.IsText(start) {
+	if bytes.IndexByte(start, '\n') < 0 && n < idBytes && !ends && source.IsText(start) {
 		return "", start, nil
 	}
-	sum := fnv.New64a()
-	sum.Write(head)
-	return fmt.Sprintf("%s-%x", place(info, birth(file)), sum.Sum64()), start, nil
+	return place(info, birth(file)) + firstLineKey(start), start, nil
+}
+
+// firstLineKey is the end of a file's key, given its first idBytes.
+func firstLineKey(start []byte) string {
+	line, _, _ := bytes.Cut(start, []byte{'\n'})
+	return fmt.Sprintf("-%x", hash(line))
 }

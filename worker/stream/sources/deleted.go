@@ -17,9 +17,8 @@ func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	for fragment := range among {
-		key, _, _ := strings.Cut(fragment, "~")                          // see idOf
 		isFile := fragment != filled && !strings.Contains(fragment, "/") // see partition
-		if isFile && !b.listed[key] {
+		if isFile && !b.listed[keyOf(fragment)] {
 			deleted = append(deleted, fragment)
 		}
 	}
@@ -31,5 +30,6 @@ func (b *Buffer) Forget(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
+	delete(b.fingerprints, fragment)
 	b.forgotten = append(b.forgotten, fragment)
 }

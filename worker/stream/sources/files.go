@@ -54,9 +54,9 @@ type Files struct {
 	Roots  *roots.Roots
 	// Ends says that the input ends with what the files have.
 	Ends bool
-	// Postponed is set if a later run continues. A recently changed file's last line without a
-	// newline is then left for that run, and Postponed is called with the file's name.
-	Postponed func(name string)
+	// Postponed is set if a later run continues. Input that may still be written is then left for
+	// that run, and Postponed is called with the file's name and the reason.
+	Postponed func(name, reason string)
 }
 
 // list lists the files that there are now. What names none yet is left out.
@@ -236,7 +236,7 @@ func (r *tailer) look(ctx context.Context) error {
 	}
 	seen, before := map[string]bool{}, r.paths
 	r.paths = make(map[string]entry, len(list))
-	for _, fragment := range list {
+	for _, fragment := range r.files.withoutUnfinished(list) {
 		if fragment.GetSizeBytes() == 0 {
 			continue
 		}
@@ -261,10 +261,10 @@ func (r *tailer) look(ctx context.Context) error {
 		r.paths[fragment.GetPath()] = now
 		t := r.known[key]
 		if t == nil {
-			t = r.resume(key, fragment)
+			t, err = r.resume(key, fragment, file)
 		}
 		follows := true
-		if size == t.read && fragment.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
+		if err == nil && size == t.read && fragment.GetModifiedUnixNanos() != t.of.GetModifiedUnixNanos() {
 			_, follows, err = t.more(file)
 		}
 		if file.Close(); err != nil {
@@ -277,18 +277,28 @@ func (r *tailer) look(ctx context.Context) error {
 		}
 		t.of, t.size = fragment, size
 	}
+	if r.files.Ends {
+		if err := r.matchArchives(); err != nil {
+			return err
+		}
+	}
+	r.markGone(seen)
+	return nil
+}
+
+// markGone notes which files no longer exist, given the keys of the listed ones.
+func (r *tailer) markGone(seen map[string]bool) {
 	for _, t := range r.order {
 		t.gone = !seen[t.key] || r.known[t.key] != t
 	}
 	for _, t := range r.order {
-		if t.file != nil { // A file that was renamed out of the pattern may still grow.
-			seen[t.key] = true
+		if !t.gone || t.file != nil { // A file that was renamed out of the pattern may still grow.
+			seen[keyOf(t.id)] = true
 		}
 	}
 	for _, id := range r.to.list(seen) {
 		delete(r.from, id)
 	}
-	return nil
 }
 
 // miss says of files that were read before and are gone that nobody need wait for them.
@@ -304,30 +314,32 @@ func (r *tailer) miss() {
 	}
 }
 
-// resume goes on with a file where another has stopped.
-func (r *tailer) resume(key string, fragment *pb.Fragment) *tail {
-	emptied := 0
-	for r.from[idOf(key, emptied+1)] > 0 {
-		emptied++
-	}
-	return r.add(key, emptied, fragment)
-}
-
 // add begins to follow a file.
 func (r *tailer) add(key string, emptied int, fragment *pb.Fragment) *tail {
-	id := idOf(key, emptied)
+	t := &tail{key: key, emptied: emptied, name: fragment.GetName(), grew: time.Now()}
+	r.known[key], r.order = t, append(r.order, t)
+	r.begin(t, idOf(key, emptied))
+	return t
+}
+
+// begin makes a file the fragment id, and moves to that fragment's position.
+func (r *tailer) begin(t *tail, id string) {
 	at := r.from[id]
-	t := &tail{
-		key: key, emptied: emptied, id: id, name: fragment.GetName(), read: at, cutter: cutter{text: r.text, at: at, name: fragment.GetName(), to: r.to}, grew: time.Now(),
-	}
+	t.id, t.read, t.cutter = id, at, cutter{text: r.text, at: at, name: t.name, to: r.to}
 	if at == 0 {
 		t.head = r.text.Head
 	} else if !r.files.Ends {
 		t.before = []byte{'\n'} // positions are behind one
 	}
-	r.known[key], r.order = t, append(r.order, t)
 	r.to.Expect(id)
-	return t
+}
+
+func (t *tail) compressed() bool { return t.size == math.MaxInt64 }
+
+// keyOf reverses idOf.
+func keyOf(id string) string {
+	key, _, _ := strings.Cut(id, "~")
+	return key
 }
 
 // idOf tells what is in a file from what was there before it was emptied.
@@ -414,6 +426,9 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, err
 	}
 	t.read, t.grew = t.read+int64(len(chunk)), time.Now()
+	if err := r.remember(t, t.file); err != nil {
+		return false, err
+	}
 	if !r.files.Ends {
 		t.before = append(t.before, chunk[max(len(chunk)-lastBytes, 0):]...)
 		t.before = bytes.Clone(t.before[max(len(t.before)-lastBytes, 0):])
@@ -449,9 +464,8 @@ func (r *tailer) finish(ctx context.Context) error {
 		if len(record) == 0 || t.head > 0 {
 			continue
 		}
-		compressed := t.size == math.MaxInt64
-		if r.files.Postponed != nil && !compressed && time.Since(time.Unix(0, t.of.GetModifiedUnixNanos())) < keptOpen {
-			r.files.Postponed(t.name)
+		if r.files.Postponed != nil && !t.compressed() && justChanged(t.of) {
+			r.files.Postponed(t.name, "the last line has no newline yet")
 			continue
 		}
 		if err := r.to.Put(ctx, Piece{Fragment: t.id, Name: t.name, From: from, To: t.at, Columns: t.columns, Text: record, Came: time.Now()}); err != nil {

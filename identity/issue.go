@@ -17,6 +17,7 @@ import (
 	"slices"
 	"strings"
 	"time"
+	"unicode"
 )
 
 // The files of a CA in its folder.
@@ -157,6 +158,9 @@ func useFor(c *x509.Certificate, roles []Role) {
 
 // checkName refuses names that would make no file of their own.
 func checkName(name string) error {
+	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type it to ban it
+		return fmt.Errorf("the name %.100q has a control character", name)
+	}
 	if name == "" || len(name) > maxName || strings.ContainsAny(name, `/\`) || name == "ca" {
 		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, be no path, and not be ca", name, maxName)
 	}

@@ -42,6 +42,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	}{
 		"":                      {[]Role{Worker}, year, "the name"},
 		"../w":                  {[]Role{Worker}, year, "be no path"},
+		"a\x00b":                {[]Role{Worker}, year, "control character"},
 		"ca":                    {[]Role{Worker}, year, "not be ca"},
 		strings.Repeat("n", 64): {[]Role{Worker}, year, "63 bytes"},
 		"none":                  {nil, year, "no role"},

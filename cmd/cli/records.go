@@ -7,7 +7,6 @@ import (
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"golang.org/x/term"
 
 	"github.com/millrace/millrace/api"
@@ -67,7 +66,7 @@ func (w *recordWriter) table() format.TableOptions {
 
 // stream writes the records of one output.
 func (w *recordWriter) stream(from io.Reader) error {
-	reader, err := ipc.NewReader(from)
+	reader, err := format.ReadArrowStream(from)
 	if errors.Is(err, io.EOF) {
 		return nil // an output without anything
 	}
@@ -84,6 +83,9 @@ func (w *recordWriter) stream(from io.Reader) error {
 		return err
 	}
 	for reader.Next() {
+		if err := format.CheckBounds(reader.RecordBatch()); err != nil {
+			return fmt.Errorf("read the result: %w", err)
+		}
 		if err := w.encoder.Write(reader.RecordBatch()); err != nil {
 			return err
 		}

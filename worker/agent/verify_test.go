@@ -62,6 +62,15 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	m = work(101, "cat")
 	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
 	refused("another file", m)
+	for i, forge := range []func(*pb.StagePlan){
+		func(s *pb.StagePlan) { s.Commits = true },
+		func(s *pb.StagePlan) { s.Cut = &pb.Cut{Serial: true} },
+		func(s *pb.StagePlan) { s.Steps = nil },
+	} {
+		m = work(uint64(200+i), "cat")
+		forge(m.Jobs[0].Stage)
+		refused(m.Jobs[0].Stage.String(), m)
+	}
 }
 
 func isForged(o *pb.Outcome) bool {
@@ -71,6 +80,11 @@ func isForged(o *pb.Outcome) bool {
 func TestAForgedPlanIsNotReplayed(t *testing.T) {
 	m := work(1, "cat")
 	m.Jobs[0].Stage = work(1, "id").Jobs[0].Stage
+	refusedInReplay(t, m)
+}
+
+func refusedInReplay(t *testing.T, m *pb.SessionResponse) {
+	t.Helper()
 	config := agent.Config{Name: "client", Slots: 1, MemoryBytes: 1 << 28, TempDir: t.TempDir(), Alone: true, AllowCommands: command.Allowed{command.Any}}
 	err := agent.Replay(t.Context(), config, &pb.GetBatchResponse{Context: m.Jobs[0], Lease: m.Grants[0]}, nil, func(o *pb.Outcome, _ []processor.Part) error {
 		if !isForged(o) {
@@ -98,5 +112,21 @@ func TestAReadablePrivateBucketIsReported(t *testing.T) {
 	b.says <- hello
 	if again := hear(t, b, attach); !again.GetReadsPrivateStore() {
 		t.Errorf("the next attach is %v", again)
+	}
+}
+
+func TestForgedWindowsDoNotRun(t *testing.T) {
+	if !duckdb.Built {
+		t.Skip("needs SQL")
+	}
+	for _, w := range []*pb.Window{
+		{Start: "1", Of: "FROM read_text('/tmp/*')"},
+		{Start: "(FROM read_text('/tmp/*'))", Of: "SELECT 1"},
+		{Start: "1) --", Of: "SELECT 1"},
+	} {
+		m := work(1, "cat")
+		m.Jobs[0].Spec.Follow = &pb.Follow{}
+		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Stream{Stream: &pb.StreamStep{Window: w}}
+		refusedInReplay(t, m)
 	}
 }

@@ -318,3 +318,20 @@ func TestNothingIsLeft(t *testing.T) {
 		t.Errorf("the store holds %q", left)
 	}
 }
+
+func TestForgedOffsetsAreAnError(t *testing.T) {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "s", Type: arrow.BinaryTypes.String}}, nil))
+	b.Field(0).(*array.StringBuilder).AppendValues([]string{"ab\xff", "defg"}, nil)
+	w := Create(t.Context(), store.NewMemory(), "o", ofRecords)
+	if err := w.WriteRecords(b.NewRecordBatch()); err != nil {
+		t.Fatal(err)
+	}
+	o := finish(t, w)
+	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); err != nil {
+		t.Fatalf("text that is not UTF-8: %v", err)
+	}
+	o.Data = bytes.Replace(o.Data, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
+	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); !errors.Is(err, output.ErrDamaged) {
+		t.Errorf("the error is %v", err)
+	}
+}

@@ -6,7 +6,6 @@ import (
 	"io"
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/millrace/millrace/store/output"
@@ -85,24 +84,21 @@ type putter struct{ w *Writer }
 
 func (p putter) Write(b []byte) (int, error) { return len(b), p.w.put(b) }
 
-// decoder gives an Arrow reader the messages of an output.
-type decoder struct{ from *frames }
-
-// Message is the next message. Its memory is its own, and never used again.
-func (d decoder) Message() (*ipc.Message, error) {
-	n, err := d.from.next()
+// message returns the next Arrow message of an output, in newly allocated memory.
+func (f *frames) message() (metadata, body []byte, err error) {
+	n, err := f.next()
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	frame := make([]byte, n)
-	if _, err := io.ReadFull(d.from, frame); err != nil {
-		return nil, d.from.failed(err)
+	if _, err := io.ReadFull(f, frame); err != nil {
+		return nil, nil, f.failed(err)
 	}
 	metadata, body, ok := parse(frame)
 	if !ok {
-		return nil, d.from.damaged("a frame is no message")
+		return nil, nil, f.damaged("a frame is no message")
 	}
-	return ipc.NewMessage(memory.NewBufferBytes(metadata), memory.NewBufferBytes(body)), nil
+	return metadata, body, nil
 }
 
 // parse finds the parts of a message in its frame.
@@ -126,7 +122,3 @@ func parse(frame []byte) (metadata, body []byte, ok bool) {
 	}
 	return metadata, body, true
 }
-
-// Retain and Release have nothing to count: the collector frees messages.
-func (decoder) Retain()  {}
-func (decoder) Release() {}

@@ -9,11 +9,11 @@ import (
 	"io"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -151,7 +151,7 @@ func records(ctx context.Context, begin func(context.Context) (*frames, error)) 
 			return
 		}
 		defer from.Close()
-		reader, err := ipc.NewReaderFromMessageReader(decoder{from})
+		reader, err := format.ReadArrowMessages(from.message)
 		if err != nil {
 			yield(nil, err)
 			return
@@ -160,6 +160,10 @@ func records(ctx context.Context, begin func(context.Context) (*frames, error)) 
 		none := true
 		for ctx.Err() == nil && reader.Next() {
 			none = false
+			if err := format.CheckBounds(reader.RecordBatch()); err != nil {
+				yield(nil, from.damaged(err.Error()))
+				return
+			}
 			if !yield(reader.RecordBatch(), nil) {
 				return
 			}

@@ -24,9 +24,31 @@ const (
 var errArrowSize = errors.New("the Arrow data declares an impossible size, or a record batch over 2 GiB")
 
 // ReadArrowStream reads an untrusted Arrow IPC stream, and nothing after its end. Pass its
-// records through Checked.
+// records through Checked or CheckBounds.
 func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
 	return ipc.NewReaderFromMessageReader(arrowMessages{from, &arrowChecker{}}, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+}
+
+// ReadArrowMessages is ReadArrowStream for messages in another framing. next returns io.EOF
+// after the last message.
+func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reader, error) {
+	return ipc.NewReaderFromMessageReader(framedMessages{arrowMessages{checker: &arrowChecker{}}, next}, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+}
+
+type framedMessages struct {
+	arrowMessages
+	next func() (header, body []byte, err error)
+}
+
+// Message reads and checks the next message.
+func (m framedMessages) Message() (_ *ipc.Message, err error) {
+	defer recoverMalformed(&err)
+	header, body, err := m.next()
+	if err != nil {
+		return nil, err
+	}
+	m.checker.checkMessage(header)
+	return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
 }
 
 // ReadArrowFile is ReadArrowStream for Arrow's file format.

@@ -1,6 +1,8 @@
 package format
 
 import (
+	"fmt"
+
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
@@ -16,6 +18,22 @@ func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 		return nil, err
 	}
 	return b, nil
+}
+
+// CheckBounds returns an error if reading a worker's records would leave their buffers.
+// Unlike Checked, it allows any bytes in a text column, as Go functions can write them.
+func CheckBounds(b arrow.RecordBatch) (err error) {
+	defer recoverMalformed(&err)
+	for _, column := range b.Columns() {
+		d := nullsIn(column.Data())
+		if d.DataType().ID() == arrow.STRING {
+			d = array.NewData(arrow.BinaryTypes.Binary, d.Len(), d.Buffers(), nil, d.NullN(), d.Offset())
+		}
+		if err := array.ValidateFull(array.MakeFromData(d)); err != nil {
+			return fmt.Errorf("malformed Arrow data: %w", err)
+		}
+	}
+	return nil
 }
 
 // withNulls gives columns of nulls the empty buffer that Arrow's reader leaves

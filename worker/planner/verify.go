@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protopath"
@@ -33,6 +34,10 @@ func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 // verifyPart checks one message of a plan, without the messages in it.
 func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps Deps) error {
 	switch p := part.(type) {
+	case *pb.StagePlan:
+		return verifyStage(p, spec)
+	case *pb.Window:
+		return verifyWindow(ctx, p, deps)
 	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
 		if !slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return asksFor(s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
@@ -53,6 +58,31 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 		return verifyTable(p, spec, deps)
 	case *pb.SqlStep:
 		return verifyQuery(ctx, p, deps)
+	}
+	return nil
+}
+
+// verifyStage checks the flags that exempt a stage from cancellation and from time limits.
+func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
+	switch steps := stage.GetSteps(); {
+	case len(steps) == 0:
+		return Forged("a stage has no steps")
+	case stage.GetCommits() && (len(steps) > 1 || steps[0].GetCommit() == nil || stage.GetCombine() != nil):
+		return Forged("a commit stage has other steps")
+	case stage.GetCut().GetSerial() && spec.GetFollow() == nil:
+		return Forged("it follows the input")
+	}
+	return nil
+}
+
+// verifyWindow checks a window's SQL. Its start is pasted into other statements. Text that
+// parses in both kinds of brackets can't close either, or end in a comment.
+func verifyWindow(ctx context.Context, w *pb.Window, deps Deps) error {
+	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // other queries have no parameter
+	for _, query := range []string{of, "SELECT (" + w.GetStart() + ")", "SELECT [" + w.GetStart() + "]"} {
+		if err := verifyQuery(ctx, &pb.SqlStep{Query: query}, deps); err != nil {
+			return err
+		}
 	}
 	return nil
 }

@@ -85,10 +85,9 @@ func (f *Folder) checkAbsent() error {
 // names, as true, with the folders around them, as false.
 func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
-	digits := max(5, len(strconv.Itoa(len(files)-1))) // so that names sort in order
 	for i, file := range files {
 		if f.pattern == "" {
-			file.Name = fmt.Sprintf("part-%s-%0*d%s", f.job, digits, i, f.extension)
+			file.Name = f.partName(i, len(files))
 		}
 		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
 			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
@@ -99,6 +98,11 @@ func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
 		}
 	}
 	return names, nil
+}
+
+// partName returns the name of file i of n. The names sort in order.
+func (f *Folder) partName(i, n int) string {
+	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
 }
 
 // others are what lies below a part of the folder, and is no file of the result and

@@ -105,6 +105,9 @@ func missingIsNil(err error) error {
 func (f *Folder) arrange(ctx context.Context, aside, to string, list *pb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
+		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // an honest list has removed the link
+			return f.forged(file.GetName())
+		}
 		if err := f.around(file.GetName(), aside, to, made); err != nil {
 			return err
 		}

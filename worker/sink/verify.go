@@ -12,11 +12,12 @@ import (
 // verify checks a commit list, which another worker may have made. The list may touch
 // only the output folder, and may remove other files only if the job overwrites.
 func (f *Folder) verify(list *pb.CommitList) error {
-	for _, file := range list.GetFiles() {
+	for i, file := range list.GetFiles() {
 		if aside := file.GetAside(); !isBelow(aside) || aside != filepath.Base(aside) {
 			return f.forged(aside)
 		}
-		if name := file.GetName(); !isBelow(name) || checkName(name, "") != nil {
+		name := file.GetName()
+		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && name != f.partName(i, len(list.GetFiles())) {
 			return f.forged(name)
 		}
 	}

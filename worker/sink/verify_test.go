@@ -13,6 +13,7 @@ func TestForgedCommitListsTouchNothing(t *testing.T) {
 	}
 	for name, forge := range map[string]func(*pb.CommitList){
 		"write outside":            func(l *pb.CommitList) { l.Files[0].Name = "../theirs/f" },
+		"choose a name":            func(l *pb.CommitList) { l.Files[0].Name = "old" },
 		"take from outside":        func(l *pb.CommitList) { l.Files[0].Aside = "../../theirs/f" },
 		"remove outside":           remove("../theirs"),
 		"remove through a link":    remove("link/f"),
@@ -31,5 +32,20 @@ func TestForgedCommitListsTouchNothing(t *testing.T) {
 		if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir) != before {
 			t.Errorf("%s: %v; the files are %s", name, err, tree(t, dir))
 		}
+	}
+}
+
+func TestACommitDoesNotWriteThroughALink(t *testing.T) {
+	dir := t.TempDir()
+	fill(t, dir, "theirs/f", "out/old")
+	if err := os.Symlink("../theirs", dir+"/out/link"); err != nil {
+		t.Fatal(err)
+	}
+	f := planned(t, "job", &pb.FileSink{Folder: dir + "/out", Overwrite: true})
+	list := listed(t, f, written(t, f, "a", "text"))
+	f.pattern, list.Files[0].Name, list.Remove = "{dir}/{name}", "link/new", nil
+	before := tree(t, dir+"/theirs")
+	if err := f.Place(t.Context(), list); !isOf(err, pb.OutcomeClass_OUTCOME_CLASS_FATAL) || tree(t, dir+"/theirs") != before {
+		t.Errorf("%v; the files are %s", err, tree(t, dir))
 	}
 }

@@ -124,19 +124,28 @@ type found struct {
 
 // found is a file with the name that its entry gives it.
 func (l *lister) found(path string, info os.FileInfo) found {
-	const stdin = "/dev/stdin" // a client puts it in a folder of its own, or a link to the file that it is
 	given := path
-	if strings.HasSuffix(path, stdin) {
-		given = stdin
-		if real, err := filepath.EvalSymlinks(path); err == nil {
-			path = real
-		}
+	if strings.HasSuffix(path, stdinPath) {
+		path, given = resolveStdin(path), stdinPath
 	} else if l.below != "" {
 		if relative, err := filepath.Rel(l.below, path); err == nil {
 			given = relative
 		}
 	}
 	return found{path, given, info}
+}
+
+// stdinPath ends the path of a client's standard input: a copy, or a link to its file.
+const stdinPath = "/dev/stdin"
+
+// resolveStdin follows the link for standard input. It returns other paths unchanged.
+func resolveStdin(path string) string {
+	if strings.HasSuffix(path, stdinPath) {
+		if real, err := filepath.EvalSymlinks(path); err == nil {
+			return real
+		}
+	}
+	return path
 }
 
 // entry adds the files of one entry, which lies at a place.

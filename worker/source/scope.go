@@ -10,8 +10,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Scope is the set of paths that a source's files, folders and patterns can name. It goes
-// by the text alone, and includes hidden files.
+// Scope is the set of paths that a source's files, folders and patterns can name. It lists
+// no folders.
 type Scope struct {
 	paths    map[string]bool
 	patterns []string
@@ -26,10 +26,7 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 		if err != nil {
 			return nil, err
 		}
-		if strings.HasSuffix(path, "/dev/stdin") { // a link that List resolves, to any file
-			path = "/"
-		}
-		s.paths[path] = true
+		s.paths[path], s.paths[resolveStdin(path)] = true, true
 		if hasMeta(entry) {
 			s.patterns = append(s.patterns, braces(place)...)
 		}
@@ -47,17 +44,34 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 	return s, nil
 }
 
-// Contains reports whether the source names a file, or a folder above it.
+// Contains reports whether the source names a file, or a folder above it. As in List,
+// a folder does not include its hidden files.
 func (s *Scope) Contains(path string) bool {
 	if !filepath.IsAbs(path) || path != filepath.Clean(path) {
 		return false
 	}
-	matches := func(pattern string) bool { return doublestar.MatchUnvalidated(pattern, path) }
+	matches := func(pattern string) bool {
+		return doublestar.MatchUnvalidated(pattern, path) && namesHidden(pattern, path)
+	}
 	for !s.paths[path] && !slices.ContainsFunc(s.patterns, matches) {
-		if path == filepath.Dir(path) {
+		if path == filepath.Dir(path) || hidden(filepath.Base(path)) {
 			return false
 		}
 		path = filepath.Dir(path)
+	}
+	return true
+}
+
+// namesHidden reports whether each hidden name in a path matches a part of the pattern
+// that begins with the same character.
+func namesHidden(pattern, path string) bool {
+	for name := range strings.SplitSeq(path, "/") {
+		matches := func(part string) bool {
+			return strings.HasPrefix(part, name[:1]) && doublestar.MatchUnvalidated(part, name)
+		}
+		if name != "" && hidden(name) && !slices.ContainsFunc(strings.Split(pattern, "/"), matches) {
+			return false
+		}
 	}
 	return true
 }

@@ -11,9 +11,9 @@ import (
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/clock"
 	"github.com/millrace/millrace/worker/stream/sinks"
@@ -237,12 +237,15 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	if k.kept == nil {
 		return nil
 	}
-	reader, err := ipc.NewReader(from.rest)
+	reader, err := format.ReadArrowStream(from.rest)
 	if err != nil {
 		return fmt.Errorf("read a checkpoint: %w", err)
 	}
 	defer reader.Release()
 	for reader.Next() {
+		if err := format.CheckBounds(reader.RecordBatch()); err != nil {
+			return fmt.Errorf("read a checkpoint: %w", err)
+		}
 		if err := k.kept.add(ctx, []arrow.RecordBatch{reader.RecordBatch()}); err != nil {
 			return err
 		}

@@ -2,9 +2,11 @@ package stream
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -31,6 +33,9 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 	db, err := duckdb.Open()
 	if err != nil {
 		return nil, err
+	}
+	if o.TempDir != "" { // SQL may use every file in the spill folder, which DuckDB creates and removes
+		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
 	}
 	k := &kept{db: db, plan: plan}
 	if err = db.Lock(ctx, o); err == nil {

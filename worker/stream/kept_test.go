@@ -3,7 +3,9 @@
 package stream
 
 import (
+	"bufio"
 	"bytes"
+	"errors"
 	"strings"
 	"testing"
 
@@ -28,5 +30,36 @@ func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
 	var out bytes.Buffer
 	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
 		t.Errorf("%d of 16,000,000 bytes were written before the error: %v", out.Len(), err)
+	}
+}
+
+func keptText(t *testing.T, tempDir string) *kept {
+	t.Helper()
+	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = table.close() })
+	return table
+}
+
+func TestStreamSQLCannotReachTheWorkersFolder(t *testing.T) {
+	dir := t.TempDir()
+	if keptText(t, dir).db.Exec(t.Context(), "COPY kept TO "+duckdb.QuoteString(dir+"/x")) == nil {
+		t.Error("the file was written")
+	}
+}
+
+func TestAForgedCheckpointIsAnError(t *testing.T) {
+	k := bareKeeper()
+	k.kept, k.first = keptText(t, ""), false
+	k.job.Spec.Source = &pb.Source{}
+	var out bytes.Buffer
+	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), k.kept.write(t.Context(), &out)); err != nil {
+		t.Fatal(err)
+	}
+	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1) // a string's offset
+	if err := k.load(t.Context(), &checkpoint{head: &place{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
+		t.Error("the checkpoint was loaded")
 	}
 }

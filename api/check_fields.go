@@ -170,7 +170,7 @@ func isDuration(field protoreflect.FieldDescriptor) bool {
 func (c *checker) duration(path string, m protoreflect.Message, limit bound, known bool) {
 	d, ok := m.Interface().(*durationpb.Duration)
 	if !ok || !d.IsValid() {
-		c.add(path, "is not a duration", "seconds and nanoseconds of one sign")
+		c.add(path, "is not a duration", "seconds and nanoseconds must have the same sign")
 		return
 	}
 	if !known {

@@ -52,7 +52,7 @@ const meantSource = "one of files, stdin, records, range and kafka"
 
 func (c *checker) source(s *pb.Source) {
 	if s == nil {
-		c.add("source", "is missing", "say where the records come from, with "+meantSource)
+		c.add("source", "is missing", "name the input with "+meantSource)
 		return
 	}
 	kinds := []given{
@@ -105,7 +105,7 @@ func (c *checker) inline(s *pb.Source) {
 	for i, record := range s.GetRecords() {
 		size += len(record)
 		if strings.ContainsAny(record, "\n") {
-			c.add(fmt.Sprintf("source.records[%d]", i), "holds a newline", "one record, one line")
+			c.add(fmt.Sprintf("source.records[%d]", i), "holds a newline", "each record must be one line")
 		}
 	}
 	if size > MaxInlineBytes {
@@ -137,7 +137,7 @@ func (c *checker) csv(s *pb.Source) {
 		{"delimiter", csv.GetDelimiter()}, {"quote", csv.GetQuote()}, {"escape", csv.GetEscape()},
 	} {
 		if strings.ContainsAny(field.value, "\r\n") {
-			c.add("source.csv."+field.name, "is "+quoted(field.value), "a byte that is no end of a line")
+			c.add("source.csv."+field.name, "is "+quoted(field.value), "use a byte other than a line end")
 		}
 	}
 	if csv.GetDelimiter() != "" && csv.GetDelimiter() == csv.GetQuote() {
@@ -147,7 +147,7 @@ func (c *checker) csv(s *pb.Source) {
 
 func (c *checker) stages(stages []*pb.Stage) {
 	if len(stages) == 0 {
-		c.add("stages", "are missing", "say what is done to the records: a list, each entry with one of sql, command, python and function")
+		c.add("stages", "are missing", "list the processing steps, each with one of sql, command, python and function")
 	}
 	stages = stages[:min(len(stages), MaxStages)] // more are a fault already, and reads takes quadratic time
 	names := make(map[string]int, len(stages))
@@ -162,7 +162,7 @@ func (c *checker) stages(stages []*pb.Stage) {
 		}
 	}
 	if len(stages) > 0 && stages[0].GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
-		c.add("stages[0].exchange", "is collect", "the first stage reads the source; for one batch say batch.batches: 1")
+		c.add("stages[0].exchange", "is collect", "the first stage reads the source; for one batch, set batch.batches: 1")
 	}
 }
 
@@ -179,14 +179,14 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		c.blank(at+".function", p.Function)
 	case *pb.Stage_Python:
 		if _, _, ok := SplitPython(p.Python); !ok {
-			c.add(at+".python", "is "+quoted(p.Python), "a file and a function in it, as in clean.py:parse")
+			c.add(at+".python", "is "+quoted(p.Python), "give a file and a function, as in clean.py:parse")
 		}
 	}
 	if stage.GetColumns() != "" && stage.GetPython() == "" && stage.GetCommand() == "" {
-		c.add(at+".columns", "are given to a stage that knows its own", "leave them out; the input's columns are declared by source.types")
+		c.add(at+".columns", "apply only to command and python stages", "leave them out; the input's columns are declared by source.types")
 	}
 	if stage.GetPythonOptions() != nil && stage.GetPython() == "" {
-		c.add(at+".python_options", "are given to a stage that is no Python function", "leave them out")
+		c.add(at+".python_options", "apply only to python stages", "leave them out")
 	}
 	if options := stage.GetCommandOptions(); options != nil {
 		c.command(at, stage, options)
@@ -209,7 +209,7 @@ func (c *checker) splits(at, line string, options *pb.CommandOptions) {
 	case errors.Is(err, errOpenQuote):
 		c.add(at, "has a quote that is never closed", "close it, or escape it with a backslash")
 	case errors.Is(err, errLastEscape):
-		c.add(at, "ends in a backslash", "it escapes nothing there: leave it out, or write two")
+		c.add(at, "ends in a backslash", "remove it, or write two for a literal backslash")
 	}
 }
 
@@ -246,7 +246,7 @@ func (c *checker) warm(at string, options *pb.CommandOptions) {
 		format pb.Format
 	}{{"input_format", options.GetInputFormat()}, {"output_format", options.GetOutputFormat()}} {
 		if f.format != pb.Format_FORMAT_UNSPECIFIED && f.format != pb.Format_FORMAT_ARROW {
-			c.add(at+"."+f.name, "is "+enumName(f.format), "a warm command speaks arrow; leave it out")
+			c.add(at+"."+f.name, "is "+enumName(f.format), "a warm command always uses arrow; leave it out")
 		}
 	}
 }
@@ -265,7 +265,7 @@ func (c *checker) reads(at string, stages []*pb.Stage, i int) {
 	case stageIndex(stages, name) >= 0:
 		c.add(at, "is "+quoted(name), fmt.Sprintf("stages form a chain: only the stage before, stages[%d], can be read", i-1))
 	default:
-		c.add(at, fmt.Sprintf("is %s, which is no stage", quoted(name)), DidYouMean(name, stageNames(stages), "leave it out to read the stage before"))
+		c.add(at, fmt.Sprintf("is %s, but no stage has that name", quoted(name)), DidYouMean(name, stageNames(stages), "leave it out to read the stage before"))
 	}
 }
 
@@ -304,22 +304,22 @@ func (c *checker) endless(spec *pb.JobSpec) {
 	if f := spec.GetFollow(); f != nil {
 		now := time.Now()
 		if since, err := ParseSince(f.GetSince(), now); err != nil || since.After(now) {
-			c.add("follow.since", "is "+quoted(f.GetSince()), "a time that is over, such as 2026-01-31T07:00:00Z, a date, a span such as 7d, or now")
+			c.add("follow.since", "is "+quoted(f.GetSince()), "use a past time such as 2026-01-31T07:00:00Z, a date, a duration such as 7d, or now")
 		}
 		if u := f.GetUntil(); u != "" && u != Now {
-			c.add("follow.until", "is "+quoted(u), "it can be now, and nothing else")
+			c.add("follow.until", "is "+quoted(u), "the only value is now")
 		}
 		if s.GetRange() != nil || len(s.GetRecords()) > 0 {
-			c.add("follow", "is given, and the source ends", "files, stdin or kafka; or leave follow out")
+			c.add("follow", "can't be used with records or range", "files, stdin or kafka; or leave follow out")
 		}
 		if s.GetHivePartitioning() {
-			c.add("source.hive_partitioning", "is true, and the input is followed", "leave it out, and take what is needed from the column filename")
+			c.add("source.hive_partitioning", "can't be used with follow", "leave it out, and extract the values from the filename column")
 		}
 		return
 	}
 	for _, field := range []given{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.postgres", to.GetPostgres() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
 		if field.is {
-			c.add(field.field, "is given to a job that does not follow its input", "say follow: {} (--follow)")
+			c.add(field.field, "needs a job that follows its input", "add follow: {} (--follow)")
 		}
 	}
 }

@@ -50,7 +50,7 @@ func (d *decoder) message(path string, m protoreflect.Message, node ast.Node) {
 	node = d.resolve(node)
 	fields, ok := pairs(node)
 	if !ok {
-		d.wrongType(path, node, "fields are meant, such as "+exampleField(m.Descriptor()))
+		d.wrongType(path, node, "expected fields, such as "+exampleField(m.Descriptor()))
 		return
 	}
 	seen := map[string]int{}
@@ -74,11 +74,11 @@ func (d *decoder) key(path string, pair *ast.MappingValueNode, seen map[string]i
 	}
 	name, ok := text(d.resolve(keyNode(pair.Key)))
 	if !ok {
-		d.fault(at, path, "has a field whose name is no text", "a name")
+		d.fault(at, path, "has a field name that is not a string", "a name")
 		return "", false
 	}
 	if line, twice := seen[name]; twice {
-		d.fault(at, path, "has "+quoted(name)+" twice", fmt.Sprintf("it stands in line %d already", line))
+		d.fault(at, path, "has "+quoted(name)+" twice", fmt.Sprintf("it is already set in line %d", line))
 		return "", false
 	}
 	seen[name] = at.line
@@ -216,13 +216,13 @@ func describe(node ast.Node) string {
 	if s, ok := text(node); ok {
 		return "the text " + quoted(s)
 	}
-	return "nothing that is understood"
+	return "an unsupported YAML value"
 }
 
 func (d *decoder) list(path string, list protoreflect.List, field protoreflect.FieldDescriptor, node ast.Node) {
 	sequence, ok := node.(*ast.SequenceNode)
 	if !ok {
-		d.wrongType(path, node, "a list is meant, such as "+exampleList(node))
+		d.wrongType(path, node, "expected a list, such as "+exampleList(node))
 		return
 	}
 	for i, entry := range sequence.Values {
@@ -253,7 +253,7 @@ func exampleList(node ast.Node) string {
 func (d *decoder) mapping(path string, m protoreflect.Map, node ast.Node) {
 	fields, ok := pairs(node)
 	if !ok {
-		d.wrongType(path, node, "names with values are meant, such as NAME: value")
+		d.wrongType(path, node, "expected a mapping, such as NAME: value")
 		return
 	}
 	seen := map[string]int{}

@@ -100,13 +100,13 @@ func (d *decoder) text(path string, node ast.Node) (string, bool) {
 	}
 	switch n := node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
-		d.wrongType(path, node, "text is meant, "+strconv.Quote(n.GetToken().Value)+" in quotes")
+		d.wrongType(path, node, "expected text, "+strconv.Quote(n.GetToken().Value)+" in quotes")
 	default:
 		if isNothing(node) {
 			d.unusable(placeOf(node), path, "has no value", `give one; empty text is ""`)
 			break
 		}
-		d.wrongType(path, node, "text is meant")
+		d.wrongType(path, node, "expected text")
 	}
 	return "", false
 }
@@ -114,7 +114,7 @@ func (d *decoder) text(path string, node ast.Node) (string, bool) {
 func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool) {
 	b, ok := node.(*ast.BoolNode)
 	if !ok {
-		d.wrongType(path, node, "true or false is meant")
+		d.wrongType(path, node, "expected true or false")
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfBool(b.Value), true
@@ -179,7 +179,7 @@ func (d *decoder) float(path string, node ast.Node) (protoreflect.Value, bool) {
 	given, ok := plainText(node)
 	v, err := strconv.ParseFloat(given, 64)
 	if !ok || err != nil || math.IsNaN(v) || math.IsInf(v, 0) {
-		d.wrongType(path, node, "a number is meant")
+		d.wrongType(path, node, "expected a number")
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfFloat64(v), true
@@ -188,7 +188,7 @@ func (d *decoder) float(path string, node ast.Node) (protoreflect.Value, bool) {
 func (d *decoder) integer(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
 	given, ok := plainText(node)
 	if !ok || !wholeNumber(given) {
-		d.wrongType(path, node, "a whole number is meant")
+		d.wrongType(path, node, "expected a whole number")
 		return protoreflect.Value{}, false
 	}
 	v, ok := parseInteger(field.Kind(), given)

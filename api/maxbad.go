@@ -35,7 +35,7 @@ func ParseMaxBad(s string) (MaxBad, error) {
 }
 
 // meantMaxBad says what a number of bad records looks like.
-const meantMaxBad = "a number of records such as 100, or a share of all such as 1%"
+const meantMaxBad = "a number of records such as 100, or a percentage such as 1%"
 
 // MaxBadOf is what a job that was checked says of its bad records.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {

@@ -58,7 +58,7 @@ var braced = regexp.MustCompile(`\{[^{}]*\}|[{}]`)
 func (c *checker) outputName(name string) {
 	for _, part := range braced.FindAllString(name, -1) {
 		if !slices.Contains(outputParts, part) {
-			c.add("sink.files.name", "has "+part, "only {stem}, {name}, {ext} and {dir} stand for something")
+			c.add("sink.files.name", "has "+part, "the placeholders are {stem}, {name}, {ext} and {dir}")
 		}
 	}
 	sample := OutputName(name, "dir", "name.ext")
@@ -76,9 +76,9 @@ func (c *checker) named(spec *pb.JobSpec) {
 	}
 	c.outputName(files.GetName())
 	if source.GetStdin() || slices.Contains(source.GetFiles(), "-") || len(source.GetRecords()) > 0 || source.GetRange() != nil {
-		c.add("sink.files.name", "names files after their inputs, and this input is no file", "leave it out, or name input files")
+		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "leave it out, or name input files")
 	}
 	for _, other := range append(batchRules(batch), given{"batch.files", batch.GetFiles() > 1}, given{"sink.files.single", files.GetSingle()}) {
-		c.exclusive("keep one, since a file that is named after an input is made of that alone", other, given{"sink.files.name", true})
+		c.exclusive("keep one, because each named output file comes from exactly one input file", other, given{"sink.files.name", true})
 	}
 }

@@ -48,7 +48,7 @@ func ParseUntil(text string, now time.Time) (time.Time, error) {
 	}
 	span, err := ParseDuration(text)
 	if err != nil {
-		return time.Time{}, errors.New("a time is meant, such as 07:00, 2h or 2030-12-31T07:00:00Z")
+		return time.Time{}, errors.New("expected a time, such as 07:00, 2h or 2030-12-31T07:00:00Z")
 	}
 	return now.Add(span), nil
 }

@@ -97,7 +97,7 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, wants wish) error {
 	if l.c.config.Access.allows(ctx, whose, wants) {
 		return nil
 	}
-	return api.Errorf(api.Forbidden, "job %s is not yours, but that of %s: ask them or an operator (the coordinator's --access is %s)",
+	return api.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
 		l.names.name(id), whose.user, l.c.config.Access)
 }
 
@@ -108,7 +108,7 @@ func submitter(ctx context.Context, r *pb.SubmitJobRequest) (possession, error) 
 	case !told:
 		return possession{user: r.GetUser()}, nil
 	case who.Name == "" || len(who.Name) > maxName:
-		return possession{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; whose jobs these are is told by 1 to %d", len(who.Name), maxName)
+		return possession{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(who.Name), maxName)
 	}
 	return possession{user: who.Name, groups: who.Groups}, nil
 }

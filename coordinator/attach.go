@@ -50,7 +50,7 @@ func checkAttach(a *pb.Attach, version string) error {
 	case a.GetWorker() == "" || len(a.GetWorker()) > maxName:
 		return api.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxName, len(a.GetWorker()))
 	case strings.ContainsFunc(a.GetWorker(), unfit):
-		return api.Errorf(api.Invalid, "the worker's name %q holds a slash, a blank or what can't be printed; give it another", a.GetWorker())
+		return api.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
 	}
 	if err := checkProtocol(a, api.Protocol, version); err != nil {
 		return err
@@ -109,7 +109,7 @@ func checkCapacity(a *pb.Attach) error {
 	case len(a.GetZone()) > maxName:
 		return fmt.Errorf("its zone has %d bytes; at most %d are allowed", len(a.GetZone()), maxName)
 	case len(a.GetJobs()) > maxJobsReported:
-		return fmt.Errorf("it keeps something of %d jobs; at most %d are allowed", len(a.GetJobs()), maxJobsReported)
+		return fmt.Errorf("it caches data of %d jobs; at most %d are allowed", len(a.GetJobs()), maxJobsReported)
 	}
 	return cmp.Or(bounded("processors", a.GetProcessors(), maxProcessors, maxProcessor), bounded("data roots", a.GetDataRoots(), maxRoots, maxRoot))
 }

@@ -42,7 +42,7 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 	}
 	if wrong != nil {
 		report.Readable = false
-		find("log", "its facts don't fit each other: %v", wrong)
+		find("log", "its entries are inconsistent: %v", wrong)
 		return report, nil
 	}
 	there := make(map[string]int64)

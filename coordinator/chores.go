@@ -157,7 +157,7 @@ func (c *chores) insist(do chore) {
 		if err == nil || c.l.ctx.Err() != nil {
 			return
 		}
-		c.l.logger.Warn("the store fails; it is tried again", "error", err, "in", pause)
+		c.l.logger.Warn("a store operation failed; retrying", "error", err, "in", pause)
 		again := time.NewTimer(pause)
 		select {
 		case <-again.C:

@@ -210,5 +210,5 @@ func (l *leader) elsewhere() string {
 	if len(where) == 0 {
 		return ""
 	}
-	return fmt.Sprintf("it may be with another coordinator of this fleet, at %s, which has a store of its own: stop one of the two", strings.Join(where, ", "))
+	return fmt.Sprintf("it may be attached to the coordinator at %s, which is in this fleet but uses a different store: stop one of the two", strings.Join(where, ", "))
 }

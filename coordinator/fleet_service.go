@@ -85,7 +85,7 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 		return defaultDrain, nil
 	}
 	if d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxDrain {
-		return 0, api.Errorf(api.Invalid, "a drain is to end within %s; it must be from 0s to %s (--within)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxDrain))
+		return 0, api.Errorf(api.Invalid, "the drain timeout is %s; it must be from 0s to %s (--within)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxDrain))
 	}
 	return d.AsDuration(), nil
 }
@@ -99,7 +99,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 	return ask(ctx, l, func(answer func(*pb.DrainCoordinatorResponse, error)) {
 		next := l.standby()
 		if next == "" {
-			answer(nil, api.Errorf(api.Conflict, "gossip knows no other coordinator that could take over: start one with the same store (--store, --join), or stop this one, whose jobs wait for its return"))
+			answer(nil, api.Errorf(api.Conflict, "no other coordinator can take over: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts"))
 			return
 		}
 		l.logger.Info("this coordinator is drained", "next", next)
@@ -141,7 +141,7 @@ func (s *fleetService) cordon(ctx context.Context, who *pb.WorkerSelector, cordo
 
 func cordonError(a ledger.Answer) error {
 	if a.Code == ledger.AnswerFull {
-		return api.Errorf(api.Full, "too many names of workers are cordoned; uncordon those that are no more")
+		return api.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 	}
 	return nil
 }
@@ -235,7 +235,7 @@ func nearest(name string, workers []why.Worker) string {
 	}
 	slices.SortStableFunc(names, func(a, b string) int { return alike(name, b) - alike(name, a) })
 	if len(names) > maxNamesShown {
-		return "those that begin most like it are " + strings.Join(names[:maxNamesShown], ", ")
+		return "similar names are " + strings.Join(names[:maxNamesShown], ", ")
 	}
 	return "known are " + strings.Join(names, ", ")
 }

@@ -58,7 +58,7 @@ func (l *leader) unknown(id plan.JobID) error {
 	if id > l.ledger.State().LastJob {
 		return api.Errorf(api.NotFound, "there is no job %s: it was never submitted here", l.names.name(id))
 	}
-	return api.Errorf(api.NotFound, "job %s is not kept any more, nor is its result: its time was over (--keep-for), it was removed, or %d newer jobs have ended (--keep-jobs)",
+	return api.Errorf(api.NotFound, "job %s and its result are not kept any more: it expired (--keep-for), it was removed, or %d newer jobs have ended (--keep-jobs)",
 		l.names.name(id), l.c.config.KeepJobs)
 }
 
@@ -80,10 +80,10 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	}
 	told := wire.Job(v, l.names.name(id))
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
-		told.Notes = append(told.Notes, "No worker that is here can run it: "+why.Sentence(reasons)+".")
+		told.Notes = append(told.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
 	}
 	if late := l.now.Add(v.Stats.Remaining).Sub(v.Settings.FinishBy); v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0 && late > 0 {
-		told.Notes = append(told.Notes, fmt.Sprintf("At this speed it will be done %v later than it should (--finish-by).", why.Shown(late)))
+		told.Notes = append(told.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
 	}
 	return told, nil
 }

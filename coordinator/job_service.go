@@ -58,7 +58,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		return nil, err
 	}
 	if who, told := identity.PeerOf(ctx); told && r.GetSpec().GetPriority() > 0 && !who.Has(identity.Operator) {
-		return nil, api.Errorf(api.Forbidden, "a priority of %d would keep others waiting: above 0 it takes an operator's certificate", r.GetSpec().GetPriority())
+		return nil, api.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
 	}
 	l, old, err := s.replacing(ctx, r)
 	if err != nil {
@@ -110,9 +110,9 @@ func (l *leader) replaced(old plan.JobID, r *pb.SubmitJobRequest) (plan.JobID, e
 	case sj == nil:
 		return 0, l.unknown(old)
 	case wire.Spec(sj.Spec).GetFollow() == nil:
-		return 0, api.Errorf(api.Invalid, "job %s has an input that ends: only a job that follows its input can be replaced; submit the new one by itself", r.GetReplaces())
+		return 0, api.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", r.GetReplaces())
 	case r.GetSpec().GetFollow() == nil:
-		return 0, api.Errorf(api.Invalid, "the new job has an input that ends, and job %s follows its own: say follow: {} (--follow)", r.GetReplaces())
+		return 0, api.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", r.GetReplaces())
 	}
 	return cmp.Or(sj.Settings.Writer, old), nil
 }
@@ -127,10 +127,10 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 		return api.Errorf(api.Invalid, "the user's name has %d bytes; at most %d are allowed", len(r.GetUser()), maxName)
 	}
 	if d := r.GetKeepFor(); d != nil && (d.CheckValid() != nil || d.AsDuration() < 0 || d.AsDuration() > maxKeep) {
-		return api.Errorf(api.Invalid, "the job is to be kept %s; it must be from 0s to %s (--keep, or keep_for)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxKeep))
+		return api.Errorf(api.Invalid, "the retention time is %s; it must be from 0s to %s (--keep, or keep_for)", api.FormatDuration(d.AsDuration()), api.FormatDuration(maxKeep))
 	}
 	if by := r.GetFinishBy(); by != nil && (by.CheckValid() != nil || by.AsTime().Before(time.Unix(0, 0)) || time.Until(by.AsTime()) > maxKeep) {
-		return api.Errorf(api.Invalid, "the job is to be done by %s; that must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
+		return api.Errorf(api.Invalid, "the finish time is %s; it must be within 10 years (--finish-by)", by.AsTime().Format(time.RFC3339))
 	}
 	if r.GetSpec() == nil {
 		return api.Errorf(api.Invalid, "the request has no job")
@@ -170,13 +170,13 @@ func (l *leader) refusal(a ledger.Answer, key string) error {
 	case ledger.AnswerPlacing:
 		return api.Errorf(api.Conflict, "job %s is done, and its files are being put in place: it can't be stopped any more", name)
 	case ledger.AnswerFull:
-		return api.Errorf(api.Full, "%d jobs may be there that have not ended, and nobody may have more than he leaves to others (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
+		return api.Errorf(api.Full, "you have used your share of the %d unfinished jobs allowed (the coordinator's --max-jobs): try again when some have ended", l.c.config.MaxJobs)
 	case ledger.AnswerKept:
 		return api.Errorf(api.Full, "you have used your share of the %d jobs that may be kept by --keep (the coordinator's --max-jobs): "+
 			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
 	case ledger.AnswerHeavy:
-		return api.Errorf(api.Full, "what jobs name may take %d MiB, and nobody may have more than he leaves to others (the coordinator's --max-memory): "+
-			"remove jobs that have ended (millrace rm), or name folders and patterns in place of files", l.c.config.MaxMemory/memoryShares>>20)
+		return api.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
+			"jobs (millrace rm), or give folders and patterns instead of file lists", l.c.config.MaxMemory/memoryShares>>20)
 	}
 	return api.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
 }

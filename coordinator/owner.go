@@ -179,13 +179,13 @@ func (o *owner) hear(n log.News) error {
 			o.watch()
 		}
 	case log.Stalled:
-		o.logger.Error("the store fails: nothing new is granted or promised", "error", n.Err)
+		o.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
 		o.stall(api.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", n.Err))
 	case log.Resumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)
 	case log.Damaged:
-		o.logger.Error("the log is damaged, and is not read beyond that", "error", n.Err)
+		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
 		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; check the store", n.Err))
 	}
 	return nil

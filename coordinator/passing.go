@@ -132,7 +132,7 @@ type records struct {
 
 func (r *records) begin(h *pb.ResultHeader, kind plan.OutputKind) error {
 	if kind != plan.OutputArrow {
-		return api.Errorf(api.Invalid, "the result of job %s is text (%s), and no records: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
+		return api.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
 	}
 	return nil
 }

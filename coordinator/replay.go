@@ -59,10 +59,10 @@ func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 		return nil, err
 	}
 	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Commits {
-		return nil, api.Errorf(api.Conflict, "the batch of job %s only puts files in place that others have written: there is nothing to replay", r.name)
+		return nil, api.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
 	}
 	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Cut.Serial {
-		return nil, api.Errorf(api.Conflict, "job %s follows its input, and what it reads goes to where its results are: there is nothing to replay", r.name)
+		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
 	j := &job{id: r.job.ID, name: r.name} // the leader's own has no use for what an ended one was
 	shared := j.context(lease.Range.Stage, r.job, nil)
@@ -97,14 +97,13 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 	f := r.job.Fault
 	switch {
 	case f == nil:
-		return nil, nil, api.Errorf(api.Conflict, "no batch of job %s has failed: say which one is to be replayed, as FILE:FROM-TO", r.name)
+		return nil, nil, api.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO", r.name)
 	case f.Range.To == 0:
-		return nil, nil, api.Errorf(api.Conflict, "it was no batch that ended job %s (%s): say which one is to be replayed, as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
+		return nil, nil, api.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
 	case f.Range.Stage == 0:
 		return nil, nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
 	case f.Range.Stage > 1 || f.Kind == plan.KindMerge:
-		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read what stage %s had made: "+
-			"such a batch can be replayed as long as the job runs, or is paused", r.name, r.job.Plan.Stages[max(f.Range.Stage-2, 0)].Name)
+		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.job.Plan.Stages[max(f.Range.Stage-2, 0)].Name)
 	}
 	splits, size := make([]*pb.Split, len(f.Inputs)), plan.Position(0)
 	for i, in := range f.Inputs {
@@ -157,7 +156,7 @@ func (r *replay) beyond() error {
 	if kept := len(r.job.Plan.Fragments); kept < r.job.Fragments {
 		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", r.job.Fragments, r.name, kept)
 	}
-	return api.Errorf(api.Invalid, "job %s does not read that: millrace explain %s tells its files", r.name, r.name)
+	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", r.name, r.name)
 }
 
 // at is a batch of a part of one file, or of all of it where no end is said.
@@ -172,7 +171,7 @@ func (r *replay) at(p *pb.Place) (*plan.Lease, error) {
 		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.Extent)
 		switch {
 		case p.GetFile() == "" && r.job.Fragments > 1:
-			return nil, api.Errorf(api.Invalid, "job %s reads %d files: say which one is meant, as FILE:%d-%d", r.name, r.job.Fragments, from, to)
+			return nil, api.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", r.name, r.job.Fragments, from, to)
 		case from < 0 || from >= to || to > f.Extent:
 			return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.Extent)
 		case f.Whole && to-from < f.Extent:

@@ -174,7 +174,7 @@ func (r *reading) open(sj *state.Job) error {
 		r.at = sj.Read
 	}
 	if r.basis != sj.Basis {
-		return api.Errorf(api.Conflict, "the result of job %s has changed while it was read, by a retry of what had been set aside; read it again", r.l.names.name(r.id))
+		return api.Errorf(api.Conflict, "a retry of dead letters changed the result of job %s while you were reading it; read it again", r.l.names.name(r.id))
 	}
 	if r.skip < 0 || r.at < sj.Read {
 		return api.Errorf(api.Conflict, "the result of job %s was read already, and can be read once; submit the job again", r.l.names.name(r.id))
@@ -203,7 +203,7 @@ func (r *reading) pass(ctx context.Context, f found) error {
 		l.later(func() { l.step(sent) })
 	}
 	if f.last && r.skip > 0 {
-		return api.Errorf(api.Conflict, "the result has %d outputs less than are to be left out; read it again from its beginning", r.skip)
+		return api.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
 	}
 	if f.last && f.once {
 		l, id, to := r.l, r.id, r.at
@@ -331,7 +331,7 @@ func ended(o plan.Output, outputs int64, err error) error {
 }
 
 func unread(err error) error {
-	return api.Errorf(api.Unavailable, "what the job has left could not be read: %v; read it again", err)
+	return api.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
 }
 
 // content is what an output holds, wherever it lies.
@@ -350,5 +350,5 @@ func (c *Coordinator) content(ctx context.Context, o plan.Output) (io.ReadCloser
 }
 
 func damaged(o plan.Output, why error) error {
-	return api.Errorf(api.Internal, "a part of what the job has left can't be read: object %q: %v; submit the job again", o.Object, why)
+	return api.Errorf(api.Internal, "part of the job's output can't be read: object %q: %v; submit the job again", o.Object, why)
 }

@@ -125,11 +125,10 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	case len(sj.Letters.Done.List) == 0:
 		return api.Errorf(api.Conflict, "the records that job %s had set aside were dropped: submit it again", name)
 	case sj.Settings.Once:
-		return api.Errorf(api.Conflict, "the result of job %s was read while it ran, and is not kept (--keep 0): nothing can be added to it; "+
-			"write its records down by millrace dead export, and run them as a job of their own", name)
+		return api.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+
+			"records with millrace dead export, and run them as a new job", name)
 	case left == 0:
 		return api.Errorf(api.Conflict, "all records that job %s had set aside were tried again, and are in its result", name)
 	}
-	return api.Errorf(api.Conflict, "none of the records that job %s has set aside broke a stage: those that can't be read (%d) are to be mended themselves; "+
-		"millrace dead export writes them down", name, left)
+	return api.Errorf(api.Conflict, "job %s set aside only unreadable records (%d), which a retry can't fix: save them with millrace dead export, and correct them", name, left)
 }

@@ -223,7 +223,7 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	}
 	switch e.Kind {
 	case fleet.RefusedTaken:
-		s.end(api.Errorf(api.Conflict, "the name %s is taken: a worker of that name lives at %s, and this one is at %s; give one of them another name, or stop one",
+		s.end(api.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
 			e.Worker, l.fleet.of(e.Worker).said.peer, s.said.peer))
 	case fleet.RefusedOwned:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))

@@ -46,7 +46,7 @@ func (l *leader) stall(why error) {
 	next.end(why)
 	l.uptime.Swap(next).end(why)
 	unsure := *api.AsError(why)
-	unsure.Message += "; what was asked for may be done by then: look first"
+	unsure.Message += "; the request may still take effect, so check before you repeat it"
 	for fail := range l.calls {
 		(*fail)(&unsure)
 	}

@@ -82,7 +82,7 @@ func (o *owner) watch() {
 	o.c.work.run(func() {
 		defer cancel()
 		if o.c.outlives(ctx, s) {
-			o.c.post(func() { o.lost(s.term, "it does not say that it leads") })
+			o.c.post(func() { o.lost(s.term, "it does not respond as the leader") })
 		}
 	})
 }
@@ -108,7 +108,7 @@ func (o *owner) buried(m fleet.Member) {
 	}
 	switch m.Opinion {
 	case fleet.Left:
-		o.lost(o.standby.term, "gossip says that it has left")
+		o.lost(o.standby.term, "gossip reports that it left")
 	case fleet.Dead:
 		token(o.standby.doubt)
 	}

@@ -244,11 +244,11 @@ func TestALeaderWithoutItsStore(t *testing.T) {
 		if len(f.said.Acks) > 0 {
 			t.Errorf("it promises: %v", &f.said)
 		}
-		if e := first.refused("the cancel", <-lost, api.Unavailable); !strings.Contains(e.Message, "store") || !strings.Contains(e.Message, "may be done") {
+		if e := first.refused("the cancel", <-lost, api.Unavailable); !strings.Contains(e.Message, "store") || !strings.Contains(e.Message, "may still take effect") {
 			t.Errorf("who waits for a promise is told %q", e.Message)
 		}
 		_, err = first.client.Get(first.ctx, told.GetId())
-		if e := first.refused("a question", err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may be done") {
+		if e := first.refused("a question", err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may still take effect") {
 			t.Errorf("it is told %q", e.Message)
 		}
 

@@ -42,7 +42,7 @@ func checkUploads(files []*pb.Upload, most int64) error {
 		case f.GetProgram() && !filepath.IsLocal(f.GetName()):
 			return api.Errorf(api.Invalid, "%s can't be uploaded for programs: its name %q leads out of the folder that they run in", f.GetPath(), f.GetName())
 		case f.GetSizeBytes() < 0, same > i, same > 0 && (files[same-1].GetSameAs() > 0 || files[same-1].GetSizeBytes() != f.GetSizeBytes()):
-			return api.Errorf(api.Invalid, "%s can't be uploaded as it was said: it has %d bytes, and is the same as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
+			return api.Errorf(api.Invalid, "the upload of %s is invalid: it declares %d bytes and the same content as upload %d", f.GetPath(), f.GetSizeBytes(), same-1)
 		case same == 0 && f.GetSizeBytes() > left:
 			return api.Errorf(api.Invalid, "the files to be uploaded are larger than the %d bytes that a job may have (the coordinator's --max-upload): "+
 				"put them where workers see them, or in several jobs", most)
@@ -133,7 +133,7 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	case errors.Is(err, store.ErrMissing):
 		return false, nil
 	case errors.Is(err, output.ErrUploadDiffers):
-		u.l.logger.Warn("an upload was in the store with another content, and is replaced", "job", u.l.names.name(u.job), "object", name)
+		u.l.logger.Warn("replacing a stored upload whose content differs", "job", u.l.names.name(u.job), "object", name)
 		return false, in.Delete(ctx, name)
 	}
 	return err == nil, err

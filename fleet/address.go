@@ -108,11 +108,11 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 func AdvertisedAddresses(ctx context.Context, advertise, bind string, join []string) ([]string, error) {
 	hosts, err := Resolver(nil).advertisedHosts(ctx, advertise, bind, join, ownAddresses())
 	if err != nil {
-		return nil, fmt.Errorf("find the address that others reach: %w", err)
+		return nil, fmt.Errorf("find the address to advertise: %w", err)
 	}
 	port, err := advertisedPort(advertise, bind)
 	if err != nil {
-		return nil, fmt.Errorf("find the port that others reach: %w", err)
+		return nil, fmt.Errorf("find the port to advertise: %w", err)
 	}
 	for i, host := range hosts {
 		hosts[i] = net.JoinHostPort(host, strconv.Itoa(int(port)))

@@ -200,7 +200,7 @@ func (g *Gossip) look() {
 	}
 	nodes, err := g.looker.look()
 	if err != nil {
-		g.trouble.say(g.log, "gossip's list not read", "error", err.Error())
+		g.trouble.say(g.log, "can't read the gossip member list", "error", err.Error())
 		return
 	}
 	if g.table.update(nodes) {
@@ -268,7 +268,7 @@ func (g *Gossip) Leave(within time.Duration) error {
 	err := g.list.Leave(within)
 	g.life.Unlock()
 	if err != nil {
-		err = fmt.Errorf("leave the fleet: nobody heard it within %v", within)
+		err = fmt.Errorf("leave the fleet: no member was notified within %v", within)
 	}
 	return errors.Join(err, g.close())
 }

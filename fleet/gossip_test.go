@@ -294,7 +294,7 @@ func TestWrongPortIsSaid(t *testing.T) {
 	go server.Serve(l) //nolint:errcheck // it ends with the test
 	log := newLogged()
 	start(t, "a", func(c *Config) { c.Join, c.Logger = []string{l.Addr().String()}, testLog(t, log) })
-	log.await(t, "is it a coordinator's --gossip address")
+	log.await(t, "use the coordinator's --gossip address")
 }
 
 func writeKeys(t *testing.T, file string, keys ...string) {

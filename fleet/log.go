@@ -70,7 +70,7 @@ func keyTrouble(text string) string {
 }
 
 // foreign is what is said of something that answers, and does not gossip.
-const foreign = "something answers there that does not gossip: is it a coordinator's --gossip address (port 7401 if nothing was said), not that of --listen (7400)?"
+const foreign = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
 
 // plainWords is what a failed call says, in an operator's words.
 func plainWords(member, why string) string {

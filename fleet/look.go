@@ -58,7 +58,7 @@ func (l *looker) look() ([]*memberlist.Node, error) {
 	if l.seen != nil {
 		return l.seen, nil
 	}
-	return nil, fmt.Errorf("look at gossip's own list: %w", errors.Join(errUnseen, err))
+	return nil, fmt.Errorf("read the gossip member list: %w", errors.Join(errUnseen, err))
 }
 
 // NotifyMerge takes the list, and keeps it from being merged.

@@ -58,7 +58,7 @@ func encodeMeta(m Member) ([]byte, error) {
 		b = protowire.AppendFixed64(b, m.Term)
 	}
 	if len(b) > maxMetadata {
-		return nil, fmt.Errorf("gossip can say %d bytes of a member, and its addresses, zone (%d bytes) and version (%d bytes) make %d: give fewer or shorter ones",
+		return nil, fmt.Errorf("gossip allows %d bytes per member, but the addresses, zone (%d bytes) and version (%d bytes) take %d: give fewer or shorter ones",
 			maxMetadata, len(m.Zone), len(m.Version), len(b))
 	}
 	return b, nil

@@ -87,7 +87,7 @@ func (t *table) read(nodes []*memberlist.Node) map[string]Member {
 			continue
 		}
 		if strange[n.Name] = true; !t.strange[n.Name] {
-			t.log.Warn("member ignored: it does not say what it is, or in a format of a later version", "name", n.Name, "gossip", n.Address())
+			t.log.Warn("member ignored: its metadata is missing or from a newer version", "name", n.Name, "gossip", n.Address())
 		}
 	}
 	t.strange = strange

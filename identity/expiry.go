@@ -29,7 +29,7 @@ func (k *Keeper) judge(now time.Time) {
 	own := k.now.cert.Leaf
 	left := own.NotAfter.Sub(now)
 	say := func(what string) {
-		k.log.Warn(what+": issue a new one, it is read again by itself",
+		k.log.Warn(what+": issue a new one; it is reloaded automatically",
 			"name", own.Subject.CommonName, "file", k.files.Cert, "expires", own.NotAfter)
 	}
 	next := lookEvery

@@ -39,7 +39,7 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 	if role == Worker {
 		instead = "join a fleet"
 	}
-	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or say that it is meant with --insecure", open, strings.Join(fix, " and "), instead)
+	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", open, strings.Join(fix, " and "), instead)
 }
 
 // Exposure says what is open to whom where a process of a role, Coordinator or
@@ -58,7 +58,7 @@ func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	if !hasKey {
 		open = append(open, d.gossip)
 	}
-	return fmt.Sprintf("%s lets everybody who reaches it %s", d.what, strings.Join(open, ", and "))
+	return fmt.Sprintf("%s lets anyone who can reach it %s", d.what, strings.Join(open, ", and "))
 }
 
 // danger is what strangers could do without TLS and without a gossip key.
@@ -68,14 +68,14 @@ func dangerOf(role Role, listen string) danger {
 	if role == Worker {
 		return danger{
 			what:   "a worker on " + cmp.Or(hostOf(listen), "all addresses"),
-			calls:  "be taken for a coordinator, which has workers run programs and read and write files",
-			gossip: "join the fleet's gossip and speak for anybody in it",
+			calls:  "impersonate a coordinator, and make workers run programs and read and write files",
+			gossip: "join the fleet's gossip and impersonate any member",
 		}
 	}
 	return danger{
 		what:   "listening on " + listen,
-		calls:  "be taken for a client or a worker of the fleet: submit jobs, which run programs and read files, and read their results",
-		gossip: "join the fleet's gossip and speak for any worker",
+		calls:  "act as a client or a worker: submit jobs, which run programs and read files, and read their results",
+		gossip: "join the fleet's gossip and impersonate any worker",
 	}
 }
 

@@ -207,7 +207,7 @@ func TestClientWantsARole(t *testing.T) {
 	dir := authority(t)
 	address := serve(t, open(t, issue(t, dir, "w", Worker)).ServerCredentials(), nil, Client)
 	client := open(t, issue(t, dir, "me", Client))
-	wantError(t, call(t, address, client.ClientCredentials(Coordinator)), `w has the role worker`, "a coordinator is wanted")
+	wantError(t, call(t, address, client.ClientCredentials(Coordinator)), `w has the role worker`, "needs the role coordinator")
 	if err := call(t, address, client.ClientCredentials(Coordinator, Worker)); err != nil {
 		t.Error(err)
 	}
@@ -335,7 +335,7 @@ func TestCertificatesRotate(t *testing.T) {
 	if name := shows(); name != "before" {
 		t.Errorf("it shows %s while the key does not fit", name)
 	}
-	log.await(t, "do not fit together")
+	log.await(t, "do not match")
 	move(t, next.Key, f.Key)
 	if name := shows(); name != "after" {
 		t.Errorf("it shows %s in the end", name)

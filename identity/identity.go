@@ -163,7 +163,7 @@ func Require(ctx context.Context, roles ...Role) error {
 // the name that people see. Otherwise it is an *api.Error with code Forbidden.
 func RequireName(ctx context.Context, name string) error {
 	if p, _ := PeerOf(ctx); p.token != "" && p.Name != name {
-		return api.Errorf(api.Forbidden, "the certificate that came of the token %s is for the name %s, and not for %q", p.token, p.Name, name)
+		return api.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.token, p.Name, name)
 	}
 	return nil
 }

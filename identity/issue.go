@@ -104,7 +104,7 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
 	}
 	if c.NotAfter.Sub(ca.cert.NotAfter) >= sameEnd {
-		return Files{}, fmt.Errorf("the certificate of %q would outlive the CA in %s, which ends at %s: make it valid for less",
+		return Files{}, fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
 			name, dir, ca.cert.NotAfter.Format(time.RFC3339))
 	}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -162,14 +162,14 @@ func checkName(name string) error {
 		return fmt.Errorf("the name %.100q has a control character", name)
 	}
 	if name == "" || len(name) > maxName || strings.ContainsAny(name, `/\`) || name == "ca" {
-		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, be no path, and not be ca", name, maxName)
+		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, and can't be a path or ca", name, maxName)
 	}
 	return nil
 }
 
 func template(name string, validity time.Duration) (*x509.Certificate, error) {
 	if validity <= 0 {
-		return nil, fmt.Errorf("a validity of %v: it must be more than nothing", validity)
+		return nil, fmt.Errorf("a validity of %v: it must be positive", validity)
 	}
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
 	if err != nil {
@@ -190,7 +190,7 @@ func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) erro
 		return err
 	}
 	if _, err := os.Lstat(certPath); err == nil {
-		return fmt.Errorf("%s is there already, and is not replaced: move it away first", certPath)
+		return fmt.Errorf("%s already exists: move it away first", certPath)
 	}
 	if err := writePEM(keyPath, "PRIVATE KEY", keyDER, 0o600); err != nil {
 		return err
@@ -201,7 +201,7 @@ func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) erro
 func writePEM(path, kind string, der []byte, mode fs.FileMode) error {
 	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, mode)
 	if errors.Is(err, fs.ErrExist) {
-		return fmt.Errorf("%s is there already, and is not replaced: move it away first", path)
+		return fmt.Errorf("%s already exists: move it away first", path)
 	}
 	if err != nil {
 		return err

@@ -23,14 +23,14 @@ func TestFilesOfACA(t *testing.T) {
 	if k := open(t, f); k.Name() != "w 1" {
 		t.Errorf("the name is %s", k.Name())
 	}
-	wantError(t, MakeCA(dir, year), "ca.crt is there already")
+	wantError(t, MakeCA(dir, year), "ca.crt already exists")
 	_, err := Issue(dir, "w 1", []Role{Worker}, nil, year)
-	wantError(t, err, "w 1.crt is there already")
+	wantError(t, err, "w 1.crt already exists")
 	if err := os.Remove(f.Cert); err != nil {
 		t.Fatal(err)
 	}
 	_, err = Issue(dir, "w 1", []Role{Worker}, nil, year)
-	wantError(t, err, "w 1.key is there already")
+	wantError(t, err, "w 1.key already exists")
 }
 
 func TestBadRequestsAreRefused(t *testing.T) {
@@ -41,13 +41,13 @@ func TestBadRequestsAreRefused(t *testing.T) {
 		says     string
 	}{
 		"":                      {[]Role{Worker}, year, "the name"},
-		"../w":                  {[]Role{Worker}, year, "be no path"},
+		"../w":                  {[]Role{Worker}, year, "can't be a path"},
 		"a\x00b":                {[]Role{Worker}, year, "control character"},
-		"ca":                    {[]Role{Worker}, year, "not be ca"},
+		"ca":                    {[]Role{Worker}, year, "a path or ca"},
 		strings.Repeat("n", 64): {[]Role{Worker}, year, "63 bytes"},
 		"none":                  {nil, year, "no role"},
 		"cook":                  {[]Role{"cook"}, year, `the role "cook"`},
-		"never":                 {[]Role{Worker}, 0, "more than nothing"},
+		"never":                 {[]Role{Worker}, 0, "positive"},
 		"older than its CA":     {[]Role{Worker}, 3 * year, "outlive the CA"},
 	} {
 		_, err := Issue(dir, name, c.roles, nil, c.validity)

@@ -117,7 +117,7 @@ func (k *Keeper) Name() string { return peerOf(k.current().cert.Leaf).Name }
 // nobody would accept it in that.
 func (k *Keeper) Require(role Role) error {
 	if own := peerOf(k.current().cert.Leaf); !own.Has(role) {
-		return fmt.Errorf("the certificate %s of %s has %s, and nobody accepts that as a %s's: give one with that role (millrace certs makes it)",
+		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace certs",
 			k.files.Cert, own.Name, own.has(), role)
 	}
 	return nil
@@ -143,7 +143,7 @@ func (k *Keeper) refresh() bool {
 	k.stamps = stamps
 	fresh, err := k.files.read()
 	if err != nil {
-		k.log.Error("certificate not changed: the files do not fit together", "error", err)
+		k.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
 	k.now = fresh

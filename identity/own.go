@@ -122,7 +122,7 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 	if isNew || now.After(has.NotAfter) {
 		return err
 	}
-	log.Warn("certificate not renewed, which is tried again", "name", has.Subject.CommonName, "expires", has.NotAfter, "error", err)
+	log.Warn("certificate not renewed; retrying", "name", has.Subject.CommonName, "expires", has.NotAfter, "error", err)
 	return nil
 }
 

@@ -94,14 +94,14 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	p, _ := peer.FromContext(ctx)
 	info, secured := p.AuthInfo.(credentials.TLSInfo)
 	if !secured {
-		return nil, Peer{}, api.Errorf(api.Invalid, "only who shows a certificate gets another one: use TLS")
+		return nil, Peer{}, api.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
 	shown := info.State.PeerCertificates
 	if err := s.keeper.accept(shown, x509.ExtKeyUsageClientAuth); err != nil {
 		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // since it was shown
 	}
 	if !s.limit.Allow() {
-		return nil, Peer{}, api.Errorf(api.Full, "too many ask for certificates at once; try again in a moment")
+		return nil, Peer{}, api.Errorf(api.Full, "too many certificate requests; try again in a moment")
 	}
 	wanted, err := readRequest(request)
 	if err != nil {

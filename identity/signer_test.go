@@ -140,11 +140,11 @@ func TestBadSigningRequests(t *testing.T) {
 	stolen := csr(t, freshKey(t), pkix.Name{CommonName: "w"})
 	stolen[len(stolen)-1] ^= 1 // whoever asks has not the key
 	for says, request := range map[string][]byte{
-		"asn1":          []byte("what"),
-		"may have 4096": make([]byte, maxRequest+1),
-		"RSA":           csr(t, slow, pkix.Name{CommonName: "w"}),
-		"be no path":    csr(t, freshKey(t), pkix.Name{CommonName: "../w"}),
-		"verification":  stolen,
+		"asn1":            []byte("what"),
+		"may have 4096":   make([]byte, maxRequest+1),
+		"RSA":             csr(t, slow, pkix.Name{CommonName: "w"}),
+		"can't be a path": csr(t, freshKey(t), pkix.Name{CommonName: "../w"}),
+		"verification":    stolen,
 	} {
 		_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: request})
 		wantError(t, err, says)

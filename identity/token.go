@@ -68,7 +68,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	}
 	for i, role := range spec.Roles {
 		if role == Coordinator || role == Monitor {
-			return "", fmt.Errorf("%ss don't come by token: make a certificate (millrace certs)", role)
+			return "", fmt.Errorf("%ss can't use tokens: create a certificate (millrace certs)", role)
 		}
 		c.Subject.OrganizationalUnit[i] = promisePrefix + string(role)
 	}
@@ -98,7 +98,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	}
 	token := TokenPrefix + base64.RawURLEncoding.EncodeToString(der)
 	if len(token) > maxToken {
-		return "", fmt.Errorf("the token would have %d bytes, and may have %d: are there CAs or keys in its files that nobody needs any more?", len(token), maxToken)
+		return "", fmt.Errorf("the token would have %d bytes, but the limit is %d: remove unused CAs and keys from their files", len(token), maxToken)
 	}
 	return token, nil
 }
@@ -109,9 +109,9 @@ func ReadToken(text string) (*Token, error) {
 	encoded, begins := strings.CutPrefix(text, TokenPrefix)
 	switch {
 	case !begins:
-		return nil, fmt.Errorf("this is no token: one begins with %s (millrace token create makes it)", TokenPrefix)
+		return nil, fmt.Errorf("this is not a token: tokens begin with %s (see millrace token create)", TokenPrefix)
 	case len(text) > maxToken:
-		return nil, fmt.Errorf("this is no token: it has %d bytes, and one has %d at the most", len(text), maxToken)
+		return nil, fmt.Errorf("this is not a token: it has %d bytes, and the limit is %d", len(text), maxToken)
 	}
 	t, err := decode(encoded)
 	if err != nil {
@@ -144,10 +144,10 @@ func decode(encoded string) (*Token, error) {
 	}
 	key := ed25519.NewKeyFromSeed(w.Seed)
 	if !key.Public().(ed25519.PublicKey).Equal(leaf.PublicKey) {
-		return nil, errors.New("its key is another one's")
+		return nil, errors.New("its key does not match its certificate")
 	}
 	if !t.signed(leaf) {
-		return nil, errors.New("no authority in it has signed it")
+		return nil, errors.New("none of its CAs signed it")
 	}
 	t.cert = tls.Certificate{Certificate: [][]byte{leaf.Raw}, PrivateKey: key, Leaf: leaf}
 	return t, nil
@@ -179,7 +179,7 @@ func (t *Token) For(roles ...Role) error {
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
 	}
-	return fmt.Errorf("the token %s is for a %s, and one for a %s is wanted here", t.Name(), list(promised, " and "), list(roles, " or "))
+	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), list(promised, " and "), list(roles, " or "))
 }
 
 // over is an error once a token's time has passed.

@@ -34,22 +34,22 @@ func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
 	if err != nil || got.For(Operator, Client) != nil {
 		t.Errorf("%v, %v", got, err)
 	}
-	wantError(t, got.For(Worker), "the token anna is for a client", "a worker is wanted")
+	wantError(t, got.For(Worker), "the token anna is for a client", "a worker token is needed")
 	_, err = ReadToken(text[:len(text)-9])
 	wantError(t, err, "broken", "was all of it copied")
 	_, err = ReadToken("password")
-	wantError(t, err, "begins with mr1-")
+	wantError(t, err, "begin with mr1-")
 	_, err = ReadToken(text + strings.Repeat("A", maxToken))
-	wantError(t, err, "at the most")
+	wantError(t, err, "the limit is")
 }
 
 // A token can't be put together of parts of others.
 func TestForgedTokens(t *testing.T) {
 	ours, theirs := parts(t, token(t, authority(t), time.Hour)), parts(t, token(t, authority(t), time.Hour))
 	for says, w := range map[string]written{
-		"another one's": {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
-		"no authority":  {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
-		"wrong size":    {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
+		"does not match":  {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
+		"none of its CAs": {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
+		"wrong size":      {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
 	} {
 		_, err := ReadToken(whole(t, w))
 		wantError(t, err, says)
@@ -59,7 +59,7 @@ func TestForgedTokens(t *testing.T) {
 		t.Fatal("the certificate does not name its role")
 	}
 	_, err := ReadToken(whole(t, written{ours.Seed, bent, ours.Authorities, nil, Addresses{}}))
-	wantError(t, err, "no authority in it has signed it")
+	wantError(t, err, "none of its CAs signed it")
 }
 
 func parts(t *testing.T, text string) (w written) {
@@ -90,10 +90,10 @@ func TestBadTokensAreNotMade(t *testing.T) {
 		group string
 		keys  int
 	}{
-		"don't come by token": {Coordinator, "g", 0},
+		"can't use tokens":    {Coordinator, "g", 0},
 		`the role "newcomer"`: {Newcomer, "g", 0},
 		"the group":           {Client, "", 0},
-		"and may have":        {Worker, "g", maxToken},
+		"but the limit is":    {Worker, "g", maxToken},
 	} {
 		_, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Valid: time.Hour})
 		wantError(t, err, says)

@@ -51,13 +51,13 @@ func (k *Keeper) Client(want ...Role) *tls.Config {
 func (k *Keeper) verify(s tls.ConnectionState, usage x509.ExtKeyUsage, want []Role) error {
 	shown := s.PeerCertificates
 	if len(shown) == 0 {
-		return errors.New("the other side shows no certificate")
+		return errors.New("the peer sent no certificate")
 	}
 	if err := k.accept(shown, usage); err != nil {
 		return err
 	}
 	if p := peerOf(shown[0]); want != nil && !p.Has(want...) {
-		return fmt.Errorf("the certificate of %s has %s, and a %s is wanted here", p.Name, p.has(), list(want, " or "))
+		return fmt.Errorf("the certificate of %s has %s, but needs the role %s", p.Name, p.has(), list(want, " or "))
 	}
 	return nil
 }

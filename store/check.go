@@ -15,7 +15,7 @@ import (
 
 // ErrUnfit is what Check and Race say of a store that broke a promise: trying it
 // again would be luck. Any other error of theirs may pass.
-var ErrUnfit = errors.New("this can't be the store")
+var ErrUnfit = errors.New("this storage is unsuitable as a store")
 
 const (
 	checks         = "check" // the folder of objects that are made to test the store

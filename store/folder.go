@@ -47,7 +47,7 @@ func OpenScratch(path string) (*Folder, error) { return openFolder(path, false) 
 func openFolder(path string, synced bool) (*Folder, error) {
 	made := os.Mkdir(path, 0o700)
 	if made != nil && !errors.Is(made, fs.ErrExist) {
-		return nil, fmt.Errorf("open the store: %w; a folder is made where the one above it exists", made)
+		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", made)
 	}
 	root, err := os.OpenRoot(path)
 	if err != nil {

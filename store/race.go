@@ -17,7 +17,7 @@ import (
 // ended. It waits for the other side until ctx ends.
 func Race(ctx context.Context, s Store, name string) error {
 	if err := race(ctx, Under(s, checks+"/"+name)); err != nil {
-		return fmt.Errorf("test the store by a race: %w", err)
+		return fmt.Errorf("test concurrent writes to the store: %w", err)
 	}
 	return nil
 }

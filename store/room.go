@@ -73,7 +73,7 @@ func (g *guarded) Read(p []byte) (int, error) {
 	}
 	spare := g.folder.freeAbove(floor) - int64(n)
 	if spare < 0 {
-		return 0, fmt.Errorf("the rest is for the log: %w", syscall.ENOSPC)
+		return 0, fmt.Errorf("the remaining space is reserved for the log: %w", syscall.ENOSPC)
 	}
 	g.checkAt = g.read + min(lookAfter, spare/lookPart)
 	return n, err

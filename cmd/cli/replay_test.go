@@ -111,7 +111,7 @@ func TestWhatCantBeReplayedSaysWhy(t *testing.T) {
 	c.write("two.yaml", "source: {files: ['books/*.txt']}\nretries: 0\nstages:\n  - command: cat\n    name: first\n  - sql: SELECT CASE WHEN median(length(line)) > 0 THEN error('no') END AS x FROM input\n")
 	id := c.submit("two.yaml")
 	c.want(c.ask("watch", "-q", id), 1, "")
-	c.want(c.ask("replay", id), 1, "", "what stage first had made", "as long as the job runs")
+	c.want(c.ask("replay", id), 1, "", "the output of stage first", "while the job is running")
 	c.want(c.ask("replay"), 2, "", "which job?")
 	c.want(c.ask("replay", id, "letter", "x"), 2, "", "not a record number")
 }

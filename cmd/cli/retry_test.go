@@ -138,7 +138,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 	}
 	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
 	c.want(c.ask("result", id), 0, before.stdout)
-	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "all is as it was before") {
+	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "the result is unchanged") {
 		t.Errorf("it is told as %+v", got)
 	}
 	c.write("a.txt", numbers(400)) // written anew, it is another one

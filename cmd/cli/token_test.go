@@ -49,7 +49,7 @@ func TestJoiningByToken(t *testing.T) {
 	}
 	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.told["listen"]+" as anna\n")
 	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
-	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, and one for a client or operator is wanted")
+	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
 	first := start()
 	c.want(c.run("", submit...), 0, "3\n") // at the server of the login
 	first.signal(syscall.SIGTERM)
@@ -93,7 +93,7 @@ func TestTokensThatCantBe(t *testing.T) {
 	w.want(w.run("", "token", "create", "--role", "client"), 2, "", "--name is missing")
 	w.want(w.run("", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")
 	w.want(w.run("", "login", "nowhere"), 2, "", "begins with mr1-")
-	w.want(w.run("", "login", "text"), 2, "", "begins with mr1-")
+	w.want(w.run("", "login", "text"), 2, "", "begin with mr1-")
 	w.want(w.run("", "login", "mr1-AAAA"), 2, "", "was all of it copied")
 	w.want(w.run("", "worker", "--token", "mr1-AAAA"), 2, "", "was all of it copied")
 	w.want(w.run("", "token", "create", "--role", "worker", "--pki", "pki"), 2, "", "millrace certs pki")

@@ -129,8 +129,8 @@ func brokenOffsets(t *testing.T, data string) string {
 
 func TestEmptyTables(t *testing.T) {
 	w := parallel(t, map[string]string{"a.parquet": "", "a.arrow": ""})
-	w.fails(w.run("run", "--command", "cat", "a.parquet"), "a.parquet: is empty, and so no Parquet file")
-	w.fails(w.run("run", "--command", "cat", "a.arrow"), "a.arrow: is empty, and so no Arrow file")
+	w.fails(w.run("run", "--command", "cat", "a.parquet"), "a.parquet: is empty, so it is not a valid Parquet file")
+	w.fails(w.run("run", "--command", "cat", "a.arrow"), "a.arrow: is empty, so it is not a valid Arrow file")
 }
 
 const shared = "../../../shared/data"

@@ -43,7 +43,7 @@ func TestWorkerWithAnotherFolder(t *testing.T) {
 	c.apart("q", "share", "own")
 	c.eventually("it is told", func() bool {
 		got := c.run("get", id)
-		return strings.Contains(got.stdout+got.stderr, "worker q gets nothing of it: this worker does not see the marker")
+		return strings.Contains(got.stdout+got.stderr, "worker q gets no batches of this job: this worker does not see the marker")
 	})
 	held.pass()
 	g.opens()

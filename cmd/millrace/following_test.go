@@ -81,7 +81,7 @@ func TestFollowedSurprises(t *testing.T) {
 		},
 		"columns in the names of folders": {
 			files: map[string]string{"c=1/a.csv": "a\n1\n"}, args: []string{"--until", "now", "--hive-partitioning", "--sql", "SELECT c FROM input", "c=1/a.csv"},
-			status: 2, said: []string{"--hive-partitioning is true, and the input is followed"},
+			status: 2, said: []string{"--hive-partitioning can't be used with follow"},
 		},
 		"a sink that can't be reached": {
 			files: map[string]string{"a.json": "{\"id\":1}\n", "job.yaml": "source: {files: [a.json]}\nfollow: {}\nstages: [{sql: SELECT id FROM input}]\nsink: {postgres: {url: 'postgres://me@127.0.0.1:1/db', table: t}}\n"},

@@ -31,7 +31,7 @@ func TestSourcesThatAreNotThere(t *testing.T) {
 		"a.txt/b":        "a.txt/b: no such file or folder",
 		"empty":          "empty: the folder holds no files",
 		"hidden":         "hidden: the folder holds no files (hidden ones",
-		"dangling":       "dangling: is a link to nothing",
+		"dangling":       "dangling: is a broken link",
 		"{a":             "{a: no such file, and not a pattern",
 		"/dev/null":      "/dev/null: is neither a file nor a folder",
 		w.path("pipe"):   "pipe: is neither a file nor a folder",

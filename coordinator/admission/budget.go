@@ -133,5 +133,5 @@ func (b *Budget) leave(a *asker) bool {
 
 // Full is what somebody is told who gets nothing.
 func (b *Budget) Full() error {
-	return api.Errorf(api.Full, "%s, and nobody may have more than he leaves to others: try again in a moment", b.lacks)
+	return api.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.lacks)
 }

@@ -73,7 +73,7 @@ func (i *intake) read(m any) error {
 	size := int(binary.BigEndian.Uint32(i.head[1:]))
 	switch {
 	case i.head[0] != 0:
-		return status.Error(codes.Unimplemented, "compressed messages are not taken")
+		return status.Error(codes.Unimplemented, "compressed messages are not supported")
 	case size > i.door.maxMessage:
 		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.door.maxMessage)
 	case size > smallMessage:
@@ -137,7 +137,7 @@ func (i *intake) receive(size int) (mem.BufferSlice, error) {
 	case err == nil:
 		return data, nil
 	case size > smallMessage && time.Since(began) >= within:
-		return nil, api.Errorf(api.Timeout, "the %d bytes of a request did not come within %v: others need the memory", size, within)
+		return nil, api.Errorf(api.Timeout, "the %d bytes of a request did not arrive within %v, and other requests need the memory", size, within)
 	}
 	return nil, broken(err)
 }

@@ -20,7 +20,7 @@ var continuation = []byte{0xff, 0xff, 0xff, 0xff}
 var EndOfStream = append(continuation[:4:4], 0, 0, 0, 0)
 
 // errNoHeader says that a frame is no message of Arrow.
-var errNoHeader = errors.New("the output is damaged: a frame of it is no record batch")
+var errNoHeader = errors.New("the output is damaged: a frame is not a record batch")
 
 // IPC returns a frame of an output, which is an encoded FlightData, as a message of
 // an IPC stream: a head, and a body that lies in the frame.

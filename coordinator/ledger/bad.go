@@ -234,7 +234,7 @@ func tooMany(bad int64, allowed plan.Allowance) string {
 	case allowed == plan.Allowance{}:
 		return "bad record"
 	case allowed.Share > 0:
-		return fmt.Sprintf("%d records are bad: at most %g%% may be", bad, 100*allowed.Share)
+		return fmt.Sprintf("%d records are bad, but --max-bad allows %g%%", bad, 100*allowed.Share)
 	}
-	return fmt.Sprintf("%d records are bad: at most %d may be", bad, allowed.Records)
+	return fmt.Sprintf("%d records are bad, but --max-bad allows %d", bad, allowed.Records)
 }

@@ -67,7 +67,7 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	for _, id := range l.state.Cordoned {
 		if l.fleet.Get(id) == nil {
 			absent := &fleet.Worker{Hello: fleet.Hello{Worker: id}, Cordoned: true}
-			list = append(list, why.Worker{Worker: absent, State: fleet.StandingAway, Reason: "it is cordoned, and not here"})
+			list = append(list, why.Worker{Worker: absent, State: fleet.StandingAway, Reason: "it is cordoned and not attached"})
 		}
 	}
 	slices.SortFunc(list, func(a, b why.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })

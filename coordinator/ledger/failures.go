@@ -126,7 +126,7 @@ func (l *Ledger) goOn(t *task, class plan.Class, spends bool) (cuts bool) {
 	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker: // which has no other disk
 		l.lastFailure(t, FailedForGood)
 	case spends && k.job.overBudget():
-		l.lastFailure(t, spentReason(t)+", and so many others that the job has no attempt left")
+		l.lastFailure(t, spentReason(t)+", and the job has used up its retry budget")
 	case t.usedUp():
 		l.abandon(t)
 		return t.kind == plan.KindHalve
@@ -268,7 +268,7 @@ func spentReason(t *task) string {
 		times = fmt.Sprintf(" %d times", t.spent)
 	}
 	if t.said.class == plan.ClassExpired {
-		return fmt.Sprintf("a batch failed%s: its worker (%s, the last one) fell silent or was lost while it ran it; it may be what ends the process", times, t.said.worker)
+		return fmt.Sprintf("a batch failed%s: its last worker (%s) stopped responding or was lost while running it; the batch may be crashing workers", times, t.said.worker)
 	}
 	if t.said.class == plan.ClassKilledTime && len(t.said.failure) == 0 && t.said.reason != "" { // the ledger has ended it
 		times += ": " + t.said.reason
@@ -419,7 +419,7 @@ func (l *Ledger) strand(k *work) {
 			l.note(t, &state.RangeFailed{Fence: told, Range: t.rangeOf(), Class: class, Spends: true})
 			if l.isSpent(t) {
 				t.said = complaint{class: class}
-				l.lastFailure(t, "a batch finds no room on any worker's disk")
+				l.lastFailure(t, "there is no room for a batch on any worker's disk")
 				return
 			}
 			t.work.unready(t)
@@ -443,5 +443,5 @@ func (l *Ledger) nobody(t *task) string {
 	if l.cfg.LoneWorker {
 		return FailedForGood
 	}
-	return "no worker that may run it can: " + said(l.unfit(t))
+	return "no eligible worker can run it: " + said(l.unfit(t))
 }

@@ -63,19 +63,19 @@ func (l *Ledger) outcome(w *fleet.Worker, o *plan.Outcome) {
 // refuses says why an attempt can't count, or go on; empty if it can.
 func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Log != l.log {
-		return "it is of another coordinator's log"
+		return "it belongs to another coordinator's log"
 	}
 	if !l.state.Founded(f) {
-		return "what it rests on was lost with a coordinator"
+		return "it depends on state that was lost in a failover"
 	}
 	if refused := l.state.Refuses(kind, r); refused != "" {
 		return refused
 	}
 	if f.Basis < l.state.Job(r.Job).Basis {
-		return "it is of before the job was reopened"
+		return "it predates the job's retry"
 	}
 	if k := l.jobs[r.Job].works[r.Epoch]; k == nil || k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindIndex) {
-		return "nobody has asked for it"
+		return "it was not requested"
 	}
 	return ""
 }
@@ -190,7 +190,7 @@ func (j *job) refuses(o *plan.Outcome) string {
 			return "the planner's plan is broken: " + err.Error()
 		}
 		if j.Before != nil && !j.SamePlan(o.Plan) {
-			return "the input is not what it was when the records were set aside"
+			return "the input has changed since the records were set aside"
 		}
 	}
 	if o.Kind == plan.KindIndex {

@@ -70,7 +70,7 @@ func (l *Ledger) yield(j *job) {
 	for _, k := range j.works {
 		for i := 0; k != nil && i < len(k.over) && l.fleet.Free == 0; i++ {
 			if x := k.over[i]; l.now.Sub(x.moved) > 2*l.cfg.Stuck {
-				l.end(x, superseded, "others do it in parts, and need its slot")
+				l.end(x, superseded, "the batch was split, and its parts need the slot")
 				i--
 			}
 		}
@@ -216,7 +216,7 @@ func (l *Ledger) progress(x *lease, p *plan.Progress) {
 	t := x.task
 	patience, still := l.patience(t), l.now.Sub(x.moved)
 	if patience > 0 && still > patience && !x.over && t.work.job.Settings.BatchTimeout == 0 {
-		l.end(x, stuck, fmt.Sprintf("the batch has read nothing for %v, and others of its size take %v (--timeout gives it more)", why.Shown(still), why.Shown(t.usual())))
+		l.end(x, stuck, fmt.Sprintf("the batch has read nothing for %v, while batches of its size take %v (--timeout allows more time)", why.Shown(still), why.Shown(t.usual())))
 	}
 }
 

@@ -157,7 +157,7 @@ func (l *Ledger) judge(w *fleet.Worker) {
 		l.noteWaiting(w)
 		for _, x := range slices.Clone(l.hands[w].leases) {
 			if l.leases[x.fence] == x { // else its job has ended by another
-				l.tellRevoke(x, "the worker is silent, and gossip says that it is dead") // it may be asleep
+				l.tellRevoke(x, "the worker is silent, and gossip reports it dead") // it may be asleep
 				l.end(x, lost, "")
 			}
 		}

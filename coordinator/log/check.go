@@ -113,7 +113,7 @@ func (a *audit) snapshot(name string, data []byte) {
 	s, err := consensus.DecodeSnapshot(data)
 	switch {
 	case !ok:
-		err = errors.New("it has no name of a snapshot")
+		err = errors.New("its name is not a valid snapshot name")
 	case err == nil && s.Ref() != ref:
 		err = fmt.Errorf("it holds %s", s.Ref().Object())
 	}
@@ -133,7 +133,7 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 		}
 		for i, name := range some {
 			if n, ok := consensus.ParseEntry(name); !ok {
-				a.find(name, errors.New("it has no name of an entry"))
+				a.find(name, errors.New("its name is not a valid entry name"))
 			} else if err := a.reach(ctx, n-1); err != nil {
 				return err
 			} else {
@@ -157,7 +157,7 @@ func (a *audit) reach(ctx context.Context, n Mark) error {
 			return err
 		default:
 			if a.resume(n); a.broken {
-				a.find(next.Object(), errors.New("it is missing, and later entries are there"))
+				a.find(next.Object(), errors.New("it is missing, but later entries exist"))
 			}
 		}
 	}
@@ -205,7 +205,7 @@ func (a *audit) begin(s *consensus.Snapshot) {
 func (a *audit) compare() {
 	for _, s := range a.snapshots {
 		if s.Number == a.place.Number && s.Sum != a.place.Sum {
-			a.find(consensus.Ref{Number: s.Number, Sum: s.Sum}.Object(), errors.New("it is of other entries than those that are there"))
+			a.find(consensus.Ref{Number: s.Number, Sum: s.Sum}.Object(), errors.New("it does not match the log's entries"))
 		}
 	}
 }

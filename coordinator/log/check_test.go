@@ -90,7 +90,7 @@ func TestCheck(t *testing.T) {
 		{"an entry comes while names are listed", "", true, func(h *harmed) { h.unlisted = (h.last - 2).Object() }},
 		{"an entry is damaged", "checksum", false, func(h *harmed) { h.flip((h.last - 1).Object()) }},
 		{"an entry is torn", "torn", false, func(h *harmed) { h.replace(h.last.Object(), h.data(h.last.Object())[:90]) }},
-		{"an entry is empty", "none of Millrace's", false, func(h *harmed) { h.replace(h.last.Object(), nil) }},
+		{"an entry is empty", "not written by Millrace", false, func(h *harmed) { h.replace(h.last.Object(), nil) }},
 		{"an entry is missing", "it is missing", false, func(h *harmed) { h.Delete(h.t.Context(), (h.last - 2).Object()) }},
 		{"an entry is under another's number", "it holds entry", false, func(h *harmed) { h.replace(h.last.Object(), h.data((h.last - 1).Object())) }},
 		{"an entry is another log's", "it belongs to the log", false, func(h *harmed) {
@@ -100,7 +100,7 @@ func TestCheck(t *testing.T) {
 		{"an entry behind the newest snapshot is damaged", "checksum", true, func(h *harmed) { h.flip((h.last - 8).Object()) }},
 		{"both snapshots are damaged", "checksum", false, func(h *harmed) { h.flip(h.snapshots[0]); h.flip(h.snapshots[1]) }},
 		{"a snapshot is under another's name", "it holds log/snapshot-", true, func(h *harmed) { h.replace(h.snapshots[0], h.data(h.snapshots[1])) }},
-		{"something else lies there", "no name of an entry", true, func(h *harmed) { h.replace("log/notes.txt", []byte("hello")) }},
+		{"something else lies there", "not a valid entry name", true, func(h *harmed) { h.replace("log/notes.txt", []byte("hello")) }},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {

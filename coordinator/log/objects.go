@@ -58,7 +58,7 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 	case consensus.Save:
 		return consensus.Saved{Snapshot: o.Snapshot.Ref(), Err: s.save(ctx, o.Snapshot)}
 	case consensus.Sweep:
-		s.warn(ctx, "can't delete what a snapshot of the ledger made needless", s.sweep(ctx, o))
+		s.warn(ctx, "can't delete obsolete log objects after a snapshot", s.sweep(ctx, o))
 		return nil
 	}
 	panic(fmt.Sprintf("log: an order that nobody knows: %T", o))

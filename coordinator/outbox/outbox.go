@@ -13,7 +13,7 @@ import (
 )
 
 // ErrSlow is what ends the session of a worker that does not read.
-var ErrSlow = errors.New("outbox: the worker reads more slowly than orders arise")
+var ErrSlow = errors.New("outbox: the worker reads its messages too slowly")
 
 // MessageBytes is about how large a message may grow before the rest goes into
 // the next one, so that an answer to a heartbeat never waits behind much.

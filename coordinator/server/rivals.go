@@ -47,8 +47,8 @@ func (r *rivals) meet(ctx context.Context, m fleet.Member) {
 		case errors.Is(err, store.ErrUnfit) && other.incarnation < r.self.incarnation:
 			r.unfit <- fmt.Errorf("another coordinator, %s, uses the same store: %w", m.Name, err)
 		case errors.Is(err, context.DeadlineExceeded):
-			r.logger.Warn("another coordinator of this fleet did not come to this one's store: unless it has just ended, each has jobs of its own, and each worker takes leases from one of the two alone; "+
-				"stop one of them, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
+			r.logger.Warn("another coordinator of this fleet seems to use a different store: unless it has just stopped, jobs and "+
+				"workers are split between the two; stop one of them, or give both the same --store", "name", m.Name, "addresses", m.Addresses)
 		case err != nil && ctx.Err() == nil:
 			r.logger.Error("the store was tested together with another coordinator", "name", m.Name, "error", err)
 		}

@@ -239,7 +239,7 @@ func checkAddress(name, address string) error {
 func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
 	if !s.config.TLS.Set() {
 		if s.config.CAKey != "" {
-			return nil, nil, nil, errors.New("--tls-ca-key is for signing certificates, which takes --tls-cert, --tls-key and --tls-ca, too")
+			return nil, nil, nil, errors.New("--tls-ca-key also needs --tls-cert, --tls-key and --tls-ca")
 		}
 		return nil, nil, nil, nil
 	}
@@ -310,7 +310,7 @@ func (s *Server) ownFolder() error {
 	}
 	state, err := store.StateFolder()
 	if err != nil {
-		return fmt.Errorf("there is no place for the store: %w; say where it is (--store)", err)
+		return fmt.Errorf("there is no default folder for the store: %w; set --store", err)
 	}
 	s.config.Store = filepath.Join(state, port)
 	return os.MkdirAll(s.config.Store, 0o700)

@@ -392,7 +392,7 @@ func TestWhatIsRefusedAtTheStart(t *testing.T) {
 // What --insecure leaves open is said in the log, in the same words.
 func TestWhatIsOpenIsLogged(t *testing.T) {
 	for listen, want := range map[string]int{"127.0.0.1:0": 0, "0.0.0.0:0": 1} {
-		c, log := loopback(), logged{"lets everybody who reaches it", make(chan string, 100)}
+		c, log := loopback(), logged{"lets anyone who can reach it", make(chan string, 100)}
 		c.Listen, c.Gossip, c.Insecure, c.Logger = listen, listen, true, slog.New(slog.NewTextHandler(log, nil))
 		_, stop := start(t, c)
 		stop()

@@ -97,7 +97,7 @@ func cutting(v why.Job) []string {
 	}
 	said := []string{rule(v.Plan.Stages[0].Cut)}
 	if s := v.Stats; s.BatchTime > 0 {
-		said = append(said, fmt.Sprintf("So far a batch of the source has %.0f records and takes %s, means of all that are done.",
+		said = append(said, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
 			s.BatchRecords, roughly(s.BatchTime)))
 	}
 	return said
@@ -124,7 +124,7 @@ func rule(c plan.Cut) string {
 		return fmt.Sprintf("The source is cut into batches of about %d bytes, as the job asks.", c.Size)
 	}
 	if c.WholeFiles {
-		return "Batches are whole files, as many as measured speed says."
+		return "Batches are whole files; their number per batch adapts to the measured speed."
 	}
-	return "Batches are cut late, by measured speed, and smaller toward the end."
+	return "Batch sizes adapt to the measured speed, and shrink toward the end."
 }

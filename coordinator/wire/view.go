@@ -111,10 +111,10 @@ func notes(v why.Job) []string {
 		said = Shared(v.Plan.Payload).GetNotes()
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
-		said = append(said, fmt.Sprintf("worker %s gets nothing of it: %s", u.Worker, u.Reason))
+		said = append(said, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
-		said = append(said, fmt.Sprintf("and so for %d more", more))
+		said = append(said, fmt.Sprintf("and %d more workers", more))
 	}
 	switch {
 	case v.Fault == nil:
@@ -129,7 +129,7 @@ func notes(v why.Job) []string {
 // untried says that records which were set aside could not be tried again, and why.
 func untried(v *state.Fault) string {
 	why, _, _ := strings.Cut(failure(v).GetMessage(), "\n")
-	return "the retry of the records that were set aside has failed, and all is as it was before: " + why
+	return "the retry of the records that were set aside has failed, and the result is unchanged: " + why
 }
 
 func stats(v why.Job) *pb.JobStats {

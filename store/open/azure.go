@@ -45,7 +45,7 @@ func openAzure(name string, q url.Values) (client, error) {
 	}
 	account := cmp.Or(q.Get("account"), os.Getenv("AZURE_STORAGE_ACCOUNT"))
 	if account == "" {
-		return nil, errors.New("whose container is it? Add ?account=NAME, or set AZURE_STORAGE_ACCOUNT")
+		return nil, errors.New("the storage account is missing: add ?account=NAME, or set AZURE_STORAGE_ACCOUNT")
 	}
 	endpoint, err := endpointOf(cmp.Or(q.Get("endpoint"), "https://"+account+".blob.core.windows.net"))
 	if err != nil {
@@ -59,7 +59,7 @@ func azureClient(where, account string, options *container.ClientOptions) (*cont
 	if secret := os.Getenv("AZURE_STORAGE_KEY"); secret != "" {
 		key, err := container.NewSharedKeyCredential(account, secret)
 		if err != nil {
-			return nil, errors.New("AZURE_STORAGE_KEY is no key of a storage account")
+			return nil, errors.New("AZURE_STORAGE_KEY is not a valid storage account key")
 		}
 		return container.NewClientWithSharedKeyCredential(where, key, options)
 	}

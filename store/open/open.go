@@ -23,7 +23,7 @@ func Store(ctx context.Context, where string) (store.Store, error) {
 	}
 	u, err := url.Parse(where)
 	if err != nil { // its text may hold a secret
-		return nil, errors.New("open the store: this is no URL: look for blanks and for a % or a : that doesn't belong there")
+		return nil, errors.New("open the store: invalid URL: check for spaces and for a stray % or :")
 	}
 	s, err := openBucket(u)
 	if err != nil {
@@ -68,7 +68,7 @@ func openBucket(u *url.URL) (store.Store, error) {
 	case !ok:
 		return nil, errors.New("a store is a folder's path, or a URL that begins with s3://, gs:// or azblob://")
 	case u.User != nil:
-		return nil, errors.New("a URL is no place for credentials: they come from the environment, see docs/store.md")
+		return nil, errors.New("remove the credentials from the URL: they come from the environment, see docs/store.md")
 	case u.Host == "":
 		return nil, errors.New("the bucket's name is missing after ://")
 	}

@@ -34,7 +34,7 @@ func (k *kept) open() (io.Reader, error) {
 		return k, nil
 	}
 	if k.fault != nil {
-		return nil, fmt.Errorf("the coordinator was lost, and what it had been sent was not kept: %w", k.fault)
+		return nil, fmt.Errorf("the connection to the coordinator was lost, and the data can't be sent again: %w", k.fault)
 	}
 	return io.MultiReader(io.NewSectionReader(k.file, 0, k.bytes), k), nil
 }

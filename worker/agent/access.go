@@ -68,7 +68,7 @@ func (a *Agent) reach(coordinator string, r *pb.Attached) {
 func (a *Agent) look(address, probe string, opened store.Store, tells slog.Level) {
 	err := visible(address, probe)
 	if err == nil && tells == slog.LevelInfo && a.serves(address) {
-		a.log.Warn("the coordinator's store lies in a data folder, where every job can read what the others have left: move it", "store", address)
+		a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
 	}
 	if err == nil && opened == nil {
 		opened, err = a.config.OpenStore(a.ctx, address)
@@ -134,7 +134,7 @@ func visible(address, probe string) error {
 	case strings.Contains(address, "://"):
 		return nil
 	case !filepath.IsAbs(address):
-		return fmt.Errorf("%q says nothing on another machine than the coordinator's", address)
+		return fmt.Errorf("%q is valid only on the coordinator's machine", address)
 	}
 	_, err := os.Stat(filepath.Join(address, probe))
 	return err
@@ -152,7 +152,7 @@ func find(ctx context.Context, in store.Store, probe string) error {
 	defer object.Close()
 	content, err := io.ReadAll(object)
 	if err == nil && string(content) != probe {
-		err = fmt.Errorf("%s has another content than the coordinator gave it", probe)
+		err = fmt.Errorf("%s differs from what the coordinator wrote", probe)
 	}
 	return err
 }

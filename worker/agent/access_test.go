@@ -139,7 +139,7 @@ func TestAStoreInADataFolder(t *testing.T) {
 		b.says <- hello
 		<-opened // which comes after the warning
 		h.stop()
-		if told := strings.Contains(log.String(), "lies in a data folder"); told != want {
+		if told := strings.Contains(log.String(), "is in a data folder"); told != want {
 			t.Errorf("jobs read %s, and the store is in %s: %s", folder, here, &log)
 		}
 	}

@@ -262,7 +262,7 @@ func TestAnotherCoordinatorIsToldAll(t *testing.T) {
 	b.says <- &pb.SessionResponse{EndedJobs: []uint64{1}}
 	b.ends <- api.Errorf(api.Unavailable, "the coordinator stops")
 	if last := hear(t, b, attach); len(last.GetJobs()) > 0 {
-		t.Errorf("it keeps something of the ended jobs %v", last.GetJobs())
+		t.Errorf("it caches data of the ended jobs %v", last.GetJobs())
 	}
 }
 

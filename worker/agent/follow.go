@@ -52,7 +52,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 	s, ends := of.GetSource(), of.GetFollow().GetUntil() != ""
 	switch {
 	case s.GetStdin() && (a.config.Console == nil || a.config.Console.Input == nil):
-		return nil, processor.Fatal("standard input can be followed by millrace run alone: name files or a topic")
+		return nil, processor.Fatal("only millrace run can follow standard input: name files or a topic")
 	case s.GetStdin():
 		return a.config.Console.Input, nil
 	case s.GetKafka() != nil:
@@ -71,7 +71,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 		}
 		return files, nil
 	}
-	return nil, processor.Fatal("records and ranges end: leave `follow` out")
+	return nil, processor.Fatal("records and ranges can't be followed: remove `follow`")
 }
 
 // results is where they go.
@@ -118,7 +118,7 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 	if err != nil {
 		return nil, err
 	}
-	waits := time.AfterFunc(silentFor, func() { a.log.Warn("the input has no record yet, and is waited for") })
+	waits := time.AfterFunc(silentFor, func() { a.log.Warn("waiting for the first input record") })
 	text, name, err := input.Sample(ctx)
 	waits.Stop()
 	if err != nil {

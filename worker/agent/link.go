@@ -221,9 +221,9 @@ func (a *Agent) logLost(l *link, why session.Break) {
 	log := a.log.With("session", uint64(l.number), "error", a.lost.why.Message)
 	switch why {
 	case session.Refused:
-		log.Warn("the coordinator refuses the worker, which tries again and ends if it goes on", "for", session.GiveUpAfter)
+		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)
 	case session.RefusedForGood:
-		log.Warn("the coordinator refuses the worker, which ends")
+		log.Warn("the coordinator refuses the worker; exiting")
 	default:
 		log.Info("no session")
 	}

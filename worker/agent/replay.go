@@ -88,7 +88,7 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *pb.Split) bool { return s.GetSource().GetPath() == letter.GetFile() })
 	if i < 0 {
-		return fmt.Errorf("the record is of %s, and its batch did not read that", letter.GetFile())
+		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
 	source := lease.GetSplits()[i].GetSource()
 	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isHere(source)) {
@@ -96,9 +96,9 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	}
 	switch as := job.GetPlan().GetFormat(); {
 	case int64(len(letter.GetRecord())) < letter.GetRecordBytes():
-		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is not here as it was", len(letter.GetRecord()), letter.GetRecordBytes(), letter.GetFile())
+		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(letter.GetRecord()), letter.GetRecordBytes(), letter.GetFile())
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
-		return fmt.Errorf("a row of %s can be replayed only where its file is: %s is not here as it was", api.ShortName(as), letter.GetFile())
+		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
 	}
 	return a.bring(ctx, job, lease, source, fileOf(job.GetPlan(), source, letter))
 }

@@ -162,7 +162,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 		return context.Cause(ctx) // it was cancelled before it began
 	}
 	if job == nil {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the coordinator did not say what job the lease is of")
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the coordinator sent a lease without its job")
 	}
 	if r.Verify != nil {
 		if err := r.Verify(ctx, lease, job); err != nil {
@@ -324,7 +324,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *
 			what = "planning"
 		}
 		if job.GetSpec().GetLimits().GetBatchTimeout().AsDuration() != lease.GetTimeout().AsDuration() {
-			whose = "that it may take (--timeout gives it more, up to the coordinator's --max-batch-time)"
+			whose = "allowed (raise --timeout, up to the coordinator's --max-batch-time)"
 		}
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)

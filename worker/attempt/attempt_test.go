@@ -378,7 +378,7 @@ func TestWhatWasCancelledBeforeItBeganDoesNothing(t *testing.T) {
 func TestALeaseThatCannotBeUnderstoodFails(t *testing.T) {
 	b := newBench(t)
 	for want, o := range map[string]*pb.Outcome{
-		"what job":     b.run(nil),
+		"without its job":     b.run(nil),
 		"leases of":    b.run(job(), func(l *pb.Lease) { l.Kind = 99 }),
 		"no step":      b.run(job(function("unknown"))),
 		"unregistered": b.run(job(program("cat"), function("unregistered"))),

@@ -98,7 +98,7 @@ func (l *Live) failure(limit uint64) error {
 
 func counted(n int64, limit uint64) string {
 	if limit == 0 {
-		return "that is more than the job allows (--max-bad N sets up to N aside)"
+		return "--max-bad N sets up to N bad records aside and finishes the rest"
 	}
 	return fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", n, limit)
 }

@@ -120,7 +120,7 @@ func (s *stages) closeAll() error {
 
 func (st *stage) closeLogged() {
 	if err := st.close(); err != nil {
-		slog.Warn("a stage did not close well", "job", st.job, "error", err)
+		slog.Warn("closing a stage failed", "job", st.job, "error", err)
 	}
 }
 

@@ -16,7 +16,7 @@ const maxPlan = 60 << 20
 func checkPlan(plan *pb.Plan) error {
 	encoded, err := proto.Marshal(plan)
 	if err != nil {
-		return processor.Fatal("the plan can't be told, since it holds a name that is not UTF-8 (of a column, say): %v", err)
+		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
 	}
 	if len(encoded) > maxPlan {
 		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+

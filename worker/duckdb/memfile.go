@@ -13,7 +13,7 @@ const (
 )
 
 // ErrTooMuchText is a text that is larger than its Overflow allows.
-var ErrTooMuchText = errors.New("the batch's text is larger than what may lie on disk")
+var ErrTooMuchText = errors.New("the batch's text exceeds the limit for temporary files")
 
 // Overflow says when a batch's text moves to disk. Its zero value keeps it in
 // memory, whatever its size.

@@ -231,4 +231,4 @@ func prepareError(statement bindings.PreparedStatement) error {
 }
 
 // errNoSchema is a result whose columns DuckDB could not tell.
-var errNoSchema = errors.New("DuckDB told no schema for the result")
+var errNoSchema = errors.New("DuckDB returned no schema for the result")

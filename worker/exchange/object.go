@@ -54,7 +54,7 @@ func (o *object) Write(p []byte) (int, error) {
 // broken is why the store takes no more.
 func (o *object) broken() error {
 	if o.err == nil {
-		return errors.New("write an output: the store has made an object of half of it")
+		return errors.New("write an output: the store created an incomplete object")
 	}
 	return fmt.Errorf("write an output: %w", o.err)
 }

@@ -182,6 +182,6 @@ func Drop(ctx context.Context, from store.Store, o *pb.Output) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), dropWithin)
 	defer cancel()
 	if err := from.Delete(ctx, o.GetObject()); err != nil {
-		slog.Warn("an output that nobody needs could not be deleted", "object", o.GetObject(), "error", err)
+		slog.Warn("an unused output could not be deleted", "object", o.GetObject(), "error", err)
 	}
 }

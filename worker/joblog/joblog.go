@@ -94,7 +94,7 @@ func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt ui
 		return
 	}
 	if c.kept += len(text); c.kept > maxKept {
-		text = fmt.Appendf(nil, "millrace: this worker keeps no more of what the job's programs say: it was over %d MiB\n", maxKept>>20)
+		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
 	}
 	c.add(&pb.LogEntry{Time: timestamppb.Now(), Worker: b.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
 	switch {
@@ -168,7 +168,7 @@ func (b *Book) write(c *chapter) {
 		err = errors.New("the store is too slow")
 	}
 	if err != nil { // or a stage's name is no UTF-8
-		b.log.Warn("what a job's programs have said is lost", "job", c.job, "error", err)
+		b.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 		return
 	}
 	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
@@ -183,7 +183,7 @@ func (b *Book) write(c *chapter) {
 		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
 		if err := b.store.Create(ctx, name, bytes.NewReader(page)); err != nil {
-			b.log.Warn("what a job's programs have said is lost", "job", c.job, "error", err)
+			b.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 		}
 	})
 }

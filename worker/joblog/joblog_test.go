@@ -82,7 +82,7 @@ func TestWhoSpeaksTooMuch(t *testing.T) {
 		b.Note(leaseOf(1), "1", 1, 1, line)
 	}
 	b.Close()
-	if text, _ := said(t, in, 1); len(text) > maxKept+maxWaiting || !strings.Contains(text, "keeps no more") {
+	if text, _ := said(t, in, 1); len(text) > maxKept+maxWaiting || !strings.Contains(text, "log truncated") {
 		t.Errorf("%d bytes are kept, which end in %q", len(text), text[len(text)-100:])
 	}
 }

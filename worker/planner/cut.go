@@ -89,7 +89,7 @@ func (b *builder) sourceReason(cut *pb.Cut) string {
 		words += " at most, since files like these are read whole"
 	}
 	if b.spec.GetSink().GetFiles().GetName() != "" {
-		words = "one file a batch, since each makes a file that is named after it"
+		words = "one file per batch, because outputs are named after inputs"
 	}
 	return describe(b.plan.GetFragments()) + ", " + words
 }
@@ -110,11 +110,11 @@ func cutWords(cut *pb.Cut) string {
 	}
 	switch {
 	case cut.GetWholeFiles() && cut.GetMaxFiles() == 1:
-		return "one file a batch, since the stage sees where a batch begins and ends"
+		return "one file per batch, because the stage's result depends on batch boundaries"
 	case cut.GetWholeFiles():
-		return fmt.Sprintf("up to %d whole files a batch", cut.GetMaxFiles())
+		return fmt.Sprintf("up to %d whole files per batch", cut.GetMaxFiles())
 	}
-	return "cut late, by measured speed"
+	return "batches sized by measured speed"
 }
 
 // describe says how much a source is.

@@ -39,13 +39,13 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	case p.deps.Begin == nil:
 		return processor.Unable("this worker can't follow an input")
 	case files.GetName() != "" || files.GetSingle() || files.GetOverwrite():
-		return processor.Fatal("a job that follows its input adds a file to the folder every so often, each with a name of its own: " +
-			"leave out name, single and overwrite under sink.files (--output-name, --single, --overwrite)")
+		return processor.Fatal("a job that follows its input keeps adding files and names them itself: leave out name, single and overwrite " +
+			"under sink.files (--output-name, --single, --overwrite)")
 	}
 	of := p.spec.GetSource()
 	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {
 		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
-			return processor.Fatal("text in %s can't be followed, where a newline is several bytes: convert it as it comes, as by iconv -f %[1]s -t utf-8", of.GetEncoding())
+			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
 		}
 	}
 	start, err := p.deps.Begin(ctx, p.spec)
@@ -75,7 +75,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		return err
 	}
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON || p.plan.GetDocuments() {
-		return processor.Fatal("an input that never ends is lines, CSV or JSON lines, and this one is %s", api.ShortName(f))
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", api.ShortName(f))
 	}
 	b := &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
 	if err := b.build(ctx); err != nil {
@@ -118,7 +118,7 @@ func (p *planner) retype(ctx context.Context) error {
 		}
 		switch {
 		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):
-			return processor.Fatal("source.types: the values of %s are names of folders, which have the type that fits all of them: let the query CAST it", c.GetName())
+			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
 		case i >= 0:
 			p.plan.Columns[i] = &pb.Column{Name: p.plan.Columns[i].GetName(), Type: c.GetType(), Member: p.plan.Columns[i].Member}
 		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
@@ -186,9 +186,9 @@ func (b *builder) keeper() *pb.StagePlan {
 		step.Combine, step.Kept = first.GetCombine(), b.kept
 		step.Keys, step.Window = uint32(b.groups.Keys), b.window
 		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES || b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
-		stage.Reason = "groups are told when their window of time has ended"
+		stage.Reason = "a window's groups are emitted when the window closes"
 		if step.Changes {
-			stage.Reason = "groups are told whenever they have changed"
+			stage.Reason = "groups are emitted whenever they change"
 		}
 	}
 	for _, s := range b.stages {
@@ -217,12 +217,11 @@ type followed struct {
 func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
 	switch {
 	case b.lone:
-		return processor.Fatal("stage %s: it reads the groups of a query before it, which come one after the other: it can filter and change them, and not group them again", b.name)
+		return processor.Fatal("stage %s: in a stream, a stage can filter and change the groups of an earlier query, but not group them again", b.name)
 	case d.Groups == nil:
-		return processor.Fatal("the query has no answer before all records are there (%s), and they come for ever: "+
-			"group them by time, as in GROUP BY time_bucket(INTERVAL '1 minute', ts), without a LIMIT", d.Reason)
+		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: group by time, as in GROUP BY time_bucket(INTERVAL '1 minute', ts), without a LIMIT", d.Reason)
 	case d.Groups.Window == nil && d.Kind == derive.One:
-		return processor.Fatal("%s: while records come for ever, it needs a window of time: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
+		return processor.Fatal("%s: in a stream, it needs a time window: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
 	}
 	var err error
 	if b.flow.source {

@@ -131,7 +131,7 @@ func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Colum
 	}
 	found, err := derive.Derive(ctx, engine, "SELECT unnest(CAST(NULL AS STRUCT("+text+"))) FROM input", derive.Table{Columns: format.LineColumns()})
 	if err != nil {
-		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", and words of SQL in quotes: %v", what, err)
+		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", with SQL keywords in double quotes: %v", what, err)
 	}
 	return found.ResultColumns, nil
 }

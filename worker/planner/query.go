@@ -34,7 +34,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		}
 	}
 	for _, name := range d.PerBatch {
-		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is called anew in each batch, and again when a batch is tried again")
+		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
 	}
 	switch {
 	case b.spec.GetFollow() != nil && d.Kind != derive.Direct:
@@ -69,8 +69,8 @@ func (b *builder) queryable(ctx context.Context) error {
 	case b.flow.format == pb.Format_FORMAT_LINES:
 		b.flow.columns = format.LineColumns()[:1]
 	case b.spec.GetFollow() != nil && !b.lone && len(b.flow.columns) == 0:
-		return processor.Fatal("while the input is followed nobody can look at all that a program or Python function writes, to find its columns: " +
-			"say them, as in --columns 'id BIGINT, name VARCHAR' (columns of its stage)")
+		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, as in " +
+			"--columns 'id BIGINT, name VARCHAR' (the stage's columns field)")
 	}
 	return nil
 }
@@ -115,7 +115,7 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 	}
 	if len(b.flow.columns) == 0 {
 		step.Before = derive.InputIsBatch
-		b.collect("one batch: the columns are found in all that the stage before wrote (`columns` declares them)")
+		b.collect("one batch: the columns are inferred from the previous stage's whole output (`columns` declares them)")
 	}
 	columns := make([]*pb.Column, len(b.flow.columns))
 	for i, c := range b.flow.columns {
@@ -158,7 +158,7 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 	if errors.As(err, &refused) {
 		hint := ""
 		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
-			hint = "\nThe first records show no better type: declare it, as in --types 'ts TIMESTAMP' (source.types)"
+			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
 		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}
@@ -214,5 +214,5 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 		}}}
 	}
 	b.end()
-	return b.answer(d.Merge, d.MergeColumns, d, "one batch: the partials are merged")
+	return b.answer(d.Merge, d.MergeColumns, d, "one batch: the partial results are merged")
 }

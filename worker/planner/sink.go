@@ -48,7 +48,7 @@ func (b *builder) sink(ctx context.Context) error {
 	if files != nil {
 		last.Output = pb.OutputKind_OUTPUT_KIND_FILES
 		b.stages = append(b.stages,
-			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: all output files are looked for, and what becomes of them is listed"),
+			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
 			commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
 	} else if want == pb.Format_FORMAT_ARROW {
 		last.Output = pb.OutputKind_OUTPUT_KIND_ARROW
@@ -91,8 +91,8 @@ func (b *builder) checkNamed(files *pb.FileSink) error {
 	if files.GetName() == "" || len(b.stages) == 1 && !b.lone {
 		return nil
 	}
-	return processor.Fatal("there can't be a file for each input, since stage %s answers for all inputs at once (%s): "+
-		"let a query read FROM batch, which is one file then, or leave out the job's sink.files.name", b.name, last.GetReason())
+	return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
+		"each file separately, or leave out the job's sink.files.name", b.name, last.GetReason())
 }
 
 // resultFormat is the format of the results: as asked for, or as the last stage

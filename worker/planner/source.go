@@ -270,7 +270,7 @@ func (p *planner) checkMixed(path string) error {
 	for _, c := range p.plan.GetColumns() {
 		named := func(s *pb.Column) bool { return strings.EqualFold(s.GetName(), c.GetName()) }
 		if p.plan.GetMixed() && !slices.ContainsFunc(p.sniffed.Columns, named) {
-			return processor.Fatal("%s: its column %q has no name of its own, which files of different columns need", path, c.GetName())
+			return processor.Fatal("%s: its column %q needs a unique name for --union-by-name", path, c.GetName())
 		}
 	}
 	return nil

@@ -74,7 +74,7 @@ func (b *builder) build(ctx context.Context) error {
 
 func (b *builder) addStage(ctx context.Context, s *pb.Stage, i int) error {
 	if s.GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
-		b.collect("one batch: all outputs of the stage before are collected")
+		b.collect("one batch: all outputs of the previous stage are collected")
 	}
 	switch {
 	case s.GetSql() != "":

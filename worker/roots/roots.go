@@ -57,7 +57,7 @@ func (o *Outside) Error() string {
 		reason = "lies outside of the folders that this worker serves"
 	}
 	if len(o.Folders) == 0 {
-		return o.Path + " can't be used: this worker serves no files (its --data-root says which folders it does)"
+		return o.Path + " can't be used: this worker serves no files (start it with --data-root)"
 	}
 	return fmt.Sprintf("%s %s (--data-root %s)", o.Path, reason, strings.Join(o.Folders, ", "))
 }
@@ -184,9 +184,9 @@ func (r *Roots) Check(path string) error {
 	case r == nil:
 		return nil
 	case !filepath.IsAbs(path):
-		return r.outside(path, "is a relative path, which means nothing on another machine: give an absolute one below the folders that this worker serves")
+		return r.outside(path, "is a relative path: give an absolute one below the folders that this worker serves")
 	case slices.Contains(strings.Split(path, "/"), ".."):
-		return r.outside(path, "has a `..` in it: give the path without")
+		return r.outside(path, "contains `..`: give the path without it")
 	}
 	return nil
 }

@@ -34,7 +34,7 @@ func (c Config) check() error {
 // alone for ever.
 func (c Config) checkJoin() error {
 	if len(c.Join) == 0 {
-		return errors.New("a worker needs the address of a member of the fleet to join, HOST:PORT of a coordinator's gossip for instance (--join)")
+		return errors.New("a worker needs --join HOST:PORT, the gossip address of a coordinator or another member of the fleet")
 	}
 	var faults []error
 	for _, member := range c.Join {
@@ -57,7 +57,7 @@ func (c Config) checkGossip() error {
 
 func (c Config) checkName() error {
 	if !utf8.ValidString(c.Name) || strings.ContainsFunc(c.Name, unfit) {
-		return fmt.Errorf("the worker's name %q: it must be UTF-8, without a slash, a blank or what can't be printed (--name)", c.Name)
+		return fmt.Errorf("the worker's name %q: it must be UTF-8, without slashes, spaces or unprintable characters (--name)", c.Name)
 	}
 	return nil
 }
@@ -87,10 +87,10 @@ func (c Config) checkLabels() error {
 func (c Config) checkRoom() error {
 	var faults []error
 	if c.MemoryBytes > 0 && c.MemoryBytes < minMemory {
-		faults = append(faults, fmt.Errorf("%d bytes of memory for batches: a worker needs %d at the least (--max-memory)", c.MemoryBytes, minMemory))
+		faults = append(faults, fmt.Errorf("%d bytes of memory for batches: a worker needs at least %d (--max-memory)", c.MemoryBytes, minMemory))
 	}
 	if c.TempBytes > 0 && c.TempBytes < minTemp {
-		faults = append(faults, fmt.Errorf("%d bytes for temporary files: a worker needs %d at the least (--temp-bytes)", c.TempBytes, minTemp))
+		faults = append(faults, fmt.Errorf("%d bytes for temporary files: a worker needs at least %d (--temp-bytes)", c.TempBytes, minTemp))
 	}
 	return errors.Join(faults...)
 }

@@ -18,7 +18,7 @@ func (c Config) place(ctx context.Context) (Config, error) {
 	if c.Gossip == "" {
 		host, err := c.host(ctx)
 		if err != nil {
-			return c, fmt.Errorf("find the address that others reach: %w", err)
+			return c, fmt.Errorf("find the address to advertise: %w", err)
 		}
 		port := defaultPort(host)
 		if _, told, err := net.SplitHostPort(c.Advertise); err == nil {
@@ -30,8 +30,7 @@ func (c Config) place(ctx context.Context) (Config, error) {
 	}
 	err := identity.CheckExposure(identity.Worker, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.Gossip)
 	if err != nil && !told && !c.resolves(ctx) {
-		err = fmt.Errorf("none of the members to join is known by name at present (%s), so that the address from which the worker would reach them is a guess; "+
-			"put the name right, or say where to gossip (--gossip); with the guess: %w", strings.Join(c.Join, ", "), err)
+		err = fmt.Errorf("no --join address resolves (%s), so the worker guessed its own address; correct the name, or set --gossip; with the guessed address: %w", strings.Join(c.Join, ", "), err)
 	}
 	return c, err
 }

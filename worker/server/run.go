@@ -52,7 +52,7 @@ func (s *Server) Run(parent context.Context) error {
 	}
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
 	if err := s.gossip.Leave(leaveWithin); err != nil { // they will miss it
-		s.config.Logger.Info("gossip did not hear that the worker leaves", "worker", s.config.Name, "error", err)
+		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 	}
 	stopHelping()
 	return errors.Join(append(faults, besidesStop(<-gossiped), <-watched, s.roots.Close(), s.own.release())...)

@@ -80,7 +80,7 @@ func (s *Server) open() (err error) {
 	}
 	for _, path := range s.secrets() {
 		if _, err := s.roots.Real(path); err == nil && s.roots != nil {
-			s.config.Logger.Warn("a file of the worker's own lies in a data folder, where every job can read it: move it", "file", path)
+			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
 	}
 	return errors.Join(faults...)

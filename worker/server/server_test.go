@@ -392,7 +392,7 @@ func TestWhereAWorkerIs(t *testing.T) {
 		"port 0":              {Config{Join: []string{"foo:0"}}, `"foo:0"`, "--insecure"},
 		"one of two":          {Config{Join: []string{"127.0.0.1:1", ":7"}}, `":7"`, "127.0.0.1:1"},
 		"a large port":        {Config{Join: []string{"127.0.0.1:1"}, Gossip: "127.0.0.1:65536"}, "--gossip", "--insecure"},
-		"exposed":             {Config{Join: []string{"127.0.0.1:1"}, Gossip: ":0"}, "a worker on all addresses lets everybody who reaches it be taken for a coordinator", "submit"},
+		"exposed":             {Config{Join: []string{"127.0.0.1:1"}, Gossip: ":0"}, "a worker on all addresses lets anyone who can reach it impersonate a coordinator", "submit"},
 		"behind another":      {Config{Join: []string{"127.0.0.1:1"}, Advertise: "192.0.2.77:9"}, "all addresses", "submit"},
 		"a name unknown":      {Config{Join: []string{"foo.invalid:7401"}, Resolve: unknown}, "foo.invalid:7401", "submit"},
 		"unknown, but gossip": {Config{Join: []string{"foo.invalid:7401"}, Resolve: unknown, Gossip: "0.0.0.0:0"}, "a worker on 0.0.0.0", "foo.invalid"},
@@ -421,7 +421,7 @@ func TestAdvertiseAlone(t *testing.T) {
 // What is open since it is meant to be is said.
 func TestAnOpenWorkerSaysSo(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
-	log := newWatched("level=WARN", "everybody", "as --insecure says")
+	log := newWatched("level=WARN", "anyone", "as --insecure says")
 	start(t, b.gossip.Addr(), func(c *Config) { c.Logger, c.Gossip, c.Insecure = log.logger(), "0.0.0.0:0", true })
 	<-log.seen
 }

@@ -39,7 +39,7 @@ func (c Config) enrol() (Config, *own, error) {
 		return c, nil, nil
 	}
 	if c.TLS.Set() {
-		return c, nil, errors.New("a worker with a token (--token) has a certificate by that: leave out --tls-cert, --tls-key and --tls-ca")
+		return c, nil, errors.New("--token already provides a certificate: leave out --tls-cert, --tls-key and --tls-ca")
 	}
 	token, err := identity.ReadToken(c.Token)
 	if err == nil {

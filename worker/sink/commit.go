@@ -35,7 +35,7 @@ func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Inp
 			return errors.Join(err, proto.Unmarshal(text, list))
 		})
 		if err != nil {
-			return fmt.Errorf("read what is to be done with the output files: %w", err)
+			return fmt.Errorf("read the commit plan: %w", err)
 		}
 		return c.folder.Place(ctx, list)
 	}
@@ -45,7 +45,7 @@ func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Inp
 		return err
 	})
 	if err != nil {
-		return fmt.Errorf("read which output files there are: %w", err)
+		return fmt.Errorf("read the list of output files: %w", err)
 	}
 	list, err := c.folder.List(ctx, files)
 	if err != nil {

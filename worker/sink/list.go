@@ -34,7 +34,7 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 	}
 	others, err := f.others(names, "")
 	if err != nil {
-		return nil, fmt.Errorf("look into the output folder: %w", err)
+		return nil, fmt.Errorf("list the output folder: %w", err)
 	}
 	for _, name := range append([]string{SuccessMark}, others...) { // what is said first is no longer so
 		list.Remove = append(list.Remove, []byte(name))
@@ -46,7 +46,7 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 func (f *Folder) checkFiles(ctx context.Context, aside string, files []*pb.OutputFile) error {
 	entries, err := f.roots.ReadDir(aside)
 	if err != nil {
-		return fmt.Errorf("look into the output folder: %w", err)
+		return fmt.Errorf("list the output folder: %w", err)
 	}
 	there := make(map[string]fs.DirEntry, len(entries))
 	for _, entry := range entries {
@@ -78,7 +78,7 @@ func (f *Folder) checkAbsent() error {
 	if _, err := f.roots.Lstat(f.path); err != nil {
 		return nil // whatever else is wrong shows when it is made
 	}
-	return processor.Fatal("the output folder %s was not there when the job began, and now is: somebody else writes there, too; name another one", f.path)
+	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
 }
 
 // names gives each file that has no name yet that of the next part. It returns all

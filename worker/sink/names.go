@@ -78,7 +78,7 @@ func checkName(name, input string) error {
 	case name == ".", !filepath.IsLocal(name):
 		why = "is not below the output folder"
 	case first == SuccessMark, strings.HasPrefix(first, asidePrefix):
-		why = "is a name of Millrace's own there"
+		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {
 		if len(part) > maxNameBytes {
@@ -95,6 +95,6 @@ func sameName(name, one, other string) error {
 	if one == other {
 		return processor.Fatal("%s is given twice, and %s can be the output of one only: give it once, or leave out the job's sink.files.name", one, name)
 	}
-	return processor.Fatal("the output files of %s and %s would both be %s: let the job's sink.files.name say more of the input, such as {dir}/{name}",
+	return processor.Fatal("the output files of %s and %s would both be %s: make the job's sink.files.name unique, such as {dir}/{name}",
 		one, other, name)
 }

@@ -30,8 +30,8 @@ func TestNamesThatCantBe(t *testing.T) {
 		{"{name}", []string{"/a/x.c", "/a/x.c"}, []string{"/a/x.c is given twice"}},
 		{"all.txt", []string{"/a/x.c", "/a/y.c"}, []string{"/a/x.c and /a/y.c", "all.txt"}},
 		{"{dir}/{stem}", []string{"/a/x.c", "/a/x/y.c"}, []string{"/a/x.c", "/a/x/y.c", "inside of the other"}},
-		{"{name}", []string{"/a/_SUCCESS"}, []string{"/a/_SUCCESS", "Millrace's own"}},
-		{"{name}", []string{"/a/_millrace-job"}, []string{"Millrace's own"}},
+		{"{name}", []string{"/a/_SUCCESS"}, []string{"/a/_SUCCESS", "Millrace reserves"}},
+		{"{name}", []string{"/a/_millrace-job"}, []string{"Millrace reserves"}},
 		{"{dir}/../{name}", []string{"/a/x"}, []string{"not below"}},
 		{"{name}.markdown", []string{"/a/" + long}, []string{"too long"}},
 	} {

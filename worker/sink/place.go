@@ -29,12 +29,12 @@ func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
 	}
 	if err != nil && !f.said(f.path, list) { // else another one was faster
 		if len(list.GetRemove()) > 0 {
-			err = fmt.Errorf("%w; what the folder held before lies in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
+			err = fmt.Errorf("%w; the folder's previous files are still in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
 		}
 		return err
 	}
 	if err := errors.Join(f.close(), f.Discard()); err != nil { // it harms nobody, and goes with the job
-		slog.Warn("files of a job that is done lie in its output folder", "job", f.job, "error", err)
+		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
 }
@@ -61,7 +61,7 @@ func (f *Folder) follow(ctx context.Context, aside string, list *pb.CommitList) 
 			return err
 		}
 		if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(aside))); err != nil {
-			return fmt.Errorf("let the output folder appear: %w", err)
+			return fmt.Errorf("move the output folder into place: %w", err)
 		}
 	}
 	return nil

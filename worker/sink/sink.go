@@ -103,7 +103,7 @@ func (f *Folder) Check() error {
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		if _, err := f.roots.Lstat(f.path); err == nil {
-			return processor.Fatal("the output folder %s is a link that leads to nothing: make the folder, or name another one", f.path)
+			return processor.Fatal("the output folder %s is a broken link: create its target, or choose another folder", f.path)
 		}
 		return nil
 	case err == nil && !info.IsDir():
@@ -121,7 +121,7 @@ func (f *Folder) Check() error {
 			if strings.HasPrefix(held, asidePrefix) && !strings.HasSuffix(held, beforeSuffix) {
 				held += ", the files of a job that still runs or can be retried"
 			}
-			return processor.Fatal("the output folder %s is not empty (it holds %s): name another one, or have it overwritten by the job's sink.files.overwrite",
+			return processor.Fatal("the output folder %s is not empty (it holds %s): choose another, or replace its files with the job's sink.files.overwrite",
 				f.path, held)
 		}
 	}

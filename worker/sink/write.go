@@ -86,7 +86,7 @@ func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error)
 	case kind == pb.Compression_COMPRESSION_ZSTD && !bytes.HasPrefix(start, []byte("\x28\xb5\x2f\xfd")):
 		return zstd.NewWriter(to)
 	case kind == pb.Compression_COMPRESSION_BZIP2 && !bytes.HasPrefix(start, []byte("BZh")):
-		return nil, processor.Fatal("%s can't be compressed as its name says: end it in .gz or .zst", path)
+		return nil, processor.Fatal("the compression of %s is not supported: end the name in .gz or .zst", path)
 	}
 	return plain{to}, nil
 }

@@ -70,7 +70,7 @@ var packedFiles = []struct {
 	at         int
 	mark, name string
 }{
-	{0, "PK\x03\x04", "a ZIP archive, as .xlsx is"}, {257, "ustar", "a tar archive"},
+	{0, "PK\x03\x04", "a ZIP archive (perhaps .xlsx)"}, {257, "ustar", "a tar archive"},
 	{0, "\xfd7zXZ\x00", "compressed by xz"}, {0, "7z\xbc\xaf\x27\x1c", "a 7z archive"}, {0, "Rar!\x1a\x07", "a RAR archive"},
 	{0, "\x04\x22\x4d\x18", "compressed by lz4"},
 }

@@ -159,7 +159,7 @@ func columnAt(columns []*pb.Column, name string) int {
 func (s *sniffer) table(i int, found *shapes) error {
 	f := s.fragments[i]
 	if f.GetSizeBytes() == 0 {
-		return &Problem{Kind: Malformed, Path: f.GetPath(), Text: "is empty, and so no " + FormatName(s.result.Format) + " file"}
+		return &Problem{Kind: Malformed, Path: f.GetPath(), Text: "is empty, so it is not a valid " + FormatName(s.result.Format) + " file"}
 	}
 	in, err := openChecked(f, s.options)
 	if err != nil {

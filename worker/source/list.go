@@ -151,7 +151,7 @@ func resolveStdin(path string) string {
 // entry adds the files of one entry, which lies at a place.
 func (l *lister) entry(entry, place string) error {
 	if entry == "" {
-		return &Problem{Kind: Malformed, Path: `""`, Text: "an empty path names nothing"}
+		return &Problem{Kind: Malformed, Path: `""`, Text: "the path is empty"}
 	}
 	if err := l.roots.Check(place); err != nil {
 		return outside(place, err)
@@ -174,7 +174,7 @@ func (l *lister) entry(entry, place string) error {
 		return unreadable(entry, err)
 	}
 	if _, err := l.roots.Lstat(path); err == nil {
-		return &Problem{Kind: Unreadable, Path: entry, Text: "is a link to nothing"}
+		return &Problem{Kind: Unreadable, Path: entry, Text: "is a broken link"}
 	}
 	return &Problem{Kind: NoMatch, Path: entry, Text: "no such file or folder" + pathHint(entry)}
 }

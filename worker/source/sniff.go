@@ -213,14 +213,14 @@ func (s *sniffer) agree() error {
 func (s *sniffer) conflict(i, j int) error {
 	a, b := s.fragments[i].GetPath(), s.fragments[j].GetPath()
 	return &Problem{Kind: Conflict, Path: a, Other: b, Text: fmt.Sprintf(
-		"is %s, but %s is %s: name files of one format, or say the format", FormatName(s.traits[i].format), b, FormatName(s.traits[j].format))}
+		"is %s, but %s is %s: name files of one format, or set --format", FormatName(s.traits[i].format), b, FormatName(s.traits[j].format))}
 }
 
 // readable refuses what no reader can do.
 func (s *sniffer) readable() error {
 	if f := s.result.Format; s.source.GetCsv() != nil && f != pb.Format_FORMAT_CSV && len(s.fragments) > 0 {
 		return &Problem{Kind: Conflict, Path: s.fragments[0].GetPath(), Text: fmt.Sprintf(
-			"is read as %s, and the job says how CSV is written: leave that out, or say csv in the job's source.format", FormatName(f))}
+			"is read as %s, but the job has CSV options: remove them, or set the job's source.format to csv", FormatName(f))}
 	}
 	for i, t := range s.traits {
 		f := s.fragments[i]
@@ -252,7 +252,7 @@ func FormatName(f pb.Format) string {
 // describe tells what else was seen of the files.
 func (s *sniffer) describe() *Sniffed {
 	if i := slices.IndexFunc(s.traits, func(t traits) bool { return t.packed != "" }); i >= 0 {
-		s.result.Packed = &Problem{Kind: Unsupported, Path: s.fragments[i].GetPath(), Text: "is " + s.traits[i].packed + ": make text of it first"}
+		s.result.Packed = &Problem{Kind: Unsupported, Path: s.fragments[i].GetPath(), Text: "is " + s.traits[i].packed + ": convert it to text first"}
 	}
 	switch s.result.Format {
 	case pb.Format_FORMAT_LINES:

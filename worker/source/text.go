@@ -46,7 +46,7 @@ func isBareUTF16(b []byte) bool {
 }
 
 func utf16Error(path string) error {
-	return processor.Fatal("%s: is UTF-16 text: say utf-16 in the job's source.encoding, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
+	return processor.Fatal("%s: is UTF-16 text: set the job's source.encoding to utf-16, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
 }
 
 // textReader reads the records that start in a range of a plain file.

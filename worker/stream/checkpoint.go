@@ -65,7 +65,7 @@ func (k *keeper) behind(ctx context.Context, data []byte) error {
 	}
 	m, err := decodeMark(data)
 	if err != nil {
-		return fmt.Errorf("read how far the results are: %w", err)
+		return fmt.Errorf("read the sink's progress: %w", err)
 	}
 	m.Alone = m.Alone && m.By == k.job.GetJobId()
 	switch {
@@ -75,7 +75,7 @@ func (k *keeper) behind(ctx context.Context, data []byte) error {
 	case k.kept == nil || m.Over: // nothing of what lies between is needed
 		k.place = m.place
 	case m.After > k.Epoch:
-		return fmt.Errorf("the results are at epoch %d, and what is known of the windows before begins at %d, behind the checkpoint at %d", m.Epoch, m.After, k.Epoch)
+		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, k.Epoch)
 	default:
 		k.ahead = m
 	}

@@ -97,7 +97,7 @@ func (c *cleaner) consider(dir string) {
 	}
 	c.removed = true
 	if err := c.remove(dir); err != nil {
-		slog.Warn("what a dead worker left could not be removed", "folder", dir, "error", err)
+		slog.Warn("the temporary files of a dead worker could not be removed", "folder", dir, "error", err)
 	}
 }
 

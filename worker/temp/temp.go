@@ -113,9 +113,9 @@ func (f *Folder) Excuse(ctx context.Context, err error, n int) (string, error) {
 	case fault != nil:
 		return "", fmt.Errorf("the folder for temporary files was removed, and can't be made again: %w", fault)
 	case mended:
-		return "somebody removed the folder for temporary files", nil
+		return "the folder for temporary files was removed", nil
 	case IsFull(err) && f.clean.wait(ctx):
-		return "what dead workers left had to be removed first", nil
+		return "the temporary files of dead workers had to be removed first", nil
 	}
 	return "", nil
 }
@@ -139,7 +139,7 @@ func (f *Folder) mend(n int) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	slog.Warn("somebody removed the folder for temporary files; it is made anew", "folder", f.path)
+	slog.Warn("the folder for temporary files was removed; recreating it", "folder", f.path)
 	f.lock.release() //nolint:errcheck // of files that are gone
 	f.lock = held
 	f.made++

@@ -147,7 +147,7 @@ func (u *Uploads) hold(j *job, path string, size int64, program bool) (*copied, 
 	}
 	if u.bytes+size > u.most {
 		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM,
-			"an uploaded file must be copied to be read, and its %d bytes are more than there is room for: %d of %d bytes are taken (--temp-bytes)", size, u.bytes, u.most)
+			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)
 	}
 	c := &copied{job: j, path: path, size: size, program: program, users: 1, turn: make(chan struct{}, 1)}
 	u.copies[path], u.bytes = c, u.bytes+size

@@ -137,7 +137,7 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 	case w != nil && w.supersedes(h, at):
 		return nil, RefusedStale, "the worker has a later session"
 	case (w == nil || !w.Attached) && f.attached >= f.cfg.MaxWorkers:
-		return nil, RefusedFull, fmt.Sprintf("%d workers are attached: there may not be more", f.attached)
+		return nil, RefusedFull, fmt.Sprintf("the limit of %d attached workers is reached", f.attached)
 	}
 	w = f.add(h.Worker)
 	if !w.Attached {

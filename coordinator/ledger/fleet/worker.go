@@ -54,9 +54,9 @@ const (
 )
 
 var opinions = [...]string{
-	OpinionUnknown: "gossip does not know it", OpinionAlive: "gossip says that it lives",
-	OpinionSuspect: "gossip suspects it", OpinionDead: "gossip says that it is dead",
-	OpinionLeft: "gossip says that it left",
+	OpinionUnknown: "gossip does not know it", OpinionAlive: "gossip reports it alive",
+	OpinionSuspect: "gossip suspects it", OpinionDead: "gossip reports it dead",
+	OpinionLeft: "gossip reports that it left",
 }
 
 func (o Opinion) deadly() bool { return o == OpinionDead || o == OpinionLeft }
@@ -198,13 +198,13 @@ func (w *Worker) Doubt(at plan.Time) string {
 	case w.SessionOpinion(at) == SessionSilent && doubts:
 		return "its session is silent, and " + opinions[w.opinion]
 	case w.SessionOpinion(at) == SessionSilent:
-		return "its session is silent: a lease ran out without a word"
+		return "its session is silent: a lease expired without a heartbeat"
 	case w.Attached:
-		return opinions[w.opinion] + ", though its session lives"
+		return opinions[w.opinion] + ", but its session is active"
 	case w.Session == 0:
-		return "it has not attached since this coordinator leads"
+		return "it has not attached since this coordinator became leader"
 	case w.Draining && w.refused:
-		return "it left, as it had said"
+		return "it shut down cleanly"
 	case w.refused:
 		return "its session broke, and its address refuses connections"
 	case doubts:
@@ -323,7 +323,7 @@ func (f *Fleet) Try(w *Worker) {
 // Distrust says why a worker is paused, for people.
 func (w *Worker) Distrust(at plan.Time) string {
 	if at < w.trust.until {
-		return fmt.Sprintf("it failed %d times what others do: it is tried again in %v", w.trust.streak, w.trust.until.Sub(at).Round(time.Millisecond))
+		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", w.trust.streak, w.trust.until.Sub(at).Round(time.Millisecond))
 	}
-	return fmt.Sprintf("it failed %d times what others do: it is tried with one batch at a time", w.trust.streak)
+	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.trust.streak)
 }

@@ -97,13 +97,13 @@ func (s *State) applyToJob(f Fact) error {
 	case *JobForgotten:
 		return s.known(f.Job, func(j *Job) error { return s.forget(j, f.At) })
 	}
-	return fmt.Errorf("a fact of a kind that is not known: %T", f)
+	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
 func (s *State) known(id plan.JobID, do func(*Job) error) error {
 	j := s.jobs[id]
 	if j == nil {
-		return fmt.Errorf("a fact of job %d, which is not there", id)
+		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
 	return do(j)
 }

@@ -141,12 +141,12 @@ func WorkerOf(w *fleet.Worker, at plan.Time) Worker {
 	}
 	switch v.State {
 	case fleet.StandingDraining:
-		v.Reason = "it said that it leaves"
+		v.Reason = "it is shutting down"
 		if w.DrainBy > 0 {
-			v.Reason = "an operator drains it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
+			v.Reason = "an operator is draining it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
 		}
 	case fleet.StandingCordoned:
-		v.Reason = "an operator gives it no new leases"
+		v.Reason = "an operator cordoned it: it gets no new batches"
 	case fleet.StandingSuspected, fleet.StandingAway:
 		v.Reason = w.Doubt(at)
 	case fleet.StandingQuarantined:

@@ -56,13 +56,13 @@ var whatWorkersDo = [Kinds][2]string{
 	Draining:       {"is draining", "are draining"},
 	Cordoned:       {"is cordoned", "are cordoned"},
 	Suspected:      {"is suspected to be dead", "are suspected to be dead"},
-	Quarantined:    {"is in quarantine: it failed what others do", "are in quarantine: they failed what others do"},
-	Failed:         {"has failed the batch, and leaves it to others", "have failed the batch, and leave it to others"},
-	NoInput:        {"does not find its input, and leaves it to others", "do not find its input, and leave it to others"},
-	Full:           {"has a full disk, and leaves it to others", "have full disks, and leave it to others"},
+	Quarantined:    {"is in quarantine: it failed batches that succeeded elsewhere", "are in quarantine: they failed batches that succeeded elsewhere"},
+	Failed:         {"has already failed the batch", "have already failed the batch"},
+	NoInput:        {"does not find the batch's input", "do not find the batch's input"},
+	Full:           {"has a full disk", "have full disks"},
 	Unable:         {"can't run it: %s", "can't run it: %s"},
-	Alone:          {"is busy, and the batch needs all of it: workers were lost that ran it", "are busy, and the batch needs all of one: workers were lost that ran it"},
-	Kept:           {"is kept free for a batch that needs all of it", "are kept free for batches that need all of one"},
+	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
+	Kept:           {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
 	Busy:           {"is busy", "are busy"},
 }
 
@@ -86,37 +86,37 @@ func (r Reason) String() string {
 	case Paused:
 		return "the job is paused"
 	case Gathering:
-		return fmt.Sprintf("the coordinator is new: %s may have leases of it, and %s waited for up to %v", count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
+		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
 	case Limit:
-		return fmt.Sprintf("the job has as many leases as it may have at a time: %d", r.N)
+		return fmt.Sprintf("the job is at its concurrency limit: %d", r.N)
 	case Quota:
-		return fmt.Sprintf("the user `%s` has as many slots as the quota allows at a time: %d", r.Name, r.N)
+		return fmt.Sprintf("the user `%s` is at the slot quota: %d", r.Name, r.N)
 	case Delay:
 		return fmt.Sprintf("the data is not old enough: the delay ends in %v", Shown(r.For))
 	case Backoff:
-		again := fmt.Sprintf("%s failed, and %s tried again, the first in %v", count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
+		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
 		if r.Name == "" {
 			return again
 		}
 		return again + ": " + r.Name
 	case Alike:
-		again := "one is being tried"
+		again := "retrying one now"
 		if r.For > 0 {
-			again = fmt.Sprintf("one is tried again in %v", Shown(r.For))
+			again = fmt.Sprintf("retrying one in %v", Shown(r.For))
 		}
-		return fmt.Sprintf("%s failed alike, and none has succeeded since; %s: %s", count(r.N, "batch has", "batches have"), again, r.Name)
+		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", count(r.N, "batch has", "batches have"), again, r.Name)
 	case Suspect:
-		return fmt.Sprintf("%s failed for the last time, unless others do as well", count(r.N, "batch has", "batches have"))
+		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", count(r.N, "batch has", "batches have"))
 	case Leased:
-		return "everything that is left is leased: " + count(r.N, "lease", "leases")
+		return "all remaining batches are assigned to workers: " + count(r.N, "lease", "leases")
 	case Indexing:
-		return fmt.Sprintf("%s can't be cut yet: where is being looked for", count(r.N, "file", "files"))
+		return fmt.Sprintf("scanning %s for record boundaries", count(r.N, "file", "files"))
 	case Later:
-		return fmt.Sprintf("stage `%s` waits for all of the stage before it: %d of %d positions are done", r.Name, r.N, r.M)
+		return fmt.Sprintf("stage `%s` waits for the previous stage: %d of %d positions are done", r.Name, r.N, r.M)
 	case Reader:
 		return "the job waits for its result to be read"
 	case Packing:
-		return "what it reads is being written to the store"
+		return "its input is being written to the store"
 	case NoWorkers:
 		return "no worker is attached"
 	}

@@ -66,8 +66,8 @@ const (
 
 var (
 	errTorn  = errors.New("its checksum is wrong: it is torn or damaged")
-	errAlien = errors.New("it is none of Millrace's")
-	errShort = errors.New("its fields don't end where it ends")
+	errAlien = errors.New("it was not written by Millrace")
+	errShort = errors.New("its length does not match its fields")
 )
 
 // errVersion is what a program says of objects that a later one wrote.

@@ -24,7 +24,7 @@ type reading struct {
 	named   string // the last object that was called damaged
 }
 
-var errMissing = errors.New("it is missing, and later entries are there")
+var errMissing = errors.New("it is missing, but later entries exist")
 
 // restart throws away what this replica holds, and begins with a snapshot.
 func (m *Machine) restart() {

@@ -158,7 +158,7 @@ func (m *Machine) tell(n News) { m.news = append(m.news, n) }
 func (m *Machine) judge() {
 	if m.wanting && !m.stalled && m.now >= m.since+StallsAfter {
 		m.stalled = true
-		err := fmt.Errorf("the store has not done for %v what was asked of it", StallsAfter)
+		err := fmt.Errorf("the store has not completed a request for %v", StallsAfter)
 		if m.err != nil {
 			err = fmt.Errorf("%w: %w", err, m.err)
 		}

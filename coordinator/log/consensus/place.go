@@ -27,9 +27,9 @@ func (p *Place) Follow(e *Entry) error {
 	case begins && e.Term <= p.Term:
 		return fmt.Errorf("it begins term %d, and term %d had begun", e.Term, p.Term)
 	case !begins && e.Term != p.Term:
-		return fmt.Errorf("it is of term %d, and term %d had begun", e.Term, p.Term)
+		return fmt.Errorf("it belongs to term %d, but term %d had begun", e.Term, p.Term)
 	case !begins && e.Before != p.Sum:
-		return fmt.Errorf("it follows other entries than those before it")
+		return fmt.Errorf("it does not match the preceding entries")
 	}
 	if begins {
 		p.Log = Name(e.Facts[0])

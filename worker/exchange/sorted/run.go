@@ -52,7 +52,7 @@ func (r run) records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		file, err := os.Open(r.path)
 		if err != nil {
-			yield(nil, fmt.Errorf("read what was spilled: %w", err))
+			yield(nil, fmt.Errorf("read spilled data: %w", err))
 			return
 		}
 		defer file.Close()
@@ -62,7 +62,7 @@ func (r run) records() processor.Records {
 		}
 		stream, err := ipc.NewReader(buffer)
 		if err != nil {
-			yield(nil, fmt.Errorf("read what was spilled: %w", err))
+			yield(nil, fmt.Errorf("read spilled data: %w", err))
 			return
 		}
 		defer stream.Release()
@@ -72,7 +72,7 @@ func (r run) records() processor.Records {
 			}
 		}
 		if err := stream.Err(); err != nil {
-			yield(nil, fmt.Errorf("read what was spilled: %w", err))
+			yield(nil, fmt.Errorf("read spilled data: %w", err))
 		}
 	}
 }

@@ -59,7 +59,7 @@ func (a Allowed) Check(step *pb.CommandStep, brought bool, in *box.Box) error {
 			cmp.Or(strings.Join(a, ", "), "none"))
 	}
 	if name := Program(step); !slices.Contains(a, name) {
-		return processor.Unable("the program %q may not be run by this worker: it allows %s (--allow-command says which)",
+		return processor.Unable("the program %q may not be run by this worker: it allows %s (see --allow-command)",
 			name, cmp.Or(strings.Join(a, ", "), "none"))
 	}
 	for _, name := range slices.Sorted(maps.Keys(step.GetOptions().GetEnv())) {

@@ -88,7 +88,7 @@ func (f *firstByte) Read(p []byte) (int, error) {
 	n, err := f.Reader.Read(p)
 	f.seen = f.seen || n > 0
 	if err != nil && err != io.EOF {
-		err = fmt.Errorf("read what the program writes: %w", err)
+		err = fmt.Errorf("read the program's output: %w", err)
 	}
 	return n, err
 }

@@ -35,7 +35,6 @@ type stdin = *os.File
 type process struct {
 	pid    int
 	handle *os.Process
-	path   string // the executable
 	mark   string
 	cell   *box.Cell
 	state  *os.ProcessState // set by wait
@@ -203,7 +202,7 @@ func (p *process) finish() {
 	p.close()
 	p.lacksMemory, p.lacksProcesses = p.cell.Lacked()
 	if err := p.cell.Close(); err != nil {
-		slog.Warn("what a program left could not be removed", "error", err)
+		slog.Warn("cleaning up after a program failed", "error", err)
 	}
 }
 

@@ -132,7 +132,7 @@ func (p *program) judge(proc *process) error {
 	}
 	if proc.lacksMemory {
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
-			"%s was killed: it needs more memory than its batch may use, a slot's part of the worker's (--max-memory, --slots)", p.name)
+			"%s was killed: it needs more memory than one slot has (raise --max-memory, or lower --slots)", p.name)
 		f.Detail.Detail = proc.report.end()
 		return f
 	}
@@ -142,7 +142,7 @@ func (p *program) judge(proc *process) error {
 		f.Detail.Signal, f.Detail.Detail = signal, proc.report.end()
 		return f
 	}
-	if code == 127 && strings.HasSuffix(shebang(proc.path), "\r") { // from #!/usr/bin/env
+	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
@@ -150,7 +150,7 @@ func (p *program) judge(proc *process) error {
 		class, hint = lacking(code)
 	}
 	if proc.lacksProcesses {
-		hint += fmt.Sprintf(" and wanted more than the %d processes that it may have", box.MaxProcesses)
+		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
 	}
 	f := processor.Fail(class, "%s exited with status %d%s%s", p.name, code, hint, lastLine(proc.report.end()))
 	f.Detail.ExitStatus, f.Detail.Detail = int32(code), proc.report.end()
@@ -218,9 +218,9 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file stdin, r 
 	}
 	proc, err := startProcess(cell, command, folder, file, r)
 	if err != nil {
-		return nil, errors.Join(startFailure(p.name, path, err), cell.Close())
+		return nil, errors.Join(startFailure(p.name, err), cell.Close())
 	}
-	proc.mark, proc.path = mark, path
+	proc.mark = mark
 	return proc, nil
 }
 

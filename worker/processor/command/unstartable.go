@@ -4,8 +4,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"os"
 	"os/exec"
+	"regexp"
 	"strings"
 	"syscall"
 
@@ -30,32 +30,17 @@ func lookUpFailure(name string, err error) error {
 	return processor.Unable("the program %q can't be run: %v", name, err)
 }
 
-// startFailure explains why the executable at path did not start.
-func startFailure(name, path string, err error) error {
+// startFailure explains why a program did not start. It does not read the program's file,
+// because the job controls that path.
+func startFailure(name string, err error) error {
 	if errors.Is(err, syscall.ENOEXEC) {
 		return processor.Unable("%s can't be run: unknown executable format; a script needs a #! line, such as #!/bin/sh", name)
 	}
 	if errors.Is(err, fs.ErrNotExist) {
-		if line := shebang(path); strings.HasSuffix(line, "\r") {
-			return processor.Unable("%s can't be run: %s", name, carriageReturn)
-		} else if line != "" {
-			return processor.Unable("%s can't be run: the interpreter in its #! line does not exist: install it, or correct the line", name)
-		}
+		return fmt.Errorf("start %s: %w; if it is a script, its interpreter is missing, or %s", name, err, carriageReturn)
 	}
 	return fmt.Errorf("start %s: %w", name, err)
 }
 
-// shebang returns the #! line of a script without its newline. It is empty for other files.
-func shebang(path string) string {
-	f, err := os.OpenFile(path, os.O_RDONLY|syscall.O_NONBLOCK, 0)
-	if err != nil {
-		return ""
-	}
-	defer f.Close()
-	head := make([]byte, 256) // Linux reads no more
-	n, _ := f.Read(head)
-	if line, _, _ := strings.Cut(string(head[:n]), "\n"); strings.HasPrefix(line, "#!") {
-		return line
-	}
-	return ""
-}
+// envCarriageReturn matches the complaint of #!/usr/bin/env about a name that ends in a carriage return.
+var envCarriageReturn = regexp.MustCompile(`\benv: .*(\r|\\r)`)

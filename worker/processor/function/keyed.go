@@ -98,7 +98,7 @@ func (k *keyed[R, K, V]) merge(reduce bool) phase {
 		var inputs []processor.Records
 		for _, part := range e.in.Parts {
 			if part.Records == nil {
-				return processor.Fatal("function %s is to merge what is not a sorted output", e.name)
+				return processor.Fatal("function %s can merge only sorted outputs", e.name)
 			}
 			inputs = append(inputs, e.counted(part.Records(ctx), part.Bytes))
 		}

@@ -54,8 +54,8 @@ func (r *runner) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 
 func (r *runner) abandoned() error {
 	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-		"function %s did not return within %v of the end of its time, and was abandoned: its goroutine still runs; "+
-			"let it return between records, or look at its context", r.step.GetName(), grace)
+		"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
+			"it return between records, or check its context", r.step.GetName(), grace)
 }
 
 // Close frees nothing: a function keeps nothing between batches.

@@ -175,12 +175,12 @@ func (c *columns) nested(values arrow.Array) (appender, error) {
 	case array.ExtensionArray:
 		return c.value(v.Storage())
 	}
-	return nil, fmt.Errorf("there is no Python value for the type %s: cast it in a query before", values.DataType())
+	return nil, fmt.Errorf("there is no Python value for the type %s: cast it in an earlier SQL stage", values.DataType())
 }
 
 func (c *columns) maps(v *array.Map) (appender, error) {
 	if arrow.IsNested(v.Keys().DataType().ID()) {
-		return nil, fmt.Errorf("a dict can't have keys of the type %s: cast them in a query before", v.Keys().DataType())
+		return nil, fmt.Errorf("a dict can't have keys of the type %s: cast them in an earlier SQL stage", v.Keys().DataType())
 	}
 	key, err := c.item(v.Keys())
 	if err != nil {

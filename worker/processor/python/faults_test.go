@@ -125,7 +125,7 @@ func TestModulesThatCantBeUsed(t *testing.T) {
 	}{
 		"def parse(line:\n":                   {fatal, "clean.py\", line 1\n    def parse(line:\n"},
 		"def pars(line): pass\nclass X: pass": {fatal, "clean.py has no function parse: it has pars, X"},
-		"parse = 5":                           {fatal, "is no function, but a value of type int"},
+		"parse = 5":                           {fatal, "is not a function, but a value of type int"},
 		"async def parse(line): return line":  {fatal, "is asynchronous"},
 		"import no_such_module\n":             {unable, "ModuleNotFoundError: No module named 'no_such_module'"},
 		"1 / 0\n":                             {fatal, "ZeroDivisionError"},

@@ -31,7 +31,7 @@ func (t *talk) Receive(from *bufio.Reader) error {
 	a := &answer{talk: t, from: from}
 	if t.options.GetBatches() {
 		if _, err := command.CopyArrow(a, t.out); err != nil && a.end == nil {
-			return fmt.Errorf("pass on what %s returned: %w", t.called, err)
+			return fmt.Errorf("pass on the result of %s: %w", t.called, err)
 		}
 	}
 	for a.end == nil {
@@ -96,7 +96,7 @@ func (a *answer) take(kind byte) error {
 	case 'R':
 		lines, err := a.results.decode(a.frame.Bytes())
 		if err != nil {
-			return processor.Fatal("what %s returned can't be written: %v", a.called, err)
+			return processor.Fatal("the result of %s can't be written: %v", a.called, err)
 		}
 		_, err = a.out.Write(lines)
 		return err
@@ -108,7 +108,7 @@ func (a *answer) take(kind byte) error {
 	case 'E':
 		return io.EOF
 	}
-	return fmt.Errorf("%s: its process wrote the frame %q, which means nothing", a.called, kind)
+	return fmt.Errorf("%s: its process wrote the unknown frame %q", a.called, kind)
 }
 
 // trouble is what the process tells of a bad record or a failure.
@@ -127,7 +127,7 @@ func (a *answer) report(bad bool) error {
 		err = json.Unmarshal(line, &told)
 	}
 	if err != nil {
-		return fmt.Errorf("%s: read what its process tells: %w", a.called, err)
+		return fmt.Errorf("%s: read from its process: %w", a.called, err)
 	}
 	if bad {
 		file, offset := a.first().placeOf(told.Number)

@@ -148,7 +148,7 @@ def reduction(kind):
 
 
 def refuse(value):
-    raise Refused("a value of type %s can't be written: make it a text, a number, a time, a list or a dict" % type_name(value))
+    raise Refused("a value of type %s can't be written: convert it to a str, a number, a time, a list or a dict" % type_name(value))
 
 
 def reduce_text(value):
@@ -213,7 +213,7 @@ class Results:
             self.pickler.dump(shortened(row) if self.reduced else row)
         except Exception as error:
             why = text_of(error) if isinstance(error, Refused) else brief(error)
-            raise Refused("what it returned can't be written: %s: %s" % (why, shown(row))) from None
+            raise Refused("the result of it can't be written: %s: %s" % (why, shown(row))) from None
         if self.pickled.tell() >= PIECE:
             self.send()
 
@@ -365,7 +365,7 @@ def find(module, path, function):
             raise Refused("%s has no function %s: it has %s" % (path, function, ", ".join(names) or "none"), "fatal")
         found = getattr(found, part)
     if not callable(found):
-        raise Refused("%s in %s is no function, but a value of type %s" % (function, path, type_name(found)), "fatal")
+        raise Refused("%s in %s is not a function, but a value of type %s" % (function, path, type_name(found)), "fatal")
     asynchronous = 0x80 | 0x100 | 0x200  # the flags of coroutines and asynchronous generators
     if getattr(getattr(found, "__code__", None), "co_flags", 0) & asynchronous:
         raise Refused("%s in %s is asynchronous: make it a plain function, which may call asyncio.run" % (function, path), "fatal")

@@ -91,7 +91,7 @@ func micros(n int64, unit arrow.TimeUnit) int64 {
 func (c *columns) day(state []byte, t time.Time) []byte {
 	year, month, day := t.Date()
 	if year < 1 || year > 9999 {
-		c.fault = "it has a date outside of the years 1 to 9999, which Python has none for"
+		c.fault = "it has a date outside of the years 1 to 9999, which Python can't represent"
 		year = 1
 	}
 	return append(state, byte(year>>8), byte(year), byte(month), byte(day))
@@ -116,7 +116,7 @@ func (c *columns) clocks(micros func(i int) int64) appender {
 	return func(p pickle, i int) pickle {
 		at := micros(i)
 		if at >= microsPerDay {
-			c.fault, at = "it has the time 24:00:00, which Python has none for", 0
+			c.fault, at = "it has the time 24:00:00, which Python can't represent", 0
 		}
 		return p.made(kind, 1, func(p pickle) pickle { return p.bytes(clock(make([]byte, 0, 6), at)) })
 	}
@@ -150,7 +150,7 @@ func (c *columns) spans(span func(i int) (months, days int32, micros int64)) app
 	return func(p pickle, i int) pickle {
 		months, days, micros := span(i)
 		if months != 0 {
-			c.fault = "it has an interval of months, which are no fixed time: cast it to text in a query before"
+			c.fault = "it has an interval of months, which Python can't represent: cast it to text in an earlier SQL stage"
 		}
 		return p.made(kind, 3, func(p pickle) pickle { return p.integer(int64(days)).integer(0).integer(micros) })
 	}

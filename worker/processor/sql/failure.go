@@ -28,7 +28,7 @@ func (r *run) failure(ctx context.Context, err error) error {
 		return context.Cause(ctx)
 	}
 	if errors.Is(err, duckdb.ErrTooMuchText) {
-		return processor.Fatal("%v: make Parquet of the input first, or give the spool more room", err)
+		return processor.Fatal("%v: convert the input to Parquet first, or raise the worker's --temp-bytes", err)
 	}
 	kind, ok := duckdb.KindOf(err)
 	if !ok {

@@ -75,7 +75,7 @@ func (r *run) nothing(ctx context.Context) error {
 		r.columns = []*pb.Column{{Name: "json", Type: "JSON"}}
 	}
 	if err := r.empty(ctx); err != nil {
-		return processor.Fatal("the stage before wrote no records, and so no columns: say which it has (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
 	}
 	return nil
 }
@@ -107,7 +107,7 @@ func (r *run) sniffedAs(ctx context.Context, i *instance, g *gatheredText, s Sni
 		if err != nil {
 			if n := malformed(ctx, i.db, i.mem.Path(), r.in.MaxRecordBytes); n > 0 {
 				line := lineOf(g.mem.Bytes(), nil, n)
-				err = processor.Fatal("the stage before wrote no JSON object in line %d: %q", line, shown(g.mem.Bytes(), line))
+				err = processor.Fatal("the previous stage wrote no JSON object in line %d: %q", line, shown(g.mem.Bytes(), line))
 			}
 		}
 		return csv, columns, err

@@ -85,7 +85,7 @@ func TestFound(t *testing.T) {
 	rows, err := all("SELECT count(*) FROM input")
 	wantRows(t, rows, err, "0")
 	_, err = all("SELECT id FROM input")
-	if !strings.Contains(fatal(err), "say which it has") {
+	if !strings.Contains(fatal(err), "declare them") {
 		t.Errorf("a column of nothing: %v", err)
 	}
 }

@@ -181,7 +181,7 @@ func (k *Kafka) key(batch arrow.RecordBatch) (arrow.Array, error) {
 	}
 	at := batch.Schema().FieldIndices(k.To.GetKey())
 	if len(at) == 0 {
-		return nil, processor.Fatal("the results have no column %q to be the key of messages", k.To.GetKey())
+		return nil, processor.Fatal("the results have no column %q to use as the message key", k.To.GetKey())
 	}
 	return batch.Column(at[0]), nil
 }

@@ -71,7 +71,7 @@ func (p *Postgres) readMark(ctx context.Context) ([]byte, error) {
 		return nil, nil
 	}
 	if err != nil {
-		return nil, told("read how far the results are", err)
+		return nil, told("read the sink's progress", err)
 	}
 	p.base, p.proven = []byte(base), head != ""
 	return JoinMark([]byte(head), p.base), nil
@@ -140,7 +140,7 @@ func (p *Postgres) Commit(ctx context.Context, r *Results, mark []byte) error {
 	case err != nil:
 		return told("write to PostgreSQL", err)
 	case owned.RowsAffected() == 0:
-		return errors.New("another worker writes to PostgreSQL for the job by now")
+		return errors.New("another worker has taken over this job's writes to PostgreSQL")
 	}
 	if !bytes.Equal(base, p.base) {
 		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET mark = excluded.mark, at = now()`

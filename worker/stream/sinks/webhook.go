@@ -163,7 +163,7 @@ func (w *Webhook) tell(ctx context.Context, now time.Time) error {
 		}
 		if err != nil {
 			w.failed = time.Now()
-			w.Log.Warn("an alert is not taken, and will be sent again", "alert", key, "error", err)
+			w.Log.Warn("the webhook did not accept an alert; retrying", "alert", key, "error", err)
 			if _, answers := errors.AsType[refusal](err); !answers {
 				return nil
 			}
@@ -260,7 +260,7 @@ func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
 		for _, name := range w.To.GetKey() {
 			value, known := columns[name]
 			if !known {
-				return nil, processor.Fatal("the results have no column %q to tell alerts apart by", name)
+				return nil, processor.Fatal("the results have no column %q to use as the alert key", name)
 			}
 			key[name] = value
 		}

@@ -13,7 +13,7 @@ import (
 )
 
 // errNoText says that a file does not grow, or that nobody can read it.
-var errNoText = errors.New("it is compressed, or of a format that is no text")
+var errNoText = errors.New("it is compressed or binary")
 
 // content is a file, or what is in it where it is compressed and all files end.
 type content struct {

@@ -89,7 +89,7 @@ func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
 			text, err := f.start(fragment)
 			switch {
 			case errors.Is(err, errNoText) && i == len(list)-1:
-				return nil, "", processor.Fatal("%s can't be followed: %v. To process what there is, leave `follow` out (--follow, --until)", fragment.GetName(), err)
+				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow, --until)", fragment.GetName(), err)
 			case errors.Is(err, errNoText):
 			case err != nil || len(text) > 0:
 				return text, fragment.GetPath(), err

@@ -230,8 +230,8 @@ func (r *consumer) look(ctx context.Context) error {
 		if known && at < o.Offset {
 			r.to.Miss(o.Offset - at)
 			if !r.SkipGaps {
-				gone = processor.Fatal("messages %d to %d of %s are not there any more: the topic keeps them for a shorter time than the job was away. "+
-					"Go on without them with on_gap: skip (--on-gap), or begin anew with what there is by millrace update", at, o.Offset, name)
+				gone = processor.Fatal("messages %d to %d of %s were deleted before the job read them: check the topic's retention. Skip them with "+
+					"on_gap: skip (--on-gap), or restart from the remaining messages with millrace update", at, o.Offset, name)
 			}
 		}
 		if at < o.Offset {

@@ -104,7 +104,7 @@ func TestKafkaGap(t *testing.T) {
 		t.Fatal(err)
 	}
 	from := Positions{"t/0": 2}
-	if err := topic.Run(t.Context(), Text{}, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "messages 2 to 6 of t/0 are not there any more") {
+	if err := topic.Run(t.Context(), Text{}, from, NewBuffer()); err == nil || !strings.Contains(err.Error(), "messages 2 to 6 of t/0 were deleted") {
 		t.Errorf("a gap: %v", err)
 	}
 	topic.SkipGaps = true

@@ -71,7 +71,7 @@ func Open(config Config) (*Box, error) {
 	b := &Box{Config: config}
 	for _, path := range b.Read {
 		if _, err := os.Stat(path); err != nil {
-			return nil, fmt.Errorf("what programs may read (--allow-read): %w", err)
+			return nil, fmt.Errorf("check the folders of --allow-read: %w", err)
 		}
 	}
 	if err := b.openSandbox(); err != nil {
@@ -80,15 +80,15 @@ func Open(config Config) (*Box, error) {
 			return nil, fmt.Errorf("no sandbox for programs (--sandbox on, the default with TLS or a token): %w: %s; "+
 				"or use --sandbox off if every client may read this worker's key", err, hint)
 		}
-		b.Logger.Warn("the programs of jobs run without a sandbox, and can read all that the worker's user can, its keys among it",
-			"reason", err, "hint", hint+"; or say --sandbox off")
+		b.Logger.Warn("programs run without a sandbox, and can read everything that the worker's user can, including its keys",
+			"reason", err, "hint", hint+"; or use --sandbox off")
 	}
 	if b.bwrap == "" && len(b.ReadOnly) > 0 {
 		b.Logger.Warn("without a sandbox, programs can write to read-only data roots", "roots", b.ReadOnly)
 	}
 	var err error
 	if b.groups, err = openGroups(); err != nil {
-		b.Logger.Warn("the memory and the processes of jobs' programs are not bounded",
+		b.Logger.Warn("programs run without memory and process limits",
 			"reason", err, "hint", "run the worker in a control group of its own, as systemd's Delegate=yes makes it")
 	}
 	return b, nil

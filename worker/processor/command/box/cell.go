@@ -91,7 +91,7 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 	ways := bothWays(path)
 	for _, at := range ways {
 		if !c.box.sees(at) && (folder == "" || !inside(folder, at)) {
-			return nil, fmt.Errorf("%s is in none of the folders that programs see on this worker (--allow-read names more)", at)
+			return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders)", at)
 		}
 	}
 	filter, err := keyringFilter()

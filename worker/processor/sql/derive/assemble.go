@@ -19,10 +19,10 @@ func (d *deriver) split(ctx context.Context, t *tree, whole string, inputs int, 
 	}
 	notRows := d.rowwise(s.target)
 	if s.root && notRows == nil && len(list(s.target, "modifiers")) == 0 {
-		return d.direct(whole, result, "rows are filtered and projected: each batch is answered on its own, in source order"), nil
+		return d.direct(whole, result, "rows are filtered and projected: each batch is processed independently, in source order"), nil
 	}
 	if names := d.perBatch(); len(names) > 0 {
-		return nil, unsplittable(names[0] + " gives another value each time")
+		return nil, unsplittable(names[0] + " returns a different value on each call")
 	}
 	columns := result
 	if !s.root {

@@ -46,7 +46,7 @@ func check(v any, others []string) (inputs, batches int, err error) {
 	}
 	for _, name := range []string{wholeInput, microBatch} {
 		if defined[name] > 0 {
-			return 0, 0, refuse("the name %q is taken by the data: give the WITH query another name", name)
+			return 0, 0, refuse("the name %q is reserved for the input: give the WITH query another name", name)
 		}
 	}
 	walk(v, func(n node) bool {
@@ -77,9 +77,9 @@ func checkNode(n node, defined map[string]int) error {
 			return at(n, "the table function %s is not allowed: give input files as arguments and write FROM input; add other files with --table NAME=FILE", name)
 		}
 	case kind(n) == "SHOW_REF" && n["query"] == nil:
-		return at(n, "there are no tables but input (all of it) and batch (the micro-batch)")
+		return at(n, "tables can't be listed: use DESCRIBE input to see the input's columns")
 	case class(n) == "FUNCTION" && slices.Contains(otherFunctions, function):
-		return at(n, "the function %s is not allowed: a query depends on its data alone", function)
+		return at(n, "the function %s is not allowed: a query may depend only on its data", function)
 	case class(n) == "PARAMETER":
 		return at(n, "a query has no parameters: write the value itself")
 	}

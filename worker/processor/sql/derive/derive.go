@@ -200,7 +200,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	case inputs > 0 && batches > 0:
 		return nil, refuse("the query reads both input and batch: write FROM input (all of it) or FROM batch (each micro-batch)")
 	case batches > 0 && len(types) > 0:
-		return nil, refuse("each batch would have other columns: write the values of the PIVOT, as in ON k IN ('a', 'b'), or let it read input (all records)")
+		return nil, refuse("each batch would have different columns: write the values of the PIVOT, as in ON k IN ('a', 'b'), or let it read input (all records)")
 	}
 	if err := checkSize(t.document); err != nil {
 		return nil, err
@@ -253,7 +253,7 @@ func (d *deriver) stages(ctx context.Context, query string, t *tree, inputs int)
 	if err != nil {
 		return nil, err
 	}
-	out := d.direct(whole, result, "the query reads batch: each micro-batch is answered on its own")
+	out := d.direct(whole, result, "the query reads batch: each micro-batch is processed independently")
 	if inputs > 0 {
 		out, err = d.overInput(ctx, t, whole, inputs, result)
 	}
@@ -273,7 +273,7 @@ func (d *deriver) asItStands(query string, written []*pb.Column) *Derivation {
 	return &Derivation{
 		Kind: One, Merge: query, Whole: query, MergeColumns: d.carried, ResultColumns: written,
 		Before: []string{"CREATE OR REPLACE TEMP VIEW input AS " + input},
-		Reason: "one batch: the query can't be written anew",
+		Reason: "one batch: the query can't be rewritten to run in parallel",
 	}
 }
 
@@ -285,11 +285,11 @@ var InputIsBatch = []string{"CREATE OR REPLACE TEMP VIEW input AS FROM batch"}
 func overUnknown(query string, batches bool) *Derivation {
 	out := &Derivation{
 		Kind: One, Merge: query, Whole: query, Before: InputIsBatch,
-		Reason: "one batch: the columns are found in all that the stage before wrote (`columns` declares them)",
+		Reason: "one batch: the columns are inferred from the previous stage's whole output (`columns` declares them)",
 	}
 	if batches {
 		out.Kind, out.Partial, out.PerMicroBatch, out.Before = Direct, query, true, nil
-		out.Reason = "the query reads batch: each micro-batch is answered on its own"
+		out.Reason = "the query reads batch: each micro-batch is processed independently"
 	}
 	return out
 }

@@ -45,7 +45,7 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 		keyed: map[string]int{}, found: map[string]int{}, parts: &parts{seen: map[string]*part{}},
 	}
 	if len(g.items) != len(results) {
-		return nil, unsplittable("its columns are not written out beside its aggregates")
+		return nil, unsplittable("it selects aggregates without listing its other columns")
 	}
 	top, err := g.rewriteSelect()
 	if err != nil {
@@ -70,7 +70,7 @@ func (d *deriver) checkGroups(n node) error {
 	case contains(n, d.natures.isOpaque):
 		return unsplittable("it calls a function that hides an aggregate or a clock")
 	case contains(n["select_list"], isClass("STAR")) || contains(n["having"], isClass("STAR")):
-		return unsplittable("its columns are not written out beside its aggregates")
+		return unsplittable("it selects aggregates without listing its other columns")
 	}
 	for _, key := range []string{"select_list", "group_expressions", "having"} {
 		if contains(n[key], isClass("COLLATE")) {
@@ -112,7 +112,7 @@ func (d *deriver) checkSubqueries(ctx context.Context, n node, v any) error {
 		ctes := child(query, "cte_map")
 		ctes["map"] = append(copyList(list(child(n, "cte_map"), "map")), list(ctes, "map")...)
 		if _, failed := d.describe(ctx, statement(query), d.columns); failed != nil {
-			err = unsplittable("a subquery looks at the rows around it")
+			err = unsplittable("a subquery refers to the outer query")
 		}
 		return true
 	})
@@ -207,7 +207,7 @@ func (g *grouping) key(e node) (node, error) {
 
 func (g *grouping) addKey(e node) error {
 	if contains(e, isUnnest) || contains(e, g.natures.isFolding) || contains(e, isClass("SUBQUERY")) {
-		return unsplittable("what it groups by is not understood")
+		return unsplittable("its GROUP BY can't be analyzed")
 	}
 	if name := canonical(e); !hasKey(g.keyed, name) {
 		g.keyed[name] = len(g.keys)
@@ -253,7 +253,7 @@ func (g *grouping) overGroup(n node) (node, bool, error) {
 		}
 		return n, true, nil
 	case "COLUMN_REF":
-		return n, true, unsplittable("a column stands beside its aggregates: " + strings.Join(names(n), "."))
+		return n, true, unsplittable("a column is neither grouped nor aggregated: " + strings.Join(names(n), "."))
 	case "LAMBDA", "STAR", "WINDOW", "POSITIONAL_REFERENCE", "COLLATE":
 		return n, true, unsplittable("an expression over its aggregates is not understood")
 	case "OPERATOR":

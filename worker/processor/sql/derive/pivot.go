@@ -25,7 +25,7 @@ func (d *deriver) read(ctx context.Context, query string) (t *tree, types []stri
 		return nil, nil, err
 	}
 	if n := len(list(t.document, "statements")); n > 1 {
-		return nil, nil, refuse("%d statements where one SELECT is meant: remove all but one", n)
+		return nil, nil, refuse("%d statements, but only one SELECT is allowed: remove all but one", n)
 	}
 	return t, nil, nil
 }

@@ -227,13 +227,13 @@ func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns [
 func rowReason(m modifiers) string {
 	switch {
 	case m.distinct:
-		return "duplicates are removed in each batch, and once more over all"
+		return "duplicates are removed in each batch, then across batches"
 	case m.limit >= 0 && len(m.orders) > 0:
 		return "each batch gives its first rows in order, merged once"
 	case m.limit >= 0:
 		return "each batch gives its first rows, which are taken in source order"
 	case len(m.orders) > 0:
-		return "rows are filtered and projected in each batch, and sorted once over all"
+		return "rows are filtered and projected in each batch, then sorted together"
 	default:
 		return "rows are filtered and projected in each batch; the rest of the query runs once over them"
 	}

@@ -70,7 +70,7 @@ func (s *scope) resolve(e node) (node, error) { return s.resolveBelow(e, len(s.i
 // before itself.
 func (s *scope) resolveBelow(e node, depth int) (node, error) {
 	if depth < 0 {
-		return nil, unsplittable("its columns are named after each other")
+		return nil, unsplittable("its column aliases refer to each other")
 	}
 	r := resolver{scope: s, depth: depth}
 	out := r.expand(copyOf(e))

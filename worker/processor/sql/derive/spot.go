@@ -38,7 +38,7 @@ func (d *deriver) findSpot(t *tree) (*spot, error) {
 	way := find(root, func(n node) bool { return isTable(n) && isData(n) })[0]
 	s := &spot{absorbed: map[string]bool{}}
 	if slices.ContainsFunc(way.nodes, func(n node) bool { return kind(n) == "SHOW_REF" }) {
-		return nil, unsplittable("a summary is made of all records at once")
+		return nil, unsplittable("SUMMARIZE needs all records at once")
 	}
 	for {
 		i := innermostSelect(way)

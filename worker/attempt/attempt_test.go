@@ -378,10 +378,10 @@ func TestWhatWasCancelledBeforeItBeganDoesNothing(t *testing.T) {
 func TestALeaseThatCannotBeUnderstoodFails(t *testing.T) {
 	b := newBench(t)
 	for want, o := range map[string]*pb.Outcome{
-		"without its job":     b.run(nil),
-		"leases of":    b.run(job(), func(l *pb.Lease) { l.Kind = 99 }),
-		"no step":      b.run(job(function("unknown"))),
-		"unregistered": b.run(job(program("cat"), function("unregistered"))),
+		"without its job": b.run(nil),
+		"leases of":       b.run(job(), func(l *pb.Lease) { l.Kind = 99 }),
+		"no step":         b.run(job(function("unknown"))),
+		"unregistered":    b.run(job(program("cat"), function("unregistered"))),
 	} {
 		if !strings.Contains(o.GetFailure().GetMessage(), want) {
 			t.Errorf("%q is missing in %v", want, o)

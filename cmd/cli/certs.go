@@ -176,7 +176,7 @@ func (m *maker) see(name string) {
 		return
 	}
 	if _, err := identity.Open(identity.FilesIn(m.folder, name)); err != nil {
-		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again.", err)
+		m.err = fmt.Errorf("%w\nThe existing certificate is unusable. Move it and its key away, then run the command again", err)
 	}
 }
 

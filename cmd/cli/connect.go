@@ -148,7 +148,7 @@ func (l *link) told(ctx context.Context, err error) error {
 		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", l.server, undressed(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER.", l.server, undressed(err))
+		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER", l.server, undressed(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
 		return &failure{statusUsage, err}

@@ -271,7 +271,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 	b.WriteString(jobText(job, waiting))
 	if job.GetState() == pb.JobState_JOB_STATE_FAILED {
 		tellFailure(&b, job.GetFailure(), nil)
-		suggestRetry(&b, job)
+		suggestRetry(&b, job, nil)
 	}
 	tellSetAside(&b, job.GetStats(), seeLetters(job.GetId()))
 	return b.String()

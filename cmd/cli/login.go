@@ -171,7 +171,7 @@ func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
 		return err
 	}
 	if err := a.refresh(ctx, own, at); err != nil {
-		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login.", server, err))
+		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
 	}
 	o.tls = own.Files()
 	return nil

@@ -106,6 +106,6 @@ func (a *app) noResult(job *pb.Job) error {
 		return failed(errors.New(cancelled(job.GetNotes())))
 	}
 	tellFailure(a.stderr, job.GetFailure(), nil)
-	suggestRetry(a.stderr, job)
+	suggestRetry(a.stderr, job, nil)
 	return &failure{status: statusFailed}
 }

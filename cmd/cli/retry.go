@@ -78,7 +78,12 @@ func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobRespons
 	if begun.GetRecords() > 0 || a.json {
 		r.finish = func(last *pb.Job) error { return a.tellRetried(begun, last) }
 	}
-	return r.wait(ctx, begun.GetJob().GetId())
+	job := begun.GetJob()
+	err := r.wait(ctx, job.GetId())
+	if err == nil && r.finish == nil && job.GetKept() && !o.run.quiet {
+		fmt.Fprintf(a.stderr, "for the result, run: millrace result %s [-o FILE]\n", job.GetId())
+	}
+	return err
 }
 
 // tellRetried tells what came of a retry.
@@ -121,11 +126,17 @@ func (v retriedJSON) String() string {
 	return text + "; for the full result, run: millrace result " + v.ID
 }
 
-// suggestRetry names the command that continues a failed job of a cluster.
-func suggestRetry(to io.Writer, job *pb.Job) {
-	if job.GetRetriable() {
-		fmt.Fprintf(to, "  fix the cause, then continue with: millrace retry %s\n", job.GetId())
+// suggestRetry prints the command that continues a failed job of a cluster. The job doesn't know
+// the file of -o, so saving it takes a second command. The file may be nil.
+func suggestRetry(to io.Writer, job *pb.Job, file *outputFile) {
+	if !job.GetRetriable() {
+		return
 	}
+	command := "millrace retry " + job.GetId()
+	if file != nil {
+		command += fmt.Sprintf(" && millrace result %s -o %q", job.GetId(), file.path)
+	}
+	fmt.Fprintln(to, "  fix the cause, then continue with:", command)
 }
 
 // retryStored continues a job of `run --store` that has ended with work left.

@@ -20,13 +20,16 @@ func (r *job) tell(last *pb.Job) error {
 		tellFailure(r.app.stderr, last.GetFailure(), r.spec)
 		r.tellUnnamed(last.GetFailure())
 		if r.lasting == nil {
-			suggestRetry(r.app.stderr, last)
+			suggestRetry(r.app.stderr, last, r.out.file)
 		} else if r.keepForRetry(last) {
-			fmt.Fprintln(r.app.stderr, "  fix the cause, then run the same command again to continue")
+			fmt.Fprintln(r.app.stderr, "  fix the cause, then run the same command again to continue; if you change the flags, the Python file or the input, the job starts over")
 		}
 	}
 	if !r.options.quiet || r.options.hasBad(last) {
 		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last.GetId()))
+	}
+	if r.options.hasBad(last) && last.GetState() == pb.JobState_JOB_STATE_DONE {
+		fmt.Fprintln(r.app.stderr, "  the exit status is 1; --allow-bad makes it 0")
 	}
 	if !r.options.quiet {
 		if err := r.tellSummary(s); err != nil {

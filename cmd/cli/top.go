@@ -131,7 +131,7 @@ func fleetLine(jobs []*pb.Job, fleet *pb.ListWorkersResponse) string {
 		}
 		running += w.GetRunning()
 	}
-	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s wanted", count(int64(len(jobs)), "job", "jobs"),
+	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s needed in all", count(int64(len(jobs)), "job", "jobs"),
 		ready, count(int64(len(fleet.GetWorkers())), "worker", "workers"), running, count(int64(slots), "slot", "slots"),
 		count(int64(fleet.GetWantedWorkers()), "worker", "workers"))
 }

@@ -23,7 +23,7 @@ func lookUpFailure(name string, err error) error {
 	case errors.Is(err, exec.ErrNotFound):
 		return processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path, such as ./%[1]s", name)
 	case errors.Is(err, fs.ErrNotExist):
-		return processor.Unable("the program %q does not exist: check the path, or install it on every worker", name)
+		return processor.Unable("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
 	case errors.Is(err, fs.ErrPermission):
 		return processor.Unable("the program %q can't be run: permission denied; make it executable with chmod +x", name)
 	}

@@ -27,7 +27,7 @@ type handshake struct {
 	release func()
 }
 
-// Listen limits a TCP listener to so many open handshakes and so many admitted connections.
+// Listen limits a TCP listener to the given numbers of open handshakes and admitted connections.
 func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
 	limited := &Listener{
 		Listener:   l,

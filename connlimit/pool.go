@@ -47,7 +47,7 @@ func NewPool(size int, log *slog.Logger, warning string) *Pool {
 // be called more than once.
 func (p *Pool) Add(c net.Conn) (release func()) { return p.add(c, Host(c.RemoteAddr()), p.size) }
 
-// add counts a connection for a peer that may have at most so many.
+// add counts a connection against a peer's limit.
 func (p *Pool) add(c net.Conn, peer string, most int) (release func()) {
 	p.mu.Lock()
 	p.open++

@@ -8,7 +8,7 @@ import (
 var errStoreFull = api.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
 	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
 
-// claimSpace reports whether a submission of so many bytes leaves the log's reserve free,
+// claimSpace reports whether a submission of this size leaves the log's reserve free,
 // together with the other submissions that are not yet written. Call release in either case.
 func (c *Coordinator) claimSpace(bytes int) (fits bool, release func()) {
 	fits = c.claimed.Add(int64(bytes)) <= store.Spare(c.config.Store)

@@ -60,7 +60,7 @@ func (a *app) retryCommand() *cobra.Command {
 	return cmd
 }
 
-// tellRetrying tells of a retry that nobody waits for.
+// tellRetrying prints the answer of `retry --no-wait`.
 func (a *app) tellRetrying(begun *pb.RetryJobResponse) error {
 	job := begun.GetJob()
 	if a.json {

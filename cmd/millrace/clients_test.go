@@ -10,8 +10,6 @@ import (
 	"strings"
 	"sync"
 	"testing"
-
-	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // These tests run the clients that docs/api.md shows, against a real cluster.
@@ -132,7 +130,6 @@ func TestGrpcurl(t *testing.T) {
 
 // Clients that look at names are content with those that certificates have.
 func TestGrpcurlWithTLS(t *testing.T) {
-	longtest.Skip(t)
 	c := secured(t)
 	for _, more := range [][]string{nil, {"-authority", "coordinator"}} {
 		args := append([]string{"-cacert", "pki/ca.crt", "-cert", "pki/client.crt", "-key", "pki/client.key"}, more...)
@@ -144,7 +141,6 @@ func TestGrpcurlWithTLS(t *testing.T) {
 }
 
 func TestGoClient(t *testing.T) {
-	longtest.Skip(t)
 	w := parallel(t, map[string]string{"a.txt": "one two\nthree\n", "b.txt": "four\n"})
 	c := w.newCluster(1)
 	client := filepath.Join(t.TempDir(), "submit")

@@ -23,6 +23,7 @@ import (
 	"time"
 
 	_ "github.com/millrace/millrace/cmd/cli" // a result is no longer good when the program has changed
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // The programs that the tests run, built once.
@@ -30,6 +31,10 @@ var millrace, functions, wordcount, gradient string
 
 func TestMain(m *testing.M) {
 	flag.Parse()
+	if !longtest.Enabled() { // cmd/cli has the quick tests of the command line
+		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
+		return
+	}
 	os.Exit(buildAndRun(m))
 }
 

@@ -16,8 +16,6 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // network is hosts, each a network namespace with an eth0, and this process
@@ -79,7 +77,6 @@ var networks atomic.Int32
 // newNetwork makes one without hosts, or skips the test where it may not.
 func newNetwork(w *world) *network {
 	w.Helper()
-	longtest.Skip(w)
 	if os.Getuid() != 0 {
 		w.Skip("SKIPPED: network namespaces need root; run this test as root to see a fleet over a broken network")
 	}

@@ -10,8 +10,6 @@ import (
 	"testing"
 
 	"golang.org/x/sys/unix"
-
-	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // guideStep is a command of a guide, with the machine in its prompt and its output.
@@ -49,7 +47,6 @@ func (s guideStep) matches(got outcome) bool {
 
 // The test runs the README's commands in a copy of the tracked files, and compares their output.
 func TestReadmeAsWritten(t *testing.T) {
-	longtest.Skip(t)
 	needSQL(t)
 	needTool(t, "python3", "Python")
 	w := parallel(t, nil)

@@ -182,7 +182,6 @@ func appendTo(path, text string) error {
 
 // What DuckDB reads by itself is checked too, before and after.
 func TestTablesThatChange(t *testing.T) {
-	longtest.Skip(t)
 	needSQL(t)
 	for _, format := range []string{"csv", "parquet", "arrow"} {
 		t.Run(format, func(t *testing.T) {

@@ -18,7 +18,6 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/scripts/longtest"
 	"github.com/millrace/millrace/worker/stream/servers"
 )
 
@@ -99,7 +98,6 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *servers.Server, fresh in
 // once with all of its messages, but for those that are counted as late: a broker may be away
 // for longer than they are waited for.
 func TestStreamsAreExact(t *testing.T) {
-	longtest.Skip(t)
 	needSQL(t)
 	w := parallel(t, nil)
 	kafka := serve(t, servers.Kafka)

@@ -1,5 +1,5 @@
 // Package longtest decides which tests `go test ./...` leaves to `make long`. Tests that
-// start servers, networks or whole fleets are long, and so are the large sizes of others.
+// build programs or start servers are long, and so are the large sizes of others.
 // The variable LONG_TESTS=1 turns them on.
 package longtest
 
@@ -8,19 +8,20 @@ import (
 	"testing"
 )
 
-func enabled() bool { return os.Getenv("LONG_TESTS") == "1" }
+// Enabled reports whether long tests are on.
+func Enabled() bool { return os.Getenv("LONG_TESTS") == "1" }
 
 // Skip skips a long test, unless long tests are on.
 func Skip(t testing.TB) {
 	t.Helper()
-	if !enabled() {
+	if !Enabled() {
 		t.Skip("SKIPPED: a long test; make long runs it")
 	}
 }
 
 // Full reports whether tests should use their large sizes. With -short they don't, which
 // lets the race detector run the long tests at small sizes.
-func Full() bool { return enabled() && !testing.Short() }
+func Full() bool { return Enabled() && !testing.Short() }
 
 // Size returns the large size if Full is true, and otherwise the small one.
 func Size[T any](small, large T) T {

@@ -23,7 +23,7 @@ func Store(ctx context.Context, where string) (store.Store, error) {
 	}
 	u, err := url.Parse(where)
 	if err != nil { // its text may hold a secret
-		return nil, errors.New("open the store: invalid URL: check for spaces and for a stray % or :")
+		return nil, errors.New("open the store: invalid URL: check for spaces and for a stray colon or percent sign")
 	}
 	s, err := openBucket(u)
 	if err != nil {

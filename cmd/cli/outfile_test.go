@@ -6,6 +6,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/worker/duckdb"
 )
 
 func (w *world) contentOf(name string) string {
@@ -50,7 +52,12 @@ func TestOutputFileOfAProgram(t *testing.T) {
 	w.want(w.run("", "run", "--command", "cat", "a.txt", "-o", "o.json"), 0, "", "wrote 3 B to o.json")
 	w.wantContent("o.json", "{}\n")
 	for _, name := range []string{"empty.gz", "empty.zst", "empty.parquet"} {
-		w.want(w.run("", "run", "--command", "true", "a.txt", "-o", name), 0, "")
+		got := w.run("", "run", "--command", "true", "a.txt", "-o", name)
+		if name == "empty.parquet" && !duckdb.Built {
+			w.want(got, 1, "", "this build has no SQL")
+			continue
+		}
+		w.want(got, 0, "")
 		if w.contentOf(name) == "" {
 			t.Errorf("%s has no header", name)
 		}

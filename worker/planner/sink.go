@@ -4,6 +4,7 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/source"
@@ -36,6 +37,9 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
+	if !asItIs && files == nil && want == pb.Format_FORMAT_ARROW && b.flow.format == pb.Format_FORMAT_LINES && !duckdb.Built {
+		return processor.Fatal("lines can't be converted to Arrow or Parquet: %v", duckdb.ErrNotBuilt)
+	}
 	if !asItIs {
 		unknown := len(b.flow.columns) == 0 // so that the client can't name them
 		b.flow = flow{format: want}

@@ -156,7 +156,7 @@ func (r *job) hasWorkLeft(job *pb.Job) bool {
 }
 
 // keepForRetry says whether an ended job stays in the store of `run --store`. A job whose files
-// are still missing or changed at its retry is given up, so that the next run starts anew.
+// are still missing or changed at its retry is given up, so that the next run starts over.
 func (r *job) keepForRetry(job *pb.Job) bool {
 	if r.lasting == nil || !r.hasWorkLeft(job) || job.GetStats().GetBatchesDone() == 0 {
 		return false

@@ -141,11 +141,11 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "the result is unchanged") {
 		t.Errorf("it is told as %+v", got)
 	}
-	c.write("a.txt", numbers(400)) // written anew, it is another one
+	c.write("a.txt", numbers(400)) // a rewritten file counts as a different file
 	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt")
 }
 
-// Who has nothing to try again is told why.
+// The error says why a job has nothing to retry.
 func TestNothingToRetry(t *testing.T) {
 	c := ofBooks(t)
 	id := c.submit("--command", "cat", "books/a.txt")

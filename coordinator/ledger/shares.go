@@ -13,7 +13,7 @@ import (
 // A free slot goes to the highest priority, then to the user who runs the fewest slots, then to
 // that user's job with the least work so far by weight.
 
-// user is a person who has jobs.
+// user is the owner of one or more jobs.
 type user struct {
 	name    string
 	quota   int // bounds slots; no limit when 0
@@ -67,7 +67,7 @@ func (u *user) loadNow(now plan.Time) float64 {
 	return running + (u.load-running)*math.Exp(-float64(now.Sub(u.loadAt))/float64(loadWindow))
 }
 
-// run adds slots to those that the user runs, or takes some off.
+// run raises or lowers the user's count of running slots.
 func (u *user) run(slots int, now plan.Time) {
 	u.load, u.loadAt = u.loadNow(now), now
 	u.running += slots

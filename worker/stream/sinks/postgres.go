@@ -27,7 +27,7 @@ type Postgres struct {
 	Job string
 
 	conn   *pgx.Conn
-	owner  string // this one, and nobody else, may write for the job
+	owner  string // the job's only permitted writer
 	made   bool   // the table is there
 	proven bool   // the database has accepted a row or a commit of this job
 	base   []byte // of the mark in the database

@@ -624,7 +624,9 @@ type Source struct {
 	// The topics of a stream. Each message is a record.
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
-	Types         string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
+	Types string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
+	// For lines: a regular expression that matches the first line of each record, such as `^>`.
+	RecordStart   string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -753,6 +755,13 @@ func (x *Source) GetKafka() *Kafka {
 func (x *Source) GetTypes() string {
 	if x != nil {
 		return x.Types
+	}
+	return ""
+}
+
+func (x *Source) GetRecordStart() string {
+	if x != nil {
+		return x.RecordStart
 	}
 	return ""
 }
@@ -916,7 +925,7 @@ func (x *IntegerRange) GetTo() int64 {
 // A CSV dialect. Missing options are detected from a sample.
 type Csv struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The byte between fields.
+	// The bytes between fields, or `\s+` for any run of spaces and tabs.
 	Delimiter *string `protobuf:"bytes,1,opt,name=delimiter,proto3,oneof" json:"delimiter,omitempty"`
 	// The quote byte; empty for none. Default: `"`.
 	Quote *string `protobuf:"bytes,2,opt,name=quote,proto3,oneof" json:"quote,omitempty"`
@@ -924,7 +933,7 @@ type Csv struct {
 	Escape *string `protobuf:"bytes,3,opt,name=escape,proto3,oneof" json:"escape,omitempty"`
 	// Each file starts with the column names.
 	Header *bool `protobuf:"varint,4,opt,name=header,proto3,oneof" json:"header,omitempty"`
-	// The byte that starts a comment.
+	// The byte that starts a comment line.
 	Comment *string `protobuf:"bytes,5,opt,name=comment,proto3,oneof" json:"comment,omitempty"`
 	// Lines to skip at the start of each file.
 	Skip *uint32 `protobuf:"varint,6,opt,name=skip,proto3,oneof" json:"skip,omitempty"`
@@ -935,7 +944,15 @@ type Csv struct {
 	// Records must follow RFC 4180. Default: true.
 	Strict *bool `protobuf:"varint,9,opt,name=strict,proto3,oneof" json:"strict,omitempty"`
 	// Set to \r if a carriage return alone ends each record.
-	NewLine       *string `protobuf:"bytes,10,opt,name=new_line,json=newLine,proto3,oneof" json:"new_line,omitempty"`
+	NewLine *string `protobuf:"bytes,10,opt,name=new_line,json=newLine,proto3,oneof" json:"new_line,omitempty"`
+	// Values that mean NULL, such as NA. An empty field always does.
+	Nulls []string `protobuf:"bytes,11,rep,name=nulls,proto3" json:"nulls,omitempty"`
+	// The byte before the decimal places of numbers. Default: `.`.
+	Decimal *string `protobuf:"bytes,12,opt,name=decimal,proto3,oneof" json:"decimal,omitempty"`
+	// The byte between groups of digits. Default: none.
+	Thousands *string `protobuf:"bytes,13,opt,name=thousands,proto3,oneof" json:"thousands,omitempty"`
+	// Accept records without their last fields, which are then NULL.
+	NullPadding   *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1038,6 +1055,34 @@ func (x *Csv) GetNewLine() string {
 		return *x.NewLine
 	}
 	return ""
+}
+
+func (x *Csv) GetNulls() []string {
+	if x != nil {
+		return x.Nulls
+	}
+	return nil
+}
+
+func (x *Csv) GetDecimal() string {
+	if x != nil && x.Decimal != nil {
+		return *x.Decimal
+	}
+	return ""
+}
+
+func (x *Csv) GetThousands() string {
+	if x != nil && x.Thousands != nil {
+		return *x.Thousands
+	}
+	return ""
+}
+
+func (x *Csv) GetNullPadding() bool {
+	if x != nil && x.NullPadding != nil {
+		return *x.NullPadding
+	}
+	return false
 }
 
 // One processing step: exactly one of sql, command, function and python.
@@ -1880,7 +1925,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x05since\x18\x05 \x01(\tR\x05since\x12\x14\n" +
 	"\x05until\x18\x06 \x01(\tR\x05until\x12'\n" +
 	"\x06on_gap\x18\a \x01(\x0e2\x10.millrace.v1.GapR\x05onGap\x12\x1b\n" +
-	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xb0\x04\n" +
+	"\tkeep_late\x18\b \x01(\bR\bkeepLate\"\xd3\x04\n" +
 	"\x06Source\x12\x14\n" +
 	"\x05files\x18\x01 \x03(\tR\x05files\x12\x14\n" +
 	"\x05stdin\x18\x02 \x01(\bR\x05stdin\x12\x18\n" +
@@ -1896,7 +1941,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x11hive_partitioning\x18\v \x01(\bH\x01R\x10hivePartitioning\x88\x01\x01\x12\x16\n" +
 	"\x06folder\x18\f \x01(\tR\x06folder\x12(\n" +
 	"\x05kafka\x18\r \x01(\v2\x12.millrace.v1.KafkaR\x05kafka\x12\x14\n" +
-	"\x05types\x18\x0e \x01(\tR\x05typesB\x13\n" +
+	"\x05types\x18\x0e \x01(\tR\x05types\x12!\n" +
+	"\frecord_start\x18\x0f \x01(\tR\vrecordStartB\x13\n" +
 	"\x11_max_record_bytesB\x14\n" +
 	"\x12_hive_partitioning\"\xa5\x01\n" +
 	"\x05Kafka\x12\x18\n" +
@@ -1909,7 +1955,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03key\x18\a \x01(\tR\x03key\"2\n" +
 	"\fIntegerRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x03R\x02to\"\xc8\x03\n" +
+	"\x02to\x18\x02 \x01(\x03R\x02to\"\xf3\x04\n" +
 	"\x03Csv\x12!\n" +
 	"\tdelimiter\x18\x01 \x01(\tH\x00R\tdelimiter\x88\x01\x01\x12\x19\n" +
 	"\x05quote\x18\x02 \x01(\tH\x01R\x05quote\x88\x01\x01\x12\x1b\n" +
@@ -1922,7 +1968,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10timestamp_format\x18\b \x01(\tH\aR\x0ftimestampFormat\x88\x01\x01\x12\x1b\n" +
 	"\x06strict\x18\t \x01(\bH\bR\x06strict\x88\x01\x01\x12\x1e\n" +
 	"\bnew_line\x18\n" +
-	" \x01(\tH\tR\anewLine\x88\x01\x01B\f\n" +
+	" \x01(\tH\tR\anewLine\x88\x01\x01\x12\x14\n" +
+	"\x05nulls\x18\v \x03(\tR\x05nulls\x12\x1d\n" +
+	"\adecimal\x18\f \x01(\tH\n" +
+	"R\adecimal\x88\x01\x01\x12!\n" +
+	"\tthousands\x18\r \x01(\tH\vR\tthousands\x88\x01\x01\x12&\n" +
+	"\fnull_padding\x18\x0e \x01(\bH\fR\vnullPadding\x88\x01\x01B\f\n" +
 	"\n" +
 	"_delimiterB\b\n" +
 	"\x06_quoteB\t\n" +
@@ -1934,7 +1985,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\f_date_formatB\x13\n" +
 	"\x11_timestamp_formatB\t\n" +
 	"\a_strictB\v\n" +
-	"\t_new_line\"\xfc\x02\n" +
+	"\t_new_lineB\n" +
+	"\n" +
+	"\b_decimalB\f\n" +
+	"\n" +
+	"_thousandsB\x0f\n" +
+	"\r_null_padding\"\xfc\x02\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x03sql\x18\x02 \x01(\tH\x00R\x03sql\x12\x1a\n" +

@@ -601,12 +601,15 @@ type Column struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The type as DuckDB spells it; VARCHAR where nobody needed to know.
 	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
-	// The member of JSON objects that it is, where that can't be its name: names
-	// that differ only in case, or are empty, get others.
+	// The name of the JSON field, if that can't be the column's: it is empty, or differs
+	// from another only in case.
 	Member *string `protobuf:"bytes,3,opt,name=member,proto3,oneof" json:"member,omitempty"`
-	// How the column's times are written in JSON, as in strftime, where others are
-	// written in another way.
-	TimeFormat    *string `protobuf:"bytes,4,opt,name=time_format,json=timeFormat,proto3,oneof" json:"time_format,omitempty"`
+	// How the column's dates or times are written, as for strptime; ISO 8601 if absent.
+	TimeFormat *string `protobuf:"bytes,4,opt,name=time_format,json=timeFormat,proto3,oneof" json:"time_format,omitempty"`
+	// The type comes from a sample of the text, not from the job.
+	Guessed bool `protobuf:"varint,5,opt,name=guessed,proto3" json:"guessed,omitempty"`
+	// The column holds whole JSON values, not one of their fields.
+	Whole         bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -667,6 +670,20 @@ func (x *Column) GetTimeFormat() string {
 		return *x.TimeFormat
 	}
 	return ""
+}
+
+func (x *Column) GetGuessed() bool {
+	if x != nil {
+		return x.Guessed
+	}
+	return false
+}
+
+func (x *Column) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
 }
 
 // Fragment is an independently readable piece of a source.
@@ -2093,13 +2110,15 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\asampled\x18\x0e \x01(\bR\asampled\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\x8e\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xbe\x01\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
 	"\x06member\x18\x03 \x01(\tH\x00R\x06member\x88\x01\x01\x12$\n" +
 	"\vtime_format\x18\x04 \x01(\tH\x01R\n" +
-	"timeFormat\x88\x01\x01B\t\n" +
+	"timeFormat\x88\x01\x01\x12\x18\n" +
+	"\aguessed\x18\x05 \x01(\bR\aguessed\x12\x14\n" +
+	"\x05whole\x18\x06 \x01(\bR\x05wholeB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xf6\x02\n" +
 	"\bFragment\x12\x12\n" +

@@ -6,7 +6,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // jsonType is how Arrow tells DuckDB that texts are JSON.
@@ -19,11 +19,11 @@ func typed(f arrow.Field, of bindings.LogicalType) arrow.Field {
 	switch t := f.Type.(type) {
 	case *arrow.StringType:
 		if bindings.LogicalTypeGetAlias(of) == "JSON" {
-			f.Metadata = format.JSONText
+			f.Metadata = reader.JSONText
 		}
 	case *arrow.Decimal128Type:
 		if bindings.GetTypeId(of) == bindings.TypeHugeInt {
-			f.Metadata = format.HugeInt
+			f.Metadata = reader.HugeInt
 		}
 	case *arrow.ListType:
 		f.Type = arrow.ListOfField(typed(t.ElemField(), bindings.ListTypeChildType(of)))

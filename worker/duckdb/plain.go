@@ -13,7 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // maxDecimalDigits is the precision of DuckDB's widest decimals.
@@ -58,7 +58,7 @@ func plainType(t arrow.DataType) arrow.DataType {
 
 func plainField(f arrow.Field) arrow.Field {
 	f.Type = plainType(f.Type)
-	if f.Metadata.Equal(format.JSONText) {
+	if f.Metadata.Equal(reader.JSONText) {
 		f.Metadata = jsonType
 	}
 	return f

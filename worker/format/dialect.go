@@ -69,7 +69,7 @@ func NewDialect(c *pb.Csv) *Dialect {
 		d.Delimiter = s[0]
 	}
 	if c != nil && c.Quote != nil {
-		d.Quote = first(c.GetQuote())
+		d.Quote = firstByte(c.GetQuote())
 	}
 	d.Escape = d.Quote
 	if s := c.GetEscape(); s != "" && d.Quote != 0 {
@@ -77,13 +77,6 @@ func NewDialect(c *pb.Csv) *Dialect {
 	}
 	d.build()
 	return d
-}
-
-func first(s string) byte {
-	if s == "" {
-		return 0
-	}
-	return s[0]
 }
 
 func (d *Dialect) build() {

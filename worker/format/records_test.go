@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // part is a part of text.
@@ -253,7 +254,7 @@ func TestEncodeStepToArrow(t *testing.T) {
 
 func TestTypes(t *testing.T) {
 	for _, name := range []string{"BOOLEAN", "TINYINT", "UBIGINT", "DOUBLE", "VARCHAR", "DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE", "TIME", "DECIMAL(10,2)"} {
-		if got := TypeName(TypeOf(name)); got != name {
+		if got := TypeName(reader.TypeOf(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
@@ -261,11 +262,11 @@ func TestTypes(t *testing.T) {
 		"BLOB", "INTERVAL", "TIMESTAMP_NS", "TIME_NS", "INTEGER[]", "DECIMAL(4,1)[3][]", `MAP(VARCHAR, DATE[])`,
 		`STRUCT("a" INTEGER, "b, ""c(" STRUCT("d" MAP(BIGINT, VARCHAR))[])`,
 	} {
-		if got := TypeName(TypeOf(name)); got != name {
+		if got := TypeName(reader.TypeOf(name)); got != name {
 			t.Errorf("%s becomes %s", name, got)
 		}
 	}
-	if got := TypeOf("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
+	if got := reader.TypeOf("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
 		t.Errorf("got %s", got)
 	}
 	nested := arrow.StructOf(arrow.Field{Name: "a\"b", Type: arrow.ListOf(arrow.PrimitiveTypes.Int32)}, arrow.Field{Name: "m", Type: arrow.MapOf(arrow.BinaryTypes.String, arrow.BinaryTypes.Binary)})

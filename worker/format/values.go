@@ -7,6 +7,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // appender appends the text of one row of a column that isn't null.
@@ -24,16 +26,9 @@ const (
 	asItIs
 )
 
-// JSONText is the metadata of a field whose texts are JSON.
-var JSONText = arrow.NewMetadata([]string{"millrace.text"}, []string{"JSON"})
-
-// HugeInt is the metadata of a field whose decimals are whole numbers of 128 bits, for which
-// Arrow has no type.
-var HugeInt = arrow.NewMetadata([]string{"millrace.type"}, []string{"HUGEINT"})
-
 // of is the style of a field's values.
 func (s style) of(f arrow.Field) style {
-	if s == asJSON && f.Metadata.Equal(JSONText) {
+	if s == asJSON && f.Metadata.Equal(reader.JSONText) {
 		return asItIs
 	}
 	return s

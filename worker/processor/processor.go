@@ -59,6 +59,8 @@ type Input struct {
 	// Sampled says that the types of Columns are those of the first records alone: a value
 	// that would not be the same in them is bad, and not rounded.
 	Sampled bool
+	// RecordStart matches the first line of each record of LINES; empty if each line is one.
+	RecordStart string
 	// Mixed says that Parquet files differ in their columns or types: each is to
 	// be read in those of Columns, and as NULL where it has none.
 	Mixed bool
@@ -200,6 +202,8 @@ type BadRecord struct {
 	Record []byte
 	// Reason is what is wrong with it.
 	Reason string
+	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
+	Cause error
 }
 
 // Failure is an error with a class: what may be done next about it.

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // layout gives the records of all files of a batch one schema: the plan's
@@ -62,7 +63,7 @@ func (l *layout) find(theirs *arrow.Schema) {
 	fields := make([]arrow.Field, len(l.columns))
 	for i, c := range l.columns {
 		l.from[i] = columnAt(own, c.GetName())
-		fields[i] = arrow.Field{Name: c.GetName(), Type: format.TypeOf(c.GetType()), Nullable: true}
+		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
 		if at := l.from[i]; at >= 0 && own[at].GetType() == c.GetType() {
 			fields[i].Type, fields[i].Metadata = l.plain(theirs.Field(at).Type), theirs.Field(at).Metadata
 		}
@@ -81,7 +82,7 @@ func (l *layout) plain(t arrow.DataType) arrow.DataType {
 			return d.ValueType
 		}
 	case *arrow.Float16Type, *arrow.Decimal256Type, *extensions.UUIDType:
-		return format.TypeOf(format.TypeName(t))
+		return reader.TypeOf(format.TypeName(t))
 	}
 	return t
 }

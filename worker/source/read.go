@@ -49,7 +49,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	return processor.Input{
 		Format: r.format, Csv: r.csv, Columns: r.columns, Documents: r.documents, Mixed: r.mixed, Sampled: r.sampled,
-		MaxRecordBytes: r.max, Parts: r.Parts(splits), Folder: r.options.Uploads.Folder(),
+		RecordStart: r.source.GetRecordStart(), MaxRecordBytes: r.max, Parts: r.Parts(splits), Folder: r.options.Uploads.Folder(),
 	}
 }
 

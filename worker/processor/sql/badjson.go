@@ -12,7 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	"github.com/millrace/millrace/worker/duckdb"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // withoutJSON cuts the bad lines out of JSON text and runs the query over the
@@ -101,7 +101,7 @@ func misfits(t relation) string {
 	t.sampled = false
 	for k, c := range t.columns {
 		value, null := "b.json->"+duckdb.QuoteString(pointer(c)), fmt.Sprintf("a.%s IS NULL", duckdb.QuoteName(c.GetName()))
-		switch kind := format.TypeOf(read[k].GetType()).ID(); {
+		switch kind := reader.TypeOf(read[k].GetType()).ID(); {
 		case arrow.IsInteger(kind), arrow.IsFloating(kind), kind == arrow.BOOL:
 			null += fmt.Sprintf(" OR TRY(json_transform_strict(%s, %s)) IS NULL", value, duckdb.QuoteString(strconv.Quote(read[k].GetType())))
 		case isNested(c) && timeList(t.csv) == "":

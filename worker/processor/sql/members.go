@@ -17,6 +17,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Members tells of which columns of JSON a query over input or batch would read a
@@ -117,7 +118,7 @@ func (r *run) members() *members {
 	for _, c := range r.columns {
 		m.named[memberOf(c)] = nil
 		if slices.Contains(r.q.members, c.GetName()) {
-			m.named[memberOf(c)] = membersOf(format.TypeOf(c.GetType()))
+			m.named[memberOf(c)] = membersOf(reader.TypeOf(c.GetType()))
 			nested = nested || m.named[memberOf(c)] != nil
 		}
 	}

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // part are the records of a part, which are lines where it is text. What they are
@@ -149,7 +150,7 @@ func columnsOf(schema *arrow.Schema) []*pb.Column {
 	var columns []*pb.Column
 	for i, name := range format.Distinct(schema) {
 		c := &pb.Column{Name: name}
-		if schema.Field(i).Metadata.Equal(format.HugeInt) {
+		if schema.Field(i).Metadata.Equal(reader.HugeInt) {
 			c.Type = "HUGEINT"
 		}
 		columns = append(columns, c)

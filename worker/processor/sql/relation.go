@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/roots"
 )
 
@@ -102,7 +102,7 @@ func (t relation) apart() bool {
 }
 
 // isNested says that a column's values have others in them.
-func isNested(c *pb.Column) bool { return arrow.IsNested(format.TypeOf(c.GetType()).ID()) }
+func isNested(c *pb.Column) bool { return arrow.IsNested(reader.TypeOf(c.GetType()).ID()) }
 
 // strictTransform is DuckDB's function that fails where a value is not of its type.
 const strictTransform = "json_transform_strict"

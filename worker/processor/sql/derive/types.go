@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // plainTypes cross from one query to another as Arrow columns, unharmed.
@@ -60,13 +60,13 @@ func wireFields(t string) (string, bool) {
 // name has none: it can't be spelt in a cast.
 func inFields(t string, change func(string) string) string {
 	kind, inner, _ := strings.Cut(strings.TrimSuffix(t, ")"), "(")
-	parts, _ := format.SplitTypes(inner)
+	parts, _ := reader.SplitTypes(inner)
 	for i, part := range parts {
 		if kind != "STRUCT" {
 			parts[i] = change(part)
 			continue
 		}
-		_, of := format.CutName(part)
+		_, of := reader.CutName(part)
 		parts[i] = strings.TrimSpace(strings.TrimSpace(strings.TrimSuffix(part, of)) + " " + change(of))
 	}
 	return kind + "(" + strings.Join(parts, ", ") + ")"

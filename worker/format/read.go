@@ -1,0 +1,222 @@
+package format
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"iter"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
+)
+
+// chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
+const chunkBytes = 512 << 10
+
+// Read converts the text of an input into record batches, in source order. The batches are
+// processor.Placed, and none is empty. A record that is too long is a failure of class FATAL.
+func Read(ctx context.Context, in processor.Input, r Request) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		options, err := r.options(in)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		decode := decodeInTurn
+		if r.Threads > 1 {
+			decode = r.decodeInParallel
+		}
+		for d := range decode(options, r.chunks(ctx, in, &options.Dialect)) {
+			if err := r.account(d); err != nil {
+				yield(nil, err)
+				return
+			}
+			if d.batch.NumRows() > 0 && !yield(d.batch, nil) {
+				return
+			}
+		}
+	}
+}
+
+// account counts a batch and reports its bad records.
+func (r Request) account(d decoded) error {
+	if d.err != nil {
+		return d.err
+	}
+	skip := r.Skip
+	if skip == nil {
+		skip = fatal
+	}
+	for _, bad := range d.batch.Bad {
+		if err := skip(&processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err), Cause: bad.Err}); err != nil {
+			return err
+		}
+	}
+	if r.Count != nil {
+		r.Count(d.batch.NumRows(), d.bytes)
+	}
+	return nil
+}
+
+// chunk is the text that one thread converts at a time: a block of a large file, or several
+// small files.
+type chunk struct {
+	buffer *[chunkBytes]byte
+	used   int // of the buffer
+	blocks []reader.Block
+	files  []*reader.File // one for each block
+	bytes  int64          // of input, for progress
+	err    error          // ends the input after these blocks
+}
+
+var chunkBuffers = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
+
+func newChunk() *chunk { return &chunk{buffer: chunkBuffers.Get().(*[chunkBytes]byte)} }
+
+// chunks reads the parts of an input.
+func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*chunk] {
+	return func(yield func(*chunk) bool) {
+		c := newChunk()
+		for _, part := range in.Parts {
+			file, left := r.file(part), part.Bytes
+			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }) {
+				if c.err = err; err != nil {
+					yield(c)
+					return
+				}
+				counted := int64(len(block.Text))
+				if part.Bytes > 0 { // which is less than the text if that is compressed
+					counted = min(counted, left)
+					left -= counted
+				}
+				c.blocks, c.files = append(c.blocks, block), append(c.files, file)
+				c.used, c.bytes = c.used+len(block.Text), c.bytes+counted
+				if c.used < chunkBytes*3/4 {
+					continue
+				}
+				if !yield(c) {
+					return
+				}
+				c = newChunk()
+			}
+			c.bytes += left
+		}
+		yield(c)
+	}
+}
+
+// Blocks reads the text of a part as blocks of whole records. It calls buffer for the memory
+// of each. A record that is too long is a failure of class FATAL.
+func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte) iter.Seq2[reader.Block, error] {
+	return func(yield func(reader.Block, error) bool) {
+		text, start, err := Open(ctx, part)
+		if err != nil {
+			yield(reader.Block{}, err)
+			return
+		}
+		defer text.Close()
+		for scanner := reader.NewScanner(dialect, text, start); ; {
+			block, err := scanner.Next(buffer())
+			if err == io.EOF {
+				return
+			}
+			if err = cmp.Or(NameTooLong(err, part.Name), ctx.Err()); !yield(block, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// NameTooLong turns a *reader.TooLong into a failure that names the file, which may be empty.
+// Other errors stay as they are.
+func NameTooLong(err error, file string) error {
+	long, ok := errors.AsType[*reader.TooLong](err)
+	if !ok {
+		return err
+	}
+	if file != "" {
+		file += ": "
+	}
+	return processor.Fatal("%s%v: if the format is right, raise --max-record (the job's source.max_record_bytes)", file, long)
+}
+
+// decoded is a batch, or the error that ends the input.
+type decoded struct {
+	batch *reader.Batch
+	bytes int64 // of input, for progress
+	err   error
+}
+
+// decode converts a chunk. It returns false if yield does.
+func (c *chunk) decode(decoder *reader.Decoder, yield func(decoded) bool) bool {
+	defer chunkBuffers.Put(c.buffer)
+	for i, block := range c.blocks {
+		for block = decoder.Add(block, c.files[i]); len(block.Text) > 0; block = decoder.Add(block, c.files[i]) {
+			if !yield(decoded{batch: decoder.Take()}) {
+				return false
+			}
+		}
+	}
+	return yield(decoded{batch: decoder.Take(), bytes: c.bytes}) && (c.err == nil || yield(decoded{err: c.err}))
+}
+
+func decodeInTurn(options reader.Options, chunks iter.Seq[*chunk]) iter.Seq[decoded] {
+	return func(yield func(decoded) bool) {
+		decoder := reader.NewDecoder(options)
+		for c := range chunks {
+			if !c.decode(decoder, yield) {
+				return
+			}
+		}
+	}
+}
+
+// decodeInParallel converts as many chunks at once as there are threads, and keeps their order.
+func (r Request) decodeInParallel(options reader.Options, chunks iter.Seq[*chunk]) iter.Seq[decoded] {
+	return func(yield func(decoded) bool) {
+		var running sync.WaitGroup
+		defer running.Wait()
+		stop := make(chan struct{})
+		defer close(stop)
+		idle, ordered := make(chan *reader.Decoder, r.Threads), make(chan chan decoded, 2*r.Threads)
+		for range r.Threads {
+			idle <- reader.NewDecoder(options)
+		}
+		running.Go(func() {
+			defer close(ordered)
+			for c := range chunks {
+				results := make(chan decoded, 1)
+				if !send(ordered, results, stop) {
+					return
+				}
+				decoder := <-idle
+				running.Go(func() {
+					c.decode(decoder, func(d decoded) bool { return send(results, d, stop) })
+					close(results)
+					idle <- decoder
+				})
+			}
+		})
+		for results := range ordered {
+			for d := range results {
+				if !yield(d) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// send sends an item, unless stop is closed first.
+func send[T any](to chan<- T, item T, stop <-chan struct{}) bool {
+	select {
+	case to <- item:
+		return true
+	case <-stop:
+		return false
+	}
+}

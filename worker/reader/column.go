@@ -1,0 +1,257 @@
+package reader
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+	"strings"
+	"unicode/utf8"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+)
+
+// kind says how a column parses and stores its values.
+type kind uint8
+
+const (
+	kindText kind = iota // also types without a parser here, such as UUID
+	kindJSON
+	kindBoolean
+	kindInteger
+	kindDecimal // also HUGEINT
+	kindFloat
+	kindTime // dates, times of day and timestamps
+	kindStruct
+	kindList
+	kindMap
+)
+
+// builder collects the values of one column, or of a part of a nested column. Arrow's own
+// builders can't take back the values of a record that turns out to be bad.
+type builder struct {
+	column  *Column
+	options *Options
+	typ     string // DuckDB's name
+	field   arrow.Field
+	kind    kind
+	width   int // of a value in bytes; 0 if values vary in size
+	// children are a struct's fields, a list's elements, or the entries of a map: a struct of
+	// key and value.
+	children []*builder
+
+	rows  int
+	nulls []int32 // the rows that are NULL
+	data  []byte
+	ends  []int32 // for text, lists and maps: 0, then the end of each row in data or in the child
+}
+
+// newBuilder makes the builder for values of a type. Only JSON has nested values: in other
+// formats they stay text.
+func newBuilder(name, typ string, column *Column, o *Options) *builder {
+	typ = strings.TrimSpace(typ)
+	b := &builder{column: column, options: o, typ: typ, field: arrow.Field{Name: name, Type: TypeOf(typ), Nullable: true}}
+	switch t := b.field.Type; {
+	case t.ID() == arrow.BOOL:
+		b.kind = kindBoolean
+	case arrow.IsInteger(t.ID()):
+		b.kind = kindInteger
+	case arrow.IsFloating(t.ID()):
+		b.kind = kindFloat
+	case typ == "HUGEINT":
+		b.kind, b.field.Metadata = kindDecimal, HugeInt
+	case strings.HasPrefix(typ, "DECIMAL(") && t.ID() == arrow.DECIMAL128:
+		b.kind = kindDecimal
+	case t.ID() == arrow.DATE32, t.ID() == arrow.TIMESTAMP, typ == "TIME", typ == "TIME_NS":
+		b.kind = kindTime
+	case o.Format == JSON && typ == "JSON":
+		b.kind, b.field.Metadata = kindJSON, JSONText
+	case o.Format == JSON && arrow.IsNested(t.ID()):
+		b.nest()
+	default:
+		b.field.Type = arrow.BinaryTypes.String
+	}
+	if fixed, ok := b.field.Type.(arrow.FixedWidthDataType); ok {
+		b.width = max(fixed.BitWidth()/8, 1)
+	}
+	b.reset()
+	return b
+}
+
+// nest makes the children of a nested type. A list of a fixed size becomes an ordinary list.
+func (b *builder) nest() {
+	child := func(name, typ string) arrow.Field {
+		b.children = append(b.children, newBuilder(name, typ, b.column, b.options))
+		return b.children[len(b.children)-1].field
+	}
+	if element, _, ok := cutList(b.typ); ok {
+		b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", element))
+		return
+	}
+	outer, arguments := cutArguments(b.typ)
+	if outer == "MAP" {
+		child("entries", "STRUCT(key "+arguments[0]+", value "+arguments[1]+")")
+		entries := b.children[0]
+		entries.children[0].field.Nullable = false
+		t := arrow.MapOfFields(entries.children[0].field, entries.children[1].field)
+		b.kind, b.field.Type, entries.field.Type = kindMap, t, t.Elem()
+		return
+	}
+	fields := make([]arrow.Field, len(arguments))
+	for i, argument := range arguments {
+		fields[i] = child(CutName(argument))
+	}
+	b.kind, b.field.Type = kindStruct, arrow.StructOf(fields...)
+}
+
+// exact reports whether the builder's values need no cast to have their type.
+func (b *builder) exact() bool {
+	_, size, _ := cutList(b.typ)
+	inexact := func(child *builder) bool { return !child.exact() }
+	return (b.kind != kindText || b.typ == "VARCHAR") && size == "" && !slices.ContainsFunc(b.children, inexact)
+}
+
+// reset starts a new batch, with room for one that is as large as the last.
+func (b *builder) reset() {
+	b.data = make([]byte, 0, len(b.data)+len(b.data)/8)
+	if b.width == 0 && b.kind != kindStruct {
+		b.ends = make([]int32, 1, 1+b.rows+b.rows/8)
+	}
+	b.rows, b.nulls = 0, b.nulls[:0]
+}
+
+// appendValue parses and appends a value that is not nested. If the value doesn't fit the type,
+// it appends nothing and returns false.
+func (b *builder) appendValue(text []byte) bool {
+	switch b.kind {
+	case kindText, kindJSON:
+		if !utf8.Valid(text) {
+			return false
+		}
+		b.data = append(b.data, text...)
+		b.endRow(len(b.data))
+		return true
+	case kindBoolean:
+		return b.appendBoolean(bytes.TrimSpace(text))
+	case kindInteger, kindDecimal, kindFloat:
+		return b.appendNumber(text)
+	case kindTime:
+		return b.appendTime(bytes.TrimSpace(text))
+	}
+	return false
+}
+
+// endRow completes a row of text, a list or a map at a place in data or in the child.
+func (b *builder) endRow(end int) {
+	b.ends = append(b.ends, int32(end))
+	b.rows++
+}
+
+// appendBits appends a value of a fixed width of up to eight bytes.
+func (b *builder) appendBits(v uint64) {
+	b.data = binary.LittleEndian.AppendUint64(b.data, v)
+	b.rows++
+	b.data = b.data[:b.rows*b.width]
+}
+
+func (b *builder) appendBoolean(text []byte) bool {
+	value, ok := parseBoolean(text, b.column.Guessed)
+	if ok && value {
+		b.appendBits(1)
+	} else if ok {
+		b.appendBits(0)
+	}
+	return ok
+}
+
+// parseBoolean reads a truth value. Only a declared column accepts 1, 0, y and n.
+func parseBoolean(text []byte, guessed bool) (value, ok bool) {
+	words := []string{"false", "true", "f", "t", "no", "yes", "0", "1", "n", "y"}
+	if guessed {
+		words = words[:6]
+	}
+	for i, word := range words {
+		if len(word) == len(text) && strings.EqualFold(word, asString(text)) {
+			return i%2 == 1, true
+		}
+	}
+	return false, false
+}
+
+func (b *builder) appendNull() {
+	b.nulls = append(b.nulls, int32(b.rows))
+	b.rows++
+	switch {
+	case b.width > 0:
+		b.data = append(b.data, make([]byte, b.width)...)
+	case b.kind == kindStruct:
+		for _, child := range b.children {
+			child.appendNull()
+		}
+	default:
+		b.ends = append(b.ends, b.ends[len(b.ends)-1])
+	}
+}
+
+// truncate keeps the first rows, and drops the rest, also an incomplete nested value.
+func (b *builder) truncate(rows int) {
+	b.rows = rows
+	for len(b.nulls) > 0 && int(b.nulls[len(b.nulls)-1]) >= rows {
+		b.nulls = b.nulls[:len(b.nulls)-1]
+	}
+	switch {
+	case b.width > 0:
+		b.data = b.data[:rows*b.width]
+	case b.kind == kindStruct:
+		for _, child := range b.children {
+			child.truncate(rows)
+		}
+	case b.children != nil:
+		b.ends = b.ends[:rows+1]
+		b.children[0].truncate(int(b.ends[rows]))
+	default:
+		b.ends = b.ends[:rows+1]
+		b.data = b.data[:b.ends[rows]]
+	}
+}
+
+// finish returns the values and starts a new batch.
+func (b *builder) finish() arrow.ArrayData {
+	buffers := []*memory.Buffer{b.validity()}
+	if b.ends != nil {
+		buffers = append(buffers, memory.NewBufferBytes(arrow.Int32Traits.CastToBytes(b.ends)))
+	}
+	if b.kind == kindBoolean {
+		packed := make([]byte, bitutil.BytesForBits(int64(b.rows)))
+		for row, v := range b.data {
+			packed[row/8] |= v << (row % 8)
+		}
+		buffers = append(buffers, memory.NewBufferBytes(packed))
+	} else if b.children == nil {
+		buffers = append(buffers, memory.NewBufferBytes(b.data))
+	}
+	var children []arrow.ArrayData
+	for _, child := range b.children {
+		children = append(children, child.finish())
+	}
+	defer b.reset()
+	return array.NewData(b.field.Type, b.rows, buffers, children, len(b.nulls), 0)
+}
+
+// validity returns Arrow's bitmap of the rows that are not NULL; nil if no row is NULL.
+func (b *builder) validity() *memory.Buffer {
+	if len(b.nulls) == 0 {
+		return nil
+	}
+	valid := bytes.Repeat([]byte{0xff}, int(bitutil.BytesForBits(int64(b.rows))))
+	for _, row := range b.nulls {
+		bitutil.ClearBit(valid, int(row))
+	}
+	return memory.NewBufferBytes(valid)
+}
+
+// asString returns text as a string without a copy. The string must not be kept.
+func asString(text []byte) string { return unsafe.String(unsafe.SliceData(text), len(text)) }

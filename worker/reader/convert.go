@@ -1,0 +1,146 @@
+package reader
+
+import (
+	"bytes"
+	"math"
+	"slices"
+	"unicode/utf8"
+)
+
+// convert appends the table's rows to the columns, in place of any that it has appended before.
+// It returns the values that don't fit, by the index of their row.
+func (d *Decoder) convert() (misfits map[int]Misfits) {
+	s := &d.csv
+	for i, b := range d.builders {
+		if b.column.Source != Field {
+			continue
+		}
+		b.truncate(len(d.batch.offsets))
+		if s.places[i] < 0 {
+			for range s.table.rows {
+				b.appendNull()
+			}
+			continue
+		}
+		c := d.cells(s.places[i])
+		for row := c.appendUsual(b, 0); row < len(c.rows); row = c.appendUsual(b, row+1) {
+			value := c.value(row)
+			if c.isNull(value) {
+				b.appendNull()
+			} else if !b.appendValue(value) {
+				if misfits == nil {
+					misfits = map[int]Misfits{}
+				}
+				misfits[row] = append(misfits[row], b.misfit(value))
+				b.appendNull()
+			}
+		}
+	}
+	return misfits
+}
+
+// cells are one field of all rows of a table.
+type cells struct {
+	*Dialect
+	text    []byte
+	rows    []row
+	ends    []uint32 // the table's, from this field on
+	quoted  bool     // cells may be in quotes
+	returns bool     // cells may end in carriage returns
+	ascii   bool     // cells need no check of their encoding
+}
+
+func (d *Decoder) cells(field int) *cells {
+	s := &d.csv
+	t := &s.table
+	return &cells{
+		Dialect: &d.options.Dialect, text: t.text, rows: t.rows, ends: t.ends[min(field, len(t.ends)):],
+		quoted: t.raw && s.masks.quoted, returns: t.raw && field == len(s.fields)-1, ascii: t.raw && s.masks.ascii,
+	}
+}
+
+// raw returns a cell as it is written.
+func (c *cells) raw(row int) []byte {
+	first := c.rows[row].first
+	return c.text[c.ends[first]+1 : c.ends[first+1]]
+}
+
+// bare removes a cell's carriage returns and enclosing quotes.
+func (c *cells) bare(cell []byte) []byte {
+	n := len(cell)
+	for c.returns && n > 0 && cell[n-1] == '\r' {
+		n--
+	}
+	if c.quoted && n > 1 && cell[0] == c.Quote {
+		return cell[1 : n-1]
+	}
+	return cell[:n]
+}
+
+// value returns a cell's value.
+func (c *cells) value(row int) []byte {
+	cell := c.bare(c.raw(row))
+	if c.quoted && bytes.IndexByte(cell, c.Quote) >= 0 {
+		return c.unescape(nil, cell)
+	}
+	return cell
+}
+
+func (d *Dialect) isNull(value []byte) bool {
+	return len(value) == 0 || slices.Contains(d.Nulls, asString(value))
+}
+
+// appendUsual appends cells, from a row on, as long as they have the most common form of their
+// type. It returns the first row that it has left to appendValue. These loops are the hot path.
+func (c *cells) appendUsual(b *builder, row int) int {
+	plainNumbers := c.DecimalMark|c.Thousands == 0
+	switch {
+	case len(c.Nulls) > 0:
+		return row
+	case b.kind == kindText:
+		return c.appendTexts(b, row)
+	case plainNumbers && (b.typ == "BIGINT" || b.typ == "DOUBLE"):
+		return c.appendNumbers(b, row)
+	}
+	return row
+}
+
+func (c *cells) appendTexts(b *builder, row int) int {
+	data, ends := b.data, slices.Grow(b.ends, len(c.rows)-row)
+	for ; row < len(c.rows); row++ {
+		cell := c.bare(c.raw(row))
+		n := len(cell)
+		if n == 0 || c.quoted && bytes.IndexByte(cell, c.Quote) >= 0 || !c.ascii && !utf8.Valid(cell) {
+			break
+		}
+		if at := len(data); n <= 16 && cap(cell) >= 16 && cap(data)-at >= 16 { // one move, without a call
+			*(*[16]byte)(data[at : at+16]) = [16]byte(cell[:16])
+			data = data[:at+n]
+		} else {
+			data = append(data, cell...)
+		}
+		ends = append(ends, int32(len(data)))
+	}
+	b.data, b.ends, b.rows = data, ends, len(ends)-1
+	return row
+}
+
+func (c *cells) appendNumbers(b *builder, row int) int {
+	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
+	for float := b.kind == kindFloat; row < len(c.rows); row++ {
+		cell, sign := c.bare(c.raw(row)), uint64(0)
+		if len(cell) > 0 && cell[0] == '-' {
+			cell, sign = cell[1:], 1
+		}
+		digits, places, ok := shortNumber(cell)
+		switch {
+		case ok && float && digits <= 1<<53:
+			b.appendBits(math.Float64bits(float64(int64(digits))/float64(int64(powersOfTen[places]))) | sign<<63)
+		case ok && !float && places == 0:
+			b.appendBits(digits ^ -sign + sign)
+		default:
+			return row
+		}
+	}
+	return row
+}

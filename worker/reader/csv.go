@@ -1,0 +1,240 @@
+package reader
+
+import (
+	"fmt"
+	"math"
+	"math/bits"
+	"slices"
+	"strings"
+)
+
+// FieldCount is the error for a CSV record with too few or too many fields.
+type FieldCount struct{ Has, Wanted int }
+
+func (f FieldCount) Error() string {
+	if f.Has == 1 {
+		return fmt.Sprintf("it has 1 field, but there are %d columns", f.Wanted)
+	}
+	if f.Wanted == 1 {
+		return fmt.Sprintf("it has %d fields, but there is 1 column", f.Has)
+	}
+	return fmt.Sprintf("it has %d fields, but there are %d columns", f.Has, f.Wanted)
+}
+
+// csvState is the memory that a decoder reuses from block to block.
+type csvState struct {
+	fields []string // of the current file
+	places []int    // for each column, the index of its field; -1 if the file lacks it
+	masks  masks
+	table  table
+	bad    []badRow
+	copied []byte // the table's text, if that is not the block's
+}
+
+// table locates the fields of CSV records. One byte separates each field from the next.
+type table struct {
+	text []byte
+	// ends has the place of the byte before the first field, and then the end of each field.
+	ends []uint32
+	rows []row
+	// raw means that fields still have their quotes, and the last one its carriage returns.
+	raw bool
+}
+
+// row is a record of a table.
+type row struct {
+	first    uint32 // index into ends of the byte before its first field
+	from, to uint32 // its place in the block
+}
+
+type badRow struct {
+	row
+	err error
+}
+
+// addCSV adds records until the batch is full, and returns how many bytes it has used. It first
+// finds all fields, and then converts one column at a time.
+func (d *Decoder) addCSV(block Block) (used int) {
+	s := &d.csv
+	d.matchFields()
+	used, ok := d.splitByMasks(block.Text)
+	if !ok {
+		used = d.splitByScanning(block.Text)
+	}
+	if misfits := d.convert(); len(misfits) > 0 {
+		good := s.table.rows[:0]
+		for i, r := range s.table.rows {
+			if values, bad := misfits[i]; bad {
+				s.bad = append(s.bad, badRow{r, values})
+			} else {
+				good = append(good, r)
+			}
+		}
+		slices.SortFunc(s.bad, func(a, b badRow) int { return int(a.from) - int(b.from) })
+		s.table.rows = good
+		d.convert()
+	}
+	for _, bad := range s.bad {
+		d.reject(block, int(bad.from), int(bad.to), bad.err)
+	}
+	d.batch.offsets = slices.Grow(d.batch.offsets, len(s.table.rows))
+	for _, r := range s.table.rows {
+		d.batch.offsets = append(d.batch.offsets, block.OffsetOf(int(r.from)))
+	}
+	return used
+}
+
+// matchFields finds the columns among the fields of the current file. As in SQL, case is ignored.
+func (d *Decoder) matchFields() {
+	s, fields := &d.csv, d.file.Fields
+	if fields == nil {
+		fields = d.options.Fields
+	}
+	if s.places != nil && slices.Equal(fields, s.fields) {
+		return
+	}
+	s.fields, s.places = fields, make([]int, len(d.builders))
+	for i, c := range d.options.Columns {
+		if s.places[i] = slices.Index(fields, c.Key); s.places[i] < 0 {
+			s.places[i] = slices.IndexFunc(fields, func(name string) bool { return strings.EqualFold(name, c.Key) })
+		}
+	}
+}
+
+// start empties the table.
+func (s *csvState) start(text []byte, raw bool) *table {
+	s.table = table{text: text, ends: append(s.table.ends[:0], math.MaxUint32), rows: s.table.rows[:0], raw: raw}
+	s.bad = s.bad[:0]
+	return &s.table
+}
+
+// splitByMasks is the fast way to fill the table. It returns false for text that needs
+// splitByScanning.
+func (d *Decoder) splitByMasks(text []byte) (used int, ok bool) {
+	s := &d.csv
+	if !s.masks.index(&d.options.Dialect, text) || s.masks.open {
+		return 0, false
+	}
+	if n := len(text); n > 0 && text[n-1] != d.options.newline() { // the last line has no end
+		w := &s.masks.words[n/wordBytes]
+		w.separators |= 1 << (n % wordBytes)
+		w.newlines |= 1 << (n % wordBytes)
+	}
+	t, width, room := s.start(text, true), uint32(len(s.fields)), d.room()
+	var r row
+	for i, w := range s.masks.words {
+		before := uint32(len(t.ends))
+		t.ends = appendPlaces(t.ends, uint32(i*wordBytes), w.separators)
+		for newlines := w.newlines; newlines != 0; newlines &= newlines - 1 {
+			if room--; room < 0 {
+				return int(r.from), true
+			}
+			last := before + uint32(bits.OnesCount64(w.separators&(newlines&-newlines-1)))
+			r.to = min(t.ends[last]+1, uint32(len(text)))
+			if last-r.first == width {
+				t.rows = append(t.rows, r)
+			} else if !d.addOddRow(r) {
+				return 0, false
+			}
+			r.first, r.from = last, r.to
+		}
+	}
+	return len(text), true
+}
+
+// appendPlaces appends the places of a word's bits. It writes eight at a time, because a branch
+// for each bit would cost more than the surplus writes.
+func appendPlaces(places []uint32, base uint32, word uint64) []uint32 {
+	at := len(places)
+	end := at + bits.OnesCount64(word)
+	if cap(places) < at+wordBytes {
+		places = slices.Grow(places, at+wordBytes)
+	}
+	for ; at < end; at += 8 {
+		out := (*[8]uint32)(places[at : at+8])
+		out[0], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[1], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[2], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[3], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[4], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[5], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[6], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+		out[7], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
+	}
+	return places[:end]
+}
+
+// addOddRow handles a record that has another number of fields than the file. It returns false
+// if the record is good but short, since the table has no places for the missing fields.
+func (d *Decoder) addOddRow(r row) bool {
+	s, fields, filled := &d.csv, 0, 0
+	record := s.table.text[r.from:r.to]
+	if d.isBlank(record) {
+		return true
+	}
+	_, _ = d.options.scanCSV(record, true, func(raw []byte, _ bool) { // the masks have checked the quotes
+		if fields++; len(raw) > 0 {
+			filled = fields
+		}
+	})
+	if err := d.checkCount(fields, filled); err != nil {
+		s.bad = append(s.bad, badRow{r, err})
+		return true
+	}
+	s.table.rows = append(s.table.rows, r)
+	return fields > len(s.fields)
+}
+
+// isBlank reports whether a line is skipped. With one column, an empty line is a NULL.
+func (d *Decoder) isBlank(record []byte) bool {
+	return len(d.csv.fields) != 1 && len(TrimLineEnd(record[d.options.skipIndent(record):])) == 0
+}
+
+// checkCount checks a record's number of fields. Filled is that number without the empty fields
+// at the end, which are ignored if they are surplus.
+func (d *Decoder) checkCount(fields, filled int) error {
+	width := len(d.csv.fields)
+	if fields < width && !d.options.NullPadding || filled > width && !d.options.Lenient {
+		return FieldCount{fields, width}
+	}
+	return nil
+}
+
+// splitByScanning fills the table from text of any dialect, with a copy of each value.
+func (d *Decoder) splitByScanning(text []byte) (used int) {
+	s, fields, filled := &d.csv, 0, 0
+	t := s.start(s.copied[:0], false)
+	add := func(raw []byte, quoted bool) {
+		if fields++; len(raw) > 0 {
+			filled = fields
+		}
+		if quoted {
+			t.text = d.options.unescape(t.text, raw)
+		} else {
+			t.text = append(t.text, raw...)
+		}
+		t.ends, t.text = append(t.ends, uint32(len(t.text))), append(t.text, 0)
+	}
+	for room := d.room(); room > 0 && used < len(text); room-- {
+		r := row{first: uint32(len(t.ends) - 1), from: uint32(used)}
+		fields, filled = 0, 0
+		size, err := d.options.scanCSV(text[used:], true, add)
+		used += size
+		r.to = uint32(used)
+		if err == nil {
+			err = d.checkCount(fields, filled)
+		}
+		switch record := text[r.from:r.to]; {
+		case d.options.isComment(record), d.isBlank(record):
+		case err != nil:
+			s.bad = append(s.bad, badRow{r, err})
+		default:
+			for fields < len(s.fields) {
+				add(nil, false)
+			}
+			t.rows = append(t.rows, r)
+		}
+	}
+	s.copied = t.text
+	return used
+}

@@ -1,0 +1,240 @@
+package reader
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"sort"
+	"time"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+)
+
+// Source says where a column's values come from.
+type Source uint8
+
+const (
+	// Field is the CSV or JSON field that Column.Key names.
+	Field Source = iota
+	// Record is a whole line or a whole JSON value.
+	Record
+	// Offset is the record's place in its file, as a BIGINT.
+	Offset
+	// Constant is the value in File.Constants under the column's name.
+	Constant
+)
+
+// Column describes a column of the record batches.
+type Column struct {
+	Name string
+	// Type is DuckDB's name for the type. Types without a parser here, such as UUID, are read as
+	// text: see Decoder.Exact.
+	Type   string
+	Source Source
+	// Key is the field's name in the text.
+	Key string
+	// TimeFormat says how dates and times are written, as for strptime; empty for ISO 8601.
+	TimeFormat string
+	// Guessed means that the type comes from a sample. Values that would lose information in it,
+	// such as numbers with leading zeros, then don't fit.
+	Guessed bool
+	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
+	Closed bool
+}
+
+// Options configure a Decoder.
+type Options struct {
+	Dialect
+	// Columns are the wanted columns. Other fields are not converted, and their values are not checked.
+	Columns []Column
+	// Fields are the names of all CSV fields in their order, or of all known JSON fields.
+	Fields []string
+	// Closed makes a JSON object bad if it has a field that is not in Fields.
+	Closed bool
+	// Zone is the time zone of timestamps without an offset in a TIMESTAMP WITH TIME ZONE
+	// column; UTC if nil.
+	Zone *time.Location
+}
+
+// File describes the file that a block comes from.
+type File struct {
+	Name string
+	// Fields replaces Options.Fields for a CSV file with another header. Columns that it lacks are NULL.
+	Fields []string
+	// Constants has the values of Constant columns. A missing one is NULL.
+	Constants map[string]string
+}
+
+// Bad is a record that can't be read.
+type Bad struct {
+	File string
+	// Offset is the record's place in its file, in bytes; -1 if that is unknown.
+	Offset int64
+	// Record is the record's text, without its line end.
+	Record []byte
+	// Err is the reason. It is Misfits if values don't fit their columns' types.
+	Err error
+}
+
+// Misfit is a value that doesn't fit its column's type.
+type Misfit struct {
+	Column *Column
+	// Type is the type that the value should have: the column's, or a part of it if that is nested.
+	Type  string
+	Value string
+	// Wider is a type that holds the column's values and this one without loss. It is VARCHAR for a
+	// number with leading zeros, and empty in other cases where only text would do.
+	Wider string
+}
+
+// Misfits are the values of one record that don't fit; at least one.
+type Misfits []Misfit
+
+// Error describes the first value.
+func (m Misfits) Error() string {
+	if !utf8.ValidString(m[0].Value) {
+		return fmt.Sprintf("the column %q has invalid UTF-8", m[0].Column.Name)
+	}
+	return fmt.Sprintf("the column %q has %.60q, which doesn't fit the type %.60s", m[0].Column.Name, m[0].Value, m[0].Type)
+}
+
+// misfit describes a value that appendValue has refused.
+func (b *builder) misfit(value []byte) Misfit {
+	return Misfit{Column: b.column, Type: b.typ, Value: string(value), Wider: b.wider(value)}
+}
+
+// Batch is a record batch with the places of its rows, and the bad records among them.
+type Batch struct {
+	arrow.RecordBatch
+	// Bad are in the order of the text.
+	Bad []Bad
+
+	offsets []int64
+	files   []fileEnd
+}
+
+// fileEnd says that the rows before end, back to the previous fileEnd, are from a file.
+type fileEnd struct {
+	name string
+	end  int
+}
+
+// Place returns a row's file, and its offset in bytes: -1 if that is unknown.
+func (b *Batch) Place(row int) (file string, offset int64) {
+	i := sort.Search(len(b.files), func(i int) bool { return b.files[i].end > row })
+	return b.files[i].name, b.offsets[row]
+}
+
+// A batch has at most maxRows records, and fewer if rows are wide. This bounds its memory even if
+// its records are as short as empty lines.
+const (
+	maxRows    = 32 << 10
+	minRows    = 64
+	batchBytes = 32 << 20
+)
+
+// Decoder converts blocks of text into record batches. One goroutine may use it at a time.
+type Decoder struct {
+	options  Options
+	schema   *arrow.Schema
+	builders []*builder // one for each column
+	limit    int        // of records in a batch, bad ones included
+
+	file  *File // of the block that is being added
+	batch Batch // so far; it has an offset for each row
+	csv   csvState
+	json  jsonState
+}
+
+// NewDecoder returns a decoder with an empty batch.
+func NewDecoder(o Options) *Decoder {
+	d := &Decoder{options: o}
+	fields, leaves := make([]arrow.Field, len(o.Columns)), 1
+	for i := range o.Columns {
+		c := &o.Columns[i]
+		b := newBuilder(c.Name, c.Type, c, &d.options)
+		d.builders, fields[i], leaves = append(d.builders, b), b.field, leaves+b.leaves()
+	}
+	d.schema, d.limit = arrow.NewSchema(fields, nil), min(max(batchBytes/8/leaves, minRows), maxRows)
+	return d
+}
+
+// leaves returns how many values a NULL takes.
+func (b *builder) leaves() int {
+	n := 1
+	if b.kind == kindStruct {
+		for _, child := range b.children {
+			n += child.leaves()
+		}
+	}
+	return n
+}
+
+// Schema returns the schema of the batches.
+func (d *Decoder) Schema() *arrow.Schema { return d.schema }
+
+// Exact reports whether all columns have their types in the batches. If not, some values are
+// text that is left for DuckDB to cast.
+func (d *Decoder) Exact() bool {
+	return !slices.ContainsFunc(d.builders, func(b *builder) bool { return !b.exact() })
+}
+
+// Add appends the records of a block to the batch until that is full, and returns the rest.
+// The batch keeps no reference to the block's text.
+func (d *Decoder) Add(block Block, file *File) (rest Block) {
+	d.file = file
+	first, used := len(d.batch.offsets), 0
+	switch d.options.Format {
+	case CSV:
+		used = d.addCSV(block)
+	case JSON:
+		used = d.addJSON(block)
+	default:
+		used = d.addLines(block)
+	}
+	for _, b := range d.builders {
+		d.addPlace(b, d.batch.offsets[first:])
+	}
+	d.batch.files = append(d.batch.files, fileEnd{file.Name, len(d.batch.offsets)})
+	return block.From(used)
+}
+
+// room returns how many more records the batch takes.
+func (d *Decoder) room() int { return d.limit - len(d.batch.offsets) - len(d.batch.Bad) }
+
+// Take returns the batch and starts a new one. The batch's memory is never reused.
+func (d *Decoder) Take() *Batch {
+	batch, rows := d.batch, len(d.batch.offsets)
+	columns := make([]arrow.Array, len(d.builders))
+	for i, b := range d.builders {
+		columns[i] = array.MakeFromData(b.finish())
+	}
+	batch.RecordBatch = array.NewRecordBatch(d.schema, columns, int64(rows))
+	d.batch = Batch{offsets: make([]int64, 0, rows+rows/8)}
+	return &batch
+}
+
+// addPlace fills a column that describes where the new rows come from.
+func (d *Decoder) addPlace(b *builder, offsets []int64) {
+	switch b.column.Source {
+	case Offset:
+		for _, offset := range offsets {
+			b.appendBits(uint64(offset))
+		}
+	case Constant:
+		constant, known := d.file.Constants[b.column.Name]
+		value := bytes.ToValidUTF8([]byte(constant), []byte("\ufffd"))
+		for range offsets {
+			if !known || !b.appendValue(value) {
+				b.appendNull()
+			}
+		}
+	}
+}
+
+// reject reports the record at block.Text[from:to] as bad.
+func (d *Decoder) reject(block Block, from, to int, err error) {
+	d.batch.Bad = append(d.batch.Bad, Bad{d.file.Name, block.OffsetOf(from), bytes.Clone(TrimLineEnd(block.Text[from:to])), err})
+}

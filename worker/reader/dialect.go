@@ -1,0 +1,190 @@
+// Package reader turns CSV, JSON and lines into Arrow record batches and bad records. It
+// decides where a record begins, how a text is written, and which values fit a type. It
+// opens no files, and the caller decides what a bad record leads to.
+//
+// A [Scanner] cuts a text into blocks of whole records, and a [Decoder] converts blocks into
+// batches. Blocks are independent, so several decoders can work on one text.
+package reader
+
+import (
+	"bytes"
+	"regexp"
+)
+
+// Format is a kind of text.
+type Format uint8
+
+// The formats.
+const (
+	Lines Format = iota
+	CSV
+	JSON
+)
+
+// Whitespace is the delimiter that stands for any run of spaces and tabs.
+const Whitespace = `\s+`
+
+// BOM is the byte order mark of UTF-8.
+const BOM = "\xef\xbb\xbf"
+
+// Dialect describes how a text is written. Fields of other formats are ignored.
+type Dialect struct {
+	Format Format
+	// MaxRecord is the length of the longest record, in bytes. It must be positive.
+	MaxRecord int64
+
+	// Delimiter separates CSV fields: one or several bytes, or Whitespace.
+	Delimiter string
+	// Quote encloses CSV fields; 0 for none. Inside quotes, two quotes stand for one.
+	Quote byte
+	// Escape makes a following Quote or Escape literal inside quotes; 0 for none.
+	Escape byte
+	// Comment begins CSV lines that are no records; 0 for none.
+	Comment byte
+	// CarriageReturn means that \r ends CSV lines. Otherwise \n does, and any \r before it
+	// is ignored.
+	CarriageReturn bool
+	// Skip is the number of preamble lines at the start of a CSV file.
+	Skip int
+	// Header means that the first CSV record after the preamble has the column names.
+	Header bool
+	// Lenient accepts unescaped quotes inside quoted CSV fields, and ignores surplus fields.
+	Lenient bool
+	// NullPadding accepts CSV records without their last fields, which are then NULL.
+	NullPadding bool
+	// Nulls are the CSV values that mean NULL. An empty field always does.
+	Nulls []string
+	// DecimalMark and Thousands are the separators in CSV numbers; 0 for a point and for none.
+	DecimalMark, Thousands byte
+
+	// Documents means that JSON values may span lines, or be the elements of an array.
+	// Such a text can't be cut into parts.
+	Documents bool
+
+	// RecordStart matches the first line of each record of Lines; nil if each line is one.
+	RecordStart *regexp.Regexp
+}
+
+// newline returns the byte that ends a line.
+func (d *Dialect) newline() byte {
+	if d.Format == CSV && d.CarriageReturn {
+		return '\r'
+	}
+	return '\n'
+}
+
+// End returns the length of the first record of text, with its line end. It returns -1 if
+// more text is needed to tell; last means that none follows. Empty lines and comments count
+// as records here.
+//
+// End defines where records begin. Everything else in this package agrees with it.
+func (d *Dialect) End(text []byte, last bool) int {
+	switch {
+	case len(text) == 0:
+		return -1
+	case d.Format == JSON && d.Documents:
+		return jsonEnd(text, last)
+	case d.Format == Lines && d.RecordStart != nil:
+		return d.multilineEnd(text, last)
+	}
+	end := d.lineEnd(text, 0, last)
+	if end > 0 && d.hasQuote(text[:end]) {
+		end, _ = d.scanCSV(text, last, nil)
+	}
+	return end
+}
+
+// lineEnd returns the end of the line that holds text[at]; -1 if more text is needed.
+func (d *Dialect) lineEnd(text []byte, at int, last bool) int {
+	if i := bytes.IndexByte(text[at:], d.newline()); i >= 0 {
+		return at + i + 1
+	}
+	if last {
+		return len(text)
+	}
+	return -1
+}
+
+// multilineEnd returns the start of the next line that matches RecordStart.
+func (d *Dialect) multilineEnd(text []byte, last bool) int {
+	at := d.lineEnd(text, 0, last)
+	for at > 0 && (at < len(text) || !last) {
+		end := d.lineEnd(text, at, last)
+		if end > 0 && d.RecordStart.Match(TrimLineEnd(text[at:end])) {
+			break
+		}
+		at = end
+	}
+	return at
+}
+
+func (d *Dialect) hasQuote(text []byte) bool {
+	return d.Format == CSV && d.Quote != 0 && bytes.IndexByte(text, d.Quote) >= 0
+}
+
+// lineRecords reports whether each line of text is one record.
+func (d *Dialect) lineRecords(text []byte) bool {
+	return !d.hasQuote(text) && (d.Format != JSON || !d.Documents) && (d.Format != Lines || d.RecordStart == nil)
+}
+
+// Whole returns the length and the number of the complete records at the start of text.
+func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
+	if d.lineRecords(text) {
+		size, records = bytes.LastIndexByte(text, d.newline())+1, bytes.Count(text, []byte{d.newline()})
+	} else if d.Format == CSV {
+		size, records = d.wholeByMasks(text)
+	}
+	for {
+		end := d.End(text[size:], last)
+		if end < 0 {
+			return size, records
+		}
+		size, records = size+end, records+1
+	}
+}
+
+// Head returns the length of what precedes a file's first record: a byte order mark, and in
+// CSV the preamble and the header. It also returns the header. The length is -1 if more text
+// is needed to tell.
+func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
+	if bytes.HasPrefix(text, []byte(BOM)) {
+		size = len(BOM)
+	} else if !last && len(text) < len(BOM) && bytes.HasPrefix([]byte(BOM), text) {
+		return -1, nil
+	}
+	if d.Format != CSV {
+		return size, nil
+	}
+	for line := 0; line < d.Skip && (size < len(text) || !last); line++ {
+		if size = d.lineEnd(text, size, last); size < 0 {
+			return -1, nil
+		}
+	}
+	for d.Header && (size < len(text) || !last) {
+		end := d.End(text[size:], last)
+		if end < 0 {
+			return -1, nil
+		}
+		record := text[size : size+end]
+		if size += end; !d.isComment(record) && len(TrimLineEnd(record)) > 0 {
+			return size, record
+		}
+	}
+	return size, nil
+}
+
+func (d *Dialect) isComment(record []byte) bool {
+	return d.Comment != 0 && len(record) > 0 && record[0] == d.Comment
+}
+
+// TrimLineEnd returns a record without its final \n and the carriage returns before that.
+func TrimLineEnd(record []byte) []byte {
+	n := len(record)
+	if n > 0 && record[n-1] == '\n' {
+		n--
+	}
+	for n > 0 && record[n-1] == '\r' {
+		n--
+	}
+	return record[:n]
+}

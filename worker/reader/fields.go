@@ -1,0 +1,216 @@
+package reader
+
+import (
+	"bytes"
+	"errors"
+	"strings"
+)
+
+// The ways in which a CSV record can break the rules for quotes.
+var (
+	// ErrOpenQuote is a quote that is not closed within MaxRecord bytes. Its record ends at the
+	// next newline, so that one stray quote doesn't swallow the rest of a file.
+	ErrOpenQuote = errors.New("a quoted value has no end")
+	// ErrStrayQuote is text after a closing quote. Reading goes on as in an unquoted field.
+	ErrStrayQuote = errors.New("a quoted value has an unescaped quote in it")
+)
+
+// Fields returns the values of a CSV record. It returns them also with ErrStrayQuote.
+func (d *Dialect) Fields(record []byte) (values []string, err error) {
+	_, err = d.scanCSV(record, true, func(raw []byte, quoted bool) {
+		if quoted {
+			raw = d.unescape(nil, raw)
+		}
+		values = append(values, string(raw))
+	})
+	return values, err
+}
+
+// scanCSV returns the length of the first record of text, as End does. It calls field, if that
+// is not nil, with each field's text without its enclosing quotes.
+func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, flaw error) {
+	if d.isComment(text) {
+		return d.lineEnd(text, 0, last), nil
+	}
+	line := 0 // where the line's content ends
+	for at := d.skipIndent(text); ; {
+		start, open, closing := at, d.openingQuote(text, at), -1
+		if open >= 0 {
+			if closing = d.closingQuote(text, open); closing < 0 {
+				if !last && int64(len(text)-open) <= d.MaxRecord {
+					return -1, nil
+				}
+				return d.lineEnd(text, open, last), ErrOpenQuote
+			}
+			at = closing + 1
+		}
+		if at >= size {
+			if size = d.lineEnd(text, at, last); size < 0 {
+				return -1, nil
+			}
+			line = at + len(TrimLineEnd(text[at:size]))
+		}
+		end, next := d.fieldEnd(text[:max(line, at)], at)
+		if closing >= 0 && !isSpaces(text[at:end]) {
+			if closing = -1; d.Lenient {
+				closing, end, next = d.lenientEnd(text[:line], at)
+			} else {
+				flaw = ErrStrayQuote
+			}
+		}
+		if field != nil && closing >= 0 {
+			field(text[open+1:closing], true)
+		} else if field != nil {
+			field(text[start:end], false)
+		}
+		if at = next; at < 0 {
+			return size, flaw
+		}
+	}
+}
+
+// skipIndent returns where a record's first field begins.
+func (d *Dialect) skipIndent(text []byte) int {
+	if d.Delimiter != Whitespace {
+		return 0
+	}
+	return len(text) - len(bytes.TrimLeft(text, " \t"))
+}
+
+// openingQuote returns the place of the quote that opens the field at text[at], perhaps
+// after spaces; -1 if the field is not quoted.
+func (d *Dialect) openingQuote(text []byte, at int) int {
+	for at < len(text) && text[at] == ' ' && d.Delimiter[0] != ' ' {
+		at++
+	}
+	if d.Quote != 0 && at < len(text) && text[at] == d.Quote {
+		return at
+	}
+	return -1
+}
+
+// closingQuote returns the place of the quote that closes the one at open; -1 if there is
+// none within MaxRecord bytes.
+func (d *Dialect) closingQuote(text []byte, open int) int {
+	limit := open + 1 + int(min(int64(len(text)-open-1), d.MaxRecord))
+	for at := open + 1; at < limit; at++ {
+		if !d.escapes() {
+			i := bytes.IndexByte(text[at:limit], d.Quote)
+			if i < 0 {
+				break
+			}
+			at += i
+		}
+		if d.isEscaped(text, at) {
+			at++
+		} else if text[at] == d.Quote {
+			return at
+		}
+	}
+	return -1
+}
+
+// escapes reports whether the dialect has an escape other than the quote.
+func (d *Dialect) escapes() bool { return d.Escape != 0 && d.Escape != d.Quote }
+
+// isEscaped reports whether text[at], inside quotes, makes the next byte literal.
+func (d *Dialect) isEscaped(text []byte, at int) bool {
+	if at+1 == len(text) {
+		return false
+	}
+	c, next := text[at], text[at+1]
+	return c == d.Quote && next == d.Quote || d.escapes() && c == d.Escape && (next == d.Quote || next == d.Escape)
+}
+
+// fieldEnd returns where the unquoted text at line[at] ends, and where the next field begins:
+// -1 if there is none.
+func (d *Dialect) fieldEnd(line []byte, at int) (end, next int) {
+	rest := line[at:]
+	if d.Delimiter != Whitespace {
+		i := strings.Index(asString(rest), d.Delimiter)
+		if i < 0 {
+			return len(line), -1
+		}
+		return at + i, at + i + len(d.Delimiter)
+	}
+	i := bytes.IndexAny(rest, " \t")
+	if i < 0 {
+		return len(line), -1
+	}
+	if rest = bytes.TrimLeft(rest[i:], " \t"); len(rest) == 0 {
+		return at + i, -1
+	}
+	return at + i, len(line) - len(rest)
+}
+
+// lenientEnd is fieldEnd after a stray quote. The field runs to the line's first quote that
+// ends a field. Without such a quote, closing is -1 and the field is taken as unquoted.
+func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
+	for at := from; at >= 0; at = next {
+		if end, next = d.fieldEnd(line, at); end > at && line[end-1] == d.Quote {
+			return end - 1, end, next
+		}
+	}
+	end, next = d.fieldEnd(line, from)
+	return -1, end, next
+}
+
+func isSpaces(text []byte) bool {
+	for _, c := range text {
+		if c != ' ' {
+			return false
+		}
+	}
+	return true
+}
+
+// unescape appends the value of the text between two quotes.
+func (d *Dialect) unescape(to, raw []byte) []byte {
+	if !d.escapes() && bytes.IndexByte(raw, d.Quote) < 0 {
+		return append(to, raw...)
+	}
+	for at := 0; at < len(raw); at++ {
+		if d.isEscaped(raw, at) {
+			at++
+		}
+		to = append(to, raw[at])
+	}
+	return to
+}
+
+// AppendRecord appends a CSV record with these values, and its line end.
+func (d *Dialect) AppendRecord(to []byte, values []string) []byte {
+	delimiter := d.Delimiter
+	if delimiter == Whitespace {
+		delimiter = " "
+	}
+	for i, value := range values {
+		if i > 0 {
+			to = append(to, delimiter...)
+		}
+		to = d.appendField(to, value)
+	}
+	return append(to, d.newline())
+}
+
+func (d *Dialect) appendField(to []byte, value string) []byte {
+	special := d.Delimiter + "\r\n" + string([]byte{d.Quote, d.Comment})
+	if d.Delimiter == Whitespace {
+		special = " \t" + special[len(Whitespace):]
+	}
+	if d.Quote == 0 || !strings.ContainsAny(value, special) && (value != "" || d.Delimiter != Whitespace) {
+		return append(to, value...)
+	}
+	escape := d.Quote
+	if d.escapes() {
+		escape = d.Escape
+	}
+	to = append(to, d.Quote)
+	for _, c := range []byte(value) {
+		if c == d.Quote || c == escape {
+			to = append(to, escape)
+		}
+		to = append(to, c)
+	}
+	return append(to, d.Quote)
+}

@@ -1,0 +1,40 @@
+package reader
+
+import (
+	"bytes"
+	"errors"
+	"unicode/utf8"
+)
+
+// ErrEncoding is a record that is not UTF-8.
+var ErrEncoding = errors.New("invalid UTF-8")
+
+// addLines adds lines until the batch is full, and returns how many bytes it has used.
+func (d *Decoder) addLines(block Block) (used int) {
+	var lines []*builder
+	for _, b := range d.builders {
+		if b.column.Source == Record {
+			lines = append(lines, b)
+		}
+	}
+	text, valid := block.Text, utf8.Valid(block.Text)
+	for room := d.room(); room > 0 && used < len(text); room-- {
+		from := used
+		if d.options.RecordStart != nil {
+			used += d.options.End(text[used:], true)
+		} else if used += bytes.IndexByte(text[used:], '\n') + 1; used == from {
+			used = len(text)
+		}
+		line := TrimLineEnd(text[from:used])
+		if !valid && !utf8.Valid(line) {
+			d.reject(block, from, used, ErrEncoding)
+			continue
+		}
+		for _, b := range lines {
+			b.data = append(b.data, line...)
+			b.endRow(len(b.data))
+		}
+		d.batch.offsets = append(d.batch.offsets, block.OffsetOf(from))
+	}
+	return used
+}

@@ -1,0 +1,135 @@
+package reader
+
+import (
+	"bytes"
+	"encoding/binary"
+	"math/bits"
+	"slices"
+	"sync"
+)
+
+// wordBytes is how much text one word of masks covers.
+const wordBytes = 64
+
+// word has one bit for each of 64 bytes of CSV. The assembly code knows its layout.
+type word struct {
+	separators uint64 // delimiters and newlines
+	newlines   uint64
+	quotes     uint64
+}
+
+// masks is the structural index of a CSV text, after Langdale and Lemire, "Parsing Gigabytes
+// of JSON per Second" (2019).
+type masks struct {
+	words  []word
+	quoted bool // the text has a quote
+	ascii  bool // the text has only ASCII
+	open   bool // the text ends inside quotes
+}
+
+// index finds the separators outside quotes. It returns false for text that only scanCSV reads
+// correctly, such as text with comments, escapes, or quotes in the middle of fields.
+func (m *masks) index(d *Dialect, text []byte) bool {
+	if len(d.Delimiter) != 1 || d.hasComments(text) {
+		return false
+	}
+	whole := len(text) / wordBytes
+	m.words = slices.Grow(m.words[:0], whole+1)[:whole+1]
+	var tail [wordBytes]byte
+	rest := copy(tail[:], text[whole*wordBytes:])
+	quoted, high := classify(text[:whole*wordBytes], d.Delimiter[0], d.newline(), d.Quote, m.words)
+	_, tailHigh := classify(tail[:], d.Delimiter[0], d.newline(), d.Quote, m.words[whole:])
+	end, used := &m.words[whole], uint64(1)<<rest-1
+	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
+	m.quoted, m.ascii, m.open = d.Quote != 0 && (quoted || end.quotes != 0), !high && !tailHigh, false
+	if !m.quoted {
+		return true
+	}
+	if int64(len(text)) > d.MaxRecord || d.escapes() && bytes.IndexByte(text, d.Escape) >= 0 {
+		return false
+	}
+	return m.dropQuoted(text)
+}
+
+func (d *Dialect) hasComments(text []byte) bool {
+	return d.Comment != 0 && (d.isComment(text) || bytes.Contains(text, []byte{d.newline(), d.Comment}))
+}
+
+// dropQuoted clears the separators inside quotes. It returns false unless each quote is at one
+// end of a field, or doubled.
+func (m *masks) dropQuoted(text []byte) bool {
+	var inside, afterClose uint64 // carried over from the word before
+	afterSeparator := uint64(1)
+	for i := range m.words {
+		w := &m.words[i]
+		in := w.quotes ^ w.quotes<<1 // becomes the prefix XOR: ones from an opening quote to its end
+		in ^= in << 2
+		in ^= in << 4
+		in ^= in << 8
+		in ^= in << 16
+		in ^= in<<32 ^ inside
+		w.separators &^= in
+		w.newlines &^= in
+		opens, closes := w.quotes&in, w.quotes&^in
+		afterClose |= closes << 1
+		if opens&^(w.separators<<1|afterSeparator|afterClose) != 0 {
+			return false
+		}
+		for stray := afterClose &^ (w.separators | w.quotes); stray != 0; stray &= stray - 1 {
+			at := i*wordBytes + bits.TrailingZeros64(stray)
+			if rest := text[at:]; len(rest) > 0 && (rest[0] != '\r' || len(rest) > 1 && rest[1] != '\n') {
+				return false
+			}
+		}
+		inside, afterClose, afterSeparator = uint64(int64(in)>>63), closes>>63, w.separators>>63
+	}
+	m.open = inside != 0
+	return true
+}
+
+var spareMasks = sync.Pool{New: func() any { return new(masks) }}
+
+// wholeByMasks is Whole for CSV that masks can index. For other text it finds no record.
+func (d *Dialect) wholeByMasks(text []byte) (size, records int) {
+	m := spareMasks.Get().(*masks)
+	defer spareMasks.Put(m)
+	if !m.index(d, text) {
+		return 0, 0
+	}
+	for i, w := range m.words {
+		if w.newlines != 0 {
+			size, records = i*wordBytes+bits.Len64(w.newlines), records+bits.OnesCount64(w.newlines)
+		}
+	}
+	return size, records
+}
+
+// ones has a one in each of its eight bytes.
+const ones = 0x0101010101010101
+
+// classifyPlain fills one word for each 64 bytes of text, eight bytes at a time. It reports
+// whether the text has quotes, and bytes beyond ASCII.
+func classifyPlain(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
+	var quotes, all uint64
+	d, n, q := ones*uint64(delimiter), ones*uint64(newline), ones*uint64(quote)
+	for i := range len(text) / wordBytes {
+		var w word
+		chunk := (*[wordBytes]byte)(text[i*wordBytes:])
+		for at := 0; at <= wordBytes-8; at += 8 {
+			x := binary.LittleEndian.Uint64(chunk[at:])
+			all |= x
+			w.separators |= packBits(zeroBytes(x^d)) << at
+			w.newlines |= packBits(zeroBytes(x^n)) << at
+			w.quotes |= packBits(zeroBytes(x^q)) << at
+		}
+		w.separators |= w.newlines
+		words[i], quotes = w, quotes|w.quotes
+	}
+	return quotes != 0, all&(ones<<7) != 0
+}
+
+// zeroBytes sets the top bit of each byte of x that is zero, and no other bit.
+func zeroBytes(x uint64) uint64 { return ^((x&(ones*0x7f) + ones*0x7f) | x | ones*0x7f) }
+
+// packBits gathers the top bits of eight bytes.
+func packBits(x uint64) uint64 { return x >> 7 * 0x0102040810204080 >> 56 }

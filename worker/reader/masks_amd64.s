@@ -1,0 +1,51 @@
+#include "textflag.h"
+
+// MATCH sets one bit of out for each of the 64 bytes in Y3 and Y4 that equals those of pattern.
+#define MATCH(pattern, out) \
+	VPCMPEQB  pattern, Y3, Y5; \
+	VPCMPEQB  pattern, Y4, Y6; \
+	VPMOVMSKB Y5, out;         \
+	VPMOVMSKB Y6, DX;          \
+	SHLQ      $32, DX;         \
+	ORQ       DX, out
+
+// func classifyAVX2(text *byte, n int, words *word, delimiter, newline, quote byte) (quotes, high uint64)
+TEXT ·classifyAVX2(SB), NOSPLIT, $0-48
+	MOVQ         text+0(FP), SI
+	MOVQ         n+8(FP), CX
+	MOVQ         words+16(FP), DI
+	MOVBLZX      delimiter+24(FP), AX
+	VMOVD        AX, X0
+	VPBROADCASTB X0, Y0
+	MOVBLZX      newline+25(FP), AX
+	VMOVD        AX, X1
+	VPBROADCASTB X1, Y1
+	MOVBLZX      quote+26(FP), AX
+	VMOVD        AX, X2
+	VPBROADCASTB X2, Y2
+	XORQ         R9, R9     // all quotes
+	VPXOR        Y7, Y7, Y7 // all bytes
+
+next:
+	VMOVDQU (SI), Y3
+	VMOVDQU 32(SI), Y4
+	VPOR    Y3, Y7, Y7
+	VPOR    Y4, Y7, Y7
+	MATCH(Y0, AX)
+	MATCH(Y1, BX)
+	MATCH(Y2, R8)
+	ORQ     BX, AX
+	ORQ     R8, R9
+	MOVQ    AX, 0(DI)
+	MOVQ    BX, 8(DI)
+	MOVQ    R8, 16(DI)
+	ADDQ    $64, SI
+	ADDQ    $24, DI
+	DECQ    CX
+	JNZ     next
+
+	VPMOVMSKB Y7, AX
+	MOVQ      R9, quotes+32(FP)
+	MOVQ      AX, high+40(FP)
+	VZEROUPPER
+	RET

@@ -1,0 +1,247 @@
+package reader
+
+import (
+	"bytes"
+	"encoding/binary"
+	"math"
+	"math/bits"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/decimal128"
+)
+
+// maxShortDigits is how many digits always fit an int64.
+const maxShortDigits = 18
+
+var powersOfTen = func() (p [maxShortDigits + 1]uint64) {
+	p[0] = 1
+	for i := 1; i < len(p); i++ {
+		p[i] = 10 * p[i-1]
+	}
+	return p
+}()
+
+// shortNumber reads the usual kind of number: up to 18 digits with an optional point, and without
+// a sign, an exponent or leading zeros. Its value is digits / 10^places. It may look at the
+// capacity of text beyond its length.
+func shortNumber(text []byte) (digits uint64, places int, ok bool) {
+	n := len(text)
+	if n == 0 || n > maxShortDigits || text[0] == '.' || text[n-1] == '.' || n > 1 && text[0] == '0' && text[1] != '.' {
+		return 0, 0, false
+	}
+	if n <= 8 && cap(text) >= 8 {
+		return eightBytes(binary.LittleEndian.Uint64(text[:8]), n)
+	}
+	for i, c := range text {
+		if c-'0' <= 9 {
+			digits = 10*digits + uint64(c-'0')
+		} else if c != '.' || places > 0 {
+			return 0, 0, false
+		} else {
+			places = n - 1 - i
+		}
+	}
+	return digits, places, true
+}
+
+// eightBytes is shortNumber for the first n bytes of x. It converts all digits at once (SWAR).
+func eightBytes(x uint64, n int) (digits uint64, places int, ok bool) {
+	x = (x ^ ones*'0') << ((8 - n) * 8 & 63) // digits become 0 to 9, after leading zeros
+	if points := zeroBytes(x ^ ones*('.'^'0')); points != 0 {
+		point := points & -points
+		places = bits.LeadingZeros64(point) / 8
+		x = x&(point>>7-1)<<8 | x&^(point<<1-1)
+	}
+	if (x|(x+ones*6))&(ones*0xf0) != 0 {
+		return 0, 0, false
+	}
+	x = x * 2561 >> 8 & 0x00ff00ff00ff00ff
+	x = x * 6553601 >> 16 & 0x0000ffff0000ffff
+	return x * 42949672960001 >> 32, places, true
+}
+
+// appendNumber appends a number. Only FLOAT and DOUBLE round.
+func (b *builder) appendNumber(text []byte) bool {
+	if b.options.Format == CSV && b.options.DecimalMark|b.options.Thousands != 0 {
+		var buffer [48]byte
+		plain, ok := b.options.plainNumber(buffer[:0], bytes.TrimSpace(text))
+		return ok && b.appendPlainNumber(plain)
+	}
+	return b.appendPlainNumber(text)
+}
+
+func (b *builder) appendPlainNumber(text []byte) bool {
+	unsigned, negative := text, len(text) > 0 && text[0] == '-'
+	if negative {
+		unsigned = text[1:]
+	}
+	if digits, places, ok := shortNumber(unsigned); ok {
+		switch {
+		case b.kind == kindFloat && b.width == 8 && digits <= 1<<53:
+			value := float64(digits) / float64(powersOfTen[places]) // both are exact, so this rounds once
+			if negative {
+				value = -value
+			}
+			b.appendBits(math.Float64bits(value))
+			return true
+		case b.kind != kindFloat && b.scale() >= places && b.scale()-places <= maxShortDigits:
+			high, low := bits.Mul64(digits, powersOfTen[b.scale()-places])
+			return b.appendExact(decimal128.New(int64(high), low), negative)
+		}
+	}
+	text = bytes.TrimSpace(text)
+	n, ok := parseNumeral(text)
+	switch {
+	case ok && n.leadingZero() && b.column.Guessed:
+		return false
+	case b.kind == kindFloat:
+		return (ok || isSpecialFloat(text)) && b.appendFloat(text)
+	}
+	value, exact := n.scaled(b.scale())
+	return ok && exact && b.appendExact(value, n.negative)
+}
+
+// scale returns the number of decimal places of an integer or decimal type.
+func (b *builder) scale() int {
+	if t, ok := b.field.Type.(*arrow.Decimal128Type); ok {
+		return int(t.Scale)
+	}
+	return 0
+}
+
+// appendExact appends an integer, or a decimal's digits, if the type has room for it.
+func (b *builder) appendExact(magnitude decimal128.Num, negative bool) bool {
+	value := magnitude
+	if negative {
+		value = value.Negate()
+	}
+	if b.kind == kindDecimal {
+		if b.typ != "HUGEINT" && !magnitude.FitsInPrecision(b.field.Type.(*arrow.Decimal128Type).Precision) {
+			return false
+		}
+		b.data = binary.LittleEndian.AppendUint64(binary.LittleEndian.AppendUint64(b.data, value.LowBits()), uint64(value.HighBits()))
+		b.rows++
+		return true
+	}
+	limit := uint64(math.MaxUint64) >> (64 - 8*b.width)
+	switch signed := b.typ[0] != 'U'; {
+	case signed && negative:
+		limit = limit/2 + 1
+	case signed:
+		limit /= 2
+	case negative:
+		limit = 0
+	}
+	if magnitude.HighBits() != 0 || magnitude.LowBits() > limit {
+		return false
+	}
+	b.appendBits(value.LowBits())
+	return true
+}
+
+func (b *builder) appendFloat(text []byte) bool {
+	value, err := strconv.ParseFloat(asString(text), 8*b.width)
+	switch {
+	case err != nil: // too large
+		return false
+	case b.width == 4:
+		b.appendBits(uint64(math.Float32bits(float32(value))))
+	default:
+		b.appendBits(math.Float64bits(value))
+	}
+	return true
+}
+
+// isSpecialFloat reports whether text is infinity or "not a number".
+func isSpecialFloat(text []byte) bool {
+	word := asString(bytes.TrimLeft(text, "+-"))
+	return strings.EqualFold(word, "inf") || strings.EqualFold(word, "infinity") || strings.EqualFold(asString(text), "nan")
+}
+
+// numeral is a decimal number as it is written: whole.fraction times 10^exponent.
+type numeral struct {
+	negative        bool
+	whole, fraction []byte
+	exponent        int
+	integer         bool // it has no point and no exponent
+}
+
+// parseNumeral reads a decimal number with an optional sign, point and exponent.
+func parseNumeral(text []byte) (n numeral, ok bool) {
+	if len(text) > 0 && (text[0] == '-' || text[0] == '+') {
+		n.negative, text = text[0] == '-', text[1:]
+	}
+	n.whole, text = cutDigits(text)
+	n.integer = len(text) == 0
+	if len(text) > 0 && text[0] == '.' {
+		n.fraction, text = cutDigits(text[1:])
+	}
+	if len(text) > 0 && text[0]|0x20 == 'e' {
+		exponent, err := strconv.ParseInt(asString(text[1:]), 10, 16)
+		if err != nil {
+			return numeral{}, false
+		}
+		n.exponent, text = int(exponent), nil
+	}
+	return n, len(text) == 0 && len(n.whole)+len(n.fraction) > 0
+}
+
+func cutDigits(text []byte) (digits, rest []byte) {
+	n := 0
+	for n < len(text) && text[n]-'0' <= 9 {
+		n++
+	}
+	return text[:n], text[n:]
+}
+
+// leadingZero reports whether the number has zeros in front, as postal codes do.
+func (n numeral) leadingZero() bool { return len(n.whole) > 1 && n.whole[0] == '0' }
+
+// scaled returns the number's magnitude times 10^scale, if that is an integer below 2^127.
+func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {
+	var high, low uint64
+	kept := len(n.whole) + n.exponent + scale // digits before the shifted point
+	for i := range max(kept, len(n.whole)+len(n.fraction)) {
+		var digit uint64
+		if i < len(n.whole) {
+			digit = uint64(n.whole[i] - '0')
+		} else if i-len(n.whole) < len(n.fraction) {
+			digit = uint64(n.fraction[i-len(n.whole)] - '0')
+		}
+		if i >= kept && digit != 0 || i < kept && high > math.MaxInt64/10 {
+			return magnitude, false
+		}
+		if i < kept {
+			over, product := bits.Mul64(low, 10)
+			var carry uint64
+			low, carry = bits.Add64(product, digit, 0)
+			high = 10*high + over + carry
+		}
+	}
+	return decimal128.New(int64(high), low), high <= math.MaxInt64
+}
+
+// plainNumber appends text with a decimal point and without thousands separators. It returns
+// false unless the separators stand between groups of digits, as in 1,234,567 or 12,34,567.
+func (d *Dialect) plainNumber(to, text []byte) (plain []byte, ok bool) {
+	fraction := false
+	for i, c := range text {
+		switch {
+		case c == d.Thousands && c != 0:
+			group, rest := cutDigits(text[i+1:])
+			inner := len(group) == 2 && len(rest) > 0 && rest[0] == d.Thousands
+			if fraction || i == 0 || text[i-1]-'0' > 9 || len(group) != 3 && !inner {
+				return nil, false
+			}
+		case c == d.DecimalMark && c != 0, c == '.' && d.DecimalMark == 0:
+			to, fraction = append(to, '.'), true
+		case c == '.':
+			return nil, false
+		default:
+			to = append(to, c)
+		}
+	}
+	return to, true
+}

@@ -1,0 +1,134 @@
+package reader
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"strings"
+	"sync"
+)
+
+// firstWindow is how far Start first looks back from a cut, in bytes.
+const firstWindow = 4 << 10
+
+// Start returns the place of the first record that begins at cut or after it, or size if there
+// is none. Known is the start of an earlier record, such as the file's first. The result is
+// what reading the whole file would give, so the parts on both sides of a cut always agree.
+//
+// In CSV, a line may begin a record or lie inside quotes. Start follows both readings from a
+// line before the cut, and looks further back until they meet or one is impossible. It never
+// guesses. In a file without quotes, the proof reads MaxRecord bytes.
+//
+// The error is *TooLong or that of the file. JSON documents have no starts but the first.
+func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error) {
+	s := seeker{d, file, size}
+	switch {
+	case cut <= known:
+		return known, nil
+	case cut >= size, d.Format == JSON && d.Documents:
+		return size, nil
+	case d.Format != CSV || d.Quote == 0:
+		return s.unquotedStart(cut)
+	}
+	for window := int64(firstWindow); cut-window > known; window *= 4 {
+		line, err := s.find(d.newline(), cut-window, cut)
+		if err != nil {
+			return 0, err
+		}
+		if line < 0 {
+			continue
+		}
+		if start, proven, err := s.prove(line+1, cut); proven || err != nil {
+			return start, err
+		}
+	}
+	return s.follow(s.from(known), known, cut)
+}
+
+// seeker looks for record starts in a file.
+type seeker struct {
+	*Dialect
+	file io.ReaderAt
+	size int64
+}
+
+func (s seeker) from(at int64) io.Reader { return io.NewSectionReader(s.file, at, s.size-at) }
+
+// unquotedStart is Start for text in which a line alone shows whether it begins a record.
+func (s seeker) unquotedStart(cut int64) (int64, error) {
+	line, err := s.find(s.newline(), cut-1, s.size)
+	switch {
+	case err != nil || line < 0:
+		return s.size, err
+	case s.Format != Lines || s.RecordStart == nil:
+		return line + 1, nil
+	}
+	// The newline alone stands for the record that the cut falls into.
+	return s.follow(s.from(line), line, line+1)
+}
+
+// prove returns the first record start at or after cut, if both readings of the line at the
+// given place lead to the same one.
+func (s seeker) prove(line, cut int64) (start int64, proven bool, err error) {
+	quote, err := s.find(s.Quote, line, min(s.size, line+s.MaxRecord))
+	if err != nil {
+		return 0, false, err
+	}
+	start, err = s.follow(s.from(line), line, cut)
+	if quote < 0 { // no quote could close the field that the line would lie in
+		return start, true, err
+	}
+	// An added quote puts the line inside quotes.
+	other, otherErr := s.follow(io.MultiReader(strings.NewReader(string([]byte{s.Quote})), s.from(line)), line-1, cut)
+	for _, err := range []error{err, otherErr} {
+		if _, long := errors.AsType[*TooLong](err); err != nil && !long {
+			return 0, false, err
+		}
+	}
+	return start, err == nil && otherErr == nil && start == other, nil
+}
+
+// follow reads the records of a text that lies at a place, and returns the first start at or
+// after cut.
+func (s seeker) follow(text io.Reader, at, cut int64) (int64, error) {
+	buffer := seekBuffers.Get().(*[seekBytes]byte)
+	defer seekBuffers.Put(buffer)
+	for scanner := NewScanner(s.Dialect, text, at); at < cut; {
+		block, err := scanner.Next(buffer[:min(cut-at+firstWindow, seekBytes)])
+		if err == io.EOF {
+			return at, nil
+		} else if err != nil {
+			return 0, err
+		}
+		if at+int64(len(block.Text)) <= cut {
+			at += int64(len(block.Text))
+			continue
+		}
+		for at < cut {
+			at += int64(s.End(block.Text[at-block.Offset:], true))
+		}
+	}
+	return at, nil
+}
+
+// find returns the place of the first byte c between two places; -1 if there is none.
+func (s seeker) find(c byte, from, to int64) (int64, error) {
+	buffer := seekBuffers.Get().(*[seekBytes]byte)
+	defer seekBuffers.Put(buffer)
+	for step := int64(firstWindow); from < to; step = min(4*step, seekBytes) {
+		text := buffer[:min(step, to-from)]
+		if n, err := s.file.ReadAt(text, from); n < len(text) {
+			return 0, err
+		}
+		if i := bytes.IndexByte(text, c); i >= 0 {
+			return from + int64(i), nil
+		}
+		from += int64(len(text))
+	}
+	return -1, nil
+}
+
+// seekBytes is the most that is read at a time: it stays in the processor's cache.
+const seekBytes = 256 << 10
+
+var seekBuffers = sync.Pool{New: func() any { return new([seekBytes]byte) }}

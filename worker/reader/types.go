@@ -1,0 +1,124 @@
+package reader
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+)
+
+// JSONText is the metadata of an Arrow field whose strings are JSON.
+var JSONText = arrow.NewMetadata([]string{"millrace.text"}, []string{"JSON"})
+
+// HugeInt is the metadata of an Arrow field whose decimals are 128-bit integers, for which
+// Arrow has no type.
+var HugeInt = arrow.NewMetadata([]string{"millrace.type"}, []string{"HUGEINT"})
+
+// TimestampTZ is DuckDB's name for timestamps with a time zone.
+const TimestampTZ = "TIMESTAMP WITH TIME ZONE"
+
+// arrowTypes are the Arrow types of DuckDB's simple types.
+var arrowTypes = map[string]arrow.DataType{
+	"BOOLEAN": arrow.FixedWidthTypes.Boolean,
+	"TINYINT": arrow.PrimitiveTypes.Int8, "SMALLINT": arrow.PrimitiveTypes.Int16,
+	"INTEGER": arrow.PrimitiveTypes.Int32, "BIGINT": arrow.PrimitiveTypes.Int64,
+	"UTINYINT": arrow.PrimitiveTypes.Uint8, "USMALLINT": arrow.PrimitiveTypes.Uint16,
+	"UINTEGER": arrow.PrimitiveTypes.Uint32, "UBIGINT": arrow.PrimitiveTypes.Uint64,
+	"HUGEINT": &arrow.Decimal128Type{Precision: 38}, "UHUGEINT": &arrow.Decimal128Type{Precision: 38},
+	"FLOAT": arrow.PrimitiveTypes.Float32, "DOUBLE": arrow.PrimitiveTypes.Float64,
+	"BLOB": arrow.BinaryTypes.Binary, "BIT": arrow.BinaryTypes.Binary, "GEOMETRY": arrow.BinaryTypes.Binary,
+	"DATE": arrow.FixedWidthTypes.Date32, "INTERVAL": arrow.FixedWidthTypes.MonthDayNanoInterval,
+	"TIME": arrow.FixedWidthTypes.Time64us, "TIME_NS": arrow.FixedWidthTypes.Time64ns, "TIME WITH TIME ZONE": arrow.FixedWidthTypes.Time64us,
+	"TIMESTAMP": &arrow.TimestampType{Unit: arrow.Microsecond}, "TIMESTAMP_S": &arrow.TimestampType{Unit: arrow.Second},
+	"TIMESTAMP_MS": &arrow.TimestampType{Unit: arrow.Millisecond}, "TIMESTAMP_NS": &arrow.TimestampType{Unit: arrow.Nanosecond},
+	TimestampTZ: &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: "UTC"}, `"NULL"`: arrow.Null,
+}
+
+// TypeOf returns the Arrow type in which DuckDB exports a type, and string for an unknown one.
+func TypeOf(name string) arrow.DataType {
+	name = strings.TrimSpace(name)
+	if t, ok := arrowTypes[name]; ok {
+		return t
+	}
+	if element, size, ok := cutList(name); ok {
+		if n, err := strconv.ParseInt(size, 10, 32); err == nil {
+			return arrow.FixedSizeListOfField(int32(n), arrow.Field{Type: TypeOf(element), Nullable: true})
+		}
+		return arrow.ListOfField(arrow.Field{Name: "l", Type: TypeOf(element), Nullable: true})
+	}
+	switch outer, parts := cutArguments(name); {
+	case outer == "STRUCT":
+		fields := make([]arrow.Field, len(parts))
+		for i, part := range parts {
+			field, t := CutName(part)
+			fields[i] = arrow.Field{Name: field, Type: TypeOf(t), Nullable: true}
+		}
+		return arrow.StructOf(fields...)
+	case outer == "GEOMETRY": // with a coordinate system
+		return arrowTypes[outer]
+	case outer == "MAP" && len(parts) == 2:
+		return arrow.MapOf(TypeOf(parts[0]), TypeOf(parts[1]))
+	}
+	var precision, scale int32
+	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 {
+		return &arrow.Decimal128Type{Precision: precision, Scale: scale}
+	}
+	return arrow.BinaryTypes.String
+}
+
+// cutList splits a type such as BIGINT[3] or BIGINT[].
+func cutList(name string) (element, size string, ok bool) {
+	open := strings.LastIndexByte(name, '[')
+	if open <= 0 || !strings.HasSuffix(name, "]") {
+		return "", "", false
+	}
+	return name[:open], name[open+1 : len(name)-1], true
+}
+
+// cutArguments splits a type such as MAP(VARCHAR, BIGINT).
+func cutArguments(name string) (outer string, arguments []string) {
+	outer, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
+	arguments, _ = SplitTypes(inner)
+	return outer, arguments
+}
+
+// SplitTypes splits a list of types, or of names with types, at the commas outside quotes and
+// parentheses. It returns false if the list ends inside either.
+func SplitTypes(list string) ([]string, bool) {
+	var parts []string
+	depth, from, quoted := 0, 0, byte(0)
+	for i := range len(list) {
+		switch c := list[i]; {
+		case quoted != 0:
+			if c == quoted {
+				quoted = 0 // a doubled quote opens again at once
+			}
+		case c == '"' || c == '\'':
+			quoted = c
+		case c == '(':
+			depth++
+		case c == ')':
+			depth--
+		case c == ',' && depth == 0:
+			parts, from = append(parts, strings.TrimSpace(list[from:i])), i+1
+		}
+	}
+	return append(parts, strings.TrimSpace(list[from:])), depth == 0 && quoted == 0
+}
+
+// CutName splits a STRUCT's field into its name, which may be quoted, and its type.
+func CutName(field string) (name, t string) {
+	if !strings.HasPrefix(field, `"`) {
+		name, t, _ = strings.Cut(field, " ")
+		return name, t
+	}
+	end := 1
+	for end < len(field) && (field[end] != '"' || strings.HasPrefix(field[end:], `""`)) {
+		if field[end] == '"' {
+			end++
+		}
+		end++
+	}
+	return strings.ReplaceAll(field[1:min(end, len(field))], `""`, `"`), field[min(end+1, len(field)):]
+}

@@ -8,8 +8,8 @@ import (
 
 // The ways in which a CSV record can break the rules for quotes.
 var (
-	// ErrOpenQuote is a quote that is not closed within MaxRecord bytes. Its record ends at the
-	// next newline, so that one stray quote doesn't swallow the rest of a file.
+	// ErrOpenQuote is a quote that is not closed within MaxRecord bytes, or only by a stray quote
+	// on a later line. Its record ends at the next newline, so that it swallows no other records.
 	ErrOpenQuote = errors.New("a quoted value has no end")
 	// ErrStrayQuote is text after a closing quote. Reading goes on as in an unquoted field.
 	ErrStrayQuote = errors.New("a quoted value has an unescaped quote in it")
@@ -51,11 +51,14 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 			line = at + len(TrimLineEnd(text[at:size]))
 		}
 		end, next := d.fieldEnd(text[:max(line, at)], at)
-		if closing >= 0 && !isSpaces(text[at:end]) {
+		if stray := closing; stray >= 0 && !isSpaces(text[at:end]) {
 			if closing = -1; d.Lenient {
 				closing, end, next = d.lenientEnd(text[:line], at)
 			} else {
 				flaw = ErrStrayQuote
+			}
+			if first := d.lineEnd(text, open, true); first <= stray && (closing < 0 || d.startsField(text[:stray])) {
+				return first, ErrOpenQuote // the quote that seemed to close it belongs to a later record
 			}
 		}
 		if field != nil && closing >= 0 {
@@ -153,6 +156,12 @@ func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 	}
 	end, next = d.fieldEnd(line, from)
 	return -1, end, next
+}
+
+// startsField reports whether a field could begin after text.
+func (d *Dialect) startsField(text []byte) bool {
+	c := text[len(text)-1]
+	return c == d.newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
 }
 
 func isSpaces(text []byte) bool {

@@ -70,7 +70,7 @@ func TestArrowOffsetsOutOfBounds(t *testing.T) {
 	path := write(t, filepath.Join(t.TempDir(), "x.arrows"), string(data))
 	fragments, s := planned(t, files(path))
 	var last error
-	for _, err := range reader(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
+	for _, err := range readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
 		last = err
 	}
 	if class(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), path) {

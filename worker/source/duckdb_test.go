@@ -63,7 +63,7 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 			c.Type = "VARCHAR"
 		}
 	}
-	stream, err := duckdb.NewStream(t.Context(), reader(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()))
+	stream, err := duckdb.NewStream(t.Context(), readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()))
 	if err != nil {
 		t.Errorf("%v: %v", s.Columns, err)
 		return

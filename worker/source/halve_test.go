@@ -68,7 +68,7 @@ func TestHalvesHaveEachRecordOnce(t *testing.T) {
 		if err != nil {
 			r.Fatalf("%v", err)
 		}
-		reader, all := reader(src, s), wholes(fragments)
+		reader, all := readerOf(src, s), wholes(fragments)
 		want := recordsOf(r, reader, all)
 		if got := recordsOfParts(r, reader, all); !slices.Equal(got, want) {
 			r.Fatalf("got %q\nwant %q", got, want)
@@ -149,7 +149,7 @@ func TestOneOfManyIsFound(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			checkFound(t, fmt.Sprint(name, " of ", n), reader(src, s), wholes(fragments), n, random.IntN(n))
+			checkFound(t, fmt.Sprint(name, " of ", n), readerOf(src, s), wholes(fragments), n, random.IntN(n))
 		}
 	}
 }
@@ -191,7 +191,7 @@ func TestNamedRecordsAreCutOut(t *testing.T) {
 	dir := t.TempDir()
 	a, b := write(t, filepath.Join(dir, "a.txt"), "1\n22\n333\n"), write(t, filepath.Join(dir, "b.txt.gz"), string(compressions[".gz"]("1\n22\n333\n")))
 	fragments, s := planned(t, files(a, b))
-	r, splits := reader(files(a, b), s), wholes(fragments)
+	r, splits := readerOf(files(a, b), s), wholes(fragments)
 	for _, c := range []struct {
 		file   string
 		offset int64

@@ -45,8 +45,8 @@ func plan(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed, error) {
 
 func files(paths ...string) *pb.Source { return &pb.Source{Files: paths} }
 
-// reader reads a source whose CSV is written as the source says.
-func reader(src *pb.Source, s *Sniffed) *Reader {
+// readerOf reads a source whose CSV is written as the source says.
+func readerOf(src *pb.Source, s *Sniffed) *Reader {
 	return NewReader(src, &pb.Plan{Format: s.Format, Csv: src.GetCsv(), Columns: s.Columns}, Options{})
 }
 

@@ -164,7 +164,7 @@ func TestIndexOfQuotedNewlines(t *testing.T) {
 		}
 		got := ""
 		from := int64(0)
-		r := reader(src, s)
+		r := readerOf(src, s)
 		for _, c := range append(f.Cuts, f.Extent) {
 			if _, found := slices.BinarySearch(starts, c); !found && c != f.Extent || c <= from {
 				t.Fatalf("%d is no start of a record", c)

@@ -45,7 +45,7 @@ func checkOwnership(t testing.TB, r fataler, dir, text string, header bool, cuts
 		r.Fatalf("%v", err)
 	}
 	got := ""
-	for _, p := range reader(src, s).Parts(cutAt(fragments[0], cuts)) {
+	for _, p := range readerOf(src, s).Parts(cutAt(fragments[0], cuts)) {
 		piece, err := readPart(t, p)
 		if err != nil {
 			r.Fatalf("%v", err)
@@ -109,7 +109,7 @@ func TestRecordLongerThanItsSplit(t *testing.T) {
 		cuts = append(cuts, c)
 	}
 	got := ""
-	for _, p := range reader(src, s).Parts(cutAt(fragments[0], cuts)) {
+	for _, p := range readerOf(src, s).Parts(cutAt(fragments[0], cuts)) {
 		piece, err := readPart(t, p)
 		if err != nil {
 			t.Fatal(err)
@@ -126,7 +126,7 @@ func TestRecordLongerThanTheLimit(t *testing.T) {
 	src := files(write(t, filepath.Join(t.TempDir(), "x.txt"), text))
 	src.MaxRecordBytes = new(int64(1000))
 	fragments, s := planned(t, src)
-	_, err := readPart(t, reader(src, s).Parts(cutAt(fragments[0], []int{100}))[0])
+	_, err := readPart(t, readerOf(src, s).Parts(cutAt(fragments[0], []int{100}))[0])
 	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), "x.txt: the record at byte 2 is longer than 1000 bytes") {
 		t.Fatalf("got %v", err)
 	}
@@ -139,7 +139,7 @@ func TestChangedFiles(t *testing.T) {
 	src := files(path)
 	fragments, s := planned(t, src)
 	read := func() error {
-		_, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0])
+		_, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0])
 		return err
 	}
 	if err := read(); err != nil {
@@ -172,7 +172,7 @@ func TestChangedWhileRead(t *testing.T) {
 	path := write(t, filepath.Join(t.TempDir(), "x.txt"), strings.Repeat("line\n", 100_000))
 	src := files(path)
 	fragments, s := planned(t, src)
-	in, err := reader(src, s).Parts(wholes(fragments))[0].Open(t.Context())
+	in, err := readerOf(src, s).Parts(wholes(fragments))[0].Open(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -233,7 +233,7 @@ func TestCompressed(t *testing.T) {
 			if !fragments[0].Whole || s.Format != pb.Format_FORMAT_CSV {
 				t.Errorf("%s: %v %v", name, fragments[0], s)
 			}
-			got, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0])
+			got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0])
 			if err != nil || got != body(text, true) {
 				t.Errorf("%s: %d bytes, %v", name, len(got), err)
 			}
@@ -252,13 +252,13 @@ func TestBzip2(t *testing.T) {
 	}
 	src := headed(write(t, filepath.Join(t.TempDir(), "x.csv.bz2"), string(data)))
 	fragments, s := planned(t, src)
-	if got, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0]); got != "1,2\n3,4\n" || err != nil {
+	if got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0]); got != "1,2\n3,4\n" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 	src = files(write(t, filepath.Join(t.TempDir(), "x.csv.bz2"), string(data[:len(data)-9])))
 	fragments, s, err = plan(t, src)
 	if err == nil {
-		_, err = readPart(t, reader(src, s).Parts(wholes(fragments))[0])
+		_, err = readPart(t, readerOf(src, s).Parts(wholes(fragments))[0])
 	}
 	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		t.Errorf("got %v", err)
@@ -277,7 +277,7 @@ func TestBrokenCompression(t *testing.T) {
 			path := write(t, filepath.Join(t.TempDir(), "x.csv"+ending), string(content))
 			src := files(path)
 			fragments, s := planned(t, src)
-			_, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0])
+			_, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0])
 			if class(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), path) || !strings.Contains(err.Error(), "bytes of content") {
 				t.Errorf("%s %s: got %v", what, ending, err)
 			}
@@ -297,7 +297,7 @@ func TestInline(t *testing.T) {
 	src := &pb.Source{Range: &pb.IntegerRange{From: -2, To: 3}}
 	fragments, s := planned(t, src)
 	got := ""
-	for _, p := range reader(src, s).Parts(cutAt(fragments[0], []int{1, 4})) {
+	for _, p := range readerOf(src, s).Parts(cutAt(fragments[0], []int{1, 4})) {
 		piece, err := readPart(t, p)
 		if err != nil {
 			t.Fatal(err)
@@ -309,13 +309,13 @@ func TestInline(t *testing.T) {
 	}
 	src = &pb.Source{Records: []string{"a", "", "b,c"}}
 	fragments, s = planned(t, src)
-	if got, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0]); got != "a\n\nb,c\n" || err != nil {
+	if got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0]); got != "a\n\nb,c\n" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 	src = &pb.Source{Records: []string{"# by x", "a,b", "1,2", "3,4"}, Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true), Comment: new("#")}}
 	fragments, s = planned(t, src)
 	got = ""
-	for _, p := range reader(src, s).Parts(cutAt(fragments[0], []int{1, 3})) {
+	for _, p := range readerOf(src, s).Parts(cutAt(fragments[0], []int{1, 3})) {
 		piece, err := readPart(t, p)
 		if err != nil {
 			t.Fatal(err)
@@ -327,7 +327,7 @@ func TestInline(t *testing.T) {
 	}
 	src = &pb.Source{Range: &pb.IntegerRange{From: 7, To: 7}}
 	fragments, s = planned(t, src)
-	if got, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0]); got != "" || err != nil {
+	if got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0]); got != "" || err != nil {
 		t.Errorf("got %q, %v", got, err)
 	}
 }
@@ -345,7 +345,7 @@ func TestAllOfAFile(t *testing.T) {
 		src := headed(write(t, filepath.Join(t.TempDir(), name), c.text))
 		src.Encoding = c.encoding
 		fragments, s := planned(t, src)
-		p := reader(src, s).Parts(wholes(fragments))[0]
+		p := readerOf(src, s).Parts(wholes(fragments))[0]
 		rest, err := readPart(t, p)
 		if err != nil || rest != "1,2\n" || p.Plain != c.plain {
 			t.Errorf("%s: got %q, plain %v, %v", name, rest, p.Plain, err)
@@ -365,7 +365,7 @@ func TestHeadsOfFiles(t *testing.T) {
 		src := headed(write(t, filepath.Join(t.TempDir(), name), content))
 		src.Csv.Skip, src.Csv.Comment = new(uint32(1)), new("#")
 		fragments, s := planned(t, src)
-		if got, err := readPart(t, reader(src, s).Parts(wholes(fragments))[0]); err != nil || got != "1,2\n# last\n" {
+		if got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0]); err != nil || got != "1,2\n# last\n" {
 			t.Errorf("%s: got %q, %v", name, got, err)
 		}
 	}

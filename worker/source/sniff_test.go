@@ -209,7 +209,7 @@ func TestArrow(t *testing.T) {
 		t.Errorf("got %v, %v", fragments, s)
 	}
 	splits := append(cutAt(fragments[0], []int{2, 3, 8}), wholes(fragments)[1:]...)
-	checkNumbers(t, reader(src, s), splits, []int64{0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 1, 2, 3, 0, 1, 2, 3, 4})
+	checkNumbers(t, readerOf(src, s), splits, []int64{0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 1, 2, 3, 0, 1, 2, 3, 4})
 }
 
 func TestTruncatedArrow(t *testing.T) {
@@ -218,7 +218,7 @@ func TestTruncatedArrow(t *testing.T) {
 		path := write(t, filepath.Join(t.TempDir(), "x.arrows"), stream[:n])
 		fragments, s := planned(t, files(path))
 		var last error
-		for _, err := range reader(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
+		for _, err := range readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
 			last = err
 		}
 		if class(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), path) {
@@ -255,7 +255,7 @@ func TestParquet(t *testing.T) {
 		fragments, s := planned(t, src)
 		f := fragments[0]
 		var rows int64
-		for _, p := range reader(src, s).Parts(cutAt(f, []int{1, 5, 77})) {
+		for _, p := range readerOf(src, s).Parts(cutAt(f, []int{1, 5, 77})) {
 			n := p.ToRow - p.FromRow
 			for b, err := range p.Records(t.Context()) {
 				if err != nil {

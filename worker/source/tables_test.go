@@ -43,7 +43,7 @@ func rowsOfAll(t *testing.T, src *pb.Source) (rows, columns string) {
 	t.Helper()
 	fragments, s := planned(t, src)
 	var schema *arrow.Schema
-	for _, p := range reader(src, s).Parts(wholes(fragments)) {
+	for _, p := range readerOf(src, s).Parts(wholes(fragments)) {
 		for b, err := range p.Records(t.Context()) {
 			if err != nil {
 				t.Fatal(err)
@@ -101,7 +101,7 @@ func TestTablesThatDoNotFit(t *testing.T) {
 		t.Errorf("got %v", s)
 	}
 	var last error
-	for _, err := range reader(src, s).Parts(wholes(fragments))[1].Records(t.Context()) {
+	for _, err := range readerOf(src, s).Parts(wholes(fragments))[1].Records(t.Context()) {
 		last = err
 	}
 	if class(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), src.Files[1]) || !strings.Contains(last.Error(), "TINYINT") {

@@ -50,6 +50,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 	for _, record := range bad[:min(len(bad), MaxBadRecords)] {
 		clipped.BadRecords = append(clipped.BadRecords, ClipBadRecord(record))
 	}
+	clipped.Widenings = clipWidenings(f.GetWidenings())
 	return clipped
 }
 

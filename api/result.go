@@ -70,7 +70,9 @@ func (r *Result) Close() error {
 func (r *Result) receive() error {
 	for r.err == nil {
 		message, err := r.next()
-		switch {
+		switch h := message.GetHeader(); {
+		case h != nil && r.header != nil && h.GetRestarted() != r.header.GetRestarted():
+			r.err = Restarted(r.id)
 		case err == nil:
 			r.take(message)
 			return nil

@@ -27,6 +27,13 @@ func KeepFor(d time.Duration) SubmitOption {
 // it is read.
 func ReadOnce() SubmitOption { return KeepFor(0) }
 
+// Rereading says that the reader of a ReadOnce result can discard the rows that it has read.
+// The job may then start again with wider column types after it has sent rows. The result
+// ends with an error of code Stale, and the reader opens it again.
+func Rereading() SubmitOption {
+	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
+}
+
 // As names who submits, where there is no certificate that does; at most 63
 // bytes.
 func As(user string) SubmitOption {

@@ -138,6 +138,9 @@ func (h *hostile) outcome() *pb.Outcome {
 	}
 	if h.pick(3) == 0 {
 		o.Failure = &pb.Failure{Message: "broken", BadRecords: []*pb.BadRecord{{}}}
+		if h.pick(2) == 1 {
+			o.Class, o.Failure.Widenings = pb.OutcomeClass_OUTCOME_CLASS_FATAL, []*pb.Widening{{Column: h.id(), Wider: h.id()}}
+		}
 	}
 	return o
 }
@@ -255,7 +258,9 @@ func (h *hostile) submit() {
 	if h.pick(2) == 0 {
 		r.KeepFor = durationpb.New(0)
 	}
-	h.step(wire.Submission(r, h.id()))
+	e := wire.Submission(r, h.id())
+	e.Settings.Restartable = true
+	h.step(e)
 }
 
 // around is what others do meanwhile: gossip, operators, clients and the store.

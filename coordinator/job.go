@@ -36,6 +36,7 @@ type job struct {
 
 // decoded is what leases need of a job.
 type decoded struct {
+	basis     uint64 // the job's Basis when the rest was decoded
 	spec      *pb.JobSpec
 	uploads   []*pb.Upload
 	plan      *plan.Plan // nil before there is one
@@ -91,6 +92,9 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 // context is what all leases of a stage share; of stage 0, those that plan. Old is the job
 // whose place this one takes; nil for none.
 func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
+	if j.basis != sj.Basis { // the job has started again, and gets another plan
+		j.decoded = decoded{basis: sj.Basis}
+	}
 	if known := j.contexts[stage]; known != nil {
 		return known
 	}
@@ -105,7 +109,9 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if stage == 0 && old != nil && old.Plan != nil { // whose columns have the same types
 		c.Plan = wire.Shared(old.Plan.Payload)
 	}
-	if stage > 0 {
+	if stage == 0 {
+		c.Widenings = wire.Widenings(sj.Widenings)
+	} else {
 		if j.plan == nil {
 			j.plan, j.shared = sj.Plan, wire.Shared(sj.Plan.Payload)
 		}

@@ -105,7 +105,9 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker)
 		answer(r.find())
 	})
 	for err == nil {
-		if err = r.pass(ctx, next); err != nil || next.last {
+		if err = r.pass(ctx, next); err != nil {
+			return r.orRestarted(ctx, err)
+		} else if next.last {
 			break
 		}
 		if len(next.parts) == 0 {
@@ -116,6 +118,31 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker)
 		next, err = askPatiently(ctx, l, func(answer func(found, error)) { answer(r.find()) })
 	}
 	return err
+}
+
+// orRestarted replaces a read error if the job has started again: a restart deletes the outputs.
+func (r *reading) orRestarted(ctx context.Context, err error) error {
+	restarted, _ := askPatiently(ctx, r.l, func(answer func(bool, error)) { answer(r.restarted(), nil) })
+	if restarted {
+		return api.Restarted(r.l.names.name(r.id))
+	}
+	return err
+}
+
+// restarted reports whether the job has started again since the reader got its first part.
+// It is called by the owner.
+func (r *reading) restarted() bool {
+	sj := r.l.ledger.State().Job(r.id)
+	return r.opened && sj != nil && sj.Settings.Once && sj.Basis != r.basis
+}
+
+// report gives the ledger the reader's progress, unless that belongs to a discarded result.
+func (r *reading) report(e ledger.Event) {
+	r.l.later(func() {
+		if !r.restarted() {
+			r.l.step(e)
+		}
+	})
 }
 
 // readable says why a client can't read the result of a job, if it can't.
@@ -143,8 +170,14 @@ func (r *reading) find() (found, error) {
 		told, err := l.view(r.id)
 		return found{}, errors.Join(err, endError(told))
 	}
+	if r.restarted() {
+		return found{}, api.Restarted(l.names.name(r.id))
+	}
 	g, done := sj.Result(), sj.Phase == state.PhaseDone
 	if g == nil || !done && !sj.Settings.Once {
+		return found{}, nil
+	}
+	if sj.MayRestart() && !sj.Settings.Rereads { // the header's types may still change
 		return found{}, nil
 	}
 	if err := r.open(sj); err != nil {
@@ -153,7 +186,7 @@ func (r *reading) find() (found, error) {
 	f := found{once: sj.Settings.Once}
 	if !r.headed {
 		shared := wire.Shared(sj.Plan.Payload)
-		f.header = &pb.ResultHeader{Format: shared.GetResultFormat(), Columns: shared.GetResultColumns()}
+		f.header = &pb.ResultHeader{Format: shared.GetResultFormat(), Columns: shared.GetResultColumns(), Restarted: len(sj.Widenings) > 0}
 		f.kind = sj.StagePlan(sj.ResultStage()).Output
 	}
 	list := g.Done.List
@@ -199,15 +232,14 @@ func (r *reading) pass(ctx context.Context, f found) error {
 		}
 	}
 	if f.once && len(f.parts) > 0 {
-		l, sent := r.l, ledger.ResultSent{Job: r.id, To: f.parts[len(f.parts)-1].to}
-		l.later(func() { l.step(sent) })
+		r.report(ledger.ResultSent{Job: r.id, To: f.parts[len(f.parts)-1].to})
 	}
 	if f.last && r.skip > 0 {
 		return api.Errorf(api.Conflict, "the resume position is %d outputs past the end of the result; read it again from its beginning", r.skip)
 	}
 	if f.last && f.once {
-		l, id, to := r.l, r.id, r.at
-		time.AfterFunc(resumeWithin, func() { l.consumed(id, to) })
+		l, all := r.l, ledger.ResultConsumed{Job: r.id, To: r.at}
+		time.AfterFunc(resumeWithin, func() { l.later(func() { l.step(all) }) })
 	}
 	return nil
 }
@@ -229,14 +261,9 @@ func (r *reading) giveUp(to plan.Position) {
 		n++
 	}
 	if n > 0 {
-		r.l.consumed(r.id, r.behind[n-1].to)
+		r.report(ledger.ResultConsumed{Job: r.id, To: r.behind[n-1].to})
 		r.behind = r.behind[n:]
 	}
-}
-
-// consumed tells the ledger up to where the client of a result has it.
-func (l *leader) consumed(id plan.JobID, to plan.Position) {
-	l.later(func() { l.step(ledger.ResultConsumed{Job: id, To: to}) })
 }
 
 // passPart passes on the outputs of a part that the client does not have.

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
@@ -33,14 +34,15 @@ type book struct {
 
 // record is what the book knows of a job.
 type record struct {
-	def    *def
-	plan   *plan.Plan
-	stages []tally                // of the plan
-	halves map[plan.Position]bool // where batches that failed were cut
-	over   bool
-	done   bool // it did not fail, and was not cancelled
-	took   time.Duration
-	before []tally // it was reopened
+	def       *def
+	plan      *plan.Plan
+	stages    []tally                // of the plan
+	halves    map[plan.Position]bool // where batches that failed were cut
+	over      bool
+	done      bool // it did not fail, and was not cancelled
+	took      time.Duration
+	before    []tally // it was reopened
+	restarted bool
 }
 
 // run is an attempt that began.
@@ -148,6 +150,8 @@ func (b *book) fact(f state.Fact) {
 	case *state.JobReopened:
 		b.reopened(b.jobs[f.Job], len(f.Spec) > 0)
 		b.runs[f.Job] = slices.DeleteFunc(b.runs[f.Job], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
+	case *state.JobRestarted:
+		b.restarted(f.Job)
 	case *state.JobEnded:
 		if j := b.jobs[f.Job]; j.before != nil {
 			j.stages = j.before
@@ -419,6 +423,8 @@ func (b *book) mayFail(j *record, now *state.Job) bool {
 	switch {
 	case string(now.Fault.Detail) == "gone":
 		return false
+	case string(now.Fault.Detail) == "misfit" && now.Fault.Reason == ledger.FailedForGood:
+		return d.streamed() || j.before != nil
 	case d.runsOnce() && now.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
 		return true
 	case s.Deadline > 0 && now.Ended >= now.Submitted.Add(s.Deadline):

@@ -61,7 +61,7 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 	case k.sick || k.w.chance(d.flaky):
 		return said(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
-		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID())}
+		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID(), a.widenings)}
 	case a.Kind == plan.KindIndex:
 		return k.look(a)
 	case a.Kind == plan.KindMerge || a.Range.Stage > 1:
@@ -144,6 +144,12 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 		return plan.Outcome{Class: plan.ClassNoRoom, Reason: "the disk is full"}
 	case d.memory > 0 && to-from > d.memory:
 		return said(plan.ClassKilledMemory, "it is too large")
+	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
+		o := said(plan.ClassFatal, "misfit")
+		if a.MayRestart {
+			o.Widenings = []byte("wider")
+		}
+		return o
 	case uint64(bad) > a.MaySkip:
 		return said(plan.ClassFatal, "too many bad records")
 	}

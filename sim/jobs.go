@@ -25,6 +25,7 @@ type def struct {
 	passing  int    // so many records in a hundred are in the output
 	bad      int    // so many in a thousand are skipped
 	flaws    []flaw // records that break what processes them, in order
+	misfit   int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
 	remote   bool   // it needs a service
 	mended   bool   // there were flaws
 	memory   int    // so many records fit into memory; 0 for any
@@ -120,8 +121,24 @@ func (w *world) drawJob(n int) *def {
 	if w.law.grain == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
+	d.addMisfit()
 	d.count()
 	return d
+}
+
+// addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
+// that needs a wider type.
+func (d *def) addMisfit() {
+	roll := dice(uint64(d.number), uint64(d.records), uint64(d.slow))
+	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.Serial
+	if d.settings.Restartable && roll/2%4 > 0 {
+		d.misfit = 1 + int(roll/8%uint64(d.records))
+	}
+}
+
+// streamed says whether the client gets rows while the job reads its source.
+func (d *def) streamed() bool {
+	return d.settings.Once && len(d.plan.Stages) == 1 && d.plan.Stages[0].Cut.Rule != plan.CutOne
 }
 
 // makeSerial has the records of a job processed one by one, each with what the one before has
@@ -251,8 +268,8 @@ func (w *world) drawStages(d *def) []plan.Stage {
 	return list
 }
 
-// planned is the plan as one attempt makes it. Its payload tells it from others.
-func (d *def) planned(w *world, attempt uint64) *plan.Plan {
+// planned is the plan as one attempt makes it. Its payload is a unique name and the wider types.
+func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
 	p := d.plan
 	p.Fragments = slices.Clone(p.Fragments)
 	p.Stages = slices.Clone(p.Stages)
@@ -263,8 +280,12 @@ func (d *def) planned(w *world, attempt uint64) *plan.Plan {
 		}
 	}
 	p.Payload = binary.BigEndian.AppendUint64(nil, uint64(d.number)<<32|dice(attempt)>>32)
+	p.Payload = append(p.Payload, widenings...)
 	return &p
 }
+
+// isWidened says whether a plan was made with wider types.
+func isWidened(p *plan.Plan) bool { return len(p.Payload) > 8 }
 
 // planName is the payload of a plan, as a number.
 func planName(p *plan.Plan) uint64 { return binary.BigEndian.Uint64(p.Payload) }

@@ -34,10 +34,23 @@ func jobOf(f state.Fact) plan.JobID {
 		return f.Range.Job
 	case *state.JobEnded:
 		return f.Job
+	case *state.JobRestarted:
+		return f.Job
 	case *state.PauseSet:
 		return f.Job
 	}
 	return 0
+}
+
+// restarted: a job starts again only once, and only if its client has no rows. All of its work
+// is forgotten here, so an old output that counts later is a fault.
+func (b *book) restarted(id plan.JobID) {
+	j := b.jobs[id]
+	if j.restarted || j.def.misfit == 0 || j.before != nil || j.def.streamed() || b.w.clients[j.def.number].got > 0 {
+		b.fail("job %d starts again, and may not", id)
+	}
+	j.restarted, j.stages = true, nil
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
 }
 
 // hopeless: a job fails since nobody can do it only if nobody can who is there.
@@ -103,6 +116,7 @@ func (b *book) granting(l *leader, g ledger.Grant) {
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease, and is cordoned, or leaves", g.Worker)
 	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
+	case j.Basis > b.truth.Facts: // the job's restart is not in the log yet
 	case b.truth.Refuses(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is done, and given away again", r)
 	}
@@ -163,7 +177,7 @@ func (b *book) started(k *worker, a *attempt) {
 
 // steady says whether every attempt at a job succeeds.
 func (d *def) steady() bool {
-	return d.flaky == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.mended && d.bad == 0 && d.hidden == 0 && d.needs == ""
+	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.mended && d.bad == 0 && d.hidden == 0 && d.needs == ""
 }
 
 // runsOnce says whether the job's first stage is a program without retries.

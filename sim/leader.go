@@ -158,7 +158,7 @@ func (l *leader) tidy(o ledger.Order) {
 	s := l.w.store
 	switch o := o.(type) {
 	case ledger.Pack:
-		name := fmt.Sprintf("%spack-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term)
+		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Pack"])
 		data := bytes.Clone(o.Data)
 		l.later(l.w.between(0, l.w.law.writing), func() {
 			if l.leader == l {
@@ -188,14 +188,15 @@ func stageName(r plan.Range) string { return fmt.Sprintf("%s%d.%d/", jobName(r.J
 // work is a lease with what a worker is told of its job.
 type work struct {
 	*plan.Lease
-	def  *def
-	plan *plan.Plan
+	def       *def
+	plan      *plan.Plan
+	widenings []byte
 }
 
 // grant sends a lease, as soon as what it rests on is durable.
 func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(g.Lease.Range.Job)
-	m := work{g.Lease, l.w.defOf(j.Spec), j.Plan}
+	m := work{g.Lease, l.w.defOf(j.Spec), j.Plan, j.Widenings}
 	l.w.book.granting(l, g)
 	send := func() {
 		delete(l.held, m.Fence)

@@ -25,7 +25,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// JobState is where a job is in its life; a later state has a higher number.
+// JobState is where a job is in its life; a later state has a higher number. A job that
+// starts again with wider column types returns to PLANNING.
 type JobState int32
 
 const (
@@ -599,7 +600,11 @@ type SubmitJobRequest struct {
 	Replaces string `protobuf:"bytes,7,opt,name=replaces,proto3" json:"replaces,omitempty"`
 	// When the job should be done: as many workers are wanted as that takes (ListWorkers). It
 	// does not end then. Within 10 minutes when absent.
-	FinishBy      *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
+	FinishBy *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
+	// With keep_for 0: the client can discard the rows that it has read, for example because
+	// they go to a temporary file. The job may then start again with wider column types after
+	// it has sent rows. ReadResult fails with ABORTED, and the client reads from the beginning.
+	Rereads       bool `protobuf:"varint,9,opt,name=rereads,proto3" json:"rereads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -688,6 +693,13 @@ func (x *SubmitJobRequest) GetFinishBy() *timestamppb.Timestamp {
 		return x.FinishBy
 	}
 	return nil
+}
+
+func (x *SubmitJobRequest) GetRereads() bool {
+	if x != nil {
+		return x.Rereads
+	}
+	return false
 }
 
 // SubmitJobResponse answers SubmitJob.
@@ -1934,7 +1946,10 @@ type ResultHeader struct {
 	// The format.
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
 	// The columns, where they are known.
-	Columns       []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
+	Columns []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The job has started again with wider column types. If this changes when a reader
+	// resumes, the reader must discard its rows: see SubmitJobRequest.rereads.
+	Restarted     bool `protobuf:"varint,3,opt,name=restarted,proto3" json:"restarted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1981,6 +1996,13 @@ func (x *ResultHeader) GetColumns() []*Column {
 		return x.Columns
 	}
 	return nil
+}
+
+func (x *ResultHeader) GetRestarted() bool {
+	if x != nil {
+		return x.Restarted
+	}
+	return false
 }
 
 // RemoveJobRequest names a job.
@@ -2835,7 +2857,7 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\bbisected\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bbisected\x12/\n" +
 	"\x05raced\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x05raced\x123\n" +
 	"\arefused\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\arefused\x12-\n" +
-	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xb9\x02\n" +
+	"\x04idle\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04idle\"\xd3\x02\n" +
 	"\x10SubmitJobRequest\x12(\n" +
 	"\x04spec\x18\x01 \x01(\v2\x14.millrace.v1.JobSpecR\x04spec\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1b\n" +
@@ -2844,7 +2866,8 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x04user\x18\x05 \x01(\tR\x04user\x12-\n" +
 	"\auploads\x18\x06 \x03(\v2\x13.millrace.v1.UploadR\auploads\x12\x1a\n" +
 	"\breplaces\x18\a \x01(\tR\breplaces\x127\n" +
-	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\"Q\n" +
+	"\tfinish_by\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\bfinishBy\x12\x18\n" +
+	"\arereads\x18\t \x01(\bR\arereads\"Q\n" +
 	"\x11SubmitJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x18\n" +
 	"\aexisted\x18\x02 \x01(\bR\aexisted\"O\n" +
@@ -2916,10 +2939,11 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x12ReadResultResponse\x121\n" +
 	"\x06header\x18\x01 \x01(\v2\x19.millrace.v1.ResultHeaderR\x06header\x12\x12\n" +
 	"\x04data\x18\x02 \x01(\fR\x04data\x12#\n" +
-	"\rbegins_output\x18\x03 \x01(\bR\fbeginsOutput\"j\n" +
+	"\rbegins_output\x18\x03 \x01(\bR\fbeginsOutput\"\x88\x01\n" +
 	"\fResultHeader\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12-\n" +
-	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\"\"\n" +
+	"\acolumns\x18\x02 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x1c\n" +
+	"\trestarted\x18\x03 \x01(\bR\trestarted\"\"\n" +
 	"\x10RemoveJobRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x13\n" +
 	"\x11RemoveJobResponse\"(\n" +

@@ -408,7 +408,10 @@ type Plan struct {
 	// The types of `columns` are those of the first records, and not all were looked at.
 	Sampled bool `protobuf:"varint,14,opt,name=sampled,proto3" json:"sampled,omitempty"`
 	// The encoding of the files' text, as the job names it.
-	Encoding      string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
+	Encoding string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
+	// The columns with guessed types that the job's queries only copy to the result. A
+	// restart may read them as VARCHAR.
+	PassedOn      []string `protobuf:"bytes,20,rep,name=passed_on,json=passedOn,proto3" json:"passed_on,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -546,6 +549,13 @@ func (x *Plan) GetEncoding() string {
 		return x.Encoding
 	}
 	return ""
+}
+
+func (x *Plan) GetPassedOn() []string {
+	if x != nil {
+		return x.PassedOn
+	}
+	return nil
 }
 
 // Header is the names of a file's columns, in their order.
@@ -2090,7 +2100,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xd4\x04\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xf1\x04\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -2108,7 +2118,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\finput_folder\x18\f \x01(\tR\vinputFolder\x12\x14\n" +
 	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x18\n" +
 	"\asampled\x18\x0e \x01(\bR\asampled\x12\x1a\n" +
-	"\bencoding\x18\x0f \x01(\tR\bencoding\"\x1e\n" +
+	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
+	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\"\xbe\x01\n" +
 	"\x06Column\x12\x12\n" +

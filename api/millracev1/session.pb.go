@@ -1075,7 +1075,10 @@ type Failure struct {
 	// The end of what it wrote to standard error, or a stack; at most 8 KiB.
 	Detail string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
 	// The first bad records, at most 20.
-	BadRecords    []*BadRecord `protobuf:"bytes,5,rep,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
+	BadRecords []*BadRecord `protobuf:"bytes,5,rep,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
+	// The columns that need wider types, at most 100. With class FATAL and a lease that has
+	// may_restart, the job starts again with these types.
+	Widenings     []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1145,6 +1148,95 @@ func (x *Failure) GetBadRecords() []*BadRecord {
 	return nil
 }
 
+func (x *Failure) GetWidenings() []*Widening {
+	if x != nil {
+		return x.Widenings
+	}
+	return nil
+}
+
+// Widening is a wider type for a column whose guessed type can't hold a value.
+type Widening struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The column's name; at most 256 bytes.
+	Column string `protobuf:"bytes,1,opt,name=column,proto3" json:"column,omitempty"`
+	// The guessed type; at most 512 bytes.
+	Guessed string `protobuf:"bytes,2,opt,name=guessed,proto3" json:"guessed,omitempty"`
+	// The type that holds all values seen so far; at most 512 bytes.
+	Wider string `protobuf:"bytes,3,opt,name=wider,proto3" json:"wider,omitempty"`
+	// The start of a value that needs the wider type; at most 100 bytes.
+	Value string `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
+	// The name of the file that has the value; at most 512 bytes.
+	File          string `protobuf:"bytes,5,opt,name=file,proto3" json:"file,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Widening) Reset() {
+	*x = Widening{}
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Widening) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Widening) ProtoMessage() {}
+
+func (x *Widening) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Widening.ProtoReflect.Descriptor instead.
+func (*Widening) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Widening) GetColumn() string {
+	if x != nil {
+		return x.Column
+	}
+	return ""
+}
+
+func (x *Widening) GetGuessed() string {
+	if x != nil {
+		return x.Guessed
+	}
+	return ""
+}
+
+func (x *Widening) GetWider() string {
+	if x != nil {
+		return x.Wider
+	}
+	return ""
+}
+
+func (x *Widening) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
+func (x *Widening) GetFile() string {
+	if x != nil {
+		return x.File
+	}
+	return ""
+}
+
 // BadRecord is a record that could not be read.
 type BadRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1163,7 +1255,7 @@ type BadRecord struct {
 
 func (x *BadRecord) Reset() {
 	*x = BadRecord{}
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1175,7 +1267,7 @@ func (x *BadRecord) String() string {
 func (*BadRecord) ProtoMessage() {}
 
 func (x *BadRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[10]
+	mi := &file_millrace_v1_session_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1188,7 +1280,7 @@ func (x *BadRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BadRecord.ProtoReflect.Descriptor instead.
 func (*BadRecord) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *BadRecord) GetFile() string {
@@ -1249,7 +1341,7 @@ type DeadLetter struct {
 
 func (x *DeadLetter) Reset() {
 	*x = DeadLetter{}
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1353,7 @@ func (x *DeadLetter) String() string {
 func (*DeadLetter) ProtoMessage() {}
 
 func (x *DeadLetter) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[11]
+	mi := &file_millrace_v1_session_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1366,7 @@ func (x *DeadLetter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeadLetter.ProtoReflect.Descriptor instead.
 func (*DeadLetter) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeadLetter) GetFile() string {
@@ -1362,7 +1454,7 @@ type Counters struct {
 
 func (x *Counters) Reset() {
 	*x = Counters{}
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1466,7 @@ func (x *Counters) String() string {
 func (*Counters) ProtoMessage() {}
 
 func (x *Counters) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[12]
+	mi := &file_millrace_v1_session_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1479,7 @@ func (x *Counters) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Counters.ProtoReflect.Descriptor instead.
 func (*Counters) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Counters) GetRecordsIn() int64 {
@@ -1458,7 +1550,7 @@ type Output struct {
 
 func (x *Output) Reset() {
 	*x = Output{}
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1470,7 +1562,7 @@ func (x *Output) String() string {
 func (*Output) ProtoMessage() {}
 
 func (x *Output) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[13]
+	mi := &file_millrace_v1_session_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1483,7 +1575,7 @@ func (x *Output) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Output.ProtoReflect.Descriptor instead.
 func (*Output) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Output) GetKind() OutputKind {
@@ -1568,7 +1660,7 @@ type SessionResponse struct {
 
 func (x *SessionResponse) Reset() {
 	*x = SessionResponse{}
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1580,7 +1672,7 @@ func (x *SessionResponse) String() string {
 func (*SessionResponse) ProtoMessage() {}
 
 func (x *SessionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[14]
+	mi := &file_millrace_v1_session_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1593,7 +1685,7 @@ func (x *SessionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SessionResponse.ProtoReflect.Descriptor instead.
 func (*SessionResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SessionResponse) GetAttached() *Attached {
@@ -1704,7 +1796,7 @@ type Attached struct {
 
 func (x *Attached) Reset() {
 	*x = Attached{}
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1716,7 +1808,7 @@ func (x *Attached) String() string {
 func (*Attached) ProtoMessage() {}
 
 func (x *Attached) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[15]
+	mi := &file_millrace_v1_session_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1729,7 +1821,7 @@ func (x *Attached) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attached.ProtoReflect.Descriptor instead.
 func (*Attached) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Attached) GetTerm() uint64 {
@@ -1831,14 +1923,17 @@ type JobContext struct {
 	Writer string `protobuf:"bytes,10,opt,name=writer,proto3" json:"writer,omitempty"`
 	// The span that those of leases belong to, as the header `traceparent` of W3C's Trace
 	// Context names it; empty where nobody traces the job, or a later coordinator leads.
-	Trace         string `protobuf:"bytes,11,opt,name=trace,proto3" json:"trace,omitempty"`
+	Trace string `protobuf:"bytes,11,opt,name=trace,proto3" json:"trace,omitempty"`
+	// In the planning lease of a job that has started again: the types to use in place of
+	// the guessed ones. They come from another worker.
+	Widenings     []*Widening `protobuf:"bytes,12,rep,name=widenings,proto3" json:"widenings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *JobContext) Reset() {
 	*x = JobContext{}
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1850,7 +1945,7 @@ func (x *JobContext) String() string {
 func (*JobContext) ProtoMessage() {}
 
 func (x *JobContext) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[16]
+	mi := &file_millrace_v1_session_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1863,7 +1958,7 @@ func (x *JobContext) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobContext.ProtoReflect.Descriptor instead.
 func (*JobContext) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *JobContext) GetDigest() string {
@@ -1943,6 +2038,13 @@ func (x *JobContext) GetTrace() string {
 	return ""
 }
 
+func (x *JobContext) GetWidenings() []*Widening {
+	if x != nil {
+		return x.Widenings
+	}
+	return nil
+}
+
 // Lease is the right to run one attempt of one batch until a deadline.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1975,13 +2077,16 @@ type Lease struct {
 	Failed uint32 `protobuf:"varint,13,opt,name=failed,proto3" json:"failed,omitempty"`
 	// Which attempt that was.
 	FailedAttempt uint32 `protobuf:"varint,14,opt,name=failed_attempt,json=failedAttempt,proto3" json:"failed_attempt,omitempty"`
+	// The job can start again. A value that needs a wider type is then no bad record: the
+	// attempt reads to the end of its batch, and fails with Failure.widenings.
+	MayRestart    bool `protobuf:"varint,15,opt,name=may_restart,json=mayRestart,proto3" json:"may_restart,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2098,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[17]
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2111,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2107,6 +2212,13 @@ func (x *Lease) GetFailedAttempt() uint32 {
 	return 0
 }
 
+func (x *Lease) GetMayRestart() bool {
+	if x != nil {
+		return x.MayRestart
+	}
+	return false
+}
+
 // Split is a half-open range of one fragment.
 type Split struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2124,7 +2236,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2136,7 +2248,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2149,7 +2261,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2194,7 +2306,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2318,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,7 +2331,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2251,7 +2363,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2375,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2388,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2378,7 +2490,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	" \x03(\x03R\x04cuts\x12-\n" +
 	"\aletters\x18\v \x01(\v2\x13.millrace.v1.OutputR\aletters\x12\x12\n" +
 	"\x04last\x18\f \x01(\bR\x04last\x12\x1b\n" +
-	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\xad\x01\n" +
+	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\xe2\x01\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -2386,7 +2498,14 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06signal\x18\x03 \x01(\tR\x06signal\x12\x16\n" +
 	"\x06detail\x18\x04 \x01(\tR\x06detail\x127\n" +
 	"\vbad_records\x18\x05 \x03(\v2\x16.millrace.v1.BadRecordR\n" +
-	"badRecords\"g\n" +
+	"badRecords\x123\n" +
+	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\"|\n" +
+	"\bWidening\x12\x16\n" +
+	"\x06column\x18\x01 \x01(\tR\x06column\x12\x18\n" +
+	"\aguessed\x18\x02 \x01(\tR\aguessed\x12\x14\n" +
+	"\x05wider\x18\x03 \x01(\tR\x05wider\x12\x14\n" +
+	"\x05value\x18\x04 \x01(\tR\x05value\x12\x12\n" +
+	"\x04file\x18\x05 \x01(\tR\x04file\"g\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +
@@ -2449,7 +2568,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xdc\x02\n" +
+	" \x01(\bR\fstorePrivate\"\x91\x03\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2463,7 +2582,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05retry\x18\t \x01(\rR\x05retry\x12\x16\n" +
 	"\x06writer\x18\n" +
 	" \x01(\tR\x06writer\x12\x14\n" +
-	"\x05trace\x18\v \x01(\tR\x05trace\"\xff\x03\n" +
+	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
+	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\"\xa0\x04\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2479,7 +2599,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\bmay_skip\x18\v \x01(\x04R\amaySkip\x12.\n" +
 	"\afailure\x18\f \x01(\v2\x14.millrace.v1.FailureR\afailure\x12\x16\n" +
 	"\x06failed\x18\r \x01(\rR\x06failed\x12%\n" +
-	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\"v\n" +
+	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\x12\x1f\n" +
+	"\vmay_restart\x18\x0f \x01(\bR\n" +
+	"mayRestart\"v\n" +
 	"\x05Split\x12\x1a\n" +
 	"\bfragment\x18\x01 \x01(\rR\bfragment\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
@@ -2534,7 +2656,7 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
@@ -2548,87 +2670,90 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*Progress)(nil),            // 9: millrace.v1.Progress
 	(*Outcome)(nil),             // 10: millrace.v1.Outcome
 	(*Failure)(nil),             // 11: millrace.v1.Failure
-	(*BadRecord)(nil),           // 12: millrace.v1.BadRecord
-	(*DeadLetter)(nil),          // 13: millrace.v1.DeadLetter
-	(*Counters)(nil),            // 14: millrace.v1.Counters
-	(*Output)(nil),              // 15: millrace.v1.Output
-	(*SessionResponse)(nil),     // 16: millrace.v1.SessionResponse
-	(*Attached)(nil),            // 17: millrace.v1.Attached
-	(*JobContext)(nil),          // 18: millrace.v1.JobContext
-	(*Lease)(nil),               // 19: millrace.v1.Lease
-	(*Split)(nil),               // 20: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 21: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 22: millrace.v1.Revoke
-	nil,                         // 23: millrace.v1.Attach.LabelsEntry
-	nil,                         // 24: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 25: google.protobuf.Duration
-	(*Plan)(nil),                // 26: millrace.v1.Plan
-	(OutputKind)(0),             // 27: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 28: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 29: millrace.v1.StagePlan
-	(*Upload)(nil),              // 30: millrace.v1.Upload
-	(*Fragment)(nil),            // 31: millrace.v1.Fragment
+	(*Widening)(nil),            // 12: millrace.v1.Widening
+	(*BadRecord)(nil),           // 13: millrace.v1.BadRecord
+	(*DeadLetter)(nil),          // 14: millrace.v1.DeadLetter
+	(*Counters)(nil),            // 15: millrace.v1.Counters
+	(*Output)(nil),              // 16: millrace.v1.Output
+	(*SessionResponse)(nil),     // 17: millrace.v1.SessionResponse
+	(*Attached)(nil),            // 18: millrace.v1.Attached
+	(*JobContext)(nil),          // 19: millrace.v1.JobContext
+	(*Lease)(nil),               // 20: millrace.v1.Lease
+	(*Split)(nil),               // 21: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 22: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 23: millrace.v1.Revoke
+	nil,                         // 24: millrace.v1.Attach.LabelsEntry
+	nil,                         // 25: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 26: google.protobuf.Duration
+	(*Plan)(nil),                // 27: millrace.v1.Plan
+	(OutputKind)(0),             // 28: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 29: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 30: millrace.v1.StagePlan
+	(*Upload)(nil),              // 31: millrace.v1.Upload
+	(*Fragment)(nil),            // 32: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
 	7,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
 	10, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	8,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	23, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	24, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	6,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	10, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	4,  // 7: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 8: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	5,  // 9: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	25, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	26, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 11: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	4,  // 12: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
 	4,  // 13: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
 	1,  // 14: millrace.v1.Outcome.kind:type_name -> millrace.v1.LeaseKind
 	5,  // 15: millrace.v1.Outcome.range:type_name -> millrace.v1.Range
 	0,  // 16: millrace.v1.Outcome.class:type_name -> millrace.v1.OutcomeClass
-	15, // 17: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
-	14, // 18: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
+	16, // 17: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
+	15, // 18: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
 	11, // 19: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	25, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	26, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
-	15, // 22: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
-	12, // 23: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
-	11, // 24: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
-	5,  // 25: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	24, // 26: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	27, // 27: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
-	17, // 28: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
-	18, // 29: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	19, // 30: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	21, // 31: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	22, // 32: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	25, // 33: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	25, // 34: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	25, // 35: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
-	4,  // 36: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
-	4,  // 37: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	28, // 38: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	29, // 39: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	26, // 40: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	30, // 41: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
-	4,  // 42: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 43: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 44: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	20, // 45: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	15, // 46: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	25, // 47: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	11, // 48: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	31, // 49: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	4,  // 50: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	4,  // 51: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 52: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	16, // 53: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	53, // [53:54] is the sub-list for method output_type
-	52, // [52:53] is the sub-list for method input_type
-	52, // [52:52] is the sub-list for extension type_name
-	52, // [52:52] is the sub-list for extension extendee
-	0,  // [0:52] is the sub-list for field type_name
+	26, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	27, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	16, // 22: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
+	13, // 23: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
+	12, // 24: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
+	11, // 25: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
+	5,  // 26: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
+	25, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	28, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	18, // 29: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
+	19, // 30: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
+	20, // 31: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	22, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	23, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	26, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	26, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	26, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	4,  // 37: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
+	4,  // 38: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
+	29, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	30, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	27, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	31, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	12, // 43: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
+	4,  // 44: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 45: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	5,  // 46: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	21, // 47: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	16, // 48: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	26, // 49: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	11, // 50: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	32, // 51: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	4,  // 52: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	4,  // 53: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 54: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	17, // 55: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	55, // [55:56] is the sub-list for method output_type
+	54, // [54:55] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -2644,7 +2769,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -66,7 +66,7 @@ func (r *job) follow(ctx context.Context) error {
 	go func() { watched <- r.watch(id) }()
 	var broken error
 	if r.streams() {
-		if broken = r.pass(id); r.out.err != nil {
+		if broken = r.out.fill(func() error { return r.pass(id) }); r.out.err != nil {
 			r.cancel(id, "the result could not be written")
 		}
 	}

@@ -96,7 +96,7 @@ func (r *job) identity(ctx context.Context) ([]byte, error) {
 // begin submits the job, or finds the one that an earlier process began.
 func (r *job) begin(ctx context.Context) (*pb.Job, error) {
 	if r.lasting == nil {
-		return r.client.Submit(ctx, r.spec, "", api.ReadOnce())
+		return r.client.Submit(ctx, r.spec, "", api.ReadOnce(), r.out.rereading)
 	}
 	if r.spec.GetFollow() != nil {
 		return r.goOn(ctx)

@@ -203,6 +203,36 @@ func (f *outputFile) rename() error {
 	return os.Rename(f.tempPath, f.target)
 }
 
+// rereading is a submit option. It lets a job start again after it has sent rows, if they go to
+// a temporary file.
+func (o *output) rereading(r *pb.SubmitJobRequest) {
+	if o.file != nil {
+		api.Rereading()(r)
+	}
+}
+
+// fill calls write. If the job starts again meanwhile, fill empties the temporary file and calls
+// write again.
+func (o *output) fill(write func() error) error {
+	err := write()
+	if o.file == nil || o.err != nil || api.CodeOf(err) != api.Stale {
+		return err
+	}
+	if o.err = o.file.empty(); o.err != nil {
+		return o.err
+	}
+	return write()
+}
+
+// empty discards all that was written to the temporary file.
+func (f *outputFile) empty() (err error) {
+	if f.to != nil {
+		err, f.to = f.to.Close(), nil
+	}
+	_, seek := f.temp.Seek(0, io.SeekStart)
+	return errors.Join(err, seek, f.temp.Truncate(0))
+}
+
 // commit finishes the output after the whole result was written. An error is kept in o.err.
 func (o *output) commit() {
 	if o.file != nil && o.err == nil {

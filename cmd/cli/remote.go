@@ -58,7 +58,7 @@ func (r *remote) start(ctx context.Context) (err error) {
 func (r *remote) send(ctx context.Context) (*pb.Job, error) {
 	ctx, span := telemetry.Begin(ctx, "submit")
 	defer span.End()
-	options := r.ask.options()
+	options := append(r.ask.options(), r.out.rereading)
 	if r.along != nil {
 		options = append(options, api.With(r.along.files))
 		// The answer is needed to cancel the job: without its files it is of no use.
@@ -100,7 +100,7 @@ func (r *remote) wait(ctx context.Context, id string) error {
 	go func() { watched <- r.watch(id) }()
 	var broken error
 	if r.once {
-		broken = r.pass(id)
+		broken = r.out.fill(func() error { return r.pass(id) })
 	}
 	if r.out.err != nil {
 		r.cancel(id, "the result could not be written")

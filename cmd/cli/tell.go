@@ -7,6 +7,7 @@ import (
 	"os"
 	"strings"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -50,6 +51,11 @@ func (r *job) tell(last *pb.Job) error {
 // goes there.
 func (r *job) tellSummary(s summary) error {
 	if !r.app.json {
+		for _, note := range s.Notes {
+			if strings.HasPrefix(note, api.RestartNotePrefix) {
+				fmt.Fprintf(r.app.stderr, "millrace: the job %s\n", plain(note))
+			}
+		}
 		switch {
 		case s.OutputFiles > 0:
 			fmt.Fprintf(r.app.stderr, "wrote %s (%s) to %s\n", count(int64(s.OutputFiles), "file", "files"), size(s.BytesOut), plain(s.Output))

@@ -67,6 +67,8 @@ func (l *Ledger) count(f state.Fact) {
 	switch f := f.(type) {
 	case *state.JobEnded:
 		t.Time.Add(&f.Time)
+	case *state.JobRestarted:
+		t.Time.Add(&f.Time)
 	case *state.RangeDone:
 		t.Time.Add(&f.Time)
 		if f.Kind == plan.KindMerge || f.Range.Stage == 0 {

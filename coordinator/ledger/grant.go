@@ -228,7 +228,7 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 	k, j := t.work, t.work.job
 	d := &plan.Lease{
 		Fence: x.fence, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
-		Timeout: l.timeout(t), Slots: x.slots,
+		Timeout: l.timeout(t), Slots: x.slots, MayRestart: t.mayRestart(),
 	}
 	if bad, may := uint64(j.bad()), j.mayBe(0, 0); bad < may {
 		d.MaySkip = may - bad

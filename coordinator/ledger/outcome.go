@@ -54,6 +54,8 @@ func (l *Ledger) outcome(w *fleet.Worker, o *plan.Outcome) {
 		l.end(x, stopped, "")
 	case x != nil && (x.again || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, returned, "")
+	case x != nil && len(o.Widenings) > 0 && !x.over && x.task.mayRestart() && !x.task.unneeded():
+		l.restart(x, o)
 	case x != nil:
 		l.end(x, reported, "")
 		l.fail(x, o)
@@ -72,7 +74,7 @@ func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
 		return refused
 	}
 	if f.Basis < l.state.Job(r.Job).Basis {
-		return "it predates the job's retry"
+		return "it predates the job's retry or restart"
 	}
 	if k := l.jobs[r.Job].works[r.Epoch]; k == nil || k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindIndex) {
 		return "it was not requested"

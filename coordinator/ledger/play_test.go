@@ -388,7 +388,7 @@ func (p *play) submitted(a args) ledger.Event {
 			MaxAttempts: uint32(a.num("attempts")), RetryBudget: uint64(a.num("budget")), MaxBad: plan.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
 			MaxConcurrency: uint32(a.num("limit")), Labels: labels(a.list("labels")), Requires: a.list("requires"),
 			User: a.named["user"], Once: a.has("once"), NoRace: a.has("no-race"), KeepFor: a.time("for"),
-			BatchTimeout: a.time("timeout"), Stream: a.has("stream"),
+			BatchTimeout: a.time("timeout"), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 		},
 	}
 }
@@ -434,7 +434,7 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 	}
 	o := plan.Outcome{
 		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: a.time("took"),
-		Failure: []byte(a.named["why"]), Reason: a.named["why"], Mark: a.named["why"],
+		Failure: []byte(a.named["why"]), Reason: a.named["why"], Mark: a.named["why"], Widenings: []byte(a.named["wider"]),
 		Counters: plan.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
 	}
 	if said := a.named["output"]; said != "" {

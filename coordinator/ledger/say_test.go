@@ -85,6 +85,9 @@ func (p *play) sayGrant(o ledger.Grant) string {
 	if x.MaySkip > 0 {
 		s += fmt.Sprintf(", may skip %d", x.MaySkip)
 	}
+	if x.MayRestart {
+		s += ", may restart"
+	}
 	if x.Kind == plan.KindSetAside {
 		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Reason)
 	}
@@ -134,6 +137,9 @@ func (p *play) describe(id plan.JobID) string {
 	}
 	if v.Paused {
 		s += ", paused"
+	}
+	if len(v.Widenings) > 0 {
+		s += fmt.Sprintf(", started again with %s", v.Widenings)
 	}
 	if v.Fault != nil {
 		s += fmt.Sprintf("; %s: %s", v.Fault.Reason, v.Fault.Detail)

@@ -25,6 +25,7 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 		settings.FinishBy = plan.Time(r.GetFinishBy().AsTime().UnixNano())
 	}
 	settings.Once = r.KeepFor != nil && settings.KeepFor == 0
+	settings.Rereads = r.GetRereads()
 	return ledger.JobSubmitted{
 		Key:      r.GetKey(),
 		Settings: settings,
@@ -95,6 +96,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 		MaxConcurrency: limits.GetMaxConcurrency(),
 		Labels:         Labels(spec.GetLabels()),
 		Requires:       planRequires(spec.GetStages()),
+		Restartable:    api.Restartable(spec),
 	}
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1

@@ -34,7 +34,7 @@ func Lease(l *plan.Lease, context string, fragments Fragments) *pb.Lease {
 	m.Context = context
 	m.Batch, m.Attempt = l.Batch, l.Attempt
 	m.Slots = uint32(l.Slots)
-	m.MaySkip = l.MaySkip
+	m.MaySkip, m.MayRestart = l.MaySkip, l.MayRestart
 	if l.Kind == plan.KindHalve || l.Kind == plan.KindSetAside {
 		m.Failed, m.FailedAttempt, m.Failure = l.Failed, l.FailedAttempt, &pb.Failure{Message: l.Reason, ExitStatus: -1}
 		if len(l.Failure) > 0 {

@@ -103,12 +103,15 @@ func ranges(list []state.Input) string {
 	return strings.Join(said, "; ")
 }
 
-// notes are what the plan's maker wants said, who can't run the job, and why it was
-// cancelled.
+// notes are the planner's notes, the reason for a restart, the workers that can't run the job,
+// and the reason for a cancellation.
 func notes(v why.Job) []string {
 	var said []string
 	if v.Plan != nil {
 		said = Shared(v.Plan.Payload).GetNotes()
+	}
+	if len(v.Widenings) > 0 {
+		said = append(said, api.RestartNote(Widenings(v.Widenings)))
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		said = append(said, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))

@@ -102,7 +102,11 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 		Last:     o.GetLast(),
 	}
 	if f := o.GetFailure(); f != nil {
-		out.Failure = marshal(api.ClipFailure(f))
+		clipped := api.ClipFailure(f)
+		if len(clipped.Widenings) > 0 && out.Class == plan.ClassFatal {
+			out.Widenings = marshal(&pb.Failure{Widenings: clipped.Widenings})
+		}
+		out.Failure = marshal(clipped)
 		out.Reason, out.Mark = api.Clip(f.GetMessage(), maxReason), api.Fingerprint(f)
 	}
 	if !out.Class.Done() {
@@ -125,6 +129,9 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 	}
 	return out
 }
+
+// Widenings are the wider column types that Outcome encoded.
+func Widenings(b []byte) []*pb.Widening { return unmarshal[pb.Failure](b).GetWidenings() }
 
 // failed is an outcome of which the coordinator finds that it is none.
 func failed(out plan.Outcome, class plan.Class, why error) plan.Outcome {

@@ -47,6 +47,8 @@ type Lease struct {
 	Slots int
 	// MaySkip is how many bad records the job may still set aside.
 	MaySkip uint64
+	// MayRestart: an outcome with Widenings starts the job again.
+	MayRestart bool
 	// Failure is what was said when the batch failed last, and Reason the ledger's own
 	// words where nobody was left to say anything, for KindHalve and KindSetAside; Failed
 	// is how often it did, and FailedAttempt which attempt it was.
@@ -146,6 +148,8 @@ type Outcome struct {
 	// Reason is what Failure says, for people, and Mark the same for failures that are
 	// alike: without what differs from record to record.
 	Reason, Mark string
+	// Widenings are the wider column types that a failed attempt asks for, encoded.
+	Widenings []byte
 	// Elapsed is how long the processor ran.
 	Elapsed Duration
 	// Plan, for a planning lease that is done.

@@ -33,6 +33,9 @@ type Settings struct {
 	Groups []string
 	// Once: the result is read once, while the job runs, and goes as it is read.
 	Once bool
+	// Restartable: the job has no side effects, so it may start again with wider column types.
+	// Rereads: the reader of a Once result can discard the rows that it has read.
+	Restartable, Rereads bool
 	// Stream: the job follows an input that never ends.
 	Stream bool
 	// KeepFor is how long the job, and its result, is kept once it has ended;

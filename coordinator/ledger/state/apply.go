@@ -90,6 +90,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.known(f.Job, func(j *Job) error { return j.dropLetters() })
 	case *JobReopened:
 		return s.known(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
+	case *JobRestarted:
+		return s.live(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
 	case *RangePacked:
 		return s.known(f.Range.Job, func(j *Job) error { return j.packed(f) })
 	case *ResultRead:

@@ -15,7 +15,7 @@ import (
 var kinds = []Fact{
 	1: &TermBegan{}, &WorkerJoined{}, &WorkerForgotten{}, &CordonSet{}, &JobAdded{}, &PauseSet{}, &HandedOut{}, &RangeDone{},
 	&RangeFailed{}, &RangePacked{}, &ResultRead{}, &JobEnded{}, &JobForgotten{}, &KeysDropped{}, &FilesUploaded{}, &FragmentIndexed{},
-	&RangeSplit{}, &LettersDropped{}, &JobReopened{}, &BanSet{},
+	&RangeSplit{}, &LettersDropped{}, &JobReopened{}, &BanSet{}, &JobRestarted{},
 }
 
 var numbers = func() map[reflect.Type]byte {

@@ -98,6 +98,15 @@ type JobReopened struct {
 	Spec []byte
 }
 
+// JobRestarted: a job starts again with wider column types. Its plan and outputs are discarded.
+type JobRestarted struct {
+	Job       plan.JobID
+	Widenings []byte
+	Time      plan.SlotTime
+	// Numbered is the highest batch number so far. The new run continues after it.
+	Numbered uint32
+}
+
 // LettersDropped: nobody needs the records any more that a job has set aside.
 type LettersDropped struct{ Job plan.JobID }
 
@@ -155,6 +164,7 @@ func (*RangeFailed) fact()     {}
 func (*RangeSplit) fact()      {}
 func (*LettersDropped) fact()  {}
 func (*JobReopened) fact()     {}
+func (*JobRestarted) fact()    {}
 func (*RangePacked) fact()     {}
 func (*FragmentIndexed) fact() {}
 func (*ResultRead) fact()      {}

@@ -88,13 +88,14 @@ type Job struct {
 	Reopened  plan.Time // when it was last retried; 0 for never
 	Again     int       // how often it was retried after it was done
 	Replanned int       // how often it was retried before any batch had finished
+	Widenings []byte    // the wider column types that it has started again with; empty before
 	Resumable bool      // it failed or was cancelled, and has kept what a retry needs
-	Numbered  uint32    // the highest batch number when it failed or was cancelled
+	Numbered  uint32    // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries and EarlierBatches are Retries and SourceBatches at the last retry.
 	EarlierRetries, EarlierBatches int64
 	// Rested is how long the job had ended before.
 	Rested    plan.Duration
-	Basis     uint64 // how many facts there were then: no attempt counts that rests on less
+	Basis     uint64 // the number of facts at the last retry or restart; attempts that rest on fewer don't count
 	Phase     Phase
 	Paused    bool
 	Ended     plan.Time // 0 before the end

@@ -1,0 +1,36 @@
+package state
+
+import (
+	"fmt"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// MayRestart reports whether the job can start again with wider column types. It can do so
+// once, while it reads its source, and only if no client keeps rows of it.
+func (j *Job) MayRestart() bool {
+	if !j.Settings.Restartable || len(j.Widenings) > 0 || j.Phase != PhaseRunning || j.Before != nil {
+		return false
+	}
+	streamed := j.Settings.Once && j.ResultStage() == 1 && j.Plan.Stages[0].Cut.Rule != plan.CutOne
+	return !j.Epochs[0].Stages[1].Complete() && (!streamed || j.Settings.Rereads)
+}
+
+// restart replaces the job by a new one that has no plan and no outputs. The new job keeps the
+// ID, so the key, the uploads and the watchers stay with it. Leases from before basis are void.
+func (j *Job) restart(f *JobRestarted, basis uint64) error {
+	if !j.MayRestart() || len(f.Widenings) == 0 {
+		return fmt.Errorf("job %d starts again, and may not", j.ID)
+	}
+	spent := j.Time
+	spent.Add(&f.Time)
+	spent.Useful, spent.Refused = 0, spent.Refused+spent.Useful
+	*j = Job{
+		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
+		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Replanned: j.Replanned,
+		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent,
+		Widenings: f.Widenings, Numbered: f.Numbered, Basis: basis,
+		Phase: PhasePlanning, Epochs: []*Epoch{{Stages: []*Stage{{Width: 1, HandedOut: 1}}}},
+	}
+	return nil
+}

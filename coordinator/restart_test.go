@@ -1,0 +1,137 @@
+package coordinator
+
+import (
+	"io"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func sqlOnly(s *pb.JobSpec) { s.Stages[0].Processor = &pb.Stage_Sql{Sql: "FROM input"} }
+
+func (w *world) attachWithCredit() *fakeWorker {
+	f := w.attach("w1", 1)
+	f.credit(20)
+	return f
+}
+
+// typedPlan is a plan of two batches whose result has one column of a type.
+func typedPlan(typ string) *pb.Plan {
+	p := planOf(2)
+	p.ResultColumns[0].Type = typ
+	return p
+}
+
+var zipAsText = &pb.Widening{Column: "zip", Guessed: "BIGINT", Wider: "VARCHAR", Value: "01220", File: "z.csv"}
+
+func (f *fakeWorker) askForTypes(l *pb.Lease, list ...*pb.Widening) {
+	f.Helper()
+	o := outcome(l, "")
+	o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "misfit", Widenings: list}
+	f.report(o)
+	f.ack()
+}
+
+// A client that waits for the result sees only the second run, also in the header.
+func TestARestartIsHiddenFromTheReader(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f, id := w.attachWithCredit(), w.submit("", sqlOnly).GetId()
+		plan := func(typ string) []*pb.Lease {
+			p := typedPlan(typ)
+			p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
+			f.plan(p)
+			return f.grants(2)
+		}
+		first := plan("BIGINT")
+		header := make(chan *pb.ResultHeader, 1)
+		go func() {
+			r, err := w.client.Result(w.ctx, id)
+			w.must(err)
+			defer r.Close()
+			header <- r.Header()
+		}()
+		synctest.Wait()
+		f.report(f.stored(first[0], "old"))
+		f.ack()
+		f.askForTypes(first[1], zipAsText)
+		f.hear(func() bool { return len(f.said.Grants) > 0 })
+		if got := f.contexts[f.said.Grants[0].GetContext()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
+			t.Errorf("the planner gets %v", got)
+		}
+		for _, l := range plan("VARCHAR") {
+			if typ := f.contexts[l.GetContext()].GetPlan().GetResultColumns()[0].GetType(); typ != "VARCHAR" || l.GetMayRestart() {
+				t.Errorf("a lease of the second run has the type %s, and may_restart %v", typ, l.GetMayRestart())
+			}
+			f.done(l, "partial")
+		}
+		f.done(f.grant(), "new")
+		if typ := (<-header).GetColumns()[0].GetType(); typ != "VARCHAR" || w.read(id) != "new" {
+			t.Errorf("the header has the type %s", typ)
+		}
+		const note = `started again: column zip has "01220" in z.csv, so it is VARCHAR, not BIGINT; --types 'zip VARCHAR' avoids the second run`
+		if notes := w.until(id, pb.JobState_JOB_STATE_DONE).GetNotes(); !slices.Contains(notes, note) {
+			t.Errorf("the notes are %q", notes)
+		}
+		synctest.Wait()
+		if left := w.objects(); len(left) > 0 {
+			t.Errorf("left in the store: %v", left)
+		}
+	})
+}
+
+func TestARereadingClientIsToldOfARestart(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attachWithCredit()
+		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
+		w.must(err)
+		f.plan(typedPlan("BIGINT"))
+		first := f.grants(2)
+		f.done(first[0], "old")
+		r, err := w.client.Result(w.ctx, job.GetId())
+		w.must(err)
+		defer r.Close()
+		f.askForTypes(first[1], zipAsText)
+		_, err = io.ReadAll(r)
+		w.refused("the first run's result", err, api.Stale)
+		f.plan(typedPlan("VARCHAR"))
+		for _, l := range f.grants(2) {
+			f.done(l, "new")
+		}
+		if got := w.read(job.GetId()); got != "newnew" {
+			t.Errorf("the result is %q", got)
+		}
+	})
+}
+
+func TestAWorkerCantForceARestart(t *testing.T) {
+	withProgram := func(s *pb.JobSpec) {
+		s.Stages = append([]*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}, s.Stages...)
+	}
+	for name, c := range map[string]struct {
+		change  func(*pb.JobSpec)
+		options []api.SubmitOption
+		wider   string
+	}{
+		"a program":     {withProgram, nil, "VARCHAR"},
+		"streamed rows": {sqlOnly, []api.SubmitOption{api.ReadOnce()}, "VARCHAR"},
+		"a huge type":   {sqlOnly, nil, strings.Repeat("x", 1<<20)},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, Config{}, func(w *world) {
+				f := w.attachWithCredit()
+				job, err := w.client.Submit(w.ctx, spec(c.change), "", c.options...)
+				w.must(err)
+				f.plan(typedPlan("BIGINT"))
+				f.askForTypes(f.grant(), &pb.Widening{Column: "zip", Wider: c.wider})
+				job, err = w.client.Get(w.ctx, job.GetId())
+				if err != nil || job.GetState() != pb.JobState_JOB_STATE_FAILED {
+					t.Errorf("the job is %s: %v", job.GetState(), err)
+				}
+			})
+		})
+	}
+}

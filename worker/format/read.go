@@ -131,15 +131,18 @@ func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, b
 	}
 }
 
-// NameTooLong turns a *reader.TooLong into a failure that names the file, which may be empty.
-// Other errors stay as they are.
+// NameTooLong turns a *reader.TooLong or a *reader.BrokenArray into a failure that names the
+// file, which may be empty. Other errors stay as they are.
 func NameTooLong(err error, file string) error {
+	if file != "" {
+		file += ": "
+	}
+	if broken, ok := errors.AsType[*reader.BrokenArray](err); ok {
+		return processor.Fatal("%s%v", file, broken)
+	}
 	long, ok := errors.AsType[*reader.TooLong](err)
 	if !ok {
 		return err
-	}
-	if file != "" {
-		file += ": "
 	}
 	return processor.Fatal("%s%v: if the format is right, raise --max-record (the job's source.max_record_bytes)", file, long)
 }

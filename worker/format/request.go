@@ -51,7 +51,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	}
 	own := ownColumns(in)
 	for _, c := range own {
-		o.Fields = append(o.Fields, keyOf(c))
+		o.Fields, o.Whole = append(o.Fields, keyOf(c)), o.Whole || c.GetWhole()
 	}
 	for _, wanted := range r.Columns {
 		c := reader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: reader.Constant}
@@ -180,10 +180,12 @@ func Reason(err error) string {
 	case misfits != nil && misfits[0].Column.Guessed:
 		m := misfits[0]
 		wider := cmp.Or(m.Wider, "VARCHAR")
-		if m.Type != m.Column.Type { // the value is a part of a nested one
+		if m.Type != m.Column.Type && m.Wider == "" { // the value is a part of a nested one
 			wider = "JSON"
 		}
 		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", SQLName(m.Column.Name), wider)
+	case errors.As(err, new(reader.UnknownField)):
+		hint = "name the columns that are needed, in place of all, or read the text with --format lines"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
 	case errors.Is(err, reader.ErrStrayQuote):

@@ -53,6 +53,8 @@ type Options struct {
 	Fields []string
 	// Closed makes a JSON object bad if it has a field that is not in Fields.
 	Closed bool
+	// Whole means that JSON records are values of any kind, even if no Record column is wanted.
+	Whole bool
 	// Zone is the time zone of timestamps without an offset in a TIMESTAMP WITH TIME ZONE
 	// column; UTC if nil.
 	Zone *time.Location

@@ -1,12 +1,150 @@
 package reader
 
-import "io"
+import (
+	"bytes"
+	"errors"
+	"math"
+)
 
-type jsonState struct{}
+var (
+	// ErrNotObject is a JSON record that has no fields, in a text whose columns are fields.
+	ErrNotObject = errors.New("it is not a JSON object")
+	errTooLarge  = errors.New("it is too large for its columns' types: read it with the type JSON")
+)
 
-func jsonEnd(text []byte, last bool) int { panic("to be written") }
+const (
+	// maxPadding is how many NULLs one record may need for its missing fields. Without a limit,
+	// a list of empty objects in a wide STRUCT takes thousands of times the memory of its text.
+	maxPadding = 16 << 20
+	// maxJSONRecord keeps the text of a batch within Arrow's 32-bit offsets.
+	maxJSONRecord = math.MaxInt32 - batchBytes
+)
 
-func unwrapArrays(in io.Reader) io.Reader { panic("to be written") }
+// jsonState converts JSON records for a Decoder.
+type jsonState struct {
+	jsonParser
+	fields *jsonObject // the Field columns; nil if records are whole values
+	whole  []*jsonNode // the Record columns
+	weight int         // roughly the bytes of the batch
+
+	// These belong to the current record.
+	misfits Misfits
+	padding int
+	scratch []byte
+}
+
+// prepare connects the columns to the parts of a record.
+func (s *jsonState) prepare(d *Decoder) {
+	var fields []*jsonNode
+	for _, b := range d.builders {
+		switch b.column.Source {
+		case Field:
+			fields = append(fields, newJSONNode(b, b, b.column.Key))
+		case Record:
+			s.whole = append(s.whole, newJSONNode(b, b, ""))
+		}
+	}
+	if fields != nil || s.whole == nil && !d.options.Whole {
+		s.fields = newJSONObject(fields, d.options.Fields, d.options.Closed)
+	}
+}
 
 // addJSON adds records until the batch is full, and returns how many bytes it has used.
-func (d *Decoder) addJSON(block Block) (used int) { panic("to be written") }
+func (d *Decoder) addJSON(block Block) (used int) {
+	s, text := &d.json, block.Text
+	if s.fields == nil && s.whole == nil {
+		s.prepare(d)
+	}
+	if d.room() == d.limit {
+		s.weight = 0
+	}
+	for used < len(text) && d.room() > 0 && s.weight < batchBytes {
+		rows := len(d.batch.offsets)
+		s.start, s.depth, s.err, s.misfits, s.padding = used, 0, nil, nil, 0
+		if d.options.Documents {
+			used = d.addDocument(block)
+		} else {
+			used = d.addJSONLine(block)
+		}
+		s.weight += used - s.start + 8*s.padding
+		if used-s.start > maxJSONRecord {
+			s.err = errTooLarge
+		} else if s.err == nil && s.misfits != nil {
+			s.err = s.misfits
+		}
+		if s.err != nil {
+			d.dropRows(rows)
+			d.reject(block, s.start, used, s.err)
+		}
+	}
+	s.text = nil
+	return used
+}
+
+// dropRows keeps the first rows of the batch.
+func (d *Decoder) dropRows(rows int) {
+	d.batch.offsets = d.batch.offsets[:rows]
+	for _, b := range d.builders {
+		if b.column.Source == Field || b.column.Source == Record {
+			b.truncate(rows)
+		}
+	}
+}
+
+// addJSONLine adds a row for each value of the next line, and returns the line's end.
+func (d *Decoder) addJSONLine(block Block) (end int) {
+	s := &d.json
+	if end = s.start + bytes.IndexByte(block.Text[s.start:], '\n') + 1; end == s.start {
+		end = len(block.Text)
+	}
+	s.text = block.Text[:s.start+len(TrimLineEnd(block.Text[s.start:end]))]
+	for at, place := skipSpace(s.text, s.start), s.start; at < len(s.text); place = at {
+		if at = d.addJSONRow(at, block.OffsetOf(place)); at == failed {
+			break
+		}
+		at = skipSpace(s.text, at)
+	}
+	return end
+}
+
+// addDocument adds a row for the next value, and returns the value's end.
+func (d *Decoder) addDocument(block Block) (end int) {
+	s := &d.json
+	s.text, s.start = block.Text, skipSpace(block.Text, s.start)
+	if s.start == len(s.text) {
+		return s.start
+	}
+	if end = d.addJSONRow(s.start, block.OffsetOf(s.start)); end == failed {
+		end = s.start + jsonEnd(s.text[s.start:], true)
+	}
+	return end
+}
+
+// addJSONRow adds the value at a place as a row, and returns the value's end.
+func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
+	s, row := &d.json, len(d.batch.offsets)
+	d.batch.offsets = append(d.batch.offsets, offset)
+	first := s.text[at]
+	switch {
+	case first == '{' && s.fields != nil:
+		end = s.object(s.fields, at, row)
+	case s.fields != nil || s.whole == nil:
+		end = s.skip(at)
+	}
+	for _, n := range s.whole {
+		if end != failed {
+			end = s.value(n, at)
+		}
+	}
+	switch {
+	case end == failed:
+	case !punctuation[first] && end < len(s.text) && !endsWord(s.text[end]):
+		return s.expected(end, "the end of the value")
+	case first == '{' || s.fields == nil:
+	case first == 'n':
+		return s.pad(s.fields, row, end)
+	default:
+		return s.fail(ErrNotObject)
+	}
+	return end
+}

@@ -1,0 +1,114 @@
+package reader
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow/array"
+)
+
+// jsonResult is what reading a text gives: each row as JSON, with its offset.
+type jsonResult struct {
+	rows    []string
+	offsets []int64
+	bad     []Bad
+	err     error
+}
+
+func readJSON(t testing.TB, o Options, text string, blockSize int) (r jsonResult) {
+	t.Helper()
+	o.Format, o.MaxRecord = JSON, 64<<20
+	decoder, scanner := NewDecoder(o), NewScanner(&o.Dialect, strings.NewReader(text), 0)
+	take := func() {
+		batch := decoder.Take()
+		var out bytes.Buffer
+		if err := array.RecordToJSON(batch, &out); err != nil {
+			t.Fatal(err)
+		}
+		for row := range strings.Lines(out.String()) {
+			r.rows = append(r.rows, strings.TrimSpace(row))
+		}
+		r.offsets, r.bad = append(r.offsets, batch.offsets...), append(r.bad, batch.Bad...)
+	}
+	for {
+		block, err := scanner.Next(make([]byte, blockSize))
+		if err != nil {
+			if take(); err != io.EOF {
+				r.err = err
+			}
+			return r
+		}
+		for block = decoder.Add(block, &File{}); len(block.Text) > 0; block = decoder.Add(block, &File{}) {
+			take()
+		}
+	}
+}
+
+// String lists the rows, the bad records and the error.
+func (r jsonResult) String() string {
+	lines := append([]string{}, r.rows...)
+	for _, bad := range r.bad {
+		lines = append(lines, fmt.Sprintf("%d: %v", bad.Offset, bad.Err))
+	}
+	if r.err != nil {
+		lines = append(lines, r.err.Error())
+	}
+	return strings.Join(lines, " | ")
+}
+
+// jsonOptions makes options from columns such as "a BIGINT", and from words for the settings.
+func jsonOptions(columns, settings string) (o Options) {
+	has := func(word string) bool { return strings.Contains(settings, word) }
+	o.Documents, o.Closed, o.Whole, o.Fields = has("documents"), has("closed"), has("whole"), []string{"known"}
+	parts, _ := SplitTypes(columns)
+	for _, part := range parts {
+		name, typ := CutName(part)
+		c := Column{Name: name, Key: name, Type: typ, Guessed: has("guessed"), Closed: o.Closed}
+		if o.Whole {
+			c.Source = Record
+		}
+		o.Columns = append(o.Columns, c)
+	}
+	return o
+}
+
+func TestJSONRecords(t *testing.T) {
+	for _, c := range []struct{ columns, settings, text, want string }{
+		{"a BIGINT", "", "{\"a\":1}\r\n\n \nnull\n{} {\"b\":[{}],\"a\" : -2 }", `{"a":1} | {"a":null} | {"a":null} | {"a":-2}`},
+		{"a BIGINT", "", "{\"a\":1} x\n{\"a\":2}\n5\n{\"a\":\n", `{"a":2} | 0: malformed JSON: expected a value at byte 8 of the record, found "x" | 18: it is not a JSON object | 20: malformed JSON: expected a value, but the record ends`},
+		{"a BIGINT", "", `{"a":2,"\u0061":3}`, `0: an object has the key "a" twice`},
+		{"a BIGINT", "", `{"a":2,"b":3,"b":"\ud800` + "\xff\"}", `{"a":2}`},
+		{"a BIGINT", "", `{"a":1.5}`, `0: the column "a" has "1.5", which doesn't fit the type BIGINT`},
+		{"a BIGINT, b BOOLEAN", "", `{"a":"7","b":"true"}`, `{"a":7,"b":true}`},
+		{"a BIGINT", "guessed", `{"a":"7"}`, `0: the column "a" has "7", which doesn't fit the type BIGINT`},
+		{"id BIGINT", "", "{\"ID\":1}\n{\"ID\":2,\"id\":3}\n{\"ID\":4,\"Id\":5}", `{"id":1} | {"id":3} | 25: an object has the key "id" twice`},
+		{"id BIGINT", "guessed", `{"ID":1}`, `{"id":null}`},
+		{"a VARCHAR", "guessed", `{"a":"\u00e9\n\ud83d\ude00"} {"a":1.50} {"a":[ 1, "\u00e9 \"" ]}`, `{"a":"é\n😀"} | {"a":"1.50"} | {"a":"[1,\"é \\\"\"]"}`},
+		{"a VARCHAR", "guessed closed", `{"a":1}`, `0: the column "a" has "1", which doesn't fit the type VARCHAR`},
+		{"a VARCHAR", "", `{"a":"\ud800x"}`, `0: a string has half of a UTF-16 surrogate pair`},
+		{"a JSON", "", "{\"a\":[\"\xff\"]}", `0: the column "a" has invalid UTF-8`},
+		{"a JSON", "", `{"a":"x"} {"a":1} {"a":null}`, `{"a":"\"x\""} | {"a":"1"} | {"a":null}`},
+		{"a UUID", "guessed", `{"a":"x"}`, `0: the column "a" has "x", which doesn't fit the type UUID`},
+		{"a STRUCT(x BIGINT[], y VARCHAR)[]", "", "{\"a\":[{\"x\":[1,\"no\"]}]}\n{\"a\":[{\"x\":[2,null],\"z\":0},null,{\"y\":\"t\"}]}", `{"a":[{"x":[2,null],"y":null},null,{"x":null,"y":"t"}]} | 0: the column "a" has "no", which doesn't fit the type BIGINT`},
+		{"a BIGINT[2]", "", `{"a":[1]}`, `0: the column "a" has "[1]", which doesn't fit the type BIGINT[2]`},
+		{"a MAP(VARCHAR, BIGINT)", "", "{\"a\":{\"k\":1,\"k\":2}}\n{\"a\":{\"\":1,\"l\":null}}", `{"a":[{"key":"","value":1},{"key":"l","value":null}]} | 0: an object has the key "k" twice`},
+		{"a STRUCT(x BIGINT)", "closed", "{\"known\":1}\n{\"b\":1}\n{\"a\":{\"y\":1}}", `{"a":null} | 12: its field "b" is in no object of the sample | 20: the field "y" in the column "a" is in no object of the sample`},
+		{"a BIGINT", "", `{"b":` + strings.Repeat("[", 1e5), `0: the JSON is nested more than 1000 levels deep`},
+		{"json BIGINT[]", "whole", "[1,2]\n[]", `{"json":[1,2]} | {"json":[]}`},
+		{"json BIGINT", "whole documents", "[1,2 ,\n03,null,]4", `{"json":1} | {"json":2} | {"json":null} | {"json":4} | 7: malformed JSON: expected the end of the value at byte 1 of the record, found "3"`},
+		{"a BIGINT", "documents", "[{\"a\":1},{\"a\":\"]\"},\n{\"a\"\n:3}] {\"a\":4}{\"a\":5}", `{"a":1} | {"a":3} | {"a":4} | {"a":5} | 9: the column "a" has "]", which doesn't fit the type BIGINT`},
+		{"a BIGINT", "documents", `[{"a":1},`, `{"a":1} | malformed JSON: the array lacks its closing bracket at byte 9`},
+		{"a BIGINT", "documents", `[{"a":1}{"a":2}]`, `{"a":1} | malformed JSON: the array lacks a comma at byte 8`},
+		{"a BIGINT", "documents", `[,]`, `malformed JSON: the array lacks an element at byte 1`},
+		{"a BIGINT", "documents", `[]] {"a":`, `2: malformed JSON: expected a value at byte 0 of the record, found "]" | 4: malformed JSON: expected a value, but the record ends`},
+	} {
+		for _, size := range []int{1, 7, 4096} {
+			if got := readJSON(t, jsonOptions(c.columns, c.settings), c.text, size).String(); got != c.want {
+				t.Errorf("%.80q as %s (%s), blocks of %d:\n got %s\nwant %s", c.text, c.columns, c.settings, size, got, c.want)
+			}
+		}
+	}
+}

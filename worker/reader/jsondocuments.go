@@ -1,0 +1,124 @@
+package reader
+
+import (
+	"fmt"
+	"io"
+)
+
+// jsonEnd is Dialect.End for documents. A record is a value with the white space before it.
+func jsonEnd(text []byte, last bool) int {
+	var f framer
+	at := skipSpace(text, 0)
+	if end := f.end(text[at:]); end >= 0 {
+		return at + end
+	}
+	if last {
+		return len(text)
+	}
+	return -1
+}
+
+// framer finds the end of a JSON value by its quotes and brackets alone, so that a malformed
+// value has an end too. A string ends at a newline at the latest.
+type framer struct {
+	depth           int
+	quoted, escaped bool
+	word            bool // the value is a number or a word
+}
+
+// punctuation marks the bytes that end a number or a word, beside white space.
+var punctuation = [256]bool{'"': true, '{': true, '}': true, '[': true, ']': true, ',': true}
+
+func endsWord(c byte) bool { return punctuation[c] || isJSONSpace(c) }
+
+// end reads the next piece of a value. It returns the value's end in it; -1 if it goes on.
+func (f *framer) end(text []byte) int {
+	for at := 0; at < len(text); at++ {
+		if f.quoted && !f.escaped {
+			if at = plainEnd(text, at); at == len(text) {
+				break
+			}
+		}
+		switch c := text[at]; {
+		case f.quoted:
+			f.quoted = c != '\n' && (c != '"' || f.escaped)
+			f.escaped = c == '\\' && !f.escaped
+		case f.word && endsWord(c):
+			return at
+		case !punctuation[c]:
+			f.word = f.depth == 0
+			continue
+		case c == '"':
+			f.quoted = true
+		case c == '{' || c == '[':
+			f.depth++
+		case c != ',':
+			f.depth--
+		}
+		if f.depth <= 0 && !f.quoted {
+			return at + 1
+		}
+	}
+	return -1
+}
+
+// BrokenArray is the error for a top-level JSON array that lacks a comma, an element or its end.
+type BrokenArray struct {
+	// Offset is the place of the fault in the text that the scanner reads, in bytes.
+	Offset int64
+	// Missing is what should be there.
+	Missing string
+}
+
+func (b *BrokenArray) Error() string {
+	return fmt.Sprintf("malformed JSON: the array lacks %s at byte %d", b.Missing, b.Offset)
+}
+
+// unwrapArrays replaces the brackets and commas of top-level arrays with spaces. Their elements
+// then follow each other as values, at their original offsets. It fails with *BrokenArray.
+func unwrapArrays(in io.Reader) io.Reader { return &unwrapper{in: in} }
+
+type unwrapper struct {
+	in        io.Reader
+	offset    int64 // of the next byte to read
+	value     framer
+	inValue   bool
+	inArray   bool
+	needComma bool // an element has begun since the last comma
+}
+
+func (u *unwrapper) Read(text []byte) (int, error) {
+	n, err := u.in.Read(text)
+	if at, missing := u.blank(text[:n]); missing != "" {
+		return at, &BrokenArray{u.offset + int64(at), missing}
+	}
+	if u.offset += int64(n); err == io.EOF && u.inArray {
+		err = &BrokenArray{u.offset, "its closing bracket"}
+	}
+	return n, err
+}
+
+// blank unwraps the next piece of text. If it stops early, it returns where, and what is missing there.
+func (u *unwrapper) blank(text []byte) (at int, missing string) {
+	for at < len(text) {
+		switch c := text[at]; {
+		case u.inValue:
+			end := u.value.end(text[at:])
+			if end < 0 {
+				return len(text), ""
+			}
+			at, u.inValue = at+end, false
+		case isJSONSpace(c):
+			at++
+		case c == '[' && !u.inArray, c == ']' && u.inArray, c == ',' && u.needComma:
+			u.inArray, u.needComma, text[at] = c != ']', false, ' '
+		case u.needComma:
+			return at, "a comma"
+		case c == ',' && u.inArray:
+			return at, "an element"
+		default:
+			u.value, u.inValue, u.needComma = framer{}, true, u.inArray
+		}
+	}
+	return at, ""
+}

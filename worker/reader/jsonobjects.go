@@ -1,0 +1,173 @@
+package reader
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+// UnknownField is the error for a JSON field that has no place in closed columns.
+type UnknownField struct {
+	Key string
+	// Column has the STRUCT that lacks the field; nil for a field of the record itself.
+	Column *Column
+}
+
+func (u UnknownField) Error() string {
+	if u.Column == nil {
+		return fmt.Sprintf("its field %.60q is in no object of the sample", u.Key)
+	}
+	return fmt.Sprintf("the field %.60q in the column %q is in no object of the sample", u.Key, u.Column.Name)
+}
+
+func duplicateKey(key string) error { return fmt.Errorf("an object has the key %.60q twice", key) }
+
+// jsonObject maps the keys of JSON objects to the columns of a record or the fields of a STRUCT.
+type jsonObject struct {
+	nodes  []*jsonNode
+	named  map[string]*jsonNode // by key; nil for a field that is known but not wanted
+	closed bool
+	column *Column // nil for a record
+
+	steps  map[string]*jsonStep // by their text
+	cached int                  // roughly the bytes of steps
+	start  jsonStep             // its next is the first step of the last object
+}
+
+// maxCachedSteps bounds the memory for the steps of one jsonObject, in bytes.
+const maxCachedSteps = 256 << 10
+
+// jsonStep is the text that leads to a value of an object: the brace or comma, the key, the
+// colon and white space. Most objects repeat the steps of the one before, so one comparison
+// usually replaces parsing and looking up a key.
+type jsonStep struct {
+	text    string
+	next    *jsonStep // the step that followed this one last time
+	node    *jsonNode // nil if the value is not wanted
+	inexact bool      // the key differs from the node's by case
+}
+
+func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {
+	o := &jsonObject{nodes: nodes, named: map[string]*jsonNode{}, closed: closed, steps: map[string]*jsonStep{}}
+	for _, key := range known {
+		o.named[key] = nil
+	}
+	for _, n := range slices.Backward(nodes) {
+		n.twin, o.named[n.key] = o.named[n.key], n
+	}
+	return o
+}
+
+// object appends the fields of the object at a place, as the given row of their builders.
+func (s *jsonState) object(o *jsonObject, at, row int) int {
+	if s.depth++; s.depth > maxDepth {
+		return s.fail(errDepth)
+	}
+	var inexact []jsonValue
+	for step, text := &o.start, s.text; ; {
+		if next := step.next; next != nil && hasAt(text, at, next.text) {
+			step, at = next, skipSpace(text, at+len(next.text))
+		} else if s.peek(at) == '}' {
+			at++
+			break
+		} else if step, at = s.nextStep(o, step, at); step == nil {
+			break
+		}
+		switch {
+		case step.node == nil:
+			at = s.skip(at)
+		case step.inexact:
+			inexact, at = append(inexact, jsonValue{step.node, at}), s.skip(at)
+		default:
+			at = s.field(step.node, at, row)
+		}
+		if at == failed {
+			break
+		}
+	}
+	if at == failed || inexact != nil && !s.inexactFields(inexact, row) {
+		return failed
+	}
+	s.depth--
+	return s.pad(o, row, at)
+}
+
+// jsonValue is the place of a node's value.
+type jsonValue struct {
+	node *jsonNode
+	at   int
+}
+
+// inexactFields appends the values whose keys differ by case, unless the exact key was there too.
+func (s *jsonState) inexactFields(values []jsonValue, row int) bool {
+	for _, v := range slices.DeleteFunc(values, func(v jsonValue) bool { return v.node.rows > row }) {
+		if s.field(v.node, v.at, row) == failed {
+			return false
+		}
+	}
+	return true
+}
+
+// field appends the value of an object's field.
+func (s *jsonState) field(n *jsonNode, at, row int) int {
+	if n.rows > row {
+		return s.fail(duplicateKey(n.key))
+	}
+	if n.twin != nil && s.field(n.twin, at, row) == failed {
+		return failed
+	}
+	return s.value(n, at)
+}
+
+// pad appends NULL to the fields that an object lacks. It returns end unless it fails.
+func (s *jsonState) pad(o *jsonObject, row, end int) int {
+	for _, n := range o.nodes {
+		if n.rows == row && !s.null(n) {
+			return failed
+		}
+	}
+	return end
+}
+
+// nextStep parses the step after the given one, and returns it with the place of its value.
+// It returns no step at the object's end.
+func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *jsonStep, at int) {
+	key, at := s.nextKey(from, after == &o.start)
+	if key == nil {
+		return nil, at
+	}
+	text := s.text[from:at]
+	if step = o.steps[string(text)]; step == nil {
+		if step, s.err = o.match(key); s.err != nil {
+			return nil, failed
+		}
+		if o.cached += len(text) + 64; o.cached > maxCachedSteps {
+			clear(o.steps)
+			o.cached, o.start.next = 0, nil
+		}
+		step.text = string(text)
+		o.steps[step.text] = step
+	}
+	after.next = step
+	return step, at
+}
+
+// match finds the node for a key as it is written. Only declared columns ignore case.
+func (o *jsonObject) match(written []byte) (*jsonStep, error) {
+	key, ok := unescapeJSON(nil, written, false)
+	if !ok {
+		key = written
+	}
+	if n, known := o.named[string(key)]; known {
+		return &jsonStep{node: n}, nil
+	}
+	for _, n := range o.nodes {
+		if !n.column.Guessed && strings.EqualFold(n.key, asString(key)) {
+			return &jsonStep{node: n, inexact: true}, nil
+		}
+	}
+	if o.closed {
+		return nil, UnknownField{string(key), o.column}
+	}
+	return &jsonStep{}, nil
+}

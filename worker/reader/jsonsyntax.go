@@ -1,0 +1,282 @@
+package reader
+
+import (
+	"bytes"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"math/bits"
+	"strconv"
+	"unicode/utf16"
+	"unicode/utf8"
+)
+
+// maxDepth is how deeply JSON values may be nested.
+const maxDepth = 1000
+
+var (
+	errDepth     = fmt.Errorf("the JSON is nested more than %d levels deep", maxDepth)
+	errSurrogate = errors.New("a string has half of a UTF-16 surrogate pair")
+)
+
+// jsonParser checks the grammar of RFC 8259, with NaN and Infinity as numbers. Its methods take
+// a place in the text and return a later one, or failed after they have set err.
+type jsonParser struct {
+	text  []byte
+	start int // of the record
+	depth int
+	err   error
+}
+
+// failed is returned in place of a position.
+const failed = -1
+
+func (p *jsonParser) fail(err error) int {
+	p.err = err
+	return failed
+}
+
+// expected fails with a syntax error.
+func (p *jsonParser) expected(at int, what string) int {
+	if at >= len(p.text) {
+		return p.fail(fmt.Errorf("malformed JSON: expected %s, but the record ends", what))
+	}
+	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.start, p.text[at:at+1]))
+}
+
+// peek returns a byte of the text, and 0 beyond its end.
+func (p *jsonParser) peek(at int) byte {
+	if uint(at) < uint(len(p.text)) {
+		return p.text[at]
+	}
+	return 0
+}
+
+func isJSONSpace(c byte) bool { return c <= ' ' && (c == ' ' || c == '\n' || c == '\r' || c == '\t') }
+
+// skipSpace returns the place of the next byte that is not white space.
+func skipSpace(text []byte, at int) int {
+	for uint(at) < uint(len(text)) && isJSONSpace(text[at]) {
+		at++
+	}
+	return at
+}
+
+// skip returns the end of the value that begins at a place.
+func (p *jsonParser) skip(at int) int {
+	switch c := p.peek(at); {
+	case c == '"':
+		at, _ = p.skipString(at)
+		return at
+	case c-'0' <= 9, c == '-' && p.peek(at+1) != 'I':
+		return p.skipNumber(at)
+	case c == '{':
+		return p.members(at, func(_ []byte, at int) int { return p.skip(at) })
+	case c == '[':
+		return p.elements(at, p.skip)
+	}
+	for _, word := range [...]string{"null", "true", "false", "NaN", "Infinity", "-Infinity"} {
+		if hasAt(p.text, at, word) {
+			return at + len(word)
+		}
+	}
+	return p.expected(at, "a value")
+}
+
+func hasAt(text []byte, at int, s string) bool {
+	return len(text)-at >= len(s) && string(text[at:at+len(s)]) == s
+}
+
+// skipString returns the end of a string, and whether it has escapes.
+func (p *jsonParser) skipString(at int) (end int, escaped bool) {
+	for at++; ; escaped = true {
+		at = plainEnd(p.text, at)
+		switch c := p.peek(at); {
+		case c == '"':
+			return at + 1, escaped
+		case c != '\\':
+			return p.expected(at, "a closing quote"), false
+		case escapes[p.peek(at+1)] != 0:
+			at += 2
+		case escapedRune(p.text[at:]) >= 0:
+			at += len(`\u0000`)
+		default:
+			return p.expected(at+1, "an escape sequence"), false
+		}
+	}
+}
+
+// plainEnd returns the place of the next quote, backslash or control character, or the text's end.
+func plainEnd(text []byte, at int) int {
+	for ; at+8 <= len(text); at += 8 {
+		x := binary.LittleEndian.Uint64(text[at : at+8])
+		// Flipping one bit makes the quote the first byte above the control characters.
+		// A borrow can set false bits, but only above a true one.
+		if found := ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7); found != 0 {
+			return at + bits.TrailingZeros64(found)/8
+		}
+	}
+	for at < len(text) && text[at] >= ' ' && text[at] != '"' && text[at] != '\\' {
+		at++
+	}
+	return at
+}
+
+// escapes has the meaning of each byte that may follow a backslash, other than u.
+var escapes = [256]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
+
+// escapedRune reads \uXXXX at the start of text; -1 if there is something else.
+func escapedRune(text []byte) rune {
+	if len(text) < len(`\u0000`) || text[0] != '\\' || text[1] != 'u' {
+		return -1
+	}
+	r, err := strconv.ParseUint(asString(text[2:6]), 16, 16)
+	if err != nil {
+		return -1
+	}
+	return rune(r)
+}
+
+func (p *jsonParser) skipNumber(at int) int {
+	if p.peek(at) == '-' {
+		at++
+	}
+	if p.peek(at) == '0' {
+		at++
+	} else {
+		at = p.skipDigits(at)
+	}
+	if p.peek(at) == '.' {
+		at = p.skipDigits(at + 1)
+	}
+	if p.peek(at)|0x20 == 'e' {
+		if at++; p.peek(at) == '+' || p.peek(at) == '-' {
+			at++
+		}
+		at = p.skipDigits(at)
+	}
+	return at
+}
+
+func (p *jsonParser) skipDigits(from int) int {
+	text, at := p.text, from
+	for uint(at) < uint(len(text)) && text[at]-'0' <= 9 {
+		at++
+	}
+	if at == from {
+		return p.expected(at, "a digit")
+	}
+	return at
+}
+
+// elements calls visit at each element of an array. Visit returns the element's end.
+func (p *jsonParser) elements(at int, visit func(at int) int) int {
+	if p.depth++; p.depth > maxDepth {
+		return p.fail(errDepth)
+	}
+	at = skipSpace(p.text, at+1)
+	for more := p.peek(at) != ']'; more; {
+		if at = visit(at); at == failed {
+			return failed
+		}
+		if at = skipSpace(p.text, at); p.peek(at) == ',' {
+			at = skipSpace(p.text, at+1)
+		} else if more = false; p.peek(at) != ']' {
+			return p.expected(at, "a comma or ]")
+		}
+	}
+	p.depth--
+	return at + 1
+}
+
+// members calls visit at each value of an object, with the key as it is written between its
+// quotes. Visit returns the value's end.
+func (p *jsonParser) members(at int, visit func(key []byte, at int) int) int {
+	if p.depth++; p.depth > maxDepth {
+		return p.fail(errDepth)
+	}
+	for first := true; at != failed; first = false {
+		var key []byte
+		if key, at = p.nextKey(at, first); key == nil {
+			break
+		}
+		at = visit(key, at)
+	}
+	p.depth--
+	return at
+}
+
+// nextKey reads from an object's opening brace, or from the end of one of its values, to the
+// start of the next value. It returns no key at the object's end.
+func (p *jsonParser) nextKey(at int, first bool) (key []byte, next int) {
+	if first {
+		at++
+	}
+	switch at = skipSpace(p.text, at); {
+	case p.peek(at) == '}':
+		return nil, at + 1
+	case first:
+	case p.peek(at) == ',':
+		at = skipSpace(p.text, at+1)
+	default:
+		return nil, p.expected(at, "a comma or }")
+	}
+	if p.peek(at) != '"' {
+		return nil, p.expected(at, "a key in quotes")
+	}
+	end, _ := p.skipString(at)
+	if end == failed {
+		return nil, failed
+	}
+	if next = skipSpace(p.text, end); p.peek(next) != ':' {
+		return nil, p.expected(next, "a colon")
+	}
+	return p.text[at+1 : end-1], skipSpace(p.text, next+1)
+}
+
+// unescapeJSON appends the value of a string that skipString has accepted. If quoted, it keeps
+// the escapes that JSON needs. It returns false for half of a surrogate pair.
+func unescapeJSON(to, text []byte, quoted bool) ([]byte, bool) {
+	for {
+		at := bytes.IndexByte(text, '\\')
+		if at < 0 {
+			return append(to, text...), true
+		}
+		to, text = append(to, text[:at]...), text[at:]
+		r, size := rune(escapes[text[1]]), 2
+		if r == 0 {
+			r, size = escapedRune(text), 6
+		}
+		if utf16.IsSurrogate(r) {
+			if r, size = utf16.DecodeRune(r, escapedRune(text[size:])), 12; r == utf8.RuneError {
+				return to, false
+			}
+		}
+		if quoted && (r < ' ' || r == '"' || r == '\\') {
+			to = append(to, text[:size]...)
+		} else {
+			to = utf8.AppendRune(to, r)
+		}
+		text = text[size:]
+	}
+}
+
+// compactJSON appends a value that skip has accepted, without white space and needless escapes.
+// It returns false for half of a surrogate pair.
+func compactJSON(to, value []byte) (_ []byte, ok bool) {
+	p := jsonParser{text: value}
+	for at := 0; at < len(value); {
+		if c := value[at]; c != '"' {
+			if at++; c > ' ' {
+				to = append(to, c)
+			}
+			continue
+		}
+		end, _ := p.skipString(at)
+		if to, ok = unescapeJSON(to, value[at:end], true); !ok {
+			return to, false
+		}
+		at = end
+	}
+	return to, true
+}

@@ -1,0 +1,227 @@
+package reader
+
+import (
+	"bytes"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// jsonNode appends JSON values to a builder.
+type jsonNode struct {
+	*builder
+	root    *builder  // the column's
+	key     string    // in the enclosing object
+	twin    *jsonNode // another column with the same key
+	padding int       // how many values a NULL takes
+
+	fields  *jsonObject // of a STRUCT
+	element *jsonNode   // of a list, or the value of a MAP
+	size    int         // of a list; 0 for any
+}
+
+func newJSONNode(b, root *builder, key string) *jsonNode {
+	n := &jsonNode{builder: b, root: root, key: key, padding: b.leaves()}
+	switch b.kind {
+	case kindStruct:
+		fields := make([]*jsonNode, len(b.children))
+		for i, child := range b.children {
+			fields[i] = newJSONNode(child, root, child.field.Name)
+		}
+		n.fields = newJSONObject(fields, nil, b.column.Closed)
+		n.fields.column = b.column
+	case kindList:
+		_, size, _ := cutList(b.typ)
+		n.size, _ = strconv.Atoi(size)
+		n.element = newJSONNode(b.children[0], root, "")
+	case kindMap:
+		n.element = newJSONNode(b.children[0].children[1], root, "")
+	}
+	return n
+}
+
+// value appends the value at a place. A value that doesn't fit is noted, and parsing goes on.
+func (s *jsonState) value(n *jsonNode, at int) (end int) {
+	first := s.peek(at)
+	switch {
+	case first == '"' && n.kind != kindJSON:
+		return s.stringValue(n, at)
+	case first == '{' && n.kind == kindStruct:
+		n.rows++
+		return s.object(n.fields, at, n.rows-1)
+	case first == '{' && n.kind == kindMap:
+		return s.mapValue(n, at)
+	case first == '[' && n.kind == kindList:
+		return s.listValue(n, at)
+	}
+	if end = s.skip(at); end == failed {
+		return failed
+	}
+	text := s.text[at:end]
+	if punctuation[first] {
+		var ok bool
+		if s.scratch, ok = compactJSON(s.scratch[:0], text); !ok {
+			return s.fail(errSurrogate)
+		}
+		text = s.scratch
+	}
+	switch {
+	case first == 'n':
+	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.typ != "VARCHAR"):
+		// A record that is passed on whole must not have its numbers and objects turned into strings.
+		s.misfit(n, text, "JSON")
+	case n.appendValue(text):
+		return end
+	default:
+		s.misfit(n, text, n.wider(text))
+	}
+	if !s.null(n) {
+		return failed
+	}
+	return end
+}
+
+// null appends NULL. It returns false if the record has become too large.
+func (s *jsonState) null(n *jsonNode) bool {
+	if s.padding += n.padding; s.padding > maxPadding {
+		s.err = errTooLarge
+		return false
+	}
+	n.appendNull()
+	return true
+}
+
+// stringValue appends a string. Only declared types take numbers and booleans in quotes.
+func (s *jsonState) stringValue(n *jsonNode, at int) int {
+	end, escaped := s.skipString(at)
+	if end == failed {
+		return failed
+	}
+	text := s.text[at+1 : end-1]
+	if escaped {
+		var ok bool
+		if s.scratch, ok = unescapeJSON(s.scratch[:0], text, false); !ok {
+			return s.fail(errSurrogate)
+		}
+		text = s.scratch
+	}
+	switch guessed := n.column.Guessed; {
+	case guessed && n.kind != kindText && n.kind != kindTime:
+		s.misfit(n, text, "")
+	case guessed && n.typ == "UUID" && !isUUID(text):
+		s.misfit(n, text, "VARCHAR")
+	case n.appendValue(text):
+		return end
+	default:
+		s.misfit(n, text, n.wider(text))
+	}
+	if !s.null(n) {
+		return failed
+	}
+	return end
+}
+
+// isUUID reports whether text is a UUID as DuckDB prints it.
+func isUUID(text []byte) bool {
+	if len(text) != 36 {
+		return false
+	}
+	for i, c := range text {
+		if dash := i == 8 || i == 13 || i == 18 || i == 23; dash != (c == '-') || !dash && c-'0' > 9 && c-'a' > 5 {
+			return false
+		}
+	}
+	return true
+}
+
+func (s *jsonState) listValue(n *jsonNode, at int) int {
+	before := n.element.rows
+	end := s.elements(at, func(at int) int { return s.value(n.element, at) })
+	if end != failed && n.size > 0 && n.element.rows-before != n.size {
+		s.misfit(n, s.text[at:end], "")
+	}
+	n.endRow(n.element.rows)
+	return end
+}
+
+func (s *jsonState) mapValue(n *jsonNode, at int) int {
+	entries := n.children[0]
+	keys, before := &jsonNode{builder: entries.children[0], root: n.root}, entries.rows
+	end := s.members(at, func(key []byte, at int) int {
+		var ok bool
+		if s.scratch, ok = unescapeJSON(s.scratch[:0], key, false); !ok {
+			return s.fail(errSurrogate)
+		}
+		if entries.rows++; !keys.appendValue(s.scratch) {
+			s.misfit(keys, s.scratch, "")
+			keys.appendNull()
+		}
+		return s.value(n.element, at)
+	})
+	n.endRow(entries.rows)
+	if end == failed || s.misfits != nil {
+		return end
+	}
+	if key, found := keys.repeated(before); found {
+		return s.fail(duplicateKey(string(key)))
+	}
+	return end
+}
+
+// repeated returns a value that occurs twice from a row on. The builder must not be nested.
+func (b *builder) repeated(from int) (value []byte, found bool) {
+	values := make([][]byte, 0, 16)
+	for row := from; row < b.rows; row++ {
+		if b.width > 0 {
+			values = append(values, b.data[row*b.width:][:b.width])
+		} else {
+			values = append(values, b.data[b.ends[row]:b.ends[row+1]])
+		}
+	}
+	slices.SortFunc(values, bytes.Compare)
+	for i := 1; i < len(values); i++ {
+		if bytes.Equal(values[i-1], values[i]) {
+			return values[i], true
+		}
+	}
+	return nil, false
+}
+
+// maxMisfits is how many values of one record are reported.
+const maxMisfits = 1024
+
+// misfit notes a value that doesn't fit. Wider is a type for the node that would hold it, or empty.
+func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
+	if len(s.misfits) == maxMisfits {
+		return
+	}
+	if wider != "" {
+		wider = n.root.typeWith(n.builder, wider)
+	}
+	m := Misfit{Column: n.column, Type: n.typ, Value: string(value), Wider: wider}
+	// The elements of a list often fail in the same way.
+	if last := len(s.misfits) - 1; last < 0 || s.misfits[last].Column != m.Column || s.misfits[last].Wider != m.Wider {
+		s.misfits = append(s.misfits, m)
+	}
+}
+
+// typeWith returns the builder's type, with another type for one of its parts.
+func (b *builder) typeWith(part *builder, typ string) string {
+	switch {
+	case b == part:
+		return typ
+	case b.kind == kindList:
+		_, size, _ := cutList(b.typ)
+		return b.children[0].typeWith(part, typ) + "[" + size + "]"
+	case b.kind == kindMap:
+		entry := b.children[0].children
+		return "MAP(" + entry[0].typ + ", " + entry[1].typeWith(part, typ) + ")"
+	case b.kind == kindStruct:
+		_, fields := cutArguments(b.typ)
+		for i, child := range b.children {
+			fields[i] = strings.TrimSuffix(fields[i], child.typ) + child.typeWith(part, typ)
+		}
+		return "STRUCT(" + strings.Join(fields, ", ") + ")"
+	}
+	return b.typ
+}

@@ -73,6 +73,11 @@ type Stream struct{}
 // NewStream answers ErrNotBuilt.
 func NewStream(context.Context, processor.Records) (*Stream, error) { return nil, ErrNotBuilt }
 
+// NewProjectedStream returns a stream that no query can read.
+func NewProjectedStream(context.Context, *arrow.Schema, func(context.Context, []int) processor.Records) *Stream {
+	return &Stream{}
+}
+
 // Schema is nil.
 func (*Stream) Schema() *arrow.Schema { return nil }
 

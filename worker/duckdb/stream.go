@@ -23,28 +23,32 @@ var vectorRows = int64(bindings.VectorSize())
 // errReread is a query that reads a stream twice.
 var errReread = errors.New("a stream of records can be read once")
 
-// Stream is a stream of records for a query. DuckDB asks for them from threads
-// of its own, so that a goroutine makes them: an iterator can't be pulled from
-// a thread that called in from C.
+// Stream is a stream of records for a query. DuckDB asks for them from threads of its own, so
+// a goroutine produces them: an iterator can't be pulled from a thread that called in from C.
 type Stream struct {
-	batches chan arrow.RecordBatch
+	batches chan arrow.RecordBatch // nil until the producer runs
+	ctx     context.Context
 	cancel  context.CancelFunc
 	schema  *arrow.Schema // nil when there are no records
 	columns []*column     // since it was attached
+	// project returns records with only some columns; nil if the records have all.
+	project func(ctx context.Context, columns []int) processor.Records
 
 	lock    sync.Mutex
 	started bool              // a query reads it
-	wanted  []int             // the columns that the query wants
+	wanted  []wantedColumn    // by the query
 	batch   arrow.RecordBatch // what is being read
 	at      int64             // the next row of it
 	err     error             // set before batches is closed
 }
 
+// wantedColumn gives a column's index in the stream's schema, in its batches, and in DuckDB's chunks.
+type wantedColumn struct{ schema, batch, chunk int }
+
 // NewStream starts a stream and waits for its first batch.
 func NewStream(ctx context.Context, records processor.Records) (*Stream, error) {
-	ctx, cancel := context.WithCancel(ctx)
-	s := &Stream{batches: make(chan arrow.RecordBatch, 1), cancel: cancel}
-	go s.produce(ctx, records)
+	s := NewProjectedStream(ctx, nil, nil)
+	s.start(records)
 	if s.batch = <-s.batches; s.batch != nil {
 		s.schema = s.batch.Schema()
 		return s, nil
@@ -53,9 +57,23 @@ func NewStream(ctx context.Context, records processor.Records) (*Stream, error) 
 	return s, s.err
 }
 
+// NewProjectedStream returns a stream that produces only the columns that its query reads. When
+// the query starts, project gets their indexes in the schema, and returns records with just those.
+func NewProjectedStream(ctx context.Context, schema *arrow.Schema, project func(ctx context.Context, columns []int) processor.Records) *Stream {
+	s := &Stream{schema: schema, project: project}
+	s.ctx, s.cancel = context.WithCancel(ctx)
+	return s
+}
+
+func (s *Stream) start(records processor.Records) {
+	s.batches = make(chan arrow.RecordBatch, 1)
+	go s.produce(s.ctx, records)
+}
+
 // produce hands batches over until they or the query's patience end.
 func (s *Stream) produce(ctx context.Context, records processor.Records) {
 	defer close(s.batches)
+	defer recovered(&s.err)
 	for batch, err := range records {
 		if err != nil {
 			s.err = err
@@ -85,8 +103,10 @@ func (s *Stream) Close() {
 		s.batch.Release()
 		s.batch = nil
 	}
-	for batch := range s.batches {
-		batch.Release()
+	if s.batches != nil {
+		for batch := range s.batches {
+			batch.Release()
+		}
 	}
 	for _, column := range s.columns {
 		column.close()

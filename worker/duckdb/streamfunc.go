@@ -92,13 +92,27 @@ func millraceStreamInit(p unsafe.Pointer) {
 }
 
 // begin readies the stream for the one query that reads it.
-func (s *Stream) begin(wanted []int) error {
+func (s *Stream) begin(columns []int) error {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	if s.started {
 		return errReread
 	}
-	s.started, s.wanted = true, wanted
+	s.started = true
+	var known []int
+	for i, c := range columns {
+		if c < 0 || c >= len(s.columns) {
+			continue // a query that only counts asks for a column that is not there
+		}
+		w := wantedColumn{schema: c, batch: c, chunk: i}
+		if s.project != nil {
+			w.batch = len(known)
+		}
+		known, s.wanted = append(known, c), append(s.wanted, w)
+	}
+	if s.project != nil {
+		s.start(s.project(s.ctx, known))
+	}
 	return nil
 }
 
@@ -118,12 +132,9 @@ func (s *Stream) next(out bindings.DataChunk) (err error) {
 		return err
 	}
 	defer batch.Release()
-	for i, c := range s.wanted {
-		if c < 0 || c >= len(s.columns) {
-			continue // a query that only counts asks for a column that is not there
-		}
-		values := array.NewSlice(batch.Column(c), from, to)
-		err := s.columns[c].fill(bindings.DataChunkGetVector(out, bindings.IdxT(i)), values)
+	for _, w := range s.wanted {
+		values := array.NewSlice(batch.Column(w.batch), from, to)
+		err := s.columns[w.schema].fill(bindings.DataChunkGetVector(out, bindings.IdxT(w.chunk)), values)
 		values.Release()
 		if err != nil {
 			return err

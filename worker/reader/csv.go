@@ -1,6 +1,7 @@
 package reader
 
 import (
+	"bytes"
 	"fmt"
 	"math"
 	"math/bits"
@@ -165,7 +166,7 @@ func appendPlaces(places []uint32, base uint32, word uint64) []uint32 {
 }
 
 // addOddRow handles a record that has another number of fields than the file. It returns false
-// if the record is good but short, since the table has no places for the missing fields.
+// if the record is good but the table can't show it, as when fields are missing.
 func (d *Decoder) addOddRow(r row) bool {
 	s, fields, filled := &d.csv, 0, 0
 	record := s.table.text[r.from:r.to]
@@ -182,7 +183,7 @@ func (d *Decoder) addOddRow(r row) bool {
 		return true
 	}
 	s.table.rows = append(s.table.rows, r)
-	return fields > len(s.fields)
+	return fields > len(s.fields) && bytes.IndexByte(TrimLineEnd(record), '\r') < 0
 }
 
 // isBlank reports whether a line is skipped. With one column, an empty line is a NULL.

@@ -2,13 +2,10 @@ package reader
 
 import "golang.org/x/sys/cpu"
 
-// useAVX2 is a variable so that tests can cover the plain code.
-var useAVX2 = cpu.X86.HasAVX2
-
 // classify is classifyPlain, with vector instructions if the processor has them.
 func classify(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
 	n := len(text) / wordBytes
-	if !useAVX2 || n == 0 {
+	if !cpu.X86.HasAVX2 || n == 0 {
 		return classifyPlain(text, delimiter, newline, quote, words)
 	}
 	quotes, top := classifyAVX2(&text[0], n, &words[:n][0], delimiter, newline, quote)

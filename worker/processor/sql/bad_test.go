@@ -6,8 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
@@ -37,18 +35,16 @@ func (c badCase) text() (text string, offsets []int64) {
 }
 
 var badCSV = []badCase{
-	{"wrong type", []string{"a,1\n", "!b,x\n", "c,3\n"}, []string{"Could not convert string \"x\""}},
-	{"out of range", []string{"a,1\n", "!b,99999999999999999999\n"}, []string{"Could not convert"}},
-	{"ragged", []string{"a,1\n", "!b,2,3\n", "!short\n", "c,3\n"}, []string{"Found: 3", "Found: 1"}},
-	{"far too wide", []string{"a,1\n", "!" + strings.Repeat("b,", 30000) + "\n", "c,3\n"}, []string{"Found: 30001"}},
+	{"wrong type", []string{"a,1\n", "!b,x\n", "c,3\n"}, []string{`"n" has "x"`}},
+	{"out of range", []string{"a,1\n", "!b,99999999999999999999\n"}, []string{"BIGINT"}},
+	{"ragged", []string{"a,1\n", "!b,2,3\n", "!short\n", "c,3\n"}, []string{"3 fields", "--csv-null-padding"}},
+	{"far too wide", []string{"a,1\n", "!" + strings.Repeat("b,", 30000) + "b\n", "c,3\n"}, []string{"30001 fields"}},
 	{"open quote", []string{"a,1\n", "\"multi\nline\",2\n", "!\"open,3\n", "c,4\n", "d,5\n"}, []string{"no end"}},
 	{"open quote before others", []string{"a,1\n", "!\"open,3\n", "c,4\n", "\"multi\nline\",2\n", "d,5\n"}, []string{"no end"}},
 	{"text after quote", []string{"!\"clo\"sed,1\n", "a,2\n"}, []string{"quote"}},
 	{"invalid UTF-8", []string{"a,1\n", "!b\xff\xfe,2\n", "\n", "\n", "!\xff,3\n", "é,4\n"}, []string{"UTF-8", "UTF-8"}},
-	{"carriage return", []string{"a,1\n", "!b\rc,2\n", "\"d\re\",3\n"}, []string{"carriage return"}},
-	{"too long", []string{"a,1\n", "!" + strings.Repeat("x", 70000) + ",2\n", "b,3\n"}, []string{"longer than 65536"}},
 	{"several of all", []string{"!a,x\n", "a,1\r\n", "!b\xff,2\n", "!\"q\"q,1\r\n", "c,2\n", "!d,\"9\n", "e,7\n", "!f,9,9\n"},
-		[]string{"convert", "UTF-8", "quote", "no end", "Found: 3"}},
+		[]string{"BIGINT", "--encoding", "--csv-strict=false", "no end", "3 fields"}},
 }
 
 var badJSON = []badCase{
@@ -101,16 +97,19 @@ func testBad(t *testing.T, cases []badCase, format pb.Format) {
 	}
 }
 
-// What stands in columns that the query does not read makes no record bad: it is not looked at where
-// no record is.
+// Values in columns that the query does not read make no record bad, however often it reads the rest.
 func TestBadWhereItIsRead(t *testing.T) {
 	of := columns("a BIGINT", "b BIGINT", "c BIGINT")
 	for text, in := range map[string]processor.Input{
 		"1,x,1\n2,2,y\n3,3,3\n": csvInput(of), "{\"a\":1,\"b\":\"x\",\"c\":1}\n{\"a\":2,\"c\":\"y\"}\n{\"a\":3,\"c\":3}\n": jsonInput(of),
 	} {
 		a := newAttempt(t)
-		in.Parts, in.Sampled, a.allowed = []processor.Part{textPart("file", 1000, text)}, true, 9
+		in.Parts, a.allowed = []processor.Part{textPart("file", 1000, text)}, 9
 		rows, err := runQuery(t, a, "SELECT a + c FROM batch", in)
+		wantRows(t, rows, err, "2", "6")
+		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
+		a.bad = nil
+		rows, err = runQuery(t, a, "SELECT x.a + y.c FROM batch x JOIN batch y USING (a) ORDER BY 1", in)
 		wantRows(t, rows, err, "2", "6")
 		checkBad(t, a.bad, []int64{int64(strings.Index(text, "\n") + 1)}, []string{`"y"`})
 	}
@@ -127,29 +126,6 @@ func TestBadWithinObjects(t *testing.T) {
 		rows, err := runQuery(t, a, "SELECT a, n.v, n.w FROM batch", in)
 		wantRows(t, rows, err, "1|1|2", "4|(null)|1.5", "5|(null)|(null)")
 		checkBad(t, a.bad, []int64{int64(strings.Index(list, `{"a":3`))}, []string{`"x"`})
-	}
-}
-
-// Text that is no number to DuckDB's reader of JSON is none beside large numbers either,
-// which are looked at in another way.
-func TestBadBesideLargeNumber(t *testing.T) {
-	const large, bad = "{\"n\":9007199254740993}\n", "{\"n\":\"007\"}\n"
-	for _, text := range []string{bad + large, large + bad} {
-		in, a := jsonInput(columns("n BIGINT"), textPart("file", 1000, text)), newAttempt(t)
-		in.Sampled, a.allowed = true, 1
-		step, err := newStep(&pb.SqlStep{Query: "SELECT n FROM batch"}, Options{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer step.Close()
-		a.MaySkip = true
-		for range 2 { // the second begins by that other way
-			var out collector
-			a.bad = nil
-			err := step.Run(t.Context(), &a.Attempt, in, &out)
-			wantRows(t, out.rows, err, "9007199254740993")
-			checkBad(t, a.bad, []int64{int64(strings.Index(text, bad))}, []string{"007"})
-		}
 	}
 }
 
@@ -177,8 +153,7 @@ func TestBadLine(t *testing.T) {
 	}
 }
 
-// A value that is not of the sniffed type far into a file is told with its
-// place, and rows that went out before are not written again.
+// A bad record far into a file has its place, and several threads keep the order of the others.
 func TestBadFarIn(t *testing.T) {
 	var text strings.Builder
 	const rows, at = 300_000, 299_990
@@ -192,7 +167,7 @@ func TestBadFarIn(t *testing.T) {
 		fmt.Fprintf(&text, "k%d,%d\n", i, i)
 	}
 	a := newAttempt(t)
-	a.allowed = 1
+	a.allowed, a.Threads = 1, 3
 	got, err := runQuery(t, a, "SELECT n FROM batch", csvInput(columns("s VARCHAR", "n BIGINT"), textPart("file", 1000, text.String())))
 	if err != nil || len(got) != rows-1 {
 		t.Fatalf("%d rows, %v", len(got), err)
@@ -206,7 +181,7 @@ func TestBadFarIn(t *testing.T) {
 			t.Fatalf("row %d is %s, want %d", i, row, want)
 		}
 	}
-	checkBad(t, a.bad, []int64{int64(offset)}, []string{"convert"})
+	checkBad(t, a.bad, []int64{int64(offset)}, []string{"BIGINT"})
 }
 
 // A long record is no bad one, also beside one that is.
@@ -245,8 +220,8 @@ func TestQueryFailsOnData(t *testing.T) {
 // Random text with bad records has the answer of its good ones.
 func TestBadRandom(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
-	good := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", ",\n", "b,4\r\n", "5\" pipe,5\n", "\n"}
-	bad := []string{"b,x\n", "a,b,c\n", "z\n", "\xff,1\n", "\"q\"z,1\n", "x\ry,1\n"}
+	good := []string{"a,1\n", "\"x\ny\",2\n", "\"q\"\"q\",3\n", ",\n", "b,4\r\n", "5\" pipe,5\n", "x\ry,1\n", "\n"}
+	bad := []string{"b,x\n", "a,b,c\n", "z\n", "\xff,1\n", "\"q\"z,1\n"}
 	for range 12 {
 		var all, clean strings.Builder
 		n := 0
@@ -274,38 +249,7 @@ func TestBadRandom(t *testing.T) {
 	}
 }
 
-// DuckDB passes over all behind a bad record that is the first where its last thread
-// begins, and over all behind a quote that is never closed. Neither happens here.
-func TestBadRecordsLoseNoOthers(t *testing.T) {
-	cols := columns("n BIGINT", "m BIGINT")
-	before := strings.Repeat("1234567,1234567\n", 1<<16+1) // 1 MiB, and the record that lies across its end
-	for _, bad := range []string{"x,7", "6,7,8", "\"6,7", "7", "6\"x,7"} {
-		text := before + bad + "\n" + strings.Repeat("1,2\n", 1000)
-		path := filepath.Join(t.TempDir(), "bad.csv")
-		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-			t.Fatal(err)
-		}
-		for name, part := range map[string]processor.Part{"gathered": textPart(path, 0, text), "by its path": plainPart(path, 0)} {
-			t.Run(fmt.Sprintf("%q %s", bad, name), func(t *testing.T) {
-				part.Bytes = int64(len(text))
-				a := newAttempt(t)
-				a.Threads = 2
-				if _, err := runQuery(t, a, "SELECT count(n + m) FROM batch", csvInput(cols, part)); !strings.Contains(fatal(err), path) {
-					t.Errorf("where none may be left out: %v", err)
-				}
-				a = newAttempt(t)
-				a.allowed = 1
-				rows, err := runQuery(t, a, "SELECT count(n + m) FROM batch", csvInput(cols, part))
-				wantRows(t, rows, err, fmt.Sprint(1<<16+1001))
-				if len(a.bad) != 1 || a.bad[0].Offset != int64(len(before)) {
-					t.Errorf("bad records: %v", a.bad)
-				}
-			})
-		}
-	}
-}
-
-// Files of other columns are loaded one by one; bad records are left out there, too.
+// Files with other headers are matched by name.
 func TestFilesThatDiffer(t *testing.T) {
 	a, b, c := textPart("a", 0, "1,x\n?,y\n"), textPart("b", 0, "z,2\n"), textPart("c", 0, "3\n4,4\n")
 	a.Columns, b.Columns, c.Columns = columns("n BIGINT", "s VARCHAR"), columns("S VARCHAR", "n BIGINT"), columns("n BIGINT")

@@ -19,7 +19,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 	if err := syscall.Mkfifo(path, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	split := &pb.Split{To: byPathBytes, Source: &pb.Fragment{Path: path, SizeBytes: byPathBytes, Extent: byPathBytes}}
+	split := &pb.Split{To: 1 << 20, Source: &pb.Fragment{Path: path, SizeBytes: 1 << 20, Extent: 1 << 20}}
 	for _, as := range []pb.Format{pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_LINES} {
 		reader := source.NewReader(&pb.Source{}, &pb.Plan{Format: as, Csv: format.Written(), Columns: columns("a BIGINT")}, source.Options{})
 		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*pb.Split{split})); err == nil {

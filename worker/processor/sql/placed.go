@@ -1,67 +1,100 @@
 package sql
 
 import (
-	"bufio"
-	"bytes"
-	"context"
+	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
-	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Table is the query for a batch's records as they are. The records that it answers
-// with know their places.
+// Table is the query for a batch's records as they are. The records of its answer know
+// their places.
 const Table = "SELECT * FROM batch"
 
-// placed are records of a batch, from one on.
-type placed struct {
-	arrow.RecordBatch
-	run  *run
-	from int64
+// withPlaces adds places to the next records of the query Table, which keeps their order.
+func (r *run) withPlaces(batch arrow.RecordBatch) arrow.RecordBatch {
+	if len(r.in.Parts) > 0 && r.in.Parts[0].Open != nil {
+		return placedText{batch, r.places.take(batch.NumRows())}
+	}
+	return placedRows{batch, r.in.Parts, r.written}
 }
 
-// Place is where a row lies in its file.
-func (p placed) Place(row int) (file string, offset int64) {
+// placedRows are rows of Parquet files.
+type placedRows struct {
+	arrow.RecordBatch
+	parts []processor.Part
+	from  int64 // the number of rows before these
+}
+
+// Place returns a row's file and its number there.
+func (p placedRows) Place(row int) (file string, offset int64) {
 	left := p.from + int64(row)
-	for _, part := range p.run.in.Parts {
-		offset, passed := part.FromRow+left, part.ToRow-part.FromRow
-		if part.Open != nil {
-			offset, passed = p.run.seek(part, left)
+	for _, part := range p.parts {
+		if left < part.ToRow-part.FromRow {
+			return part.Name, part.FromRow + left
 		}
-		if passed > left {
-			return part.Name, offset
-		}
-		left -= passed
+		left -= part.ToRow - part.FromRow
 	}
 	return "", -1
 }
 
-// seek is where a record of a part's text lies, from 0, and how many records the text
-// has up to that one, or in all.
-func (r *run) seek(part processor.Part, number int64) (offset, passed int64) {
-	text, start, err := format.Open(context.Background(), part)
-	if err != nil || !r.regular() {
-		return -1, number + 1 // it is in this file, as far as anybody knows
-	}
-	defer text.Close()
-	empties := r.in.Format == pb.Format_FORMAT_CSV && len(r.in.Columns) == 1 // are records
-	dialect, lines, state := format.DialectOf(r.in.Format, r.in.Csv), bufio.NewReader(text), format.RecordStart
-	for at := start; ; {
-		line, _ := lines.ReadSlice('\n') // or a piece of a long one
-		if len(line) == 0 {
-			return -1, passed
+// placedText are records of a text.
+type placedText struct {
+	arrow.RecordBatch
+	spans []span
+}
+
+// span is some rows of a batch of the text reader.
+type span struct {
+	batch    processor.Placed
+	from, to int
+}
+
+// Place returns a record's file and its offset in bytes.
+func (p placedText) Place(row int) (file string, offset int64) {
+	for _, s := range p.spans {
+		if row < s.to-s.from {
+			return s.batch.Place(s.from + row)
 		}
-		if state == format.RecordStart && (empties || len(bytes.TrimSpace(line)) > 0) {
-			if passed++; passed > number {
-				return at, passed
+		row -= s.to - s.from
+	}
+	return "", -1
+}
+
+// placeQueue holds the places of records while they pass through DuckDB.
+type placeQueue struct {
+	lock  sync.Mutex
+	spans []span
+}
+
+// note passes on the records of the text reader, and queues their places.
+func (q *placeQueue) note(records processor.Records) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for batch, err := range records {
+			if err == nil {
+				q.lock.Lock()
+				q.spans = append(q.spans, span{batch.(processor.Placed), 0, int(batch.NumRows())})
+				q.lock.Unlock()
+			}
+			if !yield(batch, err) {
+				return
 			}
 		}
-		state = dialect.Scan(state, line).End
-		if start >= 0 {
-			at += int64(len(line))
+	}
+}
+
+// take removes the places of the next rows.
+func (q *placeQueue) take(rows int64) (taken []span) {
+	q.lock.Lock()
+	defer q.lock.Unlock()
+	for left := int(rows); left > 0 && len(q.spans) > 0; {
+		s := q.spans[0]
+		s.to = min(s.to, s.from+left)
+		taken, left = append(taken, s), left-(s.to-s.from)
+		if q.spans[0].from = s.to; s.to == q.spans[0].to {
+			q.spans[0], q.spans = span{}, q.spans[1:]
 		}
 	}
+	return taken
 }

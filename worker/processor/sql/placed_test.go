@@ -19,10 +19,6 @@ type places []string
 func (places) Write([]byte) (int, error) { return 0, fmt.Errorf("no bytes are written by SQL") }
 
 func (p *places) WriteRecords(batch arrow.RecordBatch) error {
-	if _, known := batch.(processor.Placed); !known && batch.NumRows() > 0 {
-		*p = append(*p, fmt.Sprint(batch.NumRows(), " somewhere"))
-		return nil
-	}
 	for row := range int(batch.NumRows()) {
 		file, offset := batch.(processor.Placed).Place(row)
 		*p = append(*p, fmt.Sprint(file, " ", offset))
@@ -38,7 +34,7 @@ func TestRecordsKnowTheirPlaces(t *testing.T) {
 	}{
 		{quoted, "x 4, x 11, y -1"},
 		{csvInput(columns("s VARCHAR"), textPart("x", 0, "a\n\nb")), "x 0, x 2, x 3"},
-		{csvInput(columns("a BIGINT", "s VARCHAR"), textPart("x", 0, "1,a\nx,b\n3,c\n")), "2 somewhere"}, // since one is left out
+		{csvInput(columns("a BIGINT", "s VARCHAR"), textPart("x", 0, "1,a\nx,b\n3,c\n")), "x 0, x 8"},
 		{jsonInput(columns("a BIGINT"), textPart("x", 0, "\n{\"a\":1}\n"), textPart("y", 7, "{\"a\":2}\n{\"a\":3}")), "x 1, y 7, y 15"},
 	} {
 		var got places

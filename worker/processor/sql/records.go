@@ -14,39 +14,17 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// part are the records of a part, which are lines where it is text. What they are
-// read from is counted.
-func (r *run) part(ctx context.Context, part processor.Part) processor.Records {
-	if part.Open != nil {
-		skip := func(bad *processor.BadRecord) error {
-			r.gaps.Store(true)
-			return r.a.Skip(bad)
-		}
-		return format.LineRecords(ctx, part, r.in.MaxRecordBytes, skip, r.read)
-	}
-	return func(yield func(arrow.RecordBatch, error) bool) {
-		for batch, err := range part.Records(ctx) {
-			if err == nil {
-				r.read(batch.NumRows(), 0)
-			}
-			if !yield(batch, err) {
-				return
-			}
-		}
-		r.read(0, part.Bytes)
-	}
-}
-
-// parts streams the records of all parts.
+// parts streams the records of all parts that hold Arrow records, and counts them.
 func (r *run) parts(ctx context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		virtual := r.virtual()
 		for _, part := range r.in.Parts {
-			for batch, err := range r.part(ctx, part) {
+			for batch, err := range part.Records(ctx) {
 				if err != nil {
 					yield(nil, err)
 					return
 				}
+				r.read(batch.NumRows(), 0)
 				placed := located(batch, part, virtual)
 				more := yield(placed, nil)
 				placed.Release()
@@ -54,12 +32,13 @@ func (r *run) parts(ctx context.Context) processor.Records {
 					return
 				}
 			}
+			r.read(0, part.Bytes)
 		}
 	}
 }
 
-// records runs the query over a stream of records. Their columns get the types
-// that are given: Arrow lacks some that DuckDB has.
+// records runs the query over a stream of records. Their columns are cast to the given types,
+// since Arrow lacks some that DuckDB has.
 func (r *run) records(ctx context.Context, columns []*pb.Column, records processor.Records) error {
 	stream, err := duckdb.NewStream(ctx, records)
 	if err != nil {
@@ -71,25 +50,48 @@ func (r *run) records(ctx context.Context, columns []*pb.Column, records process
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())
 	}
-	from := fmt.Sprintf("SELECT %s FROM %s()", castList(columns), duckdb.StreamFunction)
-	err = r.with(ctx, kind{stream: from}, func(i *instance) error { return r.stream(ctx, i, from, stream) })
+	return r.overStream(ctx, stream, view{columns, format.NamesOf(columns)})
+}
+
+// view is the table `batch` as a view of a stream.
+type view struct {
+	columns []*pb.Column
+	names   []string // of these columns in the stream; empty for one that is NULL
+}
+
+// sql selects the columns from the stream. A cast to the type that a column has costs nothing.
+func (v view) sql() string {
+	list := make([]string, len(v.columns))
+	for i, c := range v.columns {
+		value := "NULL"
+		if v.names[i] != "" {
+			value = duckdb.QuoteName(v.names[i])
+		}
+		if c.GetType() != "" {
+			value = fmt.Sprintf("CAST(%s AS %s)", value, c.GetType())
+		}
+		list[i] = value + " AS " + duckdb.QuoteName(c.GetName())
+	}
+	return fmt.Sprintf("SELECT %s FROM %s()", strings.Join(list, ", "), duckdb.StreamFunction)
+}
+
+// overStream runs the query over a stream, and closes that.
+func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) error {
+	err := r.with(ctx, kind{stream: v.sql()}, func(i *instance) error { return r.stream(ctx, i, v, stream) })
 	stream.Close()
-	if err != nil && stream.Err() != nil && ctx.Err() == nil && !isCancel(stream.Err()) {
+	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled { // else it ended because the query had failed
 		return stream.Err()
 	}
 	return err
 }
 
-// isCancel says that a stream was closed because its query had failed.
-func isCancel(err error) bool { return err == context.Canceled }
-
-// stream attaches the stream as the table `batch` and runs the query. A query
-// that reads its batch more than once gets it as a table.
-func (r *run) stream(ctx context.Context, i *instance, from string, stream *duckdb.Stream) error {
+// stream attaches the stream as the table `batch` and runs the query. A stream can be read only
+// once, so it is stored first for a query that reads it more often.
+func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.Stream) error {
 	if err := i.db.Attach(stream); err != nil {
 		return err
 	}
-	if i.text != from || !stream.Schema().Equal(i.schema) {
+	if from := v.sql(); i.text != from || !stream.Schema().Equal(i.schema) {
 		if err := i.define(ctx, from); err != nil {
 			return err
 		}
@@ -102,7 +104,7 @@ func (r *run) stream(ctx context.Context, i *instance, from string, stream *duck
 	if once {
 		return r.query(ctx, i)
 	}
-	if err := i.store(ctx, "AS "+from); err != nil {
+	if err := i.store(ctx, "AS "+r.narrow(ctx, i, v).sql()); err != nil {
 		return err
 	}
 	if err := r.query(ctx, i); err != nil {
@@ -156,18 +158,4 @@ func columnsOf(schema *arrow.Schema) []*pb.Column {
 		columns = append(columns, c)
 	}
 	return columns
-}
-
-// castList selects the columns by name, in their types; as they are where nothing is known of
-// those. Casts to the type that a column has cost nothing.
-func castList(columns []*pb.Column) string {
-	list := make([]string, len(columns))
-	for i, column := range columns {
-		name := duckdb.QuoteName(column.GetName())
-		list[i] = name
-		if column.GetType() != "" {
-			list[i] = fmt.Sprintf("CAST(%s AS %s) AS %[1]s", name, column.GetType())
-		}
-	}
-	return strings.Join(list, ", ")
 }

@@ -41,7 +41,7 @@ func TestLockedInstance(t *testing.T) {
 		t.Fatal(err)
 	}
 	a := newAttempt(t)
-	i, err := NewEngine(Options{}).open(t.Context(), kind{text: true}, &a.Attempt)
+	i, err := NewEngine(Options{}).open(t.Context(), kind{}, &a.Attempt)
 	if err != nil {
 		t.Fatal(err)
 	}

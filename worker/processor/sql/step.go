@@ -52,7 +52,7 @@ type query struct {
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := &run{q: q, a: a, in: in, out: out, columns: q.columns}
 	if in.Format == pb.Format_FORMAT_LINES {
-		in.Columns, r.in.Columns = format.LineColumns(), []*pb.Column{{Name: "line"}, {Name: "offset"}} // the file is a virtual one
+		in.Columns = format.LineColumns()
 	}
 	r.program = len(in.Columns) == 0
 	if len(r.columns) == 0 {
@@ -72,6 +72,7 @@ type run struct {
 	out     processor.Output
 	columns []*pb.Column
 	program bool        // one wrote the text; the columns are found in it, or a stage declares them
+	places  placeQueue  // of the text's records that the query Table has not yet written
 	written int64       // rows that went to out
 	told    bool        // out knows the columns
 	gaps    atomic.Bool // records were left out, so that a row's number doesn't tell its place
@@ -85,14 +86,17 @@ func (r *run) batch(ctx context.Context) error {
 		return r.empty(ctx)
 	}
 	switch r.in.Format {
-	case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON:
+	case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_LINES:
+		if r.program {
+			return r.oldText(ctx)
+		}
 		return r.text(ctx)
 	case pb.Format_FORMAT_PARQUET:
 		if r.misnumbered() {
 			return r.records(ctx, r.columns, r.parts(ctx))
 		}
 		return r.parquet(ctx)
-	case pb.Format_FORMAT_LINES, pb.Format_FORMAT_ARROW:
+	case pb.Format_FORMAT_ARROW:
 		return r.records(ctx, r.columns, r.parts(ctx))
 	}
 	return processor.Fatal("SQL can't read the format %s", r.in.Format)
@@ -179,8 +183,8 @@ func (r *run) query(ctx context.Context, i *instance) error {
 func (r *run) write(batch arrow.RecordBatch) error {
 	defer batch.Release()
 	out := batch
-	if r.q.sql == Table && !r.gaps.Load() {
-		out = placed{batch, r, r.written}
+	if r.q.sql == Table {
+		out = r.withPlaces(batch)
 	}
 	if err := r.out.WriteRecords(out); err != nil {
 		return writeError{err}

@@ -202,3 +202,21 @@ func TestBefore(t *testing.T) {
 		})
 	}
 }
+
+// DuckDB refers to the text of the reader's batches, so that must stay valid while a query holds it.
+func TestQueriesThatKeepText(t *testing.T) {
+	var text strings.Builder
+	for i := range 60_000 {
+		fmt.Fprintf(&text, "a value that is too long to be inlined %d,%d\n", i, i)
+	}
+	const right = "s = 'a value that is too long to be inlined ' || n"
+	for _, from := range []string{
+		"(SELECT * FROM batch ORDER BY s DESC OFFSET 0)", "(SELECT lead(s, 0) OVER (ORDER BY -n) AS s, n FROM batch)",
+		"(SELECT unnest(list(s)) AS s, unnest(list(n)) AS n FROM batch)", "(SELECT s, range AS n FROM range(5000000) JOIN batch ON range = n)",
+	} {
+		a := newAttempt(t)
+		a.Threads = 2
+		rows, err := runQuery(t, a, "SELECT count(*) FROM "+from+" WHERE "+right, csvInput(columns("s VARCHAR", "n BIGINT"), textPart("f", 0, text.String())))
+		wantRows(t, rows, err, "60000")
+	}
+}

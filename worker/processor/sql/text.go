@@ -29,7 +29,7 @@ type partRun struct {
 // text runs the query over CSV or JSON text: files are read where they lie, or
 // gathered in one text. Where neither does for all of a batch, its parts are
 // loaded into a table one after the other.
-func (r *run) text(ctx context.Context) error {
+func (r *run) oldText(ctx context.Context) error {
 	if len(r.columns) == 0 || r.in.Format == pb.Format_FORMAT_CSV && r.in.Csv == nil {
 		return r.found(ctx)
 	}

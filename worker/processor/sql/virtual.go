@@ -2,7 +2,6 @@ package sql
 
 import (
 	"fmt"
-	"net/url"
 	"slices"
 	"strings"
 
@@ -12,6 +11,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -44,7 +44,7 @@ func located(batch arrow.RecordBatch, part processor.Part, virtual []string) arr
 	}
 	fields, columns, n := batch.Schema().Fields(), slices.Clone(batch.Columns()), int(batch.NumRows())
 	for _, name := range virtual {
-		value, there := placeValue(part, name)
+		value, there := format.PlaceValue(part, name)
 		column := fileColumn(value, n)
 		if !there {
 			column = array.MakeArrayOfNull(memory.DefaultAllocator, fileType, n)
@@ -70,7 +70,7 @@ func fileColumn(value string, n int) arrow.Array {
 func virtualValue(column string, parts []processor.Part) string {
 	values := make([]string, len(parts))
 	for i, part := range parts {
-		if value, there := placeValue(part, column); there {
+		if value, there := format.PlaceValue(part, column); there {
 			values[i] = duckdb.QuoteString(value)
 		} else {
 			values[i] = "NULL"
@@ -82,34 +82,8 @@ func virtualValue(column string, parts []processor.Part) string {
 // FolderValue is an expression for the value of a column that a folder on a path is
 // named after; NULL where there is none.
 func FolderValue(path, column string) string {
-	if value, there := placeValue(processor.Part{Name: path}, column); there {
+	if value, there := format.PlaceValue(processor.Part{Name: path}, column); there {
 		return duckdb.QuoteString(value)
 	}
 	return "NULL"
-}
-
-// placeValue is the value of a virtual column in all records of a part; false for
-// NULL.
-func placeValue(part processor.Part, column string) (string, bool) {
-	if strings.EqualFold(column, filename) {
-		return part.Given, true
-	}
-	value, there := folderValue(part.Name, column)
-	return value, there && !strings.EqualFold(value, "NULL") && value != "__HIVE_DEFAULT_PARTITION__"
-}
-
-// folderValue is the value of a column that a folder on a path is named after:
-// AT for country in /data/country=AT/x.parquet.
-func folderValue(path, column string) (value string, there bool) {
-	for folder := range strings.SplitSeq(path, "/") {
-		name, value, _ := strings.Cut(folder, "=")
-		if !strings.EqualFold(name, column) {
-			continue
-		}
-		if text, err := url.PathUnescape(value); err == nil {
-			value = text
-		}
-		return value, strings.Contains(folder, "=")
-	}
-	return "", false
 }

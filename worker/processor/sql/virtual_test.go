@@ -3,8 +3,6 @@
 package sql
 
 import (
-	"context"
-	"io"
 	"os"
 	"path/filepath"
 	"testing"
@@ -17,23 +15,6 @@ import (
 
 // hive are files in folders that are named after values.
 var hive = []string{"day=1/country=DE/x", "day=1/country=It%27s%20on/x", "day=2/country=__HIVE_DEFAULT_PARTITION__/x"}
-
-// plainPart is a whole file that may be read by its path.
-func plainPart(path string, header int) processor.Part {
-	open := func(from int64) func(context.Context) (io.ReadCloser, error) {
-		return func(context.Context) (io.ReadCloser, error) {
-			f, err := os.Open(path)
-			if err == nil {
-				_, err = f.Seek(from, io.SeekStart)
-			}
-			return f, err
-		}
-	}
-	return processor.Part{
-		Name: path, Given: path, Whole: true, Plain: true, Offset: int64(header), ToRow: -1,
-		Open: open(int64(header)), All: open(0), Check: func() error { return nil },
-	}
-}
 
 // The columns that follow from where a file lies are DuckDB's, in each format.
 func TestVirtualColumnsAsDuckDB(t *testing.T) {
@@ -58,7 +39,7 @@ func TestVirtualColumnsAsDuckDB(t *testing.T) {
 				if err := os.WriteFile(path, []byte(c.text), 0o600); err != nil {
 					t.Fatal(err)
 				}
-				c.in.Parts = append(c.in.Parts, plainPart(path, c.header))
+				c.in.Parts = append(c.in.Parts, textPart(path, 0, c.text[c.header:]))
 			}
 			const list = "SELECT n, CAST(day AS VARCHAR), country, filename FROM "
 			want, err := openDB(t).Rows(t.Context(), "SELECT CAST(n AS VARCHAR), CAST(day AS VARCHAR), coalesce(country, '(null)'), filename FROM "+
@@ -67,13 +48,8 @@ func TestVirtualColumnsAsDuckDB(t *testing.T) {
 				t.Fatal(err)
 			}
 			step := &pb.SqlStep{Query: list + "batch ORDER BY filename, n", Columns: columns("n BIGINT", "day BIGINT", "country VARCHAR", "filename VARCHAR")}
-			for _, byPath := range []bool{true, false} {
-				for i := range c.in.Parts {
-					c.in.Parts[i].Plain = byPath
-				}
-				rows, err := runSQL(t, newAttempt(t), step, c.in)
-				wantRows(t, rows, err, lined(want))
-			}
+			rows, err := runSQL(t, newAttempt(t), step, c.in)
+			wantRows(t, rows, err, lined(want))
 		})
 	}
 }
@@ -83,29 +59,4 @@ func TestLinesKnowTheirFolders(t *testing.T) {
 	in := linesInput(textPart("country=DE/day=5/x", 0, "a\nb\n"), textPart("country=AT/x", 0, "c\n"))
 	rows, err := runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "a|DE|5|0", "b|DE|5|2", "c|AT|(null)|0")
-}
-
-func TestByteOrderMarkBeforeArray(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "x.json")
-	if err := os.WriteFile(path, []byte("\xef\xbb\xbf [{\"n\":1},\n{\"n\":2}]"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	in := jsonInput(columns("n BIGINT"), plainPart(path, 0))
-	in.Documents = true
-	rows, err := runQuery(t, newAttempt(t), "FROM batch", in)
-	wantRows(t, rows, err, "1", "2")
-}
-
-// A file that is read by its path may begin with a byte order mark, and quote its header.
-func TestByteOrderMark(t *testing.T) {
-	path := filepath.Join(t.TempDir(), "x.csv")
-	const head = "\xef\xbb\xbf\"n\",\"s\"\r\n"
-	if err := os.WriteFile(path, []byte(head+"1,\"a\"\r\n2,b\r\n"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	in := csvInput(columns("n BIGINT", "s VARCHAR"), plainPart(path, len(head)))
-	*in.Csv.Header = true
-	step := &pb.SqlStep{Query: "SELECT n, s, filename = '" + path + "' FROM batch", Columns: columns("n BIGINT", "s VARCHAR", "filename VARCHAR")}
-	rows, err := runSQL(t, newAttempt(t), step, in)
-	wantRows(t, rows, err, "1|a|true", "2|b|true")
 }

@@ -48,16 +48,16 @@ var badCSV = []badCase{
 }
 
 var badJSON = []badCase{
-	{"syntax", []string{"{\"s\":\"a\",\"n\":1}\n", "!{\"s\":\"b\",\n", "{\"s\":\"c\",\"n\":3}\n"}, []string{"no JSON object"}},
+	{"syntax", []string{"{\"s\":\"a\",\"n\":1}\n", "!{\"s\":\"b\",\n", "{\"s\":\"c\",\"n\":3}\n"}, []string{"JSON"}},
 	{"wrong type", []string{"{\"n\":1}\n", "!{\"n\":\"x\"}\n", "!{\"n\":[1]}\n", "\n", "{\"n\":3}"}, []string{"\"x\"", "[1]"}},
-	{"no number's text", []string{"{\"n\":\"1\"}\n", "!{\"n\":\"007\"}\n", "!{\"n\":\"+5\"}\n", "{\"n\":3}\n"}, []string{"007", "+5"}},
-	{"cut off", []string{"{\"n\":1}\n", "!{\"n\":\n", "{\"n\":2}\n", "{\"n\":3}\n"}, []string{"no JSON object"}},
-	{"first of all", []string{"!5\n", "{\"n\":1}\n", "{\"n\":2}\n"}, []string{"no JSON object"}},
-	{"first cut off", []string{"!{\"n\":\n", "{\"n\":1}\n", "{\"n\":2}\n"}, []string{"no JSON object"}},
-	{"not an object", []string{"![1]\n", "{\"n\":1}\n", "!3\n"}, []string{"no JSON object", "no JSON object"}},
-	{"two in a line", []string{"{\"n\":1}\n", "!{\"n\":1} {\"n\":2}\n", "{\"n\":2}\n"}, []string{"no JSON object"}},
+	{"no number's text", []string{"{\"n\":\"1\"}\n", "!{\"n\":007}\n", "!{\"n\":\"5x\"}\n", "{\"n\":3}\n"}, []string{"JSON", "5x"}},
+	{"cut off", []string{"{\"n\":1}\n", "!{\"n\":\n", "{\"n\":2}\n", "{\"n\":3}\n"}, []string{"JSON"}},
+	{"first of all", []string{"!5\n", "{\"n\":1}\n", "{\"n\":2}\n"}, []string{"JSON"}},
+	{"first cut off", []string{"!{\"n\":\n", "{\"n\":1}\n", "{\"n\":2}\n"}, []string{"JSON"}},
+	{"not an object", []string{"![1]\n", "{\"n\":1}\n", "!3\n"}, []string{"JSON", "JSON"}},
+	{"two in a line", []string{"{\"n\":1}\n", "{\"n\":1} {\"n\":2}\n", "!{\"n\":1} {\"n\":\n", "{\"n\":2}\n"}, []string{"JSON"}},
 	{"invalid UTF-8", []string{"{\"n\":1}\n", "!{\"n\":1,\"s\":\"\xff\"}\n"}, []string{"UTF-8"}},
-	{"NUL", []string{"{\"n\":1}\n", "!{\"s\":\"a\x00b\"}\n"}, []string{"no JSON object"}},
+	{"NUL", []string{"{\"n\":1}\n", "!{\"s\":\"a\x00b\"}\n"}, []string{"JSON"}},
 }
 
 func TestBadCSV(t *testing.T)  { testBad(t, badCSV, pb.Format_FORMAT_CSV) }

@@ -71,7 +71,7 @@ func TestStrangeMembers(t *testing.T) {
 	step := &pb.SqlStep{Query: "SELECT * FROM batch", Members: []string{"", "id"}}
 	at := newAttempt(t)
 	_, err := runSQL(t, at, step, in)
-	if !strings.Contains(fatal(err), `b at 14: its member "err"`) {
+	if !strings.Contains(fatal(err), `b at 14: its field "err"`) {
 		t.Errorf("a member that no column has: %v", err)
 	}
 	at = newAttempt(t)

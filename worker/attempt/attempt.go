@@ -224,14 +224,19 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	links, last := stage.tapped(counted)
 	attempt, letters := r.attempt(lease, job, live, &temp), r.letters(ctx, lease)
 	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
+	wider := &widenings{lease: lease, plan: job.GetPlan()}
 	attempt.Skip = func(bad *processor.BadRecord) error {
+		if wider.take(bad) {
+			return nil // the rest of the batch may need still wider types
+		}
 		atOnce := job.GetStage().GetCut().GetSerial() // whose results are there at once, too
 		if err := live.skip(format.Told(bad), lease.GetMaySkip(), atOnce); err != nil {
 			return err
 		}
 		return letters.skipped(bad)
 	}
-	if err := run(ctx, attempt, links, r.input(lease, job, files), last); err != nil {
+	err = run(ctx, attempt, links, r.input(lease, job, files), last)
+	if err = cmp.Or(wider.failure(), err); err != nil {
 		out.Abandon()
 		letters.abandon()
 		return err

@@ -58,6 +58,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 		if found := Find(own, c.Name); found != nil {
 			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
 			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
+			c.Widened = found.GetWidened()
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}

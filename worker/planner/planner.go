@@ -77,7 +77,7 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 		deps.Queries = sql.OpenPlanner
 	}
 	p := &planner{
-		spec: job.GetSpec(), before: job.GetPlan(), told: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), told: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
 		pins:   pins{temp: deps.TempDir},
 	}

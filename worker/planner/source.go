@@ -35,6 +35,8 @@ type planner struct {
 	spec *pb.JobSpec
 	// before is the plan of the job whose place this one takes; nil for none.
 	before *pb.Plan
+	// widenings are the wider types of a job that has started again.
+	widenings []*pb.Widening
 	// told says that the plan is only told, and nothing run.
 	told bool
 	deps Deps
@@ -230,6 +232,7 @@ func (p *planner) typeColumns(ctx context.Context) error {
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()[:1]
 	}
+	p.widen()
 	if err := p.retype(ctx); err != nil {
 		return err
 	}

@@ -53,7 +53,7 @@ func (p *planner) buildStages(ctx context.Context) error {
 		return err
 	}
 	p.plan.Stages = b.stages
-	return nil
+	return p.findPassedOn(ctx)
 }
 
 // build makes stages of the user's.

@@ -235,6 +235,8 @@ func (b *builder) widerNumber(value []byte) string {
 	}
 	types, fraction := new(Dialect).numberTypes(bytes.TrimPrefix(value, []byte("+")))
 	switch {
+	case b.kind == kindFloat && b.column.Widened && ok && n.isRoundedInteger():
+		return longDecimal
 	case b.kind != kindInteger:
 	case types&asBigint != 0 && b.typ != "UBIGINT":
 		return "BIGINT"
@@ -244,7 +246,7 @@ func (b *builder) widerNumber(value []byte) string {
 		return "DOUBLE"
 	case fraction && ok:
 		if digits, exact := n.scaled(18); exact && digits.FitsInPrecision(38) {
-			return "DECIMAL(38,18)"
+			return longDecimal
 		}
 	}
 	return ""

@@ -69,6 +69,7 @@ func (c *checker) source(s *pb.Source) {
 	c.files(s)
 	c.inline(s)
 	c.csv(s)
+	c.recordStart(s)
 }
 
 func (c *checker) files(s *pb.Source) {
@@ -122,26 +123,6 @@ func (c *checker) inline(s *pb.Source) {
 	}
 	if len(s.GetRecords()) > 0 && s.GetFormat() > pb.Format_FORMAT_JSON {
 		c.add("source.format", "is "+enumName(s.GetFormat()), "records are lines, csv or json")
-	}
-}
-
-func (c *checker) csv(s *pb.Source) {
-	csv := s.GetCsv()
-	if csv == nil {
-		return
-	}
-	if f := s.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_UNSPECIFIED {
-		c.add("source.csv", "can't be used with source.format "+enumName(f), "leave one of them out")
-	}
-	for _, field := range []struct{ name, value string }{
-		{"delimiter", csv.GetDelimiter()}, {"quote", csv.GetQuote()}, {"escape", csv.GetEscape()},
-	} {
-		if strings.ContainsAny(field.value, "\r\n") {
-			c.add("source.csv."+field.name, "is "+quoted(field.value), "use a byte other than a line end")
-		}
-	}
-	if csv.GetDelimiter() != "" && csv.GetDelimiter() == csv.GetQuote() {
-		c.add("source.csv.quote", "is the delimiter too", "two different bytes")
 	}
 }
 

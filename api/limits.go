@@ -41,7 +41,11 @@ const (
 	MaxTables            = 100
 	maxFileNameBytes     = 255
 	maxFunctionNameBytes = 100
-	maxFormatBytes       = 100 // of how dates or times are written
+	maxFormatBytes       = 100 // of a date or time format
+	maxDelimiterBytes    = 16
+	maxNulls             = 32
+	maxNullBytes         = 100
+	maxRegexpBytes       = 500
 	maxColumnsBytes      = 64 << 10
 	maxSkippedLines      = 10_000
 )
@@ -72,7 +76,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Source.max_record_bytes":   {1, MaxRecordBytes, 0},
 		"millrace.v1.IntegerRange.from":         {math.MinInt64, inf, 0},
 		"millrace.v1.IntegerRange.to":           {math.MinInt64, inf, 0},
-		"millrace.v1.Csv.delimiter":             {1, 1, 0},
+		"millrace.v1.Csv.delimiter":             {1, maxDelimiterBytes, 0},
 		"millrace.v1.Csv.quote":                 {0, 1, 0},
 		"millrace.v1.Csv.escape":                {1, 1, 0},
 		"millrace.v1.Csv.comment":               {0, 1, 0},
@@ -80,6 +84,10 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Csv.date_format":           {0, maxFormatBytes, 0},
 		"millrace.v1.Csv.timestamp_format":      {0, maxFormatBytes, 0},
 		"millrace.v1.Csv.new_line":              {0, 2, 0},
+		"millrace.v1.Csv.nulls":                 {0, maxNulls, maxNullBytes},
+		"millrace.v1.Csv.decimal":               {1, 1, 0},
+		"millrace.v1.Csv.thousands":             {0, 1, 0},
+		"millrace.v1.Source.record_start":       {0, maxRegexpBytes, 0},
 		"millrace.v1.Source.encoding":           {0, maxFormatBytes, 0},
 		"millrace.v1.Source.folder":             {0, MaxPathBytes, 0},
 		"millrace.v1.JobSpec.time_zone":         {0, maxFormatBytes, 0},

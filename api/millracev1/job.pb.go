@@ -625,7 +625,7 @@ type Source struct {
 	Kafka *Kafka `protobuf:"bytes,13,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	// Overrides detected CSV and JSON types: `price DOUBLE, seen TIMESTAMP`.
 	Types string `protobuf:"bytes,14,opt,name=types,proto3" json:"types,omitempty"`
-	// For lines: a regular expression that matches the first line of each record, such as `^>`.
+	// A regular expression that matches the first line of each record, such as `^>`. It implies the format lines.
 	RecordStart   string `protobuf:"bytes,15,opt,name=record_start,json=recordStart,proto3" json:"record_start,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -137,16 +138,43 @@ func statuses(s string) ([]uint32, error) {
 	return all, nil
 }
 
-// oneByte reads a byte between fields, with \t and tab for what shells make hard
-// to type.
+// list adds a flag that may be given any number of times.
+func (f *jobFlags) list(name, kind, usage string, apply func(*pb.JobSpec, []string)) {
+	var all []string
+	flag(f, name, "", kind, usage, func(s string) ([]string, error) {
+		all = append(all, s)
+		return all, nil
+	}, apply)
+}
+
+// byteEscape matches the escapes for bytes that are hard to type in a shell.
+var byteEscape = regexp.MustCompile(`\\t|\\x[[:xdigit:]]{2}`)
+
+// unescape replaces \t, \x01 and the like, and the word tab. Other backslashes stay.
+func unescape(s string) string {
+	if s == "tab" {
+		return "\t"
+	}
+	return byteEscape.ReplaceAllStringFunc(s, func(escape string) string {
+		b, _ := strconv.Unquote(`"` + escape + `"`) // every match is a valid escape
+		return b
+	})
+}
+
+// oneByte reads a byte of a CSV dialect, which may be empty.
 func oneByte(s string) (string, error) {
-	if s == `\t` || s == "tab" {
-		return "\t", nil
+	if b := unescape(s); len(b) <= 1 {
+		return b, nil
 	}
-	if len(s) > 1 {
-		return "", fmt.Errorf(`%q is not one byte (\t is a tab)`, s)
+	return "", fmt.Errorf(`%q is not one byte (\t is a tab)`, s)
+}
+
+// delimiter reads a CSV delimiter.
+func delimiter(s string) (string, error) {
+	if s == "whitespace" {
+		return api.WhitespaceDelimiter, nil
 	}
-	return s, nil
+	return unescape(s), nil
 }
 
 // wholeNumber reads a number that may be below 0.

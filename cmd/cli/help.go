@@ -21,7 +21,7 @@ type flagGroup struct {
 var runGroups = []flagGroup{
 	{"Process the input", append(processorFlags, "table")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "single"}},
-	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "max-record"}},
+	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", "timeout", "deadline", "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
@@ -30,7 +30,7 @@ var runGroups = []flagGroup{
 	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "max-memory", "max-concurrency",
 		"batches", "batch-records", "batch-bytes", "batch-files", "delay"}},
 	{"Set the CSV dialect (detected by default)", []string{"csv-delimiter", "csv-header", "csv-skip", "csv-quote", "csv-escape", "csv-comment",
-		"csv-date-format", "csv-timestamp-format", "csv-strict"}},
+		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},
 }
 
 // usageTemplate is cobra's own, but for flags that are wrapped.

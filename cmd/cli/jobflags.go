@@ -90,24 +90,9 @@ func (f *jobFlags) source() {
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { source(s).Format = pb.Format(v) })
 	f.enum("compression", "", "the input compression (detected by default)", compression,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) { source(s).Compression = pb.Compression(v) })
-	flag(f, "csv-delimiter", "", "byte", `the field separator; \t is a tab`, oneByte,
-		func(s *pb.JobSpec, v string) { csv(s).Delimiter = &v })
-	flag(f, "csv-quote", "", "byte", "the quote character; '' for none", oneByte,
-		func(s *pb.JobSpec, v string) { csv(s).Quote = &v })
-	flag(f, "csv-escape", "", "byte", "the character that escapes a quote inside a quoted field", oneByte,
-		func(s *pb.JobSpec, v string) { csv(s).Escape = &v })
-	f.boolean("csv-header", "the first line of each file is a header; =false if it is data",
-		func(s *pb.JobSpec, v bool) { csv(s).Header = &v })
-	f.count("csv-skip", "skip this many lines at the start of each file", 32,
-		func(s *pb.JobSpec, v uint64) { n := uint32(v); csv(s).Skip = &n })
-	flag(f, "csv-comment", "", "byte", "the character that starts a comment", oneByte,
-		func(s *pb.JobSpec, v string) { csv(s).Comment = &v })
-	f.text("csv-date-format", "", "format", "the strftime format of dates, such as %d.%m.%Y",
-		func(s *pb.JobSpec, v string) { csv(s).DateFormat = &v })
-	f.text("csv-timestamp-format", "", "format", "the strftime format of timestamps",
-		func(s *pb.JobSpec, v string) { csv(s).TimestampFormat = &v })
-	f.boolean("csv-strict", "treat malformed CSV as bad records; =false reads it leniently",
-		func(s *pb.JobSpec, v bool) { csv(s).Strict = &v })
+	f.text("record-start", "", "regexp", "read records of several lines; each begins with a line that matches, such as '^>'",
+		func(s *pb.JobSpec, v string) { source(s).RecordStart = v })
+	f.csv()
 	f.text("types", "", "'name TYPE, …'", "override the detected column types, such as 'zip VARCHAR'",
 		func(s *pb.JobSpec, v string) { source(s).Types = v })
 	f.text("encoding", "", "name", "the text encoding, such as latin-1 or utf-16 (default utf-8)",
@@ -118,6 +103,35 @@ func (f *jobFlags) source() {
 		func(s *pb.JobSpec, v bool) { source(s).UnionByName = v })
 	f.bytes("max-record", "the maximum size of a record (default 16MiB)",
 		func(s *pb.JobSpec, v int64) { source(s).MaxRecordBytes = &v })
+}
+
+func (f *jobFlags) csv() {
+	flag(f, "csv-delimiter", "", "text", `the field separator, such as ';', '||', '\t', '\x01' or whitespace`, delimiter,
+		func(s *pb.JobSpec, v string) { csv(s).Delimiter = &v })
+	flag(f, "csv-quote", "", "byte", "the quote character; '' for none", oneByte,
+		func(s *pb.JobSpec, v string) { csv(s).Quote = &v })
+	flag(f, "csv-escape", "", "byte", "the character that escapes a quote inside a quoted field", oneByte,
+		func(s *pb.JobSpec, v string) { csv(s).Escape = &v })
+	f.boolean("csv-header", "the first line of each file is a header; =false if it is data",
+		func(s *pb.JobSpec, v bool) { csv(s).Header = &v })
+	f.count("csv-skip", "skip this many lines at the start of each file", 32,
+		func(s *pb.JobSpec, v uint64) { csv(s).Skip = new(uint32(v)) })
+	flag(f, "csv-comment", "", "byte", "the character that starts a comment line", oneByte,
+		func(s *pb.JobSpec, v string) { csv(s).Comment = &v })
+	f.list("csv-null", "text", "a value that means NULL, such as NA (repeatable)",
+		func(s *pb.JobSpec, v []string) { csv(s).Nulls = v })
+	f.boolean("csv-null-padding", "read missing fields at the end of a record as NULL",
+		func(s *pb.JobSpec, v bool) { csv(s).NullPadding = &v })
+	flag(f, "csv-decimal", "", "byte", "the decimal mark of numbers, such as ','", oneByte,
+		func(s *pb.JobSpec, v string) { csv(s).Decimal = &v })
+	flag(f, "csv-thousands", "", "byte", "the separator between groups of digits, such as '.'", oneByte,
+		func(s *pb.JobSpec, v string) { csv(s).Thousands = &v })
+	f.text("csv-date-format", "", "format", "the strftime format of dates, such as %d.%m.%Y",
+		func(s *pb.JobSpec, v string) { csv(s).DateFormat = &v })
+	f.text("csv-timestamp-format", "", "format", "the strftime format of timestamps",
+		func(s *pb.JobSpec, v string) { csv(s).TimestampFormat = &v })
+	f.boolean("csv-strict", "treat malformed CSV as bad records; =false reads it leniently",
+		func(s *pb.JobSpec, v bool) { csv(s).Strict = &v })
 }
 
 func (f *jobFlags) endless() {

@@ -270,6 +270,8 @@ func (a *app) takeAlong(ctx context.Context, spec *pb.JobSpec) error {
 	switch {
 	case len(s.GetFiles()) > 1:
 		return cantRead("it is combined with files")
+	case s.GetRecordStart() != "":
+		return cantRead("its records have several lines")
 	case s.GetCompression() > pb.Compression_COMPRESSION_NONE:
 		return cantRead("it is compressed")
 	case !slices.Contains([]pb.Format{pb.Format_FORMAT_UNSPECIFIED, pb.Format_FORMAT_LINES, pb.Format_FORMAT_JSON}, s.GetFormat()):

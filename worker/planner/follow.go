@@ -62,6 +62,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	p.spec = proto.CloneOf(p.spec)
 	p.spec.Source = &pb.Source{
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
+		RecordStart: of.GetRecordStart(),
 	}
 	p.source = source.Options{Threads: p.deps.Threads}
 	if p.spec.GetLimits().GetMaxBad() == "" { // there is no limit for what never ends

@@ -8,6 +8,8 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 )
@@ -48,6 +50,10 @@ const peekSize = 4 << 10
 // name is what its content shows: Parquet, Arrow, JSON when its first line is
 // an object, and lines otherwise.
 func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Options) (*Sniffed, error) {
+	if src.GetRecordStart() != "" { // which implies lines
+		src = proto.CloneOf(src)
+		src.Format = pb.Format_FORMAT_LINES
+	}
 	s := &sniffer{ctx: ctx, source: src, fragments: fragments, options: o, traits: make([]traits, len(fragments))}
 	err := each(ctx, len(fragments), o.threads(), func(i int) error { return s.peek(i) })
 	if err != nil {

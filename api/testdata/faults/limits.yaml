@@ -2,7 +2,7 @@ name: aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa
 source:
   range: {from: 10, to: 1}
   format: parquet
-  csv: {delimiter: ";;", quote: "", escape: "\n"}
+  csv: {delimiter: ";;", quote: "<>", escape: "\n"}
   max_record_bytes: 2GiB
 stages:
   - name: a

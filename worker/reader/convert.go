@@ -2,9 +2,12 @@ package reader
 
 import (
 	"bytes"
+	"encoding/binary"
 	"math"
 	"slices"
 	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
 )
 
 // convert appends the table's rows to the columns, in place of any that it has appended before.
@@ -125,22 +128,32 @@ func (c *cells) appendTexts(b *builder, row int) int {
 	return row
 }
 
+// appendNumbers reads unsigned numbers of up to eight bytes without a call, and others by shortBits.
 func (c *cells) appendNumbers(b *builder, row int) int {
 	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
-	for float := b.kind == kindFloat; row < len(c.rows); row++ {
-		cell, sign := c.bare(c.raw(row)), uint64(0)
-		if len(cell) > 0 && cell[0] == '-' {
-			cell, sign = cell[1:], 1
+	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])
+	text, ends, float, n := c.text, c.ends, b.kind == kindFloat, 0
+	for _, r := range c.rows[row:] {
+		from, to := ends[r.first]+1, ends[r.first+1]
+		x, places, size, ok := uint64(0), 0, to-from, false
+		if size-1 < 8 && int(from)+8 <= len(text) {
+			x = binary.LittleEndian.Uint64(text[from:]) ^ ones*'0'
+			leadingZero := byte(x) == 0 && size > 1 && byte(x>>8) != point
+			if x <<= (8 - size) * 8 & 63; float && x>>56 != point {
+				x, places = cutPoint(x)
+			}
+			ok = !leadingZero && areDigits(x)
 		}
-		digits, places, ok := shortNumber(cell)
-		switch {
-		case ok && float && digits <= 1<<53:
-			b.appendBits(math.Float64bits(float64(int64(digits))/float64(int64(powersOfTen[places]))) | sign<<63)
-		case ok && !float && places == 0:
-			b.appendBits(digits ^ -sign + sign)
-		default:
-			return row
+		if !ok {
+			if x, ok = shortBits(c.bare(text[from:to]), float); !ok {
+				break
+			}
+		} else if x = joinDigits(x); float {
+			x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
 		}
+		values[n] = x
+		n++
 	}
-	return row
+	b.data, b.rows = b.data[:len(b.data)+8*n], b.rows+n
+	return row + n
 }

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"math"
-	"math/bits"
 	"slices"
 	"strings"
 )
@@ -27,6 +26,7 @@ type csvState struct {
 	fields []string // of the current file
 	places []int    // for each column, the index of its field; -1 if the file lacks it
 	masks  masks
+	lines  []uint32 // where the records end
 	table  table
 	bad    []badRow
 	copied []byte // the table's text, if that is not the block's
@@ -122,47 +122,23 @@ func (d *Decoder) splitByMasks(text []byte) (used int, ok bool) {
 		w.newlines |= 1 << (n % wordBytes)
 	}
 	t, width, room := s.start(text, true), uint32(len(s.fields)), d.room()
+	t.ends, s.lines = s.masks.places(t.ends, s.lines[:0])
 	var r row
-	for i, w := range s.masks.words {
-		before := uint32(len(t.ends))
-		t.ends = appendPlaces(t.ends, uint32(i*wordBytes), w.separators)
-		for newlines := w.newlines; newlines != 0; newlines &= newlines - 1 {
-			if room--; room < 0 {
-				return int(r.from), true
+	for _, end := range s.lines[:min(room, len(s.lines))] {
+		r.to = min(end+1, uint32(len(text)))
+		last := r.first + width
+		if int(last) < len(t.ends) && t.ends[last] == end {
+			t.rows = append(t.rows, r)
+		} else if !d.addOddRow(r) {
+			return 0, false
+		} else {
+			for last = r.first + 1; t.ends[last] != end; {
+				last++
 			}
-			last := before + uint32(bits.OnesCount64(w.separators&(newlines&-newlines-1)))
-			r.to = min(t.ends[last]+1, uint32(len(text)))
-			if last-r.first == width {
-				t.rows = append(t.rows, r)
-			} else if !d.addOddRow(r) {
-				return 0, false
-			}
-			r.first, r.from = last, r.to
 		}
+		r.first, r.from = last, r.to
 	}
-	return len(text), true
-}
-
-// appendPlaces appends the places of a word's bits. It writes eight at a time, because a branch
-// for each bit would cost more than the surplus writes.
-func appendPlaces(places []uint32, base uint32, word uint64) []uint32 {
-	at := len(places)
-	end := at + bits.OnesCount64(word)
-	if cap(places) < at+wordBytes {
-		places = slices.Grow(places, at+wordBytes)
-	}
-	for ; at < end; at += 8 {
-		out := (*[8]uint32)(places[at : at+8])
-		out[0], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[1], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[2], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[3], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[4], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[5], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[6], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-		out[7], word = base+uint32(bits.TrailingZeros64(word)), word&(word-1)
-	}
-	return places[:end]
+	return int(r.from), true
 }
 
 // addOddRow handles a record that has another number of fields than the file. It returns false

@@ -373,6 +373,11 @@ func TestMasksAgreeOnAllProcessors(t *testing.T) {
 				}
 			}
 		}
+		m := masks{words: want}
+		separators, newlines := m.places(nil, nil)
+		if s, n := appendPlacesPlain(want, 0, nil, nil); !slices.Equal(separators, s) || !slices.Equal(newlines, n) {
+			t.Fatalf("%q: places %v and %v, want %v and %v", text, separators, newlines, s, n)
+		}
 		for _, classify := range []func([]byte, byte, byte, byte, []word) (bool, bool){classify, classifyPlain} {
 			got := make([]word, len(want))
 			quoted, high := classify(text, ',', '\n', '"', got)
@@ -387,7 +392,7 @@ func BenchmarkCSV(b *testing.B) {
 	for name, quote := range map[string]string{"plain": "", "quoted": `"`} {
 		var text []byte
 		for random := rand.New(rand.NewPCG(1, 1)); len(text) < 512<<10; {
-			text = fmt.Appendf(text, "%d,%[5]s%s%[5]s,%.2[3]f,%[4]d,%[5]ssome words that nobody reads%[5]s,2026-01-02 03:04:05\n",
+			text = fmt.Appendf(text, "%d,%[5]s%[2]s%[5]s,%.2[3]f,%[4]d,%[5]ssome words that nobody reads%[5]s,2026-01-02 03:04:05\n",
 				random.IntN(1e7), pick(random, "AT", "Germany", "United States"), 1000*random.Float64(), random.IntN(500), quote)
 		}
 		o := textOptions(rfc4180, 6)
@@ -397,7 +402,7 @@ func BenchmarkCSV(b *testing.B) {
 			decoder := NewDecoder(o)
 			b.SetBytes(int64(len(text)))
 			for b.Loop() {
-				size, _ := o.Whole(text, false)
+				size, _ := o.Dialect.Whole(text, false)
 				decoder.Add(Block{Text: text[:size]}, &File{})
 				decoder.Take()
 			}

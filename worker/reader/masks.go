@@ -87,6 +87,31 @@ func (m *masks) dropQuoted(text []byte) bool {
 	return true
 }
 
+// places appends the places of the separators to one list, and those of the newlines to another.
+func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
+	const strip = 64 // words at a time, which keeps the spare room small
+	for at := 0; at < len(m.words); at += strip {
+		words := m.words[at:min(at+strip, len(m.words))]
+		separators, newlines = slices.Grow(separators, (strip+1)*wordBytes), slices.Grow(newlines, (strip+1)*wordBytes)
+		separators, newlines = appendPlaces(words, uint32(at*wordBytes), separators, newlines)
+	}
+	return separators, newlines
+}
+
+// appendPlacesPlain is places for words that begin at base in the text.
+func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
+	for _, w := range words {
+		for rest := w.separators; rest != 0; rest &= rest - 1 {
+			separators = append(separators, base+uint32(bits.TrailingZeros64(rest)))
+		}
+		for rest := w.newlines; rest != 0; rest &= rest - 1 {
+			newlines = append(newlines, base+uint32(bits.TrailingZeros64(rest)))
+		}
+		base += wordBytes
+	}
+	return separators, newlines
+}
+
 var spareMasks = sync.Pool{New: func() any { return new(masks) }}
 
 // wholeByMasks is Whole for CSV that masks can index. For other text it finds no record.

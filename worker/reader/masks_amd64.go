@@ -2,10 +2,12 @@ package reader
 
 import "golang.org/x/sys/cpu"
 
+var vectors = cpu.X86.HasAVX2 && cpu.X86.HasBMI1 && cpu.X86.HasPOPCNT
+
 // classify is classifyPlain, with vector instructions if the processor has them.
 func classify(text []byte, delimiter, newline, quote byte, words []word) (quoted, high bool) {
 	n := len(text) / wordBytes
-	if !cpu.X86.HasAVX2 || n == 0 {
+	if !vectors || n == 0 {
 		return classifyPlain(text, delimiter, newline, quote, words)
 	}
 	quotes, top := classifyAVX2(&text[0], n, &words[:n][0], delimiter, newline, quote)
@@ -14,3 +16,20 @@ func classify(text []byte, delimiter, newline, quote byte, words []word) (quoted
 
 //go:noescape
 func classifyAVX2(text *byte, n int, words *word, delimiter, newline, quote byte) (quotes, high uint64)
+
+// appendPlaces is appendPlacesPlain, with bit instructions if the processor has them. Both lists
+// must have room for the bits of one word more than there are.
+func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]uint32, []uint32) {
+	if !vectors || len(words) == 0 {
+		return appendPlacesPlain(words, base, separators, newlines)
+	}
+	s, n, room := len(separators), len(newlines), (len(words)+1)*wordBytes
+	s += placesBMI(&words[0].separators, len(words), &separators[s : s+room][0], base)
+	n += placesBMI(&words[0].newlines, len(words), &newlines[n : n+room][0], base)
+	return separators[:s], newlines[:n]
+}
+
+// placesBMI writes the places of one mask of each of n words, and returns their number.
+//
+//go:noescape
+func placesBMI(mask *uint64, n int, places *uint32, base uint32) int

@@ -49,3 +49,53 @@ next:
 	MOVQ      AX, high+40(FP)
 	VZEROUPPER
 	RET
+
+// PLACE writes the place of the lowest bit of AX, and clears that bit.
+#define PLACE(at) \
+	TZCNTQ AX, DX;     \
+	BLSRQ  AX, AX;     \
+	ADDL   BX, DX;     \
+	MOVL   DX, at(R8)
+
+// It writes several places at a time, because a branch for each bit would cost more than the
+// surplus writes.
+//
+// func placesBMI(mask *uint64, n int, places *uint32, base uint32) int
+TEXT ·placesBMI(SB), NOSPLIT, $0-40
+	MOVQ mask+0(FP), SI
+	MOVQ n+8(FP), CX
+	MOVQ places+16(FP), DI
+	MOVL base+24(FP), BX
+
+next:
+	MOVQ    (SI), AX
+	POPCNTQ AX, R9
+	MOVQ    DI, R8
+	LEAQ    (DI)(R9*4), DI
+	PLACE(0)
+	PLACE(4)
+
+more:
+	TESTQ AX, AX
+	JZ    done
+	PLACE(8)
+	PLACE(12)
+	PLACE(16)
+	PLACE(20)
+	PLACE(24)
+	PLACE(28)
+	PLACE(32)
+	PLACE(36)
+	ADDQ  $32, R8
+	JMP   more
+
+done:
+	ADDL $64, BX
+	ADDQ $24, SI
+	DECQ CX
+	JNZ  next
+
+	SUBQ places+16(FP), DI
+	SHRQ $2, DI
+	MOVQ DI, ret+32(FP)
+	RET

@@ -32,7 +32,8 @@ func shortNumber(text []byte) (digits uint64, places int, ok bool) {
 		return 0, 0, false
 	}
 	if n <= 8 && cap(text) >= 8 {
-		return eightBytes(binary.LittleEndian.Uint64(text[:8]), n)
+		x, places := cutPoint((binary.LittleEndian.Uint64(text[:8]) ^ ones*'0') << ((8 - n) * 8 & 63))
+		return joinDigits(x), places, areDigits(x)
 	}
 	for i, c := range text {
 		if c-'0' <= 9 {
@@ -46,20 +47,41 @@ func shortNumber(text []byte) (digits uint64, places int, ok bool) {
 	return digits, places, true
 }
 
-// eightBytes is shortNumber for the first n bytes of x. It converts all digits at once (SWAR).
-func eightBytes(x uint64, n int) (digits uint64, places int, ok bool) {
-	x = (x ^ ones*'0') << ((8 - n) * 8 & 63) // digits become 0 to 9, after leading zeros
-	if points := zeroBytes(x ^ ones*('.'^'0')); points != 0 {
-		point := points & -points
-		places = bits.LeadingZeros64(point) / 8
-		x = x&(point>>7-1)<<8 | x&^(point<<1-1)
+// shortBits returns the bits of a DOUBLE or a BIGINT that is a shortNumber with an optional minus.
+func shortBits(text []byte, float bool) (value uint64, ok bool) {
+	var minus uint64
+	if len(text) > 0 && text[0] == '-' {
+		text, minus = text[1:], 1
 	}
-	if (x|(x+ones*6))&(ones*0xf0) != 0 {
-		return 0, 0, false
+	digits, places, ok := shortNumber(text)
+	if float { // both operands are exact, so the division rounds correctly
+		return math.Float64bits(float64(int64(digits))/float64(int64(powersOfTen[places]))) | minus<<63, ok && digits <= 1<<53
 	}
+	return (digits ^ -minus) + minus, ok && places == 0
+}
+
+// The next three functions convert eight digits at once (SWAR). The bytes of x are digits' values
+// or point, the first in the lowest byte.
+
+// point is a decimal point among the values of digits.
+const point = '.' ^ '0'
+
+// cutPoint removes the first point, and returns how many digits follow it.
+func cutPoint(x uint64) (digits uint64, places int) {
+	points := zeroBytes(x ^ ones*point)
+	if points == 0 {
+		return x, 0
+	}
+	first := points & -points
+	return x&(first>>7-1)<<8 | x&-(first<<1), 7 - bits.TrailingZeros64(first)/8
+}
+
+func areDigits(x uint64) bool { return (x|(x+ones*6))&(ones*0xf0) == 0 }
+
+func joinDigits(x uint64) uint64 {
 	x = x * 2561 >> 8 & 0x00ff00ff00ff00ff
 	x = x * 6553601 >> 16 & 0x0000ffff0000ffff
-	return x * 42949672960001 >> 32, places, true
+	return x * 42949672960001 >> 32
 }
 
 // appendNumber appends a number. Only FLOAT and DOUBLE round.
@@ -73,21 +95,16 @@ func (b *builder) appendNumber(text []byte) bool {
 }
 
 func (b *builder) appendPlainNumber(text []byte) bool {
-	unsigned, negative := text, len(text) > 0 && text[0] == '-'
-	if negative {
-		unsigned = text[1:]
-	}
-	if digits, places, ok := shortNumber(unsigned); ok {
-		switch {
-		case b.kind == kindFloat && b.width == 8 && digits <= 1<<53:
-			value := float64(digits) / float64(powersOfTen[places]) // both are exact, so this rounds once
-			if negative {
-				value = -value
-			}
-			b.appendBits(math.Float64bits(value))
+	if b.typ == "BIGINT" || b.typ == "DOUBLE" {
+		if value, ok := shortBits(text, b.kind == kindFloat); ok {
+			b.appendBits(value)
 			return true
-		case b.kind != kindFloat && b.scale() >= places && b.scale()-places <= maxShortDigits:
-			high, low := bits.Mul64(digits, powersOfTen[b.scale()-places])
+		}
+	} else if b.kind != kindFloat {
+		unsigned, negative := bytes.CutPrefix(text, []byte("-"))
+		digits, places, ok := shortNumber(unsigned)
+		if shift := b.scale() - places; ok && shift >= 0 && shift <= maxShortDigits {
+			high, low := bits.Mul64(digits, powersOfTen[shift])
 			return b.appendExact(decimal128.New(int64(high), low), negative)
 		}
 	}

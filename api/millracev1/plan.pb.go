@@ -1205,6 +1205,8 @@ type Step struct {
 	//	*Step_Python
 	//	*Step_Commit
 	//	*Step_Stream
+	//	*Step_Unite
+	//	*Step_Read
 	Processor     isStep_Processor `protobuf_oneof:"processor"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1310,6 +1312,24 @@ func (x *Step) GetStream() *StreamStep {
 	return nil
 }
 
+func (x *Step) GetUnite() *UniteStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Unite); ok {
+			return x.Unite
+		}
+	}
+	return nil
+}
+
+func (x *Step) GetRead() *ReadStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Read); ok {
+			return x.Read
+		}
+	}
+	return nil
+}
+
 type isStep_Processor interface {
 	isStep_Processor()
 }
@@ -1349,6 +1369,16 @@ type Step_Stream struct {
 	Stream *StreamStep `protobuf:"bytes,7,opt,name=stream,proto3,oneof"`
 }
 
+type Step_Unite struct {
+	// Gives the results of a Python function one schema.
+	Unite *UniteStep `protobuf:"bytes,8,opt,name=unite,proto3,oneof"`
+}
+
+type Step_Read struct {
+	// Reads CSV or JSON as records.
+	Read *ReadStep `protobuf:"bytes,9,opt,name=read,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -1362,6 +1392,10 @@ func (*Step_Python) isStep_Processor() {}
 func (*Step_Commit) isStep_Processor() {}
 
 func (*Step_Stream) isStep_Processor() {}
+
+func (*Step_Unite) isStep_Processor() {}
+
+func (*Step_Read) isStep_Processor() {}
 
 // StreamStep follows an input that never ends, epoch by epoch: it makes rows of what has
 // come, keeps of them what results to come need, and brings results to the sink. Its
@@ -2001,7 +2035,12 @@ type PythonStep struct {
 	// The function, as FILE.py:FUNCTION.
 	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
 	// How it is run; the module's text is there.
-	Options       *PythonOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
+	Options *PythonOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
+	// The declared columns of a function that is called for each record. Its
+	// results are checked against them. Without columns, a UniteStep follows.
+	Columns []*Column `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
+	// Write undeclared results as JSON lines, which need no common schema.
+	Json          bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2050,6 +2089,113 @@ func (x *PythonStep) GetOptions() *PythonOptions {
 	return nil
 }
 
+func (x *PythonStep) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *PythonStep) GetJson() bool {
+	if x != nil {
+		return x.Json
+	}
+	return false
+}
+
+// UniteStep unites the undeclared columns of a Python function's batches by name.
+type UniteStep struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *UniteStep) Reset() {
+	*x = UniteStep{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *UniteStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*UniteStep) ProtoMessage() {}
+
+func (x *UniteStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
+func (*UniteStep) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+}
+
+// ReadStep converts CSV or JSON to records, without DuckDB.
+type ReadStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The columns of the records.
+	Columns []*Column `protobuf:"bytes,1,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The text is a program's output, in which each part may begin with a header.
+	// Otherwise it is the source.
+	Program       bool `protobuf:"varint,2,opt,name=program,proto3" json:"program,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadStep) Reset() {
+	*x = ReadStep{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadStep) ProtoMessage() {}
+
+func (x *ReadStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
+func (*ReadStep) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ReadStep) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *ReadStep) GetProgram() bool {
+	if x != nil {
+		return x.Program
+	}
+	return false
+}
+
 // EncodeStep writes records in a format.
 type EncodeStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2063,7 +2209,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2221,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2234,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -2187,7 +2333,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\vwhole_files\x18\x04 \x01(\bR\n" +
 	"wholeFiles\x12\x12\n" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
-	"\x06serial\x18\x06 \x01(\bR\x06serial\"\xf8\x02\n" +
+	"\x06serial\x18\x06 \x01(\bR\x06serial\"\xd5\x03\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -2195,7 +2341,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06encode\x18\x04 \x01(\v2\x17.millrace.v1.EncodeStepH\x00R\x06encode\x121\n" +
 	"\x06python\x18\x05 \x01(\v2\x17.millrace.v1.PythonStepH\x00R\x06python\x121\n" +
 	"\x06commit\x18\x06 \x01(\v2\x17.millrace.v1.CommitStepH\x00R\x06commit\x121\n" +
-	"\x06stream\x18\a \x01(\v2\x17.millrace.v1.StreamStepH\x00R\x06streamB\v\n" +
+	"\x06stream\x18\a \x01(\v2\x17.millrace.v1.StreamStepH\x00R\x06stream\x12.\n" +
+	"\x05unite\x18\b \x01(\v2\x16.millrace.v1.UniteStepH\x00R\x05unite\x12+\n" +
+	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04readB\v\n" +
 	"\tprocessor\"\xd3\x03\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
@@ -2248,11 +2396,17 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\aoptions\x18\x02 \x01(\v2\x1b.millrace.v1.CommandOptionsR\aoptions\"T\n" +
 	"\fFunctionStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x120\n" +
-	"\x05phase\x18\x02 \x01(\x0e2\x1a.millrace.v1.FunctionPhaseR\x05phase\"^\n" +
+	"\x05phase\x18\x02 \x01(\x0e2\x1a.millrace.v1.FunctionPhaseR\x05phase\"\xa1\x01\n" +
 	"\n" +
 	"PythonStep\x12\x1a\n" +
 	"\bfunction\x18\x01 \x01(\tR\bfunction\x124\n" +
-	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\"Q\n" +
+	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x12-\n" +
+	"\acolumns\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x12\n" +
+	"\x04json\x18\x04 \x01(\bR\x04json\"\v\n" +
+	"\tUniteStep\"S\n" +
+	"\bReadStep\x12-\n" +
+	"\acolumns\x18\x01 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x18\n" +
+	"\aprogram\x18\x02 \x01(\bR\aprogram\"Q\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
@@ -2305,7 +2459,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(StageInput)(0),        // 1: millrace.v1.StageInput
@@ -2331,60 +2485,66 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*CommandStep)(nil),    // 21: millrace.v1.CommandStep
 	(*FunctionStep)(nil),   // 22: millrace.v1.FunctionStep
 	(*PythonStep)(nil),     // 23: millrace.v1.PythonStep
-	(*EncodeStep)(nil),     // 24: millrace.v1.EncodeStep
-	nil,                    // 25: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 26: millrace.v1.Format
-	(*Csv)(nil),            // 27: millrace.v1.Csv
-	(Compression)(0),       // 28: millrace.v1.Compression
-	(*CommandOptions)(nil), // 29: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 30: millrace.v1.PythonOptions
+	(*UniteStep)(nil),      // 24: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 25: millrace.v1.ReadStep
+	(*EncodeStep)(nil),     // 26: millrace.v1.EncodeStep
+	nil,                    // 27: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 28: millrace.v1.Format
+	(*Csv)(nil),            // 29: millrace.v1.Csv
+	(Compression)(0),       // 30: millrace.v1.Compression
+	(*CommandOptions)(nil), // 31: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 32: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	9,  // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	11, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	26, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	27, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	28, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	29, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	8,  // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	8,  // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	26, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	28, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	7,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	0,  // 8: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	28, // 9: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	30, // 9: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	13, // 10: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	1,  // 11: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	12, // 12: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	13, // 13: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	2,  // 14: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	26, // 15: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	28, // 15: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	3,  // 16: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
 	19, // 17: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
 	21, // 18: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
 	22, // 19: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	24, // 20: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	26, // 20: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
 	23, // 21: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
 	16, // 22: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
 	14, // 23: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	13, // 24: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	13, // 25: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	13, // 26: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	13, // 27: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	8,  // 28: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	15, // 29: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	25, // 30: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	4,  // 31: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	17, // 32: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	8,  // 33: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	8,  // 34: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	20, // 35: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	29, // 36: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	5,  // 37: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	30, // 38: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	26, // 39: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	40, // [40:40] is the sub-list for method output_type
-	40, // [40:40] is the sub-list for method input_type
-	40, // [40:40] is the sub-list for extension type_name
-	40, // [40:40] is the sub-list for extension extendee
-	0,  // [0:40] is the sub-list for field type_name
+	24, // 24: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	25, // 25: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	13, // 26: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	13, // 27: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	13, // 28: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	13, // 29: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	8,  // 30: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	15, // 31: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	27, // 32: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	4,  // 33: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	17, // 34: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	8,  // 35: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	8,  // 36: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	20, // 37: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	31, // 38: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	5,  // 39: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	32, // 40: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	8,  // 41: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	8,  // 42: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	28, // 43: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	44, // [44:44] is the sub-list for method output_type
+	44, // [44:44] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -2403,6 +2563,8 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Python)(nil),
 		(*Step_Commit)(nil),
 		(*Step_Stream)(nil),
+		(*Step_Unite)(nil),
+		(*Step_Read)(nil),
 	}
 	file_millrace_v1_plan_proto_msgTypes[8].OneofWrappers = []any{}
 	file_millrace_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
@@ -2412,7 +2574,7 @@ func file_millrace_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   20,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -220,6 +220,10 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 			each = "batch"
 		}
 		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, plain(p.Python.GetFunction()), each)
+	case *pb.Step_Unite:
+		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
+	case *pb.Step_Read:
+		fmt.Fprintf(to, "  %s: read the text as records\n", what)
 	case *pb.Step_Function:
 		phase := strings.ToLower(strings.TrimPrefix(p.Function.GetPhase().String(), "FUNCTION_PHASE_"))
 		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, plain(p.Function.GetName()), phase)

@@ -89,6 +89,8 @@ func (a *Agent) make(job *pb.JobContext, step *pb.Step) (processor.Step, error) 
 			return nil, err
 		}
 		return python.New(p.Python, a.box), nil
+	case *pb.Step_Unite:
+		return python.Unite{}, nil
 	case *pb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:

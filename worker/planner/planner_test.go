@@ -181,7 +181,12 @@ func stepText(step *pb.Step) string {
 		o := p.Command.GetOptions()
 		return fmt.Sprintf("command %q: %s to %s", p.Command.GetArgv(), word(o.GetInputFormat()), word(o.GetOutputFormat()))
 	case *pb.Step_Python:
-		return fmt.Sprintf("python %s: batches %v", p.Python.GetFunction(), p.Python.GetOptions().GetBatches())
+		return fmt.Sprintf("python %s: batches %v%s%s", p.Python.GetFunction(), p.Python.GetOptions().GetBatches(),
+			flagText(p.Python.GetJson(), ", as JSON"), flagText(len(p.Python.GetColumns()) > 0, ", as ("+columnText(p.Python.GetColumns())+")"))
+	case *pb.Step_Unite:
+		return "unite"
+	case *pb.Step_Read:
+		return fmt.Sprintf("read (%s)%s", columnText(p.Read.GetColumns()), flagText(p.Read.GetProgram(), " of a program"))
 	case *pb.Step_Function:
 		return fmt.Sprintf("function %s: %s", p.Function.GetName(), strings.ToLower(strings.TrimPrefix(p.Function.GetPhase().String(), "FUNCTION_PHASE_")))
 	case *pb.Step_Commit:

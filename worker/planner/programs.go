@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/worker/processor/command"
 	"github.com/millrace/millrace/worker/processor/function"
 	"github.com/millrace/millrace/worker/processor/python"
+	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
 )
 
@@ -90,8 +91,7 @@ func commandOptions(given *pb.CommandOptions, format pb.Format) *pb.CommandOptio
 	return o
 }
 
-// addPython adds a Python function to the current stage. For records it writes JSON
-// lines, for batches Arrow.
+// addPython adds a Python function to the current stage.
 func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	step := &pb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
 	if err := python.Check(step); err != nil {
@@ -105,13 +105,47 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		return err
 	}
 	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_JSON, columns: columns}
-	if s.GetPythonOptions().GetBatches() {
+	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
+	switch {
+	case !b.flow.python:
 		b.whole = b.whole || !b.lone
-		b.flow.format = pb.Format_FORMAT_ARROW
+	case len(columns) > 0:
+		step.Columns = columns
+	case b.nextReadsJSON():
+		step.Json, b.flow.format = true, pb.Format_FORMAT_JSON
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)))
+	if !python.Converts(step.GetColumns()) {
+		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns})
+	}
+	if b.flow.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+		b.flow.format = pb.Format_FORMAT_JSON
+		b.add(encode(b.flow.format, false), "")
+	}
 	return nil
+}
+
+// nextReadsJSON reports whether the results of a Python function go on as JSON lines: to a
+// program, to a Go function, or to the sink of a stream, which can't wait for all batches.
+func (b *builder) nextReadsJSON() bool {
+	if b.next.GetCommand() != "" {
+		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
+		return want == pb.Format_FORMAT_JSON || want == pb.Format_FORMAT_LINES
+	}
+	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.lone
+}
+
+// ununited reports whether the flow is the undeclared results of a Python function.
+func (f flow) ununited() bool {
+	return f.python && f.format == pb.Format_FORMAT_ARROW && len(f.columns) == 0
+}
+
+// unite gives undeclared results of a Python function one schema in each batch of the current stage.
+func (b *builder) unite() {
+	if b.flow.ununited() {
+		b.flow.python = false
+		b.add(&pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}}, "")
+	}
 }
 
 // declared are the columns that a stage declares, as in CREATE TABLE; none when it

@@ -103,6 +103,13 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 	if b.flow.source && b.sniffed.Packed != nil {
 		return b.sniffed.Packed
 	}
+	if b.flow.ununited() {
+		if err := b.queryable(ctx); err != nil {
+			return err
+		}
+		b.collect("one batch: the columns of all batches are united (`columns` declares them)")
+		b.unite()
+	}
 	if !duckdb.Built || b.isRecords() {
 		return nil
 	}
@@ -175,6 +182,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 	step := &pb.SqlStep{Columns: columns, Before: d.Before}
 	out := flow{format: pb.Format_FORMAT_ARROW}
 	b.open()
+	b.unite()
 	if b.next.GetSql() != "" && len(d.ResultColumns) > 0 {
 		carrying, seen, wire, err := derive.Carry(query, d.ResultColumns)
 		if err != nil {

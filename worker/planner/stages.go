@@ -19,6 +19,9 @@ type flow struct {
 	carried bool
 	// sorted says that they are a function's keyed values.
 	sorted bool
+	// python says that a Python function returned them for records. Without columns,
+	// Arrow batches of them differ in their schemas until they are united.
+	python bool
 }
 
 // builder makes stages of steps.

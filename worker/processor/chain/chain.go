@@ -273,6 +273,8 @@ func written(step *pb.Step) pb.Format {
 		format = p.Command.GetOptions().GetOutputFormat()
 	case *pb.Step_Python:
 		format = pb.Format_FORMAT_JSON
+	case *pb.Step_Unite:
+		format = pb.Format_FORMAT_ARROW
 	case *pb.Step_Encode:
 		format = p.Encode.GetFormat()
 	}

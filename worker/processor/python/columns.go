@@ -7,6 +7,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // appender appends the value of one row of a column that isn't null.
@@ -43,21 +45,17 @@ func (c *columns) number(key string, write func(pickle) pickle) int {
 
 // row makes the appender of whole rows.
 func (c *columns) row(batch arrow.RecordBatch) (appender, error) {
-	names, values := make([]string, batch.NumCols()), make([]arrow.Array, batch.NumCols())
-	for i, column := range batch.Columns() {
-		names[i], values[i] = batch.ColumnName(i), column
-	}
-	return c.dict(names, values)
+	return c.dict(batch.Schema().Fields(), batch.Column)
 }
 
-func (c *columns) dict(names []string, values []arrow.Array) (appender, error) {
-	keys, items := make([]int, len(names)), make([]appender, len(names))
-	for i, name := range names {
-		item, err := c.item(values[i])
+func (c *columns) dict(fields []arrow.Field, values func(int) arrow.Array) (appender, error) {
+	keys, items := make([]int, len(fields)), make([]appender, len(fields))
+	for i, f := range fields {
+		item, err := c.item(f, values(i))
 		if err != nil {
-			return nil, fmt.Errorf("column %q: %w", name, err)
+			return nil, fmt.Errorf("column %q: %w", f.Name, err)
 		}
-		keys[i], items[i] = c.keep(name), item
+		keys[i], items[i] = c.keep(f.Name), item
 	}
 	return func(p pickle, row int) pickle {
 		p = append(p, '}', '(')
@@ -68,9 +66,13 @@ func (c *columns) dict(names []string, values []arrow.Array) (appender, error) {
 	}, nil
 }
 
-// item makes an appender that also writes null.
-func (c *columns) item(values arrow.Array) (appender, error) {
+// item makes an appender that also writes null. Python parses the texts of a JSON field.
+func (c *columns) item(f arrow.Field, values arrow.Array) (appender, error) {
 	value, err := c.value(values)
+	if text := value; err == nil && f.Metadata.Equal(reader.JSONText) {
+		loads := c.global("json", "loads")
+		value = func(p pickle, row int) pickle { return p.made(loads, 1, func(p pickle) pickle { return text(p, row) }) }
+	}
 	if err != nil || values.NullN() == 0 && values.DataType().ID() != arrow.NULL {
 		return value, err
 	}
@@ -158,13 +160,9 @@ func (c *columns) nested(values arrow.Array) (appender, error) {
 	case *array.Map:
 		return c.maps(v)
 	case *array.Struct:
-		names, fields := make([]string, v.NumField()), make([]arrow.Array, v.NumField())
-		for i := range fields {
-			names[i], fields[i] = v.DataType().(*arrow.StructType).Field(i).Name, v.Field(i)
-		}
-		return c.dict(names, fields)
+		return c.dict(v.DataType().(*arrow.StructType).Fields(), v.Field)
 	case array.ListLike:
-		item, err := c.item(v.ListValues())
+		item, err := c.item(v.DataType().(arrow.ListLikeType).ElemField(), v.ListValues())
 		return func(p pickle, i int) pickle {
 			p = append(p, ']', '(')
 			for k, to := v.ValueOffsets(i); k < to; k++ {
@@ -182,11 +180,11 @@ func (c *columns) maps(v *array.Map) (appender, error) {
 	if arrow.IsNested(v.Keys().DataType().ID()) {
 		return nil, fmt.Errorf("a dict can't have keys of the type %s: cast them in an earlier SQL stage", v.Keys().DataType())
 	}
-	key, err := c.item(v.Keys())
+	key, err := c.value(v.Keys())
 	if err != nil {
 		return nil, err
 	}
-	value, err := c.item(v.Items())
+	value, err := c.item(v.DataType().(*arrow.MapType).ItemField(), v.Items())
 	return func(p pickle, i int) pickle {
 		p = append(p, '}', '(')
 		for k, to := v.ValueOffsets(i); k < to; k++ {

@@ -10,6 +10,10 @@
 // batches gets a pyarrow.Table, and returns one, a RecordBatch, a DataFrame, or an
 // iterable of them.
 //
+// The results of records become Arrow. Declared columns are checked value by value.
+// Otherwise each batch gets the types of its own values, and the step Unite gives all
+// batches one schema.
+//
 // The module goes along as text, and nothing of Millrace is installed in Python.
 package python
 
@@ -73,7 +77,7 @@ func New(step *pb.PythonStep, in *box.Box) processor.Step {
 		program.Argv[0] = activated(program.Argv[0])
 	}
 	path, name, _ := api.SplitPython(step.GetFunction())
-	f := &function{path: path, name: name, options: step.GetOptions(), shared: in != nil}
+	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
 	f.pace.Store(fewRecords)
 	f.called = "the Python function " + name + " of " + filepath.Base(path)
 	return command.NewWarm(program, f.called, in, func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) command.Talk {
@@ -99,5 +103,7 @@ type function struct {
 	called     string // in messages
 	shared     bool   // the worker runs other people's jobs
 	options    *pb.PythonOptions
+	columns    []*pb.Column // of the results, if the stage declares them
+	asJSON     bool         // undeclared results are written as JSON lines
 	pace       atomic.Int64 // how many records go into a block
 }

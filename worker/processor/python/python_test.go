@@ -2,6 +2,7 @@ package python
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -45,15 +46,18 @@ type call struct {
 	out   bytes.Buffer
 }
 
-// module makes a step of a module's text; parse is called.
+// module makes a step of a module's text; parse is called, and its results are JSON lines.
 func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 	t.Helper()
-	if options == nil {
-		options = &pb.PythonOptions{}
-	}
-	options.Module = text
+	return moduleStep(t, text, &pb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: true})
+}
+
+func moduleStep(t *testing.T, text string, step *pb.PythonStep) *call {
+	t.Helper()
+	step.Options.Module = text
 	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
-	c.Step = New(&pb.PythonStep{Function: c.path + ":parse", Options: options}, nil)
+	step.Function = c.path + ":parse"
+	c.Step = New(step, nil)
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {
 			t.Error(err)
@@ -65,6 +69,7 @@ func module(t *testing.T, text string, options *pb.PythonOptions) *call {
 func (c *call) attempt() *processor.Attempt {
 	return &processor.Attempt{
 		JobID: "job-1", Stage: c.stage, Number: 1, Threads: 1,
+		TempDir: func() (string, error) { return filepath.Dir(c.path), nil },
 		Read: func(records, _ int64) {
 			c.mu.Lock()
 			defer c.mu.Unlock()

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 
@@ -19,7 +20,7 @@ import (
 type answer struct {
 	*talk
 	from    *bufio.Reader
-	results results
+	results results // nil for a function that is called for each batch
 	frame   bytes.Buffer
 	left    int64 // of the frame that Read is in
 	failed  error // what the process has told, and goes on after
@@ -33,6 +34,9 @@ func (t *talk) Receive(from *bufio.Reader) error {
 		if _, err := command.CopyArrow(a, t.out); err != nil && a.end == nil {
 			return fmt.Errorf("pass on the result of %s: %w", t.called, err)
 		}
+	} else {
+		a.results = t.newResults()
+		defer a.results.Close()
 	}
 	for a.end == nil {
 		a.end = a.next()
@@ -42,8 +46,18 @@ func (t *talk) Receive(from *bufio.Reader) error {
 		return a.end
 	case a.failed != nil:
 		return command.Spared{Failure: a.failed}
+	case a.results != nil:
+		return a.explained(a.results.finish())
 	}
 	return nil
+}
+
+// explained names the function in the error of a result that can't be written.
+func (a *answer) explained(err error) error {
+	if errors.As(err, new(unwritable)) {
+		return processor.Fatal("the result of %s can't be written: %v", a.called, err)
+	}
+	return err
 }
 
 // Read gives what there is of an Arrow stream; io.EOF at the answer's end.
@@ -94,12 +108,7 @@ func (a *answer) ended(err error) error {
 func (a *answer) take(kind byte) error {
 	switch kind {
 	case 'R':
-		lines, err := a.results.decode(a.frame.Bytes())
-		if err != nil {
-			return processor.Fatal("the result of %s can't be written: %v", a.called, err)
-		}
-		_, err = a.out.Write(lines)
-		return err
+		return a.explained(a.results.add(a.frame.Bytes()))
 	case 'D':
 		a.done()
 		return nil
@@ -122,10 +131,7 @@ type trouble struct {
 
 func (a *answer) report(bad bool) error {
 	var told trouble
-	line, err := a.results.decode(a.frame.Bytes())
-	if err == nil {
-		err = json.Unmarshal(line, &told)
-	}
+	err := new(decoder).each(a.frame.Bytes(), func(v *value) error { return json.Unmarshal(v.appendJSON(nil), &told) })
 	if err != nil {
 		return fmt.Errorf("%s: read from its process: %w", a.called, err)
 	}

@@ -1,315 +1,311 @@
 package python
 
 import (
-	"encoding/binary"
+	"cmp"
+	"encoding/json"
 	"fmt"
-	"math"
-	"math/big"
-	"slices"
+	"io"
+	"os"
 	"strconv"
-	"unicode/utf8"
+	"strings"
 
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
-// results makes JSON lines of pickled results. It knows the operations of
-// pickle's protocol 4 that plain values are made of, and keeps the stack of values
-// that they work on as JSON.
-type results struct {
-	rest   []byte // of the pickles
-	text   []byte // the values on the stack, one after the other
-	starts []int  // where each begins
-	marks  []int  // which values come first behind a mark
-	made   []byte // a collection in the making
-	named  int    // names that no reduction has used
-	lines  []byte
-	err    error
+// results passes on the results of one batch.
+type results interface {
+	// add takes a frame of pickled results.
+	add(pickles []byte) error
+	// finish follows the last frame of a batch that succeeded.
+	finish() error
+	io.Closer
 }
 
-// decode makes a line of each result; it is valid until the next call. A text is
-// a row with the column line.
-func (r *results) decode(pickles []byte) ([]byte, error) {
-	*r = results{rest: pickles, text: r.text[:0], starts: r.starts[:0], marks: r.marks[:0], made: r.made, lines: r.lines[:0]}
-	for len(r.rest) > 0 && r.err == nil {
-		r.step(r.take(1)[0])
-	}
-	return r.lines, r.err
-}
-
-func (r *results) fail(format string, args ...any) {
-	if r.err == nil {
-		r.err = fmt.Errorf(format, args...)
-	}
-}
-
-// take takes n bytes of the pickles; zeros where there are too few.
-func (r *results) take(n uint64) []byte {
-	if n > uint64(len(r.rest)) {
-		r.fail("a pickle ends too early")
-		r.rest = nil
-		return make([]byte, min(n, 8))
-	}
-	taken := r.rest[:n]
-	r.rest = r.rest[n:]
-	return taken
-}
-
-// size takes a length of so many bytes.
-func (r *results) size(bytes uint64) uint64 {
-	var n [8]byte
-	copy(n[:], r.take(bytes))
-	return binary.LittleEndian.Uint64(n[:])
-}
-
-// The operations, by their names in Python's pickletools.
-func (r *results) step(op byte) {
-	switch op {
-	case 0x80: // PROTO
-		r.take(1)
-	case 0x95: // FRAME
-		r.take(8)
-	case '.': // STOP
-		r.stop()
-	case '(': // MARK
-		r.marks = append(r.marks, len(r.starts))
-	case 'N': // NONE
-		r.push("null")
-	case 0x88: // NEWTRUE
-		r.push("true")
-	case 0x89: // NEWFALSE
-		r.push("false")
-	case ']', ')', 0x8f: // EMPTY_LIST, EMPTY_TUPLE, EMPTY_SET
-		r.push("[]")
-	case '}': // EMPTY_DICT
-		r.push("{}")
-	default:
-		if !r.number(op) && !r.string(op) && !r.collect(op) {
-			r.fail("a pickle has the operation %#x, which no plain value needs", op)
-		}
-	}
-}
-
-// stop ends a pickle: its one value is a result.
-func (r *results) stop() {
+func (t *talk) newResults() results {
 	switch {
-	case r.named != 0:
-		r.fail("a type is no value")
-	case len(r.starts) != 1:
-		r.fail("a pickle ends with %d values", len(r.starts))
-	case r.text[0] == '"':
-		r.lines = append(append(append(r.lines, `{"line":`...), r.text...), "}\n"...)
-	default:
-		r.lines = append(append(r.lines, r.text...), '\n')
+	case len(t.columns) > 0:
+		return newDeclared(t)
+	case t.asJSON:
+		return &jsonLines{out: t.out}
 	}
-	r.text, r.starts, r.marks = r.text[:0], r.starts[:0], r.marks[:0]
+	return &undeclared{talk: t}
 }
 
-// push begins a value with a text.
-func (r *results) push(text string) {
-	r.starts = append(r.starts, len(r.text))
-	r.text = append(r.text, text...)
-}
-
-func (r *results) number(op byte) bool {
-	switch op {
-	case 'J': // BININT
-		r.integer(int64(int32(r.size(4))))
-	case 'K': // BININT1
-		r.integer(int64(r.size(1)))
-	case 'M': // BININT2
-		r.integer(int64(r.size(2)))
-	case 0x8a: // LONG1
-		r.long(r.take(r.size(1)))
-	case 0x8b: // LONG4
-		r.long(r.take(r.size(4)))
-	case 'G': // BINFLOAT
-		r.push("")
-		r.text = format.AppendJSONFloat(r.text, math.Float64frombits(binary.BigEndian.Uint64(r.take(8))))
-	default:
-		return false
-	}
-	return true
-}
-
-func (r *results) integer(v int64) {
-	r.push("")
-	r.text = strconv.AppendInt(r.text, v, 10)
-}
-
-// long takes an integer of any size. One that has no type of 64 bits is text:
-// readers of JSON would make a double of it.
-func (r *results) long(little []byte) {
-	bytes := slices.Clone(little)
-	slices.Reverse(bytes)
-	v := new(big.Int).SetBytes(bytes)
-	if len(bytes) > 0 && bytes[0] >= 0x80 {
-		v.Sub(v, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
-	}
-	r.push("")
-	if v.IsInt64() || v.IsUint64() {
-		r.text = v.Append(r.text, 10)
-		return
-	}
-	r.text = append(v.Append(append(r.text, '"'), 10), '"')
-}
-
-func (r *results) string(op byte) bool {
-	switch op {
-	case 0x8c: // SHORT_BINUNICODE
-		r.str(r.take(r.size(1)))
-	case 'X': // BINUNICODE
-		r.str(r.take(r.size(4)))
-	case 0x8d: // BINUNICODE8
-		r.str(r.take(r.size(8)))
-	case 'C': // SHORT_BINBYTES
-		r.bytes(r.take(r.size(1)))
-	case 'B': // BINBYTES
-		r.bytes(r.take(r.size(4)))
-	case 0x8e: // BINBYTES8
-		r.bytes(r.take(r.size(8)))
-	default:
-		return false
-	}
-	return true
-}
-
-func (r *results) str(text []byte) {
-	if !utf8.Valid(text) {
-		r.fail("a text has half of a surrogate pair, which is no character: %q", text[:min(len(text), 100)])
-	}
-	r.push("")
-	r.text = format.AppendJSONString(r.text, string(text))
-}
-
-func (r *results) bytes(v []byte) {
-	r.push("")
-	r.text = format.AppendJSONBytes(r.text, v)
-}
-
-// collect makes collections, and the values that a reduction stands for.
-func (r *results) collect(op byte) bool {
-	switch op {
-	case 'a': // APPEND
-		r.fill(len(r.starts) - 1)
-	case 's': // SETITEM
-		r.fill(len(r.starts) - 2)
-	case 'e', 'u': // APPENDS, SETITEMS
-		r.fill(r.mark())
-	case 0x90: // ADDITEMS
-		r.fill(r.sorted(r.mark()))
-	case 't': // TUPLE
-		r.join(emptyList, r.mark(), 0)
-	case 0x91: // FROZENSET
-		r.join(emptyList, r.sorted(r.mark()), 0)
-	case 0x85, 0x86, 0x87: // TUPLE1, TUPLE2, TUPLE3
-		r.join(emptyList, len(r.starts)-int(op-0x84), 0)
-	case 0x93: // STACK_GLOBAL: the module and the name stay, for REDUCE
-		r.named++
-	case 'R': // REDUCE
-		r.reduce()
-	default:
-		return false
-	}
-	return true
-}
-
-// mark takes back the last mark: the first value behind it, or -1.
-func (r *results) mark() int {
-	if len(r.marks) == 0 {
-		return -1
-	}
-	first := r.marks[len(r.marks)-1]
-	r.marks = r.marks[:len(r.marks)-1]
-	return first
-}
-
-// value is the text of a value on the stack.
-func (r *results) value(i int) []byte {
-	if i+1 < len(r.starts) {
-		return r.text[r.starts[i]:r.starts[i+1]]
-	}
-	return r.text[r.starts[i]:]
-}
-
-// drop takes the values from i on off the stack.
-func (r *results) drop(i int) {
-	if i < len(r.starts) {
-		r.text, r.starts = r.text[:r.starts[i]], r.starts[:i]
-	}
-}
-
-// fill puts the values from first on into the collection below them.
-func (r *results) fill(first int) {
-	if first < 1 {
-		r.fail("a pickle fills no collection")
-		return
-	}
-	r.join(r.value(first-1), first, 1)
-}
-
-// emptyList is what tuples and sets begin as.
-var emptyList = []byte("[]")
-
-// join puts the values from first on into a collection, which takes their place
-// and that of so many values below them.
-func (r *results) join(collection []byte, first, below int) {
-	if first < below || first > len(r.starts) {
-		r.fail("a pickle makes a collection of too few values")
-		return
-	}
-	end, pairs := len(collection)-1, collection[0] == '{'
-	made := append(r.made[:0], collection[:end]...)
-	for i := first; i < len(r.starts); i++ {
-		value, key := r.value(i), pairs && (i-first)%2 == 0
-		switch {
-		case pairs && !key:
-			made = append(made, ':')
-		case len(made) > 1:
-			made = append(made, ',')
+// rows calls use with each result as a dict. A str is a row with the column line.
+func (d *decoder) rows(pickles []byte, use func(*value) error) error {
+	line := value{kind: kindDict, items: []value{{kind: kindStr, text: []byte("line")}, {}}}
+	return d.each(pickles, func(v *value) error {
+		if v.kind == kindDict {
+			return use(v)
 		}
-		if key && value[0] != '"' { // a number, say
-			made = format.AppendJSONString(made, string(value))
-			continue
+		line.items[1] = *v
+		return use(&line)
+	})
+}
+
+// jsonLines writes each result as a line of JSON.
+type jsonLines struct {
+	decoder
+	out   processor.Output
+	lines []byte
+}
+
+func (j *jsonLines) add(pickles []byte) error {
+	j.lines = j.lines[:0]
+	err := j.rows(pickles, func(row *value) error {
+		j.lines = append(row.appendJSON(j.lines), '\n')
+		return nil
+	})
+	if err == nil {
+		_, err = j.out.Write(j.lines)
+	}
+	return err
+}
+
+func (*jsonLines) finish() error { return nil }
+
+// Close has nothing to free.
+func (*jsonLines) Close() error { return nil }
+
+// batcher builds record batches of one schema from rows.
+type batcher struct {
+	*fields
+	builder *array.RecordBuilder
+	out     processor.Output
+}
+
+func newBatcher(schema *arrow.Schema, anyCase bool, out processor.Output) *batcher {
+	builder := array.NewRecordBuilder(memory.DefaultAllocator, schema)
+	return &batcher{newFields(schema.Fields(), builder.Field, anyCase), builder, out}
+}
+
+// flush writes the rows since the last flush.
+func (b *batcher) flush() error {
+	batch := b.builder.NewRecordBatch()
+	defer batch.Release()
+	return b.out.WriteRecords(batch)
+}
+
+// declared writes results in the stage's columns. A result that doesn't fit is a bad record.
+type declared struct {
+	decoder
+	*talk
+	batcher *batcher
+}
+
+func newDeclared(t *talk) *declared {
+	fields := make([]arrow.Field, len(t.columns))
+	for i, c := range t.columns {
+		fields[i], _ = declaredField(c.GetName(), c.GetType(), zoneOf(t.attempt))
+	}
+	return &declared{talk: t, batcher: newBatcher(arrow.NewSchema(fields, nil), true, t.out)}
+}
+
+func zoneOf(a *processor.Attempt) string { return cmp.Or(a.TimeZone, "UTC") }
+
+func (d *declared) add(pickles []byte) error {
+	err := d.rows(pickles, func(row *value) error {
+		misfit := d.batcher.write(row, false)
+		if misfit < 0 {
+			d.batcher.write(row, true)
+			return nil
 		}
-		made = append(made, value...)
+		column, shown := d.columns[misfit], format.Excerpt(d.batcher.values[misfit].appendJSON(nil), 100)
+		reason := fmt.Sprintf("in a result of %s: %s is %s, and the stage's columns say %s", d.called, column.GetName(), shown, column.GetType())
+		return d.attempt.Skip(format.NewBadRecord("", -1, row.appendJSON(nil), reason))
+	})
+	if err != nil {
+		return err
 	}
-	r.made = append(made, collection[end])
-	r.drop(first - below)
-	r.push("")
-	r.text = append(r.text, r.made...)
+	return d.batcher.flush()
 }
 
-// sorted brings the values from first on, those of a set, into an order that does
-// not change from one process to the next.
-func (r *results) sorted(first int) int {
-	if first < 0 {
-		return first
+// finish writes an empty batch, so that the next step learns the columns in any case.
+func (d *declared) finish() error { return d.batcher.flush() }
+
+// Close has nothing to free.
+func (*declared) Close() error { return nil }
+
+// Converts reports whether a function's results get all these declared types. Values of rare
+// types, such as UUID and ENUM, are left as text for DuckDB to cast.
+func Converts(columns []*pb.Column) bool {
+	for _, c := range columns {
+		if _, converted := declaredField(c.GetName(), c.GetType(), "UTC"); !converted {
+			return false
+		}
 	}
-	var values []string
-	for i := first; i < len(r.starts); i++ {
-		values = append(values, string(r.value(i)))
-	}
-	slices.Sort(values)
-	r.drop(first)
-	for _, value := range values {
-		r.push(value)
-	}
-	return first
+	return true
 }
 
-// reduce makes a value of a name and its one argument, which is plain already.
-func (r *results) reduce() {
-	n := len(r.starts)
-	if n < 3 || len(r.value(n-1)) < len("[]") {
-		r.fail("a pickle reduces nothing")
-		return
+// convertedTypes are the declared types that are converted, beside DECIMAL and nested types.
+const convertedTypes = ",BOOLEAN,TINYINT,SMALLINT,INTEGER,BIGINT,UTINYINT,USMALLINT,UINTEGER,UBIGINT,FLOAT,DOUBLE,VARCHAR,JSON,BLOB," +
+	"DATE,TIME,TIMESTAMP,TIMESTAMP_S,TIMESTAMP_MS,TIMESTAMP_NS,TIMESTAMP WITH TIME ZONE,HUGEINT,"
+
+// declaredField returns the field for one of DuckDB's types, with text in place of rare types.
+func declaredField(name, typeName, zone string) (f arrow.Field, converted bool) {
+	f, converted, typeName = arrow.Field{Name: name, Nullable: true}, true, strings.TrimSpace(typeName)
+	inner := func(name, typeName string) arrow.Field {
+		field, ok := declaredField(name, typeName, zone)
+		converted = converted && ok
+		return field
 	}
-	arguments := string(r.value(n - 1))
-	value := arguments[1 : len(arguments)-1]
-	if value == "" { // of an empty bytearray
-		value = `""`
+	outer, list, _ := strings.Cut(strings.TrimSuffix(typeName, ")"), "(")
+	parts, _ := reader.SplitTypes(list)
+	switch open := strings.LastIndexByte(typeName, '['); {
+	case open > 0 && strings.HasSuffix(typeName, "[]"):
+		f.Type = arrow.ListOfField(inner("l", typeName[:open]))
+	case open > 0 && strings.HasSuffix(typeName, "]"):
+		n, _ := strconv.ParseInt(typeName[open+1:len(typeName)-1], 10, 32)
+		f.Type = arrow.FixedSizeListOfField(int32(n), inner("", typeName[:open]))
+	case outer == "STRUCT":
+		fields := make([]arrow.Field, len(parts))
+		for i, part := range parts {
+			fields[i] = inner(reader.CutName(part))
+		}
+		f.Type = arrow.StructOf(fields...)
+	case outer == "MAP" && len(parts) == 2:
+		key := inner("key", parts[0])
+		key.Nullable = false
+		f.Type = arrow.MapOfFields(key, inner("value", parts[1]))
+	case outer == "DECIMAL" || strings.Contains(convertedTypes, ","+typeName+","):
+		f = scalarField(name, typeName, zone)
+	default:
+		return scalarField(name, "VARCHAR", zone), false
 	}
-	r.drop(n - 3) // with the name and its module
-	r.push(value)
-	r.named--
+	return f, converted
+}
+
+// shapeKey is the key of the schema's metadata that holds the shape of undeclared results.
+const shapeKey = "millrace.shape"
+
+// pickled is the metadata of a column of pickles. It carries values that are not reversible
+// until their final type is known, so that the result doesn't depend on batch boundaries.
+var pickled = arrow.NewMetadata([]string{"millrace.text"}, []string{"pickle"})
+
+// undeclared holds a batch's results back until their types are known. It then writes them in
+// one schema, with their shape for the step that unites all batches.
+type undeclared struct {
+	decoder
+	*talk
+	spool
+	shape shape
+}
+
+func (u *undeclared) add(pickles []byte) error {
+	err := u.rows(pickles, func(row *value) error {
+		u.shape.observe(row, 0)
+		return u.shape.checkColumns()
+	})
+	if err != nil {
+		return err
+	}
+	return u.put(pickles, u.attempt.TempDir)
+}
+
+// checkColumns fails if rows have too many different keys.
+func (s *shape) checkColumns() error {
+	if !s.Opaque {
+		return nil
+	}
+	return processor.Fatal("a Python function returned more than %d different keys, and each is a column: "+
+		"return such a dict as a value, as in {\"counts\": counts}", maxColumns)
+}
+
+func (u *undeclared) finish() error {
+	if u.shape.Kinds == kindNone {
+		return nil
+	}
+	fields := make([]arrow.Field, len(u.shape.Fields))
+	for i, column := range u.shape.Fields {
+		if fields[i] = column.arrowField(zoneOf(u.attempt)); !column.reversible() {
+			fields[i].Type, fields[i].Metadata = arrow.BinaryTypes.Binary, pickled
+		}
+	}
+	if len(fields) == 0 { // empty dicts need a column to be counted in
+		fields = append(fields, scalarField("", "VARCHAR", ""))
+	}
+	text, err := json.Marshal(&u.shape)
+	if err != nil {
+		return err
+	}
+	b := newBatcher(arrow.NewSchema(fields, new(arrow.NewMetadata([]string{shapeKey}, []string{string(text)}))), false, u.out)
+	return u.replay(func(pickles []byte) error {
+		err := u.rows(pickles, func(row *value) error {
+			if misfit := b.write(row, true); misfit >= 0 {
+				return unwritable{fmt.Errorf("%s is %.100s", fields[misfit].Name, b.values[misfit].appendJSON(nil))}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+		return b.flush()
+	})
+}
+
+// spoolBytes is how much a spool keeps in memory.
+const spoolBytes = 16 << 20
+
+// spool keeps frames: the first in memory, and the rest in a temporary file.
+type spool struct {
+	frames [][]byte
+	bytes  int
+	file   *os.File
+	sizes  []int // of the frames in the file
+}
+
+func (s *spool) put(frame []byte, tempDir func() (string, error)) error {
+	if s.bytes += len(frame); s.bytes <= spoolBytes {
+		s.frames = append(s.frames, append([]byte(nil), frame...))
+		return nil
+	}
+	if s.file == nil {
+		folder, err := tempDir()
+		if err != nil {
+			return err
+		}
+		if s.file, err = os.CreateTemp(folder, "results"); err != nil {
+			return err
+		}
+	}
+	s.sizes = append(s.sizes, len(frame))
+	_, err := s.file.Write(frame)
+	return err
+}
+
+// replay calls use with each frame, in order.
+func (s *spool) replay(use func(frame []byte) error) error {
+	for _, frame := range s.frames {
+		if err := use(frame); err != nil {
+			return err
+		}
+	}
+	at := int64(0)
+	for _, size := range s.sizes {
+		frame := make([]byte, size)
+		if _, err := s.file.ReadAt(frame, at); err != nil {
+			return err
+		}
+		if err := use(frame); err != nil {
+			return err
+		}
+		at += int64(size)
+	}
+	return nil
+}
+
+// Close removes the file.
+func (s *spool) Close() error {
+	if s.file == nil {
+		return nil
+	}
+	s.file.Close()
+	return os.Remove(s.file.Name())
 }

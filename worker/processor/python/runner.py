@@ -13,6 +13,7 @@
 #   F  a failure, likewise; nothing follows but the answer's end, if it says so
 #   E  the answer's end
 # Pickles hold plain values only, so that either side reads and writes them at once.
+# In results, a Decimal, date, time, datetime or timedelta is a pair of a tag and a text.
 import sys
 
 # Python puts the working folder first on the path. Other jobs may write there.
@@ -96,19 +97,20 @@ def pickler(to):
 
 
 def plain_decimal(value):
-    """A number of more digits than a double holds is text: it would be read as one."""
-    if not value.is_finite():
-        return None
-    text = str(value)
-    return float(text) if len(text) <= 15 or len(value.as_tuple().digits) <= 15 else text
+    return (b"\xff:decimal", str(value)) if value.is_finite() else None
 
 
-# What makes the most usual values plain before they are pickled, by type. It does no
-# more than their reductions, in a fraction of the time.
-SHORTCUTS = {
-    datetime.datetime: lambda v: v.isoformat(" "),
-    datetime.date: datetime.date.isoformat,
-}
+def plain_datetime(value):
+    return b"\xff:naive" if value.utcoffset() is None else b"\xff:aware", datetime.datetime.isoformat(value, " ")
+
+
+def plain_date(value):
+    return b"\xff:date", datetime.date.isoformat(value)
+
+
+# Makes the most common values plain before they are pickled, by type. The result is
+# that of their reductions, in a fraction of the time.
+SHORTCUTS = {datetime.datetime: plain_datetime, datetime.date: plain_date}
 
 
 def shortened(row):
@@ -155,12 +157,18 @@ def reduce_text(value):
     return plain, (str(value),)
 
 
-def reduce_date(value):
-    return plain, (str(value) if value == value else None,)  # pandas.NaT is a datetime
+def reduce_datetime(value):
+    if value != value:  # pandas.NaT
+        return plain, (None,)
+    return plain, (str(value) if getattr(value, "nanosecond", 0) else plain_datetime(value),)
+
+
+def reduce_time(value):
+    return plain, ((b"\xff:time", value.isoformat()) if value.utcoffset() is None else str(value),)
 
 
 def reduce_timedelta(value):
-    return plain, ("%d days %d seconds %d microseconds" % (value.days, value.seconds, value.microseconds),)
+    return plain, ((b"\xff:delta", "%d days %d seconds %d microseconds" % (value.days, value.seconds, value.microseconds)),)
 
 
 def reduce_tuple(value):
@@ -172,12 +180,17 @@ def reduce_numpy(value):
         return plain, (list(value),)
     if value != value:
         return plain, (None,)
-    return plain, (str(value) if value.dtype.kind in "Mm" else value.item(),)
+    item = value.item()
+    if value.dtype.kind in "Mm" and isinstance(item, int):  # a unit that Python's times lack
+        micros = value.astype(value.dtype.kind + "8[us]")
+        item = micros.item() if micros == value and not isinstance(micros.item(), int) else str(value)
+    return plain, (item,)
 
 
 BASES = [
-    (datetime.date, reduce_date),  # a datetime, too
-    (datetime.time, reduce_text),
+    (datetime.datetime, reduce_datetime),
+    (datetime.date, lambda v: (plain, (plain_date(v),))),
+    (datetime.time, reduce_time),
     (datetime.timedelta, reduce_timedelta),
     (str, lambda v: (plain, ("".join([v]),))),
     (int, lambda v: (plain, (int(v),))),

@@ -285,7 +285,7 @@ var InputIsBatch = []string{"CREATE OR REPLACE TEMP VIEW input AS FROM batch"}
 func overUnknown(query string, batches bool) *Derivation {
 	out := &Derivation{
 		Kind: One, Merge: query, Whole: query, Before: InputIsBatch,
-		Reason: "one batch: the columns are inferred from the previous stage's whole output (`columns` declares them)",
+		Reason: "one batch: the columns are known only when the previous stage has ended (`columns` declares them)",
 	}
 	if batches {
 		out.Kind, out.Partial, out.PerMicroBatch, out.Before = Direct, query, true, nil

@@ -1,0 +1,275 @@
+package python
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"math/big"
+	"slices"
+	"unicode/utf8"
+)
+
+// maxDepth is how deep values may be nested; Python's own limit is about the same.
+const maxDepth = 1000
+
+// decoder reads the pickles of plain values, in protocol 4.
+type decoder struct {
+	rest  []byte // of the pickles
+	stack []value
+	marks []int   // the height of the stack at each mark
+	arena []value // holds the items of one pickle's collections
+	named int     // names that no reduction has used
+	err   error
+}
+
+// each calls use with the value of each pickle. The value is valid until use returns.
+func (d *decoder) each(pickles []byte, use func(*value) error) error {
+	*d = decoder{rest: pickles, stack: d.stack[:0], marks: d.marks[:0], arena: d.arena[:0]}
+	for len(d.rest) > 0 && d.err == nil {
+		if op := d.take(1)[0]; op != '.' {
+			d.step(op)
+			continue
+		}
+		switch {
+		case d.named != 0:
+			d.fail("a type is no value")
+		case len(d.stack) != 1:
+			d.fail("a pickle ends with %d values", len(d.stack))
+		default:
+			d.err = use(&d.stack[0])
+		}
+		d.stack, d.marks, d.arena = d.stack[:0], d.marks[:0], d.arena[:0]
+	}
+	return d.err
+}
+
+// unwritable is a result that has no form outside of Python.
+type unwritable struct{ error }
+
+func (d *decoder) fail(format string, args ...any) {
+	if d.err == nil {
+		d.err = unwritable{fmt.Errorf(format, args...)}
+	}
+}
+
+// take takes n bytes of the pickles; zeros if there are too few.
+func (d *decoder) take(n uint64) []byte {
+	if n > uint64(len(d.rest)) {
+		d.fail("a pickle ends too early")
+		d.rest = nil
+		return make([]byte, min(n, 8))
+	}
+	taken := d.rest[:n]
+	d.rest = d.rest[n:]
+	return taken
+}
+
+// size takes an unsigned number of so many bytes.
+func (d *decoder) size(bytes uint64) uint64 {
+	var n [8]byte
+	copy(n[:], d.take(bytes))
+	return binary.LittleEndian.Uint64(n[:])
+}
+
+func (d *decoder) push(v value) { d.stack = append(d.stack, v) }
+
+// step runs one operation. The comments give the names in Python's pickletools.
+func (d *decoder) step(op byte) {
+	switch op {
+	case 0x80: // PROTO
+		d.take(1)
+	case 0x95: // FRAME
+		d.take(8)
+	case '(': // MARK
+		d.marks = append(d.marks, len(d.stack))
+	case 'N': // NONE
+		d.push(value{})
+	case 0x88: // NEWTRUE
+		d.push(value{kind: kindBool, n: 1})
+	case 0x89: // NEWFALSE
+		d.push(value{kind: kindBool})
+	case ']', ')', 0x8f: // EMPTY_LIST, EMPTY_TUPLE, EMPTY_SET
+		d.push(value{kind: kindList})
+	case '}': // EMPTY_DICT
+		d.push(value{kind: kindDict})
+	default:
+		if !d.string(op) && !d.number(op) && !d.collect(op) {
+			d.fail("a pickle has the operation %#x, which no plain value needs", op)
+		}
+	}
+}
+
+func (d *decoder) number(op byte) bool {
+	switch op {
+	case 'J': // BININT
+		d.push(value{kind: kindInt, n: int64(int32(d.size(4)))})
+	case 'K': // BININT1
+		d.push(value{kind: kindInt, n: int64(d.size(1))})
+	case 'M': // BININT2
+		d.push(value{kind: kindInt, n: int64(d.size(2))})
+	case 0x8a: // LONG1
+		d.long(d.take(d.size(1)))
+	case 0x8b: // LONG4
+		d.long(d.take(d.size(4)))
+	case 'L': // LONG
+		var digits []byte
+		digits, d.rest, _ = bytes.Cut(d.rest, []byte{'\n'})
+		d.push(value{kind: kindInt, text: digits})
+	case 'G': // BINFLOAT
+		d.push(floatValue(math.Float64frombits(binary.BigEndian.Uint64(d.take(8)))))
+	default:
+		return false
+	}
+	return true
+}
+
+// long pushes an int in two's complement, least significant byte first.
+func (d *decoder) long(little []byte) {
+	if len(little) <= 8 {
+		var n [8]byte
+		copy(n[8-len(little):], little)
+		d.push(value{kind: kindInt, n: int64(binary.LittleEndian.Uint64(n[:])) >> (64 - 8*len(little))})
+		return
+	}
+	bytes := slices.Clone(little)
+	slices.Reverse(bytes)
+	v := new(big.Int).SetBytes(bytes)
+	if bytes[0] >= 0x80 {
+		v.Sub(v, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
+	}
+	d.push(intValue(v))
+}
+
+func (d *decoder) string(op byte) bool {
+	switch op {
+	case 0x8c: // SHORT_BINUNICODE
+		d.str(d.take(d.size(1)))
+	case 'X': // BINUNICODE
+		d.str(d.take(d.size(4)))
+	case 0x8d: // BINUNICODE8
+		d.str(d.take(d.size(8)))
+	case 'C': // SHORT_BINBYTES
+		d.push(value{kind: kindBytes, text: d.take(d.size(1))})
+	case 'B': // BINBYTES
+		d.push(value{kind: kindBytes, text: d.take(d.size(4))})
+	case 0x8e: // BINBYTES8
+		d.push(value{kind: kindBytes, text: d.take(d.size(8))})
+	default:
+		return false
+	}
+	return true
+}
+
+func (d *decoder) str(text []byte) {
+	if !utf8.Valid(text) {
+		d.fail("a text has half of a surrogate pair, which is no character: %q", text[:min(len(text), 100)])
+	}
+	d.push(value{kind: kindStr, text: text})
+}
+
+// collect runs the operations that make collections and reductions.
+func (d *decoder) collect(op byte) bool {
+	switch op {
+	case 'a': // APPEND
+		d.fill(len(d.stack)-1, kindList)
+	case 'e': // APPENDS
+		d.fill(d.mark(), kindList)
+	case 's': // SETITEM
+		d.fill(len(d.stack)-2, kindDict)
+	case 'u': // SETITEMS
+		d.fill(d.mark(), kindDict)
+	case 0x90: // ADDITEMS
+		d.fill(d.mark(), kindList)
+		d.sortSet()
+	case 't': // TUPLE
+		d.tuple(d.mark())
+	case 0x91: // FROZENSET
+		d.tuple(d.mark())
+		d.sortSet()
+	case 0x85, 0x86, 0x87: // TUPLE1, TUPLE2, TUPLE3
+		d.tuple(len(d.stack) - int(op-0x84))
+	case 0x93: // STACK_GLOBAL: the module and the name stay on the stack, for REDUCE
+		d.named++
+	case 'R': // REDUCE
+		d.reduce()
+	default:
+		return false
+	}
+	return true
+}
+
+// mark removes the last mark and returns its place on the stack, or -1.
+func (d *decoder) mark() int {
+	if len(d.marks) == 0 {
+		return -1
+	}
+	first := d.marks[len(d.marks)-1]
+	d.marks = d.marks[:len(d.marks)-1]
+	return first
+}
+
+// fill moves the values from first on into the collection below them. Keys become text.
+func (d *decoder) fill(first int, k kind) {
+	if first < 1 || first > len(d.stack) || d.stack[first-1].kind != k || k == kindDict && (len(d.stack)-first)%2 != 0 {
+		d.fail("a type is no value, or a pickle fills no collection")
+		return
+	}
+	into, items := &d.stack[first-1], d.stack[first:]
+	for i := range items {
+		if k == kindDict && i%2 == 0 && items[i].kind != kindStr {
+			items[i] = value{kind: kindStr, text: items[i].plainText()}
+		}
+		into.depth = max(into.depth, items[i].depth+1)
+	}
+	if into.depth > maxDepth {
+		d.fail("a value is nested more than %d levels deep", maxDepth)
+	}
+	if into.items == nil {
+		d.arena = append(d.arena, items...)
+		into.items = slices.Clip(d.arena[len(d.arena)-len(items):])
+	} else {
+		into.items = append(into.items, items...)
+	}
+	d.stack = d.stack[:first]
+}
+
+// tuple replaces the values from first on with a list of them, or with the value that a
+// tag and its text stand for.
+func (d *decoder) tuple(first int) {
+	if first < 0 || first > len(d.stack) {
+		d.fail("a pickle makes a tuple of too few values")
+		return
+	}
+	if pair := d.stack[first:]; len(pair) == 2 && pair[0].kind == kindBytes && pair[1].kind == kindStr {
+		if k, tagged := tags[string(pair[0].text)]; tagged {
+			d.stack = append(d.stack[:first], value{kind: k, text: pair[1].text})
+			return
+		}
+	}
+	d.stack = slices.Insert(d.stack, first, value{kind: kindList})
+	d.fill(first+1, kindList)
+}
+
+// sortSet sorts the set on top of the stack, because its order differs between processes.
+func (d *decoder) sortSet() {
+	if d.err == nil {
+		slices.SortFunc(d.stack[len(d.stack)-1].items, func(a, b value) int { return bytes.Compare(a.appendJSON(nil), b.appendJSON(nil)) })
+	}
+}
+
+// reduce replaces a module, a name and their arguments with the one argument, which is
+// plain already.
+func (d *decoder) reduce() {
+	n := len(d.stack)
+	if n < 3 || d.stack[n-1].kind != kindList {
+		d.fail("a pickle reduces nothing")
+		return
+	}
+	v := value{kind: kindBytes} // an empty bytearray has no argument
+	if arguments := d.stack[n-1].items; len(arguments) > 0 {
+		v = arguments[0]
+	}
+	d.stack = append(d.stack[:n-3], v)
+	d.named--
+}

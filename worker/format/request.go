@@ -51,7 +51,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	}
 	own := ownColumns(in)
 	for _, c := range own {
-		o.Fields, o.Whole = append(o.Fields, keyOf(c)), o.Whole || c.GetWhole()
+		o.Fields, o.AnyValues = append(o.Fields, keyOf(c)), o.AnyValues || c.GetWhole()
 	}
 	for _, wanted := range r.Columns {
 		c := reader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: reader.Constant}

@@ -55,8 +55,8 @@ type Options struct {
 	Fields []string
 	// Closed makes a JSON object bad if it has a field that is not in Fields.
 	Closed bool
-	// Whole means that JSON records are values of any kind, even if no Record column is wanted.
-	Whole bool
+	// AnyValues means that JSON records are values of any kind, even if no Record column is wanted.
+	AnyValues bool
 	// Zone is the time zone of timestamps without an offset in a TIMESTAMP WITH TIME ZONE
 	// column; UTC if nil.
 	Zone *time.Location

@@ -15,7 +15,7 @@ var (
 const (
 	// maxPadding is how many NULLs one record may need for its missing fields. Without a limit,
 	// a list of empty objects in a wide STRUCT takes thousands of times the memory of its text.
-	maxPadding = 16 << 20
+	maxPadding = 8 << 20
 	// maxJSONRecord keeps the text of a batch within Arrow's 32-bit offsets.
 	maxJSONRecord = math.MaxInt32 - batchBytes
 )
@@ -44,8 +44,8 @@ func (s *jsonState) prepare(d *Decoder) {
 			s.whole = append(s.whole, newJSONNode(b, b, ""))
 		}
 	}
-	if fields != nil || s.whole == nil && !d.options.Whole {
-		s.fields = newJSONObject(fields, d.options.Fields, d.options.Closed)
+	if fields != nil || s.whole == nil && !d.options.AnyValues {
+		s.fields = newJSONObject(fields, d.options.Fields, d.options.Closed && !d.options.AnyValues)
 	}
 }
 
@@ -136,11 +136,8 @@ func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 			end = s.value(n, at)
 		}
 	}
-	switch {
-	case end == failed:
-	case !punctuation[first] && end < len(s.text) && !endsWord(s.text[end]):
-		return s.expected(end, "the end of the value")
-	case first == '{' || s.fields == nil:
+	switch end = s.endRecord(at, end); {
+	case end == failed, first == '{', s.fields == nil:
 	case first == 'n':
 		return s.pad(s.fields, row, end)
 	default:

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"fmt"
 	"io"
+	"slices"
 	"strings"
 	"testing"
 
@@ -62,12 +63,12 @@ func (r jsonResult) String() string {
 // jsonOptions makes options from columns such as "a BIGINT", and from words for the settings.
 func jsonOptions(columns, settings string) (o Options) {
 	has := func(word string) bool { return strings.Contains(settings, word) }
-	o.Documents, o.Closed, o.Whole, o.Fields = has("documents"), has("closed"), has("whole"), []string{"known"}
+	o.Documents, o.Closed, o.AnyValues, o.Fields = has("documents"), has("closed"), has("whole"), []string{"known"}
 	parts, _ := SplitTypes(columns)
 	for _, part := range parts {
 		name, typ := CutName(part)
 		c := Column{Name: name, Key: name, Type: typ, Guessed: has("guessed"), Closed: o.Closed}
-		if o.Whole {
+		if o.AnyValues {
 			c.Source = Record
 		}
 		o.Columns = append(o.Columns, c)
@@ -110,5 +111,118 @@ func TestJSONRecords(t *testing.T) {
 				t.Errorf("%.80q as %s (%s), blocks of %d:\n got %s\nwant %s", c.text, c.columns, c.settings, size, got, c.want)
 			}
 		}
+	}
+}
+
+func TestJSONMisfitsNameWiderTypes(t *testing.T) {
+	o := jsonOptions(`a BIGINT, b STRUCT("x y" BIGINT[], z BIGINT), c MAP(VARCHAR, BIGINT), d BOOLEAN`, "guessed")
+	got := readJSON(t, o, `{"a":1.5,"b":{"x y":[1,2.5,3.5]},"c":{"k":0.5},"d":1}`, 99)
+	var wider []string
+	for _, m := range got.bad[0].Err.(Misfits) {
+		wider = append(wider, m.Wider)
+	}
+	if want := []string{"DOUBLE", `STRUCT("x y" DOUBLE[], z BIGINT)`, "MAP(VARCHAR, DOUBLE)", ""}; !slices.Equal(wider, want) {
+		t.Errorf("got %q, want %q", wider, want)
+	}
+}
+
+// Each empty object needs a NULL in every field of its STRUCT.
+func TestJSONPaddingIsBounded(t *testing.T) {
+	fields := make([]string, 1000)
+	for i := range fields {
+		fields[i] = fmt.Sprint("f", i, " BOOLEAN")
+	}
+	o := jsonOptions("a STRUCT("+strings.Join(fields, ", ")+")[]", "")
+	o.Format = JSON
+	line := func(objects int) string { return `{"a":[{}` + strings.Repeat(",{}", objects) + "]}\n" }
+	decoder, block := NewDecoder(o), Block{Text: []byte(strings.Repeat(line(1000), 100))}
+	decoder.Add(block, &File{})
+	if rows := decoder.Take().NumRows(); rows == 0 || rows > 10 {
+		t.Errorf("the batch has %d rows of a million NULLs each", rows)
+	}
+	decoder.Add(Block{Text: []byte(line(100_000))}, &File{})
+	if bad := decoder.Take().Bad; len(bad) != 1 || bad[0].Err != errTooLarge {
+		t.Errorf("%d bad records", len(bad))
+	}
+}
+
+func TestJSONWithEverNewKeys(t *testing.T) {
+	var text strings.Builder
+	for i := range 20_000 {
+		fmt.Fprintf(&text, `{"k%d":0,"a":%d}`+"\n", i, i)
+	}
+	o := jsonOptions("a BIGINT", "")
+	o.Format = JSON
+	decoder := NewDecoder(o)
+	decoder.Add(Block{Text: []byte(text.String())}, &File{})
+	if a := decoder.Take().Column(0).(*array.Int64); a.NullN() > 0 || a.Value(19_999) != 19_999 {
+		t.Errorf("%d NULLs", a.NullN())
+	}
+	if steps := len(decoder.json.fields.steps); steps > 5000 {
+		t.Errorf("%d steps are cached", steps)
+	}
+}
+
+func TestIsDocuments(t *testing.T) {
+	for want, texts := range map[bool][]string{
+		true: {
+			`[]`, BOM + " [1,2]\n", `[{"a":1},{"a`, "[\n{\"a\":1}\n,{\"a\":tr", "[{\"a\":1},\n{bad}]", `[{"a":1},{bad}]`,
+			"{\n \"a\": 1\n}\n", "{\n \"a\": 1,\n \"b", "{\n \"a\": bad\n}", "{}\n{\n \"a\": 1\n}", `{"a":1}{"a":2}`, `{"a":1} {"a`,
+		},
+		false: {
+			"", "\n", `{"a":1}`, `{"a":"long`, "{\"a\":1\n", "1\n2\n", "[1]\n[2]\n", "[1]\n[2", "{}{}\n", "{}{}\n{}{}\n",
+			"{broken\n{}\n", "{\"a\":1,\n{}\n", "{\"a\":\n{}\n{}\n", "[INFO] start\n{}\n", "text\ntext\n", "{}\n{\"a\":\n{}",
+		},
+	} {
+		for _, text := range texts {
+			if IsDocuments([]byte(text)) != want {
+				t.Errorf("%q: want %t", text, want)
+			}
+		}
+	}
+}
+
+// These are the cases in which detection differs from DuckDB's, or has no counterpart there.
+func TestDetectJSON(t *testing.T) {
+	for text, want := range map[string]string{
+		`{"a":null,"b":[],"c":{"d":null}}`:                                  "a VARCHAR, b VARCHAR[], c STRUCT(d VARCHAR)",
+		`{"a":1} {"a":-1}`:                                                  "a BIGINT",
+		`{"a":18446744073709551616,"b":1e400}`:                              "a HUGEINT, b JSON",
+		`{"a":"123E4567-e89b-12d3-a456-426614174000"}`:                      "a VARCHAR",
+		`{"a":{"b":1,"B":2},"c":{"":true}}`:                                 "a MAP(VARCHAR, BIGINT), c MAP(VARCHAR, BOOLEAN)",
+		`{"a":1,"A":2,"":3,"a_1":4,"C2":5,"\u0000":6}`:                      `a BIGINT, A_2 BIGINT of "A", C2_1 BIGINT of "", a_1 BIGINT, C2 BIGINT, C5 BIGINT of "\x00"`,
+		`{"t":"2026-01-06T10:00:00Z"}`:                                      "t TIMESTAMP " + InUTC,
+		`{"t":"2026-01-06 10:00:00.123456789"}`:                             "t VARCHAR",
+		`{"t":{"a":"30-04-2024","b":"2024-04-30"},"u":["30-04-2024"]}`:      "t STRUCT(a VARCHAR, b DATE), u DATE[] %d-%m-%Y",
+		"[1]\n{\"a\":1,\"a\":\"x\",\"\xff\":2}\nx\n{\"a\":\"x\",\"b\":2} }": "a BIGINT",
+		"\nnull":  "json JSON",
+		"{a}\n{]": `json JSON: malformed JSON: expected a key in quotes at byte 1 of the record, found "a"`,
+		`{"a":` + strings.Repeat("[", 999) + strings.Repeat("]", 999) + "}": "a JSON" + strings.Repeat("[]", maxTypeDepth),
+	} {
+		columns, err := DetectJSON(false, []byte(text))
+		var list []string
+		for _, c := range columns {
+			column := strings.TrimSpace(c.Name + " " + c.Type + " " + c.TimeFormat)
+			if c.Source == Field && c.Key != c.Name {
+				column += fmt.Sprintf(" of %q", c.Key)
+			}
+			list = append(list, column)
+		}
+		got := strings.Join(list, ", ")
+		if err != nil {
+			got += ": " + err.Error()
+		}
+		if got != want {
+			t.Errorf("%.80q:\n got %s\nwant %s", text, got, want)
+		}
+	}
+}
+
+func TestLaterOffsetsAreConvertedToUTC(t *testing.T) {
+	const first = `{"ts":"2026-01-06T10:00:00Z"}` + "\n"
+	columns, _ := DetectJSON(false, []byte(first))
+	got := readJSON(t, Options{Columns: columns}, first+`{"ts":"2026-01-06T10:00:00+02:00"}`, 99)
+	if len(got.rows) != 2 || !strings.Contains(got.rows[0], "10:00:00") || !strings.Contains(got.rows[1], "08:00:00") {
+		t.Error(got)
 	}
 }

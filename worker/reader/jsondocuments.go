@@ -1,9 +1,45 @@
 package reader
 
 import (
+	"bytes"
 	"fmt"
 	"io"
 )
+
+// IsDocuments reports whether the start of a JSON text needs Dialect.Documents: it is one array,
+// its values span lines, or its objects follow each other without any newline.
+func IsDocuments(start []byte) bool {
+	start = bytes.TrimLeft(bytes.TrimPrefix(start, []byte(BOM)), " \t\r\n")
+	p := jsonParser{text: bytes.TrimRight(start, " \t\r\n")}
+	if len(p.text) == 0 {
+		return false
+	}
+	_, later, _ := bytes.Cut(p.text, newline)
+	array, end := p.text[0] == '[', p.skip(0)
+	if end == failed { // the first value is cut off, or is a bad line
+		second, _, _ := bytes.Cut(later, newline)
+		lines := bytes.Count(p.text[:min(p.fault, len(p.text))], newline)
+		return lines > 2 || lines > 0 && (array || p.fault >= len(p.text)) || (array || lines > 0) && !isJSONLine(second)
+	}
+	if len(later) == 0 {
+		return array || p.peek(skipSpace(p.text, end)) == '{' && !bytes.Contains(start, newline)
+	}
+	for at := 0; end != failed; end = p.skip(at) {
+		if bytes.Contains(p.text[at:end], newline) {
+			return true
+		}
+		at = skipSpace(p.text, end)
+	}
+	return false
+}
+
+var newline = []byte{'\n'}
+
+// isJSONLine reports whether a line is one object or array.
+func isJSONLine(line []byte) bool {
+	p := jsonParser{text: TrimLineEnd(line)}
+	return (p.peek(0) == '{' || p.peek(0) == '[') && p.skip(0) == len(p.text)
+}
 
 // jsonEnd is Dialect.End for documents. A record is a value with the white space before it.
 func jsonEnd(text []byte, last bool) int {

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"unicode/utf8"
 )
 
 // UnknownField is the error for a JSON field that has no place in closed columns.
@@ -34,7 +35,7 @@ type jsonObject struct {
 	start  jsonStep             // its next is the first step of the last object
 }
 
-// maxCachedSteps bounds the memory for the steps of one jsonObject, in bytes.
+// maxCachedSteps bounds the memory for the steps of unknown keys in one jsonObject, in bytes.
 const maxCachedSteps = 256 << 10
 
 // jsonStep is the text that leads to a value of an object: the brace or comma, the key, the
@@ -141,7 +142,7 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 		if step, s.err = o.match(key); s.err != nil {
 			return nil, failed
 		}
-		if o.cached += len(text) + 64; o.cached > maxCachedSteps {
+		if o.cached += len(text) + 64; o.cached > maxCachedSteps+256*len(o.named) {
 			clear(o.steps)
 			o.cached, o.start.next = 0, nil
 		}
@@ -156,7 +157,10 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 func (o *jsonObject) match(written []byte) (*jsonStep, error) {
 	key, ok := unescapeJSON(nil, written, false)
 	if !ok {
-		key = written
+		return nil, errSurrogate
+	}
+	if !utf8.Valid(key) {
+		return nil, ErrEncoding
 	}
 	if n, known := o.named[string(key)]; known {
 		return &jsonStep{node: n}, nil

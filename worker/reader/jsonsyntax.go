@@ -26,6 +26,7 @@ type jsonParser struct {
 	start int // of the record
 	depth int
 	err   error
+	fault int // the place of a syntax error
 }
 
 // failed is returned in place of a position.
@@ -38,7 +39,7 @@ func (p *jsonParser) fail(err error) int {
 
 // expected fails with a syntax error.
 func (p *jsonParser) expected(at int, what string) int {
-	if at >= len(p.text) {
+	if p.fault = at; at >= len(p.text) {
 		return p.fail(fmt.Errorf("malformed JSON: expected %s, but the record ends", what))
 	}
 	return p.fail(fmt.Errorf("malformed JSON: expected %s at byte %d of the record, found %q", what, at-p.start, p.text[at:at+1]))
@@ -81,6 +82,14 @@ func (p *jsonParser) skip(at int) int {
 		}
 	}
 	return p.expected(at, "a value")
+}
+
+// endRecord checks that a top-level number or word is not the start of something else, as in 1x.
+func (p *jsonParser) endRecord(at, end int) int {
+	if end != failed && !punctuation[p.text[at]] && end < len(p.text) && !endsWord(p.text[end]) {
+		return p.expected(end, "the end of the value")
+	}
+	return end
 }
 
 func hasAt(text []byte, at int, s string) bool {

@@ -112,15 +112,15 @@ func isArrowStream(b []byte) bool {
 	return len(b) >= 8 && bytes.HasPrefix(b, []byte{0xff, 0xff, 0xff, 0xff}) && b[4]%8 == 0 && b[7] == 0
 }
 
-// isObject says that the first line is a JSON object (or its start, when the
-// line is long).
+// isObject reports whether the first line consists of JSON objects. A long line may be cut off.
 func isObject(b []byte) bool {
 	b = bytes.TrimLeft(bytes.TrimPrefix(b, bom), " \t\r\n")
 	if len(b) == 0 || b[0] != '{' {
 		return false
 	}
 	if i := bytes.IndexByte(b, '\n'); i >= 0 {
-		return json.Valid(b[:i])
+		line := bytes.TrimSpace(b[:i])
+		return json.Valid(line) || bytes.HasSuffix(line, []byte("}")) && beginsJSON(line)
 	}
 	return json.Valid(b) || len(b) > 1 && beginsJSON(b)
 }
@@ -133,28 +133,6 @@ func beginsJSON(b []byte) bool {
 			return err == io.EOF || err == io.ErrUnexpectedEOF
 		}
 	}
-}
-
-// isDocument says that JSON text is not an object a line: it is an array, an
-// object over several lines, or values of other kinds.
-func isDocument(b []byte) bool {
-	b = bytes.TrimLeft(bytes.TrimPrefix(b, bom), " \t\r\n")
-	if len(b) == 0 {
-		return false
-	}
-	line, rest, whole := bytes.Cut(b, []byte("\n"))
-	rest = bytes.TrimLeft(rest, " \t\r\n")
-	switch {
-	case b[0] == '[':
-		return true
-	case !whole && b[0] == '{':
-		return false // a long line
-	case bytes.HasPrefix(rest, []byte("{")):
-		return !json.Valid(line) && beginsJSON(b) // else it is a bad one before objects
-	case b[0] == '{':
-		return !json.Valid(line)
-	}
-	return true
 }
 
 // merge is what a file is, by what its name and its content say; the content

@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Sniffed is how the files of a source are written.
@@ -39,6 +40,9 @@ type Sniffed struct {
 
 // peekSize is how much of each file is looked at to know what it is.
 const peekSize = 4 << 10
+
+// longPeekSize replaces peekSize for JSON that begins with a long line.
+const longPeekSize = 256 << 10
 
 // Sniff finds the format and the compression of a source's fragments, by name
 // and content, and completes each fragment: its compression, unit, extent, and
@@ -86,7 +90,7 @@ func (s *sniffer) peek(i int) error {
 		return nil
 	}
 	t := byName(f.GetPath())
-	head, err := s.start(f, &t)
+	head, err := s.start(f, &t, peekSize)
 	if err != nil {
 		return err
 	}
@@ -100,6 +104,13 @@ func (s *sniffer) peek(i int) error {
 	if table := t.format == pb.Format_FORMAT_CSV || t.format == pb.Format_FORMAT_JSON; table && isBareUTF16(head) {
 		return utf16Error(f.GetPath())
 	}
+	// Objects without newlines between them must be documents if their line may be too long.
+	large := f.GetSizeBytes() > MaxRecordBytes(s.source) || t.compression != pb.Compression_COMPRESSION_NONE
+	if t.format == pb.Format_FORMAT_JSON && large && len(head) == peekSize && bytes.IndexByte(head, '\n') < 0 {
+		if head, err = s.start(f, &t, longPeekSize); err != nil {
+			return err
+		}
+	}
 	t.look(head)
 	t.packed = packedAs(head)
 	s.traits[i] = t
@@ -112,18 +123,18 @@ func (t *traits) look(head []byte) {
 	case pb.Format_FORMAT_CSV:
 		t.first = firstLine(head)
 	case pb.Format_FORMAT_JSON:
-		t.document = isDocument(head)
+		t.document = reader.IsDocuments(head)
 	}
 }
 
 // start reads the start of a file, decompressed, and finds its compression.
-func (s *sniffer) start(f *pb.Fragment, t *traits) ([]byte, error) {
+func (s *sniffer) start(f *pb.Fragment, t *traits, size int64) ([]byte, error) {
 	file, err := openChecked(f, s.options)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close()
-	buf := make([]byte, min(peekSize, f.GetSizeBytes()))
+	buf := make([]byte, min(size, f.GetSizeBytes()))
 	if n, err := file.ReadAt(buf, 0); n < len(buf) {
 		return nil, unreadable(f.GetPath(), err)
 	}
@@ -131,9 +142,9 @@ func (s *sniffer) start(f *pb.Fragment, t *traits) ([]byte, error) {
 	f.Compression = t.compression
 	switch {
 	case t.compression != pb.Compression_COMPRESSION_NONE:
-		return s.decompressedStart(f)
+		return s.decompressedStart(f, size)
 	case encoded(s.source):
-		return s.fill(section(file, f.GetSizeBytes()))
+		return s.fill(section(file, f.GetSizeBytes()), size)
 	}
 	return buf, nil
 }
@@ -153,22 +164,22 @@ func (s *sniffer) compression(f *pb.Fragment, head []byte) pb.Compression {
 	return pb.Compression_COMPRESSION_NONE
 }
 
-func (s *sniffer) decompressedStart(f *pb.Fragment) ([]byte, error) {
+func (s *sniffer) decompressedStart(f *pb.Fragment, size int64) ([]byte, error) {
 	d, err := openCompressed(f, s.options)
 	if err != nil {
 		return nil, err
 	}
 	defer d.Close()
-	return s.fill(d)
+	return s.fill(d, size)
 }
 
 // fill reads the start of a text, in UTF-8.
-func (s *sniffer) fill(from io.Reader) ([]byte, error) {
+func (s *sniffer) fill(from io.Reader, size int64) ([]byte, error) {
 	text, err := Decoded(from, s.source)
 	if err != nil {
 		return nil, err
 	}
-	buf := make([]byte, peekSize)
+	buf := make([]byte, size)
 	n, err := io.ReadFull(text, buf)
 	if err == io.EOF || err == io.ErrUnexpectedEOF {
 		err = nil

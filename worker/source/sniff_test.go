@@ -121,7 +121,7 @@ func TestFirstLines(t *testing.T) {
 // JSON that is no object a line can't be cut.
 func TestJSONDocuments(t *testing.T) {
 	for text, want := range map[string]bool{
-		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": true,
+		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": false, "{}{}": true,
 		"{\"a\":1}\n": false, "\ufeff{\"a\":1}\n": false, "{\"a\":1": false, "{broken\n{\"a\":1}\n": false, "": false,
 	} {
 		fragments, s := planned(t, files(write(t, filepath.Join(t.TempDir(), "x.json"), text)))

@@ -1,0 +1,155 @@
+package reader
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"io"
+	"strings"
+	"unicode/utf8"
+)
+
+// DetectJSON finds the columns of JSON from the starts of files. The columns are the fields of
+// the objects. If there are none, the only column is "json", and its Source is Record.
+//
+// Malformed records are ignored, and so are lines with other values among lines with objects.
+// If all records are malformed, the error describes the first one.
+func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
+	var d jsonDetector
+	for _, text := range samples {
+		if text = bytes.TrimPrefix(text, []byte(BOM)); !documents {
+			for line := range bytes.Lines(text) {
+				d.addRecord(TrimLineEnd(line))
+			}
+			continue
+		}
+		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text))) // a sample may end anywhere
+		for len(text) > 0 {
+			end := jsonEnd(text, true)
+			d.addRecord(text[skipSpace(text, 0):end])
+			text = text[end:]
+		}
+		d.firstErr = cmp.Or(d.firstErr, err)
+	}
+	if !documents && d.root.kinds&isObject != 0 {
+		d.root.kinds = isObject
+	}
+	if d.good {
+		d.firstErr = nil
+	}
+	return d.root.columns(), d.firstErr
+}
+
+// jsonDetector collects the shape of records.
+type jsonDetector struct {
+	jsonParser
+	root     jsonShape
+	good     bool // a record was well-formed
+	firstErr error
+	scratch  []byte
+}
+
+// addRecord adds the values of a line or a document, unless one is malformed.
+func (d *jsonDetector) addRecord(record []byte) {
+	d.jsonParser = jsonParser{text: record}
+	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
+		if at = d.endRecord(at, d.skip(at)); at == failed {
+			d.firstErr = cmp.Or(d.firstErr, d.err)
+			return
+		}
+	}
+	for at := skipSpace(record, 0); at < len(record); at = skipSpace(record, at) {
+		at, d.good = d.add(&d.root, at), true
+	}
+}
+
+// add adds the well-formed value at a place to a shape, and returns the value's end.
+func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
+	switch d.text[at] {
+	case '{':
+		return d.addObject(s, at)
+	case '[':
+		s.kinds |= isArray
+		return d.elements(at, func(at int) int { return d.add(s.elements(), at) })
+	case '"':
+		end, escaped := d.skipString(at)
+		text := d.text[at+1 : end-1]
+		if escaped && !(s.times.isText() && s.notUUID) {
+			d.scratch, _ = unescapeJSON(d.scratch[:0], text, false)
+			text = d.scratch
+		}
+		s.addString(text)
+		return end
+	}
+	switch end = d.skip(at); d.text[at] {
+	case 'n':
+	case 't', 'f':
+		s.kinds |= isBoolean
+	default:
+		s.kinds, s.numbers.rules = s.kinds|isNumber, &numberRules
+		s.numbers.add(d.text[at:end])
+	}
+	return end
+}
+
+// addObject ignores the keys that would make a record bad when it is read.
+func (d *jsonDetector) addObject(s *jsonShape, at int) int {
+	s.kinds |= isObject
+	s.objects++
+	next := 0 // the index of the field that is likely to come
+	return d.members(at, func(key []byte, at int) int {
+		if next >= len(s.fields) || s.fields[next].key != string(key) || s.fields[next].backslash {
+			var ok bool
+			if d.scratch, ok = unescapeJSON(d.scratch[:0], key, false); !ok || !utf8.Valid(d.scratch) {
+				return d.skip(at)
+			}
+			next = s.field(asString(d.scratch))
+		}
+		f := s.fields[next]
+		if next++; f.lastObject == s.objects {
+			return d.skip(at)
+		}
+		f.lastObject = s.objects
+		f.count++
+		return d.add(&f.jsonShape, at)
+	})
+}
+
+// columns returns the columns for records of this shape.
+func (s *jsonShape) columns() []Column {
+	if s.kinds != isObject || s.mapValues() != nil {
+		return []Column{s.column(Column{Name: "json", Source: Record})}
+	}
+	taken := map[string]*shapeField{} // each name belongs to the first field that has it as its key
+	for _, f := range s.fields {
+		if name := foldASCII(f.key); taken[name] == nil && isName(f.key) {
+			taken[name] = f
+		}
+	}
+	columns := make([]Column, len(s.fields))
+	for i, f := range s.fields {
+		base := f.key
+		if !isName(base) {
+			base = fmt.Sprint("C", i)
+		}
+		name := base
+		for n := 1; cmp.Or(taken[foldASCII(name)], f) != f; n++ {
+			name = fmt.Sprint(base, "_", n)
+		}
+		taken[foldASCII(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
+	}
+	return columns
+}
+
+// isName reports whether SQL can have a key as a name.
+func isName(key string) bool { return key != "" && !strings.Contains(key, "\x00") }
+
+// foldASCII returns a name as DuckDB compares it.
+func foldASCII(name string) string {
+	return strings.Map(func(r rune) rune {
+		if 'A' <= r && r <= 'Z' {
+			return r + 'a' - 'A'
+		}
+		return r
+	}, name)
+}

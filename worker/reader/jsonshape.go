@@ -1,0 +1,252 @@
+package reader
+
+import (
+	"math"
+	"math/bits"
+	"strings"
+)
+
+// jsonKinds is a set of kinds of JSON values. Null is none.
+type jsonKinds uint8
+
+const (
+	isBoolean jsonKinds = 1 << iota
+	isNumber
+	isString
+	isArray
+	isObject
+)
+
+// DuckDB's rules for when objects are a MAP and not a STRUCT.
+const (
+	rareKeys    = 0.1 // the average key is in less than this share of the objects
+	manyKeys    = 200 // or there are this many keys,
+	similarKeys = 0.8 // and their values are this similar
+)
+
+const (
+	// maxFields is the most fields that a detected STRUCT or record has.
+	maxFields = 10_000
+	// maxTypeDepth is how deeply detected types are nested. Values below that have the type JSON.
+	// Arrow's readers refuse more than 64 levels, and a MAP takes two.
+	maxTypeDepth = 30
+)
+
+var numberRules = guessRules{never: ^asNumber}
+
+// jsonShape describes all values that a sample has at one place, such as one field of its records.
+type jsonShape struct {
+	kinds   jsonKinds
+	numbers guess
+	times   guess // of the strings
+	notUUID bool
+	element *jsonShape
+	objects int
+	fields  []*shapeField // in the order of their first appearance
+	index   map[string]int
+}
+
+type shapeField struct {
+	jsonShape
+	key        string
+	backslash  bool // the key has one, so it is not written as it is
+	count      int  // of the objects that have the field
+	lastObject int  // the number of the last one
+}
+
+func (s *jsonShape) elements() *jsonShape {
+	if s.element == nil {
+		s.element = new(jsonShape)
+	}
+	return s.element
+}
+
+// field returns the index of a field, and adds it if it is new. It copies the key.
+func (s *jsonShape) field(key string) int {
+	i, known := s.index[key]
+	if !known {
+		if s.index == nil {
+			s.index = map[string]int{}
+		}
+		f := &shapeField{key: strings.Clone(key), backslash: strings.Contains(key, `\`)}
+		i, s.fields = len(s.fields), append(s.fields, f)
+		s.index[f.key] = i
+	}
+	return i
+}
+
+func (s *jsonShape) addString(text []byte) {
+	s.kinds |= isString
+	s.notUUID = s.notUUID || !isUUID(text)
+	if !s.times.isText() && mayBeTime(text) {
+		s.times.add(text)
+	} else {
+		s.times.ruledOut = math.MaxUint64
+	}
+}
+
+// mayBeTime rules out strings that a time type would accept but should not get, such as the
+// version 2026.1.5, and times with nanoseconds.
+func mayBeTime(text []byte) bool {
+	digits, rest := cutDigits(text)
+	if len(digits) == 0 || len(rest) == 0 || rest[0] != '-' && rest[0] != ':' {
+		return false
+	}
+	_, fraction, _ := strings.Cut(asString(rest), ".")
+	digits, _ = cutDigits(rest[len(rest)-len(fraction):])
+	return len(strings.TrimRight(asString(digits), "0")) <= 6
+}
+
+// merge adds the values of another shape.
+func (s *jsonShape) merge(other *jsonShape) {
+	s.kinds, s.notUUID, s.objects = s.kinds|other.kinds, s.notUUID || other.notUUID, s.objects+other.objects
+	s.numbers.merge(other.numbers)
+	s.times.merge(other.times)
+	if other.element != nil {
+		s.elements().merge(other.element)
+	}
+	for _, f := range other.fields {
+		i := s.field(f.key)
+		s.fields[i].count += f.count
+		s.fields[i].merge(&f.jsonShape)
+	}
+}
+
+// mapValues returns the shape of all fields together if the objects should be a MAP, and nil if not.
+func (s *jsonShape) mapValues() *jsonShape {
+	var share, similarity float64
+	for _, f := range s.fields {
+		share += float64(f.count) / float64(s.objects)
+	}
+	keys := float64(len(s.fields))
+	certain := keys == 0 || keys > maxFields || share/keys < rareKeys
+	if !certain && keys < manyKeys {
+		return nil
+	}
+	all := s.allFields()
+	for _, f := range s.fields {
+		similarity += all.similarity(&f.jsonShape)
+	}
+	if certain || similarity/keys >= similarKeys {
+		return all
+	}
+	return nil
+}
+
+func (s *jsonShape) allFields() *jsonShape {
+	all := new(jsonShape)
+	for _, f := range s.fields {
+		all.merge(&f.jsonShape)
+	}
+	return all
+}
+
+// similarity returns how much of a merged shape one of its parts has, up to 1. It is minus
+// infinity if the part would lose its type.
+func (s *jsonShape) similarity(part *jsonShape) float64 {
+	switch {
+	case part.kinds == 0:
+	case part.kinds != s.kinds:
+		return math.Inf(-1)
+	case s.kinds == isArray:
+		return s.elements().similarity(part.elements())
+	case s.kinds == isObject && len(part.fields) > 0:
+		var sum float64
+		for _, f := range part.fields {
+			sum += s.fields[s.index[f.key]].similarity(&f.jsonShape)
+		}
+		return sum / float64(len(s.fields))
+	}
+	return 1
+}
+
+// column completes a column with the type for this shape.
+func (s *jsonShape) column(c Column) Column {
+	var t typeNamer
+	if c.Type = t.name(s, 0); t.conflict {
+		t = typeNamer{onlyISO: true}
+		c.Type = t.name(s, 0)
+	}
+	if c.Source == Record && s.kinds == 0 {
+		c.Type = "JSON"
+	}
+	c.TimeFormat, c.Guessed = t.format, true
+	if t.zoned {
+		c.TimeFormat = InUTC
+	}
+	return c
+}
+
+// typeNamer names the type of one column. All times in a column share its TimeFormat.
+type typeNamer struct {
+	onlyISO  bool // other times are VARCHAR
+	timed    bool // a time type was named
+	format   string
+	conflict bool // two times have different formats
+	zoned    bool
+}
+
+func (t *typeNamer) name(s *jsonShape, depth int) string {
+	switch {
+	case bits.OnesCount8(uint8(s.kinds)) > 1, s.kinds >= isArray && depth >= maxTypeDepth:
+		return "JSON"
+	case s.kinds == isBoolean:
+		return "BOOLEAN"
+	case s.kinds == isNumber:
+		if typ, _ := s.numbers.result(); typ != "VARCHAR" {
+			return typ
+		}
+		return "JSON" // the numbers are too large for any other type
+	case s.kinds == isString && !s.notUUID:
+		return "UUID"
+	case s.kinds == isString:
+		return t.stringType(s)
+	case s.kinds == isArray:
+		return t.name(s.elements(), depth+1) + "[]"
+	case s.kinds == isObject:
+		return t.objectType(s, depth)
+	}
+	return "VARCHAR" // all values are null, and later ones of any kind can be read as text
+}
+
+func (t *typeNamer) stringType(s *jsonShape) string {
+	typ, format := s.times.result()
+	if typ == "VARCHAR" || format != "" && t.onlyISO {
+		return "VARCHAR"
+	}
+	t.conflict = t.conflict || t.timed && format != t.format
+	t.timed, t.format = true, format
+	if typ == TimestampTZ {
+		typ, t.zoned = "TIMESTAMP", true
+	}
+	return typ
+}
+
+func (t *typeNamer) objectType(s *jsonShape, depth int) string {
+	values := s.mapValues()
+	if values == nil && !s.hasNames() {
+		values = s.allFields()
+	}
+	switch {
+	case values != nil && values.kinds == 0:
+		return "MAP(VARCHAR, JSON)"
+	case values != nil:
+		return "MAP(VARCHAR, " + t.name(values, depth+1) + ")"
+	}
+	fields := make([]string, len(s.fields))
+	for i, f := range s.fields {
+		fields[i] = fieldName(f.key) + " " + t.name(&f.jsonShape, depth+1)
+	}
+	return "STRUCT(" + strings.Join(fields, ", ") + ")"
+}
+
+// hasNames reports whether the keys can be the names of a STRUCT's fields.
+func (s *jsonShape) hasNames() bool {
+	names := map[string]bool{}
+	for _, f := range s.fields {
+		if isName(f.key) {
+			names[foldASCII(f.key)] = true
+		}
+	}
+	return len(names) == len(s.fields)
+}

@@ -1,113 +1,106 @@
 package main
 
 import (
+	"fmt"
 	"os/exec"
 	"path/filepath"
 	"strings"
 )
 
-// Queries of the SQL comparisons. Sums are of integers, or rounded, so that the answer
-// does not depend on the order of rows.
+// The queries. Millrace, DuckDB and Polars all run this text.
 const (
-	groupBy = `SELECT key, count(*) AS n, sum(amount) AS total, min(price) AS low, max(price) AS high FROM input GROUP BY key ORDER BY key`
-	byKind  = `SELECT kind, count(*) AS n FROM input GROUP BY kind ORDER BY kind`
-	sumOfA  = `SELECT sum(a) AS s FROM input`
-	tpchQ1  = `SELECT l_returnflag, l_linestatus, round(sum(l_quantity)) AS sum_qty, round(sum(l_extendedprice), -2) AS sum_base_price,
-		round(sum(l_extendedprice * (1 - l_discount)), -2) AS sum_disc_price,
-		round(sum(l_extendedprice * (1 - l_discount) * (1 + l_tax)), -2) AS sum_charge,
-		round(avg(l_quantity), 4) AS avg_qty, round(avg(l_extendedprice), 2) AS avg_price, round(avg(l_discount), 4) AS avg_disc,
-		count(*) AS count_order
-		FROM input WHERE l_shipdate <= DATE '1998-12-01' - INTERVAL 90 DAY
+	groupBy      = `SELECT key, count(*) AS n, sum(amount) AS total, min(price) AS low, max(price) AS high FROM input GROUP BY key ORDER BY key`
+	threeColumns = `SELECT key, amount, price FROM input`
+	threeFields  = `SELECT kind, count(*) AS n, sum(amount) AS total, max(price) AS high FROM input GROUP BY kind ORDER BY kind`
+	byKind       = `SELECT kind, count(*) AS n FROM input GROUP BY kind ORDER BY kind`
+	sumOfA       = `SELECT sum(a) AS s FROM input`
+	tpchQ1       = `SELECT l_returnflag, l_linestatus, sum(l_quantity) AS sum_qty, sum(l_extendedprice) AS sum_base_price,
+		sum(l_extendedprice * (1 - l_discount)) AS sum_disc_price, sum(l_extendedprice * (1 - l_discount) * (1 + l_tax)) AS sum_charge,
+		avg(l_quantity) AS avg_qty, avg(l_extendedprice) AS avg_price, avg(l_discount) AS avg_disc, count(*) AS count_order
+		FROM input WHERE l_shipdate <= DATE '1998-09-02'
 		GROUP BY l_returnflag, l_linestatus ORDER BY l_returnflag, l_linestatus`
 )
 
-var comparisons = []comparison{
-	{
-		name: "csv16", about: "SQL, group by 1,000 keys, 1 GB of CSV in 16 files, against DuckDB alone", target: 0.85,
-		input:  func(b *bench) (string, error) { return b.csvFiles(16) },
-		ours:   sqlOver(groupBy, "*.csv"),
-		theirs: duckdbOver(groupBy, "read_csv", "*.csv"),
-	},
-	{
-		name: "csv1", about: "the same, one file", target: 0.75,
-		input:  func(b *bench) (string, error) { return b.csvFiles(1) },
-		ours:   sqlOver(groupBy, "*.csv"),
-		theirs: duckdbOver(groupBy, "read_csv", "*.csv"),
-	},
-	{
-		name: "quoted16", about: "SQL, TPC-H's query 1, 860 MB of CSV with its text in quotes, 16 files, against DuckDB alone", target: 0.95,
-		input:  func(b *bench) (string, error) { return b.lineItems(16) },
-		ours:   sqlOver(tpchQ1, "*.csv"),
-		theirs: duckdbOver(tpchQ1, "read_csv", "*.csv"),
-	},
-	{
-		name: "quoted1", about: "the same, one file", target: 0.95,
-		input:  func(b *bench) (string, error) { return b.lineItems(1) },
-		ours:   sqlOver(tpchQ1, "*.csv"),
-		theirs: duckdbOver(tpchQ1, "read_csv", "*.csv"),
-	},
-	{
-		name: "parquet", about: "as csv16, but Parquet", target: 0.8,
-		input:  func(b *bench) (string, error) { return b.parquetFiles() },
-		ours:   sqlOver(groupBy, "*.parquet"),
-		theirs: duckdbOver(groupBy, "read_parquet", "*.parquet"),
-	},
-	{
-		name: "json", about: "SQL, 20,000 JSON-lines files of 2 KB, count by a field, against DuckDB alone", target: 0.8,
-		input:  func(b *bench) (string, error) { return b.jsonFiles() },
-		ours:   sqlOver(byKind, "*.jsonl"),
-		theirs: duckdbOver(byKind, "read_json", "*.jsonl"),
-	},
-	{
-		name: "words", about: "a Go function with a combiner, 1 GB of text, 4 million distinct words, against goroutines by hand", target: 0.75,
-		input: func(b *bench) (string, error) { return b.textFiles() },
-		ours: func(b *bench, input string) *exec.Cmd {
-			return exec.Command("sh", "-c", `"$0" run --quiet --function words --output-format lines "$1" | md5sum`,
-				b.program("functions"), filepath.Join(input, "*.txt"))
-		},
-		theirs: func(b *bench, input string) *exec.Cmd {
-			return exec.Command("sh", "-c", `"$0" words "$1" | md5sum`, b.program("baseline"), filepath.Join(input, "*.txt"))
-		},
-	},
-	{
-		name: "sha256", about: "a Go function that burns CPU, 2,000,000 lines, against goroutines by hand", target: 0.95,
-		input: func(b *bench) (string, error) { return b.lineFiles() },
-		ours: func(b *bench, input string) *exec.Cmd {
-			return exec.Command("sh", "-c", `"$0" run --quiet --function sha "$1" | md5sum`,
-				b.program("functions"), filepath.Join(input, "*.txt"))
-		},
-		theirs: func(b *bench, input string) *exec.Cmd {
-			return exec.Command("sh", "-c", `"$0" sha "$1" | md5sum`, b.program("baseline"), filepath.Join(input, "*.txt"))
-		},
-	},
-	{
-		name: "wc", about: "a program a file, 200 files, against GNU parallel", target: 1, needs: "parallel",
-		input: func(b *bench) (string, error) { return b.smallTexts() },
-		ours: func(b *bench, input string) *exec.Cmd {
-			return exec.Command(b.program("millrace"), "run", "--quiet", "--command", "wc -w", filepath.Join(input, "*.txt"))
-		},
-		theirs: func(b *bench, input string) *exec.Cmd {
-			return exec.Command("sh", "-c", `parallel -k 'wc -w < {}' ::: "$0"/*.txt`, input)
-		},
-	},
-	{
-		name: "start", about: "a one-line job, whole process, against a bare program that asks DuckDB the same", target: 0.5,
-		input:  func(b *bench) (string, error) { return b.oneLine() },
-		ours:   sqlOver(sumOfA, "one.csv"),
-		theirs: duckdbOver(sumOfA, "read_csv", "one.csv"),
-	},
+// textComparisons measure reading text. The name "text" selects all of them.
+var textComparisons = []comparison{
+	{"csv16", "GROUP BY over 1 GB of CSV in 16 files", csvFiles(16, "csv", ""), query{sql: groupBy, reader: "csv"}.by(2.2, 1.4)},
+	{"csv1", "the same, one file", csvFiles(1, "csv", ""), query{sql: groupBy, reader: "csv"}.by(1.8, 1.4)},
+	{"quoted", "the same, 16 files, every text field quoted", csvFiles(16, "csv", `"`), query{sql: groupBy, reader: "csv"}.by(1.5, 1.2)},
+	{"gzip", "the same, 16 .csv.gz files", csvFiles(16, "csv.gz", ""), query{sql: groupBy, reader: "csv"}.by(1, 1)},
+	{"q1", "TPC-H query 1 over 860 MB of CSV in 16 files", (*bench).lineItems, query{sql: tpchQ1, reader: "csv"}.by(1.8, 1.5)},
+	{"convert", "three columns of 1 GB of CSV to Parquet, in order", csvFiles(16, "csv", ""), query{sql: threeColumns, reader: "csv", parquet: true}.by(1.3, 1)},
+	{"jsonl", "three fields of 500 MB of JSON lines", (*bench).jsonLines, query{sql: threeFields, reader: "ndjson"}.by(1.5, 2)},
+	{"smalljson", "count by a field in 20,000 JSON files of 2 KB", (*bench).jsonFiles, query{sql: byKind, reader: "ndjson"}.by(3, 4)},
+	{"words", "word count in a Go function, 1 GB, 3.5 million distinct words", (*bench).textFiles, []contender{
+		{name: "Millrace", command: checksummed("functions", "run --quiet --function words --output-format lines")},
+		{name: "plain Go", wanted: 0.85, command: checksummed("baseline", "words")},
+	}},
 }
 
-func sqlOver(query, pattern string) func(b *bench, input string) *exec.Cmd {
-	return func(b *bench, input string) *exec.Cmd {
-		return exec.Command(b.program("millrace"), "run", "--quiet", "--sql", query, filepath.Join(input, pattern))
+var otherComparisons = []comparison{
+	{"parquet", "GROUP BY over 16 Parquet files", (*bench).parquetFiles, query{sql: groupBy, reader: "parquet"}.by(0.8, 0)},
+	{"start", "a job over one record, whole process", (*bench).oneLine, query{sql: sumOfA, reader: "csv"}.by(0.5, 0)},
+	{"sha256", "a CPU-bound Go function over 2 million lines", (*bench).lineFiles, []contender{
+		{name: "Millrace", command: checksummed("functions", "run --quiet --function sha")},
+		{name: "plain Go", wanted: 0.95, command: checksummed("baseline", "sha")},
+	}},
+	{"wc", "a program for each of 200 files", (*bench).smallTexts, []contender{
+		{name: "Millrace", command: func(b *bench, files string) *exec.Cmd {
+			return exec.Command(b.program("millrace"), "run", "--quiet", "--command", "wc -w", files)
+		}},
+		{name: "parallel", wanted: 1, probe: []string{"parallel", "--version"}, install: "install GNU parallel", command: func(_ *bench, files string) *exec.Cmd {
+			return exec.Command("sh", "-c", `parallel -k 'wc -w < {}' ::: "$0"/*`, filepath.Dir(files))
+		}},
+	}},
+}
+
+// checksummed runs one of our programs, and prints a checksum of its long output.
+func checksummed(program, args string) func(*bench, string) *exec.Cmd {
+	return func(b *bench, files string) *exec.Cmd {
+		return exec.Command("bash", "-o", "pipefail", "-c", `"$0" `+args+` "$1" | md5sum`, b.program(program), files)
 	}
 }
 
-// duckdbOver asks DuckDB the same, by its function that reads such files.
-func duckdbOver(query, reader, pattern string) func(b *bench, input string) *exec.Cmd {
-	return func(b *bench, input string) *exec.Cmd {
-		from := "FROM " + reader + "('" + filepath.Join(input, pattern) + "')"
-		return exec.Command(b.program("baseline"), "duckdb", strings.Replace(query, "FROM input", from, 1))
+// query is SQL over the table input.
+type query struct {
+	sql     string
+	reader  string // the end of DuckDB's read_csv and of Polars' scan_csv
+	parquet bool   // write the result to a Parquet file, not to standard output
+}
+
+// by returns the programs that run a query, with the wanted ratios.
+func (q query) by(duckdb, polars float64) []contender {
+	return []contender{
+		{name: "Millrace", command: q.millrace},
+		{name: "DuckDB", wanted: duckdb, command: q.duckdb},
+		{name: "Polars", wanted: polars, command: q.polars, probe: []string{"python3", "-c", "import polars"}, install: "python3 -m pip install polars"},
 	}
+}
+
+func (q query) millrace(b *bench, files string) *exec.Cmd {
+	cmd := exec.Command(b.program("millrace"), "run", "--quiet", "--sql", q.sql, files)
+	if q.parquet {
+		cmd.Args = append(cmd.Args, "--output", b.resultFile())
+	}
+	return cmd
+}
+
+func (q query) duckdb(b *bench, files string) *exec.Cmd {
+	sql := strings.Replace(q.sql, "FROM input", fmt.Sprintf("FROM read_%s('%s')", q.reader, files), 1)
+	if q.parquet {
+		sql = fmt.Sprintf("COPY (%s) TO '%s'", sql, b.resultFile())
+	}
+	return exec.Command(b.program("baseline"), "duckdb", sql)
+}
+
+func (q query) polars(b *bench, files string) *exec.Cmd {
+	options, write := "", "collect(engine='streaming').write_csv(sys.stdout)"
+	if q.reader == "csv" {
+		options = ", try_parse_dates=True"
+	}
+	if q.parquet {
+		write = "sink_parquet(sys.argv[3], compression='snappy')"
+	}
+	script := fmt.Sprintf("import sys, polars as pl; pl.scan_%s(sys.argv[1]%s).sql(sys.argv[2], table_name='input').%s", q.reader, options, write)
+	return exec.Command("python3", "-c", script, files, q.sql, b.resultFile())
 }

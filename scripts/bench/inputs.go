@@ -10,17 +10,31 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strconv"
+	"strings"
+
+	"github.com/klauspost/compress/gzip"
 )
 
+// The sizes of inputs, before -size scales them.
 const (
 	csvRows    = 24_000_000
 	lineItems  = 6_000_000
+	jsonBytes  = 500_000_000
+	smallFiles = 20_000
 	textBytes  = 1 << 30
+	rareWords  = 3_450_000
 	sha256Rows = 2_000_000
 )
 
-// once makes an input folder, if it is not there from an earlier run: it is
-// made aside and renamed, so that half an input is never taken for a whole one.
+func (b *bench) scaled(n int) int { return max(int(float64(n)*b.size), 1) }
+
+// sized generates an input that -size scales.
+func (b *bench) sized(name string, fill func(folder string) error) (string, error) {
+	return b.once(fmt.Sprintf("%s-%g", name, b.size), fill)
+}
+
+// once generates an input folder, unless an earlier run did. The folder gets its name only when
+// it is complete.
 func (b *bench) once(name string, fill func(folder string) error) (string, error) {
 	folder := filepath.Join(b.folder, name)
 	if _, err := os.Stat(folder); !errors.Is(err, fs.ErrNotExist) {
@@ -36,28 +50,29 @@ func (b *bench) once(name string, fill func(folder string) error) (string, error
 	return folder, os.Rename(aside, folder)
 }
 
+// writeFile writes a file, compressed if its name ends in .gz.
 func writeFile(path string, fill func(w *bufio.Writer)) error {
 	f, err := os.Create(path)
 	if err != nil {
 		return err
 	}
-	w := bufio.NewWriterSize(f, 1<<20)
+	if filepath.Ext(path) == ".gz" {
+		z := gzip.NewWriter(f)
+		w := bufio.NewWriter(z)
+		fill(w)
+		return errors.Join(w.Flush(), z.Close(), f.Close())
+	}
+	w := bufio.NewWriterSize(f, 64<<10)
 	fill(w)
 	return errors.Join(w.Flush(), f.Close())
 }
 
-func (b *bench) csvFiles(n int) (string, error) {
-	return b.once(fmt.Sprintf("csv%d", n), func(folder string) error {
+// randomFiles generates n files from one sequence of random numbers.
+func (b *bench) randomFiles(name string, n int, extension string, fill func(*bufio.Writer, *rand.Rand)) (string, error) {
+	return b.sized(name, func(folder string) error {
 		r := rand.New(rand.NewPCG(1, 1))
 		for i := range n {
-			err := writeFile(filepath.Join(folder, fmt.Sprintf("part%02d.csv", i)), func(w *bufio.Writer) {
-				w.WriteString("key,amount,price,day,note\n")
-				for range csvRows / n {
-					fmt.Fprintf(w, "k%03d,%d,%d.%02d,2026-%02d-%02d,note %x\n", r.IntN(1000), r.IntN(100_000),
-						r.IntN(500), r.IntN(100), 1+r.IntN(12), 1+r.IntN(28), r.Uint32())
-				}
-			})
-			if err != nil {
+			if err := writeFile(filepath.Join(folder, fmt.Sprintf("%05d.%s", i, extension)), func(w *bufio.Writer) { fill(w, r) }); err != nil {
 				return err
 			}
 		}
@@ -65,14 +80,31 @@ func (b *bench) csvFiles(n int) (string, error) {
 	})
 }
 
+// csvFiles generates the same records in n files, with quote around each text field.
+func csvFiles(n int, extension, quote string) func(*bench) (string, error) {
+	name := fmt.Sprint(extension, n)
+	if quote != "" {
+		name += "-quoted"
+	}
+	record := strings.ReplaceAll("'k%03d',%d,%d.%02d,2026-%02d-%02d,'note %x'\n", "'", quote)
+	return func(b *bench) (string, error) {
+		return b.randomFiles(name, n, extension, func(w *bufio.Writer, r *rand.Rand) {
+			w.WriteString("key,amount,price,day,note\n")
+			for range b.scaled(csvRows / n) {
+				fmt.Fprintf(w, record, r.IntN(1000), r.IntN(100_000), r.IntN(500), r.IntN(100), 1+r.IntN(12), 1+r.IntN(28), r.Uint32())
+			}
+		})
+	}
+}
+
 func (b *bench) parquetFiles() (string, error) {
-	csv, err := b.csvFiles(16)
+	csv, err := csvFiles(16, "csv", "")(b)
 	if err != nil {
 		return "", err
 	}
-	return b.once("parquet16", func(folder string) error {
+	return b.sized("parquet16", func(folder string) error {
 		for i := range 16 {
-			from := filepath.Join(csv, fmt.Sprintf("part%02d.csv", i))
+			from := filepath.Join(csv, fmt.Sprintf("%05d.csv", i))
 			to := filepath.Join(folder, fmt.Sprintf("part%02d.parquet", i))
 			if err := b.copy(fmt.Sprintf("SELECT * FROM read_csv('%s')", from), to, ""); err != nil {
 				return err
@@ -91,7 +123,7 @@ func (b *bench) copy(query, to, options string) error {
 	return nil
 }
 
-// lineItem is rows as the table lineitem of TPC-H has them, of a range of numbers.
+// lineItem selects rows like those of the TPC-H table lineitem from a range of numbers.
 const lineItem = `SELECT i // 4 AS l_orderkey, hash(i) % 200000 AS l_partkey, hash(i, 1) % 10000 AS l_suppkey, i % 4 + 1 AS l_linenumber,
 	(1 + hash(i, 2) % 50)::DECIMAL(15, 2) AS l_quantity, ((90000 + hash(i, 3) % 10000000) / 100)::DECIMAL(15, 2) AS l_extendedprice,
 	(hash(i, 4) % 11 / 100)::DECIMAL(15, 2) AS l_discount, (hash(i, 5) % 9 / 100)::DECIMAL(15, 2) AS l_tax,
@@ -101,10 +133,11 @@ const lineItem = `SELECT i // 4 AS l_orderkey, hash(i) % 200000 AS l_partkey, ha
 	['REG AIR', 'AIR', 'RAIL', 'SHIP', 'TRUCK', 'MAIL', 'FOB'][1 + (hash(i, 10) % 7)::INT] AS l_shipmode,
 	'packages, of ' || hash(i, 11) AS l_comment FROM `
 
-func (b *bench) lineItems(n int) (string, error) {
-	return b.once(fmt.Sprintf("lineitem%d", n), func(folder string) error {
-		for i := range n {
-			rows := lineItem + fmt.Sprintf("range(%d, %d) numbers(i)", i*lineItems/n, (i+1)*lineItems/n)
+func (b *bench) lineItems() (string, error) {
+	return b.sized("lineitem", func(folder string) error {
+		each := b.scaled(lineItems / 16)
+		for i := range 16 {
+			rows := lineItem + fmt.Sprintf("range(%d, %d) numbers(i)", i*each, (i+1)*each)
 			to := filepath.Join(folder, fmt.Sprintf("part%02d.csv", i))
 			if err := b.copy(rows, to, "(FORCE_QUOTE (l_returnflag, l_linestatus, l_shipinstruct, l_shipmode, l_comment))"); err != nil {
 				return err
@@ -114,87 +147,60 @@ func (b *bench) lineItems(n int) (string, error) {
 	})
 }
 
-func (b *bench) jsonFiles() (string, error) {
-	return b.once("json", func(folder string) error {
-		r := rand.New(rand.NewPCG(2, 2))
-		kinds := []string{"view", "click", "order", "return", "search"}
-		for i := range 20_000 {
-			err := writeFile(filepath.Join(folder, fmt.Sprintf("%05d.jsonl", i)), func(w *bufio.Writer) {
-				for n := 0; n < 2000; {
-					k, _ := fmt.Fprintf(w, `{"id":%d,"kind":%q,"user":"u%d","value":%d.%02d}`+"\n",
-						r.Uint32(), kinds[r.IntN(len(kinds))], r.IntN(10_000), r.IntN(1000), r.IntN(100))
-					n += k
-				}
-			})
-			if err != nil {
-				return err
-			}
+var kinds = []string{"view", "click", "order", "return", "search"}
+
+func (b *bench) jsonLines() (string, error) {
+	const record = `{"id":%d,"time":"2026-%02d-%02dT%02d:%02d:00Z","kind":%q,"user":{"name":"u%d","new":%t},"amount":%d,"price":%d.%02d,"note":"note %x"}` + "\n"
+	return b.randomFiles("jsonl", 1, "jsonl", func(w *bufio.Writer, r *rand.Rand) {
+		for size := 0; size < b.scaled(jsonBytes); {
+			n, _ := fmt.Fprintf(w, record, r.Uint32(), 1+r.IntN(12), 1+r.IntN(28), r.IntN(24), r.IntN(60), kinds[r.IntN(len(kinds))],
+				r.IntN(10_000), r.IntN(2) == 0, r.IntN(100_000), r.IntN(500), r.IntN(100), r.Uint64())
+			size += max(n, 1) // a failed write must not loop for ever
 		}
-		return nil
 	})
 }
 
-// textFiles has words as languages do: a few are frequent, most are rare.
-func (b *bench) textFiles() (string, error) {
-	return b.once("text", func(folder string) error {
-		r := rand.New(rand.NewPCG(3, 3))
-		frequent := rand.NewZipf(r, 1.1, 4, 50_000)
-		for i := range 16 {
-			err := writeFile(filepath.Join(folder, fmt.Sprintf("%02d.txt", i)), func(w *bufio.Writer) {
-				for n := 0; n < textBytes/16; {
-					for range 10 {
-						word := frequent.Uint64()
-						if r.IntN(6) == 0 {
-							word = 50_001 + r.Uint64N(4_200_000)
-						}
-						k, _ := w.WriteString("w" + strconv.FormatUint(word*2654435761%(1<<32), 36))
-						w.WriteByte(' ')
-						n += k + 1
-					}
-					w.WriteByte('\n')
-					n++
-				}
-			})
-			if err != nil {
-				return err
-			}
+func (b *bench) jsonFiles() (string, error) {
+	return b.randomFiles("smalljson", b.scaled(smallFiles), "jsonl", func(w *bufio.Writer, r *rand.Rand) {
+		for range 32 {
+			fmt.Fprintf(w, `{"id":%d,"kind":%q,"user":"u%d","value":%d.%02d}`+"\n",
+				r.Uint32(), kinds[r.IntN(len(kinds))], r.IntN(10_000), r.IntN(1000), r.IntN(100))
 		}
-		return nil
+	})
+}
+
+// textFiles generates words as in a language: a few are frequent, and most are rare.
+func (b *bench) textFiles() (string, error) {
+	return b.randomFiles("words", 16, "txt", func(w *bufio.Writer, r *rand.Rand) {
+		frequent := rand.NewZipf(r, 1.1, 4, 50_000)
+		for size := 0; size < b.scaled(textBytes/16); size++ {
+			for range 10 {
+				number := frequent.Uint64()
+				if r.IntN(6) == 0 {
+					number = 50_001 + r.Uint64N(uint64(b.scaled(rareWords)))
+				}
+				n, _ := w.WriteString("w" + strconv.FormatUint(number*2654435761%(1<<32), 36) + " ")
+				size += n
+			}
+			w.WriteByte('\n')
+		}
 	})
 }
 
 func (b *bench) lineFiles() (string, error) {
-	return b.once("lines", func(folder string) error {
-		r := rand.New(rand.NewPCG(4, 4))
-		for i := range 8 {
-			err := writeFile(filepath.Join(folder, fmt.Sprintf("%02d.txt", i)), func(w *bufio.Writer) {
-				for range sha256Rows / 8 {
-					fmt.Fprintf(w, "%016x%016x%016x\n", r.Uint64(), r.Uint64(), r.Uint64())
-				}
-			})
-			if err != nil {
-				return err
-			}
+	return b.randomFiles("lines", 8, "txt", func(w *bufio.Writer, r *rand.Rand) {
+		for range b.scaled(sha256Rows / 8) {
+			fmt.Fprintf(w, "%016x%016x%016x\n", r.Uint64(), r.Uint64(), r.Uint64())
 		}
-		return nil
 	})
 }
 
 func (b *bench) smallTexts() (string, error) {
-	return b.once("texts", func(folder string) error {
-		r := rand.New(rand.NewPCG(5, 5))
-		for i := range 200 {
-			err := writeFile(filepath.Join(folder, fmt.Sprintf("%03d.txt", i)), func(w *bufio.Writer) {
-				for range 100_000 {
-					fmt.Fprintf(w, "%d ", r.IntN(10_000))
-				}
-				w.WriteByte('\n')
-			})
-			if err != nil {
-				return err
-			}
+	return b.randomFiles("texts", 200, "txt", func(w *bufio.Writer, r *rand.Rand) {
+		for range b.scaled(100_000) {
+			fmt.Fprintf(w, "%d ", r.IntN(10_000))
 		}
-		return nil
+		w.WriteByte('\n')
 	})
 }
 

@@ -89,7 +89,7 @@ func keyOf(c *pb.Column) string {
 // Find returns the column of a name, in any case of ASCII's letters; nil if there is none.
 func Find(columns []*pb.Column, name string) *pb.Column {
 	for _, c := range columns {
-		if len(c.GetName()) == len(name) && (c.GetName() == name || lower(c.GetName()) == lower(name)) {
+		if len(c.GetName()) == len(name) && (c.GetName() == name || reader.Lower(c.GetName()) == reader.Lower(name)) {
 			return c
 		}
 	}

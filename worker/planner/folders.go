@@ -9,34 +9,59 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql"
+	"github.com/millrace/millrace/worker/reader"
 )
 
-// inFolders says whether files lie in folders whose names are values of columns, which
-// only a query adds.
+// inFolders reports whether folder names give columns, which only a query adds.
 func (p *planner) inFolders() bool {
 	wanted := p.spec.GetSource().HivePartitioning
 	return (wanted == nil || *wanted) && slices.ContainsFunc(p.plan.GetFragments(), valued)
 }
 
-// valued says that a file lies below a folder that is named after a value.
+// valued reports whether a file lies below a folder that is named after a value.
 func valued(f *pb.Fragment) bool { return strings.Contains(filepath.Dir(f.GetPath()), "=") }
 
-// addFolders finds the columns that the folders of all files are named after, as in
-// country=AT/year=2026, with the types that DuckDB finds for them. One that files have
-// too has the folder's value, in its place.
-func (p *planner) addFolders(ctx context.Context) (err error) {
-	p.columns = slices.Clone(p.plan.GetColumns())
-	if !p.inFolders() {
+// folderKeys returns the sorted column names in a path such as country=AT/year=2026/x.csv.
+func folderKeys(f *pb.Fragment) (keys []string) {
+	for folder := range strings.SplitSeq(filepath.Dir(f.GetPath()), "/") {
+		if key, _, _ := strings.Cut(folder, "="); key != "" && strings.Count(folder, "=") == 1 {
+			keys = append(keys, key)
+		}
+	}
+	slices.Sort(keys)
+	return slices.Compact(keys)
+}
+
+// folderColumns returns the columns that folders are named after. As in DuckDB, there are none
+// unless all files have the same.
+func folderColumns(fragments []*pb.Fragment) (columns []*pb.Column) {
+	keys := folderKeys(fragments[0])
+	if slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !slices.Equal(folderKeys(f), keys) }) {
 		return nil
 	}
-	var paths []string
-	for _, f := range p.plan.GetFragments() {
-		paths = append(paths, f.GetPath())
+	for _, key := range keys {
+		var values []string
+		for _, f := range fragments {
+			if value, ok := format.PlaceValue(processor.Part{Name: f.GetPath()}, key); ok {
+				values = append(values, value)
+			}
+		}
+		columns = append(columns, &pb.Column{Name: key, Type: reader.FolderType(values)})
 	}
-	if p.folders, err = p.queries.Folders(ctx, paths); err != nil {
-		return err
+	return columns
+}
+
+// addFolders adds the columns that folders are named after. One that the files have too gets the
+// folder's value, in its place.
+func (p *planner) addFolders() {
+	p.columns = slices.Clone(p.plan.GetColumns())
+	if !p.inFolders() {
+		return
 	}
+	p.folders = folderColumns(p.plan.GetFragments())
 	for _, folder := range p.folders {
 		at := slices.IndexFunc(p.columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), folder.GetName()) })
 		if at < 0 {
@@ -45,11 +70,10 @@ func (p *planner) addFolders(ctx context.Context) (err error) {
 		}
 		p.columns[at], p.plan.Columns[at] = folder, &pb.Column{Name: folder.GetName() + " (in the file)", Type: "VARCHAR"}
 	}
-	return nil
 }
 
-// leaveOut drops the files for which a query's condition on where they lie isn't
-// true; one stays, for the columns.
+// leaveOut drops the files whose name or folders fail a query's condition. One file stays, for
+// the columns.
 func (p *planner) leaveOut(ctx context.Context, condition string) error {
 	fragments := p.plan.GetFragments()
 	rows := make([]string, len(fragments))

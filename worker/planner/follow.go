@@ -104,7 +104,8 @@ func (p *planner) retype(ctx context.Context) error {
 		for _, c := range p.plan.Columns {
 			i := slices.IndexFunc(p.before.GetColumns(), func(had *pb.Column) bool { return had.GetName() == c.GetName() })
 			if i >= 0 && c.GetType() != "" {
-				c.Type = p.before.GetColumns()[i].GetType()
+				had := p.before.GetColumns()[i]
+				c.Type, c.TimeFormat = had.GetType(), had.TimeFormat
 			}
 		}
 	}
@@ -121,7 +122,7 @@ func (p *planner) retype(ctx context.Context) error {
 		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):
 			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
 		case i >= 0:
-			p.plan.Columns[i] = &pb.Column{Name: p.plan.Columns[i].GetName(), Type: c.GetType(), Member: p.plan.Columns[i].Member}
+			p.declare(p.plan.Columns[i], c.GetType())
 		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
 			p.plan.Columns = append(p.plan.Columns, c)
 		default:
@@ -133,6 +134,22 @@ func (p *planner) retype(ctx context.Context) error {
 		p.untime(said)
 	}
 	return err
+}
+
+// declare gives a detected column the job's type. Times keep the format that the sample showed, or
+// else have the job's.
+func (p *planner) declare(c *pb.Column, typ string) {
+	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
+	switch csv := p.spec.GetSource().GetCsv(); {
+	case isTime(c.GetType()) && isTime(typ):
+	case typ == "DATE" && csv.GetDateFormat() != "":
+		c.TimeFormat = csv.DateFormat
+	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
+		c.TimeFormat = csv.TimestampFormat
+	default:
+		c.TimeFormat = nil
+	}
+	c.Type, c.Guessed = typ, false
 }
 
 // untime has DuckDB read times by itself where the job says that they are some: as those of CSV, and as

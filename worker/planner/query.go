@@ -23,7 +23,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 	d, err := b.derive(ctx, s.GetSql())
 	if err != nil {
-		return b.queryError(s, b.typeError(ctx, s.GetSql(), err))
+		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
 	if err := b.findMembers(ctx, s.GetSql()); err != nil {
 		return err

@@ -57,7 +57,7 @@ type planner struct {
 	seen bool
 	// tables are those that the job has beside its input.
 	tables []*pb.Table
-	// textFault is why nobody knows how the source's CSV is written.
+	// textFault is why the source's CSV can't be queried, although programs can read it.
 	textFault error
 	// pins are the files that DuckDB reads during planning.
 	pins pins
@@ -241,7 +241,8 @@ func (p *planner) typeColumns(ctx context.Context) error {
 	if len(p.plan.Columns) == 0 {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}
-	return p.addFolders(ctx)
+	p.addFolders()
+	return nil
 }
 
 // paths are a file of each shape that there is, as DuckDB may open them.

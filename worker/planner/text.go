@@ -2,73 +2,33 @@ package planner
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strconv"
 	"strings"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/source"
 )
 
 const (
-	// sampleFiles is how many files have a say in how the text of all is written.
+	// sampleFiles is how many files are sampled.
 	sampleFiles = 64
-	// mostSampled is how many may have it where all of them are no larger than the
-	// sample: none is left out then.
+	// mostSampled replaces sampleFiles if the whole input is no larger than the sample.
 	mostSampled = 1024
+	// shownBytes is how much of a line or a value a message shows.
+	shownBytes = 60
 )
-
-// sniffing is what DuckDB is told of text before it looks at it.
-func (p *planner) sniffing(csv *pb.Csv) sql.Sniffing {
-	return sql.Sniffing{
-		Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource()),
-		SkipBad: !api.MaxBadOf(p.spec).None(),
-	}
-}
-
-// readCSV finds how CSV files are written, and their columns. Where that can't be
-// found, programs may still read them: the fault waits until columns are asked for.
-func (p *planner) readCSV(ctx context.Context) error {
-	starts, err := p.starts(ctx)
-	if err != nil {
-		return err
-	}
-	slices.SortStableFunc(starts, func(a, b started) int { return p.headerOnly(a) - p.headerOnly(b) })
-	p.plan.Csv = format.Written()
-	if len(starts) == 0 {
-		p.plan.Columns = []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
-		p.plan.Notes = append(p.plan.Notes, "no file has a line: the input is an empty table with the column column0")
-		return nil
-	}
-	if !duckdb.Built {
-		return p.plainCSV(starts)
-	}
-	if err := p.sniffCSV(ctx, starts); err != nil {
-		p.textFault = p.queries.Misread(ctx, p.texts(starts), pb.Format_FORMAT_CSV, err)
-		for _, f := range p.plan.GetFragments() {
-			f.Whole = true
-		}
-		return nil
-	}
-	if !format.Regular(p.plan.GetCsv()) {
-		for _, f := range p.plan.GetFragments() {
-			f.Whole = true
-		}
-	}
-	if p.plan.GetCsv().GetHeader() {
-		return p.compareHeaders(ctx, starts[0])
-	}
-	return nil
-}
 
 // started is the start of a fragment's text.
 type started struct {
@@ -76,7 +36,9 @@ type started struct {
 	source.Start
 }
 
-// starts reads the starts of some files that hold something.
+func (s started) sample() reader.Sample { return reader.Sample{Text: s.Text, Whole: s.Whole} }
+
+// starts reads the sample: the starts of some files, in their order. Blank ones are left out.
 func (p *planner) starts(ctx context.Context) ([]started, error) {
 	fragments := p.plan.GetFragments()
 	most := sampleFiles
@@ -86,7 +48,7 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 	picked := source.Spread(fragments, most)
 	p.seen = len(picked) == len(fragments)
 	var starts []started
-	for _, i := range picked {
+	for _, i := range slices.Sorted(slices.Values(picked)) {
 		start, err := source.ReadStart(ctx, p.spec.GetSource(), fragments[i], sampleBytes/int64(len(picked)), p.source)
 		if err != nil {
 			return nil, err
@@ -99,113 +61,267 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 	return starts, nil
 }
 
-// headerOnly is 1 for a text of one line, but for those that the job says are skipped.
-func (p *planner) headerOnly(s started) int {
-	if bytes.Count(bytes.TrimSpace(s.Text), []byte("\n")) <= int(p.spec.GetSource().GetCsv().GetSkip()) {
-		return 1
-	}
-	return 0
-}
-
-// sniffCSV asks DuckDB about the first file, and then about the texts of all that
-// begin as it does, for types that fit all.
-func (p *planner) sniffCSV(ctx context.Context, starts []started) error {
-	engine, err := p.engine(ctx)
+// readCSV finds the dialect and the columns of CSV files.
+func (p *planner) readCSV(ctx context.Context) error {
+	given, err := p.givenCSV()
 	if err != nil {
 		return err
 	}
-	given := p.spec.GetSource().GetCsv()
-	leader := starts[0].Text
-	p.plan.Csv, p.plan.Columns, err = engine.SniffCSV(ctx, leader, p.sniffing(given))
+	starts, err := p.starts(ctx)
 	if err != nil {
-		return p.named(err, starts[0].fragment)
+		return err
 	}
-	if len(starts) == 1 {
+	if len(starts) == 0 {
+		d := given.Dialect
+		d.Header = total(p.plan.GetFragments()) > 0 // the search for it passes over empty lines
+		p.plan.Csv, p.plan.Columns = p.csvOf(d), []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
+		p.source.Note("no file has a line: the input is an empty table with the column column0")
 		return nil
 	}
-	p.delimit(ctx, starts)
-	csv, columns, err := engine.SniffCSV(ctx, p.joined(starts), p.sniffing(p.found()))
-	if err == nil && len(columns) == len(p.plan.GetColumns()) {
-		p.plan.Csv, p.plan.Columns = csv, columns
+	samples := make([]reader.Sample, len(starts))
+	for i, s := range starts {
+		samples[i] = s.sample()
 	}
+	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
+	p.plan.Csv = p.csvOf(files.table.Dialect)
+	if err := cmp.Or(files.checkQuotes(), files.unite(ctx)); err != nil {
+		return err
+	}
+	for _, c := range files.table.Columns() {
+		column := &pb.Column{Name: c.Name, Type: c.Type, Guessed: true}
+		if c.TimeFormat != "" {
+			column.TimeFormat = &c.TimeFormat
+		}
+		p.plan.Columns = append(p.plan.Columns, column)
+	}
+	files.noteSkipped()
 	return nil
 }
 
-// delimit takes the delimiter from the first file that shows one, where the leader has
-// a single column and doesn't: files that are united by name may have more.
-func (p *planner) delimit(ctx context.Context, starts []started) {
-	src, leader, lines := p.spec.GetSource(), starts[0], p.sniffed.FirstLines
-	if !src.GetUnionByName() || len(p.plan.GetColumns()) > 1 || src.GetCsv() != nil && src.GetCsv().Delimiter != nil {
-		return
-	}
-	for _, s := range starts[1:] {
-		if line := lines[s.fragment]; line != "" && line == lines[leader.fragment] {
-			continue
-		}
-		csv, columns, err := p.queries.SniffCSV(ctx, s.Text, p.sniffing(src.GetCsv()))
-		if err == nil && len(columns) > 1 && !bytes.Contains(leader.Text, []byte(csv.GetDelimiter())) {
-			p.plan.Csv.Delimiter = csv.Delimiter
-			return
+// givenCSV returns the job's CSV options.
+func (p *planner) givenCSV() (reader.Given, error) {
+	csv := cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{})
+	for field, layout := range map[string]string{"date_format": csv.GetDateFormat(), "timestamp_format": csv.GetTimestampFormat()} {
+		if err := reader.CheckTimeFormat(layout); err != nil {
+			return reader.Given{}, processor.Fatal("source.csv.%s: %v", field, err)
 		}
 	}
+	d, err := format.TextDialect(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource())})
+	if err != nil {
+		return reader.Given{}, err
+	}
+	return reader.Given{
+		Dialect: *d, DateFormat: csv.GetDateFormat(), TimestampFormat: csv.GetTimestampFormat(),
+		HasDelimiter: csv.GetDelimiter() != "", HasQuote: csv.Quote != nil, HasEscape: csv.Escape != nil, HasComment: csv.Comment != nil,
+		HasLineEnd: csv.NewLine != nil, HasSkip: csv.Skip != nil, HasHeader: csv.Header != nil,
+	}, nil
 }
 
-// found is the dialect that was found, for another look at types: how dates and
-// times are written may be another for more of them.
-func (p *planner) found() *pb.Csv {
-	csv, given := proto.CloneOf(p.plan.GetCsv()), p.spec.GetSource().GetCsv()
-	csv.NewLine, csv.DateFormat, csv.TimestampFormat = nil, nil, nil
-	if given != nil {
-		csv.DateFormat, csv.TimestampFormat = given.DateFormat, given.TimestampFormat
-	}
-	if csv.GetQuote() == "" && (given == nil || given.Quote == nil) { // there was none, which says nothing of others
-		csv.Quote, csv.Escape = nil, nil
+// csvOf returns the job's CSV options, completed from a dialect.
+func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
+	text := func(c byte) *string { return new(strings.TrimPrefix(string([]byte{c}), "\x00")) }
+	csv := proto.CloneOf(cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{}))
+	csv.Delimiter, csv.Quote, csv.Escape, csv.Comment = &d.Delimiter, text(d.Quote), text(cmp.Or(d.Escape, d.Quote)), text(d.Comment)
+	csv.Skip, csv.Header, csv.Strict = new(uint32(d.Skip)), &d.Header, new(!d.Lenient)
+	if d.CarriageReturn {
+		csv.NewLine = new("\r")
 	}
 	return csv
 }
 
-// joined is the text of several files as if it were one.
-func (p *planner) joined(starts []started) []byte {
-	dialect := format.NewDialect(p.plan.GetCsv())
-	header, _ := headed(p.plan.GetCsv(), starts[0].Text)
-	names := dialect.Names(header)
-	var all []byte
-	for i, s := range starts {
-		text := s.Text
-		if i > 0 {
-			own, records := headed(p.plan.GetCsv(), text)
-			if !slices.Equal(dialect.Names(own), names) {
-				continue
-			}
-			text = records
-		}
-		all = append(all, text...)
-		if len(all) > 0 && all[len(all)-1] != '\n' {
-			all = append(all, '\n')
-		}
-	}
-	return all
+// csvFiles compares the files of a CSV source with the detected table.
+type csvFiles struct {
+	*planner
+	given  reader.Given
+	starts []started
+	table  *reader.Table
 }
 
-// headed cuts a CSV text, without what is skipped, into its header and its records.
-func headed(csv *pb.Csv, text []byte) (header, records []byte) {
-	dialect := format.NewDialect(csv)
-	record := func() []byte {
-		end := dialect.RecordEnd(text)
-		if end < 0 {
-			end = len(text)
+// nameOf returns a fragment's name for messages.
+func (p *planner) nameOf(fragment int) string {
+	return cmp.Or(p.plan.GetFragments()[fragment].GetName(), "the input")
+}
+
+func (f *csvFiles) conflict(first, second int, text string, args ...any) error {
+	a, b := f.plan.GetFragments()[first].GetPath(), f.plan.GetFragments()[second].GetPath()
+	return &source.Problem{Kind: source.Conflict, Path: a, Other: b, Text: fmt.Sprintf(text, append([]any{b}, args...)...)}
+}
+
+// checkQuotes refuses files of which one has single quotes and another double quotes.
+func (f *csvFiles) checkQuotes() error {
+	given := f.given
+	given.Delimiter, given.HasDelimiter = f.table.Delimiter, true
+	quotedBy := func(quote byte) int {
+		return slices.IndexFunc(f.starts, func(s started) bool {
+			if bytes.IndexByte(s.Text, quote) < 0 {
+				return false
+			}
+			own := reader.DetectCSV([]reader.Sample{s.sample()}, given)
+			return own.Quoted && own.Quote == quote
+		})
+	}
+	if given.HasQuote || len(f.starts) == 1 || !f.table.Quoted {
+		return nil
+	}
+	if single := quotedBy('\''); single >= 0 {
+		if double := quotedBy('"'); double >= 0 {
+			return f.conflict(f.starts[single].fragment, f.starts[double].fragment,
+				"has its fields in single quotes, but %s in double quotes: name the quote with --csv-quote, or read them in separate jobs")
 		}
-		first := text[:end]
-		text = text[end:]
-		return first
 	}
-	for range csv.GetSkip() {
-		record()
+	return nil
+}
+
+// unite adds the sampled files to the table, and the first file with each other header. It numbers
+// the headers in the plan if there are several.
+func (f *csvFiles) unite(ctx context.Context) error {
+	var headers []*pb.Header
+	numbers := map[string]uint32{} // of the headers, by their names
+	byLine := map[string]uint32{}  // of the headers, by their files' first lines
+	first, sampled := -1, f.starts
+	for i, fragment := range f.plan.GetFragments() {
+		s, line := started{fragment: i}, f.headerLine(i)
+		if len(sampled) > 0 && sampled[0].fragment == i {
+			s, sampled = sampled[0], sampled[1:]
+		} else if fragment.Header = byLine[line]; fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
+			continue
+		}
+		inSample := s.Text != nil
+		names, err := f.names(ctx, &s)
+		if err != nil {
+			return err
+		} else if names == nil {
+			continue
+		}
+		key := strings.Join(names, "\x00")
+		isNew := numbers[key] == 0
+		if isNew && first >= 0 {
+			if err := f.checkUnion(first, headers[0].GetNames(), s, names); err != nil {
+				return err
+			}
+		} else if isNew {
+			first = i
+		}
+		if isNew {
+			headers = append(headers, &pb.Header{Names: names})
+			numbers[key] = uint32(len(headers))
+		}
+		if isNew || inSample {
+			f.table.Add(s.sample(), names)
+		}
+		if fragment.Header = numbers[key]; line != "" {
+			byLine[line] = fragment.Header
+		}
 	}
-	if csv.GetHeader() {
-		header = bytes.TrimRight(record(), "\r\n")
+	f.numberHeaders(headers)
+	return nil
+}
+
+// numberHeaders puts the headers into the plan, unless all files have the same.
+func (f *csvFiles) numberHeaders(headers []*pb.Header) {
+	if len(headers) > 1 {
+		f.plan.Headers = headers
+		return
 	}
-	return header, text
+	for _, fragment := range f.plan.GetFragments() {
+		fragment.Header = 0
+	}
+}
+
+// headerLine returns a file's header if that is its first line, which is known without another
+// read. Otherwise it returns "".
+func (f *csvFiles) headerLine(fragment int) string {
+	line := f.sniffed.FirstLines[fragment]
+	if _, header := f.table.Head([]byte(line+"\n"), false); f.table.CarriageReturn || len(header) != len(line)+1 {
+		return ""
+	}
+	return line
+}
+
+// names returns the column names of a file, and reads as much of its start as that takes. Names
+// that SQL can't have are replaced: programs can still read such a file.
+func (f *csvFiles) names(ctx context.Context, s *started) (names []string, err error) {
+	names, ok := f.table.Names(s.sample())
+	for size := int64(sampleBytes / sampleFiles); !ok; size *= 4 {
+		if size/4 > f.table.MaxRecord+sampleBytes {
+			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", f.nameOf(s.fragment))
+		}
+		if s.Start, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source); err != nil {
+			return nil, err
+		}
+		names, ok = f.table.Names(s.sample())
+	}
+	for i, name := range names {
+		switch {
+		case f.textFault != nil:
+		case !utf8.ValidString(name):
+			f.textFault = processor.Fatal("%s: its header (%s) is not UTF-8: name the encoding, as in --encoding latin-1", f.nameOf(s.fragment), format.Excerpt([]byte(name), shownBytes))
+		case strings.ContainsRune(name, 0):
+			f.textFault = processor.Fatal("%s: the name of the column %.60q holds a NUL byte: is the format right?", f.nameOf(s.fragment), name)
+		}
+		names[i] = strings.ToValidUTF8(name, "\ufffd")
+	}
+	return names, nil
+}
+
+// checkUnion checks a file whose columns differ from those of the first file.
+func (f *csvFiles) checkUnion(first int, known []string, s started, names []string) error {
+	leader := f.starts[f.table.Leader].fragment
+	for _, other := range []started{s, f.starts[0]} { // either may be the one in another dialect
+		own := reader.DetectCSV([]reader.Sample{other.sample()}, f.given)
+		if what := f.difference(own, other); what != "" && other.fragment != leader {
+			return f.conflict(other.fragment, leader, "is written differently from %s: %s, or read them in separate jobs", what)
+		}
+	}
+	if !f.spec.GetSource().GetUnionByName() {
+		return f.conflict(first, s.fragment, "has other columns than %s: %s (--union-by-name unites them; --csv-header=false if their first lines are records)",
+			source.Difference(known, names))
+	}
+	return nil
+}
+
+// difference describes how a file's own dialect differs from the table's; "" if it doesn't.
+func (f *csvFiles) difference(own *reader.Table, s started) string {
+	ownNames, _ := own.Names(s.sample())
+	names, _ := f.table.Names(s.sample())
+	switch t := f.table; {
+	case slices.Equal(names, ownNames):
+	case own.CarriageReturn != t.CarriageReturn:
+		return "the lines of only one end in a carriage return alone. Convert the line ends"
+	case own.Delimiter != t.Delimiter && len(ownNames) > 1:
+		return fmt.Sprintf("its delimiter is %q, not %q. Name the right one with --csv-delimiter", own.Delimiter, t.Delimiter)
+	case own.Skip != t.Skip && len(ownNames) > 1 && own.Header:
+		return fmt.Sprintf("its header comes after %s, not %d. Use --csv-skip or --csv-comment", plural(int64(own.Skip), "line"), t.Skip)
+	}
+	return ""
+}
+
+// noteSkipped tells the user which lines detection has taken for no records.
+func (f *csvFiles) noteSkipped() {
+	t, leader := f.table, f.starts[f.table.Leader]
+	if t.Skip > f.given.Skip {
+		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), lineEnd(&t.Dialect))
+		f.source.Note(fmt.Sprintf("skipped a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
+			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
+	}
+	if t.Comment != f.given.Comment {
+		f.source.Note(fmt.Sprintf("skipped lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
+	}
+}
+
+func lineEnd(d *reader.Dialect) []byte {
+	if d.CarriageReturn {
+		return []byte("\r")
+	}
+	return []byte("\n")
+}
+
+// sniffing is what DuckDB is told of text before it looks at it.
+func (p *planner) sniffing(csv *pb.Csv) sql.Sniffing {
+	return sql.Sniffing{
+		Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource()),
+		SkipBad: !api.MaxBadOf(p.spec).None(),
+	}
 }
 
 // named is a failure with the name of the file that it is about.
@@ -218,169 +334,6 @@ func (p *planner) named(err error, fragment int) error {
 		return processor.Fatal("%s", text)
 	}
 	return processor.Fatal("%s: %v", path, err)
-}
-
-// compareHeaders sees to it that all files have the columns of the first, or unites
-// them by name.
-func (p *planner) compareHeaders(ctx context.Context, leader started) error {
-	first, err := p.headerLine(ctx, leader.fragment)
-	if err != nil {
-		return err
-	}
-	known := map[string]uint32{first: 0}
-	var tables [][]*pb.Column // of each header
-	var more [][]*pb.Column   // of other files that have one of them
-	for i, f := range p.plan.GetFragments() {
-		line, err := p.headerLine(ctx, i)
-		if err != nil {
-			return err
-		}
-		if number, ok := known[line]; ok && line != "" || f.GetSizeBytes() == 0 {
-			f.Header = number
-			if number > 0 && f.GetSizeBytes() > 0 && len(more) < sampleFiles {
-				columns, err := p.header(ctx, i)
-				if err != nil {
-					return err
-				}
-				more = append(more, columns)
-			}
-			continue
-		}
-		columns, err := p.header(ctx, i)
-		if err == nil && columns != nil {
-			f.Header, err = p.place(f, columns, leader.fragment)
-		}
-		if err != nil {
-			return err
-		}
-		if known[line] = f.Header; f.Header > 0 {
-			tables = append(tables, columns)
-		}
-	}
-	if len(tables) == 0 {
-		return nil
-	}
-	p.seen = false // of some headers there was one file
-	return p.unite(ctx, append(tables, p.plan.GetColumns()), more)
-}
-
-// headerLine is the line that names a file's columns; empty where nobody knows it
-// without another look at the file.
-func (p *planner) headerLine(ctx context.Context, fragment int) (string, error) {
-	if p.plan.GetCsv().GetSkip() == 0 {
-		return p.sniffed.FirstLines[fragment], nil
-	}
-	start, err := source.ReadStart(ctx, p.spec.GetSource(), p.plan.GetFragments()[fragment], sampleBytes/sampleFiles, p.source)
-	header, _ := headed(p.plan.GetCsv(), start.Text)
-	return string(header), err
-}
-
-// unite makes the columns of tables, of which each header has one and the last is
-// that of all other files, those of the plan; in the order of the files. Those of more files
-// have the same columns, and may have other types.
-func (p *planner) unite(ctx context.Context, tables, more [][]*pb.Column) (err error) {
-	p.plan.Headers = append(p.plan.Headers, &pb.Header{Names: format.NamesOf(p.plan.GetColumns())})
-	var ordered [][]*pb.Column
-	for _, f := range p.plan.GetFragments() {
-		if f.GetHeader() == 0 {
-			f.Header = uint32(len(tables))
-		}
-		if t := &tables[f.GetHeader()-1]; *t != nil && f.GetSizeBytes() > 0 {
-			ordered, *t = append(ordered, *t), nil
-		}
-	}
-	ordered = append(ordered, more...)
-	loosen(ordered)
-	p.plan.Columns, err = p.queries.Unite(ctx, ordered)
-	return err
-}
-
-// loosen makes a column text that holds truth values in some files and others elsewhere:
-// a written "true" is no number, though the value true can be made one.
-func loosen(tables [][]*pb.Column) {
-	types := map[string]string{} // by the names in lower case
-	for _, c := range slices.Concat(tables...) {
-		name, t := strings.ToLower(c.GetName()), c.GetType()
-		switch known := types[name]; {
-		case t == sql.NoType:
-		case known == "":
-			types[name] = t
-		case known != t && (known == "BOOLEAN" || t == "BOOLEAN"):
-			types[name] = "VARCHAR"
-		}
-	}
-	for _, c := range slices.Concat(tables...) {
-		if types[strings.ToLower(c.GetName())] == "VARCHAR" {
-			c.Type = "VARCHAR"
-		}
-	}
-}
-
-// header is the columns of a file that begins in a way of its own; nil for one that
-// is empty.
-func (p *planner) header(ctx context.Context, fragment int) ([]*pb.Column, error) {
-	start, err := source.ReadStart(ctx, p.spec.GetSource(), p.plan.GetFragments()[fragment], sampleBytes/sampleFiles, p.source)
-	if err != nil || len(bytes.TrimSpace(start.Text)) == 0 {
-		return nil, err
-	}
-	csv, columns, err := p.queries.SniffCSV(ctx, start.Text, p.sniffing(p.found()))
-	if err != nil {
-		return nil, p.named(err, fragment)
-	}
-	if err := p.sameDialect(ctx, fragment, start.Text, csv, columns); err != nil {
-		return nil, err
-	}
-	known := p.plan.GetCsv() // the first file may have no times
-	if known.DateFormat == nil {
-		known.DateFormat = csv.DateFormat
-	}
-	if known.TimestampFormat == nil {
-		known.TimestampFormat = csv.TimestampFormat
-	}
-	if _, records := headed(csv, start.Text); len(bytes.TrimSpace(records)) == 0 {
-		for _, c := range columns {
-			c.Type = sql.NoType
-		}
-	}
-	return columns, nil
-}
-
-// sameDialect refuses a file that is written otherwise than the first, in a way that
-// each file can't have for itself.
-func (p *planner) sameDialect(ctx context.Context, fragment int, text []byte, csv *pb.Csv, columns []*pb.Column) error {
-	known, given, what := p.plan.GetCsv(), p.spec.GetSource().GetCsv(), ""
-	if csv.GetNewLine() != known.GetNewLine() {
-		what = "its lines end in a carriage return alone, or those of others do"
-	} else if source.Difference(format.NamesOf(p.plan.GetColumns()), format.NamesOf(columns)) != "" {
-		own, found, err := p.queries.SniffCSV(ctx, text, p.sniffing(given))
-		switch {
-		case err != nil || len(found) < 2:
-		case own.GetDelimiter() != known.GetDelimiter():
-			what = fmt.Sprintf("%q is between its fields, and %q in others", own.GetDelimiter(), known.GetDelimiter())
-		case own.GetSkip() != known.GetSkip():
-			what = fmt.Sprintf("its header stands behind %s, and %d in others", plural(int64(own.GetSkip()), "line"), known.GetSkip())
-		}
-	}
-	if what == "" {
-		return nil
-	}
-	return p.named(processor.Fatal("it is written otherwise than the other files: %s. Read such files in jobs of their own", what), fragment)
-}
-
-// place is the number of a file's header in the plan: 0 when it is the plan's
-// columns. Others are refused, unless files are united by name.
-func (p *planner) place(f *pb.Fragment, columns []*pb.Column, leader int) (uint32, error) {
-	difference := source.Difference(format.NamesOf(p.plan.GetColumns()), format.NamesOf(columns))
-	switch {
-	case difference == "":
-		return 0, nil
-	case !p.spec.GetSource().GetUnionByName():
-		first := p.plan.GetFragments()[leader].GetPath()
-		return 0, &source.Problem{Kind: source.Conflict, Path: first, Other: f.GetPath(), Text: fmt.Sprintf(
-			"has other columns than %s: %s (--union-by-name unites them; --csv-header=false if their first lines are records)", f.GetPath(), difference)}
-	}
-	p.plan.Headers = append(p.plan.Headers, &pb.Header{Names: format.NamesOf(columns)})
-	return uint32(len(p.plan.GetHeaders())), nil
 }
 
 // readJSON finds the columns of JSON files.
@@ -431,14 +384,12 @@ func (p *planner) readDocuments(ctx context.Context, engine *sql.Planner, starts
 	return err
 }
 
-// plainCSV is what a build without DuckDB knows: the first line names the columns,
-// which are text.
-func (p *planner) plainCSV(starts []started) error {
-	header := true
-	p.plan.Csv.Header = &header
-	line, _, _ := strings.Cut(string(starts[0].Text), "\n")
-	for _, name := range strings.Split(strings.TrimSuffix(line, "\r"), ",") {
-		p.plan.Columns = append(p.plan.Columns, &pb.Column{Name: strings.Trim(name, `" `), Type: "VARCHAR"})
+
+// texts are the starts of files for who explains what is wrong with them.
+func (p *planner) texts(starts []started) []sql.Start {
+	list := make([]sql.Start, len(starts))
+	for i, s := range starts {
+		list[i] = sql.Start{Name: p.plan.GetFragments()[s.fragment].GetName(), Text: s.Text}
 	}
-	return nil
+	return list
 }

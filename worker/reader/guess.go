@@ -38,6 +38,7 @@ type timeFormat struct{ typ, format string }
 // guessRules say which types a guess chooses from.
 type guessRules struct {
 	never   typeSet
+	first   typeSet // the job's own formats, which are preferred: 20260102 may be a date
 	formats []timeFormat
 	dialect Dialect // for the separators in numbers
 }
@@ -82,7 +83,7 @@ func (g *guess) add(value []byte) {
 	if g.rules == nil {
 		g.rules = &timeRules
 	}
-	left := g.left()
+	left := g.rules.all() &^ g.ruledOut
 	var fits typeSet
 	if value = bytes.TrimSpace(value); left&asNumber != 0 {
 		var fraction bool
@@ -103,9 +104,7 @@ func (g *guess) add(value []byte) {
 // isText reports whether the result is VARCHAR, whatever values follow.
 func (g *guess) isText() bool { return g.ruledOut == math.MaxUint64 }
 
-func (g *guess) left() typeSet {
-	return ^g.ruledOut &^ g.rules.never & (asFirstFormat<<len(g.rules.formats) - 1)
-}
+func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) &^ r.never }
 
 // merge adds the values of another guess with the same rules.
 func (g *guess) merge(other guess) {
@@ -124,9 +123,8 @@ func (g *guess) result() (typ, format string) {
 	if !g.seen || left == 0 {
 		return "VARCHAR", ""
 	}
-	// The job's own format goes first: 20260102 may be a date.
-	if own := left &^ (asFirstFormat - 1); own != 0 && left&asNumber != 0 {
-		left = own
+	if left&g.rules.first != 0 {
+		left &= g.rules.first
 	}
 	i := bits.TrailingZeros64(uint64(left))
 	if i < len(plainTypes) {
@@ -142,7 +140,7 @@ func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
 		value, _ = d.plainNumber(nil, value)
 	}
-	if _, places, ok := shortNumber(value); ok && places == 0 {
+	if _, places, ok := shortNumber(unsigned(value)); ok && places == 0 {
 		return asNumber, false
 	} else if ok {
 		return asDouble, true
@@ -164,6 +162,13 @@ func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 		types |= asHugeint
 	}
 	return types, false
+}
+
+func unsigned(number []byte) []byte {
+	if len(number) > 0 && number[0] == '-' {
+		return number[1:]
+	}
+	return number
 }
 
 // timeTypes returns the types that a value suggests as a date or time. It may omit types that

@@ -69,16 +69,6 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 	return columns, refused(err)
 }
 
-// Folders tells the columns that the folders of files are named after.
-func (p *Planner) Folders(ctx context.Context, paths []string) ([]*pb.Column, error) {
-	const only = "the files are not looked into"
-	columns, err := p.db.Describe(ctx, fmt.Sprintf("FROM read_csv(%s, auto_detect = false, columns = {%s: 'VARCHAR'})", pathList(paths), duckdb.QuoteString(only)))
-	if err != nil {
-		return nil, refused(err)
-	}
-	return columns[1:], nil
-}
-
 // DescribeParquet tells the columns that Parquet files make together: those of
 // the first, or of all where they are united by name.
 func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {

@@ -1,0 +1,238 @@
+package reader
+
+import (
+	"bytes"
+	"cmp"
+	"math"
+	"slices"
+)
+
+// Sample is the start of a CSV file. It ends at the end of a line.
+type Sample struct {
+	Text []byte
+	// Whole means that Text is all of the file.
+	Whole bool
+}
+
+// Given is what a job says about its CSV. Detection keeps it.
+type Given struct {
+	// Dialect has the given values. Its fields without a flag below are never detected.
+	Dialect
+	// These flags say which fields of Dialect are given.
+	HasDelimiter, HasQuote, HasEscape, HasComment, HasLineEnd, HasSkip, HasHeader bool
+	// DateFormat and TimestampFormat replace the strptime formats that are tried beside ISO 8601.
+	DateFormat, TimestampFormat string
+}
+
+// delimiters are those that are tried. The first wins a tie.
+var delimiters = []string{",", "|", ";", "\t"}
+
+// windowBytes is about how much text each delimiter is tried on.
+const windowBytes = 64 << 10
+
+// DetectCSV finds one dialect for the samples of several files; there must be at least one. It
+// always has a result: records that don't fit it turn out bad when they are read.
+func DetectCSV(samples []Sample, given Given) *Table {
+	d := detector{Given: given, samples: slices.Clone(samples), window: windowBytes / len(samples)}
+	if d.Format = CSV; !d.HasLineEnd {
+		d.CarriageReturn = endsInReturns(samples)
+	}
+	// The leader goes first: a file with a single line says little.
+	leader := max(slices.IndexFunc(samples, func(s Sample) bool {
+		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.newline()}) > given.Skip
+	}), 0)
+	d.samples[0], d.samples[leader] = samples[leader], samples[0]
+	var best *trial
+	for _, delimiter := range d.delimiters() {
+		if t := d.tryQuotes(delimiter); best == nil || d.compare(t, best) > 0 {
+			best = t
+		}
+	}
+	if d.needsCloserLook(best) {
+		d.window = math.MaxInt
+		best = d.tryQuotes(best.Delimiter)
+	}
+	t := d.table(best)
+	t.Leader = leader
+	return t
+}
+
+// detector tries dialects on samples.
+type detector struct {
+	Given
+	samples []Sample
+	window  int // bytes of each sample
+}
+
+// trial is the result of reading the samples in one dialect.
+type trial struct {
+	Dialect
+	layouts []*layout // one for each sample
+	lost    int       // records that are bad or skipped
+	flawed  int       // records that break the rules for quotes
+	quoted  int       // fields in quotes, in the other records
+	spans   bool      // a record has several lines
+	fields  int       // the sum of the samples' widths
+}
+
+// endsInReturns reports whether a carriage return alone ends the first line, and most others.
+func endsInReturns(samples []Sample) bool {
+	votes := 0
+	for _, s := range samples {
+		text := s.Text[:min(len(s.Text), windowBytes+max(bytes.IndexByte(s.Text, '\r'), 0))]
+		first, _, _ := bytes.Cut(text, []byte("\n"))
+		lines, alone := bytes.Count(text, []byte("\n")), 0
+		if bytes.IndexByte(TrimLineEnd(first), '\r') >= 0 {
+			for line := range bytes.Lines(text) {
+				alone += bytes.Count(TrimLineEnd(line), []byte("\r"))
+			}
+		}
+		if lines == 0 {
+			alone = bytes.Count(text, []byte("\r"))
+		}
+		votes += cmp.Compare(alone, lines)
+	}
+	return votes > 0
+}
+
+func (d *detector) contains(s string) bool {
+	return slices.ContainsFunc(d.samples, func(sample Sample) bool { return bytes.Contains(sample.Text, []byte(s)) })
+}
+
+// delimiters returns the delimiters to try: those that occur, and one that doesn't, which makes
+// each line one field.
+func (d *detector) delimiters() (list []string) {
+	if d.HasDelimiter {
+		return []string{d.Delimiter}
+	}
+	absent := false
+	for _, delimiter := range delimiters {
+		c, occurs := delimiter[0], d.contains(delimiter)
+		if c != d.Quote && c != d.Comment && (occurs || !absent) && !(d.inNumbers(delimiter) && d.startsWithOneField(c)) {
+			list, absent = append(list, delimiter), absent || !occurs
+		}
+	}
+	return list
+}
+
+func (d *detector) inNumbers(delimiter string) bool {
+	return delimiter[0] == d.DecimalMark || delimiter[0] == d.Thousands
+}
+
+// startsWithOneField reports whether the first line is a number, or lacks a delimiter.
+func (d *detector) startsWithOneField(delimiter byte) bool {
+	text, plain := d.samples[0].Text, d.Dialect
+	plain.Header = false
+	start, _ := plain.Head(text, true)
+	first := bytes.TrimSpace(text[start:d.lineEnd(text, start, true)])
+	types, _ := d.numberTypes(first)
+	return types != 0 || bytes.IndexByte(first, delimiter) < 0
+}
+
+// tryQuotes returns the best trial with a delimiter. The quotes of RFC 4180 are the default, also
+// if the samples have none.
+func (d *detector) tryQuotes(delimiter string) *trial {
+	if d.HasQuote {
+		return d.tryEscapes(delimiter, d.Quote)
+	}
+	best := d.tryEscapes(delimiter, '"')
+	if d.contains("'") {
+		single := d.tryEscapes(delimiter, '\'')
+		harmless := single.lost == best.lost && best.quoted == 0 && !single.spans
+		if single.quoted > single.flawed && (single.lost < best.lost || harmless) {
+			return single
+		}
+	}
+	// One broken record must not turn the quotes of all others into text.
+	if best.flawed > best.quoted && !d.Lenient {
+		if none := d.try(delimiter, 0, 0); none.lost < best.lost {
+			return none
+		}
+	}
+	return best
+}
+
+func (d *detector) tryEscapes(delimiter string, quote byte) *trial {
+	best := d.try(delimiter, quote, d.Escape)
+	if !d.HasEscape && quote != 0 && best.lost > 0 && d.contains(string([]byte{'\\', quote})) {
+		if escaped := d.try(delimiter, quote, '\\'); escaped.lost < best.lost {
+			return escaped
+		}
+	}
+	return best
+}
+
+func (d *detector) try(delimiter string, quote, escape byte) *trial {
+	given := d.Given
+	given.Delimiter, given.Quote, given.Escape = delimiter, quote, escape
+	t := &trial{Dialect: given.Dialect}
+	for _, s := range d.samples {
+		l := newLayout(&given, s, d.window)
+		t.layouts, t.lost, t.fields = append(t.layouts, l), t.lost+l.lost(), t.fields+l.width
+		for _, r := range l.records {
+			if r.flawed {
+				t.flawed++
+			} else {
+				t.quoted, t.spans = t.quoted+r.quoted, t.spans || r.spans
+			}
+		}
+	}
+	return t
+}
+
+// compare is positive if a has the better delimiter. Several columns with bad records are better
+// than one column without.
+func (d *detector) compare(a, b *trial) int {
+	count := func(is bool) int {
+		if is {
+			return 1
+		}
+		return 0
+	}
+	return cmp.Or(
+		min(a.layouts[0].width, 2)-min(b.layouts[0].width, 2),
+		b.lost-a.lost,
+		a.quoted-b.quoted,
+		count(d.inNumbers(b.Delimiter))-count(d.inNumbers(a.Delimiter)),
+		a.fields-b.fields,
+	)
+}
+
+// needsCloserLook reports whether the text beyond the window may show other quotes or comments.
+func (d *detector) needsCloserLook(t *trial) bool {
+	if !slices.ContainsFunc(d.samples, func(s Sample) bool { return len(s.Text) > d.window }) {
+		return false
+	}
+	var m masks
+	irregular := func(s Sample) bool { return !m.index(&t.Dialect, s.Text) }
+	return !d.HasComment && d.contains("#") && d.contains(string([]byte{d.newline(), '#'})) ||
+		!d.HasQuote && (t.Quote != '"' || d.contains("'") && d.contains(t.Delimiter+"'")) ||
+		!(d.HasQuote && d.HasEscape) && d.contains(`"`) && slices.ContainsFunc(d.samples, irregular)
+}
+
+// table completes the dialect of the best trial.
+func (d *detector) table(best *trial) *Table {
+	leader := best.layouts[0]
+	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, width: leader.width, rules: leader.rules(), places: map[string]int{}}
+	t.Header, _ = leader.header(leader.body())
+	t.Skip += leader.skip()
+	if !t.Header && d.NullPadding {
+		for _, l := range best.layouts {
+			for _, r := range l.body() {
+				t.width = max(t.width, r.fields)
+			}
+		}
+	}
+	if !d.HasComment && !slices.ContainsFunc(best.layouts, (*layout).hasHashRecord) {
+		// Comments at the top are a preamble if that is enough: a later record may begin with #.
+		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
+		if varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
+			t.Comment, t.Skip = '#', d.Skip
+		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {
+			if t.Comment = '#'; !leader.hasTitle() {
+				t.Skip = d.Skip
+			}
+		}
+	}
+	return t
+}

@@ -1,0 +1,171 @@
+package reader
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// headerRecords is how many records the first line is compared with.
+const headerRecords = 64
+
+// look is the rough kind of a value. Unlike a type, it ignores leading zeros and formats.
+type look uint8
+
+const (
+	looksText look = iota
+	looksNumber
+	looksTime
+	looksTruth
+	looksLetter // t or f
+	looks
+)
+
+// header reports whether the first of records is a header, and whether its values prove that.
+func (l *layout) header(records []shape) (is, evident bool) {
+	switch {
+	case l.HasHeader && !l.Header:
+		return false, false
+	case len(records) == 0:
+		return true, false
+	}
+	is, evident = l.judgeHeader(records)
+	return is || l.HasHeader, evident
+}
+
+func (l *layout) hasEvidentHeader(records []shape) bool {
+	_, evident := l.header(records)
+	return evident
+}
+
+// judgeHeader compares the first record with those below. It is a header if a field doesn't look
+// like its column, and a record if a number or time does. Text above text is a header.
+func (l *layout) judgeHeader(records []shape) (is, evident bool) {
+	width := records[0].fields
+	// One field above a wider table is a title that could not be skipped.
+	if usual, count := usualWidth(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
+		return false, false
+	}
+	names, _ := l.Fields(records[0].text)
+	columns, is := l.columnsBelow(records, len(names)), true
+	if namesYears(names, columns) {
+		return true, true
+	}
+	for i, name := range names {
+		if l.isNull([]byte(name)) {
+			continue
+		}
+		own, usual := l.lookOf(name), l.usualLook(columns[i])
+		switch {
+		case len(columns[i]) == 0:
+			is = is && own != looksNumber && own != looksTime
+		case usual == looksText:
+		case own == usual:
+			is = false
+		case !slices.Contains(columns[i], name): // a word such as n/a comes again
+			return true, true
+		}
+	}
+	return is, false
+}
+
+// columnsBelow returns the values below the first record, without NULLs. It takes records of
+// another width only if there are no others.
+func (l *layout) columnsBelow(records []shape, width int) [][]string {
+	below := records[1:min(len(records), headerRecords)]
+	good := func(r shape) bool { return !r.flawed && l.fits(r, width) }
+	onlyGood, columns := slices.ContainsFunc(below, good), make([][]string, width)
+	for _, r := range below {
+		if onlyGood && !good(r) {
+			continue
+		}
+		values, _ := l.Fields(r.text)
+		for i, value := range values[:min(len(values), width)] {
+			if !l.isNull([]byte(value)) {
+				columns[i] = append(columns[i], value)
+			}
+		}
+	}
+	return columns
+}
+
+// namesYears reports whether the last names are two or more years in order, above other values,
+// as in country,2024,2025.
+func namesYears(names []string, columns [][]string) bool {
+	isYear := func(value string) bool {
+		n, err := strconv.Atoi(strings.TrimSpace(value))
+		return err == nil && len(strings.TrimSpace(value)) == 4 && 1800 <= n && n <= 2200
+	}
+	first := slices.IndexFunc(names, isYear)
+	if first < 1 || first == len(names)-1 {
+		return false
+	}
+	order := strings.Compare(names[first], names[first+1])
+	for i := first; i < len(names); i++ {
+		if !isYear(names[i]) || i > first && (order == 0 || strings.Compare(names[i-1], names[i]) != order) {
+			return false
+		}
+		if others := slices.DeleteFunc(slices.Clone(columns[i]), isYear); 2*len(others) < len(columns[i]) {
+			return false
+		}
+	}
+	_, isNumber := parseNumeral([]byte(names[0]))
+	return !isNumber
+}
+
+// usualLook returns the look of more than half of the values, or else text.
+func (l *layout) usualLook(values []string) look {
+	var counts [looks]int
+	for _, value := range values {
+		own := l.lookOf(value)
+		if counts[own]++; 2*counts[own] > len(values) {
+			return own
+		}
+	}
+	return looksText
+}
+
+func (l *layout) lookOf(text string) look {
+	value := bytes.TrimSpace([]byte(text))
+	plain, _ := l.plainNumber(nil, value)
+	_, number := parseNumeral(plain)
+	_, truth := parseBoolean(value, true)
+	switch {
+	case number || isSpecialFloat(value):
+		return looksNumber
+	case truth && len(value) == 1:
+		return looksLetter
+	case truth:
+		return looksTruth
+	case bytes.ContainsAny(value, "0123456789") && l.rules().timeTypes(value, l.rules().all()) != 0:
+		return looksTime
+	}
+	return looksText
+}
+
+// The formats that are tried in CSV.
+var csvDates, csvTimestamps = dateFormats("-/. "), timestampFormats("-/. ")
+
+// rules returns the rules for the types of columns.
+func (l *layout) rules() *guessRules {
+	if l.types != nil {
+		return l.types
+	}
+	l.types = &guessRules{dialect: l.Dialect}
+	add := func(typ, given string, usual []timeFormat) {
+		if given != "" {
+			l.types.first |= asFirstFormat << len(l.types.formats)
+			usual = []timeFormat{{typ, given}}
+		}
+		l.types.formats = append(l.types.formats, usual...)
+	}
+	zoned := ""
+	if strings.Contains(strings.ToLower(l.TimestampFormat), "%z") {
+		zoned = TimestampTZ
+	}
+	add("DATE", l.DateFormat, csvDates)
+	add(cmp.Or(zoned, "TIMESTAMP"), l.TimestampFormat, csvTimestamps)
+	return l.types
+}

@@ -1,0 +1,201 @@
+package reader
+
+import (
+	"bytes"
+	"slices"
+)
+
+const (
+	// fewestRecords are read of a sample even if they exceed the window.
+	fewestRecords = 20
+	// shortPreamble is how many lines a preamble may have beyond the length of its table.
+	shortPreamble = 8
+	// longestPreamble is the most lines that a preamble may have, comments aside.
+	longestPreamble = 100
+)
+
+// shape describes a record that is not blank.
+type shape struct {
+	text   []byte
+	end    int // its place in the sample
+	fields int
+	filled int  // fields without the empty ones at the end
+	quoted int  // fields in quotes
+	flawed bool // it breaks the rules for quotes
+	spans  bool // it has several lines
+	hash   bool // it begins with #, and may be a comment
+}
+
+// layout says where the table lies in a sample, in one dialect.
+type layout struct {
+	*Given
+	text     []byte // the sample, after the lines that the job skips
+	records  []shape
+	first    int // the index of the header, or of the first record if there is none
+	width    int
+	comments bool // the table has lines that begin with #, and none could be a record
+	types    *guessRules
+}
+
+func newLayout(given *Given, sample Sample, window int) *layout {
+	l := &layout{Given: given, width: 1}
+	l.scan(sample, window)
+	plain := l.records
+	if slices.ContainsFunc(plain, isHash) {
+		plain = slices.DeleteFunc(slices.Clone(plain), isHash)
+	}
+	if len(plain) == 0 {
+		l.width = l.widthOf(l.records)
+		return l
+	}
+	if !l.HasSkip && (!l.HasHeader || l.Header) {
+		plain = plain[l.preamble(plain):]
+	}
+	l.width = l.widthOf(plain)
+	if !l.HasSkip {
+		l.first = slices.IndexFunc(l.records, func(r shape) bool { return r.end == plain[0].end })
+	}
+	// A line with # and the table's width is its header or a record, unless a header follows.
+	above := func() bool { return l.first > 0 && l.records[l.first-1].hash && l.fits(l.records[l.first-1], l.width) }
+	if above() && !l.hasEvidentHeader(plain) {
+		for above() {
+			l.first--
+		}
+	}
+	l.comments = slices.ContainsFunc(l.records[l.first:], isHash) && !l.hasHashRecord()
+	return l
+}
+
+func isHash(r shape) bool { return r.hash }
+
+// scan finds the records in a window of the sample. It is strict even for a lenient dialect, since
+// flaws tell dialects apart.
+func (l *layout) scan(sample Sample, window int) {
+	d := l.Dialect
+	d.Header, d.Lenient = false, false
+	start, _ := d.Head(sample.Text, true)
+	l.text = sample.Text[start:]
+	var r shape
+	count := func(raw []byte, quoted bool) {
+		if r.fields++; len(raw) > 0 {
+			r.filled = r.fields
+		}
+		if quoted {
+			r.quoted++
+		}
+	}
+	for at := 0; at < len(l.text) && (at < window || len(l.records) < fewestRecords); at = r.end {
+		r = shape{}
+		size, flaw := d.scanCSV(l.text[at:], sample.Whole, count)
+		if size < 0 {
+			return
+		}
+		r.text, r.end, r.flawed = l.text[at:at+size], at+size, flaw != nil
+		if flaw == ErrOpenQuote {
+			r.fields++
+		}
+		r.spans, r.hash = r.quoted > 0 && d.lineEnd(r.text, 0, true) < size, !l.HasComment && r.text[0] == '#'
+		if !d.isComment(r.text) && len(TrimLineEnd(r.text[d.skipIndent(r.text):])) > 0 {
+			l.records = append(l.records, r)
+		}
+	}
+}
+
+// fits reports whether a record has a number of fields. Surplus empty ones are ignored.
+func (l *layout) fits(r shape, width int) bool { return r.filled <= width && width <= r.fields }
+
+// preamble returns the number of lines above a header. They all have fewer fields than the
+// header, and are no table of their own: no two have the same number of several fields.
+func (l *layout) preamble(records []shape) int {
+	seen, widest := map[int]bool{}, 0
+	for i, r := range records[:min(len(records), longestPreamble)] {
+		if i > 0 && r.fields > widest && l.beginsTable(records[i:], i, widest) {
+			return i
+		}
+		if r.fields > 1 && seen[r.fields] {
+			break
+		}
+		seen[r.fields], widest = true, max(widest, r.fields)
+	}
+	return 0
+}
+
+// beginsTable reports whether records are a header and its table, below a preamble of a length
+// and a width. If the header is text above text, the table must be flawless and longer.
+func (l *layout) beginsTable(records []shape, length, width int) bool {
+	rows := 0
+	for _, r := range records[1:] {
+		if l.fits(r, records[0].fields) || l.NullPadding && r.fields > width && r.fields < records[0].fields {
+			rows++
+		}
+	}
+	if rows == 0 || 2*rows < len(records)-1 || length > rows+shortPreamble || records[0].flawed {
+		return false
+	}
+	header, evident := l.judgeHeader(records)
+	return evident || header && width == 1 && rows == len(records)-1 && rows >= length
+}
+
+// widthOf returns the number of columns: the header's, or else that of most records.
+func (l *layout) widthOf(records []shape) int {
+	if len(records) == 0 {
+		return 1
+	}
+	usual, _ := usualWidth(records)
+	if usual != records[0].fields {
+		if header, _ := l.header(records); header {
+			return records[0].fields
+		}
+	}
+	return usual
+}
+
+// usualWidth returns the most common number of fields, and how many records have it.
+func usualWidth(records []shape) (width, count int) {
+	counts := map[int]int{}
+	for _, r := range records {
+		if counts[r.fields]++; counts[r.fields] > count {
+			width, count = r.fields, counts[r.fields]
+		}
+	}
+	return width, count
+}
+
+// body returns the header, if there is one, and the records.
+func (l *layout) body() []shape {
+	if l.comments {
+		return slices.DeleteFunc(slices.Clone(l.records[l.first:]), isHash)
+	}
+	return l.records[l.first:]
+}
+
+// lost returns the number of records that are bad or in the preamble. Comments don't count.
+func (l *layout) lost() (n int) {
+	for i, r := range l.records {
+		skipped := i < l.first
+		if (skipped || r.flawed || !l.fits(r, l.width)) && !(r.hash && (skipped || l.comments)) {
+			n++
+		}
+	}
+	return n
+}
+
+// skip returns the number of lines up to the end of the preamble.
+func (l *layout) skip() int {
+	if l.first == 0 {
+		return 0
+	}
+	return bytes.Count(l.text[:l.records[l.first-1].end], []byte{l.newline()})
+}
+
+// hasTitle reports whether the preamble has a line that is no comment.
+func (l *layout) hasTitle() bool {
+	return slices.ContainsFunc(l.records[:l.first], func(r shape) bool { return !r.hash })
+}
+
+// hasHashRecord reports whether a line of the table begins with # and could be a record.
+func (l *layout) hasHashRecord() bool {
+	return slices.ContainsFunc(l.records[l.first:], func(r shape) bool {
+		return r.hash && (l.fits(r, l.width) || l.NullPadding && r.fields < l.width)
+	})
+}

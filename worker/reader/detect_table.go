@@ -1,0 +1,144 @@
+package reader
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"unicode/utf8"
+)
+
+// mostCells limits the values of one sample that are looked at. Only a wide table with null
+// padding has that many.
+const mostCells = 8 << 20
+
+// Table is a detected CSV dialect. It collects the columns of files, united by name, and their types.
+type Table struct {
+	Dialect
+	// Leader is the index of the sample that decided about the preamble and the header.
+	Leader int
+	// Quoted means that the samples have fields in quotes.
+	Quoted bool
+
+	width   int // of a file without a header
+	rules   *guessRules
+	names   []string
+	guesses []guess        // one for each name
+	places  map[string]int // of the names, in lower case
+}
+
+// Names returns the column names of a file; nil if the file ends before its header. It returns
+// false if the sample is too short to tell.
+func (t *Table) Names(s Sample) (names []string, ok bool) {
+	if !t.Header {
+		names = make([]string, t.width)
+	} else if size, header := t.Head(s.Text, s.Whole); header == nil {
+		return nil, size >= 0
+	} else if names, _ = t.Fields(header); len(names) == 0 { // a quote without an end
+		names = []string{string(TrimLineEnd(header))}
+	}
+	digits := len(strconv.Itoa(len(names) - 1))
+	for i, name := range names {
+		if names[i] = strings.TrimSpace(name); names[i] == "" {
+			names[i] = fmt.Sprintf("column%0*d", digits, i)
+		}
+	}
+	return Distinct(names), true
+}
+
+// Distinct numbers the names that come again in any case, as DuckDB does: a, a_1. It changes its argument.
+func Distinct(names []string) []string {
+	used := make(map[string]int, len(names))
+	for i, name := range names {
+		for key := Lower(name); used[Lower(names[i])] > 0; used[key]++ {
+			names[i] = name + "_" + strconv.Itoa(used[key])
+		}
+		used[Lower(names[i])]++
+	}
+	return names
+}
+
+// Lower returns a name in lower case. Like DuckDB, it knows only the letters of ASCII.
+func Lower(name string) string {
+	lower := []byte(name)
+	for i, c := range lower {
+		if 'A' <= c && c <= 'Z' {
+			lower[i] += 'a' - 'A'
+		}
+	}
+	return string(lower)
+}
+
+// Add takes the values of a file into account. Names are the result of Names for that file. Bad
+// records have no influence on types.
+func (t *Table) Add(s Sample, names []string) {
+	places := make([]int, len(names))
+	for i, name := range names {
+		place, known := t.places[Lower(name)]
+		if !known {
+			place = len(t.names)
+			t.places[Lower(name)] = place
+			t.names, t.guesses = append(t.names, name), append(t.guesses, guess{rules: t.rules})
+		}
+		places[i] = place
+	}
+	d, file := NewDecoder(Options{Dialect: t.Dialect, Fields: names}), &File{}
+	d.limit = min(max(batchBytes/8/max(len(names), 1), 1), maxRows)
+	for block, cells := t.Records(s), 0; len(block.Text) > 0 && cells < mostCells; d.Take() {
+		block = d.Add(block, file)
+		for field, place := range places {
+			t.guesses[place].addCells(d.cells(field))
+		}
+		cells += len(places) * len(d.csv.table.rows)
+	}
+}
+
+// Records returns a sample without its head, and without a last record that may be incomplete.
+func (d *Dialect) Records(s Sample) Block {
+	start, _ := d.Head(s.Text, true)
+	block := Block{s.Text, 0}.From(start)
+	if !s.Whole {
+		// A longer rest follows a quote without an end.
+		if size, _ := d.Whole(block.Text, false); size > len(block.Text)/2 {
+			block.Text = block.Text[:size]
+		}
+	}
+	return block
+}
+
+// addCells adds the values of a column. Invalid UTF-8 is bad in every type, and is left out.
+func (g *guess) addCells(c *cells) {
+	plain := c.DecimalMark|c.Thousands == 0 && len(c.Nulls) == 0
+	for row := 0; row < len(c.rows) && !g.isText(); row++ {
+		value := c.value(row)
+		if plain && g.seen && g.ruledOut|asNumber == ^typeSet(0) { // the usual case, without the calls of add
+			if _, places, ok := shortNumber(unsigned(value)); ok && (places == 0 || g.fraction) {
+				continue
+			}
+		}
+		if !c.isNull(value) && (c.ascii || utf8.Valid(value)) {
+			g.add(value)
+		}
+	}
+}
+
+// Columns returns the columns of all files that were added, in the order of their first appearance.
+func (t *Table) Columns() []Column {
+	columns := make([]Column, len(t.names))
+	for i, name := range t.names {
+		columns[i] = Column{Name: name, Key: name, Guessed: true}
+		columns[i].Type, columns[i].TimeFormat = t.guesses[i].result()
+	}
+	return columns
+}
+
+// FolderType returns the type of a column from the values in folder names: BIGINT, DATE or
+// TIMESTAMP if all values have it, as in DuckDB, and otherwise VARCHAR.
+func FolderType(values []string) string {
+	g := guess{rules: &guessRules{never: ^(asBigint | asDate | asTimestamp)}}
+	for _, value := range slices.Compact(values) {
+		g.add([]byte(value))
+	}
+	typ, _ := g.result()
+	return typ
+}

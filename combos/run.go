@@ -20,9 +20,6 @@ const (
 	maxSlots    = 4
 	slotMemory  = 192 << 20 // bytes
 	jobPatience = 2 * time.Minute
-	// indexBytes is so little that many CSV files are cut, piece by piece, where
-	// clusters have two slots or more.
-	indexBytes = 10_000
 )
 
 // mill runs jobs: for each number of slots it has an embedded cluster, which
@@ -48,13 +45,9 @@ func (m *mill) with(slots int) (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	var little int64
-	if slots > 1 {
-		little = indexBytes
-	}
 	m.clusters[slots], err = embedded.Start(embedded.Config{
 		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: folder, Functions: functions,
-		Logger: slog.New(slog.DiscardHandler), WarmSQL: true, IndexBytes: little,
+		Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
 	})
 	if err != nil {
 		return nil, err

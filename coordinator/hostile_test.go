@@ -147,13 +147,9 @@ func (h *hostile) outcome() *pb.Outcome {
 
 func (h *hostile) plan() *pb.Plan {
 	p := planOf(int64(1 + h.pick(5)))
-	switch h.pick(9) {
+	switch h.pick(7) {
 	case 0:
 		p.Fragments[0].Extent = h.any()
-	case 6:
-		p.Fragments[0].Unindexed = h.any()
-	case 7:
-		p.Fragments[0].Unindexed, p.Stages[0].Cut.Rule = p.Fragments[0].Extent, pb.CutRule_CUT_RULE_LATE
 	case 1:
 		p.Fragments[0].Cuts = []int64{h.any(), h.any()}
 	case 2:

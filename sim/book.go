@@ -145,8 +145,6 @@ func (b *book) fact(f state.Fact) {
 		for _, at := range f.Cuts {
 			b.jobs[f.Range.Job].halves[at] = int64(at)%b.w.law.grain == 0
 		}
-	case *state.FragmentIndexed:
-		b.indexed(b.jobs[f.Range.Job], f)
 	case *state.JobReopened:
 		b.reopened(b.jobs[f.Job], len(f.Spec) > 0)
 		b.runs[f.Job] = slices.DeleteFunc(b.runs[f.Job], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
@@ -285,18 +283,7 @@ func (j *record) mayCut(at plan.Position) bool {
 	if offset == 0 || j.halves[at] {
 		return true
 	}
-	anywhere := len(f.Cuts) == 0 && f.Unindexed == 0
-	return !f.Whole && !j.plan.Stages[0].Cut.WholeFiles && (anywhere || slices.Contains(f.Cuts, offset))
-}
-
-// indexed: a file is looked at from where that had ended before.
-func (b *book) indexed(j *record, f *state.FragmentIndexed) {
-	file, at := j.fileAt(f.Range.From)
-	if file.Unindexed == 0 || at != file.Extent-file.Unindexed || int64(f.Range.To-f.Range.From) != file.Unindexed {
-		b.fail("%v is indexed, and %d positions of its file were not", f.Range, file.Unindexed)
-	}
-	file.Cuts = slices.Concat(file.Cuts, f.Cuts)
-	file.Unindexed = file.Extent - f.Cuts[len(f.Cuts)-1]
+	return !f.Whole && !j.plan.Stages[0].Cut.WholeFiles && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
 }
 
 // fits says whether a piece was made of what a range should be made of.

@@ -62,8 +62,6 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 		return said(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
 		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID(), a.widenings)}
-	case a.Kind == plan.KindIndex:
-		return k.look(a)
 	case a.Kind == plan.KindMerge || a.Range.Stage > 1:
 		return k.collect(a)
 	}
@@ -117,20 +115,6 @@ func (k *worker) letters(a *attempt, o *plan.Outcome, from, to int) {
 
 // attemptID is a lease's name as a number.
 func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
-
-// look finds some starts of records in a file, up to some place.
-func (k *worker) look(a *attempt) plan.Outcome {
-	s := a.Splits[0]
-	if k.misses(a) {
-		return said(plan.ClassInputGone, "there is no such file")
-	}
-	o := plan.Outcome{Class: plan.ClassDone}
-	for at := s.From; at < s.To && (len(o.Cuts) == 0 || k.w.chance(0.9)); {
-		at = min(at+int64(k.w.pick(1, 30))*k.w.law.grain, s.To)
-		o.Cuts = append(o.Cuts, at)
-	}
-	return o
-}
 
 // digest reads splits of the source.
 func (k *worker) digest(a *attempt) plan.Outcome {

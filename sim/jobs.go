@@ -108,9 +108,6 @@ func (w *world) drawJob(n int) *def {
 	}
 	d.settings = w.drawSettings()
 	d.plan = plan.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
-	if c := d.plan.Stages[0].Cut; c.Rule <= plan.CutLate && !c.WholeFiles && w.chance(0.5) {
-		w.leaveUnindexed(d.plan.Fragments)
-	}
 	c := d.plan.Stages[0].Cut
 	explored := w.law.explores && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
@@ -227,16 +224,6 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	return list
 }
 
-// leaveUnindexed makes up up to where planning has looked at files.
-func (w *world) leaveUnindexed(list []plan.Fragment) {
-	for i := w.IntN(len(list)); i < len(list); i++ {
-		if f := &list[i]; !f.Whole {
-			f.Cuts = f.Cuts[:w.pick(0, len(f.Cuts))]
-			f.Unindexed = f.Extent - slices.Max(append(f.Cuts, 0))
-		}
-	}
-}
-
 // drawStages makes up what is done: something with the source, then with all of that,
 // and at times files are committed.
 func (w *world) drawStages(d *def) []plan.Stage {
@@ -274,10 +261,7 @@ func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
 	p.Fragments = slices.Clone(p.Fragments)
 	p.Stages = slices.Clone(p.Stages)
 	if last := &p.Fragments[len(p.Fragments)-1]; d.grows && len(last.Cuts) == 0 {
-		more := int64(dice(attempt)%uint64(d.records)) * w.law.grain
-		if last.Extent += more; last.Unindexed > 0 {
-			last.Unindexed += more
-		}
+		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.law.grain
 	}
 	p.Payload = binary.BigEndian.AppendUint64(nil, uint64(d.number)<<32|dice(attempt)>>32)
 	p.Payload = append(p.Payload, widenings...)

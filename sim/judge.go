@@ -160,7 +160,7 @@ func (b *book) started(k *worker, a *attempt) {
 	}
 	again := func(r *run) bool {
 		gone := now != nil && now.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
-		return a.Kind != plan.KindMerge && a.Kind != plan.KindIndex && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone
+		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone
 	}
 	if b.w.law.steady && a.def.steady() && slices.ContainsFunc(b.founded(job), again) {
 		b.fail("%v runs twice", a.Range)

@@ -733,10 +733,7 @@ type Fragment struct {
 	Name string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
 	// Which of the plan's headers the file has, counted from 1; 0 when it has the
 	// plan's columns.
-	Header uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
-	// So many positions at its end nobody has looked at: where it may be cut there
-	// is found by leases of kind INDEX. They begin where a record does.
-	Unindexed     int64 `protobuf:"varint,12,opt,name=unindexed,proto3" json:"unindexed,omitempty"`
+	Header        uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -844,13 +841,6 @@ func (x *Fragment) GetName() string {
 func (x *Fragment) GetHeader() uint32 {
 	if x != nil {
 		return x.Header
-	}
-	return 0
-}
-
-func (x *Fragment) GetUnindexed() int64 {
-	if x != nil {
-		return x.Unindexed
 	}
 	return 0
 }
@@ -2287,7 +2277,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05whole\x18\x06 \x01(\bR\x05whole\x12\x18\n" +
 	"\awidened\x18\a \x01(\bR\awidenedB\t\n" +
 	"\a_memberB\x0e\n" +
-	"\f_time_format\"\xf6\x02\n" +
+	"\f_time_format\"\xe9\x02\n" +
 	"\bFragment\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -2301,8 +2291,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\arecords\x18\t \x01(\x03R\arecords\x12\x12\n" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
-	"\x06header\x18\v \x01(\rR\x06header\x12\x1c\n" +
-	"\tunindexed\x18\f \x01(\x03R\tunindexed\"\xca\x01\n" +
+	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xca\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +

@@ -141,8 +141,6 @@ const (
 	LeaseKind_LEASE_KIND_PROCESS LeaseKind = 2
 	// Merge neighbouring outputs of a stage into one.
 	LeaseKind_LEASE_KIND_MERGE LeaseKind = 3
-	// Find where the fragment of the one split may be cut, from the split's start on.
-	LeaseKind_LEASE_KIND_INDEX LeaseKind = 4
 	// Find where the batch may be cut, so that what broke it is found: around the record
 	// that the failure names, or else in the middle.
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 5
@@ -157,7 +155,6 @@ var (
 		1: "LEASE_KIND_PLAN",
 		2: "LEASE_KIND_PROCESS",
 		3: "LEASE_KIND_MERGE",
-		4: "LEASE_KIND_INDEX",
 		5: "LEASE_KIND_HALVE",
 		6: "LEASE_KIND_SET_ASIDE",
 	}
@@ -166,7 +163,6 @@ var (
 		"LEASE_KIND_PLAN":        1,
 		"LEASE_KIND_PROCESS":     2,
 		"LEASE_KIND_MERGE":       3,
-		"LEASE_KIND_INDEX":       4,
 		"LEASE_KIND_HALVE":       5,
 		"LEASE_KIND_SET_ASIDE":   6,
 	}
@@ -926,10 +922,8 @@ type Outcome struct {
 	Elapsed *durationpb.Duration `protobuf:"bytes,8,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
 	// The plan, for a planning lease.
 	Plan *Plan `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
-	// For an index lease, places where its fragment may be cut, rising; at most
-	// 100,000. The last is how far it was looked at: the end, or where the next such
-	// lease goes on. For a lease of kind HALVE, positions of its stage, inside of the
-	// batch: at most 2, rising, none where it is one record.
+	// For a lease of kind HALVE, the positions to cut the batch at: at most 2,
+	// rising; none if the batch is one record.
 	Cuts []int64 `protobuf:"varint,10,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
 	// The records that were set aside: frames with a DeadLetter each.
 	Letters *Output `protobuf:"bytes,11,opt,name=letters,proto3" json:"letters,omitempty"`
@@ -2631,15 +2625,14 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x12\x19\n" +
 	"\x15OUTCOME_CLASS_NO_ROOM\x10\v\x12\x18\n" +
 	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
-	"\x16OUTCOME_CLASS_BAD_DATA\x10\r*\xb0\x01\n" +
+	"\x16OUTCOME_CLASS_BAD_DATA\x10\r*\xb2\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +
 	"\x12LEASE_KIND_PROCESS\x10\x02\x12\x14\n" +
 	"\x10LEASE_KIND_MERGE\x10\x03\x12\x14\n" +
-	"\x10LEASE_KIND_INDEX\x10\x04\x12\x14\n" +
 	"\x10LEASE_KIND_HALVE\x10\x05\x12\x18\n" +
-	"\x14LEASE_KIND_SET_ASIDE\x10\x062Y\n" +
+	"\x14LEASE_KIND_SET_ASIDE\x10\x06\"\x04\b\x04\x10\x04*\x10LEASE_KIND_INDEX2Y\n" +
 	"\rWorkerService\x12H\n" +
 	"\aSession\x12\x1b.millrace.v1.SessionRequest\x1a\x1c.millrace.v1.SessionResponse(\x010\x01B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 

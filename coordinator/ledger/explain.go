@@ -101,11 +101,9 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 }
 
 func (l *Ledger) explain(k *work) (reasons []why.Reason) {
-	leased, indexed, failed, suspects, first, said := 0, 0, 0, 0, plan.Never, ""
+	leased, failed, suspects, first, said := 0, 0, 0, plan.Never, ""
 	for _, x := range k.tasks.List {
 		switch t := x.Value; {
-		case t.lease != nil && t.kind == plan.KindIndex:
-			indexed++
 		case t.lease != nil:
 			leased++
 		case t.suspect:
@@ -136,9 +134,6 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 	} else if leased > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
 	}
-	if indexed > 0 {
-		reasons = append(reasons, why.Reason{Kind: why.Indexing, N: indexed})
-	}
 	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && k.job.Plan.Stages[n].Input == plan.InputCollect {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: k.job.Plan.Stages[n].Name, N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
@@ -153,7 +148,7 @@ func (l *Ledger) next(k *work) *task {
 		}
 	}
 	if from, to, ok := l.uncut(k); ok {
-		return &task{work: k, kind: k.kindOf(from), from: from, to: to}
+		return &task{work: k, kind: k.kind, from: from, to: to}
 	}
 	return nil
 }

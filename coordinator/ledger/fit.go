@@ -210,14 +210,11 @@ func (l *Ledger) readable(k *work) plan.Position {
 // cutFor returns the batch at the start of a range that nobody has, as large as is
 // right for a worker. It is not made yet.
 func (l *Ledger) cutFor(k *work, w *fleet.Worker, from, to plan.Position) task {
-	t := task{work: k, kind: k.kindOf(from), from: from, to: to}
+	t := task{work: k, kind: k.kind, from: from, to: to}
 	if k.stage != 1 || k.plan.Input == plan.InputCollect {
 		return t
 	}
 	y, slots := k.job.Layout(), l.slotsFor(k)
-	if from, to, found := l.unindexed(k, slots); found {
-		return task{work: k, kind: plan.KindIndex, from: from, to: to}
-	}
 	most := k.durable.Most
 	if most > 0 { // where others as large are done, it was a record that needs much
 		most = max(most, k.durable.Largest)
@@ -230,23 +227,6 @@ func (l *Ledger) cutFor(k *work, w *fleet.Worker, from, to plan.Position) task {
 	}
 	t.to = y.End(from, to, &l.cfg.Sizes, cut.Ask{Left: k.free.Size, Slots: slots, Speed: k.pace.of(w), Most: most})
 	return t
-}
-
-// unindexed returns the end of a fragment that is to be looked at before the next batch
-// is cut, if there is one: what may be cut should be enough for all slots meanwhile. Where
-// the first records may do, nothing is looked at ahead.
-func (l *Ledger) unindexed(k *work, slots int) (from, to plan.Position, found bool) {
-	y := k.job.Layout()
-	waiting := y.Unknown() - k.looked
-	if waiting == 0 || k.plan.PrefixLimit != nil || k.free.Size-waiting >= plan.Position(slots)*y.Largest(&l.cfg.Sizes) {
-		return 0, 0, false
-	}
-	for _, x := range k.free.List[k.free.After(k.withheld):] {
-		if from, to, found = y.Unindexed(max(x.From, k.withheld), x.To); found {
-			break
-		}
-	}
-	return from, to, found
 }
 
 // slotsFor counts the slots that could run a stage, at least 1.
@@ -322,7 +302,7 @@ func (p *pace) of(w *fleet.Worker) float64 {
 // knows.
 func (t *task) estimate(w *fleet.Worker) plan.Duration {
 	speed := t.work.pace.of(w)
-	if speed == 0 || t.kind >= plan.KindIndex {
+	if speed == 0 || t.kind >= plan.KindHalve {
 		return 0
 	}
 	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)

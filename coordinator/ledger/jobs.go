@@ -50,10 +50,9 @@ type work struct {
 	plan         *plan.Stage // nil for planning
 	free         cut.Set     // nobody's
 	tasks        cut.Spans[*task]
-	over         []*lease      // whose batches others do, too
-	shared       cut.Set       // where that is or was so: once is enough
-	looked       plan.Position // how many positions are in tasks that index
-	ready        []*task       // of them, those that wait for a worker, by position
+	over         []*lease // whose batches others do, too
+	shared       cut.Set  // where that is or was so: once is enough
+	ready        []*task  // of them, those that wait for a worker, by position
 
 	// withheld is up to where another leader may have granted leases, of which it
 	// is not known yet who has them.
@@ -229,14 +228,11 @@ func (l *Ledger) merge(k *work) bool {
 
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	k.job.batches++
-	t := &task{work: k, kind: k.kindOf(from), from: from, to: to, number: k.job.batches}
+	t := &task{work: k, kind: k.kind, from: from, to: to, number: k.job.batches}
 	for _, x := range k.over { // programs tell what they write by the number of their attempt
 		if x.task.from < to && from < x.task.to {
 			t.tries = max(t.tries, x.task.tries)
 		}
-	}
-	if t.kind == plan.KindIndex {
-		k.looked += to - from
 	}
 	k.free.Cut(from, to)
 	k.tasks.Put(from, to, t)
@@ -248,20 +244,7 @@ func (k *work) dropTask(t *task) {
 	k.unready(t)
 	if i := k.tasks.After(t.from); i < len(k.tasks.List) && k.tasks.List[i].Value == t {
 		k.tasks.Remove(i, i+1)
-		if t.kind == plan.KindIndex {
-			k.looked -= t.to - t.from
-		}
 	}
-}
-
-// kindOf is what is to be done first with a range that begins at a position.
-func (k *work) kindOf(from plan.Position) plan.Kind {
-	if k.kind == plan.KindProcess && k.stage == 1 {
-		if _, _, found := k.job.Layout().Unindexed(from, from+1); found {
-			return plan.KindIndex
-		}
-	}
-	return k.kind
 }
 
 func (k *work) readyIndex(t *task) (int, bool) {

@@ -76,7 +76,7 @@ func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Basis < l.state.Job(r.Job).Basis {
 		return "it predates the job's retry or restart"
 	}
-	if k := l.jobs[r.Job].works[r.Epoch]; k == nil || k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindIndex) {
+	if k := l.jobs[r.Job].works[r.Epoch]; k == nil || k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindHalve) {
 		return "it was not requested"
 	}
 	return ""
@@ -100,10 +100,6 @@ func (l *Ledger) done(x *lease, w *fleet.Worker, o *plan.Outcome) {
 		return
 	}
 	switch o.Kind {
-	case plan.KindIndex:
-		j.time.Useful += took
-		l.indexed(k, o)
-		return
 	case plan.KindHalve:
 		j.time.Bisected += took
 		if x != nil {
@@ -172,16 +168,6 @@ func (l *Ledger) succeeded(k *work, x *lease, w *fleet.Worker, o *plan.Outcome) 
 	l.acquit(k)
 }
 
-// indexed notes where the end of a fragment may be cut: it is nobody's again, and is cut
-// like others. What is cut from now on rests on that.
-func (l *Ledger) indexed(k *work, o *plan.Outcome) {
-	l.dissolve(k, o.Range.From, o.Range.To, "the file is indexed")
-	l.fact(&state.FragmentIndexed{Range: o.Range, Cuts: o.Cuts})
-	k.since = l.state.Facts
-	l.look = true
-	l.touch(k.job)
-}
-
 // refuses says why an outcome that is done ends its job, empty if it does not.
 func (j *job) refuses(o *plan.Outcome) string {
 	if o.Kind == plan.KindPlan {
@@ -193,11 +179,6 @@ func (j *job) refuses(o *plan.Outcome) string {
 		}
 		if j.Before != nil && !j.SamePlan(o.Plan) {
 			return "the input has changed since the records were set aside"
-		}
-	}
-	if o.Kind == plan.KindIndex {
-		if err := j.Layout().Fragment(o.Range.From).CheckCuts(o.Cuts); err != nil {
-			return "the index of a file is broken: " + err.Error()
 		}
 	}
 	if o.Kind == plan.KindHalve && !inside(o) {

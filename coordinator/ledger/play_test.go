@@ -417,7 +417,7 @@ func (p *play) attached(a args) ledger.Event {
 }
 
 var classes = map[string]plan.Class{
-	"plan": plan.ClassDone, "done": plan.ClassDone, "indexed": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
+	"plan": plan.ClassDone, "done": plan.ClassDone, "skip": plan.ClassDoneWithSkips,
 	"retryable": plan.ClassRetryable, "fatal": plan.ClassFatal, "memory": plan.ClassKilledMemory, "noroom": plan.ClassNoRoom,
 	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
@@ -463,8 +463,8 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 	return o
 }
 
-// makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? stands for an end that
-// nobody has looked at, and stages=late, one,
+// makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? marks an end that an
+// older planner has not indexed, and stages=late, one,
 // batches:N, records:N, bytes:N, collect; a stage ends in + when its outputs may be
 // merged, in ! when it commits files, and in ^N when the first N records of its
 // outputs are enough; in > when it is serial.

@@ -3,6 +3,8 @@ package wire
 import (
 	"fmt"
 
+	"google.golang.org/protobuf/encoding/protowire"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/raw"
@@ -32,17 +34,26 @@ func Plan(m *pb.Plan) (*plan.Plan, error) {
 
 func fragment(f *pb.Fragment) plan.Fragment {
 	cuts := f.GetCuts()
-	unindexed := f.GetUnindexed()
-	f.Cuts, f.Unindexed = nil, 0 // the ledger keeps them, and no worker needs them
+	f.Cuts = nil // the ledger keeps them, and no worker needs them
 	return plan.Fragment{
 		Unit:      plan.Unit(f.GetUnit()),
 		Whole:     f.GetWhole(),
 		Extent:    f.GetExtent(),
 		SizeBytes: f.GetSizeBytes(),
 		Cuts:      cuts,
-		Unindexed: unindexed,
+		Unindexed: unindexed(f),
 		Payload:   marshal(f),
 	}
+}
+
+// unindexed returns the retired field 12 of a fragment, which only older workers set.
+func unindexed(f *pb.Fragment) int64 {
+	unknown := f.ProtoReflect().GetUnknown()
+	if number, kind, n := protowire.ConsumeTag(unknown); number == 12 && kind == protowire.VarintType {
+		positions, _ := protowire.ConsumeVarint(unknown[n:])
+		return int64(positions)
+	}
+	return 0
 }
 
 func stage(s *pb.StagePlan) plan.Stage {

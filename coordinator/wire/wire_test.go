@@ -31,7 +31,7 @@ func TestEnumsHaveTheNumbersOfTheContract(t *testing.T) {
 		{"standing", int(fleet.StandingUnattached), int32(pb.WorkerState_WORKER_STATE_UNATTACHED)},
 		{"opinion of gossip", int(fleet.OpinionLeft), int32(pb.GossipOpinion_GOSSIP_OPINION_LEFT)},
 		{"opinion of a session", int(fleet.SessionBroken), int32(pb.SessionOpinion_SESSION_OPINION_BROKEN)},
-		{"lease", int(plan.KindIndex), int32(pb.LeaseKind_LEASE_KIND_INDEX)},
+		{"lease", int(plan.KindHalve), int32(pb.LeaseKind_LEASE_KIND_HALVE)},
 		{"output", int(plan.OutputSorted), int32(pb.OutputKind_OUTPUT_KIND_SORTED)},
 		{"rule", int(plan.CutBytes), int32(pb.CutRule_CUT_RULE_BYTES)},
 		{"unit", int(plan.UnitRecords), int32(pb.Unit_UNIT_RECORDS)},
@@ -84,10 +84,10 @@ func TestPlanComesBackWhole(t *testing.T) {
 	got := Shared(p.Payload)
 	for _, f := range p.Fragments {
 		m := Fragment(f.Payload)
-		if len(m.GetCuts()) > 0 || m.GetUnindexed() > 0 {
+		if len(m.GetCuts()) > 0 {
 			t.Errorf("the cuts of %s go to workers", m.GetPath())
 		}
-		m.Cuts, m.Unindexed = f.Cuts, f.Unindexed
+		m.Cuts = f.Cuts
 		got.Fragments = append(got.Fragments, m)
 	}
 	for _, s := range p.Stages {
@@ -123,7 +123,7 @@ func goodPlan() *pb.Plan {
 	return &pb.Plan{
 		Fragments: []*pb.Fragment{
 			{Path: "/a", Extent: 1, Whole: true, Compression: pb.Compression_COMPRESSION_GZIP, Records: -1},
-			{Path: "/b/c", Extent: 10, SizeBytes: 10, Unit: pb.Unit_UNIT_BYTES, Cuts: []int64{3, 7}, Unindexed: 3, Records: 3},
+			{Path: "/b/c", Extent: 10, SizeBytes: 10, Unit: pb.Unit_UNIT_BYTES, Cuts: []int64{3, 7}, Records: 3},
 		},
 		Stages: []*pb.StagePlan{
 			{
@@ -312,5 +312,13 @@ func TestABatchReportsOneOutputAndNoPlan(t *testing.T) {
 	})
 	if o.Plan != nil || o.Output.Count != 1 {
 		t.Errorf("the outcome is %+v", o)
+	}
+}
+
+func TestAnOlderPlannersUnindexedEndIsKept(t *testing.T) {
+	f := &pb.Fragment{Extent: 10}
+	f.ProtoReflect().SetUnknown([]byte{12 << 3, 7})
+	if got := fragment(f).Unindexed; got != 7 {
+		t.Errorf("got %d, want 7", got)
 	}
 }

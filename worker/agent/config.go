@@ -73,9 +73,6 @@ type Config struct {
 	// one, so that all jobs do: what they left aside in their sinks is removed at the
 	// end.
 	Alone bool
-	// IndexBytes is about how much of a CSV file is looked at in one go for places to cut
-	// it at; source.IndexBytes when 0.
-	IndexBytes int64
 	// Dial makes a new connection to the coordinator at an address, or to the one that
 	// leads as far as is known where that is empty. It does not wait for an answer.
 	Dial func(address string) (Conn, error)

@@ -31,7 +31,6 @@ func (a *Agent) equip() {
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
 		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.make,
-		IndexBytes: c.IndexBytes,
 	})
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
 		a.runner.Verify = a.verify
@@ -107,7 +106,7 @@ func (a *Agent) make(job *pb.JobContext, step *pb.Step) (processor.Step, error) 
 func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
 	return planner.Plan(ctx, job, planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Slots, Queries: a.engine.Planner, Derived: &a.derived,
-		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files, Alone: a.config.Alone,
-		IndexBytes: a.config.IndexBytes, Begin: a.beginning, TempDir: a.temp.Path(),
+		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
+		Begin: a.beginning, TempDir: a.temp.Path(),
 	})
 }

@@ -71,9 +71,6 @@ type Config struct {
 	Verify func(context.Context, *pb.Lease, *pb.JobContext) error
 	// Plan makes plans.
 	Plan Planner
-	// IndexBytes is about how much of a file an index lease looks at; source.IndexBytes
-	// when 0.
-	IndexBytes int64
 	// Steps makes the step that a stage of a job asks for.
 	Steps func(job *pb.JobContext, step *pb.Step) (processor.Step, error)
 }
@@ -82,6 +79,7 @@ type Config struct {
 type Runner struct {
 	Config
 	stages stages
+	starts source.Starts
 }
 
 // NewRunner makes a runner.
@@ -99,6 +97,7 @@ func (r *Runner) Close() error { return r.stages.closeAll() }
 // the worker had of it: each retry has a sink of its own.
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	r.stages.end(number)
+	r.starts.Forget(number)
 	r.Logs.End(number)
 	err := r.Uploads.End(number)
 	discarded := map[uint32]bool{}
@@ -172,8 +171,6 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
 		outcome.Plan, err = r.plan(ctx, job, files)
-	case pb.LeaseKind_LEASE_KIND_INDEX:
-		outcome.Cuts, err = r.index(ctx, lease, job, files)
 	case pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_MERGE:
 		err = r.process(ctx, lease, job, files, live, outcome)
 	case pb.LeaseKind_LEASE_KIND_HALVE:
@@ -192,16 +189,6 @@ func (r *Runner) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fi
 		return nil, err
 	}
 	return plan, checkPlan(plan)
-}
-
-// index finds where a file may be cut. It has threads for all slots: mostly it waits for
-// what it reads, and others wait for it.
-func (r *Runner) index(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files) ([]int64, error) {
-	if len(lease.GetSplits()) != 1 {
-		return nil, processor.Fatal("an index lease is about one file, and not %d", len(lease.GetSplits()))
-	}
-	options := source.Options{Roots: r.Roots, Uploads: files, Threads: r.Slots}
-	return source.Seek(ctx, lease.GetSplits()[0], job.GetPlan().GetCsv(), cmp.Or(r.IndexBytes, source.IndexBytes), options)
 }
 
 func (r *Runner) folder(job *pb.JobContext) *sink.Folder { return sink.In(r.Roots, job) }
@@ -293,7 +280,7 @@ func (r *Runner) memory(job *pb.JobContext) int64 {
 }
 
 func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
-	return source.NewReader(job.GetSpec().GetSource(), job.GetPlan(), source.Options{Roots: r.Roots, Uploads: files})
+	return source.NewReader(job.GetSpec().GetSource(), job.GetPlan(), source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob()})
 }
 
 // input is what the first step of a lease reads.

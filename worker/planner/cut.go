@@ -43,22 +43,6 @@ func (b *builder) settleCut() {
 	first.Reason = join(b.sourceReason(cut), first.GetReason())
 }
 
-const (
-	// prefixBytes is how much of the source planning looks at to find where it may
-	// be cut, when its first records are likely to be enough.
-	prefixBytes = 64 << 20
-	// oneBatchBytes is the size up to which a file may be one batch.
-	oneBatchBytes = 1 << 30
-)
-
-// alone says that one batch may have all of the worker: no other waits for a part of
-// the one file, and nobody sees what a query makes of each.
-func (p *planner) alone() bool {
-	first, fragments := p.plan.GetStages()[0], p.plan.GetFragments()
-	return p.deps.Alone && first.GetCut().GetRule() == pb.CutRule_CUT_RULE_LATE && len(first.GetSteps()) == 1 && first.GetCombine() != nil &&
-		len(fragments) == 1 && fragments[0].GetSizeBytes() <= oneBatchBytes && api.MaxBadOf(p.spec).None()
-}
-
 // smallSource is up to which size a source is one batch whatever its speed: in bytes, and in
 // positions, since integers have no size.
 const smallSource = 64 << 10

@@ -35,11 +35,6 @@ type Deps struct {
 	Functions Functions
 	// Threads that listing and indexing may use; all cores when 0.
 	Threads int
-	// Alone says that there is no other worker.
-	Alone bool
-	// IndexBytes is about how much of CSV files is looked at for places to cut them at;
-	// leases look at the rest. It is source.IndexBytes when 0.
-	IndexBytes int64
 	// Queries starts what answers for queries; one of its own when nil.
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.

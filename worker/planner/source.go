@@ -19,12 +19,6 @@ const (
 	// sampleBytes is how much of the source is looked at to know the types of
 	// its columns.
 	sampleBytes = 2 << 20
-	// uncutBytes is the size below which a file is not worth cutting.
-	uncutBytes = 1 << 20
-	// fewFiles is how many files of one size are worth cutting, when cutting means
-	// to read them, and manyBytes the size from which all are.
-	fewFiles  = 8
-	manyBytes = 64 << 20
 	// warmBytes is the size from which a source is batches enough for several
 	// slots.
 	warmBytes = 16 << 20
@@ -280,35 +274,11 @@ func (p *planner) checkMixed(path string) error {
 	return nil
 }
 
-// index finds where files may be cut, for those that will be. Of files that are cut late
-// only as much is looked at as takes an instant, and no more than the first records are
-// likely to need where they may be enough: leases do the rest.
+// index sets the cuts of a source that is cut at every so many records.
 func (p *planner) index(ctx context.Context) error {
-	first := p.plan.GetStages()[0]
-	cut := first.GetCut()
-	request := source.IndexRequest{Format: p.plan.GetFormat(), Csv: p.plan.GetCsv(), Alone: p.alone()}
-	request.MinBytes = max(uncutBytes, min(total(p.plan.GetFragments())/fewFiles, manyBytes))
-	switch cut.GetRule() {
-	case pb.CutRule_CUT_RULE_ONE:
-		return nil
-	case pb.CutRule_CUT_RULE_RECORDS:
-		request.EveryRecords = cut.GetSize()
-	case pb.CutRule_CUT_RULE_BATCHES:
-		request.MinBytes = 0
-	case pb.CutRule_CUT_RULE_BYTES:
-		request.MinBytes = cut.GetSize()
-	case pb.CutRule_CUT_RULE_LATE:
-		most := cmp.Or(p.deps.IndexBytes, source.IndexBytes)
-		request.MinBytes = min(request.MinBytes, most)
-		if first.PrefixLimit != nil {
-			most = min(most, prefixBytes)
-		}
-		if !request.Alone {
-			request.MostBytes = most
-		}
-	}
-	if cut.GetWholeFiles() || request.EveryRecords == 0 && p.plan.GetFormat() != pb.Format_FORMAT_CSV {
+	cut := p.plan.GetStages()[0].GetCut()
+	if cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
 		return nil
 	}
-	return source.Index(ctx, p.plan.GetFragments(), request, p.source)
+	return source.NewReader(p.spec.GetSource(), p.plan, p.source).Index(ctx, p.plan.GetFragments(), cut.GetSize())
 }

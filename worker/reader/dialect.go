@@ -73,6 +73,9 @@ func (d *Dialect) newline() byte {
 	return '\n'
 }
 
+// Newline returns the byte that ends a line.
+func (d *Dialect) Newline() byte { return d.newline() }
+
 // End returns the length of the first record of text, with its line end. It returns -1 if
 // more text is needed to tell; last means that none follows. Empty lines and comments count
 // as records here.

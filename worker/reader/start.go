@@ -17,7 +17,8 @@ const firstWindow = 4 << 10
 //
 // In CSV, a line may begin a record or lie inside quotes. Start follows both readings from a
 // line before the cut, and looks further back until they meet or one is impossible. It never
-// guesses. In a file without quotes, the proof reads MaxRecord bytes.
+// guesses. In a file without quotes, the proof reads MaxRecord bytes, or the text from known on
+// if that is less.
 //
 // The error is *TooLong or that of the file. JSON documents have no starts but the first.
 func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error) {
@@ -38,7 +39,18 @@ func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error)
 		if line < 0 {
 			continue
 		}
-		if start, proven, err := s.prove(line+1, cut); proven || err != nil {
+		reach := min(size, line+1+d.MaxRecord)
+		searched := min(reach, cut+(cut-known))
+		quote, err := s.find(d.Quote, line+1, searched)
+		switch {
+		case err != nil:
+			return 0, err
+		case quote < 0 && searched == reach: // no quote could close a field that the line lies in
+			return s.follow(s.from(line+1), line+1, cut)
+		case quote < 0: // reading from known costs less than searching on
+			return s.follow(s.from(known), known, cut)
+		}
+		if start, proven, err := s.prove(line+1, quote, cut); proven || err != nil {
 			return start, err
 		}
 	}
@@ -68,15 +80,10 @@ func (s seeker) unquotedStart(cut int64) (int64, error) {
 }
 
 // prove returns the first record start at or after cut, if both readings of the line at the
-// given place lead to the same one.
-func (s seeker) prove(line, cut int64) (start int64, proven bool, err error) {
-	quote, err := s.find(s.Quote, line, min(s.size, line+s.MaxRecord))
-	if err != nil {
-		return 0, false, err
-	}
-	start, err = s.follow(s.from(line), line, cut)
-	if quote < 0 { // no quote could close the field that the line would lie in
-		return start, true, err
+// given place lead to the same one. Quote is the place of the first quote after that.
+func (s seeker) prove(line, quote, cut int64) (start int64, proven bool, err error) {
+	if start, err = s.follow(s.from(line), line, cut); err == nil && start <= quote {
+		return 0, false, nil // the other reading is still inside quotes there
 	}
 	// An added quote puts the line inside quotes.
 	other, otherErr := s.follow(io.MultiReader(strings.NewReader(string([]byte{s.Quote})), s.from(line)), line-1, cut)

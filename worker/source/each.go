@@ -23,17 +23,6 @@ type Record struct {
 	Size int64
 }
 
-// line is a record that ends with its line, without what ends that.
-func (r Record) line() Record {
-	if int64(len(r.Start)) < r.Size {
-		r.Size--
-		return r
-	}
-	r.Start = bytes.TrimSuffix(bytes.TrimSuffix(r.Start, []byte{'\n'}), []byte{'\r'})
-	r.Size = int64(len(r.Start))
-	return r
-}
-
 // Each gives the records of splits one by one, of each at most so many bytes. It ends
 // with the first error that f returns.
 func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(Record) error) error {
@@ -84,36 +73,38 @@ func (r *Reader) eachText(ctx context.Context, s *pb.Split, most int, f func(Rec
 	if inline {
 		start = s.GetFrom()
 	}
-	counter, buffer := format.NewCounter(format.DialectOf(r.format, r.csv), false), make([]byte, 4*headSize)
-	for record := (Record{File: s.GetSource().GetPath(), Offset: start}); ; {
-		read, err := in.Read(buffer)
-		for rest := buffer[:read]; len(rest) > 0; {
-			size, ended := counter.Pass(rest, 1)
-			record.Start = append(record.Start, rest[:min(size, most-len(record.Start))]...)
-			record.Size, rest = record.Size+int64(size), rest[size:]
-			if ended == 0 {
-				continue
-			}
-			if err := f(record.line()); err != nil {
-				return err
-			}
-			step := record.Size
-			if inline {
-				step = 1
-			}
-			record = Record{record.File, record.Offset + step, record.Start[:0], 0}
-		}
-		switch {
-		case err == io.EOF && record.Size > 0:
-			return f(record)
-		case err == io.EOF:
+	record := Record{File: s.GetSource().GetPath(), Offset: start}
+	for records := newRecordReader(r.dialect, cancellable{ctx, in}); ; {
+		text, ended, err := records.take(1)
+		if err == io.EOF {
 			return nil
-		case err != nil:
+		} else if err != nil {
 			return err
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
 		}
+		next := record.Offset + record.Size + int64(len(text))
+		if inline {
+			next = record.Offset + 1
+		}
+		if ended > 0 {
+			text = r.trimLineEnd(text)
+		}
+		record.Start = append(record.Start, text[:min(len(text), most-len(record.Start))]...)
+		if record.Size += int64(len(text)); ended == 0 {
+			continue
+		}
+		if err := f(record); err != nil {
+			return err
+		}
+		record = Record{record.File, next, record.Start[:0], 0}
 	}
+}
+
+// trimLineEnd removes one \n, \r\n or, where that ends lines, \r.
+func (r *Reader) trimLineEnd(record []byte) []byte {
+	if line, ended := bytes.CutSuffix(record, []byte{r.dialect.Newline()}); ended {
+		return bytes.TrimSuffix(line, []byte{'\r'})
+	}
+	return record
 }
 
 // OfFiles is a reader for whom each file is one record, whatever is in it.
@@ -126,7 +117,7 @@ func (r *Reader) OfFiles() *Reader {
 // undivided says that a file is taken for one record: so it is meant, or only who reads
 // the format knows where records end, or it is none of lines.
 func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
-	if r.files || r.documents || r.csv.GetNewLine() == "\r" {
+	if r.files || r.documents {
 		return true, nil
 	}
 	if r.format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {

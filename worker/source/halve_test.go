@@ -282,3 +282,8 @@ func parquetOf(t *testing.T, n int) string {
 	}
 	return out.String()
 }
+
+// awkward draws CSV text of which much is quotes, newlines and delimiters.
+func awkward(r *rapid.T) string {
+	return rapid.StringMatching(`((a|"|"|,|\n| |"x\ny"|,"|"\n|\r\n){0,60}\n?)`).Draw(r, "text")
+}

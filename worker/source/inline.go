@@ -5,6 +5,7 @@ import (
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // inlineReader writes the records of a job, or the integers of its range, as
@@ -26,19 +27,20 @@ func (r *Reader) openInline(s *pb.Split) *inlineReader {
 		in.to = min(in.to, int64(len(records)))
 		in.line = func(b []byte, i int64) []byte { return append(b, records[i]...) }
 	}
-	if r.headLines() > 0 {
-		in.passHead(r, s.GetSource())
-	}
+	in.passHead(r.dialect)
 	in.next = max(in.next, s.GetFrom())
 	return in
 }
 
-// passHead goes behind what comes before the first record of CSV.
-func (in *inlineReader) passHead(r *Reader, f *pb.Fragment) {
+// passHead skips the preamble and the header of CSV.
+func (in *inlineReader) passHead(d *reader.Dialect) {
+	if d.Skip == 0 && !d.Header {
+		return
+	}
 	var head []byte
-	for whole := false; !whole && in.next < in.to; in.next++ {
+	for size := -1; size < 0 && in.next < in.to; in.next++ {
 		head = append(in.line(head, in.next), '\n')
-		_, whole, _ = r.headLength(f, head) // it is UTF-8
+		size, _ = d.Head(head, false)
 	}
 }
 

@@ -1,13 +1,13 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
 	"math"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 )
 
 // numbered says that the positions of a file are the numbers of its records: into what
@@ -29,8 +29,9 @@ func span(s *pb.Split) (from, to int64) {
 // piece reads some of the records of a stream.
 type piece struct {
 	*streamReader
-	counter *format.Counter
-	left    int64 // records
+	records *recordReader
+	left    int64  // records
+	pending []byte // taken from records, and not yet returned
 }
 
 func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
@@ -39,48 +40,41 @@ func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (io.ReadCloser, 
 	if err != nil || from == 0 && to == math.MaxInt64 {
 		return stream, err
 	}
-	p := &piece{streamReader: stream, counter: format.NewCounter(format.DialectOf(r.format, r.csv), false), left: to - from}
-	if err := p.pass(ctx, from); err != nil {
+	p := &piece{streamReader: stream, records: newRecordReader(r.dialect, cancellable{ctx, stream}), left: to - from}
+	size, err := p.records.skip(from)
+	if err != nil && err != io.EOF {
 		return nil, errors.Join(err, p.Close())
 	}
+	p.start += size
 	return p, nil
 }
 
-// pass passes over the first n records.
-func (p *piece) pass(ctx context.Context, n int64) error {
-	buffer := make([]byte, headSize)
-	for n > 0 {
-		read, err := p.streamReader.Read(buffer)
-		size, ended := p.counter.Pass(buffer[:read], n)
-		p.start += int64(size)
-		if n -= ended; n == 0 {
-			p.pending = append(buffer[size:read], p.pending...)
+// Read returns the next bytes. At the end it checks that the file is unchanged.
+func (p *piece) Read(b []byte) (n int, err error) {
+	for len(p.pending) == 0 {
+		if p.left == 0 {
+			return 0, cmp.Or(verify(p.file, p.fragment), io.EOF)
 		}
-		switch {
-		case err == io.EOF:
-			return nil // which Read says again
-		case err != nil:
-			return err
-		case ctx.Err() != nil:
-			return context.Cause(ctx)
-		}
-	}
-	return nil
-}
-
-// Read reads on. The file need not be read to its end, but must still be what was
-// planned.
-func (p *piece) Read(b []byte) (int, error) {
-	if p.left == 0 {
-		if err := verify(p.file, p.fragment); err != nil {
+		var records int64
+		if p.pending, records, err = p.records.take(p.left); err != nil {
 			return 0, err
 		}
-		return 0, io.EOF
+		p.left -= records
 	}
-	n, err := p.streamReader.Read(b)
-	size, ended := p.counter.Pass(b[:n], p.left)
-	if p.left -= ended; p.left == 0 {
-		return size, nil
+	n = copy(b, p.pending)
+	p.pending = p.pending[n:]
+	return n, nil
+}
+
+// cancellable is a reader that fails when its context ends.
+type cancellable struct {
+	ctx context.Context
+	in  io.Reader
+}
+
+func (c cancellable) Read(p []byte) (int, error) {
+	if c.ctx.Err() != nil {
+		return 0, context.Cause(c.ctx)
 	}
-	return n, err
+	return c.in.Read(p)
 }

@@ -9,6 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Reader reads the splits of one job's source.
@@ -16,7 +17,8 @@ type Reader struct {
 	format  pb.Format
 	mixed   bool // see processor.Input
 	csv     *pb.Csv
-	dialect *format.Dialect
+	dialect *reader.Dialect
+	invalid error // why there is no dialect
 	columns []*pb.Column
 	headers []*pb.Header
 	// documents are JSON files that are not an object a line
@@ -39,9 +41,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	if r.format == pb.Format_FORMAT_UNSPECIFIED {
 		r.format = pb.Format_FORMAT_LINES
 	}
-	if r.format == pb.Format_FORMAT_CSV {
-		r.dialect = format.NewDialect(r.csv)
-	}
+	r.dialect, r.invalid = format.TextDialect(r.Input(nil))
 	return r
 }
 
@@ -145,12 +145,14 @@ func (r *Reader) columnsOf(f *pb.Fragment) []*pb.Column {
 // the first record.
 func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, error) {
 	plain := *r
-	plain.csv = nil
+	plain.dialect = &reader.Dialect{MaxRecord: r.max}
 	return func(ctx context.Context) (io.ReadCloser, error) { return plain.open(ctx, s) }
 }
 
 func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 	switch {
+	case r.invalid != nil:
+		return nil, r.invalid
 	case s.GetSource().GetUnit() == pb.Unit_UNIT_RECORDS:
 		return r.openInline(s), nil
 	case r.numbered(s.GetSource()):

@@ -17,6 +17,7 @@ import (
 	"pgregory.net/rapid"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 )
 
 // TestSplitsOwnEachRecordOnce cuts texts anywhere: the parts' texts, one after
@@ -60,11 +61,11 @@ func checkOwnership(t testing.TB, r fataler, dir, text string, header bool, cuts
 	}
 }
 
-// body is a text without its mark and header line.
+// body is a text without its mark and its header, which is its first line that is not empty.
 func body(text string, header bool) string {
 	text = strings.TrimPrefix(text, "\ufeff")
-	if header {
-		_, text, _ = strings.Cut(text, "\n")
+	for line := ""; header && text != "" && strings.Trim(line, "\r") == ""; {
+		line, text, _ = strings.Cut(text, "\n")
 	}
 	return text
 }
@@ -126,7 +127,10 @@ func TestRecordLongerThanTheLimit(t *testing.T) {
 	src := files(write(t, filepath.Join(t.TempDir(), "x.txt"), text))
 	src.MaxRecordBytes = new(int64(1000))
 	fragments, s := planned(t, src)
-	_, err := readPart(t, readerOf(src, s).Parts(cutAt(fragments[0], []int{100}))[0])
+	var err error
+	r := readerOf(src, s)
+	for _, err = range format.Blocks(t.Context(), r.Parts(cutAt(fragments[0], []int{100}))[0], r.dialect, func() []byte { return nil }) {
+	}
 	if class(err) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(err.Error(), "x.txt: the record at byte 2 is longer than 1000 bytes") {
 		t.Fatalf("got %v", err)
 	}
@@ -357,13 +361,12 @@ func TestAllOfAFile(t *testing.T) {
 	}
 }
 
-// What stands before the first record is lines that are skipped and a header, and among
-// them comments, which nobody counts.
+// The preamble is a number of lines. Comments may follow before the header.
 func TestHeadsOfFiles(t *testing.T) {
 	text := "# \"by x\njunk, \"\n# more\n\"a\nb\",c\n1,2\n# last\n"
 	for name, content := range map[string]string{"a.csv": text, "a.csv.gz": string(compressions[".gz"](text))} {
 		src := headed(write(t, filepath.Join(t.TempDir(), name), content))
-		src.Csv.Skip, src.Csv.Comment = new(uint32(1)), new("#")
+		src.Csv.Skip, src.Csv.Comment = new(uint32(2)), new("#")
 		fragments, s := planned(t, src)
 		if got, err := readPart(t, readerOf(src, s).Parts(wholes(fragments))[0]); err != nil || got != "1,2\n# last\n" {
 			t.Errorf("%s: got %q, %v", name, got, err)

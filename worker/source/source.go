@@ -36,6 +36,9 @@ type Options struct {
 	Note func(sentence string)
 	// Threads that may work at once; as many as there are cores when 0.
 	Threads int
+	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
+	Starts *Starts
+	Job    uint64
 }
 
 // below is an entry of a source as a path: relative ones start from the folder that

@@ -2,26 +2,24 @@ package source
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"io"
+	"slices"
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
-// headSize is how much of a file's start is looked at together: the byte order
-// mark and the header line.
+// headSize is how much of a file's start is read at once. It holds most small files.
 const headSize = 64 << 10
 
-var heads = sync.Pool{New: func() any {
-	b := make([]byte, headSize)
-	return &b
-}}
+var heads = sync.Pool{New: func() any { return new([headSize]byte) }}
 
-// bom is the byte order mark of UTF-8, which is no text.
-var bom = []byte("\xef\xbb\xbf")
+var bom = []byte(reader.BOM)
 
 // isUTF16 knows UTF-16 by the mark at its start.
 func isUTF16(b []byte) bool {
@@ -49,21 +47,48 @@ func utf16Error(path string) error {
 	return processor.Fatal("%s: is UTF-16 text: set the job's source.encoding to utf-16, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
 }
 
+func tooLong(f *pb.Fragment, at, limit int64) error {
+	return format.NameTooLong(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
+}
+
+// readHead reads a file's text from its start until the first record begins. It returns all
+// that it has read, in the buffer if that is large enough, and the length of the head in it.
+func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
+	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
+		n, err := io.ReadFull(in, text[len(text):cap(text)])
+		text = text[:len(text)+n]
+		last := err == io.EOF || err == io.ErrUnexpectedEOF
+		if err != nil && !last {
+			return nil, 0, err
+		}
+		if isUTF16(text) {
+			return nil, 0, utf16Error(f.GetPath())
+		}
+		if head, _ = r.dialect.Head(text, last); head >= 0 {
+			return text, head, nil
+		}
+		if int64(len(text))/2 > r.max {
+			return nil, 0, tooLong(f, 0, r.max)
+		}
+	}
+}
+
 // textReader reads the records that start in a range of a plain file.
 type textReader struct {
 	ctx      context.Context
 	reader   *Reader
 	fragment *pb.Fragment
 	file     File
-	from, to int64
 
-	pos     int64   // the next byte to read from the file
-	start   int64   // the first byte that was given
-	last    byte    // the byte before pos, once one was read
-	head    *[]byte // holds pending, where it is not nil
-	pending []byte  // read from the file, and not given yet
-	ended   bool    // the last record's end was read
-	tail    int64   // bytes read behind to
+	start  int64 // of the first record
+	at     int64 // the next byte to return
+	to     int64 // the split's end, until the last record's end is known; then that
+	exact  bool  // to is the last record's end
+	known  int64 // the last record start that is certain
+	quoted bool  // a line end no longer proves a record start
+
+	buffer *[headSize]byte // from the pool
+	head   []byte          // the file's first bytes, if they were read
 }
 
 func (r *Reader) openText(ctx context.Context, s *pb.Split) (*textReader, error) {
@@ -72,234 +97,113 @@ func (r *Reader) openText(ctx context.Context, s *pb.Split) (*textReader, error)
 	if err != nil {
 		return nil, err
 	}
-	t := &textReader{
-		ctx: ctx, reader: r, fragment: f, file: file,
-		from: s.GetFrom(), to: min(s.GetTo(), f.GetSizeBytes()), pos: s.GetFrom(), start: s.GetFrom(),
-	}
-	if t.from > 0 {
-		err = t.align()
-	} else {
-		err = t.readHead()
-	}
-	if err != nil {
+	t := &textReader{ctx: ctx, reader: r, fragment: f, file: file, to: min(s.GetTo(), f.GetSizeBytes())}
+	if err := t.seek(s.GetFrom()); err != nil {
 		t.Close()
 		return nil, err
 	}
 	return t, nil
 }
 
-// Start is where the first byte given lies in the file.
-func (t *textReader) Start() int64 { return t.start }
-
-// align finds the first record that starts at from or behind it: behind the
-// first newline at from-1 or later. There is none when that lies behind to.
-func (t *textReader) align() error {
-	t.head = heads.Get().(*[]byte)
-	size := 512
-	for at := t.from - 1; at < t.to-1; {
-		b := (*t.head)[:min(int64(size), t.to-at)]
-		if err := t.readAt(b, at); err != nil {
-			return err
-		}
-		if i := bytes.IndexByte(b, '\n'); i >= 0 && at+int64(i) < t.to-1 {
-			t.start, t.pos = at+int64(i)+1, at+int64(len(b))
-			t.pending, t.last = b[i+1:], b[len(b)-1]
-			return nil
-		}
-		at += int64(len(b))
-		size = headSize
-	}
-	t.pos, t.start, t.ended = t.to, t.to, true
-	return nil
-}
-
-// readAt fills b from the file.
-func (t *textReader) readAt(b []byte, at int64) error {
-	n, err := t.file.ReadAt(b, at)
-	if n == len(b) {
-		return nil
-	}
-	if err == io.EOF {
-		return gone(t.fragment, "is shorter than when it was planned")
-	}
-	return err
-}
-
-// readHead drops the byte order mark and the header line.
-func (t *textReader) readHead() error {
-	if t.fragment.GetSizeBytes() == 0 {
-		t.ended = true
-		return nil
-	}
-	t.head = heads.Get().(*[]byte)
-	buf := (*t.head)[:min(headSize, t.fragment.GetSizeBytes())]
-	for {
-		if err := t.readAt(buf, 0); err != nil {
-			return err
-		}
-		skip, whole, err := t.reader.headLength(t.fragment, buf)
+// seek moves to the first record that starts at from or after it.
+func (t *textReader) seek(from int64) (err error) {
+	r, size := t.reader, t.fragment.GetSizeBytes()
+	if t.known = r.options.Starts.before(r.options.Job, t.fragment, from); t.known < 0 || from == 0 {
+		t.buffer = heads.Get().(*[headSize]byte)
+		text, head, err := r.readHead(t.fragment, io.NewSectionReader(t, 0, size), t.buffer[:])
 		if err != nil {
 			return err
 		}
-		if whole || int64(len(buf)) == t.fragment.GetSizeBytes() {
-			t.begin(buf, skip)
-			return nil
-		}
-		if int64(len(buf)) > t.reader.max {
-			return tooLong(t.fragment, 0, t.reader.max)
-		}
-		buf = make([]byte, min(int64(2*len(buf)), t.fragment.GetSizeBytes()))
+		t.head, t.known = text, int64(head)
 	}
+	t.start, err = t.recordAt(from)
+	t.at, t.known, t.exact = t.start, t.start, t.to == size
+	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // then Start needs no help
+	return err
 }
 
-// begin starts with what is behind the head.
-func (t *textReader) begin(buf []byte, skip int) {
-	t.start = int64(skip)
-	n := min(int64(len(buf)), t.to)
-	if t.start < n {
-		t.pending, t.pos, t.last = buf[skip:n], n, buf[n-1]
-		return
+// recordAt returns the first record start at or after a cut.
+func (t *textReader) recordAt(cut int64) (int64, error) {
+	if cut <= t.known {
+		return t.known, nil
 	}
-	t.pos = t.start
-	t.ended = t.pos >= t.fragment.GetSizeBytes() || t.reader.headLines() > 0 && t.pos >= t.to
+	r := t.reader
+	start, err := r.dialect.Start(t, t.fragment.GetSizeBytes(), t.known, cut)
+	if err != nil {
+		return 0, format.NameTooLong(err, t.fragment.GetPath())
+	}
+	r.options.Starts.add(r.options.Job, t.fragment, cut, start)
+	return start, nil
 }
 
-// headLength is how many bytes at a file's start are no records, and whether
-// text was enough to know.
-func (r *Reader) headLength(f *pb.Fragment, text []byte) (n int, whole bool, err error) {
-	if isUTF16(text) {
-		return 0, false, utf16Error(f.GetPath())
-	}
-	if bytes.HasPrefix(text, bom) {
-		n = 3
-	}
-	for lines := r.headLines(); lines > 0; {
-		comment := r.csv.GetComment() != "" && bytes.HasPrefix(text[n:], []byte(r.csv.GetComment()))
-		end := bytes.IndexByte(text[n:], '\n') + 1
-		if lines == 1 && r.csv.GetHeader() && !comment {
-			end = max(r.dialect.RecordEnd(text[n:]), 0)
-		}
-		if end == 0 {
-			return len(text), false, nil
-		}
-		if n += end; !comment {
-			lines--
-		}
-	}
-	return n, true, nil
-}
+// Start returns the place of the first record in the file.
+func (t *textReader) Start() int64 { return t.start }
 
-// headLines is how many lines of a CSV file come before its first record.
-func (r *Reader) headLines() int {
-	if r.format != pb.Format_FORMAT_CSV {
-		return 0
-	}
-	lines := int(r.csv.GetSkip())
-	if r.csv.GetHeader() {
-		lines++
-	}
-	return lines
-}
-
-func tooLong(f *pb.Fragment, at, limit int64) error {
-	return (&format.TooLong{Offset: at, Limit: limit}).In(f.GetPath())
-}
-
-// Read reads on: what was left of the head, then straight from the file into
-// p, then the rest of the last record.
-func (t *textReader) Read(p []byte) (int, error) {
-	if len(p) == 0 {
-		return 0, nil
-	}
-	if len(t.pending) > 0 {
-		n := copy(p, t.pending)
-		t.pending = t.pending[n:]
-		return n, nil
-	}
-	t.dropHead()
+// ReadAt fills p from the file, or fails.
+func (t *textReader) ReadAt(p []byte, at int64) (int, error) {
 	if err := t.ctx.Err(); err != nil {
 		return 0, err
 	}
+	n, err := t.file.ReadAt(p, at)
 	switch {
-	case t.ended:
-		return 0, t.finish()
-	case t.pos < t.to:
-		p = p[:min(int64(len(p)), t.to-t.pos)]
-		if err := t.readAt(p, t.pos); err != nil {
+	case n == len(p):
+		return n, nil
+	case err == io.EOF:
+		return n, gone(t.fragment, "is shorter than when it was planned")
+	}
+	return n, err
+}
+
+// Read returns the next bytes. At the end it checks that the file is unchanged.
+func (t *textReader) Read(p []byte) (n int, err error) {
+	if t.at >= t.to && !t.exact {
+		end, err := t.recordAt(t.to)
+		if err != nil {
 			return 0, err
 		}
-		t.pos += int64(len(p))
-		t.last = p[len(p)-1]
-		return len(p), nil
-	case t.last == '\n' || t.pos >= t.fragment.GetSizeBytes():
-		t.ended = true
-		return 0, t.finish()
+		t.to, t.exact = end, true
 	}
-	return t.readTail(p)
-}
-
-// readTail reads the end of the record that goes on behind to.
-func (t *textReader) readTail(p []byte) (int, error) {
-	p = p[:min(int64(len(p)), headSize, t.fragment.GetSizeBytes()-t.pos)]
-	if err := t.readAt(p, t.pos); err != nil {
+	if t.at >= t.to {
+		return 0, cmp.Or(verify(t.file, t.fragment), io.EOF)
+	}
+	if p = p[:min(int64(len(p)), t.to-t.at)]; t.at < int64(len(t.head)) {
+		n = copy(p, t.head[t.at:])
+	} else if n, err = t.ReadAt(p, t.at); err != nil {
 		return 0, err
 	}
-	if i := bytes.IndexByte(p, '\n'); i >= 0 {
-		p = p[:i+1]
-		t.ended = true
+	if !t.exact && !t.quoted {
+		t.passLines(p[:n])
 	}
-	t.pos += int64(len(p))
-	if t.tail += int64(len(p)); t.tail > t.reader.max {
-		return 0, t.tailTooLong()
-	}
-	return len(p), nil
+	t.at += int64(n)
+	return n, nil
 }
 
-// tailTooLong looks back for where the record starts.
-func (t *textReader) tailTooLong() error {
-	buf := heads.Get().(*[]byte)
-	defer heads.Put(buf)
-	at := t.to
-	for at > t.start {
-		b := (*buf)[:min(headSize, at-t.start)]
-		if err := t.readAt(b, at-int64(len(b))); err != nil {
-			return err
-		}
-		if i := bytes.LastIndexByte(b, '\n'); i >= 0 {
-			return tooLong(t.fragment, at-int64(len(b))+int64(i)+1, t.reader.max)
-		}
-		at -= int64(len(b))
+// passLines moves known over the CSV lines before the split's first quote. That spares the
+// split's end a long search for quotes.
+func (t *textReader) passLines(text []byte) {
+	d := t.reader.dialect
+	if i := bytes.IndexByte(text, d.Quote); i >= 0 {
+		text, t.quoted = text[:i], true
 	}
-	return tooLong(t.fragment, t.start, t.reader.max)
-}
-
-func (t *textReader) finish() error {
-	if err := verify(t.file, t.fragment); err != nil {
-		return err
-	}
-	return io.EOF
-}
-
-func (t *textReader) dropHead() {
-	if t.head != nil {
-		heads.Put(t.head)
-		t.head = nil
+	if i := bytes.LastIndexByte(text, d.Newline()); i >= 0 {
+		t.known = t.at + int64(i) + 1
 	}
 }
 
-// Close ends the reading.
+// Close closes the file.
 func (t *textReader) Close() error {
-	t.pending = nil
-	t.dropHead()
+	if t.buffer != nil {
+		heads.Put(t.buffer)
+	}
+	t.buffer, t.head = nil, nil
 	return t.file.Close()
 }
 
-// streamReader reads a compressed file, all of it.
+// streamReader reads all records of a file that is compressed or not UTF-8.
 type streamReader struct {
 	*decompressor
-	text    io.Reader // what it gives, in UTF-8
-	start   int64
-	pending []byte
+	text  io.Reader // in UTF-8
+	start int64
 }
 
 func (r *Reader) openStream(f *pb.Fragment) (*streamReader, error) {
@@ -307,50 +211,21 @@ func (r *Reader) openStream(f *pb.Fragment) (*streamReader, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &streamReader{decompressor: d}
-	if s.text, err = Decoded(d, r.source); err == nil {
-		err = s.readHead(r)
+	var text []byte
+	var head int
+	in, err := Decoded(d, r.source)
+	if err == nil {
+		text, head, err = r.readHead(f, in, make([]byte, 4<<10))
 	}
 	if err != nil {
 		d.Close()
 		return nil, err
 	}
-	return s, nil
+	return &streamReader{d, io.MultiReader(bytes.NewReader(text[head:]), in), int64(head)}, nil
 }
 
-func (s *streamReader) readHead(r *Reader) error {
-	buf := make([]byte, 0, 4<<10)
-	for {
-		n, err := io.ReadFull(s.text, buf[len(buf):cap(buf)])
-		buf = buf[:len(buf)+n]
-		ended := err == io.EOF || err == io.ErrUnexpectedEOF
-		if err != nil && !ended {
-			return err
-		}
-		skip, whole, err := r.headLength(s.fragment, buf)
-		if err != nil {
-			return err
-		}
-		if whole || ended {
-			s.start, s.pending = int64(skip), buf[skip:]
-			return nil
-		}
-		if int64(len(buf)) > r.max {
-			return tooLong(s.fragment, 0, r.max)
-		}
-		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
-	}
-}
-
-// Start is where the first byte given lies in the decompressed file.
+// Start returns the place of the first record in the decompressed text.
 func (s *streamReader) Start() int64 { return s.start }
 
-// Read reads on.
-func (s *streamReader) Read(p []byte) (int, error) {
-	if len(s.pending) > 0 {
-		n := copy(p, s.pending)
-		s.pending = s.pending[n:]
-		return n, nil
-	}
-	return s.text.Read(p)
-}
+// Read returns the next bytes.
+func (s *streamReader) Read(p []byte) (int, error) { return s.text.Read(p) }

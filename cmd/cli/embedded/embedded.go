@@ -56,9 +56,6 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL says that a query is expected.
 	WarmSQL bool
-	// IndexBytes is about how much of a CSV file is looked at in one go for places to cut
-	// it at; source.IndexBytes when 0.
-	IndexBytes int64
 	// Version is the program's.
 	Version string
 	// Logger takes what coordinator and worker have to say.
@@ -168,7 +165,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 		Alone: alone, AllowCommands: command.Allowed{command.Any},
 		Name: "embedded", Slots: config.Slots,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
-		WarmSQL: config.WarmSQL, IndexBytes: config.IndexBytes, Version: config.Version, Functions: config.Functions, Store: config.Store,
+		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
 		Console: config.Console,
 		Dial:    func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	})

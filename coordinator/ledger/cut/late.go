@@ -99,12 +99,6 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
-	switch indexed := y.indexed(f); {
-	case from >= indexed && y.fragments[f].Unindexed > 0:
-		return last // to be looked at
-	case last > indexed:
-		return y.inside(f, from, indexed, want)
-	}
 	if from != y.starts[f] || last != y.starts[f+1] || !y.whole(f) && last-from > want {
 		if y.whole(f) {
 			return last
@@ -116,7 +110,7 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 	}
 	for n := 1; n < maxFiles && f+1 < len(y.fragments); n++ {
 		f++
-		if next := y.starts[f+1]; next > end || next-from > want || y.fragments[f].Unindexed > 0 {
+		if next := y.starts[f+1]; next > end || next-from > want {
 			break
 		}
 		last = y.starts[f+1]

@@ -10,7 +10,7 @@ import (
 )
 
 // Layout is a source as one line of positions, and where a fixed rule cuts it.
-// It follows from the plan alone, and from what is found about its fragments.
+// It follows from the plan alone.
 type Layout struct {
 	fragments []plan.Fragment
 	cut       plan.Cut
@@ -22,9 +22,6 @@ type Layout struct {
 	// when batches are cut late.
 	pieces []int32
 	stride int64 // positions a piece, where that is given
-
-	unindexed []int // fragments whose ends nobody has looked at, rising
-	unknown   plan.Position
 }
 
 // New lays out fragments, to be cut by a rule.
@@ -33,9 +30,6 @@ func New(fragments []plan.Fragment, cut plan.Cut) *Layout {
 	for i := range fragments {
 		y.starts[i+1] = y.starts[i] + plan.Position(fragments[i].Extent)
 		y.bytes += fragments[i].SizeBytes
-		if n := fragments[i].Unindexed; n > 0 {
-			y.unindexed, y.unknown = append(y.unindexed, i), y.unknown+plan.Position(n)
-		}
 	}
 	if len(fragments) > 0 && fragments[0].Unit != plan.UnitUnspecified {
 		y.unit = fragments[0].Unit
@@ -52,8 +46,11 @@ func (y *Layout) at(p plan.Position) int {
 	return sort.Search(len(y.fragments), func(i int) bool { return y.starts[i+1] > p })
 }
 
-// whole says whether a fragment must be one split.
-func (y *Layout) whole(f int) bool { return y.cut.WholeFiles || y.fragments[f].Whole }
+// whole reports whether a fragment must be one split.
+func (y *Layout) whole(f int) bool {
+	fr := &y.fragments[f]
+	return y.cut.WholeFiles || fr.Whole || fr.Unindexed > 0 && len(fr.Cuts) == 0
+}
 
 // Splits returns the splits of [from, to).
 func (y *Layout) Splits(from, to plan.Position) []plan.Split {
@@ -81,7 +78,7 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 	f := y.at(p)
 	fr, offset := &y.fragments[f], int64(p-y.starts[f])
 	switch i := sort.Search(len(fr.Cuts), func(i int) bool { return fr.Cuts[i] >= offset }); {
-	case offset == 0 || len(fr.Cuts) == 0 && !y.whole(f) && fr.Unindexed == 0:
+	case offset == 0 || len(fr.Cuts) == 0 && !y.whole(f):
 		return p
 	case i < len(fr.Cuts) && !y.whole(f):
 		return y.starts[f] + plan.Position(fr.Cuts[i])

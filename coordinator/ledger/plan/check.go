@@ -20,7 +20,6 @@ const (
 	maxPositions = 1 << 60
 	maxStages    = 66 // those of a job, and the two that commit files
 	maxBatches   = 10_000_000
-	maxCuts      = 100_000 // that one index lease finds
 )
 
 // Check returns what is wrong with a plan: the first fault of each part,
@@ -45,43 +44,13 @@ func (p *Plan) checkFragments() error {
 				i, f.Extent, f.SizeBytes)
 		}
 		total += f.Extent
-		last, end := int64(0), f.Extent-1
-		if f.Unindexed != 0 {
-			end = f.Indexed()
-		}
+		last := int64(0)
 		for _, at := range f.Cuts {
-			if at <= last || at > end {
+			if at <= last || at >= f.Extent {
 				return fmt.Errorf("fragment %d has a cut at %d: cuts rise, and lie inside the fragment", i, at)
 			}
 			last = at
 		}
-		if f.Unindexed != 0 && (f.Unindexed < 0 || last != end || f.Whole || !p.cutsLate()) {
-			return fmt.Errorf("fragment %d has %d positions that were not looked at: they begin at its last cut, and its source is cut late", i, f.Unindexed)
-		}
-	}
-	return nil
-}
-
-// cutsLate says whether the source is cut by measured speed, and within its files.
-func (p *Plan) cutsLate() bool {
-	if len(p.Stages) == 0 {
-		return false
-	}
-	c := &p.Stages[0].Cut
-	return c.Rule <= CutLate && !c.WholeFiles
-}
-
-// CheckCuts returns what is wrong with what an index lease has found in a fragment.
-func (f *Fragment) CheckCuts(cuts []int64) error {
-	if n := len(cuts); n < 1 || n > maxCuts {
-		return fmt.Errorf("there are %d cuts: 1 to %d are allowed", n, maxCuts)
-	}
-	last := f.Indexed()
-	for _, at := range cuts {
-		if at <= last || at > f.Extent {
-			return fmt.Errorf("there is a cut at %d: cuts rise, and lie from %d to %d", at, f.Indexed(), f.Extent)
-		}
-		last = at
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ const (
 	KindPlan                    // make the job's plan
 	KindProcess                 // run a stage's steps
 	KindMerge                   // merge neighbouring outputs of a stage into one
-	KindIndex                   // find where a fragment of the source may be cut
+	_                           // reserved
 	KindHalve                   // find where a batch of the source may be cut, for what breaks it
 	KindSetAside                // put a batch's records among the dead letters
 )
@@ -154,8 +154,7 @@ type Outcome struct {
 	Elapsed Duration
 	// Plan, for a planning lease that is done.
 	Plan *Plan
-	// Cuts, for an index lease that is done: the last is how far it looked. Where a batch
-	// may be cut, for one of KindHalve: none if it is one record.
+	// Cuts are the places to cut the batch at, for KindHalve; none if it is one record.
 	Cuts []int64
 	// Letters are the records that were set aside.
 	Letters Output

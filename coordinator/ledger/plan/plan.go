@@ -99,26 +99,11 @@ type Fragment struct {
 	// Cuts are the only inner positions where it may be cut, rising; it may
 	// be cut anywhere when there are none.
 	Cuts []int64
-	// Unindexed is how many positions at its end nobody has looked at yet: they
-	// can't be cut. They begin at the last of the cuts, or where the fragment does.
+	// Unindexed is positive only in plans of older workers, which need a record start at each
+	// cut. Such a fragment is cut only at its Cuts.
 	Unindexed int64
 	// Payload is the rest of the fragment, for others.
 	Payload []byte
-}
-
-// Indexed is up to where it is known where the fragment may be cut.
-func (f *Fragment) Indexed() int64 { return f.Extent - f.Unindexed }
-
-// Learn adds what an index lease has found. A fragment without any place to be cut at
-// is whole.
-func (f *Fragment) Learn(cuts []int64) {
-	last := len(cuts) - 1
-	f.Unindexed = f.Extent - cuts[last]
-	if f.Unindexed == 0 {
-		cuts = cuts[:last]
-	}
-	f.Cuts = append(f.Cuts, cuts...)
-	f.Whole = len(f.Cuts) == 0
 }
 
 // StageInput is what a stage reads.

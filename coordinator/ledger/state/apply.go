@@ -77,8 +77,8 @@ func (s *State) applyToJob(f Fact) error {
 		return s.live(f.Range.Job, func(j *Job) error { return j.rangeFailed(f) })
 	case *RangeSplit:
 		return s.live(f.Range.Job, func(j *Job) error { return j.split(f) })
-	case *FragmentIndexed:
-		return s.live(f.Range.Job, func(j *Job) error { return j.indexed(f) })
+	case *fragmentIndexed:
+		return nil
 	case *JobEnded:
 		return s.live(f.Job, func(j *Job) error {
 			j.Time.Add(&f.Time)
@@ -190,11 +190,6 @@ func (j *Job) planned(p *plan.Plan) error {
 		return nil
 	}
 	j.Plan, j.Fragments = p, len(p.Fragments)
-	if slices.ContainsFunc(p.Fragments, func(f plan.Fragment) bool { return f.Unindexed > 0 }) {
-		own := *p
-		own.Fragments = slices.Clone(p.Fragments) // the fact stays as it is
-		j.Plan = &own
-	}
 	j.layout = cut.New(j.Plan.Fragments, p.Stages[0].Cut)
 	e := j.Epochs[0]
 	for i := range p.Stages {

@@ -14,7 +14,7 @@ import (
 // kinds are the facts by their numbers in the log. New ones go to the end.
 var kinds = []Fact{
 	1: &TermBegan{}, &WorkerJoined{}, &WorkerForgotten{}, &CordonSet{}, &JobAdded{}, &PauseSet{}, &HandedOut{}, &RangeDone{},
-	&RangeFailed{}, &RangePacked{}, &ResultRead{}, &JobEnded{}, &JobForgotten{}, &KeysDropped{}, &FilesUploaded{}, &FragmentIndexed{},
+	&RangeFailed{}, &RangePacked{}, &ResultRead{}, &JobEnded{}, &JobForgotten{}, &KeysDropped{}, &FilesUploaded{}, &fragmentIndexed{},
 	&RangeSplit{}, &LettersDropped{}, &JobReopened{}, &BanSet{}, &JobRestarted{},
 }
 

@@ -116,13 +116,8 @@ type RangePacked struct {
 	Object string
 }
 
-// FragmentIndexed: somebody has looked where the end of a fragment may be cut, which a
-// range begins with.
-type FragmentIndexed struct {
-	Range plan.Range
-	// Cuts in the fragment; the last is how far he looked.
-	Cuts []int64
-}
+// fragmentIndexed occurs only in the logs of older versions, and changes nothing.
+type fragmentIndexed struct{}
 
 // ResultRead: the client has the result up to the end of a range.
 type ResultRead struct{ Range plan.Range }
@@ -166,7 +161,7 @@ func (*LettersDropped) fact()  {}
 func (*JobReopened) fact()     {}
 func (*JobRestarted) fact()    {}
 func (*RangePacked) fact()     {}
-func (*FragmentIndexed) fact() {}
+func (*fragmentIndexed) fact() {}
 func (*ResultRead) fact()      {}
 func (*JobEnded) fact()        {}
 func (*JobForgotten) fact()    {}

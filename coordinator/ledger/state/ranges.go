@@ -32,7 +32,7 @@ func (s *State) Refuses(kind plan.Kind, r plan.Range) string {
 		return "nobody needs it any more"
 	}
 	switch current, _ := j.Epochs[r.Epoch].Current(); {
-	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindIndex && r.Stage != 1:
+	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && r.Stage != 1:
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Epochs[r.Epoch].Stages[current].Done.Size > 0):
 		return "nobody needs it any more"
@@ -42,20 +42,6 @@ func (s *State) Refuses(kind plan.Kind, r plan.Range) string {
 		return "what it has read is not complete"
 	case kind != plan.KindMerge && g.Done.Overlaps(r.From, r.To):
 		return "the batch is done"
-	case r.Stage == 1 && kind != plan.KindMerge:
-		return j.refuses(kind, r)
-	}
-	return ""
-}
-
-// refuses says why a range of the source can't be processed, or not be indexed; empty
-// if it can.
-func (j *Job) refuses(kind plan.Kind, r plan.Range) string {
-	switch from, to, found := j.layout.Unindexed(r.From, r.To); {
-	case kind == plan.KindIndex && (!found || from != r.From || to != r.To):
-		return "it is indexed already"
-	case kind != plan.KindIndex && found:
-		return "nobody knows yet where it may be cut"
 	}
 	return ""
 }
@@ -291,19 +277,6 @@ func (g *Stage) merged(r plan.Range, out plan.Output) error {
 	g.Done.Put(r.From, r.To, out)
 	g.Bytes += out.Bytes
 	g.Merges++
-	return nil
-}
-
-func (j *Job) indexed(f *FragmentIndexed) error {
-	g, err := j.stage(f.Range)
-	if err != nil {
-		return err
-	}
-	if refused := j.refuses(plan.KindIndex, f.Range); refused != "" {
-		return fmt.Errorf("positions %d to %d of job %d are indexed: %s", f.Range.From, f.Range.To, j.ID, refused)
-	}
-	g.forgive(f.Range.From, f.Range.To)
-	j.layout.Learn(f.Range.From, f.Cuts)
 	return nil
 }
 

@@ -26,7 +26,6 @@ const (
 	Backoff               // N batches failed, and wait to be tried again
 	Suspect               // N batches failed for the last time, unless others fail as well
 	Leased                // everything that is left is leased: N leases
-	Indexing              // where N files may be cut is being looked for
 	Later                 // the stage named waits for this one: N of M positions are done
 	Reader                // the job waits for its result to be read
 	Packing               // what it reads is being written to the store
@@ -109,8 +108,6 @@ func (r Reason) String() string {
 		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", count(r.N, "batch has", "batches have"))
 	case Leased:
 		return "all remaining batches are assigned to workers: " + count(r.N, "lease", "leases")
-	case Indexing:
-		return fmt.Sprintf("scanning %s for record boundaries", count(r.N, "file", "files"))
 	case Later:
 		return fmt.Sprintf("stage `%s` waits for the previous stage: %d of %d positions are done", r.Name, r.N, r.M)
 	case Reader:

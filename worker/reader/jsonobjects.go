@@ -1,6 +1,7 @@
 package reader
 
 import (
+	"encoding/binary"
 	"fmt"
 	"slices"
 	"strings"
@@ -43,9 +44,28 @@ const maxCachedSteps = 256 << 10
 // usually replaces parsing and looking up a key.
 type jsonStep struct {
 	text    string
+	words   [2]uint64 // the text, if it has at most 16 bytes
+	masks   [2]uint64 // of its bytes in words
 	next    *jsonStep // the step that followed this one last time
 	node    *jsonNode // nil if the value is not wanted
 	inexact bool      // the key differs from the node's by case
+}
+
+func (s *jsonStep) setText(text []byte) {
+	if s.text = string(text); len(text) > 16 {
+		s.words[0] = 1 // which no masked text equals
+		return
+	}
+	for i, c := range text {
+		s.words[i/8] |= uint64(c) << (i % 8 * 8)
+		s.masks[i/8] |= 0xff << (i % 8 * 8)
+	}
+}
+
+// isShortAt compares a short step with the text at a place, without a call. It may miss a match.
+func (s *jsonStep) isShortAt(text []byte, at int) bool {
+	text = text[at:]
+	return len(text) >= 16 && (binary.LittleEndian.Uint64(text)&s.masks[0]^s.words[0])|(binary.LittleEndian.Uint64(text[8:])&s.masks[1]^s.words[1]) == 0
 }
 
 func newJSONObject(nodes []*jsonNode, known []string, closed bool) *jsonObject {
@@ -66,7 +86,7 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 	}
 	var inexact []jsonValue
 	for step, text := &o.start, s.text; ; {
-		if next := step.next; next != nil && hasAt(text, at, next.text) {
+		if next := step.next; next != nil && (next.isShortAt(text, at) || hasAt(text, at, next.text)) {
 			step, at = next, skipSpace(text, at+len(next.text))
 		} else if s.peek(at) == '}' {
 			at++
@@ -79,6 +99,8 @@ func (s *jsonState) object(o *jsonObject, at, row int) int {
 			at = s.skip(at)
 		case step.inexact:
 			inexact, at = append(inexact, jsonValue{step.node, at}), s.skip(at)
+		case step.node.rows == row && step.node.twin == nil:
+			at = s.value(step.node, at)
 		default:
 			at = s.field(step.node, at, row)
 		}
@@ -142,11 +164,11 @@ func (s *jsonState) nextStep(o *jsonObject, after *jsonStep, from int) (step *js
 		if step, s.err = o.match(key); s.err != nil {
 			return nil, failed
 		}
-		if o.cached += len(text) + 64; o.cached > maxCachedSteps+256*len(o.named) {
+		if o.cached += len(text) + 128; o.cached > maxCachedSteps+256*len(o.named) {
 			clear(o.steps)
 			o.cached, o.start.next = 0, nil
 		}
-		step.text = string(text)
+		step.setText(text)
 		o.steps[step.text] = step
 	}
 	after.next = step

@@ -65,23 +65,60 @@ func skipSpace(text []byte, at int) int {
 
 // skip returns the end of the value that begins at a place.
 func (p *jsonParser) skip(at int) int {
+	text := p.text
 	switch c := p.peek(at); {
 	case c == '"':
+		if end := plainEnd(text, at+1); p.peek(end) == '"' {
+			return end + 1
+		}
 		at, _ = p.skipString(at)
 		return at
-	case c-'0' <= 9, c == '-' && p.peek(at+1) != 'I':
+	case c-'0' <= 9:
+		end := at + digitsAt(text, at)
+		if end < len(text) && text[end] == ',' && c != '0' {
+			return end
+		}
 		return p.skipNumber(at)
 	case c == '{':
-		return p.members(at, func(_ []byte, at int) int { return p.skip(at) })
+		return p.skipObject(at)
 	case c == '[':
 		return p.elements(at, p.skip)
-	}
-	for _, word := range [...]string{"null", "true", "false", "NaN", "Infinity", "-Infinity"} {
-		if hasAt(p.text, at, word) {
-			return at + len(word)
-		}
+	case hasAt(text, at, "null"), hasAt(text, at, "true"):
+		return at + 4
+	case hasAt(text, at, "false"):
+		return at + 5
+	case hasAt(text, at, "NaN"):
+		return at + 3
+	case hasAt(text, at, "Infinity"):
+		return at + 8
+	case hasAt(text, at, "-Infinity"):
+		return at + 9
+	case c == '-':
+		return p.skipNumber(at)
 	}
 	return p.expected(at, "a value")
+}
+
+// skipObject is members without a visitor. It has a short cut for keys without escapes.
+func (p *jsonParser) skipObject(at int) int {
+	if p.depth++; p.depth > maxDepth {
+		return p.fail(errDepth)
+	}
+	for text, before := p.text, byte('{'); at != failed; before = ',' {
+		if quote := skipSpace(text, at+1); p.peek(at) == before && p.peek(quote) == '"' {
+			if end := plainEnd(text, quote+1); hasAt(text, end, `":`) {
+				at = p.skip(skipSpace(text, end+2))
+				continue
+			}
+		}
+		var key []byte
+		if key, at = p.nextKey(at, before == '{'); key == nil {
+			break
+		}
+		at = p.skip(at)
+	}
+	p.depth--
+	return at
 }
 
 // endRecord checks that a top-level number or word is not the start of something else, as in 1x.
@@ -168,14 +205,23 @@ func (p *jsonParser) skipNumber(at int) int {
 }
 
 func (p *jsonParser) skipDigits(from int) int {
-	text, at := p.text, from
-	for uint(at) < uint(len(text)) && text[at]-'0' <= 9 {
+	at := from + digitsAt(p.text, from)
+	for p.peek(at)-'0' <= 9 {
 		at++
 	}
 	if at == from {
 		return p.expected(at, "a digit")
 	}
 	return at
+}
+
+// digitsAt counts up to eight digits at a place. Near the text's end it counts none.
+func digitsAt(text []byte, at int) int {
+	if at+8 > len(text) {
+		return 0
+	}
+	x := binary.LittleEndian.Uint64(text[at:at+8]) ^ ones*'0'
+	return bits.TrailingZeros64((x|(x+ones*6))&(ones*0xf0)) / 8
 }
 
 // elements calls visit at each element of an array. Visit returns the element's end.

@@ -14,6 +14,7 @@ type jsonNode struct {
 	key     string    // in the enclosing object
 	twin    *jsonNode // another column with the same key
 	padding int       // how many values a NULL takes
+	short   bool      // the type is one for shortBits
 
 	fields  *jsonObject // of a STRUCT
 	element *jsonNode   // of a list, or the value of a MAP
@@ -21,7 +22,7 @@ type jsonNode struct {
 }
 
 func newJSONNode(b, root *builder, key string) *jsonNode {
-	n := &jsonNode{builder: b, root: root, key: key, padding: b.leaves()}
+	n := &jsonNode{builder: b, root: root, key: key, padding: b.leaves(), short: b.typ == "BIGINT" || b.typ == "DOUBLE"}
 	switch b.kind {
 	case kindStruct:
 		fields := make([]*jsonNode, len(b.children))
@@ -58,6 +59,12 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 		return failed
 	}
 	text := s.text[at:end]
+	if n.short {
+		if value, ok := shortBits(text, n.kind == kindFloat); ok {
+			n.appendBits(value)
+			return end
+		}
+	}
 	if punctuation[first] {
 		var ok bool
 		if s.scratch, ok = compactJSON(s.scratch[:0], text); !ok {

@@ -129,10 +129,6 @@ func (p *planner) retype(ctx context.Context) error {
 			return processor.Fatal("source.types: there is no column %s", c.GetName())
 		}
 	}
-	timed := func(c *pb.Column) bool { return c.GetType() == "TIMESTAMP" }
-	if p.plan.GetFormat() == pb.Format_FORMAT_JSON && slices.ContainsFunc(said, timed) {
-		p.untime(said)
-	}
 	return err
 }
 
@@ -150,26 +146,6 @@ func (p *planner) declare(c *pb.Column, typ string) {
 		c.TimeFormat = nil
 	}
 	c.Type, c.Guessed = typ, false
-}
-
-// untime has DuckDB read times by itself where the job says that they are some: as those of CSV, and as
-// it does where other files write them otherwise. A form with a zone that was found is for the other
-// columns.
-func (p *planner) untime(said []*pb.Column) {
-	csv := p.plan.GetCsv()
-	if !strings.HasSuffix(csv.GetTimestampFormat(), "%z") {
-		return
-	}
-	for _, c := range p.plan.Columns {
-		named := func(s *pb.Column) bool { return strings.EqualFold(s.GetName(), c.GetName()) }
-		switch {
-		case c.GetType() == "TIMESTAMP" && !slices.ContainsFunc(said, named):
-			c.TimeFormat = csv.TimestampFormat
-		case c.GetType() == "DATE" && csv.GetDateFormat() != "":
-			c.TimeFormat = csv.DateFormat
-		}
-	}
-	p.plan.Csv = nil
 }
 
 // results makes records of what the last stage writes as text, unless that can be passed on as

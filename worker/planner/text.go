@@ -6,17 +6,14 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"unicode/utf8"
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/source"
 )
@@ -47,9 +44,13 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 	}
 	picked := source.Spread(fragments, most)
 	p.seen = len(picked) == len(fragments)
+	read := source.ReadStart
+	if p.plan.GetDocuments() {
+		read = source.ReadDocuments
+	}
 	var starts []started
 	for _, i := range slices.Sorted(slices.Values(picked)) {
-		start, err := source.ReadStart(ctx, p.spec.GetSource(), fragments[i], sampleBytes/int64(len(picked)), p.source)
+		start, err := read(ctx, p.spec.GetSource(), fragments[i], sampleBytes/int64(len(picked)), p.source)
 		if err != nil {
 			return nil, err
 		}
@@ -87,13 +88,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if err := cmp.Or(files.checkQuotes(), files.unite(ctx)); err != nil {
 		return err
 	}
-	for _, c := range files.table.Columns() {
-		column := &pb.Column{Name: c.Name, Type: c.Type, Guessed: true}
-		if c.TimeFormat != "" {
-			column.TimeFormat = &c.TimeFormat
-		}
-		p.plan.Columns = append(p.plan.Columns, column)
-	}
+	p.plan.Columns = guessedColumns(files.table.Columns())
 	files.noteSkipped()
 	return nil
 }
@@ -314,82 +309,4 @@ func lineEnd(d *reader.Dialect) []byte {
 		return []byte("\r")
 	}
 	return []byte("\n")
-}
-
-// sniffing is what DuckDB is told of text before it looks at it.
-func (p *planner) sniffing(csv *pb.Csv) sql.Sniffing {
-	return sql.Sniffing{
-		Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource()),
-		SkipBad: !api.MaxBadOf(p.spec).None(),
-	}
-}
-
-// named is a failure with the name of the file that it is about.
-func (p *planner) named(err error, fragment int) error {
-	path := p.plan.GetFragments()[fragment].GetPath()
-	switch text := strings.ReplaceAll(err.Error(), `"the text"`, strconv.Quote(path)); {
-	case path == "":
-		return err
-	case text != err.Error():
-		return processor.Fatal("%s", text)
-	}
-	return processor.Fatal("%s: %v", path, err)
-}
-
-// readJSON finds the columns of JSON files.
-func (p *planner) readJSON(ctx context.Context) (err error) {
-	engine, err := p.engine(ctx)
-	if err != nil {
-		return err
-	}
-	starts, err := p.starts(ctx)
-	if err != nil {
-		return err
-	}
-	if len(starts) == 0 {
-		p.plan.Columns = []*pb.Column{{Name: "json", Type: "JSON"}}
-		return nil
-	}
-	if p.plan.GetDocuments() {
-		return p.readDocuments(ctx, engine, starts)
-	}
-	var text []byte
-	for _, s := range starts {
-		text = append(append(text, s.Text...), '\n')
-	}
-	p.plan.Csv, p.plan.Columns, err = engine.SniffJSON(ctx, text, false, p.sniffing(nil))
-	return engine.Misread(ctx, p.texts(starts), pb.Format_FORMAT_JSON, err)
-}
-
-// readDocuments finds the columns of JSON files that are not an object a line.
-func (p *planner) readDocuments(ctx context.Context, engine *sql.Planner, starts []started) (err error) {
-	if len(starts) == 1 && starts[0].Whole {
-		if p.plan.Csv, p.plan.Columns, err = engine.SniffJSON(ctx, starts[0].Text, true, p.sniffing(nil)); err != nil {
-			return p.named(err, starts[0].fragment)
-		}
-		return nil
-	}
-	for _, s := range starts {
-		if f := p.plan.GetFragments()[s.fragment]; f.GetCompression() > pb.Compression_COMPRESSION_NONE {
-			return processor.Fatal("%s is compressed JSON that is not an object a line: decompress it, or make lines of it (jq -c '.[]')", f.GetPath())
-		}
-	}
-	var paths []string
-	for _, s := range starts {
-		paths = append(paths, p.plan.GetFragments()[s.fragment].GetPath())
-	}
-	if paths, err = p.opened(paths); err == nil {
-		p.plan.Csv, p.plan.Columns, err = engine.SniffJSONFiles(ctx, paths, p.seen, p.sniffing(nil))
-	}
-	return err
-}
-
-
-// texts are the starts of files for who explains what is wrong with them.
-func (p *planner) texts(starts []started) []sql.Start {
-	list := make([]sql.Start, len(starts))
-	for i, s := range starts {
-		list[i] = sql.Start{Name: p.plan.GetFragments()[s.fragment].GetName(), Text: s.Text}
-	}
-	return list
 }

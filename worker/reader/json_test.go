@@ -195,6 +195,7 @@ func TestDetectJSON(t *testing.T) {
 		`{"t":"2026-01-06 10:00:00.123456789"}`:                             "t VARCHAR",
 		`{"t":{"a":"30-04-2024","b":"2024-04-30"},"u":["30-04-2024"]}`:      "t STRUCT(a VARCHAR, b DATE), u DATE[] %d-%m-%Y",
 		"[1]\n{\"a\":1,\"a\":\"x\",\"\xff\":2}\nx\n{\"a\":\"x\",\"b\":2} }": "a BIGINT",
+		`{"t":"2026-01-02"} {"t":"2026-01-02 10:00:00"}`:                    "t TIMESTAMP",
 		"\nnull":  "json JSON",
 		"{a}\n{]": `json JSON: malformed JSON: expected a key in quotes at byte 1 of the record, found "a"`,
 		`{"a":` + strings.Repeat("[", 999) + strings.Repeat("]", 999) + "}": "a JSON" + strings.Repeat("[]", maxTypeDepth),

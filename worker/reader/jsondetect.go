@@ -122,7 +122,7 @@ func (s *jsonShape) columns() []Column {
 	}
 	taken := map[string]*shapeField{} // each name belongs to the first field that has it as its key
 	for _, f := range s.fields {
-		if name := foldASCII(f.key); taken[name] == nil && isName(f.key) {
+		if name := Lower(f.key); taken[name] == nil && isName(f.key) {
 			taken[name] = f
 		}
 	}
@@ -133,23 +133,13 @@ func (s *jsonShape) columns() []Column {
 			base = fmt.Sprint("C", i)
 		}
 		name := base
-		for n := 1; cmp.Or(taken[foldASCII(name)], f) != f; n++ {
+		for n := 1; cmp.Or(taken[Lower(name)], f) != f; n++ {
 			name = fmt.Sprint(base, "_", n)
 		}
-		taken[foldASCII(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
+		taken[Lower(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
 	}
 	return columns
 }
 
 // isName reports whether SQL can have a key as a name.
 func isName(key string) bool { return key != "" && !strings.Contains(key, "\x00") }
-
-// foldASCII returns a name as DuckDB compares it.
-func foldASCII(name string) string {
-	return strings.Map(func(r rune) rune {
-		if 'A' <= r && r <= 'Z' {
-			return r + 'a' - 'A'
-		}
-		return r
-	}, name)
-}

@@ -245,7 +245,7 @@ func (s *jsonShape) hasNames() bool {
 	names := map[string]bool{}
 	for _, f := range s.fields {
 		if isName(f.key) {
-			names[foldASCII(f.key)] = true
+			names[Lower(f.key)] = true
 		}
 	}
 	return len(names) == len(s.fields)

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"math"
 	"slices"
+	"time"
 	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -104,6 +105,23 @@ func (c *cells) appendUsual(b *builder, row int) int {
 		return c.appendTexts(b, row)
 	case plainNumbers && (b.typ == "BIGINT" || b.typ == "DOUBLE"):
 		return c.appendNumbers(b, row)
+	case b.typ == "DATE" && b.column.TimeFormat == "":
+		return c.appendDates(b, row)
+	}
+	return row
+}
+
+func (c *cells) appendDates(b *builder, row int) int {
+	for ; row < len(c.rows); row++ {
+		cell := c.bare(c.raw(row))
+		if len(cell) != len(time.DateOnly) {
+			break
+		}
+		days, ok := usualDate(cell)
+		if !ok {
+			break
+		}
+		b.appendBits(uint64(days))
 	}
 	return row
 }

@@ -1,6 +1,7 @@
 package reader
 
 import (
+	"bytes"
 	"fmt"
 	"slices"
 	"strconv"
@@ -98,8 +99,8 @@ func (d *Dialect) Records(s Sample) Block {
 	start, _ := d.Head(s.Text, true)
 	block := Block{s.Text, 0}.From(start)
 	if !s.Whole {
-		// A longer rest follows a quote without an end.
-		if size, _ := d.Whole(block.Text, false); size > len(block.Text)/2 {
+		const longestValue = 1000 // in lines; a longer rest follows a quote that has no end
+		if size, _ := d.Whole(block.Text, false); bytes.Count(block.Text[size:], []byte{d.newline()}) < longestValue {
 			block.Text = block.Text[:size]
 		}
 	}

@@ -259,6 +259,9 @@ func TestDetectCSVSpectrum(t *testing.T) {
 		if name == "location_coordinates" { // its answer has another phone number
 			answers[name] = fmt.Appendf(nil, "[%s]", bytes.Replace(answers[name], []byte("1234567890"), []byte("2095257564"), 1))
 		}
+		if !bytes.Contains(text, []byte("\r")) { // a checkout may have converted the line ends
+			answers[name] = bytes.ReplaceAll(answers[name], []byte(`\r\n`), []byte(`\n`))
+		}
 		var want, got []map[string]string
 		if err := json.Unmarshal(answers[name], &want); err != nil {
 			t.Fatal(name, err)

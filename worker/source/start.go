@@ -7,7 +7,6 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 )
 
 // Start is the start of a file's text as it is written: decompressed, in UTF-8,
@@ -19,9 +18,8 @@ type Start struct {
 	Whole bool
 }
 
-// ReadStart reads about the first n bytes of a fragment's text, and more where
-// that is one line: a header says little of what follows. It ends where a record
-// does, as far as double quotes tell.
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end. It reads more if
+// that is one line: a header says little of what follows.
 func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
 	r := NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o)
 	in, err := r.open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
@@ -39,8 +37,12 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 		case err != nil:
 			return Start{}, err
 		}
-		end := lastRecord(buf, src.GetCsv())
-		if several := bytes.IndexByte(buf, '\n') < end-1; several || end > 0 && int64(len(buf)) > r.max {
+		newline := byte('\n')
+		if bytes.IndexByte(buf, newline) < 0 { // old CSV ends its lines in a carriage return alone
+			newline = '\r'
+		}
+		end := bytes.LastIndexByte(buf, newline) + 1
+		if several := bytes.IndexByte(buf, newline) < end-1; several || end > 0 && int64(len(buf)) > r.max {
 			return Start{Text: buf[:end]}, nil
 		}
 		if int64(len(buf)) > r.max {
@@ -48,38 +50,6 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
-}
-
-// farLines is more than a quoted text has that is half as long as what is looked at.
-const farLines = 1000
-
-// lastRecord is the end of the last record in text: behind its last newline with
-// an even number of quotes before, or behind the last one where there is none. So it is where
-// that is far away: then a quote stands by itself, as in 6" pipe.
-func lastRecord(text []byte, csv *pb.Csv) int {
-	if csv.GetEscape() != "" {
-		return lastOf(text, format.NewDialect(csv))
-	}
-	quotes := bytes.Count(text, []byte{'"'})
-	for end := len(text); ; {
-		i := bytes.LastIndexByte(text[:end], '\n')
-		if i < 0 || i < len(text)/2 && bytes.Count(text[i:], []byte{'\n'}) > farLines {
-			return bytes.LastIndexByte(text, '\n') + 1
-		}
-		quotes -= bytes.Count(text[i:end], []byte{'"'})
-		if quotes%2 == 0 {
-			return i + 1
-		}
-		end = i
-	}
-}
-
-// lastOf is the end of the last record in text of a known dialect.
-func lastOf(text []byte, dialect *format.Dialect) (end int) {
-	for n := 0; n >= 0; n = dialect.RecordEnd(text[end:]) {
-		end += n
-	}
-	return end
 }
 
 // Spread picks up to n fragments to look at: the first, the last, the largest,

@@ -11,7 +11,7 @@ import (
 
 func TestReadStart(t *testing.T) {
 	long := "id,v\n" + strings.Repeat("3,\"long\nlong\"\n", 1000)
-	escaped := "id,v\n" + strings.Repeat("3,\"o\\\"ng\nlong\"\n", 1000)
+	returns := strings.Repeat("1,2\r", 1000)
 	wide := strings.Repeat("x", 100_000)
 	for _, c := range []struct {
 		name, text, encoding string
@@ -20,19 +20,16 @@ func TestReadStart(t *testing.T) {
 	}{
 		{"a.csv", "\ufeffid,v\n1,x\n2,y", "", "id,v\n1,x\n2,y", true},
 		{"a.csv", "", "", "", true},
-		{"a.csv", long, "", long[:5+78*14], false}, // 1 KiB, and no record torn
+		{"a.csv", long, "", long[:5+78*14], false},
 		{"a.csv.gz", string(compressions[".gz"](long)), "", long[:5+78*14], false},
 		{"a.csv", "id,v\n" + wide + "\n" + wide + wide + wide, "", "id,v\n" + wide + "\n", false}, // a header alone says little
 		{"a.csv", "a\xe9\n", "latin-1", "aé\n", true},
 		{"a.csv", "\xff\xfea\x00,\x00b\x00\n\x00", "utf-16", "a,b\n", true},
 		{"a.csv", "a\x00,\x00b\x00\n\x00", "UTF-16LE", "a,b\n", true},
-		{"escaped.csv", escaped, "", escaped[:5+73*15], false},
+		{"a.csv", returns, "", returns[:1100], false},
 	} {
 		src := files(write(t, filepath.Join(t.TempDir(), c.name), c.text))
 		src.Encoding = c.encoding
-		if c.name == "escaped.csv" {
-			src.Csv = &pb.Csv{Escape: new("\\")}
-		}
 		fragments, _ := planned(t, src)
 		got, err := ReadStart(t.Context(), src, fragments[0], 1100, Options{})
 		if err != nil || string(got.Text) != c.want || got.Whole != c.whole {

@@ -183,7 +183,7 @@ func randomFile(random *rand.Rand, values []string) string {
 	d := reader.Dialect{Format: reader.CSV, Delimiter: string(",;|\t"[random.IntN(4)]), Quote: `""'`[random.IntN(3)]}
 	text := []byte([]string{"", "Report\n"}[random.IntN(2)])
 	if len(text) > 0 || random.IntN(2) == 0 {
-		text = d.AppendRecord(text, []string{"name", []string{"n", "NAME", ""}[random.IntN(3)], "v"})
+		text = d.AppendRecord(text, []string{[]string{"name", "N", ""}[random.IntN(3)], "n", "v"})
 	}
 	for row := range 5 + random.IntN(20) {
 		text = d.AppendRecord(text, []string{"a" + d.Delimiter + "b", fmt.Sprint(row), values[random.IntN(len(values))]})

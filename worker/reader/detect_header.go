@@ -54,11 +54,10 @@ func (l *layout) judgeHeader(records []shape) (is, evident bool) {
 		return true, true
 	}
 	for i, name := range names {
-		if l.isNull([]byte(name)) {
-			continue
-		}
 		own, usual := l.lookOf(name), l.usualLook(columns[i])
 		switch {
+		case l.isNull([]byte(name)): // pandas writes no name above its row numbers
+			is = is && (usual == looksText || i == 0 && columns[0][0] == "0")
 		case len(columns[i]) == 0:
 			is = is && own != looksNumber && own != looksTime
 		case usual == looksText:

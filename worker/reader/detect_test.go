@@ -138,6 +138,8 @@ func TestDetectHeader(t *testing.T) {
 		{"1,x\n2,\n", "column0 BIGINT, column1, 2 good"},
 		{"1,x\n2,y\nn/a,z\n3,w\n", "column0, column1, 4 good"},
 		{"n/a,1\n2,2\nn/a,3\n4,4\n5,5\n", "column0, column1 BIGINT, 5 good"},
+		{"x,\ny,1\n", "column0, column1 BIGINT, 2 good"},
+		{",name\n0,anna\n", "column0 BIGINT, name, 1 good"},
 		{"name,t\nx,true\n", "name, t BOOLEAN, 1 good"},
 		{"a, a ,A,a_1,\n1,2,3,4,5\n", "a BIGINT, a_1 BIGINT, A_2 BIGINT, a_1_1 BIGINT, column4 BIGINT, 1 good"},
 		{"a,\"two\nlines\"\nx,y\n", "a, two\nlines, 1 good"},

@@ -68,6 +68,14 @@ func TestTextFiles(t *testing.T) {
 	}
 }
 
+func TestTextInJSONIsExplained(t *testing.T) {
+	t.Chdir(t.TempDir())
+	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"?\"}\n{\"n\":3}")
+	if got := planText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "?" in a.json, line 3, is no number`) {
+		t.Error(got)
+	}
+}
+
 func planOf(t *testing.T, src *pb.Source) *pb.Plan {
 	t.Helper()
 	plan, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{Source: src, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}}, Deps{})

@@ -44,6 +44,9 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	return clipped
 }
 
+// SkipNotePrefix begins the notes about lines that were detected to be no records.
+const SkipNotePrefix = "skipped "
+
 // RestartNotePrefix begins the note of a job that has started again.
 const RestartNotePrefix = "started again: "
 

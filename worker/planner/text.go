@@ -11,6 +11,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
@@ -75,8 +76,8 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if len(starts) == 0 {
 		d := given.Dialect
 		d.Header = total(p.plan.GetFragments()) > 0 // the search for it passes over empty lines
-		p.plan.Csv, p.plan.Columns = p.csvOf(d), []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
-		p.source.Note("no file has a line: the input is an empty table with the column column0")
+		p.plan.Csv = p.csvOf(d)
+		p.emptyTable()
 		return nil
 	}
 	samples := make([]reader.Sample, len(starts))
@@ -88,9 +89,16 @@ func (p *planner) readCSV(ctx context.Context) error {
 	if err := cmp.Or(files.checkQuotes(), files.unite(ctx)); err != nil {
 		return err
 	}
-	p.plan.Columns = guessedColumns(files.table.Columns())
+	if p.plan.Columns = guessedColumns(files.table.Columns()); len(p.plan.Columns) == 0 {
+		p.emptyTable()
+	}
 	files.noteSkipped()
 	return nil
+}
+
+func (p *planner) emptyTable() {
+	p.plan.Columns = []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
+	p.source.Note("no file has a line: the input is an empty table with the column column0")
 }
 
 // givenCSV returns the job's CSV options.
@@ -296,11 +304,11 @@ func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
 		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), lineEnd(&t.Dialect))
-		f.source.Note(fmt.Sprintf("skipped a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
+		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
 			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
 	}
 	if t.Comment != f.given.Comment {
-		f.source.Note(fmt.Sprintf("skipped lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
+		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
 	}
 }
 

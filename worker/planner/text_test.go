@@ -33,6 +33,7 @@ func TestTextFiles(t *testing.T) {
 	}{
 		{"preamble", "", "", []string{"Sales\na,b\n1,2\n"}, `skipped a preamble of 1 line in each file, from "Sales" in 0.csv`},
 		{"comments", "", "", []string{"a,b\n# c\n1,2\n"}, "skipped lines that begin with # as comments"},
+		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "an empty table with the column column0"},
 		{"comments differ", "", "", []string{"# c\na,b\n1,2\n", "# c\n# d\na,b\n3,4\n", "a,b\n5,6\n"}, "csv: a BIGINT, b BIGINT\n"},
 		{"empty line above", "", "", []string{"a,b\n1,2\n", "\na,b\n3,4\n"}, "csv: a BIGINT, b BIGINT\n"},
 		{"quotes in one", "", "", []string{"a,b\n1,x\n", "a,b\n2,'y,z'\n"}, `quote "'"`},

@@ -143,14 +143,14 @@ func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 
 // after is the table behind a step, as far as the step says it.
 func (t table) after(s Step) table {
-	next := table{untyped: strings.Contains(s.Means, "{dir}/trip."), text: s.Text, ordered: t.ordered && s.Order == Keeps || s.Order == Sets}
+	next := table{text: s.Text, ordered: t.ordered && s.Order == Keeps || s.Order == Sets}
 	next.lines = s.Text || t.lines && strings.HasPrefix(s.Means, "CREATE TABLE next AS SELECT * ")
 	return next
 }
 
 // apply does to the table `input` what a step means.
 func (o *oracle) apply(s Step) error {
-	if err := o.exec("DROP TABLE IF EXISTS next; %s", strings.ReplaceAll(s.Means, "{dir}", o.dir)); err != nil {
+	if err := o.exec("DROP TABLE IF EXISTS next; %s", s.Means); err != nil {
 		return err
 	}
 	columns, err := o.describe("FROM next")

@@ -16,17 +16,11 @@ type table struct {
 	lines   bool // its one column has lines
 	text    bool // which are not records yet
 	ordered bool
-	untyped bool   // its columns are found in what a program wrote, which for one batch may be others
 	unique  string // a column of different values that aren't NULL, if there is one
 }
 
 // from is what a query reads that means the same for each batch as for all.
-func (t table) from(r *rand.Rand) string {
-	if t.untyped {
-		return "input"
-	}
-	return pick(r, "input", "input", "batch")
-}
+func from(r *rand.Rand) string { return pick(r, "input", "input", "batch") }
 
 // expressions by the class of their column's type, whose name takes the place of $.
 var (
@@ -129,7 +123,7 @@ func sql(query string, order Order) Step {
 }
 
 func (t table) filter(r *rand.Rand) Step {
-	return sql(fmt.Sprintf("SELECT * FROM %s WHERE %s", t.from(r), t.condition(r)), Keeps)
+	return sql(fmt.Sprintf("SELECT * FROM %s WHERE %s", from(r), t.condition(r)), Keeps)
 }
 
 func (t table) project(r *rand.Rand) Step {
@@ -142,7 +136,7 @@ func (t table) project(r *rand.Rand) Step {
 			list += duckdb.QuoteName(c.name) + ", "
 		}
 	}
-	query := fmt.Sprintf("SELECT %s FROM %s", strings.TrimSuffix(list, ", "), t.from(r))
+	query := fmt.Sprintf("SELECT %s FROM %s", strings.TrimSuffix(list, ", "), from(r))
 	if r.IntN(3) == 0 {
 		query += " WHERE " + t.condition(r)
 	}

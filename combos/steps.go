@@ -37,20 +37,20 @@ func (t table) program(r *rand.Rand, d Dialect) Step {
 		return Step{Stages: stage("cat", options("arrow")), Means: same}
 	case 2:
 		if !(t.source && d.Format == "csv") { // whose dialect a program would get
-			return Step{Stages: stage("cat", options("csv")), Means: trip("csv")}
+			return t.declaring("cat", "csv", t.throughCSV())
 		}
-	case 3:
-		if t.source && d.Format == "json" {
-			break
-		}
-		s := Step{Stages: stage("cat", options("json")), Means: same}
-		s.Stages[0]["columns"] = t.declared()
-		return s
 	}
 	if t.source && d.Format == "json" && slices.ContainsFunc(t.columns, func(c column) bool { return c.name == "tz" || c.name == "country" }) {
 		return t.query(r) // for a program gets the text as it is: times with their zones, and nothing of folders
 	}
-	return Step{Stages: stage(pick(r, "cat", "grep -v '^$'"), options("json")), Means: trip("json")}
+	return t.declaring(pick(r, "cat", "grep -v '^$'"), "json", same)
+}
+
+// declaring runs a program that reads and writes a format, with the table's columns declared.
+func (t table) declaring(command, format, means string) Step {
+	s := Step{Stages: stage(command, options(format)), Means: means}
+	s.Stages[0]["columns"] = t.declared()
+	return s
 }
 
 // asBytes passes the files on as they are, which programs get when nobody says
@@ -75,13 +75,15 @@ func options(format string) map[string]any {
 	return o
 }
 
-// trip is what becomes of records that are written as text, and read again
-// without a word about their types.
-func trip(format string) string {
-	if format == "csv" {
-		return `COPY input TO '{dir}/trip.csv' (HEADER); CREATE TABLE next AS FROM read_csv('{dir}/trip.csv', header = true, delim = ',', quote = '"', escape = '"', sample_size = -1, max_line_size = 20000000)`
+// throughCSV is what becomes of records that are written as CSV and read again: empty text is NULL.
+func (t table) throughCSV() string {
+	all := make([]string, len(t.columns))
+	for i, c := range t.columns {
+		if all[i] = duckdb.QuoteName(c.name); c.typ == "VARCHAR" {
+			all[i] = fmt.Sprintf("nullif(%s, '') AS %[1]s", all[i])
+		}
 	}
-	return "COPY input TO '{dir}/trip.json'; CREATE TABLE next AS FROM read_json('{dir}/trip.json', sample_size = -1, format = 'newline_delimited')"
+	return "CREATE TABLE next AS SELECT " + strings.Join(all, ", ") + " FROM input"
 }
 
 // declared are the columns as they stand in CREATE TABLE.

@@ -1105,8 +1105,8 @@ type Stage struct {
 	Exchange Exchange `protobuf:"varint,6,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
 	// Options for `command`.
 	CommandOptions *CommandOptions `protobuf:"bytes,7,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
-	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Default:
-	// detected.
+	// The output columns of a program or Python function: `id BIGINT, seen TIMESTAMP`. Without
+	// them, a program's output is text, and Python's results have the types of their values.
 	Columns string `protobuf:"bytes,9,opt,name=columns,proto3" json:"columns,omitempty"`
 	// Options for `python`.
 	PythonOptions *PythonOptions `protobuf:"bytes,10,opt,name=python_options,json=pythonOptions,proto3" json:"python_options,omitempty"`

@@ -1365,7 +1365,7 @@ type Step_Unite struct {
 }
 
 type Step_Read struct {
-	// Reads CSV or JSON as records.
+	// Reads text as records.
 	Read *ReadStep `protobuf:"bytes,9,opt,name=read,proto3,oneof"`
 }
 
@@ -2130,14 +2130,16 @@ func (*UniteStep) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
-// ReadStep converts CSV or JSON to records, without DuckDB.
+// ReadStep converts CSV, JSON or lines to records, without DuckDB.
 type ReadStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The columns of the records.
 	Columns []*Column `protobuf:"bytes,1,rep,name=columns,proto3" json:"columns,omitempty"`
 	// The text is a program's output, in which each part may begin with a header.
 	// Otherwise it is the source.
-	Program       bool `protobuf:"varint,2,opt,name=program,proto3" json:"program,omitempty"`
+	Program bool `protobuf:"varint,2,opt,name=program,proto3" json:"program,omitempty"`
+	// As in SqlStep.
+	Members       []string `protobuf:"bytes,3,rep,name=members,proto3" json:"members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2184,6 +2186,13 @@ func (x *ReadStep) GetProgram() bool {
 		return x.Program
 	}
 	return false
+}
+
+func (x *ReadStep) GetMembers() []string {
+	if x != nil {
+		return x.Members
+	}
+	return nil
 }
 
 // EncodeStep writes records in a format.
@@ -2392,10 +2401,11 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\aoptions\x18\x02 \x01(\v2\x1a.millrace.v1.PythonOptionsR\aoptions\x12-\n" +
 	"\acolumns\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x12\n" +
 	"\x04json\x18\x04 \x01(\bR\x04json\"\v\n" +
-	"\tUniteStep\"S\n" +
+	"\tUniteStep\"m\n" +
 	"\bReadStep\x12-\n" +
 	"\acolumns\x18\x01 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x18\n" +
-	"\aprogram\x18\x02 \x01(\bR\aprogram\"Q\n" +
+	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
+	"\amembers\x18\x03 \x03(\tR\amembers\"Q\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +

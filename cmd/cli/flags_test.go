@@ -186,7 +186,8 @@ func TestChooseOutput(t *testing.T) {
 		{"command --warm", "", false, "csv", pb.Format_FORMAT_ARROW},
 		{"command --warm", "json", false, "json", pb.Format_FORMAT_JSON},
 		{"command --command-output=arrow", "", false, "csv", pb.Format_FORMAT_ARROW},
-		{"command --command-output=csv", "", true, "table", pb.Format_FORMAT_ARROW},
+		{"command --command-output=csv --columns=a", "", true, "table", pb.Format_FORMAT_ARROW},
+		{"command --command-output=csv", "", true, "", pb.Format_FORMAT_UNSPECIFIED},
 		{"command --command-output=csv", "", false, "", pb.Format_FORMAT_UNSPECIFIED},
 	} {
 		stage, more, _ := strings.Cut(test.stage, " ")

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/millrace/millrace/worker/duckdb"
 )
 
 func (w *world) contentOf(name string) string {
@@ -43,7 +41,7 @@ func TestOutputFileFormats(t *testing.T) {
 		w.want(w.run("", "run", "--sql", "FROM input WHERE v > 2", "in", "-o", name), 0, "")
 		w.want(w.run("", "run", "--sql", "FROM input", name), 0, "k,v\n")
 	}
-	w.want(w.run("", "run", "--command", "true", "--command-output", "json", "in", "-o", "no-columns.arrow"), 0, "")
+	w.want(w.run("", "run", "--command", "true", "--command-output", "arrow", "in", "-o", "no-columns.arrow"), 0, "")
 	w.want(w.run("", "run", "--sql", "SELECT count(*) AS n FROM input", "no-columns.arrow"), 0, "n\n0\n")
 }
 
@@ -52,12 +50,7 @@ func TestOutputFileOfAProgram(t *testing.T) {
 	w.want(w.run("", "run", "--command", "cat", "a.txt", "-o", "o.json"), 0, "", "wrote 3 B to o.json")
 	w.wantContent("o.json", "{}\n")
 	for _, name := range []string{"empty.gz", "empty.zst", "empty.parquet"} {
-		got := w.run("", "run", "--command", "true", "a.txt", "-o", name)
-		if name == "empty.parquet" && !duckdb.Built {
-			w.want(got, 1, "", "this build has no SQL")
-			continue
-		}
-		w.want(got, 0, "")
+		w.want(w.run("", "run", "--command", "true", "a.txt", "-o", name), 0, "")
 		if w.contentOf(name) == "" {
 			t.Errorf("%s has no header", name)
 		}

@@ -65,7 +65,7 @@ func (a *app) chooseOutput(spec *pb.JobSpec, asked string, terminal bool) (outpu
 	}
 	switch {
 	case asked != "":
-	case terminal && (a.makesRecords(spec) || writes(lastStage(spec), pb.Format_FORMAT_CSV)):
+	case terminal && (a.makesRecords(spec) || writes(lastStage(spec), pb.Format_FORMAT_CSV) && lastStage(spec).GetColumns() != ""):
 		asked = formatTable
 	case a.makesRecords(spec):
 		asked = "csv"

@@ -96,10 +96,10 @@ func TestNothingHasNoHeader(t *testing.T) {
 	needSQL(t)
 	w := place(t, books)
 	nothing := func(format string) outcome {
-		return w.run("", "run", "-q", "--command", "true", "--command-output", "json", "--output-format", format, "books")
+		return w.run("", "run", "-q", "--command", "true", "--command-output", "arrow", "--output-format", format, "books")
 	}
 	w.want(nothing("csv"), 0, "")
-	w.want(w.run("", "run", "-q", "--command", "true", "--command-output", "json", "--output-format", "csv", "--output", "out", "books"), 0, "")
+	w.want(w.run("", "run", "-q", "--command", "true", "--command-output", "arrow", "--output-format", "csv", "--output", "out", "books"), 0, "")
 	w.wantFiles("out", nil)
 	for _, format := range []string{"parquet", "arrow"} {
 		w.write("none."+format, nothing(format).stdout)
@@ -211,7 +211,7 @@ func TestBadRecordsAreShown(t *testing.T) {
 		t.Errorf("where they are allowed it ends with %d: %s", got.status, got.stderr)
 	}
 	w.want(w.run("", "run", "-q", "--sql", query, "a.csv", "--max-bad", "1"), 1, "s\n1000001\n", "1 bad record was set aside")
-	w.want(w.run("", "run", "-q", "--command", `printf 'a,b\n1,2\n3\n'`, "--command-output", "csv", "--output-format", "json", "a.csv", "--max-bad", "1"), 1,
+	w.want(w.run("", "run", "-q", "--command", `printf 'a,b\n1,2\n3\n'`, "--command-output", "csv", "--columns", "a INT, b INT", "--output-format", "json", "a.csv", "--max-bad", "1"), 1,
 		"{\"a\":1,\"b\":2}\n", "1 bad record was set aside", "  a record: in a program's output")
 }
 

@@ -40,13 +40,13 @@ func TestCommandsThatFail(t *testing.T) {
 		"deadline":   {[]string{"--deadline", "300ms", "--command", "sleep 1000"}, []string{"not done 300ms after its submission"}},
 		"no Arrow": {[]string{"--retries", "0", "--command", "echo hi", "--command-output", "arrow", "--output-format", "csv"},
 			[]string{"echo hi", "should write an Arrow IPC stream"}},
-		"no JSON":       {[]string{"--command", "echo hi", "--command-output", "json", "--output-format", "csv"}, []string{"no JSON object", `"hi"`}},
+		"no JSON":       {[]string{"--command", "echo hi", "--command-output", "json", "--columns", "a INT", "--output-format", "csv"}, []string{"in a program's output", `"hi"`}},
 		"warm and gone": {[]string{"--retries", "0", "--warm", "--command", "true"}, []string{`the command "true"`, "without an answer"}},
 		"warm and mute": {[]string{"--retries", "0", "--warm", "--timeout", "200ms", "--command", "sleep 1000"}, []string{"longer than the 200ms"}},
 		"odd bytes":     {[]string{"--retries", "0", "--shell", "--command", `printf 'a\377b\000c' >&2; exit 4`}, []string{"status 4"}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if name == "no JSON" { // whose columns only SQL finds
+			if name == "no JSON" { // DuckDB parses --columns
 				needSQL(t)
 			}
 			w := parallel(t, map[string]string{"a.txt": "a\n", "script": "echo no line with the interpreter\n"})

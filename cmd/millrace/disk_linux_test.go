@@ -38,14 +38,14 @@ func TestFullOutputFolder(t *testing.T) {
 	for name, args := range map[string][]string{
 		"files":     {"--shell", "--command", muchText},
 		"one file":  {"--shell", "--command", muchText, "--single"},
-		"JSON":      {"--shell", "--command", muchText, "--command-output", "csv", "--output-format", "json"},
+		"JSON":      {"--shell", "--command", muchText, "--command-output", "csv", "--columns", "y VARCHAR", "--output-format", "json"},
 		"Parquet":   {"--sql", "SELECT r, hash(r) AS h FROM input, range(1000000) t(r)", "--output-format", "parquet"},
 		"many":      {"--sql", "SELECT r FROM input, range(1000000) t(r)", "--output-format", "csv", "--batches", "3"},
 		"the mark":  {"--command", "head -c 2097152"},
 		"overwrite": {"--shell", "--command", muchText, "--overwrite"},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if args[0] == "--sql" || name == "JSON" { // whose columns only SQL finds
+			if args[0] == "--sql" || name == "JSON" { // DuckDB parses --columns
 				needSQL(t)
 			}
 			w := parallel(t, map[string]string{"a.csv": "k,v\nx,1\ny,2\nz,3\n"})

@@ -94,6 +94,8 @@ func (a *Agent) make(job *pb.JobContext, step *pb.Step) (processor.Step, error) 
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:
 		return sink.NewCommit(a.config.Roots, job, p.Commit), nil
+	case *pb.Step_Read:
+		return format.NewReadStep(p.Read), nil
 	case *pb.Step_Encode:
 		return format.NewEncodeStep(p.Encode), nil
 	case *pb.Step_Stream:

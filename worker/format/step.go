@@ -55,7 +55,12 @@ func (s *encodeStep) passes(in processor.Input) bool {
 	return d.Delimiter == ',' && d.Quote == '"' && d.Escape == '"'
 }
 
-func (s *encodeStep) pass(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (s *encodeStep) pass(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+	if s.format == pb.Format_FORMAT_CSV && in.Csv == nil && len(in.Parts) > 1 { // the collected outputs of a program
+		if in.Parts, err = withOneHeader(ctx, in); err != nil {
+			return err
+		}
+	}
 	text, err := Text(ctx, in, s.format, s.header, nil)
 	if err != nil {
 		return err

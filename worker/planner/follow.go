@@ -253,16 +253,11 @@ func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
 				b.beside = append(b.beside, c)
 			}
 		}
-		return b.table(ctx, nil)
 	}
 	if err := b.queryable(ctx); err != nil {
 		return err
 	}
-	columns := b.flow.columns
-	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns}
-	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns})
-	return nil
+	return b.selectAll(ctx, b.flow.columns)
 }
 
 // narrow leaves out the columns that a query does not read, which each record would carry on;

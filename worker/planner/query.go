@@ -8,6 +8,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
@@ -18,8 +19,16 @@ import (
 
 // addQuery adds the stages of a query.
 func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
+	if b.flow.source && b.sniffed.Packed == nil {
+		if err := b.startSQL(ctx); err != nil {
+			return err
+		}
+	}
 	if err := b.queryable(ctx); err != nil {
 		return err
+	}
+	if b.flow.isProgramTable() {
+		b.read(b.flow.columns)
 	}
 	d, err := b.derive(ctx, s.GetSql())
 	if err != nil {
@@ -68,18 +77,27 @@ func (b *builder) queryable(ctx context.Context) error {
 		b.flow.columns = slices.Concat(b.columns, b.beside)
 	case b.flow.format == pb.Format_FORMAT_LINES:
 		b.flow.columns = format.LineColumns()[:1]
-	case b.spec.GetFollow() != nil && !b.lone && len(b.flow.columns) == 0:
-		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, as in " +
-			"--columns 'id BIGINT, name VARCHAR' (the stage's columns field)")
+	case len(b.flow.columns) > 0:
+	case b.spec.GetFollow() != nil && !b.lone:
+		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, %s", columnsHint)
+	case b.flow.isProgramTable():
+		return processor.Fatal("a program's %s output is text until its columns are declared, and records are needed here: declare them, %s",
+			strings.ToUpper(api.ShortName(b.flow.format)), columnsHint)
 	}
 	return nil
 }
 
-// findMembers finds out whether a query over JSON would read what objects may have that
-// were no part of the sample. In an input that never ends there will always be such: they are
-// left out.
+const columnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
+
+// checksMembers reports whether a JSON field that was not in the sample makes a record bad. A
+// stream will always meet such fields, and ignores them.
+func (b *builder) checksMembers() bool {
+	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil
+}
+
+// findMembers finds the JSON objects of which a query reads all fields.
 func (b *builder) findMembers(ctx context.Context, query string) (err error) {
-	if b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil {
+	if b.checksMembers() {
 		b.members, err = b.queries.Members(ctx, query, b.flow.columns)
 	}
 	return err
@@ -97,32 +115,24 @@ func (b *builder) isRecords() bool {
 	return false
 }
 
-// table makes records of all else, for those who read records: by a query, so that
-// all read them alike. Wanted says which type a column is wanted in; nil for its own.
+// table converts the flow to records, for a step or a sink that needs them. Wanted returns the
+// type in which a column is wanted; it is nil for the column's own.
 func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) error {
-	if b.flow.source && b.sniffed.Packed != nil {
+	switch {
+	case b.flow.source && b.sniffed.Packed != nil:
 		return b.sniffed.Packed
-	}
-	if b.flow.ununited() {
+	case b.flow.ununited():
 		if err := b.queryable(ctx); err != nil {
 			return err
 		}
 		b.collect("one batch: the columns of all batches are united (`columns` declares them)")
 		b.unite()
-	}
-	if !duckdb.Built || b.isRecords() {
+		return nil
+	case b.isRecords(), !duckdb.Built && !b.flow.isText():
 		return nil
 	}
 	if err := b.queryable(ctx); err != nil {
 		return err
-	}
-	step := &pb.SqlStep{Query: sql.Table}
-	if err := b.findMembers(ctx, step.GetQuery()); err != nil {
-		return err
-	}
-	if len(b.flow.columns) == 0 {
-		step.Before = derive.InputIsBatch
-		b.collect("one batch: the columns are inferred from the previous stage's whole output (`columns` declares them)")
 	}
 	columns := make([]*pb.Column, len(b.flow.columns))
 	for i, c := range b.flow.columns {
@@ -131,10 +141,45 @@ func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) err
 			columns[i].Type = wanted(c)
 		}
 	}
+	exact := b.flow.isText() && readsExactly(b.flow.format, columns)
+	if exact || !b.flow.source {
+		b.read(columns)
+	}
+	if exact {
+		return nil
+	}
+	return b.selectAll(ctx, columns)
+}
+
+// readsExactly reports whether the text reader gives all columns their types. It leaves rare
+// types, such as UUID, as text for DuckDB to cast.
+func readsExactly(f pb.Format, columns []*pb.Column) bool {
+	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: f, Columns: columns})
+	return err == nil && decoder.Exact()
+}
+
+// read adds the step that converts text to records without DuckDB.
+func (b *builder) read(columns []*pb.Column) {
+	step := &pb.ReadStep{Columns: columns, Program: !b.flow.source}
+	if b.checksMembers() {
+		step.Members = append(format.NamesOf(columns), "")
+	}
 	b.open()
 	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns}
-	step.Columns, step.Result = columns, columns
-	b.addSQL(step)
+	b.add(&pb.Step{Processor: &pb.Step_Read{Read: step}}, "")
+}
+
+// selectAll adds a query that converts the flow to records of these columns.
+func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
+	if _, err := b.engine(ctx); err != nil {
+		return err
+	}
+	if err := b.findMembers(ctx, sql.Table); err != nil {
+		return err
+	}
+	b.open()
+	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns}
+	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns})
 	return nil
 }
 

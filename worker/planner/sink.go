@@ -4,9 +4,7 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/source"
 )
 
@@ -23,8 +21,12 @@ func (b *builder) sink(ctx context.Context) error {
 	if err := b.checkResult(); err != nil {
 		return err
 	}
-	repeated := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV // a header in what a program writes of each batch
-	if want != b.flow.format && want != pb.Format_FORMAT_LINES || repeated {
+	// A program may write a CSV header for each batch, and one result must have it once.
+	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
+	joined := headers && len(b.flow.columns) == 0
+	if joined {
+		b.collectResults()
+	} else if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers {
 		if err := b.table(ctx, nil); err != nil {
 			return err
 		}
@@ -37,18 +39,12 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
-	if !asItIs && files == nil && want == pb.Format_FORMAT_ARROW && b.flow.format == pb.Format_FORMAT_LINES && !duckdb.Built {
-		return processor.Fatal("lines can't be converted to Arrow or Parquet: %v", duckdb.ErrNotBuilt)
-	}
-	if !asItIs {
+	if !asItIs || joined {
 		unknown := len(b.flow.columns) == 0 // so that the client can't name them
 		b.flow = flow{format: want}
 		b.add(encode(want, files != nil || unknown), "")
 	}
 	last := b.stages[len(b.stages)-1]
-	if steps := last.GetSteps(); files == nil && len(b.flow.columns) == 0 && steps[len(steps)-1].GetSql().GetQuery() == sql.Table {
-		steps[len(steps)-1].GetSql().Before = nil // where there are no records, the client's stream has no table without columns
-	}
 	if files != nil {
 		last.Output = pb.OutputKind_OUTPUT_KIND_FILES
 		b.stages = append(b.stages,

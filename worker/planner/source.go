@@ -183,14 +183,23 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 	return p.folder.CheckInputs(read)
 }
 
-// typeColumns finds the types of the source's columns, for SQL.
-func (p *planner) typeColumns(ctx context.Context) error {
-	engine, err := p.engine(ctx)
-	if err != nil {
-		return err
-	}
-	if p.deps.Warm != nil && total(p.plan.GetFragments()) > warmBytes {
+// startSQL opens the engine for a query over the source. For a large source it also starts
+// another instance, for the batches.
+func (p *planner) startSQL(ctx context.Context) error {
+	_, err := p.engine(ctx)
+	if err == nil && p.deps.Warm != nil && total(p.plan.GetFragments()) > warmBytes {
 		p.deps.Warm()
+	}
+	return err
+}
+
+// typeColumns finds the types of the source's columns. Text needs no DuckDB for that.
+func (p *planner) typeColumns(ctx context.Context) (err error) {
+	var engine *sql.Planner
+	if p.sniffed.Format > pb.Format_FORMAT_JSON {
+		if engine, err = p.engine(ctx); err != nil {
+			return err
+		}
 	}
 	switch p.sniffed.Format {
 	case pb.Format_FORMAT_CSV:

@@ -24,6 +24,16 @@ type flow struct {
 	python bool
 }
 
+// isText reports whether the flow is lines, CSV or JSON.
+func (f flow) isText() bool {
+	return f.format == pb.Format_FORMAT_LINES || f.format == pb.Format_FORMAT_CSV || f.format == pb.Format_FORMAT_JSON
+}
+
+// isProgramTable reports whether the flow is the CSV or JSON that a program wrote.
+func (f flow) isProgramTable() bool {
+	return !f.source && f.isText() && f.format != pb.Format_FORMAT_LINES
+}
+
 // builder makes stages of steps.
 type builder struct {
 	*planner

@@ -25,7 +25,7 @@ type Link struct {
 	// another form.
 	Encodes bool
 	// stops says that the step ends when the next one has enough. This holds for a program, and
-	// for queries that pass its output on. Other steps finish their batch.
+	// for steps that pass its output on. Other steps finish their batch.
 	stops bool
 }
 
@@ -39,7 +39,7 @@ func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links [
 			return links, err
 		}
 		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
-		stops = program || stops && (step.GetSql() != nil || step.GetEncode() != nil)
+		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
 		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, stops: stops})
 	}
 	return links, nil
@@ -273,7 +273,7 @@ func written(step *pb.Step) pb.Format {
 		format = p.Command.GetOptions().GetOutputFormat()
 	case *pb.Step_Python:
 		format = pb.Format_FORMAT_JSON
-	case *pb.Step_Unite:
+	case *pb.Step_Unite, *pb.Step_Read:
 		format = pb.Format_FORMAT_ARROW
 	case *pb.Step_Encode:
 		format = p.Encode.GetFormat()

@@ -87,9 +87,6 @@ func (r *run) batch(ctx context.Context) error {
 	}
 	switch r.in.Format {
 	case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_LINES:
-		if r.program {
-			return r.oldText(ctx)
-		}
 		return r.text(ctx)
 	case pb.Format_FORMAT_PARQUET:
 		if r.misnumbered() {
@@ -120,6 +117,19 @@ func (r *run) empty(ctx context.Context) error {
 		}
 		return i.clear(ctx)
 	})
+}
+
+// nothing runs the query over no records of unknown columns. A micro-batch has no answer then. A
+// query over the whole input has statements that run before it, and gets a placeholder column.
+func (r *run) nothing(ctx context.Context) error {
+	if len(r.q.before) == 0 {
+		return nil
+	}
+	r.columns = []*pb.Column{{Name: "json", Type: "JSON"}}
+	if err := r.empty(ctx); err != nil {
+		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+	}
+	return nil
 }
 
 // with lends an instance of a kind to use. An instance that failed is not used

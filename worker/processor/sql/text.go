@@ -30,9 +30,6 @@ type partRun struct {
 // gathered in one text. Where neither does for all of a batch, its parts are
 // loaded into a table one after the other.
 func (r *run) oldText(ctx context.Context) error {
-	if len(r.columns) == 0 || r.in.Format == pb.Format_FORMAT_CSV && r.in.Csv == nil {
-		return r.found(ctx)
-	}
 	runs, err := r.partRuns(ctx)
 	if err != nil {
 		return err

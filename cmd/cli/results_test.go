@@ -1,0 +1,34 @@
+package cli
+
+import (
+	"os/exec"
+	"testing"
+)
+
+// These jobs need no DuckDB, so they also run in a build without cgo.
+func TestPythonReadsAndWritesRealValues(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skipf("SKIPPED: no Python: %v", err)
+	}
+	const mixed = `{"v":1}` + "\n" + `{"v":"x"}` + "\n" + `{"v":[1,2]}` + "\n"
+	w := place(t, map[string]string{
+		"a.json": mixed, "in/1.csv": "n\n1\n", "in/2.csv": "n\n2\n3\n",
+		"f.py": "class BadRecord(Exception): pass\ndef same(r): return r\n" +
+			"def vary(r):\n  if r['n'] == 3: raise BadRecord('three')\n  return {'n': 1} if r['n'] == 1 else {'more': True, 'n': 2.5}\n",
+	})
+	w.want(w.run("", "run", "-q", "--python", "f.py:same", "--output-format", "json", "a.json"), 0, mixed)
+	w.want(w.run("", "run", "--python", "f.py:vary", "--batch-files", "1", "--max-bad", "1", "in"), 1, "n,more\n1.0,\n2.5,true\n", "2.csv at offset 4: three")
+}
+
+func TestProgramOutputIsDeclaredOrText(t *testing.T) {
+	w := place(t, map[string]string{
+		"in/1.csv": "name,t\n", "in/2.csv": "name,t\nx,007\n", "in/3.csv": "name,t\ny,true\n",
+		"job.yaml": "source: {files: [in], csv: {header: true}}\nstages:\n" +
+			"  - {command: cat, command_options: {output_format: csv}, columns: 't VARCHAR, name VARCHAR'}\n  - sql: FROM input\n",
+	})
+	cat := []string{"run", "-q", "--command", "cat", "--command-output", "csv", "in"}
+	w.want(w.run("", cat...), 0, "name,t\nx,007\ny,true\n")
+	w.want(w.run("", append(cat, "--output-format", "json")...), 1, "", "CSV output is text", "--columns 'id BIGINT")
+	needSQL(t)
+	w.want(w.run("", "run", "-q", "job.yaml"), 0, "t,name\n007,x\ntrue,y\n")
+}

@@ -215,7 +215,7 @@ func (o *output) rereading(r *pb.SubmitJobRequest) {
 // write again.
 func (o *output) fill(write func() error) error {
 	err := write()
-	if o.file == nil || o.err != nil || api.CodeOf(err) != api.Stale {
+	if err == nil || o.file == nil || o.err != nil || api.CodeOf(err) != api.Stale {
 		return err
 	}
 	if o.err = o.file.empty(); o.err != nil {

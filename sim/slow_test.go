@@ -6,12 +6,13 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
 // TestSlowWorker has four workers do one job, of which one is ten times slower, and three
 // that are alike. The slow one must not hold it up, nor must much be done twice.
 func TestSlowWorker(t *testing.T) {
-	const seeds = 100
+	seeds := longtest.Size[float64](20, 100)
 	var ratios, extra float64
 	for seed := range uint64(seeds) {
 		three, _ := slowWorld(seed, 3)

@@ -83,8 +83,11 @@ func TestPythonReadsResults(t *testing.T) {
 	}
 }
 
-// grpcurl is the path of grpcurl, built when it is first wanted.
+// grpcurl returns the path of grpcurl. If it is not installed, the first call builds it.
 var grpcurl = sync.OnceValues(func() (string, error) {
+	if path, err := exec.LookPath("grpcurl"); err == nil {
+		return path, nil
+	}
 	out, err := exec.Command("go", "tool", "-modfile=../../scripts/tools/go.mod", "-n", "grpcurl").Output()
 	return strings.TrimSpace(string(out)), err
 })

@@ -16,6 +16,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime"
 	"slices"
 	"strings"
 	"syscall"
@@ -30,6 +31,11 @@ import (
 var millrace, functions, wordcount, gradient string
 
 func TestMain(m *testing.M) {
+	// Most of these tests wait for timers and other processes, so two run on each core.
+	// The command line is parsed afterwards and can change that.
+	if err := flag.Set("test.parallel", fmt.Sprint(2*runtime.GOMAXPROCS(0))); err != nil {
+		panic(err)
+	}
 	flag.Parse()
 	if !longtest.Enabled() { // cmd/cli has the quick tests of the command line
 		fmt.Println("SKIPPED: these tests build four programs; make long runs them")
@@ -56,7 +62,11 @@ func buildAndRun(m *testing.M) int {
 func build(dir string) error {
 	millrace = filepath.Join(dir, "millrace")
 	functions, wordcount, gradient = filepath.Join(dir, "functions"), filepath.Join(dir, "wordcount"), filepath.Join(dir, "gradient")
-	cmd := exec.Command("go", "build", "-ldflags", "-s -w", "-o", dir, ".", "./testdata/functions", "../../examples/wordcount", "../../examples/gradient")
+	args := []string{"build", "-o", dir}
+	if !strings.Contains(os.Getenv("GOFLAGS"), "-ldflags") { // these may name a faster linker
+		args = append(args, "-ldflags=-s -w")
+	}
+	cmd := exec.Command("go", append(args, ".", "./testdata/functions", "../../examples/wordcount", "../../examples/gradient")...)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%v: %w\n%s", cmd.Args, err, out)
 	}

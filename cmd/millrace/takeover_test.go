@@ -6,6 +6,7 @@ import (
 	"flag"
 	"fmt"
 	"io"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -20,13 +21,13 @@ import (
 var rounds = flag.Int("rounds", 2, "how often processes are killed in tests that do so again and again")
 
 // many is how many batches the jobs of these tests have.
-const many = 2000
+const many = 500
 
-// midway are the lines at which a job of many lines waits for the gate: every
-// hundredth of its middle.
+// midway reports whether the job waits for the gate at this line. It waits at ten lines
+// in its middle.
 func midway(line string) bool {
-	number := line[len(line)-len("0000"):]
-	return strings.HasSuffix(number, "50") && "0600" < number && number < "1600"
+	n, _ := strconv.Atoi(line[len(line)-len("0000"):])
+	return n%(many/20) == 0 && many/4 <= n && n < many*3/4
 }
 
 // pair is a cluster with two coordinators, of which the one called coordinator leads.

@@ -3,13 +3,16 @@
 package derive
 
 import (
+	"cmp"
 	"errors"
 	"flag"
 	"math/rand/v2"
 	"testing"
+
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
-var queries = flag.Int("derive.queries", 120, "random queries of the differential test")
+var queries = flag.Int("derive.queries", 0, "random queries of the differential test; 30 when 0, or 120 in make long")
 
 var first = flag.Uint64("derive.seed", 0, "the first seed of the differential test")
 
@@ -18,7 +21,8 @@ var first = flag.Uint64("derive.seed", 0, "the first seed of the differential te
 func TestDifferential(t *testing.T) {
 	w := openWorld(t)
 	tally := map[string]int{}
-	for i := range uint64(*queries) {
+	queries := cmp.Or(*queries, longtest.Size(30, 120))
+	for i := range uint64(queries) {
 		seed := *first + i
 		tally[w.trial(seed)]++
 		if t.Failed() {
@@ -26,8 +30,8 @@ func TestDifferential(t *testing.T) {
 		}
 	}
 	t.Logf("%v", tally)
-	if tally["partial+merge"] < *queries/5 {
-		t.Errorf("only %d of %d queries were split", tally["partial+merge"], *queries)
+	if tally["partial+merge"] < queries/5 {
+		t.Errorf("only %d of %d queries were split", tally["partial+merge"], queries)
 	}
 }
 

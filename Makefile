@@ -2,6 +2,8 @@
 
 SEEDS ?= 10000
 TOOL = go tool -modfile=scripts/tools/go.mod
+# By default, every process with the race detector sleeps for a second when it exits.
+export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
 .PHONY: help build release test long race sim combos large upgrade fuzz lint proto generate nocgo macos bench check
@@ -54,12 +56,16 @@ generate: ## Generate code from the contract.
 	$(TOOL) buf generate
 	go generate ./api/...
 
+# Only the packages that depend on worker/duckdb differ without cgo.
+nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
-	CGO_ENABLED=0 go vet ./...
-	CGO_ENABLED=0 LONG_TESTS=1 go test -short ./cmd/... ./worker/...
+	go vet ./...
+	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... | \
+		sed -n 's|\.test \[.*/worker/duckdb.*||p')
 
+# Without inlining and debug information, compiling takes half the time.
 macos: ## Compile for macOS, without cgo.
-	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -o /dev/null ./cmd/millrace
+	CGO_ENABLED=0 GOOS=darwin GOARCH=arm64 go build -gcflags='all=-l -dwarf=false' -o /dev/null ./cmd/millrace
 
 bench: ## Measure: ratios against other programs, side by side.
 	go run ./scripts/bench

@@ -108,8 +108,7 @@ func (d *DB) Lock(ctx context.Context, o Options) error {
 	if err := d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true"); err != nil {
 		return err
 	}
-	own := func(path string) bool { return strings.HasPrefix(path, "/proc/self/fd/") } // a MemFile's
-	return d.checkPaths(ctx, slices.DeleteFunc(slices.Clone(o.AllowedPaths), own))
+	return d.checkPaths(ctx, o.AllowedPaths)
 }
 
 // checkPaths sees that an instance may read the files that were said: DuckDB allows what a path

@@ -5,7 +5,6 @@ package duckdb
 import (
 	"context"
 	"errors"
-	"fmt"
 	"os"
 	"path/filepath"
 	"strings"
@@ -115,32 +114,6 @@ func TestStreamEnds(t *testing.T) {
 	stream.Close()
 	if err == nil || !errors.Is(stream.Err(), broken) {
 		t.Errorf("a broken stream: %v, %v", err, stream.Err())
-	}
-}
-
-func TestMemFile(t *testing.T) {
-	mem, err := NewMemFile(Overflow{})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer mem.Close()
-	db := openLocked(t, Options{AllowedPaths: []string{mem.Path()}})
-	for _, size := range []int{10, 5 << 20, 1000, 0, 3 << 20} {
-		if err := mem.Reset(); err != nil {
-			t.Fatal(err)
-		}
-		text := strings.Repeat("123456789\n", size/10)
-		if n, err := mem.ReadFrom(strings.NewReader(text)); err != nil || n != int64(len(text)) {
-			t.Fatalf("%d bytes, %v", n, err)
-		}
-		if err := mem.Seal(); err != nil || string(mem.Bytes()) != text {
-			t.Fatalf("the text is not what was put there: %v", err)
-		}
-		rows, err := db.Rows(t.Context(), "SELECT count(*), coalesce(sum(n), 0)::BIGINT FROM read_csv("+QuoteString(mem.Path())+
-			", auto_detect = false, columns = {'n': 'BIGINT'})")
-		if want := fmt.Sprintf("%d %d", size/10, size/10*123456789); err != nil || strings.Join(rows[0], " ") != want {
-			t.Errorf("%v, %v, want %s", rows, err, want)
-		}
 	}
 }
 

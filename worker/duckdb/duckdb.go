@@ -1,8 +1,7 @@
 // Package duckdb is a thin layer over the DuckDB library that is linked into
 // the worker: locked-down instances, queries that stream Arrow record batches
-// and can be cancelled, Arrow streams as tables, and anonymous files that hold
-// a batch's text for DuckDB to read. What is asked of DuckDB, and what a query
-// may see, is decided by its callers.
+// and can be cancelled, and Arrow streams as tables. Its callers decide what is
+// asked of DuckDB, and what a query may see.
 //
 // The library needs cgo. A build without it has the same functions, which all
 // answer ErrNotBuilt.

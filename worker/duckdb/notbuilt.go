@@ -35,9 +35,6 @@ func (*DB) Rows(context.Context, string, ...string) ([][]string, error) { return
 // Describe answers ErrNotBuilt.
 func (*DB) Describe(context.Context, string) ([]*pb.Column, error) { return nil, ErrNotBuilt }
 
-// Scanned is 0.
-func (*DB) Scanned(int) int64 { return 0 }
-
 // Query answers ErrNotBuilt.
 func (*DB) Query(context.Context, string) (*Result, error) { return nil, ErrNotBuilt }
 

@@ -10,6 +10,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/roots"
 )
 
 // maxDepth is the deepest JSON whose types DuckDB may detect. The detection is recursive, and
@@ -48,8 +49,8 @@ func (n *nesting) scan(text []byte) bool {
 
 // checkDepth refuses a JSON file that is nested too deeply. Like DuckDB, it decompresses the
 // file according to its name.
-func (t relation) checkDepth(ctx context.Context, path string) error {
-	file, err := t.roots.Open(path)
+func checkDepth(ctx context.Context, path string) error {
+	file, err := (*roots.Roots)(nil).Open(path)
 	if err != nil {
 		return err
 	}
@@ -61,7 +62,7 @@ func (t relation) checkDepth(ctx context.Context, path string) error {
 	case strings.HasSuffix(name, ".zst"):
 		text, err = zstd.NewReader(file, zstd.WithDecoderConcurrency(1)) // starts no goroutine to close
 	}
-	state, buffer := nesting{lines: !t.whole}, make([]byte, headBytes)
+	state, buffer := nesting{}, make([]byte, 64<<10)
 	for err == nil && ctx.Err() == nil {
 		var n int
 		if n, err = text.Read(buffer); !state.scan(buffer[:n]) {

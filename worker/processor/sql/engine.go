@@ -149,12 +149,11 @@ func (e *Engine) take(k kind, a *processor.Attempt) *instance {
 	e.most = max(e.most, e.inUse)
 	found := -1
 	for at, i := range slices.Backward(e.idle) {
-		if !i.serves(k, a) || found >= 0 && e.idle[found].suits(k) >= i.suits(k) {
-			continue
+		if i.serves(k, a) && (found < 0 || i.ready(k) && !e.idle[found].ready(k)) {
+			found = at
 		}
-		found = at
 	}
-	if found < 0 || len(e.idle) < e.opts.Idle && e.idle[found].suits(k) < ready {
+	if found < 0 || len(e.idle) < e.opts.Idle && !e.idle[found].ready(k) {
 		return nil
 	}
 	i := e.idle[found]

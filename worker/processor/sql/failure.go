@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"strings"
 	"syscall"
 
@@ -27,9 +26,6 @@ func (r *run) failure(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return context.Cause(ctx)
 	}
-	if errors.Is(err, duckdb.ErrTooMuchText) {
-		return processor.Fatal("%v: convert the input to Parquet first, or raise the worker's --temp-bytes", err)
-	}
 	kind, ok := duckdb.KindOf(err)
 	if !ok {
 		return err
@@ -50,16 +46,4 @@ func (r *run) failure(ctx context.Context, err error) error {
 	case duckdb.KindInterrupt, duckdb.KindInternal:
 	}
 	return err
-}
-
-// memoryPath is how an instance's own file is called in DuckDB's messages.
-var memoryPath = regexp.MustCompile(`/proc/self/fd/\d+`)
-
-// ownAdvice begins what DuckDB says of its own options, which a job has not.
-var ownAdvice = regexp.MustCompile(`(?s)(?:Try (?:setting|auto-detecting)|\n(?:Possible |Column \S+ is being |The search space|  file =|\nLINE 1: )).*`)
-
-// told is what DuckDB says of a text that people call by a name.
-func told(err error, name string) string {
-	message := ownAdvice.ReplaceAllLiteralString(strings.TrimSpace(err.Error()), "")
-	return memoryPath.ReplaceAllLiteralString(strings.TrimSpace(message), name)
 }

@@ -27,7 +27,7 @@ func OpenPlanner() (*Planner, error) {
 
 // Close ends the planner.
 func (p *Planner) Close() error {
-	if p.engine == nil || p.db.Exec(context.Background(), strings.Join(append(p.known, dropRejects), "; ")) != nil {
+	if p.engine == nil || len(p.known) > 0 && p.db.Exec(context.Background(), strings.Join(p.known, "; ")) != nil {
 		return p.db.Close()
 	}
 	p.engine.keepSpare(func() (*duckdb.DB, error) { return p.db, nil })
@@ -76,7 +76,11 @@ func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bo
 	if err != nil {
 		return nil, processor.Fatal("%s: %v", paths[0], err)
 	}
-	spellable(ctx, p.db, columns, "VARCHAR") // a UNION is a row in the file
+	for _, c := range columns {
+		if _, err := p.db.Rows(ctx, "SELECT CAST(NULL AS "+c.GetType()+")"); err != nil {
+			c.Type = "VARCHAR" // SQL can't spell the type, as for a STRUCT with an unnamed field
+		}
+	}
 	return columns, nil
 }
 
@@ -87,5 +91,5 @@ func refused(err error) error {
 	if !ok || kind == duckdb.KindInterrupt || kind == duckdb.KindInternal {
 		return err
 	}
-	return processor.Fatal("%s", told(err, "the text"))
+	return processor.Fatal("%s", strings.TrimSpace(strings.Split(err.Error(), "\nLINE 1: ")[0]))
 }

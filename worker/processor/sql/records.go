@@ -91,11 +91,11 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	if err := i.db.Attach(stream); err != nil {
 		return err
 	}
-	if from := v.sql(); i.text != from || !stream.Schema().Equal(i.schema) {
+	if from := v.sql(); i.view != from || !stream.Schema().Equal(i.schema) {
 		if err := i.define(ctx, from); err != nil {
 			return err
 		}
-		i.text, i.schema = from, stream.Schema()
+		i.view, i.schema = from, stream.Schema()
 	}
 	once, err := r.q.readsOnce(i)
 	if err != nil {

@@ -1,13 +1,11 @@
-// Package sql is the processor that runs a query over each micro-batch with
-// DuckDB. It decides how a batch's records reach DuckDB, what a query may see,
-// and which records are bad. What a query over the whole input becomes for a
-// batch is decided elsewhere.
+// Package sql runs a query over each micro-batch with DuckDB. It decides how a batch's records
+// reach DuckDB, as Arrow batches or as Parquet files, and what a query may see. Package derive
+// decides how a query over the whole input is split.
 package sql
 
 import (
 	"context"
 	"strings"
-	"sync/atomic"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -45,7 +43,6 @@ type query struct {
 	members []string     // see SqlStep
 	tables  []*pb.Table  // beside the batch
 	engine  *Engine
-	exact   atomic.Bool // see relation
 }
 
 // Run runs the query over one batch.
@@ -54,7 +51,6 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}
-	r.program = len(in.Columns) == 0
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
 	}
@@ -71,12 +67,8 @@ type run struct {
 	in      processor.Input
 	out     processor.Output
 	columns []*pb.Column
-	program bool        // one wrote the text; the columns are found in it, or a stage declares them
-	places  placeQueue  // of the text's records that the query Table has not yet written
-	written int64       // rows that went to out
-	told    bool        // out knows the columns
-	gaps    atomic.Bool // records were left out, so that a row's number doesn't tell its place
-	loading bool        // text goes to the table `batch` first
+	places  placeQueue // of the text's records that the query Table has not yet written
+	written int64      // rows that went to out
 }
 
 // batch brings the batch's records to an instance by the way that suits their
@@ -102,9 +94,6 @@ func (r *run) batch(ctx context.Context) error {
 // empty runs the query over no records at all: an aggregate over nothing has an
 // answer too.
 func (r *run) empty(ctx context.Context) error {
-	if r.loading {
-		return nil
-	}
 	if len(r.columns) == 0 {
 		return r.nothing(ctx)
 	}
@@ -152,10 +141,9 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	return nil
 }
 
-// query runs the query and writes its answer, be it columns alone. Rows that went out already, in a
-// run that met a bad record, are not written again.
+// query runs the query and writes its answer. An empty batch goes first, for the columns.
 func (r *run) query(ctx context.Context, i *instance) error {
-	i.marked = i.marked || len(r.q.before) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
+	i.dirty = i.dirty || len(r.q.before) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
 	for _, statement := range r.q.before {
 		if err := i.db.Exec(ctx, statement); err != nil {
 			return err
@@ -166,32 +154,23 @@ func (r *run) query(ctx context.Context, i *instance) error {
 		return err
 	}
 	defer result.Close()
-	if !r.told {
-		r.told = true
-		if err := r.write(processor.None(result.Schema())); err != nil {
-			return err
-		}
+	none := processor.None(result.Schema())
+	defer none.Release()
+	if err := r.write(none); err != nil {
+		return err
 	}
-	skip := r.written
 	for batch, err := range result.Records() {
+		if err == nil {
+			err = r.write(batch)
+		}
 		if err != nil {
-			return err
-		}
-		seen := min(skip, batch.NumRows())
-		skip -= seen
-		if seen == batch.NumRows() {
-			continue
-		}
-		if err := r.write(batch.NewSlice(seen, batch.NumRows())); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// write writes records and drops them.
 func (r *run) write(batch arrow.RecordBatch) error {
-	defer batch.Release()
 	out := batch
 	if r.q.sql == Table {
 		out = r.withPlaces(batch)

@@ -64,7 +64,7 @@ func (i *instance) load(ctx context.Context, tables []*pb.Table) error {
 // createTable makes a table of a file, as DuckDB reads it by itself.
 func createTable(ctx context.Context, db *duckdb.DB, t *pb.Table, limit string) error {
 	if jsonName.MatchString(t.GetPath()) {
-		if err := (relation{whole: true}).checkDepth(ctx, t.GetPath()); err != nil {
+		if err := checkDepth(ctx, t.GetPath()); err != nil {
 			return err
 		}
 	}

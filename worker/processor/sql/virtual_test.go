@@ -5,6 +5,7 @@ package sql
 import (
 	"os"
 	"path/filepath"
+	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -59,4 +60,13 @@ func TestLinesKnowTheirFolders(t *testing.T) {
 	in := linesInput(textPart("country=DE/day=5/x", 0, "a\nb\n"), textPart("country=AT/x", 0, "c\n"))
 	rows, err := runSQL(t, newAttempt(t), step, in)
 	wantRows(t, rows, err, "a|DE|5|0", "b|DE|5|2", "c|AT|(null)|0")
+}
+
+// lined joins rows as wantRows compares them.
+func lined(rows [][]string) string {
+	lines := make([]string, len(rows))
+	for i, row := range rows {
+		lines[i] = strings.Join(row, "|")
+	}
+	return strings.Join(lines, "\n")
 }

@@ -3,39 +3,11 @@
 package sql
 
 import (
-	"fmt"
 	"strings"
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
-
-func TestStrangers(t *testing.T) {
-	r := &run{columns: columns("id BIGINT", "s STRUCT(x BIGINT, l STRUCT(y INTEGER)[])", "m MAP(VARCHAR, STRUCT(z INTEGER))", "j JSON")}
-	r.in.Format = pb.Format_FORMAT_JSON
-	for _, c := range []struct{ members, text, want string }{
-		{",id,s,m,j", `{"id":1,"s":{"x":2,"l":[{"y":1},{}]},"m":{"any":{"z":1}},"j":{"any":[1]}}`, ""},
-		{",id,s,m,j", `{"id":"}","\u0069d":"a\\","err":1}`, "err 1"},
-		{",id,s,m,j", "\n{\"s\":{\"x\":null,\"l\":[{\"y\":1},{\"y\":1,\n\"id\":2}]}}\n", "id 3"},
-		{",id,s,m,j", `{"m":{"any":{"other":1}}}`, "other 1"},
-		{",id", `{"s":{"other":1},"err":1}`, "err 1"},
-		{"s", `{"err":{"x":1,"id":{"q":1}},"s":{"o":1}}`, "o 1"},
-		{",id", "[{\"id\":1},\n{\"id\":1,\"x\":2}]", "x 2"},
-		{",id", "{\"id\":\"no end\n{\"x\":1}", ""},
-		{",id", "}{\"x\":1}", ""},
-	} {
-		r.q = &query{members: strings.Split(c.members, ",")}
-		s := newStrangers(strings.NewReader(c.text), r.members(), false)
-		name, err := s.next()
-		got := fmt.Sprint(name, " ", s.line)
-		if err != nil {
-			got = ""
-		}
-		if got != c.want {
-			t.Errorf("%s: %s: got %q, want %q", c.members, c.text, got, c.want)
-		}
-	}
-}
 
 // A query reads members that no column has where another column would change what it
 // reads.

@@ -17,6 +17,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 	sources "github.com/millrace/millrace/worker/source"
 )
 
@@ -279,7 +281,7 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 				n, size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), plain(letter.GetFile()))
 			return nil
 		}
-		line := slices.Concat(header, columns.record(bytes.TrimSuffix(letter.GetRecord(), []byte("\n"))), []byte("\n"))
+		line := slices.Concat(header, columns.record(bytes.TrimSuffix(letter.GetRecord(), []byte("\n"))), []byte{columns.dialect.Newline()})
 		header = nil
 		if _, err := encoded.Write(line); err != nil {
 			return failed(err)
@@ -300,7 +302,7 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 type csvColumns struct {
 	encoding string
 	skip     int
-	dialect  *format.Dialect
+	dialect  *reader.Dialect
 	names    []string
 }
 
@@ -312,6 +314,9 @@ func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, 
 	}
 	plan := told.GetPlan()
 	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
+	if c.dialect, err = format.TextDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+		return c, failed(err)
+	}
 	switch {
 	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
 		return c, nil
@@ -319,17 +324,17 @@ func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, 
 		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
 		return c, nil
 	}
-	c.dialect, c.names = format.NewDialect(plan.GetCsv()), format.NamesOf(plan.GetColumns())
+	c.names = format.NamesOf(plan.GetColumns())
 	return c, nil
 }
 
 // header is the line that names the columns, below as many as whoever reads it skips.
 func (c csvColumns) header() []byte {
-	skipped := bytes.Repeat([]byte("\n"), c.skip)
+	skipped := bytes.Repeat([]byte{c.dialect.Newline()}, c.skip)
 	if c.names == nil {
 		return skipped
 	}
-	return c.dialect.AppendHeader(skipped, c.names)
+	return c.dialect.AppendRecord(skipped, c.names)
 }
 
 // record is one as its file has it: functions give back the object that they have got.
@@ -349,7 +354,7 @@ func (c csvColumns) record(text []byte) []byte {
 			fields[i] = fmt.Sprint(value)
 		}
 	}
-	return bytes.TrimRight(c.dialect.AppendHeader(nil, fields), "\r\n")
+	return bytes.TrimRight(c.dialect.AppendRecord(nil, fields), "\r\n")
 }
 
 func (a *app) deadDropCommand() *cobra.Command {

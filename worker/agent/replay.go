@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/worker/exchange"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/temp"
 )
 
@@ -100,7 +101,11 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
 	}
-	return a.bring(ctx, job, lease, source, fileOf(job.GetPlan(), source, letter))
+	dialect, err := format.TextDialect(processor.Input{Format: job.GetPlan().GetFormat(), Csv: job.GetPlan().GetCsv()})
+	if err != nil {
+		return err
+	}
+	return a.bring(ctx, job, lease, source, fileOf(job.GetPlan(), dialect, source, letter))
 }
 
 // isHere says whether a file is on this machine as it was when it was planned.
@@ -115,16 +120,16 @@ func isUploaded(job *pb.JobContext, f *pb.Fragment) bool {
 
 // fileOf is a file with the record of a letter alone. One at the start of a file that names
 // its columns has them already.
-func fileOf(plan *pb.Plan, f *pb.Fragment, letter *pb.DeadLetter) []byte {
+func fileOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.DeadLetter) []byte {
 	var head []byte
 	if plan.GetFormat() == pb.Format_FORMAT_CSV && plan.GetCsv().GetHeader() && letter.GetOffset() != 0 {
 		names := format.NamesOf(plan.GetColumns())
 		if n := int(f.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
 			names = plan.GetHeaders()[n-1].GetNames()
 		}
-		head = format.NewDialect(plan.GetCsv()).AppendHeader(nil, names)
+		head = dialect.AppendRecord(nil, names)
 	}
-	return slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte("\n"))
+	return slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte{dialect.Newline()})
 }
 
 // bring has a lease read a text in place of its file, by the file's own name: as one that

@@ -290,7 +290,7 @@ func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files
 		return in
 	}
 	in.Format, in.Csv, in.Columns, in.Documents = collectedFormat(lease, job), nil, nil, false
-	in.Parts = exchange.Parts(r.Store, lease.GetInputs())
+	in.Parts, in.RecordStart = exchange.Parts(r.Store, lease.GetInputs()), ""
 	return in
 }
 

@@ -14,13 +14,14 @@ type Concatenation struct {
 	ctx   context.Context
 	parts []processor.Part // not yet opened
 	in    io.ReadCloser
+	end   byte // of a line
 	last  byte // that was read; a newline before the first
 	next  []byte
 }
 
-// Concat starts a concatenation of text parts; Close it.
-func Concat(ctx context.Context, parts []processor.Part) *Concatenation {
-	return &Concatenation{ctx: ctx, parts: parts, last: '\n'}
+// Concat starts a concatenation of text parts whose lines end with a byte. Close it.
+func Concat(ctx context.Context, parts []processor.Part, newline byte) *Concatenation {
+	return &Concatenation{ctx: ctx, parts: parts, end: newline, last: newline}
 }
 
 // Read reads on; io.EOF after the last part.
@@ -70,10 +71,10 @@ func (c *Concatenation) open() (err error) {
 		return err
 	}
 	c.in, c.parts = in, c.parts[1:]
-	if c.last == '\n' {
+	if c.last == c.end {
 		return nil
 	}
-	first := []byte{'\n', 0}
+	first := []byte{c.end, 0}
 	switch _, err := io.ReadFull(in, first[1:]); err {
 	case nil:
 		c.next, c.last = first, first[1]

@@ -1,42 +1,60 @@
 package format
 
-// Counter counts the records in text that comes in pieces.
+import (
+	"bytes"
+
+	"github.com/millrace/millrace/worker/reader"
+)
+
+// Counter counts the records of a text that comes in pieces. It accepts any bytes, and keeps
+// at most a few times MaxRecord of them: a record that is longer counts as its lines.
 type Counter struct {
-	dialect *Dialect
-	state   State
-	header  bool // a header line is not yet passed
-	open    bool // a record has begun and not ended
+	dialect reader.Dialect
+	head    bool   // the header and what precedes it are not yet passed
+	rest    []byte // the unfinished record; of a plain line only its last byte
+	tried   int    // the length of rest when it was last searched
 }
 
-// NewCounter counts records of a dialect; a header line is none.
-func NewCounter(d *Dialect, header bool) *Counter { return &Counter{dialect: d, header: header} }
-
-// Pass is how much of the next piece the next n records take, and how many of them end
-// there.
-func (c *Counter) Pass(text []byte, n int64) (size int, ended int64) {
-	for ended < n {
-		end, state := c.dialect.End(text, size, c.state)
-		if c.state = state; end < 0 {
-			return len(text), ended
-		}
-		size, ended = end, ended+1
-	}
-	return size, ended
+// NewCounter counts from the start of a file. JSON counts as lines.
+func NewCounter(d reader.Dialect) *Counter {
+	d.Documents = false
+	return &Counter{dialect: d, head: d.Header || d.Skip > 0}
 }
 
-// Count is how many records end in the next piece; last says that nothing follows.
+// Count returns how many more records have ended with the next piece; last means that no
+// piece follows.
 func (c *Counter) Count(text []byte, last bool) int64 {
-	scanned := c.dialect.Scan(c.state, text)
-	records := int64(scanned.Records)
-	c.state = scanned.End
-	if n := len(text); n > 0 {
-		c.open = text[n-1] != '\n'
+	d := &c.dialect
+	if d.Format != reader.CSV && d.RecordStart == nil {
+		return c.countLines(text, last)
 	}
-	if last && c.open {
-		records, c.open = records+1, false
+	if c.rest = append(c.rest, text...); len(c.rest) < 2*c.tried && !last {
+		return 0 // a long record is not searched again for each piece
 	}
-	if c.header && records > 0 {
-		records, c.header = records-1, false
+	size, records := 0, 0
+	if c.head {
+		size, _ = d.Head(c.rest, last)
+		size, c.head = max(size, 0), size < 0
 	}
-	return records
+	if !c.head {
+		whole, n := d.Whole(c.rest[size:], last)
+		size, records = size+whole, n
+	}
+	if int64(len(c.rest)-size)/2 > d.MaxRecord+1 {
+		size, records = len(c.rest)-1, records+bytes.Count(c.rest[size:len(c.rest)-1], []byte{d.Newline()})
+	}
+	c.rest = append(c.rest[:0], c.rest[size:]...)
+	c.tried = len(c.rest)
+	return int64(records)
+}
+
+func (c *Counter) countLines(text []byte, last bool) int64 {
+	if len(text) > 0 {
+		c.rest = append(c.rest[:0], text[len(text)-1])
+	}
+	lines := int64(bytes.Count(text, newline))
+	if last && len(c.rest) > 0 && c.rest[0] != '\n' {
+		lines, c.rest = lines+1, nil
+	}
+	return lines
 }

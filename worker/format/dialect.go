@@ -189,8 +189,6 @@ func (d *Dialect) leapUnquoted(text []byte, i int, r *Scanned) (State, int) {
 	return d.next[s][d.Quote], j + 1
 }
 
-var newline = []byte{'\n'}
-
 // behind is the state behind text without quotes that begins inside an
 // unquoted field.
 func (d *Dialect) behind(text []byte) State {

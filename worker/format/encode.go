@@ -1,6 +1,7 @@
 package format
 
 import (
+	"cmp"
 	"io"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -8,6 +9,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Encoder writes records in a format.
@@ -157,39 +159,28 @@ func lineRow(b []byte, columns []column, i int) []byte {
 }
 
 func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEncoder {
-	d := Dialect{Delimiter: o.Delimiter, Quote: '"', Escape: '"'}
-	if d.Delimiter == 0 {
-		d.Delimiter = ','
-	}
+	d := csvWriter{cmp.Or(o.Delimiter, ',')}
 	e := &rowEncoder{w: w, row: d.row}
 	if o.Header && schema.NumFields() > 0 {
 		var names []string
 		for _, f := range schema.Fields() {
 			names = append(names, f.Name)
 		}
-		e.buf = d.AppendHeader(e.buf, names)
+		e.buf = (&reader.Dialect{Format: reader.CSV, Delimiter: string([]byte{d.delimiter}), Quote: '"'}).AppendRecord(e.buf, names)
 	}
 	return e
 }
 
-// AppendHeader appends a line of column names.
-func (d *Dialect) AppendHeader(b []byte, names []string) []byte {
-	for i, name := range names {
-		if i > 0 {
-			b = append(b, d.Delimiter)
-		}
-		b = d.AppendField(b, []byte(name))
-	}
-	return append(b, '\n')
-}
+// csvWriter writes CSV by the rules of RFC 4180, with any delimiter.
+type csvWriter struct{ delimiter byte }
 
 // row writes a row as a record of CSV.
-func (d *Dialect) row(b []byte, columns []column, i int) []byte {
-	odd := d.Delimiter != ',' && d.Delimiter != ';' && d.Delimiter != '\t' && d.Delimiter != '|'
+func (d csvWriter) row(b []byte, columns []column, i int) []byte {
+	odd := d.delimiter != ',' && d.delimiter != ';' && d.delimiter != '\t' && d.delimiter != '|'
 	for k := range columns {
 		c := &columns[k]
 		if k > 0 {
-			b = append(b, d.Delimiter)
+			b = append(b, d.delimiter)
 		}
 		if c.null(i) {
 			continue
@@ -208,10 +199,10 @@ var special = [256]bool{'"': true, '\n': true, '\r': true}
 
 // quoteFrom puts the field at the end of b in quotes if it needs them; an
 // empty one too, since nothing at all is null.
-func (d *Dialect) quoteFrom(b []byte, start int) []byte {
+func (d csvWriter) quoteFrom(b []byte, start int) []byte {
 	quotes, other := 0, len(b) == start
 	for _, c := range b[start:] {
-		if special[c] || c == d.Delimiter {
+		if special[c] || c == d.delimiter {
 			other = true
 			if c == '"' {
 				quotes++

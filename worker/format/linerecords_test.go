@@ -7,16 +7,18 @@ import (
 	"strings"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
 )
 
 func TestEmptyLinesFillBatches(t *testing.T) {
+	const batchLines = 128 << 10
 	const lines = 10*batchLines + 1
 	part := processor.Part{Open: func(context.Context) (io.ReadCloser, error) {
 		return io.NopCloser(strings.NewReader(strings.Repeat("\n", lines))), nil
 	}}
 	var rows int64
-	for batch, err := range LineRecords(t.Context(), part, 100, nil, nil) {
+	for batch, err := range ToRecords(t.Context(), input(pb.Format_FORMAT_LINES, ""), part, nil) {
 		if err != nil || batch.NumRows() > batchLines {
 			t.Fatalf("a batch is too large, or failed: %v", err)
 		}
@@ -28,7 +30,7 @@ func TestEmptyLinesFillBatches(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var last error
-	for _, last = range LineRecords(ctx, part, 100, nil, nil) {
+	for _, last = range ToRecords(ctx, input(pb.Format_FORMAT_LINES, ""), part, nil) {
 		cancel()
 	}
 	if !errors.Is(last, context.Canceled) {

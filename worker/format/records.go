@@ -9,13 +9,19 @@ import (
 	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
+
+// LineColumns returns the columns of text lines; `*` stands for the first.
+func LineColumns() []*pb.Column { return lineColumns }
+
+var lineColumns = []*pb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+
+var newline = []byte{'\n'}
 
 // InputRecords reads all parts of an input as ToRecords does. Where they hold none
 // there is one batch without a row, for its columns.
@@ -49,40 +55,14 @@ func ToRecords(ctx context.Context, in processor.Input, part processor.Part, ski
 	if part.Open == nil {
 		return part.Records(ctx)
 	}
-	if skip == nil {
-		skip = fatal
+	if in.Format == pb.Format_FORMAT_LINES {
+		in.Parts = []processor.Part{part}
+		return Read(ctx, in, Request{Columns: lineColumns, Skip: skip})
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		if in.Format != pb.Format_FORMAT_LINES {
-			yield(nil, processor.Fatal("only SQL finds the columns of this %s, and this build has none: "+
-				"build with cgo and a C++ compiler, or let a program write Arrow", strings.TrimPrefix(in.Format.String(), "FORMAT_")))
-			return
-		}
-		for batch, err := range LineRecords(ctx, part, in.MaxRecordBytes, skip, nil) {
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			whole := withFile(batch, part.Given)
-			more := yield(whole, nil)
-			whole.Release()
-			if !more {
-				return
-			}
-		}
+		yield(nil, processor.Fatal("only SQL finds the columns of this %s, and this build has none: "+
+			"build with cgo and a C++ compiler, or let a program write Arrow", strings.TrimPrefix(in.Format.String(), "FORMAT_")))
 	}
-}
-
-// withFile adds the column filename to lines.
-func withFile(lines arrow.RecordBatch, name string) arrow.RecordBatch {
-	names := array.NewStringBuilder(memory.DefaultAllocator)
-	defer names.Release()
-	for range lines.NumRows() {
-		names.Append(name)
-	}
-	files := names.NewArray()
-	defer files.Release()
-	return array.NewRecordBatch(SchemaOf(lineColumns), []arrow.Array{lines.Column(0), files, lines.Column(1)}, lines.NumRows())
 }
 
 // fatal is what bad records lead to where nobody skips them.
@@ -95,7 +75,7 @@ func fatal(bad *processor.BadRecord) error {
 // NewBadRecord describes a bad record. It keeps a copy of its text, without what ends a
 // line.
 func NewBadRecord(file string, offset int64, record []byte, reason string) *processor.BadRecord {
-	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(dropCR(bytes.TrimSuffix(record, newline))), Reason: reason}
+	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
 }
 
 // Told is a bad record as people are told of it: by the start of its text.

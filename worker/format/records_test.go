@@ -176,7 +176,7 @@ func TestConcat(t *testing.T) {
 		for _, text := range texts {
 			parts = append(parts, part("", 0, text))
 		}
-		c := Concat(t.Context(), parts)
+		c := Concat(t.Context(), parts, '\n')
 		var got []byte
 		buf := make([]byte, size)
 		for {

@@ -1,6 +1,7 @@
 package format
 
 import (
+	"cmp"
 	"context"
 	"io"
 
@@ -49,10 +50,10 @@ func (s *encodeStep) Run(ctx context.Context, a *processor.Attempt, in processor
 // of a dialect of its own isn't CSV.
 func (s *encodeStep) passes(in processor.Input) bool {
 	if s.format != pb.Format_FORMAT_CSV || in.Format != s.format {
-		return holdsText(in.Format) && (s.format == in.Format || s.format == pb.Format_FORMAT_LINES)
+		return passesAsText(in, s.format)
 	}
-	d := NewDialect(in.Csv)
-	return d.Delimiter == ',' && d.Quote == '"' && d.Escape == '"'
+	d, err := TextDialect(in)
+	return err == nil && d.Delimiter == "," && d.Quote == '"' && cmp.Or(d.Escape, d.Quote) == '"'
 }
 
 func (s *encodeStep) pass(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
@@ -61,12 +62,16 @@ func (s *encodeStep) pass(ctx context.Context, a *processor.Attempt, in processo
 			return err
 		}
 	}
+	records, err := TextCounter(in, in.Format, s.header && len(in.Columns) > 0)
+	if err != nil {
+		return err
+	}
 	text, err := Text(ctx, in, s.format, s.header, nil)
 	if err != nil {
 		return err
 	}
 	defer text.Close()
-	buf, records := make([]byte, flushSize), NewCounter(DialectOf(in.Format, in.Csv), s.header && len(in.Columns) > 0)
+	buf := make([]byte, flushSize)
 	for last := byte('\n'); ; {
 		n, err := text.Read(buf)
 		count(a, records.Count(buf[:n], err == io.EOF), int64(n))

@@ -12,24 +12,44 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Text streams a whole input as text for a program: its own bytes when the
-// input's format is the wanted one (with a newline after a part that lacks
-// one) or when lines are wanted of any text, and converted otherwise. CSV
-// begins with the names of the columns when header is set and they are known: what
-// a program writes has those that it wrote.
+// Text streams a whole input as text for a program. Text in the wanted format passes as it is,
+// with a line end between parts, and so does any text if lines are wanted. Other input is
+// converted. If header is set, CSV begins with the names of the columns. A program's output has
+// no known names: it keeps the header that the program wrote.
 func Text(ctx context.Context, in processor.Input, want pb.Format, header bool, skip Skip) (io.ReadCloser, error) {
-	if !holdsText(in.Format) || in.Format != want && want != pb.Format_FORMAT_LINES {
+	if !passesAsText(in, want) {
 		return newEncoded(ctx, in, want, header, skip)
 	}
-	text := Concat(ctx, in.Parts)
+	dialect, err := TextDialect(in)
+	if err != nil {
+		return nil, err
+	}
+	text := Concat(ctx, in.Parts, dialect.Newline())
 	if want != pb.Format_FORMAT_CSV || !header || len(in.Columns) == 0 {
 		return text, nil
 	}
-	line := NewDialect(in.Csv).AppendHeader(nil, NamesOf(in.Columns))
+	line := dialect.AppendRecord(nil, NamesOf(in.Columns))
 	return struct {
 		io.Reader
 		io.Closer
 	}{io.MultiReader(bytes.NewReader(line), text), text}, nil
+}
+
+func passesAsText(in processor.Input, want pb.Format) bool {
+	return holdsText(in.Format) && (in.Format == want || want == pb.Format_FORMAT_LINES)
+}
+
+// TextCounter returns a counter for the records that Text gives.
+func TextCounter(in processor.Input, want pb.Format, header bool) (*Counter, error) {
+	if in.Format != want {
+		in = processor.Input{Format: want, MaxRecordBytes: in.MaxRecordBytes}
+	}
+	dialect, err := TextDialect(in)
+	if err != nil {
+		return nil, err
+	}
+	dialect.Skip, dialect.Header = 0, header && want == pb.Format_FORMAT_CSV
+	return NewCounter(*dialect), nil
 }
 
 // Open opens the text of a part, and says where in its file (decompressed) it

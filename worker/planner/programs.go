@@ -226,7 +226,7 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 // plainText says that the source's text is records that may be read as they are
 // written, one after the other.
 func (b *builder) plainText() bool {
-	return !b.plan.GetDocuments() && len(b.plan.GetHeaders()) == 0 && format.Regular(b.plan.GetCsv())
+	return !b.plan.GetDocuments() && len(b.plan.GetHeaders()) == 0
 }
 
 func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {

@@ -147,7 +147,9 @@ func (p *planner) readSource(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, p.source); err != nil {
+	options, stages := p.source, p.spec.GetStages()
+	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
+	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
 		return err
 	}
 	p.plan.Fragments = fragments
@@ -156,7 +158,7 @@ func (p *planner) readSource(ctx context.Context) error {
 	if err := p.placeOutputs(fragments); err != nil {
 		return err
 	}
-	if p.plan.GetFormat() == pb.Format_FORMAT_CSV {
+	if p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.sniffed.Packed == nil {
 		return p.readCSV(ctx)
 	}
 	return nil

@@ -103,11 +103,10 @@ type Part struct {
 	// and without a byte order mark. Nil when the part is not text. A Read into
 	// a large buffer is one read from the file.
 	Open func(ctx context.Context) (io.ReadCloser, error)
-	// All is Open with what stands before the first record: a header, lines that
-	// are skipped. Nil unless the part is all of its file.
+	// All is Open with what precedes the first record: a byte order mark, a preamble, a
+	// header. It is nil unless the part is all of its file.
 	All func(ctx context.Context) (io.ReadCloser, error)
-	// Plain says that the file is here and has the very text that All gives, but for a
-	// byte order mark: it may be read by its name.
+	// Plain says that the file is here and has the same bytes that All gives.
 	Plain bool
 	// Columns of this part, where they are not the input's.
 	Columns []*pb.Column

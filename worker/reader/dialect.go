@@ -176,6 +176,9 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 	return size, nil
 }
 
+// IsComment reports whether a line of CSV is a comment.
+func (d *Dialect) IsComment(record []byte) bool { return d.isComment(record) }
+
 func (d *Dialect) isComment(record []byte) bool {
 	return d.Comment != 0 && len(record) > 0 && record[0] == d.Comment
 }

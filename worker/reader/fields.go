@@ -223,3 +223,12 @@ func (d *Dialect) appendField(to []byte, value string) []byte {
 	}
 	return append(to, d.Quote)
 }
+
+// HasOpenQuote reports whether a record has a quote without an end.
+func (d *Dialect) HasOpenQuote(record []byte) bool {
+	if !d.hasQuote(record) {
+		return false
+	}
+	_, flaw := d.scanCSV(record, true, nil)
+	return flaw == ErrOpenQuote
+}

@@ -24,6 +24,7 @@ type traits struct {
 	// packed is what the file is, if it holds others or is compressed in a way that
 	// isn't read.
 	packed string
+	utf16  bool
 }
 
 // byName is what a file's name says.

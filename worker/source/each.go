@@ -123,7 +123,7 @@ func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
 	if r.format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {
 		return false, nil
 	}
-	in, err := r.open(ctx, s)
+	in, err := r.withHead(s)(ctx)
 	if err != nil {
 		return false, err
 	}

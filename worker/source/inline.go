@@ -27,7 +27,9 @@ func (r *Reader) openInline(s *pb.Split) *inlineReader {
 		in.to = min(in.to, int64(len(records)))
 		in.line = func(b []byte, i int64) []byte { return append(b, records[i]...) }
 	}
-	in.passHead(r.dialect)
+	if !r.raw {
+		in.passHead(r.dialect)
+	}
 	in.next = max(in.next, s.GetFrom())
 	return in
 }

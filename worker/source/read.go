@@ -25,6 +25,7 @@ type Reader struct {
 	documents bool
 	sampled   bool // see processor.Input
 	files     bool // see OfFiles
+	raw       bool // text begins with its first byte, whatever that is
 	source    *pb.Source
 	max       int64
 	options   Options
@@ -141,11 +142,10 @@ func (r *Reader) columnsOf(f *pb.Fragment) []*pb.Column {
 	return own
 }
 
-// withHead opens a split's text as its file has it, with all that stands before
-// the first record.
+// withHead opens a split's text with all that precedes the first record.
 func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, error) {
 	plain := *r
-	plain.dialect = &reader.Dialect{MaxRecord: r.max}
+	plain.raw = true
 	return func(ctx context.Context) (io.ReadCloser, error) { return plain.open(ctx, s) }
 }
 

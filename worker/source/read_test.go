@@ -355,7 +355,7 @@ func TestAllOfAFile(t *testing.T) {
 			t.Errorf("%s: got %q, plain %v, %v", name, rest, p.Plain, err)
 		}
 		p.Open = p.All
-		if all, err := readPart(t, p); err != nil || all != "a,é\n1,2\n" {
+		if all, err := readPart(t, p); err != nil || strings.TrimPrefix(all, "\ufeff") != "a,é\n1,2\n" || c.plain && all != c.text {
 			t.Errorf("%s: all is %q, %v", name, all, err)
 		}
 	}

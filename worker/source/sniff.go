@@ -94,23 +94,16 @@ func (s *sniffer) peek(i int) error {
 	if err != nil {
 		return err
 	}
-	if isUTF16(head) && (s.source.GetFormat() == 0 || isText(s.source.GetFormat())) {
-		return utf16Error(f.GetPath())
-	}
+	marked := isUTF16(head) && (s.source.GetFormat() == 0 || isText(s.source.GetFormat()))
 	if t = t.merge(formatOf(head)); s.source.GetFormat() != 0 {
 		t.format = s.source.GetFormat()
 	}
 	t.stream = len(head) > 0 && !strings.HasPrefix(string(head), "ARROW1")
-	if table := t.format == pb.Format_FORMAT_CSV || t.format == pb.Format_FORMAT_JSON; table && isBareUTF16(head) {
+	table := t.format == pb.Format_FORMAT_CSV || t.format == pb.Format_FORMAT_JSON
+	if t.utf16 = marked || table && isBareUTF16(head); t.utf16 && !s.options.AnyText {
 		return utf16Error(f.GetPath())
 	}
-	// Objects without newlines between them must be documents if their line may be too long.
-	large := f.GetSizeBytes() > MaxRecordBytes(s.source) || t.compression != pb.Compression_COMPRESSION_NONE
-	if t.format == pb.Format_FORMAT_JSON && large && len(head) == peekSize && bytes.IndexByte(head, '\n') < 0 {
-		if head, err = s.start(f, &t, longPeekSize); err != nil {
-			return err
-		}
-	}
+	f.Whole = f.Whole || t.utf16
 	t.look(head)
 	t.packed = packedAs(head)
 	s.traits[i] = t
@@ -270,6 +263,9 @@ func FormatName(f pb.Format) string {
 func (s *sniffer) describe() *Sniffed {
 	if i := slices.IndexFunc(s.traits, func(t traits) bool { return t.packed != "" }); i >= 0 {
 		s.result.Packed = &Problem{Kind: Unsupported, Path: s.fragments[i].GetPath(), Text: "is " + s.traits[i].packed + ": convert it to text first"}
+	}
+	if i := slices.IndexFunc(s.traits, func(t traits) bool { return t.utf16 }); i >= 0 {
+		s.result.Packed = utf16Error(s.fragments[i].GetPath())
 	}
 	switch s.result.Format {
 	case pb.Format_FORMAT_LINES:

@@ -36,6 +36,8 @@ type Options struct {
 	Note func(sentence string)
 	// Threads that may work at once; as many as there are cores when 0.
 	Threads int
+	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
+	AnyText bool
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
 	Job    uint64

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Start is the start of a file's text as it is written: decompressed, in UTF-8,
@@ -18,8 +19,9 @@ type Start struct {
 	Whole bool
 }
 
-// ReadStart reads about the first n bytes of a fragment's text, up to a line end. It reads more if
-// that is one line: a header says little of what follows.
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end. It reads more
+// if that is one line, because a header says little about the records. The dialect is not yet
+// known, so the text may end inside a quoted value.
 func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
 	r := NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o)
 	in, err := r.open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
@@ -37,19 +39,25 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 		case err != nil:
 			return Start{}, err
 		}
-		newline := byte('\n')
-		if bytes.IndexByte(buf, newline) < 0 { // old CSV ends its lines in a carriage return alone
-			newline = '\r'
-		}
-		end := bytes.LastIndexByte(buf, newline) + 1
-		if several := bytes.IndexByte(buf, newline) < end-1; several || end > 0 && int64(len(buf)) > r.max {
-			return Start{Text: buf[:end]}, nil
+		lines := WholeLines(buf)
+		if several := len(WholeLines(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > r.max {
+			return Start{Text: lines}, nil
 		}
 		if int64(len(buf)) > r.max {
 			return Start{}, tooLong(f, 0, r.max)
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
+}
+
+// WholeLines returns a text of unknown dialect up to its last \n. Without one, it returns the text
+// up to its last \r, unless a \n may still follow the only one.
+func WholeLines(text []byte) []byte {
+	end := bytes.LastIndexByte(text, '\n')
+	if first := bytes.IndexByte(text, '\r'); end < 0 && first < len(text)-1 {
+		end = bytes.LastIndexByte(text, '\r')
+	}
+	return text[:end+1]
 }
 
 // Spread picks up to n fragments to look at: the first, the last, the largest,

@@ -61,6 +61,9 @@ func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []b
 		if err != nil && !last {
 			return nil, 0, err
 		}
+		if r.raw {
+			return text, 0, nil
+		}
 		if isUTF16(text) {
 			return nil, 0, utf16Error(f.GetPath())
 		}

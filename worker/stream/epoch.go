@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/source"
 	"github.com/millrace/millrace/worker/stream/clock"
 	"github.com/millrace/millrace/worker/stream/sinks"
@@ -91,7 +92,7 @@ func (e *epoch) process(pieces []sources.Piece) error {
 	if !isData || !e.a.MaySkip || e.ctx.Err() != nil || !e.worked && e.broken == allAlike || len(pieces) == 1 && len(pieces[0].Text) == 0 {
 		return err
 	}
-	first, second := halves(pieces, format.DialectOf(e.job.GetPlan().GetFormat(), e.job.GetPlan().GetCsv()))
+	first, second := halves(pieces, e.dialect)
 	if len(second) > 0 {
 		if err := e.process(first); err != nil {
 			return err
@@ -145,20 +146,12 @@ func breaks(err error, again bool) (*processor.Failure, bool) {
 
 // halves cuts pieces in two, about in the middle; the second half is empty where they are
 // one record.
-func halves(pieces []sources.Piece, dialect *format.Dialect) (first, second []sources.Piece) {
+func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []sources.Piece) {
 	if n := len(pieces); n > 1 {
 		return pieces[:n/2], pieces[n/2:]
 	}
 	p := pieces[0]
-	next := func(from int) int { // behind the record there; of one without an end, behind its line
-		if n := dialect.RecordEnd(p.Text[from:]); n > 0 {
-			return from + n
-		}
-		if n := bytes.IndexByte(p.Text[from:], '\n'); n >= 0 {
-			return from + n + 1
-		}
-		return len(p.Text)
-	}
+	next := func(from int) int { return from + dialect.End(p.Text[from:], true) }
 	at := next(0)
 	for at < len(p.Text)/2 {
 		at = next(at)
@@ -228,11 +221,11 @@ func (e *epoch) timed(pieces []sources.Piece, rows *gathered) error {
 // timedTogether runs the steps once and divides the rows by the fragments' record counts. It
 // returns false and adds no rows if a record made no row.
 func (e *epoch) timedTogether(fragments [][]sources.Piece, rows *gathered) (divided bool, err error) {
-	dialect := format.DialectOf(e.job.GetPlan().GetFormat(), e.job.GetPlan().GetCsv())
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
 		for _, p := range pieces {
-			counts[i] += int64(dialect.Scan(format.RecordStart, p.Text).Records)
+			_, records := e.dialect.Whole(p.Text, true)
+			counts[i] += int64(records)
 		}
 		total += counts[i]
 	}
@@ -277,30 +270,10 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 	return first, nil
 }
 
-// shortRecord is how long most records are at most, in bytes: DuckDB makes room for several of
-// the longest before it begins to read.
-const shortRecord = 64 << 10
-
-// longest is how long records of a text are at most: all of it, where they may have newlines.
-func longest(text []byte, dialect *format.Dialect) (most int64) {
-	if len(text) <= shortRecord || dialect.Quote != 0 {
-		return int64(len(text))
-	}
-	for line := range bytes.Lines(text) {
-		most = max(most, int64(len(line)))
-	}
-	return most
-}
-
 // input is what the first step reads.
 func (e *epoch) input(pieces []sources.Piece) processor.Input {
-	plan := e.job.GetPlan()
-	dialect := format.DialectOf(plan.GetFormat(), plan.GetCsv())
-	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: shortRecord, Sampled: true}
+	in := e.description()
 	for _, p := range pieces {
-		for longest(p.Text, dialect) > in.MaxRecordBytes && in.MaxRecordBytes < e.longest() {
-			in.MaxRecordBytes = min(16*in.MaxRecordBytes, e.longest())
-		}
 		var own []*pb.Column
 		for _, name := range p.Columns {
 			own = append(own, &pb.Column{Name: name})
@@ -317,15 +290,12 @@ func (e *epoch) input(pieces []sources.Piece) processor.Input {
 	return in
 }
 
-// longest is the longest record allowed, in bytes.
-func (e *epoch) longest() int64 { return source.MaxRecordBytes(e.job.GetSpec().GetSource()) }
-
 // through runs steps over records.
 func (e *epoch) through(links []chain.Link, batches processor.Records, to processor.Output) error {
 	quiet := *e.a
 	quiet.Read = func(int64, int64) {} // it is no input
 	in := processor.Input{
-		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: e.longest(),
+		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: e.dialect.MaxRecord,
 		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
 	}
 	return chain.Run(e.ctx, &quiet, links, in, to)

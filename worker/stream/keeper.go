@@ -13,6 +13,8 @@ import (
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
+	"github.com/millrace/millrace/worker/reader"
+	"github.com/millrace/millrace/worker/source"
 	"github.com/millrace/millrace/worker/stream/clock"
 	"github.com/millrace/millrace/worker/stream/pace"
 	"github.com/millrace/millrace/worker/stream/sinks"
@@ -26,10 +28,11 @@ type keeper struct {
 	job  *pb.JobContext
 	left string // the name of the checkpoint that it left last
 
-	buffer *sources.Buffer
-	halt   <-chan struct{}    // closed when the job is to end where it is
-	stop   context.CancelFunc // ends the reading
-	done   chan struct{}      // closed when that has ended
+	buffer  *sources.Buffer
+	dialect *reader.Dialect
+	halt    <-chan struct{}    // closed when the job is to end where it is
+	stop    context.CancelFunc // ends the reading
+	done    chan struct{}      // closed when that has ended
 
 	rows, partial, merge []chain.Link
 	kept                 *kept // nil where results need no more than their records
@@ -89,16 +92,23 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 	}
 }
 
+// description describes the input to the steps, without its parts.
+func (k *keeper) description() processor.Input {
+	plan, src := k.job.GetPlan(), k.job.GetSpec().GetSource()
+	return processor.Input{
+		Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), Sampled: true,
+		RecordStart: src.GetRecordStart(), MaxRecordBytes: source.MaxRecordBytes(src),
+	}
+}
+
 // read begins to read the input.
-func (k *keeper) read(input sources.Source, maxRecord int64) {
-	plan := k.job.GetPlan()
-	text := sources.Text{Dialect: format.DialectOf(plan.GetFormat(), plan.GetCsv()), MaxRecord: maxRecord}
-	if plan.GetFormat() == pb.Format_FORMAT_CSV {
-		text.Head = int(plan.GetCsv().GetSkip())
-		if plan.GetCsv().GetHeader() {
-			text.Head++
-			text.Columns = format.NamesOf(plan.GetColumns())
-		}
+func (k *keeper) read(input sources.Source) (err error) {
+	if k.dialect, err = format.TextDialect(k.description()); err != nil {
+		return err
+	}
+	text := sources.Text{Dialect: *k.dialect}
+	if text.Header {
+		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	k.stop, k.done = stop, make(chan struct{})
@@ -107,6 +117,7 @@ func (k *keeper) read(input sources.Source, maxRecord int64) {
 		defer close(k.done)
 		k.buffer.End(input.Run(ctx, text, from, k.buffer))
 	}()
+	return nil
 }
 
 func (k *keeper) close() error {

@@ -19,7 +19,6 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
-	"github.com/millrace/millrace/worker/source"
 	"github.com/millrace/millrace/worker/stream/sinks"
 	"github.com/millrace/millrace/worker/stream/sources"
 )
@@ -227,6 +226,8 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	k.read(input, source.MaxRecordBytes(s.job.GetSpec().GetSource()))
+	if err = k.read(input); err != nil {
+		return nil, err
+	}
 	return k, nil
 }

@@ -52,11 +52,10 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 		return i, nil
 	}
 	header := want == pb.Format_FORMAT_CSV && (in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader())
-	i.counter = format.NewCounter(format.DialectOf(want, in.Csv), header)
 	var err error
 	if want == in.Format && len(in.Parts) == 1 && in.Parts[0].All != nil {
-		err = i.openWhole(ctx, in.Parts[0])
-	} else {
+		err = i.openWhole(ctx, in)
+	} else if i.counter, err = format.TextCounter(in, want, header); err == nil {
 		i.text, err = format.Text(ctx, in, want, header, a.Skip)
 	}
 	if err != nil {
@@ -65,9 +64,15 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 	return i, err
 }
 
-// openWhole opens the one file that a batch is: its text as it is written. The
-// program reads it by itself where it can.
-func (i *input) openWhole(ctx context.Context, part processor.Part) (err error) {
+// openWhole opens the one file that a batch is, with all its bytes. The program reads the file
+// by itself where it can.
+func (i *input) openWhole(ctx context.Context, in processor.Input) error {
+	dialect, err := format.TextDialect(in)
+	if err != nil {
+		return err
+	}
+	part := in.Parts[0]
+	i.counter = format.NewCounter(*dialect)
 	if i.text, err = part.All(ctx); err != nil || !part.Plain || part.File == nil {
 		return err
 	}
@@ -76,20 +81,13 @@ func (i *input) openWhole(ctx context.Context, part processor.Part) (err error) 
 		return nil // the source says what is wrong
 	}
 	info, err := file.Stat()
-	if err != nil || !info.Mode().IsRegular() || marked(file) {
+	if err != nil || !info.Mode().IsRegular() {
 		file.Close()
 		return nil
 	}
 	i.file, i.size = file, info.Size()
 	i.limit.Store(i.size)
 	return nil
-}
-
-// marked says that a file begins with a byte order mark, which is no text.
-func marked(file *os.File) bool {
-	head := make([]byte, 3)
-	n, _ := file.ReadAt(head, 0)
-	return string(head[:n]) == "\xef\xbb\xbf"
 }
 
 // writeTo writes the batch to a program.

@@ -88,9 +88,9 @@ func TestWholeFileIsGivenAsItIs(t *testing.T) {
 	}
 }
 
-func TestFilesThatNeedAReaderComeThroughAPipe(t *testing.T) {
-	in := inFile(t, "bom.txt", "\xef\xbb\xbfa\nb\n", pb.Format_FORMAT_LINES, nil)
-	if got, err := run(t, step(t, nil, "cat"), in); err != nil || got != "a\nb\n" {
+func TestAProgramGetsAWholeFilesOwnBytes(t *testing.T) {
+	const text = "\xef\xbb\xbfa\nb\n"
+	if got, err := run(t, step(t, nil, "cat"), inFile(t, "bom.txt", text, pb.Format_FORMAT_LINES, nil)); err != nil || got != text {
 		t.Errorf("got %q, %v", got, err)
 	}
 }

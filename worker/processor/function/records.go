@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"math"
 	"reflect"
 	"unsafe"
@@ -65,12 +66,15 @@ func (e *env) judge(record []byte, err error) error {
 }
 
 // readText gives l the batch's records as text.
-func (e *env) readText(ctx context.Context, l *lines) error {
-	l.dialect, l.limit = format.DialectOf(e.in.Format, e.in.Csv), e.in.MaxRecordBytes
-	if e.in.Format == pb.Format_FORMAT_PARQUET || e.in.Format == pb.Format_FORMAT_ARROW {
-		return e.readAsJSON(ctx, l)
+func (e *env) readText(ctx context.Context, l *lines) (err error) {
+	if l.dialect, err = format.TextDialect(e.in); err != nil {
+		return err
 	}
 	for _, part := range e.in.Parts {
+		if part.Open == nil {
+			l.dialect.MaxRecord = math.MaxInt32 // rows were read before, whatever their length
+			part = e.asJSON(part)
+		}
 		if err := l.readPart(ctx, part); err != nil {
 			return err
 		}
@@ -78,22 +82,11 @@ func (e *env) readText(ctx context.Context, l *lines) error {
 	return nil
 }
 
-// readAsJSON gives l records that aren't text as JSON, part by part. They were read
-// before, whatever their length.
-func (e *env) readAsJSON(ctx context.Context, l *lines) error {
-	l.limit = math.MaxInt64
-	for _, part := range e.in.Parts {
-		one := e.in
-		one.Parts = []processor.Part{part}
-		text, err := format.Text(ctx, one, pb.Format_FORMAT_JSON, false, e.Skip)
-		if err != nil {
-			return err
-		}
-		l.begin(part.Name, -1)
-		err = errors.Join(l.consume(ctx, text, part.Bytes), text.Close())
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+// asJSON returns a part with rows as one with JSON lines.
+func (e *env) asJSON(part processor.Part) processor.Part {
+	one := e.in
+	one.Parts = []processor.Part{part}
+	return processor.Part{Name: part.Name, Offset: -1, Open: func(ctx context.Context) (io.ReadCloser, error) {
+		return format.Text(ctx, one, pb.Format_FORMAT_JSON, false, e.Skip)
+	}}
 }

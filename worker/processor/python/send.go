@@ -1,7 +1,6 @@
 package python
 
 import (
-	"errors"
 	"io"
 	"time"
 	"unicode/utf8"
@@ -11,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // sender gathers the records of a batch into blocks.
@@ -20,6 +20,7 @@ type sender struct {
 	frame pickle // the block as far as it goes
 	head  int    // the bytes of frame before the first record
 	block block
+	text  []byte // memory for reading lines
 }
 
 // begin begins a block of a file's records, all of which may use what kept keeps.
@@ -62,27 +63,25 @@ func (s *sender) flush() error {
 
 // sendText writes the lines of a part, each as a str.
 func (s *sender) sendText(part processor.Part) error {
-	text, start, err := format.Open(s.ctx, part)
+	dialect, err := format.TextDialect(s.in)
 	if err != nil {
 		return err
 	}
-	defer text.Close()
+	if s.text == nil {
+		s.text = make([]byte, 64<<10)
+	}
 	s.begin(part.Name, nil)
-	lines := format.NewLines(text, max(start, 0), s.in.MaxRecordBytes)
-	for lines.Next() {
-		offset := lines.Offset()
-		if start < 0 {
-			offset = -1
+	for lines, err := range format.Blocks(s.ctx, part, dialect, func() []byte { return s.text }) {
+		for err == nil && len(lines.Text) > 0 {
+			size := dialect.End(lines.Text, true)
+			err = s.line(reader.TrimLineEnd(lines.Text[:size]), lines.Offset)
+			lines = lines.From(size)
 		}
-		if err := s.line(lines.Bytes(), offset); err != nil {
+		if err != nil {
 			return err
 		}
 	}
-	var long *format.TooLong
-	if errors.As(lines.Err(), &long) {
-		return long.In(part.Name)
-	}
-	return errors.Join(lines.Err(), s.flush())
+	return s.flush()
 }
 
 func (s *sender) line(line []byte, offset int64) error {

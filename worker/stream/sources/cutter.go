@@ -3,108 +3,104 @@ package sources
 import (
 	"bytes"
 	"fmt"
+	"slices"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
-// Text says how the text of an input is written.
+// quietFor is how long a record of several lines waits for its next line. It is shorter than the
+// default time after which a silent fragment stops holding windows open.
+const quietFor = 2 * time.Second
+
+// Text describes the text of an input.
 type Text struct {
-	// Dialect knows where records end.
-	Dialect *format.Dialect
-	// Head is how many records at the start of each fragment are none: a header, and what
-	// stands before it.
-	Head int
-	// Columns are the names that stand there; none where none do.
+	reader.Dialect
+	// Columns are the names that a header is expected to have; none if there is no header.
 	Columns []string
-	// MaxRecord is the longest record allowed, in bytes.
-	MaxRecord int64
 }
 
-// cutter cuts text that comes in pieces behind its records.
+// cutter cuts text that comes in pieces after its last whole record. It starts at a record, or
+// at position 0, where it drops the head.
 type cutter struct {
 	text Text
-	head int    // records that are still to be passed over
 	at   int64  // position of rest
 	rest []byte // what has come of the next record
-	name string // how people call the fragment
+	name string // of the fragment, for people
 	to   *Buffer
-	long *processor.BadRecord // that is longer than allowed, and passes by
+	long *processor.BadRecord // the record that is being dropped because it is too long
 }
 
-// add takes more text, and returns the whole records that there are now, from a position
-// on. They are good until the next call.
+// add takes more text, and returns the whole records that there are now, and their position.
 func (c *cutter) add(more []byte) (records []byte, from int64) {
 	c.rest = append(c.rest, more...)
+	for c.long == nil || c.pass() {
+		size := 0
+		if c.passHead(false) {
+			size, _ = c.text.Whole(c.rest, false)
+		}
+		if size > 0 || int64(len(c.rest)) <= c.text.MaxRecord {
+			return c.take(size)
+		}
+		reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes, --max-record)", c.text.MaxRecord)
+		c.long = format.NewBadRecord(c.name, c.at, c.rest[:min(len(c.rest), api.MaxBadRecordBytes)], reason)
+	}
+	return nil, c.at
+}
+
+// take returns the first n bytes of the rest, which the caller may keep, and their position.
+func (c *cutter) take(n int) (text []byte, from int64) {
+	text, from = c.rest[:n:n], c.at
+	if c.at += int64(n); n > 0 { // the rest must not keep the records' memory alive
+		c.rest = bytes.Clone(c.rest[n:])
+	}
+	return text, from
+}
+
+// passHead drops what precedes the first record, and reports whether that is done.
+func (c *cutter) passHead(last bool) bool {
+	if c.at > 0 {
+		return true
+	}
+	size, _ := c.text.Head(c.rest, last)
+	c.take(max(size, 0))
+	return size >= 0
+}
+
+// pass drops what has come of the record that is too long, and reports whether that has ended.
+// Quotes don't count here, since an open one may be the cause.
+func (c *cutter) pass() (ended bool) {
+	unquoted := c.text.Dialect
+	unquoted.Quote = 0
+	size := unquoted.End(c.rest, false)
+	if ended = size >= 0; ended {
+		c.to.SetAside(c.long)
+		c.long = nil
+	} else if size = bytes.LastIndexByte(c.rest, c.text.Newline()); size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
+		size = len(c.rest) // otherwise the last line stays: it may begin the next record
+	}
+	c.take(size)
+	return ended
+}
+
+// holding reports whether the rest is a record of several lines that may be complete.
+func (c *cutter) holding() bool {
+	return c.text.RecordStart != nil && bytes.HasSuffix(c.rest, []byte{'\n'})
+}
+
+// last returns the rest as records, when the input has ended or has been quiet.
+func (c *cutter) last() (records []byte, from int64) {
 	if c.long != nil {
-		c.pass()
+		c.to.SetAside(c.long)
+		c.long = nil
+		c.take(len(c.rest))
 	}
-	end := c.end()
-	if end == 0 && int64(len(c.rest)) > c.text.MaxRecord {
-		c.long = format.NewBadRecord(c.name, c.at, c.rest[:min(len(c.rest), api.MaxBadRecordBytes)], fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes, --max-record)", c.text.MaxRecord))
-		c.pass()
-		return nil, c.at
-	}
-	records, from = c.rest[:end], c.at
-	if c.at += int64(end); end > 0 { // else it would hold all of what it is a part of
-		c.rest = bytes.Clone(c.rest[end:])
-	}
-	if from == 0 {
-		records, from = unmarked(records)
-	}
-	for c.head > 0 && len(records) > 0 {
-		n := c.text.Dialect.RecordEnd(records)
-		records, from, c.head = records[n:], from+int64(n), c.head-1
+	c.passHead(true)
+	if records, from = c.take(len(c.rest)); len(records) > 0 && records[len(records)-1] != c.text.Newline() {
+		records = slices.Concat(records, []byte{c.text.Newline()})
 	}
 	return records, from
-}
-
-// unmarked is the start of a text without its byte order mark, and where that begins.
-func unmarked(text []byte) (rest []byte, from int64) {
-	rest = bytes.TrimPrefix(text, []byte("\xef\xbb\xbf"))
-	return rest, int64(len(text) - len(rest))
-}
-
-// pass lets go of what there is of a record that is too long: up to the next newline.
-func (c *cutter) pass() {
-	n := bytes.IndexByte(c.rest, '\n') + 1
-	if n > 0 {
-		c.to.SetAside(c.long)
-		c.long = nil
-	} else {
-		n = len(c.rest)
-	}
-	c.rest, c.at = c.rest[n:], c.at+int64(n)
-}
-
-// end is where the last whole record ends.
-func (c *cutter) end() (end int) {
-	if c.text.Dialect.Quote == 0 {
-		return bytes.LastIndexByte(c.rest, '\n') + 1
-	}
-	for {
-		n := c.text.Dialect.RecordEnd(c.rest[end:])
-		if n < 0 {
-			return end
-		}
-		end += n
-	}
-}
-
-// last returns what is left at the end of the input: a record without a newline.
-func (c *cutter) last() (record []byte, from int64) {
-	if c.long != nil {
-		c.to.SetAside(c.long)
-		c.long = nil
-	}
-	if len(c.rest) == 0 {
-		return nil, c.at
-	}
-	record, from = append(c.rest, '\n'), c.at
-	if from == 0 {
-		record, from = unmarked(record)
-	}
-	c.at, c.rest = c.at+int64(len(c.rest)), nil
-	return record, from
 }

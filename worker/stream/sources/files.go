@@ -118,7 +118,7 @@ func (f *Files) start(fragment *pb.Fragment) ([]byte, error) {
 		switch {
 		case err != nil || f.Ends && all:
 			return text, err
-		case all || bytes.IndexByte(text, '\n') >= 0 || n > source.MaxRecordBytes(f.Source):
+		case all || len(source.WholeLines(text)) > 0 || n > source.MaxRecordBytes(f.Source):
 			return whole(text), nil
 		}
 	}
@@ -155,7 +155,7 @@ func (f *Files) passOver(of *pb.Fragment, at time.Time, positions Positions) err
 	}
 	end := of.GetSizeBytes()
 	last, err := file.read(max(end-chunkBytes, 0), min(end, chunkBytes))
-	positions[key] = end - int64(len(last)-bytes.LastIndexByte(last, '\n')-1)
+	positions[key] = end - int64(len(last)-len(source.WholeLines(last)))
 	return err
 }
 
@@ -326,10 +326,8 @@ func (r *tailer) add(key string, emptied int, fragment *pb.Fragment) *tail {
 func (r *tailer) begin(t *tail, id string) {
 	at := r.from[id]
 	t.id, t.read, t.cutter = id, at, cutter{text: r.text, at: at, name: t.name, to: r.to}
-	if at == 0 {
-		t.head = r.text.Head
-	} else if !r.files.Ends {
-		t.before = []byte{'\n'} // positions are behind one
+	if at > 0 && !r.files.Ends {
+		t.before = []byte{r.text.Newline()} // a position follows a line end
 	}
 	r.to.Expect(id)
 }
@@ -413,6 +411,10 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		return false, nil
 	}
 	if len(chunk) == 0 {
+		if !r.files.Ends && t.holding() && time.Since(t.grew) > quietFor {
+			records, from := t.last()
+			return true, r.put(ctx, t, records, from)
+		}
 		r.to.Rest(t.id)
 		if time.Since(t.grew) > keptOpen && r.open > mostOpen {
 			t.close()
@@ -436,12 +438,15 @@ func (r *tailer) readOn(ctx context.Context, t *tail) (grown bool, err error) {
 		t.close()
 	}
 	records, from := t.add(chunk)
+	return true, r.put(ctx, t, records, from)
+}
+
+// put passes on the records that a file's cutter has just returned.
+func (r *tailer) put(ctx context.Context, t *tail, records []byte, from int64) error {
 	if len(records) == 0 {
-		return true, nil
+		return nil
 	}
-	return true, r.to.Put(ctx, Piece{
-		Fragment: t.id, Name: t.name, From: from, To: from + int64(len(records)), Columns: t.columns, Text: slices.Clone(records), Came: time.Now(),
-	})
+	return r.to.Put(ctx, Piece{Fragment: t.id, Name: t.name, From: from, To: t.at, Columns: t.columns, Text: records, Came: time.Now()})
 }
 
 // more reads what has come, and says whether it follows what was read before: another file may
@@ -460,15 +465,19 @@ func (t *tail) more(file *content) (chunk []byte, follows bool, err error) {
 // finish gives the last records of files that end without a newline.
 func (r *tailer) finish(ctx context.Context) error {
 	for _, t := range r.order {
+		reason := "the last line has no newline yet"
+		if t.holding() {
+			reason = "the last record may get more lines"
+		}
 		record, from := t.last()
-		if len(record) == 0 || t.head > 0 {
+		if len(record) == 0 {
 			continue
 		}
 		if r.files.Postponed != nil && !t.compressed() && justChanged(t.of) {
-			r.files.Postponed(t.name, "the last line has no newline yet")
+			r.files.Postponed(t.name, reason)
 			continue
 		}
-		if err := r.to.Put(ctx, Piece{Fragment: t.id, Name: t.name, From: from, To: t.at, Columns: t.columns, Text: record, Came: time.Now()}); err != nil {
+		if err := r.put(ctx, t, record, from); err != nil {
 			return err
 		}
 		r.to.Rest(t.id)
@@ -476,7 +485,7 @@ func (r *tailer) finish(ctx context.Context) error {
 	return nil
 }
 
-// names reads those of the columns, which stand at the start.
+// names reads the column names from the header.
 func (t *tail) names(of *pb.Source) error {
 	if len(t.text.Columns) == 0 {
 		return nil
@@ -485,19 +494,19 @@ func (t *tail) names(of *pb.Source) error {
 	if err != nil {
 		return err
 	}
-	start, _ = unmarked(start)
-	for range t.text.Head - 1 {
-		start = start[max(t.text.Dialect.RecordEnd(start), 0):]
-	}
-	text, err := source.Decoded(bytes.NewReader(start[:max(t.text.Dialect.RecordEnd(start), 0)]), of)
+	_, header := t.text.Head(start, false)
+	text, err := source.Decoded(bytes.NewReader(header), of)
 	if err == nil {
 		start, err = io.ReadAll(text)
 	}
 	if err != nil {
 		return err
 	}
-	names := t.text.Dialect.Names(start)
-	if !slices.Contains(names, "") && !slices.EqualFunc(names, t.text.Columns, strings.EqualFold) {
+	names, _ := t.text.Fields(start)
+	for i, name := range names {
+		names[i] = strings.TrimSpace(name)
+	}
+	if len(header) > 0 && !slices.Contains(names, "") && !slices.EqualFunc(names, t.text.Columns, strings.EqualFold) {
 		t.columns = names
 	}
 	return nil

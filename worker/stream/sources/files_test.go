@@ -11,7 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/roots"
 )
 
@@ -38,7 +38,7 @@ func follow(t *testing.T, folder string, from Positions) *following {
 	}
 	done := make(chan struct{})
 	f.source = &Files{Source: &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}, Roots: allowed}
-	text := Text{Dialect: format.DialectOf(pb.Format_FORMAT_LINES, nil), MaxRecord: 1 << 20}
+	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
 	go func() {
 		defer close(done)
 		f.buffer.End(f.source.Run(ctx, text, from, f.buffer))

@@ -10,7 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // runAgain reads the folder to its end, from the positions and fingerprints of the last run.
@@ -19,7 +19,7 @@ func (f *following) runAgain(want ...string) {
 	next := NewBuffer()
 	next.fingerprints, f.buffer = f.buffer.Fingerprints(), next
 	files := &Files{Source: &pb.Source{Files: []string{f.folder}}, Ends: true, Postponed: func(string, string) {}}
-	text := Text{Dialect: format.DialectOf(pb.Format_FORMAT_LINES, nil), Head: 1, MaxRecord: 1 << 20}
+	text := Text{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecord: 1 << 20}}
 	if err := files.Run(f.Context(), text, f.at, next); err != nil {
 		f.Fatal(err)
 	}

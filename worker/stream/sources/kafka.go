@@ -73,7 +73,7 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 		}
 		fetches.EachRecord(func(r *kgo.Record) {
 			if len(text) < sampled {
-				text = k.append(text, r.Value)
+				text = k.append(text, r.Value, '\n')
 			}
 		})
 	}
@@ -100,7 +100,7 @@ func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
 }
 
 // append appends a message as a line.
-func (k *Kafka) append(text, value []byte) []byte {
+func (k *Kafka) append(text, value []byte, newline byte) []byte {
 	if len(value) == 0 {
 		return text
 	}
@@ -113,7 +113,7 @@ func (k *Kafka) append(text, value []byte) []byte {
 			}
 		}
 	}
-	return append(text, '\n')
+	return append(text, newline)
 }
 
 // failed is an error among what was fetched that time does not mend by itself.
@@ -127,14 +127,14 @@ func failed(fetches kgo.Fetches) error {
 }
 
 // Run follows the topics, those of their partitions included that come later.
-func (k *Kafka) Run(ctx context.Context, _ Text, from Positions, to *Buffer) error {
+func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}}
+	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, newline: text.Newline()}
 	for looked := (time.Time{}); ; {
 		if time.Since(looked) >= partitionsEvery {
 			if err := r.look(ctx); err != nil || k.Ends && r.ended() {
@@ -166,6 +166,8 @@ type consumer struct {
 	to     *Buffer
 	at     Positions // of the next message to be read, in each partition that is
 	ends   Positions // of the partitions that there were at first
+
+	newline byte // ends each message
 }
 
 // ended says whether all is read that there was at first.
@@ -276,7 +278,7 @@ func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 					continue
 				}
 				before := len(piece.Text)
-				if piece.Text = r.append(piece.Text, m.Value); len(m.Value) > 0 {
+				if piece.Text = r.append(piece.Text, m.Value, r.newline); len(m.Value) > 0 {
 					piece.Ends = append(piece.Ends, End{len(piece.Text) - before, m.Offset + 1})
 				}
 			}

@@ -1,11 +1,12 @@
 package sources
 
 import (
-	"bytes"
 	"context"
 	"io"
 	"slices"
 	"time"
+
+	"github.com/millrace/millrace/worker/source"
 )
 
 // pipeName is the fragment that a pipe is, by the name that standard input has in queries.
@@ -59,7 +60,7 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 		case <-ctx.Done():
 			return nil, "", context.Cause(ctx)
 		}
-		if enough == nil && bytes.IndexByte(p.head, '\n') >= 0 {
+		if enough == nil && len(source.WholeLines(p.head)) > 0 {
 			enough = time.After(sampleFor)
 		}
 	}
@@ -75,28 +76,26 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 // Since knows no place: nothing of a pipe can be left out.
 func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil, nil }
 
-// whole is text up to its last newline.
-func whole(text []byte) []byte { return slices.Clone(text[:bytes.LastIndexByte(text, '\n')+1]) }
+// whole returns a copy of a text's whole lines.
+func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
 
 // Run gives what is read. It can be called once, for nobody can read it again.
 func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) error {
 	to.Expect(pipeName)
-	c := &cutter{text: text, head: text.Head, name: pipeName, to: to}
-	next := chunk{p.head, p.ended}
-	p.head = nil
-	for {
-		records, from := c.add(next.text)
-		var err error
-		if len(records) > 0 {
-			err = to.Put(ctx, Piece{
-				Fragment: pipeName, Name: pipeName, From: from, To: from + int64(len(records)), Text: slices.Clone(records), Came: time.Now(),
-			})
+	c := &cutter{text: text, name: pipeName, to: to}
+	put := func(records []byte, from int64) error {
+		if len(records) == 0 {
+			return nil
 		}
-		switch {
+		return to.Put(ctx, Piece{Fragment: pipeName, Name: pipeName, From: from, To: c.at, Text: records, Came: time.Now()})
+	}
+	next := chunk{p.head, p.ended}
+	for p.head = nil; ; {
+		switch err := put(c.add(next.text)); {
 		case err != nil:
 			return err
 		case next.err == io.EOF:
-			return p.finish(ctx, c, to)
+			return put(c.last())
 		case next.err != nil:
 			return next.err
 		}
@@ -106,18 +105,16 @@ func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) erro
 		default:
 			to.Rest(pipeName)
 		}
+		var quiet <-chan time.Time
+		if c.holding() {
+			quiet = time.After(quietFor)
+		}
 		select {
 		case next = <-p.chunks:
+		case <-quiet:
+			next = chunk{err: put(c.last())}
 		case <-ctx.Done():
 			return context.Cause(ctx)
 		}
 	}
-}
-
-func (p *Pipe) finish(ctx context.Context, c *cutter, to *Buffer) error {
-	record, from := c.last()
-	if len(record) == 0 || c.head > 0 {
-		return nil
-	}
-	return to.Put(ctx, Piece{Fragment: pipeName, Name: pipeName, From: from, To: c.at, Text: record, Came: time.Now()})
 }

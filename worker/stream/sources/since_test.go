@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/scripts/longtest"
-	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 	"github.com/millrace/millrace/worker/stream/servers"
 )
 
@@ -50,7 +50,7 @@ func TestBackfill(t *testing.T) {
 	f.write("app.1", 0, "a\nb\n")
 	b := &Backfill{Past: &Files{Source: f.source.Source, Roots: f.source.Roots, Ends: true}, Live: &live{}}
 	at := Positions{}
-	text := Text{Dialect: format.DialectOf(pb.Format_FORMAT_LINES, nil), MaxRecord: 1 << 20}
+	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
 	for _, want := range []string{"a b live", "live"} {
 		buffer := NewBuffer()
 		if err := b.Run(t.Context(), text, at.Clone(), buffer); err != nil {

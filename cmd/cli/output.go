@@ -208,8 +208,7 @@ func (f outputForm) write(result *api.Result, to *output) error {
 	case f.format == "csv":
 		return writeHeaded(result, to)
 	}
-	_, err := result.WriteTo(to)
-	return err
+	return writeApart(result.Outputs(), to)
 }
 
 // headed writes the names of the columns once, before anything else: the batches
@@ -221,7 +220,7 @@ type headed struct {
 
 func writeHeaded(result *api.Result, to *output) error {
 	h := &headed{to, result.Header().GetColumns()}
-	if _, err := result.WriteTo(h); err != nil {
+	if err := writeApart(result.Outputs(), h); err != nil {
 		return err
 	}
 	return h.header()

@@ -129,6 +129,30 @@ func TestUTF16IsRefused(t *testing.T) {
 	}
 }
 
+func TestAProgramGetsUTF16(t *testing.T) {
+	const text = "\xff\xfek\x00,\x00v\x00\n\x00"
+	w := parallel(t, map[string]string{"a.csv": text})
+	w.done(w.run("run", "-q", "--command", "cat", "a.csv"), text)
+}
+
+func TestLastLinesOfFilesStayApart(t *testing.T) {
+	w := parallel(t, map[string]string{"a.txt": "1\n2", "b.txt": "3", "c.txt": "4\n"})
+	w.done(w.run("run", "-q", "--command", "cat", "a.txt", "b.txt", "c.txt"), "1\n2\n3\n4\n")
+}
+
+func TestRecordsOfSeveralLinesStayTogether(t *testing.T) {
+	needSQL(t)
+	const fasta = ">a\nAC\nGT\n>b\nX\n>c\nA\nC\nG\n"
+	w := parallel(t, map[string]string{"a.fa": fasta, "f.py": "def f(record): return str(record.count('\\n'))\n"})
+	run := func(args ...string) []string { return append([]string{"run", "-q", "--record-start", "^>"}, args...) }
+	w.done(w.run(run("--batch-records", "2", "--command", "wc -l", "a.fa")...), "5\n4\n")
+	w.done(w.run(run("--batches", "9", "--command", "cat", "a.fa")...), fasta)
+	w.done(w.run(run("--batches", "5", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.done(w.run(run("--until", "now", "--sql", "SELECT length(line) AS n FROM input", "a.fa")...), "n\n8\n4\n8\n")
+	w.done(w.run(run("--python", "f.py:f", "a.fa")...), "2\n1\n3\n")
+	w.done(w.run(run("--batches", "1", "--max-bad", "1", "--allow-bad", "--shell", "--command", "awk '/X/ { exit 1 } 1'", "a.fa")...), ">a\nAC\nGT\n>c\nA\nC\nG\n")
+}
+
 // A file that is not as it was planned is never read as if it were.
 func TestFilesThatChange(t *testing.T) {
 	long := strings.Repeat("x,1\n", 1000)

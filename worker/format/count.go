@@ -7,7 +7,7 @@ import (
 )
 
 // Counter counts the records of a text that comes in pieces. It accepts any bytes, and keeps
-// at most a few times MaxRecord of them: a record that is longer counts as its lines.
+// at most a few times MaxRecord of them. A record that is longer may count as several.
 type Counter struct {
 	dialect reader.Dialect
 	head    bool   // the header and what precedes it are not yet passed
@@ -41,7 +41,7 @@ func (c *Counter) Count(text []byte, last bool) int64 {
 		size, records = size+whole, n
 	}
 	if int64(len(c.rest)-size)/2 > d.MaxRecord+1 {
-		size, records = len(c.rest)-1, records+bytes.Count(c.rest[size:len(c.rest)-1], []byte{d.Newline()})
+		size = len(c.rest) - 1 // the last byte stays, so that the record has an end
 	}
 	c.rest = append(c.rest[:0], c.rest[size:]...)
 	c.tried = len(c.rest)

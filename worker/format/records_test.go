@@ -65,7 +65,7 @@ func TestToRecords(t *testing.T) {
 		bad  []string
 	}{
 		{input(pb.Format_FORMAT_LINES, "", part("f", 10, "a\r\n\nx,\"\xff\nb")),
-			"a,f,10\n\"\",f,13\nb,f,19\n", []string{`f@14 "x,\"\xff": invalid UTF-8`}},
+			"a,f,10\n\"\",f,13\nb,f,19\n", []string{`f@14 "x,\"\xff": invalid UTF-8 (if the text has another encoding, name it, as in --encoding latin-1)`}},
 		{input(pb.Format_FORMAT_LINES, "", part("f", 0, strings.Repeat("a line that makes several batches\n", 40_000))), "", nil},
 	} {
 		got, bad, err := rows(t, c.in)
@@ -117,7 +117,7 @@ func TestBadRecordWithoutSkips(t *testing.T) {
 		errors.As(err, &failure)
 	}
 	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL || len(failure.Detail.BadRecords) != 1 ||
-		failure.Error() != `a bad record in some/file at offset 104: invalid UTF-8` {
+		failure.Error() != `a bad record in some/file at offset 104: invalid UTF-8 (if the text has another encoding, name it, as in --encoding latin-1)` {
 		t.Errorf("got %v", failure)
 	}
 }

@@ -48,7 +48,7 @@ func quoted() Function {
 
 func TestLines(t *testing.T) {
 	out, a, err := run(t, quoted(), mapPhase, texts("a\r\n\n b\x00\xff \r\r\n", "", "c\nlast\r", "d"))
-	want := `"a"` + "\n" + `""` + "\n" + `" b\x00\xff \r"` + "\n" + `"c"` + "\n" + `"last\r"` + "\n" + `"d"` + "\n"
+	want := `"a"` + "\n" + `""` + "\n" + `" b\x00\xff "` + "\n" + `"c"` + "\n" + `"last"` + "\n" + `"d"` + "\n"
 	if err != nil || out.text.String() != want {
 		t.Errorf("got %s, %v; want %s", out.text.String(), err, want)
 	}
@@ -90,8 +90,8 @@ func TestCSVRecordsAsText(t *testing.T) {
 	}
 }
 
-// Reads of any size find the same records, and look at no byte twice: a search that
-// begins anew with each read would take hours here.
+// A quote without an end spoils only its own line. A search that began anew with each read
+// would take hours here.
 func TestAQuoteThatIsNeverClosed(t *testing.T) {
 	text := "1,\"a\nb\"\n2,\"open" + strings.Repeat("\nx,\"\"", 1<<18)
 	in := inFile(t, "a.csv", "")
@@ -103,15 +103,15 @@ func TestAQuoteThatIsNeverClosed(t *testing.T) {
 	if err := stepOf(t, quoted(), mapPhase).Run(t.Context(), &a.Attempt, in, out); err != nil {
 		t.Fatal(err)
 	}
-	if out.text.String() != `"1,\"a\nb\""`+"\n" || len(a.bad) != 1 || a.bad[0].Offset != 8 || a.bad[0].Reason != "a quote is never closed" {
-		t.Errorf("got %q, bad %v", out.text.String(), a.bad)
+	if out.text.String() != `"1,\"a\nb\""`+"\n"+strings.Repeat(`"x,\"\""`+"\n", 1<<18) || len(a.bad) != 1 || a.bad[0].Offset != 8 || a.bad[0].Reason != "a quote is never closed" {
+		t.Errorf("got %.100q, bad %v", out.text.String(), a.bad)
 	}
 }
 
 func TestRecordsOverTheBound(t *testing.T) {
 	for name, f := range map[string]Function{"a.txt": quoted(), "a.csv": quoted(), "a.jsonl": shown()} {
 		for length, passes := range map[int]bool{100: true, 101: false, 3 * chunkBytes: false} {
-			in := inFile(t, name, "\n{}"+strings.Repeat(" ", length-2)+"\n{}\n")
+			in := inFile(t, name, "{}\n{}"+strings.Repeat(" ", length-2)+"\n{}\n")
 			in.MaxRecordBytes = 100
 			_, _, err := run(t, f, mapPhase, in)
 			if passes {
@@ -121,7 +121,7 @@ func TestRecordsOverTheBound(t *testing.T) {
 				continue
 			}
 			message := failure(t, err, fatal).GetMessage()
-			for _, want := range []string{in.Parts[0].Name + ": the record at byte 1 is longer than 100 bytes", "source.max_record_bytes"} {
+			for _, want := range []string{in.Parts[0].Name + ": the record at byte 3 is longer than 100 bytes", "source.max_record_bytes"} {
 				if !strings.Contains(message, want) {
 					t.Errorf("%s: got %q", name, message)
 				}

@@ -10,7 +10,6 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/source"
 )
 
@@ -21,7 +20,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 	}
 	split := &pb.Split{To: 1 << 20, Source: &pb.Fragment{Path: path, SizeBytes: 1 << 20, Extent: 1 << 20}}
 	for _, as := range []pb.Format{pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_LINES} {
-		reader := source.NewReader(&pb.Source{}, &pb.Plan{Format: as, Csv: format.Written(), Columns: columns("a BIGINT")}, source.Options{})
+		reader := source.NewReader(&pb.Source{}, &pb.Plan{Format: as, Csv: plainCSV(), Columns: columns("a BIGINT")}, source.Options{})
 		if _, err := runQuery(t, newAttempt(t), "FROM batch", reader.Input([]*pb.Split{split})); err == nil {
 			t.Errorf("a pipe was read as %v", as)
 		}

@@ -13,7 +13,6 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -110,7 +109,7 @@ func runSQL(t *testing.T, a *attempt, s *pb.SqlStep, in processor.Input) ([]stri
 
 // csvInput is CSV of parts.
 func csvInput(cols []*pb.Column, parts ...processor.Part) processor.Input {
-	return processor.Input{Format: pb.Format_FORMAT_CSV, Csv: format.Written(), Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
+	return processor.Input{Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, MaxRecordBytes: 1 << 20, Parts: parts}
 }
 
 // jsonInput is JSON lines of parts.
@@ -132,4 +131,9 @@ func wantRows(t *testing.T, got []string, err error, want ...string) {
 	if g, w := strings.Join(got, "\n"), strings.Join(want, "\n"); g != w {
 		t.Errorf("rows:\n%s\nwant:\n%s", g, w)
 	}
+}
+
+// plainCSV is the dialect of RFC 4180, without a header.
+func plainCSV() *pb.Csv {
+	return &pb.Csv{Delimiter: new(","), Quote: new(`"`), Escape: new(`"`), Header: new(false), Strict: new(true)}
 }

@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/source"
 )
 
@@ -44,7 +43,7 @@ func TestHalvesAreTheWhole(t *testing.T) {
 		}
 		plan := &pb.Plan{Format: sniffed.Format, Columns: sniffed.Columns}
 		if plan.Columns == nil {
-			plan.Csv, plan.Columns = format.Written(), columns("n BIGINT", "s VARCHAR")
+			plan.Csv, plan.Columns = plainCSV(), columns("n BIGINT", "s VARCHAR")
 			plan.Csv.Header = new(true)
 		}
 		reader, all := source.NewReader(src, plan, source.Options{}), &pb.Split{To: fragments[0].GetExtent(), Source: fragments[0]}

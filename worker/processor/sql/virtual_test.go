@@ -10,7 +10,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -19,7 +18,7 @@ var hive = []string{"day=1/country=DE/x", "day=1/country=It%27s%20on/x", "day=2/
 
 // The columns that follow from where a file lies are DuckDB's, in each format.
 func TestVirtualColumnsAsDuckDB(t *testing.T) {
-	dialect := format.Written()
+	dialect := plainCSV()
 	*dialect.Header = true
 	for _, c := range []struct {
 		name, text, reader string

@@ -65,6 +65,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			source, writer := open(t)
+			defer synctest.Wait() // for the pipe to see its end
 			defer writer.Close()
 			buffer := NewBuffer()
 			go source.Run(t.Context(), fasta, nil, buffer)
@@ -84,7 +85,7 @@ func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
 				<-time.After(step.wait)
 				synctest.Wait()
 				got := ""
-				for _, piece := range buffer.Take(1<<20, time.Now(), nil).Pieces {
+				for _, piece := range buffer.Take(1<<20, time.Now(), nil) {
 					got += string(piece.Text)
 				}
 				if got != step.want {

@@ -612,7 +612,7 @@ type Source struct {
 	Csv *Csv `protobuf:"bytes,7,opt,name=csv,proto3" json:"csv,omitempty"`
 	// The longest record; at most 1 GiB. Default: 16 MiB.
 	MaxRecordBytes *int64 `protobuf:"varint,8,opt,name=max_record_bytes,json=maxRecordBytes,proto3,oneof" json:"max_record_bytes,omitempty"`
-	// Allow files with different columns, and match them by name.
+	// Allow CSV files with different columns, and match them by name. Other formats always are.
 	UnionByName bool `protobuf:"varint,9,opt,name=union_by_name,json=unionByName,proto3" json:"union_by_name,omitempty"`
 	// The text encoding, such as utf-16 or latin-1. Default: utf-8.
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`

@@ -864,7 +864,9 @@ type Upload struct {
 	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
 	// The SHA-256 of the content. The coordinator checks it when the file arrives, and
 	// a worker when it copies the file. It may be absent, as for large inputs.
-	Sha256        []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	// The file is no input, but one of the job's tables.
+	Table         bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -946,6 +948,13 @@ func (x *Upload) GetSha256() []byte {
 		return x.Sha256
 	}
 	return nil
+}
+
+func (x *Upload) GetTable() bool {
+	if x != nil {
+		return x.Table
+	}
+	return false
 }
 
 // StagePlan is one stage as it runs.
@@ -1847,15 +1856,27 @@ func (x *SqlStep) GetTables() []*Table {
 // Table is a file that queries read whole.
 type Table struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name in queries.
+	// The table's name in queries.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The file's absolute path.
 	Path string `protobuf:"bytes,2,opt,name=path,proto3" json:"path,omitempty"`
-	// What the file was when it was planned: another one fails the batch. Unless this is
-	// absent: then it is read as it is.
+	// The file's modification time when it was planned; another time fails the batch. It is
+	// absent in a stream, which reloads the table.
 	ModifiedUnixNanos *int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3,oneof" json:"modified_unix_nanos,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The file's format. The fields below are only for text.
+	Format Format `protobuf:"varint,4,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
+	// The file's compression.
+	Compression Compression `protobuf:"varint,5,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
+	// The dialect of CSV.
+	Csv *Csv `protobuf:"bytes,6,opt,name=csv,proto3" json:"csv,omitempty"`
+	// JSON values may span lines, or be the elements of an array.
+	Documents bool `protobuf:"varint,7,opt,name=documents,proto3" json:"documents,omitempty"`
+	// The table's columns: those of the file, and those that its folders are named after.
+	Columns []*Column `protobuf:"bytes,8,rep,name=columns,proto3" json:"columns,omitempty"`
+	// The file's own columns.
+	FileColumns   []*Column `protobuf:"bytes,9,rep,name=file_columns,json=fileColumns,proto3" json:"file_columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Table) Reset() {
@@ -1907,6 +1928,48 @@ func (x *Table) GetModifiedUnixNanos() int64 {
 		return *x.ModifiedUnixNanos
 	}
 	return 0
+}
+
+func (x *Table) GetFormat() Format {
+	if x != nil {
+		return x.Format
+	}
+	return Format_FORMAT_UNSPECIFIED
+}
+
+func (x *Table) GetCompression() Compression {
+	if x != nil {
+		return x.Compression
+	}
+	return Compression_COMPRESSION_UNSPECIFIED
+}
+
+func (x *Table) GetCsv() *Csv {
+	if x != nil {
+		return x.Csv
+	}
+	return nil
+}
+
+func (x *Table) GetDocuments() bool {
+	if x != nil {
+		return x.Documents
+	}
+	return false
+}
+
+func (x *Table) GetColumns() []*Column {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
+func (x *Table) GetFileColumns() []*Column {
+	if x != nil {
+		return x.FileColumns
+	}
+	return nil
 }
 
 // CommandStep runs a program.
@@ -2300,7 +2363,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\arecords\x18\t \x01(\x03R\arecords\x12\x12\n" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
-	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xca\x01\n" +
+	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xe0\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -2309,7 +2372,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12\x17\n" +
 	"\asame_as\x18\x05 \x01(\rR\x06sameAs\x12\x18\n" +
 	"\aprogram\x18\x06 \x01(\bR\aprogram\x12\x16\n" +
-	"\x06sha256\x18\a \x01(\fR\x06sha256\"\xb8\x03\n" +
+	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
+	"\x05table\x18\b \x01(\bR\x05table\"\xb8\x03\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +
@@ -2383,11 +2447,17 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06result\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\x06result\x12\x16\n" +
 	"\x06before\x18\x04 \x03(\tR\x06before\x12\x18\n" +
 	"\amembers\x18\x05 \x03(\tR\amembers\x12*\n" +
-	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"|\n" +
+	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\x8e\x03\n" +
 	"\x05Table\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x123\n" +
-	"\x13modified_unix_nanos\x18\x03 \x01(\x03H\x00R\x11modifiedUnixNanos\x88\x01\x01B\x16\n" +
+	"\x13modified_unix_nanos\x18\x03 \x01(\x03H\x00R\x11modifiedUnixNanos\x88\x01\x01\x12+\n" +
+	"\x06format\x18\x04 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12:\n" +
+	"\vcompression\x18\x05 \x01(\x0e2\x18.millrace.v1.CompressionR\vcompression\x12\"\n" +
+	"\x03csv\x18\x06 \x01(\v2\x10.millrace.v1.CsvR\x03csv\x12\x1c\n" +
+	"\tdocuments\x18\a \x01(\bR\tdocuments\x12-\n" +
+	"\acolumns\x18\b \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x126\n" +
+	"\ffile_columns\x18\t \x03(\v2\x13.millrace.v1.ColumnR\vfileColumnsB\x16\n" +
 	"\x14_modified_unix_nanos\"X\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
@@ -2533,17 +2603,22 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	8,  // 35: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
 	8,  // 36: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
 	20, // 37: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	31, // 38: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	5,  // 39: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	32, // 40: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	8,  // 41: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	8,  // 42: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	28, // 43: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	44, // [44:44] is the sub-list for method output_type
-	44, // [44:44] is the sub-list for method input_type
-	44, // [44:44] is the sub-list for extension type_name
-	44, // [44:44] is the sub-list for extension extendee
-	0,  // [0:44] is the sub-list for field type_name
+	28, // 38: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	30, // 39: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	29, // 40: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	8,  // 41: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	8,  // 42: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	31, // 43: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	5,  // 44: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	32, // 45: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	8,  // 46: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	8,  // 47: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	28, // 48: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	49, // [49:49] is the sub-list for method output_type
+	49, // [49:49] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

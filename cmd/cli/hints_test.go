@@ -55,10 +55,6 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	w.wantHelp("FROM input", "--sql", "FROM read_csv('a.csv')", "a.csv")
 	w.wantHelp("--output", "--sql", "COPY (FROM input) TO 'x.parquet'", "a.csv")
 	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
-	for folder, value := range map[string]string{"nulls": "NULL", "text": "'x'"} {
-		w.want(w.run("", "run", "--sql", "SELECT "+value+" AS v FROM input", "a.csv", "-o", folder, "--output-format", "parquet"), 0, "")
-	}
-	w.wantHelp("--union-by-name", "--sql", "FROM input", "nulls", "text")
 }
 
 func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {

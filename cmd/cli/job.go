@@ -19,8 +19,8 @@ type job struct {
 	app      *app
 	spec     *pb.JobSpec
 	options  *runOptions
-	stdin    string // where standard input was put; empty where it isn't read
-	unnamed  bool   // a query reads standard input, which has no name to tell its format by
+	stored   map[string]string // the names of standard input and pipes, by the paths of their files
+	unnamed  bool              // a query reads standard input, which has no name to tell its format by
 	form     outputForm
 	out      *output
 	progress *progress

@@ -99,7 +99,7 @@ func (f *jobFlags) source() {
 		func(s *pb.JobSpec, v string) { source(s).Encoding = v })
 	f.boolean("hive-partitioning", "read folder names such as country=AT as columns; =false turns this off",
 		func(s *pb.JobSpec, v bool) { source(s).HivePartitioning = &v })
-	f.boolean("union-by-name", "combine files that have different columns, matching them by name",
+	f.boolean("union-by-name", "combine CSV files that have different columns, matching them by name",
 		func(s *pb.JobSpec, v bool) { source(s).UnionByName = v })
 	f.bytes("max-record", "the maximum size of a record (default 16MiB)",
 		func(s *pb.JobSpec, v int64) { source(s).MaxRecordBytes = &v })

@@ -40,8 +40,8 @@ func (r *job) openStore(ctx context.Context) (store.Store, error) {
 	if r.options.store == "" || r.options.explain {
 		return nil, nil
 	}
-	if r.stdin != "" {
-		return nil, usage("--store doesn't work with standard input, which can't be read twice: save the input to a file first")
+	if len(r.stored) > 0 {
+		return nil, usage("--store doesn't work with standard input or pipes, which can't be read twice: save the input to a file first")
 	}
 	name := []byte(r.options.key)
 	if len(name) == 0 {

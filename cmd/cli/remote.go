@@ -26,8 +26,8 @@ type remote struct {
 // submit submits the job, and waits for it where that was asked for.
 func (r *remote) submit(ctx context.Context) error {
 	defer r.showProgress(r.ask.wait || r.ask.upload)()
-	if reads(r.spec) { // and it did not go along as records
-		return r.withStdin(ctx, func() error { return r.start(ctx) })
+	if r.ask.upload || reads(r.spec) {
+		return r.withPipes(ctx, func() error { return r.start(ctx) })
 	}
 	return r.start(ctx)
 }

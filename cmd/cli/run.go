@@ -289,7 +289,7 @@ func (r *job) embedded(ctx context.Context) error {
 }
 
 func (r *job) within(ctx context.Context, folder *embedded.Folder) error {
-	if err := r.takeStdin(ctx, folder.Path); err != nil {
+	if err := r.storePipes(ctx, folder.Path); err != nil {
 		return err
 	}
 	memory := r.memory()

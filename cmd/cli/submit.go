@@ -46,10 +46,10 @@ Workers read the input and write output folders, so these paths must be below
 their data roots. Relative paths start at your working directory. A single
 output file (-o out.parquet) is written on this machine, and needs --wait.
 
-Use --upload if the workers can't see your files. It copies the input to the
-coordinator's store, along with files that the command names with ./ and local
-modules that a Python file imports. Up to 1 MiB of text or JSON lines on
-standard input is sent even without --upload.`
+Use --upload if the workers can't see your files. It copies the input and the
+tables to the coordinator's store, along with files that the command names with
+./ and local modules that a Python file imports. Up to 1 MiB of text or JSON
+lines on standard input is sent even without --upload.`
 
 const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
@@ -145,7 +145,7 @@ func addSubmitFlags(cmd *cobra.Command) *submitOptions {
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.BoolVar(&o.wait, "wait", false, "wait for the job and print its result")
 	f.BoolVar(&o.cancel, "cancel-on-interrupt", false, "with --wait, cancel the job on Ctrl-C or SIGTERM")
-	f.BoolVar(&o.upload, "upload", false, "upload the input and the program's files, if the workers can't see them")
+	f.BoolVar(&o.upload, "upload", false, "upload the input, the tables and the program's files, if the workers can't see them")
 	f.StringVar(&o.key, "key", "", "an idempotency key: submitting again with the same `text` returns the same job")
 	f.Text(&o.user, "user", "name", "your user name", "the job's owner, on a cluster without TLS")
 	f.VarP(&value{kind: "time", parse: func(s string) error {
@@ -182,6 +182,11 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 		return err
 	}
 	defer out.close()
+	for pipe := range pipesOf(spec) {
+		if !o.upload || spec.GetFollow() != nil {
+			return usage("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
+		}
+	}
 	if reads(spec) && !o.upload {
 		if err := a.takeAlong(ctx, spec); err != nil {
 			return err

@@ -14,7 +14,7 @@ import (
 // tell prints the failure, the bad records and the summary, and writes the files of --stats and
 // --dead-letters.
 func (r *job) tell(last *pb.Job) error {
-	r.nameStdin(last)
+	r.namePipes(last)
 	s := r.summarize(last)
 	kept := r.keepLetters(last.GetId())
 	if last.GetState() == pb.JobState_JOB_STATE_FAILED {

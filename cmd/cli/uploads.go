@@ -5,8 +5,10 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"maps"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -43,6 +45,9 @@ func (r *remote) collect(ctx context.Context) (*uploads, error) {
 			u.add(&pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()})
 		}
 	}
+	if r.spec.GetFollow() == nil { // a stream reloads its tables when they change
+		u.tables(r.spec.GetTables())
+	}
 	for _, stage := range r.spec.GetStages() {
 		if err := u.programs(stage); err != nil {
 			return nil, err
@@ -61,6 +66,15 @@ func (u *uploads) add(file *pb.Upload) {
 		u.known[real] = uint32(len(u.files) + 1)
 	}
 	u.files = append(u.files, file)
+}
+
+// tables adds the tables that exist on this machine. The workers may have the others.
+func (u *uploads) tables(tables map[string]string) {
+	for _, path := range slices.Compact(slices.Sorted(maps.Values(tables))) {
+		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
+			u.add(&pb.Upload{Path: path, Name: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Table: true})
+		}
+	}
 }
 
 // programs adds the files that a stage's program needs: those that it names as lying
@@ -175,13 +189,13 @@ const (
 	maxReasonBytes = 1_000
 )
 
-// withStdin gives the job's standard input a file while do runs, where the job reads it.
-func (r *remote) withStdin(ctx context.Context, do func() error) error {
+// withPipes keeps copies of the job's standard input and pipes while do runs.
+func (r *remote) withPipes(ctx context.Context, do func() error) error {
 	folder, err := embedded.MakeFolder("")
 	if err != nil {
 		return failed(err)
 	}
-	if err = r.takeStdin(ctx, folder.Path); err == nil {
+	if err = r.storePipes(ctx, folder.Path); err == nil {
 		err = do()
 	}
 	if removed := folder.Remove(); removed != nil && !errors.Is(removed, fs.ErrNotExist) && err == nil {

@@ -23,7 +23,6 @@ func TestSourcesThatAreNotThere(t *testing.T) {
 	if err := os.Symlink("nothing", w.path("dangling")); err != nil {
 		t.Fatal(err)
 	}
-	w.fifo("pipe")
 	for entry, said := range map[string]string{
 		"*.csv":          "*.csv: no file matches",
 		"no/**/*.csv":    "no/**/*.csv: no file matches",
@@ -34,7 +33,6 @@ func TestSourcesThatAreNotThere(t *testing.T) {
 		"dangling":       "dangling: is a broken link",
 		"{a":             "{a: no such file, and not a pattern",
 		"/dev/null":      "/dev/null: is neither a file nor a folder",
-		w.path("pipe"):   "pipe: is neither a file nor a folder",
 		"x\xff":          "not valid UTF-8",
 		"nl\nx":          "no such file",
 		"a.txt\x01.csv*": "no file matches",

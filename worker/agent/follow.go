@@ -38,7 +38,7 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 		TempDir: a.temp.Path(), Every: job.GetSpec().GetSink().GetFiles().GetEvery().AsDuration(),
 		Make: func(step *pb.Step) (processor.Step, error) {
 			if step.GetSql() != nil {
-				return a.query(engine, step.GetSql())
+				return a.query(engine, job, step.GetSql())
 			}
 			return a.make(job, step)
 		},

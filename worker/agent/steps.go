@@ -77,7 +77,7 @@ func (a *Agent) processors() []string {
 func (a *Agent) make(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *pb.Step_Sql:
-		return a.query(a.engine, p.Sql)
+		return a.query(a.engine, job, p.Sql)
 	case *pb.Step_Command:
 		if err := a.config.AllowCommands.Check(p.Command, slices.ContainsFunc(job.GetUploads(), (*pb.Upload).GetProgram), a.box); err != nil {
 			return nil, err

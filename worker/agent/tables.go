@@ -6,6 +6,8 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/protobuf/proto"
@@ -13,28 +15,30 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql"
-	"github.com/millrace/millrace/worker/roots"
+	"github.com/millrace/millrace/worker/source"
 )
 
-// tabled is a query with tables beside its batch. Those are files of users, which SQL's engine
-// opens by their paths: whoever may write there could put a link in the place of one just then,
-// and have any file of the worker read. So it gets copies of what the data roots have opened.
+// tabled is a query that reads private copies of its tables. The SQL engine opens tables by
+// their paths, and a user could replace one with a link to any file of the worker. The copies
+// come from the data roots, or from the job's uploads.
 type tabled struct {
 	processor.Step
-	roots  *roots.Roots
+	agent  *Agent
+	job    *pb.JobContext
 	tables []*pb.Table
 	folder string // of the copies
 	mu     sync.Mutex
 }
 
-// query makes a query, if this worker serves all that it reads beside its batch.
-func (a *Agent) query(engine *sql.Engine, step *pb.SqlStep) (processor.Step, error) {
+// query makes a query's step, if this worker can read its tables.
+func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
-		if err := a.config.Roots.Check(t.GetPath()); err != nil {
+		if err := a.config.Roots.Check(t.GetPath()); err != nil && !isUploadedTable(job, t) {
 			return nil, processor.Unable("the table %s: %v", t.GetName(), err)
 		}
 	}
-	if a.config.Roots.Plain() || len(step.GetTables()) == 0 {
+	needsCopy := func(t *pb.Table) bool { return !a.config.Roots.Plain() || isUploadedTable(job, t) }
+	if !slices.ContainsFunc(step.GetTables(), needsCopy) {
 		return engine.Step(step), nil
 	}
 	folder, err := os.MkdirTemp(a.temp.Path(), "tables-")
@@ -44,59 +48,80 @@ func (a *Agent) query(engine *sql.Engine, step *pb.SqlStep) (processor.Step, err
 	if err != nil {
 		return nil, err
 	}
-	copies := proto.CloneOf(step)
-	for _, t := range copies.GetTables() {
-		t.Path = filepath.Join(folder, t.GetPath()) // folders may be named after columns
+	copied := &tabled{agent: a, job: job, tables: step.GetTables(), folder: folder}
+	step = proto.CloneOf(step)
+	for _, t := range step.GetTables() {
+		t.Path = copied.pathOf(t)
 	}
-	return &tabled{Step: engine.Step(copies), roots: a.config.Roots, tables: step.GetTables(), folder: folder}, nil
+	copied.Step = engine.Step(step)
+	return copied, nil
+}
+
+func isUploadedTable(job *pb.JobContext, t *pb.Table) bool {
+	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == t.GetPath() })
+}
+
+// pathOf returns the path of a table's copy. It ends with the original path, whose folders may be
+// named after columns. An upload's path may contain "..", which must not lead out of the folder.
+func (t *tabled) pathOf(table *pb.Table) string {
+	return filepath.Join(t.folder, filepath.Join("/", table.GetPath()))
 }
 
 // Run runs the query over a batch.
 func (t *tabled) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if err := t.copy(); err != nil {
+	if err := t.copy(ctx); err != nil {
 		return err
 	}
-	return t.Step.Run(ctx, a, in, out)
+	err := t.Step.Run(ctx, a, in, out)
+	if f, ok := errors.AsType[*processor.Failure](err); ok {
+		f.Detail.Message = strings.ReplaceAll(f.Detail.GetMessage(), t.folder, "")
+	}
+	return err
 }
 
 // Close removes the copies.
 func (t *tabled) Close() error { return errors.Join(t.Step.Close(), os.RemoveAll(t.folder)) }
 
-// copy copies the tables that are not there yet, and those that have changed, if they may.
-// One of these that can't be read now stays as it was.
-func (t *tabled) copy() error {
+// copy copies the tables that have no copy yet, and a stream's tables that have changed. If a
+// changed table can't be read, its old copy stays.
+func (t *tabled) copy(ctx context.Context) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, table := range t.tables {
-		to := filepath.Join(t.folder, table.GetPath())
-		had, missing := os.Stat(to)
+		old, missing := os.Stat(t.pathOf(table))
 		if missing == nil && table.ModifiedUnixNanos != nil {
 			continue
 		}
-		if err := t.fetch(table, to, had); err != nil && missing != nil {
+		if err := t.fetch(ctx, table, old); err != nil && missing != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// fetch copies a table with its time, by which the engine knows whether it has changed.
-func (t *tabled) fetch(table *pb.Table, to string, had os.FileInfo) error {
+func (t *tabled) open(ctx context.Context, table *pb.Table) (source.File, error) {
+	if isUploadedTable(t.job, table) {
+		return t.agent.runner.Uploads.Of(ctx, t.job).Open(table.GetPath())
+	}
+	return t.agent.config.Roots.Open(table.GetPath())
+}
+
+// fetch copies a table with its modification time, from which the engine detects changes.
+func (t *tabled) fetch(ctx context.Context, table *pb.Table, old os.FileInfo) error {
 	gone := func(err error) error { return processor.InputGone("the table %s: %v", table.GetName(), err) }
-	from, err := t.roots.Open(table.GetPath())
+	from, err := t.open(ctx, table)
 	if err != nil {
 		return gone(err)
 	}
 	defer from.Close()
 	info, err := from.Stat()
-	switch {
-	case err != nil:
+	if err != nil {
 		return gone(err)
-	case table.ModifiedUnixNanos != nil && table.GetModifiedUnixNanos() != info.ModTime().UnixNano():
-		return processor.InputGone("the table %s has changed since it was planned (%s): run the job again to read it as it is now", table.GetName(), table.GetPath())
-	case had != nil && had.ModTime().Equal(info.ModTime()):
-		return nil
 	}
+	if err := sql.CheckUnchanged(table, info); err != nil || old != nil && old.ModTime().Equal(info.ModTime()) && old.Size() == info.Size() {
+		return err
+	}
+	to := t.pathOf(table)
 	if err := os.MkdirAll(filepath.Dir(to), 0o700); err != nil {
 		return err
 	}
@@ -104,7 +129,7 @@ func (t *tabled) fetch(table *pb.Table, to string, had os.FileInfo) error {
 	if err != nil {
 		return err
 	}
-	_, err = io.Copy(fresh, from)
+	_, err = io.Copy(fresh, io.NewSectionReader(from, 0, info.Size()))
 	if err = errors.Join(err, fresh.Close(), os.Chtimes(fresh.Name(), info.ModTime(), info.ModTime())); err != nil {
 		return err
 	}

@@ -40,13 +40,16 @@ func TestTablesOfOthers(t *testing.T) {
 	defer h.stop()
 	hear(t, b, attach)
 	b.says <- answer()
-	modified := at.UnixNano()
+	modified, columns := at.UnixNano(), []*pb.Column{{Name: "a", Type: "BIGINT"}}
 	for lease, path := range []string{table, swapped} {
 		m := work(uint64(lease+1), path)
 		m.Jobs[0].Spec.Tables = map[string]string{"t": path}
 		m.Jobs[0].Stage.Output = pb.OutputKind_OUTPUT_KIND_ARROW
 		m.Jobs[0].Stage.Steps = []*pb.Step{{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
-			Query: "SELECT a FROM batch, t", Tables: []*pb.Table{{Name: "t", Path: path, ModifiedUnixNanos: &modified}},
+			Query: "SELECT a FROM batch, t", Tables: []*pb.Table{{
+				Name: "t", Path: path, ModifiedUnixNanos: &modified,
+				Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: columns, FileColumns: columns,
+			}},
 		}}}}
 		b.says <- m
 		done := hear(t, b, outcome)

@@ -7,6 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/planner"
 	"github.com/millrace/millrace/worker/source"
+	"github.com/millrace/millrace/worker/uploads"
 )
 
 // verify checks a lease's steps and files against the job's spec. They come from the
@@ -16,7 +17,7 @@ func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext)
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() }) {
+	if slices.ContainsFunc(job.GetUploads(), uploads.IsInput) {
 		return nil // paths are looked up among the uploads, and never opened
 	}
 	for _, split := range lease.GetSplits() {

@@ -14,10 +14,26 @@ import (
 	"github.com/millrace/millrace/worker/roots"
 )
 
+func harmlessParquet(t *testing.T) []byte {
+	t.Helper()
+	p, err := sql.OpenPlanner()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer p.Close()
+	path := t.TempDir() + "/t.parquet"
+	_, copyErr := p.Rows(t.Context(), "COPY (SELECT 1 AS harmless) TO '"+path+"'")
+	content, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(copyErr, err)
+	}
+	return content
+}
+
 func TestPlanningReadsNoTableOutsideTheRoots(t *testing.T) {
 	base := t.TempDir()
 	root, secret := base+"/root/", base+"/secret.csv"
-	if err := errors.Join(os.MkdirAll(root+"d[", 0o755), os.WriteFile(secret, []byte("password\n1\n"), 0o644), os.Symlink(secret, root+"tok.csv")); err != nil {
+	if err := errors.Join(os.MkdirAll(root+"d[", 0o755), os.WriteFile(secret, []byte("password\n1\n"), 0o644), os.Symlink(secret, root+"tok.csv"), os.Symlink(secret, root+"tok.parquet")); err != nil {
 		t.Fatal(err)
 	}
 	r, err := roots.Open([]string{root})
@@ -25,8 +41,15 @@ func TestPlanningReadsNoTableOutsideTheRoots(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer r.Close()
-	for name, want := range map[string]string{"to[k].csv": "harmless", `d[\..\..\secret.csv`: "backslash", "swapped.csv": "lies outside"} {
-		if err := os.WriteFile(root+name, []byte("harmless\n1\n"), 0o644); err != nil {
+	for name, want := range map[string]string{
+		"to[k].csv": "harmless", `d[\..\..\secret.csv`: "harmless", "swapped.csv": "lies outside",
+		"to[k].parquet": "harmless", `d[\..\..\secret.parquet`: "backslash",
+	} {
+		content := []byte("harmless\n1\n")
+		if strings.HasSuffix(name, ".parquet") {
+			content = harmlessParquet(t)
+		}
+		if err := os.WriteFile(root+name, content, 0o644); err != nil {
 			t.Fatal(err)
 		}
 		afterTheCheck := func() (*sql.Planner, error) {

@@ -47,6 +47,8 @@ type planner struct {
 	columns []*pb.Column
 	// folders are the columns that folders are named after.
 	folders []*pb.Column
+	// sample is the size of the sample in bytes; sampleBytes if 0.
+	sample int64
 	// seen says that the sample was all of the source.
 	seen bool
 	// tables are those that the job has beside its input.
@@ -180,7 +182,9 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 		read = append(read, fragments...)
 	}
 	for _, t := range p.tables {
-		read = append(read, &pb.Fragment{Path: t.GetPath()})
+		if p.deps.Uploads.Table(t.GetPath()) == nil {
+			read = append(read, &pb.Fragment{Path: t.GetPath()})
+		}
 	}
 	return p.folder.CheckInputs(read)
 }
@@ -217,14 +221,14 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		if err != nil {
 			return err
 		}
-		if p.plan.Columns, err = engine.DescribeParquet(ctx, files, p.spec.GetSource().GetUnionByName()); err != nil {
+		if p.plan.Columns, err = engine.DescribeParquet(ctx, files, p.sniffed.Mixed); err != nil {
 			return err
 		}
 		if err := p.checkMixed(p.sniffed.Shapes[0].Path); err != nil {
 			return err
 		}
 	case pb.Format_FORMAT_ARROW:
-		if !p.sniffed.Mixed || !p.spec.GetSource().GetUnionByName() {
+		if !p.sniffed.Mixed {
 			break
 		}
 		tables := make([][]*pb.Column, len(p.sniffed.Shapes))
@@ -237,6 +241,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	case pb.Format_FORMAT_LINES:
 		p.plan.Columns = format.LineColumns()[:1]
 	}
+	p.widenFloats()
 	p.widen()
 	if err := p.retype(ctx); err != nil {
 		return err
@@ -248,6 +253,18 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	}
 	p.addFolders()
 	return nil
+}
+
+// widenFloats makes a column DOUBLE that is FLOAT in only some of the files. DuckDB would round
+// the integers and decimals of the others to FLOAT.
+func (p *planner) widenFloats() {
+	for _, shape := range p.sniffed.Shapes {
+		for _, c := range shape.Columns {
+			if united := format.Find(p.plan.GetColumns(), c.GetName()); united.GetType() == "FLOAT" && c.GetType() != "FLOAT" && c.GetType() != sql.NoType {
+				united.Type = "DOUBLE"
+			}
+		}
+	}
 }
 
 // paths are a file of each shape that there is, as DuckDB may open them.
@@ -279,7 +296,7 @@ func (p *planner) checkMixed(path string) error {
 	for _, c := range p.plan.GetColumns() {
 		named := func(s *pb.Column) bool { return strings.EqualFold(s.GetName(), c.GetName()) }
 		if p.plan.GetMixed() && !slices.ContainsFunc(p.sniffed.Columns, named) {
-			return processor.Fatal("%s: its column %q needs a unique name for --union-by-name", path, c.GetName())
+			return processor.Fatal("%s: its column %q needs a unique name, because the files differ", path, c.GetName())
 		}
 	}
 	return nil

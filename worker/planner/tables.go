@@ -1,40 +1,61 @@
 package planner
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"errors"
 	"maps"
 	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/sql"
+	"github.com/millrace/millrace/worker/source"
 )
 
-// findTables finds the files that are tables beside the input.
+// tableSampleBytes is the size of a table's sample. It covers most tables, because no flag can
+// correct their types.
+const tableSampleBytes = 16 << 20
+
+// findTables finds the files of the job's tables.
 func (p *planner) findTables() error {
 	for _, name := range slices.Sorted(maps.Keys(p.spec.GetTables())) {
-		given := p.spec.GetTables()[name]
 		if lower := strings.ToLower(name); lower == "input" || lower == "batch" {
 			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", name)
 		}
-		info, err := p.deps.Roots.Stat(given)
+		t, err := p.findTable(name, p.spec.GetTables()[name])
 		if err != nil {
-			return processor.InputGone("the table %s: %v", name, err)
+			return err
 		}
-		path, err := p.deps.Roots.Real(given)
-		if err != nil {
-			return processor.InputGone("the table %s: %v", name, err)
-		}
-		t := &pb.Table{Name: name, Path: path}
-		if modified := info.ModTime().UnixNano(); p.spec.GetFollow() == nil {
-			t.ModifiedUnixNanos = &modified
+		if p.spec.GetFollow() != nil {
+			t.ModifiedUnixNanos = nil
 		}
 		p.tables = append(p.tables, t)
 	}
 	return nil
 }
 
-// others are the tables' names, as queries are compared.
+func (p *planner) findTable(name, given string) (*pb.Table, error) {
+	if uploaded := p.deps.Uploads.Table(given); uploaded != nil {
+		return &pb.Table{Name: name, Path: given, ModifiedUnixNanos: new(uploaded.Inputs()[0].GetModifiedUnixNanos())}, nil
+	}
+	info, err := p.deps.Roots.Stat(given)
+	if err != nil {
+		return nil, processor.InputGone("the table %s: %v", name, err)
+	}
+	if !info.Mode().IsRegular() {
+		return nil, processor.Fatal("the table %s: %s is not a regular file", name, given)
+	}
+	path, err := p.deps.Roots.Real(given)
+	if err != nil {
+		return nil, processor.InputGone("the table %s: %v", name, err)
+	}
+	return &pb.Table{Name: name, Path: path, ModifiedUnixNanos: new(info.ModTime().UnixNano())}, nil
+}
+
+// others returns the tables' names in lower case.
 func (p *planner) others() []string {
 	names := make([]string, len(p.tables))
 	for i, t := range p.tables {
@@ -43,15 +64,67 @@ func (p *planner) others() []string {
 	return names
 }
 
-// describeTables gives the SQL engine the tables' columns.
+// describeTables detects the tables' formats and columns, and gives them to the SQL engine.
 func (p *planner) describeTables(ctx context.Context) error {
-	pinned := make([]*pb.Table, len(p.tables))
-	for i, t := range p.tables {
-		path, err := p.pins.add(p.deps.Roots, t.GetPath())
+	for _, t := range p.tables {
+		if err := failure(p.describeTable(ctx, t)); err != nil {
+			if known, ok := errors.AsType[*processor.Failure](err); ok {
+				known.Detail.Message = "the table " + t.GetName() + ": " + known.Detail.GetMessage()
+			}
+			return err
+		}
+	}
+	return nil
+}
+
+// describeTable plans a table's file like a source.
+func (p *planner) describeTable(ctx context.Context, t *pb.Table) (err error) {
+	file := &planner{
+		spec: &pb.JobSpec{Source: &pb.Source{Files: []string{t.GetPath()}}}, plan: &pb.Plan{}, queries: p.queries,
+		sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
+		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t.GetPath()), Threads: 1, Note: func(note string) {
+			note, _, _ = strings.Cut(note, " (--") // flags don't apply to tables
+			p.plan.Notes = append(p.plan.Notes, "the table "+t.GetName()+": "+note)
+		}},
+	}
+	defer file.source.Uploads.Close()
+	defer file.pins.close()
+	if err := file.readTable(ctx); err != nil {
+		return err
+	}
+	switch t.Format = file.plan.GetFormat(); t.GetFormat() {
+	case pb.Format_FORMAT_ARROW:
+		return processor.Fatal("%s is Arrow, but a table must be text or Parquet", t.GetPath())
+	case pb.Format_FORMAT_PARQUET:
+		paths, err := file.paths()
 		if err != nil {
 			return err
 		}
-		pinned[i] = &pb.Table{Name: t.GetName(), Path: path}
+		return file.pins.restorePaths(p.queries.Know(ctx, &pb.Table{Name: t.GetName(), Format: t.GetFormat(), Path: paths[0]}))
 	}
-	return p.queries.Know(ctx, pinned)
+	if err := cmp.Or(file.sniffed.Packed, file.typeColumns(ctx)); err != nil {
+		return processor.Fatal("%v; %s", err, sql.TableAdvice)
+	}
+	t.Csv, t.Documents, t.Compression = file.plan.GetCsv(), file.plan.GetDocuments(), file.plan.GetFragments()[0].GetCompression()
+	t.Columns, t.FileColumns = file.columns, file.plan.GetColumns()
+	return p.queries.Know(ctx, t)
+}
+
+// readTable is readSource for a table. Text whose name shows no format, as from a pipe, is JSON
+// if it begins with a bracket, and otherwise CSV.
+func (p *planner) readTable(ctx context.Context) error {
+	src := p.spec.GetSource()
+	err := p.readSource(ctx)
+	if err != nil || p.plan.GetFormat() != pb.Format_FORMAT_LINES || source.FormatCalled(src.GetFiles()[0]) == pb.Format_FORMAT_LINES {
+		return err
+	}
+	start, err := source.ReadStart(ctx, src, p.plan.GetFragments()[0], 0, p.source)
+	if err != nil {
+		return err
+	}
+	src.Format, p.plan = pb.Format_FORMAT_CSV, &pb.Plan{}
+	if bytes.IndexAny(bytes.TrimSpace(start.Text), "[{") == 0 {
+		src.Format = pb.Format_FORMAT_JSON
+	}
+	return p.readSource(ctx)
 }

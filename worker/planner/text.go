@@ -51,7 +51,7 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 	}
 	var starts []started
 	for _, i := range slices.Sorted(slices.Values(picked)) {
-		start, err := read(ctx, p.spec.GetSource(), fragments[i], sampleBytes/int64(len(picked)), p.source)
+		start, err := read(ctx, p.spec.GetSource(), fragments[i], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
 		if err != nil {
 			return nil, err
 		}

@@ -113,6 +113,9 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
 	if !named {
 		return Forged("it reads a table %q", t.GetName())
 	}
+	if f := t.GetFormat(); f < pb.Format_FORMAT_LINES || f > pb.Format_FORMAT_PARQUET {
+		return Forged("the table %q is neither text nor Parquet", t.GetName())
+	}
 	if given == t.GetPath() {
 		return nil
 	}

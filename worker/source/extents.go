@@ -34,7 +34,8 @@ func (s *sniffer) extents() error {
 		return err
 	}
 	s.result.Shapes = found.list()
-	return s.unite()
+	s.unite()
+	return nil
 }
 
 // Shape is the columns that some of the files have.
@@ -81,49 +82,48 @@ func (s *shapes) list() []*Shape {
 	return list
 }
 
-// unite makes the source's columns of those of its files, as DuckDB does: the
-// first file has them all, unless they are united by name.
-func (s *sniffer) unite() error {
+// unite makes the source's columns of those of its files, matched by name. The planner finds a
+// common type for a column whose types differ.
+func (s *sniffer) unite() {
 	if len(s.result.Shapes) == 0 {
-		return nil
-	}
-	if !s.source.GetUnionByName() {
-		if err := s.compare(s.result.Shapes[0], s.result.Shapes[1:]); err != nil {
-			return err
-		}
+		return
 	}
 	columns := slices.Clone(s.result.Shapes[0].Columns)
 	for _, other := range s.result.Shapes[1:] {
 		for _, c := range other.Columns {
-			at := columnAt(columns, c.GetName())
-			switch {
-			case at < 0 && s.source.GetUnionByName():
+			switch at := columnAt(columns, c.GetName()); {
+			case at < 0:
 				columns = append(columns, c)
-			case at >= 0 && columns[at].GetType() == nullType:
+			case columns[at].GetType() == nullType:
 				columns[at] = &pb.Column{Name: columns[at].GetName(), Type: c.GetType()}
 			}
 		}
 	}
 	s.result.Columns = columns
 	s.result.Mixed = slices.ContainsFunc(s.result.Shapes, func(shape *Shape) bool { return !shape.has(columns) })
-	return nil
+	if note := s.difference(); note != "" && !s.source.GetUnionByName() {
+		s.result.Notes = append(s.result.Notes, "the files differ, and are united by column name: "+note)
+	}
 }
 
-// compare refuses files that lack a column of the first, and says it when one
-// has more.
-func (s *sniffer) compare(first *Shape, others []*Shape) error {
-	more := ""
-	for _, other := range others {
-		if name := lacking(other.Columns, first.Columns); name != "" {
-			return &Problem{Kind: Conflict, Path: other.Path, Other: first.Path, Text: fmt.Sprintf(
-				"has no column %q, which %s has (--union-by-name makes it NULL)", name, first.Path)}
-		}
-		if name := lacking(first.Columns, other.Columns); name != "" && more == "" {
-			more = fmt.Sprintf("the column %q of %s is left out, since %s has none (--union-by-name keeps it)", name, other.Path, first.Path)
-			s.result.Notes = append(s.result.Notes, more)
+// difference describes the first difference between the files' columns; "" if there is none.
+func (s *sniffer) difference() string {
+	first := s.result.Shapes[0]
+	for _, other := range s.result.Shapes[1:] {
+		for _, pair := range [][2]*Shape{{first, other}, {other, first}} {
+			a, b := pair[0], pair[1]
+			for _, c := range a.Columns {
+				at := columnAt(b.Columns, c.GetName())
+				if at < 0 {
+					return fmt.Sprintf("%s has the column %q, which is NULL for %s", a.Path, c.GetName(), b.Path)
+				}
+				if theirs := b.Columns[at].GetType(); theirs != c.GetType() && theirs != nullType && c.GetType() != nullType {
+					return fmt.Sprintf("the column %q is %s in %s, and %s in %s", c.GetName(), c.GetType(), a.Path, theirs, b.Path)
+				}
+			}
 		}
 	}
-	return nil
+	return ""
 }
 
 // has says that files of the shape have all of the columns, in their types.
@@ -139,16 +139,6 @@ func (s *Shape) has(columns []*pb.Column) bool {
 // nullType is the type of a column that has no values: another file's type
 // tells more.
 const nullType = `"NULL"`
-
-// lacking is the first column of others that columns don't have; empty for none.
-func lacking(columns, others []*pb.Column) string {
-	for _, c := range others {
-		if columnAt(columns, c.GetName()) < 0 {
-			return c.GetName()
-		}
-	}
-	return ""
-}
 
 // columnAt is where a column of a name is, in whatever case; -1 for nowhere.
 func columnAt(columns []*pb.Column, name string) int {

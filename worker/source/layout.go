@@ -93,7 +93,7 @@ func (l *layout) column(ctx context.Context, b arrow.RecordBatch, from int, fiel
 	}
 	column, err := format.Cast(ctx, b.Column(from), field.Type)
 	if err != nil {
-		return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s (if the files' types differ, --union-by-name finds a common type): %w",
+		return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s: %w",
 			field.Name, format.TypeName(b.Column(from).DataType()), format.TypeName(field.Type), err)
 	}
 	return column, nil

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"net/url"
 	"os"
 	"path/filepath"
 	"strconv"
@@ -125,8 +126,8 @@ type found struct {
 // found is a file with the name that its entry gives it.
 func (l *lister) found(path string, info os.FileInfo) found {
 	given := path
-	if strings.HasSuffix(path, stdinPath) {
-		path, given = resolveStdin(path), stdinPath
+	if name, ok := pipeName(path); ok {
+		path, given = resolveCopy(path), name
 	} else if l.below != "" {
 		if relative, err := filepath.Rel(l.below, path); err == nil {
 			given = relative
@@ -135,12 +136,29 @@ func (l *lister) found(path string, info os.FileInfo) found {
 	return found{path, given, info}
 }
 
-// stdinPath ends the path of a client's standard input: a copy, or a link to its file.
-const stdinPath = "/dev/stdin"
+// copiesFolder holds a client's copies of standard input and of pipes.
+const copiesFolder = "millrace-pipes"
 
-// resolveStdin follows the link for standard input. It returns other paths unchanged.
-func resolveStdin(path string) string {
-	if strings.HasSuffix(path, stdinPath) {
+// CopyPath returns the path below folder for the copy of a pipe. The column filename of that
+// file has the pipe's name.
+func CopyPath(folder, name string) string {
+	return filepath.Join(folder, copiesFolder, url.QueryEscape(name))
+}
+
+// pipeName reverses CopyPath. It returns false for other paths.
+func pipeName(path string) (string, bool) {
+	folder, file := filepath.Split(path)
+	if !strings.HasSuffix(folder, "/"+copiesFolder+"/") {
+		return "", false
+	}
+	name, err := url.QueryUnescape(file)
+	return name, err == nil && utf8.ValidString(name)
+}
+
+// resolveCopy follows the link that replaces a copy if standard input is a file. It returns
+// other paths unchanged.
+func resolveCopy(path string) string {
+	if _, ok := pipeName(path); ok {
 		if real, err := filepath.EvalSymlinks(path); err == nil {
 			return real
 		}

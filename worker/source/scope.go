@@ -26,7 +26,7 @@ func ScopeOf(src *pb.Source) (*Scope, error) {
 		if err != nil {
 			return nil, err
 		}
-		s.paths[path], s.paths[resolveStdin(path)] = true, true
+		s.paths[path], s.paths[resolveCopy(path)] = true, true
 		if hasMeta(entry) {
 			s.patterns = append(s.patterns, braces(place)...)
 		}

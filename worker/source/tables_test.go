@@ -74,12 +74,9 @@ func TestTablesAreUnited(t *testing.T) {
 		write(t, filepath.Join(dir, "b.arrow"), arrowFile(t, `[{"S":"y","N":2,"e":"z"}]`, field("e", text), field("S", arrow.BinaryTypes.LargeString), field("N", arrow.PrimitiveTypes.Int8))),
 		write(t, filepath.Join(dir, "c.arrow.gz"), string(compressions[".gz"](arrowFile(t, `[{"n":3,"more":true}]`, field("n", number), field("more", arrow.FixedWidthTypes.Boolean))))),
 	)
-	_, _, err := plan(t, src)
-	var p *Problem
-	if !errors.As(err, &p) || p.Kind != Conflict || p.Path != src.Files[2] || p.Other != src.Files[0] || !strings.Contains(err.Error(), `"s"`) || !strings.Contains(err.Error(), "--union-by-name") {
-		t.Errorf("a file that lacks a column: %v", err)
+	if _, s := planned(t, src); len(s.Notes) != 1 || !strings.Contains(s.Notes[0], `"n" is BIGINT in `+src.Files[0]+", and TINYINT in "+src.Files[1]) {
+		t.Errorf("the notes are %q", s.Notes)
 	}
-	src.UnionByName = true
 	rows, columns := rowsOfAll(t, src)
 	if want := `[{"e":null,"more":null,"n":1,"s":"x"}][{"e":"z","more":null,"n":2,"s":"y"}][{"e":null,"more":true,"n":3,"s":null}]`; rows != want {
 		t.Errorf("got %s\nwant %s", rows, want)

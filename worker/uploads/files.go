@@ -8,6 +8,7 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -21,6 +22,7 @@ import (
 // none.
 type Files struct {
 	*job
+	source  []*pb.Upload // the job's inputs, or one table
 	uploads *Uploads
 	ctx     context.Context // of the work
 	seen    string          // where the store's own files lie; empty where they can't be seen
@@ -35,11 +37,23 @@ func (f *Files) Inputs() []*pb.Upload {
 	if f == nil {
 		return nil
 	}
-	return f.inputs
+	return f.source
+}
+
+// Table returns Files whose only input is an uploaded table; nil if path is no such table.
+func (f *Files) Table(path string) *Files {
+	if f == nil {
+		return nil
+	}
+	i := slices.IndexFunc(f.files, func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == path })
+	if i < 0 {
+		return nil
+	}
+	return &Files{job: f.job, source: f.files[i : i+1], uploads: f.uploads, ctx: f.ctx, seen: f.seen}
 }
 
 // HasPrograms says whether any of them are there for programs.
-func (f *Files) HasPrograms() bool { return f != nil && len(f.inputs) < len(f.files) }
+func (f *Files) HasPrograms() bool { return f != nil && f.programs }
 
 // Open opens an input by the path that it has where its client is.
 func (f *Files) Open(path string) (*File, error) {

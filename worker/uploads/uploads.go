@@ -32,11 +32,12 @@ type Uploads struct {
 
 // job is the files of a job.
 type job struct {
-	number uint64
-	folder string
-	files  []*pb.Upload
-	inputs []*pb.Upload
-	at     map[string]int // in files, by the paths of those that are inputs
+	number   uint64
+	folder   string
+	files    []*pb.Upload
+	inputs   []*pb.Upload
+	programs bool           // some files are for programs
+	at       map[string]int // in files, by the paths of those that are inputs
 }
 
 // New returns what reads uploaded files from a store. At most so many bytes of them are
@@ -64,7 +65,7 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}
-	return &Files{job: j, uploads: u, ctx: ctx, seen: u.seen(j.number)}
+	return &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
 }
 
 // seen is the folder of the store in which the files of a job lie, without links; empty
@@ -92,12 +93,18 @@ func newJob(of *pb.JobContext, folder string) *job {
 	}
 	for i, file := range j.files {
 		if !file.GetProgram() {
-			j.inputs = append(j.inputs, file)
 			j.at[file.GetPath()] = i
+		}
+		j.programs = j.programs || file.GetProgram()
+		if IsInput(file) {
+			j.inputs = append(j.inputs, file)
 		}
 	}
 	return j
 }
+
+// IsInput reports whether an upload belongs to the job's source.
+func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
 
 // End removes the copies of a job's files. Nobody may have them open.
 func (u *Uploads) End(number uint64) error {

@@ -4,7 +4,6 @@ package sql
 
 import (
 	"errors"
-	"os"
 	"path/filepath"
 	"syscall"
 	"testing"
@@ -32,9 +31,12 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 
 func TestATablesPathIsNoPattern(t *testing.T) {
 	dir, err := filepath.EvalSymlinks(t.TempDir())
-	if err := errors.Join(err, os.WriteFile(dir+"/to[k].csv", []byte("a\n1\n"), 0o600), os.WriteFile(dir+"/tok.csv", []byte("a\n2\n"), 0o600)); err != nil {
+	p := openPlanner(t)
+	err = errors.Join(err, p.db.Exec(t.Context(), "COPY (SELECT 1 AS a) TO '"+dir+"/to[k].parquet'; COPY (SELECT 2 AS a) TO '"+dir+"/tok.parquet'"))
+	if err != nil {
 		t.Fatal(err)
 	}
-	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{{Name: "t", Path: dir + "/to[k].csv"}}}, linesInput())
+	table := &pb.Table{Name: "t", Path: dir + "/to[k].parquet", Format: pb.Format_FORMAT_PARQUET}
+	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput())
 	wantRows(t, rows, err, "1")
 }

@@ -56,8 +56,8 @@ type instance struct {
 	// sort is what the table `batch` is: a VIEW or a TABLE; empty while there is
 	// none.
 	sort   string
-	beside string           // files of tables that it may read
-	tables map[string]int64 // that it has, and when their files were changed
+	beside string                 // the Parquet tables that it may read
+	tables map[string]fileVersion // that are loaded, by name
 	// view is the query with which the table `batch` reads a stream; empty if it reads none.
 	view string
 	// schema is that of the stream then.
@@ -67,7 +67,7 @@ type instance struct {
 // serves says whether the instance will do for a batch: one of its own job, or else of any,
 // where nothing tells the one job of the other.
 func (i *instance) serves(k kind, a *processor.Attempt) bool {
-	if i.job != a.JobID && (i.dirty || i.beside != "" || i.folder != "" || i.zone != a.TimeZone) {
+	if i.job != a.JobID && (i.dirty || len(i.tables) > 0 || i.folder != "" || i.zone != a.TimeZone) {
 		return false
 	}
 	if i.beside != k.beside || i.threads != a.Threads || i.memory != a.MemoryBytes {

@@ -129,7 +129,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	if err != nil {
 		return err
 	}
-	if err = i.load(ctx, r.q.tables); err == nil {
+	if err = i.load(ctx, r.a, r.q.tables); err == nil {
 		err = use(i)
 	}
 	if err != nil {

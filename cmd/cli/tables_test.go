@@ -1,0 +1,115 @@
+package cli
+
+import (
+	"bytes"
+	"compress/gzip"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+func gzipped(text string) string {
+	var packed bytes.Buffer
+	z := gzip.NewWriter(&packed)
+	z.Write([]byte(text))
+	z.Close()
+	return packed.String()
+}
+
+func TestTablesAreReadLikeInput(t *testing.T) {
+	needSQL(t)
+	tables := map[string]struct{ text, want string }{
+		"ids.csv":       {"v\n15878708649682983132\n15878708649682983133\n", "15878708649682983132 15878708649682983133"},
+		"late.csv":      {"v\n" + strings.Repeat("7\n", 30_000) + "1.5\n", "1.5 7.0"},
+		"packed.csv.gz": {gzipped("Sales of May\nk;v\na;01\nb;02\n"), "01 02"},
+		"header.csv":    {"k,v\n", ""},
+		"v=7/dir.csv":   {"k\n1\n", "7"},
+		"nameless":      {"k,v\na,1\n", "1"},
+		"array":         {"[\n{\"v\": [1]},\n{\"v\": [2]}\n]", "[1] [2]"},
+		"lines.jsonl":   {`{"v": {"a": 1}}` + "\n", "{'a': 1}"},
+	}
+	files, args := map[string]string{"a.txt": "x\n"}, []string{"run", "--output-format", "json", "a.txt"}
+	var selects, want []string
+	for path, table := range tables {
+		name, _, _ := strings.Cut(filepath.Base(path), ".")
+		files[path], args = table.text, append(args, "--table", "t_"+name+"="+path)
+		selects = append(selects, "(SELECT coalesce(string_agg(DISTINCT v::VARCHAR, ' ' ORDER BY v::VARCHAR), '') FROM t_"+name+") AS t_"+name)
+		want = append(want, `"t_`+name+`":"`+table.want+`"`)
+	}
+	w := place(t, files)
+	w.want(w.run("", append(args, "--sql", "SELECT "+strings.Join(selects, ", ")+" FROM input")...),
+		0, "{"+strings.Join(want, ",")+"}\n", "the table t_packed: skipped a preamble of 1 line")
+}
+
+func TestBadRecordsInTables(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{
+		"a.txt": "x\n", "t.csv": "id,amount\n1,5\n2,6\nTotal,,11\n",
+		"deep.json": `{"a":1}` + "\n" + `{"a":` + strings.Repeat("[", 400_000) + strings.Repeat("]", 400_000) + "}\n",
+	})
+	w.want(w.run("", "run", "--max-bad", "5", "--table", "t=t.csv", "--sql", "FROM input, t", "a.txt"), 1, "", "the table t (", "t.csv): bad record at offset 18")
+	w.want(w.run("", "run", "--table", "t=deep.json", "--sql", "FROM input, t", "a.txt"), 1, "", "deep.json): bad record at offset 8")
+}
+
+func TestParquetFilesThatDiffer(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.txt": "x\n"})
+	for file, values := range map[string]string{
+		"1.parquet": "1 AS a, NULL AS n, 16777217 AS f, {'x': 1} AS s",
+		"2.parquet": "1.5::DOUBLE AS a, 'x' AS n, 0.5::FLOAT AS f, {'x': 2.5::DOUBLE, 'y': 3} AS s, 'new' AS b",
+	} {
+		w.want(w.run("", "run", "--sql", "SELECT "+values+" FROM input", "a.txt", "-o", file), 0, "")
+	}
+	w.want(w.run("", "run", "--sql", "SELECT * EXCLUDE (s), s.* FROM input", "1.parquet", "2.parquet"), 0,
+		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united by column name", "1.parquet", "2.parquet")
+}
+
+// feed makes named pipes, and writes one line to each in turn, as tee does.
+func (w *world) feed(lines []string, names ...string) {
+	for _, name := range names {
+		w.fifo(name)
+	}
+	go func() {
+		var pipes []*os.File
+		for _, name := range names {
+			pipe, err := os.OpenFile(filepath.Join(w.dir, name), os.O_WRONLY, 0)
+			if err != nil {
+				return // the command then waits, and the test fails
+			}
+			defer pipe.Close()
+			pipes = append(pipes, pipe)
+		}
+		for _, line := range lines {
+			for _, pipe := range pipes {
+				pipe.WriteString(line + "\n")
+			}
+		}
+	}()
+}
+
+const joinOfPipes = "SELECT filename, sum(input.n * t.n) AS s FROM input JOIN t USING (k) GROUP BY ALL ORDER BY ALL"
+
+func TestPipesAsInputAndTables(t *testing.T) {
+	needSQL(t)
+	w := place(t, nil)
+	w.feed([]string{"k,n", "a,2", "b,3"}, "table", "in.csv")
+	w.want(w.run("k,n\na,5\n", "run", "--format", "csv", "--table", "t=table", "--sql", joinOfPipes, "in.csv", "-"), 0, "filename,s\n/dev/stdin,10\nin.csv,13\n")
+	w.feed([]string{"k,n", "a,2", "b,3", "c"}, "bad.csv")
+	w.want(w.run("", "run", "--sql", "SELECT sum(n) FROM input", "bad.csv"), 1, "", " bad.csv")
+	// A shell passes <(…) as an open pipe with a name such as this.
+	w.want(w.run("a b\n", "run", "--command", "cat", "/dev/fd/0"), 0, "a b\n")
+}
+
+func TestSubmitUploadsPipesAndTables(t *testing.T) {
+	needSQL(t)
+	c := place(t, nil).cluster()
+	c.worker("w")
+	outside := filepath.Join(t.TempDir(), "t.parquet") // of the worker's data root
+	c.want(c.run("k,n\nb,7\n", "run", "--format", "csv", "--sql", "FROM input", "-", "-o", outside), 0, "")
+	c.feed([]string{"k,n", "a,2", "b,3"}, "table", "in.csv")
+	c.want(c.ask("submit", "--sql", "FROM input", "in.csv"), 2, "", "the pipe in.csv", "--upload")
+	c.want(c.ask("submit", "--wait", "--upload", "--table", "t=table", "--sql", joinOfPipes, "in.csv"), 0, "filename,s\nin.csv,13\n")
+	c.write("local.csv", "k,n\nb,2\n")
+	c.want(c.ask("submit", "--wait", "--upload", "--table", "t="+outside, "--sql", joinOfPipes, "local.csv"), 0, "filename,s\nlocal.csv,14\n")
+}

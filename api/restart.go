@@ -47,6 +47,9 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 // SkipNotePrefix begins the notes about lines that were detected to be no records.
 const SkipNotePrefix = "skipped "
 
+// UniteNotePrefix begins the note about Parquet or Arrow files whose columns differ.
+const UniteNotePrefix = "united files that differ by column name: "
+
 // RestartNotePrefix begins the note of a job that has started again.
 const RestartNotePrefix = "started again: "
 

@@ -242,7 +242,7 @@ func TestStandardInputHasNoName(t *testing.T) {
 	if got := w.run("{\"a\":1}\n", "run", "-q", "--sql", "SELECT b FROM input", "-"); got.status != 1 || strings.Contains(got.stderr, "--format") {
 		t.Errorf("of a format that is known it says %+v", got)
 	}
-	w.want(w.run("{\"a\":1}\n{", "run", "--sql", "SELECT a FROM input", "-"), 1, "", "failed: /dev/stdin, line 2")
+	w.want(w.run("{\"a\":1}\n{", "run", "--sql", "SELECT a FROM input", "-"), 1, "", "a bad record in /dev/stdin at offset 8")
 	w.want(w.run("x\n", "run", "-q", "--sql", "SELECT filename FROM input", "-"), 0, "filename\n/dev/stdin\n")
 }
 

@@ -39,7 +39,7 @@ func TestTablesAreReadLikeInput(t *testing.T) {
 	}
 	w := place(t, files)
 	w.want(w.run("", append(args, "--sql", "SELECT "+strings.Join(selects, ", ")+" FROM input")...),
-		0, "{"+strings.Join(want, ",")+"}\n", "the table t_packed: skipped a preamble of 1 line")
+		0, "{"+strings.Join(want, ",")+"}\n", "skipped a preamble of 1 line", "packed.csv.gz (the table t_packed)")
 }
 
 func TestBadRecordsInTables(t *testing.T) {
@@ -62,7 +62,7 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 		w.want(w.run("", "run", "--sql", "SELECT "+values+" FROM input", "a.txt", "-o", file), 0, "")
 	}
 	w.want(w.run("", "run", "--sql", "SELECT * EXCLUDE (s), s.* FROM input", "1.parquet", "2.parquet"), 0,
-		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united by column name", "1.parquet", "2.parquet")
+		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united files that differ", "1.parquet", "2.parquet")
 }
 
 // feed makes named pipes, and writes one line to each in turn, as tee does.

@@ -54,7 +54,7 @@ func (r *job) tellSummary(s summary) error {
 		for _, note := range s.Notes {
 			if strings.HasPrefix(note, api.RestartNotePrefix) {
 				fmt.Fprintf(r.app.stderr, "millrace: the job %s\n", plain(note))
-			} else if strings.HasPrefix(note, api.SkipNotePrefix) {
+			} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) {
 				fmt.Fprintln(r.app.stderr, plain(note))
 			}
 		}

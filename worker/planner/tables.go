@@ -84,7 +84,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) (err error) {
 		sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
 		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t.GetPath()), Threads: 1, Note: func(note string) {
 			note, _, _ = strings.Cut(note, " (--") // flags don't apply to tables
-			p.plan.Notes = append(p.plan.Notes, "the table "+t.GetName()+": "+note)
+			p.plan.Notes = append(p.plan.Notes, note+" (the table "+t.GetName()+")")
 		}},
 	}
 	defer file.source.Uploads.Close()

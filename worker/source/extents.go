@@ -11,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 )
@@ -102,7 +103,7 @@ func (s *sniffer) unite() {
 	s.result.Columns = columns
 	s.result.Mixed = slices.ContainsFunc(s.result.Shapes, func(shape *Shape) bool { return !shape.has(columns) })
 	if note := s.difference(); note != "" && !s.source.GetUnionByName() {
-		s.result.Notes = append(s.result.Notes, "the files differ, and are united by column name: "+note)
+		s.result.Notes = append(s.result.Notes, api.UniteNotePrefix+note)
 	}
 }
 

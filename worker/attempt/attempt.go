@@ -258,6 +258,7 @@ func (r *Runner) output(ctx context.Context, lease *pb.Lease, job *pb.JobContext
 
 func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live, temp *tempFolder) *processor.Attempt {
 	live.maySkip.Store(lease.GetMaySkip())
+	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
 	return &processor.Attempt{
 		JobID: job.GetJobId(), Job: job.GetJob(), Stage: job.GetStage().GetName(),
@@ -265,7 +266,7 @@ func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live, temp *
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots), TempDir: temp.make,
 		Read: live.read, Told: live.tell, Status: live.setStatus, Count: live.count,
-		MaySkip: lease.GetMaySkip() > 0,
+		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Log: func(text []byte) {
 			r.Logs.Note(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
 		},

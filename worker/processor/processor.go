@@ -182,6 +182,9 @@ type Attempt struct {
 	Told func(records, bytes int64)
 	// Last tells that the input of a serial stage has ended: no batch follows.
 	Last func()
+	// Divisible says that the batch can be cut around a record, because the stage treats
+	// records independently.
+	Divisible bool
 	// MaySkip says that the job allows to leave bad records out.
 	MaySkip bool
 	// Skip reports a bad record. It returns nil when the job allows to leave

@@ -54,7 +54,7 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
 	}
-	return r.failure(ctx, r.batch(ctx))
+	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
 }
 
 // Close frees the instances that the step kept.
@@ -67,8 +67,9 @@ type run struct {
 	in      processor.Input
 	out     processor.Output
 	columns []*pb.Column
-	places  placeQueue // of the text's records that the query Table has not yet written
-	written int64      // rows that went to out
+	request *format.Request // how the text was read; nil for other input
+	places  placeQueue      // of the text's records that the query Table has not yet written
+	written int64           // rows that went to out
 }
 
 // batch brings the batch's records to an instance by the way that suits their

@@ -18,6 +18,7 @@ func (r *run) text(ctx context.Context) error {
 	request := format.Request{
 		Columns: r.columns, Members: r.q.members, TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.read,
 	}
+	r.request = &request
 	decoder, err := request.Decoder(r.in)
 	if err != nil {
 		return err

@@ -1,0 +1,138 @@
+package cli
+
+import (
+	"compress/gzip"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+// late returns a text whose last lines lie behind the sample.
+func late(header, usual string, last ...string) string {
+	return header + strings.Repeat(usual, 3<<20/len(usual)) + strings.Join(last, "\n") + "\n"
+}
+
+// wide makes lines long, so that tests have few records.
+var wide = strings.Repeat("x", 200)
+
+func lateCSV(usual string, last ...string) string {
+	for i := range last {
+		last[i] = "end," + last[i]
+	}
+	return late("note,v\n", wide+","+usual+"\n", last...)
+}
+
+const zipNote = `started again: column v has "01220" in a.csv, so it is VARCHAR, not BIGINT; --types 'v VARCHAR' avoids the second run`
+
+func TestALateValueWidensItsColumn(t *testing.T) {
+	needSQL(t)
+	const extremes = "SELECT min(v) AS lo, max(v) AS hi FROM input"
+	for name, c := range map[string]struct{ text, query, want, wider string }{
+		"leading zero": {lateCSV("94107", "01220"), extremes, "01220,94107", "VARCHAR"},
+		"fraction":     {lateCSV("2", "2.5"), extremes, "2.0,2.5", "DOUBLE"},
+		"all values":   {lateCSV("2", "2.5", "10000000000000000001"), "SELECT max(v) - 1e19::HUGEINT AS lo, min(v) AS hi FROM input", "1.000000000000000000,2.000000000000000000", "DECIMAL(38,18)"},
+		"time of day":  {lateCSV("2026-01-05", "2026-01-06 10:00:00"), extremes, "2026-01-05 00:00:00,2026-01-06 10:00:00", "TIMESTAMP"},
+		"offset": {
+			lateCSV("2026-01-05 10:00:00", "2026-01-06T10:00:00+02:00"), extremes, "2026-01-05 10:00:00+00,2026-01-06 08:00:00+00", "TIMESTAMP WITH TIME ZONE",
+		},
+		"passed on": {lateCSV("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := place(t, map[string]string{"a.csv": c.text})
+			args, want := []string{"run", "--time-zone", "UTC", "--sql", c.query, "a.csv"}, "lo,hi\n"+c.want+"\n"
+			w.want(w.run("", args...), 0, want, "millrace: the job started again: column v has", "--types 'v "+c.wider+"' avoids")
+			got := w.run("", append(args, "--types", "v "+c.wider)...)
+			if w.want(got, 0, want); strings.Contains(got.stderr, "started again") {
+				t.Errorf("the flag does not avoid the second run: %s", got.stderr)
+			}
+		})
+	}
+}
+
+func TestALateValueIsABadRecord(t *testing.T) {
+	needSQL(t)
+	for name, c := range map[string]struct {
+		text string
+		args []string
+	}{
+		"text in a sum":   {lateCSV("2", "n/a"), []string{"--sql", "SELECT sum(v) FROM input"}},
+		"streamed rows":   {lateCSV("2", "2.5"), []string{"--sql", "SELECT v FROM input WHERE v > 2", "--batches", "2"}},
+		"a declared type": {lateCSV("2", "2.5"), []string{"--sql", "SELECT sum(v) FROM input", "--types", "v BIGINT"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			w := place(t, map[string]string{"a.csv": c.text})
+			got := w.run("", append([]string{"run", "a.csv"}, c.args...)...)
+			if w.want(got, 1, "", `the column "v" has`); strings.Contains(got.stderr, "started again") {
+				t.Error(got.stderr)
+			}
+		})
+	}
+}
+
+// The first run sees only the fraction. The second must not round the long integer.
+func TestASecondRunLosesNothing(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.csv": "note,v\nstart,9007199254740993\n" + strings.TrimPrefix(lateCSV("2", "2.5"), "note,v\n")})
+	w.want(w.run("", "run", "--sql", "SELECT max(v) FROM input", "a.csv"), 1, "", `"9007199254740993"`, "--types 'v DECIMAL(38,18)'")
+}
+
+func TestALateJSONValueKeepsItsKind(t *testing.T) {
+	needSQL(t)
+	text := late(`{"note":"end","v":1,"s":{"a":1,"b":1}}`+"\n", `{"note":"`+wide+`","v":2,"s":{"a":2,"b":2}}`+"\n",
+		`{"note":"end","v":"x","s":{"a":1.5,"b":3}}`, `{"note":"end","v":3,"s":{"a":3,"b":2.5}}`)
+	w := place(t, map[string]string{"a.json": text})
+	w.want(w.run("", "run", "--sql", "SELECT v, s.a + s.b AS sum FROM input WHERE note = 'end'", "a.json", "-o", "out.json"), 0, "",
+		"--types 'v JSON, s STRUCT(a DOUBLE, b DOUBLE)'")
+	w.wantContent("out.json", `{"v":1,"sum":2.0}`+"\n"+`{"v":"x","sum":4.5}`+"\n"+`{"v":3,"sum":5.5}`+"\n")
+}
+
+func TestARestartWithEveryInputAndOutput(t *testing.T) {
+	needSQL(t)
+	text := lateCSV("94107", "01220")
+	w := place(t, map[string]string{"a.csv": text})
+	const lowest = "SELECT min(v) AS v FROM input"
+	w.want(w.run(text, "run", "--format", "csv", "--sql", lowest, "-"), 0, "v\n01220\n", `"01220" in /dev/stdin`)
+	w.want(w.run("", "run", "--store", "state", "--max-bad", "5", "--sql", lowest, "a.csv"), 0, "v\n01220\n", zipNote)
+
+	// With one slot, the first batches are written before the last one fails.
+	copyAll := []string{"run", "--slots", "1", "--batches", "4", "--sql", "FROM input", "a.csv", "-o"}
+	w.want(w.run("", append(copyAll, "out.csv.gz")...), 0, "", zipNote)
+	zipped, err := gzip.NewReader(strings.NewReader(w.contentOf("out.csv.gz")))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := io.ReadAll(zipped); err != nil || string(got) != text {
+		t.Errorf("the file has %d bytes, want %d: %v", len(got), len(text), err)
+	}
+	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+	w.want(w.run("", append(copyAll, "out/")...), 0, "", zipNote)
+	var rows string
+	for _, name := range w.list("out") {
+		if name != "_SUCCESS" {
+			rows += strings.TrimPrefix(w.contentOf("out/"+name), "note,v\n")
+		}
+	}
+	if "note,v\n"+rows != text {
+		t.Errorf("the folder has %d bytes of rows, want %d", len(rows), len(text))
+	}
+}
+
+func TestARestartOnAFleet(t *testing.T) {
+	needSQL(t)
+	c := place(t, map[string]string{"a.csv": lateCSV("94107", "01220")}).cluster()
+	c.worker("w1")
+	job := []string{"--output-format", "csv", "--sql", "SELECT min(v) AS v FROM input", "a.csv"}
+	c.want(c.ask(append([]string{"submit", "--wait", "--upload"}, job...)...), 0, "v\n01220\n", zipNote)
+
+	job = append(job, "--key", "k")
+	id := c.submit(job...)
+	c.want(c.ask("watch", id), 0, "", zipNote)
+	c.want(c.ask("result", id), 0, "v\n01220\n")
+	if got := c.ask("get", id); !strings.Contains(got.stdout, zipNote) || c.submit(job...) != id {
+		t.Errorf("the job has lost its note or its key: %s", got.stdout)
+	}
+}

@@ -268,6 +268,18 @@ func TestResultOfAFailedJob(t *testing.T) {
 	}
 }
 
+// A resumed call begins with a header, which shows whether the job has started again meanwhile.
+func TestResultOfARestartedJob(t *testing.T) {
+	second := &pb.ReadResultResponse{Header: &pb.ResultHeader{Restarted: true}, Data: []byte("new"), BeginsOutput: true}
+	r, err := (&fake{result: append(parts()[:2], second)}).client(t).Result(t.Context(), "j")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := io.ReadAll(r); string(got) != "a1a2" || err == nil || CodeOf(err) != Stale {
+		t.Errorf("%q, %v", got, err)
+	}
+}
+
 func TestResultWithoutAnything(t *testing.T) {
 	r, err := (&fake{}).client(t).Result(t.Context(), "j")
 	if err != nil {

@@ -53,20 +53,14 @@ const UniteNotePrefix = "united files that differ by column name: "
 // RestartNotePrefix begins the note of a job that has started again.
 const RestartNotePrefix = "started again: "
 
-// RestartNote says why a job has started again, and which flag avoids that.
-func RestartNote(list []*pb.Widening) string {
-	return RestartNotePrefix + DescribeWidenings(list) + " avoids the second run"
-}
-
-// maxDescribed is the number of widenings that a message explains. Its flag has all of them.
+// maxDescribed is the number of widenings that a note explains. Its flag has all of them.
 const maxDescribed = 3
 
-// DescribeWidenings names the values that need wider types, and ends with the --types flag that
-// declares those types.
-func DescribeWidenings(list []*pb.Widening) string {
+// RestartNote says why a job has started again, and which flag avoids that.
+func RestartNote(list []*pb.Widening) string {
 	var reasons, types []string
 	for i, w := range list {
-		name, in := sqlName(w.GetColumn()), ""
+		name, in := SQLName(w.GetColumn()), ""
 		if w.GetFile() != "" {
 			in = " in " + w.GetFile()
 		}
@@ -75,13 +69,14 @@ func DescribeWidenings(list []*pb.Widening) string {
 		}
 		types = append(types, name+" "+w.GetWider())
 	}
-	return fmt.Sprintf("%s; --types '%s'", strings.Join(reasons, "; "), strings.ReplaceAll(strings.Join(types, ", "), "'", `'\''`))
+	flag := strings.ReplaceAll(strings.Join(types, ", "), "'", `'\''`)
+	return fmt.Sprintf("%s%s; --types '%s' avoids the second run", RestartNotePrefix, strings.Join(reasons, "; "), flag)
 }
 
 var bareName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
 
-// sqlName quotes a column's name if it is more than one word.
-func sqlName(name string) string {
+// SQLName quotes a column's name if it is more than one word.
+func SQLName(name string) string {
 	if bareName.MatchString(name) {
 		return name
 	}

@@ -41,12 +41,8 @@ func TestALateValueWidensItsColumn(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := place(t, map[string]string{"a.csv": c.text})
-			args, want := []string{"run", "--time-zone", "UTC", "--sql", c.query, "a.csv"}, "lo,hi\n"+c.want+"\n"
-			w.want(w.run("", args...), 0, want, "millrace: the job started again: column v has", "--types 'v "+c.wider+"' avoids")
-			got := w.run("", append(args, "--types", "v "+c.wider)...)
-			if w.want(got, 0, want); strings.Contains(got.stderr, "started again") {
-				t.Errorf("the flag does not avoid the second run: %s", got.stderr)
-			}
+			got := w.run("", "run", "--time-zone", "UTC", "--sql", c.query, "a.csv")
+			w.want(got, 0, "lo,hi\n"+c.want+"\n", "millrace: the job started again: column v has", "--types 'v "+c.wider+"' avoids")
 		})
 	}
 }
@@ -95,6 +91,9 @@ func TestARestartWithEveryInputAndOutput(t *testing.T) {
 	const lowest = "SELECT min(v) AS v FROM input"
 	w.want(w.run(text, "run", "--format", "csv", "--sql", lowest, "-"), 0, "v\n01220\n", `"01220" in /dev/stdin`)
 	w.want(w.run("", "run", "--store", "state", "--max-bad", "5", "--sql", lowest, "a.csv"), 0, "v\n01220\n", zipNote)
+	if got := w.run("", "run", "--types", "v VARCHAR", "--sql", lowest, "a.csv"); got.stdout != "v\n01220\n" || strings.Contains(got.stderr, "started again") {
+		t.Errorf("the flag does not avoid the second run: %+v", got)
+	}
 
 	// With one slot, the first batches are written before the last one fails.
 	copyAll := []string{"run", "--slots", "1", "--batches", "4", "--sql", "FROM input", "a.csv", "-o"}
@@ -106,6 +105,8 @@ func TestARestartWithEveryInputAndOutput(t *testing.T) {
 	if got, err := io.ReadAll(zipped); err != nil || string(got) != text {
 		t.Errorf("the file has %d bytes, want %d: %v", len(got), len(text), err)
 	}
+	w.want(w.run("", append(copyAll, "out.parquet")...), 0, "", zipNote)
+	w.want(w.run("", "run", "--sql", "FROM input", "out.parquet"), 0, text)
 	if err := os.Mkdir(filepath.Join(w.dir, "out"), 0o755); err != nil {
 		t.Fatal(err)
 	}

@@ -11,6 +11,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/reader"
@@ -184,7 +185,7 @@ func Reason(err error) string {
 		if m.Type != m.Column.Type && m.Wider == "" { // the value is a part of a nested one
 			wider = "JSON"
 		}
-		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", SQLName(m.Column.Name), wider)
+		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", api.SQLName(m.Column.Name), wider)
 	case errors.As(err, new(reader.UnknownField)):
 		hint = "name the columns that are needed, in place of all, or read the text with --format lines"
 	case count.Has < count.Wanted:
@@ -197,14 +198,4 @@ func Reason(err error) string {
 		return err.Error()
 	}
 	return fmt.Sprintf("%v (%s)", err, hint)
-}
-
-var plainName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
-
-// SQLName returns a column's name as people would write it in SQL.
-func SQLName(name string) string {
-	if plainName.MatchString(name) {
-		return name
-	}
-	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`
 }

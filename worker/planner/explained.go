@@ -9,6 +9,7 @@ import (
 	"regexp"
 	"strings"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
@@ -67,7 +68,7 @@ func (p *planner) explainText(query string, starts []started) string {
 			continue
 		}
 		for _, kind := range [][2]string{{"DOUBLE", "number"}, {"TIMESTAMP", "time"}} {
-			name := format.SQLName(c.GetName())
+			name := api.SQLName(c.GetName())
 			switch values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: kind[0]}); {
 			case values == 0 || values < bad.misfits:
 			case bad.misfits > 0:

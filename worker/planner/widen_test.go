@@ -1,0 +1,30 @@
+//go:build cgo
+
+package planner
+
+import (
+	"os"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// The widenings come from a worker that may be hostile.
+func TestOnlyWiderTypesApplyToGuessedColumns(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := os.WriteFile("a.csv", []byte("a,b,c,d\n1,1.5,1,1\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	spec, err := api.ParseJob([]byte("source: {files: [a.csv], types: d BIGINT}\nstages: [{sql: FROM input}]\n"), "job.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec, Widenings: []*pb.Widening{
+		{Column: "a", Wider: "DOUBLE"}, {Column: "b", Wider: "BIGINT"}, {Column: "c", Wider: "DOUBLE) FROM secret --"},
+		{Column: "d", Wider: "DOUBLE"}, {Column: "unknown", Wider: "DOUBLE"},
+	}}, Deps{})
+	if got := columnText(plan.GetColumns()); err != nil || got != "a DOUBLE, b DOUBLE, c BIGINT, d BIGINT" {
+		t.Errorf("the columns are %s: %v", got, err)
+	}
+}

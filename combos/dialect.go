@@ -16,6 +16,7 @@ type Dialect struct {
 	Delimiter, Quote, Escape string // of CSV
 	Header                   bool
 	Quoted                   bool   // all fields are
+	Null                     string // how NULL is written
 	Dates                    string // how dates are written, by Go's rule
 	Skip                     int    // lines of something else at the start of each file
 	Blank                    bool   // files without records have no header either
@@ -60,10 +61,11 @@ func (d *Dialect) vary(r *rand.Rand) {
 	d.Dates = pick(r, isoDates, isoDates, "02/01/2006", "02.01.2006", "01/02/2006")
 	d.Delimiter = pick(r, ",", ",", ";", "\t", "|")
 	if d.Said {
-		d.Delimiter = pick(r, d.Delimiter, "^")
+		d.Delimiter = pick(r, d.Delimiter, "^", "||")
 		d.Quote = pick(r, `"`, `"`, "'")
 		d.Escape = pick(r, d.Quote, d.Quote, `\`)
 		d.Header = r.IntN(4) > 0
+		d.Null = pick(r, "", "", "NA")
 		d.Skip = r.IntN(6) / 4 * r.IntN(4)
 	}
 	d.Blank = r.IntN(2) == 0
@@ -100,6 +102,9 @@ func (d Dialect) job() map[string]any {
 	csv := map[string]any{"delimiter": d.Delimiter, "quote": d.Quote, "escape": d.Escape, "header": d.Header}
 	if d.Skip > 0 {
 		csv["skip"] = d.Skip
+	}
+	if d.Null != "" {
+		csv["nulls"] = []string{d.Null}
 	}
 	if d.saysDates() {
 		csv["date_format"], csv["timestamp_format"] = d.strftime(), d.strftime()+" %H:%M:%S"

@@ -135,6 +135,7 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 			return nil, errors.New("JSON without a value has no columns")
 		}
 		for _, c := range columns {
+			c.typ = job.Dialect.lossless(job.Data.Columns[slices.Index(names, c.name)].Kind, c.typ)
 			found[c.name] = c.typ
 			if f == "json" {
 				all = append(all, typed{slices.Index(names, c.name), c})
@@ -148,6 +149,18 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 		all = append(all, typed{c, column{names[c], cmp.Or(found[names[c]], kinds[job.Data.Columns[c].Kind].duck)}})
 	}
 	return all, nil
+}
+
+// exceptions are the types that Millrace detects in place of DuckDB's. They are those
+// of docs/queries.md that this package's values can have.
+var exceptions = map[[3]string]string{
+	{"csv", "wide", "DOUBLE"}:     "HUGEINT",
+	{"json", "list", "HUGEINT[]"}: "BIGINT[]",
+}
+
+// lossless returns the type for a kind of column, given the one that DuckDB detects.
+func (d Dialect) lossless(kind, detected string) string {
+	return cmp.Or(exceptions[[3]string{d.Format, kind, detected}], detected)
 }
 
 // sniff has DuckDB find the types in one file of all records.
@@ -174,8 +187,8 @@ func (d Dialect) reader(paths, more string) string {
 	if d.Format == "json" {
 		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, more)
 	}
-	return fmt.Sprintf("read_csv(%s, delim = '%s', quote = %s, escape = %s, header = %t, comment = '', new_line = '%s', skip = %d, max_line_size = 20000000, %s)",
-		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.Header, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.Ends), d.Skip, more)
+	return fmt.Sprintf("read_csv(%s, delim = '%s', quote = %s, escape = %s, header = %t, comment = '', new_line = '%s', skip = %d, nullstr = ['', '%s'], max_line_size = 20000000, %s)",
+		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.Header, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.Ends), d.Skip, d.Null, more)
 }
 
 // cast is an expression of a column's value, of the text that was inserted.

@@ -44,7 +44,8 @@ var kinds = map[string]kind{
 	"deep":  {duck: "STRUCT(a BIGINT, b VARCHAR[])", bare: true, make: deep, formats: "json parquet arrow"},
 	"day":   {duck: "TIME", make: func(r *rand.Rand, _ int) string { return moment(r).Format("15:04:05") }},
 	"small": {duck: "TINYINT", bare: true, make: func(r *rand.Rand, _ int) string { return strconv.Itoa(r.IntN(256) - 128) }},
-	"wide":  {duck: "UBIGINT", bare: true, make: oneOf("18446744073709551615", "0", "7"), formats: "json parquet arrow"},
+	"wide":  {duck: "UBIGINT", bare: true, make: oneOf("18446744073709551615", "0", "7")},
+	"zip":   {duck: "VARCHAR", make: oneOf("01220", "94107", "10115", "007")},
 	"line":  {duck: "VARCHAR", make: phrase},
 }
 

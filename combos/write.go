@@ -81,7 +81,8 @@ func (d Dialect) record(b *strings.Builder, fields []value) {
 			b.WriteString(d.Delimiter)
 		}
 		switch {
-		case v == nil && len(fields) > 1:
+		case v == nil && (len(fields) > 1 || d.Null != ""):
+			b.WriteString(d.Null)
 		case v == nil: // an empty line is no record
 			b.WriteString(d.Quote + d.Quote)
 		case d.Quoted || *v == "" || strings.ContainsAny(*v, d.Delimiter+d.Quote+d.Escape+"\r\n#") || strings.TrimSpace(*v) != *v:

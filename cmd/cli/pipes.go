@@ -32,7 +32,7 @@ func reads(spec *pb.JobSpec) bool {
 }
 
 // pipesOf returns the pipes among a job's files and tables, such as /dev/fd/63 for <(…). It maps
-// each name to its path. A stream's input is never stored.
+// each name to its path.
 func pipesOf(spec *pb.JobSpec) map[string]string {
 	pipes := map[string]string{}
 	add := func(folder, name string) {
@@ -43,10 +43,8 @@ func pipesOf(spec *pb.JobSpec) map[string]string {
 	for _, name := range spec.GetTables() {
 		add("", name)
 	}
-	if spec.GetFollow() == nil {
-		for _, name := range spec.GetSource().GetFiles() {
-			add(spec.GetSource().GetFolder(), name)
-		}
+	for _, name := range spec.GetSource().GetFiles() {
+		add(spec.GetSource().GetFolder(), name)
 	}
 	return pipes
 }
@@ -55,7 +53,10 @@ func pipesOf(spec *pb.JobSpec) map[string]string {
 // file that standard input comes from.
 func (r *job) storePipes(ctx context.Context, folder string) error {
 	s, pipes := source(r.spec), pipesOf(r.spec)
-	if r.spec.GetSink().GetFiles().GetName() != "" && slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }) {
+	switch piped := slices.ContainsFunc(s.GetFiles(), func(name string) bool { return pipes[name] != "" }); {
+	case piped && r.spec.GetFollow() != nil:
+		return usage("a stream can follow a pipe only as standard input: write PROGRAM | millrace run --follow … -")
+	case piped && r.spec.GetSink().GetFiles().GetName() != "":
 		return usage("--output-name names files after their inputs, but an input is a pipe: leave it out, or name input files")
 	}
 	if reads(r.spec) {

@@ -65,6 +65,17 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united files that differ", "1.parquet", "2.parquet")
 }
 
+func TestTextOptionsReachTheReader(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"de.csv": "a||b||c\n1.234,5||NA||x\n2,5||3\n", "fasta.csv": ">a\nAC\nGT\n>b\nTT\n"})
+	w.want(w.run("", "run", "--csv-delimiter", "||", "--csv-null", "NA", "--csv-decimal", ",", "--csv-thousands", ".", "--csv-null-padding",
+		"--sql", "SELECT a + 1 AS a, b + 1 AS b, c FROM input", "de.csv"), 0, "a,b,c\n1235.5,,x\n3.5,4,\n")
+	for _, input := range [][]string{{"fasta.csv"}, {"--follow", "-"}, {"--until", "now", "fasta.csv"}} {
+		args := append([]string{"run", "--record-start", "^>", "--sql", "SELECT length(line) AS n FROM input"}, input...)
+		w.want(w.run(">a\nAC\nGT\n>b\nTT\n", args...), 0, "n\n8\n5\n")
+	}
+}
+
 // feed makes named pipes, and writes one line to each in turn, as tee does.
 func (w *world) feed(lines []string, names ...string) {
 	for _, name := range names {
@@ -97,6 +108,7 @@ func TestPipesAsInputAndTables(t *testing.T) {
 	w.want(w.run("k,n\na,5\n", "run", "--format", "csv", "--table", "t=table", "--sql", joinOfPipes, "in.csv", "-"), 0, "filename,s\n/dev/stdin,10\nin.csv,13\n")
 	w.feed([]string{"k,n", "a,2", "b,3", "c"}, "bad.csv")
 	w.want(w.run("", "run", "--sql", "SELECT sum(n) FROM input", "bad.csv"), 1, "", " bad.csv")
+	w.want(w.run("", "run", "--follow", "--sql", "FROM input", "bad.csv"), 2, "", "only as standard input")
 	// A shell passes <(…) as an open pipe with a name such as this.
 	w.want(w.run("a b\n", "run", "--command", "cat", "/dev/fd/0"), 0, "a b\n")
 }

@@ -62,6 +62,16 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 	m = work(101, "cat")
 	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
 	refused("another file", m)
+	m = work(102, "cat")
+	m.Grants[0].Splits[0].Source = &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
+	m.Jobs[0].Uploads = []*pb.Upload{{Path: "/t.csv", Table: true}}
+	refused("another file, in a job that uploads only a table", m)
+	for i, table := range []*pb.Table{{}, {Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "a", Type: "INT); SELECT (1"}}}} {
+		m = work(uint64(110+i), "cat")
+		table.Name, table.Path, m.Jobs[0].Spec.Tables = "t", "/t.csv", map[string]string{"t": "/t.csv"}
+		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Sql{Sql: &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}}
+		refused(table.String(), m)
+	}
 	for i, forge := range []func(*pb.StagePlan){
 		func(s *pb.StagePlan) { s.Commits = true },
 		func(s *pb.StagePlan) { s.Cut = &pb.Cut{Serial: true} },

@@ -135,7 +135,7 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 			return nil, errors.New("JSON without a value has no columns")
 		}
 		for _, c := range columns {
-			c.typ = job.Dialect.lossless(job.Data.Columns[slices.Index(names, c.name)].Kind, c.typ)
+			c.typ = job.except(slices.Index(names, c.name), c.typ)
 			found[c.name] = c.typ
 			if f == "json" {
 				all = append(all, typed{slices.Index(names, c.name), c})
@@ -151,16 +151,23 @@ func (o *oracle) types(job *Job) ([]typed, error) {
 	return all, nil
 }
 
-// exceptions are the types that Millrace detects in place of DuckDB's. They are those
-// of docs/queries.md that this package's values can have.
-var exceptions = map[[3]string]string{
-	{"csv", "wide", "DOUBLE"}:     "HUGEINT",
-	{"json", "list", "HUGEINT[]"}: "BIGINT[]",
-}
-
-// lossless returns the type for a kind of column, given the one that DuckDB detects.
-func (d Dialect) lossless(kind, detected string) string {
-	return cmp.Or(exceptions[[3]string{d.Format, kind, detected}], detected)
+// except returns the type that Millrace detects for a column, given DuckDB's. These are the
+// exceptions of docs/queries.md that this package's values can have.
+func (j *Job) except(column int, typ string) string {
+	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
+	valued := func(f File) bool {
+		return slices.ContainsFunc(f.Rows, func(row []value) bool { return row[column] != nil })
+	}
+	if !json && kind == "wide" && typ == "DOUBLE" { // which would round
+		return "HUGEINT"
+	}
+	if json && kind != "wide" { // DuckDB's type depends on the order of the signs
+		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
+	}
+	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, valued)) { // there were only nulls
+		typ = strings.ReplaceAll(typ, "JSON", "VARCHAR")
+	}
+	return typ
 }
 
 // sniff has DuckDB find the types in one file of all records.

@@ -138,7 +138,7 @@ func TestTypesThatTheFirstRecordsDontShow(t *testing.T) {
 		"u/a.csv": "k,v\na,1\n", "u/b.csv": "k,w\nb,2\n", "u/c.csv": "k,w\nc,1.5\n",
 	})
 	const sum = "SELECT sum(v) AS v FROM input"
-	w.want(w.run("", "run", "--sql", sum, "late.csv"), 1, "", "v is 9.99, and was BIGINT", "--types")
+	w.want(w.run("", "run", "--sql", sum, "late.csv"), 0, "v\n600009.99\n", `started again: column v has "9.99"`, "--types")
 	w.want(w.run("", "run", "-q", "--types", "v DOUBLE", "--sql", sum, "late.csv"), 0, "v\n600009.99\n")
 	w.want(w.run("", "run", "-q", "--sql", "SELECT max(k) AS k FROM input", "inch.csv"), 0, "k\nA-7\n")
 	w.want(w.run("", "run", "-q", "--sql", "SELECT len(of) AS n FROM input", "map.json"), 0, "n\n2\n")

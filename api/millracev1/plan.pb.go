@@ -405,8 +405,6 @@ type Plan struct {
 	// The Parquet files differ in their columns or types: each is read in those of
 	// the plan.
 	Mixed bool `protobuf:"varint,13,opt,name=mixed,proto3" json:"mixed,omitempty"`
-	// The types of `columns` are those of the first records, and not all were looked at.
-	Sampled bool `protobuf:"varint,14,opt,name=sampled,proto3" json:"sampled,omitempty"`
 	// The encoding of the files' text, as the job names it.
 	Encoding string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
 	// The columns with guessed types that the job's queries only copy to the result. A
@@ -533,13 +531,6 @@ func (x *Plan) GetInputFolder() string {
 func (x *Plan) GetMixed() bool {
 	if x != nil {
 		return x.Mixed
-	}
-	return false
-}
-
-func (x *Plan) GetSampled() bool {
-	if x != nil {
-		return x.Sampled
 	}
 	return false
 }
@@ -2317,7 +2308,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xf1\x04\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xe6\x04\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -2333,10 +2324,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	" \x01(\bR\tdocuments\x12-\n" +
 	"\aheaders\x18\v \x03(\v2\x13.millrace.v1.HeaderR\aheaders\x12!\n" +
 	"\finput_folder\x18\f \x01(\tR\vinputFolder\x12\x14\n" +
-	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x18\n" +
-	"\asampled\x18\x0e \x01(\bR\asampled\x12\x1a\n" +
+	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
-	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\"\x1e\n" +
+	"\tpassed_on\x18\x14 \x03(\tR\bpassedOnJ\x04\b\x0e\x10\x0fR\asampled\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\"\xd8\x01\n" +
 	"\x06Column\x12\x12\n" +

@@ -57,6 +57,13 @@ func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
 }
 
+func TestSkippedLinesAreReported(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.csv": "Sales of May\na,b\n1,2\n# checked\n3,4\n"})
+	w.want(w.run("", "run", "--max-bad", "1", "--sql", "FROM input", "a.csv"), 0, "a,b\n1,2\n3,4\n",
+		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
+}
+
 func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)

@@ -246,8 +246,6 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 	if err := p.retype(ctx); err != nil {
 		return err
 	}
-	f := p.plan.GetFormat()
-	p.plan.Sampled = (!p.seen || p.spec.GetSource().GetTypes() != "") && (f == pb.Format_FORMAT_CSV || f == pb.Format_FORMAT_JSON)
 	if len(p.plan.Columns) == 0 {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
 	}

@@ -56,9 +56,6 @@ type Input struct {
 	// Documents says that JSON text may be anything that DuckDB reads, and not an
 	// object a line: each part is a whole file.
 	Documents bool
-	// Sampled says that the types of Columns are those of the first records alone: a value
-	// that would not be the same in them is bad, and not rounded.
-	Sampled bool
 	// RecordStart matches the first line of each record of LINES; empty if each line is one.
 	RecordStart string
 	// Mixed says that Parquet files differ in their columns or types: each is to

@@ -23,7 +23,6 @@ type Reader struct {
 	headers []*pb.Header
 	// documents are JSON files that are not an object a line
 	documents bool
-	sampled   bool // see processor.Input
 	files     bool // see OfFiles
 	raw       bool // text begins with its first byte, whatever that is
 	source    *pb.Source
@@ -36,7 +35,7 @@ type Reader struct {
 func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	r := &Reader{
 		format: plan.GetFormat(), mixed: plan.GetMixed(), csv: plan.GetCsv(), columns: plan.GetColumns(),
-		headers: plan.GetHeaders(), documents: plan.GetDocuments(), sampled: plan.GetSampled(),
+		headers: plan.GetHeaders(), documents: plan.GetDocuments(),
 		source: src, max: MaxRecordBytes(src), options: o,
 	}
 	if r.format == pb.Format_FORMAT_UNSPECIFIED {
@@ -49,7 +48,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 // Input is the input of a step that reads the splits.
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	return processor.Input{
-		Format: r.format, Csv: r.csv, Columns: r.columns, Documents: r.documents, Mixed: r.mixed, Sampled: r.sampled,
+		Format: r.format, Csv: r.csv, Columns: r.columns, Documents: r.documents, Mixed: r.mixed,
 		RecordStart: r.source.GetRecordStart(), MaxRecordBytes: r.max, Parts: r.Parts(splits), Folder: r.options.Uploads.Folder(),
 	}
 }

@@ -306,19 +306,33 @@ func FuzzDetectCSV(f *testing.F) {
 		f.Add(text, uint8(0))
 		f.Add(text, uint8(0xff))
 	}
-	f.Fuzz(func(t *testing.T, text string, options uint8) {
-		on := func(bit int) bool { return options>>bit&1 == 1 }
-		given := Given{Dialect: Dialect{Lenient: on(0), NullPadding: on(1), Header: on(2) && on(3)}, HasHeader: on(3), HasSkip: on(4), HasComment: on(5)}
-		if on(6) {
-			given.DecimalMark = ','
+	f.Fuzz(checkAnyDetection)
+}
+
+func TestDetectAnyText(t *testing.T) {
+	random := rand.New(rand.NewPCG(7, 8))
+	for range 2000 {
+		var text string
+		for range random.IntN(16) {
+			text += pick(random, "\n", "\n", "\n", "\r", ",", ",", ";", "|", "\t", " ", `"`, "'", `\`, "#", "a", "1", "2024", "2025", "1.5", "2026-01-02", BOM)
 		}
-		if on(7) {
-			given.Delimiter, given.HasDelimiter = Whitespace, true
-		}
-		if text = strings.ToValidUTF8(text, "?"); detectText(text, given).misfits > 0 {
-			t.Errorf("a value doesn't fit: %s", detectText(text, given))
-		}
-	})
+		checkAnyDetection(t, text, uint8(random.Uint32()&random.Uint32()))
+	}
+}
+
+// checkAnyDetection checks that all values of a text fit the detected types.
+func checkAnyDetection(t *testing.T, text string, options uint8) {
+	on := func(bit int) bool { return options>>bit&1 == 1 }
+	given := Given{Dialect: Dialect{Lenient: on(0), NullPadding: on(1), Header: on(2) && on(3)}, HasHeader: on(3), HasSkip: on(4), HasComment: on(5)}
+	if on(6) {
+		given.DecimalMark = ','
+	}
+	if on(7) {
+		given.Delimiter, given.HasDelimiter = Whitespace, true
+	}
+	if text = strings.ToValidUTF8(text, "?"); detectText(text, given).misfits > 0 {
+		t.Errorf("%q has a value that doesn't fit: %s", text, detectText(text, given))
+	}
 }
 
 func BenchmarkDetectCSV(b *testing.B) {

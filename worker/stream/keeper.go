@@ -96,7 +96,7 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 func (k *keeper) description() processor.Input {
 	plan, src := k.job.GetPlan(), k.job.GetSpec().GetSource()
 	return processor.Input{
-		Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), Sampled: true,
+		Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
 		RecordStart: src.GetRecordStart(), MaxRecordBytes: source.MaxRecordBytes(src),
 	}
 }

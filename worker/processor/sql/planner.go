@@ -45,8 +45,8 @@ func (p *Planner) Rows(ctx context.Context, query string, args ...string) ([][]s
 	return p.db.Rows(ctx, query, args...)
 }
 
-// noType is the type of a column without a value.
-const noType = `"NULL"`
+// NoType is the type of a column without a value.
+const NoType = `"NULL"`
 
 // Unite gives the columns of several tables together by their names, in types that
 // the values of all fit, as UNION ALL BY NAME does.
@@ -56,7 +56,7 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 		list := make([]string, len(columns))
 		for k, c := range columns {
 			list[k] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), duckdb.QuoteName(c.GetName()))
-			valued[strings.ToLower(c.GetName())] = valued[strings.ToLower(c.GetName())] || c.GetType() != noType
+			valued[strings.ToLower(c.GetName())] = valued[strings.ToLower(c.GetName())] || c.GetType() != NoType
 		}
 		selects[i] = "SELECT " + strings.Join(list, ", ")
 	}

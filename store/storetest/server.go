@@ -86,6 +86,7 @@ type Server struct {
 	kind
 	path, dir, address string
 	process            *exec.Cmd
+	ended              chan struct{} // closed when the process has ended
 }
 
 // NewServer starts a server. Where its program is not installed the test is skipped.
@@ -145,19 +146,25 @@ func (s *Server) Start() error {
 	if err := s.process.Start(); err != nil {
 		return err
 	}
-	return answers(s.address)
+	s.ended = make(chan struct{})
+	go func() {
+		defer close(s.ended)
+		s.process.Wait() //nolint:errcheck // ProcessState has the status
+	}()
+	return s.awaitListening()
 }
 
-// answers waits until somebody listens at an address.
-func answers(address string) error {
-	for deadline := time.After(time.Minute); ; {
-		conn, err := net.Dial("tcp", address)
+// awaitListening waits until the server listens or has ended. It has no time limit of its
+// own, because Azurite can take over a minute to start on a busy machine.
+func (s *Server) awaitListening() error {
+	for {
+		conn, err := net.Dial("tcp", s.address)
 		if err == nil {
 			return conn.Close()
 		}
 		select {
-		case <-deadline:
-			return err
+		case <-s.ended:
+			return fmt.Errorf("the server ended before it listened: %v", s.process.ProcessState)
 		case <-time.After(20 * time.Millisecond):
 		}
 	}
@@ -166,7 +173,7 @@ func answers(address string) error {
 // Kill kills the server.
 func (s *Server) Kill() error {
 	err := s.process.Process.Kill()
-	s.process.Wait() //nolint:errcheck // it was killed
+	<-s.ended
 	return err
 }
 

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"testing"
@@ -10,9 +11,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/scripts/longtest"
 )
 
-var manyBatches = flag.Int("batches", 100_000, "how many batches the job has that TestScale runs")
+var manyBatches = flag.Int("batches", 0, "batches in the job of TestScale; 40,000 when 0, or 100,000 in make long")
 
 const (
 	crowdSize  = 10_000 // workers
@@ -94,7 +96,8 @@ func TestScale(t *testing.T) {
 		c.step(ledger.WorkerAttached{Hello: fleet.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: crowdSlots}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: crowdSlots})
 	}
-	each := int64(*manyBatches / fragments)
+	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))
+	each := int64(batches / fragments)
 	p := &plan.Plan{Stages: []plan.Stage{{Input: plan.InputSource, Cut: plan.Cut{Rule: plan.CutRecords, Size: 1}, Output: plan.OutputBytes}}}
 	for range fragments {
 		p.Fragments = append(p.Fragments, plan.Fragment{Unit: plan.UnitRecords, Extent: each})
@@ -106,7 +109,7 @@ func TestScale(t *testing.T) {
 			t.Fatalf("after %d batches nothing is leased: %v", c.done, c.ledger.Explain(1))
 		}
 		if c.report(p); c.done >= next {
-			most, next = max(most, c.size()), next+*manyBatches/20
+			most, next = max(most, c.size()), next+batches/20
 		}
 	}
 	t.Logf("%d batches; at most %d bytes, in the end %d", c.done, most, c.size())

@@ -194,6 +194,11 @@ func (a *app) tellJobAsInput(flags *jobFlags, args []string) {
 	if flags.filed || len(args) > 1 || !isJobFile(args[0]) {
 		return
 	}
+	// The YAML parser needs minutes to describe a syntax error in a long line of JSON data.
+	const usualJobBytes = 8 << 10
+	if info, err := os.Stat(args[0]); err != nil || !info.Mode().IsRegular() || info.Size() > usualJobBytes {
+		return
+	}
 	if _, err := a.readJob(args[0]); err == nil {
 		fmt.Fprintf(a.stderr, "millrace: the job file %s is read as input: "+
 			"to run it as a job, remove --sql, --command, --python or --function\n", plain(args[0]))

@@ -104,6 +104,13 @@ func (s *sniffer) peek(i int) error {
 		return utf16Error(f.GetPath())
 	}
 	f.Whole = f.Whole || t.utf16
+	// Objects without newlines between them must be documents if their line may be too long.
+	large := f.GetSizeBytes() > MaxRecordBytes(s.source) || t.compression != pb.Compression_COMPRESSION_NONE
+	if t.format == pb.Format_FORMAT_JSON && large && len(head) == peekSize && bytes.IndexByte(head, '\n') < 0 {
+		if head, err = s.start(f, &t, longPeekSize); err != nil {
+			return err
+		}
+	}
 	t.look(head)
 	t.packed = packedAs(head)
 	s.traits[i] = t

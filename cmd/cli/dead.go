@@ -314,7 +314,7 @@ func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, 
 	}
 	plan := told.GetPlan()
 	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
-	if c.dialect, err = format.TextDialect(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+	if c.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
 		return c, failed(err)
 	}
 	switch {

@@ -101,7 +101,7 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
 	}
-	dialect, err := format.TextDialect(processor.Input{Format: job.GetPlan().GetFormat(), Csv: job.GetPlan().GetCsv()})
+	dialect, err := format.DialectOf(processor.Input{Format: job.GetPlan().GetFormat(), Csv: job.GetPlan().GetCsv()})
 	if err != nil {
 		return err
 	}

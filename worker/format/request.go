@@ -42,7 +42,7 @@ func (r Request) Decoder(in processor.Input) (*reader.Decoder, error) {
 }
 
 func (r Request) options(in processor.Input) (o reader.Options, err error) {
-	dialect, err := TextDialect(in)
+	dialect, err := DialectOf(in)
 	if err != nil {
 		return o, err
 	}
@@ -136,9 +136,9 @@ func inFolder(column string) func(processor.Part) bool {
 	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }
 }
 
-// TextDialect returns the dialect of an input's text. Absent CSV options are those of RFC 4180.
+// DialectOf returns the dialect of an input's text. Absent CSV options are those of RFC 4180.
 // A dialect that can't be read is a failure of class FATAL.
-func TextDialect(in processor.Input) (*reader.Dialect, error) {
+func DialectOf(in processor.Input) (*reader.Dialect, error) {
 	d := &reader.Dialect{MaxRecord: in.MaxRecordBytes}
 	switch c := in.Csv; {
 	case in.Format == pb.Format_FORMAT_JSON:

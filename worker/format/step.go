@@ -52,7 +52,7 @@ func (s *encodeStep) passes(in processor.Input) bool {
 	if s.format != pb.Format_FORMAT_CSV || in.Format != s.format {
 		return passesAsText(in, s.format)
 	}
-	d, err := TextDialect(in)
+	d, err := DialectOf(in)
 	return err == nil && d.Delimiter == "," && d.Quote == '"' && cmp.Or(d.Escape, d.Quote) == '"'
 }
 

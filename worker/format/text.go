@@ -20,7 +20,7 @@ func Text(ctx context.Context, in processor.Input, want pb.Format, header bool, 
 	if !passesAsText(in, want) {
 		return newEncoded(ctx, in, want, header, skip)
 	}
-	dialect, err := TextDialect(in)
+	dialect, err := DialectOf(in)
 	if err != nil {
 		return nil, err
 	}
@@ -44,7 +44,7 @@ func TextCounter(in processor.Input, want pb.Format, header bool) (*Counter, err
 	if in.Format != want {
 		in = processor.Input{Format: want, MaxRecordBytes: in.MaxRecordBytes}
 	}
-	dialect, err := TextDialect(in)
+	dialect, err := DialectOf(in)
 	if err != nil {
 		return nil, err
 	}

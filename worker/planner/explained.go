@@ -94,7 +94,7 @@ type flaws struct {
 // NULLs, and the flaws.
 func (p *planner) decode(starts []started, column *pb.Column) (values int, bad flaws) {
 	in := source.NewReader(p.spec.GetSource(), p.plan, p.source).Input(nil)
-	dialect, err := format.TextDialect(in)
+	dialect, err := format.DialectOf(in)
 	decoder, failed := format.Request{Columns: []*pb.Column{column}}.Decoder(in)
 	if err != nil || failed != nil || in.Documents {
 		return 0, bad

@@ -203,7 +203,7 @@ func randomFile(random *rand.Rand, values []string) string {
 // microseconds returns the times of the third column as DuckDB prints a list of numbers.
 func microseconds(t *testing.T, plan *pb.Plan, text string) string {
 	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: 1 << 20}
-	dialect, _ := format.TextDialect(in)
+	dialect, _ := format.DialectOf(in)
 	decoder, err := format.Request{Columns: plan.GetColumns()[2:]}.Decoder(in)
 	if err != nil {
 		t.Fatal(err)

@@ -116,7 +116,7 @@ func (d *Decoder) splitByMasks(text []byte) (used int, ok bool) {
 	if !s.masks.index(&d.options.Dialect, text) || s.masks.open {
 		return 0, false
 	}
-	if n := len(text); n > 0 && text[n-1] != d.options.newline() { // the last line has no end
+	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no end
 		w := &s.masks.words[n/wordBytes]
 		w.separators |= 1 << (n % wordBytes)
 		w.newlines |= 1 << (n % wordBytes)
@@ -202,7 +202,7 @@ func (d *Decoder) splitByScanning(text []byte) (used int) {
 			err = d.checkCount(fields, filled)
 		}
 		switch record := text[r.from:r.to]; {
-		case d.options.isComment(record), d.isBlank(record):
+		case d.options.IsComment(record), d.isBlank(record):
 		case err != nil:
 			s.bad = append(s.bad, badRow{r, err})
 		default:

@@ -190,7 +190,7 @@ func modelOutcomes(d Dialect, text []byte, width int) (all []outcome) {
 			values = append(values, "")
 		}
 		switch line := strings.Join(values, "|"); {
-		case d.isComment(record), width > 1 && len(TrimLineEnd(record[d.skipIndent(record):])) == 0:
+		case d.IsComment(record), width > 1 && len(TrimLineEnd(record[d.skipIndent(record):])) == 0:
 		case err != nil || len(values) != width || !utf8.ValidString(line):
 			all = append(all, outcome{int64(at), "!" + string(TrimLineEnd(record))})
 		default:

@@ -39,7 +39,7 @@ func DetectCSV(samples []Sample, given Given) *Table {
 	}
 	// The leader goes first: a file with a single line says little.
 	leader := max(slices.IndexFunc(samples, func(s Sample) bool {
-		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.newline()}) > given.Skip
+		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()}) > given.Skip
 	}), 0)
 	d.samples[0], d.samples[leader] = samples[leader], samples[0]
 	var best *trial
@@ -205,7 +205,7 @@ func (d *detector) needsCloserLook(t *trial) bool {
 	}
 	var m masks
 	irregular := func(s Sample) bool { return !m.index(&t.Dialect, s.Text) }
-	return !d.HasComment && d.contains("#") && d.contains(string([]byte{d.newline(), '#'})) ||
+	return !d.HasComment && d.contains("#") && d.contains(string([]byte{d.Newline(), '#'})) ||
 		!d.HasQuote && (t.Quote != '"' || d.contains("'") && d.contains(t.Delimiter+"'")) ||
 		!(d.HasQuote && d.HasEscape) && d.contains(`"`) && slices.ContainsFunc(d.samples, irregular)
 }

@@ -95,7 +95,7 @@ func (l *layout) scan(sample Sample, window int) {
 			r.fields++
 		}
 		r.spans, r.hash = r.quoted > 0 && d.lineEnd(r.text, 0, true) < size, !l.HasComment && r.text[0] == '#'
-		if !d.isComment(r.text) && len(TrimLineEnd(r.text[d.skipIndent(r.text):])) > 0 {
+		if !d.IsComment(r.text) && len(TrimLineEnd(r.text[d.skipIndent(r.text):])) > 0 {
 			l.records = append(l.records, r)
 		}
 	}
@@ -185,7 +185,7 @@ func (l *layout) skip() int {
 	if l.first == 0 {
 		return 0
 	}
-	return bytes.Count(l.text[:l.records[l.first-1].end], []byte{l.newline()})
+	return bytes.Count(l.text[:l.records[l.first-1].end], []byte{l.Newline()})
 }
 
 // hasTitle reports whether the preamble has a line that is no comment.

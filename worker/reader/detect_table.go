@@ -100,7 +100,7 @@ func (d *Dialect) Records(s Sample) Block {
 	block := Block{s.Text, 0}.From(start)
 	if !s.Whole {
 		const longestValue = 1000 // in lines; a longer rest follows a quote that has no end
-		if size, _ := d.Whole(block.Text, false); bytes.Count(block.Text[size:], []byte{d.newline()}) < longestValue {
+		if size, _ := d.Whole(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < longestValue {
 			block.Text = block.Text[:size]
 		}
 	}

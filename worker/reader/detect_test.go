@@ -216,7 +216,7 @@ func TestDetectRandomTables(t *testing.T) {
 		}
 		var text []byte
 		if d.Header {
-			text = d.AppendRecord([]byte(strings.ReplaceAll(pick(random, "", "Report\n", "# one\n# two\n"), "\n", string(d.newline()))), names)
+			text = d.AppendRecord([]byte(strings.ReplaceAll(pick(random, "", "Report\n", "# one\n# two\n"), "\n", string(d.Newline()))), names)
 		}
 		// The first record shows the quote and the escape.
 		rows := [][]string{slices.Concat([]string{"a" + d.Delimiter + string(d.Quote) + "b", "1"}, make([]string, len(columns)-2))}

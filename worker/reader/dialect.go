@@ -65,16 +65,13 @@ type Dialect struct {
 	RecordStart *regexp.Regexp
 }
 
-// newline returns the byte that ends a line.
-func (d *Dialect) newline() byte {
+// Newline returns the byte that ends a line.
+func (d *Dialect) Newline() byte {
 	if d.Format == CSV && d.CarriageReturn {
 		return '\r'
 	}
 	return '\n'
 }
-
-// Newline returns the byte that ends a line.
-func (d *Dialect) Newline() byte { return d.newline() }
 
 // End returns the length of the first record of text, with its line end. It returns -1 if
 // more text is needed to tell; last means that none follows. Empty lines and comments count
@@ -99,7 +96,7 @@ func (d *Dialect) End(text []byte, last bool) int {
 
 // lineEnd returns the end of the line that holds text[at]; -1 if more text is needed.
 func (d *Dialect) lineEnd(text []byte, at int, last bool) int {
-	if i := bytes.IndexByte(text[at:], d.newline()); i >= 0 {
+	if i := bytes.IndexByte(text[at:], d.Newline()); i >= 0 {
 		return at + i + 1
 	}
 	if last {
@@ -133,7 +130,7 @@ func (d *Dialect) lineRecords(text []byte) bool {
 // Whole returns the length and the number of the complete records at the start of text.
 func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
 	if d.lineRecords(text) {
-		size, records = bytes.LastIndexByte(text, d.newline())+1, bytes.Count(text, []byte{d.newline()})
+		size, records = bytes.LastIndexByte(text, d.Newline())+1, bytes.Count(text, []byte{d.Newline()})
 	} else if d.Format == CSV {
 		size, records = d.wholeByMasks(text)
 	}
@@ -169,7 +166,7 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 			return -1, nil
 		}
 		record := text[size : size+end]
-		if size += end; !d.isComment(record) && len(TrimLineEnd(record)) > 0 {
+		if size += end; !d.IsComment(record) && len(TrimLineEnd(record)) > 0 {
 			return size, record
 		}
 	}
@@ -177,9 +174,7 @@ func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 }
 
 // IsComment reports whether a line of CSV is a comment.
-func (d *Dialect) IsComment(record []byte) bool { return d.isComment(record) }
-
-func (d *Dialect) isComment(record []byte) bool {
+func (d *Dialect) IsComment(record []byte) bool {
 	return d.Comment != 0 && len(record) > 0 && record[0] == d.Comment
 }
 

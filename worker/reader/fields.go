@@ -29,7 +29,7 @@ func (d *Dialect) Fields(record []byte) (values []string, err error) {
 // scanCSV returns the length of the first record of text, as End does. It calls field, if that
 // is not nil, with each field's text without its enclosing quotes.
 func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted bool)) (size int, flaw error) {
-	if d.isComment(text) {
+	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
 	line := 0 // where the line's content ends
@@ -161,7 +161,7 @@ func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 // startsField reports whether a field could begin after text.
 func (d *Dialect) startsField(text []byte) bool {
 	c := text[len(text)-1]
-	return c == d.newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
+	return c == d.Newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
 }
 
 func isSpaces(text []byte) bool {
@@ -199,7 +199,7 @@ func (d *Dialect) AppendRecord(to []byte, values []string) []byte {
 		}
 		to = d.appendField(to, value)
 	}
-	return append(to, d.newline())
+	return append(to, d.Newline())
 }
 
 func (d *Dialect) appendField(to []byte, value string) []byte {

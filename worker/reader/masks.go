@@ -37,8 +37,8 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	m.words = slices.Grow(m.words[:0], whole+1)[:whole+1]
 	var tail [wordBytes]byte
 	rest := copy(tail[:], text[whole*wordBytes:])
-	quoted, high := classify(text[:whole*wordBytes], d.Delimiter[0], d.newline(), d.Quote, m.words)
-	_, tailHigh := classify(tail[:], d.Delimiter[0], d.newline(), d.Quote, m.words[whole:])
+	quoted, high := classify(text[:whole*wordBytes], d.Delimiter[0], d.Newline(), d.Quote, m.words)
+	_, tailHigh := classify(tail[:], d.Delimiter[0], d.Newline(), d.Quote, m.words[whole:])
 	end, used := &m.words[whole], uint64(1)<<rest-1
 	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
 	m.quoted, m.ascii, m.open = d.Quote != 0 && (quoted || end.quotes != 0), !high && !tailHigh, false
@@ -52,7 +52,7 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 }
 
 func (d *Dialect) hasComments(text []byte) bool {
-	return d.Comment != 0 && (d.isComment(text) || bytes.Contains(text, []byte{d.newline(), d.Comment}))
+	return d.Comment != 0 && (d.IsComment(text) || bytes.Contains(text, []byte{d.Newline(), d.Comment}))
 }
 
 // dropQuoted clears the separators inside quotes. It returns false unless each quote is at one

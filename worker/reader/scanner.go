@@ -98,7 +98,7 @@ func (d *Dialect) allowed(records []byte) int {
 	for at := 0; int64(len(records)-at) > d.MaxRecord; {
 		end := at + d.End(records[at:], true)
 		size := end - at
-		if records[end-1] == d.newline() {
+		if records[end-1] == d.Newline() {
 			size--
 		}
 		if int64(size) > d.MaxRecord {

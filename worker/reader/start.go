@@ -32,7 +32,7 @@ func (d *Dialect) Start(file io.ReaderAt, size, known, cut int64) (int64, error)
 		return s.unquotedStart(cut)
 	}
 	for window := int64(firstWindow); cut-window > known; window *= 4 {
-		line, err := s.find(d.newline(), cut-window, cut)
+		line, err := s.find(d.Newline(), cut-window, cut)
 		if err != nil {
 			return 0, err
 		}
@@ -68,7 +68,7 @@ func (s seeker) from(at int64) io.Reader { return io.NewSectionReader(s.file, at
 
 // unquotedStart is Start for text in which a line alone shows whether it begins a record.
 func (s seeker) unquotedStart(cut int64) (int64, error) {
-	line, err := s.find(s.newline(), cut-1, s.size)
+	line, err := s.find(s.Newline(), cut-1, s.size)
 	switch {
 	case err != nil || line < 0:
 		return s.size, err

@@ -41,7 +41,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	if r.format == pb.Format_FORMAT_UNSPECIFIED {
 		r.format = pb.Format_FORMAT_LINES
 	}
-	r.dialect, r.invalid = format.TextDialect(r.Input(nil))
+	r.dialect, r.invalid = format.DialectOf(r.Input(nil))
 	return r
 }
 

@@ -103,7 +103,7 @@ func (k *keeper) description() processor.Input {
 
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) (err error) {
-	if k.dialect, err = format.TextDialect(k.description()); err != nil {
+	if k.dialect, err = format.DialectOf(k.description()); err != nil {
 		return err
 	}
 	text := sources.Text{Dialect: *k.dialect}

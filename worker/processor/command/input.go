@@ -67,7 +67,7 @@ func (p *program) openInput(ctx context.Context, a *processor.Attempt, in proces
 // openWhole opens the one file that a batch is, with all its bytes. The program reads the file
 // by itself where it can.
 func (i *input) openWhole(ctx context.Context, in processor.Input) error {
-	dialect, err := format.TextDialect(in)
+	dialect, err := format.DialectOf(in)
 	if err != nil {
 		return err
 	}

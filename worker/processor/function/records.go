@@ -67,7 +67,7 @@ func (e *env) judge(record []byte, err error) error {
 
 // readText gives l the batch's records as text.
 func (e *env) readText(ctx context.Context, l *lines) (err error) {
-	if l.dialect, err = format.TextDialect(e.in); err != nil {
+	if l.dialect, err = format.DialectOf(e.in); err != nil {
 		return err
 	}
 	for _, part := range e.in.Parts {

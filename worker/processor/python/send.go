@@ -63,7 +63,7 @@ func (s *sender) flush() error {
 
 // sendText writes the lines of a part, each as a str.
 func (s *sender) sendText(part processor.Part) error {
-	dialect, err := format.TextDialect(s.in)
+	dialect, err := format.DialectOf(s.in)
 	if err != nil {
 		return err
 	}

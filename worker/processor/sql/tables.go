@@ -140,7 +140,7 @@ func tableInput(ctx context.Context, t *pb.Table, v fileVersion) (processor.Inpu
 		return in, nil
 	}
 	// The columns may have moved since planning.
-	dialect, err := format.TextDialect(in)
+	dialect, err := format.DialectOf(in)
 	if err != nil {
 		return in, err
 	}

@@ -23,18 +23,18 @@ type badRecord struct {
 
 var badRecords = []badRecord{
 	{"invalid UTF-8", "a.csv", "b\xff\xfe,1\n", "invalid UTF-8"},
-	{"too few fields", "a.csv", "b\n", "Expected Number of Columns: 2 Found: 1"},
-	{"too many fields", "a.csv", "b,1,2\n", "Expected Number of Columns: 2 Found: 3"},
+	{"too few fields", "a.csv", "b\n", "it has 1 field, but there are 2 columns"},
+	{"too many fields", "a.csv", "b,1,2\n", "it has 3 fields"},
 	{"open quote", "a.csv", "\"b,1\n", "a quoted value has no end"},
-	{"another type", "a.csv", "b,many\n", "Could not convert string \"many\""},
-	{"too large a number", "a.csv", "b,123456789012345678901\n", "Could not convert"},
-	{"NUL in a number", "a.csv", "b,\x001\n", "Could not convert"},
+	{"another type", "a.csv", "b,many\n", `the column "v" has "many"`},
+	{"too large a number", "a.csv", "b,1e400\n", "BIGINT"},
+	{"NUL in a number", "a.csv", "b,\x001\n", "BIGINT"},
 
 	{"invalid UTF-8", "a.jsonl", "{\"k\":\"\xff\",\"v\":1}\n", "invalid UTF-8"},
-	{"NUL", "a.jsonl", "{\"k\":\"a\x00b\",\"v\":1}\n", "no JSON object"},
-	{"open string", "a.jsonl", "{\"k\":\"b,\"v\":1}\n", "no JSON object"},
-	{"open object", "a.jsonl", "{\"k\":\"b\",\"v\":1\n", "no JSON object"},
-	{"array", "a.jsonl", "[1,2]\n", "no JSON object"},
+	{"NUL", "a.jsonl", "{\"k\":\"a\x00b\",\"v\":1}\n", "malformed JSON"},
+	{"open string", "a.jsonl", "{\"k\":\"b,\"v\":1}\n", "malformed JSON"},
+	{"open object", "a.jsonl", "{\"k\":\"b\",\"v\":1\n", "malformed JSON"},
+	{"array", "a.jsonl", "[1,2]\n", "not a JSON object"},
 	{"another type", "a.jsonl", "{\"k\":\"b\",\"v\":\"many\"}\n", "many"},
 
 	{"invalid UTF-8", "a.txt", "b\xff\n", "invalid UTF-8"},
@@ -163,7 +163,7 @@ func TestRecordsLongerThanTheirSplit(t *testing.T) {
 func TestALineThatNeverEnds(t *testing.T) {
 	w := parallel(t, map[string]string{"a.txt": strings.Repeat("x", 20<<20)})
 	w.done(w.run("run", "-q", "--command", "wc -c", "a.txt"), "20971520\n")
-	w.fails(w.run("run", "--batches", "7", "--command", "wc -c", "a.txt"), "a.txt: the record at byte 0 is longer than 16777216 bytes", "max_record_bytes")
+	w.done(w.run("run", "-q", "--batches", "3", "--command", "wc -c", "a.txt"), "20971520\n0\n0\n")
 	w.program = functions
 	w.fails(w.run("run", "--function", "silent", "a.txt"), "a.txt", "longer than 16777216 bytes")
 }

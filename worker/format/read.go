@@ -6,6 +6,7 @@ import (
 	"errors"
 	"io"
 	"iter"
+	"slices"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -31,7 +32,11 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 			decode = r.decodeInParallel
 		}
 		for d := range decode(options, r.chunks(ctx, in, &options.Dialect)) {
-			if err := r.account(d); err != nil {
+			if d.err != nil {
+				yield(nil, d.err)
+				return
+			}
+			if err := r.account(ctx, in, d); err != nil {
 				yield(nil, err)
 				return
 			}
@@ -43,23 +48,39 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 }
 
 // account counts a batch and reports its bad records.
-func (r Request) account(d decoded) error {
-	if d.err != nil {
-		return d.err
-	}
+func (r Request) account(ctx context.Context, in processor.Input, d decoded) error {
 	skip := r.Skip
 	if skip == nil {
 		skip = fatal
 	}
 	for _, bad := range d.batch.Bad {
 		if err := skip(&processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err), Cause: bad.Err}); err != nil {
-			return err
+			return cmp.Or(corruption(ctx, in, bad.File), err)
 		}
 	}
 	if r.Count != nil {
 		r.Count(d.batch.NumRows(), d.bytes)
 	}
 	return nil
+}
+
+// corruptionBytes is how much of a compressed file's text is read to find damage.
+const corruptionBytes = 256 << 20
+
+// corruption returns the error of a compressed file that is damaged. Damage first shows as bad
+// records, and only the checksum at the end tells their cause.
+func corruption(ctx context.Context, in processor.Input, file string) error {
+	i := slices.IndexFunc(in.Parts, func(p processor.Part) bool { return p.Name == file && p.Compressed })
+	if i < 0 {
+		return nil
+	}
+	text, err := in.Parts[i].Open(ctx)
+	if err != nil {
+		return nil
+	}
+	defer text.Close()
+	_, err = io.Copy(io.Discard, io.LimitReader(text, corruptionBytes))
+	return err
 }
 
 // chunk is the text that one thread converts at a time: a block of a large file, or several
@@ -144,7 +165,7 @@ func NameTooLong(err error, file string) error {
 	if !ok {
 		return err
 	}
-	return processor.Fatal("%s%v: if the format is right, raise --max-record (the job's source.max_record_bytes)", file, long)
+	return processor.Fatal("%s%v: if the format is right, raise the job's source.max_record_bytes", file, long)
 }
 
 // decoded is a batch, or the error that ends the input.

@@ -105,6 +105,8 @@ type Part struct {
 	All func(ctx context.Context) (io.ReadCloser, error)
 	// Plain says that the file is here and has the same bytes that All gives.
 	Plain bool
+	// Compressed means that Open decompresses the file.
+	Compressed bool
 	// Columns of this part, where they are not the input's.
 	Columns []*pb.Column
 	// Records streams the part as Arrow records. It is set for ARROW, and for

@@ -90,7 +90,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	case r.format == pb.Format_FORMAT_ARROW: // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
-		p.Columns = r.columnsOf(f)
+		p.Columns, p.Compressed = r.columnsOf(f), f.GetCompression() > pb.Compression_COMPRESSION_NONE
 		if p.Whole {
 			p.All = r.withHead(s)
 			p.Plain = p.Check != nil && f.GetCompression() <= pb.Compression_COMPRESSION_NONE && !encoded(r.source) && !r.options.uploaded()

@@ -45,7 +45,7 @@ func (c *cutter) add(more []byte) (records []byte, from int64) {
 		if size > 0 || int64(len(c.rest)) <= c.text.MaxRecord {
 			return c.take(size)
 		}
-		reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes, --max-record)", c.text.MaxRecord)
+		reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", c.text.MaxRecord)
 		c.long = format.NewBadRecord(c.name, c.at, c.rest[:min(len(c.rest), api.MaxBadRecordBytes)], reason)
 	}
 	return nil, c.at

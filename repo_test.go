@@ -135,6 +135,17 @@ func TestImportDirections(t *testing.T) {
 	}
 }
 
+// The text reader can be used and tested alone.
+func TestReaderImportsNothingOfMillrace(t *testing.T) {
+	pkgs := list(t)
+	reader := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "worker/reader" })]
+	for _, dep := range reader.Deps {
+		if strings.HasPrefix(dep, module) {
+			t.Errorf("worker/reader imports %s", dep)
+		}
+	}
+}
+
 // The ledger is pure, and so has a number of its own for where dead letters lie.
 func TestLettersHaveOnePlace(t *testing.T) {
 	if output.LetterStage != state.LetterStage {

@@ -14,6 +14,10 @@ import (
 // one before.
 const Protocol uint32 = 1
 
+// PlanVersion is listed among a worker's processors, and among the requirements of each stage that
+// it plans. It changes when older workers would misread a plan, and so keeps them off its job.
+const PlanVersion = "plan:2"
+
 // Workers tells of all workers that the coordinator or gossip knows, by name.
 func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 	answer, err := c.Fleet(ctx)

@@ -963,7 +963,7 @@ type StagePlan struct {
 	// kind; when absent they can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
 	// Processors that a worker needs: "sql", "command:PROGRAM" (a Python function's
-	// interpreter too), "function:NAME".
+	// interpreter too), "function:NAME", and the plan's version, such as "plan:2".
 	Requires []string `protobuf:"bytes,6,rep,name=requires,proto3" json:"requires,omitempty"`
 	// How its outputs are kept.
 	Output OutputKind `protobuf:"varint,7,opt,name=output,proto3,enum=millrace.v1.OutputKind" json:"output,omitempty"`

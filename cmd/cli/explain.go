@@ -171,8 +171,8 @@ func writeStage(to io.Writer, i int, stage *pb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	if len(stage.GetRequires()) > 0 {
-		fmt.Fprintf(to, "  needs: %s\n", plain(strings.Join(stage.GetRequires(), ", ")))
+	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), func(name string) bool { return name == api.PlanVersion }); len(needs) > 0 {
+		fmt.Fprintf(to, "  needs: %s\n", plain(strings.Join(needs, ", ")))
 	}
 }
 

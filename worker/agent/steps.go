@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -63,7 +64,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors is what this worker can run, as plans ask for it.
 func (a *Agent) processors() []string {
-	list := a.config.AllowCommands.Processors()
+	list := append(a.config.AllowCommands.Processors(), api.PlanVersion)
 	if duckdb.Built {
 		list = append(list, "sql")
 	}

@@ -188,6 +188,9 @@ func (r *Runner) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fi
 	if err != nil {
 		return nil, err
 	}
+	for _, stage := range plan.GetStages() {
+		stage.Requires = append(stage.Requires, api.PlanVersion)
+	}
 	return plan, checkPlan(plan)
 }
 

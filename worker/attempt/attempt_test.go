@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -15,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/worker/exchange"
@@ -55,7 +57,7 @@ func newBench(t *testing.T) *bench {
 	b.Runner = NewRunner(Config{
 		Worker: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), Temp: folder,
 		Plan: func(context.Context, *pb.JobContext, *uploads.Files) (*pb.Plan, error) {
-			return &pb.Plan{Notes: []string{"planned"}}, nil
+			return &pb.Plan{Notes: []string{"planned"}, Stages: []*pb.StagePlan{{}}}, nil
 		},
 		Steps: b.step,
 	})
@@ -287,7 +289,7 @@ func TestAnEndedJobLeavesNoFilesAside(t *testing.T) {
 func TestAPlanIsMade(t *testing.T) {
 	b := newBench(t)
 	o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN))
-	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 {
+	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), api.PlanVersion) {
 		t.Errorf("the outcome is %v", o)
 	}
 	b.Config.Plan = func(context.Context, *pb.JobContext, *uploads.Files) (*pb.Plan, error) { panic("no plan") }

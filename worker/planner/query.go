@@ -196,13 +196,13 @@ func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation,
 	return b.deps.Derived.Derive(ctx, engine, query, table)
 }
 
-// virtual are the columns of the source that a query may name, though `*` leaves them
-// out.
+// virtual returns the source's columns that a query may name, though `*` leaves them out. Only
+// text has offsets.
 func (p *planner) virtual() []*pb.Column {
-	if p.plan.GetFormat() == pb.Format_FORMAT_LINES {
-		return format.LineColumns()[1:]
+	if f := p.plan.GetFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW {
+		return format.LineColumns()[1:2]
 	}
-	return []*pb.Column{{Name: "filename", Type: "VARCHAR"}}
+	return format.LineColumns()[1:]
 }
 
 func (b *builder) queryError(s *pb.Stage, err error) error {

@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -19,8 +18,10 @@ import (
 func (p *Planner) Members(ctx context.Context, query string, columns []*pb.Column) ([]string, error) {
 	const more = "another member"
 	all := append([]string{""}, format.NamesOf(columns)...)
-	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), filename) }) {
-		columns = append(slices.Clone(columns), &pb.Column{Name: filename, Type: "VARCHAR"})
+	for _, virtual := range format.LineColumns()[1:] {
+		if format.Find(columns, virtual.GetName()) == nil {
+			columns = append(slices.Clone(columns), virtual)
+		}
 	}
 	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
 	err := p.db.Exec(uninterrupted, fmt.Sprintf(`SET disabled_optimizers = 'statistics_propagation,filter_pushdown'; BEGIN; CREATE TEMP TABLE batch (%s, %s INTEGER); CREATE TEMP VIEW input AS FROM batch`,

@@ -7,6 +7,7 @@ import (
 	"net/url"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 	"unicode/utf8"
@@ -59,7 +60,6 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 		if found := Find(own, c.Name); found != nil {
 			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
 			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
-			c.Widened = found.GetWidened()
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}
@@ -184,10 +184,12 @@ func Reason(err error) string {
 		wider := cmp.Or(m.Wider, "VARCHAR")
 		if m.Type != m.Column.Type && m.Wider == "" { // the value is a part of a nested one
 			wider = "JSON"
+		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
+			wider = "DOUBLE"
 		}
 		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", api.SQLName(m.Column.Name), wider)
 	case errors.As(err, new(reader.UnknownField)):
-		hint = "name the columns that are needed, in place of all, or read the text with --format lines"
+		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
 	case errors.Is(err, reader.ErrStrayQuote):

@@ -33,6 +33,8 @@ func (b *builder) explainRefusal(ctx context.Context, query string, err error) e
 	switch message := refused.Message; {
 	case strings.Contains(message, "Referenced column") && b.plan.GetFormat() == pb.Format_FORMAT_CSV:
 		reason = b.explainHeader(starts[0])
+	case strings.Contains(message, "Referenced column") && !b.seen:
+		reason = "If only later records have this field, declare it, as in --types 'NAME VARCHAR'."
 	case strings.Contains(message, "VARCHAR") || strings.Contains(message, "JSON"):
 		reason = b.explainText(query, starts)
 	}
@@ -70,6 +72,8 @@ func (p *planner) explainText(query string, starts []started) string {
 		for _, kind := range [][2]string{{"DOUBLE", "number"}, {"TIMESTAMP", "time"}} {
 			name := api.SQLName(c.GetName())
 			switch values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: kind[0]}); {
+			case kind[1] == "number" && decimalComma.MatchString(bad.value) && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
+				return fmt.Sprintf("The column %q is text, because of the comma in %q: use --csv-decimal , or --csv-thousands , as needed.", c.GetName(), bad.value)
 			case values == 0 || values < bad.misfits:
 			case bad.misfits > 0:
 				return fmt.Sprintf("The column %q is text, because %q in %s, is no %s: TRY_CAST(%s AS %s) makes NULL of such values.",
@@ -81,6 +85,8 @@ func (p *planner) explainText(query string, starts []started) string {
 	}
 	return ""
 }
+
+var decimalComma = regexp.MustCompile(`^-?[\d.]{1,30}(,\d{1,30}){1,9}(\.\d{1,30})?$`)
 
 // flaws describes the bad records of the sample.
 type flaws struct {

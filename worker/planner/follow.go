@@ -64,7 +64,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(),
 	}
-	p.source = source.Options{Threads: p.deps.Threads}
+	note := p.source.Note
+	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(strings.ReplaceAll(sentence, start.Path, start.Name)) }}
 	if p.spec.GetLimits().GetMaxBad() == "" { // there is no limit for what never ends
 		p.spec.Limits = proto.CloneOf(p.spec.GetLimits())
 		if p.spec.Limits == nil {
@@ -75,7 +76,10 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err := p.readSource(ctx); err != nil {
 		return err
 	}
-	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON || p.plan.GetDocuments() {
+	if p.plan.GetDocuments() {
+		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
+	}
+	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
 		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", api.ShortName(f))
 	}
 	b := &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}

@@ -16,7 +16,7 @@ import (
 func (p *planner) widen() {
 	for _, w := range p.widenings {
 		if c := format.Find(p.plan.GetColumns(), w.GetColumn()); c.GetGuessed() {
-			c.Type, c.Widened = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType()), true
+			c.Type = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType())
 		}
 	}
 }

@@ -38,10 +38,8 @@ type Column struct {
 	// TimeFormat says how dates and times are written, as for strptime; empty for ISO 8601.
 	TimeFormat string
 	// Guessed means that the type comes from a sample. Values that would lose information in it,
-	// such as numbers with leading zeros, then don't fit.
+	// such as numbers with leading zeros or integers that a DOUBLE would round, then don't fit.
 	Guessed bool
-	// Widened means that the type replaces a narrower one. Integers that a DOUBLE would round then don't fit.
-	Widened bool
 	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
 	Closed bool
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"math"
+	"regexp"
 	"slices"
 )
 
@@ -27,6 +28,9 @@ type Given struct {
 // delimiters are those that are tried. The first wins a tie.
 var delimiters = []string{",", "|", ";", "\t"}
 
+// excelDelimiter matches the first line by which Excel names a file's delimiter.
+var excelDelimiter = regexp.MustCompile(`^\x{feff}?sep=([,|;\t])[\r\n]`)
+
 // windowBytes is about how much text each delimiter is tried on.
 const windowBytes = 64 << 10
 
@@ -37,9 +41,15 @@ func DetectCSV(samples []Sample, given Given) *Table {
 	if d.Format = CSV; !d.HasLineEnd {
 		d.CarriageReturn = endsInReturns(samples)
 	}
+	if m := excelDelimiter.FindSubmatch(samples[0].Text); m != nil && !d.HasSkip {
+		d.Skip, d.HasSkip, d.HasDelimiter = 1, true, true
+		if !given.HasDelimiter {
+			d.Delimiter = string(m[1])
+		}
+	}
 	// The leader goes first: a file with a single line says little.
 	leader := max(slices.IndexFunc(samples, func(s Sample) bool {
-		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()}) > given.Skip
+		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()}) > d.Skip
 	}), 0)
 	d.samples[0], d.samples[leader] = samples[leader], samples[0]
 	var best *trial
@@ -75,11 +85,19 @@ type trial struct {
 	fields  int       // the sum of the samples' widths
 }
 
+var quotedField = regexp.MustCompile(`(^|[,|;\t\r\n])(?:"[^"]*")+`)
+
 // endsInReturns reports whether a carriage return alone ends the first line, and most others.
+// Lines inside quotes don't count.
 func endsInReturns(samples []Sample) bool {
 	votes := 0
 	for _, s := range samples {
 		text := s.Text[:min(len(s.Text), windowBytes+max(bytes.IndexByte(s.Text, '\r'), 0))]
+		if bytes.Count(text, []byte("\r")) == bytes.Count(text, []byte("\r\n")) { // the usual case, without a search for quotes
+			votes -= min(bytes.Count(text, []byte("\n")), 1)
+			continue
+		}
+		text = quotedField.ReplaceAll(text, []byte("${1}x"))
 		first, _, _ := bytes.Cut(text, []byte("\n"))
 		lines, alone := bytes.Count(text, []byte("\n")), 0
 		if bytes.IndexByte(TrimLineEnd(first), '\r') >= 0 {
@@ -194,8 +212,29 @@ func (d *detector) compare(a, b *trial) int {
 		b.lost-a.lost,
 		a.quoted-b.quoted,
 		count(d.inNumbers(b.Delimiter))-count(d.inNumbers(a.Delimiter)),
+		cmp.Compare(a.typedShare(), b.typedShare()),
 		a.fields-b.fields,
+		count(a.Delimiter == "\t" || a.Delimiter == ";" && a.typedShare() > 0), // values rarely have these, and often commas
 	)
+}
+
+var commaNumber = regexp.MustCompile(`^-?[\d.]+,\d+$`)
+
+// typedShare returns the share of numbers and times among the fields of one record. A wrong
+// delimiter joins them with other text.
+func (t *trial) typedShare() float64 {
+	l := t.layouts[0]
+	if len(l.records) == 0 {
+		return 0
+	}
+	values, _ := l.Fields(l.records[len(l.records)-1].text)
+	typed := 0
+	for _, value := range values[:min(len(values), headerRecords)] {
+		if l.lookOf(value) != looksText || commaNumber.MatchString(value) {
+			typed++
+		}
+	}
+	return float64(typed) / float64(max(min(len(values), headerRecords), 1))
 }
 
 // needsCloserLook reports whether the text beyond the window may show other quotes or comments.

@@ -50,7 +50,7 @@ func (l *layout) judgeHeader(records []shape) (is, evident bool) {
 	}
 	names, _ := l.Fields(records[0].text)
 	columns, is := l.columnsBelow(records, len(names)), true
-	if namesYears(names, columns) {
+	if namesYears(names, columns) || numbersColumns(names, columns) {
 		return true, true
 	}
 	for i, name := range names {
@@ -112,6 +112,16 @@ func namesYears(names []string, columns [][]string) bool {
 	}
 	_, isNumber := parseNumeral([]byte(names[0]))
 	return !isNumber
+}
+
+// numbersColumns reports whether the names are ,0,1,… above row numbers, as pandas writes them.
+func numbersColumns(names []string, columns [][]string) bool {
+	for i, name := range names[min(1, len(names)):] {
+		if name != strconv.Itoa(i) {
+			return false
+		}
+	}
+	return len(names) > 1 && names[0] == "" && len(columns[0]) > 0 && columns[0][0] == "0"
 }
 
 // usualLook returns the look of more than half of the values, or else text.

@@ -3,6 +3,7 @@ package reader
 import (
 	"bytes"
 	"slices"
+	"strings"
 )
 
 const (
@@ -132,8 +133,13 @@ func (l *layout) beginsTable(records []shape, length, width int) bool {
 	if rows == 0 || 2*rows < len(records)-1 || length > rows+shortPreamble || records[0].flawed {
 		return false
 	}
+	names, _ := l.Fields(records[0].text)
+	if slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber }) && !namesYears(names, l.columnsBelow(records, len(names))) {
+		return false
+	}
 	header, evident := l.judgeHeader(records)
-	return evident || header && width == 1 && rows == len(records)-1 && rows >= length
+	prose := slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") }) // as in Smith, John
+	return evident || header && !prose && width == 1 && rows == len(records)-1 && rows >= length
 }
 
 // widthOf returns the number of columns: the header's, or else that of most records.

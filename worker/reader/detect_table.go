@@ -113,7 +113,7 @@ func (g *guess) addCells(c *cells) {
 	for row := 0; row < len(c.rows) && !g.isText(); row++ {
 		value := c.value(row)
 		if plain && g.seen && g.ruledOut|asNumber == ^typeSet(0) { // the usual case, without the calls of add
-			if _, places, ok := shortNumber(unsigned(value)); ok && (places == 0 || g.fraction) {
+			if digits, places, ok := shortNumber(unsigned(value)); ok && digits <= 1<<53 && (places == 0 || g.fraction) {
 				continue
 			}
 		}

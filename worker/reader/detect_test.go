@@ -74,6 +74,12 @@ func TestDetectDialect(t *testing.T) {
 	checkDetections(t, Given{}, [][2]string{
 		{"a;b\n1,5;2,5\n", "delimiter ;; a, b, 1 good"},
 		{"a\tb\n1\tx, y\n2\t\"q\"", "delimiter \t; a BIGINT, b, 2 good"},
+		{"Smith, John\t3\nDoe, Jane\t4\n", "delimiter \t; column0, column1 BIGINT, 2 good"},
+		{"2026-01-01;1,5\n2026-01-02;2,5\n", "delimiter ;; column0 DATE, column1, 2 good"},
+		{"Name;Preis, EUR\nx;1,5\ny;2,5\n", "delimiter ;; Name, Preis, EUR, 2 good"},
+		{"1,a;b\n2,c;d\n", "column0 BIGINT, column1, 2 good"},
+		{BOM + "sep=;\r\na;b\r\n1;2\r\n", "delimiter ;; skip 1; a BIGINT, b BIGINT, 1 good"},
+		{"id,t\r1,\"a\nb\nc\"\r2,\"d\ne\nf\"\r", "returns; id BIGINT, t, 2 good"},
 		{"a|b\n1|2\n", "delimiter |; a BIGINT, b BIGINT, 1 good"},
 		{"\"a,b\";\"c\"\n\"1,2\";\"x\"\n", "delimiter ;; a,b, c, 1 good"},
 		{"a,b\n'x,y',1\n'z',2\n", `quote '\''; a, b BIGINT, 2 good`},
@@ -102,6 +108,8 @@ func TestDetectSkipsNoRecord(t *testing.T) {
 		{"name\nanna\nbert\nx,y\n", "delimiter |; name, 3 good"},
 		{"a,b\n" + strings.Repeat("1,x\n", 100) + strings.Repeat("1,x,new\n", 200), "a BIGINT, b, 100 good 200 bad"},
 		{"id,ts,price\n1,5,0.5,x\n2,6,0.6,y\n", "id, ts, price, 0 good 2 bad"},
+		{"1,2\n3,4,x\n5,6,7\n8,9,10\n", "column0 BIGINT, column1 BIGINT, column2, 3 good 1 bad"},
+		{"name\nSmith, John\nDoe, Jane\n", "column0, column1, 2 good 1 bad"},
 		{"a,b\n1,2,3\n4,5", "a BIGINT, b BIGINT, 1 good 1 bad"},
 		{"a,b\nx,y,z\nu,v,w\n", "a, b, 0 good 2 bad"},
 		{"a,b\n1,2\nc,d,e\n3,4,5\n", "a BIGINT, b BIGINT, 1 good 2 bad"},
@@ -127,6 +135,7 @@ func TestDetectSkipsNoRecord(t *testing.T) {
 func TestDetectHeader(t *testing.T) {
 	checkDetections(t, Given{}, [][2]string{
 		{"a,b\n", "a, b, 0 good"},
+		{",0,1\n0,5,6\n1,7,8\n", "column0 BIGINT, 0 BIGINT, 1 BIGINT, 2 good"},
 		{"a,1\n", "column0, column1 BIGINT, 1 good"},
 		{"a,b\nc,d\n", "a, b, 1 good"},
 		{"state,2018\nNY,D+5\n", "state, 2018, 1 good"},
@@ -149,6 +158,7 @@ func TestDetectHeader(t *testing.T) {
 func TestDetectTypes(t *testing.T) {
 	for values, want := range map[string]string{
 		"1|-2| 3": "BIGINT", "1|2.5": "DOUBLE", "1|nan": "DOUBLE", "True|no": "BOOLEAN", "1|true": "", "|": "",
+		"31/12/24|15/01/25": "DATE %d/%m/%y", "9007199254740993|0.5": "", "0.5|9007199254740993": "", "12345678901234567000|0.5": "DOUBLE",
 		"94107|01220": "", "+431|+432": "", "1|0x1F": "", "1|1e400": "",
 		"15878708649682983132|1": "HUGEINT", strings.Repeat("9", 40): "",
 		"10:00|23:59:59.5": "TIME", "2026-01-02|2026/1/3": "DATE", "2026-01-02|2026-01-02 10:00": "TIMESTAMP",

@@ -60,7 +60,9 @@ func timestampFormats(separators string) []timeFormat {
 func withSeparators(typ, separators string, formats ...string) (all []timeFormat) {
 	for _, separator := range separators {
 		for _, format := range formats {
-			all = append(all, timeFormat{typ, strings.ReplaceAll(format, "-", string(separator))})
+			if separator == '-' || !strings.HasPrefix(format, "%y") { // 31/12/24 is not in 2031
+				all = append(all, timeFormat{typ, strings.ReplaceAll(format, "-", string(separator))})
+			}
 		}
 	}
 	return all
@@ -140,23 +142,23 @@ func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 	if d.Format == CSV && d.DecimalMark|d.Thousands != 0 {
 		value, _ = d.plainNumber(nil, value)
 	}
-	if _, places, ok := shortNumber(unsigned(value)); ok && places == 0 {
+	if digits, places, ok := shortNumber(unsigned(value)); ok && places == 0 && digits <= 1<<53 {
 		return asNumber, false
-	} else if ok {
+	} else if ok && places > 0 {
 		return asDouble, true
 	}
 	n, ok := parseNumeral(value)
 	if !ok && !isSpecialFloat(value) || ok && n.leadingZero() || value[0] == '+' {
 		return 0, false
 	}
-	if _, err := strconv.ParseFloat(asString(value), 64); err == nil {
+	if _, err := strconv.ParseFloat(asString(value), 64); err == nil && !n.isRoundedInteger() {
 		types = asDouble
 	}
 	if !ok || !n.integer {
 		return types, true
 	}
 	if _, err := strconv.ParseInt(asString(value), 10, 64); err == nil {
-		return asNumber, false
+		return types | asBigint | asHugeint, false
 	}
 	if _, exact := n.scaled(0); exact {
 		types |= asHugeint
@@ -240,7 +242,7 @@ func (b *builder) widerNumber(value []byte) string {
 	}
 	types, fraction := new(Dialect).numberTypes(bytes.TrimPrefix(value, []byte("+")))
 	switch {
-	case b.kind == kindFloat && b.column.Widened && ok && n.isRoundedInteger():
+	case b.kind == kindFloat && b.column.Guessed && ok && n.isRoundedInteger():
 		return longDecimal
 	case b.kind != kindInteger:
 	case types&asBigint != 0 && b.typ != "UBIGINT":

@@ -101,9 +101,10 @@ func TestJSONRecords(t *testing.T) {
 		{"json BIGINT[]", "whole", "[1,2]\n[]", `{"json":[1,2]} | {"json":[]}`},
 		{"json BIGINT", "whole documents", "[1,2 ,\n03,null,]4", `{"json":1} | {"json":2} | {"json":null} | {"json":4} | 7: malformed JSON: expected the end of the value at byte 1 of the record, found "3"`},
 		{"a BIGINT", "documents", "[{\"a\":1},{\"a\":\"]\"},\n{\"a\"\n:3}] {\"a\":4}{\"a\":5}", `{"a":1} | {"a":3} | {"a":4} | {"a":5} | 9: the column "a" has "]", which doesn't fit the type BIGINT`},
-		{"a BIGINT", "documents", `[{"a":1},`, `{"a":1} | malformed JSON: the array lacks its closing bracket at byte 9`},
-		{"a BIGINT", "documents", `[{"a":1}{"a":2}]`, `{"a":1} | malformed JSON: the array lacks a comma at byte 8`},
-		{"a BIGINT", "documents", `[,]`, `malformed JSON: the array lacks an element at byte 1`},
+		{"a BIGINT", "documents", `{"a":1} {"a":2, {"a":3}`, `{"a":1} | malformed JSON: the text lacks a closing brace at byte 23`},
+		{"a BIGINT", "documents", `[{"a":1},`, `{"a":1} | malformed JSON: the text lacks its closing bracket at byte 9`},
+		{"a BIGINT", "documents", `[{"a":1}{"a":2}]`, `{"a":1} | malformed JSON: the text lacks a comma at byte 8`},
+		{"a BIGINT", "documents", `[,]`, `malformed JSON: the text lacks an element at byte 1`},
 		{"a BIGINT", "documents", `[]] {"a":`, `2: malformed JSON: expected a value at byte 0 of the record, found "]" | 4: malformed JSON: expected a value, but the record ends`},
 	} {
 		for _, size := range []int{1, 7, 4096} {

@@ -59,6 +59,7 @@ func jsonEnd(text []byte, last bool) int {
 type framer struct {
 	depth           int
 	quoted, escaped bool
+	nested          bool // an object or array in the value has ended
 	word            bool // the value is a number or a word
 }
 
@@ -89,7 +90,7 @@ func (f *framer) end(text []byte) int {
 		case c == '{' || c == '[':
 			f.depth++
 		case c != ',':
-			f.depth--
+			f.depth, f.nested = f.depth-1, true
 		}
 		if f.depth <= 0 && !f.quoted {
 			return at + 1
@@ -98,7 +99,8 @@ func (f *framer) end(text []byte) int {
 	return -1
 }
 
-// BrokenArray is the error for a top-level JSON array that lacks a comma, an element or its end.
+// BrokenArray is the error for a top-level JSON array that lacks a comma, an element or its end,
+// and for a value without an end that may hold other records.
 type BrokenArray struct {
 	// Offset is the place of the fault in the text that the scanner reads, in bytes.
 	Offset int64
@@ -107,7 +109,7 @@ type BrokenArray struct {
 }
 
 func (b *BrokenArray) Error() string {
-	return fmt.Sprintf("malformed JSON: the array lacks %s at byte %d", b.Missing, b.Offset)
+	return fmt.Sprintf("malformed JSON: the text lacks %s at byte %d", b.Missing, b.Offset)
 }
 
 // unwrapArrays replaces the brackets and commas of top-level arrays with spaces. Their elements
@@ -130,6 +132,8 @@ func (u *unwrapper) Read(text []byte) (int, error) {
 	}
 	if u.offset += int64(n); err == io.EOF && u.inArray {
 		err = &BrokenArray{u.offset, "its closing bracket"}
+	} else if err == io.EOF && u.inValue && u.value.depth > 0 && u.value.nested { // it may have swallowed other records
+		err = &BrokenArray{u.offset, "a closing brace"}
 	}
 	return n, err
 }

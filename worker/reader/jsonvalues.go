@@ -74,8 +74,8 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	}
 	switch {
 	case first == 'n':
-	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.typ != "VARCHAR"):
-		// A record that is passed on whole must not have its numbers and objects turned into strings.
+	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.column.Closed || n.typ != "VARCHAR"):
+		// As strings, numbers would compare and print differently.
 		s.misfit(n, text, "JSON")
 	case n.appendValue(text):
 		return end

@@ -113,7 +113,7 @@ func (b *builder) appendPlainNumber(text []byte) bool {
 	switch {
 	case ok && n.leadingZero() && b.column.Guessed:
 		return false
-	case b.kind == kindFloat && b.column.Widened && ok && n.isRoundedInteger():
+	case b.kind == kindFloat && b.column.Guessed && ok && n.isRoundedInteger():
 		return false
 	case b.kind == kindFloat:
 		return (ok || isSpecialFloat(text)) && b.appendFloat(text)

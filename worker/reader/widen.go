@@ -69,8 +69,12 @@ func widenNested(a, b string) string {
 	return outer + "(" + strings.Join(parts, ", ") + ")"
 }
 
-// isRoundedInteger reports whether a numeral is an integer that a DOUBLE can't hold exactly.
+// isRoundedInteger reports whether a numeral is an integer that a DOUBLE would change. Programs
+// write large DOUBLEs with all their digits, or with zeros after the significant ones.
 func (n numeral) isRoundedInteger() bool {
+	if !n.integer || len(n.whole) < 16 {
+		return false
+	}
 	value, _ := strconv.ParseFloat(asString(n.whole), 64)
-	return n.integer && value >= 1<<53 && strconv.FormatFloat(value, 'f', 0, 64) != string(n.whole)
+	return strconv.FormatFloat(value, 'f', 0, 64) != string(n.whole) && strconv.FormatFloat(value, 'f', -1, 64) != string(n.whole)
 }

@@ -290,3 +290,22 @@ func TestBadJSONRandom(t *testing.T) {
 		}
 	}
 }
+
+// Types that DuckDB parses are as strict as the reader's own.
+func TestCastsOfTextDontRound(t *testing.T) {
+	for _, c := range [][3]string{
+		{"INTEGER[]", "[1, NULL]", "[1.5]"}, {"STRUCT(\"DATE,\" DATE)", "{'DATE,': 2026-01-02}", "{'DATE,': '2026-01-02 03:04:05'}"},
+		{"DECIMAL(5,2)[]", "[1.25]", "[1.255]"}, {"UUID", "c9bf9e57-1685-4c89-bafb-ff5af830be8a", "zz"},
+	} {
+		in := csvInput(columns("n BIGINT", "v "+c[0]), textPart("f", 0, "1,\""+c[1]+"\"\n2,\n"))
+		rows, err := runQuery(t, newAttempt(t), "SELECT count(v) FROM batch", in)
+		wantRows(t, rows, err, "1")
+		in.Parts[0] = textPart("f", 0, "1,\""+c[2]+"\"\n")
+		_, err = runQuery(t, newAttempt(t), "SELECT v FROM batch", in)
+		if f, _ := errors.AsType[*processor.Failure](err); f == nil || f.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA || !strings.Contains(err.Error(), `"v" has "`+c[2]) {
+			t.Errorf("%s as %s: %v", c[2], c[0], err)
+		}
+		rows, err = runQuery(t, newAttempt(t), "SELECT n FROM batch", in)
+		wantRows(t, rows, err, "1")
+	}
+}

@@ -88,7 +88,7 @@ func (s *search) try(ctx context.Context, i *instance, batch arrow.RecordBatch, 
 		return nil, err
 	}
 	defer stream.Close()
-	v := view{s.columns, format.NamesOf(s.columns)}
+	v := newView(s.columns, rows.Schema())
 	for k, name := range v.names {
 		if s.request != nil && !rows.Schema().HasField(name) { // the query doesn't read it
 			v.names[k] = ""

@@ -50,29 +50,7 @@ func (r *run) records(ctx context.Context, columns []*pb.Column, records process
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())
 	}
-	return r.overStream(ctx, stream, view{columns, format.NamesOf(columns)})
-}
-
-// view is the table `batch` as a view of a stream.
-type view struct {
-	columns []*pb.Column
-	names   []string // of these columns in the stream; empty for one that is NULL
-}
-
-// sql selects the columns from the stream. A cast to the type that a column has costs nothing.
-func (v view) sql() string {
-	list := make([]string, len(v.columns))
-	for i, c := range v.columns {
-		value := "NULL"
-		if v.names[i] != "" {
-			value = duckdb.QuoteName(v.names[i])
-		}
-		if c.GetType() != "" {
-			value = fmt.Sprintf("CAST(%s AS %s)", value, c.GetType())
-		}
-		list[i] = value + " AS " + duckdb.QuoteName(c.GetName())
-	}
-	return fmt.Sprintf("SELECT %s FROM %s()", strings.Join(list, ", "), duckdb.StreamFunction)
+	return r.overStream(ctx, stream, newView(columns, stream.Schema()))
 }
 
 // overStream runs the query over a stream, and closes that.

@@ -120,7 +120,7 @@ func (i *instance) createTable(ctx context.Context, a *processor.Attempt, t *pb.
 		return i.db.Exec(ctx, createTable(t, emptyTable(t)))
 	}
 	if err = i.db.Attach(stream); err == nil {
-		err = i.db.Exec(ctx, createTable(t, "AS "+view{t.GetColumns(), format.NamesOf(t.GetColumns())}.sql()))
+		err = i.db.Exec(ctx, createTable(t, "AS "+newView(t.GetColumns(), stream.Schema()).sql()))
 	}
 	if stream.Close(); err != nil && !errors.Is(stream.Err(), context.Canceled) {
 		return cmp.Or(stream.Err(), err)

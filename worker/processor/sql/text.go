@@ -24,10 +24,10 @@ func (r *run) text(ctx context.Context) error {
 		return err
 	}
 	// In the stream, columns have numbers for names, which can be found in a query's plan.
-	fields, v := decoder.Schema().Fields(), view{columns: r.columns}
+	fields, v := decoder.Schema().Fields(), newView(r.columns, decoder.Schema())
 	for i := range fields {
 		fields[i].Name = "c" + strconv.Itoa(i)
-		v.names = append(v.names, fields[i].Name)
+		v.names[i] = fields[i].Name
 	}
 	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
 		request.Columns = make([]*pb.Column, len(columns))

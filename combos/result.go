@@ -160,10 +160,13 @@ func (o *oracle) takeJSON(p parts, want []column) error {
 	return o.got("FROM read_json(%s, format = 'newline_delimited', columns = {%s})", pathList(p.paths), strings.Join(columns, ", "))
 }
 
-// members are the wanted ones of an object: those that it has where a program passed on
-// what left out nulls, and all otherwise.
+// members returns the wanted keys of an object. A program that passes on JSON without its nulls
+// keeps the object's own keys, in their order.
 func (p parts) members(keys []string, want []column) []string {
-	return slices.DeleteFunc(names(want), func(name string) bool { return p.sparse && !slices.Contains(keys, name) })
+	if p.sparse {
+		return slices.DeleteFunc(slices.Clone(keys), func(key string) bool { return !slices.Contains(names(want), key) })
+	}
+	return names(want)
 }
 
 func pathList(paths []string) string {

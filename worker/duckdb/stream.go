@@ -20,6 +20,9 @@ const StreamFunction = "millrace_stream"
 // vectorRows is how many rows DuckDB handles at a time.
 var vectorRows = int64(bindings.VectorSize())
 
+// readAhead is how many batches wait for a query, so that it rarely waits for their producer.
+const readAhead = 4
+
 // errReread is a query that reads a stream twice.
 var errReread = errors.New("a stream of records can be read once")
 
@@ -66,7 +69,7 @@ func NewProjectedStream(ctx context.Context, schema *arrow.Schema, project func(
 }
 
 func (s *Stream) start(records processor.Records) {
-	s.batches = make(chan arrow.RecordBatch, 1)
+	s.batches = make(chan arrow.RecordBatch, readAhead)
 	go s.produce(s.ctx, records)
 }
 

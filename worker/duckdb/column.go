@@ -82,6 +82,12 @@ func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	return nil
 }
 
+// copies reports whether values may be copied into the column's vectors as they are.
+func (c *column) copies(values arrow.Array) bool {
+	field := c.alone.(*arrow.StructType).Field(0)
+	return !field.HasMetadata() && field.Type.ID() == values.DataType().ID()
+}
+
 // fill makes a query's vector refer to values.
 func (c *column) fill(out bindings.Vector, values arrow.Array) error {
 	values, err := plain(values)

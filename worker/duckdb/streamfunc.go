@@ -133,8 +133,12 @@ func (s *Stream) next(out bindings.DataChunk) (err error) {
 	}
 	defer batch.Release()
 	for _, w := range s.wanted {
+		column, vector := s.columns[w.schema], bindings.DataChunkGetVector(out, bindings.IdxT(w.chunk))
+		if column.copies(batch.Column(w.batch)) && copyRows(vector, batch.Column(w.batch), int(from), int(to)) {
+			continue
+		}
 		values := array.NewSlice(batch.Column(w.batch), from, to)
-		err := s.columns[w.schema].fill(bindings.DataChunkGetVector(out, bindings.IdxT(w.chunk)), values)
+		err := column.fill(vector, values)
 		values.Release()
 		if err != nil {
 			return err

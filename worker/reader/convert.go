@@ -146,32 +146,47 @@ func (c *cells) appendTexts(b *builder, row int) int {
 	return row
 }
 
-// appendNumbers reads unsigned numbers of up to eight bytes without a call, and others by shortBits.
 func (c *cells) appendNumbers(b *builder, row int) int {
 	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
-	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])
-	text, ends, float, n := c.text, c.ends, b.kind == kindFloat, 0
-	for _, r := range c.rows[row:] {
-		from, to := ends[r.first]+1, ends[r.first+1]
-		x, places, size, ok := uint64(0), 0, to-from, false
-		if size-1 < 8 && int(from)+8 <= len(text) {
-			x = binary.LittleEndian.Uint64(text[from:]) ^ ones*'0'
-			leadingZero := byte(x) == 0 && size > 1 && byte(x>>8) != point
-			if x <<= (8 - size) * 8 & 63; float && x>>56 != point {
-				x, places = cutPoint(x)
-			}
-			ok = !leadingZero && areDigits(x)
+	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])[:len(c.rows)-row]
+	float, n := b.kind == kindFloat, 0
+	for ok := false; ; n++ {
+		if n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float); n == len(values) {
+			break
 		}
-		if !ok {
-			if x, ok = shortBits(c.bare(text[from:to]), float); !ok {
-				break
-			}
-		} else if x = joinDigits(x); float {
-			x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
+		if values[n], ok = shortBits(c.bare(c.raw(row+n)), float); !ok {
+			break
 		}
-		values[n] = x
-		n++
 	}
 	b.data, b.rows = b.data[:len(b.data)+8*n], b.rows+n
 	return row + n
+}
+
+// tinyNumbers converts cells as long as they are unsigned numbers of up to eight bytes, and returns
+// how many those were. It makes no call, so its variables stay in registers.
+func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
+	rows = rows[:len(values)]
+	for i := range values {
+		first := int(rows[i].first)
+		from := int(ends[first] + 1)
+		size := int(ends[first+1]) - from
+		if uint(size-1) >= 8 || from > len(text)-8 {
+			return i
+		}
+		x, places := binary.LittleEndian.Uint64(text[from:from+8])^ones*'0', 0
+		if byte(x) == 0 && size > 1 && byte(x>>8) != point { // a leading zero
+			return i
+		}
+		if x <<= uint(8-size) * 8 & 63; float && x>>56 != point {
+			x, places = cutPoint(x)
+		}
+		if !areDigits(x) {
+			return i
+		}
+		if x = joinDigits(x); float {
+			x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
+		}
+		values[i] = x
+	}
+	return len(values)
 }

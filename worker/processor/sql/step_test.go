@@ -220,3 +220,16 @@ func TestQueriesThatKeepText(t *testing.T) {
 		wantRows(t, rows, err, "60000")
 	}
 }
+
+// Short strings are copied into DuckDB's vectors, and long ones are shared. Both compare alike.
+func TestShortAndLongStrings(t *testing.T) {
+	const letters = "abcdefghijklmnop"
+	var text strings.Builder
+	for i := range 20_000 {
+		n := 1 + i%12 + i/4096%2*4
+		fmt.Fprintf(&text, "%s,%d\n", letters[:n], n)
+	}
+	query := "SELECT count(*), count(DISTINCT s) FROM batch WHERE s = left('" + letters + "', n)"
+	rows, err := runQuery(t, newAttempt(t), query, csvInput(columns("s VARCHAR", "n BIGINT"), textPart("f", 0, text.String())))
+	wantRows(t, rows, err, "20000|16")
+}

@@ -1,0 +1,67 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"encoding/binary"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	bindings "github.com/duckdb/duckdb-go-bindings"
+)
+
+// copyRows writes rows of the most common kinds straight into a vector, which takes half the time of
+// Arrow's C interface. It returns false for all others.
+func copyRows(out bindings.Vector, values arrow.Array, from, to int) bool {
+	if values.NullN() != 0 {
+		return false
+	}
+	switch values := values.(type) {
+	case *array.Int64:
+		copy(vectorData[int64](out), values.Int64Values()[from:to])
+	case *array.Float64:
+		copy(vectorData[float64](out), values.Float64Values()[from:to])
+	case *array.Date32:
+		copy(vectorData[arrow.Date32](out), values.Date32Values()[from:to])
+	case *array.String:
+		ends, text := values.ValueOffsets()[from:to+1], values.Data().Buffers()[2]
+		return text != nil && inlineStrings(vectorData[inlineString](out), ends, text.Bytes())
+	default:
+		return false
+	}
+	return true
+}
+
+func vectorData[T any](v bindings.Vector) []T {
+	return unsafe.Slice((*T)(bindings.VectorGetData(v)), vectorRows)
+}
+
+// inlineString is duckdb_string_t for a short string: four bytes of length, the text, and zeros.
+type inlineString [2]uint64
+
+const maxInline = 12
+
+// inlineMasks keep the bytes of a string of each length.
+var inlineMasks = func() (masks [maxInline + 1]inlineString) {
+	for n := range masks {
+		masks[n] = inlineString{(1<<(8*min(n, 4)) - 1) << 32, 1<<(8*max(n-4, 0)) - 1}
+	}
+	return masks
+}()
+
+// inlineStrings returns false if a string is too long to be inlined.
+func inlineStrings(out []inlineString, ends []int32, text []byte) bool {
+	for i, end := range ends[1:] {
+		size, rest := uint(end-ends[i]), text[ends[i]:]
+		if size > maxInline {
+			return false
+		}
+		if len(rest) < maxInline {
+			rest = append(make([]byte, 0, maxInline), rest...)[:maxInline]
+		}
+		mask := inlineMasks[size]
+		out[i] = inlineString{uint64(size) | uint64(binary.LittleEndian.Uint32(rest))<<32&mask[0], binary.LittleEndian.Uint64(rest[4:]) & mask[1]}
+	}
+	return true
+}

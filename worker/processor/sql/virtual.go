@@ -15,9 +15,6 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// filename is the virtual column with a file's path as it was given.
-const filename = "filename"
-
 // virtual are the columns of the batch that its files don't have: what follows from
 // where a file lies.
 func (r *run) virtual() []string {

@@ -50,6 +50,7 @@ func (w *world) newPair(workers int, flags ...string) *pair {
 	if err != nil {
 		w.Fatal(err)
 	}
+	c.hears(c.coordinator, "this coordinator leads") // or the heir might win the first term
 	p := &pair{c, g, c.boss("127.0.0.1:"+ports[0], "127.0.0.1:"+ports[1], "--join", c.gossip())}
 	c.hears(p.heir, "another coordinator leads")
 	c.world.env = append(c.world.env, "MILLRACE_SERVER="+c.server()+","+p.heir.said["listen"])

@@ -14,7 +14,7 @@ import (
 // copyRows writes rows of the most common kinds straight into a vector, which takes half the time of
 // Arrow's C interface. It returns false for all others.
 func copyRows(out bindings.Vector, values arrow.Array, from, to int) bool {
-	if values.NullN() != 0 {
+	if values.Data().NullN() != 0 { // may be unknown; values.NullN would count, and threads share values
 		return false
 	}
 	switch values := values.(type) {

@@ -197,6 +197,7 @@ func TestBucketFails(t *testing.T) {
 	}
 	waiting := p.longJob("line")
 	held := p.gate.next()
+	p.run("list") // answers when the plan is in the log; without that, the heir starts the job from its beginning
 	if err := server.Kill(); err != nil {
 		t.Fatal(err)
 	}

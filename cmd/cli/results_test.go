@@ -2,7 +2,6 @@ package cli
 
 import (
 	"os/exec"
-	"strings"
 	"testing"
 )
 
@@ -32,13 +31,4 @@ func TestProgramOutputIsDeclaredOrText(t *testing.T) {
 	w.want(w.run("", append(cat, "--output-format", "json")...), 1, "", "CSV output is text", "--columns 'id BIGINT")
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "t,name\n007,x\ntrue,y\n")
-}
-
-// A run of failing records at the start must not look like a function that always fails.
-func TestPythonFailsOnAllFirstRecords(t *testing.T) {
-	if _, err := exec.LookPath("python3"); err != nil {
-		t.Skipf("SKIPPED: no Python: %v", err)
-	}
-	w := place(t, map[string]string{"a.txt": strings.Repeat("x\n", 30) + strings.Repeat("1\n", 70), "f.py": "def f(line): return {'n': int(line)}\n"})
-	w.want(w.run("", "run", "-q", "--python", "f.py:f", "--retries", "1", "--max-bad", "40", "a.txt"), 1, "n\n"+strings.Repeat("1\n", 70), "30 bad records were set aside")
 }

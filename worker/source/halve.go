@@ -24,20 +24,11 @@ func (r *Reader) Halve(ctx context.Context, splits []*pb.Split, bad *pb.BadRecor
 		}
 		h.end(s)
 	}
-	cuts, middle := h.around(), h.middle()
-	switch {
-	case len(cuts) == 0:
-		return middle, nil
-	case h.n > longRun && len(cuts) == 1 && len(middle) == 1 && cuts[0] < middle[0] && h.from == h.first:
-		// The first record may begin a run of bad ones. A later half that succeeds shows that
-		// they are to blame, and not the stage.
-		return append(cuts, middle...), nil
+	if cuts := h.around(); len(cuts) > 0 {
+		return cuts, nil
 	}
-	return cuts, nil
+	return h.middle(), nil
 }
-
-// longRun is the number of records from which a batch with a bad first record is also cut in the middle.
-const longRun = 8
 
 // count tells h where each record of a split begins.
 func (r *Reader) count(ctx context.Context, s *pb.Split, h *halves) error {

@@ -53,9 +53,16 @@ func (d disk) fail() {
 	}
 }
 
+// restart mounts a copy of the image. A mount namespace that another process made in the
+// meantime keeps the failed file system alive, and mounting the same image would return it.
 func (d disk) restart() {
 	if err := unix.Unmount(d.path, 0); err != nil {
 		d.t.Fatal(err)
+	}
+	failed := d.image
+	d.image += ".copy"
+	if out, err := exec.Command("cp", "--sparse=always", failed, d.image).CombinedOutput(); err != nil {
+		d.t.Fatalf("%v: %s", err, out)
 	}
 	if out, err := d.mount(); err != nil {
 		d.t.Fatalf("%v: %s", err, out)

@@ -112,17 +112,17 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 }
 
 // Dependencies point one way: cmd to coordinator and worker, both to store,
-// fleet, telemetry, identity and api.
+// gossip, telemetry, identity and api.
 func TestImportDirections(t *testing.T) {
 	never := map[string][]string{
 		"coordinator": {"worker", "cmd", "sim"},
 		"worker":      {"coordinator", "cmd", "sim"},
-		"telemetry":   {"coordinator", "worker", "fleet", "store", "cmd", "sim"},
-		"connlimit":   {"coordinator", "worker", "fleet", "identity", "store", "cmd", "sim"},
-		"api":         {"coordinator", "worker", "fleet", "identity", "telemetry", "cmd", "sim"},
-		"fleet":       {"coordinator", "worker", "identity", "cmd", "sim"},
-		"identity":    {"coordinator", "worker", "fleet", "cmd", "sim"},
-		"store":       {"coordinator", "worker", "fleet", "identity", "cmd", "sim"},
+		"telemetry":   {"coordinator", "worker", "gossip", "store", "cmd", "sim"},
+		"connlimit":   {"coordinator", "worker", "gossip", "identity", "store", "cmd", "sim"},
+		"api":         {"coordinator", "worker", "gossip", "identity", "telemetry", "cmd", "sim"},
+		"gossip":      {"coordinator", "worker", "identity", "cmd", "sim"},
+		"identity":    {"coordinator", "worker", "gossip", "cmd", "sim"},
+		"store":       {"coordinator", "worker", "gossip", "identity", "cmd", "sim"},
 	}
 	for _, p := range list(t) {
 		root, _, _ := strings.Cut(p.ImportPath, "/")

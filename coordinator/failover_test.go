@@ -14,12 +14,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/store"
 )
 
-func peerAt(address string, term uint64, opinion fleet.Opinion) fleet.Member {
-	return fleet.Member{Name: address, Incarnation: 1, Role: fleet.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
+func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {
+	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
 }
 
 // unreachable is a gated store that can't be read either while it is closed.
@@ -85,7 +85,7 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		first.refused("a call", err, api.Unavailable)
 		first.refused("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
 		pass(5 * time.Second)
-		first.c.Observe(peerAt(two, 2, fleet.Alive))
+		first.c.Observe(peerAt(two, 2, gossip.Alive))
 		f := second.attach("w1", 1)
 		f.credit(2)
 		f.plan(planOf(1))
@@ -102,7 +102,7 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 		second := newWorld(t, &network{}, lasting(s, two)) // it can't reach the first
 		defer second.close()
 		pass(5 * time.Second)
-		first.c.Observe(peerAt(two, 2, fleet.Alive))
+		first.c.Observe(peerAt(two, 2, gossip.Alive))
 		synctest.Wait()
 		if first.c.standing.Load().leader != nil {
 			t.Error("the first coordinator still leads")
@@ -162,7 +162,7 @@ func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
 		second, _ := runAlone(t, config)
 		for range 10 {
 			pass(time.Second)
-			second.Observe(peerAt(one, 1, fleet.Dead))
+			second.Observe(peerAt(one, 1, gossip.Dead))
 		}
 		first.submit("")
 	})

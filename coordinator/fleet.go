@@ -19,23 +19,23 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // Observe tells the coordinator what gossip holds of a member. It is called
 // with every change, in order, and may wait for room.
-func (c *Coordinator) Observe(m fleet.Member) {
+func (c *Coordinator) Observe(m gossip.Member) {
 	c.post(func() { c.owner.observe(m) })
 }
 
-func (o *owner) observe(m fleet.Member) {
+func (o *owner) observe(m gossip.Member) {
 	switch newest := m.Incarnation >= o.members[m.Name].Incarnation; {
-	case newest && m.Opinion == fleet.Unknown:
+	case newest && m.Opinion == gossip.Unknown:
 		delete(o.members, m.Name)
 	case newest:
 		o.members[m.Name] = m
 	}
-	if m.Role == fleet.Coordinator {
+	if m.Role == gossip.Coordinator {
 		o.buried(m)
 		o.checkSuccessor()
 	}
@@ -45,16 +45,16 @@ func (o *owner) observe(m fleet.Member) {
 }
 
 // gossiped tells the ledger what gossip holds of a worker.
-func (l *leader) gossiped(m fleet.Member) {
-	if m.Role == fleet.Worker {
+func (l *leader) gossiped(m gossip.Member) {
+	if m.Role == gossip.Worker {
 		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, Opinion: opinions[m.Opinion]})
 	}
 }
 
 // opinions are gossip's as the ledger knows them.
-var opinions = map[fleet.Opinion]ledgerfleet.Opinion{
-	fleet.Alive: ledgerfleet.OpinionAlive, fleet.Suspect: ledgerfleet.OpinionSuspect,
-	fleet.Dead: ledgerfleet.OpinionDead, fleet.Left: ledgerfleet.OpinionLeft,
+var opinions = map[gossip.Opinion]ledgerfleet.Opinion{
+	gossip.Alive: ledgerfleet.OpinionAlive, gossip.Suspect: ledgerfleet.OpinionSuspect,
+	gossip.Dead: ledgerfleet.OpinionDead, gossip.Left: ledgerfleet.OpinionLeft,
 }
 
 // known is what is kept of a worker beside what the ledger knows.
@@ -192,7 +192,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	if m.GetAttached() == nil && member.Name != "" {
 		m.Version, m.Zone, m.Slots, m.Incarnation = member.Version, member.Zone, uint32(max(member.Slots, 0)), member.Incarnation
 	}
-	if v.State == ledgerfleet.StandingUnattached && member.Opinion == fleet.Alive {
+	if v.State == ledgerfleet.StandingUnattached && member.Opinion == gossip.Alive {
 		m.Reason = cmp.Or(m.Reason, l.elsewhere(), "it has not attached: its log says why")
 	}
 	return m
@@ -203,7 +203,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 func (l *leader) elsewhere() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; m.Role == fleet.Coordinator && m.Opinion == fleet.Alive && m.Term > 0 {
+		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Term > 0 {
 			where = append(where, m.Addresses...)
 		}
 	}

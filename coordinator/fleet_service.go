@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // Limits and defaults of what operators say.
@@ -112,7 +112,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 // none.
 func (l *leader) standby() string {
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; m.Role == fleet.Coordinator && m.Opinion == fleet.Alive && !slices.Contains(m.Addresses, l.c.config.Address) {
+		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && !slices.Contains(m.Addresses, l.c.config.Address) {
 			return m.Addresses[0]
 		}
 	}

@@ -14,7 +14,7 @@ import (
 	ledgerfleet "github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // workers is how all workers are, by name.
@@ -47,9 +47,9 @@ func TestHowWorkersAre(t *testing.T) {
 		f.grant()
 		f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}})
 		f.hear(func() bool { return f.said.Heartbeat == 1 })
-		w.c.Observe(fleet.Member{Name: "w", Incarnation: 1, Role: fleet.Worker, Opinion: fleet.Alive, Version: "other"})
-		w.c.Observe(fleet.Member{Name: "seen", Incarnation: 9, Role: fleet.Worker, Opinion: fleet.Suspect, Slots: 3, Version: "0.9"})
-		w.c.Observe(fleet.Member{Name: "boss", Incarnation: 9, Role: fleet.Coordinator, Opinion: fleet.Alive})
+		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Version: "other"})
+		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Suspect, Slots: 3, Version: "0.9"})
+		w.c.Observe(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive})
 		all := w.workers()
 		if len(all) != 2 {
 			t.Fatalf("the workers are %v", all)
@@ -67,7 +67,7 @@ func TestHowWorkersAre(t *testing.T) {
 			seen.GetSlots() != 3 || seen.GetIncarnation() != 9 || seen.GetVersion() != "0.9" {
 			t.Errorf("the one that gossip knows is %v", seen)
 		}
-		w.c.Observe(fleet.Member{Name: "seen", Incarnation: 9, Role: fleet.Worker, Opinion: fleet.Alive})
+		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Alive})
 		if why := w.workers()["seen"].GetReason(); !strings.Contains(why, "its log says why") {
 			t.Errorf("why it has not attached: %q", why)
 		}
@@ -77,14 +77,14 @@ func TestHowWorkersAre(t *testing.T) {
 // Where there is another coordinator, a worker that is not here may be there.
 func TestWorkersOfAnotherCoordinator(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		w.c.Observe(fleet.Member{Name: "never", Incarnation: 1, Role: fleet.Worker, Opinion: fleet.Alive})
+		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive})
 		before := w.workers()["never"].GetReason()
-		boss := fleet.Member{Name: "boss", Incarnation: 9, Role: fleet.Coordinator, Opinion: fleet.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
+		boss := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
 		w.c.Observe(boss)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
 			t.Errorf("why it is not here: %q", why)
 		}
-		boss.Opinion = fleet.Left
+		boss.Opinion = gossip.Left
 		w.c.Observe(boss)
 		if why := w.workers()["never"].GetReason(); why != before {
 			t.Errorf("why it is not here: %q, before %q", why, before)
@@ -146,7 +146,7 @@ func TestGossipIsTheSecondWitness(t *testing.T) {
 		other := w.attach("other", 1)
 		other.credit(1)
 		began := time.Now()
-		w.c.Observe(fleet.Member{Name: "dies", Role: fleet.Worker, Opinion: fleet.Dead})
+		w.c.Observe(gossip.Member{Name: "dies", Role: gossip.Worker, Opinion: gossip.Dead})
 		synctest.Wait()
 		f.hangUp()
 		other.grant()
@@ -263,13 +263,13 @@ func TestTransitionsOfWorkersAreLogged(t *testing.T) {
 	}}))
 	inWorld(t, Config{Logger: logger}, func(w *world) {
 		f := w.attach("w", 1)
-		observe := func(o fleet.Opinion) {
-			w.c.Observe(fleet.Member{Name: "w", Role: fleet.Worker, Opinion: o})
+		observe := func(o gossip.Opinion) {
+			w.c.Observe(gossip.Member{Name: "w", Role: gossip.Worker, Opinion: o})
 			w.workers()
 		}
-		observe(fleet.Alive)
-		observe(fleet.Suspect)
-		observe(fleet.Alive)
+		observe(gossip.Alive)
+		observe(gossip.Suspect)
+		observe(gossip.Alive)
 		_, err := w.client.Cordon(w.ctx, named("w"))
 		w.must(err)
 		_, err = w.client.Uncordon(w.ctx, named("w"))

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/store/output"
 )
 
@@ -265,7 +265,7 @@ func (h *hostile) around() {
 	name := []string{"w", "x", "y"}[h.pick(3)]
 	switch h.pick(7) {
 	case 0, 1:
-		h.c.owner.observe(fleet.Member{Name: name, Incarnation: uint64(h.any()), Role: fleet.Worker, Opinion: fleet.Opinion(h.pick(6)), Slots: int(h.any())})
+		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.any()), Role: gossip.Worker, Opinion: gossip.Opinion(h.pick(6)), Slots: int(h.any())})
 	case 2:
 		h.step(ledger.WorkersCordoned{Workers: []plan.WorkerID{plan.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // leader is all that there is while this coordinator leads. But for what stands
@@ -54,7 +54,7 @@ type leader struct {
 	arriving *session   // the one whose attach the ledger is looking at
 	dirty    []*session // those with something to send
 	fleet    fleetBook
-	members  map[string]fleet.Member // the owner's
+	members  map[string]gossip.Member // the owner's
 
 	jobs map[plan.JobID]*job
 	// What clients may do at a time: watch jobs, read results and upload files.

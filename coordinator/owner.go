@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // callsAtOnce is how many waiting calls the owner serves before it sends what
@@ -31,13 +31,13 @@ type owner struct {
 	standby standby
 	stalled error // the store fails: what calls are told while nobody is known to lead
 
-	members map[string]fleet.Member // the newest process of each name that gossip knows
+	members map[string]gossip.Member // the newest process of each name that gossip knows
 }
 
 func newOwner(c *Coordinator) *owner {
 	return &owner{
 		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour), // the leader sets it
-		follower: follower{state: state.New()}, members: make(map[string]fleet.Member),
+		follower: follower{state: state.New()}, members: make(map[string]gossip.Member),
 	}
 }
 

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 func refusedConn() error {
@@ -54,7 +54,7 @@ func TestAClosedPortRefuses(t *testing.T) {
 func (w *world) dead(name string) {
 	f := w.dial()
 	f.introduce(attachOf(func(a *pb.Attach) { a.Worker, a.Processors = name, []string{"command:*"} }))
-	w.c.Observe(fleet.Member{Name: name, Incarnation: 1, Role: fleet.Worker, Opinion: fleet.Alive, Gossip: "10.0.0.1:7071"})
+	w.c.Observe(gossip.Member{Name: name, Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Gossip: "10.0.0.1:7071"})
 	w.submit("")
 	f.credit(1)
 	f.grant()

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // A leader whose store fails can't learn from the log that a standby has taken over. So it
@@ -74,7 +74,7 @@ func (o *owner) stall(why error) {
 func (o *owner) successor() (address string) {
 	term := uint64(max(o.standby.term, o.standby.led))
 	for _, m := range o.members {
-		if m.Role == fleet.Coordinator && m.Opinion == fleet.Alive && m.Term > term && len(m.Addresses) > 0 {
+		if m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Term > term && len(m.Addresses) > 0 {
 			address, term = m.Addresses[0], m.Term
 		}
 	}

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // A coordinator that stands by watches the one that leads, and takes over when that
@@ -102,14 +102,14 @@ func (o *owner) lost(term log.Term, why string) {
 
 // buried takes over from a leader that has left. A leader that gossip calls dead is asked
 // first, because gossip is often wrong on a busy machine.
-func (o *owner) buried(m fleet.Member) {
+func (o *owner) buried(m gossip.Member) {
 	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return
 	}
 	switch m.Opinion {
-	case fleet.Left:
+	case gossip.Left:
 		o.lost(o.standby.term, "gossip reports that it left")
-	case fleet.Dead:
+	case gossip.Dead:
 		token(o.standby.doubt)
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/cmd/cli/settings"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -196,7 +196,7 @@ func (m *maker) hosts(name string, roles []identity.Role) []string {
 
 func (m *maker) key(name string) {
 	if m.missing(name) {
-		m.err = os.WriteFile(filepath.Join(m.folder, name), []byte(fleet.NewKey()+"\n"), 0o600)
+		m.err = os.WriteFile(filepath.Join(m.folder, name), []byte(gossip.NewKey()+"\n"), 0o600)
 		m.made = append(m.made, name)
 	}
 }

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // checkSecured refuses to serve the store of a fleet with certificates without TLS.
@@ -32,7 +32,7 @@ func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
 		return nil // it advertises the port that it binds
 	}
 	ctx := context.Background()
-	addresses, err := fleet.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen, nil)
+	addresses, err := gossip.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen, nil)
 	if err != nil {
 		return nil // reported later, when the port is known
 	}

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -91,7 +91,7 @@ func (s *identityService) gossipKeys() ([]byte, error) {
 func (s *Server) coordinators() identity.Addresses {
 	all := identity.Addresses{Servers: []string{s.addr}, Gossip: []string{s.GossipAddr()}}
 	for _, m := range s.gossip.Members() {
-		if m.Role != fleet.Coordinator || m.Opinion != fleet.Alive || len(m.Addresses) == 0 {
+		if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || len(m.Addresses) == 0 {
 			continue
 		}
 		if !slices.Contains(all.Servers, m.Addresses[0]) && len(all.Servers) < maxAddresses {

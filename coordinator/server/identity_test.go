@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -26,7 +26,7 @@ func signing(t *testing.T) (c Config, dir string) {
 		t.Fatal(err)
 	}
 	c.CAKey, c.GossipKeyFile = filepath.Join(dir, "ca.key"), filepath.Join(dir, "gossip.key")
-	if err := os.WriteFile(c.GossipKeyFile, []byte(fleet.NewKey()+"\n"), 0o600); err != nil {
+	if err := os.WriteFile(c.GossipKeyFile, []byte(gossip.NewKey()+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	return c, dir

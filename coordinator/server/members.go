@@ -4,17 +4,17 @@ import (
 	"context"
 	"sync"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // members carries what gossip says of members to the coordinator, which may be
 // slower: of each process only the latest is kept.
 type members struct {
 	self    string // the name of its own coordinator
-	observe func(context.Context, fleet.Member)
+	observe func(context.Context, gossip.Member)
 
 	mu      sync.Mutex
-	waiting map[process]fleet.Member
+	waiting map[process]gossip.Member
 	order   []process
 
 	signal chan struct{} // holds one token when there is something new
@@ -26,12 +26,12 @@ type process struct {
 	incarnation uint64
 }
 
-func newMembers(self string, observe func(context.Context, fleet.Member)) *members {
-	return &members{self: self, observe: observe, waiting: make(map[process]fleet.Member), signal: make(chan struct{}, 1)}
+func newMembers(self string, observe func(context.Context, gossip.Member)) *members {
+	return &members{self: self, observe: observe, waiting: make(map[process]gossip.Member), signal: make(chan struct{}, 1)}
 }
 
 // tell notes how a member is, and never blocks.
-func (m *members) tell(member fleet.Member) {
+func (m *members) tell(member gossip.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	key := process{member.Name, member.Incarnation}
@@ -61,10 +61,10 @@ func (m *members) run(ctx context.Context) error {
 	}
 }
 
-func (m *members) take() []fleet.Member {
+func (m *members) take() []gossip.Member {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	list := make([]fleet.Member, len(m.order))
+	list := make([]gossip.Member, len(m.order))
 	for i, key := range m.order {
 		list[i] = m.waiting[key]
 	}

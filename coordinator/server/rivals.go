@@ -8,7 +8,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/store"
 )
 
@@ -33,9 +33,9 @@ func newRivals(s *Server) *rivals {
 }
 
 // meet tests the store together with a coordinator that is new.
-func (r *rivals) meet(ctx context.Context, m fleet.Member) {
+func (r *rivals) meet(ctx context.Context, m gossip.Member) {
 	other := process{m.Name, m.Incarnation}
-	if m.Role != fleet.Coordinator || m.Opinion != fleet.Alive || r.met[other] {
+	if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || r.met[other] {
 		return
 	}
 	r.met[other] = true

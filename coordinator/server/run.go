@@ -10,7 +10,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // errStopping is the cause of what Run stops.
@@ -33,7 +33,7 @@ func (s *Server) Run(ctx context.Context) error {
 	defer stopLeading()
 	led := make(chan struct{})
 	rivals := newRivals(s)
-	members := newMembers(s.self.name, func(ctx context.Context, m fleet.Member) {
+	members := newMembers(s.self.name, func(ctx context.Context, m gossip.Member) {
 		s.boss.Observe(m)
 		rivals.meet(ctx, m)
 	})

@@ -23,7 +23,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/telemetry"
@@ -90,7 +90,7 @@ type Server struct {
 	listener net.Listener
 	grpc     *grpc.Server
 	boss     *coordinator.Coordinator
-	gossip   *fleet.Gossip
+	gossip   *gossip.Gossip
 	store    store.Store
 	scratch  string           // a folder that is removed at the end; empty where there is none
 	drained  func()           // ends Run
@@ -99,7 +99,7 @@ type Server struct {
 	calls    *grpcprometheus.ServerMetrics
 	logTimes prometheus.Histogram
 
-	leaseKeys *fleet.KeyFile // nil without TLS
+	leaseKeys *gossip.KeyFile // nil without TLS
 }
 
 // DefaultCertValid is how long certificates are valid that a coordinator signs:
@@ -148,7 +148,7 @@ func (s *Server) open() error {
 	if s.listener, err = net.Listen("tcp", s.config.Listen); err != nil {
 		return fmt.Errorf("listen for clients and workers: %w", err)
 	}
-	addresses, err := fleet.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String(), nil)
+	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String(), nil)
 	if err != nil {
 		return err
 	}
@@ -318,9 +318,9 @@ func (s *Server) ownFolder() error {
 
 // join makes it a member of the fleet that is reached where it listens.
 func (s *Server) join(addresses []string) (err error) {
-	s.gossip, err = fleet.Start(context.Background(), fleet.Config{
-		Name: s.self.name, Incarnation: s.self.incarnation, Role: fleet.Coordinator, Join: s.config.Join,
-		Bind: s.config.Gossip, Advertise: fleet.HostOf(s.config.Advertise), KeyFile: s.config.GossipKeyFile, Profile: s.config.GossipProfile,
+	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
+		Name: s.self.name, Incarnation: s.self.incarnation, Role: gossip.Coordinator, Join: s.config.Join,
+		Bind: s.config.Gossip, Advertise: gossip.HostOf(s.config.Advertise), KeyFile: s.config.GossipKeyFile, Profile: s.config.GossipProfile,
 		Addresses: addresses, Version: s.config.Version, Logger: s.config.Logger,
 	})
 	if err != nil {
@@ -332,7 +332,7 @@ func (s *Server) join(addresses []string) (err error) {
 // memberName is the name of the coordinator that is reached at an address.
 func memberName(addr string) string {
 	name := "coordinator-" + addr
-	return name[:min(len(name), fleet.MaxName)]
+	return name[:min(len(name), gossip.MaxName)]
 }
 
 // Addr is where clients and workers reach it, as it tells others: HOST:PORT.

@@ -19,7 +19,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store"
 )
@@ -37,7 +37,7 @@ func loopback() Config {
 func start(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
 	if c.TLS.Set() && c.LeaseKeyFile == "" {
-		c.LeaseKeyFile = keyFile(t, fleet.NewKey())
+		c.LeaseKeyFile = keyFile(t, gossip.NewKey())
 	}
 	s, err := New(c)
 	if err != nil {
@@ -135,21 +135,21 @@ func TestWhatIsServedOnLoopback(t *testing.T) {
 func TestGossipTellsOfBoth(t *testing.T) {
 	s, stop := start(t, loopback())
 	ctx := within(t)
-	gossip, err := fleet.Start(ctx, fleet.Config{
-		Name: "w1", Incarnation: 7, Role: fleet.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
+	member, err := gossip.Start(ctx, gossip.Config{
+		Name: "w1", Incarnation: 7, Role: gossip.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
 		Slots: 3, Version: "1.2.3", Profile: "lan", Logger: slog.New(slog.DiscardHandler),
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	found := make(chan fleet.Member, 100)
-	gossip.Watch(func(m fleet.Member) { found <- m })
+	found := make(chan gossip.Member, 100)
+	member.Watch(func(m gossip.Member) { found <- m })
 	running := make(chan error, 1)
 	gossipCtx, leave := context.WithCancel(ctx)
-	go func() { running <- gossip.Run(gossipCtx) }()
+	go func() { running <- member.Run(gossipCtx) }()
 	defer func() { leave(); <-running }()
-	until(t, found, func(m fleet.Member) bool {
-		return m.Role == fleet.Coordinator && m.Opinion == fleet.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
+	until(t, found, func(m gossip.Member) bool {
+		return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
 	})
 	client := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
 	for {
@@ -168,7 +168,7 @@ func TestGossipTellsOfBoth(t *testing.T) {
 		break
 	}
 	stop()
-	until(t, found, func(m fleet.Member) bool { return m.Role == fleet.Coordinator && m.Opinion == fleet.Left })
+	until(t, found, func(m gossip.Member) bool { return m.Role == gossip.Coordinator && m.Opinion == gossip.Left })
 }
 
 // logged are the lines of a log that have a word.
@@ -328,7 +328,7 @@ func TestCoordinatorIsDrained(t *testing.T) {
 	}
 }
 
-func until(t *testing.T, found <-chan fleet.Member, good func(fleet.Member) bool) {
+func until(t *testing.T, found <-chan gossip.Member, good func(gossip.Member) bool) {
 	t.Helper()
 	deadline := time.After(patience)
 	for {

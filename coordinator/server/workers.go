@@ -8,7 +8,7 @@ import (
 	"io/fs"
 	"path/filepath"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // restrictWorkers turns on sealed leases and the private store. Both need TLS, which
@@ -19,7 +19,7 @@ func (s *Server) restrictWorkers() (err error) {
 		return nil
 	}
 	path := cmp.Or(c.LeaseKeyFile, filepath.Join(filepath.Dir(c.TLS.Key), "lease.key"))
-	s.leaseKeys, err = fleet.OpenKeys("lease", path, c.Logger)
+	s.leaseKeys, err = gossip.OpenKeys("lease", path, c.Logger)
 	if errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("a coordinator with TLS needs a key to seal leases, and %s does not exist: "+
 			"`millrace certs DIR` adds lease.key to the folder of your authority, or use `openssl rand -base64 32 >lease.key`; "+

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
-	gossip "github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
 

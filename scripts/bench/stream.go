@@ -13,7 +13,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	gossip "github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // newForgetful begins a fleet whose coordinator is a part of this process, and keeps

@@ -10,7 +10,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/telemetry"
@@ -84,7 +84,7 @@ type Config struct {
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
 	// Resolve finds the addresses of the hosts in Join; the system's resolver when
 	// nil.
-	Resolve fleet.Resolver
+	Resolve gossip.Resolver
 	// Logger takes a line for each transition; slog's default when nil.
 	Logger *slog.Logger
 

@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -41,7 +41,7 @@ type coordinators struct {
 	options []grpc.DialOption
 
 	mu      sync.Mutex
-	members map[process]fleet.Member
+	members map[process]gossip.Member
 	term    uint64 // the latest in which one leads
 }
 
@@ -52,7 +52,7 @@ type process struct {
 }
 
 func newCoordinators(creds credentials.TransportCredentials, log *slog.Logger) *coordinators {
-	return &coordinators{log: log, members: map[process]fleet.Member{}, options: []grpc.DialOption{
+	return &coordinators{log: log, members: map[process]gossip.Member{}, options: []grpc.DialOption{
 		grpc.WithTransportCredentials(creds), grpc.WithDisableServiceConfig(),
 		grpc.WithConnectParams(grpc.ConnectParams{
 			Backoff:           backoff.Config{BaseDelay: firstPause, Multiplier: 1.6, Jitter: 0.2, MaxDelay: longestPause},
@@ -88,23 +88,23 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 }
 
 // observe takes what gossip says of a member, and says whether it is a new leader.
-func (c *coordinators) observe(m fleet.Member) (leads bool) {
-	if m.Role != fleet.Coordinator {
+func (c *coordinators) observe(m gossip.Member) (leads bool) {
+	if m.Role != gossip.Coordinator {
 		return false
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	key := process{m.Name, m.Incarnation}
 	_, known := c.members[key]
-	if m.Opinion == fleet.Left || m.Opinion == fleet.Unknown {
+	if m.Opinion == gossip.Left || m.Opinion == gossip.Unknown {
 		delete(c.members, key)
 		return false
 	}
 	c.members[key] = m
-	if !known && m.Opinion == fleet.Alive {
+	if !known && m.Opinion == gossip.Alive {
 		c.log.Info("coordinator found", "name", m.Name, "addresses", m.Addresses, "version", m.Version)
 	}
-	leads = m.Opinion == fleet.Alive && m.Term > c.term
+	leads = m.Opinion == gossip.Alive && m.Term > c.term
 	c.term = max(c.term, m.Term)
 	return leads
 }
@@ -114,8 +114,8 @@ func (c *coordinators) observe(m fleet.Member) (leads bool) {
 func (c *coordinators) known() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	members := slices.SortedFunc(maps.Values(c.members), func(a, b fleet.Member) int {
-		if dead := a.Opinion == fleet.Dead; dead != (b.Opinion == fleet.Dead) {
+	members := slices.SortedFunc(maps.Values(c.members), func(a, b gossip.Member) int {
+		if dead := a.Opinion == gossip.Dead; dead != (b.Opinion == gossip.Dead) {
 			return map[bool]int{true: 1, false: -1}[dead]
 		}
 		return cmp.Or(cmp.Compare(b.Term, a.Term), strings.Compare(a.Name, b.Name))

@@ -7,7 +7,7 @@ import (
 	"net/netip"
 	"strings"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -52,10 +52,10 @@ func defaultPort(host string) string {
 // machine's, somebody in between passes on what comes, to whichever of its own.
 func (c Config) host(ctx context.Context) (string, error) {
 	if c.Advertise == "" {
-		return fleet.AdvertisedHost(ctx, "", ":0", c.Join)
+		return gossip.AdvertisedHost(ctx, "", ":0", c.Join)
 	}
-	told, err := netip.ParseAddr(fleet.HostOf(c.Advertise))
-	if err == nil && (told.IsLoopback() || fleet.IsOwn(told)) {
+	told, err := netip.ParseAddr(gossip.HostOf(c.Advertise))
+	if err == nil && (told.IsLoopback() || gossip.IsOwn(told)) {
 		return told.String(), nil
 	}
 	return "", nil
@@ -71,7 +71,7 @@ func (c Config) warnExposed() {
 // resolves says whether an address of any member to join is known.
 func (c Config) resolves(ctx context.Context) bool {
 	for _, member := range c.Join {
-		if found, err := c.Resolve.Resolve(ctx, fleet.HostOf(member)); err == nil && len(found) > 0 {
+		if found, err := c.Resolve.Resolve(ctx, gossip.HostOf(member)); err == nil && len(found) > 0 {
 			return true
 		}
 	}

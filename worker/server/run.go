@@ -8,7 +8,7 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -59,7 +59,7 @@ func (s *Server) Run(parent context.Context) error {
 }
 
 // follow tells the agent of a new leader, beside gossip, which must not wait.
-func (s *Server) follow(m fleet.Member) {
+func (s *Server) follow(m gossip.Member) {
 	if s.coordinators.observe(m) {
 		go s.agent.Follow(m.Term)
 	}

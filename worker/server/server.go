@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/telemetry"
 	"github.com/millrace/millrace/worker/agent"
@@ -32,7 +32,7 @@ type Server struct {
 	network      *network.Rules
 	coordinators *coordinators
 	agent        *agent.Agent
-	gossip       *fleet.Gossip
+	gossip       *gossip.Gossip
 	watched      *telemetry.Server
 }
 
@@ -100,8 +100,8 @@ func (s *Server) secrets() []string {
 // join makes it a member of the fleet.
 func (s *Server) join(ctx context.Context) (err error) {
 	c := &s.config
-	s.gossip, err = fleet.Start(ctx, fleet.Config{
-		Name: c.Name, Incarnation: s.incarnation, Role: fleet.Worker,
+	s.gossip, err = gossip.Start(ctx, gossip.Config{
+		Name: c.Name, Incarnation: s.incarnation, Role: gossip.Worker,
 		Bind: c.Gossip, Advertise: c.Advertise, Join: c.Join, KeyFile: c.GossipKeyFile, Profile: c.GossipProfile,
 		Slots: c.Slots, Zone: c.Zone, Version: c.Version, Resolve: c.Resolve, Logger: c.Logger,
 	})

@@ -21,7 +21,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/fleet"
+	"github.com/millrace/millrace/gossip"
 )
 
 // boss is a coordinator, led by a test: a server that gossips.
@@ -35,7 +35,7 @@ type boss struct {
 
 	server *grpc.Server
 	addr   string
-	gossip *fleet.Gossip
+	gossip *gossip.Gossip
 	ended  chan error
 	end    context.CancelFunc
 }
@@ -78,12 +78,12 @@ func (b *boss) Session(stream grpc.BidiStreamingServer[pb.SessionRequest, pb.Ses
 }
 
 // open starts a boss that gossips on an address, with members to join.
-func open(t *testing.T, gossip string, join ...string) *boss {
+func open(t *testing.T, bind string, join ...string) *boss {
 	t.Helper()
-	return openWith(t, gossip, join)
+	return openWith(t, bind, join)
 }
 
-func openWith(t *testing.T, gossip string, join []string, options ...grpc.ServerOption) *boss {
+func openWith(t *testing.T, bind string, join []string, options ...grpc.ServerOption) *boss {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -94,8 +94,8 @@ func openWith(t *testing.T, gossip string, join []string, options ...grpc.Server
 	pb.RegisterWorkerServiceServer(b.server, b)
 	ctx, cancel := context.WithCancel(context.Background())
 	b.end = cancel
-	b.gossip, err = fleet.Start(ctx, fleet.Config{
-		Name: "boss", Incarnation: uint64(time.Now().UnixNano()), Role: fleet.Coordinator, Bind: gossip, Join: join,
+	b.gossip, err = gossip.Start(ctx, gossip.Config{
+		Name: "boss", Incarnation: uint64(time.Now().UnixNano()), Role: gossip.Coordinator, Bind: bind, Join: join,
 		Addresses: []string{b.addr}, Profile: "local", Logger: quiet(),
 	})
 	if err != nil {
@@ -271,9 +271,9 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 	if _, err := c.dial(""); api.CodeOf(err) != api.Unavailable {
 		t.Errorf("nobody is known: %v", err)
 	}
-	saw := func(name string, term uint64, opinion fleet.Opinion, leads bool, want ...string) {
+	saw := func(name string, term uint64, opinion gossip.Opinion, leads bool, want ...string) {
 		t.Helper()
-		m := fleet.Member{Name: name, Role: fleet.Coordinator, Term: term, Addresses: []string{name + ":1"}, Opinion: opinion}
+		m := gossip.Member{Name: name, Role: gossip.Coordinator, Term: term, Addresses: []string{name + ":1"}, Opinion: opinion}
 		if got := c.observe(m); got != leads {
 			t.Errorf("%s is a new leader: %t", name, got)
 		}
@@ -281,13 +281,13 @@ func TestTheLeaderIsAskedFirst(t *testing.T) {
 			t.Errorf("they are asked in the order %q, want %q", got, want)
 		}
 	}
-	saw("a", 0, fleet.Alive, false, "a:1")
-	saw("b", 1, fleet.Alive, true, "b:1", "a:1")
-	saw("c", 0, fleet.Alive, false, "b:1", "a:1", "c:1")
-	saw("c", 2, fleet.Alive, true, "c:1", "b:1", "a:1")
-	saw("b", 1, fleet.Suspect, false, "c:1", "b:1", "a:1")
-	saw("c", 2, fleet.Dead, false, "b:1", "a:1", "c:1")
-	saw("b", 0, fleet.Left, false, "a:1", "c:1")
+	saw("a", 0, gossip.Alive, false, "a:1")
+	saw("b", 1, gossip.Alive, true, "b:1", "a:1")
+	saw("c", 0, gossip.Alive, false, "b:1", "a:1", "c:1")
+	saw("c", 2, gossip.Alive, true, "c:1", "b:1", "a:1")
+	saw("b", 1, gossip.Suspect, false, "c:1", "b:1", "a:1")
+	saw("c", 2, gossip.Dead, false, "b:1", "a:1", "c:1")
+	saw("b", 0, gossip.Left, false, "a:1", "c:1")
 }
 
 // A leader that stands still is left as soon as gossip knows of the next one.
@@ -320,8 +320,8 @@ func TestASilentCoordinatorIsLeft(t *testing.T) {
 
 func TestADrainedWorkerLeaves(t *testing.T) {
 	b := open(t, "127.0.0.1:0")
-	left := make(chan fleet.Opinion, 64)
-	b.gossip.Watch(func(m fleet.Member) { left <- m.Opinion })
+	left := make(chan gossip.Opinion, 64)
+	b.gossip.Watch(func(m gossip.Member) { left <- m.Opinion })
 	h := start(t, b.gossip.Addr())
 	hear(t, b, attach)
 	b.says <- answer()
@@ -330,7 +330,7 @@ func TestADrainedWorkerLeaves(t *testing.T) {
 		t.Errorf("Run = %v", err)
 	}
 	for opinion := range left {
-		if opinion == fleet.Left {
+		if opinion == gossip.Left {
 			break
 		}
 	}

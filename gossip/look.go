@@ -1,4 +1,4 @@
-package fleet
+package gossip
 
 import (
 	"errors"

@@ -1,4 +1,4 @@
-// Package fleet lets coordinators and workers find each other by gossip
+// Package gossip lets coordinators and workers find each other by gossip
 // (hashicorp/memberlist), and keeps an opinion of who lives. What is decided here
 // is how members find each other, which address is told, how soon a silent
 // member is doubted and buried, and which keys count. What an opinion is good
@@ -12,7 +12,7 @@
 // all are received with. The file is read again when it changes, so keys rotate
 // without a restart, in three steps, each done on every member before the next:
 // add the new key as the second line; move it to the first; remove the old one.
-package fleet
+package gossip
 
 import (
 	"context"

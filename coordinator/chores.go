@@ -92,7 +92,7 @@ func (c *chores) do(order ledger.Order) {
 		object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(wire.Range(e.Range), wire.Fence(c.l.fence)), e.Range.From, e.Range.To, c.packed)
 		c.add(&c.packs, func(ctx context.Context) error { return c.pack(ctx, e, object) })
 	case ledger.DropStage:
-		c.drop(e.Job, output.StagePrefix(uint64(e.Job), e.Epoch, e.Stage))
+		c.drop(e.Job, output.StagePrefix(uint64(e.Job), 0, e.Stage))
 	case ledger.DropObjects:
 		c.clear(func(ctx context.Context) error {
 			for _, object := range e.Objects {
@@ -266,7 +266,7 @@ func (c *chores) review(id plan.JobID) {
 	switch {
 	case result:
 	case letters:
-		for i := range j.Epochs[0].Stages {
+		for i := range j.Stages {
 			c.drop(id, output.StagePrefix(uint64(id), 0, i))
 		}
 	case j != nil:

@@ -9,8 +9,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // figuresWithin is how long the owner may take to tell its figures.
@@ -51,7 +51,7 @@ func (f Figures) Describe(chan<- *prometheus.Desc) {}
 type figures struct {
 	leads, stalled bool
 	ledger         ledger.Figures
-	workers        [fleet.StandingUnattached + 1]int
+	workers        [workers.StateUnattached + 1]int
 	slots, used    int
 	wanted         int // workers
 }

@@ -15,9 +15,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	ledgerfleet "github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/gossip"
 )
@@ -52,16 +52,16 @@ func (l *leader) gossiped(m gossip.Member) {
 }
 
 // opinions are gossip's as the ledger knows them.
-var opinions = map[gossip.Opinion]ledgerfleet.Opinion{
-	gossip.Alive: ledgerfleet.OpinionAlive, gossip.Suspect: ledgerfleet.OpinionSuspect,
-	gossip.Dead: ledgerfleet.OpinionDead, gossip.Left: ledgerfleet.OpinionLeft,
+var opinions = map[gossip.Opinion]workers.Opinion{
+	gossip.Alive: workers.OpinionAlive, gossip.Suspect: workers.OpinionSuspect,
+	gossip.Dead: workers.OpinionDead, gossip.Left: workers.OpinionLeft,
 }
 
 // known is what is kept of a worker beside what the ledger knows.
 type known struct {
-	said   introduction         // in its last session
-	probe  context.CancelFunc   // ends the probing of its address; nil when there is none
-	state  ledgerfleet.Standing // when a line was last written about it
+	said   introduction       // in its last session
+	probe  context.CancelFunc // ends the probing of its address; nil when there is none
+	state  workers.State      // when a line was last written about it
 	reason string
 	fullAt plan.Time // when it last reported a full disk; 0 for never
 }
@@ -124,7 +124,7 @@ func (b *fleetBook) of(id plan.WorkerID) *known {
 // again and again.
 type refusal struct {
 	worker plan.WorkerID
-	kind   ledgerfleet.Refusal
+	kind   workers.Refusal
 }
 
 const (
@@ -159,18 +159,18 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	}
 	before, because := k.state, k.reason
 	k.state, k.reason = v.State, v.Reason
-	news := v.State != before || v.State == ledgerfleet.StandingAway && v.Reason != because
-	if !news || before == ledgerfleet.StandingNone && v.State == ledgerfleet.StandingReady {
+	news := v.State != before || v.State == workers.StateAway && v.Reason != because
+	if !news || before == workers.StateNone && v.State == workers.StateReady {
 		return
 	}
 	v.Reason = k.withDisk(v.Reason, l.now)
-	if v.State == ledgerfleet.StandingQuarantined {
+	if v.State == workers.StateQuarantined {
 		if out := l.to(id, v.Worker.Session); out != nil {
 			out.Warning = "this worker is quarantined: " + v.Reason
 		}
 	}
 	level := slog.LevelInfo
-	if v.State == ledgerfleet.StandingQuarantined || v.State == ledgerfleet.StandingSuspected {
+	if v.State == workers.StateQuarantined || v.State == workers.StateSuspected {
 		level = slog.LevelWarn
 	}
 	l.logger.Log(context.Background(), level, "worker "+shown(pb.WorkerState(v.State)), "worker", string(id),
@@ -192,7 +192,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	if m.GetAttached() == nil && member.Name != "" {
 		m.Version, m.Zone, m.Slots, m.Incarnation = member.Version, member.Zone, uint32(max(member.Slots, 0)), member.Incarnation
 	}
-	if v.State == ledgerfleet.StandingUnattached && member.Opinion == gossip.Alive {
+	if v.State == workers.StateUnattached && member.Opinion == gossip.Alive {
 		m.Reason = cmp.Or(m.Reason, l.elsewhere(), "it has not attached: its log says why")
 	}
 	return m

@@ -11,9 +11,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	ledgerfleet "github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/gossip"
 )
 
@@ -200,7 +200,7 @@ func TestCordonsAndDrains(t *testing.T) {
 
 func TestWhoIsMeant(t *testing.T) {
 	worker := func(name string, labels ...plan.Label) why.Worker {
-		return why.Worker{Worker: &ledgerfleet.Worker{Hello: ledgerfleet.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
+		return why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
 	}
 	a, b := plan.Label{Key: "a", Value: "1"}, plan.Label{Key: "b", Value: "2"}
 	workers := []why.Worker{worker("alpha", a, b), worker("alpine", a), worker("beta")}

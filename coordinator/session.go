@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/identity"
@@ -222,12 +222,12 @@ func (l *leader) refused(e ledger.RefuseSession) {
 		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.said.peer)
 	}
 	switch e.Kind {
-	case fleet.RefusedTaken:
+	case workers.RefusedTaken:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
 			e.Worker, l.fleet.of(e.Worker).said.peer, s.said.peer))
-	case fleet.RefusedOwned:
+	case workers.RefusedOwned:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
-	case fleet.RefusedFull:
+	case workers.RefusedFull:
 		s.end(api.Errorf(api.Full, "worker %s: %s (the coordinator's --max-workers); try again later", e.Worker, e.Reason))
 	default:
 		s.end(api.Errorf(api.Stale, "session %d of worker %s is refused: %s", e.Session, e.Worker, e.Reason))

@@ -313,7 +313,7 @@ func (b *book) counted(j *record, r plan.Range) {
 		}
 		in, out, skipped = in+to-from, out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
 	}
-	sum := b.truth.Job(r.Job).Epochs[0].Stages[1].Sum
+	sum := b.truth.Job(r.Job).Stages[1].Sum
 	job := b.truth.Job(r.Job)
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(skipped) {
 		b.fail("job %d has %d dead letters, and has set %d records aside", r.Job, letters, skipped)

@@ -4,8 +4,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -30,7 +30,7 @@ func (w *world) begin() {
 	})
 	w.often(l.crashes, func() {
 		if k := one(w, w.workers); k.alive {
-			k.stop(fleet.OpinionDead)
+			k.stop(workers.OpinionDead)
 		}
 	})
 	w.often(l.freezes, w.freezeWorker)
@@ -81,13 +81,13 @@ func (w *world) calmDown() {
 		if k.twin != nil && k.twin.index < k.index {
 			k.lost = true
 			if k.alive {
-				k.stop(fleet.OpinionDead)
+				k.stop(workers.OpinionDead)
 			}
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
 			k.lost = true // for ever, though gossip says that it lives
-			k.rumour(fleet.OpinionAlive)
+			k.rumour(workers.OpinionAlive)
 			continue
 		}
 		if k.frozen {
@@ -161,7 +161,7 @@ func (w *world) freezeLeader() {
 // lie has gossip say something wrong of a worker, for a while.
 func (w *world) lie() {
 	k := one(w, w.workers)
-	k.rumour(one(w, []fleet.Opinion{fleet.OpinionSuspect, fleet.OpinionDead, fleet.OpinionAlive}))
+	k.rumour(one(w, []workers.Opinion{workers.OpinionSuspect, workers.OpinionDead, workers.OpinionAlive}))
 	w.after(w.between(0, 10*time.Second), k.truth)
 }
 

@@ -167,7 +167,7 @@ func (l *leader) tidy(o ledger.Order) {
 			}
 		})
 	case ledger.DropStage:
-		s.drop(stageName(plan.Range{Job: o.Job, Epoch: o.Epoch, Stage: o.Stage}))
+		s.drop(stageName(plan.Range{Job: o.Job, Stage: o.Stage}))
 	case ledger.DropObjects:
 		for _, name := range o.Objects {
 			delete(s.outputs, name)
@@ -183,7 +183,7 @@ func (l *leader) tidy(o ledger.Order) {
 
 func jobName(id plan.JobID) string { return fmt.Sprintf("job-%d/", id) }
 
-func stageName(r plan.Range) string { return fmt.Sprintf("%s%d.%d/", jobName(r.Job), r.Epoch, r.Stage) }
+func stageName(r plan.Range) string { return fmt.Sprintf("%s%d/", jobName(r.Job), r.Stage) }
 
 // work is a lease with what a worker is told of its job.
 type work struct {

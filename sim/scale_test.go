@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/scripts/longtest"
 )
 
@@ -93,7 +93,7 @@ func TestScale(t *testing.T) {
 	c := &crowd{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
 	for i := range crowdSize {
 		id := plan.WorkerID(fmt.Sprintf("w%05d", i))
-		c.step(ledger.WorkerAttached{Hello: fleet.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: crowdSlots}})
+		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: crowdSlots}})
 		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: crowdSlots})
 	}
 	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))

@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -25,7 +25,7 @@ type worker struct {
 	full, sick bool    // its disk; and it fails whatever it runs
 	lost       bool    // it never gets time again
 	twin       *worker // another one that goes by the same name
-	opinion    fleet.Opinion
+	opinion    workers.Opinion
 
 	incarnation uint64
 	machine     *session.Machine
@@ -59,17 +59,17 @@ func (k *worker) start() {
 	k.incarnation = uint64(k.w.now) + 1
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second})
 	k.link, k.attempts = nil, nil
-	k.rumour(fleet.OpinionAlive)
+	k.rumour(workers.OpinionAlive)
 	k.step(session.Ticked{})
 }
 
 // stop ends a process: in order, or not.
-func (k *worker) stop(said fleet.Opinion) {
+func (k *worker) stop(said workers.Opinion) {
 	k.end()
 	if k.link != nil {
 		k.link.cut()
 	}
-	if said == fleet.OpinionLeft {
+	if said == workers.OpinionLeft {
 		k.rumour(said)
 	} else {
 		k.w.after(k.w.between(0, 3*time.Second), k.truth)
@@ -124,9 +124,9 @@ func (k *worker) do(e session.Effect) {
 			delete(k.w.store.outputs, o.Output.Object)
 		}
 	case session.Leave:
-		k.stop(fleet.OpinionLeft)
+		k.stop(workers.OpinionLeft)
 	case session.GiveUp:
-		k.stop(fleet.OpinionDead)
+		k.stop(workers.OpinionDead)
 	case session.WakeAt:
 		k.wakes++
 		wakes := k.wakes
@@ -154,7 +154,7 @@ func (l *link) heard(m session.Message) {
 	k, c, n := l.worker, l.leader.coordinator, plan.SessionID(l.session)
 	if m.Attach != nil {
 		l.leader.arriving = l
-		hello := ledger.WorkerAttached{Hello: fleet.Hello{
+		hello := ledger.WorkerAttached{Hello: workers.Hello{
 			Worker: k.id, Session: n, Incarnation: k.incarnation, Slots: k.slots, Labels: k.labels, Processors: k.processors,
 		}}
 		for _, h := range m.Attach.Leases {
@@ -194,7 +194,7 @@ func (k *worker) launch(a *attempt) {
 		switch {
 		case a.killed:
 		case k.dies(a):
-			k.stop(fleet.OpinionDead)
+			k.stop(workers.OpinionDead)
 		default:
 			o := k.compute(a)
 			o.Elapsed = k.w.now - a.began
@@ -230,7 +230,7 @@ func (k *worker) finish(a *attempt, o plan.Outcome) {
 }
 
 // rumour has gossip say something of the process.
-func (k *worker) rumour(o fleet.Opinion) {
+func (k *worker) rumour(o workers.Opinion) {
 	k.opinion = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
@@ -243,8 +243,8 @@ func (k *worker) rumour(o fleet.Opinion) {
 func (k *worker) truth() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):
-		k.rumour(fleet.OpinionAlive)
-	case k.opinion != fleet.OpinionLeft:
-		k.rumour(fleet.OpinionDead)
+		k.rumour(workers.OpinionAlive)
+	case k.opinion != workers.OpinionLeft:
+		k.rumour(workers.OpinionDead)
 	}
 }

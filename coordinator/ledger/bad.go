@@ -199,10 +199,8 @@ func (l *Ledger) condemn(t *task) {
 
 // bad is how many records a job's winners have set aside.
 func (j *job) bad() (n int64) {
-	for _, e := range j.Epochs {
-		for _, g := range e.Stages {
-			n += g.Sum.RecordsSkipped
-		}
+	for _, g := range j.Stages {
+		n += g.Sum.RecordsSkipped
 	}
 	return n
 }
@@ -214,7 +212,7 @@ func (j *job) mayBe(positions plan.Position, records int64) uint64 {
 	if j.Settings.MaxBad.Share == 0 || j.Plan == nil {
 		return j.Settings.MaxBad.Records
 	}
-	g := j.Epochs[0].Stages[1]
+	g := j.Stages[1]
 	positions += g.Done.Size
 	all := float64(g.Sum.RecordsIn + records)
 	switch {

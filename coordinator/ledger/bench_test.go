@@ -5,19 +5,19 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // BenchmarkBatch is what one batch costs the ledger, from grant to grant.
 func BenchmarkBatch(b *testing.B) {
-	for _, workers := range []int{1, 100, 10_000} {
-		b.Run(fmt.Sprintf("workers=%d", workers), func(b *testing.B) { benchmarkBatch(b, workers) })
+	for _, size := range []int{1, 100, 10_000} {
+		b.Run(fmt.Sprintf("workers=%d", size), func(b *testing.B) { benchmarkBatch(b, size) })
 	}
 }
 
-func benchmarkBatch(b *testing.B, workers int) {
+func benchmarkBatch(b *testing.B, size int) {
 	l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)
 	at, granted := plan.Time(0), []ledger.Grant{}
 	step := func(e ledger.Event) {
@@ -28,9 +28,9 @@ func benchmarkBatch(b *testing.B, workers int) {
 			}
 		}
 	}
-	for i := range workers {
+	for i := range size {
 		id := plan.WorkerID(fmt.Sprint("w", i))
-		step(ledger.WorkerAttached{Hello: fleet.Hello{Worker: id, Session: 1, Slots: 4}})
+		step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Slots: 4}})
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
 	step(ledger.JobSubmitted{})

@@ -4,9 +4,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // breaker holds a stage back of which everything fails alike: a service is down, say.
@@ -88,10 +88,9 @@ func (k *work) hides() bool {
 // broken returns the stage of a job that is held back now, nil if there is none. While one
 // batch is being tried the others wait, but not for long: it may be one that hangs.
 func (l *Ledger) broken(j *job) *work {
-	for _, k := range j.works {
-		if k != nil && k.breaker.until > 0 && (l.now < k.breaker.until || j.leases > len(k.over) && l.now < k.breaker.began.Add(l.cfg.Stuck)) {
-			return k
-		}
+	k := j.work
+	if k.breaker.until > 0 && (l.now < k.breaker.until || j.leases > len(k.over) && l.now < k.breaker.began.Add(l.cfg.Stuck)) {
+		return k
 	}
 	return nil
 }
@@ -99,7 +98,7 @@ func (l *Ledger) broken(j *job) *work {
 // trial returns the batch of a stage that is held back which says most of whether it can
 // go on: one that nobody has tried, or that has failed least. Of one that hides what is bad
 // the parts come next.
-func (l *Ledger) trial(k *work, w *fleet.Worker) (found *task) {
+func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 	for _, t := range k.ready {
 		if k.hides() && t.origin() == k.breaker.origin && l.leasable(t) && l.fit(t, w).Kind == why.Nothing {
 			return t

@@ -8,12 +8,12 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Config holds every limit and every knob of the ledger.
 type Config struct {
-	Fleet fleet.Config
+	Fleet workers.Config
 	Sizes cut.Sizes
 
 	// Grace is how long a new leader waits for the workers of the one before.
@@ -87,7 +87,7 @@ type Config struct {
 // DefaultConfig returns the documented defaults.
 func DefaultConfig() Config {
 	return Config{
-		Fleet: fleet.Config{
+		Fleet: workers.Config{
 			Lease: 10 * time.Second, Heartbeat: time.Second, Gone: 30 * time.Second,
 			PauseAfter: 3, PauseMin: time.Second, PauseMax: time.Minute,
 			MaxWorkers: 10_000, MaxSlots: 4_096, MaxCredit: 1 << 18,

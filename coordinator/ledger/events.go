@@ -1,8 +1,8 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Event is something that happened. [Ledger.Step] takes these types, by value.
@@ -106,7 +106,7 @@ type (
 type (
 	// WorkerAttached: a worker opened a session and told what it holds.
 	WorkerAttached struct {
-		fleet.Hello
+		workers.Hello
 		// Certificate is the name in the worker's certificate; empty without TLS.
 		Certificate string
 		// Leases that it holds, running or waiting; not those of Outcomes.
@@ -131,7 +131,7 @@ type (
 	Gossiped struct {
 		Worker      plan.WorkerID
 		Incarnation uint64
-		Opinion     fleet.Opinion
+		Opinion     workers.Opinion
 	}
 )
 
@@ -173,12 +173,12 @@ type Ticked struct{}
 
 // What time brings.
 type (
-	workerDue  struct{ worker *fleet.Worker } // something about it may have changed
-	taskDue    struct{ task *task }           // it may be tried again
-	jobDue     struct{ job plan.JobID }       // it may go on, or must have ended
-	uploadDue  struct{ job plan.JobID }       // its client may be gone
-	hopeDue    struct{ job plan.JobID }       // it may have waited for a worker in vain
-	awaitedDue struct{}                       // nobody is waited for any more
-	expiryDue  struct{}                       // an ended job may be forgotten
-	recallDue  struct{}                       // a lease has waited for long
+	workerDue  struct{ worker *workers.Worker } // something about it may have changed
+	taskDue    struct{ task *task }             // it may be tried again
+	jobDue     struct{ job plan.JobID }         // it may go on, or must have ended
+	uploadDue  struct{ job plan.JobID }         // its client may be gone
+	hopeDue    struct{ job plan.JobID }         // it may have waited for a worker in vain
+	awaitedDue struct{}                         // nobody is waited for any more
+	expiryDue  struct{}                         // an ended job may be forgotten
+	recallDue  struct{}                         // a lease has waited for long
 )

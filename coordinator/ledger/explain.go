@@ -6,10 +6,10 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Job returns how a job is at a time.
@@ -45,13 +45,12 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
 		v.Stats.Time.Add(&j.time)
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
-		for _, k := range j.works {
-			if k != nil && len(k.excluded) > 0 {
-				v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
-			}
-			if k != nil && k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.lease != nil {
-				v.Stats.Status = k.tasks.List[0].Value.lease.read.Status
-			}
+		k := j.work
+		if len(k.excluded) > 0 {
+			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
+		}
+		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.lease != nil {
+			v.Stats.Status = k.tasks.List[0].Value.lease.read.Status
 		}
 	}
 	return v
@@ -66,8 +65,8 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	}
 	for _, id := range l.state.Cordoned {
 		if l.fleet.Get(id) == nil {
-			absent := &fleet.Worker{Hello: fleet.Hello{Worker: id}, Cordoned: true}
-			list = append(list, why.Worker{Worker: absent, State: fleet.StandingAway, Reason: "it is cordoned and not attached"})
+			absent := &workers.Worker{Hello: workers.Hello{Worker: id}, Cordoned: true}
+			list = append(list, why.Worker{Worker: absent, State: workers.StateAway, Reason: "it is cordoned and not attached"})
 		}
 	}
 	slices.SortFunc(list, func(a, b why.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })
@@ -84,7 +83,7 @@ func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 
 // Explain returns why what waits of a job is waiting, the nearest reasons first. It
 // is empty when the job has ended or nothing waits.
-func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
+func (l *Ledger) Explain(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
 	if j == nil {
 		return nil
@@ -92,12 +91,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	if r := l.holds(j); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
-	for _, k := range j.works {
-		if k != nil {
-			reasons = append(reasons, l.explain(k)...)
-		}
-	}
-	return reasons
+	return l.explain(j.work)
 }
 
 func (l *Ledger) explain(k *work) (reasons []why.Reason) {
@@ -161,7 +155,7 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	var reasons []why.Reason
 	for _, w := range l.fleet.All() {
 		r := l.fit(t, w)
-		if r.Kind == why.Nothing && w.Hunger() == fleet.Ahead {
+		if r.Kind == why.Nothing && w.Hunger() == workers.Ahead {
 			r.Kind = why.Busy // and somebody else comes first
 		}
 		if !w.Attached || r.Kind == why.Nothing {

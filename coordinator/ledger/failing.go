@@ -10,16 +10,11 @@ func (l *Ledger) Failing(id plan.JobID) *plan.Lease {
 	if j == nil {
 		return nil
 	}
-	for _, k := range j.works {
-		if k == nil {
-			continue
-		}
-		for _, x := range k.tasks.List {
-			if t := x.Value; t.said.attempt > 0 {
-				d := l.describe(&lease{task: t, slots: 1})
-				d.Kind, d.Attempt = t.purpose(), t.said.attempt
-				return d
-			}
+	for _, x := range j.work.tasks.List {
+		if t := x.Value; t.said.attempt > 0 {
+			d := l.describe(&lease{task: t, slots: 1})
+			d.Kind, d.Attempt = t.purpose(), t.said.attempt
+			return d
 		}
 	}
 	return nil

@@ -5,10 +5,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // scope is what a failure keeps a worker from.
@@ -173,7 +173,7 @@ func (t *task) origin() uint32 {
 
 // othersDo says whether another worker has done a batch of a stage since one has
 // begun to fail all that it gets.
-func (k *work) othersDo(w *fleet.Worker) bool {
+func (k *work) othersDo(w *workers.Worker) bool {
 	for _, s := range k.lately {
 		if s.worker != nil && s.worker != w && s.at >= w.Failing() {
 			return true
@@ -183,7 +183,7 @@ func (k *work) othersDo(w *fleet.Worker) bool {
 }
 
 // handBack asks a worker for all that waits there.
-func (l *Ledger) handBack(w *fleet.Worker, reason string) {
+func (l *Ledger) handBack(w *workers.Worker, reason string) {
 	for _, x := range l.hands[w].leases {
 		if !x.started && !x.recalled && w.Attached {
 			x.recalled = true
@@ -193,7 +193,7 @@ func (l *Ledger) handBack(w *fleet.Worker, reason string) {
 }
 
 // exclude keeps a worker from what it has failed.
-func (l *Ledger) exclude(t *task, w *fleet.Worker, o *plan.Outcome) {
+func (l *Ledger) exclude(t *task, w *workers.Worker, o *plan.Outcome) {
 	row := &failures[o.Class]
 	x := exclusion{worker: w.Worker, incarnation: w.Incarnation, until: plan.Never, fence: o.Fence, class: o.Class, said: o.Reason}
 	switch row.excludes {
@@ -374,7 +374,7 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 // again.
 func (l *Ledger) taskDue(t *task) {
 	k := t.work
-	if k.job.works[k.epoch] != k || k.tasks.Get(t.from, t.to) == nil || k.tasks.Get(t.from, t.to).Value != t || t.lease != nil || t.parked {
+	if k.job.work != k || k.tasks.Get(t.from, t.to) == nil || k.tasks.Get(t.from, t.to).Value != t || t.lease != nil || t.parked {
 		return
 	}
 	switch {
@@ -430,7 +430,7 @@ func (l *Ledger) strand(k *work) {
 
 // hope says whether a worker may come to do a batch, those that are away included or not.
 func (l *Ledger) hope(t *task, away bool) bool {
-	return l.fleet.Some(func(w *fleet.Worker) bool {
+	return l.fleet.Some(func(w *workers.Worker) bool {
 		if !w.Expected || w.Draining || w.Cordoned || !w.Attached && !away {
 			return false
 		}

@@ -44,11 +44,7 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 	}
 	for _, j := range l.jobs {
 		f.Leased += j.leases
-		for _, k := range j.works {
-			if k != nil {
-				f.Ready += len(k.ready)
-			}
-		}
+		f.Ready += len(j.work.ready)
 	}
 	for _, q := range l.queues {
 		for _, j := range q.jobs {

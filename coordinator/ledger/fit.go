@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // holds says why nothing of a job may be leased at all, if that is so.
@@ -24,7 +24,7 @@ func (l *Ledger) holds(j *job) why.Reason {
 		return why.Reason{Kind: why.Limit, N: j.leases}
 	case j.user.full():
 		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
-	case l.now < due && j.works[0] != nil && j.works[0].stage == 1:
+	case l.now < due && j.work.stage == 1:
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
 	if k := l.broken(j); k != nil {
@@ -44,7 +44,7 @@ func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
 // fit says whether a worker may have a batch now, or the first reason why not.
 // Granting asks it, and so does whoever wants to know why something waits.
-func (l *Ledger) fit(t *task, w *fleet.Worker) why.Reason {
+func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	if r := l.holds(t.work.job); r.Kind != why.Nothing {
 		return r
 	}
@@ -57,34 +57,34 @@ func (l *Ledger) fit(t *task, w *fleet.Worker) why.Reason {
 	if l.kept(w, t) {
 		return why.Reason{Kind: why.Kept}
 	}
-	if hunger := w.Hunger(); hunger != fleet.Sated { // who is on trial may have one, too
-		if hunger == fleet.Ahead && (!t.short(w) || l.hands[w].stalled) {
+	if hunger := w.Hunger(); hunger != workers.Sated { // who is on trial may have one, too
+		if hunger == workers.Ahead && (!t.short(w) || l.hands[w].stalled) {
 			return why.Reason{Kind: why.Busy}
 		}
 		return why.Reason{}
 	}
-	switch w.Standing() {
-	case fleet.StandingReady:
+	switch w.State() {
+	case workers.StateReady:
 		return why.Reason{Kind: why.Busy}
-	case fleet.StandingCordoned:
+	case workers.StateCordoned:
 		return why.Reason{Kind: why.Cordoned}
-	case fleet.StandingDraining:
+	case workers.StateDraining:
 		return why.Reason{Kind: why.Draining}
-	case fleet.StandingSuspected:
+	case workers.StateSuspected:
 		return why.Reason{Kind: why.Suspected}
-	case fleet.StandingQuarantined:
+	case workers.StateQuarantined:
 		return why.Reason{Kind: why.Quarantined}
 	}
 	return why.Reason{Kind: why.Away}
 }
 
 // occupied says whether a worker does anything that ends some time.
-func (l *Ledger) occupied(w *fleet.Worker) bool {
+func (l *Ledger) occupied(w *workers.Worker) bool {
 	return w.Leases > 0 && slices.ContainsFunc(l.hands[w].leases, func(x *lease) bool { return !x.task.work.isSerial() })
 }
 
 // suits says whether a worker can do a batch, however busy it is, or why not.
-func (l *Ledger) suits(t *task, w *fleet.Worker) why.Reason {
+func (l *Ledger) suits(t *task, w *workers.Worker) why.Reason {
 	k := t.work
 	if r := k.lackedBy(w); r.Kind != why.Nothing {
 		return r
@@ -99,7 +99,7 @@ func (l *Ledger) suits(t *task, w *fleet.Worker) why.Reason {
 }
 
 // lackedBy returns what a worker lacks for a stage, if it lacks anything.
-func (k *work) lackedBy(w *fleet.Worker) why.Reason {
+func (k *work) lackedBy(w *workers.Worker) why.Reason {
 	for _, want := range k.job.Settings.Labels {
 		if !slices.Contains(w.Labels, want) {
 			return why.Reason{Kind: why.LacksLabel, Name: want.Key + "=" + want.Value}
@@ -147,7 +147,7 @@ type exclusion struct {
 type exclusions []exclusion
 
 // find returns what keeps a worker out now, nil for nothing.
-func (list exclusions) find(w *fleet.Worker, now plan.Time) *exclusion {
+func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
 	for i := range list {
 		if x := &list[i]; x.worker == w.Worker && now < x.until && (x.until != plan.Never || x.incarnation == w.Incarnation) {
 			return x
@@ -209,7 +209,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 
 // cutFor returns the batch at the start of a range that nobody has, as large as is
 // right for a worker. It is not made yet.
-func (l *Ledger) cutFor(k *work, w *fleet.Worker, from, to plan.Position) task {
+func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	t := task{work: k, kind: k.kind, from: from, to: to}
 	if k.stage != 1 || k.plan.Input == plan.InputCollect {
 		return t
@@ -259,7 +259,7 @@ type pace struct {
 // smoothing is the weight of a new measure.
 const smoothing = 0.3
 
-func (p *pace) learn(w *fleet.Worker, positions plan.Position, took plan.Duration) {
+func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Duration) {
 	measured := float64(positions) / max(took.Seconds(), 1e-6)
 	smooth := func(old float64) float64 {
 		if old == 0 {
@@ -291,7 +291,7 @@ func (p *pace) slowest() float64 { return slices.Max(p.lately[:]) }
 
 // of returns a worker's pace, or what follows from the mean of all while its own is not
 // known.
-func (p *pace) of(w *fleet.Worker) float64 {
+func (p *pace) of(w *workers.Worker) float64 {
 	if own := p.worker[w.Worker]; own > 0 {
 		return own
 	}
@@ -300,7 +300,7 @@ func (p *pace) of(w *fleet.Worker) float64 {
 
 // estimate returns about how long a batch will take a worker; 0 while nobody
 // knows.
-func (t *task) estimate(w *fleet.Worker) plan.Duration {
+func (t *task) estimate(w *workers.Worker) plan.Duration {
 	speed := t.work.pace.of(w)
 	if speed == 0 || t.kind >= plan.KindHalve {
 		return 0
@@ -310,7 +310,7 @@ func (t *task) estimate(w *fleet.Worker) plan.Duration {
 
 // short says whether a batch may wait at a worker whose slots are taken: long ones
 // wait at the coordinator, where they are free for whoever comes.
-func (t *task) short(w *fleet.Worker) bool {
+func (t *task) short(w *workers.Worker) bool {
 	d := t.estimate(w)
 	return d > 0 && d <= w.Ahead
 }

@@ -6,10 +6,10 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // hands are the leases that a worker has, as they were granted.
@@ -26,7 +26,7 @@ type hands struct {
 // happened to first, and all, the hungriest first, when something has come up.
 func (l *Ledger) match() {
 	for _, w := range l.woken {
-		for (w.Hunger() != fleet.Ahead || !l.look) && l.feed(w) { // else those come first who have a slot
+		for (w.Hunger() != workers.Ahead || !l.look) && l.feed(w) { // else those come first who have a slot
 		}
 	}
 	clear(l.woken)
@@ -38,7 +38,7 @@ func (l *Ledger) match() {
 	l.freed = l.freed[:0]
 	for l.look {
 		l.look = false
-		for h := range fleet.Hungers {
+		for h := range workers.Hungers {
 			for w := range l.fleet.Hungry(h) {
 				if len(l.queues) == 0 {
 					return
@@ -55,22 +55,17 @@ func (l *Ledger) match() {
 // feed grants a hungry worker its next lease, if there is one for it. When one that
 // is too long to wait there is next, it gets none: else short ones that come after it
 // would take every slot that becomes free.
-func (l *Ledger) feed(w *fleet.Worker) bool {
-	if w.Hunger() == fleet.Sated {
+func (l *Ledger) feed(w *workers.Worker) bool {
+	if w.Hunger() == workers.Sated {
 		return false
 	}
 	for j := range l.turns {
-		for _, k := range j.works {
-			if k == nil {
-				continue
-			}
-			t, busy := l.choose(k, w)
-			if t != nil {
-				l.grant(t, w)
-			}
-			if t != nil || busy {
-				return t != nil
-			}
+		t, busy := l.choose(j.work, w)
+		if t != nil {
+			l.grant(t, w)
+		}
+		if t != nil || busy {
+			return t != nil
 		}
 	}
 	return false
@@ -79,7 +74,7 @@ func (l *Ledger) feed(w *fleet.Worker) bool {
 // choose returns the first batch of a stage that fits a worker: one that was cut
 // before, or a new one. It is nil when there is none, and when there is one that only
 // needs a free slot.
-func (l *Ledger) choose(k *work, w *fleet.Worker) (t *task, busy bool) {
+func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 	if k.breaker.until > 0 {
 		return l.trial(k, w), false
 	}
@@ -101,7 +96,7 @@ func (l *Ledger) choose(k *work, w *fleet.Worker) (t *task, busy bool) {
 
 // claim keeps a worker's slots free until nothing runs there, for a batch that needs all
 // of it. A job has one worker at most so; whoever else has nothing to do may be faster.
-func (l *Ledger) claim(j *job, w *fleet.Worker) {
+func (l *Ledger) claim(j *job, w *workers.Worker) {
 	if h := l.hands[w]; h.claimer == nil && (j.claimed == nil || !j.claimed.Able()) {
 		l.release(j)
 		j.claimed, h.claimer = w, j
@@ -118,7 +113,7 @@ func (l *Ledger) release(j *job) {
 
 // kept says whether a worker is kept free for other batches than this one: for those that
 // need all of it, whose job is as urgent.
-func (l *Ledger) kept(w *fleet.Worker, t *task) bool {
+func (l *Ledger) kept(w *workers.Worker, t *task) bool {
 	h := l.hands[w]
 	if h == nil || h.claimer == nil || t.wantsAll() {
 		return false
@@ -131,7 +126,7 @@ func (l *Ledger) kept(w *fleet.Worker, t *task) bool {
 }
 
 // chooseNew returns a new batch of a stage, likewise.
-func (l *Ledger) chooseNew(k *work, w *fleet.Worker) (t *task, busy bool) {
+func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	from, to, ok := l.uncut(k)
 	if !ok {
 		return nil, false
@@ -145,7 +140,7 @@ func (l *Ledger) chooseNew(k *work, w *fleet.Worker) (t *task, busy bool) {
 
 // grant leases a batch to a worker. It is the one way in which a lease begins, but
 // for those that workers bring along.
-func (l *Ledger) grant(t *task, w *fleet.Worker) {
+func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.last++
 	k, slots := t.work, 1
 	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && l.bytesOf(t) >= l.cfg.LoneBytes {
@@ -188,13 +183,13 @@ func (l *Ledger) bytesOf(t *task) int64 {
 	case k.stage == 1 && k.plan.Input != plan.InputCollect:
 		return k.job.Layout().SizeOf(t.from, t.to)
 	case k.stage > 1:
-		return k.job.Epochs[k.epoch].Stages[k.stage-1].Bytes
+		return k.job.Stages[k.stage-1].Bytes
 	}
 	return 0
 }
 
 // hand makes a worker the holder of a lease.
-func (l *Ledger) hand(t *task, w *fleet.Worker, fence plan.Fence, slots int) *lease {
+func (l *Ledger) hand(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
 	x := &lease{fence: fence, task: t, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	t.work.unready(t)
@@ -255,7 +250,7 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 	case k.stage == 1:
 		d.Splits = j.Layout().Splits(t.from, t.to)
 	case k.stage > 1:
-		for _, s := range j.Epochs[k.epoch].Stages[k.stage-1].Done.List {
+		for _, s := range j.Stages[k.stage-1].Done.List {
 			d.Inputs = appendOutput(d.Inputs, s.Value)
 		}
 	}
@@ -394,7 +389,7 @@ func (l *Ledger) settle(x *lease) {
 }
 
 // noteWaiting notes which leases of a worker wait for a slot there, before several end.
-func (l *Ledger) noteWaiting(w *fleet.Worker) {
+func (l *Ledger) noteWaiting(w *workers.Worker) {
 	for _, x := range l.handsOf(w).leases {
 		x.waited = l.waits(x)
 	}
@@ -435,8 +430,8 @@ func (l *Ledger) dissolve(k *work, from, to plan.Position, reason string) {
 }
 
 // crowd notes whether leases wait for a slot at a worker.
-func (l *Ledger) crowd(w *fleet.Worker) {
-	i, in := slices.BinarySearchFunc(l.crowded, w, func(a, b *fleet.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
+func (l *Ledger) crowd(w *workers.Worker) {
+	i, in := slices.BinarySearchFunc(l.crowded, w, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
 	switch waits := w.Taken > w.Slots; {
 	case waits && !in:
 		l.crowded = slices.Insert(l.crowded, i, w)
@@ -452,7 +447,7 @@ func (l *Ledger) recall() {
 		return
 	}
 	from := 0
-	for w := range l.fleet.Hungry(fleet.Idle) {
+	for w := range l.fleet.Hungry(workers.Idle) {
 		for ; from < len(l.crowded); from++ {
 			if l.recallFor(w, l.crowded[from]) {
 				from++
@@ -467,7 +462,7 @@ func (l *Ledger) recall() {
 
 // recallFor asks a worker for the lease that it was granted last, if that waits for
 // long and fits another one.
-func (l *Ledger) recallFor(w, from *fleet.Worker) bool {
+func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.hands[from].leases
 	x := list[len(list)-1]
 	switch ripe := x.granted.Add(l.cfg.RecallAfter); {

@@ -4,10 +4,10 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // looks is how often a job is looked at while the time runs that it may wait for a worker.
@@ -40,7 +40,7 @@ func (l *Ledger) hopeDue(id plan.JobID) {
 // again when the next one comes: thousands that nobody can run cost the others nothing.
 func (l *Ledger) runnable(k *work) bool {
 	if !k.suited { // else somebody could: he may be gone, and come back
-		k.suited = l.fleet.Some(func(w *fleet.Worker) bool { return w.Session != 0 && k.lackedBy(w).Kind == why.Nothing })
+		k.suited = l.fleet.Some(func(w *workers.Worker) bool { return w.Session != 0 && k.lackedBy(w).Kind == why.Nothing })
 	}
 	if !k.suited && !k.job.unfit {
 		k.job.unfit = true
@@ -50,10 +50,9 @@ func (l *Ledger) runnable(k *work) bool {
 }
 
 // refit looks at the jobs that nobody could run before a worker came, who may.
-func (l *Ledger) refit(w *fleet.Worker) {
-	fits := func(k *work) bool { return k != nil && k.lackedBy(w).Kind == why.Nothing }
+func (l *Ledger) refit(w *workers.Worker) {
 	l.unfitted = slices.DeleteFunc(l.unfitted, func(j *job) bool {
-		if !slices.ContainsFunc(j.works, fits) {
+		if j.work.lackedBy(w).Kind != why.Nothing {
 			return false
 		}
 		j.unfit = false
@@ -64,20 +63,14 @@ func (l *Ledger) refit(w *fleet.Worker) {
 
 // Hopeless returns why no worker that is here can run what is next of a job, however free it
 // may be; nil when one can, and when the job itself is what waits.
-func (l *Ledger) Hopeless(id plan.JobID) (reasons []why.Reason) {
+func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
 	if j == nil || j.leases > 0 || l.holds(j).Kind != why.Nothing {
 		return nil
 	}
-	for _, k := range j.works {
-		if k == nil {
-			continue
-		}
-		t := l.next(k)
-		if t == nil || l.fleet.Some(func(w *fleet.Worker) bool { return w.Session == 0 || l.suits(t, w).Kind == why.Nothing }) {
-			return nil
-		}
-		reasons = append(reasons, l.explainWorkers(t)...)
+	t := l.next(j.work)
+	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.suits(t, w).Kind == why.Nothing }) {
+		return nil
 	}
-	return reasons
+	return l.explainWorkers(t)
 }

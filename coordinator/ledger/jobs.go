@@ -6,16 +6,16 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // job is the leader's side of a job that has not ended.
 type job struct {
 	*state.Job
-	works   []*work // what is to be done, one for each epoch
+	work    *work // the current stage
 	user    *user
 	queue   *queue // where it waits while it is queued
 	leases  int    // that are out
@@ -33,26 +33,26 @@ type job struct {
 	queued bool
 	hungry plan.Time // since when it has something to lease, and got no lease; while it is queued
 
-	claimed *fleet.Worker // gets nothing more until a batch can have all of it
+	claimed *workers.Worker // gets nothing more until a batch can have all of it
 
 	arriving plan.Time // when its client was last heard of that uploads files
 	hoped    plan.Time // when a worker was last seen to run it, or to be able to
 	unfit    bool      // no worker could run it when one was last looked for
 }
 
-// work is what is to be done of the stage that an epoch is at: positions are done,
+// work is what is to be done of the stage that a job is at: positions are done,
 // in a task, or nobody's.
 type work struct {
-	job          *job
-	epoch, stage int
-	kind         plan.Kind
-	durable      *state.Stage
-	plan         *plan.Stage // nil for planning
-	free         cut.Set     // nobody's
-	tasks        cut.Spans[*task]
-	over         []*lease // whose batches others do, too
-	shared       cut.Set  // where that is or was so: once is enough
-	ready        []*task  // of them, those that wait for a worker, by position
+	job     *job
+	stage   int
+	kind    plan.Kind
+	durable *state.Stage
+	plan    *plan.Stage // nil for planning
+	free    cut.Set     // nobody's
+	tasks   cut.Spans[*task]
+	over    []*lease // whose batches others do, too
+	shared  cut.Set  // where that is or was so: once is enough
+	ready   []*task  // of them, those that wait for a worker, by position
 
 	// withheld is up to where another leader may have granted leases, of which it
 	// is not known yet who has them.
@@ -72,7 +72,7 @@ type work struct {
 
 // success is a batch that a worker has done.
 type success struct {
-	worker *fleet.Worker
+	worker *workers.Worker
 	at     plan.Time
 }
 
@@ -108,7 +108,7 @@ type task struct {
 type lease struct {
 	fence    plan.Fence
 	task     *task
-	worker   *fleet.Worker
+	worker   *workers.Worker
 	granted  plan.Time
 	slots    int
 	cost     int64         // what its job was charged for it, in nanoseconds
@@ -126,7 +126,7 @@ type lease struct {
 
 // takeUp takes up a job: a new one, or one that a new leader finds.
 func (l *Ledger) takeUp(sj *state.Job) *job {
-	j := &job{Job: sj, weight: 1000, works: make([]*work, len(sj.Epochs)), idle: l.idle}
+	j := &job{Job: sj, weight: 1000, idle: l.idle}
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
@@ -134,17 +134,15 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 	j.queue = j.user.queueFor(sj.Settings.Priority)
 	j.user.jobs = append(j.user.jobs, j)
 	l.jobs[j.ID] = j
-	for _, g := range sj.Epochs[0].Stages {
+	for _, g := range sj.Stages {
 		j.batches += uint32(g.Batches)
 	}
 	j.batches = max(j.batches, sj.Numbered)
-	for epoch := range sj.Epochs {
-		l.beginWork(j, epoch)
-		if k := j.works[epoch]; k != nil && len(l.awaited) > 0 {
-			k.withheld = k.durable.HandedOut
-			if k.stage == 1 {
-				k.withheld = j.Layout().Start(k.withheld)
-			}
+	l.beginWork(j)
+	if k := j.work; len(l.awaited) > 0 {
+		k.withheld = k.durable.HandedOut
+		if k.stage == 1 {
+			k.withheld = j.Layout().Start(k.withheld)
 		}
 	}
 	if d := sj.Settings.Delay; d > 0 {
@@ -163,17 +161,13 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 	return j
 }
 
-// beginWork finds what is to be done of the stage that an epoch is at: all but
+// beginWork finds what is to be done of the stage that a job is at: all but
 // what is done, as it was cut before where it failed. Outputs that are too many
 // for the stage that collects them are merged first.
-func (l *Ledger) beginWork(j *job, epoch int) {
-	stage, g := j.Epochs[epoch].Current()
-	if g == nil {
-		j.works[epoch] = nil
-		return
-	}
-	k := &work{job: j, epoch: epoch, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), since: l.state.Facts}
-	j.works[epoch] = k
+func (l *Ledger) beginWork(j *job) {
+	stage, g := j.Current()
+	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), since: l.state.Facts}
+	j.work = k
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	l.packInputs(k)
 	switch {
@@ -199,7 +193,7 @@ func (l *Ledger) beginWork(j *job, epoch int) {
 // merge makes tasks that merge neighbouring outputs of the stage before, if they
 // are too many, and large enough to be worth it.
 func (l *Ledger) merge(k *work) bool {
-	before := k.job.Epochs[k.epoch].Stages[k.stage-1]
+	before := k.job.Stages[k.stage-1]
 	if !k.job.StagePlan(k.stage-1).Mergeable || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return false
 	}
@@ -271,7 +265,7 @@ func (k *work) unready(t *task) {
 
 // rangeOf returns where a task is.
 func (t *task) rangeOf() plan.Range {
-	return plan.Range{Job: t.work.job.ID, Epoch: t.work.epoch, Stage: t.work.stage, From: t.from, To: t.to}
+	return plan.Range{Job: t.work.job.ID, Stage: t.work.stage, From: t.from, To: t.to}
 }
 
 // touch looks whether a job has something to lease, after anything has changed
@@ -291,34 +285,20 @@ func (l *Ledger) touch(j *job) {
 }
 
 // needsAll says whether a batch waits that needs all of a worker, and could have it.
-func (l *Ledger) needsAll(j *job, w *fleet.Worker) bool {
+func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
 	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.suits(t, w).Kind == why.Nothing }
-	return slices.ContainsFunc(j.works, func(k *work) bool { return k != nil && slices.ContainsFunc(k.ready, could) })
+	return slices.ContainsFunc(j.work.ready, could)
 }
 
 // open says whether a job has anything that could be leased now.
 func (j *job) open(l *Ledger) bool {
-	for _, k := range j.works {
-		if k == nil {
-			continue
-		}
-		if _, _, ok := l.uncut(k); (ok || slices.ContainsFunc(k.ready, l.leasable)) && l.runnable(k) {
-			return true
-		}
-	}
-	return false
+	_, _, ok := l.uncut(j.work)
+	return (ok || slices.ContainsFunc(j.work.ready, l.leasable)) && l.runnable(j.work)
 }
 
 // placing says whether a worker has begun to put a job's files in their places. That is
 // finished whatever comes: what was there before may be half gone.
-func (j *job) placing() bool {
-	for _, k := range j.works {
-		if k != nil && k.places() && k.begun() {
-			return true
-		}
-	}
-	return false
-}
+func (j *job) placing() bool { return j.work.places() && j.work.begun() }
 
 // begun says whether a worker has had any batch of a stage, or may have one from another leader.
 func (k *work) begun() bool {
@@ -335,11 +315,7 @@ func (l *Ledger) jobDue(id plan.JobID) {
 		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return
 	}
-	for _, k := range j.works {
-		if k != nil {
-			l.strand(k)
-		}
-	}
+	l.strand(j.work)
 	l.touch(j)
 }
 
@@ -355,7 +331,7 @@ func (j *job) resumable() bool {
 	if j.Settings.Once || j.Settings.Stream || j.PlanOnly || j.Uploading || j.Before != nil {
 		return false
 	}
-	return !slices.ContainsFunc(j.works, func(k *work) bool { return k != nil && (k.isSerial() || k.places()) })
+	return !j.work.isSerial() && !j.work.places()
 }
 
 // places says whether the stage moves the job's files into the output folder.
@@ -366,11 +342,7 @@ func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
 // close lets go of a job that has ended.
 func (l *Ledger) close(j *job) {
-	for _, k := range j.works {
-		if k != nil {
-			l.dissolve(k, 0, everything, "the job has ended")
-		}
-	}
+	l.dissolve(j.work, 0, everything, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.totals.Ended[j.Phase]++
 	l.touch(j)
@@ -384,8 +356,8 @@ func (l *Ledger) close(j *job) {
 	l.change(j.ID)
 	result, letters := j.Keeps()
 	if letters && !result {
-		for i := range j.Epochs[0].Stages {
-			l.promise(DropStage{j.ID, 0, i})
+		for i := range j.Stages {
+			l.promise(DropStage{j.ID, i})
 		}
 	}
 	l.promise(JobEnded{j.ID, j.Phase, !result && !letters})

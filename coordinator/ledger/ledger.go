@@ -18,9 +18,9 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Ledger is the leader's side: a State, and what may be lost.
@@ -35,11 +35,11 @@ type Ledger struct {
 	idle   time.Duration // that slots had nothing to do, all together
 	raceAt plan.Time     // when leases are next looked through for slow ones
 
-	fleet   *fleet.Fleet
-	hands   map[*fleet.Worker]*hands
-	crowded []*fleet.Worker // leases wait for a slot there; by name
-	woken   []*fleet.Worker // to be asked at the end of the step
-	look    bool            // something may fit now that did not: all are asked
+	fleet   *workers.Fleet
+	hands   map[*workers.Worker]*hands
+	crowded []*workers.Worker // leases wait for a slot there; by name
+	woken   []*workers.Worker // to be asked at the end of the step
+	look    bool              // something may fit now that did not: all are asked
 	awaited map[plan.WorkerID]bool
 	awaitBy plan.Time // until when they are waited for
 
@@ -90,7 +90,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 	}
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
-		fleet: fleet.New(cfg.Fleet), hands: map[*fleet.Worker]*hands{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
+		fleet: workers.New(cfg.Fleet), hands: map[*workers.Worker]*hands{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
 		held: newHolding(0),
 	}

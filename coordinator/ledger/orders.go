@@ -1,9 +1,9 @@
 package ledger
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Order is something for the shell to do. The types are returned by value.
@@ -24,7 +24,7 @@ type (
 	RefuseSession struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
-		Kind    fleet.Refusal
+		Kind    workers.Refusal
 		Reason  string
 	}
 	// Renewed answers a heartbeat.
@@ -109,8 +109,8 @@ type (
 	}
 	// DropStage says that the outputs of a stage are not needed any more.
 	DropStage struct {
-		Job          plan.JobID
-		Epoch, Stage int
+		Job   plan.JobID
+		Stage int
 	}
 	// DropObjects says the same of single ones.
 	DropObjects struct{ Objects []string }

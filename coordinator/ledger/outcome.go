@@ -6,9 +6,9 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 func (l *Ledger) outcomeReported(e OutcomeReported) {
@@ -23,7 +23,7 @@ func (l *Ledger) outcomeReported(e OutcomeReported) {
 
 // outcome takes what a worker says of an attempt. One that is done counts if its
 // range is still wanted, whoever granted the lease, and however late it comes.
-func (l *Ledger) outcome(w *fleet.Worker, o *plan.Outcome) {
+func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
 	x := l.leases[o.Fence]
 	if x != nil && x.worker != w {
 		x = nil
@@ -76,16 +76,16 @@ func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Basis < l.state.Job(r.Job).Basis {
 		return "it predates the job's retry or restart"
 	}
-	if k := l.jobs[r.Job].works[r.Epoch]; k == nil || k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindHalve) {
+	if k := l.jobs[r.Job].work; k.stage != r.Stage || k.kind != kind && (k.kind != plan.KindProcess || kind < plan.KindHalve) {
 		return "it was not requested"
 	}
 	return ""
 }
 
 // done makes a range done, or goes on with what was found out about it.
-func (l *Ledger) done(x *lease, w *fleet.Worker, o *plan.Outcome) {
+func (l *Ledger) done(x *lease, w *workers.Worker, o *plan.Outcome) {
 	j := l.jobs[o.Range.Job]
-	k := j.works[o.Range.Epoch]
+	k := j.work
 	took := o.Elapsed
 	if x != nil {
 		l.end(x, reported, "")
@@ -152,11 +152,11 @@ func (l *Ledger) replace(by *job) {
 
 // succeeded learns from an attempt that is done: how fast its worker is, and that what
 // failed meanwhile did not do so for want of what all need.
-func (l *Ledger) succeeded(k *work, x *lease, w *fleet.Worker, o *plan.Outcome) {
+func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome) {
 	if x != nil {
 		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
 	}
-	if w.Standing() == fleet.StandingQuarantined {
+	if w.State() == workers.StateQuarantined {
 		l.changeWorker(w)
 	}
 	l.fleet.Succeed(w)
@@ -209,7 +209,7 @@ func (l *Ledger) moveOn(j *job, k *work, at plan.Position) {
 	g := k.durable
 	l.pack(k, at)
 	if k.stage > 1 && k.kind != plan.KindMerge && g.Complete() && j.Before == nil && !j.Retriable() {
-		l.promise(DropStage{j.ID, k.epoch, k.stage - 1})
+		l.promise(DropStage{j.ID, k.stage - 1})
 	}
 	switch {
 	case j.Phase.Over():
@@ -218,7 +218,7 @@ func (l *Ledger) moveOn(j *job, k *work, at plan.Position) {
 	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // others are still merged
 	case k.kind == plan.KindMerge || g.Complete():
 		l.dissolve(k, 0, everything, "the records before it are enough")
-		l.beginWork(j, k.epoch)
+		l.beginWork(j)
 		l.look = true
 	default:
 		l.unpark(k)

@@ -14,9 +14,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 var update = flag.Bool("update", false, "write what the ledger does into the scripts")
@@ -325,24 +325,24 @@ func (p *play) event(a args) ledger.Event {
 		r := plan.Range{Job: p.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
 		return ledger.OutputPacked{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(p.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
-		return ledger.WorkersCordoned{Request: p.ask(), Workers: workers(a.plain), Cordoned: a.verb == "cordon"}
+		return ledger.WorkersCordoned{Request: p.ask(), Workers: workerIDs(a.plain), Cordoned: a.verb == "cordon"}
 	case "empty":
-		return ledger.WorkersDrained{Workers: workers(a.plain), Within: a.time("within")}
+		return ledger.WorkersDrained{Workers: workerIDs(a.plain), Within: a.time("within")}
 	case "tick":
 		return ledger.Ticked{}
 	}
 	return p.workerEvent(a)
 }
 
-func workers(names []string) (list []plan.WorkerID) {
+func workerIDs(names []string) (list []plan.WorkerID) {
 	for _, n := range names {
 		list = append(list, plan.WorkerID(n))
 	}
 	return list
 }
 
-var opinions = map[string]fleet.Opinion{
-	"alive": fleet.OpinionAlive, "suspect": fleet.OpinionSuspect, "dead": fleet.OpinionDead, "left": fleet.OpinionLeft, "unknown": fleet.OpinionUnknown,
+var opinions = map[string]workers.Opinion{
+	"alive": workers.OpinionAlive, "suspect": workers.OpinionSuspect, "dead": workers.OpinionDead, "left": workers.OpinionLeft, "unknown": workers.OpinionUnknown,
 }
 
 func (p *play) workerEvent(a args) ledger.Event {
@@ -400,7 +400,7 @@ func (p *play) attached(a args) ledger.Event {
 	if a.named["session"] != "" {
 		session = plan.SessionID(a.num("session"))
 	}
-	e := ledger.WorkerAttached{Hello: fleet.Hello{
+	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker: w, Session: session, Incarnation: uint64(a.num("inc")), Slots: int(max(a.num("slots"), 1)),
 		Labels: labels(a.list("labels")), Processors: a.list("processors"),
 	}}

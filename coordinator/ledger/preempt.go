@@ -5,8 +5,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // costlyWait is how many times longer a user waits for the slot of a batch that can't simply run
@@ -73,15 +73,10 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 }
 
 // canUse says whether a job of a queue lacks only a free slot on a worker.
-func (l *Ledger) canUse(q *queue, w *fleet.Worker) bool {
+func (l *Ledger) canUse(q *queue, w *workers.Worker) bool {
 	for _, j := range q.jobs {
-		for _, k := range j.works {
-			if k == nil {
-				continue
-			}
-			if t := l.next(k); t != nil && l.fit(t, w).Kind == why.Busy {
-				return true
-			}
+		if t := l.next(j.work); t != nil && l.fit(t, w).Kind == why.Busy {
+			return true
 		}
 	}
 	return false
@@ -89,7 +84,7 @@ func (l *Ledger) canUse(q *queue, w *fleet.Worker) bool {
 
 // recallStalled asks a worker for the leases that have waited there for long, behind batches that
 // may never end. Their users then wait at the coordinator, where preempt sees them.
-func (l *Ledger) recallStalled(w *fleet.Worker) {
+func (l *Ledger) recallStalled(w *workers.Worker) {
 	h := l.hands[w]
 	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= l.cfg.PreemptAfter }
 	if slices.ContainsFunc(h.leases, stalled) {

@@ -7,9 +7,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // raceEvery and raceSeldom are how often leases are looked through for slow ones: the
@@ -35,7 +35,7 @@ func (l *Ledger) race() {
 	l.raceAt = l.now.Add(l.raceIn())
 	l.at(l.raceAt, recallDue{})
 	jobs := l.racing()
-	for _, h := range []fleet.Hunger{fleet.Idle, fleet.Spare} {
+	for _, h := range []workers.Hunger{workers.Idle, workers.Spare} {
 		for w := range l.fleet.Hungry(h) {
 			t := l.slowest(w, jobs)
 			if t == nil {
@@ -67,19 +67,18 @@ func (l *Ledger) racing() (jobs []*job) {
 
 // yield ends leases whose batches others do in parts, once those need their slots.
 func (l *Ledger) yield(j *job) {
-	for _, k := range j.works {
-		for i := 0; k != nil && i < len(k.over) && l.fleet.Free == 0; i++ {
-			if x := k.over[i]; l.now.Sub(x.moved) > 2*l.cfg.Stuck {
-				l.end(x, superseded, "the batch was split, and its parts need the slot")
-				i--
-			}
+	k := j.work
+	for i := 0; i < len(k.over) && l.fleet.Free == 0; i++ {
+		if x := k.over[i]; l.now.Sub(x.moved) > 2*l.cfg.Stuck {
+			l.end(x, superseded, "the batch was split, and its parts need the slot")
+			i--
 		}
 	}
 }
 
 // share makes the range of a batch nobody's again, while who has it goes on. It is cut
 // anew, for all who are free, and the first part goes to a worker.
-func (l *Ledger) share(t *task, w *fleet.Worker) {
+func (l *Ledger) share(t *task, w *workers.Worker) {
 	k := t.work
 	if !l.tooLarge(t, w, t.estimate(w)) { // else its parts are the first that are as large as they should be
 		k.shared.Add(t.from, t.to)
@@ -104,40 +103,38 @@ func (l *Ledger) leave(t *task) {
 // knows how long they should take. Free slots do their parts: so one record that hangs
 // does not hold up the others, and is found.
 func (l *Ledger) explore(j *job) {
-	for _, k := range j.works {
-		for i := 0; k != nil && i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
-			t := k.tasks.List[i].Value
-			if !t.ofSource() || t.single || !k.anywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.patience(t) > 0 || j.Settings.BatchTimeout > 0 {
-				continue
-			}
-			if x := t.lease; x.started && l.now.Sub(x.moved) > l.cfg.Stuck {
-				t.timed = true
-				l.leave(t)
-				l.become(t, plan.KindHalve)
-				l.touch(j)
-			}
+	k := j.work
+	for i := 0; i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
+		t := k.tasks.List[i].Value
+		if !t.ofSource() || t.single || !k.anywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.patience(t) > 0 || j.Settings.BatchTimeout > 0 {
+			continue
+		}
+		if x := t.lease; x.started && l.now.Sub(x.moved) > l.cfg.Stuck {
+			t.timed = true
+			l.leave(t)
+			l.become(t, plan.KindHalve)
+			l.touch(j)
 		}
 	}
 }
 
 // slowest returns the batch of some jobs that a worker would save the most time of, nil when there is
 // none that is worth it, or too many are shared already.
-func (l *Ledger) slowest(w *fleet.Worker, jobs []*job) (found *task) {
+func (l *Ledger) slowest(w *workers.Worker, jobs []*job) (found *task) {
 	shared, slots, most := 0, 0, time.Duration(0)
 	for h := range l.hands { // in any order: they are only counted
 		slots += h.Slots
 	}
 	for _, j := range jobs {
-		for _, k := range j.works {
-			if k == nil || k.kind == plan.KindMerge || k.runsOnce() {
-				continue
-			}
-			shared += len(k.over)
-			for i := range k.tasks.List {
-				t := k.tasks.List[i].Value
-				if saved := l.saves(t, w); saved > most {
-					found, most = t, saved
-				}
+		k := j.work
+		if k.kind == plan.KindMerge || k.runsOnce() {
+			continue
+		}
+		shared += len(k.over)
+		for i := range k.tasks.List {
+			t := k.tasks.List[i].Value
+			if saved := l.saves(t, w); saved > most {
+				found, most = t, saved
 			}
 		}
 	}
@@ -152,7 +149,7 @@ const raceShare = 2
 
 // saves returns how much sooner a batch would be done if another worker began with it;
 // 0 when that is not worth it.
-func (l *Ledger) saves(t *task, w *fleet.Worker) time.Duration {
+func (l *Ledger) saves(t *task, w *workers.Worker) time.Duration {
 	x := t.lease
 	if t.work.isSerial() || t.work.job.Settings.Stream || t.since > 0 || x == nil || x.worker == w || l.waits(x) || t.work.shared.Overlaps(t.from, t.to) {
 		return 0
@@ -179,7 +176,7 @@ func (l *Ledger) saves(t *task, w *fleet.Worker) time.Duration {
 
 // tooLarge says whether a batch was cut while nobody knew how long it would take, so that
 // it would be several now.
-func (l *Ledger) tooLarge(t *task, w *fleet.Worker, takes time.Duration) bool {
+func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool {
 	if takes < 2*l.cfg.Sizes.Target || !t.ofSource() || !t.work.anywhere() {
 		return false
 	}

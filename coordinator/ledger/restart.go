@@ -18,7 +18,7 @@ func (l *Ledger) restart(x *lease, o *plan.Outcome) {
 	l.giveUp(&j.Letters, everything)
 	l.fact(&state.JobRestarted{Job: j.ID, Widenings: o.Widenings, Time: l.timeOf(j), Numbered: j.batches})
 	j.filed, j.sent = 0, 0
-	l.beginWork(j, k.epoch)
+	l.beginWork(j)
 	l.look = true
 	l.touch(j)
 }

@@ -30,7 +30,7 @@ func (l *Ledger) packOne(k *work, stage int, x *cut.Span[plan.Output], least int
 		k.packing = map[plan.Position]bool{}
 	}
 	k.packing[x.From] = true
-	l.order(Pack{plan.Range{Job: k.job.ID, Epoch: k.epoch, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
+	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
 }
 
 // packInputs has all that a stage reads put into objects, if it is too much for a
@@ -39,7 +39,7 @@ func (l *Ledger) packInputs(k *work) {
 	if k.stage < 2 {
 		return
 	}
-	list := k.job.Epochs[k.epoch].Stages[k.stage-1].Done.List
+	list := k.job.Stages[k.stage-1].Done.List
 	k.inline = 0
 	for i := range list {
 		k.inline += len(list[i].Value.Data)
@@ -55,7 +55,7 @@ func (l *Ledger) packInputs(k *work) {
 func (l *Ledger) packRest(j *state.Job) {
 	l.packAll(j.ID, state.LetterStage, &j.Letters)
 	if j.Resumable {
-		for i, g := range j.Epochs[0].Stages {
+		for i, g := range j.Stages {
 			l.packAll(j.ID, i, g)
 		}
 	} else if result, _ := j.Keeps(); result && j.Result() != nil && !j.Settings.Once {
@@ -100,8 +100,8 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 		return
 	}
 	l.fact(&state.RangePacked{Range: e.Range, Object: e.Object})
-	if live := l.jobs[j.ID]; live != nil && live.works[e.Range.Epoch] != nil {
-		l.packInputs(live.works[e.Range.Epoch])
+	if live := l.jobs[j.ID]; live != nil {
+		l.packInputs(live.work)
 		l.touch(live)
 	}
 }
@@ -126,7 +126,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 		l.giveUp(&j.Letters, j.Letters.Width)
 		for i := range j.ResultStage() { // which were there to try them again
 			if j.Phase == state.PhaseDone && j.Retriable() {
-				l.promise(DropStage{j.ID, 0, i})
+				l.promise(DropStage{j.ID, i})
 			}
 		}
 		l.fact(&state.LettersDropped{Job: j.ID})

@@ -34,15 +34,11 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	if j == nil || j.leases == 0 {
 		return nil
 	}
-	for _, k := range j.works {
-		if k == nil {
-			continue
-		}
-		leases = append(leases, k.over...)
-		for _, x := range k.tasks.List {
-			if x.Value.lease != nil {
-				leases = append(leases, x.Value.lease)
-			}
+	k := j.work
+	leases = append(leases, k.over...)
+	for _, x := range k.tasks.List {
+		if x.Value.lease != nil {
+			leases = append(leases, x.Value.lease)
 		}
 	}
 	return leases

@@ -6,9 +6,9 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // say writes an order as a line of a script; what no script tells is empty.
@@ -57,11 +57,11 @@ func (p *play) say(o ledger.Order) string {
 }
 
 var (
-	phases    = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
-	codes     = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept"}
-	kinds     = [...]string{"", "plan", "process", "merge", "", "halve", "set aside"}
-	standings = [...]string{"nothing", "ready", "cordoned", "draining", "quarantined", "suspected", "away", "unattached"}
-	sessions  = [...]string{"none", "alive", "silent", "broken"}
+	phases   = [...]string{"nowhere", "planning", "running", "committing", "done", "failed", "cancelled"}
+	codes    = [...]string{"ok", "not found", "key taken", "forgotten", "ended", "full", "running", "nothing", "heavy", "being placed", "too many are kept"}
+	kinds    = [...]string{"", "plan", "process", "merge", "", "halve", "set aside"}
+	states   = [...]string{"nothing", "ready", "cordoned", "draining", "quarantined", "suspected", "away", "unattached"}
+	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
 
 func (p *play) sayGrant(o ledger.Grant) string {
@@ -160,7 +160,7 @@ func (p *play) sayDone(g *state.Stage) {
 func (p *play) sayWorkers() {
 	for _, w := range p.l.Workers(p.at) {
 		s := fmt.Sprintf("%s is %s: session %s, gossip %s; %d running, %d waiting, %d done, %d failed",
-			w.Worker.Worker, standings[w.State], sessions[w.Session], word(w.Opinion()), w.Running, w.Waiting, w.Done, w.Failed)
+			w.Worker.Worker, states[w.State], sessions[w.Session], word(w.Opinion()), w.Running, w.Waiting, w.Done, w.Failed)
 		if w.Reason != "" {
 			s += "; " + w.Reason
 		}
@@ -168,7 +168,7 @@ func (p *play) sayWorkers() {
 	}
 }
 
-func word(o fleet.Opinion) string {
+func word(o workers.Opinion) string {
 	for name, x := range opinions {
 		if x == o {
 			return name

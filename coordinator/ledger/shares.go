@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // A free slot goes to the highest priority, then to the user who runs the fewest slots, then to
@@ -74,7 +74,7 @@ func (u *user) run(slots int, now plan.Time) {
 }
 
 // fillSlots marks the leases of a worker as running that have a slot by now.
-func (l *Ledger) fillSlots(w *fleet.Worker) {
+func (l *Ledger) fillSlots(w *workers.Worker) {
 	taken := 0
 	for _, x := range l.hands[w].leases {
 		if taken >= w.Slots {

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // timedPlans is how many attempts planning has once it has run out of time.
@@ -35,7 +35,7 @@ func (l *Ledger) timeout(t *task) time.Duration {
 
 // endOverdue ends the leases that a worker should have stopped itself. The ledger knows only
 // roughly when an attempt began, so it allows twice the limit and the time of a lease.
-func (l *Ledger) endOverdue(w *fleet.Worker) {
+func (l *Ledger) endOverdue(w *workers.Worker) {
 	overdue := func(x *lease) bool {
 		return x.running && x.limit > 0 && l.now > x.began.Add(x.limit).Add(x.limit).Add(l.cfg.Fleet.Lease)
 	}

@@ -51,10 +51,9 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 		least = leastAsked
 	}
 	sum := 0.0
-	for _, k := range j.works {
-		if k != nil && (k.suited || !j.unfit || l.fleet.Attached() == 0) {
-			sum += k.wants(j.finishBy().Sub(at), least)
-		}
+	k := j.work
+	if k.suited || !j.unfit || l.fleet.Attached() == 0 {
+		sum = k.wants(j.finishBy().Sub(at), least)
 	}
 	if most := j.Settings.MaxConcurrency; most > 0 {
 		sum = min(sum, float64(most))

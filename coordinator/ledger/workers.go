@@ -3,16 +3,16 @@ package ledger
 import (
 	"slices"
 
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // workerAttached takes up a worker's session, with everything that it holds.
 func (l *Ledger) workerAttached(e WorkerAttached) {
 	owner := l.state.CertificateOf(e.Worker)
 	if owner != "" && e.Certificate != "" && owner != e.Certificate {
-		l.order(RefuseSession{e.Worker, e.Session, fleet.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
+		l.order(RefuseSession{e.Worker, e.Session, workers.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
 		return
 	}
 	unheld := lost // what becomes of leases that it does not have
@@ -20,7 +20,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		unheld = returned // they did not reach its process
 	}
 	w, refused, reason := l.fleet.Attach(e.Hello, l.state.HasCordoned(e.Worker), l.now)
-	if refused != fleet.Accepted {
+	if refused != workers.Accepted {
 		l.order(RefuseSession{e.Worker, e.Session, refused, reason})
 		return
 	}
@@ -58,7 +58,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.look = true
 }
 
-func (l *Ledger) handsOf(w *fleet.Worker) *hands {
+func (l *Ledger) handsOf(w *workers.Worker) *hands {
 	h := l.hands[w]
 	if h == nil {
 		h = &hands{due: plan.Never}
@@ -69,7 +69,7 @@ func (l *Ledger) handsOf(w *fleet.Worker) *hands {
 
 // adopt makes a lease live that a worker holds, if nothing stands against that: the
 // range is wanted, and nobody else has any of it.
-func (l *Ledger) adopt(w *fleet.Worker, h *plan.HeldLease) bool {
+func (l *Ledger) adopt(w *workers.Worker, h *plan.HeldLease) bool {
 	l.handsOf(w)
 	if x := l.leases[h.Fence]; x != nil {
 		x.started = x.started || h.Started
@@ -78,7 +78,7 @@ func (l *Ledger) adopt(w *fleet.Worker, h *plan.HeldLease) bool {
 	if l.refuses(h.Fence, h.Kind, h.Range) != "" || l.state.HasFailed(h.Fence, h.Range) {
 		return false
 	}
-	k := l.jobs[h.Range.Job].works[h.Range.Epoch]
+	k := l.jobs[h.Range.Job].work
 	var t *task
 	switch known := k.tasks.Get(h.Range.From, h.Range.To); {
 	case known != nil && known.Value.lease == nil:
@@ -113,11 +113,7 @@ func (l *Ledger) gathered() {
 	clear(l.awaited)
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
-			for _, k := range j.works {
-				if k != nil {
-					k.withheld = 0
-				}
-			}
+			j.work.withheld = 0
 			l.touch(j)
 		}
 	}
@@ -151,7 +147,7 @@ func (l *Ledger) gossiped(e Gossiped) {
 
 // judge takes everything back from a worker when both witnesses agree that it is
 // dead. One that had said that it leaves is not expected back.
-func (l *Ledger) judge(w *fleet.Worker) {
+func (l *Ledger) judge(w *workers.Worker) {
 	l.changeWorker(w)
 	if w.Dead(l.now) {
 		l.noteWaiting(w)
@@ -170,7 +166,7 @@ func (l *Ledger) judge(w *fleet.Worker) {
 	l.watch(w)
 }
 
-func (l *Ledger) forgetWorker(w *fleet.Worker) {
+func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if w.Leases > 0 {
 		return // their time ends first
 	}
@@ -191,11 +187,7 @@ func (l *Ledger) forgetWorker(w *fleet.Worker) {
 func (l *Ledger) strandAll() {
 	for _, sj := range slices.Clone(l.state.Jobs) {
 		if j := l.jobs[sj.ID]; j != nil {
-			for _, k := range slices.Clone(j.works) {
-				if k != nil && l.jobs[sj.ID] == j {
-					l.strand(k)
-				}
-			}
+			l.strand(j.work)
 		}
 	}
 }
@@ -206,7 +198,7 @@ func (l *Ledger) deadline(x *lease) plan.Time {
 }
 
 // watch has a worker looked at when time alone may change something about it.
-func (l *Ledger) watch(w *fleet.Worker) {
+func (l *Ledger) watch(w *workers.Worker) {
 	next := w.Retried()
 	if doubted := w.Doubted(); doubted > l.now { // else it was judged
 		next = min(next, doubted)
@@ -225,7 +217,7 @@ func (l *Ledger) watch(w *fleet.Worker) {
 }
 
 // workerDue looks what time has changed about a worker.
-func (l *Ledger) workerDue(w *fleet.Worker) {
+func (l *Ledger) workerDue(w *workers.Worker) {
 	h := l.hands[w]
 	if h == nil {
 		return
@@ -251,9 +243,9 @@ func (l *Ledger) workerDue(w *fleet.Worker) {
 }
 
 // wake has a worker asked for more at the end of the step.
-func (l *Ledger) wake(w *fleet.Worker) { l.woken = append(l.woken, w) }
+func (l *Ledger) wake(w *workers.Worker) { l.woken = append(l.woken, w) }
 
-func (l *Ledger) changeWorker(w *fleet.Worker) { l.order(WorkerChanged{w.Worker}) }
+func (l *Ledger) changeWorker(w *workers.Worker) { l.order(WorkerChanged{w.Worker}) }
 
 func (l *Ledger) heartbeat(e Heartbeat) {
 	w := l.fleet.Of(e.Worker, e.Session)
@@ -296,7 +288,7 @@ func (l *Ledger) workerDraining(e WorkerDraining) {
 }
 
 // drain has a worker leave, since an operator said so.
-func (l *Ledger) drain(w *fleet.Worker) {
+func (l *Ledger) drain(w *workers.Worker) {
 	l.fleet.Drain(w)
 	l.order(DrainWorker{w.Worker, w.Session, max(w.DrainBy.Sub(l.now), 0)})
 	l.changeWorker(w)

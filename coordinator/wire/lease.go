@@ -87,7 +87,7 @@ func setFence(m *pb.Fence, f plan.Fence) {
 }
 
 func setRange(m *pb.Range, r plan.Range) {
-	m.Job, m.Epoch, m.Stage, m.From, m.To = uint64(r.Job), uint32(r.Epoch), uint32(r.Stage), int64(r.From), int64(r.To)
+	m.Job, m.Stage, m.From, m.To = uint64(r.Job), uint32(r.Stage), int64(r.From), int64(r.To)
 }
 
 // Fence and Range are those of the ledger as the contract has them.

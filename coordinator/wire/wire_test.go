@@ -13,10 +13,10 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/store/output"
 )
 
@@ -28,9 +28,9 @@ func TestEnumsHaveTheNumbersOfTheContract(t *testing.T) {
 	}{
 		{"phase", int(state.PhaseCancelled), int32(pb.JobState_JOB_STATE_CANCELLED)},
 		{"class", int(plan.ClassUnable), int32(pb.OutcomeClass_OUTCOME_CLASS_UNABLE)},
-		{"standing", int(fleet.StandingUnattached), int32(pb.WorkerState_WORKER_STATE_UNATTACHED)},
-		{"opinion of gossip", int(fleet.OpinionLeft), int32(pb.GossipOpinion_GOSSIP_OPINION_LEFT)},
-		{"opinion of a session", int(fleet.SessionBroken), int32(pb.SessionOpinion_SESSION_OPINION_BROKEN)},
+		{"standing", int(workers.StateUnattached), int32(pb.WorkerState_WORKER_STATE_UNATTACHED)},
+		{"opinion of gossip", int(workers.OpinionLeft), int32(pb.GossipOpinion_GOSSIP_OPINION_LEFT)},
+		{"opinion of a session", int(workers.SessionBroken), int32(pb.SessionOpinion_SESSION_OPINION_BROKEN)},
 		{"lease", int(plan.KindHalve), int32(pb.LeaseKind_LEASE_KIND_HALVE)},
 		{"output", int(plan.OutputSorted), int32(pb.OutputKind_OUTPUT_KIND_SORTED)},
 		{"rule", int(plan.CutBytes), int32(pb.CutRule_CUT_RULE_BYTES)},
@@ -161,13 +161,13 @@ func TestWhatRenewsLeasesCountsFirst(t *testing.T) {
 }
 
 func TestInventory(t *testing.T) {
-	where := &pb.Range{Job: 1, Epoch: 2, Stage: 3, From: 5, To: 9}
+	where := &pb.Range{Job: 1, Stage: 3, From: 5, To: 9}
 	e := Attached(&pb.Attach{
 		Worker: "w", Session: 7, Slots: 3,
 		Leases:   []*pb.HeldLease{{Fence: &pb.Fence{Log: 1, Term: 2, Lease: 3}, Kind: pb.LeaseKind_LEASE_KIND_MERGE, Range: where, Slots: 4, Started: true}},
 		Outcomes: []*pb.Outcome{{Fence: &pb.Fence{Lease: 9}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Range: where}},
 	})
-	at := plan.Range{Job: 1, Epoch: 2, Stage: 3, From: 5, To: 9}
+	at := plan.Range{Job: 1, Stage: 3, From: 5, To: 9}
 	want := plan.HeldLease{Fence: plan.Fence{Log: 1, Term: 2, Lease: 3}, Kind: plan.KindMerge, Range: at, Slots: 4, Started: true}
 	if e.Worker != "w" || e.Session != 7 || e.Slots != 3 || e.Leases[0] != want {
 		t.Errorf("the attach is %+v", e)

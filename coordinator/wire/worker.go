@@ -9,15 +9,15 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/store/output"
 )
 
 // Attached is a worker's attach as the ledger sees it.
 func Attached(a *pb.Attach) ledger.WorkerAttached {
-	e := ledger.WorkerAttached{Hello: fleet.Hello{
+	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker:      plan.WorkerID(a.GetWorker()),
 		Session:     plan.SessionID(a.GetSession()),
 		Incarnation: a.GetIncarnation(),
@@ -80,7 +80,7 @@ func fence(f *pb.Fence) plan.Fence {
 
 func where(r *pb.Range) plan.Range {
 	return plan.Range{
-		Job: plan.JobID(r.GetJob()), Epoch: int(r.GetEpoch()), Stage: int(r.GetStage()),
+		Job: plan.JobID(r.GetJob()), Stage: int(r.GetStage()),
 		From: plan.Position(r.GetFrom()), To: plan.Position(r.GetTo()),
 	}
 }

@@ -14,11 +14,10 @@ const (
 	KindSetAside                // put a batch's records among the dead letters
 )
 
-// Range is where a batch is: positions of one stage of one epoch of a job. Stage
+// Range is where a batch is: positions of one stage of a job. Stage
 // 0 is planning, and stage n the nth of the plan.
 type Range struct {
 	Job      JobID
-	Epoch    int
 	Stage    int
 	From, To Position
 }

@@ -144,7 +144,7 @@ func (s *State) jobAdded(f *JobAdded) error {
 	j := &Job{
 		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: f.At,
 		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0,
-		Phase: PhasePlanning, Epochs: []*Epoch{{Stages: []*Stage{{Width: 1, HandedOut: 1}}}},
+		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	s.Jobs = append(s.Jobs, j)
 	s.jobs[j.ID] = j
@@ -191,7 +191,6 @@ func (j *Job) planned(p *plan.Plan) error {
 	}
 	j.Plan, j.Fragments = p, len(p.Fragments)
 	j.layout = cut.New(j.Plan.Fragments, p.Stages[0].Cut)
-	e := j.Epochs[0]
 	for i := range p.Stages {
 		g := &Stage{Width: 1, HandedOut: 1}
 		if p.Stages[i].Input != plan.InputCollect {
@@ -204,7 +203,7 @@ func (j *Job) planned(p *plan.Plan) error {
 		if limit := p.Stages[i].PrefixLimit; limit != nil && *limit == 0 {
 			g.Width = 0
 		}
-		e.Stages = append(e.Stages, g)
+		j.Stages = append(j.Stages, g)
 	}
 	if g := j.Result(); g != nil {
 		g.Apart = j.Settings.Once
@@ -241,13 +240,11 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 	}
 	j.Before = nil
 	result, again := j.Result(), j.Resumable || j.Retriable()
-	for _, e := range j.Epochs {
-		for i, g := range e.Stages {
-			g.Failed = cut.Spans[Failure]{}
-			kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.Serial // a checkpoint
-			if !kept && !again {
-				g.consumed()
-			}
+	for i, g := range j.Stages {
+		g.Failed = cut.Spans[Failure]{}
+		kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.Serial // a checkpoint
+		if !kept && !again {
+			g.consumed()
 		}
 	}
 	j.layout = nil

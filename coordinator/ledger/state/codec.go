@@ -62,6 +62,23 @@ func encode(b *bytes.Buffer, v any) error {
 	return e.Encode(v)
 }
 
+// stageList is a job's stages. Snapshots wrap it in a list of one "epoch", which older
+// versions expect.
+type stageList []*Stage
+
+type storedStages [1]struct{ Stages []*Stage }
+
+// EncodeMsgpack implements [msgpack.CustomEncoder].
+func (s stageList) EncodeMsgpack(e *msgpack.Encoder) error { return e.Encode(storedStages{{s}}) }
+
+// DecodeMsgpack implements [msgpack.CustomDecoder].
+func (s *stageList) DecodeMsgpack(d *msgpack.Decoder) error {
+	var stored storedStages
+	err := d.Decode(&stored)
+	*s = stored[0].Stages
+	return err
+}
+
 // Snapshot returns all of the state. Of equal states it is the same.
 func (s *State) Snapshot() ([]byte, error) {
 	var b bytes.Buffer

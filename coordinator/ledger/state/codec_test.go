@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"testing"
 
+	"github.com/vmihailenco/msgpack/v5"
+
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -102,7 +104,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 			b.Fatal(err)
 		}
 	}
-	g := s.Jobs[0].Epochs[0].Stages[1]
+	g := s.Jobs[0].Stages[1]
 	for i := range objects {
 		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), plan.Output{
 			Kind: plan.OutputBytes, Bytes: 1 << 20, Records: 1000, Count: batches,
@@ -117,5 +119,29 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 		if _, err := Restore(snapshot); err != nil {
 			b.Fatal(err)
 		}
+	}
+}
+
+// Snapshots keep the layout that older versions read and write.
+func TestStagesAreStoredInOneEpoch(t *testing.T) {
+	type epoch struct{ Stages []*Stage }
+	type job struct{ Epochs []*epoch }
+	type snapshot struct{ Jobs []job }
+	old := snapshot{[]job{{[]*epoch{{[]*Stage{{Width: 1}, {Width: 7}}}}}}}
+	var written bytes.Buffer
+	if err := encode(&written, old); err != nil {
+		t.Fatal(err)
+	}
+	s, err := Restore(written.Bytes())
+	if err != nil || len(s.Jobs[0].Stages) != 2 || s.Jobs[0].Stages[1].Width != 7 {
+		t.Fatalf("restored %+v: %v", s, err)
+	}
+	again, err := s.Snapshot()
+	if err != nil {
+		t.Fatal(err)
+	}
+	var read snapshot
+	if err := msgpack.Unmarshal(again, &read); err != nil || !reflect.DeepEqual(read, old) {
+		t.Errorf("an older version reads %+v: %v", read, err)
 	}
 }

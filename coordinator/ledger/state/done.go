@@ -17,7 +17,6 @@ func (f *RangeDone) appendTo(b []byte) ([]byte, error) {
 
 	r, outer := &f.Range, w.begin("Range")
 	w.number("Job", int64(r.Job))
-	w.number("Epoch", int64(r.Epoch))
 	w.number("Stage", int64(r.Stage))
 	w.number("From", int64(r.From))
 	w.number("To", int64(r.To))

@@ -10,10 +10,10 @@ import (
 
 // stage returns the stage of a range that lies in it.
 func (j *Job) stage(r plan.Range) (*Stage, error) {
-	if r.Epoch < 0 || r.Epoch >= len(j.Epochs) || r.Stage < 0 || r.Stage >= len(j.Epochs[r.Epoch].Stages) {
-		return nil, fmt.Errorf("job %d has no stage %d in epoch %d", j.ID, r.Stage, r.Epoch)
+	if r.Stage < 0 || r.Stage >= len(j.Stages) {
+		return nil, fmt.Errorf("job %d has no stage %d", j.ID, r.Stage)
 	}
-	g := j.Epochs[r.Epoch].Stages[r.Stage]
+	g := j.Stages[r.Stage]
 	if r.From < 0 || r.From >= r.To || r.To > g.Width {
 		return nil, fmt.Errorf("stage %d of job %d has %d positions, and not %d to %d", r.Stage, j.ID, g.Width, r.From, r.To)
 	}
@@ -31,10 +31,10 @@ func (s *State) Refuses(kind plan.Kind, r plan.Range) string {
 	if err != nil {
 		return "nobody needs it any more"
 	}
-	switch current, _ := j.Epochs[r.Epoch].Current(); {
+	switch current, _ := j.Current(); {
 	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && r.Stage != 1:
 		return "it is none of that kind"
-	case kind == plan.KindMerge && (current != r.Stage+1 || j.Epochs[r.Epoch].Stages[current].Done.Size > 0):
+	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
 		return "nobody needs it any more"
 	case kind == plan.KindMerge && !g.tiles(r.From, r.To):
 		return "its inputs were merged already"
@@ -74,7 +74,7 @@ func (s *State) Holds(r plan.Range, object string) bool {
 		return true
 	}
 	j := s.Job(r.Job)
-	return j != nil && j.Before != nil && r.Epoch == 0 && r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
+	return j != nil && j.Before != nil && r.Stage < len(j.Before.Stages) && j.Before.Stages[r.Stage].holds(r.From, object)
 }
 
 func (g *Stage) holds(at plan.Position, object string) bool {
@@ -144,7 +144,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	} else if limit := j.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && g.Records >= *limit {
 		g.cutOff()
 	}
-	j.advance(r.Epoch, f.At)
+	j.advance(f.At)
 	return nil
 }
 
@@ -163,12 +163,11 @@ func (g *Stage) add(out plan.Output) (from plan.Position) {
 
 // advance follows the completion of stages: what they have read is given up, and
 // with the last the job is done.
-func (j *Job) advance(epoch int, at plan.Time) {
-	e := j.Epochs[epoch]
-	current, g := e.Current()
+func (j *Job) advance(at plan.Time) {
+	current, g := j.Current()
 	for i := range current - 1 {
 		if !j.Retriable() {
-			e.Stages[i].consumed()
+			j.Stages[i].consumed()
 		}
 	}
 	switch {

@@ -24,7 +24,7 @@ type Before struct {
 // Retriable says whether the records can be tried again that a stage of a job could not
 // process: all that it made of the others is still there then.
 func (j *Job) Retriable() bool {
-	return j.Plan != nil && !j.Settings.Once && !j.PlanOnly && j.Epochs[0].Stages[1].Aside.Size > 0
+	return j.Plan != nil && !j.Settings.Once && !j.PlanOnly && j.Stages[1].Aside.Size > 0
 }
 
 // CanReopen says whether the job has ended and can be retried.
@@ -35,7 +35,7 @@ func (j *Job) SourceBatches() int64 {
 	if j.Plan == nil {
 		return 0
 	}
-	return j.Epochs[0].Stages[1].Batches
+	return j.Stages[1].Batches
 }
 
 // reopen makes an ended job live again. A job without a finished batch is planned again.
@@ -46,7 +46,7 @@ func (j *Job) reopen(f *JobReopened) error {
 	if j.Phase == PhaseDone {
 		j.Again++
 		j.Before = &Before{
-			Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(j.Epochs[0].Stages), Gone: j.Gone, Width: j.Letters.Width,
+			Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
 			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested,
 		}
 	}
@@ -55,7 +55,7 @@ func (j *Job) reopen(f *JobReopened) error {
 	j.EarlierRetries, j.EarlierBatches = j.Retries, j.SourceBatches()
 	if j.EarlierBatches == 0 {
 		j.Replanned++
-		j.Phase, j.Plan, j.Fragments, j.Epochs[0].Stages = PhasePlanning, nil, 0, []*Stage{{Width: 1, HandedOut: 1}}
+		j.Phase, j.Plan, j.Fragments, j.Stages = PhasePlanning, nil, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
 	if j.Retriable() {
@@ -68,7 +68,7 @@ func (j *Job) reopen(f *JobReopened) error {
 // undoSetAside marks the set-aside ranges and all later stages as not done. With a new spec,
 // the job is also planned again.
 func (j *Job) undoSetAside(spec []byte) {
-	stages := j.Epochs[0].Stages
+	stages := j.Stages
 	for i := range stages[2:] {
 		stages[2+i] = &Stage{Width: 1, HandedOut: 1}
 	}
@@ -107,7 +107,7 @@ func (j *Job) restore() {
 	b := j.Before
 	j.Phase, j.Spec, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Plan, b.Gone, b.Breaks
 	j.Rested = b.Rested + j.Ended.Sub(b.Ended)
-	j.Epochs[0].Stages = b.Stages
+	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
 	j.Gone.Add(b.Width, j.Letters.Width) // which were set aside once more
 }
@@ -135,7 +135,7 @@ func (j *Job) dropLetters() error {
 	n := j.Letters.Width
 	j.Letters, j.Broken, j.Gone = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}
 	if j.Phase.Over() && !j.Resumable && j.Plan != nil {
-		for i, g := range j.Epochs[0].Stages {
+		for i, g := range j.Stages {
 			g.Aside = cut.Set{}
 			if i != j.ResultStage() || j.Phase != PhaseDone {
 				g.consumed()

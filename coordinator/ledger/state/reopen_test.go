@@ -16,7 +16,7 @@ func TestResultsOfBeforeARetryAreHeld(t *testing.T) {
 		return g
 	}
 	s := New()
-	s.jobs[1] = &Job{ID: 1, Epochs: []*Epoch{{Stages: []*Stage{{Width: 1}}}}}
+	s.jobs[1] = &Job{ID: 1, Stages: []*Stage{{Width: 1}}}
 	r := plan.Range{Job: 1, To: 1}
 	if s.Holds(r, object) {
 		t.Error("what was never done is held")

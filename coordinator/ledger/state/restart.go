@@ -13,7 +13,7 @@ func (j *Job) MayRestart() bool {
 		return false
 	}
 	streamed := j.Settings.Once && j.ResultStage() == 1 && j.Plan.Stages[0].Cut.Rule != plan.CutOne
-	return !j.Epochs[0].Stages[1].Complete() && (!streamed || j.Settings.Rereads)
+	return !j.Stages[1].Complete() && (!streamed || j.Settings.Rereads)
 }
 
 // restart replaces the job by a new one that has no plan and no outputs. The new job keeps the
@@ -30,7 +30,7 @@ func (j *Job) restart(f *JobRestarted, basis uint64) error {
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Replanned: j.Replanned,
 		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent,
 		Widenings: f.Widenings, Numbered: f.Numbered, Basis: basis,
-		Phase: PhasePlanning, Epochs: []*Epoch{{Stages: []*Stage{{Width: 1, HandedOut: 1}}}},
+		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil
 }

@@ -101,11 +101,11 @@ type Job struct {
 	Ended     plan.Time // 0 before the end
 	Fault     *Fault    // why it failed, or was cancelled
 	Plan      *plan.Plan
-	Fragments int // that the plan was made with
-	Epochs    []*Epoch
-	Retries   int64    // attempts that failed, and were or will be tried again
-	Skips     [][]byte // what workers said of the first records that could not be read
-	Breaks    [][]byte // and of the first that a stage could not process
+	Fragments int       // that the plan was made with
+	Stages    stageList `msgpack:"Epochs"` // planning, then those of the plan
+	Retries   int64     // attempts that failed, and were or will be tried again
+	Skips     [][]byte  // what workers said of the first records that could not be read
+	Breaks    [][]byte  // and of the first that a stage could not process
 	// Letters are all of them, as a stage is whose positions number them. Broken are those
 	// that a stage could not process, and Gone those that were tried again since.
 	Letters      Stage
@@ -142,9 +142,6 @@ type Input struct {
 	Fragment []byte
 	From, To int64
 }
-
-// Epoch is what is cut, processed and committed together. A bounded job has one.
-type Epoch struct{ Stages []*Stage }
 
 // Stage is what is done of a stage. Done ranges, what is leased and what is
 // nobody's tile its width.
@@ -245,15 +242,15 @@ func (j *Job) Planned() int64 {
 // is left to do.
 func (j *Job) Layout() *cut.Layout { return j.layout }
 
-// Current returns the first stage of an epoch that is not complete, and its
-// index; nil when all are.
-func (e *Epoch) Current() (int, *Stage) {
-	for i, g := range e.Stages {
+// Current returns the first stage that is not complete and its index. The stage is nil if
+// all are complete.
+func (j *Job) Current() (int, *Stage) {
+	for i, g := range j.Stages {
 		if !g.Complete() {
 			return i, g
 		}
 	}
-	return len(e.Stages), nil
+	return len(j.Stages), nil
 }
 
 // StagePlan returns what the plan says of a stage; nil for planning.
@@ -279,8 +276,8 @@ func (j *Job) ResultStage() int {
 
 // Result returns the stage whose outputs are the result, nil when there is none.
 func (j *Job) Result() *Stage {
-	if i := j.ResultStage(); i > 0 && len(j.Epochs) > 0 {
-		return j.Epochs[0].Stages[i]
+	if i := j.ResultStage(); i > 0 {
+		return j.Stages[i]
 	}
 	return nil
 }
@@ -291,7 +288,7 @@ func (j *Job) Checkpoint() *plan.Output {
 	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.Serial {
 		return nil
 	}
-	done := j.Epochs[0].Stages[1].Done.List
+	done := j.Stages[1].Done.List
 	if len(done) == 0 || done[len(done)-1].Value.None() {
 		return nil
 	}
@@ -314,16 +311,15 @@ func (j *Job) Objects() iter.Seq[plan.Output] {
 				return
 			}
 		}
-		for _, epoch := range j.Epochs {
-			for i, g := range epoch.Stages {
-				result := i == j.ResultStage()
-				if g == nil || j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil || i+1 < len(epoch.Stages) && epoch.Stages[i+1].Complete() {
-					continue
-				}
-				for _, x := range g.Done.List {
-					if x.Value.Object != "" && (!result || x.To > j.Read) && !yield(x.Value) {
-						return
-					}
+		for i, g := range j.Stages {
+			result := i == j.ResultStage()
+			dropped := j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil
+			if consumed := i+1 < len(j.Stages) && j.Stages[i+1].Complete(); dropped || consumed {
+				continue
+			}
+			for _, x := range g.Done.List {
+				if x.Value.Object != "" && (!result || x.To > j.Read) && !yield(x.Value) {
+					return
 				}
 			}
 		}

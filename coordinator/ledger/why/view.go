@@ -1,9 +1,9 @@
 package why
 
 import (
-	"github.com/millrace/millrace/coordinator/ledger/fleet"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // Job is how a job is. It belongs to the ledger: it is read, and not kept beyond
@@ -73,7 +73,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	if j.Plan == nil {
 		return s
 	}
-	stages := j.Epochs[0].Stages[1:]
+	stages := j.Stages[1:]
 	for i, g := range stages {
 		if !j.Plan.Stages[i].Commits {
 			s.Batches += g.Batches
@@ -123,33 +123,33 @@ func remaining(j *state.Job, source *state.Stage, elapsed plan.Duration) plan.Du
 
 // Worker is how a worker is.
 type Worker struct {
-	*fleet.Worker
-	State fleet.Standing
+	*workers.Worker
+	State workers.State
 	// Reason says more of the state; empty where there is no more.
 	Reason  string
-	Session fleet.SessionOpinion
+	Session workers.SessionOpinion
 	// Running leases have a slot; Waiting ones wait for one.
 	Running, Waiting int
 }
 
 // WorkerOf tells how a worker is at a moment.
-func WorkerOf(w *fleet.Worker, at plan.Time) Worker {
-	v := Worker{Worker: w, State: w.Standing(), Session: w.SessionOpinion(at), Running: w.Leases}
+func WorkerOf(w *workers.Worker, at plan.Time) Worker {
+	v := Worker{Worker: w, State: w.State(), Session: w.SessionOpinion(at), Running: w.Leases}
 	if w.Taken > w.Slots {
 		v.Waiting = min(w.Taken-w.Slots, w.Leases)
 		v.Running = w.Leases - v.Waiting
 	}
 	switch v.State {
-	case fleet.StandingDraining:
+	case workers.StateDraining:
 		v.Reason = "it is shutting down"
 		if w.DrainBy > 0 {
 			v.Reason = "an operator is draining it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
 		}
-	case fleet.StandingCordoned:
+	case workers.StateCordoned:
 		v.Reason = "an operator cordoned it: it gets no new batches"
-	case fleet.StandingSuspected, fleet.StandingAway:
+	case workers.StateSuspected, workers.StateAway:
 		v.Reason = w.Doubt(at)
-	case fleet.StandingQuarantined:
+	case workers.StateQuarantined:
 		v.Reason = w.Distrust(at)
 	}
 	return v

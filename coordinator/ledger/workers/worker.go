@@ -1,4 +1,4 @@
-package fleet
+package workers
 
 import (
 	"fmt"
@@ -76,39 +76,39 @@ func (r rumour) of(incarnation uint64) Opinion {
 	return OpinionUnknown
 }
 
-// Standing is what a worker is good for now. Where several hold, the first of
+// State is what a worker is good for now. Where several hold, the first of
 // draining, cordoned, suspected and quarantined counts.
-type Standing uint8
+type State uint8
 
 // The states, with the numbers of the contract.
 const (
-	StandingNone        Standing = iota // no worker
-	StandingReady                       // it takes leases
-	StandingCordoned                    // it gets no new leases: an operator said so
-	StandingDraining                    // it finishes what it runs, and leaves
-	StandingQuarantined                 // it failed what others do
-	StandingSuspected                   // session or gossip doubts that it lives
-	StandingAway                        // it has no session
-	StandingUnattached                  // gossip knows it, but it has never attached
+	StateNone        State = iota // no worker
+	StateReady                    // it takes leases
+	StateCordoned                 // it gets no new leases: an operator said so
+	StateDraining                 // it finishes what it runs, and leaves
+	StateQuarantined              // it failed what others do
+	StateSuspected                // session or gossip doubts that it lives
+	StateAway                     // it has no session
+	StateUnattached               // gossip knows it, but it has never attached
 )
 
-// Standing returns what a worker is good for.
-func (w *Worker) Standing() Standing {
+// State returns what a worker is good for.
+func (w *Worker) State() State {
 	switch {
 	case w.Session == 0 && !w.Expected && w.rumour.alive():
-		return StandingUnattached
+		return StateUnattached
 	case !w.Attached:
-		return StandingAway
+		return StateAway
 	case w.Draining:
-		return StandingDraining
+		return StateDraining
 	case w.Cordoned:
-		return StandingCordoned
+		return StateCordoned
 	case w.silent || w.opinion >= OpinionSuspect:
-		return StandingSuspected
+		return StateSuspected
 	case w.trust.paused:
-		return StandingQuarantined
+		return StateQuarantined
 	}
-	return StandingReady
+	return StateReady
 }
 
 // hushed is from when on a worker counts as silent that says nothing more: the
@@ -183,7 +183,7 @@ func (f *Fleet) Take(w *Worker, slots int) {
 func (f *Fleet) Return(w *Worker, slots int) {
 	w.Leases, w.Taken = w.Leases-1, w.Taken-slots
 	if w.Leases < 0 || w.Taken < 0 {
-		panic("fleet: a lease ended twice")
+		panic("workers: a lease ended twice")
 	}
 	f.Seat(w)
 }

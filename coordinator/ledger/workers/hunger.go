@@ -1,4 +1,4 @@
-package fleet
+package workers
 
 import "iter"
 
@@ -16,7 +16,7 @@ const (
 
 // Hunger returns how much a worker needs a lease.
 func (w *Worker) Hunger() Hunger {
-	able := w.Standing() == StandingReady || w.trust.trial && w.Leases == 0 && w.Standing() == StandingQuarantined
+	able := w.State() == StateReady || w.trust.trial && w.Leases == 0 && w.State() == StateQuarantined
 	switch {
 	case !able || w.Credit <= 0:
 		return Sated
@@ -29,7 +29,7 @@ func (w *Worker) Hunger() Hunger {
 }
 
 // Able says whether a worker may be given leases at all.
-func (w *Worker) Able() bool { return w.Standing() == StandingReady }
+func (w *Worker) Able() bool { return w.State() == StateReady }
 
 // Seat puts a worker among those that need a lease as much, behind them. Of those
 // that do nothing, who has just done something comes first: it is awake, and its

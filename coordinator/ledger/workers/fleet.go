@@ -1,11 +1,11 @@
-// Package fleet decides which workers live, which are trusted, and which have
+// Package workers decides which workers live, which are trusted, and which have
 // room for another lease. It knows no jobs.
 //
 // Two witnesses tell of a worker's life: its session, and gossip (or its address,
 // which refuses a connection once nobody listens there). When both say that it is
 // dead, it is. When only one does, it gets nothing new, and keeps what it has
 // until that runs out.
-package fleet
+package workers
 
 import (
 	"fmt"

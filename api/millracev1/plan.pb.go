@@ -610,7 +610,10 @@ type Column struct {
 	// The type comes from a sample of the text, not from the job.
 	Guessed bool `protobuf:"varint,5,opt,name=guessed,proto3" json:"guessed,omitempty"`
 	// The column holds whole JSON values, not one of their fields.
-	Whole         bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
+	Whole bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
+	// The guessed CSV column had no value in the sample, and a query depends on its
+	// type. It is VARCHAR, but a number doesn't fit it.
+	Empty         bool `protobuf:"varint,7,opt,name=empty,proto3" json:"empty,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -683,6 +686,13 @@ func (x *Column) GetGuessed() bool {
 func (x *Column) GetWhole() bool {
 	if x != nil {
 		return x.Whole
+	}
+	return false
+}
+
+func (x *Column) GetEmpty() bool {
+	if x != nil {
+		return x.Empty
 	}
 	return false
 }
@@ -2319,7 +2329,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOnJ\x04\b\x0e\x10\x0fR\asampled\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xbe\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xd4\x01\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -2327,7 +2337,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\vtime_format\x18\x04 \x01(\tH\x01R\n" +
 	"timeFormat\x88\x01\x01\x12\x18\n" +
 	"\aguessed\x18\x05 \x01(\bR\aguessed\x12\x14\n" +
-	"\x05whole\x18\x06 \x01(\bR\x05wholeB\t\n" +
+	"\x05whole\x18\x06 \x01(\bR\x05whole\x12\x14\n" +
+	"\x05empty\x18\a \x01(\bR\x05emptyB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xe9\x02\n" +
 	"\bFragment\x12\x12\n" +

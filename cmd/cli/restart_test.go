@@ -37,7 +37,9 @@ func TestALateValueWidensItsColumn(t *testing.T) {
 		"offset": {
 			lateCSV("2026-01-05 10:00:00", "2026-01-06T10:00:00+02:00"), extremes, "2026-01-05 10:00:00+00,2026-01-06 08:00:00+00", "TIMESTAMP WITH TIME ZONE",
 		},
-		"passed on": {lateCSV("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
+		"empty before":     {lateCSV("", "9", "10"), extremes, "9,10", "BIGINT"},
+		"empty, then text": {lateCSV("", "9", "10", "n/a"), extremes, "10,n/a", "VARCHAR"},
+		"passed on":        {lateCSV("2", "n/a"), "SELECT note AS lo, v AS hi FROM input WHERE note = 'end' ORDER BY note", "end,n/a", "VARCHAR"},
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := place(t, map[string]string{"a.csv": c.text})
@@ -67,11 +69,42 @@ func TestALateValueIsABadRecord(t *testing.T) {
 	}
 }
 
-// The first run sees only the fraction. The second must not round the long integer.
-func TestASecondRunLosesNothing(t *testing.T) {
+// The batch that fails first sees only one of the values that need wider types.
+func TestASecondRunHoldsTheValuesOfAllBatches(t *testing.T) {
 	needSQL(t)
-	w := place(t, map[string]string{"a.csv": "note,v\nstart,9007199254740993\n" + strings.TrimPrefix(lateCSV("2", "2.5"), "note,v\n")})
-	w.want(w.run("", "run", "--sql", "SELECT max(v) FROM input", "a.csv"), 1, "", `"9007199254740993"`, "--types 'v DECIMAL(38,18)'")
+	w := place(t, map[string]string{
+		"a.csv": "note,v\nstart,9007199254740993\n" + strings.TrimPrefix(lateCSV("2", "2.5"), "note,v\n"),
+		"b.csv": late("note,v,w\n", wide+",1,1\n", "end,1.5,1"), "c.csv": late("note,v,w\n", wide+",1,1\n", "end,1,2.5"),
+	})
+	w.want(w.run("", "run", "--sql", "SELECT max(v) AS v FROM input", "a.csv"), 0, "v\n9007199254740993.000000000000000000\n", "--types 'v DECIMAL(38,18)'")
+	w.want(w.run("", "run", "--slots", "1", "--batches", "2", "--sql", "SELECT max(v) + max(w) AS s FROM input", "b.csv", "c.csv"), 0, "s\n4.0\n", "'v DOUBLE'", "'w DOUBLE'")
+}
+
+func TestAColumnWithoutValuesInTheSample(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{
+		"a.csv":  lateCSV("", "9", "10"),
+		"a.json": late("", `{"note":"`+wide+`","v":null}`+"\n", `{"note":"end","v":9}`, `{"note":"end","v":10}`),
+	})
+	const highest, copied = "SELECT max(v) AS v FROM input", "SELECT v FROM input WHERE note = 'end'"
+	for _, c := range []struct {
+		args           []string
+		status         int
+		stdout, stderr string
+	}{
+		{[]string{"a.csv", "--sql", copied}, 0, "v\n9\n10\n", ""},
+		{[]string{"a.csv", "--sql", "SELECT sum(v) FROM input"}, 1, "", "--types 'v DOUBLE'"},
+		{[]string{"a.csv", "--sql", highest, "--until", "now", "--max-bad", "0"}, 1, "", "--types 'v BIGINT'"},
+		{[]string{"a.csv", "--sql", highest, "--until", "now", "--results", "final", "--types", "v BIGINT"}, 0, "v\n10\n", ""},
+		{[]string{"a.csv", "--sql", "SELECT count(*) AS n FROM input WHERE note = 'end' GROUP BY ALL", "--until", "now", "--results", "final"}, 0, "n\n2\n", ""},
+		{[]string{"a.json", "--sql", highest}, 1, "", "--types 'v DOUBLE'"},
+		{[]string{"a.json", "--sql", highest, "--types", "v BIGINT", "--output-format", "csv"}, 0, "v\n10\n", ""},
+	} {
+		got := w.run("", append([]string{"run"}, c.args...)...)
+		if got.status != c.status || c.status == 0 && got.stdout != c.stdout || !strings.Contains(got.stderr, c.stderr) {
+			t.Errorf("%q: %+v", c.args, got)
+		}
+	}
 }
 
 func TestALateJSONValueKeepsItsKind(t *testing.T) {

@@ -50,6 +50,18 @@ func TestBadRecordsInTables(t *testing.T) {
 	})
 	w.want(w.run("", "run", "--max-bad", "5", "--table", "t=t.csv", "--sql", "FROM input, t", "a.txt"), 1, "", "the table t (", "t.csv): bad record at offset 18")
 	w.want(w.run("", "run", "--table", "t=deep.json", "--sql", "FROM input, t", "a.txt"), 1, "", "deep.json): bad record at offset 8")
+	if got := w.run("", "run", "--table", "t=t.csv", "--sql", "FROM input, t", "a.txt"); strings.Contains(got.stderr, "a.txt") {
+		t.Errorf("the error names the input: %s", got.stderr)
+	}
+}
+
+func TestAStreamSkipsAPreamble(t *testing.T) {
+	needSQL(t)
+	const text = "Sales of May\nk,n\na,1\nb,2\n"
+	w := place(t, map[string]string{"a.csv": text})
+	for _, input := range [][]string{{"--follow", "--format", "csv", "-"}, {"--until", "now", "a.csv"}} {
+		w.want(w.run(text, append([]string{"run", "--sql", "SELECT k, n + 1 AS m FROM input"}, input...)...), 0, "k,m\na,2\nb,3\n")
+	}
 }
 
 func TestParquetFilesThatDiffer(t *testing.T) {

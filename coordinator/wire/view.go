@@ -103,7 +103,7 @@ func ranges(list []state.Input) string {
 	return strings.Join(said, "; ")
 }
 
-// notes are the planner's notes, the reason for a restart, the workers that can't run the job,
+// notes are the reason for a restart, the planner's notes, the workers that can't run the job,
 // and the reason for a cancellation.
 func notes(v why.Job) []string {
 	var said []string
@@ -111,7 +111,7 @@ func notes(v why.Job) []string {
 		said = Shared(v.Plan.Payload).GetNotes()
 	}
 	if len(v.Widenings) > 0 {
-		said = append(said, api.RestartNote(Widenings(v.Widenings)))
+		said = append([]string{api.RestartNote(Widenings(v.Widenings))}, said...) // the planner's notes may widen further
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		said = append(said, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))

@@ -214,7 +214,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	links, last := stage.tapped(counted)
 	attempt, letters := r.attempt(lease, job, live, &temp), r.letters(ctx, lease)
 	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
-	wider := &widenings{lease: lease, plan: job.GetPlan()}
+	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
 	attempt.Skip = func(bad *processor.BadRecord) error {
 		if wider.take(bad) {
 			return nil // the rest of the batch may need still wider types

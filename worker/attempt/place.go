@@ -15,7 +15,7 @@ const inputMark = " (input: "
 // about, unless it does already, or the place has nothing to do with it.
 func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits())
-	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) {
+	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || strings.HasPrefix(f.GetMessage(), "the table ") {
 		return f
 	}
 	for _, split := range lease.GetSplits() {

@@ -21,6 +21,7 @@ func TestFailuresTellTheirInput(t *testing.T) {
 		{"it failed", nil, "it failed"},
 		{"it failed", []*pb.Split{whole}, "it failed (input: /a.csv)"},
 		{"/a.csv: it failed", []*pb.Split{whole}, "/a.csv: it failed"},
+		{"the table t (/t.csv): it failed", []*pb.Split{whole}, "the table t (/t.csv): it failed"},
 		{"it failed\n\nLINE 1: x\n        ^", []*pb.Split{whole}, "it failed (input: /a.csv)\n\nLINE 1: x\n        ^"},
 		{"it failed", []*pb.Split{split("/a.csv", 5, 9, 10, pb.Unit_UNIT_BYTES)}, "it failed (input: /a.csv, bytes 5 to 9)"},
 		{"it failed", []*pb.Split{split("/a.parquet", 0, 9, 10, pb.Unit_UNIT_ROWS)}, "it failed (input: /a.parquet, rows 0 to 9)"},

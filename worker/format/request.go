@@ -60,6 +60,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 		if found := Find(own, c.Name); found != nil {
 			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
 			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
+			c.Empty = c.Guessed && found.GetEmpty() && c.Type == "VARCHAR"
 			if found.GetWhole() || dialect.Format == reader.Lines {
 				c.Source = reader.Record
 			}
@@ -179,6 +180,9 @@ func Reason(err error) string {
 	switch {
 	case errors.Is(err, reader.ErrEncoding), misfits != nil && !utf8.ValidString(misfits[0].Value):
 		hint = "if the text has another encoding, name it, as in --encoding latin-1"
+	case misfits != nil && misfits[0].Column.Empty:
+		name := api.SQLName(misfits[0].Column.Name)
+		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)
 	case misfits != nil && misfits[0].Column.Guessed:
 		m := misfits[0]
 		wider := cmp.Or(m.Wider, "VARCHAR")

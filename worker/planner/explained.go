@@ -74,6 +74,8 @@ func (p *planner) explainText(query string, starts []started) string {
 			switch values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: kind[0]}); {
 			case kind[1] == "number" && decimalComma.MatchString(bad.value) && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
 				return fmt.Sprintf("The column %q is text, because of the comma in %q: use --csv-decimal , or --csv-thousands , as needed.", c.GetName(), bad.value)
+			case values+bad.misfits == 0 && !p.seen:
+				return fmt.Sprintf("The column %q is text, because it is empty in the first records. Give its type, as in --types '%s DOUBLE'.", c.GetName(), name)
 			case values == 0 || values < bad.misfits:
 			case bad.misfits > 0:
 				return fmt.Sprintf("The column %q is text, because %q in %s, is no %s: TRY_CAST(%s AS %s) makes NULL of such values.",

@@ -31,7 +31,7 @@ func (p *planner) readJSON(ctx context.Context) error {
 func guessedColumns(columns []reader.Column) []*pb.Column {
 	list := make([]*pb.Column, len(columns))
 	for i, c := range columns {
-		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Whole: c.Source == reader.Record}
+		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record}
 		if c.Source == reader.Field && c.Key != c.Name {
 			list[i].Member = &c.Key
 		}

@@ -37,6 +37,11 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err := b.findMembers(ctx, s.GetSql()); err != nil {
 		return err
 	}
+	if b.flow.source {
+		if err := b.ignoreUnread(ctx, s.GetSql()); err != nil {
+			return err
+		}
+	}
 	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch { // else each file has an answer, also where that is nothing
 		if err := b.leaveOut(ctx, d.FileCondition); err != nil {
 			return err

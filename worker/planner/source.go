@@ -201,6 +201,9 @@ func (p *planner) startSQL(ctx context.Context) error {
 
 // typeColumns finds the types of the source's columns. Text needs no DuckDB for that.
 func (p *planner) typeColumns(ctx context.Context) (err error) {
+	if p.columns != nil {
+		return nil
+	}
 	var engine *sql.Planner
 	if p.sniffed.Format > pb.Format_FORMAT_JSON {
 		if engine, err = p.engine(ctx); err != nil {
@@ -242,12 +245,14 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 		p.plan.Columns = format.LineColumns()[:1]
 	}
 	p.widenFloats()
-	p.widen()
 	if err := p.retype(ctx); err != nil {
 		return err
 	}
 	if len(p.plan.Columns) == 0 {
 		return processor.Fatal("the input has no columns to query: no file holds a record")
+	}
+	if err := p.refineGuesses(ctx); err != nil {
+		return err
 	}
 	p.addFolders()
 	return nil

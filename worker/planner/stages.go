@@ -66,7 +66,7 @@ func (p *planner) buildStages(ctx context.Context) error {
 		return err
 	}
 	p.plan.Stages = b.stages
-	return p.findPassedOn(ctx)
+	return nil
 }
 
 // build makes stages of the user's.

@@ -86,7 +86,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 	}
 	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
 	p.plan.Csv = p.csvOf(files.table.Dialect)
-	if err := cmp.Or(files.checkQuotes(), files.unite(ctx)); err != nil {
+	if err := cmp.Or(files.checkQuotes(), files.checkNoHeader(), files.unite(ctx)); err != nil {
 		return err
 	}
 	if p.plan.Columns = guessedColumns(files.table.Columns()); len(p.plan.Columns) == 0 {
@@ -170,6 +170,24 @@ func (f *csvFiles) checkQuotes() error {
 		if double := quotedBy('"'); double >= 0 {
 			return f.conflict(f.starts[single].fragment, f.starts[double].fragment,
 				"has its fields in single quotes, but %s in double quotes: name the quote with --csv-quote, or read them in separate jobs")
+		}
+	}
+	return nil
+}
+
+// checkNoHeader refuses a file with a header among files that were found to have none.
+func (f *csvFiles) checkNoHeader() error {
+	if f.table.Header || f.given.HasHeader {
+		return nil
+	}
+	leader, sampled := f.starts[f.table.Leader].fragment, f.starts
+	for i, line := range f.sniffed.FirstLines {
+		start := reader.Sample{Text: []byte(line), Whole: true}
+		if len(sampled) > 0 && sampled[0].fragment == i {
+			start, sampled = sampled[0].sample(), sampled[1:]
+		}
+		if i != leader && f.table.StartsWithHeader(start) {
+			return f.conflict(i, leader, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
 		}
 	}
 	return nil

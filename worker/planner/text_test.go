@@ -43,6 +43,9 @@ func TestTextFiles(t *testing.T) {
 		{"preamble missing", "", "", []string{"Sales\na,b\n1,2\n", "a,b\n1,2\n"}, "its header comes after 0 lines, not 1"},
 		{"line ends differ", "", "", []string{"a,b\n1,2\n", "a,b\r1,2\r"}, "end in a carriage return alone"},
 		{"columns differ", "", "", []string{"a,b\n1,2\n", "b,a\n1,2\n"}, `0.csv: has other columns than 1.csv: column 1 is called "a" in one and "b" in the other (--union-by-name`},
+		{"a later header", "", "", []string{"x,1\ny,2\n", "s,n\nz,3\n"}, "1.csv: begins with a header, but 0.csv with a record: read them in separate jobs, or use --csv-header=false"},
+		{"no header is given", "csv: {header: false}", "", []string{"x,1\ny,2\n", "s,n\nz,3\n"}, "csv: column0 VARCHAR, column1 VARCHAR\n"},
+		{"a word in one of two columns", "", "", []string{"1,1\n2,2\n", "3,n/a\n"}, "csv: column0 BIGINT, column1 VARCHAR\n"},
 		{"united", "union_by_name: true", "", []string{"a,d\n1,01/02/2026\n", "c\n", "D,a\n01/13/2026,2.5\n"}, "csv: a DOUBLE, d DATE, c VARCHAR\n"},
 		{"unknown specifier", "csv: {date_format: '%Q'}", "", []string{"a\n"}, `source.csv.date_format: "%Q" has the unknown specifier %Q`},
 		{"encoding", "", "", []string{"Caf\xe9,n\nx,1\n"}, "is not UTF-8: name the encoding, as in --encoding latin-1"},
@@ -98,6 +101,18 @@ func TestHeadersOutsideTheSample(t *testing.T) {
 		if c := plan.GetColumns()[1+i/2]; plan.GetHeaders()[f.GetHeader()-1].GetNames()[1] != name || c.GetName() != name || c.GetType() != "DOUBLE" {
 			t.Fatalf("%s has the header %d and the column %v", f.GetName(), f.GetHeader(), c)
 		}
+	}
+}
+
+func TestALaterHeaderOutsideTheSample(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for i := range 4 * sampleFiles {
+		writeFile(t, fmt.Sprintf("%03d.csv", i), "x,1\ny,2\n")
+	}
+	writeFile(t, "001.csv", "s,n\nz,3\n")
+	writeFile(t, "large.csv", strings.Repeat("x,1\n", sampleBytes/4))
+	if got := planText(t, "source: {files: ['*.csv']}\nstages: [{sql: FROM input}]\n"); !strings.Contains(got, "001.csv: begins with a header, but 000.csv") {
+		t.Error(got)
 	}
 }
 

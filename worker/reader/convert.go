@@ -99,7 +99,7 @@ func (d *Dialect) isNull(value []byte) bool {
 func (c *cells) appendUsual(b *builder, row int) int {
 	plainNumbers := c.DecimalMark|c.Thousands == 0
 	switch {
-	case len(c.Nulls) > 0:
+	case len(c.Nulls) > 0 || b.column.Empty:
 		return row
 	case b.kind == kindText:
 		return c.appendTexts(b, row)

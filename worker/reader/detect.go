@@ -252,7 +252,7 @@ func (d *detector) needsCloserLook(t *trial) bool {
 // table completes the dialect of the best trial.
 func (d *detector) table(best *trial) *Table {
 	leader := best.layouts[0]
-	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, width: leader.width, rules: leader.rules(), places: map[string]int{}}
+	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, leader: leader, width: leader.width, rules: leader.rules(), places: map[string]int{}}
 	t.Header, _ = leader.header(leader.body())
 	t.Skip += leader.skip()
 	if !t.Header && d.NullPadding {

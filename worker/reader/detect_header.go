@@ -178,3 +178,24 @@ func (l *layout) rules() *guessRules {
 	add(cmp.Or(zoned, "TIMESTAMP"), l.TimestampFormat, csvTimestamps)
 	return l.types
 }
+
+// StartsWithHeader reports whether a file of a table without a header has one all the same: its
+// first record has a new word above each column of numbers, times or truth values.
+func (t *Table) StartsWithHeader(s Sample) bool {
+	text, l := t.Records(s).Text, t.leader
+	names, _ := t.Fields(text[:max(t.End(text, true), 0)])
+	if t.typed == nil {
+		t.typed = map[int][]string{}
+		for i, values := range l.columnsBelow(slices.Concat([]shape{{}}, l.body()), t.width) {
+			if l.usualLook(values) != looksText {
+				t.typed[i] = values
+			}
+		}
+	}
+	for i, values := range t.typed {
+		if len(names) != t.width || l.isNull([]byte(names[i])) || l.lookOf(names[i]) != looksText || slices.Contains(values, names[i]) {
+			return false
+		}
+	}
+	return len(t.typed) > 0
+}

@@ -21,7 +21,9 @@ type Table struct {
 	// Quoted means that the samples have fields in quotes.
 	Quoted bool
 
-	width   int // of a file without a header
+	leader  *layout
+	typed   map[int][]string // the leader's first values in its columns that aren't text
+	width   int              // of a file without a header
 	rules   *guessRules
 	names   []string
 	guesses []guess        // one for each name
@@ -127,7 +129,7 @@ func (g *guess) addCells(c *cells) {
 func (t *Table) Columns() []Column {
 	columns := make([]Column, len(t.names))
 	for i, name := range t.names {
-		columns[i] = Column{Name: name, Key: name, Guessed: true}
+		columns[i] = Column{Name: name, Key: name, Guessed: true, Empty: !t.guesses[i].seen}
 		columns[i].Type, columns[i].TimeFormat = t.guesses[i].result()
 	}
 	return columns

@@ -216,6 +216,15 @@ func momentTypes(value []byte) typeSet {
 func (b *builder) wider(value []byte) string {
 	value = bytes.TrimSpace(value)
 	switch b.kind {
+	case kindText:
+		if !b.column.Empty || len(value) == 0 {
+			return ""
+		}
+		g := guess{rules: &guessRules{never: ^asNumber, dialect: b.options.Dialect}}
+		g.add(value)
+		if typ, _ := g.result(); typ != "VARCHAR" {
+			return typ
+		}
 	case kindInteger, kindDecimal, kindFloat:
 		return b.widerNumber(value)
 	case kindTime:

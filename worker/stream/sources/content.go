@@ -113,7 +113,7 @@ func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 		return "", nil, err
 	}
 	start = start[:n]
-	if bytes.IndexByte(start, '\n') < 0 && n < idBytes && !ends && source.IsText(start) {
+	if len(source.WholeLines(start)) == 0 && n < idBytes && !ends && source.IsText(start) {
 		return "", start, nil
 	}
 	return place(info, birth(file)) + firstLineKey(start), start, nil
@@ -122,5 +122,8 @@ func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 // firstLineKey is the end of a file's key, given its first idBytes.
 func firstLineKey(start []byte) string {
 	line, _, _ := bytes.Cut(start, []byte{'\n'})
+	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line
+		line = line[:i]
+	}
 	return fmt.Sprintf("-%x", hash(line))
 }

@@ -198,3 +198,17 @@ func TestFilesAfterLong(t *testing.T) {
 		f.stop()
 	})
 }
+
+func TestAShortFileWithCarriageReturnsKeepsItsKey(t *testing.T) {
+	path, keys := filepath.Join(t.TempDir(), "a.csv"), map[string]bool{}
+	for _, text := range []string{"a,b\r1", "a,b\r1,2\r", "a,b\r" + strings.Repeat("1,2\r", idBytes)} {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		file, key, err := new(Files).open(&pb.Fragment{Path: path})
+		if keys[key] = true; file == nil || len(keys) > 1 {
+			t.Fatalf("%q: the keys are %v: %v", text, keys, err)
+		}
+		file.Close()
+	}
+}

@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"runtime"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -51,7 +52,10 @@ func (w *recordWriter) begin(schema *arrow.Schema) (err error) {
 		return nil
 	}
 	file := w.to.file
-	options := format.EncoderOptions{Header: true, Delimiter: file.delimiter(), ArrowFile: file != nil && file.extension() != ".arrows"}
+	options := format.EncoderOptions{
+		Header: true, Delimiter: file.delimiter(), ArrowFile: file != nil && file.extension() != ".arrows",
+		Threads: min(runtime.GOMAXPROCS(0), 8),
+	}
 	w.encoder, err = format.NewEncoder(formatNamed(w.format), w.to, schema, options)
 	return err
 }

@@ -14,7 +14,7 @@ import (
 
 // Encoder writes records in a format.
 type Encoder interface {
-	// Write writes the rows of batch, and keeps nothing of it.
+	// Write writes the rows of batch. It may retain the batch until Close.
 	Write(batch arrow.RecordBatch) error
 	// Close writes what is left, and the format's end. It doesn't close the
 	// writer below.
@@ -29,6 +29,8 @@ type EncoderOptions struct {
 	Delimiter byte
 	// ArrowFile selects the Arrow IPC file format instead of the stream format.
 	ArrowFile bool
+	// Threads is how many row groups of Parquet are encoded in the background at a time.
+	Threads int
 }
 
 // NewEncoder makes an encoder of records of one schema: CSV, JSON (an object
@@ -53,7 +55,7 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	case pb.Format_FORMAT_LINES:
 		return &rowEncoder{w: w, row: lineRow}, nil
 	case pb.Format_FORMAT_PARQUET:
-		return newParquetEncoder(w, schema)
+		return newParquetEncoder(w, schema, o.Threads), nil
 	case pb.Format_FORMAT_ARROW:
 		if o.ArrowFile {
 			return ipc.NewFileWriter(w, ipc.WithSchema(schema))

@@ -1,44 +1,71 @@
 package format
 
 import (
+	"bytes"
+	"cmp"
 	"context"
+	"encoding/binary"
+	"errors"
 	"io"
+	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/compress"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/klauspost/compress/s2"
 )
 
-// rowGroupRows and rowGroupBytes end a row group, whichever comes first.
+// A row group ends when it has rowGroupRows rows or rowGroupBytes of uncompressed data.
 const (
 	rowGroupRows  = 122_880
-	rowGroupBytes = 64 << 20
+	rowGroupBytes = 32 << 20
 )
 
-// dictionaryBytes is how large a column's dictionary may grow in a row group
-// before its values are written plainly. Hashing each value costs more than all
-// else here, and pays only where few values come again and again: a limit of
-// 64 KiB writes a table of mixed columns nearly twice as fast as the usual
-// 1 MiB, and no larger.
+// dictionaryBytes limits a column's dictionary in a row group. Hashing pays only where few values
+// repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
 const dictionaryBytes = 64 << 10
 
-// parquetEncoder writes a Parquet file. Types that Parquet doesn't have
-// (intervals among them) are written as text.
-type parquetEncoder struct {
-	w      *pqarrow.FileWriter
-	schema *arrow.Schema
-	asText []bool
-	rows   int64
+// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
+const pageBytes = 128 << 10
+
+// fastSnappy is Arrow's Snappy codec with an encoder that is three times as fast.
+type fastSnappy struct{ compress.Codec }
+
+// EncodeLevel compresses a page. Snappy has no levels.
+func (fastSnappy) EncodeLevel(dst, src []byte, _ int) []byte { return s2.EncodeSnappy(dst, src) }
+
+func init() {
+	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // it is built in
+	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
 }
 
-// noClose hides a writer's Close: the Parquet writer would call it.
-type noClose struct{ io.Writer }
+// parquetMagic begins and ends a Parquet file.
+const parquetMagic = "PAR1"
 
-func newParquetEncoder(w io.Writer, schema *arrow.Schema) (*parquetEncoder, error) {
-	e := &parquetEncoder{asText: make([]bool, schema.NumFields())}
+// parquetEncoder writes a Parquet file. Types that Parquet lacks, such as intervals, become text.
+//
+// Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
+// in memory, and these files are joined.
+type parquetEncoder struct {
+	w       io.Writer
+	schema  *arrow.Schema
+	asText  []bool
+	threads int
+
+	batches  []arrow.RecordBatch // of the next row group
+	rows     int64               // in batches
+	bytes    uint64              // of memory in batches
+	encoding []func() (*bytes.Buffer, error)
+	footer   *metadata.FileMetaData // nil until the first row group is written
+	written  int64                  // bytes
+}
+
+func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) *parquetEncoder {
+	e := &parquetEncoder{w: w, asText: make([]bool, schema.NumFields()), threads: threads}
 	fields := schema.Fields()
 	for k, name := range Distinct(schema) {
 		fields[k].Name = name
@@ -48,14 +75,133 @@ func newParquetEncoder(w io.Writer, schema *arrow.Schema) (*parquetEncoder, erro
 		fields[k].Type = withLists(fields[k].Type)
 	}
 	e.schema = arrow.NewSchema(fields, nil)
-	props := parquet.NewWriterProperties(
-		parquet.WithCompression(compress.Codecs.Zstd), parquet.WithCompressionLevel(1),
-		parquet.WithDictionaryPageSizeLimit(dictionaryBytes), parquet.WithMaxRowGroupLength(rowGroupRows), parquet.WithStats(true),
-		parquet.WithCreatedBy("millrace"),
-	)
-	var err error
-	e.w, err = pqarrow.NewFileWriter(e.schema, noClose{w}, props, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
-	return e, err
+	return e
+}
+
+// Write adds the rows of batch to the next row group.
+func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
+	if batch.NumRows() == 0 {
+		return nil
+	}
+	columns := make([]arrow.Array, batch.NumCols())
+	for k, col := range batch.Columns() {
+		if e.asText[k] {
+			columns[k] = textColumn(col)
+		} else if columns[k], err = Cast(context.Background(), col, e.schema.Field(k).Type); err != nil {
+			return err
+		}
+		defer columns[k].Release()
+	}
+	if e.rows > 0 && (e.rows+batch.NumRows() > rowGroupRows || e.bytes > rowGroupBytes) {
+		e.startRowGroup()
+	}
+	e.batches = append(e.batches, array.NewRecordBatch(e.schema, columns, batch.NumRows()))
+	e.rows += batch.NumRows()
+	for _, col := range columns {
+		e.bytes += max(col.Data().SizeInBytes(), 1<<10) // small arrays cost more than their data
+	}
+	return e.drain(e.threads)
+}
+
+// startRowGroup starts to encode the collected batches.
+func (e *parquetEncoder) startRowGroup() {
+	batches := e.batches
+	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return encodeParquet(e.schema, batches) })
+	if e.threads > 0 {
+		go func() {
+			defer func() { _ = recover() }() // drain gets the same panic
+			_, _ = encoded()
+		}()
+	}
+	e.encoding, e.batches, e.rows, e.bytes = append(e.encoding, encoded), nil, 0, 0
+}
+
+// drain writes the oldest row groups until only keep are being encoded.
+func (e *parquetEncoder) drain(keep int) error {
+	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
+		file, err := e.encoding[0]()
+		if err != nil {
+			return err
+		}
+		if err := e.appendFile(file.Bytes()); err != nil {
+			return err
+		}
+		file.Reset()
+		spareFiles.Put(file)
+	}
+	return nil
+}
+
+var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+
+// encodeParquet returns a whole Parquet file with the batches, and releases them.
+func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+	file := spareFiles.Get().(*bytes.Buffer)
+	w, err := pqarrow.NewFileWriter(schema, file, parquet.NewWriterProperties(
+		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
+		parquet.WithDataPageSize(pageBytes), parquet.WithMaxRowGroupLength(rowGroupRows), parquet.WithCreatedBy("millrace"),
+	), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	for _, batch := range batches {
+		if err == nil {
+			err = w.WriteBuffered(batch)
+		}
+		batch.Release()
+	}
+	if err != nil {
+		return nil, err
+	}
+	return file, w.Close()
+}
+
+// appendFile writes the row groups of a Parquet file, and adds them to the footer.
+func (e *parquetEncoder) appendFile(file []byte) error {
+	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
+	start := end - int(binary.LittleEndian.Uint32(file[end:]))
+	footer, err := metadata.NewFileMetaData(file[start:end], nil)
+	if err != nil {
+		return err
+	}
+	data := file[:start]
+	if e.footer == nil {
+		e.footer = footer
+	} else {
+		data = data[len(parquetMagic):]
+		moveRowGroups(footer, e.written-int64(len(parquetMagic)))
+		err = e.footer.AppendRowGroups(footer)
+	}
+	n, failed := e.w.Write(data)
+	e.written += int64(n)
+	return cmp.Or(err, failed)
+}
+
+// moveRowGroups adds a distance in bytes to all file offsets of a footer.
+func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
+	move := func(offset *int64) {
+		if offset != nil && *offset != 0 {
+			*offset += distance
+		}
+	}
+	for _, group := range footer.RowGroups {
+		group.Ordinal = nil // only encrypted files need it
+		move(group.FileOffset)
+		for _, column := range group.Columns {
+			move(&column.FileOffset)
+			move(&column.MetaData.DataPageOffset)
+			move(column.MetaData.DictionaryPageOffset)
+		}
+	}
+}
+
+// Close writes the remaining row groups and the footer.
+func (e *parquetEncoder) Close() error {
+	e.startRowGroup()
+	if err := e.drain(0); err != nil {
+		return err
+	}
+	var footer bytes.Buffer
+	size, err := e.footer.WriteTo(&footer, nil)
+	_, failed := e.w.Write(append(binary.LittleEndian.AppendUint32(footer.Bytes(), uint32(size)), parquetMagic...))
+	return errors.Join(err, failed)
 }
 
 // parquetHas says that a type can be written to Parquet.
@@ -97,32 +243,6 @@ func withLists(t arrow.DataType) arrow.DataType {
 	return t
 }
 
-// Write writes the rows of batch.
-func (e *parquetEncoder) Write(batch arrow.RecordBatch) error {
-	if batch.NumRows() == 0 {
-		return nil
-	}
-	columns := make([]arrow.Array, batch.NumCols())
-	for k, col := range batch.Columns() {
-		if e.asText[k] {
-			columns[k] = textColumn(col)
-		} else {
-			var err error
-			if columns[k], err = Cast(context.Background(), col, e.schema.Field(k).Type); err != nil {
-				return err
-			}
-		}
-		defer columns[k].Release()
-	}
-	rows := array.NewRecordBatch(e.schema, columns, batch.NumRows())
-	defer rows.Release()
-	if e.rows > 0 && e.w.RowGroupTotalBytesWritten() > rowGroupBytes {
-		e.w.NewBufferedRowGroup()
-	}
-	e.rows += batch.NumRows()
-	return e.w.WriteBuffered(rows)
-}
-
 // textColumn is a column as text.
 func textColumn(col arrow.Array) arrow.Array {
 	b := array.NewStringBuilder(memory.DefaultAllocator)
@@ -139,6 +259,3 @@ func textColumn(col arrow.Array) arrow.Array {
 	}
 	return b.NewArray()
 }
-
-// Close writes the footer.
-func (e *parquetEncoder) Close() error { return e.w.Close() }

@@ -33,9 +33,9 @@ func mixedRows(rows int) arrow.RecordBatch {
 }
 
 // asParquet writes batch in slices, as results come.
-func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64) {
+func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64, threads int) {
 	t.Helper()
-	e, err := NewEncoder(pb.Format_FORMAT_PARQUET, to, batch.Schema(), EncoderOptions{})
+	e, err := NewEncoder(pb.Format_FORMAT_PARQUET, to, batch.Schema(), EncoderOptions{Threads: threads})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -55,7 +55,7 @@ func TestParquetDictionaries(t *testing.T) {
 	var out bytes.Buffer
 	batch := mixedRows(50_000)
 	defer batch.Release()
-	asParquet(t, &out, batch, 2048)
+	asParquet(t, &out, batch, 2048, 0)
 	reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
 	if err != nil {
 		t.Fatal(err)
@@ -81,7 +81,7 @@ func TestParquetFixedLists(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	asParquet(t, &out, batch, 3)
+	asParquet(t, &out, batch, 3, 0)
 	table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
 	if err != nil {
 		t.Fatal(err)
@@ -117,6 +117,28 @@ func BenchmarkParquet(b *testing.B) {
 	defer batch.Release()
 	b.SetBytes(200_000 * (7 + 13 + 2*4))
 	for b.Loop() {
-		asParquet(b, io.Discard, batch, 2048)
+		asParquet(b, io.Discard, batch, 2048, 0)
+	}
+}
+
+// Row groups that are encoded apart make one file with all rows in order.
+func TestParquetRowGroups(t *testing.T) {
+	batch := mixedRows(3*rowGroupRows + 5)
+	defer batch.Release()
+	for _, c := range []struct {
+		threads int
+		slice   int64
+	}{{0, 2048}, {2, 50_000}, {2, 2*rowGroupRows + 1}} {
+		var out bytes.Buffer
+		asParquet(t, &out, batch, c.slice, c.threads)
+		got, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for k, col := range batch.Columns() {
+			if !array.ChunkedEqual(got.Column(k).Data(), arrow.NewChunked(col.DataType(), []arrow.Array{col})) {
+				t.Errorf("%+v: column %d differs", c, k)
+			}
+		}
 	}
 }

@@ -24,8 +24,10 @@ long: ## Run all tests, with fleets, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.
+# The other packages in NO_RACE start no goroutines.
+NO_RACE = cmd/millrace|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|worker/processor/sql/derive
 race: ## Run the tests with the race detector.
-	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -v /cmd/millrace$$)
+	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
 sim: ## Run the simulation over SEEDS seeds.
 	go test ./sim -run TestSeeds -seeds=$(SEEDS) -timeout 0

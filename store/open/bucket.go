@@ -11,6 +11,7 @@ import (
 	"iter"
 	mathrand "math/rand/v2"
 	"net/http"
+	"strings"
 	"time"
 
 	"github.com/millrace/millrace/store"
@@ -257,6 +258,9 @@ func (r *reader) Close() error { return r.body.Close() }
 // could have is passed over.
 func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
+		if strings.Contains("/"+prefix, "/../") {
+			return // no object has such a name, and some servers answer with an error
+		}
 		last := after
 		var disorder error // which trying again would hide
 		err := b.again(ctx, func() error {

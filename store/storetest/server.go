@@ -37,11 +37,16 @@ const (
 // kinds are the servers by the scheme of their URLs.
 var kinds = map[string]kind{
 	"s3": {
-		program: "versitygw",
-		args:    func(port, dir string) []string { return []string{"--port", "127.0.0.1:" + port, "posix", dir} },
-		env:     []string{"ROOT_ACCESS_KEY=user", "ROOT_SECRET_KEY=password", "AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password"},
-		fill:    func(_, dir string) error { return os.Mkdir(filepath.Join(dir, "bucket"), 0o700) },
-		where:   "s3://bucket?endpoint=%s",
+		program: "minio",
+		args: func(port, dir string) []string {
+			return []string{"server", "--quiet", "--certs-dir", filepath.Join(dir, "certs"), "--address", "127.0.0.1:" + port, filepath.Join(dir, "data")}
+		},
+		env: []string{
+			"MINIO_ROOT_USER=user", "MINIO_ROOT_PASSWORD=password", "MINIO_BROWSER=off", "MINIO_UPDATE=off",
+			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
+		},
+		fill:  func(_, dir string) error { return os.MkdirAll(filepath.Join(dir, "data", "bucket"), 0o700) },
+		where: "s3://bucket?endpoint=%s",
 	},
 	"gs": {
 		program: "fake-gcs-server",

@@ -54,11 +54,11 @@ func list(t *testing.T) []pkg {
 
 // The pure packages decide; time, randomness and the world are given to them.
 func TestPurePackagesTouchNothing(t *testing.T) {
-	impure := []string{
+	impure := []string{"coordinator/dispatch", 
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
-	pure := []string{"coordinator/ledger", "coordinator/log/consensus", "worker/session", "worker/stream/clock", "worker/stream/pace"}
+	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/log/consensus", "worker/session", "worker/stream/clock", "worker/stream/pace"}
 	seen := 0
 	for _, p := range list(t) {
 		if !slices.Contains(pure, p.ImportPath) {

@@ -141,7 +141,7 @@ func answered[T any](ctx context.Context, l *leader, send func(func()) error, f 
 		fail := func(why error) { done <- result{none, why} }
 		l.calls[&fail] = true
 		f(func(value T, err error) {
-			l.promise(func() {
+			l.dispatcher.Promise(func() {
 				if l.calls[&fail] {
 					delete(l.calls, &fail)
 					done <- result{value, err}

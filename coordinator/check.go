@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
@@ -22,15 +23,15 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 }
 
 func check(ctx context.Context, s store.Store) (log.Report, error) {
-	var ledger follower
+	var replica dispatch.Replica
 	var wrong error // why the ledger can't be followed any further
 	report, err := log.Check(ctx, s, func(n log.News) {
 		switch n := n.(type) {
 		case log.Restored:
-			wrong = ledger.restore(n.State)
+			wrong = replica.Restore(n.State)
 		case log.Facts:
 			if wrong == nil {
-				wrong = ledger.apply(n)
+				wrong = replica.Apply(n)
 			}
 		}
 	})
@@ -52,7 +53,7 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 		}
 		there[object.Name] = object.Size
 	}
-	for _, job := range ledger.state.Jobs {
+	for _, job := range replica.State.Jobs {
 		for o := range job.Objects() {
 			size, found := there[o.Object]
 			if !found {

@@ -104,7 +104,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 		}
 		l.logger.Info("this coordinator is drained", "next", next)
 		answer(&pb.DrainCoordinatorResponse{Ends: s.c.config.Address, Next: next}, nil)
-		l.promise(s.c.config.Leave)
+		l.dispatcher.Promise(s.c.config.Leave)
 	})
 }
 
@@ -134,7 +134,7 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 func (s *fleetService) cordon(ctx context.Context, who *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
 	return s.order(ctx, who, func(l *leader, ids []plan.WorkerID, done func(error)) {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		request := l.await(func(a ledger.Answer) { done(cordonError(a)) })
+		request := l.dispatcher.Await(func(a ledger.Answer) { done(cordonError(a)) })
 		l.step(ledger.WorkersCordoned{Request: request, Workers: ids, Cordoned: cordoned})
 	})
 }

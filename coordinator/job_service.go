@@ -78,7 +78,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		}
 		e := wire.Submission(r, whose.user, whose.groups...)
 		e.Settings.Replaces, e.Settings.Writer = old, writer
-		e.Request = l.await(func(a ledger.Answer) {
+		e.Request = l.dispatcher.Await(func(a ledger.Answer) {
 			told, err := l.answered(a, r.GetKey())
 			if err == nil && !a.Existed {
 				l.owners.set(a.Job, &e.Settings)
@@ -274,7 +274,7 @@ func order[T any](ctx context.Context, c *Coordinator, name string,
 		return none, err
 	}
 	return ask(ctx, l, func(answer func(T, error)) {
-		request := l.await(func(a ledger.Answer) { answer(answered(l, a, "")) })
+		request := l.dispatcher.Await(func(a ledger.Answer) { answer(answered(l, a, "")) })
 		l.step(event(request, id))
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
+	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log"
@@ -33,22 +34,14 @@ type leader struct {
 	uptime atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
-	log    *log.Log // nil when nothing is kept
 	now    plan.Time
 	ticked time.Time // when that was
 	timer  *time.Timer
 	wake   plan.Time // when it is set to
 
-	durable  uint64                 // of the ledger's facts
-	promised []any                  // since the last mark
-	waiting  []promise              // by rising mark
-	stalled  error                  // the store fails: what clients are told
-	held     map[plan.Fence]bool    // leases that wait for the log
-	unsent   []ledger.CreditGranted // of leases that were revoked before they were sent
-	calls    map[*func(error)]bool  // that wait for an answer, by what fails them
-
-	requests map[plan.RequestID]func(ledger.Answer)
-	request  plan.RequestID // the last one given out
+	dispatcher *dispatch.Dispatcher
+	stalled    error                 // the error for clients while the store fails
+	calls      map[*func(error)]bool // for each call that waits for the log, the function that fails it
 
 	sessions map[plan.WorkerID]*session
 	arriving *session   // the one whose attach the ledger is looking at
@@ -61,30 +54,20 @@ type leader struct {
 	watchers, readers, uploaders *admission.Budget
 }
 
-// promise is what waits for a mark of the log: orders, and functions to be called.
-type promise struct {
-	mark  log.Mark
-	facts uint64 // that are durable then
-	list  []any
-}
-
 func newLeader(o *owner, n log.Leading) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, log: o.log, timer: o.timer, names: namesOf(n.Log), owners: owners{jobs: map[plan.JobID]possession{}},
-		held:     make(map[plan.Fence]bool),
+		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), owners: owners{jobs: map[plan.JobID]possession{}},
 		calls:    make(map[*func(error)]bool),
-		requests: make(map[plan.RequestID]func(ledger.Answer)),
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
 		fleet:    newFleetBook(),
 		members:  o.members,
-		durable:  o.state.Facts,
 
 		watchers:  admission.NewBudget(int64(o.c.config.MaxWatchers), "too many calls watch jobs"),
 		readers:   admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls read results"),
 		uploaders: admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls upload files"),
 	}
-	for _, j := range o.state.Jobs {
+	for _, j := range o.replica.State.Jobs {
 		l.owners.set(j.ID, &j.Settings)
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
@@ -92,7 +75,13 @@ func newLeader(o *owner, n log.Leading) *leader {
 	l.chores = newChores(l)
 	l.uptime.Store(newUptime())
 	l.tick()
-	l.ledger = ledger.New(o.c.config.ledger(), o.state, l.fence.Log, l.fence.Term, l.now)
+	durable := o.replica.State.Facts
+	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, l.now)
+	var lasting dispatch.Log
+	if o.log != nil {
+		lasting = o.log
+	}
+	l.dispatcher = dispatch.New(l.ledger, durable, lasting, l)
 	l.now = l.ledger.Now()
 	l.step(ledger.Ticked{})
 	l.chores.sweep()
@@ -109,101 +98,27 @@ func (l *leader) tick() {
 	l.now, l.ticked = max(l.now, plan.Time(now.UnixNano())), now
 }
 
-// step is the only way into the ledger. It must not be called from an order.
-func (l *leader) step(e ledger.Event) {
+// step is the only way into the ledger. An order must not call it.
+func (l *leader) step(e ledger.Event) { l.dispatcher.Step(e) }
+
+// Decide steps the ledger for the dispatcher, and sets the timer for the next tick.
+func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	d := l.ledger.Step(l.now, rand.Uint64(), e)
-	if l.log == nil {
-		l.durable = l.ledger.State().Facts
-	} else if len(d.Facts) > 0 {
-		list, err := pieces(d.Facts)
-		if err != nil {
-			panic("coordinator: " + err.Error()) // all of it was decoded here
-		}
-		l.log.Append(list...)
-	}
-	for _, order := range d.Orders {
-		l.do(order)
-	}
-	for _, order := range d.Promises {
-		if a, ok := order.(ledger.Answer); ok {
-			l.answer(a)
-		} else {
-			l.promise(order)
-		}
-	}
 	if d.Wake != l.wake {
 		l.wake = d.Wake
 		l.timer.Reset(max(0, d.Wake.Sub(l.now)))
 	}
-	for len(l.unsent) > 0 {
-		credit := l.unsent[0]
-		l.unsent = l.unsent[1:]
-		l.step(credit)
-	}
+	return d
 }
 
-// promise has an order carried out, or a function called, once all that is known by
-// now is durable.
-func (l *leader) promise(p any) { l.promised = append(l.promised, p) }
-
-// settle has the log tell when what was promised can be kept, and sends what has
-// gathered for workers.
+// settle ends a round of steps: it starts the log write and sends the workers' messages.
 func (l *leader) settle() {
-	switch facts := l.ledger.State().Facts; {
-	case l.log == nil:
-		l.keep(l.promised)
-		clear(l.promised)
-		l.promised = l.promised[:0]
-	case len(l.promised) > 0 || facts > l.durable && l.unmarked(facts):
-		l.waiting = append(l.waiting, promise{l.log.Promise(), facts, l.promised})
-		l.promised = nil
-	}
+	l.dispatcher.Settle()
 	l.flush()
 }
 
-// unmarked says whether the log was not asked yet to tell when so many facts are
-// durable.
-func (l *leader) unmarked(facts uint64) bool {
-	n := len(l.waiting)
-	return n == 0 || l.waiting[n-1].facts < facts
-}
-
-// reached keeps the promises up to a mark.
-func (l *leader) reached(mark log.Mark) {
-	n := 0
-	for ; n < len(l.waiting) && l.waiting[n].mark <= mark; n++ {
-		l.durable = l.waiting[n].facts
-		l.keep(l.waiting[n].list)
-	}
-	l.waiting = append(l.waiting[:0], l.waiting[n:]...)
-}
-
-func (l *leader) keep(promised []any) {
-	for _, p := range promised {
-		if f, ok := p.(func()); ok {
-			f()
-		} else {
-			l.do(p)
-		}
-	}
-}
-
-// await has the ledger's answer to a request told to then.
-func (l *leader) await(then func(ledger.Answer)) plan.RequestID {
-	l.request++
-	l.requests[l.request] = then
-	return l.request
-}
-
-func (l *leader) answer(a ledger.Answer) {
-	if then := l.requests[a.Request]; then != nil {
-		delete(l.requests, a.Request)
-		then(a)
-	}
-}
-
-// do carries out an order. It never steps the ledger.
-func (l *leader) do(order ledger.Order) {
+// Do carries out an order for the dispatcher.
+func (l *leader) Do(order ledger.Order) {
 	switch e := order.(type) {
 	case ledger.Grant:
 		l.grant(e)
@@ -218,7 +133,9 @@ func (l *leader) do(order ledger.Order) {
 			out.Heartbeat = e.Sequence
 		}
 	case ledger.Revoke:
-		l.revoke(e)
+		if out := l.to(e.Worker, e.Session); out != nil {
+			out.Revokes = append(out.Revokes, wire.Revoke(e))
+		}
 	case ledger.Attached:
 		l.attached(e)
 	case ledger.RefuseSession:
@@ -261,26 +178,10 @@ func (l *leader) flush() {
 	l.dirty = l.dirty[:0]
 }
 
-// grant sends a lease, but holds it back while what it rests on is not durable, or
-// the store fails.
+// grant sends a lease, preceded by its job's context if the worker lacks that.
 func (l *leader) grant(e ledger.Grant) {
-	fence := e.Lease.Fence
-	if e.After <= l.durable && l.stalled == nil {
-		l.lease(e)
-		return
-	}
-	l.held[fence] = true
-	l.promise(func() {
-		if l.held[fence] {
-			delete(l.held, fence)
-			l.lease(e)
-		}
-	})
-}
-
-func (l *leader) lease(e ledger.Grant) {
 	out, sj := l.to(e.Worker, e.Session), l.ledger.State().Job(e.Lease.Range.Job)
-	if out == nil || sj == nil || sj.Phase.Over() {
+	if out == nil {
 		return
 	}
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
@@ -296,20 +197,5 @@ func (l *leader) lease(e ledger.Grant) {
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", e.Lease.Batch, "attempt", e.Lease.Attempt,
 			"stage", e.Lease.Range.Stage, "worker", string(e.Worker), "lease", e.Lease.Fence.Lease)
-	}
-}
-
-// revoke ends a lease. Of one that is still held back nobody needs to be told, and
-// it need not be asked back: its worker is ready for another one.
-func (l *leader) revoke(e ledger.Revoke) {
-	if l.held[e.Fence] {
-		if !e.IfWaiting {
-			delete(l.held, e.Fence)
-			l.unsent = append(l.unsent, ledger.CreditGranted{Worker: e.Worker, Session: e.Session, Leases: 1, Unsent: true})
-		}
-		return
-	}
-	if out := l.to(e.Worker, e.Session); out != nil {
-		out.Revokes = append(out.Revokes, wire.Revoke(e))
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
@@ -26,8 +27,8 @@ type owner struct {
 	log    *log.Log // nil when nothing is kept
 	timer  *time.Timer
 
-	leader *leader // nil while this coordinator does not lead
-	follower
+	leader  *leader          // nil while this coordinator does not lead
+	replica dispatch.Replica // follows the log while another coordinator leads
 	standby standby
 	stalled error // the store fails: what calls are told while nobody is known to lead
 
@@ -37,7 +38,7 @@ type owner struct {
 func newOwner(c *Coordinator) *owner {
 	return &owner{
 		c: c, logger: c.config.Logger, timer: time.NewTimer(time.Hour), // the leader sets it
-		follower: follower{state: state.New()}, members: make(map[string]gossip.Member),
+		replica: dispatch.Replica{State: state.New()}, members: make(map[string]gossip.Member),
 	}
 }
 
@@ -93,7 +94,7 @@ func (o *owner) finish(news <-chan struct{}) error {
 		return nil
 	}
 	written := false
-	o.leader.promise(func() { written = true })
+	o.leader.dispatcher.Promise(func() { written = true })
 	for {
 		o.leader.settle()
 		if written || o.stalled != nil {
@@ -145,7 +146,7 @@ func (o *owner) follow() error {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if o.leader == nil {
-			o.c.config.Bans.Set(o.state.Banned)
+			o.c.config.Bans.Set(o.replica.State.Banned)
 		}
 	}
 	if o.log.WantsSnapshot() {
@@ -164,15 +165,15 @@ func (o *owner) hear(n log.News) error {
 		if len(n.State) == 0 { // nobody may have led yet
 			o.log.Lead(1)
 		}
-		return o.restore(n.State)
+		return o.replica.Restore(n.State)
 	case log.Facts:
-		return o.apply(n)
+		return o.replica.Apply(n)
 	case log.Led:
 		return o.led(n)
 	case log.Leading:
 		o.lead(n)
 	case log.Durable:
-		o.leader.reached(n.Mark)
+		o.leader.dispatcher.Reached(n.Mark)
 	case log.Deposed:
 		o.resign(errDeposed)
 		if o.standby.leader != "" { // who may only have written his last entry
@@ -213,7 +214,7 @@ func (o *owner) resign(why error) {
 	if o.leader == nil {
 		return
 	}
-	o.state = o.leader.ledger.State()
+	o.replica.State = o.leader.ledger.State()
 	o.leader.end(why)
 	o.leader.endTraces()
 	o.leader = nil

@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"context"
-	"slices"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -43,15 +42,11 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	return nil, err
 }
 
-// tidied returns what is closed when all is done that the end of a job has led to, nil
-// when it is: it would else hit a job that lives again.
+// tidied returns a channel that closes when the cleanup after a job's end is complete, or nil if
+// it is. A retry must wait for that, or the cleanup would delete its outputs.
 func (l *leader) tidied(id plan.JobID) <-chan struct{} {
-	ended := func(p any) bool { e, ok := p.(ledger.JobEnded); return ok && e.Job == id }
-	owed := slices.ContainsFunc(l.promised, ended)
-	for i := range l.waiting {
-		owed = owed || slices.ContainsFunc(l.waiting[i].list, ended)
-	}
-	if owed { // and kept before who asks is answered
+	ended := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
+	if l.dispatcher.Pending(ended) { // the cleanup starts before the caller's answer leaves
 		now := make(chan struct{})
 		close(now)
 		return now
@@ -70,7 +65,7 @@ func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) 
 	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
 		e.Spec = wire.Beside(sj.Spec, sj.Again+1)
 	}
-	e.Request = l.await(func(a ledger.Answer) {
+	e.Request = l.dispatcher.Await(func(a ledger.Answer) {
 		var err error
 		switch {
 		case a.Code == ledger.AnswerNothing:

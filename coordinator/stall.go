@@ -37,7 +37,7 @@ func (l *leader) hostClient(stream context.Context, parts ...func(ctx context.Co
 // stall records that the store fails, or with nil that it works again. The requests of the
 // calls that it ends are in the ledger, and may still become durable.
 func (l *leader) stall(why error) {
-	l.stalled = why
+	l.stalled, l.dispatcher.Stalled = why, why != nil
 	next := newUptime()
 	if why == nil {
 		l.uptime.Store(next)

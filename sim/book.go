@@ -128,7 +128,7 @@ func (b *book) snapshot(s *state.State) []byte {
 // same: who begins to lead knows what the log says, unless others have gone on: it
 // will learn that.
 func (b *book) same(c *coordinator) {
-	if c.name == b.writer && !bytes.Equal(b.snapshot(c.replica), b.snapshot(b.truth)) {
+	if c.name == b.writer && !bytes.Equal(b.snapshot(c.replica.State), b.snapshot(b.truth)) {
 		b.fail("%s leads from a state that is not what the log comes to", c.name)
 	}
 }

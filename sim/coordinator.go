@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -21,8 +22,8 @@ type coordinator struct {
 	log      *consensus.Machine
 	answers  []consensus.Answer // that the log has not taken yet
 	turning  bool
-	replica  *state.State // what it has read, while it does not lead
-	leader   *leader      // nil while it does not
+	replica  dispatch.Replica // what it has read, while it does not lead
+	leader   *leader          // nil while it does not
 	led      consensus.Term
 	opinions []ledger.Gossiped // what gossip says of each worker
 }
@@ -81,26 +82,26 @@ func (c *coordinator) hearLog(n consensus.News) {
 	c.w.seen[reflect.TypeOf(n).Name()]++
 	switch n := n.(type) {
 	case consensus.Restored:
-		var err error
-		if c.replica, err = state.Restore(n.State); err != nil {
+		if err := c.replica.Restore(n.State); err != nil {
 			c.w.book.fail("a snapshot can't be restored: %v", err)
 		}
 	case consensus.Facts:
-		for _, data := range n {
-			apply(c.w.book, c.replica, data)
+		if err := c.replica.Apply(n); err != nil {
+			c.w.book.fail("a replica can't apply a fact: %v", err)
 		}
 	case consensus.Led:
 		c.led = n.Term
 	case consensus.Leading:
 		c.lead(plan.Term(n.Term))
 	case consensus.Durable:
-		c.leader.reached(n.Mark)
+		c.leader.dispatcher.Reached(n.Mark)
+		c.leader.settle()
 	case consensus.Deposed:
 		c.w.tell("%s is deposed", c.name)
 		c.resign()
 	case consensus.Stalled, consensus.Resumed:
 		if _, stalled := n.(consensus.Stalled); c.leader != nil {
-			c.leader.stalled = stalled
+			c.leader.dispatcher.Stalled = stalled
 		}
 	case consensus.Damaged:
 		c.w.book.fail("%s calls the log damaged: %v", c.name, n.Err)
@@ -126,7 +127,7 @@ func (c *coordinator) resign() {
 		return
 	}
 	links := c.leader.links
-	c.replica, c.leader = c.leader.ledger.State(), nil
+	c.replica.State, c.leader = c.leader.ledger.State(), nil
 	for _, k := range c.w.workers {
 		if l := links[k.id]; l != nil {
 			l.cut()
@@ -168,8 +169,7 @@ func (c *coordinator) hear(g ledger.Gossiped) {
 // step has the ledger take an event, if this one leads.
 func (c *coordinator) step(e ledger.Event) {
 	if c.leader != nil && c.w.book.fault == nil {
-		c.leader.step(e)
+		c.leader.dispatcher.Step(e)
 		c.leader.settle()
-		c.turn(nil)
 	}
 }

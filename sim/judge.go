@@ -194,8 +194,8 @@ func (b *book) missing(a *attempt, object string) {
 }
 
 // promised: what clients are told is in the log.
-func (b *book) promised(o ledger.Order) {
-	if a, is := o.(ledger.Answer); is && a.Code == ledger.AnswerOK && a.Job != 0 && b.truth.LastJob < a.Job {
+func (b *book) promised(a ledger.Answer) {
+	if a.Code == ledger.AnswerOK && a.Job != 0 && b.truth.LastJob < a.Job {
 		b.fail("job %d is promised, and not in the log", a.Job)
 	}
 }

@@ -7,34 +7,21 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/worker/session"
 )
 
-// leader is what a coordinator has while it leads.
+// leader is the simulated shell around the real ledger and dispatcher, for one term.
 type leader struct {
 	*coordinator
-	ledger   *ledger.Ledger
-	term     plan.Term
-	stalled  bool   // the store fails: nothing new is granted
-	durable  uint64 // of the ledger's facts
-	promised []ledger.Order
-	waiting  []promise
-	held     map[plan.Fence]bool // grants that wait for the log
-	links    map[plan.WorkerID]*link
-	arriving *link // the one whose attach the ledger is looking at
-	requests map[plan.RequestID]func(ledger.Answer)
-	wakes    int // the last one counts
-}
-
-// promise is what waits for a mark of the log: orders, and functions to be called.
-type promise struct {
-	mark  consensus.Number
-	facts uint64
-	list  []ledger.Order
+	ledger     *ledger.Ledger
+	dispatcher *dispatch.Dispatcher
+	term       plan.Term
+	links      map[plan.WorkerID]*link
+	arriving   *link // the link whose attach the ledger is handling
+	wakes      int   // counts timers; only the last one fires
 }
 
 // lead begins a term.
@@ -42,59 +29,37 @@ func (c *coordinator) lead(term plan.Term) {
 	c.w.note("lead "+c.name, uint64(term))
 	c.w.tell("%s leads in term %d", c.name, term)
 	c.w.book.same(c)
-	c.leader = &leader{
-		coordinator: c, term: term, durable: c.replica.Facts, ledger: ledger.New(c.w.law.ledger, c.replica, 1, term, c.clock()),
-		held: map[plan.Fence]bool{}, links: map[plan.WorkerID]*link{}, requests: map[plan.RequestID]func(ledger.Answer){},
-	}
+	durable := c.replica.State.Facts
+	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.law.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
+	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
+	c.leader = l
 	c.step(ledger.Ticked{})
 	for _, g := range slices.Clone(c.opinions) {
 		c.step(g)
 	}
 }
 
-// step has the ledger take an event, and does what it wants.
-func (l *leader) step(e ledger.Event) {
+// Decide steps the ledger for the dispatcher, and checks the decision.
+func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	l.w.tell("%s < %s", l.name, shown{e})
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	for _, f := range d.Facts {
 		l.w.tell("%s   fact %s", l.name, shown{f})
-		data, err := state.Encode(f)
-		if err != nil {
-			l.w.book.fail("a fact can't be written: %v", err)
-		}
-		l.log.Append(data)
 	}
 	l.w.book.stepped(l, &d)
 	for _, o := range d.Orders {
-		l.do(o)
-	}
-	l.promised = append(l.promised, d.Promises...)
-	l.wakeAt(d.Wake)
-}
-
-// settle has the log tell when what was promised can be kept.
-func (l *leader) settle() {
-	n, facts := len(l.waiting), l.ledger.State().Facts
-	if len(l.promised) > 0 || facts > l.durable && (n == 0 || l.waiting[n-1].facts < facts) {
-		l.waiting = append(l.waiting, promise{l.log.Promise(), facts, l.promised})
-		l.promised = nil
-	}
-}
-
-// reached keeps the promises up to a mark.
-func (l *leader) reached(mark consensus.Number) {
-	for len(l.waiting) > 0 && l.waiting[0].mark <= mark {
-		p := l.waiting[0]
-		l.waiting, l.durable = l.waiting[1:], p.facts
-		for _, o := range p.list {
-			l.w.book.promised(o)
-			l.do(o)
+		if g, is := o.(ledger.Grant); is {
+			l.w.book.granting(l, g)
 		}
 	}
-	if len(l.promised) > 0 {
-		l.settle()
-		l.turn(nil)
-	}
+	l.wakeAt(d.Wake)
+	return d
+}
+
+// settle starts the log write for new facts and promises.
+func (l *leader) settle() {
+	l.dispatcher.Settle()
+	l.turn(nil)
 }
 
 func (l *leader) wakeAt(at plan.Time) {
@@ -105,25 +70,19 @@ func (l *leader) wakeAt(at plan.Time) {
 	wakes := l.wakes
 	l.later(time.Duration(at-l.clock())+l.w.between(0, time.Millisecond), func() {
 		if l.leader == l && l.wakes == wakes {
-			l.coordinator.step(ledger.Ticked{})
+			l.step(ledger.Ticked{})
 		}
 	})
 }
 
-// do carries out an order.
-func (l *leader) do(o ledger.Order) {
+// Do carries out an order for the dispatcher.
+func (l *leader) Do(o ledger.Order) {
 	l.w.tell("%s > %s", l.name, shown{o})
 	l.w.seen[reflect.TypeOf(o).Name()]++
 	switch o := o.(type) {
-	case func():
-		o()
 	case ledger.Grant:
 		l.grant(o)
 	case ledger.Revoke:
-		if l.held[o.Fence] {
-			l.promised = append(l.promised, o) // behind the grant: its worker must answer
-			return
-		}
 		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.IfWaiting}}})
 	case ledger.Attached:
 		if old := l.links[o.Worker]; old != nil {
@@ -143,11 +102,6 @@ func (l *leader) do(o ledger.Order) {
 		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
 	case ledger.DrainWorker:
 		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: max(o.Within, 1)})
-	case ledger.Answer:
-		if reply := l.requests[o.Request]; reply != nil {
-			delete(l.requests, o.Request)
-			reply(o)
-		}
 	default:
 		l.tidy(o)
 	}
@@ -163,7 +117,7 @@ func (l *leader) tidy(o ledger.Order) {
 		l.later(l.w.between(0, l.w.law.writing), func() {
 			if l.leader == l {
 				s.outputs[name] = data
-				l.coordinator.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
+				l.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
 			}
 		})
 	case ledger.DropStage:
@@ -193,39 +147,33 @@ type work struct {
 	widenings []byte
 }
 
-// grant sends a lease, as soon as what it rests on is durable.
+// grant sends a lease.
 func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(g.Lease.Range.Job)
 	m := work{g.Lease, l.w.defOf(j.Spec), j.Plan, j.Widenings}
-	l.w.book.granting(l, g)
-	send := func() {
-		delete(l.held, m.Fence)
-		l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: m.Slots, Work: m}}})
-	}
-	if g.After <= l.durable && !l.stalled {
-		send()
-		return
-	}
-	l.held[m.Fence] = true
-	l.promised = append(l.promised, send)
+	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: m.Slots, Work: m}}})
 }
 
 func fence(f plan.Fence) session.Fence {
 	return session.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease}
 }
 
-// ask has a client's request answered, if this one leads.
+// ask sends a client's request to the ledger, if this coordinator leads.
 func (c *coordinator) ask(e func(plan.RequestID) ledger.Event, reply func(ledger.Answer)) {
-	if c.leader != nil {
-		q := plan.RequestID(c.w.Uint64() | 1)
-		c.leader.requests[q] = reply
-		c.step(e(q))
+	if c.leader == nil {
+		return
 	}
+	d := c.leader.dispatcher
+	c.step(e(d.Await(func(a ledger.Answer) {
+		d.Promise(func() {
+			c.w.book.promised(a)
+			reply(a)
+		})
+	})))
 }
 
-// promise does something once all facts so far are durable.
+// promise calls a function once all facts so far are durable.
 func (c *coordinator) promise(do func()) {
-	c.leader.promised = append(c.leader.promised, do)
+	c.leader.dispatcher.Promise(do)
 	c.leader.settle()
-	c.turn(nil)
 }

@@ -98,7 +98,7 @@ func (l *link) cut() {
 		c.run(l.reign, func() {
 			if c.coordinator.leader == c && c.links[k.id] == l {
 				delete(c.links, k.id)
-				c.coordinator.step(ledger.SessionLost{Worker: k.id, Session: plan.SessionID(l.session)})
+				c.step(ledger.SessionLost{Worker: k.id, Session: plan.SessionID(l.session)})
 				c.probe(l)
 			}
 		})
@@ -118,7 +118,7 @@ func (l *link) notice() time.Duration {
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
 		if k := to.worker; !k.alive {
-			l.coordinator.step(ledger.WorkerRefused{Worker: k.id, Session: plan.SessionID(to.session)})
+			l.step(ledger.WorkerRefused{Worker: k.id, Session: plan.SessionID(to.session)})
 		}
 	})
 }

@@ -89,8 +89,6 @@ func (s shown) String() string {
 		return fmt.Sprintf("Grant to %s: %+v", v.Worker, *v.Lease)
 	case work:
 		return fmt.Sprintf("lease %+v", *v.Lease)
-	case func():
-		return "a promise"
 	}
 	x := reflect.ValueOf(s.any)
 	if x.Kind() == reflect.Pointer {

@@ -146,7 +146,7 @@ func (k *worker) beat(e session.SendHeartbeat) {
 		}
 	}
 	l := k.link
-	l.send(func() { l.leader.coordinator.step(b) })
+	l.send(func() { l.leader.step(b) })
 }
 
 // heard has the leader take what a worker says.

@@ -1,0 +1,200 @@
+// Package dispatch connects a leader's ledger to the log. It appends the ledger's facts, and
+// decides when each order may leave: at once, or when the facts before it are durable. It is
+// pure, and both the coordinator and the simulator run it; their [Shell] delivers the orders.
+package dispatch
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+)
+
+// Shell is the process around a Dispatcher.
+type Shell interface {
+	// Decide steps the ledger with the shell's clock and a random seed.
+	Decide(ledger.Event) ledger.Decision
+	// Do carries out an order. It must not call Step.
+	Do(ledger.Order)
+}
+
+// Log is the leader's side of the log.
+type Log interface {
+	// Append adds facts to the next entry.
+	Append(facts ...[]byte)
+	// Promise returns the mark of the entry that makes all appended facts durable.
+	Promise() consensus.Number
+}
+
+// Dispatcher holds the orders of one term that wait for the log. One goroutine owns it.
+type Dispatcher struct {
+	// Stalled is set while the store fails. All grants wait for the log then.
+	Stalled bool
+
+	ledger *ledger.Ledger
+	log    Log // nil if nothing is kept
+	shell  Shell
+
+	durable  uint64                 // the number of durable facts
+	promised []ledger.Order         // orders and functions that have no mark yet
+	waiting  []batch                // by rising mark
+	held     map[plan.Fence]bool    // grants that wait for the log
+	refunds  []ledger.CreditGranted // for held grants that were revoked
+
+	requests    map[plan.RequestID]func(ledger.Answer)
+	lastRequest plan.RequestID
+}
+
+// batch is the promises that wait for one mark of the log.
+type batch struct {
+	mark     consensus.Number
+	facts    uint64 // the number of facts that the mark makes durable
+	promised []ledger.Order
+}
+
+// New returns the dispatcher of a term that began with so many durable facts. Without a log,
+// every fact counts as durable at once.
+func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
+	return &Dispatcher{
+		ledger: l, log: log, shell: shell, durable: durable,
+		held: map[plan.Fence]bool{}, requests: map[plan.RequestID]func(ledger.Answer){},
+	}
+}
+
+// Step gives the ledger an event, logs its facts and dispatches its orders. Call Settle after
+// one or more steps.
+func (d *Dispatcher) Step(e ledger.Event) {
+	decision := d.shell.Decide(e)
+	if d.log == nil {
+		d.durable = d.ledger.State().Facts
+	} else if len(decision.Facts) > 0 {
+		d.log.Append(encode(decision.Facts)...)
+	}
+	for _, order := range decision.Orders {
+		d.dispatch(order)
+	}
+	for _, order := range decision.Promises {
+		if a, ok := order.(ledger.Answer); ok {
+			d.answer(a)
+		} else {
+			d.promised = append(d.promised, order)
+		}
+	}
+	for len(d.refunds) > 0 {
+		credit := d.refunds[0]
+		d.refunds = d.refunds[1:]
+		d.Step(credit)
+	}
+}
+
+// Await returns a new request ID. The function gets the ledger's answer during the step, so that
+// it sees the matching state. It must reply to the client through Promise.
+func (d *Dispatcher) Await(then func(ledger.Answer)) plan.RequestID {
+	d.lastRequest++
+	d.requests[d.lastRequest] = then
+	return d.lastRequest
+}
+
+func (d *Dispatcher) answer(a ledger.Answer) {
+	if then := d.requests[a.Request]; then != nil {
+		delete(d.requests, a.Request)
+		then(a)
+	}
+}
+
+// Promise calls f once all facts so far are durable, and the log has confirmed this leader.
+// The function may promise more, but must not call Step.
+func (d *Dispatcher) Promise(f func()) { d.promised = append(d.promised, f) }
+
+// Settle asks the log for a mark that covers all new facts and promises.
+func (d *Dispatcher) Settle() {
+	if d.log == nil {
+		for i := 0; i < len(d.promised); i++ { // the list may grow
+			d.keep(d.promised[i])
+		}
+		clear(d.promised)
+		d.promised = d.promised[:0]
+		return
+	}
+	facts, marked := d.ledger.State().Facts, d.durable
+	if n := len(d.waiting); n > 0 {
+		marked = d.waiting[n-1].facts
+	}
+	if len(d.promised) > 0 || facts > marked {
+		d.waiting = append(d.waiting, batch{d.log.Promise(), facts, d.promised})
+		d.promised = nil
+	}
+}
+
+// Reached keeps the promises up to a durable mark. Call Settle afterwards.
+func (d *Dispatcher) Reached(mark consensus.Number) {
+	for len(d.waiting) > 0 && d.waiting[0].mark <= mark {
+		b := d.waiting[0]
+		d.waiting[0] = batch{}
+		d.waiting, d.durable = d.waiting[1:], b.facts
+		for _, p := range b.promised {
+			d.keep(p)
+		}
+	}
+}
+
+// Pending reports whether a matching promise still waits for the log.
+func (d *Dispatcher) Pending(match func(ledger.Order) bool) bool {
+	return slices.ContainsFunc(d.promised, match) ||
+		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.promised, match) })
+}
+
+func (d *Dispatcher) keep(promise ledger.Order) {
+	if f, ok := promise.(func()); ok {
+		f()
+	} else {
+		d.shell.Do(promise)
+	}
+}
+
+func (d *Dispatcher) dispatch(order ledger.Order) {
+	switch o := order.(type) {
+	case ledger.Grant:
+		if o.After > d.durable || d.Stalled {
+			d.hold(o)
+			return
+		}
+		if !d.jobRuns(o) {
+			return
+		}
+	case ledger.Revoke:
+		if d.held[o.Fence] {
+			d.revokeHeld(o)
+			return
+		}
+	}
+	d.shell.Do(order)
+}
+
+// hold delays a grant until the log is durable up to here.
+func (d *Dispatcher) hold(g ledger.Grant) {
+	fence := g.Lease.Fence
+	d.held[fence] = true
+	d.Promise(func() {
+		if d.held[fence] && d.jobRuns(g) {
+			d.shell.Do(g)
+		}
+		delete(d.held, fence)
+	})
+}
+
+// jobRuns reports whether the job of a grant has not ended.
+func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
+	j := d.ledger.State().Job(g.Lease.Range.Job)
+	return j != nil && !j.Phase.Over()
+}
+
+// revokeHeld cancels a grant that the worker has never seen, and refunds the worker's credit.
+// A recall (IfWaiting) is only a request, and is dropped.
+func (d *Dispatcher) revokeHeld(r ledger.Revoke) {
+	if !r.IfWaiting {
+		delete(d.held, r.Fence)
+		d.refunds = append(d.refunds, ledger.CreditGranted{Worker: r.Worker, Session: r.Session, Leases: 1, Unsent: true})
+	}
+}

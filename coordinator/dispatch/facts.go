@@ -1,0 +1,79 @@
+package dispatch
+
+import (
+	"fmt"
+
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+)
+
+// The plan of very many files exceeds consensus.MaxFact. Such a fact is logged in pieces. Each
+// piece starts with one of these bytes, and no fact does.
+const (
+	morePieces = 0
+	lastPiece  = 255
+)
+
+// encode encodes facts for the log, and splits the large ones.
+func encode(facts []state.Fact) [][]byte {
+	const most = consensus.MaxFact
+	list := make([][]byte, 0, len(facts))
+	for _, f := range facts {
+		b, err := state.Encode(f)
+		if err != nil {
+			panic(fmt.Sprintf("dispatch: encode a %T: %v", f, err)) // facts hold only plain values
+		}
+		if len(b) > most {
+			for ; len(b) >= most; b = b[most-1:] {
+				list = append(list, append([]byte{morePieces}, b[:most-1]...))
+			}
+			b = append([]byte{lastPiece}, b...)
+		}
+		list = append(list, b)
+	}
+	return list
+}
+
+// Replica rebuilds the ledger's state from the log.
+type Replica struct {
+	// State is the result of all facts so far.
+	State *state.State
+
+	partial []byte // the pieces of an incomplete fact
+}
+
+// Restore starts again from a snapshot.
+func (r *Replica) Restore(snapshot []byte) (err error) {
+	r.partial = nil
+	r.State, err = state.Restore(snapshot)
+	return err
+}
+
+// Apply applies the facts of one log entry.
+func (r *Replica) Apply(facts consensus.Facts) error {
+	for _, piece := range facts {
+		fact, err := r.join(piece)
+		if err == nil && fact != nil {
+			err = r.State.Apply(fact)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// join returns the fact that a piece completes, or nil if more pieces follow.
+func (r *Replica) join(piece []byte) (state.Fact, error) {
+	if len(piece) == 0 || piece[0] != morePieces && piece[0] != lastPiece {
+		r.partial = nil // left by a leader that died; every term starts with a small fact
+		return state.Decode(piece)
+	}
+	r.partial = append(r.partial, piece[1:]...)
+	if piece[0] == morePieces {
+		return nil, nil
+	}
+	whole := r.partial
+	r.partial = nil
+	return state.Decode(whole)
+}

@@ -22,6 +22,9 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 			if over {
 				return
 			}
+			if CodeOf(err) == Full && w.retry.tries < fullRetries && w.retry.wait(ctx) {
+				continue
+			}
 			if !c.again(ctx, err, w.told, &w.retry) {
 				yield(nil, wire(err))
 				return
@@ -29,6 +32,10 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 		}
 	}
 }
+
+// fullRetries is how often a watch is retried when the coordinator is full. Many watches that
+// start together, as after a failover, can fill it for a moment.
+const fullRetries = 6
 
 type watch struct {
 	client *Client

@@ -25,12 +25,13 @@ const fragmentsKept = 4_096
 // job is what the leader keeps of a job for its messages. All but the watchers is
 // made from the ledger when it is needed, and can be dropped at any time.
 type job struct {
-	id       plan.JobID
-	name     string
-	names    jobNames
-	phase    state.Phase // of which there was a line
-	trace    jobTrace
-	watchers map[*watcher]struct{}
+	id          plan.JobID
+	name        string
+	names       jobNames
+	phase       state.Phase // of which there was a line
+	trace       jobTrace
+	watchers    watchers
+	subscribers map[*subscriber]struct{}
 	decoded
 }
 
@@ -67,7 +68,7 @@ func (l *leader) unknown(id plan.JobID) error {
 func (l *leader) job(id plan.JobID) *job {
 	j := l.jobs[id]
 	if j == nil {
-		j = &job{id: id, name: l.names.name(id), names: l.names, watchers: make(map[*watcher]struct{})}
+		j = &job{id: id, name: l.names.name(id), names: l.names, subscribers: make(map[*subscriber]struct{})}
 		l.jobs[id] = j
 	}
 	return j
@@ -164,9 +165,10 @@ func (l *leader) changed(id plan.JobID) {
 		l.logger.Info("job "+shown(pb.JobState(sj.Phase)), "job", j.name, "fragments", sj.Fragments)
 	}
 	j.phase = sj.Phase
-	for w := range j.watchers {
-		token(w.changed)
+	for s := range j.subscribers {
+		token(s.changed)
 	}
+	l.publishSoon(j)
 }
 
 // jobEnded is the last transition of a job: all who wait for it are told, and of
@@ -186,7 +188,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 	if j := l.jobs[e.Job]; j != nil {
 		j.trace.end(told)
 		j.decoded = decoded{}
-		j.hurry()
+		l.announceEnd(j)
 	}
 }
 
@@ -198,16 +200,17 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 		l.release(s, e.Job)
 	}
 	if j := l.jobs[e.Job]; j != nil {
-		j.hurry()
+		l.announceEnd(j)
 		delete(l.jobs, e.Job)
 	}
 }
 
-// hurry wakes all who watch a job, also those who have just been told of it.
-func (j *job) hurry() {
-	for w := range j.watchers {
-		token(w.over)
-		token(w.changed)
+// announceEnd wakes the watchers and subscribers of a job that has ended or is forgotten.
+func (l *leader) announceEnd(j *job) {
+	l.publish(j)
+	for s := range j.subscribers {
+		token(s.ended)
+		token(s.changed)
 	}
 }
 

@@ -271,7 +271,6 @@ func TestWatchCoalesces(t *testing.T) {
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		leases := f.grants(batches)
-		started := time.Now()
 		states := make(chan *pb.Job, 1000)
 		go func() {
 			defer close(states)
@@ -287,6 +286,7 @@ func TestWatchCoalesces(t *testing.T) {
 		for _, err := range w.client.Watch(w.ctx, told.GetId()) {
 			w.refused("a watcher too many", err, api.Full)
 		}
+		started := time.Now()
 		for _, l := range leases[:batches-1] {
 			f.done(l, "")
 			<-time.After(10 * time.Millisecond) // of the bubble

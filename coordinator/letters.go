@@ -36,12 +36,12 @@ type letterPart struct {
 // letters passes on the records that a job has set aside.
 func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	r := &letterReading{l: l, id: id, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
-	w := newWatcher(ctx)
+	w := newSubscriber(ctx)
 	r.room.who, r.room.of = w.who, l.c.results
 	defer r.room.close()
-	defer l.later(func() { l.unwatch(id, w) })
+	defer l.later(func() { l.unsubscribe(id, w) })
 	parts, err := ask(ctx, l, func(answer func([]letterPart, error)) {
-		if err := l.admit(id, w, l.readers); err != nil {
+		if err := l.subscribe(id, w, l.readers); err != nil {
 			answer(nil, err)
 			return
 		}

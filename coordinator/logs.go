@@ -37,10 +37,10 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 // readLogs passes on what workers have put into the store. Clocks differ, so that a part may
 // come before one that is there already: each is known by its name.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	w := newWatcher(ctx)
-	defer l.later(func() { l.unwatch(id, w) })
+	w := newSubscriber(ctx)
+	defer l.later(func() { l.unsubscribe(id, w) })
 	over, err := ask(ctx, l, func(answer func(bool, error)) {
-		if err := l.admit(id, w, l.readers); err != nil {
+		if err := l.subscribe(id, w, l.readers); err != nil {
 			answer(false, err)
 			return
 		}
@@ -54,7 +54,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass 
 		look := time.NewTimer(lookEvery)
 		select {
 		case <-look.C:
-		case <-w.over: // its workers are told just now, and have something left
+		case <-w.ended: // its workers are told just now, and have something left
 			<-look.C
 			last = true
 		case <-ctx.Done():

@@ -50,10 +50,10 @@ type taker interface {
 
 // reading is the reading of a result by one client.
 type reading struct {
-	l     *leader
-	id    plan.JobID
-	watch *watcher
-	to    taker
+	l   *leader
+	id  plan.JobID
+	sub *subscriber
+	to  taker
 
 	opened bool          // the owner's: at and skip are right
 	basis  uint64        // of the job then
@@ -89,14 +89,14 @@ type found struct {
 
 // read has a client's taker take the result of a job, without the first outputs.
 func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker) error {
-	r := &reading{l: l, id: id, watch: newWatcher(ctx), to: to, skip: int64(min(skip, 1<<62))}
-	r.room.who, r.room.of = r.watch.who, l.c.results
+	r := &reading{l: l, id: id, sub: newSubscriber(ctx), to: to, skip: int64(min(skip, 1<<62))}
+	r.room.who, r.room.of = r.sub.who, l.c.results
 	defer r.room.close()
-	defer l.later(func() { l.unwatch(id, r.watch) })
+	defer l.later(func() { l.unsubscribe(id, r.sub) })
 	next, err := ask(ctx, l, func(answer func(found, error)) {
 		err := l.readable(id)
 		if err == nil {
-			err = l.admit(id, r.watch, l.readers)
+			err = l.subscribe(id, r.sub, l.readers)
 		}
 		if err != nil {
 			answer(found{}, err)
@@ -111,7 +111,7 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker)
 			break
 		}
 		if len(next.parts) == 0 {
-			if err = r.watch.wait(ctx); err != nil {
+			if err = r.sub.wait(ctx); err != nil {
 				break
 			}
 		}

@@ -63,7 +63,7 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	if err != nil {
 		return err
 	}
-	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData(), watch: newWatcher(stream.Context()), heard: time.Now()}
+	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData(), sub: newSubscriber(stream.Context()), heard: time.Now()}
 	if err := l.hostClient(stream.Context(), u.take, u.jobEnds); err != nil {
 		return err
 	}
@@ -80,14 +80,14 @@ type upload struct {
 	rest   []byte // that has come
 	read   int64
 	heard  time.Time // when the ledger was told
-	watch  *watcher
+	sub    *subscriber
 }
 
 // take makes an object of the file.
 func (u *upload) take(ctx context.Context) (err error) {
-	defer u.l.later(func() { u.l.unwatch(u.job, u.watch) }) // here, so that it comes after admit
+	defer u.l.later(func() { u.l.unsubscribe(u.job, u.sub) }) // here, so that it comes after admit
 	u.file, err = ask(ctx, u.l, func(answer func(*pb.Upload, error)) {
-		if err := u.l.admit(u.job, u.watch, u.l.uploaders); err != nil {
+		if err := u.l.subscribe(u.job, u.sub, u.l.uploaders); err != nil {
 			answer(nil, err)
 			return
 		}
@@ -142,7 +142,7 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 // jobEnds waits until nobody needs the file any more.
 func (u *upload) jobEnds(ctx context.Context) error {
 	select {
-	case <-u.watch.over:
+	case <-u.sub.ended:
 		return api.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.names.name(u.job))
 	case <-ctx.Done():
 		return context.Cause(ctx)

@@ -2,110 +2,139 @@ package coordinator
 
 import (
 	"context"
+	"maps"
+	"slices"
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// watchEvery is how often at most a watcher is told of a change; the first
-// state and the last come at once.
+// watchEvery is the shortest time between two updates of a job. A watcher's first update and the
+// job's last one are sent at once.
 const watchEvery = 100 * time.Millisecond
 
-// watcher is a stream that wants to know when a job changes, as the owner sees it.
-type watcher struct {
-	who     string
-	changed chan struct{}     // holds one token when something has changed
-	over    chan struct{}     // holds one token when nothing more will change
-	among   *admission.Budget // that it has a place of; set by the owner
+// update is an encoded WatchJobResponse. All watchers of a job share its bytes.
+type update struct {
+	data []byte
+	last bool // the job has ended
+	err  error
 }
 
-func newWatcher(ctx context.Context) *watcher {
-	return &watcher{who: admission.Caller(ctx), changed: make(chan struct{}, 1), over: make(chan struct{}, 1)}
+// watchers are the WatchJob streams of one job. They belong to the owner.
+type watchers struct {
+	streams   map[chan update]struct{} // each holds the newest update that its stream has not sent
+	notBefore plan.Time                // the earliest time of the next update
+	scheduled bool                     // a timer will publish the next update
 }
 
-// token leaves a token in a channel that has room for one.
-func token(c chan struct{}) {
-	select {
-	case c <- struct{}{}:
-	default:
+// watch sends a job's updates until the job has ended.
+func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStream) error {
+	who := admission.Caller(ctx)
+	if !l.watchers.Try(who, 1) {
+		return l.watchers.Full()
 	}
-}
-
-// watch tells a stream how a job is until it has ended.
-func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
-	w := newWatcher(ctx)
-	defer l.later(func() { l.unwatch(id, w) })
-	told, err := ask(ctx, l, func(answer func(*pb.Job, error)) {
-		if err := l.admit(id, w, l.watchers); err != nil {
-			answer(nil, err)
-			return
+	defer l.watchers.Give(who, 1)
+	updates := make(chan update, 1)
+	defer l.later(func() {
+		if j := l.jobs[id]; j != nil {
+			delete(j.watchers.streams, updates)
 		}
-		answer(l.view(id))
+	})
+	u, err := ask(ctx, l, func(answer func(update, error)) {
+		if j, err := l.find(id); err == nil {
+			j.watchers.add(updates, l.now)
+		}
+		answer(l.update(id), nil)
 	})
 	for err == nil {
-		if err = stream.Send(&pb.WatchJobResponse{Job: told}); err != nil || api.Ended(told.GetState()) {
+		if err = u.send(ctx, stream); err != nil || u.last {
 			break
 		}
-		if err = w.next(ctx); err != nil {
-			break
+		select {
+		case u = <-updates:
+		case <-ctx.Done():
+			err = context.Cause(ctx)
 		}
-		told, err = askPatiently(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
 	}
 	return err
 }
 
-// next waits for a change, and for the watcher's turn.
-func (w *watcher) next(ctx context.Context) error {
-	turn := time.NewTimer(watchEvery)
-	defer turn.Stop()
-	if err := w.wait(ctx); err != nil {
+// send returns when the update is written to the connection. So a client that doesn't read holds
+// one update, and a slow client skips to the newest.
+func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
+	if u.err != nil {
+		return u.err
+	}
+	written := make(chan struct{})
+	if err := stream.SendMsg(&raw.Tracked{Data: u.data, Written: func() { close(written) }}); err != nil {
 		return err
 	}
 	select {
-	case <-turn.C:
-	case <-w.over:
-	case <-ctx.Done():
-		return context.Cause(ctx)
-	}
-	return nil
-}
-
-// wait waits for a change.
-func (w *watcher) wait(ctx context.Context) error {
-	select {
-	case <-w.changed:
+	case <-written:
 		return nil
 	case <-ctx.Done():
 		return context.Cause(ctx)
 	}
 }
 
-// admit has a watcher told when a job changes, unless there are too many that do
-// the same.
-func (l *leader) admit(id plan.JobID, w *watcher, among *admission.Budget) error {
-	j, err := l.find(id)
-	if err != nil {
-		return err
+func (w *watchers) add(stream chan update, now plan.Time) {
+	if len(w.streams) == 0 {
+		w.streams, w.notBefore = map[chan update]struct{}{}, now.Add(watchEvery)
 	}
-	if !among.Try(w.who, 1) {
-		return among.Full()
-	}
-	w.among = among
-	j.watchers[w] = struct{}{}
-	return nil
+	w.streams[stream] = struct{}{}
 }
 
-func (l *leader) unwatch(id plan.JobID, w *watcher) {
-	if w.among == nil {
+// update encodes the current view of a job.
+func (l *leader) update(id plan.JobID) update {
+	view, err := l.view(id)
+	if err != nil {
+		return update{err: err}
+	}
+	data, err := proto.Marshal(&pb.WatchJobResponse{Job: view})
+	return update{data, api.Ended(view.GetState()), err}
+}
+
+// publishSoon publishes a job that has changed, at most once in watchEvery.
+func (l *leader) publishSoon(j *job) {
+	w := &j.watchers
+	if len(w.streams) == 0 || w.scheduled {
 		return
 	}
-	w.among.Give(w.who, 1)
-	if j := l.jobs[id]; j != nil {
-		delete(j.watchers, w)
+	w.scheduled = true
+	time.AfterFunc(w.notBefore.Sub(l.now), func() {
+		l.later(func() {
+			w.scheduled = false
+			l.publish(j)
+		})
+	})
+}
+
+// publish gives a job's watchers its current view, once that is durable. A watcher that arrives
+// meanwhile is left out, because its first view is newer.
+func (l *leader) publish(j *job) {
+	if len(j.watchers.streams) == 0 {
+		return
 	}
+	j.watchers.notBefore = l.now.Add(watchEvery)
+	u, streams := l.update(j.id), slices.Collect(maps.Keys(j.watchers.streams))
+	l.dispatcher.Promise(func() {
+		for _, stream := range streams {
+			next := u
+			select {
+			case unsent := <-stream:
+				if unsent.last { // a watch ends with the job, even if that is then removed or retried
+					next = unsent
+				}
+			default:
+			}
+			stream <- next
+		}
+	})
 }

@@ -8,6 +8,7 @@ import (
 	"context"
 	"log/slog"
 	"net"
+	"sync"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/peer"
@@ -16,9 +17,15 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// callBytes is what an open call may hold that nobody has read yet: the window of its
-// stream.
-const callBytes = 256 << 10
+const (
+	// callBytes is charged for an open call: its client may fill the stream's window.
+	callBytes = 256 << 10
+	// watchBytes is charged for a WatchJob call once its client can send no more. It covers the
+	// headers, the request and two goroutines.
+	watchBytes = 48 << 10
+	// maxWatchRequest is the largest request that gets this lower charge, in bytes.
+	maxWatchRequest = 1 << 10
+)
 
 // NoMemory is what is wrong when --max-memory is used up.
 const NoMemory = "the coordinator has no memory left for this (--max-memory)"
@@ -66,13 +73,22 @@ func (d *Door) admit(ctx context.Context, method string) (context.Context, error
 	if !d.calls.Try(who, callBytes) {
 		return ctx, d.calls.Full()
 	}
-	context.AfterFunc(ctx, func() { d.calls.Give(who, callBytes) })
-	ctx, end := context.WithCancel(ctx)
-	return context.WithValue(ctx, endKey{}, end), nil
+	c := &openCall{release: sync.OnceFunc(func() { d.calls.Give(who, callBytes-watchBytes) })}
+	context.AfterFunc(ctx, func() {
+		c.release()
+		d.calls.Give(who, watchBytes)
+	})
+	ctx, c.cancel = context.WithCancel(ctx)
+	return context.WithValue(ctx, callKey{}, c), nil
 }
 
-// endKey is the key by which a call's context has what ends it.
-type endKey struct{}
+// openCall is an admitted call. Its context holds it under callKey.
+type openCall struct {
+	cancel  context.CancelFunc
+	release func() // lowers its charge from callBytes to watchBytes
+}
+
+type callKey struct{}
 
 // trusted says whether only those call a method who are a part of the cluster.
 func trusted(method string) bool {

@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
@@ -127,8 +128,8 @@ func (i *intake) reserveLists(data []byte, m any) error {
 // receive reads the rest of a message, and waits for a large one as long as that may take.
 func (i *intake) receive(size int) (mem.BufferSlice, error) {
 	within := begins + time.Duration(size/slowest)*time.Second
-	if end, ok := i.ctx.Value(endKey{}).(context.CancelFunc); ok && size > smallMessage {
-		late := time.AfterFunc(within, end)
+	if call, ok := i.ctx.Value(callKey{}).(*openCall); ok && size > smallMessage {
+		late := time.AfterFunc(within, call.cancel)
 		defer late.Stop()
 	}
 	began := time.Now()
@@ -183,4 +184,25 @@ type metered struct {
 }
 
 // RecvMsg reads a message.
-func (m *metered) RecvMsg(into any) error { return m.read(into) }
+func (m *metered) RecvMsg(into any) error {
+	err := m.read(into)
+	if r, ok := into.(*pb.WatchJobRequest); ok && err == nil && proto.Size(r) <= maxWatchRequest {
+		return m.releaseWindow()
+	}
+	return err
+}
+
+// releaseWindow waits until the client has closed its side of the stream. The window stays empty
+// from then on, so the call's charge is lowered.
+func (i *intake) releaseWindow() error {
+	switch err := i.from.ReadMessageHeader(i.head[:]); {
+	case err == nil:
+		return api.Errorf(api.Invalid, "the call has more than one request")
+	case !errors.Is(err, io.EOF):
+		return broken(err)
+	}
+	if call, ok := i.ctx.Value(callKey{}).(*openCall); ok {
+		call.release()
+	}
+	return nil
+}

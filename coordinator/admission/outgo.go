@@ -52,8 +52,13 @@ func (o *outgo) send(ctx context.Context, answer any) (any, error) {
 		return answer, nil
 	}
 	give := sync.OnceFunc(func() { o.door.messages.Give(o.who, o.has) })
+	data, err := proto.Marshal(m)
+	if err != nil {
+		give()
+		return nil, err
+	}
 	stop := context.AfterFunc(ctx.Value(connKey{}).(*connection).ctx, give)
-	return &raw.Counted{Message: m, Written: func() { stop(); give() }}, nil
+	return &raw.Tracked{Data: data, Written: func() { stop(); give() }}, nil
 }
 
 // connection has a context that ends with it. The contexts of its calls have it by connKey.

@@ -28,6 +28,11 @@ func (generous) GetJob(context.Context, *pb.GetJobRequest) (*pb.GetJobResponse, 
 	return &pb.GetJobResponse{Job: &pb.Job{Name: strings.Repeat("x", answerBytes)}}, nil
 }
 
+// GetBatch reserves much memory for a small answer.
+func (generous) GetBatch(ctx context.Context, _ *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
+	return &pb.GetBatchResponse{}, Reserve(ctx, answerBytes)
+}
+
 // deaf is a connection that is not read from any more once deaf is closed.
 type deaf struct {
 	net.Conn
@@ -86,6 +91,9 @@ func TestAnswersThatNobodyReads(t *testing.T) {
 		if _, err := client.GetJob(t.Context(), &pb.GetJobRequest{}); err != nil {
 			t.Fatal(err)
 		}
+	}
+	if _, err := client.GetBatch(t.Context(), &pb.GetBatchRequest{}); err != nil {
+		t.Fatal(err)
 	}
 	until("all is read", func() bool { return taken() == 0 })
 	close(stops)

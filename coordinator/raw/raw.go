@@ -8,7 +8,6 @@ import (
 	"google.golang.org/grpc/encoding/proto"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
-	protobuf "google.golang.org/protobuf/proto"
 )
 
 // Field returns the first field of a number in an encoded message that holds
@@ -41,21 +40,24 @@ func Append(message []byte, number protowire.Number, value []byte) []byte {
 // afterwards.
 type Message []byte
 
-// Counted is a message that says when it has been written, or won't be: Written is called
-// then. A connection that breaks may forget to.
-type Counted struct {
-	protobuf.Message
+// pooledBytes is the smallest buffer that gRPC returns to its pool.
+const pooledBytes = 1<<10 + 1
+
+// Tracked is an encoded message that calls Written when gRPC has written or dropped it. A
+// connection that breaks may omit the call. Several messages may share their Data.
+type Tracked struct {
+	Data    []byte
 	Written func()
 }
 
-// Get is never called: buffers are only given back.
-func (*Counted) Get(length int) *[]byte { b := make([]byte, length); return &b }
+// Get implements mem.BufferPool. It is never called.
+func (*Tracked) Get(length int) *[]byte { b := make([]byte, length); return &b }
 
-// Put is called when the last byte has been written.
-func (c *Counted) Put(*[]byte) { c.Written() }
+// Put implements mem.BufferPool. gRPC calls it after the last byte.
+func (t *Tracked) Put(*[]byte) { t.Written() }
 
-// Codec returns a codec that carries a *Message as it is, a *Counted so that it is told of its
-// end, and every other one as usual.
+// Codec returns a codec that passes a *Message and a *Tracked as they are, and treats other
+// messages as protobuf.
 func Codec() encoding.CodecV2 { return codec{encoding.GetCodecV2(proto.Name)} }
 
 type codec struct{ encoding.CodecV2 }
@@ -65,13 +67,12 @@ func (c codec) Marshal(v any) (mem.BufferSlice, error) {
 	if m, ok := v.(*Message); ok {
 		return mem.BufferSlice{mem.SliceBuffer(*m)}, nil
 	}
-	if m, ok := v.(*Counted); ok {
-		text, err := protobuf.Marshal(m.Message)
-		if err != nil {
-			m.Written()
-			return nil, err
+	if m, ok := v.(*Tracked); ok {
+		data := m.Data
+		if mem.IsBelowBufferPoolingThreshold(cap(data)) { // gRPC would not call Put
+			data = append(make([]byte, 0, pooledBytes), data...)
 		}
-		return mem.BufferSlice{mem.NewBuffer(&text, m)}, nil
+		return mem.BufferSlice{mem.NewBuffer(&data, m)}, nil
 	}
 	return c.CodecV2.Marshal(v)
 }

@@ -20,7 +20,7 @@ const (
 	// session, one for the store, and one that replaces either.
 	workerConnections = 3
 	// connectionBytes is how much of --max-memory allows a name one more connection.
-	connectionBytes = 1 << 20
+	connectionBytes = 512 << 10
 )
 
 // limitConnections limits the listener, and returns the options that the gRPC server needs for

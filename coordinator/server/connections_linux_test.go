@@ -42,7 +42,7 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 }
 
 func TestOneCertificateHasLimitedConnections(t *testing.T) {
-	const most = 64
+	const most = 128
 	s, dir := secured(t, func(c *Config) { c.Coordinator.MaxMemory = most * connectionBytes })
 	files, err := identity.Issue(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {

@@ -259,7 +259,8 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 			return nil, nil, nil, err
 		}
 	}
-	return []grpc.ServerOption{grpc.Creds(keeper.ServerCredentials())},
+	// TLS buffers its input, so a second buffer would only cost 32 KiB for each connection.
+	return []grpc.ServerOption{grpc.Creds(keeper.ServerCredentials()), grpc.ReadBufferSize(0)},
 		[]grpc.DialOption{grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator))}, signer, nil
 }
 

@@ -26,24 +26,13 @@ const quietTime = 10 * time.Second
 // coordinator: requests of 30 MB, jobs that nobody can run, and readers who don't read. All slots
 // are the good one's: those are shared by weights and quotas.
 func (b *bench) crowd() error {
-	f, err := b.fleet()
+	f, err := b.fleet("MILLRACE_MAX_MEMORY=512MiB")
 	if err != nil {
 		return err
 	}
 	defer f.stop()
-	pki := filepath.Join(f.folder, "pki")
-	if err := identity.MakeCA(pki, time.Hour); err != nil {
-		return err
-	}
-	own, err := identity.Issue(pki, "fleet", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
+	pki, err := f.startSecured()
 	if err != nil {
-		return err
-	}
-	if err := os.WriteFile(filepath.Join(pki, "lease.key"), []byte(gossip.NewKey()), 0o600); err != nil {
-		return err
-	}
-	f.env = append(f.env, "MILLRACE_SHARE_STORE=true", "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA, "MILLRACE_MAX_MEMORY=512MiB")
-	if err := f.start("127.0.0.1:0", "127.0.0.1:0"); err != nil {
 		return err
 	}
 	if err := f.add("w1"); err != nil {
@@ -104,8 +93,34 @@ func crowding(server, pki string) error {
 	return nil
 }
 
+// startSecured starts a coordinator with TLS, and returns the folder of its CA.
+func (f *fleet) startSecured() (pki string, err error) {
+	pki = filepath.Join(f.folder, "pki")
+	if err := identity.MakeCA(pki, time.Hour); err != nil {
+		return "", err
+	}
+	own, err := identity.Issue(pki, "fleet", []identity.Role{identity.Coordinator, identity.Worker}, nil, time.Hour)
+	if err != nil {
+		return "", err
+	}
+	if err := os.WriteFile(filepath.Join(pki, "lease.key"), []byte(gossip.NewKey()), 0o600); err != nil {
+		return "", err
+	}
+	f.env = append(f.env, "MILLRACE_SHARE_STORE=true", "MILLRACE_TLS_CERT="+own.Cert, "MILLRACE_TLS_KEY="+own.Key, "MILLRACE_TLS_CA="+own.CA)
+	return pki, f.start("127.0.0.1:0", "127.0.0.1:0")
+}
+
 // person is a client with a certificate of its own.
 func (f *fleet) person(pki, name string) (*api.Client, error) {
+	connect, err := f.dialer(pki, name)
+	if err != nil {
+		return nil, err
+	}
+	return connect()
+}
+
+// dialer issues a client's certificate, and returns a function that opens a connection with it.
+func (f *fleet) dialer(pki, name string) (func() (*api.Client, error), error) {
 	files, err := identity.Issue(pki, name, []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		return nil, err
@@ -114,7 +129,9 @@ func (f *fleet) person(pki, name string) (*api.Client, error) {
 	if err != nil {
 		return nil, err
 	}
-	return api.Dial(f.server, grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator)))
+	return func() (*api.Client, error) {
+		return api.Dial(f.server, grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator)))
+	}, nil
 }
 
 // timesOf are the times of small jobs that run one after the other for a while, in

@@ -31,6 +31,7 @@ var measurements = []measurement{
 	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
 	{"crowd", "small jobs of one client while ten others do what they can against the coordinator, against the same alone (wanted: at most 2 times as long)", (*bench).crowd},
+	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
 	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, of which one is killed or stopped, or the coordinator (wanted: all whole, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a stand-by takes over from a leader that is killed (wanted: whole, none twice, no gap over 2 s)", (*bench).failover},

@@ -1,0 +1,118 @@
+package coordinator
+
+import (
+	"context"
+	"io"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// At the smallest --max-memory, a caller may have 32 ordinary calls: half of 16 MiB, at 256 KiB
+// each. A watch costs 48 KiB, but only if its client can't fill the window any more.
+func TestWatchersOfOneCaller(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		closes  bool
+		padding int
+		want    int
+	}{
+		{"usual", true, 0, 166}, // 165 × 48 KiB and the next call's 256 KiB are still under half
+		{"the client may send more", false, 0, 32},
+		{"a large request", true, 60_000, 32},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			inWorld(t, Config{MaxMemory: minMemory}, func(w *world) {
+				request := &pb.WatchJobRequest{Id: w.submit("").GetId()}
+				request.ProtoReflect().SetUnknown([]byte(strings.Repeat("\x78\x00", c.padding/2))) // field 15 is 0
+				for range 2 {                                                                      // ended calls give everything back
+					ctx, cancel := context.WithCancel(w.ctx)
+					if got := w.openWatchers(ctx, request, c.closes); got != c.want {
+						t.Errorf("%d calls are open, want %d", got, c.want)
+					}
+					cancel()
+				}
+			})
+		})
+	}
+}
+
+// openWatchers opens WatchJob calls until one is rejected, and returns how many are open.
+func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, closes bool) int {
+	for n := 0; ; n++ {
+		synctest.Wait()
+		stream, err := w.conn.NewStream(ctx, &grpc.StreamDesc{ServerStreams: true, ClientStreams: !closes}, pb.JobService_WatchJob_FullMethodName)
+		w.must(err)
+		_ = stream.SendMsg(request) // RecvMsg returns the error
+		ended := make(chan error, 1)
+		go func() {
+			if err := stream.RecvMsg(&pb.WatchJobResponse{}); err != nil {
+				ended <- err
+			}
+		}()
+		synctest.Wait()
+		if len(ended) > 0 {
+			w.refused("a call too many", <-ended, api.Full)
+			return n
+		}
+	}
+}
+
+// One watcher that doesn't read delays no other, and skips to the newest update.
+func TestSlowWatcherSkipsUpdates(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		const batches = 1_000 // their updates overflow the window
+		f := w.attach("w1", 1)
+		id := w.submit("").GetId()
+		f.credit(batches + 1)
+		f.plan(planOf(batches))
+		slow, err := grpc.NewClient("passthrough:///"+one, append(w.c.config.Peers, grpc.WithStaticStreamWindowSize(64<<10))...)
+		w.must(err)
+		defer slow.Close()
+		stream, err := pb.NewJobServiceClient(slow).WatchJob(w.ctx, &pb.WatchJobRequest{Id: id})
+		w.must(err)
+		seen := make(chan int)
+		go func() {
+			n := 0
+			for range w.client.Watch(w.ctx, id) {
+				n++
+			}
+			seen <- n
+		}()
+		for _, l := range f.grants(batches) {
+			pass(2 * watchEvery)
+			f.done(l, "")
+		}
+		if n := <-seen; n <= batches {
+			t.Errorf("the fast watcher got %d updates of %d batches", n, batches)
+		}
+		var last *pb.Job
+		n := 0
+		for r, err := stream.Recv(); err != io.EOF; r, err = stream.Recv() {
+			w.must(err)
+			last, n = r.GetJob(), n+1
+		}
+		if n >= batches || last.GetState() != pb.JobState_JOB_STATE_DONE {
+			t.Errorf("the slow watcher got %d updates, the last with %v", n, last.GetState())
+		}
+	})
+}
+
+// Many watches that start at once can use up the budget of open calls for a moment.
+func TestWatchRetriesWhenFull(t *testing.T) {
+	inWorld(t, Config{MaxWatchers: 1}, func(w *world) {
+		id := w.submit("").GetId()
+		ctx, cancel := context.WithTimeout(w.ctx, time.Second)
+		defer cancel()
+		_, err := pb.NewJobServiceClient(w.conn).WatchJob(ctx, &pb.WatchJobRequest{Id: id})
+		w.must(err)
+		synctest.Wait()
+		w.until(id, pb.JobState_JOB_STATE_PLANNING)
+	})
+}

@@ -1,0 +1,93 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+const (
+	watchingClients = 2_000
+	// connectingAtOnce stays below the coordinator's limit for open handshakes.
+	connectingAtOnce = 64
+)
+
+// watchers follows one job over many TLS connections with one certificate. It measures the
+// coordinator's peak memory, and how long the job's end takes to reach all clients.
+func (b *bench) watchers() error {
+	f, err := b.fleet("MILLRACE_MAX_MEMORY=1GiB")
+	if err != nil {
+		return err
+	}
+	defer f.stop()
+	pki, err := f.startSecured()
+	if err != nil {
+		return err
+	}
+	connect, err := f.dialer(pki, "anna")
+	if err != nil {
+		return err
+	}
+	owner, err := connect()
+	if err != nil {
+		return err
+	}
+	defer owner.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Minute)
+	defer cancel()
+	job, err := owner.Submit(ctx, integers(1, "clock"), "") // it waits, because there is no worker
+	if err != nil {
+		return err
+	}
+	before := peakOf(f.head.Process.Pid)
+	all, ctx := errgroup.WithContext(ctx)
+	connecting := make(chan struct{}, connectingAtOnce)
+	for i := 0; i < watchingClients+connectingAtOnce && ctx.Err() == nil; i++ {
+		select { // the last rounds wait until every client has its first update
+		case connecting <- struct{}{}:
+		case <-ctx.Done():
+		}
+		if i < watchingClients {
+			all.Go(func() error { return watchToEnd(ctx, connect, job.GetId(), func() { <-connecting }) })
+		}
+	}
+	cancelled := time.Now()
+	all.Go(func() error {
+		_, err := owner.Cancel(ctx, job.GetId(), "")
+		return err
+	})
+	if err := all.Wait(); err != nil {
+		return err
+	}
+	fmt.Printf("%d clients served, %.0f kB each at the peak; all saw the end within %v\n", watchingClients,
+		(peakOf(f.head.Process.Pid)-before)*(1<<20)/1e3/watchingClients, time.Since(cancelled).Round(time.Millisecond))
+	return nil
+}
+
+// watchToEnd follows a job over a new connection until it is cancelled.
+func watchToEnd(ctx context.Context, connect func() (*api.Client, error), id string, began func()) error {
+	client, err := connect()
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	var last *pb.Job
+	for job, err := range client.Watch(ctx, id) {
+		if err != nil {
+			return err
+		}
+		if last == nil {
+			began()
+		}
+		last = job
+	}
+	if last.GetState() != pb.JobState_JOB_STATE_CANCELLED {
+		return fmt.Errorf("the last state is %v", last.GetState())
+	}
+	return nil
+}

@@ -145,20 +145,20 @@ func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, b
 			if err == io.EOF {
 				return
 			}
-			if err = cmp.Or(NameTooLong(err, part.Name), ctx.Err()); !yield(block, err) || err != nil {
+			if err = cmp.Or(ScanFailure(err, part.Name), ctx.Err()); !yield(block, err) || err != nil {
 				return
 			}
 		}
 	}
 }
 
-// NameTooLong turns a *reader.TooLong or a *reader.BrokenArray into a failure that names the
+// ScanFailure turns a *reader.TooLong or a *reader.BrokenJSON into a failure that names the
 // file, which may be empty. Other errors stay as they are.
-func NameTooLong(err error, file string) error {
+func ScanFailure(err error, file string) error {
 	if file != "" {
 		file += ": "
 	}
-	if broken, ok := errors.AsType[*reader.BrokenArray](err); ok {
+	if broken, ok := errors.AsType[*reader.BrokenJSON](err); ok {
 		return processor.Fatal("%s%v", file, broken)
 	}
 	long, ok := errors.AsType[*reader.TooLong](err)

@@ -35,6 +35,7 @@ func TestTextFiles(t *testing.T) {
 		{"comments", "", "", []string{"a,b\n# c\n1,2\n"}, "skipped lines that begin with # as comments"},
 		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "an empty table with the column column0"},
 		{"comments differ", "", "", []string{"# c\na,b\n1,2\n", "# c\n# d\na,b\n3,4\n", "a,b\n5,6\n"}, "csv: a BIGINT, b BIGINT\n"},
+		{"comments and no header", "", "", []string{"# c\n1,2\n", "# d\n3,4\n"}, "skipped lines that begin with # as comments"},
 		{"empty line above", "", "", []string{"a,b\n1,2\n", "\na,b\n3,4\n"}, "csv: a BIGINT, b BIGINT\n"},
 		{"quotes in one", "", "", []string{"a,b\n1,x\n", "a,b\n2,'y,z'\n"}, `quote "'"`},
 		{"quotes differ", "", "", []string{"a,b\n1,'x'\n", "a,b\n2,\"x\"\n"}, "0.csv: has its fields in single quotes, but 1.csv in double quotes"},

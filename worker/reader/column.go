@@ -14,7 +14,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// kind says how a column parses and stores its values.
+// kind selects how a column parses and stores its values.
 type kind uint8
 
 const (

@@ -163,7 +163,7 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 }
 
 // tinyNumbers converts cells as long as they are unsigned numbers of up to eight bytes, and returns
-// how many those were. It makes no call, so its variables stay in registers.
+// their count. It makes no call, so its variables stay in registers.
 func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
 	rows = rows[:len(values)]
 	for i := range values {

@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"math"
 	"slices"
-	"strings"
 )
 
 // FieldCount is the error for a CSV record with too few or too many fields.
@@ -85,7 +84,7 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	return used
 }
 
-// matchFields finds the columns among the fields of the current file. As in SQL, case is ignored.
+// matchFields finds the columns among the fields of the current file. Their names are distinct in lower case.
 func (d *Decoder) matchFields() {
 	s, fields := &d.csv, d.file.Fields
 	if fields == nil {
@@ -95,10 +94,12 @@ func (d *Decoder) matchFields() {
 		return
 	}
 	s.fields, s.places = fields, make([]int, len(d.builders))
+	numbers := make(map[string]int, len(fields)) // from 1
+	for i, name := range fields {
+		numbers[Lower(name)] = i + 1
+	}
 	for i, c := range d.options.Columns {
-		if s.places[i] = slices.Index(fields, c.Key); s.places[i] < 0 {
-			s.places[i] = slices.IndexFunc(fields, func(name string) bool { return strings.EqualFold(name, c.Key) })
-		}
+		s.places[i] = numbers[Lower(c.Key)] - 1
 	}
 }
 

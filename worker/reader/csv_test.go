@@ -88,6 +88,7 @@ func TestCSVRules(t *testing.T) {
 		{name: "line ends", text: "a,1\nb,2\r\nc,\"3\"\r\r\n\r\n\nd,4", want: []string{"a|1", "b|2", "c|3", "d|4"}},
 		{name: "a carriage return is a letter", text: "a\rb,1\n", want: []string{"a\rb|1"}},
 		{name: "only carriage returns", change: func(d *Dialect) { d.CarriageReturn = true }, text: "a,1\r\"b\rc\",2\r", want: []string{"a|1", "b\rc|2"}},
+		{name: "a newline after carriage returns", change: func(d *Dialect) { d.CarriageReturn = true }, text: "a,1\rb,2\n", want: []string{"a|1", "b|2"}},
 		{name: "quotes in unquoted fields", text: "5\" pipe,a\"\"b\n", want: []string{`5" pipe|a""b`}},
 		{name: "spaces around quotes", text: "a, \"b,c\" \n", want: []string{"a|b,c"}},
 		{name: "ragged", text: "a\nb,2,3\nc,3,\nd,4\n", want: []string{"!a", "!b,2,3", "c|3", "d|4"}},
@@ -303,6 +304,19 @@ func checkStarts(t *testing.T, random *rand.Rand, d Dialect, text []byte) {
 		if got, err := d.Start(bytes.NewReader(text), int64(len(text)), known, cut); err != nil || got != starts[i] {
 			t.Fatalf("%+v: the start after %d, from %d, is %d, %v; want %d", d, cut, known, got, err, starts[i])
 		}
+	}
+}
+
+// As in DuckDB, only the letters of ASCII have a case.
+func TestFieldsOfOtherHeaders(t *testing.T) {
+	o := Options{Dialect: rfc4180}
+	for _, name := range []string{"id", "É", "é"} {
+		o.Columns = append(o.Columns, Column{Name: name, Key: name, Type: "VARCHAR"})
+	}
+	decoder := NewDecoder(o)
+	decoder.Add(Block{Text: []byte("x,1\n")}, &File{Fields: []string{"é", "ID"}})
+	if got := textsOf(outcomesOf(decoder.Take())); !slices.Equal(got, []string{"1||x"}) {
+		t.Error(got)
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-// Source says where a column's values come from.
+// Source is the origin of a column's values.
 type Source uint8
 
 const (
@@ -35,7 +35,7 @@ type Column struct {
 	Source Source
 	// Key is the field's name in the text.
 	Key string
-	// TimeFormat says how dates and times are written, as for strptime; empty for ISO 8601.
+	// TimeFormat is the strptime format of dates and times; empty for ISO 8601.
 	TimeFormat string
 	// Guessed means that the type comes from a sample. Values that would lose information in it,
 	// such as numbers with leading zeros or integers that a DOUBLE would round, then don't fit.
@@ -120,7 +120,7 @@ type Batch struct {
 	files   []fileEnd
 }
 
-// fileEnd says that the rows before end, back to the previous fileEnd, are from a file.
+// fileEnd names the file of the rows between the previous fileEnd and end.
 type fileEnd struct {
 	name string
 	end  int
@@ -193,17 +193,33 @@ func (d *Decoder) Add(block Block, file *File) (rest Block) {
 	first, used := len(d.batch.offsets), 0
 	switch d.options.Format {
 	case CSV:
-		used = d.addCSV(block)
+		used = d.addCSV(d.firstPiece(block))
 	case JSON:
 		used = d.addJSON(block)
 	default:
-		used = d.addLines(block)
+		used = d.addLines(d.firstPiece(block))
 	}
 	for _, b := range d.builders {
 		d.addPlace(b, d.batch.offsets[first:])
 	}
 	d.batch.files = append(d.batch.files, fileEnd{file.Name, len(d.batch.offsets)})
 	return block.From(used)
+}
+
+// pieceBytes is the most CSV or lines that one call of Add examines, unless a record is longer.
+// A scanner returns much larger blocks after a long record.
+const pieceBytes = 1 << 20
+
+// firstPiece returns the records in a block's first pieceBytes, and at least one.
+func (d *Decoder) firstPiece(block Block) Block {
+	if len(block.Text) <= pieceBytes {
+		return block
+	}
+	size, _ := d.options.Whole(block.Text[:pieceBytes], false)
+	if size == 0 {
+		size = d.options.End(block.Text, true)
+	}
+	return Block{block.Text[:size], block.Offset}
 }
 
 // room returns how many more records the batch takes.

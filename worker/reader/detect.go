@@ -15,7 +15,7 @@ type Sample struct {
 	Whole bool
 }
 
-// Given is what a job says about its CSV. Detection keeps it.
+// Given holds a job's CSV options. Detection keeps them.
 type Given struct {
 	// Dialect has the given values. Its fields without a flag below are never detected.
 	Dialect
@@ -25,7 +25,7 @@ type Given struct {
 	DateFormat, TimestampFormat string
 }
 
-// delimiters are those that are tried. The first wins a tie.
+// delimiters are the candidates for detection. The first wins a tie.
 var delimiters = []string{",", "|", ";", "\t"}
 
 // excelDelimiter matches the first line by which Excel names a file's delimiter.
@@ -47,7 +47,7 @@ func DetectCSV(samples []Sample, given Given) *Table {
 			d.Delimiter = string(m[1])
 		}
 	}
-	// The leader goes first: a file with a single line says little.
+	// The leader goes first: a file with a single line is weak evidence.
 	leader := max(slices.IndexFunc(samples, func(s Sample) bool {
 		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()}) > d.Skip
 	}), 0)
@@ -117,8 +117,8 @@ func (d *detector) contains(s string) bool {
 	return slices.ContainsFunc(d.samples, func(sample Sample) bool { return bytes.Contains(sample.Text, []byte(s)) })
 }
 
-// delimiters returns the delimiters to try: those that occur, and one that doesn't, which makes
-// each line one field.
+// delimiters returns the candidates that occur in the samples. It adds one absent candidate,
+// which makes each line one field.
 func (d *detector) delimiters() (list []string) {
 	if d.HasDelimiter {
 		return []string{d.Delimiter}
@@ -129,6 +129,9 @@ func (d *detector) delimiters() (list []string) {
 		if c != d.Quote && c != d.Comment && (occurs || !absent) && !(d.inNumbers(delimiter) && d.startsWithOneField(c)) {
 			list, absent = append(list, delimiter), absent || !occurs
 		}
+	}
+	if len(list) == 0 { // the job has given each of them another meaning
+		return []string{"\x1f"}
 	}
 	return list
 }
@@ -265,7 +268,8 @@ func (d *detector) table(best *trial) *Table {
 	if !d.HasComment && !slices.ContainsFunc(best.layouts, (*layout).hasHashRecord) {
 		// Comments at the top are a preamble if that is enough: a later record may begin with #.
 		varies := slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.skip() != leader.skip() })
-		if varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
+		// Without a header, nothing would show that a file outside the sample has fewer of them.
+		if varies = varies || !t.Header && len(best.layouts) > 1 && leader.skip() > 0; varies && !slices.ContainsFunc(best.layouts, (*layout).hasTitle) {
 			t.Comment, t.Skip = '#', d.Skip
 		} else if slices.ContainsFunc(best.layouts, func(l *layout) bool { return l.comments }) {
 			if t.Comment = '#'; !leader.hasTitle() {

@@ -31,7 +31,7 @@ func (l *layout) header(records []shape) (is, evident bool) {
 	case len(records) == 0:
 		return true, false
 	}
-	is, evident = l.judgeHeader(records)
+	is, evident = l.compareFirst(records)
 	return is || l.HasHeader, evident
 }
 
@@ -40,9 +40,9 @@ func (l *layout) hasEvidentHeader(records []shape) bool {
 	return evident
 }
 
-// judgeHeader compares the first record with those below. It is a header if a field doesn't look
+// compareFirst compares the first record with those below. It is a header if a field doesn't look
 // like its column, and a record if a number or time does. Text above text is a header.
-func (l *layout) judgeHeader(records []shape) (is, evident bool) {
+func (l *layout) compareFirst(records []shape) (is, evident bool) {
 	width := records[0].fields
 	// One field above a wider table is a title that could not be skipped.
 	if usual, count := usualWidth(records); width == 1 && usual > 1 && count > 1 && 10*count >= 9*(len(records)-1) {
@@ -63,7 +63,7 @@ func (l *layout) judgeHeader(records []shape) (is, evident bool) {
 		case usual == looksText:
 		case own == usual:
 			is = false
-		case !slices.Contains(columns[i], name): // a word such as n/a comes again
+		case !slices.Contains(columns[i], name): // a word such as n/a also occurs below
 			return true, true
 		}
 	}

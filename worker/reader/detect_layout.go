@@ -27,7 +27,7 @@ type shape struct {
 	hash   bool // it begins with #, and may be a comment
 }
 
-// layout says where the table lies in a sample, in one dialect.
+// layout locates the table in a sample, in one dialect.
 type layout struct {
 	*Given
 	text     []byte // the sample, after the lines that the job skips
@@ -70,7 +70,7 @@ func newLayout(given *Given, sample Sample, window int) *layout {
 func isHash(r shape) bool { return r.hash }
 
 // scan finds the records in a window of the sample. It is strict even for a lenient dialect, since
-// flaws tell dialects apart.
+// flaws distinguish dialects.
 func (l *layout) scan(sample Sample, window int) {
 	d := l.Dialect
 	d.Header, d.Lenient = false, false
@@ -137,7 +137,7 @@ func (l *layout) beginsTable(records []shape, length, width int) bool {
 	if slices.ContainsFunc(names, func(name string) bool { return l.lookOf(name) == looksNumber }) && !namesYears(names, l.columnsBelow(records, len(names))) {
 		return false
 	}
-	header, evident := l.judgeHeader(records)
+	header, evident := l.compareFirst(records)
 	prose := slices.ContainsFunc(names, func(name string) bool { return strings.HasPrefix(name, " ") }) // as in Smith, John
 	return evident || header && !prose && width == 1 && rows == len(records)-1 && rows >= length
 }

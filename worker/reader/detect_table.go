@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 )
 
-// mostCells limits the values of one sample that are looked at. Only a wide table with null
-// padding has that many.
+// mostCells limits the values of one sample that are looked at. Only a wide table with short
+// records has that many.
 const mostCells = 8 << 20
 
 // Table is a detected CSV dialect. It collects the columns of files, united by name, and their types.
@@ -31,7 +31,7 @@ type Table struct {
 }
 
 // Names returns the column names of a file; nil if the file ends before its header. It returns
-// false if the sample is too short to tell.
+// false if the sample ends inside the header.
 func (t *Table) Names(s Sample) (names []string, ok bool) {
 	if !t.Header {
 		names = make([]string, t.width)
@@ -49,7 +49,7 @@ func (t *Table) Names(s Sample) (names []string, ok bool) {
 	return Distinct(names), true
 }
 
-// Distinct numbers the names that come again in any case, as DuckDB does: a, a_1. It changes its argument.
+// Distinct numbers duplicate names as DuckDB does, ignoring case: a, a_1. It changes its argument.
 func Distinct(names []string) []string {
 	used := make(map[string]int, len(names))
 	for i, name := range names {
@@ -92,7 +92,7 @@ func (t *Table) Add(s Sample, names []string) {
 		for field, place := range places {
 			t.guesses[place].addCells(d.cells(field))
 		}
-		cells += len(places) * len(d.csv.table.rows)
+		cells += len(places) * (1 + len(d.csv.table.rows) + len(d.batch.Bad))
 	}
 }
 

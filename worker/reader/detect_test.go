@@ -193,6 +193,7 @@ func TestDetectKeepsWhatIsGiven(t *testing.T) {
 		{Given{Dialect: Dialect{Nulls: []string{"NA"}}}, "NA,1\n2,NA\n3,4\n", "column0 BIGINT, column1 BIGINT, 3 good"},
 		{Given{Dialect: Dialect{DecimalMark: ',', Thousands: '.'}}, "1,5;1.000\n2,5;7\n", "delimiter ;; column0 DOUBLE, column1 BIGINT, 2 good"},
 		{Given{Dialect: Dialect{DecimalMark: ','}}, "price\n1,5\n2,5\n", "delimiter |; price DOUBLE, 2 good"},
+		{Given{Dialect: Dialect{Quote: '|', Comment: ';', DecimalMark: ',', Thousands: '\t'}, HasQuote: true, HasComment: true}, "a\n1,5\n1\t000\n", "delimiter \x1f; quote '|'; comments; a DOUBLE, 2 good"},
 		{Given{DateFormat: "%Y%m%d"}, "d,n,iso\n20260102,7,2026-01-02\n", "d DATE %Y%m%d, n BIGINT, iso DATE, 1 good"},
 		{Given{TimestampFormat: "%d.%m.%Y %H%z"}, "t\n01.02.2026 10+02\n", "t " + TimestampTZ + " %d.%m.%Y %H%z, 1 good"},
 	} {
@@ -308,6 +309,14 @@ func TestDetectWideTable(t *testing.T) {
 	table.Add(sample, names)
 	if c := table.Columns(); len(c) != width || c[0].Type != "BIGINT" || c[width-1].Name != "a_99999" {
 		t.Errorf("%d columns, from %v to %v", len(c), c[0], c[len(c)-1])
+	}
+}
+
+func TestDetectWideHeaderAboveBadRecords(t *testing.T) {
+	names, sample := make([]string, 100_000), Sample{[]byte(strings.Repeat("1\n", 4<<20)), true}
+	table := DetectCSV([]Sample{{[]byte("1\n"), true}}, Given{Dialect: Dialect{MaxRecord: 1 << 20}})
+	if table.Add(sample, names); table.Columns()[0].Type != "VARCHAR" {
+		t.Error(table.Columns())
 	}
 }
 

@@ -74,7 +74,7 @@ func (d *Dialect) Newline() byte {
 }
 
 // End returns the length of the first record of text, with its line end. It returns -1 if
-// more text is needed to tell; last means that none follows. Empty lines and comments count
+// more text is needed; last means that none follows. Empty lines and comments count
 // as records here.
 //
 // End defines where records begin. Everything else in this package agrees with it.
@@ -143,9 +143,9 @@ func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
 	}
 }
 
-// Head returns the length of what precedes a file's first record: a byte order mark, and in
+// Head returns the length of the text before a file's first record: a byte order mark, and in
 // CSV the preamble and the header. It also returns the header. The length is -1 if more text
-// is needed to tell.
+// is needed.
 func (d *Dialect) Head(text []byte, last bool) (size int, header []byte) {
 	if bytes.HasPrefix(text, []byte(BOM)) {
 		size = len(BOM)

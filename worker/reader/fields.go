@@ -32,7 +32,8 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 	if d.IsComment(text) {
 		return d.lineEnd(text, 0, last), nil
 	}
-	line := 0 // where the line's content ends
+	line := 0     // where the line's content ends
+	searched := 0 // no quote ends a field between here and the last stray quote
 	for at := d.skipIndent(text); ; {
 		start, open, closing := at, d.openingQuote(text, at), -1
 		if open >= 0 {
@@ -52,12 +53,14 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 		}
 		end, next := d.fieldEnd(text[:max(line, at)], at)
 		if stray := closing; stray >= 0 && !isSpaces(text[at:end]) {
-			if closing = -1; d.Lenient {
-				closing, end, next = d.lenientEnd(text[:line], at)
-			} else {
+			if closing = -1; !d.Lenient {
 				flaw = ErrStrayQuote
+			} else if at >= searched {
+				if closing, end, next = d.lenientEnd(text[:line], at); closing < 0 {
+					searched = line
+				}
 			}
-			if first := d.lineEnd(text, open, true); first <= stray && (closing < 0 || d.startsField(text[:stray])) {
+			if first := d.lineEnd(text[:stray], open, false); first >= 0 && (closing < 0 || d.startsField(text[:stray])) {
 				return first, ErrOpenQuote // the quote that seemed to close it belongs to a later record
 			}
 		}

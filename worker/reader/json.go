@@ -28,9 +28,12 @@ type jsonState struct {
 	weight int         // roughly the bytes of the batch
 
 	// These belong to the current record.
-	misfits Misfits
-	padding int
-	scratch []byte
+	misfits     Misfits
+	misfitBytes int
+	lastNode    *jsonNode // of the last misfit
+	lastWider   string
+	padding     int
+	scratch     []byte
 }
 
 // prepare connects the columns to the parts of a record.
@@ -60,13 +63,13 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	}
 	for used < len(text) && d.room() > 0 && s.weight < batchBytes {
 		rows := len(d.batch.offsets)
-		s.start, s.depth, s.err, s.misfits, s.padding = used, 0, nil, nil, 0
+		s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = used, 0, nil, nil, 0, 0
 		if d.options.Documents {
 			used = d.addDocument(block)
 		} else {
 			used = d.addJSONLine(block)
 		}
-		s.weight += used - s.start + 8*s.padding
+		s.weight += used - s.start + 8*s.padding + s.misfitBytes
 		if used-s.start > maxJSONRecord {
 			s.err = errTooLarge
 		} else if s.err == nil && s.misfits != nil {

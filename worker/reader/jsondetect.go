@@ -126,15 +126,16 @@ func (s *jsonShape) columns() []Column {
 			taken[name] = f
 		}
 	}
-	columns := make([]Column, len(s.fields))
+	columns, suffixes := make([]Column, len(s.fields)), map[string]int{}
 	for i, f := range s.fields {
 		base := f.key
 		if !isName(base) {
 			base = fmt.Sprint("C", i)
 		}
 		name := base
-		for n := 1; cmp.Or(taken[Lower(name)], f) != f; n++ {
-			name = fmt.Sprint(base, "_", n)
+		for key := Lower(base); cmp.Or(taken[Lower(name)], f) != f; {
+			suffixes[key]++
+			name = fmt.Sprint(base, "_", suffixes[key])
 		}
 		taken[Lower(name)], columns[i] = f, f.column(Column{Name: name, Key: f.key})
 	}

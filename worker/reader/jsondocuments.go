@@ -99,21 +99,21 @@ func (f *framer) end(text []byte) int {
 	return -1
 }
 
-// BrokenArray is the error for a top-level JSON array that lacks a comma, an element or its end,
+// BrokenJSON is the error for a top-level JSON array that lacks a comma, an element or its end,
 // and for a value without an end that may hold other records.
-type BrokenArray struct {
+type BrokenJSON struct {
 	// Offset is the place of the fault in the text that the scanner reads, in bytes.
 	Offset int64
-	// Missing is what should be there.
+	// Missing names the expected text.
 	Missing string
 }
 
-func (b *BrokenArray) Error() string {
+func (b *BrokenJSON) Error() string {
 	return fmt.Sprintf("malformed JSON: the text lacks %s at byte %d", b.Missing, b.Offset)
 }
 
 // unwrapArrays replaces the brackets and commas of top-level arrays with spaces. Their elements
-// then follow each other as values, at their original offsets. It fails with *BrokenArray.
+// then follow each other as values, at their original offsets. It fails with *BrokenJSON.
 func unwrapArrays(in io.Reader) io.Reader { return &unwrapper{in: in} }
 
 type unwrapper struct {
@@ -128,17 +128,17 @@ type unwrapper struct {
 func (u *unwrapper) Read(text []byte) (int, error) {
 	n, err := u.in.Read(text)
 	if at, missing := u.blank(text[:n]); missing != "" {
-		return at, &BrokenArray{u.offset + int64(at), missing}
+		return at, &BrokenJSON{u.offset + int64(at), missing}
 	}
 	if u.offset += int64(n); err == io.EOF && u.inArray {
-		err = &BrokenArray{u.offset, "its closing bracket"}
+		err = &BrokenJSON{u.offset, "its closing bracket"}
 	} else if err == io.EOF && u.inValue && u.value.depth > 0 && u.value.nested { // it may have swallowed other records
-		err = &BrokenArray{u.offset, "a closing brace"}
+		err = &BrokenJSON{u.offset, "a closing brace"}
 	}
 	return n, err
 }
 
-// blank unwraps the next piece of text. If it stops early, it returns where, and what is missing there.
+// blank unwraps the next piece of text. If it stops early, it returns the place and the missing text.
 func (u *unwrapper) blank(text []byte) (at int, missing string) {
 	for at < len(text) {
 		switch c := text[at]; {

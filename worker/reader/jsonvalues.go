@@ -194,22 +194,21 @@ func (b *builder) repeated(from int) (value []byte, found bool) {
 	return nil, false
 }
 
-// maxMisfits is how many values of one record are reported.
-const maxMisfits = 1024
+// maxMisfitBytes roughly bounds the misfits of one record. Each may repeat its column's type.
+const maxMisfitBytes = 1 << 20
 
 // misfit notes a value that doesn't fit. Wider is a type for the node that would hold it, or empty.
 func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
-	if len(s.misfits) == maxMisfits {
+	// The elements of a list often fail in the same way.
+	if s.misfits != nil && s.lastNode == n && s.lastWider == wider || s.misfitBytes > maxMisfitBytes {
 		return
 	}
+	s.lastNode, s.lastWider = n, wider
 	if wider != "" {
 		wider = n.root.typeWith(n.builder, wider)
 	}
-	m := Misfit{Column: n.column, Type: n.typ, Value: string(value), Wider: wider}
-	// The elements of a list often fail in the same way.
-	if last := len(s.misfits) - 1; last < 0 || s.misfits[last].Column != m.Column || s.misfits[last].Wider != m.Wider {
-		s.misfits = append(s.misfits, m)
-	}
+	s.misfits = append(s.misfits, Misfit{Column: n.column, Type: n.typ, Value: string(value), Wider: wider})
+	s.misfitBytes += 64 + len(wider)
 }
 
 // typeWith returns the builder's type, with another type for one of its parts.

@@ -30,7 +30,7 @@ type masks struct {
 // index finds the separators outside quotes. It returns false for text that only scanCSV reads
 // correctly, such as text with comments, escapes, or quotes in the middle of fields.
 func (m *masks) index(d *Dialect, text []byte) bool {
-	if len(d.Delimiter) != 1 || d.hasComments(text) {
+	if len(d.Delimiter) != 1 || d.hasComments(text) || d.CarriageReturn && bytes.HasSuffix(text, newline) {
 		return false
 	}
 	whole := len(text) / wordBytes

@@ -222,7 +222,8 @@ func (n numeral) leadingZero() bool { return len(n.whole) > 1 && n.whole[0] == '
 func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {
 	var high, low uint64
 	kept := len(n.whole) + n.exponent + scale // digits before the shifted point
-	for i := range max(kept, len(n.whole)+len(n.fraction)) {
+	written := len(n.whole) + len(n.fraction)
+	for i := range min(max(kept, written), written+40) { // 40 more zeros overflow any number but 0
 		var digit uint64
 		if i < len(n.whole) {
 			digit = uint64(n.whole[i] - '0')
@@ -243,7 +244,7 @@ func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {
 }
 
 // plainNumber appends text with a decimal point and without thousands separators. It returns
-// false unless the separators stand between groups of digits, as in 1,234,567 or 12,34,567.
+// false unless the separators are between groups of digits, as in 1,234,567 or 12,34,567.
 func (d *Dialect) plainNumber(to, text []byte) (plain []byte, ok bool) {
 	fraction := false
 	for i, c := range text {

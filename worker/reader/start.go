@@ -12,8 +12,8 @@ import (
 const firstWindow = 4 << 10
 
 // Start returns the place of the first record that begins at cut or after it, or size if there
-// is none. Known is the start of an earlier record, such as the file's first. The result is
-// what reading the whole file would give, so the parts on both sides of a cut always agree.
+// is none. Known is the start of an earlier record, such as the file's first. Reading the
+// whole file gives the same result, so the parts on both sides of a cut always agree.
 //
 // In CSV, a line may begin a record or lie inside quotes. Start follows both readings from a
 // line before the cut, and looks further back until they meet or one is impossible. It never

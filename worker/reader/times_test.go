@@ -87,7 +87,7 @@ func TestTimeRules(t *testing.T) {
 	}
 }
 
-// Package time writes random moments and judges damaged texts.
+// Package time writes random moments and decides which damaged texts are valid.
 func TestTimesAsPackageTime(t *testing.T) {
 	random := rand.New(rand.NewPCG(1, 2))
 	for _, c := range []struct{ typ, format, layout string }{

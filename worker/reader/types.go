@@ -42,7 +42,7 @@ func TypeOf(name string) arrow.DataType {
 		return t
 	}
 	if element, size, ok := cutList(name); ok {
-		if n, err := strconv.ParseInt(size, 10, 32); err == nil {
+		if n, err := strconv.ParseInt(size, 10, 32); err == nil && n > 0 {
 			return arrow.FixedSizeListOfField(int32(n), arrow.Field{Type: TypeOf(element), Nullable: true})
 		}
 		return arrow.ListOfField(arrow.Field{Name: "l", Type: TypeOf(element), Nullable: true})
@@ -61,7 +61,7 @@ func TypeOf(name string) arrow.DataType {
 		return arrow.MapOf(TypeOf(parts[0]), TypeOf(parts[1]))
 	}
 	var precision, scale int32
-	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 {
+	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 && 0 <= scale && scale <= precision && 1 <= precision && precision <= 38 {
 		return &arrow.Decimal128Type{Precision: precision, Scale: scale}
 	}
 	return arrow.BinaryTypes.String
@@ -76,15 +76,17 @@ func cutList(name string) (element, size string, ok bool) {
 	return name[:open], name[open+1 : len(name)-1], true
 }
 
-// cutArguments splits a type such as MAP(VARCHAR, BIGINT).
+// cutArguments splits a type such as MAP(VARCHAR, BIGINT). It returns nothing for a malformed one.
 func cutArguments(name string) (outer string, arguments []string) {
 	outer, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
-	arguments, _ = SplitTypes(inner)
-	return outer, arguments
+	if arguments, ok := SplitTypes(inner); ok {
+		return outer, arguments
+	}
+	return "", nil
 }
 
 // SplitTypes splits a list of types, or of names with types, at the commas outside quotes and
-// parentheses. It returns false if the list ends inside either.
+// parentheses. It returns false if these are unbalanced.
 func SplitTypes(list string) ([]string, bool) {
 	var parts []string
 	depth, from, quoted := 0, 0, byte(0)
@@ -99,7 +101,9 @@ func SplitTypes(list string) ([]string, bool) {
 		case c == '(':
 			depth++
 		case c == ')':
-			depth--
+			if depth--; depth < 0 {
+				return nil, false
+			}
 		case c == ',' && depth == 0:
 			parts, from = append(parts, strings.TrimSpace(list[from:i])), i+1
 		}

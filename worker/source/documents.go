@@ -26,8 +26,8 @@ func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64,
 	if err == nil || err == io.EOF {
 		_, err = io.CopyN(&text, in, 1)
 	}
-	if _, broken := errors.AsType[*reader.BrokenArray](err); err == nil || err == io.EOF || broken {
+	if _, broken := errors.AsType[*reader.BrokenJSON](err); err == nil || err == io.EOF || broken {
 		return Start{Text: text.Bytes(), Whole: err == io.EOF}, nil
 	}
-	return Start{}, format.NameTooLong(err, f.GetPath())
+	return Start{}, format.ScanFailure(err, f.GetPath())
 }

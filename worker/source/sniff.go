@@ -105,8 +105,10 @@ func (s *sniffer) peek(i int) error {
 	}
 	f.Whole = f.Whole || t.utf16
 	// Objects without newlines between them must be documents if their line may be too long.
+	// An array is one record if another line follows it.
 	large := f.GetSizeBytes() > MaxRecordBytes(s.source) || t.compression != pb.Compression_COMPRESSION_NONE
-	if t.format == pb.Format_FORMAT_JSON && large && len(head) == peekSize && bytes.IndexByte(head, '\n') < 0 {
+	array := bytes.HasPrefix(bytes.TrimPrefix(head, bom), []byte("["))
+	if t.format == pb.Format_FORMAT_JSON && (large || array) && len(head) == peekSize && bytes.IndexByte(head[:peekSize-1], '\n') < 0 {
 		if head, err = s.start(f, &t, longPeekSize); err != nil {
 			return err
 		}

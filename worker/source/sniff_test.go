@@ -120,13 +120,15 @@ func TestFirstLines(t *testing.T) {
 
 // JSON that is no object a line can't be cut.
 func TestJSONDocuments(t *testing.T) {
+	array := func(n int) string { return "[" + strings.Repeat("1,", n-1) + "1]\n" }
 	for text, want := range map[string]bool{
 		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": false, "{}{}": true,
 		"{\"a\":1}\n": false, "\ufeff{\"a\":1}\n": false, "{\"a\":1": false, "{broken\n{\"a\":1}\n": false, "": false,
+		array(peekSize): true, array(peekSize) + array(3): false, array(peekSize/2-1) + array(3): false,
 	} {
 		fragments, s := planned(t, files(write(t, filepath.Join(t.TempDir(), "x.json"), text)))
 		if s.Documents != want || fragments[0].Whole != want {
-			t.Errorf("%q: documents %v, whole %v", text, s.Documents, fragments[0].Whole)
+			t.Errorf("%.60q: documents %v, whole %v", text, s.Documents, fragments[0].Whole)
 		}
 	}
 }

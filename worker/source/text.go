@@ -48,7 +48,7 @@ func utf16Error(path string) error {
 }
 
 func tooLong(f *pb.Fragment, at, limit int64) error {
-	return format.NameTooLong(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
+	return format.ScanFailure(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
 }
 
 // readHead reads a file's text from its start until the first record begins. It returns all
@@ -133,7 +133,7 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 	r := t.reader
 	start, err := r.dialect.Start(t, t.fragment.GetSizeBytes(), t.known, cut)
 	if err != nil {
-		return 0, format.NameTooLong(err, t.fragment.GetPath())
+		return 0, format.ScanFailure(err, t.fragment.GetPath())
 	}
 	r.options.Starts.add(r.options.Job, t.fragment, cut, start)
 	return start, nil

@@ -1,26 +1,31 @@
 package sql
 
 import (
-	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // Members returns the columns that a query over input or batch reads whole. It includes the empty
 // name if the query reads all columns, as * does, and so would also read a JSON field that the
-// sample didn't have.
+// sample didn't have. A column also counts if the query reads all fields of a STRUCT in it.
 func (p *Planner) Members(ctx context.Context, query string, columns []*pb.Column) ([]string, error) {
-	const more = "another member"
-	all := append([]string{""}, format.NamesOf(columns)...)
+	all, whole := append([]string{""}, format.NamesOf(columns)...), map[string][]string{"": {more}}
+	columns = slices.Clone(columns)
+	for i, c := range columns {
+		typ, paths := withMore(c.GetName(), c.GetType())
+		columns[i], whole[c.GetName()] = &pb.Column{Name: c.GetName(), Type: typ}, append(paths, c.GetName())
+	}
 	for _, virtual := range format.LineColumns()[1:] {
 		if format.Find(columns, virtual.GetName()) == nil {
-			columns = append(slices.Clone(columns), virtual)
+			columns = append(columns, virtual)
 		}
 	}
 	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
@@ -36,7 +41,35 @@ func (p *Planner) Members(ctx context.Context, query string, columns []*pb.Colum
 	if failed != nil {
 		return all, ctx.Err() // several statements, as of a PIVOT
 	}
-	return slices.DeleteFunc(all, func(name string) bool { return !slices.Contains(read, cmp.Or(name, more)) }), nil
+	slices.Sort(read)
+	isRead := func(path string) bool {
+		_, found := slices.BinarySearch(read, path)
+		return found
+	}
+	return slices.DeleteFunc(all, func(name string) bool { return !slices.ContainsFunc(whole[name], isRead) }), nil
+}
+
+// more names a column or field that stands for the fields that the sample didn't have. Its
+// last byte keeps it apart from real names.
+const more = "another member\x01"
+
+// withMore adds the field more to a STRUCT and to its nested STRUCTs. It also returns the paths,
+// such as a.b, through which a query would read an unknown field.
+func withMore(path, typ string) (_ string, paths []string) {
+	if !strings.Contains(typ, "STRUCT(") {
+		return typ, nil
+	}
+	inner, isStruct := strings.CutPrefix(typ, "STRUCT(")
+	if !isStruct || !strings.HasSuffix(typ, ")") { // a list or a map is read whole
+		return typ, []string{path}
+	}
+	fields, _ := reader.SplitTypes(inner[:len(inner)-1])
+	for i, field := range fields {
+		name, typ := reader.CutName(field)
+		typ, below := withMore(path+"."+name, strings.TrimSpace(typ))
+		fields[i], paths = duckdb.QuoteName(name)+" "+typ, append(paths, below...)
+	}
+	return fmt.Sprintf("STRUCT(%s, %s INTEGER)", strings.Join(fields, ", "), duckdb.QuoteName(more)), append(paths, path, path+"."+more)
 }
 
 // readBy returns the columns that a query reads from its tables.

@@ -13,11 +13,17 @@ import (
 // reads.
 func TestMembers(t *testing.T) {
 	p := openPlanner(t)
-	cols := columns("id BIGINT", "s STRUCT(x BIGINT)")
+	cols := columns("id BIGINT", `s STRUCT(x BIGINT, "in" STRUCT(y BIGINT), l STRUCT(z BIGINT)[])`)
 	for query, want := range map[string]string{
 		"SELECT * FROM input":                                     " id s",
 		"SELECT count(*) FROM input WHERE id = 7":                 "id",
 		"SELECT s.x FROM input":                                   "",
+		"SELECT s.in.y FROM input":                                "",
+		"SELECT s.* FROM input":                                   "s",
+		"SELECT s.in FROM input":                                  "s",
+		"SELECT s.l FROM input":                                   "s",
+		"SELECT max(y) FROM (SELECT unnest(s.in) FROM input)":     "",
+		"SELECT unnest(s.in) FROM input":                          "s",
 		"SELECT s, count(*) FROM batch GROUP BY ALL":              "s",
 		"WITH a AS (SELECT * FROM input) SELECT max(id) FROM a":   "id",
 		"SELECT DISTINCT * EXCLUDE (id) FROM input":               " s",

@@ -1,0 +1,137 @@
+package reader
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+)
+
+// These texts take a moment in linear time. In quadratic time they exceed the timeout of go test.
+func TestHostileCSVTakesLinearTime(t *testing.T) {
+	strict, lenient := rfc4180, rfc4180
+	strict.MaxRecord, lenient.MaxRecord, lenient.Lenient = 1<<30, 1<<30, true
+	zeros := textOptions(strict, 1)
+	zeros.Columns[0].Type = "BIGINT"
+	wide := textOptions(strict, 500_000)
+	for i := range wide.Columns[:20_000] {
+		wide.Columns[i].Key = fmt.Sprint("g", 100_000+i)
+	}
+	wide.Columns = wide.Columns[:20_000]
+	for name, c := range map[string]struct {
+		options   Options
+		text      string
+		rows, bad int
+	}{
+		"stray quotes":         {textOptions(strict, 1), strings.Repeat(`""b,`, 4<<20), 0, 1},
+		"lenient stray quotes": {textOptions(lenient, 1), strings.Repeat(`""b,`, 1<<20), 1, 0},
+		"long exponents":       {zeros, strings.Repeat("0e32767\n", 1<<20), 1 << 20, 0},
+		"missing columns":      {wide, "1\n", 0, 1},
+	} {
+		decoder, rows, bad := NewDecoder(c.options), 0, 0
+		for block := (Block{Text: []byte(c.text)}); len(block.Text) > 0; {
+			block = decoder.Add(block, &File{})
+			batch := decoder.Take()
+			rows, bad = rows+int(batch.NumRows()), bad+len(batch.Bad)
+		}
+		if rows != c.rows || bad != c.bad {
+			t.Errorf("%s: %d rows and %d bad records", name, rows, bad)
+		}
+	}
+}
+
+// A large block is read in pieces. That keeps the offsets in a batch within 32 bits.
+func TestLargeBlocksAreReadInPieces(t *testing.T) {
+	short, long := strings.Repeat("x", 999)+"\n", strings.Repeat("x", pieceBytes+5)
+	lines := Options{Dialect: Dialect{MaxRecord: 1 << 30}, Columns: []Column{{Type: "VARCHAR", Source: Record}}}
+	csv := textOptions(rfc4180, 1)
+	csv.MaxRecord = 1 << 30
+	for o, record := range map[*Options]string{&lines: long + "\n", &csv: "\"a\n" + long + "\"\n"} {
+		decoder, rows := NewDecoder(*o), 0
+		for block := (Block{Text: []byte(short + record + strings.Repeat(short, 3000))}); len(block.Text) > 0; {
+			rest := decoder.Add(block, &File{})
+			if used := len(block.Text) - len(rest.Text); used > pieceBytes && used != len(record) {
+				t.Fatalf("a piece of %d bytes", used)
+			}
+			block, rows = rest, rows+int(decoder.Take().NumRows())
+		}
+		if rows != 3002 {
+			t.Errorf("%d rows", rows)
+		}
+	}
+}
+
+// Each misfit in a STRUCT has its own copy of the whole type.
+func TestJSONMisfitsAreBounded(t *testing.T) {
+	var fields, values []string
+	for i := range 2000 {
+		fields, values = append(fields, fmt.Sprint("f", i, " BIGINT")), append(values, fmt.Sprintf(`"f%d":0.5`, i))
+	}
+	o := jsonOptions("a STRUCT("+strings.Join(fields, ", ")+"), l BIGINT[]", "guessed")
+	got := readJSON(t, o, `{"l":[`+strings.Repeat("0.5,", 100_000)+`1],"a":{`+strings.Join(values, ",")+"}}", 1<<20)
+	misfits, size := got.bad[0].Err.(Misfits), 0
+	for _, m := range misfits {
+		size += len(m.Wider)
+	}
+	if size > 2*maxMisfitBytes || misfits[0].Wider != "DOUBLE[]" || misfits[1].Column.Name != "a" {
+		t.Errorf("%d misfits with %d bytes", len(misfits), size)
+	}
+}
+
+// checkAnyDialect reads a text with any bytes as its delimiter, quote, escape and comment.
+func checkAnyDialect(t *testing.T, text []byte, delimiter string, quote, escape, comment, flags uint8) {
+	d := Dialect{
+		Format: CSV, Delimiter: delimiter, Quote: quote, Escape: escape, Comment: comment, MaxRecord: 8 << (flags >> 4),
+		Lenient: flags&1 != 0, NullPadding: flags&2 != 0, CarriageReturn: flags&4 != 0,
+	}
+	// Jobs can't have these dialects.
+	if delimiter == "" || strings.ContainsAny(delimiter+string([]byte{quote, escape, comment}), "\r\n") ||
+		quote != 0 && strings.IndexByte(delimiter, quote) >= 0 || delimiter == Whitespace && (quote == ' ' || quote == '\t') {
+		return
+	}
+	checkAnyText(t, d, text, 1+int(flags>>3&1))
+}
+
+func TestAnyDialect(t *testing.T) {
+	random := rand.New(rand.NewPCG(8, 8))
+	letters := []byte("\x00 \t,\"\\a\n\r")
+	for range 2000 {
+		text := make([]byte, random.IntN(20))
+		for i := range text {
+			text[i] = pick(random, letters...)
+		}
+		c := func() byte { return pick(random, letters[:7]...) }
+		checkAnyDialect(t, text, pick(random, string(c()), string([]byte{c(), c()}), Whitespace), c(), c(), c(), uint8(random.Uint32()))
+	}
+}
+
+func FuzzDialects(f *testing.F) {
+	f.Add([]byte("a, \"b\\\"\n#\" ,c\r\n"), ", ", byte('"'), byte('\\'), byte('#'), uint8(0xf9))
+	f.Fuzz(checkAnyDialect)
+}
+
+// Types and time formats come from a plan, which a hostile worker may have written.
+func FuzzTypes(f *testing.F) {
+	for _, c := range [][3]string{
+		{"DECIMAL(99,1)", "", "1"}, {"DECIMAL(0,0)", "", "1"}, {"DECIMAL(5,-2000000000)", "", "1"}, {"BIGINT[0]", "", "[]"}, {"BIGINT[-1]", "", "[]"},
+		{"MAP(a,()", "", "{}"}, {"MAP(a),(b,c)", "", "{}"}, {`MAP(a,")`, "", "{}"}, {"STRUCT", "", `{"":1}`},
+		{`STRUCT("a b" MAP(DATE, BIGINT[2]))[]`, "%d.%m.%Y", `[{"a b":{"1.2.2026":[1,2.5]}}]`}, {"TIMESTAMP_NS", "%c.%n %Z", `"2026-01-02 03:04:05.6 UTC"`},
+	} {
+		f.Add(c[0], c[1], c[2], false)
+	}
+	f.Fuzz(func(t *testing.T, typ, format, value string, guessed bool) {
+		for _, d := range []Dialect{{Format: JSON}, rfc4180} {
+			c := Column{Name: "a", Key: "a", Type: typ, TimeFormat: format, Guessed: guessed}
+			if d.Format == JSON {
+				c.Source = Record
+			}
+			decoder := NewDecoder(Options{Dialect: d, Fields: []string{"a"}, Columns: []Column{c}})
+			decoder.Add(Block{Text: []byte(value)}, &File{})
+			batch := decoder.Take()
+			if n := batch.Column(0).Len(); n != int(batch.NumRows()) {
+				t.Errorf("%d values in %d rows", n, batch.NumRows())
+			}
+			Widen(typ, value)
+		}
+	})
+}

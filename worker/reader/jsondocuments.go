@@ -14,6 +14,9 @@ func IsDocuments(start []byte) bool {
 	if len(p.text) == 0 {
 		return false
 	}
+	if n := bytes.Count(p.text, newline); n > 0 && p.text[0] == '{' && n == bytes.Count(p.text, []byte("}\n{")) {
+		return false // inside a value, two objects would need a comma between them
+	}
 	_, later, _ := bytes.Cut(p.text, newline)
 	array, end := p.text[0] == '[', p.skip(0)
 	if end == failed { // the first value is cut off, or is a bad line

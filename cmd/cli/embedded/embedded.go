@@ -32,9 +32,12 @@ const (
 	windowBytes = 4 << 20
 )
 
-// storeShare is which part of a worker's memory outputs may have besides, before
-// they go to a folder.
-const storeShare = 8
+// Outputs stay in memory up to an eighth of the worker's memory and maxStoreMemory; the rest goes
+// to a folder. The limit is low because the heap grows to three times its live data.
+const (
+	storeShare     = 8
+	maxStoreMemory = 16 << 20
+)
 
 // Config says what the worker may use.
 type Config struct {
@@ -131,7 +134,7 @@ func Start(config Config) (*Cluster, error) {
 func spill(config *Config) error {
 	folder, err := store.OpenScratch(filepath.Join(config.Folder, "store"))
 	if err == nil {
-		config.Store = store.NewSpill(config.MemoryBytes/storeShare, folder)
+		config.Store = store.NewSpill(min(config.MemoryBytes/storeShare, maxStoreMemory), folder)
 	}
 	return err
 }

@@ -50,6 +50,7 @@ type cells struct {
 	rows    []row
 	ends    []uint32 // the table's, from this field on
 	quoted  bool     // cells may be in quotes
+	doubled bool     // cells may have doubled quotes
 	returns bool     // cells may end in carriage returns
 	ascii   bool     // cells need no check of their encoding
 }
@@ -59,7 +60,8 @@ func (d *Decoder) cells(field int) *cells {
 	t := &s.table
 	return &cells{
 		Dialect: &d.options.Dialect, text: t.text, rows: t.rows, ends: t.ends[min(field, len(t.ends)):],
-		quoted: t.raw && s.masks.quoted, returns: t.raw && field == len(s.fields)-1, ascii: t.raw && s.masks.ascii,
+		quoted: t.raw && s.masks.quoted, doubled: t.raw && s.masks.doubled,
+		returns: t.raw && field == len(s.fields)-1, ascii: t.raw && s.masks.ascii,
 	}
 }
 
@@ -84,7 +86,7 @@ func (c *cells) bare(cell []byte) []byte {
 // value returns a cell's value.
 func (c *cells) value(row int) []byte {
 	cell := c.bare(c.raw(row))
-	if c.quoted && bytes.IndexByte(cell, c.Quote) >= 0 {
+	if c.doubled && bytes.IndexByte(cell, c.Quote) >= 0 {
 		return c.unescape(nil, cell)
 	}
 	return cell
@@ -131,7 +133,7 @@ func (c *cells) appendTexts(b *builder, row int) int {
 	for ; row < len(c.rows); row++ {
 		cell := c.bare(c.raw(row))
 		n := len(cell)
-		if n == 0 || c.quoted && bytes.IndexByte(cell, c.Quote) >= 0 || !c.ascii && !utf8.Valid(cell) {
+		if n == 0 || c.doubled && bytes.IndexByte(cell, c.Quote) >= 0 || !c.ascii && !utf8.Valid(cell) {
 			break
 		}
 		if at := len(data); n <= 16 && cap(cell) >= 16 && cap(data)-at >= 16 { // one move, without a call

@@ -21,10 +21,11 @@ type word struct {
 // masks is the structural index of a CSV text, after Langdale and Lemire, "Parsing Gigabytes
 // of JSON per Second" (2019).
 type masks struct {
-	words  []word
-	quoted bool // the text has a quote
-	ascii  bool // the text has only ASCII
-	open   bool // the text ends inside quotes
+	words   []word
+	quoted  bool // the text has a quote
+	doubled bool // a field has a quote in its value
+	ascii   bool // the text has only ASCII
+	open    bool // the text ends inside quotes
 }
 
 // index finds the separators outside quotes. It returns false for text that only scanCSV reads
@@ -42,7 +43,7 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	end, used := &m.words[whole], uint64(1)<<rest-1
 	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
 	m.quoted, m.ascii, m.open = d.Quote != 0 && (quoted || end.quotes != 0), !high && !tailHigh, false
-	if !m.quoted {
+	if m.doubled = false; !m.quoted {
 		return true
 	}
 	if int64(len(text)) > d.MaxRecord || d.escapes() && bytes.IndexByte(text, d.Escape) >= 0 {
@@ -59,7 +60,7 @@ func (d *Dialect) hasComments(text []byte) bool {
 // end of a field, or doubled.
 func (m *masks) dropQuoted(text []byte) bool {
 	var inside, afterClose uint64 // carried over from the word before
-	afterSeparator := uint64(1)
+	afterSeparator, doubled := uint64(1), uint64(0)
 	for i := range m.words {
 		w := &m.words[i]
 		in := w.quotes ^ w.quotes<<1 // becomes the prefix XOR: ones from an opening quote to its end
@@ -72,6 +73,7 @@ func (m *masks) dropQuoted(text []byte) bool {
 		w.newlines &^= in
 		opens, closes := w.quotes&in, w.quotes&^in
 		afterClose |= closes << 1
+		doubled |= opens & afterClose
 		if opens&^(w.separators<<1|afterSeparator|afterClose) != 0 {
 			return false
 		}
@@ -83,7 +85,7 @@ func (m *masks) dropQuoted(text []byte) bool {
 		}
 		inside, afterClose, afterSeparator = uint64(int64(in)>>63), closes>>63, w.separators>>63
 	}
-	m.open = inside != 0
+	m.open, m.doubled = inside != 0, doubled != 0
 	return true
 }
 

@@ -49,6 +49,13 @@ func (c *Client) DrainCoordinator(ctx context.Context) (ends, next string, err e
 	return answer.GetEnds(), answer.GetNext(), wire(err)
 }
 
+// DescribeCoordinator returns the state of the coordinator that answers, leader or standby. To
+// ask a certain one, dial only its address.
+func (c *Client) DescribeCoordinator(ctx context.Context) (*pb.DescribeCoordinatorResponse, error) {
+	answer, err := c.fleet.DescribeCoordinator(ctx, &pb.DescribeCoordinatorRequest{})
+	return answer, wire(err)
+}
+
 // Cordon gives workers no new leases until Uncordon, those of the same names
 // that are started later too. It returns the workers that are meant.
 func (c *Client) Cordon(ctx context.Context, who *pb.WorkerSelector) ([]*pb.Worker, error) {

@@ -75,6 +75,22 @@ func (c *Coordinator) post(f func()) {
 	}
 }
 
+// inspect calls f in the owner's goroutine, on a leader or a standby. It doesn't wait for the log.
+func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none T, err error) {
+	result := make(chan T, 1)
+	for inbox := c.inbox; ; inbox = nil {
+		select {
+		case inbox <- knock{do: func() { result <- f(c.owner) }}:
+		case value := <-result:
+			return value, nil
+		case <-c.ended:
+			return none, errStopped
+		case <-ctx.Done():
+			return none, context.Cause(ctx)
+		}
+	}
+}
+
 // maxAsking is how many calls of clients wait for the owner at a time. The others wait until
 // those of the same client are through.
 const maxAsking = 64

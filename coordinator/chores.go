@@ -19,25 +19,20 @@ import (
 )
 
 const (
-	// choresAtOnce is how many chores of a lane are done at a time.
+	// choresAtOnce is how many chores of one lane run at a time.
 	choresAtOnce = 8
-	// maxChores is how many deletions wait at most: what is left then goes when
-	// the next leader sweeps.
-	maxChores = 100_000
-	// probeWithin is how long it may take to leave a probe in the store.
+	// probeWithin is the timeout for creating the store probe.
 	probeWithin = 5 * time.Second
-	// firstRetry is the pause before a chore is tried again; it doubles up to
-	// lastRetry.
+	// firstRetry is the pause before a chore is retried. It doubles up to lastRetry.
 	firstRetry, lastRetry = 100 * time.Millisecond, 30 * time.Second
 )
 
-// probes is what the names of objects begin with by which workers know the store.
+// probes is the prefix of store probes.
 const probes = "probe/"
 
-// layProbe leaves an object in the store by which workers know it when they open it
-// themselves, in place of those that an earlier life of this coordinator has left.
-// Without one they go through the coordinator.
-func (c *Coordinator) layProbe(ctx context.Context) {
+// createProbe creates an object by which a worker recognizes the store when it opens it directly.
+// It deletes this coordinator's earlier probes. Without a probe, workers use the coordinator.
+func (c *Coordinator) createProbe(ctx context.Context) {
 	if c.config.StoreURL == "" {
 		return
 	}
@@ -53,75 +48,29 @@ func (c *Coordinator) layProbe(ctx context.Context) {
 	c.probe = name
 }
 
-// chores are what is to be done in the store, in the background: again and again
-// until it is done, or this coordinator leads no more.
+// chores are the leader's background operations in the store. Each is retried until it succeeds
+// or the term ends.
 type chores struct {
 	l      *leader
 	store  store.Store
-	packed int // how often something was packed; the owner's
+	packed int // the number of packs so far; belongs to the owner
 
-	mu    sync.Mutex
-	packs lane
-	tidy  lane                  // what makes room: a store that is full takes nothing else
-	drops map[plan.JobID]*drops // under way
+	mu        sync.Mutex
+	packs     lane
+	deletions lane // separate, because packs fail until a full store has room again
+	cleanups  map[plan.JobID]*jobCleanup
 }
 
-// lane are chores that wait for each other, and for no others.
+// lane is a queue of chores with its own goroutines.
 type lane struct {
 	waiting []chore
 	running int
 }
 
-// drops are deletions of what a job has left.
-type drops struct {
-	left int
-	over chan struct{} // closed with the last
-}
-
 type chore func(context.Context) error
 
 func newChores(l *leader) *chores {
-	return &chores{l: l, store: l.c.config.Store, drops: map[plan.JobID]*drops{}}
-}
-
-// do carries out an order to the store.
-func (c *chores) do(order ledger.Order) {
-	switch e := order.(type) {
-	case ledger.Pack:
-		c.packed++
-		object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(wire.Range(e.Range), wire.Fence(c.l.fence)), e.Range.From, e.Range.To, c.packed)
-		c.add(&c.packs, func(ctx context.Context) error { return c.pack(ctx, e, object) })
-	case ledger.DropStage:
-		c.drop(e.Job, output.StagePrefix(uint64(e.Job), 0, e.Stage))
-	case ledger.DropObjects:
-		c.clear(func(ctx context.Context) error {
-			for _, object := range e.Objects {
-				if err := c.store.Delete(ctx, object); err != nil {
-					return err
-				}
-			}
-			return nil
-		})
-	case ledger.JobEnded:
-		if e.Drop {
-			c.dropWork(e.Job)
-		}
-	case ledger.JobForgotten:
-		c.drop(e.Job, output.JobPrefix(uint64(e.Job)))
-	default:
-		panic(fmt.Sprintf("coordinator: unknown order %T", order))
-	}
-}
-
-// clear is add for what only makes room. It says whether that will be done.
-func (c *chores) clear(do chore) bool {
-	c.mu.Lock()
-	full := len(c.tidy.waiting) >= maxChores
-	c.mu.Unlock()
-	if !full {
-		c.add(&c.tidy, do)
-	}
-	return !full
+	return &chores{l: l, store: l.c.config.Store, cleanups: map[plan.JobID]*jobCleanup{}}
 }
 
 func (c *chores) add(in *lane, do chore) {
@@ -133,7 +82,7 @@ func (c *chores) add(in *lane, do chore) {
 	}
 }
 
-// work does the chores of a lane until there are none.
+// work runs the chores of a lane until it is empty.
 func (c *chores) work(in *lane) {
 	for {
 		c.mu.Lock()
@@ -146,138 +95,35 @@ func (c *chores) work(in *lane) {
 		in.waiting[0] = nil
 		in.waiting = in.waiting[1:]
 		c.mu.Unlock()
-		c.insist(do)
+		c.retry(do)
 	}
 }
 
-// insist does a chore until it succeeds.
-func (c *chores) insist(do chore) {
+// retry runs a chore until it succeeds.
+func (c *chores) retry(do chore) {
 	for pause := firstRetry; ; pause = min(2*pause, lastRetry) {
 		err := do(c.l.ctx)
 		if err == nil || c.l.ctx.Err() != nil {
 			return
 		}
 		c.l.logger.Warn("a store operation failed; retrying", "error", err, "in", pause)
-		again := time.NewTimer(pause)
 		select {
-		case <-again.C:
+		case <-time.After(pause):
 		case <-c.l.ctx.Done():
-			again.Stop()
 			return
 		}
 	}
 }
 
-// pack puts small outputs into an object. Its name is that of no lease and of no other pile,
-// nor of another result in the same place.
-func (c *chores) pack(ctx context.Context, e ledger.Pack, object string) error {
-	err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
-	if err != nil && !errors.Is(err, store.ErrExists) {
-		return err
-	}
-	return c.l.post(ctx, func() { c.l.step(ledger.OutputPacked{Range: e.Range, Object: object, Data: e.Data}) })
-}
-
-// drop deletes all objects of a job whose names begin with a prefix.
-func (c *chores) drop(id plan.JobID, prefix string) {
-	c.mu.Lock()
-	d := c.drops[id]
-	if d == nil {
-		d = &drops{over: make(chan struct{})}
-		c.drops[id] = d
-	}
-	d.left++
-	c.mu.Unlock()
-	will := c.clear(func(ctx context.Context) error {
-		err := store.DeleteAll(ctx, c.store, prefix)
-		if err == nil {
-			c.dropped(id)
+// pack moves small outputs from the ledger into an object with a unique name.
+func (c *chores) pack(e ledger.Pack) {
+	c.packed++
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(wire.Range(e.Range), wire.Fence(c.l.fence)), e.Range.From, e.Range.To, c.packed)
+	c.add(&c.packs, func(ctx context.Context) error {
+		err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
+		if err != nil && !errors.Is(err, store.ErrExists) {
+			return err
 		}
-		return err
+		return c.l.post(ctx, func() { c.l.step(ledger.OutputPacked{Range: e.Range, Object: object, Data: e.Data}) })
 	})
-	if !will {
-		c.dropped(id)
-	}
-}
-
-func (c *chores) dropped(id plan.JobID) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	d := c.drops[id]
-	if d.left--; d.left == 0 {
-		close(d.over)
-		delete(c.drops, id)
-	}
-}
-
-// dropping returns what is closed when nothing of a job is being deleted any more; nil
-// when nothing is.
-func (c *chores) dropping(id plan.JobID) <-chan struct{} {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if d := c.drops[id]; d != nil {
-		return d.over
-	}
-	return nil
-}
-
-// sweep deletes what the leader before did not come to delete: the outputs of jobs
-// that are forgotten, or have no result.
-func (c *chores) sweep() {
-	c.clear(func(ctx context.Context) error {
-		for after := output.Root; ; {
-			id, err := c.jobAfter(ctx, after)
-			if err != nil || id == 0 {
-				return err
-			}
-			after = output.JobPrefix(id) + "~" // behind all of its objects
-			if err := c.l.post(ctx, func() { c.review(plan.JobID(id)) }); err != nil {
-				return err
-			}
-		}
-	})
-}
-
-// jobAfter returns the number of the job that has the first output behind a name, 0
-// when there is none.
-func (c *chores) jobAfter(ctx context.Context, name string) (uint64, error) {
-	for object, err := range c.store.List(ctx, output.Root, name) {
-		if err != nil {
-			return 0, err
-		}
-		if id := output.JobOf(object.Name); id > 0 {
-			return id, nil
-		}
-	}
-	return 0, nil
-}
-
-// review drops the outputs of a job that needs none. It is called by the owner.
-func (c *chores) review(id plan.JobID) {
-	s := c.l.ledger.State()
-	j := s.Job(id)
-	if j == nil && id > s.LastJob || j != nil && !j.Phase.Over() {
-		return
-	}
-	var result, letters bool
-	if j != nil {
-		result, letters = j.Keeps()
-	}
-	switch {
-	case result:
-	case letters:
-		for i := range j.Stages {
-			c.drop(id, output.StagePrefix(uint64(id), 0, i))
-		}
-	case j != nil:
-		c.dropWork(id)
-	default:
-		c.drop(id, output.JobPrefix(uint64(id)))
-	}
-}
-
-// dropWork deletes what a job that has ended needs no more. What its programs have said stays.
-func (c *chores) dropWork(id plan.JobID) {
-	c.drop(id, output.BatchPrefix(uint64(id)))
-	c.drop(id, output.UploadPrefix(uint64(id)))
 }

@@ -82,7 +82,7 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 // started has ended: streams that are open get UNAVAILABLE. It is called once.
 // Calls that arrive before it wait; calls that arrive after it fail.
 func (c *Coordinator) Run(ctx context.Context) error {
-	c.layProbe(ctx)
+	c.createProbe(ctx)
 	err := c.owner.run(ctx)
 	close(c.ended)
 	c.health.Shutdown()

@@ -167,3 +167,37 @@ func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
 		first.submit("")
 	})
 }
+
+func TestAStandbySaysWhyItDoesNotTakeOver(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		first := newWorld(t, net, lasting(s, one))
+		defer first.close()
+		first.submit("")
+		own := &gated{Store: s}
+		second := newWorld(t, net, lasting(own, two))
+		defer second.close()
+		expect := func(w *world, leads bool, term uint64, reasonEnd string) {
+			t.Helper()
+			synctest.Wait()
+			got, err := w.client.DescribeCoordinator(w.ctx)
+			w.must(err)
+			if got.GetLeads() != leads || got.GetTerm() != term || !strings.HasSuffix(got.GetReason(), reasonEnd) || reasonEnd == "" && got.GetReason() != "" {
+				t.Errorf("got %v, want %v, term %d and a reason that ends in %q", got, leads, term, reasonEnd)
+			}
+		}
+		expect(first, true, 1, "")
+		expect(second, false, 1, "connect them with --join")
+		second.c.Observe(peerAt(one, 1, gossip.Alive))
+		expect(second, false, 1, one+" leads; it takes over when that one stops answering as the leader for 500ms")
+		own.closed.Store(true)
+		first.kill()
+		pass(2 * time.Second)
+		expect(second, false, 1, "takes over unless another coordinator leads")
+		pass(10 * time.Second)
+		expect(second, false, 1, "store fails: the store has not completed a request for 5s; try again later")
+		own.closed.Store(false)
+		pass(time.Minute)
+		expect(second, true, 2, "")
+	})
+}

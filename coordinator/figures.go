@@ -58,7 +58,9 @@ type figures struct {
 
 // Collect tells the figures.
 func (f Figures) Collect(to chan<- prometheus.Metric) {
-	now, err := f.Coordinator.figures()
+	ctx, cancel := context.WithTimeoutCause(context.Background(), figuresWithin, errBusy)
+	defer cancel()
+	now, err := inspect(ctx, f.Coordinator, (*owner).figures)
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(metricLeads, err)
 		return
@@ -73,30 +75,7 @@ func (f Figures) Collect(to chan<- prometheus.Metric) {
 	}
 }
 
-// figures asks the owner how all is, whoever leads. It waits for no promise, and so not for
-// the store.
-func (c *Coordinator) figures() (figures, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), figuresWithin)
-	defer cancel()
-	told := make(chan figures, 1)
-	select {
-	case c.inbox <- knock{do: func() { told <- c.owner.figures() }}:
-	case <-c.ended:
-		return figures{}, errStopped
-	case <-ctx.Done():
-		return figures{}, errBusy
-	}
-	select {
-	case f := <-told:
-		return f, nil
-	case <-c.ended:
-		return figures{}, errStopped
-	case <-ctx.Done():
-		return figures{}, errBusy
-	}
-}
-
-var errBusy = errors.New("the coordinator is too busy to tell its figures")
+var errBusy = errors.New("the coordinator is too busy to report its metrics")
 
 func (o *owner) figures() figures {
 	l := o.leader

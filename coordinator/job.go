@@ -174,7 +174,7 @@ func (l *leader) changed(id plan.JobID) {
 // jobEnded is the last transition of a job: all who wait for it are told, and of
 // its workers those that may keep something of it.
 func (l *leader) jobEnded(e ledger.JobEnded) {
-	l.chores.do(e)
+	l.chores.cleanUp(e)
 	for _, s := range l.sessions {
 		l.release(s, e.Job)
 	}
@@ -193,7 +193,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 }
 
 func (l *leader) jobForgotten(e ledger.JobForgotten) {
-	l.chores.do(e)
+	l.chores.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.owners.forget(e.Job)
 	for _, s := range l.sessions {

@@ -148,8 +148,10 @@ func (l *leader) Do(order ledger.Order) {
 		l.jobEnded(e)
 	case ledger.JobForgotten:
 		l.jobForgotten(e)
+	case ledger.Pack:
+		l.chores.pack(e)
 	default:
-		l.chores.do(order)
+		l.chores.cleanUp(order)
 	}
 }
 

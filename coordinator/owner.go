@@ -150,11 +150,7 @@ func (o *owner) follow() error {
 		}
 	}
 	if o.log.WantsSnapshot() {
-		snapshot, err := o.leader.ledger.State().Snapshot()
-		if err != nil {
-			return fmt.Errorf("make a snapshot of the ledger: %w", err)
-		}
-		o.log.Snapshot(snapshot)
+		o.log.Snapshot(o.leader.ledger.State().Freeze())
 	}
 	return nil
 }

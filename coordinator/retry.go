@@ -51,7 +51,7 @@ func (l *leader) tidied(id plan.JobID) <-chan struct{} {
 		close(now)
 		return now
 	}
-	return l.chores.dropping(id)
+	return l.chores.deleting(id)
 }
 
 // retry has the ledger reopen a job. Asking again while the retry runs changes nothing.

@@ -2,12 +2,15 @@ package coordinator
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 
 	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/identity"
 )
 
 // A coordinator that stands by watches the one that leads, and takes over when that
@@ -112,4 +115,43 @@ func (o *owner) buried(m gossip.Member) {
 	case gossip.Dead:
 		token(o.standby.doubt)
 	}
+}
+
+// DescribeCoordinator returns this coordinator's state, whether it leads or not.
+func (s *fleetService) DescribeCoordinator(ctx context.Context, _ *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
+	who, _ := identity.PeerOf(ctx)
+	if err := s.c.config.Bans.Check(who); err != nil {
+		return nil, err
+	}
+	state, err := inspect(ctx, s.c, (*owner).describe)
+	return state, outward(err)
+}
+
+// describe says whether this coordinator leads, and if not, why it doesn't take over.
+func (o *owner) describe() *pb.DescribeCoordinatorResponse {
+	s := &o.standby
+	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led))}
+	switch {
+	case o.stalled != nil:
+		state.Reason = api.AsError(o.stalled).Message
+	case o.leader != nil:
+	case s.stop == nil:
+		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
+	default:
+		state.Reason = fmt.Sprintf("%s leads; it takes over when that one stops answering as the leader for %v", s.leader, s.patience)
+		if !o.gossipsWith(s.leader) {
+			state.Reason += ". Gossip doesn't know the leader, so a frozen one is noticed late: connect them with --join"
+		}
+	}
+	return state
+}
+
+// gossipsWith reports whether gossip knows a member at an address.
+func (o *owner) gossipsWith(address string) bool {
+	for _, m := range o.members {
+		if slices.Contains(m.Addresses, address) {
+			return true
+		}
+	}
+	return false
 }

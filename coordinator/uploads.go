@@ -104,7 +104,7 @@ func (u *upload) take(ctx context.Context) (err error) {
 	err = in.Create(ctx, name, output.VerifyUpload(u.file, u))
 	u.l.later(func() { // the job may have ended meanwhile, and its objects be gone
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
-			u.l.chores.do(ledger.DropObjects{Objects: []string{name}})
+			u.l.chores.remove(deletion{objects: []string{name}})
 		}
 	})
 	switch {

@@ -68,7 +68,7 @@ func (c *coordinator) turn(a consensus.Answer) {
 			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.turn(a) }) })
 		}
 		if c.log.WantsSnapshot() {
-			c.log.Snapshot(c.w.book.snapshot(c.leader.ledger.State()))
+			c.log.Snapshot(c.leader.ledger.State().Freeze())
 			c.answers = append(c.answers, nil)
 		}
 	}

@@ -52,13 +52,13 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 		})
 	case consensus.Save:
 		s.soon(func() {
-			err := errStore
+			snapshot, err := o.Snapshot(), errStore // the ledger has moved on since it was frozen
 			if !s.fails() {
-				data, _ := io.ReadAll(o.Snapshot.Content())
-				s.log[o.Snapshot.Ref().Object()], err = data, nil
-				s.w.book.kept(o.Snapshot)
+				data, _ := io.ReadAll(snapshot.Content())
+				s.log[snapshot.Ref().Object()], err = data, nil
+				s.w.book.kept(snapshot)
 			}
-			s.soon(func() { answer(consensus.Saved{Snapshot: o.Snapshot.Ref(), Err: err}) })
+			s.soon(func() { answer(snapshot.Saved(err)) })
 		})
 	case consensus.Sweep:
 		s.soon(func() { maps.DeleteFunc(s.log, func(name string, _ []byte) bool { return o.Needless(name) }) })

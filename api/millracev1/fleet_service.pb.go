@@ -958,6 +958,107 @@ func (x *DrainCoordinatorResponse) GetNext() string {
 	return ""
 }
 
+// DescribeCoordinatorRequest is empty.
+type DescribeCoordinatorRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeCoordinatorRequest) Reset() {
+	*x = DescribeCoordinatorRequest{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeCoordinatorRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeCoordinatorRequest) ProtoMessage() {}
+
+func (x *DescribeCoordinatorRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeCoordinatorRequest.ProtoReflect.Descriptor instead.
+func (*DescribeCoordinatorRequest) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+}
+
+// DescribeCoordinatorResponse is the state of one coordinator.
+type DescribeCoordinatorResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether it is the leader.
+	Leads bool `protobuf:"varint,1,opt,name=leads,proto3" json:"leads,omitempty"`
+	// The latest term that it has read in the log or begun.
+	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
+	// Why it doesn't lead, or why it can't serve as the leader; empty for a healthy leader.
+	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DescribeCoordinatorResponse) Reset() {
+	*x = DescribeCoordinatorResponse{}
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DescribeCoordinatorResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DescribeCoordinatorResponse) ProtoMessage() {}
+
+func (x *DescribeCoordinatorResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DescribeCoordinatorResponse.ProtoReflect.Descriptor instead.
+func (*DescribeCoordinatorResponse) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DescribeCoordinatorResponse) GetLeads() bool {
+	if x != nil {
+		return x.Leads
+	}
+	return false
+}
+
+func (x *DescribeCoordinatorResponse) GetTerm() uint64 {
+	if x != nil {
+		return x.Term
+	}
+	return 0
+}
+
+func (x *DescribeCoordinatorResponse) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
 // BanRequest names a person, a worker or a token.
 type BanRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -972,7 +1073,7 @@ type BanRequest struct {
 
 func (x *BanRequest) Reset() {
 	*x = BanRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1085,7 @@ func (x *BanRequest) String() string {
 func (*BanRequest) ProtoMessage() {}
 
 func (x *BanRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[12]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1098,7 @@ func (x *BanRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanRequest.ProtoReflect.Descriptor instead.
 func (*BanRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *BanRequest) GetName() string {
@@ -1025,7 +1126,7 @@ type BanResponse struct {
 
 func (x *BanResponse) Reset() {
 	*x = BanResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1037,7 +1138,7 @@ func (x *BanResponse) String() string {
 func (*BanResponse) ProtoMessage() {}
 
 func (x *BanResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[13]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1050,7 +1151,7 @@ func (x *BanResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BanResponse.ProtoReflect.Descriptor instead.
 func (*BanResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BanResponse) GetClosed() uint32 {
@@ -1069,7 +1170,7 @@ type ListBansRequest struct {
 
 func (x *ListBansRequest) Reset() {
 	*x = ListBansRequest{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1081,7 +1182,7 @@ func (x *ListBansRequest) String() string {
 func (*ListBansRequest) ProtoMessage() {}
 
 func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[14]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1094,7 +1195,7 @@ func (x *ListBansRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansRequest.ProtoReflect.Descriptor instead.
 func (*ListBansRequest) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{16}
 }
 
 // ListBansResponse answers ListBans.
@@ -1108,7 +1209,7 @@ type ListBansResponse struct {
 
 func (x *ListBansResponse) Reset() {
 	*x = ListBansResponse{}
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1120,7 +1221,7 @@ func (x *ListBansResponse) String() string {
 func (*ListBansResponse) ProtoMessage() {}
 
 func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_fleet_service_proto_msgTypes[15]
+	mi := &file_millrace_v1_fleet_service_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1133,7 +1234,7 @@ func (x *ListBansResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBansResponse.ProtoReflect.Descriptor instead.
 func (*ListBansResponse) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListBansResponse) GetNames() []string {
@@ -1202,7 +1303,12 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x17DrainCoordinatorRequest\"B\n" +
 	"\x18DrainCoordinatorResponse\x12\x12\n" +
 	"\x04ends\x18\x01 \x01(\tR\x04ends\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\tR\x04next\"4\n" +
+	"\x04next\x18\x02 \x01(\tR\x04next\"\x1c\n" +
+	"\x1aDescribeCoordinatorRequest\"_\n" +
+	"\x1bDescribeCoordinatorResponse\x12\x14\n" +
+	"\x05leads\x18\x01 \x01(\bR\x05leads\x12\x12\n" +
+	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\"4\n" +
 	"\n" +
 	"BanRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
@@ -1231,13 +1337,14 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x14GOSSIP_OPINION_ALIVE\x10\x01\x12\x1a\n" +
 	"\x16GOSSIP_OPINION_SUSPECT\x10\x02\x12\x17\n" +
 	"\x13GOSSIP_OPINION_DEAD\x10\x03\x12\x17\n" +
-	"\x13GOSSIP_OPINION_LEFT\x10\x042\xcf\x04\n" +
+	"\x13GOSSIP_OPINION_LEFT\x10\x042\xb9\x05\n" +
 	"\fFleetService\x12P\n" +
 	"\vListWorkers\x12\x1f.millrace.v1.ListWorkersRequest\x1a .millrace.v1.ListWorkersResponse\x12S\n" +
 	"\fDrainWorkers\x12 .millrace.v1.DrainWorkersRequest\x1a!.millrace.v1.DrainWorkersResponse\x12V\n" +
 	"\rCordonWorkers\x12!.millrace.v1.CordonWorkersRequest\x1a\".millrace.v1.CordonWorkersResponse\x12\\\n" +
 	"\x0fUncordonWorkers\x12#.millrace.v1.UncordonWorkersRequest\x1a$.millrace.v1.UncordonWorkersResponse\x12_\n" +
-	"\x10DrainCoordinator\x12$.millrace.v1.DrainCoordinatorRequest\x1a%.millrace.v1.DrainCoordinatorResponse\x128\n" +
+	"\x10DrainCoordinator\x12$.millrace.v1.DrainCoordinatorRequest\x1a%.millrace.v1.DrainCoordinatorResponse\x12h\n" +
+	"\x13DescribeCoordinator\x12'.millrace.v1.DescribeCoordinatorRequest\x1a(.millrace.v1.DescribeCoordinatorResponse\x128\n" +
 	"\x03Ban\x12\x17.millrace.v1.BanRequest\x1a\x18.millrace.v1.BanResponse\x12G\n" +
 	"\bListBans\x12\x1c.millrace.v1.ListBansRequest\x1a\x1d.millrace.v1.ListBansResponseB8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
@@ -1254,43 +1361,45 @@ func file_millrace_v1_fleet_service_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_fleet_service_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_millrace_v1_fleet_service_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_millrace_v1_fleet_service_proto_goTypes = []any{
-	(WorkerState)(0),                 // 0: millrace.v1.WorkerState
-	(SessionOpinion)(0),              // 1: millrace.v1.SessionOpinion
-	(GossipOpinion)(0),               // 2: millrace.v1.GossipOpinion
-	(*Worker)(nil),                   // 3: millrace.v1.Worker
-	(*ListWorkersRequest)(nil),       // 4: millrace.v1.ListWorkersRequest
-	(*ListWorkersResponse)(nil),      // 5: millrace.v1.ListWorkersResponse
-	(*WorkerSelector)(nil),           // 6: millrace.v1.WorkerSelector
-	(*DrainWorkersRequest)(nil),      // 7: millrace.v1.DrainWorkersRequest
-	(*DrainWorkersResponse)(nil),     // 8: millrace.v1.DrainWorkersResponse
-	(*CordonWorkersRequest)(nil),     // 9: millrace.v1.CordonWorkersRequest
-	(*CordonWorkersResponse)(nil),    // 10: millrace.v1.CordonWorkersResponse
-	(*UncordonWorkersRequest)(nil),   // 11: millrace.v1.UncordonWorkersRequest
-	(*UncordonWorkersResponse)(nil),  // 12: millrace.v1.UncordonWorkersResponse
-	(*DrainCoordinatorRequest)(nil),  // 13: millrace.v1.DrainCoordinatorRequest
-	(*DrainCoordinatorResponse)(nil), // 14: millrace.v1.DrainCoordinatorResponse
-	(*BanRequest)(nil),               // 15: millrace.v1.BanRequest
-	(*BanResponse)(nil),              // 16: millrace.v1.BanResponse
-	(*ListBansRequest)(nil),          // 17: millrace.v1.ListBansRequest
-	(*ListBansResponse)(nil),         // 18: millrace.v1.ListBansResponse
-	nil,                              // 19: millrace.v1.Worker.LabelsEntry
-	nil,                              // 20: millrace.v1.WorkerSelector.LabelsEntry
-	(*timestamppb.Timestamp)(nil),    // 21: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),      // 22: google.protobuf.Duration
+	(WorkerState)(0),                    // 0: millrace.v1.WorkerState
+	(SessionOpinion)(0),                 // 1: millrace.v1.SessionOpinion
+	(GossipOpinion)(0),                  // 2: millrace.v1.GossipOpinion
+	(*Worker)(nil),                      // 3: millrace.v1.Worker
+	(*ListWorkersRequest)(nil),          // 4: millrace.v1.ListWorkersRequest
+	(*ListWorkersResponse)(nil),         // 5: millrace.v1.ListWorkersResponse
+	(*WorkerSelector)(nil),              // 6: millrace.v1.WorkerSelector
+	(*DrainWorkersRequest)(nil),         // 7: millrace.v1.DrainWorkersRequest
+	(*DrainWorkersResponse)(nil),        // 8: millrace.v1.DrainWorkersResponse
+	(*CordonWorkersRequest)(nil),        // 9: millrace.v1.CordonWorkersRequest
+	(*CordonWorkersResponse)(nil),       // 10: millrace.v1.CordonWorkersResponse
+	(*UncordonWorkersRequest)(nil),      // 11: millrace.v1.UncordonWorkersRequest
+	(*UncordonWorkersResponse)(nil),     // 12: millrace.v1.UncordonWorkersResponse
+	(*DrainCoordinatorRequest)(nil),     // 13: millrace.v1.DrainCoordinatorRequest
+	(*DrainCoordinatorResponse)(nil),    // 14: millrace.v1.DrainCoordinatorResponse
+	(*DescribeCoordinatorRequest)(nil),  // 15: millrace.v1.DescribeCoordinatorRequest
+	(*DescribeCoordinatorResponse)(nil), // 16: millrace.v1.DescribeCoordinatorResponse
+	(*BanRequest)(nil),                  // 17: millrace.v1.BanRequest
+	(*BanResponse)(nil),                 // 18: millrace.v1.BanResponse
+	(*ListBansRequest)(nil),             // 19: millrace.v1.ListBansRequest
+	(*ListBansResponse)(nil),            // 20: millrace.v1.ListBansResponse
+	nil,                                 // 21: millrace.v1.Worker.LabelsEntry
+	nil,                                 // 22: millrace.v1.WorkerSelector.LabelsEntry
+	(*timestamppb.Timestamp)(nil),       // 23: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),         // 24: google.protobuf.Duration
 }
 var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	0,  // 0: millrace.v1.Worker.state:type_name -> millrace.v1.WorkerState
 	1,  // 1: millrace.v1.Worker.session_opinion:type_name -> millrace.v1.SessionOpinion
 	2,  // 2: millrace.v1.Worker.gossip_opinion:type_name -> millrace.v1.GossipOpinion
-	19, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
-	21, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
-	21, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
+	21, // 3: millrace.v1.Worker.labels:type_name -> millrace.v1.Worker.LabelsEntry
+	23, // 4: millrace.v1.Worker.attached:type_name -> google.protobuf.Timestamp
+	23, // 5: millrace.v1.Worker.heard:type_name -> google.protobuf.Timestamp
 	3,  // 6: millrace.v1.ListWorkersResponse.workers:type_name -> millrace.v1.Worker
-	20, // 7: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
+	22, // 7: millrace.v1.WorkerSelector.labels:type_name -> millrace.v1.WorkerSelector.LabelsEntry
 	6,  // 8: millrace.v1.DrainWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
-	22, // 9: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
+	24, // 9: millrace.v1.DrainWorkersRequest.within:type_name -> google.protobuf.Duration
 	3,  // 10: millrace.v1.DrainWorkersResponse.workers:type_name -> millrace.v1.Worker
 	6,  // 11: millrace.v1.CordonWorkersRequest.workers:type_name -> millrace.v1.WorkerSelector
 	3,  // 12: millrace.v1.CordonWorkersResponse.workers:type_name -> millrace.v1.Worker
@@ -1301,17 +1410,19 @@ var file_millrace_v1_fleet_service_proto_depIdxs = []int32{
 	9,  // 17: millrace.v1.FleetService.CordonWorkers:input_type -> millrace.v1.CordonWorkersRequest
 	11, // 18: millrace.v1.FleetService.UncordonWorkers:input_type -> millrace.v1.UncordonWorkersRequest
 	13, // 19: millrace.v1.FleetService.DrainCoordinator:input_type -> millrace.v1.DrainCoordinatorRequest
-	15, // 20: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
-	17, // 21: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
-	5,  // 22: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
-	8,  // 23: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
-	10, // 24: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
-	12, // 25: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
-	14, // 26: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
-	16, // 27: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
-	18, // 28: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
-	22, // [22:29] is the sub-list for method output_type
-	15, // [15:22] is the sub-list for method input_type
+	15, // 20: millrace.v1.FleetService.DescribeCoordinator:input_type -> millrace.v1.DescribeCoordinatorRequest
+	17, // 21: millrace.v1.FleetService.Ban:input_type -> millrace.v1.BanRequest
+	19, // 22: millrace.v1.FleetService.ListBans:input_type -> millrace.v1.ListBansRequest
+	5,  // 23: millrace.v1.FleetService.ListWorkers:output_type -> millrace.v1.ListWorkersResponse
+	8,  // 24: millrace.v1.FleetService.DrainWorkers:output_type -> millrace.v1.DrainWorkersResponse
+	10, // 25: millrace.v1.FleetService.CordonWorkers:output_type -> millrace.v1.CordonWorkersResponse
+	12, // 26: millrace.v1.FleetService.UncordonWorkers:output_type -> millrace.v1.UncordonWorkersResponse
+	14, // 27: millrace.v1.FleetService.DrainCoordinator:output_type -> millrace.v1.DrainCoordinatorResponse
+	16, // 28: millrace.v1.FleetService.DescribeCoordinator:output_type -> millrace.v1.DescribeCoordinatorResponse
+	18, // 29: millrace.v1.FleetService.Ban:output_type -> millrace.v1.BanResponse
+	20, // 30: millrace.v1.FleetService.ListBans:output_type -> millrace.v1.ListBansResponse
+	23, // [23:31] is the sub-list for method output_type
+	15, // [15:23] is the sub-list for method input_type
 	15, // [15:15] is the sub-list for extension type_name
 	15, // [15:15] is the sub-list for extension extendee
 	0,  // [0:15] is the sub-list for field type_name
@@ -1328,7 +1439,7 @@ func file_millrace_v1_fleet_service_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_fleet_service_proto_rawDesc), len(file_millrace_v1_fleet_service_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   18,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,13 +21,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	FleetService_ListWorkers_FullMethodName      = "/millrace.v1.FleetService/ListWorkers"
-	FleetService_DrainWorkers_FullMethodName     = "/millrace.v1.FleetService/DrainWorkers"
-	FleetService_CordonWorkers_FullMethodName    = "/millrace.v1.FleetService/CordonWorkers"
-	FleetService_UncordonWorkers_FullMethodName  = "/millrace.v1.FleetService/UncordonWorkers"
-	FleetService_DrainCoordinator_FullMethodName = "/millrace.v1.FleetService/DrainCoordinator"
-	FleetService_Ban_FullMethodName              = "/millrace.v1.FleetService/Ban"
-	FleetService_ListBans_FullMethodName         = "/millrace.v1.FleetService/ListBans"
+	FleetService_ListWorkers_FullMethodName         = "/millrace.v1.FleetService/ListWorkers"
+	FleetService_DrainWorkers_FullMethodName        = "/millrace.v1.FleetService/DrainWorkers"
+	FleetService_CordonWorkers_FullMethodName       = "/millrace.v1.FleetService/CordonWorkers"
+	FleetService_UncordonWorkers_FullMethodName     = "/millrace.v1.FleetService/UncordonWorkers"
+	FleetService_DrainCoordinator_FullMethodName    = "/millrace.v1.FleetService/DrainCoordinator"
+	FleetService_DescribeCoordinator_FullMethodName = "/millrace.v1.FleetService/DescribeCoordinator"
+	FleetService_Ban_FullMethodName                 = "/millrace.v1.FleetService/Ban"
+	FleetService_ListBans_FullMethodName            = "/millrace.v1.FleetService/ListBans"
 )
 
 // FleetServiceClient is the client API for FleetService service.
@@ -50,6 +51,9 @@ type FleetServiceClient interface {
 	// DrainCoordinator has the coordinator that leads end, and another one take over, with
 	// all jobs. FAILED_PRECONDITION: none stands by.
 	DrainCoordinator(ctx context.Context, in *DrainCoordinatorRequest, opts ...grpc.CallOption) (*DrainCoordinatorResponse, error)
+	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
+	// other calls, it works on a standby and while the store fails.
+	DescribeCoordinator(ctx context.Context, in *DescribeCoordinatorRequest, opts ...grpc.CallOption) (*DescribeCoordinatorResponse, error)
 	// Ban makes all coordinators refuse a name and close its connections, or lifts
 	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
 	// hit the caller.
@@ -116,6 +120,16 @@ func (c *fleetServiceClient) DrainCoordinator(ctx context.Context, in *DrainCoor
 	return out, nil
 }
 
+func (c *fleetServiceClient) DescribeCoordinator(ctx context.Context, in *DescribeCoordinatorRequest, opts ...grpc.CallOption) (*DescribeCoordinatorResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DescribeCoordinatorResponse)
+	err := c.cc.Invoke(ctx, FleetService_DescribeCoordinator_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *fleetServiceClient) Ban(ctx context.Context, in *BanRequest, opts ...grpc.CallOption) (*BanResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(BanResponse)
@@ -156,6 +170,9 @@ type FleetServiceServer interface {
 	// DrainCoordinator has the coordinator that leads end, and another one take over, with
 	// all jobs. FAILED_PRECONDITION: none stands by.
 	DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error)
+	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
+	// other calls, it works on a standby and while the store fails.
+	DescribeCoordinator(context.Context, *DescribeCoordinatorRequest) (*DescribeCoordinatorResponse, error)
 	// Ban makes all coordinators refuse a name and close its connections, or lifts
 	// the ban. FAILED_PRECONDITION: the fleet has no certificates, or the ban would
 	// hit the caller.
@@ -186,6 +203,9 @@ func (UnimplementedFleetServiceServer) UncordonWorkers(context.Context, *Uncordo
 }
 func (UnimplementedFleetServiceServer) DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method DrainCoordinator not implemented")
+}
+func (UnimplementedFleetServiceServer) DescribeCoordinator(context.Context, *DescribeCoordinatorRequest) (*DescribeCoordinatorResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DescribeCoordinator not implemented")
 }
 func (UnimplementedFleetServiceServer) Ban(context.Context, *BanRequest) (*BanResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Ban not implemented")
@@ -304,6 +324,24 @@ func _FleetService_DrainCoordinator_Handler(srv interface{}, ctx context.Context
 	return interceptor(ctx, in, info, handler)
 }
 
+func _FleetService_DescribeCoordinator_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DescribeCoordinatorRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FleetServiceServer).DescribeCoordinator(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: FleetService_DescribeCoordinator_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FleetServiceServer).DescribeCoordinator(ctx, req.(*DescribeCoordinatorRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _FleetService_Ban_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(BanRequest)
 	if err := dec(in); err != nil {
@@ -366,6 +404,10 @@ var FleetService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "DrainCoordinator",
 			Handler:    _FleetService_DrainCoordinator_Handler,
+		},
+		{
+			MethodName: "DescribeCoordinator",
+			Handler:    _FleetService_DescribeCoordinator_Handler,
 		},
 		{
 			MethodName: "Ban",

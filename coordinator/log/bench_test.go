@@ -78,7 +78,7 @@ func (l *leader) turn() {
 		}
 	}
 	if l.WantsSnapshot() {
-		l.Snapshot(make([]byte, 1<<20))
+		l.Snapshot(func() []byte { return make([]byte, 1<<20) })
 	}
 }
 

@@ -31,7 +31,7 @@
 //			}
 //		}
 //		if l.WantsSnapshot() {
-//			l.Snapshot(ledger.encode())
+//			l.Snapshot(ledger.freeze())
 //		}
 //	}
 //
@@ -226,7 +226,7 @@ func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 
 // Snapshot gives what all facts that were appended came to. It is written when
 // they are durable, and makes older entries needless. The log keeps state.
-func (l *Log) Snapshot(state []byte) {
+func (l *Log) Snapshot(state func() []byte) {
 	l.machine.Snapshot(state)
 	l.signal()
 }

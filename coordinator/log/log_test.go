@@ -68,7 +68,8 @@ func (n *node) turn() {
 		n.news = append(n.news, news)
 	}
 	if n.WantsSnapshot() {
-		n.Snapshot([]byte(strings.Join(n.facts, " ")))
+		state := strings.Join(n.facts, " ")
+		n.Snapshot(func() []byte { return []byte(state) })
 	}
 }
 

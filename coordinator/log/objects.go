@@ -56,7 +56,8 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 		data, err := s.read(ctx, o.Snapshot.Object(), -1)
 		return consensus.Loaded{Data: data, Err: err}
 	case consensus.Save:
-		return consensus.Saved{Snapshot: o.Snapshot.Ref(), Err: s.save(ctx, o.Snapshot)}
+		snapshot := o.Snapshot()
+		return snapshot.Saved(s.save(ctx, snapshot))
 	case consensus.Sweep:
 		s.warn(ctx, "can't delete obsolete log objects after a snapshot", s.sweep(ctx, o))
 		return nil

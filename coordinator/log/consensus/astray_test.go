@@ -34,7 +34,7 @@ func TestStrayed(t *testing.T) {
 	await("all follow", func() bool { return w.agree() && !b.m.asked && !c.m.asked })
 	b.asleep, c.asleep = true, true
 	a.add(1)
-	a.m.Snapshot(encodeFacts(a.facts))
+	a.m.Snapshot(frozen(a.facts))
 	a.step(nil)
 	await("a snapshot", func() bool { return len(w.names(SnapshotPrefix)) == 1 })
 	a.asleep = true

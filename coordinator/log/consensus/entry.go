@@ -118,8 +118,8 @@ type draft struct {
 	number Number
 	data   []byte
 	digest Sum
-	sealed bool   // nothing is added any more
-	state  []byte // to become a snapshot, once the entry is made
+	sealed bool          // nothing is added any more
+	state  func() []byte // encodes the snapshot that follows the entry
 }
 
 func newDraft(n Number, writer string) *draft {

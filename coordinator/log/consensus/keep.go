@@ -71,12 +71,11 @@ func (m *Machine) WantsSnapshot() bool {
 }
 
 // save writes what all entries so far came to.
-func (m *Machine) save(state []byte) {
-	s := &Snapshot{Place: m.place, State: state}
+func (m *Machine) save(state func() []byte) {
 	k := &m.keeping
-	k.saving, k.size = s.Ref(), len(state)
+	k.saving = m.place.Ref()
 	k.covered.grown, k.covered.entries = k.grown, k.entries
-	m.orders = append(m.orders, Save{s})
+	m.orders = append(m.orders, Save{m.place, state})
 }
 
 // saved deletes what the last snapshot but one made needless. One more than is
@@ -87,7 +86,7 @@ func (m *Machine) saved(a Saved) {
 	if a.Snapshot != k.saving {
 		return // of an earlier term
 	}
-	k.busy, k.saving, k.tried, k.after = false, Ref{}, m.now, 0
+	k.busy, k.saving, k.tried, k.after, k.size = false, Ref{}, m.now, 0, a.Bytes
 	if a.Err != nil {
 		k.after, k.repeats = m.now+snapshotPause, 0
 		return

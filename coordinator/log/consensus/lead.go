@@ -62,7 +62,7 @@ func (m *Machine) Promise() Number {
 
 // Snapshot gives what all facts that were appended came to. It is written once
 // they are. While another one is being written, it is dropped.
-func (m *Machine) Snapshot(state []byte) {
+func (m *Machine) Snapshot(state func() []byte) {
 	if m.phase != leading || m.keeping.busy {
 		return
 	}

@@ -21,8 +21,11 @@ type (
 	Look struct{ After Number }
 	// Load reads a snapshot: Loaded.
 	Load struct{ Snapshot Ref }
-	// Save writes a snapshot: Saved.
-	Save struct{ Snapshot *Snapshot }
+	// Save encodes and writes a snapshot: Saved. Encode may be slow.
+	Save struct {
+		Place  Place
+		Encode func() []byte
+	}
 	// Sweep deletes the entries up to a number, except those to keep, and the
 	// snapshots before it. It has no answer, and may be done in part.
 	Sweep struct {
@@ -62,6 +65,7 @@ type (
 	// Saved says whether the snapshot was written.
 	Saved struct {
 		Snapshot Ref
+		Bytes    int // of its state
 		Err      error
 	}
 )

@@ -31,7 +31,7 @@ var planted = []struct{ what, file, old, new string }{
 	{"who is deposed keeps what it had applied", "lead.go",
 		"if stood {", "if stood || bug == 7 {"},
 	{"a snapshot is written before its entry", "lead.go",
-		"m.finish(w.sent)\n", "m.finish(w.sent)\nif bug == 8 && w.sent.sealed {\nearly := m.place\nearly.pass(w.sent.number, w.sent.digest)\nm.orders = append(m.orders, Save{&Snapshot{early, w.sent.state}})\n}\n"},
+		"m.finish(w.sent)\n", "m.finish(w.sent)\nif bug == 8 && w.sent.sealed {\nearly := m.place\nearly.pass(w.sent.number, w.sent.digest)\nm.orders = append(m.orders, Save{early, w.sent.state})\n}\n"},
 	{"a state that has strayed is led from", "lead.go",
 		"case newest == Ref{} ||", "case newest == Ref{} || bug == 9 ||"},
 	{"nothing: it is enough to keep what is behind the newest snapshot", "keep.go",

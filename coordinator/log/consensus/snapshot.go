@@ -22,8 +22,14 @@ type Ref struct {
 	Sum    Sum
 }
 
-// Ref names the snapshot.
-func (s *Snapshot) Ref() Ref { return Ref{s.Number, s.Sum} }
+// Ref returns the name of a snapshot at this place.
+func (p *Place) Ref() Ref { return Ref{p.Number, p.Sum} }
+
+// Snapshot encodes the snapshot that is to be saved.
+func (o Save) Snapshot() *Snapshot { return &Snapshot{o.Place, o.Encode()} }
+
+// Saved returns the answer to a Save.
+func (s *Snapshot) Saved(err error) Saved { return Saved{s.Ref(), len(s.State), err} }
 
 // Object is the name of the object that holds a snapshot.
 func (r Ref) Object() string {

@@ -33,7 +33,8 @@ func (w *world) obey(p *proc, o Order) {
 			answer(Loaded{Data: data})
 		})
 	case Save:
-		w.save(o, func(err error) { answer(Saved{o.Snapshot.Ref(), err}) })
+		s := o.Snapshot()
+		w.save(s, func(err error) { answer(s.Saved(err)) })
 	case Sweep:
 		w.later(func() { p.awake(life, func() { w.sweep(o) }) })
 	}
@@ -124,15 +125,15 @@ func (w *world) look(o Look, answer func(Looked)) {
 	})
 }
 
-func (w *world) save(o Save, answer func(error)) {
+func (w *world) save(s *Snapshot, answer func(error)) {
 	if w.fails(10) {
 		w.later(func() { answer(errFault) })
 		return
 	}
 	w.later(func() {
-		data, _ := io.ReadAll(o.Snapshot.Content())
-		w.store[o.Snapshot.Ref().Object()] = data
-		w.book.kept(o.Snapshot)
+		data, _ := io.ReadAll(s.Content())
+		w.store[s.Ref().Object()] = data
+		w.book.kept(s)
 		w.later(func() { answer(nil) })
 	})
 }

@@ -197,7 +197,7 @@ func (p *proc) live() {
 			p.promise()
 		}
 		if p.m.WantsSnapshot() {
-			p.m.Snapshot(encodeFacts(p.facts))
+			p.m.Snapshot(frozen(p.facts))
 		}
 	case w.fails(w.eager), w.calm && p.id == 0:
 		p.m.Lead(0)
@@ -325,4 +325,9 @@ func decodeFacts(state []byte) (facts []uint64) {
 		facts = append(facts, binary.BigEndian.Uint64(b))
 	}
 	return facts
+}
+
+func frozen(facts []uint64) func() []byte {
+	state := encodeFacts(facts)
+	return func() []byte { return state }
 }

@@ -1,0 +1,163 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/output"
+)
+
+// The life of an object in the store. Objects are created once and never changed.
+//
+//	object                    created by              deleted
+//	jobs/N/0-S/… output       a worker, or pack       when stage S+1 is done, or the job ends
+//	  of the last stage       a worker, or pack       when the job is forgotten; with --keep 0, once read
+//	jobs/N/0-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
+//	jobs/N/upload/…           UploadFile              when the job ends and keeps nothing, or is forgotten
+//	jobs/N/log/…              a worker                when the job is forgotten
+//	log/…                     the leader's log        by log's sweep, two snapshots later
+//	probe/…                   createProbe             by createProbe, at the next start
+//
+// A job that can be retried keeps its outputs until it is forgotten (state.Job.Keeps).
+//
+// The function remove below is the one place that deletes an object that the ledger knows, and
+// so every result. The ledger orders the deletion as a promise, so the fact behind it is durable.
+// A new leader repeats the deletions of ended jobs that its predecessor may have missed (sweep).
+//
+// A creator may delete an object that the ledger never accepted: a worker deletes a rejected
+// output, and UploadFile replaces an upload with the wrong content.
+
+// maxDeletions limits the queue of deletions. The excess is left to the next leader's sweep.
+const maxDeletions = 100_000
+
+// deletion names objects to delete.
+type deletion struct {
+	job     plan.JobID // the job whose retry must wait for it; 0 for none
+	prefix  string     // all objects with this prefix, unless it is empty
+	objects []string
+}
+
+// jobCleanup counts the unfinished deletions of a job.
+type jobCleanup struct {
+	left int
+	done chan struct{} // closed after the last one
+}
+
+// cleanUp carries out an order to delete.
+func (c *chores) cleanUp(order ledger.Order) {
+	switch e := order.(type) {
+	case ledger.DropObjects:
+		c.remove(deletion{objects: e.Objects})
+	case ledger.DropStage:
+		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), 0, e.Stage)})
+	case ledger.JobEnded:
+		if e.Drop { // its programs' logs stay
+			c.remove(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})
+			c.remove(deletion{job: e.Job, prefix: output.UploadPrefix(uint64(e.Job))})
+		}
+	case ledger.JobForgotten:
+		c.remove(deletion{job: e.Job, prefix: output.JobPrefix(uint64(e.Job))})
+	default:
+		panic(fmt.Sprintf("coordinator: unknown order %T", order))
+	}
+}
+
+// remove deletes objects in the background. It is called by the owner.
+func (c *chores) remove(d deletion) {
+	c.mu.Lock()
+	full := len(c.deletions.waiting) >= maxDeletions
+	c.mu.Unlock()
+	if full {
+		return
+	}
+	c.countDeletions(d.job, 1)
+	c.add(&c.deletions, func(ctx context.Context) error {
+		for _, object := range d.objects {
+			if err := c.store.Delete(ctx, object); err != nil {
+				return err
+			}
+		}
+		if d.prefix != "" {
+			if err := store.DeleteAll(ctx, c.store, d.prefix); err != nil {
+				return err
+			}
+		}
+		c.countDeletions(d.job, -1)
+		return nil
+	})
+}
+
+func (c *chores) countDeletions(id plan.JobID, n int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	j := c.cleanups[id]
+	if j == nil {
+		j = &jobCleanup{done: make(chan struct{})}
+		c.cleanups[id] = j
+	}
+	if j.left += n; j.left == 0 {
+		close(j.done)
+		delete(c.cleanups, id)
+	}
+}
+
+// deleting returns a channel that closes when a job's deletions are done, or nil if it has none.
+func (c *chores) deleting(id plan.JobID) <-chan struct{} {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if j := c.cleanups[id]; j != nil {
+		return j.done
+	}
+	return nil
+}
+
+// sweep calls review for every job that has objects in the store.
+func (c *chores) sweep() {
+	c.add(&c.deletions, func(ctx context.Context) error {
+		for after := output.Root; ; {
+			id, err := c.jobAfter(ctx, after)
+			if err != nil || id == 0 {
+				return err
+			}
+			after = output.JobPrefix(id) + "~" // after all of its objects
+			if err := c.l.post(ctx, func() { c.review(plan.JobID(id)) }); err != nil {
+				return err
+			}
+		}
+	})
+}
+
+// jobAfter returns the job of the first object after a name, or 0 if there is none.
+func (c *chores) jobAfter(ctx context.Context, name string) (uint64, error) {
+	for object, err := range c.store.List(ctx, output.Root, name) {
+		if err != nil {
+			return 0, err
+		}
+		if id := output.JobOf(object.Name); id > 0 {
+			return id, nil
+		}
+	}
+	return 0, nil
+}
+
+// review repeats the deletions for a job that has ended or is forgotten. It is called by the owner.
+func (c *chores) review(id plan.JobID) {
+	s := c.l.ledger.State()
+	j := s.Job(id)
+	if j == nil && id <= s.LastJob {
+		c.cleanUp(ledger.JobForgotten{Job: id})
+	}
+	if j == nil || !j.Phase.Over() {
+		return
+	}
+	result, letters := j.Keeps()
+	if letters && !result {
+		for i := range j.Stages {
+			c.cleanUp(ledger.DropStage{Job: id, Stage: i})
+		}
+	}
+	c.cleanUp(ledger.JobEnded{Job: id, Drop: !result && !letters})
+}

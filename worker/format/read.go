@@ -43,6 +43,9 @@ func Read(ctx context.Context, in processor.Input, r Request) processor.Records 
 			if d.batch.NumRows() > 0 && !yield(d.batch, nil) {
 				return
 			}
+			if r.Reuse {
+				d.batch.Recycle()
+			}
 		}
 	}
 }

@@ -30,6 +30,8 @@ type Request struct {
 	TimeZone string
 	// Threads convert text at once; one if 0.
 	Threads int
+	// Reuse lets later batches overwrite a batch that has not been retained. Rows then have no places.
+	Reuse bool
 	// Skip gets the bad records. If it is nil, the first one is a failure of class FATAL.
 	Skip Skip
 	// Count gets the records and bytes that were read since its last call. It may be nil.

@@ -47,6 +47,35 @@ type builder struct {
 	nulls []int32 // the rows that are NULL
 	data  []byte
 	ends  []int32 // for text, lists and maps: 0, then the end of each row in data or in the child
+
+	spareData, spareEnds spares
+}
+
+// spares keeps the buffers of released batches for later ones. Allocating new buffers takes an
+// eighth of a simple query's time.
+type spares struct {
+	*memory.GoAllocator
+	free chan []byte
+}
+
+func newSpares() spares { return spares{free: make(chan []byte, 8)} }
+
+// Free is called by Arrow when the last reference to a buffer is released.
+func (s spares) Free(buffer []byte) {
+	select {
+	case s.free <- buffer:
+	default:
+	}
+}
+
+// take returns an empty buffer. A new one has room for a little more than size bytes.
+func (s spares) take(size int) []byte {
+	select {
+	case buffer := <-s.free:
+		return buffer[:0]
+	default:
+		return make([]byte, 0, max(size+size/8, 8)&^7)
+	}
 }
 
 // newBuilder makes the builder for values of a type. Only JSON has nested values: in other
@@ -77,6 +106,7 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 	if fixed, ok := b.field.Type.(arrow.FixedWidthDataType); ok {
 		b.width = max(fixed.BitWidth()/8, 1)
 	}
+	b.spareData, b.spareEnds = newSpares(), newSpares()
 	b.reset()
 	return b
 }
@@ -116,9 +146,9 @@ func (b *builder) exact() bool {
 
 // reset starts a new batch, with room for one that is as large as the last.
 func (b *builder) reset() {
-	b.data = make([]byte, 0, len(b.data)+len(b.data)/8)
+	b.data = b.spareData.take(len(b.data))
 	if b.width == 0 && b.kind != kindStruct {
-		b.ends = make([]int32, 1, 1+b.rows+b.rows/8)
+		b.ends = append(arrow.Int32Traits.CastFromBytes(b.spareEnds.take(4*len(b.ends))), 0)
 	}
 	b.rows, b.nulls = 0, b.nulls[:0]
 }
@@ -222,7 +252,7 @@ func (b *builder) truncate(rows int) {
 func (b *builder) finish() arrow.ArrayData {
 	buffers := []*memory.Buffer{b.validity()}
 	if b.ends != nil {
-		buffers = append(buffers, memory.NewBufferBytes(arrow.Int32Traits.CastToBytes(b.ends)))
+		buffers = append(buffers, memory.NewBufferWithAllocator(arrow.Int32Traits.CastToBytes(b.ends), b.spareEnds))
 	}
 	if b.kind == kindBoolean {
 		packed := make([]byte, bitutil.BytesForBits(int64(b.rows)))
@@ -231,13 +261,14 @@ func (b *builder) finish() arrow.ArrayData {
 		}
 		buffers = append(buffers, memory.NewBufferBytes(packed))
 	} else if b.children == nil {
-		buffers = append(buffers, memory.NewBufferBytes(b.data))
+		buffers = append(buffers, memory.NewBufferWithAllocator(b.data, b.spareData))
 	}
 	var children []arrow.ArrayData
 	for _, child := range b.children {
 		children = append(children, child.finish())
 	}
 	defer b.reset()
+	defer memory.ReleaseBuffers(buffers)
 	return array.NewData(b.field.Type, b.rows, buffers, children, len(b.nulls), 0)
 }
 

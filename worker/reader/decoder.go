@@ -118,6 +118,15 @@ type Batch struct {
 
 	offsets []int64
 	files   []fileEnd
+	spares  spares // for offsets
+}
+
+// Recycle releases the batch, and lets its decoder reuse the memory. Columns that were retained
+// stay valid, but the places of the rows don't.
+func (b *Batch) Recycle() {
+	b.spares.Free(arrow.Int64Traits.CastToBytes(b.offsets))
+	b.offsets = nil
+	b.Release()
 }
 
 // fileEnd names the file of the rows between the previous fileEnd and end.
@@ -155,7 +164,7 @@ type Decoder struct {
 
 // NewDecoder returns a decoder with an empty batch.
 func NewDecoder(o Options) *Decoder {
-	d := &Decoder{options: o}
+	d := &Decoder{batch: Batch{spares: newSpares()}, options: o}
 	fields, leaves := make([]arrow.Field, len(o.Columns)), 1
 	for i := range o.Columns {
 		c := &o.Columns[i]
@@ -225,15 +234,18 @@ func (d *Decoder) firstPiece(block Block) Block {
 // room returns how many more records the batch takes.
 func (d *Decoder) room() int { return d.limit - len(d.batch.offsets) - len(d.batch.Bad) }
 
-// Take returns the batch and starts a new one. The batch's memory is never reused.
+// Take returns the batch and starts a new one. The batch is valid until it is recycled.
 func (d *Decoder) Take() *Batch {
 	batch, rows := d.batch, len(d.batch.offsets)
 	columns := make([]arrow.Array, len(d.builders))
 	for i, b := range d.builders {
-		columns[i] = array.MakeFromData(b.finish())
+		data := b.finish()
+		columns[i] = array.MakeFromData(data)
+		data.Release()
+		defer columns[i].Release()
 	}
 	batch.RecordBatch = array.NewRecordBatch(d.schema, columns, int64(rows))
-	d.batch = Batch{offsets: make([]int64, 0, rows+rows/8)}
+	d.batch = Batch{offsets: arrow.Int64Traits.CastFromBytes(batch.spares.take(8 * rows)), spares: batch.spares}
 	return &batch
 }
 

@@ -37,7 +37,9 @@ func (r *run) text(ctx context.Context) error {
 		if r.q.sql == Table {
 			return r.places.note(format.Read(ctx, r.in, request))
 		}
-		return format.Read(ctx, r.in, request)
+		reusing := request
+		reusing.Reuse = true
+		return format.Read(ctx, r.in, reusing)
 	})
 	return r.overStream(ctx, stream, v)
 }

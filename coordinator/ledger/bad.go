@@ -7,6 +7,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
 // A batch of the source that fails is cut in two, and its halves are how it is tried
@@ -66,28 +67,12 @@ func (l *Ledger) halved(t *task, o *plan.Outcome) {
 		t.said.failure, t.said.reason = o.Failure, o.Reason // it names the record now
 	}
 	t.single = len(o.Cuts) == 0
-	switch {
-	case !t.single:
+	if t.single {
+		l.retry(t, true)
+	} else {
 		l.split(t, o.Cuts)
-	case l.roomier(t):
-	case l.isSpent(t):
-		l.convict(t)
-	default:
-		l.backOff(t)
 	}
-	l.strand(k)
 	l.touch(k.job)
-}
-
-// roomier gives a batch that needs too much memory, and can't be cut, all of a worker's. It
-// says whether that is something new.
-func (l *Ledger) roomier(t *task) bool {
-	if t.said.class != plan.ClassKilledMemory || t.alone {
-		return false
-	}
-	t.alone = true
-	l.makeReady(t)
-	return true
 }
 
 // split makes several batches of one.
@@ -101,6 +86,7 @@ func (l *Ledger) split(t *task, at []int64) {
 	k.since = l.state.Facts // what is cut so rests on it
 	k.dropTask(t)
 	from, waits := t.from, !failures[t.said.class].certain && t.said.class != plan.ClassKilledMemory // which time alone may mend
+	var parts []*task
 	for _, to := range append(slices.Clone(f.Cuts), t.to) {
 		n := l.addTask(k, from, to)
 		n.spent, n.inherited, n.since, n.said, n.timed = t.spent, t.spent, t.since, t.said, t.timed
@@ -114,6 +100,10 @@ func (l *Ledger) split(t *task, at []int64) {
 		} else {
 			l.makeReady(n)
 		}
+		parts = append(parts, n)
+	}
+	for _, n := range parts {
+		l.strand(n)
 	}
 }
 
@@ -135,7 +125,7 @@ func (l *Ledger) convict(t *task) {
 
 // park has a batch wait until more is known of others, if there are any.
 func (l *Ledger) park(t *task) {
-	t.parked = true
+	t.parked, t.work.parked = true, true
 	l.conclude(t.work)
 }
 
@@ -154,7 +144,7 @@ func (l *Ledger) acquit(k *work) {
 			l.makeReady(t)
 		}
 	}
-	l.strand(k)
+	l.strandStage(k)
 }
 
 // conclude decides about the batches that wait for others to succeed when there are no
@@ -176,7 +166,9 @@ func (l *Ledger) conclude(k *work) {
 		if k.durable.Batches == 0 {
 			l.lastFailure(t, "no batch succeeded")
 			return
-		} else if l.condemn(t); k.job.Phase.Over() {
+		}
+		l.condemn(t)
+		if k.job.Phase.Over() {
 			return
 		}
 	}
@@ -228,11 +220,12 @@ func (j *job) mayBe(positions plan.Position, records int64) uint64 {
 const manyBad = 1000
 
 func tooMany(bad int64, allowed plan.Allowance) string {
+	records := why.Count(int(bad), "record is", "records are")
 	switch {
 	case allowed == plan.Allowance{}:
 		return "bad record"
 	case allowed.Share > 0:
-		return fmt.Sprintf("%d records are bad, but --max-bad allows %g%%", bad, 100*allowed.Share)
+		return fmt.Sprintf("%s bad, but --max-bad allows %g%%", records, 100*allowed.Share)
 	}
-	return fmt.Sprintf("%d records are bad, but --max-bad allows %d", bad, allowed.Records)
+	return fmt.Sprintf("%s bad, but --max-bad allows %d", records, allowed.Records)
 }

@@ -24,56 +24,63 @@ type breaker struct {
 	over   bool      // it has waited for long, and lets all pass
 }
 
-// note adds a failure, and returns how many there are.
-func (b *breaker) note(from, to plan.Position, mark string) int {
+// add counts a failed range. A different error starts a new count.
+func (b *breaker) add(from, to plan.Position, mark string) {
 	if mark != b.mark {
 		*b = breaker{mark: mark}
 	}
-	i := b.failed.After(from)
-	j := i
-	for j < len(b.failed.List) && b.failed.List[j].From < to {
-		j++
-	}
-	b.failed.Remove(i, j)
+	b.failed.RemoveOverlapping(from, to)
 	b.failed.Put(from, to, struct{}{})
-	return len(b.failed.List)
 }
 
-// trips says whether a failure is one of many alike, so that nothing is to be learnt from
-// it about its batch. A job of which nothing has ever succeeded ends soon by that. What was
-// set aside and is tried again may well fail alike.
-func (l *Ledger) trips(t *task, mark string) bool {
-	k := t.work
-	b := &k.breaker
-	never := k.durable.Batches == k.job.EarlierBatches // in this run of the job
-	redoing := k.job.Before != nil || never && k.job.EarlierBatches > 0 && k.job.allowsBad()
-	if k.hides() && t.parts() {
+// noSuccess reports whether no batch has succeeded since the job's start or its last retry.
+func (k *work) noSuccess() bool { return k.durable.Batches == k.job.EarlierBatches }
+
+// countsForBreaker reports whether a failure of the task can indicate an outage. Dead letters
+// that are retried are expected to fail with the same error.
+func (t *task) countsForBreaker() bool {
+	k, j := t.work, t.work.job
+	retriesLetters := j.Before != nil || k.noSuccess() && j.EarlierBatches > 0 && j.allowsBad()
+	switch {
+	case !t.ofSource() || retriesLetters || k.breaker.over:
 		return false
+	case k.hides():
+		return !t.parts()
 	}
+	return !t.usedUp()
+}
+
+// updateBreaker counts a failure. It opens the breaker after many equal errors, and doubles the
+// wait after a failed trial. A job without any success fails instead of waiting.
+func (l *Ledger) updateBreaker(t *task, mark string) {
+	k, b := t.work, &t.work.breaker
 	b.origin = 0
-	// The data is to blame, if anything has succeeded, of what failed before others did.
-	data := t.inherited > 0 || failures[t.said.class].certain || k.doneAt() > t.since
-	if !t.ofSource() || redoing || b.over || b.until == 0 && (data && !never || b.note(t.from, t.to, mark) < max(l.cfg.Alike, k.job.leases)) {
-		return false
+	if b.until == 0 {
+		// The batch's data is the likely cause if other batches succeed meanwhile.
+		if !k.noSuccess() && (t.inherited > 0 || failures[t.said.class].certain || k.doneAt() > t.since) {
+			return
+		}
+		b.add(t.from, t.to, mark)
 	}
 	switch {
+	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.job.leases):
+		return
 	case b.until == 0:
 		b.wait, b.said = l.cfg.BackoffMin, t.said.reason
-	case l.now < b.until:
-		return true // it had begun before
-	case b.tried >= fewTrials && never:
+	case l.now < b.until: // the attempt started before the breaker opened
+		return
+	case b.tried >= fewTrials && k.noSuccess():
 		l.lastFailure(t, "no batch succeeded, and all failed with the same error")
-		return true
-	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last ones may be bad
+		return
+	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last batches may have bad data
 		b.over, b.until = true, 0
-		return false
+		return
 	default:
 		b.tried++
 		b.wait = min(2*b.wait, l.cfg.BreakerMax)
 	}
 	b.until = l.now.Add(b.wait)
 	l.at(b.until, jobDue{k.job.ID})
-	return true
 }
 
 // fewTrials is how often a stage is tried of which nothing has ever succeeded.
@@ -85,14 +92,11 @@ func (k *work) hides() bool {
 	return k.durable.Batches == 0 && k.job.allowsBad()
 }
 
-// broken returns the stage of a job that is held back now, nil if there is none. While one
-// batch is being tried the others wait, but not for long: it may be one that hangs.
-func (l *Ledger) broken(j *job) *work {
-	k := j.work
-	if k.breaker.until > 0 && (l.now < k.breaker.until || j.leases > len(k.over) && l.now < k.breaker.began.Add(l.cfg.Stuck)) {
-		return k
-	}
-	return nil
+// broken reports whether the breaker holds a stage back now. The other batches wait during a
+// trial, but only for a limited time, because the trial may hang.
+func (l *Ledger) broken(k *work) bool {
+	b := &k.breaker
+	return b.until > 0 && (l.now < b.until || k.job.leases > len(k.over) && l.now < b.began.Add(l.cfg.Stuck))
 }
 
 // trial returns the batch of a stage that is held back which says most of whether it can

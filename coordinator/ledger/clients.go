@@ -52,7 +52,7 @@ func (l *Ledger) room(e *JobSubmitted) AnswerCode {
 func (l *Ledger) roomForLive(user string) bool {
 	own := 0
 	if u := l.users[user]; u != nil {
-		own = len(u.jobs)
+		own = u.jobs
 	}
 	return plan.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
@@ -215,7 +215,7 @@ func (l *Ledger) expiryDue() {
 			continue
 		}
 		if due := l.expires(j); due > l.now {
-			next = min(next, due)
+			next = min(next, max(due, l.now.Add(countEvery)))
 		} else {
 			l.forget(j)
 		}

@@ -180,5 +180,4 @@ type (
 	hopeDue    struct{ job plan.JobID }         // it may have waited for a worker in vain
 	awaitedDue struct{}                         // nobody is waited for any more
 	expiryDue  struct{}                         // an ended job may be forgotten
-	recallDue  struct{}                         // a lease has waited for long
 )

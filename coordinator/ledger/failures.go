@@ -1,7 +1,9 @@
 package ledger
 
 import (
+	"cmp"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -67,83 +69,105 @@ type complaint struct {
 	attempt uint32 // whose words they are
 }
 
-// fail takes note that an attempt has failed, and says what is done about it.
+// fail records a failed attempt, and decides what happens to its batch.
 func (l *Ledger) fail(x *lease, o *plan.Outcome) {
-	t, w := x.task, x.worker
-	k, row := t.work, &failures[o.Class]
+	t, k, row := x.task, x.task.work, &failures[o.Class]
 	if l.jobs[k.job.ID] != k.job || x.over {
 		return
 	}
 	l.totals.Failed[o.Class]++
-	t.ran = t.ran || t.runsOnce() && row.left != giveUp // else the worker lacked what it takes to start
-	spends := row.spends
-	if row.free {
-		t.lost++
-		t.alone = t.alone || t.lost >= aloneAfter
-		spends = t.lost > l.cfg.MaxLost
-	} else {
-		t.lost = 0
+	if row.blames {
+		l.blameWorker(x.worker, t)
 	}
-	batch := batchOf{k.job.ID, t.origin()}
-	if before := t.said.worker; row.blames && before != "" && before != w.Worker {
+	t.remember(x.worker, o, l.now)
+	l.exclude(t, x.worker, o)
+	counted, kind := row.alike && t.countsForBreaker(), t.kind
+	if counted {
+		l.updateBreaker(t, o.Mark)
+	}
+	switch {
+	case !counted || k.breaker.until == 0:
+		spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
+		l.note(t, &state.RangeFailed{Fence: o.Fence, Range: t.rangeOf(), Class: o.Class, Detail: o.Failure, Spends: spends})
+		l.goOn(t, o.Class, spends)
+	case !k.job.Phase.Over() && !t.parked: // an outage costs no attempt
+		l.makeReady(t)
+	}
+	if row.excludes == fromStage {
+		l.strandStage(k)
+	}
+	if t.kind == plan.KindHalve && kind != plan.KindHalve {
+		k.job.time.Bisected += l.cost(x, o)
+	} else {
+		k.job.time.Retried += l.cost(x, o)
+	}
+	l.touch(k.job)
+}
+
+// blameWorker counts a failure against a worker, unless the batch failed on another worker before.
+func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
+	batch := batchOf{t.work.job.ID, t.origin()}
+	if before := t.said.worker; before != "" && before != w.Worker {
 		l.fleet.Excuse(w, batch)
-	} else if row.blames && l.fleet.Fail(w, batch, k.othersDo(w), l.now) {
+		return
+	}
+	if quarantined := l.fleet.Fail(w, batch, t.work.othersDo(w), l.now); quarantined {
 		l.handBack(w, "the worker is in quarantine")
 		l.watch(w)
 		l.changeWorker(w)
 	}
+}
+
+// remember adds a failed attempt to the task's history.
+func (t *task) remember(w *workers.Worker, o *plan.Outcome, now plan.Time) {
+	row := &failures[o.Class]
+	t.ran = t.ran || t.runsOnce() && row.left != giveUp // with giveUp, the program could not start
+	if row.free {
+		t.lost++
+		t.alone = t.alone || t.lost >= aloneAfter
+	} else {
+		t.lost = 0
+	}
 	if said := (complaint{o.Class, o.Failure, o.Reason, w.Worker, t.tries}); t.kind < plan.KindHalve || row.ends {
 		if t.single && !row.ends {
-			said.failure, said.attempt = t.said.failure, t.said.attempt // which names the record
+			said.failure, said.attempt = t.said.failure, t.said.attempt // the earlier error names the record
 		}
 		t.said = said
 	}
 	t.timed = t.timed || o.Class == plan.ClassKilledTime
-	if t.since == 0 {
-		t.since = l.now
-	}
-	l.exclude(t, w, o)
-	spentOn := &k.job.time.Retried
-	switch {
-	case row.alike && (!t.usedUp() || k.hides()) && l.trips(t, o.Mark):
-		if l.jobs[k.job.ID] == k.job && !t.parked {
-			l.makeReady(t)
-		}
-	default:
-		l.note(t, &state.RangeFailed{Fence: o.Fence, Range: t.rangeOf(), Class: o.Class, Detail: o.Failure, Spends: spends})
-		if l.goOn(t, o.Class, spends) {
-			spentOn = &k.job.time.Bisected
-		}
-	}
-	*spentOn += l.cost(x, o)
-	l.touch(k.job)
+	t.since = cmp.Or(t.since, now)
 }
 
-// goOn says what becomes of a batch that has failed, and returns whether it is cut.
-func (l *Ledger) goOn(t *task, class plan.Class, spends bool) (cuts bool) {
-	k, row := t.work, &failures[class]
-	switch {
-	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker: // which has no other disk
+// goOn decides whether a failed batch ends its job, is halved, or is retried.
+func (l *Ledger) goOn(t *task, class plan.Class, spends bool) {
+	switch row := &failures[class]; {
+	case row.ends, class == plan.ClassNoRoom && l.cfg.LoneWorker: // there is no other disk
 		l.lastFailure(t, FailedForGood)
-	case spends && k.job.overBudget():
+	case spends && t.work.job.overBudget():
 		l.lastFailure(t, spentReason(t)+", and the job has used up its retry budget")
 	case t.usedUp():
 		l.abandon(t)
-		return t.kind == plan.KindHalve
 	case row.halves && l.halves(t):
 		l.become(t, plan.KindHalve)
-		return true
-	case l.roomier(t):
-	case spends && l.isSpent(t):
-		l.convict(t)
-	case spends:
-		l.backOff(t)
-		l.strand(k)
 	default:
-		l.makeReady(t) // for another one
-		l.strand(k)
+		l.retry(t, spends)
 	}
-	return false
+}
+
+// retry schedules another attempt at a batch that keeps its range, if it has an attempt left.
+func (l *Ledger) retry(t *task, spends bool) {
+	switch {
+	case t.said.class == plan.ClassKilledMemory && !t.alone:
+		t.alone = true // it gets all of a worker's memory
+		l.makeReady(t)
+	case !spends:
+		l.makeReady(t)
+	case l.isSpent(t):
+		l.convict(t)
+	default:
+		l.backOff(t)
+	}
+	l.strand(t)
 }
 
 // note writes a failure down. Of merges nothing is durable: what they read is
@@ -204,13 +228,14 @@ func (l *Ledger) exclude(t *task, w *workers.Worker, o *plan.Outcome) {
 		l.keepOut(t, x)
 	case fromStage:
 		t.work.excluded.add(x)
-		t.work.slots = 0 // they are counted anew
+		l.excluding[t.work.job.ID] = true
 	}
 }
 
 // keepOut keeps a worker from a batch, and has that looked at when its time is over.
 func (l *Ledger) keepOut(t *task, x exclusion) {
 	t.excluded.add(x)
+	l.excluding[t.work.job.ID] = true
 	if x.until != plan.Never {
 		l.at(x.until, taskDue{t})
 	}
@@ -374,7 +399,7 @@ func (l *Ledger) jitter(d time.Duration) time.Duration {
 // again.
 func (l *Ledger) taskDue(t *task) {
 	k := t.work
-	if k.job.work != k || k.tasks.Get(t.from, t.to) == nil || k.tasks.Get(t.from, t.to).Value != t || t.lease != nil || t.parked {
+	if !k.has(t) || t.lease != nil || t.parked {
 		return
 	}
 	switch {
@@ -388,43 +413,55 @@ func (l *Ledger) taskDue(t *task) {
 	l.touch(k.job)
 }
 
-// strand looks at the batches from which every worker is kept out that may come to
-// have them: the mildest of what keeps one out decides.
-func (l *Ledger) strand(k *work) {
-	for i := 0; i < len(k.tasks.List); i++ {
-		t := k.tasks.List[i].Value
-		if t.lease != nil || t.parked || len(t.excluded)+len(k.excluded) == 0 {
-			continue
+// strandAll applies strand to all jobs that have excluded a worker. Call it when a worker is
+// no longer available.
+func (l *Ledger) strandAll() {
+	for _, id := range slices.Sorted(maps.Keys(l.excluding)) {
+		l.strandStage(l.jobs[id].work)
+	}
+}
+
+func (l *Ledger) strandStage(k *work) {
+	for i := 0; i < len(k.tasks.List); i++ { // the list is emptied if the job ends
+		l.strand(k.tasks.List[i].Value)
+	}
+}
+
+// strand handles a waiting batch from which every possible worker is excluded. The mildest of
+// its exclusions decides what happens.
+func (l *Ledger) strand(t *task) {
+	k := t.work
+	if t.lease != nil || t.parked || len(t.excluded)+len(k.excluded) == 0 || !k.has(t) {
+		return
+	}
+	left, class, fence := giveUp, plan.ClassUnable, plan.Fence{}
+	for _, x := range slices.Concat(t.excluded, k.excluded) {
+		if row := failures[x.class]; row.left < left || row.left == left && x.class == plan.ClassInputGone {
+			left, class = row.left, x.class
 		}
-		left, class, told := giveUp, plan.ClassUnable, plan.Fence{}
-		for _, x := range slices.Concat(t.excluded, k.excluded) {
-			if row := failures[x.class]; row.left < left || row.left == left && x.class == plan.ClassInputGone {
-				left, class = row.left, x.class
-			}
-			if failures[x.class].left == left {
-				told = x.fence // the last one, whose worker may not know yet that it is heard
-			}
+		if failures[x.class].left == left {
+			fence = x.fence // the latest attempt, which its worker may report again
 		}
-		if l.hope(t, left != tryAgain) {
-			continue
-		}
-		if left == giveUp {
+	}
+	if l.hope(t, left != tryAgain) {
+		return
+	}
+	if left == giveUp {
+		t.said = complaint{class: class}
+		l.lastFailure(t, l.nobody(t))
+		return
+	}
+	t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].left == left })
+	l.look = true
+	if left == spend {
+		l.note(t, &state.RangeFailed{Fence: fence, Range: t.rangeOf(), Class: class, Spends: true})
+		if l.isSpent(t) {
 			t.said = complaint{class: class}
-			l.lastFailure(t, l.nobody(t))
+			l.lastFailure(t, "there is no room for a batch on any worker's disk")
 			return
 		}
-		t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].left == left })
-		l.look = true
-		if left == spend {
-			l.note(t, &state.RangeFailed{Fence: told, Range: t.rangeOf(), Class: class, Spends: true})
-			if l.isSpent(t) {
-				t.said = complaint{class: class}
-				l.lastFailure(t, "there is no room for a batch on any worker's disk")
-				return
-			}
-			t.work.unready(t)
-			l.backOff(t)
-		}
+		k.unready(t)
+		l.backOff(t)
 	}
 }
 

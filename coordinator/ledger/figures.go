@@ -45,14 +45,9 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 	for _, j := range l.jobs {
 		f.Leased += j.leases
 		f.Ready += len(j.work.ready)
-	}
-	for _, q := range l.queues {
-		for _, j := range q.jobs {
+		if j.queue != nil && !j.user.full() {
 			f.Hungry = max(f.Hungry, at.Sub(j.hungry))
 		}
-	}
-	for _, j := range l.unfitted {
-		f.Hungry = max(f.Hungry, at.Sub(j.hoped))
 	}
 	return f
 }

@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
@@ -13,8 +12,16 @@ import (
 
 // holds says why nothing of a job may be leased at all, if that is so.
 func (l *Ledger) holds(j *job) why.Reason {
-	s := &j.Settings
-	due := j.Submitted.Add(s.Delay)
+	r := l.jobHolds(j)
+	if r.Kind == why.Nothing && j.user.full() {
+		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
+	}
+	return r
+}
+
+// jobHolds is holds without the user's quota. Jobs stay queued while their user is at the quota.
+func (l *Ledger) jobHolds(j *job) why.Reason {
+	due := j.Submitted.Add(j.Settings.Delay)
 	switch {
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
@@ -22,12 +29,10 @@ func (l *Ledger) holds(j *job) why.Reason {
 		return why.Reason{Kind: why.Paused}
 	case j.full():
 		return why.Reason{Kind: why.Limit, N: j.leases}
-	case j.user.full():
-		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
 	case l.now < due && j.work.stage == 1:
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
-	if k := l.broken(j); k != nil {
+	if k := j.work; l.broken(k) {
 		return why.Reason{Kind: why.Alike, Name: k.breaker.said, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
 	}
 	return why.Reason{}
@@ -86,7 +91,7 @@ func (l *Ledger) occupied(w *workers.Worker) bool {
 // suits says whether a worker can do a batch, however busy it is, or why not.
 func (l *Ledger) suits(t *task, w *workers.Worker) why.Reason {
 	k := t.work
-	if r := k.lackedBy(w); r.Kind != why.Nothing {
+	if r := k.pool.missing(w); r.Kind != why.Nothing {
 		return r
 	}
 	if x := k.excluded.find(w, l.now); x != nil {
@@ -96,40 +101,6 @@ func (l *Ledger) suits(t *task, w *workers.Worker) why.Reason {
 		return why.Reason{Kind: failures[x.class].said}
 	}
 	return why.Reason{}
-}
-
-// lackedBy returns what a worker lacks for a stage, if it lacks anything.
-func (k *work) lackedBy(w *workers.Worker) why.Reason {
-	for _, want := range k.job.Settings.Labels {
-		if !slices.Contains(w.Labels, want) {
-			return why.Reason{Kind: why.LacksLabel, Name: want.Key + "=" + want.Value}
-		}
-	}
-	for _, want := range k.requires() {
-		if !has(w.Processors, want) {
-			return why.Reason{Kind: why.LacksProcessor, Name: want}
-		}
-	}
-	return why.Reason{}
-}
-
-// requires are the processors that a worker needs for a stage.
-func (k *work) requires() []string {
-	if k.plan == nil {
-		return k.job.Settings.Requires
-	}
-	return k.plan.Requires
-}
-
-// Processors that stand for programs.
-const (
-	program    = "command:"
-	anyProgram = program + "*"
-)
-
-// has says whether a processor is in a list. Who may run any program may run each.
-func has(processors []string, want string) bool {
-	return slices.Contains(processors, want) || strings.HasPrefix(want, program) && slices.Contains(processors, anyProgram)
 }
 
 // exclusion keeps a worker from a batch, or from a stage.
@@ -144,12 +115,16 @@ type exclusion struct {
 	said        string
 }
 
+func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
+	return x.worker == w.Worker && now < x.until && (x.until != plan.Never || x.incarnation == w.Incarnation)
+}
+
 type exclusions []exclusion
 
 // find returns what keeps a worker out now, nil for nothing.
 func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
 	for i := range list {
-		if x := &list[i]; x.worker == w.Worker && now < x.until && (x.until != plan.Never || x.incarnation == w.Incarnation) {
+		if x := &list[i]; x.applies(w, now) {
 			return x
 		}
 	}
@@ -227,24 +202,6 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	}
 	t.to = y.End(from, to, &l.cfg.Sizes, cut.Ask{Left: k.free.Size, Slots: slots, Speed: k.pace.of(w), Most: most})
 	return t
-}
-
-// slotsFor counts the slots that could run a stage, at least 1.
-func (l *Ledger) slotsFor(k *work) int {
-	if k.slots == 0 || k.slotsAt != l.fleet.Changed {
-		k.slots, k.slotsAt = 0, l.fleet.Changed
-		any := task{work: k}
-		for w := range l.hands { // in any order: they are only counted
-			if w.Able() && l.suits(&any, w).Kind == why.Nothing {
-				k.slots += w.Slots
-			}
-		}
-	}
-	slots := k.slots
-	if limit := int(k.job.Settings.MaxConcurrency); limit > 0 {
-		slots = min(slots, limit)
-	}
-	return max(slots, 1)
 }
 
 // pace is how fast workers are at a stage, in positions a second; 0 while that is

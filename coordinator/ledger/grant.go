@@ -15,6 +15,7 @@ import (
 // hands are the leases that a worker has, as they were granted.
 type hands struct {
 	leases []*lease
+	pools  []*pool   // that the worker is a member of
 	due    plan.Time // of its next timer
 	// claimer waits until it has nothing to do; nil for none.
 	claimer *job
@@ -22,31 +23,42 @@ type hands struct {
 	stalled bool
 }
 
-// match brings hungry workers and batches together: those whom something has
-// happened to first, and all, the hungriest first, when something has come up.
+// match grants leases to the workers that an event has woken. If new work has appeared, it also
+// offers that to the other workers, the hungriest first.
 func (l *Ledger) match() {
-	for _, w := range l.woken {
-		for (w.Hunger() != workers.Ahead || !l.look) && l.feed(w) { // else those come first who have a slot
-		}
+	l.feedWoken()
+	for l.look {
+		l.look = false
+		l.offerRound()
+		l.feedWoken()
 	}
 	clear(l.woken)
 	l.woken = l.woken[:0]
-	for _, j := range l.freed {
-		l.look = l.look || j.queued
+}
+
+// feedWoken fills the woken workers. A busy one waits until new work was offered to free slots.
+func (l *Ledger) feedWoken() {
+	for _, w := range l.woken {
+		for (w.Hunger() != workers.Ahead || !l.look) && l.feed(w) {
+		}
 	}
-	clear(l.freed)
-	l.freed = l.freed[:0]
-	for l.look {
-		l.look = false
-		for h := range workers.Hungers {
-			for w := range l.fleet.Hungry(h) {
-				if len(l.queues) == 0 {
+}
+
+// offerRound offers each hungry worker a lease, and asks for another round if one takes it.
+func (l *Ledger) offerRound() {
+	if !l.hasDemand() {
+		return
+	}
+	for h := range workers.Hungers {
+		for w := range l.fleet.Hungry(h) {
+			if granted := l.feed(w); granted {
+				l.fleet.Turn(w)
+				l.look = true
+				if !l.hasDemand() {
 					return
 				}
-				if l.feed(w) {
-					l.fleet.Turn(w)
-					l.look = true // until nobody takes anything
-				}
+			} else if h == workers.Ahead {
+				return // the other busy workers ask when one of their leases ends
 			}
 		}
 	}
@@ -59,7 +71,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Hunger() == workers.Sated {
 		return false
 	}
-	for j := range l.turns {
+	for j := range l.turns(w) {
 		t, busy := l.choose(j.work, w)
 		if t != nil {
 			l.grant(t, w)
@@ -194,7 +206,7 @@ func (l *Ledger) hand(t *task, w *workers.Worker, fence plan.Fence, slots int) *
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	t.work.unready(t)
 	t.lease, t.tries = x, t.tries+1
-	l.leases[fence] = x
+	l.leases[fence], l.lastGrant = x, l.now
 	h := l.hands[w]
 	h.leases = append(h.leases, x)
 	l.fillSlots(w)
@@ -205,11 +217,11 @@ func (l *Ledger) hand(t *task, w *workers.Worker, fence plan.Fence, slots int) *
 
 	j := t.work.job
 	j.leases, j.user.slots, j.hungry, j.hoped = j.leases+1, j.user.slots+slots, l.now, l.now
-	q := j.queue
-	if q.owed {
-		q.owed, q.preemptAt = false, l.now
+	s := j.share
+	if s.owed {
+		s.owed, s.preemptAt = false, l.now
 	}
-	q.clock = max(q.clock, j.spent-float64(j.out)/float64(j.weight))
+	s.clock = max(s.clock, j.spent-float64(j.out)/float64(j.weight))
 	j.out += x.cost
 	j.charge(x.cost)
 	l.touch(j)
@@ -296,7 +308,8 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.hands[w].release(x)
 	l.fillSlots(w)
 	if x.over {
-		t.work.over = slices.DeleteFunc(t.work.over, func(o *lease) bool { return o == x })
+		l.duplicated--
+		t.work.over = without(t.work.over, x)
 	} else {
 		t.lease = nil
 	}
@@ -370,22 +383,18 @@ func (h *hands) release(x *lease) {
 // limit has kept back.
 func (l *Ledger) settle(x *lease) {
 	j := x.task.work.job
-	limited, quota := j.full(), j.user.full()
+	if j.user.full() {
+		l.look = true
+		for _, s := range j.user.shares { // time at the quota doesn't count as waiting
+			l.startWait(s)
+		}
+	}
 	j.leases, j.user.slots = j.leases-1, j.user.slots-x.slots
 	if x.running {
 		j.user.run(-x.slots, l.now)
 	}
 	j.out -= x.cost
 	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
-	if limited {
-		l.freed = append(l.freed, j)
-	}
-	if quota {
-		for _, other := range j.user.jobs {
-			l.touch(other)
-			l.freed = append(l.freed, other)
-		}
-	}
 }
 
 // noteWaiting notes which leases of a worker wait for a slot there, before several end.
@@ -443,11 +452,15 @@ func (l *Ledger) crowd(w *workers.Worker) {
 // recall asks leases back that wait for a slot while a worker is idle that could
 // have them: there are few, since only short ones wait.
 func (l *Ledger) recall() {
-	if len(l.crowded) == 0 || len(l.queues) > 0 {
+	if len(l.crowded) == 0 || l.now < l.recallAt {
 		return
 	}
 	from := 0
 	for w := range l.fleet.Hungry(workers.Idle) {
+		if l.recallAt <= l.now {
+			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
+			l.at(l.recallAt, Ticked{})
+		}
 		for ; from < len(l.crowded); from++ {
 			if l.recallFor(w, l.crowded[from]) {
 				from++
@@ -465,11 +478,7 @@ func (l *Ledger) recall() {
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.hands[from].leases
 	x := list[len(list)-1]
-	switch ripe := x.granted.Add(l.cfg.RecallAfter); {
-	case x.started || x.recalled || l.fit(x.task, w).Kind != why.Nothing:
-		return false
-	case ripe > l.now:
-		l.at(ripe, recallDue{})
+	if x.started || x.recalled || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
 		return false
 	}
 	x.recalled = true

@@ -2,7 +2,6 @@ package ledger
 
 import (
 	"fmt"
-	"slices"
 
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -34,31 +33,6 @@ func (l *Ledger) hopeDue(id plan.JobID) {
 	}
 	l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
-}
-
-// runnable says whether a worker is there that lacks nothing for a stage. The job is looked at
-// again when the next one comes: thousands that nobody can run cost the others nothing.
-func (l *Ledger) runnable(k *work) bool {
-	if !k.suited { // else somebody could: he may be gone, and come back
-		k.suited = l.fleet.Some(func(w *workers.Worker) bool { return w.Session != 0 && k.lackedBy(w).Kind == why.Nothing })
-	}
-	if !k.suited && !k.job.unfit {
-		k.job.unfit = true
-		l.unfitted = append(l.unfitted, k.job)
-	}
-	return k.suited
-}
-
-// refit looks at the jobs that nobody could run before a worker came, who may.
-func (l *Ledger) refit(w *workers.Worker) {
-	l.unfitted = slices.DeleteFunc(l.unfitted, func(j *job) bool {
-		if j.work.lackedBy(w).Kind != why.Nothing {
-			return false
-		}
-		j.unfit = false
-		l.touch(j)
-		return true
-	})
 }
 
 // Hopeless returns why no worker that is here can run what is next of a job, however free it

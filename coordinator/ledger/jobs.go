@@ -17,7 +17,9 @@ type job struct {
 	*state.Job
 	work    *work // the current stage
 	user    *user
-	queue   *queue // where it waits while it is queued
+	share   *share
+	queue   *queue // nil while the job has nothing to lease
+	index   int    // in queue
 	leases  int    // that are out
 	batches uint32 // numbered so far
 	wasted  int64
@@ -27,17 +29,15 @@ type job struct {
 	idle    time.Duration // of the fleet's, when that was
 	sent    plan.Position // up to where a result that goes as it is read is on its way
 
-	weight int64   // in thousandths
-	spent  float64 // virtual time: work granted so far, by weight
-	out    int64   // of that, for leases that are out: an estimate, in nanoseconds
-	queued bool
+	weight int64     // in thousandths
+	spent  float64   // virtual time: work granted so far, by weight
+	out    int64     // of that, for leases that are out: an estimate, in nanoseconds
 	hungry plan.Time // since when it has something to lease, and got no lease; while it is queued
 
 	claimed *workers.Worker // gets nothing more until a batch can have all of it
 
 	arriving plan.Time // when its client was last heard of that uploads files
 	hoped    plan.Time // when a worker was last seen to run it, or to be able to
-	unfit    bool      // no worker could run it when one was last looked for
 }
 
 // work is what is to be done of the stage that a job is at: positions are done,
@@ -46,6 +46,7 @@ type work struct {
 	job     *job
 	stage   int
 	kind    plan.Kind
+	pool    *pool
 	durable *state.Stage
 	plan    *plan.Stage // nil for planning
 	free    cut.Set     // nobody's
@@ -63,11 +64,9 @@ type work struct {
 	inline   int                    // bytes of its inputs that are in no object yet
 	pace     pace
 	breaker  breaker
+	parked   bool       // a task is or was parked
 	suspects bool       // some of its tasks may be
 	lately   [2]success // of different workers, the last first
-	suited   bool       // a worker was there that lacks nothing for it
-	slots    int        // that could run it
-	slotsAt  uint64     // when that was counted
 }
 
 // success is a batch that a worker has done.
@@ -130,9 +129,9 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
 	}
-	j.user = l.userOf(sj.Settings.User)
-	j.queue = j.user.queueFor(sj.Settings.Priority)
-	j.user.jobs = append(j.user.jobs, j)
+	j.share = l.shareFor(j)
+	j.user = j.share.user
+	j.user.jobs++
 	l.jobs[j.ID] = j
 	for _, g := range sj.Stages {
 		j.batches += uint32(g.Batches)
@@ -167,13 +166,24 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 func (l *Ledger) beginWork(j *job) {
 	stage, g := j.Current()
 	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), since: l.state.Facts}
-	j.work = k
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	l.packInputs(k)
+	merges := l.mergeRanges(k)
 	switch {
 	case stage == 0:
 		k.kind = plan.KindPlan
-	case stage > 1 && g.Done.Size == 0 && l.merge(k):
+	case len(merges) > 0:
+		k.stage, k.kind, k.durable, k.plan = stage-1, plan.KindMerge, j.Stages[stage-1], j.StagePlan(stage-1)
+	}
+	k.pool = l.acquirePool(k)
+	if j.work != nil {
+		l.endWork(j)
+	}
+	j.work = k
+	if k.kind == plan.KindMerge {
+		for _, r := range merges {
+			l.makeReady(l.addTask(k, r[0], r[1]))
+		}
 		return
 	}
 	k.free.Add(0, g.Width)
@@ -190,16 +200,24 @@ func (l *Ledger) beginWork(j *job) {
 	}
 }
 
-// merge makes tasks that merge neighbouring outputs of the stage before, if they
-// are too many, and large enough to be worth it.
-func (l *Ledger) merge(k *work) bool {
+// endWork releases what the job's current stage holds in the ledger.
+func (l *Ledger) endWork(j *job) {
+	l.releasePool(j.work.pool)
+	delete(l.excluding, j.ID)
+}
+
+// mergeRanges returns the ranges of a stage's inputs that should be merged first. Inputs are
+// merged only if they are many, and large in total.
+func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
+	if k.stage < 2 || k.durable.Done.Size > 0 {
+		return nil
+	}
 	before := k.job.Stages[k.stage-1]
 	if !k.job.StagePlan(k.stage-1).Mergeable || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
-		return false
+		return nil
 	}
 	large := before.Bytes / int64(l.cfg.MergeFanIn) // what would only be copied
 	list := before.Done.List
-	var runs [][2]plan.Position
 	for i := 0; i < len(list); {
 		n := i
 		for n < len(list) && n-i < l.cfg.MergeFanIn && list[n].Value.Bytes <= large && !before.Aside.Overlaps(list[i].From, list[n].To) {
@@ -210,14 +228,7 @@ func (l *Ledger) merge(k *work) bool {
 		}
 		i = max(n, i+1)
 	}
-	if len(runs) == 0 {
-		return false
-	}
-	k.stage, k.kind, k.durable, k.plan = k.stage-1, plan.KindMerge, before, k.job.StagePlan(k.stage-1)
-	for _, r := range runs {
-		l.makeReady(l.addTask(k, r[0], r[1]))
-	}
-	return true
+	return runs
 }
 
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
@@ -239,6 +250,12 @@ func (k *work) dropTask(t *task) {
 	if i := k.tasks.After(t.from); i < len(k.tasks.List) && k.tasks.List[i].Value == t {
 		k.tasks.Remove(i, i+1)
 	}
+}
+
+// has reports whether the task still belongs to the stage. An ended stage has no tasks.
+func (k *work) has(t *task) bool {
+	x := k.tasks.Get(t.from, t.to)
+	return x != nil && x.Value == t
 }
 
 func (k *work) readyIndex(t *task) (int, bool) {
@@ -268,18 +285,16 @@ func (t *task) rangeOf() plan.Range {
 	return plan.Range{Job: t.work.job.ID, Stage: t.work.stage, From: t.from, To: t.to}
 }
 
-// touch looks whether a job has something to lease, after anything has changed
-// about it.
+// touch puts a job into the right queue, or takes it out. Call it after any change to the job.
 func (l *Ledger) touch(j *job) {
-	switch can := l.jobs[j.ID] == j && l.holds(j).Kind == 0 && j.open(l); {
-	case can && !j.queued:
-		j.spent, j.hungry = max(j.spent, j.queue.clockFor(j)), l.now
-		l.enqueue(j)
-		l.look = true
-	case !can && j.queued:
+	ready := l.jobs[j.ID] == j && l.jobHolds(j).Kind == why.Nothing && j.open(l)
+	if j.queue != nil && (!ready || j.queue.pool != j.work.pool) {
 		l.dequeue(j)
 	}
-	if j.claimed != nil && !(j.queued && l.needsAll(j, j.claimed)) {
+	if ready && j.queue == nil {
+		l.enqueue(j)
+	}
+	if j.claimed != nil && (!ready || j.user.full() || !l.needsAll(j, j.claimed)) {
 		l.release(j)
 	}
 }
@@ -293,7 +308,7 @@ func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
 // open says whether a job has anything that could be leased now.
 func (j *job) open(l *Ledger) bool {
 	_, _, ok := l.uncut(j.work)
-	return (ok || slices.ContainsFunc(j.work.ready, l.leasable)) && l.runnable(j.work)
+	return ok || slices.ContainsFunc(j.work.ready, l.leasable)
 }
 
 // placing says whether a worker has begun to put a job's files in their places. That is
@@ -315,7 +330,7 @@ func (l *Ledger) jobDue(id plan.JobID) {
 		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return
 	}
-	l.strand(j.work)
+	l.strandStage(j.work)
 	l.touch(j)
 }
 
@@ -346,11 +361,8 @@ func (l *Ledger) close(j *job) {
 	delete(l.jobs, j.ID)
 	l.totals.Ended[j.Phase]++
 	l.touch(j)
-	if j.unfit {
-		l.unfitted = slices.DeleteFunc(l.unfitted, func(x *job) bool { return x == j })
-	}
-	j.user.jobs = slices.DeleteFunc(j.user.jobs, func(x *job) bool { return x == j })
-	if len(j.user.jobs) == 0 {
+	l.endWork(j)
+	if j.user.jobs--; j.user.jobs == 0 {
 		delete(l.users, j.user.name)
 	}
 	l.change(j.ID)

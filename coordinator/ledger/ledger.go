@@ -25,15 +25,16 @@ import (
 
 // Ledger is the leader's side: a State, and what may be lost.
 type Ledger struct {
-	cfg    Config
-	state  *state.State
-	log    plan.LogID
-	term   plan.Term
-	now    plan.Time
-	seed   uint64
-	thawed plan.Time     // when it had last stood still
-	idle   time.Duration // that slots had nothing to do, all together
-	raceAt plan.Time     // when leases are next looked through for slow ones
+	cfg      Config
+	state    *state.State
+	log      plan.LogID
+	term     plan.Term
+	now      plan.Time
+	seed     uint64
+	thawed   plan.Time     // when it had last stood still
+	idle     time.Duration // that slots had nothing to do, all together
+	recallAt plan.Time     // when waiting leases may next be recalled
+	raceAt   plan.Time     // when leases are next looked through for slow ones
 
 	fleet   *workers.Fleet
 	hands   map[*workers.Worker]*hands
@@ -43,14 +44,16 @@ type Ledger struct {
 	awaited map[plan.WorkerID]bool
 	awaitBy plan.Time // until when they are waited for
 
-	jobs   map[plan.JobID]*job // that have not ended
-	queues []*queue            // that are not empty
-	users  map[string]*user
-	freed  []*job // a limit has kept them back, and does no longer
-	// unfitted jobs are in no queue, since no worker can run them.
-	unfitted []*job
-	leases   map[plan.Fence]*lease
-	last     uint64 // the number of the last lease
+	jobs       map[plan.JobID]*job // that have not ended
+	users      map[string]*user
+	pools      map[string]*pool
+	waiting    []*share            // shares with queued jobs
+	candidates heapOf[*job]        // scratch space of turns
+	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
+	leases     map[plan.Fence]*lease
+	lastGrant  plan.Time
+	duplicated int    // leases whose ranges other batches also process
+	last       uint64 // the number of the last lease
 
 	timers   timers
 	expiry   plan.Time // when ended jobs are looked through
@@ -92,8 +95,9 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
 		fleet: workers.New(cfg.Fleet), hands: map[*workers.Worker]*hands{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
-		held: newHolding(0),
+		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, held: newHolding(0),
 	}
+	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
 		l.fleet.Expect(id, at)
 		l.awaited[id] = true
@@ -242,7 +246,6 @@ func (l *Ledger) takeDue(e Event) {
 		l.gathered()
 	case expiryDue:
 		l.expiryDue()
-	case recallDue: // recall looks at the end of every step
 	default:
 		panic(fmt.Sprintf("ledger: unknown event %T", e))
 	}

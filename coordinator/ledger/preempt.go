@@ -16,15 +16,15 @@ const costlyWait = 10
 // preempt takes a slot back for each user who has waited for long. The next slot follows as soon
 // as the user has used this one. It needs no timer, since heartbeats step the ledger.
 func (l *Ledger) preempt() {
-	due := func(q *queue) bool { return q.preemptAt <= l.now }
+	due := func(s *share) bool { return s.preemptAt <= l.now }
 	for len(l.users) > 1 {
-		i := slices.IndexFunc(l.queues, due)
+		i := slices.IndexFunc(l.waiting, due)
 		if i < 0 {
 			return
 		}
-		q := l.queues[i]
-		x := l.victim(q)
-		q.preemptAt, q.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
+		s := l.waiting[i]
+		x := l.victim(s)
+		s.preemptAt, s.owed = l.now.Add(l.cfg.PreemptAfter), x != nil
 		if x != nil {
 			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			x.task.preempted = true
@@ -34,17 +34,17 @@ func (l *Ledger) preempt() {
 	}
 }
 
-// victim returns the lease whose slot a queue should get, or nil: a cheap one before a costly one,
+// victim returns the lease whose slot a share should get, or nil: a cheap one before a costly one,
 // then that of the user with the most slots, then the youngest.
-func (l *Ledger) victim(q *queue) (found *lease) {
+func (l *Ledger) victim(s *share) (found *lease) {
 	for w, h := range l.hands { // in any order: compareVictims is a total order
 		best := found
 		for _, x := range h.leases {
-			if l.mustYield(x, q) && (best == nil || l.compareVictims(x, best) < 0) {
+			if l.mustYield(x, s) && (best == nil || l.compareVictims(x, best) < 0) {
 				best = x
 			}
 		}
-		if best != found && l.canUse(q, w) {
+		if best != found && l.canUse(s, w) {
 			found = best
 		}
 	}
@@ -59,12 +59,12 @@ func (l *Ledger) patienceWith(x *lease) time.Duration {
 	return l.cfg.PreemptAfter
 }
 
-// mustYield says whether a lease may be preempted for a queue. Its user must be two slots
+// mustYield says whether a lease may be preempted for a share. Its user must be two slots
 // ahead, or the two users would only swap places.
-func (l *Ledger) mustYield(x *lease, q *queue) bool {
+func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
-	return x.running && j.user.running >= q.user.running+2 && j.Settings.Priority <= q.priority &&
-		!x.task.work.commits() && l.now.Sub(max(x.began, q.since)) >= l.patienceWith(x)
+	return x.running && j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority &&
+		!x.task.work.commits() && l.now.Sub(max(x.began, s.since)) >= l.patienceWith(x)
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
@@ -72,14 +72,15 @@ func (l *Ledger) compareVictims(a, b *lease) int {
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 
-// canUse says whether a job of a queue lacks only a free slot on a worker.
-func (l *Ledger) canUse(q *queue, w *workers.Worker) bool {
-	for _, j := range q.jobs {
-		if t := l.next(j.work); t != nil && l.fit(t, w).Kind == why.Busy {
-			return true
-		}
+// canUse reports whether a job of the share lacks only a free slot on the worker.
+func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
+	needsSlot := func(j *job) bool {
+		t := l.next(j.work)
+		return t != nil && l.fit(t, w).Kind == why.Busy
 	}
-	return false
+	return slices.ContainsFunc(s.queues, func(q *queue) bool {
+		return q.pool.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
+	})
 }
 
 // recallStalled asks a worker for the leases that have waited there for long, behind batches that

@@ -6,23 +6,19 @@ import (
 	"slices"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// raceEvery and raceSeldom are how often leases are looked through for slow ones: the
-// younger they are the more often.
-const raceEvery, raceSeldom = 50 * time.Millisecond, time.Second
+// The search for stragglers runs between raceEvery and raceSeldom apart. Each lease adds
+// racePerLease to the interval, so that the search takes a bounded part of the time.
+const raceEvery, raceSeldom, racePerLease = 50 * time.Millisecond, time.Second, 100 * time.Microsecond
 
-// raceIn returns when leases are to be looked through again.
+// raceIn returns the time until the next search for stragglers. It grows with the age of the
+// youngest lease.
 func (l *Ledger) raceIn() time.Duration {
-	in := raceSeldom
-	for _, x := range l.leases { // in any order: the least counts
-		in = min(in, l.now.Sub(x.granted)/8)
-	}
-	return max(in, raceEvery)
+	return min(max(raceEvery, l.now.Sub(l.lastGrant)/8, time.Duration(len(l.leases))*racePerLease), raceSeldom)
 }
 
 // race has workers that have nothing to do begin anew with batches that others go on with
@@ -33,11 +29,17 @@ func (l *Ledger) race() {
 		return
 	}
 	l.raceAt = l.now.Add(l.raceIn())
-	l.at(l.raceAt, recallDue{})
-	jobs := l.racing()
+	l.at(l.raceAt, Ticked{})
+	if l.fleet.Free == 0 && l.duplicated == 0 {
+		return
+	}
+	jobs, slots := l.racing(), 0
+	for w := range l.hands {
+		slots += w.Slots
+	}
 	for _, h := range []workers.Hunger{workers.Idle, workers.Spare} {
 		for w := range l.fleet.Hungry(h) {
-			t := l.slowest(w, jobs)
+			t := l.slowest(w, jobs, slots)
 			if t == nil {
 				break // nor for the others, mostly; they are asked soon
 			}
@@ -95,6 +97,7 @@ func (l *Ledger) share(t *task, w *workers.Worker) {
 // leave lets the lease of a batch go on by itself: it still counts if it is done first.
 func (l *Ledger) leave(t *task) {
 	t.lease.over = true
+	l.duplicated++
 	t.work.over = append(t.work.over, t.lease)
 	t.lease = nil
 }
@@ -120,11 +123,8 @@ func (l *Ledger) explore(j *job) {
 
 // slowest returns the batch of some jobs that a worker would save the most time of, nil when there is
 // none that is worth it, or too many are shared already.
-func (l *Ledger) slowest(w *workers.Worker, jobs []*job) (found *task) {
-	shared, slots, most := 0, 0, time.Duration(0)
-	for h := range l.hands { // in any order: they are only counted
-		slots += h.Slots
-	}
+func (l *Ledger) slowest(w *workers.Worker, jobs []*job, slots int) (found *task) {
+	shared, most := 0, time.Duration(0)
 	for _, j := range jobs {
 		k := j.work
 		if k.kind == plan.KindMerge || k.runsOnce() {
@@ -249,8 +249,7 @@ const stuckTimes = 10
 // first ones read says nothing of how long they compute. Only where others wait for them, to
 // know whether it is they that are bad, there is nothing better.
 func (t *task) usual() time.Duration {
-	waits := func(s cut.Span[*task]) bool { return s.Value.parked }
-	if len(t.work.pace.worker) == 0 && t.work.durable.Batches == 0 && !slices.ContainsFunc(t.work.tasks.List, waits) {
+	if len(t.work.pace.worker) == 0 && t.work.durable.Batches == 0 && !t.work.parked {
 		return 0
 	}
 	return time.Duration(min(t.work.pace.slowest()*float64(t.to-t.from), 3600) * 1e9)

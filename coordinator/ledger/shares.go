@@ -2,6 +2,8 @@ package ledger
 
 import (
 	"cmp"
+	"container/heap"
+	"iter"
 	"math"
 	"slices"
 	"time"
@@ -13,49 +15,55 @@ import (
 // A free slot goes to the highest priority, then to the user who runs the fewest slots, then to
 // that user's job with the least work so far by weight.
 
-// user is the owner of one or more jobs.
+// user is the owner of one or more live jobs.
 type user struct {
-	name    string
-	quota   int // bounds slots; no limit when 0
-	slots   int // of all leases
-	running int // of the leases that don't wait at their worker
-	jobs    []*job
-	queues  map[int32]*queue // by priority
+	name     string
+	firstJob plan.JobID // breaks ties between users
+	quota    int        // limits slots; 0 is no limit
+	slots    int        // of all leases
+	running  int        // slots of the leases that don't wait at their worker
+	jobs     int
+	shares   map[int32]*share // by priority
 
 	load   float64 // the moving average of running
 	loadAt plan.Time
 }
 
-// queue holds a user's jobs of one priority that have something to lease.
-type queue struct {
+// share is a user's demand for slots at one priority.
+type share struct {
 	user     *user
 	priority int32
-	jobs     []*job  // by virtual time
-	clock    float64 // the virtual time of the job served last
+	queues   []*queue // non-empty ones
+	clock    float64  // the virtual time of the job served last
 
-	since     plan.Time // when it was last empty
+	since     plan.Time // when its jobs began to wait
 	preemptAt plan.Time // when a slot may next be taken for it
 	owed      bool      // a slot was taken for it, and it has had no lease since
 }
 
-func (l *Ledger) userOf(name string) *user {
+// queue holds the jobs of a share that have a batch for the same pool, by virtual time.
+type queue struct {
+	heapOf[*job]
+	share *share
+	pool  *pool
+}
+
+// shareFor returns the share of a new job, and creates it and its user if necessary.
+func (l *Ledger) shareFor(j *job) *share {
+	name, priority := j.Settings.User, j.Settings.Priority
 	u := l.users[name]
 	if u == nil {
 		quota, own := l.cfg.Quotas[name]
 		if !own {
 			quota = l.cfg.DefaultQuota
 		}
-		u = &user{name: name, quota: quota, queues: map[int32]*queue{}}
+		u = &user{name: name, firstJob: j.ID, quota: quota, shares: map[int32]*share{}}
 		l.users[name] = u
 	}
-	return u
-}
-
-func (u *user) queueFor(priority int32) *queue {
-	if u.queues[priority] == nil {
-		u.queues[priority] = &queue{user: u, priority: priority}
+	if u.shares[priority] == nil {
+		u.shares[priority] = &share{user: u, priority: priority}
 	}
-	return u.queues[priority]
+	return u.shares[priority]
 }
 
 // loadWindow is the time constant of a user's load.
@@ -87,76 +95,105 @@ func (l *Ledger) fillSlots(w *workers.Worker) {
 	}
 }
 
-// turns yields the queued jobs in the order in which they are offered a slot. The caller must
-// stop after it grants a lease.
-func (l *Ledger) turns(yield func(*job) bool) {
-	slices.SortFunc(l.queues, func(a, b *queue) int {
-		if c := cmp.Or(cmp.Compare(b.priority, a.priority), cmp.Compare(a.user.running, b.user.running)); c != 0 {
-			return c
-		}
-		return cmp.Or(cmp.Compare(a.user.loadNow(l.now), b.user.loadNow(l.now)), cmp.Compare(a.jobs[0].ID, b.jobs[0].ID))
-	})
-	for _, q := range l.queues {
-		for _, j := range q.jobs {
-			if !yield(j) {
-				return
+// servedBefore reports whether job a is offered a slot before job b. It is a total order.
+func (l *Ledger) servedBefore(a, b *job) bool {
+	switch {
+	case a.share == b.share:
+		return a.spent < b.spent || a.spent == b.spent && a.ID < b.ID
+	case a.share.priority != b.share.priority:
+		return a.share.priority > b.share.priority
+	case a.user.running != b.user.running:
+		return a.user.running < b.user.running
+	}
+	return cmp.Or(cmp.Compare(a.user.loadNow(l.now), b.user.loadNow(l.now)), cmp.Compare(a.user.firstJob, b.user.firstJob)) < 0
+}
+
+// turns yields the queued jobs that a worker can serve, in the order of servedBefore. The caller
+// must stop after it grants a lease.
+func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
+	return func(yield func(*job) bool) {
+		next := &l.candidates
+		for _, p := range l.hands[w].pools {
+			for _, q := range p.queues {
+				if !q.share.user.full() {
+					heap.Push(next, q.list[0])
+				}
 			}
 		}
+		for next.Len() > 0 && yield(next.list[0]) {
+			j := heap.Pop(next).(*job)
+			for child := 2*j.index + 1; child <= 2*j.index+2 && child < j.queue.Len(); child++ {
+				heap.Push(next, j.queue.list[child])
+			}
+		}
+		clear(next.list)
+		next.list = next.list[:0]
 	}
 }
 
-// clockFor is the virtual time at which a job joins the queue: that of the job served last, or
+// servable reports whether the share has a queued job whose pool has a worker.
+func (s *share) servable() bool {
+	return slices.ContainsFunc(s.queues, func(q *queue) bool { return len(q.pool.members) > 0 })
+}
+
+// hasDemand reports whether any queued job could use a free slot.
+func (l *Ledger) hasDemand() bool {
+	return slices.ContainsFunc(l.waiting, func(s *share) bool { return !s.user.full() && s.servable() })
+}
+
+// clockFor is the virtual time at which a job joins a queue: that of the job served last, or
 // that of the jobs with the same labels if they are behind.
-func (q *queue) clockFor(j *job) float64 {
-	clock := q.clock
-	if len(j.Settings.Labels) == 0 {
-		return clock
-	}
-	for _, o := range q.jobs {
-		if slices.Equal(o.Settings.Labels, j.Settings.Labels) {
-			clock = min(clock, o.spent)
+func (s *share) clockFor(j *job) float64 {
+	clock := s.clock
+	for _, q := range s.queues {
+		if len(q.pool.labels) > 0 && slices.Equal(q.pool.labels, j.Settings.Labels) {
+			clock = min(clock, q.list[0].spent)
 		}
 	}
 	return clock
 }
 
-func (q *queue) rank(j *job) int {
-	i, _ := slices.BinarySearchFunc(q.jobs, j, func(a, b *job) int {
-		return cmp.Or(cmp.Compare(a.spent, b.spent), cmp.Compare(a.ID, b.ID))
-	})
-	return i
-}
-
-func (q *queue) insert(j *job) { q.jobs = slices.Insert(q.jobs, q.rank(j), j) }
-
-func (q *queue) remove(j *job) {
-	i := q.rank(j)
-	q.jobs = slices.Delete(q.jobs, i, i+1)
-}
-
 func (l *Ledger) enqueue(j *job) {
-	q := j.queue
-	if len(q.jobs) == 0 {
-		q.since, q.preemptAt, q.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
-		l.queues = append(l.queues, q)
+	s, p := j.share, j.work.pool
+	if len(s.queues) == 0 {
+		l.waiting = append(l.waiting, s)
 	}
-	q.insert(j)
-	j.queued = true
+	if !s.servable() {
+		l.startWait(s)
+	}
+	j.spent, j.hungry = max(j.spent, s.clockFor(j)), l.now
+	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.pool == p }); i >= 0 {
+		j.queue = s.queues[i]
+	} else {
+		j.queue = &queue{heapOf[*job]{less: l.candidates.less, moved: func(j *job, i int) { j.index = i }}, s, p}
+		s.queues, p.queues = append(s.queues, j.queue), append(p.queues, j.queue)
+	}
+	j.index = j.queue.Len()
+	heap.Push(j.queue, j)
+	l.look = true
+}
+
+// startWait starts the time after which a slot is taken from another user for the share.
+func (l *Ledger) startWait(s *share) {
+	s.since, s.preemptAt, s.owed = l.now, l.now.Add(l.cfg.PreemptAfter), false
 }
 
 func (l *Ledger) dequeue(j *job) {
-	j.queue.remove(j)
-	j.queued = false
-	if len(j.queue.jobs) == 0 {
-		l.queues = slices.DeleteFunc(l.queues, func(q *queue) bool { return q == j.queue })
+	s, q := j.share, j.queue
+	heap.Remove(q, j.index)
+	j.queue = nil
+	if q.Len() == 0 {
+		s.queues, q.pool.queues = without(s.queues, q), without(q.pool.queues, q)
+	}
+	if len(s.queues) == 0 {
+		l.waiting = without(l.waiting, s)
 	}
 }
 
-// charge adds nanoseconds of work to a job's virtual time, or takes some off.
+// charge adds nanoseconds of work to a job's virtual time. The cost may be negative.
 func (j *job) charge(cost int64) {
-	if j.queued {
-		j.queue.remove(j)
-		defer j.queue.insert(j)
-	}
 	j.spent += float64(cost) / float64(j.weight)
+	if j.queue != nil {
+		heap.Fix(j.queue, j.index)
+	}
 }

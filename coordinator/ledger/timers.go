@@ -14,27 +14,13 @@ type timer struct {
 	event Event
 }
 
-// timers is a heap by time.
+func (a timer) before(b timer) bool { return a.at < b.at || a.at == b.at && a.seq < b.seq }
+
+// timers is a heap of timers, the earliest first.
 type timers struct {
-	list  []timer
+	heapOf[timer]
 	seq   uint64
 	ended int // jobs that have ended since the last sweep
-}
-
-// Len, Less, Swap, Push and Pop are for container/heap.
-func (t *timers) Len() int { return len(t.list) }
-func (t *timers) Less(i, j int) bool {
-	a, b := &t.list[i], &t.list[j]
-	return a.at < b.at || a.at == b.at && a.seq < b.seq
-}
-func (t *timers) Swap(i, j int) { t.list[i], t.list[j] = t.list[j], t.list[i] }
-func (t *timers) Push(x any)    { t.list = append(t.list, x.(timer)) }
-func (t *timers) Pop() any {
-	last := len(t.list) - 1
-	x := t.list[last]
-	t.list[last] = timer{}
-	t.list = t.list[:last]
-	return x
 }
 
 // next returns when the next one is due.

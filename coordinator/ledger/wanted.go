@@ -43,22 +43,18 @@ func (l *Ledger) Wanted(at plan.Time) int {
 // wants returns how many slots a job should have: none, where more workers like those that are
 // here would not help.
 func (l *Ledger) wants(j *job, at plan.Time) float64 {
-	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay) {
+	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay) || !j.work.pool.hadMember && l.fleet.Attached() > 0 {
 		return 0
 	}
 	least := leastEnd
 	if j.Settings.FinishBy > 0 {
 		least = leastAsked
 	}
-	sum := 0.0
-	k := j.work
-	if k.suited || !j.unfit || l.fleet.Attached() == 0 {
-		sum = k.wants(j.finishBy().Sub(at), least)
-	}
+	slots := j.work.wants(j.finishBy().Sub(at), least)
 	if most := j.Settings.MaxConcurrency; most > 0 {
-		sum = min(sum, float64(most))
+		slots = min(slots, float64(most))
 	}
-	return sum
+	return slots
 }
 
 // wants returns how many slots a stage should have that is to be done in a time, or in the

@@ -27,10 +27,12 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known || owner != e.Certificate {
 		l.fact(&state.WorkerJoined{Worker: w.Worker, Certificate: e.Certificate})
 	}
+	l.joinPools(w)
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
 	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))
 	for i := range e.Leases {
-		if h := &e.Leases[i]; l.adopt(w, h) {
+		h := &e.Leases[i]
+		if adopted := l.adopt(w, h); adopted {
 			held[h.Fence] = true
 			a.Keep = append(a.Keep, h.Fence)
 		} else {
@@ -54,7 +56,6 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	l.changeWorker(w)
 	l.found(w.Worker)
 	l.watch(w)
-	l.refit(w)
 	l.look = true
 }
 
@@ -70,7 +71,6 @@ func (l *Ledger) handsOf(w *workers.Worker) *hands {
 // adopt makes a lease live that a worker holds, if nothing stands against that: the
 // range is wanted, and nobody else has any of it.
 func (l *Ledger) adopt(w *workers.Worker, h *plan.HeldLease) bool {
-	l.handsOf(w)
 	if x := l.leases[h.Fence]; x != nil {
 		x.started = x.started || h.Started
 		return x.worker == w
@@ -176,20 +176,12 @@ func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if h := l.hands[w]; h != nil && h.claimer != nil {
 		l.release(h.claimer)
 	}
+	l.leavePools(w)
 	delete(l.hands, w)
 	l.fleet.Forget(w)
 	l.found(w.Worker)
 	l.changeWorker(w)
 	l.strandAll()
-}
-
-// strandAll looks at the batches of all jobs that may wait for a worker in vain.
-func (l *Ledger) strandAll() {
-	for _, sj := range slices.Clone(l.state.Jobs) {
-		if j := l.jobs[sj.ID]; j != nil {
-			l.strand(j.work)
-		}
-	}
 }
 
 // deadline returns when a lease ends.

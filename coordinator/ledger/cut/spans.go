@@ -68,6 +68,16 @@ func (s *Spans[T]) Remove(i, j int) {
 	s.List = s.List[j-i:]
 }
 
+// RemoveOverlapping removes every span that overlaps [from, to).
+func (s *Spans[T]) RemoveOverlapping(from, to plan.Position) {
+	i := s.After(from)
+	j := i
+	for j < len(s.List) && s.List[j].From < to {
+		j++
+	}
+	s.Remove(i, j)
+}
+
 // Set is a set of positions, as ranges that do not touch.
 type Set struct{ Spans[struct{}] }
 

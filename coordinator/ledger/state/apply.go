@@ -1,6 +1,7 @@
 package state
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -164,7 +165,8 @@ func (s *State) forget(j *Job, at plan.Time) error {
 		k.Gone = at
 	}
 	delete(s.jobs, j.ID)
-	s.Jobs = slices.DeleteFunc(s.Jobs, func(x *Job) bool { return x == j })
+	i, _ := slices.BinarySearchFunc(s.Jobs, j.ID, func(x *Job, id plan.JobID) int { return cmp.Compare(x.ID, id) })
+	s.Jobs = slices.Delete(s.Jobs, i, i+1)
 	return nil
 }
 

@@ -112,7 +112,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	if g.Done.Overlaps(r.From, r.To) {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, j.ID)
 	}
-	g.forgive(r.From, r.To)
+	g.Failed.RemoveOverlapping(r.From, r.To)
 	j.Time.Add(&f.Time)
 	letters := j.Letters.add(f.Letters)
 	switch f.Kind {
@@ -180,16 +180,6 @@ func (j *Job) advance(at plan.Time) {
 	}
 }
 
-// forgive forgets failures of a range.
-func (g *Stage) forgive(from, to plan.Position) {
-	i := g.Failed.After(from)
-	j := i
-	for j < len(g.Failed.List) && g.Failed.List[j].From < to {
-		j++
-	}
-	g.Failed.Remove(i, j)
-}
-
 // insert adds a done range, as one with its neighbours where it can be.
 func (g *Stage) insert(from, to plan.Position, out plan.Output) {
 	i := g.Done.Put(from, to, out)
@@ -242,7 +232,7 @@ func (g *Stage) cutOff() {
 		g.Bytes -= x.Value.Bytes
 	}
 	g.Done.Remove(i, len(g.Done.List))
-	g.forgive(g.Front, g.Width)
+	g.Failed.RemoveOverlapping(g.Front, g.Width)
 	g.Width = g.Front
 }
 
@@ -291,7 +281,7 @@ func (j *Job) takeFailure(r plan.Range) (g *Stage, known Failure, err error) {
 	if x := g.Failed.Get(r.From, r.To); x != nil {
 		known = x.Value
 	}
-	g.forgive(r.From, r.To)
+	g.Failed.RemoveOverlapping(r.From, r.To)
 	return g, known, nil
 }
 

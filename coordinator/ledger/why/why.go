@@ -85,7 +85,7 @@ func (r Reason) String() string {
 	case Paused:
 		return "the job is paused"
 	case Gathering:
-		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
+		return fmt.Sprintf("the leader is new: %s may still be running the job, and %s given %v to reconnect", Count(r.N, "worker", "workers"), isAre(r.N), Shown(r.For))
 	case Limit:
 		return fmt.Sprintf("the job is at its concurrency limit: %d", r.N)
 	case Quota:
@@ -93,7 +93,7 @@ func (r Reason) String() string {
 	case Delay:
 		return fmt.Sprintf("the data is not old enough: the delay ends in %v", Shown(r.For))
 	case Backoff:
-		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
+		again := fmt.Sprintf("%s failed and %s waiting for a retry, the first in %v", Count(r.N, "batch has", "batches have"), isAre(r.N), Shown(r.For))
 		if r.Name == "" {
 			return again
 		}
@@ -103,11 +103,11 @@ func (r Reason) String() string {
 		if r.For > 0 {
 			again = fmt.Sprintf("retrying one in %v", Shown(r.For))
 		}
-		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", count(r.N, "batch has", "batches have"), again, r.Name)
+		return fmt.Sprintf("%s failed with the same error, and none has succeeded since; %s: %s", Count(r.N, "batch has", "batches have"), again, r.Name)
 	case Suspect:
-		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", count(r.N, "batch has", "batches have"))
+		return fmt.Sprintf("%s no retries left; the other batches will show whether the data is at fault", Count(r.N, "batch has", "batches have"))
 	case Leased:
-		return "all remaining batches are assigned to workers: " + count(r.N, "lease", "leases")
+		return "all remaining batches are assigned to workers: " + Count(r.N, "lease", "leases")
 	case Later:
 		return fmt.Sprintf("stage `%s` waits for the previous stage: %d of %d positions are done", r.Name, r.N, r.M)
 	case Reader:
@@ -144,7 +144,8 @@ func (r Reason) workers() string {
 	return fmt.Sprintf("%d of %d workers %s", r.N, r.M, many)
 }
 
-func count(n int, one, many string) string {
+// Count returns n followed by the singular or the plural.
+func Count(n int, one, many string) string {
 	if n == 1 {
 		return "1 " + one
 	}

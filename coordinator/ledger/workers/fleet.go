@@ -39,6 +39,7 @@ type Config struct {
 type Fleet struct {
 	cfg      Config
 	workers  map[plan.WorkerID]*Worker
+	failing  map[*Worker]bool // workers whose last batch failed
 	attached int
 	hungry   [Hungers]list
 	// Changed rises when who may run what does.
@@ -48,7 +49,9 @@ type Fleet struct {
 }
 
 // New returns a fleet without workers.
-func New(cfg Config) *Fleet { return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}} }
+func New(cfg Config) *Fleet {
+	return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}, failing: map[*Worker]bool{}}
+}
 
 // Hello is what a worker says of itself when it attaches.
 type Hello struct {
@@ -196,6 +199,7 @@ func (f *Fleet) Detach(w *Worker, at plan.Time) {
 // another process of its name.
 func (f *Fleet) Forget(w *Worker) {
 	delete(f.workers, w.Worker)
+	delete(f.failing, w)
 	if w.rumour.alive() {
 		f.add(w.Worker).rumour = w.rumour
 	}

@@ -264,14 +264,11 @@ func (w *Worker) Failing() plan.Time { return w.trust.since }
 func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
 	t := &w.trust
 	w.Failed++
+	f.failing[w] = true
 	if t.streak++; t.streak == 1 {
 		t.since = at
 	}
-	known := false
-	for _, b := range t.failed {
-		known = known || b == batch
-	}
-	if !known && len(t.failed) < f.cfg.PauseAfter {
+	if !slices.Contains(t.failed, batch) && len(t.failed) < f.cfg.PauseAfter {
 		t.failed = append(t.failed, batch)
 	}
 	switch {
@@ -291,10 +288,9 @@ func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
 // is the fault of neither.
 func (f *Fleet) Excuse(w *Worker, batch any) {
 	w.Failed++
-	f.Some(func(o *Worker) bool {
+	for o := range f.failing {
 		o.trust.failed = slices.DeleteFunc(o.trust.failed, func(b any) bool { return b == batch })
-		return false
-	})
+	}
 }
 
 // Succeed notes that a worker has done a batch.
@@ -302,6 +298,7 @@ func (f *Fleet) Succeed(w *Worker) {
 	w.Done++
 	if w.trust.streak > 0 || w.trust.paused {
 		w.trust = trust{}
+		delete(f.failing, w)
 		f.Seat(w)
 	}
 }

@@ -1,0 +1,131 @@
+package ledger
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// pool is the set of workers that have certain labels and processors. Stages with the same
+// requirements share a pool, and a worker looks only at the queues of its own pools.
+type pool struct {
+	key        string
+	labels     []plan.Label
+	processors []string
+	members    []*workers.Worker // in no order
+	queues     []*queue          // non-empty ones, in no order
+	stages     int               // how many stages use the pool
+	hadMember  bool
+	slots      int    // of the members that are ready
+	slotsAt    uint64 // the fleet's version when slots was counted
+}
+
+// Names of processors that run programs.
+const (
+	program    = "command:"
+	anyProgram = program + "*"
+)
+
+// missing returns the first requirement that the worker lacks, if any.
+func (p *pool) missing(w *workers.Worker) why.Reason {
+	for _, want := range p.labels {
+		if !slices.Contains(w.Labels, want) {
+			return why.Reason{Kind: why.LacksLabel, Name: want.Key + "=" + want.Value}
+		}
+	}
+	for _, want := range p.processors {
+		if !slices.Contains(w.Processors, want) && !(strings.HasPrefix(want, program) && slices.Contains(w.Processors, anyProgram)) {
+			return why.Reason{Kind: why.LacksProcessor, Name: want}
+		}
+	}
+	return why.Reason{}
+}
+
+// acquirePool returns the pool for a stage, and creates it if necessary.
+func (l *Ledger) acquirePool(k *work) *pool {
+	labels, processors := k.job.Settings.Labels, k.job.Settings.Requires
+	if k.plan != nil {
+		processors = k.plan.Requires
+	}
+	key := fmt.Sprintf("%q%q", labels, processors)
+	p := l.pools[key]
+	if p == nil {
+		p = &pool{key: key, labels: labels, processors: processors}
+		l.pools[key] = p
+		for w, h := range l.hands {
+			p.admit(w, h)
+		}
+	}
+	p.stages++
+	return p
+}
+
+// releasePool deletes a pool when its last stage has ended.
+func (l *Ledger) releasePool(p *pool) {
+	if p.stages--; p.stages > 0 {
+		return
+	}
+	delete(l.pools, p.key)
+	for _, w := range p.members {
+		h := l.hands[w]
+		h.pools = without(h.pools, p)
+	}
+}
+
+// admit adds the worker if it meets the requirements. Those of a worker that has not attached
+// to this leader are unknown.
+func (p *pool) admit(w *workers.Worker, h *hands) {
+	if w.Session != 0 && p.missing(w).Kind == why.Nothing {
+		p.members, p.hadMember = append(p.members, w), true
+		h.pools = append(h.pools, p)
+	}
+}
+
+// joinPools puts a worker that has attached into its pools. Its labels may have changed.
+func (l *Ledger) joinPools(w *workers.Worker) {
+	l.leavePools(w)
+	for _, p := range l.pools {
+		p.admit(w, l.hands[w])
+	}
+}
+
+func (l *Ledger) leavePools(w *workers.Worker) {
+	h := l.handsOf(w)
+	for _, p := range h.pools {
+		p.members = without(p.members, w)
+	}
+	h.pools = nil
+}
+
+// slotsFor counts the slots that could run a stage. The result is at least 1.
+func (l *Ledger) slotsFor(k *work) int {
+	p := k.pool
+	if p.slotsAt != l.fleet.Changed {
+		p.slots, p.slotsAt = 0, l.fleet.Changed
+		for _, w := range p.members {
+			if w.Able() {
+				p.slots += w.Slots
+			}
+		}
+	}
+	slots := p.slots
+	for i := range k.excluded {
+		x := &k.excluded[i]
+		if w := l.fleet.Get(x.worker); w != nil && w.Able() && x.applies(w, l.now) {
+			slots -= w.Slots
+		}
+	}
+	if limit := int(k.job.Settings.MaxConcurrency); limit > 0 {
+		slots = min(slots, limit)
+	}
+	return max(slots, 1)
+}
+
+// without removes x from the list, in place.
+func without[T comparable](list []T, x T) []T {
+	return slices.DeleteFunc(list, func(y T) bool { return y == x })
+}

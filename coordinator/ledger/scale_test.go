@@ -1,0 +1,148 @@
+package ledger_test
+
+import (
+	"fmt"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+const (
+	slotsEach   = 4   // of a worker
+	batchesEach = 100 // of a job
+	batchTime   = time.Second
+)
+
+var gpu = []plan.Label{{Key: "gpu", Value: "yes"}}
+
+// cluster drives a ledger with simulated workers, which finish their leases in order.
+type cluster struct {
+	ledger  *ledger.Ledger
+	now     plan.Time
+	workers []plan.WorkerID
+	granted []ledger.Grant
+	ended   int
+}
+
+// newCluster attaches workers, of which the first withGPU have that label.
+func newCluster(size, withGPU int) *cluster {
+	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)}
+	for i := range size {
+		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: slotsEach}
+		if i < withGPU {
+			hello.Labels = gpu
+		}
+		c.workers = append(c.workers, hello.Worker)
+		c.step(ledger.WorkerAttached{Hello: hello})
+		c.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: 2 * slotsEach, Ahead: batchTime / 100})
+	}
+	return c
+}
+
+func (c *cluster) step(e ledger.Event) {
+	d := c.ledger.Step(c.now, uint64(c.now), e)
+	for _, o := range d.Orders {
+		if g, ok := o.(ledger.Grant); ok {
+			c.granted = append(c.granted, g)
+		}
+	}
+	for _, o := range d.Promises {
+		if e, ok := o.(ledger.JobEnded); ok && e.Phase == state.PhaseDone {
+			c.ended++
+		}
+	}
+}
+
+// submit adds jobs of ten users.
+func (c *cluster) submit(jobs int, labels []plan.Label) {
+	for i := range jobs {
+		c.step(ledger.JobSubmitted{Settings: plan.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
+	}
+}
+
+// finish reports the oldest lease. If flaky is set, one batch of each job fails once.
+func (c *cluster) finish(flaky bool) {
+	g := c.granted[0]
+	c.granted = c.granted[1:]
+	x := g.Lease
+	o := plan.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: batchTime}
+	switch {
+	case x.Kind == plan.KindPlan:
+		o.Plan = &plan.Plan{
+			Fragments: []plan.Fragment{{Unit: plan.UnitRecords, Extent: batchesEach}},
+			Stages:    []plan.Stage{{Cut: plan.Cut{Rule: plan.CutRecords, Size: 1}}},
+		}
+	case flaky && x.Attempt == 1 && x.Range.From == plan.Position(x.Range.Job%batchesEach):
+		o.Class = plan.ClassRetryable
+	}
+	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
+	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: batchTime / 100})
+}
+
+// cpuTime is the processor time that the process has used, garbage collection included.
+func cpuTime(b *testing.B) time.Duration {
+	var u syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
+		b.Fatal(err)
+	}
+	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
+}
+
+// BenchmarkIdleHeartbeat measures the heartbeat of an idle worker beside queued jobs that only
+// busy workers can run.
+func BenchmarkIdleHeartbeat(b *testing.B) {
+	for _, jobs := range []int{1_000, 10_000} {
+		b.Run(fmt.Sprintf("jobs=%d", jobs), func(b *testing.B) {
+			c := newCluster(100, 10)
+			c.submit(jobs, gpu)
+			start := cpuTime(b)
+			for b.Loop() {
+				c.step(ledger.Heartbeat{Worker: c.workers[99], Session: 1})
+			}
+			b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N), "cpu-ns/op")
+		})
+	}
+}
+
+// BenchmarkManyJobs runs ten jobs per worker to their end, heartbeats included. In the mixed
+// case, half of the workers lack the jobs' label, and one batch in a hundred fails once.
+func BenchmarkManyJobs(b *testing.B) {
+	for _, kind := range []string{"plain", "mixed"} {
+		for _, size := range []int{100, 1_000} {
+			b.Run(fmt.Sprintf("%s/workers=%d", kind, size), func(b *testing.B) {
+				start := cpuTime(b)
+				for b.Loop() {
+					runJobs(b, size, 10*size, kind == "mixed")
+				}
+				b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N*10*size*batchesEach), "cpu-ns/batch")
+			})
+		}
+	}
+}
+
+func runJobs(b *testing.B, size, jobs int, mixed bool) {
+	busy := size
+	if mixed {
+		busy /= 2
+	}
+	c := newCluster(size, busy)
+	c.submit(jobs, gpu)
+	perSecond := busy * slotsEach
+	for i := 0; c.ended < jobs; i++ {
+		if i > 2*jobs*batchesEach {
+			b.Fatalf("only %d of %d jobs are done", c.ended, jobs)
+		}
+		c.now = c.now.Add(batchTime / time.Duration(perSecond))
+		if every := perSecond / size; i%every == 0 {
+			c.step(ledger.Heartbeat{Worker: c.workers[i/every%size], Session: 1})
+		}
+		if len(c.granted) > 0 {
+			c.finish(mixed)
+		}
+	}
+}

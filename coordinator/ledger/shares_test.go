@@ -1,0 +1,46 @@
+package ledger
+
+import (
+	"cmp"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/workers"
+)
+
+// A worker is offered exactly the jobs that it can run, in the order that a sort gives.
+func TestTurnsSkipOtherPools(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 1))
+	l := New(DefaultConfig(), state.New(), 1, 1, 0)
+	processors := []string{"sql", "python", "command:wc", "function:f"}
+	l.Step(0, 0, WorkerAttached{Hello: workers.Hello{Worker: "w", Session: 1, Processors: []string{"sql", "command:*"}}})
+	var want []*job
+	for id := plan.JobID(1); id <= 500; id++ {
+		processor := processors[r.IntN(len(processors))]
+		l.Step(0, 0, JobSubmitted{Settings: plan.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
+		l.jobs[id].charge(r.Int64N(100))
+		if processor == "sql" || processor == "command:wc" {
+			want = append(want, l.jobs[id])
+		}
+	}
+	for _, j := range want[:50] {
+		l.Step(0, 0, JobCancelled{Job: j.ID})
+	}
+	want = want[50:]
+	slices.SortStableFunc(want, func(a, b *job) int {
+		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.spent, b.spent))
+	})
+	if got := slices.Collect(l.turns(l.fleet.Get("w"))); !slices.Equal(got, want) {
+		t.Errorf("the worker is offered %d jobs, want %d, or their order differs", len(got), len(want))
+	}
+
+	for id := range plan.JobID(500) {
+		l.Step(0, 0, JobCancelled{Job: id + 1})
+	}
+	if left := len(l.pools) + len(l.waiting) + len(l.hands[l.fleet.Get("w")].pools); left > 0 {
+		t.Errorf("%d pools or shares outlive their jobs", left)
+	}
+}

@@ -57,7 +57,7 @@ type badRow struct {
 func (d *Decoder) addCSV(block Block) (used int) {
 	s := &d.csv
 	d.matchFields()
-	used, ok := d.splitByMasks(block.Text)
+	used, ok := d.splitByMasks(block.Text, block.masks)
 	if !ok {
 		used = d.splitByScanning(block.Text)
 	}
@@ -111,10 +111,14 @@ func (s *csvState) start(text []byte, raw bool) *table {
 }
 
 // splitByMasks is the fast way to fill the table. It returns false for text that needs
-// splitByScanning.
-func (d *Decoder) splitByMasks(text []byte) (used int, ok bool) {
+// splitByScanning. Made are the scanner's masks of the text, or nil.
+func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	s := &d.csv
-	if !s.masks.index(&d.options.Dialect, text) || s.masks.open {
+	if made != nil {
+		s.masks, *made = *made, s.masks
+		s.masks.cut(len(text))
+		spareMasks.Put(made)
+	} else if !s.masks.index(&d.options.Dialect, text) || s.masks.open {
 		return 0, false
 	}
 	if n := len(text); n > 0 && text[n-1] != d.options.Newline() { // the last line has no end

@@ -196,7 +196,7 @@ func (d *Decoder) Exact() bool {
 }
 
 // Add appends the records of a block to the batch until that is full, and returns the rest.
-// The batch keeps no reference to the block's text.
+// The batch keeps no reference to the block's text. A block from a Scanner may be added once.
 func (d *Decoder) Add(block Block, file *File) (rest Block) {
 	d.file = file
 	first, used := len(d.batch.offsets), 0
@@ -228,7 +228,7 @@ func (d *Decoder) firstPiece(block Block) Block {
 	if size == 0 {
 		size = d.options.End(block.Text, true)
 	}
-	return Block{block.Text[:size], block.Offset}
+	return Block{Text: block.Text[:size], Offset: block.Offset}
 }
 
 // room returns how many more records the batch takes.

@@ -99,7 +99,7 @@ func (t *Table) Add(s Sample, names []string) {
 // Records returns a sample without its head, and without a last record that may be incomplete.
 func (d *Dialect) Records(s Sample) Block {
 	start, _ := d.Head(s.Text, true)
-	block := Block{s.Text, 0}.From(start)
+	block := Block{Text: s.Text}.From(start)
 	if !s.Whole {
 		const longestValue = 1000 // in lines; a longer rest follows a quote that has no end
 		if size, _ := d.Whole(block.Text, false); bytes.Count(block.Text[size:], []byte{d.Newline()}) < longestValue {

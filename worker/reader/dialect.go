@@ -129,17 +129,26 @@ func (d *Dialect) lineRecords(text []byte) bool {
 
 // Whole returns the length and the number of the complete records at the start of text.
 func (d *Dialect) Whole(text []byte, last bool) (size, records int) {
+	size, records, m := d.whole(text, last)
+	if m != nil {
+		spareMasks.Put(m)
+	}
+	return size, records
+}
+
+// whole is Whole. It also returns the masks of the text, if it has needed them.
+func (d *Dialect) whole(text []byte, last bool) (size, records int, m *masks) {
 	if d.lineRecords(text) {
 		size, records = bytes.LastIndexByte(text, d.Newline())+1, bytes.Count(text, []byte{d.Newline()})
 	} else if d.Format == CSV {
-		size, records = d.wholeByMasks(text)
+		size, records, m = d.wholeByMasks(text)
 	}
 	for {
 		end := d.End(text[size:], last)
 		if end < 0 {
-			return size, records
+			return size, records, m
 		}
-		size, records = size+end, records+1
+		size, records, m = size+end, records+1, nil
 	}
 }
 

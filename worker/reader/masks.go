@@ -37,12 +37,11 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 	whole := len(text) / wordBytes
 	m.words = slices.Grow(m.words[:0], whole+1)[:whole+1]
 	var tail [wordBytes]byte
-	rest := copy(tail[:], text[whole*wordBytes:])
+	copy(tail[:], text[whole*wordBytes:])
 	quoted, high := classify(text[:whole*wordBytes], d.Delimiter[0], d.Newline(), d.Quote, m.words)
 	_, tailHigh := classify(tail[:], d.Delimiter[0], d.Newline(), d.Quote, m.words[whole:])
-	end, used := &m.words[whole], uint64(1)<<rest-1
-	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
-	m.quoted, m.ascii, m.open = d.Quote != 0 && (quoted || end.quotes != 0), !high && !tailHigh, false
+	m.cut(len(text))
+	m.quoted, m.ascii = d.Quote != 0 && (quoted || m.words[whole].quotes != 0), !high && !tailHigh
 	if m.doubled = false; !m.quoted {
 		return true
 	}
@@ -50,6 +49,13 @@ func (m *masks) index(d *Dialect, text []byte) bool {
 		return false
 	}
 	return m.dropQuoted(text)
+}
+
+// cut keeps the masks of the first bytes, which must end outside quotes.
+func (m *masks) cut(size int) {
+	m.words, m.open = m.words[:size/wordBytes+1], false
+	end, used := &m.words[size/wordBytes], uint64(1)<<(size%wordBytes)-1
+	*end = word{end.separators & used, end.newlines & used, end.quotes & used}
 }
 
 func (d *Dialect) hasComments(text []byte) bool {
@@ -117,18 +123,17 @@ func appendPlacesPlain(words []word, base uint32, separators, newlines []uint32)
 var spareMasks = sync.Pool{New: func() any { return new(masks) }}
 
 // wholeByMasks is Whole for CSV that masks can index. For other text it finds no record.
-func (d *Dialect) wholeByMasks(text []byte) (size, records int) {
-	m := spareMasks.Get().(*masks)
-	defer spareMasks.Put(m)
-	if !m.index(d, text) {
-		return 0, 0
+func (d *Dialect) wholeByMasks(text []byte) (size, records int, m *masks) {
+	if m = spareMasks.Get().(*masks); !m.index(d, text) {
+		spareMasks.Put(m)
+		return 0, 0, nil
 	}
 	for i, w := range m.words {
 		if w.newlines != 0 {
 			size, records = i*wordBytes+bits.Len64(w.newlines), records+bits.OnesCount64(w.newlines)
 		}
 	}
-	return size, records
+	return size, records, m
 }
 
 // ones has a one in each of its eight bytes.

@@ -10,6 +10,8 @@ type Block struct {
 	Text []byte
 	// Offset is the place of Text in its file, in bytes; -1 if that is unknown.
 	Offset int64
+
+	masks *masks // of Text, if the scanner had to make them; Decoder.Add takes them
 }
 
 // OffsetOf returns the place of Text[at] in the file; -1 if that is unknown.
@@ -21,7 +23,7 @@ func (b Block) OffsetOf(at int) int64 {
 }
 
 // From returns the block without its first n bytes.
-func (b Block) From(n int) Block { return Block{b.Text[n:], b.OffsetOf(n)} }
+func (b Block) From(n int) Block { return Block{Text: b.Text[n:], Offset: b.OffsetOf(n)} }
 
 // TooLong is the error for a record that is longer than the dialect's MaxRecord.
 type TooLong struct {
@@ -61,9 +63,9 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 	text := append(buffer[:0:len(buffer)], s.rest.Text...)
 	for {
 		text = s.fill(text)
-		size := len(text)
+		size, m := len(text), (*masks)(nil)
 		if s.err != io.EOF {
-			size, _ = s.dialect.Whole(text, false)
+			size, _, m = s.dialect.whole(text, false)
 		}
 		// A quote near a record's end is given up only MaxRecord bytes later.
 		endless := size == 0 && int64(len(text))/2 > s.dialect.MaxRecord+1
@@ -73,9 +75,9 @@ func (s *Scanner) Next(buffer []byte) (Block, error) {
 			s.rest.Text, s.err = nil, &TooLong{s.rest.Offset, s.dialect.MaxRecord}
 			return Block{}, s.err
 		case allowed > 0:
-			all := Block{text, s.rest.Offset}
-			s.rest = Block{append(s.rest.Text[:0], text[allowed:]...), all.OffsetOf(allowed)}
-			return Block{text[:allowed], all.Offset}, nil
+			block := Block{text[:allowed], s.rest.Offset, m}
+			s.rest = Block{Text: append(s.rest.Text[:0], text[allowed:]...), Offset: block.OffsetOf(allowed)}
+			return block, nil
 		case s.err != nil:
 			return Block{}, s.err
 		}

@@ -145,7 +145,7 @@ func (s *jsonState) field(n *jsonNode, at, row int) int {
 // pad appends NULL to the fields that an object lacks. It returns end unless it fails.
 func (s *jsonState) pad(o *jsonObject, row, end int) int {
 	for _, n := range o.nodes {
-		if n.rows == row && !s.null(n) {
+		if n.rows == row && s.null(n, end) == failed {
 			return failed
 		}
 	}

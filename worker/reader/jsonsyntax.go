@@ -75,6 +75,7 @@ func (p *jsonParser) skip(at int) int {
 		return at
 	case c-'0' <= 9:
 		end := at + digitsAt(text, at)
+		end += digitsAt(text, end)
 		if end < len(text) && text[end] == ',' && c != '0' {
 			return end
 		}

@@ -2,6 +2,9 @@ package reader
 
 import (
 	"bytes"
+	"encoding/binary"
+	"math"
+	"math/bits"
 	"slices"
 	"strconv"
 	"strings"
@@ -14,7 +17,7 @@ type jsonNode struct {
 	key     string    // in the enclosing object
 	twin    *jsonNode // another column with the same key
 	padding int       // how many values a NULL takes
-	short   bool      // the type is one for shortBits
+	short   bool      // the type is BIGINT or DOUBLE
 
 	fields  *jsonObject // of a STRUCT
 	element *jsonNode   // of a list, or the value of a MAP
@@ -44,6 +47,12 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 // value appends the value at a place. A value that doesn't fit is noted, and parsing goes on.
 func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	first := s.peek(at)
+	if n.short {
+		if value, size := tinyJSONNumber(s.text[at:], n.kind == kindFloat); size > 0 {
+			n.appendBits(value)
+			return at + size
+		}
+	}
 	switch {
 	case first == '"' && n.kind != kindJSON:
 		return s.stringValue(n, at)
@@ -59,12 +68,6 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 		return failed
 	}
 	text := s.text[at:end]
-	if n.short {
-		if value, ok := shortBits(text, n.kind == kindFloat); ok {
-			n.appendBits(value)
-			return end
-		}
-	}
 	if punctuation[first] {
 		var ok bool
 		if s.scratch, ok = compactJSON(s.scratch[:0], text); !ok {
@@ -82,20 +85,41 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	default:
 		s.misfit(n, text, n.wider(text))
 	}
-	if !s.null(n) {
-		return failed
-	}
-	return end
+	return s.null(n, end)
 }
 
-// null appends NULL. It returns false if the record has become too large.
-func (s *jsonState) null(n *jsonNode) bool {
+// tinyJSONNumber returns the bits of a DOUBLE or BIGINT, and its size, if text begins with an
+// unsigned number that ends with a comma or a brace within eight bytes. Otherwise the size is 0.
+func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
+	if len(text) < 8 {
+		return 0, 0
+	}
+	x := binary.LittleEndian.Uint64(text)
+	size = bits.TrailingZeros64(zeroBytes(x^ones*',')|zeroBytes(x^ones*'}')) / 8
+	x ^= ones * '0'
+	if uint(size-1) >= 7 || byte(x) > 9 || byte(x) == 0 && size > 1 && byte(x>>8) != point {
+		return 0, 0
+	}
+	places := 0
+	if x <<= uint(8-size) * 8 & 63; float && x>>56 != point {
+		x, places = cutPoint(x)
+	}
+	if !areDigits(x) {
+		return 0, 0
+	}
+	if x = joinDigits(x); float {
+		x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
+	}
+	return x, size
+}
+
+// null appends NULL and returns end. It fails if the record has become too large.
+func (s *jsonState) null(n *jsonNode, end int) int {
 	if s.padding += n.padding; s.padding > maxPadding {
-		s.err = errTooLarge
-		return false
+		return s.fail(errTooLarge)
 	}
 	n.appendNull()
-	return true
+	return end
 }
 
 // stringValue appends a string. Only declared types take numbers and booleans in quotes.
@@ -122,10 +146,7 @@ func (s *jsonState) stringValue(n *jsonNode, at int) int {
 	default:
 		s.misfit(n, text, n.wider(text))
 	}
-	if !s.null(n) {
-		return failed
-	}
-	return end
+	return s.null(n, end)
 }
 
 // isUUID reports whether text is a UUID as DuckDB prints it.

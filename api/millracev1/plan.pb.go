@@ -2081,8 +2081,8 @@ type PythonStep struct {
 	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
 	// How it is run; the module's text is there.
 	Options *PythonOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
-	// The declared columns of a function that is called for each record. Its
-	// results are checked against them. Without columns, a UniteStep follows.
+	// The declared columns, against which the results are checked. Without them, a
+	// UniteStep follows a function that is called for each record.
 	Columns []*Column `protobuf:"bytes,3,rep,name=columns,proto3" json:"columns,omitempty"`
 	// Write undeclared results as JSON lines, which need no common schema.
 	Json          bool `protobuf:"varint,4,opt,name=json,proto3" json:"json,omitempty"`

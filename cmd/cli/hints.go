@@ -61,6 +61,9 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) string {
 		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
 	case status > 0 && usageError.MatchString(f.GetDetail()):
 		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "no batch succeeded"):
+		return "--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, " +
+			"let a function mark them with BadRecord, or let a program skip them"
 	case spec.GetLimits().GetMaxBad() != "", strings.Contains(f.GetMessage(), "--max-bad"):
 	case len(f.GetBadRecords()) > 0:
 		if !strings.HasPrefix(f.GetMessage(), "no batch succeeded") {

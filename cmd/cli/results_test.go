@@ -27,8 +27,21 @@ func TestProgramOutputIsDeclaredOrText(t *testing.T) {
 			"  - {command: cat, command_options: {output_format: csv}, columns: 't VARCHAR, name VARCHAR'}\n  - sql: FROM input\n",
 	})
 	cat := []string{"run", "-q", "--command", "cat", "--command-output", "csv", "in"}
-	w.want(w.run("", cat...), 0, "name,t\nx,007\ny,true\n")
+	w.want(w.run("", cat...), 0, "name,t\nname,t\nx,007\nname,t\ny,true\n")
 	w.want(w.run("", append(cat, "--output-format", "json")...), 1, "", "CSV output is text", "--columns 'id BIGINT")
 	needSQL(t)
 	w.want(w.run("", "run", "-q", "job.yaml"), 0, "t,name\n007,x\ntrue,y\n")
+}
+
+func TestPythonResultsInUnusualJobs(t *testing.T) {
+	if _, err := exec.LookPath("python3"); err != nil {
+		t.Skipf("SKIPPED: no Python: %v", err)
+	}
+	w := place(t, map[string]string{
+		"in/1.txt": "1\n", "in/2.txt": "2.5\n", "f.py": "def f(line): return {'n': eval(line)}\n", "bad.txt": "x\n",
+		"job.yaml": "source: {files: [in]}\nbatch: {files: 1}\nstages: [{python: 'f.py:f'}, {sql: FROM batch}]\n",
+	})
+	w.want(w.run("", "run", "-q", "--python", "f.py:f", "--retries", "0", "--max-bad", "5", "bad.txt"), 1, "", "no batch succeeded", "mark them with BadRecord")
+	needSQL(t)
+	w.want(w.run("", "run", "-q", "job.yaml"), 0, "n\n1\n2.5\n")
 }

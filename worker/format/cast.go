@@ -13,7 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// Cast gives values another type, as DuckDB would; the caller releases the result.
+// Cast converts values to another type, as DuckDB would. The caller releases the result.
 func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array, error) {
 	if arrow.TypeEqual(col.DataType(), to) {
 		col.Retain()
@@ -47,9 +47,9 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	return compute.CastToType(ctx, col, to)
 }
 
-// castTimes leaves out what a coarser unit can't tell: the earlier tick counts.
+// castTimes rounds down to a coarser unit.
 func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType) (arrow.Array, error) {
-	ticks := unitOf(c.DataType().(*arrow.TimestampType).Unit).perSecond / unitOf(to.Unit).perSecond
+	ticks := arrow.Timestamp(to.Unit.Multiplier() / c.DataType().(*arrow.TimestampType).Unit.Multiplier())
 	if ticks <= 1 {
 		return compute.CastToType(ctx, c, to)
 	}
@@ -60,7 +60,7 @@ func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType)
 			b.AppendNull()
 			continue
 		}
-		b.Append(arrow.Timestamp(floorDiv(int64(v), ticks)))
+		b.Append((v - (v%ticks+ticks)%ticks) / ticks)
 	}
 	return b.NewArray(), nil
 }
@@ -85,7 +85,7 @@ func intervals(c *array.FixedSizeBinary) arrow.Array {
 
 func sameName(a, b arrow.Field) bool { return strings.EqualFold(a.Name, b.Name) }
 
-// castFixed makes lists of arrays of a fixed size, without the values of those that are NULL.
+// castFixed converts lists of a fixed size to ordinary lists. A NULL list keeps no elements.
 func castFixed(ctx context.Context, c *array.FixedSizeList, to *arrow.ListType) (arrow.Array, error) {
 	values, err := Cast(ctx, c.ListValues(), to.Elem())
 	if err != nil {
@@ -120,7 +120,7 @@ func castFixed(ctx context.Context, c *array.FixedSizeList, to *arrow.ListType) 
 	return array.MakeFromData(data), nil
 }
 
-// castNested casts what is in lists and maps, and in structs of the same fields.
+// castNested casts the children of lists, maps and structs.
 func castNested(ctx context.Context, col arrow.Array, to arrow.NestedType) (arrow.Array, error) {
 	from := col.Data()
 	parts := make([]arrow.ArrayData, len(from.Children()))

@@ -8,8 +8,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 )
 
-// Checked are records that others have written, if who reads them will not go out of their
-// bounds; the caller releases them.
+// Checked validates untrusted records, so that reading them stays within their buffers. The caller
+// releases the result.
 func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	defer recoverMalformed(&err)
 	b = withNulls(b)
@@ -36,8 +36,8 @@ func CheckBounds(b arrow.RecordBatch) (err error) {
 	return nil
 }
 
-// withNulls gives columns of nulls the empty buffer that Arrow's reader leaves
-// out, and that its own check looks for.
+// withNulls gives columns of the type Null an empty buffer. Arrow's reader leaves it out, but
+// Arrow's validation needs it.
 func withNulls(b arrow.RecordBatch) arrow.RecordBatch {
 	columns := make([]arrow.Array, b.NumCols())
 	for i, column := range b.Columns() {

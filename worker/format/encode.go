@@ -1,8 +1,10 @@
 package format
 
 import (
+	"bytes"
 	"cmp"
 	"io"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
@@ -16,8 +18,7 @@ import (
 type Encoder interface {
 	// Write writes the rows of batch. It may retain the batch until Close.
 	Write(batch arrow.RecordBatch) error
-	// Close writes what is left, and the format's end. It doesn't close the
-	// writer below.
+	// Close writes the rest and the format's end. It doesn't close the underlying writer.
 	Close() error
 }
 
@@ -33,15 +34,12 @@ type EncoderOptions struct {
 	Threads int
 }
 
-// NewEncoder makes an encoder of records of one schema: CSV, JSON (an object
-// a line), PARQUET, ARROW (an IPC stream) or LINES (a single column as it is,
-// several separated by tabs).
+// NewEncoder makes an encoder for records of one schema: CSV, JSON lines, PARQUET, ARROW or LINES
+// (with tabs between columns).
 //
-// Values are written as DuckDB writes them. Null is nothing in CSV and in
-// lines, where empty text is "" in CSV. JSON has null also for numbers that
-// it can't write (NaN and the infinities); times, intervals and bytes are text
-// in it, keys of maps too. Where nobody knows the columns of what has no records, CSV
-// is nothing at all, and a table has a column of JSON: DuckDB reads none without a column.
+// Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
+// and the infinities are null, and times, bytes and the keys of maps are strings. An empty schema
+// gives empty CSV, and one column in Parquet and Arrow, because DuckDB reads no file without any.
 func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
 	if schema.NumFields() == 0 && (f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW) {
 		e, err := NewEncoder(f, w, SchemaOf([]*pb.Column{{Name: "json", Type: "JSON"}}), o)
@@ -51,7 +49,7 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	case pb.Format_FORMAT_CSV:
 		return newCSVEncoder(w, schema, o), nil
 	case pb.Format_FORMAT_JSON:
-		return newJSONEncoder(w, schema), nil
+		return &rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, nil
 	case pb.Format_FORMAT_LINES:
 		return &rowEncoder{w: w, row: lineRow}, nil
 	case pb.Format_FORMAT_PARQUET:
@@ -65,7 +63,7 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	return nil, processor.Fatal("records can't be written as %s", f)
 }
 
-// noRecords writes a table of which nobody knows the columns.
+// noRecords writes an empty table whose columns are unknown.
 type noRecords struct{ Encoder }
 
 // Write has nothing to write: there are no records without columns.
@@ -74,7 +72,7 @@ func (noRecords) Write(arrow.RecordBatch) error { return nil }
 // flushSize is how much text is gathered before it is written.
 const flushSize = 256 << 10
 
-// column is what writes one column of a batch.
+// column writes one column of a batch.
 type column struct {
 	values arrow.Array
 	text   appender
@@ -93,8 +91,7 @@ func columnsOf(batch arrow.RecordBatch, s style) []column {
 
 // ValueTexts returns a function that appends one of the batch's values as in CSV, but unquoted.
 func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
-	var unquoted style
-	columns := columnsOf(batch, unquoted)
+	columns := columnsOf(batch, plain)
 	return func(to []byte, row, column int) ([]byte, bool) {
 		if columns[column].null(row) {
 			return to, true
@@ -105,7 +102,7 @@ func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text 
 
 func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
 
-// isNull says that a row has no value. Arrow says so of no row of a column that has only nulls.
+// isNull is IsNull, but also right for Arrow's type Null.
 func isNull(col arrow.Array, i int) bool { return col.IsNull(i) || col.DataType().ID() == arrow.NULL }
 
 // mayNeedQuotes is false for types whose text never holds a usual delimiter.
@@ -196,55 +193,33 @@ func (d csvWriter) row(b []byte, columns []column, i int) []byte {
 	return append(b, '\n')
 }
 
-// special are the bytes for which a field needs quotes, but for its delimiter.
+// special has the bytes that need quotes, beside the delimiter.
 var special = [256]bool{'"': true, '\n': true, '\r': true}
 
-// quoteFrom puts the field at the end of b in quotes if it needs them; an
-// empty one too, since nothing at all is null.
+// quoteFrom puts the field at the end of b in quotes if it needs them. An empty text does, because
+// an empty field is NULL.
 func (d csvWriter) quoteFrom(b []byte, start int) []byte {
-	quotes, other := 0, len(b) == start
-	for _, c := range b[start:] {
-		if special[c] || c == d.delimiter {
-			other = true
-			if c == '"' {
-				quotes++
-			}
-		}
-	}
-	if !other {
+	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return special[c] || c == d.delimiter }) {
 		return b
 	}
-	from := len(b)
-	for range quotes + 2 {
-		b = append(b, 0)
+	if bytes.IndexByte(b[start:], '"') >= 0 {
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte(`""`))...)
 	}
-	to := len(b) - 1
-	b[to] = '"'
-	for from--; from >= start; from-- {
-		to--
-		b[to] = b[from]
-		if b[from] == '"' {
-			to--
-			b[to] = '"'
-		}
-	}
-	b[start] = '"'
-	return b
+	return append(slices.Insert(b, start, '"'), '"')
 }
 
-func newJSONEncoder(w io.Writer, schema *arrow.Schema) *rowEncoder {
+// jsonRow returns the function that writes a row as a line of JSON.
+func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byte {
 	keys := make([]string, schema.NumFields())
 	for k, name := range Distinct(schema) {
-		keys[k] = string(appendJSONString(nil, name)) + ":"
-		if k > 0 {
+		if keys[k] = string(AppendJSONString(nil, name)) + ":"; k > 0 {
 			keys[k] = "," + keys[k]
 		}
 	}
-	row := func(b []byte, columns []column, i int) []byte {
+	return func(b []byte, columns []column, i int) []byte {
 		b = append(b, '{')
 		for k := range columns {
-			b = append(b, keys[k]...)
-			if columns[k].null(i) {
+			if b = append(b, keys[k]...); columns[k].null(i) {
 				b = append(b, "null"...)
 			} else {
 				b = columns[k].text(b, i)
@@ -252,5 +227,4 @@ func newJSONEncoder(w io.Writer, schema *arrow.Schema) *rowEncoder {
 		}
 		return append(b, '}', '\n')
 	}
-	return &rowEncoder{w: w, style: asJSON, row: row}
 }

@@ -1,11 +1,9 @@
-// Package format turns text into records and records into text: it reads
-// lines, CSV and JSON lines, and writes Arrow records as CSV, JSON lines,
-// Parquet, Arrow, lines or a table for people. Where the bytes come from and
-// where they go is decided elsewhere, and so is what a bad record leads to.
+// Package format connects a step's input to package reader, and writes Arrow records as CSV, JSON
+// lines, Parquet, Arrow, lines or a table. It also checks Arrow data from untrusted writers. It
+// doesn't decide where the bytes come from or go, or what a bad record leads to.
 package format
 
 import "github.com/millrace/millrace/worker/processor"
 
-// Skip is told of a bad record. It returns nil when the record may be left
-// out, and otherwise the error to end with: Attempt.Skip is one.
+// Skip takes a bad record, as Attempt.Skip does. It returns nil if the record may be left out.
 type Skip func(bad *processor.BadRecord) error

@@ -18,7 +18,7 @@ func TestEmptyLinesFillBatches(t *testing.T) {
 		return io.NopCloser(strings.NewReader(strings.Repeat("\n", lines))), nil
 	}}
 	var rows int64
-	for batch, err := range ToRecords(t.Context(), input(pb.Format_FORMAT_LINES, ""), part, nil) {
+	for batch, err := range partRecords(t.Context(), input(pb.Format_FORMAT_LINES, ""), part, nil) {
 		if err != nil || batch.NumRows() > batchLines {
 			t.Fatalf("a batch is too large, or failed: %v", err)
 		}
@@ -30,7 +30,7 @@ func TestEmptyLinesFillBatches(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var last error
-	for _, last = range ToRecords(ctx, input(pb.Format_FORMAT_LINES, ""), part, nil) {
+	for _, last = range partRecords(ctx, input(pb.Format_FORMAT_LINES, ""), part, nil) {
 		cancel()
 	}
 	if !errors.Is(last, context.Canceled) {

@@ -5,7 +5,6 @@ import (
 	"context"
 	"io"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
@@ -18,7 +17,7 @@ type readStep struct{ *pb.ReadStep }
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
 func NewReadStep(step *pb.ReadStep) processor.Step { return readStep{step} }
 
-// Run converts a batch. It first writes an empty record batch, which tells the columns.
+// Run converts a batch.
 func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := Request{Columns: s.GetColumns(), Members: s.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read}
 	if s.GetProgram() {
@@ -28,15 +27,11 @@ func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.In
 			return a.Skip(bad)
 		}
 	}
-	decoder, err := r.Decoder(in)
-	if err == nil {
-		err = out.WriteRecords(processor.None(decoder.Schema()))
-	}
-	if err != nil {
-		return err
-	}
 	if !s.GetProgram() {
-		return r.copy(ctx, in, out)
+		return r.Copy(ctx, in, out)
+	}
+	if len(in.Parts) == 0 {
+		return r.Copy(ctx, in, out)
 	}
 	for _, part := range in.Parts {
 		if err := r.copyOutput(ctx, in, part, out); err != nil {
@@ -49,7 +44,15 @@ func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.In
 // Close has nothing to free.
 func (readStep) Close() error { return nil }
 
-func (r Request) copy(ctx context.Context, in processor.Input, out processor.Output) error {
+// Copy writes an empty record batch, which tells the columns, and then the input's records.
+func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Output) error {
+	decoder, err := r.Decoder(in)
+	if err == nil {
+		err = out.WriteRecords(processor.None(decoder.Schema()))
+	}
+	if err != nil {
+		return err
+	}
 	for batch, err := range Read(ctx, in, r) {
 		if err == nil {
 			err = out.WriteRecords(batch)
@@ -66,18 +69,26 @@ func (r Request) copy(ctx context.Context, in processor.Input, out processor.Out
 func (r Request) copyOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
 	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // it lies in no file
 	if in.Format == pb.Format_FORMAT_CSV {
-		output, err := openOutput(ctx, part, in.MaxRecordBytes)
+		output, err := part.Open(ctx)
 		if err != nil {
 			return err
 		}
 		defer output.Close()
-		text.Columns = inOrderOf(output.names, in.Columns)
+		start, size, names, err := firstRecord(output, in.MaxRecordBytes)
+		if err != nil {
+			return err
+		}
+		if text.Columns = inOrderOf(names, in.Columns); text.Columns != nil {
+			start = start[size:]
+		} else {
+			start = bytes.TrimPrefix(start, []byte(reader.BOM))
+		}
 		text.Open = func(context.Context) (io.ReadCloser, error) {
-			return io.NopCloser(output.text(text.Columns != nil)), nil
+			return io.NopCloser(io.MultiReader(bytes.NewReader(start), output)), nil
 		}
 	}
 	in.Parts = []processor.Part{text}
-	return r.copy(ctx, in, out)
+	return r.Copy(ctx, in, out)
 }
 
 // inOrderOf returns the columns in the order of their names; nil if these are not their names.
@@ -95,88 +106,23 @@ func inOrderOf(names []string, columns []*pb.Column) (ordered []*pb.Column) {
 	return ordered
 }
 
-// csvOutput is a program's CSV for one batch, of which the first record has been read.
-type csvOutput struct {
-	io.ReadCloser
-	start []byte   // the text that has been read
-	first int      // the length of the first record in start
-	names []string // the values of that record; nil if there is none
-}
-
-func openOutput(ctx context.Context, part processor.Part, maxRecord int64) (*csvOutput, error) {
-	text, err := part.Open(ctx)
-	if err != nil {
-		return nil, err
-	}
-	o := &csvOutput{ReadCloser: text, first: -1}
+// firstRecord reads a program's CSV until its first record is complete. It returns the text that
+// it has read, the length of that record, and its values.
+func firstRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
 	dialect := &reader.Dialect{Format: reader.CSV, MaxRecord: maxRecord, Delimiter: ",", Quote: '"', Header: true}
 	var header []byte
-	for o.first < 0 && err == nil && int64(len(o.start)) <= maxRecord {
-		more := make([]byte, max(len(o.start), 4<<10))
+	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecord; {
+		more := make([]byte, max(len(start), 4<<10))
 		var n int
 		n, err = text.Read(more)
-		o.start = append(o.start, more[:n]...)
-		o.first, header = dialect.Head(o.start, err != nil)
-	}
-	if err != nil && err != io.EOF {
-		text.Close()
-		return nil, err
+		start = append(start, more[:n]...)
+		size, header = dialect.Head(start, err != nil)
 	}
 	if len(header) > 0 {
-		o.names, _ = dialect.Fields(header)
+		names, _ = dialect.Fields(header)
 	}
-	return o, nil
-}
-
-// text returns the output, with or without its first record.
-func (o *csvOutput) text(headed bool) io.Reader {
-	start := bytes.TrimPrefix(o.start, []byte(reader.BOM))
-	if headed {
-		start = o.start[o.first:]
+	if err == io.EOF {
+		err = nil
 	}
-	return io.MultiReader(bytes.NewReader(start), o.ReadCloser)
-}
-
-// withOneHeader returns a program's CSV outputs without their repeated headers. They have a header
-// if all begin with the same record, in which no value begins like a number. It opens each part.
-func withOneHeader(ctx context.Context, in processor.Input) ([]processor.Part, error) {
-	parts := slices.Clone(in.Parts)
-	var header []string
-	for i, part := range in.Parts {
-		o, err := openOutput(ctx, part, in.MaxRecordBytes)
-		if err != nil {
-			return nil, err
-		}
-		o.Close()
-		switch {
-		case o.names == nil:
-		case slices.ContainsFunc(o.names, beginsLikeNumber), header != nil && !slices.Equal(o.names, header):
-			return in.Parts, nil
-		case header == nil:
-			header = o.names
-		default:
-			parts[i].Open = skipping(part, int64(o.first))
-		}
-	}
-	return parts, nil
-}
-
-func beginsLikeNumber(value string) bool {
-	value = strings.TrimLeft(value, " +-.")
-	return value != "" && value[0] >= '0' && value[0] <= '9'
-}
-
-// skipping opens a part without its first bytes.
-func skipping(part processor.Part, bytes int64) func(context.Context) (io.ReadCloser, error) {
-	return func(ctx context.Context) (io.ReadCloser, error) {
-		text, err := part.Open(ctx)
-		if err != nil {
-			return nil, err
-		}
-		if _, err := io.CopyN(io.Discard, text, bytes); err != nil {
-			text.Close()
-			return nil, err
-		}
-		return text, nil
-	}
+	return start, size, names, err
 }

@@ -67,17 +67,12 @@ func TestProgramOutputHasTheDeclaredColumns(t *testing.T) {
 	}
 }
 
-func TestUndeclaredCSVHasItsHeaderOnce(t *testing.T) {
+// A first line that all batches share may be a record.
+func TestUndeclaredCSVLosesNoLine(t *testing.T) {
+	var out rowsAsJSON
 	step := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true})
-	for outputs, want := range map[string]string{
-		"|a,b\n|\"a\",b\r\n1,2||a,b\n3,4\n": "a,b\n1,2\n3,4\n",
-		"a,\"b\nc\"\n1,2\n|a,\"b\nc\"\n":    "a,\"b\nc\"\n1,2\n",
-		"x,5\n|x,5\n":                       "x,5\nx,5\n",
-		"x,y\n|x,y\n|x,z\n":                 "x,y\nx,y\nx,z\n",
-	} {
-		var out rowsAsJSON
-		if err := step.Run(t.Context(), nil, programOutputs(pb.Format_FORMAT_CSV, strings.Split(outputs, "|")...), &out); err != nil || out.String() != want {
-			t.Errorf("%q: got %q, want %q, %v", outputs, &out, want, err)
-		}
+	err := step.Run(t.Context(), uncounted, programOutputs(pb.Format_FORMAT_CSV, "ok,yes\n", "", "ok,yes", "ok,yes\n1,2\n"), &out)
+	if err != nil || out.String() != "ok,yes\nok,yes\nok,yes\n1,2\n" {
+		t.Errorf("got %q, %v", &out, err)
 	}
 }

@@ -3,8 +3,8 @@ package format
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
+	"iter"
 	"strings"
 	"unicode/utf8"
 
@@ -23,35 +23,76 @@ var lineColumns = []*pb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename
 
 var newline = []byte{'\n'}
 
-// InputRecords reads all parts of an input as ToRecords does. Where they hold none
-// there is one batch without a row, for its columns.
-func InputRecords(ctx context.Context, in processor.Input, skip Skip) processor.Records {
-	return func(yield func(arrow.RecordBatch, error) bool) {
-		none := true
+// Rows is a record batch that knows the places of its rows.
+type Rows struct {
+	arrow.RecordBatch
+	file  string
+	first int64 // the first row's number in the file; -1 if that is unknown
+}
+
+// Place returns a row's file, and its offset there: -1 if that is unknown.
+func (r Rows) Place(row int) (file string, offset int64) {
+	if placed, ok := r.RecordBatch.(processor.Placed); ok {
+		return placed.Place(row)
+	}
+	if r.first < 0 {
+		return r.file, -1
+	}
+	return r.file, r.first + int64(row)
+}
+
+// Bad describes a row as a bad record.
+func (r Rows) Bad(row int, reason string) *processor.BadRecord {
+	file, offset := r.Place(row)
+	return NewBadRecord(file, offset, RowText(r.RecordBatch, row), reason)
+}
+
+// PlacedRecords reads an input of records or lines. Lines get the columns of LineColumns. It counts
+// the bytes as read, and leaves counting the records to the caller.
+func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[Rows, error] {
+	return func(yield func(Rows, error) bool) {
 		for _, part := range in.Parts {
-			for batch, err := range ToRecords(ctx, in, part, skip) {
-				none = false
-				if !yield(batch, err) || err != nil {
+			first := int64(-1)
+			if part.Name != "" {
+				first = part.Offset
+			}
+			for batch, err := range partRecords(ctx, in, part, a.Skip) {
+				if !yield(Rows{batch, part.Name, first}, err) || err != nil {
 					return
 				}
+				if first >= 0 {
+					first += batch.NumRows()
+				}
 			}
+			a.Read(0, part.Bytes)
 		}
-		if !none {
-			return
-		}
-		columns := in.Columns
-		if in.Format == pb.Format_FORMAT_LINES {
-			columns = lineColumns
-		}
-		yield(processor.None(SchemaOf(columns)), nil)
 	}
 }
 
-// ToRecords reads one part of an input as Arrow records. Lines have the columns of
-// LineColumns, and those that aren't UTF-8 go to skip; without one they are a failure of
-// class FATAL. Parts that hold records already are passed on as they are. The columns of
-// all other text are for SQL to find.
-func ToRecords(ctx context.Context, in processor.Input, part processor.Part, skip Skip) processor.Records {
+// InputRecords is PlacedRecords, but counts the records too. For an input without any it gives an
+// empty batch, which tells the columns.
+func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		none, columns := true, in.Columns
+		for rows, err := range PlacedRecords(ctx, a, in) {
+			if none = false; err == nil {
+				a.Read(rows.NumRows(), 0)
+			}
+			if !yield(rows.RecordBatch, err) {
+				return
+			}
+		}
+		if in.Format == pb.Format_FORMAT_LINES {
+			columns = lineColumns
+		}
+		if none {
+			yield(processor.None(SchemaOf(columns)), nil)
+		}
+	}
+}
+
+// partRecords reads one part. The planner puts a ReadStep before steps that need CSV or JSON as records.
+func partRecords(ctx context.Context, in processor.Input, part processor.Part, skip Skip) processor.Records {
 	if part.Open == nil {
 		return part.Records(ctx)
 	}
@@ -60,41 +101,42 @@ func ToRecords(ctx context.Context, in processor.Input, part processor.Part, ski
 		return Read(ctx, in, Request{Columns: lineColumns, Skip: skip})
 	}
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		yield(nil, processor.Fatal("only SQL finds the columns of this %s, and this build has none: "+
-			"build with cgo and a C++ compiler, or let a program write Arrow", strings.TrimPrefix(in.Format.String(), "FORMAT_")))
+		yield(nil, processor.Fatal("the plan gives %s text to a step that needs records", api.ShortName(in.Format)))
 	}
 }
 
-// fatal is what bad records lead to where nobody skips them.
+// fatal is the Skip that allows no bad record.
 func fatal(bad *processor.BadRecord) error {
 	f := processor.Fatal("a bad record%s: %s", Where(bad.File, bad.Offset), bad.Reason)
 	f.Detail.BadRecords = []*pb.BadRecord{Told(bad)}
 	return f
 }
 
-// NewBadRecord describes a bad record. It keeps a copy of its text, without what ends a
-// line.
+// NewBadRecord describes a bad record. It keeps a copy of the text, without the line end.
 func NewBadRecord(file string, offset int64, record []byte, reason string) *processor.BadRecord {
 	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
 }
 
-// Told is a bad record as people are told of it: by the start of its text.
+// Told converts a bad record for a message, with only the start of its text.
 func Told(bad *processor.BadRecord) *pb.BadRecord {
 	return api.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, api.MaxBadRecordBytes), Reason: bad.Reason})
 }
 
-// RowText is a row of a record batch as an object of JSON.
+// RowText returns a row as a JSON object.
 func RowText(batch arrow.RecordBatch, row int) []byte {
-	one, text := batch.NewSlice(int64(row), int64(row)+1), &bytes.Buffer{}
-	defer one.Release()
-	e := newJSONEncoder(text, batch.Schema())
-	if err := errors.Join(e.Write(one), e.Close()); err != nil {
-		return []byte(err.Error())
-	}
-	return bytes.TrimSuffix(text.Bytes(), newline)
+	return bytes.TrimSuffix(jsonRow(batch.Schema())(nil, columnsOf(batch, asJSON), row), newline)
 }
 
-// Excerpt is the start of a record for people, in at most so many bytes.
+// JSONLines returns each row as a line of JSON.
+func JSONLines(batch arrow.RecordBatch) (lines []byte) {
+	row, columns := jsonRow(batch.Schema()), columnsOf(batch, asJSON)
+	for i := range int(batch.NumRows()) {
+		lines = row(lines, columns, i)
+	}
+	return lines
+}
+
+// Excerpt returns the start of a record as valid UTF-8, in at most so many bytes.
 func Excerpt(record []byte, most int) string {
 	record = bytes.TrimRight(record[:min(len(record), most)], "\r\n")
 	text := strings.ToValidUTF8(string(record), "\ufffd")
@@ -105,8 +147,8 @@ func Excerpt(record []byte, most int) string {
 	return text
 }
 
-// Where tells people where a record lies: what comes behind "a bad record". It is empty
-// where nobody knows the file, and the offset is -1 where that is unknown.
+// Where describes a record's place, to follow words such as "a bad record". An empty file and an
+// offset of -1 are unknown.
 func Where(file string, offset int64) string {
 	switch {
 	case file == "":

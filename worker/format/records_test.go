@@ -48,7 +48,7 @@ func rows(t *testing.T, in processor.Input) (string, []string, error) {
 		return nil
 	}
 	for _, p := range in.Parts {
-		for batch, err := range ToRecords(t.Context(), in, p, skip) {
+		for batch, err := range partRecords(t.Context(), in, p, skip) {
 			if err != nil {
 				return b.String(), bad, err
 			}
@@ -87,7 +87,7 @@ func TestInputRecordsOfNone(t *testing.T) {
 		var schemas []string
 		for _, parts := range [][]processor.Part{in.Parts, nil} {
 			in.Parts = parts
-			for batch, err := range InputRecords(t.Context(), in, nil) {
+			for batch, err := range InputRecords(t.Context(), uncounted, in) {
 				if err != nil || (batch.NumRows() == 0) != (parts == nil) {
 					t.Errorf("%d rows of %d parts, %v", batch.NumRows(), len(parts), err)
 				}
@@ -100,20 +100,10 @@ func TestInputRecordsOfNone(t *testing.T) {
 	}
 }
 
-func TestTextNeedsSQL(t *testing.T) {
-	for _, in := range []processor.Input{
-		input(pb.Format_FORMAT_JSON, "a BIGINT", part("", 0, "{}\n")), input(pb.Format_FORMAT_CSV, "a BIGINT", part("", 0, "1\n")),
-	} {
-		if _, _, err := rows(t, in); err == nil || !strings.Contains(err.Error(), "build with cgo") {
-			t.Errorf("%v: got %v", in.Format, err)
-		}
-	}
-}
-
 func TestBadRecordWithoutSkips(t *testing.T) {
 	in := input(pb.Format_FORMAT_LINES, "", part("some/file", 100, "1\n2\n\xff\n"))
 	var failure *processor.Failure
-	for _, err := range ToRecords(t.Context(), in, in.Parts[0], nil) {
+	for _, err := range partRecords(t.Context(), in, in.Parts[0], nil) {
 		errors.As(err, &failure)
 	}
 	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL || len(failure.Detail.BadRecords) != 1 ||
@@ -131,17 +121,14 @@ func TestTooLongNamesTheFile(t *testing.T) {
 
 func textOf(t *testing.T, in processor.Input, want pb.Format, header bool) string {
 	t.Helper()
-	r, err := Text(t.Context(), in, want, header, nil)
-	if err != nil {
+	var b strings.Builder
+	if err := Encode(t.Context(), uncounted, in, want, header, &b); err != nil {
 		t.Fatal(err)
 	}
-	defer r.Close()
-	b, err := io.ReadAll(r)
-	if err != nil {
-		t.Fatal(err)
-	}
-	return string(b)
+	return b.String()
 }
+
+var uncounted = &processor.Attempt{Read: func(int64, int64) {}}
 
 func TestText(t *testing.T) {
 	csv := input(pb.Format_FORMAT_CSV, "a BIGINT,b c VARCHAR", part("f", 0, "1,\"x\"\n2,y"), part("g", 0, "3,z\n"))
@@ -169,27 +156,33 @@ func TestText(t *testing.T) {
 	}
 }
 
-func TestConcat(t *testing.T) {
-	texts := []string{"", "a\nb", "", "longer line\n", "x", "last", ""}
-	for _, size := range []int{1, 2, 3, 7, 100} {
-		var parts []processor.Part
-		for _, text := range texts {
-			parts = append(parts, part("", 0, text))
+// Parts are joined by a line end, wherever the buffer ends.
+func TestPartsAreJoined(t *testing.T) {
+	for _, size := range []int{1, copyBytes - 2, copyBytes - 1, copyBytes, copyBytes + 1} {
+		in, long := input(pb.Format_FORMAT_LINES, ""), strings.Repeat("a", size)
+		for _, text := range []string{"", long, "", "longer line\n", "x", "last", ""} {
+			in.Parts = append(in.Parts, part("", 0, text))
 		}
-		c := Concat(t.Context(), parts, '\n')
-		var got []byte
-		buf := make([]byte, size)
-		for {
-			n, err := c.Read(buf)
-			got = append(got, buf[:n]...)
-			if err != nil {
-				break
-			}
+		if got := textOf(t, in, pb.Format_FORMAT_LINES, false); got != long+"\nlonger line\nx\nlast" {
+			t.Errorf("after %d bytes: got %q", size, strings.TrimPrefix(got, long))
 		}
-		if want := "a\nb\nlonger line\nx\nlast"; string(got) != want {
-			t.Fatalf("reads of %d: got %q", size, got)
+	}
+}
+
+// Values must not end up under the name of another column.
+func TestEncodeRefusesOtherColumns(t *testing.T) {
+	table := func(name, typ string) processor.Part {
+		return recordsPart(processor.None(SchemaOf([]*pb.Column{{Name: name, Type: typ}})))
+	}
+	for _, c := range []struct {
+		second processor.Part
+		want   pb.Format
+		fails  bool
+	}{{table("b", "BIGINT"), pb.Format_FORMAT_CSV, true}, {table("a", "DOUBLE"), pb.Format_FORMAT_CSV, false}, {table("a", "DOUBLE"), pb.Format_FORMAT_PARQUET, true}} {
+		err := Encode(t.Context(), uncounted, input(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, true, io.Discard)
+		if (err != nil) != c.fails {
+			t.Errorf("%v: got %v", c.want, err)
 		}
-		c.Close()
 	}
 }
 
@@ -239,7 +232,7 @@ func TestEncodeStep(t *testing.T) {
 func TestEncodeStepToArrow(t *testing.T) {
 	var out output
 	in := input(pb.Format_FORMAT_LINES, "", part("", 0, "1\n2\n"))
-	if err := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), nil, in, &out); err != nil {
+	if err := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), uncounted, in, &out); err != nil {
 		t.Fatal(err)
 	}
 	r, err := ipc.NewReader(&out)

@@ -28,6 +28,8 @@ type Request struct {
 	Members []string
 	// TimeZone is the zone of times without an offset; UTC if empty.
 	TimeZone string
+	// Fallback is that of reader.Options.
+	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
 	// Threads convert text at once; one if 0.
 	Threads int
 	// Reuse lets later batches overwrite a batch that has not been retained. Rows then have no places.
@@ -49,7 +51,7 @@ func (r Request) options(in processor.Input) (o reader.Options, err error) {
 	if err != nil {
 		return o, err
 	}
-	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, "")}
+	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), Fallback: r.Fallback}
 	if o.Zone, err = time.LoadLocation(r.TimeZone); err != nil {
 		return o, processor.Fatal("time_zone: %v", err)
 	}

@@ -1,10 +1,10 @@
 package format
 
 import (
-	"bytes"
 	"context"
 	"io"
-	"iter"
+	"slices"
+	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -12,49 +12,152 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Text streams a whole input as text for a program. Text in the wanted format passes as it is,
-// with a line end between parts, and so does any text if lines are wanted. Other input is
-// converted. If header is set, CSV begins with the names of the columns. A program's output has
-// no known names: it keeps the header that the program wrote.
-func Text(ctx context.Context, in processor.Input, want pb.Format, header bool, skip Skip) (io.ReadCloser, error) {
-	if !passesAsText(in, want) {
-		return newEncoded(ctx, in, want, header, skip)
+// encodeStep writes its input in a format.
+type encodeStep struct{ *pb.EncodeStep }
+
+// NewEncodeStep makes the step that writes its input in a format, as Encode does.
+func NewEncodeStep(step *pb.EncodeStep) processor.Step { return encodeStep{step} }
+
+// Run encodes a batch.
+func (s encodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	if !passesAsText(in, s.GetFormat()) || in.Format == s.GetFormat() {
+		return Encode(ctx, a, in, s.GetFormat(), s.GetHeader(), out)
 	}
-	dialect, err := DialectOf(in)
-	if err != nil {
-		return nil, err
+	unfinished, err := copyText(ctx, a, in, s.GetFormat(), false, out)
+	if unfinished && err == nil { // the lines of another batch may follow
+		_, err = out.Write(newline)
 	}
-	text := Concat(ctx, in.Parts, dialect.Newline())
-	if want != pb.Format_FORMAT_CSV || !header || len(in.Columns) == 0 {
-		return text, nil
+	return err
+}
+
+// Close has nothing to free.
+func (encodeStep) Close() error { return nil }
+
+// Encode writes a whole input in a format, and counts it as read. Text in the wanted format passes
+// as it is, with a line end between parts, and so does any text if lines are wanted. With header,
+// CSV begins with the names of the columns, if they are known.
+func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) error {
+	if passesAsText(in, want) {
+		_, err := copyText(ctx, a, in, want, header, to)
+		return err
 	}
-	line := dialect.AppendRecord(nil, NamesOf(in.Columns))
-	return struct {
-		io.Reader
-		io.Closer
-	}{io.MultiReader(bytes.NewReader(line), text), text}, nil
+	var encoder Encoder
+	var first *arrow.Schema
+	for batch, err := range InputRecords(ctx, a, in) {
+		if err == nil && first == nil {
+			first = batch.Schema()
+			encoder, err = NewEncoder(want, to, first, EncoderOptions{Header: header})
+		}
+		if err != nil {
+			return err
+		}
+		if !sameColumns(first, batch.Schema(), want) {
+			return processor.Fatal("the columns change from %s to %s: declare the stage's columns", fieldList(first.Fields()), fieldList(batch.Schema().Fields()))
+		}
+		if err := encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return encoder.Close()
+}
+
+// sameColumns reports whether records of two schemas fit into one file. Text has no types.
+func sameColumns(a, b *arrow.Schema, file pb.Format) bool {
+	return a == b || slices.EqualFunc(a.Fields(), b.Fields(), func(x, y arrow.Field) bool {
+		return x.Name == y.Name && (holdsText(file) || arrow.TypeEqual(x.Type, y.Type))
+	})
 }
 
 func passesAsText(in processor.Input, want pb.Format) bool {
 	return holdsText(in.Format) && (in.Format == want || want == pb.Format_FORMAT_LINES)
 }
 
-// TextCounter returns a counter for the records that Text gives.
-func TextCounter(in processor.Input, want pb.Format, header bool) (*Counter, error) {
-	if in.Format != want {
-		in = processor.Input{Format: want, MaxRecordBytes: in.MaxRecordBytes}
-	}
-	dialect, err := DialectOf(in)
-	if err != nil {
-		return nil, err
-	}
-	dialect.Skip, dialect.Header = 0, header && want == pb.Format_FORMAT_CSV
-	return NewCounter(*dialect), nil
+func holdsText(f pb.Format) bool {
+	return f == pb.Format_FORMAT_LINES || f == pb.Format_FORMAT_CSV || f == pb.Format_FORMAT_JSON
 }
 
-// Open opens the text of a part, and says where in its file (decompressed) it
-// begins: behind a byte order mark, a header line, or the rest of a record that an
-// earlier part has. That is -1 where offsets say nothing.
+// copyBytes is how much text is copied at once.
+const copyBytes = 128 << 10
+
+var copyBuffers = sync.Pool{New: func() any { return new([copyBytes]byte) }}
+
+// copyText writes the text of all parts, and reports whether its last line lacks an end.
+func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) (unfinished bool, err error) {
+	dialect, err := DialectOf(in)
+	if err != nil {
+		return false, err
+	}
+	if want == pb.Format_FORMAT_CSV && header && len(in.Columns) > 0 {
+		if _, err := to.Write(dialect.AppendRecord(nil, NamesOf(in.Columns))); err != nil {
+			return false, err
+		}
+	}
+	buffer := copyBuffers.Get().(*[copyBytes]byte)
+	defer copyBuffers.Put(buffer)
+	j := joiner{to: to, count: a.Read, newline: dialect.Newline(), text: buffer[:0]}
+	if in.Format != want {
+		dialect, _ = DialectOf(processor.Input{Format: want})
+	}
+	dialect.Skip, dialect.Header = 0, false // parts begin with a record
+	j.counter = NewCounter(*dialect)
+	for _, part := range in.Parts {
+		if err := j.add(ctx, part); err != nil {
+			return false, err
+		}
+	}
+	return j.unfinished, j.flush(true)
+}
+
+// joiner gathers the text of parts into large writes.
+type joiner struct {
+	to         io.Writer
+	counter    *Counter
+	count      func(records, bytes int64)
+	newline    byte
+	text       []byte // not yet written; it always has room for two bytes
+	unfinished bool   // the last line so far has no end
+}
+
+// add appends a part. If that has any text, an unfinished line is ended first.
+func (j *joiner) add(ctx context.Context, part processor.Part) error {
+	from, err := part.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	var gap []byte
+	if j.unfinished {
+		gap = []byte{j.newline}
+	}
+	for err == nil {
+		var n int
+		before := append(j.text, gap...)
+		if n, err = from.Read(before[len(before):cap(before)]); n > 0 {
+			j.text, gap = before[:len(before)+n], nil
+			j.unfinished = j.text[len(j.text)-1] != j.newline
+		}
+		if cap(j.text)-len(j.text) < 2 {
+			if err := j.flush(false); err != nil {
+				return err
+			}
+		}
+	}
+	if err == io.EOF {
+		return nil
+	}
+	return err
+}
+
+func (j *joiner) flush(last bool) (err error) {
+	if j.count(j.counter.Count(j.text, last), int64(len(j.text))); len(j.text) > 0 {
+		_, err = j.to.Write(j.text)
+	}
+	j.text = j.text[:0]
+	return err
+}
+
+// Open opens the text of a part, and returns its offset in the decompressed file, or -1. The text
+// begins after a byte order mark, a header, or a record that belongs to the previous part.
 func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start int64, err error) {
 	if text, err = part.Open(ctx); err != nil {
 		return nil, 0, err
@@ -65,84 +168,8 @@ func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start i
 	return text, part.Offset, nil
 }
 
-// holdsText says that a format is text.
-func holdsText(f pb.Format) bool {
-	return f == pb.Format_FORMAT_LINES || f == pb.Format_FORMAT_CSV || f == pb.Format_FORMAT_JSON
-}
-
-// encoded is an input's records in another format.
-type encoded struct {
-	next func() (arrow.RecordBatch, error, bool)
-	stop func()
-	out  bytes.Buffer
-	sink *sink
-	done bool
-}
-
-func newEncoded(ctx context.Context, in processor.Input, want pb.Format, header bool, skip Skip) (*encoded, error) {
-	e := &encoded{}
-	e.sink = &sink{w: &e.out, format: want, options: EncoderOptions{Header: header}}
-	e.next, e.stop = iter.Pull2(InputRecords(ctx, in, skip))
-	return e, nil
-}
-
-// Read reads on.
-func (e *encoded) Read(p []byte) (int, error) {
-	for e.out.Len() == 0 && !e.done {
-		batch, err, ok := e.next()
-		switch {
-		case !ok:
-			e.done = true
-			err = e.sink.encoder.Close()
-		case err == nil:
-			err = e.sink.write(batch)
-		}
-		if err != nil {
-			e.done = true
-			return 0, err
-		}
-	}
-	return e.out.Read(p)
-}
-
-// Close ends the reading.
-func (e *encoded) Close() error {
-	e.done = true
-	e.stop()
-	return nil
-}
-
-// sink is an encoder made when the schema is known: by the first batch.
-type sink struct {
-	w       io.Writer
-	format  pb.Format
-	options EncoderOptions
-	encoder Encoder
-	schema  *arrow.Schema
-}
-
-func (s *sink) write(batch arrow.RecordBatch) error {
-	if s.encoder == nil {
-		var err error
-		if s.encoder, err = NewEncoder(s.format, s.w, batch.Schema(), s.options); err != nil {
-			return err
-		}
-		s.schema = batch.Schema()
-	}
-	if batch.Schema() != s.schema && !sameTypes(batch.Schema(), s.schema) {
-		return processor.Fatal("the records have other columns than those before: %v, then %v", s.schema.Fields(), batch.Schema().Fields())
-	}
-	return s.encoder.Write(batch)
-}
-
-func sameTypes(a, b *arrow.Schema) bool {
-	if a.NumFields() != b.NumFields() {
-		return false
-	}
-	for i := range a.NumFields() {
-		if !arrow.TypeEqual(a.Field(i).Type, b.Field(i).Type) {
-			return false
-		}
-	}
-	return true
+// ReadCloser reads from one thing, and closes another.
+type ReadCloser struct {
+	io.Reader
+	io.Closer
 }

@@ -4,171 +4,147 @@ import (
 	"math"
 	"strconv"
 	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
 )
 
-const (
-	microsPerSecond = 1_000_000
-	nanosPerSecond  = 1_000_000_000
-	secondsPerDay   = 86_400
-)
+const secondsPerDay = 24 * 60 * 60
 
-// appendDate appends a day, counted from 1970, as DuckDB writes it.
-func appendDate(b []byte, days int64) []byte {
-	year, month, day := civil(days)
-	before := year <= 0
-	if before {
-		year = 1 - year
+// times makes the appender of dates, times and intervals, as DuckDB writes them; nil for other types.
+func times(col arrow.Array) appender {
+	at := Times(col)
+	switch c := col.(type) {
+	case *array.Date32:
+		return orInfinity(c.Date32Values(), math.MaxInt32, func(b []byte, i int) []byte { return appendDate(b, at(i)) })
+	case *array.Date64:
+		return func(b []byte, i int) []byte { return appendDate(b, at(i)) }
+	case *array.Time32, *array.Time64:
+		return func(b []byte, i int) []byte {
+			t := at(i)
+			return appendClock(b, t.Unix(), int64(t.Nanosecond()))
+		}
+	case *array.Timestamp:
+		return orInfinity(c.TimestampValues(), math.MaxInt64, timestamps(at, c.DataType().(*arrow.TimestampType).TimeZone))
+	case *array.MonthInterval:
+		return func(b []byte, i int) []byte { return appendInterval(b, int32(c.Value(i)), 0, 0) }
+	case *array.DayTimeInterval:
+		return func(b []byte, i int) []byte {
+			return appendInterval(b, 0, c.Value(i).Days, int64(c.Value(i).Milliseconds)*1000)
+		}
+	case *array.MonthDayNanoInterval:
+		return func(b []byte, i int) []byte {
+			return appendInterval(b, c.Value(i).Months, c.Value(i).Days, c.Value(i).Nanoseconds/1000)
+		}
+	case *array.Duration:
+		return func(b []byte, i int) []byte { return appendInterval(b, 0, 0, at(i).UnixMicro()) }
 	}
-	b = appendPadded(b, year, 4)
-	b = append(b, '-')
-	b = appendPadded(b, int64(month), 2)
-	b = append(b, '-')
-	b = appendPadded(b, int64(day), 2)
-	if before {
-		b = append(b, " (BC)"...)
-	}
-	return b
+	return nil
 }
 
-// civil is the date of a day counted from 1970, in the proleptic Gregorian
-// calendar. It counts in eras of 400 years that begin in March, so that the
-// leap day is the last of a year.
-func civil(days int64) (year int64, month, day int) {
-	const daysPerEra = 146_097
-	z := days + 719_468
-	era := floorDiv(z, daysPerEra)
-	d := z - era*daysPerEra
-	y := (d - d/1460 + d/36_524 - d/146_096) / 365
-	d -= 365*y + y/4 - y/100
-	m := (5*d + 2) / 153
-	day = int(d - (153*m+2)/5 + 1)
-	year = y + era*400
-	if m < 10 {
-		return year, int(m) + 3, day
+// orInfinity adds DuckDB's two infinite values to an appender.
+func orInfinity[T arrow.Date32 | arrow.Timestamp](values []T, infinity T, finite appender) appender {
+	return func(b []byte, i int) []byte {
+		switch values[i] {
+		case infinity:
+			return append(b, "infinity"...)
+		case -infinity:
+			return append(b, "-infinity"...)
+		}
+		return finite(b, i)
 	}
-	return year + 1, int(m) - 9, day
 }
 
-func floorDiv(a, b int64) int64 {
-	q := a / b
-	if a%b < 0 {
-		q--
+// timestamps makes an appender that shows times in a zone, with their offset. The empty name
+// means no zone and no offset.
+func timestamps(at func(int) time.Time, zoneName string) appender {
+	if zoneName == "" {
+		return func(b []byte, i int) []byte { return appendTimestamp(b, at(i)) }
 	}
-	return q
-}
-
-// appendPadded appends n with at least so many digits.
-func appendPadded(b []byte, n int64, digits int) []byte {
-	limit := int64(1)
-	for range digits - 1 {
-		limit *= 10
+	zone, err := time.LoadLocation(zoneName)
+	if err != nil {
+		zone = time.UTC
 	}
-	for ; n < limit && limit > 1; limit /= 10 {
-		b = append(b, '0')
-	}
-	return strconv.AppendInt(b, n, 10)
-}
-
-// appendClock appends a time of day, with as much of the second's fraction as
-// there is.
-func appendClock(b []byte, seconds, fraction int64, digits int) []byte {
-	b = appendPadded(b, seconds/3600, 2)
-	b = append(b, ':')
-	b = appendPadded(b, seconds/60%60, 2)
-	b = append(b, ':')
-	b = appendPadded(b, seconds%60, 2)
-	if fraction == 0 {
+	return func(b []byte, i int) []byte {
+		t := at(i)
+		_, offset := t.In(zone).Zone()
+		b = appendTimestamp(b, t.Add(time.Duration(offset)*time.Second))
+		sign := byte('+')
+		if offset < 0 {
+			sign, offset = '-', -offset
+		}
+		b = appendClock(append(b, sign), int64(offset), 0)
+		for range 2 { // seconds and minutes are optional
+			if string(b[len(b)-3:]) == ":00" {
+				b = b[:len(b)-3]
+			}
+		}
 		return b
 	}
-	b = append(b, '.')
-	b = appendPadded(b, fraction, digits)
+}
+
+func appendTimestamp(b []byte, t time.Time) []byte {
+	hour, minute, second := t.Clock()
+	return appendClock(append(appendDate(b, t), ' '), int64(hour*3600+minute*60+second), int64(t.Nanosecond()))
+}
+
+func appendDate(b []byte, t time.Time) []byte {
+	year, month, day := t.Date()
+	era := ""
+	if year <= 0 {
+		year, era = 1-year, " (BC)"
+	}
+	b = appendPadded(b, int64(year), 4)
+	return append(appendTwo(appendTwo(b, '-', int64(month)), '-', int64(day)), era...)
+}
+
+// appendClock appends hours, minutes and seconds, and a fraction without its trailing zeros.
+func appendClock(b []byte, seconds, nanos int64) []byte {
+	b = appendTwo(appendTwo(appendPadded(b, seconds/3600, 2), ':', seconds/60%60), ':', seconds%60)
+	if nanos == 0 {
+		return b
+	}
+	b = appendPadded(append(b, '.'), nanos, 9)
 	for b[len(b)-1] == '0' {
 		b = b[:len(b)-1]
 	}
 	return b
 }
 
-// unit is how many ticks a second has, and how many digits they are.
-type unit struct {
-	perSecond int64
-	digits    int
+// appendTwo appends a separator and two digits.
+func appendTwo(b []byte, separator byte, n int64) []byte {
+	return append(b, separator, byte('0'+n/10), byte('0'+n%10))
 }
 
-// appendTimestamp appends a point in time counted from 1970 in u, in UTC.
-func appendTimestamp(b []byte, ticks int64, u unit) []byte {
-	switch ticks {
-	case 1<<63 - 1:
-		return append(b, "infinity"...)
-	case -(1<<63 - 1):
-		return append(b, "-infinity"...)
-	}
-	seconds := floorDiv(ticks, u.perSecond)
-	days := floorDiv(seconds, secondsPerDay)
-	b = appendDate(b, days)
-	era := len(b)
-	if b[era-1] == ')' {
-		b = b[:era-len(" (BC)")]
-	}
-	b = append(b, ' ')
-	b = appendClock(b, seconds-days*secondsPerDay, ticks-seconds*u.perSecond, u.digits)
-	if era > 0 && days < -719_528 {
-		b = append(b, " (BC)"...)
-	}
-	return b
-}
-
-// appendInZone appends a point in time as the clocks of a zone show it, with its
-// offset from UTC.
-func appendInZone(b []byte, ticks int64, u unit, zone *time.Location) []byte {
-	if ticks == math.MaxInt64 || ticks == -math.MaxInt64 {
-		return appendTimestamp(b, ticks, u)
-	}
-	_, offset := time.Unix(floorDiv(ticks, u.perSecond), 0).In(zone).Zone()
-	b = appendTimestamp(b, ticks+int64(offset)*u.perSecond, u)
-	sign := byte('+')
-	if offset < 0 {
-		sign, offset = '-', -offset
-	}
-	b = appendPadded(append(b, sign), int64(offset/3600), 2)
-	for _, part := range []int{offset / 60 % 60, offset % 60} {
-		if offset%3600 != 0 && (part != 0 || offset%60 != 0) {
-			b = appendPadded(append(b, ':'), int64(part), 2)
+// appendPadded appends a number that isn't negative, with zeros in front to reach a length.
+func appendPadded(b []byte, n int64, digits int) []byte {
+	for rest := n / 10; digits > 1; digits, rest = digits-1, rest/10 {
+		if rest == 0 {
+			b = append(b, '0')
 		}
 	}
-	return b
+	return strconv.AppendInt(b, n, 10)
 }
 
-// appendInterval appends a span of time as DuckDB writes it.
-func appendInterval(b []byte, months, days, nanos int64) []byte {
+func appendInterval(b []byte, months, days int32, micros int64) []byte {
 	start := len(b)
-	b = appendCount(b, start, months/12, "year")
-	b = appendCount(b, start, months%12, "month")
-	b = appendCount(b, start, days, "day")
-	if nanos == 0 && len(b) > start {
-		return b
+	b = appendCount(appendCount(appendCount(b, months/12, " year"), months%12, " month"), days, " day")
+	if micros == 0 && len(b) > start {
+		return b[:len(b)-1]
 	}
-	if len(b) > start {
-		b = append(b, ' ')
-	}
-	micros := nanos / 1000
 	if micros < 0 {
 		b, micros = append(b, '-'), -micros
 	}
-	return appendClock(b, micros/microsPerSecond, micros%microsPerSecond, 6)
+	return appendClock(b, micros/1e6, micros%1e6*1000)
 }
 
-func appendCount(b []byte, start int, n int64, name string) []byte {
+// appendCount appends a part of an interval and a space, unless the part is zero.
+func appendCount(b []byte, n int32, unit string) []byte {
 	if n == 0 {
 		return b
 	}
-	if len(b) > start {
-		b = append(b, ' ')
-	}
-	b = strconv.AppendInt(b, n, 10)
-	b = append(b, ' ')
-	b = append(b, name...)
-	if n != 1 {
+	if b = append(strconv.AppendInt(b, int64(n), 10), unit...); n != 1 && n != -1 {
 		b = append(b, 's')
 	}
-	return b
+	return append(b, ' ')
 }

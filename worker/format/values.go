@@ -1,9 +1,11 @@
 package format
 
 import (
+	"bytes"
 	"math"
+	"slices"
 	"strconv"
-	"time"
+	"unicode/utf8"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -11,83 +13,74 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// appender appends the text of one row of a column that isn't null.
-type appender func(b []byte, row int) []byte
+// appender appends the text of one row of a column. The row must not be NULL.
+type appender = func(b []byte, row int) []byte
 
-// style is what nested values and text look like inside others.
+// style is a way to write values.
 type style int
 
 const (
-	// plain is as DuckDB casts to text.
-	plain style = iota
-	// asJSON is JSON.
-	asJSON
-	// asItIs is text that is JSON already.
-	asItIs
+	plain   style = iota // as DuckDB casts to text
+	asJSON               // as JSON
+	rawJSON              // for strings that are JSON already
 )
 
-// of is the style of a field's values.
+// of returns the style for a field's values.
 func (s style) of(f arrow.Field) style {
 	if s == asJSON && f.Metadata.Equal(reader.JSONText) {
-		return asItIs
+		return rawJSON
 	}
 	return s
 }
 
+// Texts returns a function that appends a row that isn't NULL, as DuckDB casts it to text.
+func Texts(col arrow.Array) func(b []byte, row int) []byte { return text(col, plain) }
+
 // text makes the appender of a column.
 func text(col arrow.Array, s style) appender {
-	if a := numbers(col); a != nil {
+	if a := numbers(col, s); a != nil {
 		return a
 	}
-	if a := strings_(col, s); a != nil {
-		return a
+	switch c := col.(type) {
+	case array.StringLike:
+		switch s {
+		case asJSON:
+			return func(b []byte, i int) []byte { return AppendJSONString(b, c.Value(i)) }
+		case rawJSON:
+			return func(b []byte, i int) []byte { return appendJSONLine(b, c.Value(i)) }
+		}
+		return func(b []byte, i int) []byte { return append(b, c.Value(i)...) }
+	case interface{ Value(int) []byte }:
+		if s == asJSON {
+			return func(b []byte, i int) []byte { return AppendJSONBytes(b, c.Value(i)) }
+		}
+		return func(b []byte, i int) []byte { return appendBlob(b, c.Value(i), `\x`) }
 	}
 	if a := nested(col, s); a != nil {
 		return a
 	}
-	if a := times(col); a != nil {
-		return quotedIf(s, a)
+	a := times(col)
+	if a == nil {
+		a = func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) }
 	}
-	return quotedIf(s, func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) })
-}
-
-// quotedIf puts text that needs no escapes in quotes, for JSON.
-func quotedIf(s style, a appender) appender {
-	if s != asJSON {
-		return a
+	if s == asJSON {
+		return func(b []byte, i int) []byte { return append(a(append(b, '"'), i), '"') }
 	}
-	return func(b []byte, i int) []byte { return append(a(append(b, '"'), i), '"') }
+	return a
 }
 
-// valuesOf reads a column's values.
-type valuesOf[T any] interface{ Value(i int) T }
-
-func integers[T int8 | int16 | int32 | int64](col valuesOf[T]) appender {
-	return func(b []byte, i int) []byte { return strconv.AppendInt(b, int64(col.Value(i)), 10) }
-}
-
-func naturals[T uint8 | uint16 | uint32 | uint64](col valuesOf[T]) appender {
-	return func(b []byte, i int) []byte { return strconv.AppendUint(b, uint64(col.Value(i)), 10) }
-}
-
-func numbers(col arrow.Array) appender {
+// numbers makes the appender of numbers and booleans; nil for other types.
+func numbers(col arrow.Array, s style) appender {
+	if integer := Integers(col); integer != nil {
+		return func(b []byte, i int) []byte { return strconv.AppendInt(b, integer(i), 10) }
+	}
+	if float := Floats(col); float != nil {
+		bits := max(32, col.DataType().(arrow.FixedWidthDataType).BitWidth())
+		return func(b []byte, i int) []byte { return appendFloat(b, float(i), bits, s) }
+	}
 	switch c := col.(type) {
-	case *array.Int8:
-		return integers(c)
-	case *array.Int16:
-		return integers(c)
-	case *array.Int32:
-		return integers(c)
-	case *array.Int64:
-		return integers(c)
-	case *array.Uint8:
-		return naturals(c)
-	case *array.Uint16:
-		return naturals(c)
-	case *array.Uint32:
-		return naturals(c)
 	case *array.Uint64:
-		return naturals(c)
+		return func(b []byte, i int) []byte { return strconv.AppendUint(b, c.Value(i), 10) }
 	case *array.Boolean:
 		return func(b []byte, i int) []byte { return strconv.AppendBool(b, c.Value(i)) }
 	case *array.Decimal128:
@@ -99,153 +92,121 @@ func numbers(col arrow.Array) appender {
 	return nil
 }
 
-// decimals writes small values without big numbers.
+// decimals avoids big numbers for values that fit an int64.
 func decimals(c *array.Decimal128) appender {
 	scale := c.DataType().(arrow.DecimalType).GetScale()
 	return func(b []byte, i int) []byte {
 		v := c.Value(i)
-		if low := int64(v.LowBits()); v.HighBits() == low>>63 && low != math.MinInt64 {
-			return appendScaled(b, low, int(scale))
-		}
-		if scale == 0 {
+		low := int64(v.LowBits())
+		switch small := v.HighBits() == low>>63 && low != math.MinInt64; {
+		case !small && scale == 0:
 			return v.BigInt().Append(b, 10)
+		case !small || scale < 0:
+			return append(b, v.ToString(scale)...)
+		case low < 0:
+			b, low = append(b, '-'), -low
 		}
-		return append(b, v.ToString(scale)...)
+		if b = appendPadded(b, low, int(scale)+1); scale == 0 {
+			return b
+		}
+		return slices.Insert(b, len(b)-int(scale), '.')
 	}
 }
 
-func appendScaled(b []byte, v int64, scale int) []byte {
-	if v < 0 {
-		b, v = append(b, '-'), -v
-	}
-	if scale <= 0 {
-		b = strconv.AppendInt(b, v, 10)
-		for ; scale < 0 && v != 0; scale++ {
-			b = append(b, '0')
-		}
-		return b
-	}
-	start := len(b)
-	b = appendPadded(b, v, min(scale+1, 18))
-	for len(b)-start < scale+1 {
-		b = append(b, 0)
-		copy(b[start+1:], b[start:])
-		b[start] = '0'
-	}
-	b = append(b, 0)
-	point := len(b) - 1 - scale
-	copy(b[point+1:], b[point:])
-	b[point] = '.'
-	return b
-}
+// AppendJSONFloat appends a number as JSON. NaN and the infinities become null.
+func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, asJSON) }
 
-// appendFloat writes the shortest text that reads back as f, as DuckDB does.
-func appendFloat(b []byte, f float64, bits int) []byte {
-	switch {
+// appendFloat appends the shortest text that reads back as f, as DuckDB does.
+func appendFloat(b []byte, f float64, bits int, s style) []byte {
+	switch a := math.Abs(f); {
+	case s == asJSON && !(a <= math.MaxFloat64):
+		return append(b, "null"...)
 	case math.IsNaN(f):
 		return append(b, "nan"...)
 	case math.IsInf(f, 1):
 		return append(b, "inf"...)
 	case math.IsInf(f, -1):
 		return append(b, "-inf"...)
-	}
-	if a := math.Abs(f); a >= 1e16 || a < 1e-4 && a != 0 {
+	case a >= 1e16 || a < 1e-4 && a != 0:
 		return strconv.AppendFloat(b, f, 'e', -1, bits)
+	case f == math.Trunc(f):
+		return append(strconv.AppendFloat(b, f, 'f', -1, bits), ".0"...)
 	}
+	return strconv.AppendFloat(b, f, 'f', -1, bits)
+}
+
+// AppendJSONBytes appends bytes as a JSON string that a cast to BLOB reads back.
+func AppendJSONBytes(b, v []byte) []byte { return append(appendBlob(append(b, '"'), v, `\\x`), '"') }
+
+// appendBlob appends bytes as DuckDB does: printable ones as they are, and others in hexadecimal.
+func appendBlob(b, value []byte, escape string) []byte {
+	const digits = "0123456789ABCDEF"
+	for _, v := range value {
+		if v >= ' ' && v <= '~' && v != '\\' && v != '\'' && v != '"' {
+			b = append(b, v)
+		} else {
+			b = append(append(b, escape...), digits[v>>4], digits[v&15])
+		}
+	}
+	return b
+}
+
+// ParseBlob replaces each \xFF in a text with its byte.
+func ParseBlob(text []byte) []byte {
+	blob := make([]byte, 0, len(text))
+	for i := 0; i < len(text); i++ {
+		c := text[i]
+		if len(text)-i >= 4 && bytes.HasPrefix(text[i:], []byte(`\x`)) {
+			if v, err := strconv.ParseUint(string(text[i+2:i+4]), 16, 8); err == nil {
+				c, i = byte(v), i+3
+			}
+		}
+		blob = append(blob, c)
+	}
+	return blob
+}
+
+// AppendJSONString appends text as JSON. Invalid UTF-8 becomes the replacement character.
+func AppendJSONString(b []byte, v string) []byte {
+	const digits = "0123456789abcdef"
+	b = append(b, '"')
+	done := 0
+	for i := 0; i < len(v); i++ {
+		c := v[i]
+		if c >= ' ' && c != '"' && c != '\\' && c < utf8.RuneSelf {
+			continue
+		}
+		if _, n := utf8.DecodeRuneInString(v[i:]); n > 1 {
+			i += n - 1
+			continue
+		}
+		b, done = append(b, v[done:i]...), i+1
+		switch {
+		case c == '"' || c == '\\':
+			b = append(b, '\\', c)
+		case c == '\n':
+			b = append(b, `\n`...)
+		case c == '\r':
+			b = append(b, `\r`...)
+		case c == '\t':
+			b = append(b, `\t`...)
+		case c < ' ':
+			b = append(b, '\\', 'u', '0', '0', digits[c>>4], digits[c&15])
+		default:
+			b = append(b, "\ufffd"...)
+		}
+	}
+	return append(append(b, v[done:]...), '"')
+}
+
+// appendJSONLine appends JSON with spaces in place of its line ends.
+func appendJSONLine(b []byte, v string) []byte {
 	start := len(b)
-	b = strconv.AppendFloat(b, f, 'f', -1, bits)
-	for _, c := range b[start:] {
-		if c == '.' {
-			return b
+	b = append(b, v...)
+	for i, c := range b[start:] {
+		if c == '\n' || c == '\r' {
+			b[start+i] = ' '
 		}
 	}
-	return append(b, ".0"...)
-}
-
-// floats makes the appender of floating-point numbers; JSON has no word for
-// those that are none, and gets null.
-func floats(value func(i int) float64, bits int, s style) appender {
-	return func(b []byte, i int) []byte {
-		f := value(i)
-		if s == asJSON && (math.IsNaN(f) || math.IsInf(f, 0)) {
-			return append(b, "null"...)
-		}
-		return appendFloat(b, f, bits)
-	}
-}
-
-func unitOf(u arrow.TimeUnit) unit {
-	switch u {
-	case arrow.Second:
-		return unit{1, 0}
-	case arrow.Millisecond:
-		return unit{1000, 3}
-	case arrow.Microsecond:
-		return unit{microsPerSecond, 6}
-	}
-	return unit{nanosPerSecond, 9}
-}
-
-func times(col arrow.Array) appender {
-	switch c := col.(type) {
-	case *array.Date32:
-		return func(b []byte, i int) []byte { return appendDate32(b, int64(c.Value(i))) }
-	case *array.Date64:
-		return func(b []byte, i int) []byte {
-			return appendDate(b, floorDiv(int64(c.Value(i)), 1000*secondsPerDay))
-		}
-	case *array.Time32:
-		u := unitOf(c.DataType().(*arrow.Time32Type).Unit)
-		return func(b []byte, i int) []byte { return appendTicks(b, int64(c.Value(i)), u) }
-	case *array.Time64:
-		u := unitOf(c.DataType().(*arrow.Time64Type).Unit)
-		return func(b []byte, i int) []byte { return appendTicks(b, int64(c.Value(i)), u) }
-	case *array.Timestamp:
-		return timestamps(c)
-	case *array.MonthInterval:
-		return func(b []byte, i int) []byte { return appendInterval(b, int64(c.Value(i)), 0, 0) }
-	case *array.DayTimeInterval:
-		return func(b []byte, i int) []byte {
-			v := c.Value(i)
-			return appendInterval(b, 0, int64(v.Days), int64(v.Milliseconds)*1_000_000)
-		}
-	case *array.MonthDayNanoInterval:
-		return func(b []byte, i int) []byte {
-			v := c.Value(i)
-			return appendInterval(b, int64(v.Months), int64(v.Days), v.Nanoseconds)
-		}
-	case *array.Duration:
-		u := unitOf(c.DataType().(*arrow.DurationType).Unit)
-		return func(b []byte, i int) []byte {
-			return appendInterval(b, 0, 0, int64(c.Value(i))*(nanosPerSecond/u.perSecond))
-		}
-	}
-	return nil
-}
-
-func appendDate32(b []byte, days int64) []byte {
-	switch days {
-	case math.MaxInt32:
-		return append(b, "infinity"...)
-	case -math.MaxInt32:
-		return append(b, "-infinity"...)
-	}
-	return appendDate(b, days)
-}
-
-func appendTicks(b []byte, ticks int64, u unit) []byte {
-	return appendClock(b, ticks/u.perSecond, ticks%u.perSecond, u.digits)
-}
-
-func timestamps(c *array.Timestamp) appender {
-	t := c.DataType().(*arrow.TimestampType)
-	u := unitOf(t.Unit)
-	if t.TimeZone == "" {
-		return func(b []byte, i int) []byte { return appendTimestamp(b, int64(c.Value(i)), u) }
-	}
-	zone, err := time.LoadLocation(t.TimeZone)
-	if err != nil {
-		zone = time.UTC
-	}
-	return func(b []byte, i int) []byte { return appendInZone(b, int64(c.Value(i)), u, zone) }
+	return b
 }

@@ -106,12 +106,8 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	}
 	b.open()
 	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
-	switch {
-	case !b.flow.python:
-		b.whole = b.whole || !b.lone
-	case len(columns) > 0:
-		step.Columns = columns
-	case b.nextReadsJSON():
+	step.Columns, b.whole = columns, b.whole || !b.flow.python && !b.lone
+	if b.flow.ununited() && b.nextReadsJSON() {
 		step.Json, b.flow.format = true, pb.Format_FORMAT_JSON
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)))

@@ -21,17 +21,16 @@ func (b *builder) sink(ctx context.Context) error {
 	if err := b.checkResult(); err != nil {
 		return err
 	}
-	// A program may write a CSV header for each batch, and one result must have it once.
+	// A program may write a CSV header for each batch, and a result with declared columns has it once.
 	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
-	joined := headers && len(b.flow.columns) == 0
-	if joined {
-		b.collectResults()
-	} else if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers {
+	if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers && len(b.flow.columns) > 0 {
 		if err := b.table(ctx, nil); err != nil {
 			return err
 		}
 	}
-	if whole := want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want; files.GetSingle() || files == nil && whole {
+	// The client can't write the header of columns that are unknown until the job runs.
+	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
+	if whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want; files.GetSingle() || files == nil && whole {
 		b.collectResults()
 	}
 	if err := b.checkNamed(files); err != nil {
@@ -39,7 +38,7 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
-	if !asItIs || joined {
+	if !asItIs {
 		unknown := len(b.flow.columns) == 0 // so that the client can't name them
 		b.flow = flow{format: want}
 		b.add(encode(want, files != nil || unknown), "")

@@ -20,7 +20,7 @@ type flow struct {
 	// sorted says that they are a function's keyed values.
 	sorted bool
 	// python says that a Python function returned them for records. Without columns,
-	// Arrow batches of them differ in their schemas until they are united.
+	// they are bytes until a UniteStep converts them.
 	python bool
 }
 
@@ -161,7 +161,7 @@ func (f flow) kind() pb.OutputKind {
 	switch {
 	case f.sorted:
 		return pb.OutputKind_OUTPUT_KIND_SORTED
-	case f.format == pb.Format_FORMAT_ARROW:
+	case f.format == pb.Format_FORMAT_ARROW && !f.ununited():
 		return pb.OutputKind_OUTPUT_KIND_ARROW
 	default:
 		return pb.OutputKind_OUTPUT_KIND_BYTES

@@ -25,6 +25,7 @@ const (
 	kindDecimal // also HUGEINT
 	kindFloat
 	kindTime // dates, times of day and timestamps
+	kindFallback // parsed by Options.Fallback
 	kindStruct
 	kindList
 	kindMap
@@ -96,6 +97,11 @@ func newBuilder(name, typ string, column *Column, o *Options) *builder {
 		b.kind = kindDecimal
 	case t.ID() == arrow.DATE32, t.ID() == arrow.TIMESTAMP, typ == "TIME", typ == "TIME_NS":
 		b.kind = kindTime
+		if typ == TimestampTZ && o.Zone != nil {
+			b.field.Type = &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: o.Zone.String()}
+		}
+	case o.Fallback != nil && (typ == "BLOB" || typ == "INTERVAL"):
+		b.kind = kindFallback
 	case o.Format == JSON && typ == "JSON":
 		b.kind, b.field.Metadata = kindJSON, JSONText
 	case o.Format == JSON && arrow.IsNested(t.ID()):
@@ -172,6 +178,23 @@ func (b *builder) appendValue(text []byte) bool {
 		return b.appendTime(bytes.TrimSpace(text))
 	}
 	return false
+}
+
+// appendFallback tries Options.Fallback on a value that appendValue has refused.
+func (b *builder) appendFallback(text []byte, quoted bool) bool {
+	if b.options.Fallback == nil {
+		return false
+	}
+	value, ok := b.options.Fallback(b.typ, text, quoted)
+	if !ok || b.kind != kindFallback {
+		return ok && b.appendValue(value)
+	}
+	if b.data = append(b.data, value...); b.width == 0 {
+		b.endRow(len(b.data))
+	} else {
+		b.rows++
+	}
+	return true
 }
 
 // endRow completes a row of text, a list or a map at a place in data or in the child.

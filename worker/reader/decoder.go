@@ -61,6 +61,9 @@ type Options struct {
 	// Zone is the time zone of timestamps without an offset in a TIMESTAMP WITH TIME ZONE
 	// column; UTC if nil.
 	Zone *time.Location
+	// Fallback, if set, gets each JSON value that doesn't fit its type, and may return another text
+	// for it. It also parses BLOB and INTERVAL, for which it returns the value's bytes in Arrow.
+	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
 }
 
 // File describes the file that a block comes from.

@@ -80,7 +80,7 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.column.Closed || n.typ != "VARCHAR"):
 		// As strings, numbers would compare and print differently.
 		s.misfit(n, text, "JSON")
-	case n.appendValue(text):
+	case n.appendValue(text), n.appendFallback(text, false):
 		return end
 	default:
 		s.misfit(n, text, n.wider(text))
@@ -141,7 +141,7 @@ func (s *jsonState) stringValue(n *jsonNode, at int) int {
 		s.misfit(n, text, "")
 	case guessed && n.typ == "UUID" && !isUUID(text):
 		s.misfit(n, text, "VARCHAR")
-	case n.appendValue(text):
+	case n.appendValue(text), n.appendFallback(text, true):
 		return end
 	default:
 		s.misfit(n, text, n.wider(text))
@@ -180,7 +180,7 @@ func (s *jsonState) mapValue(n *jsonNode, at int) int {
 		if s.scratch, ok = unescapeJSON(s.scratch[:0], key, false); !ok {
 			return s.fail(errSurrogate)
 		}
-		if entries.rows++; !keys.appendValue(s.scratch) {
+		if entries.rows++; !keys.appendValue(s.scratch) && !keys.appendFallback(s.scratch, true) {
 			s.misfit(keys, s.scratch, "")
 			keys.appendNull()
 		}

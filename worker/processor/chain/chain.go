@@ -1,14 +1,13 @@
-// Package chain runs steps one after the other, all at once: each reads what the one
-// before writes, while it writes it. What the steps do, and over what, is decided
-// elsewhere.
+// Package chain runs the steps of a stage concurrently: each reads the output of the one before
+// while that is written. The plan decides the steps and their input.
 package chain
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
 	"runtime/debug"
-	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -29,8 +28,8 @@ type Link struct {
 	stops bool
 }
 
-// New makes the links of a plan's steps. Those that were made are there to be closed when
-// it fails.
+// New makes the links of a plan's steps. After an error, the caller closes the links that
+// were made.
 func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links []Link, err error) {
 	stops := false
 	for _, step := range steps {
@@ -54,60 +53,44 @@ func Close(links []Link) error {
 	return errors.Join(errs...)
 }
 
-// Run runs the links one after the other over in, all at once: each reads what
-// the one before writes, while it writes it. It returns the first error of the
-// link that is nearest to the source, since the others follow from it.
+// Run runs the links concurrently: each reads the output of the one before. Of several errors it
+// returns the one nearest to the source, since the others follow from it.
 func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) error {
 	if len(links) == 1 {
-		return guarded(ctx, a, links[0].Step, in, out)
+		return Caught(func() error { return links[0].Step.Run(ctx, a, in, out) })
 	}
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	pipe := newPipe(ctx)
-	upstream := make(chan error, 1)
+	pipe := newPipe()
 	go func() {
-		err := guarded(ctx, a, links[0].Step, in, pipe)
-		pipe.end(err)
-		upstream <- err
+		pipe.err = Run(ctx, a, links[:1], in, pipe)
+		close(pipe.ended)
 	}()
 	rest, err := pipe.input(links[0].Format, in.MaxRecordBytes)
 	if err == nil {
 		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // still of that file
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
-		err = Run(ctx, inner(a), links[1:], rest, out)
+		later := *a
+		later.Read = func(int64, int64) {} // only the first step's input counts
+		err = Run(ctx, &later, links[1:], rest, out)
 	}
-	switch {
-	case err != nil:
+	if err != nil {
 		cancel(err)
-		pipe.stop(errUnwanted)
-	case links[0].stops:
-		pipe.stop(processor.ErrEnough)
-	default:
-		pipe.stop(nil)
+		pipe.quit = errUnwanted
+	} else if links[0].stops {
+		pipe.quit = processor.ErrEnough
 	}
-	if first := <-upstream; first != nil && !errors.Is(first, processor.ErrEnough) && !follows(first, err) {
-		return first
+	close(pipe.stopped)
+	if <-pipe.ended; pipe.err != nil && !errors.Is(pipe.err, processor.ErrEnough) && !follows(pipe.err, err) {
+		return pipe.err
 	}
 	return err
 }
 
-// follows says that a step ended with an error because a later one had failed:
-// it was told so, or it was stopped for that.
+// follows reports whether a step's error only comes from the failure of a later step.
 func follows(err, later error) bool {
 	return errors.Is(err, errUnwanted) || later != nil && (errors.Is(err, later) || errors.Is(err, context.Canceled))
-}
-
-// inner is the attempt as later steps see it: what they read is no input.
-func inner(a *processor.Attempt) *processor.Attempt {
-	later := *a
-	later.Read = func(int64, int64) {}
-	return &later
-}
-
-// guarded runs a step; a panic of its code is a failure.
-func guarded(ctx context.Context, a *processor.Attempt, step processor.Step, in processor.Input, out processor.Output) error {
-	return Caught(func() error { return step.Run(ctx, a, in, out) })
 }
 
 // Caught turns a panic into a failure.
@@ -122,164 +105,116 @@ func Caught(f func() error) (err error) {
 	return f()
 }
 
-// errUnwanted tells a step that the next one failed: what it still has to say
-// is of no use.
+// errUnwanted tells a step that the next one has failed.
 var errUnwanted = errors.New("the next step has failed")
 
-// pipe carries the output of one step to the next, as bytes or as records,
-// whichever it turns out to write. At most one write is under way.
+// item is one write to a pipe: bytes or a batch.
+type item struct {
+	bytes []byte
+	batch arrow.RecordBatch
+}
+
+// pipe carries the output of one step to the next. A write returns when the reader has used it up.
 type pipe struct {
-	ctx   context.Context
-	kind  chan pb.OutputKind // what is written, known with the first write; closed at the end
-	once  sync.Once
-	bytes chan []byte
-	batch chan arrow.RecordBatch
-	taken chan struct{} // the reader is done with the last batch or bytes
-	done  chan struct{} // the reader has ended
-	err   error         // why the writer ended; valid once ended is closed
-	ended chan struct{}
-	quit  error // what later writes are told; valid once done is closed
+	items   chan item
+	current item          // received, and not yet used up
+	taken   chan struct{} // the current item is used up
+	ended   chan struct{} // closed when the writer has ended, with err
+	err     error
+	stopped chan struct{} // closed when the reader has ended; writes then return quit
+	quit    error
 }
 
-func newPipe(ctx context.Context) *pipe {
-	return &pipe{
-		ctx:  ctx,
-		kind: make(chan pb.OutputKind, 1), bytes: make(chan []byte), batch: make(chan arrow.RecordBatch),
-		taken: make(chan struct{}), done: make(chan struct{}), ended: make(chan struct{}),
-	}
+func newPipe() *pipe {
+	return &pipe{items: make(chan item), taken: make(chan struct{}, 1), ended: make(chan struct{}), stopped: make(chan struct{})}
 }
 
-// Write hands bytes to the reader and returns when they are used up.
+// Write hands bytes to the reader.
 func (p *pipe) Write(data []byte) (int, error) {
 	if len(data) == 0 {
 		return 0, nil
 	}
-	p.once.Do(func() { p.kind <- pb.OutputKind_OUTPUT_KIND_BYTES })
-	return len(data), hand(p, p.bytes, data)
+	return len(data), p.hand(item{bytes: data})
 }
 
-// WriteRecords hands a batch to the reader and returns when it is used up.
-func (p *pipe) WriteRecords(batch arrow.RecordBatch) error {
-	p.once.Do(func() { p.kind <- pb.OutputKind_OUTPUT_KIND_ARROW })
-	return hand(p, p.batch, batch)
-}
+// WriteRecords hands a batch to the reader.
+func (p *pipe) WriteRecords(batch arrow.RecordBatch) error { return p.hand(item{batch: batch}) }
 
-// hand gives one item to the reader and waits until it is used. A reader that
-// has ended well wanted no more: the rest is dropped.
-func hand[T any](p *pipe, to chan T, item T) error {
+func (p *pipe) hand(i item) error {
 	select {
-	case to <- item:
-	case <-p.done:
+	case p.items <- i:
+	case <-p.stopped:
 		return p.quit
 	}
 	select {
 	case <-p.taken:
 		return nil
-	case <-p.done:
+	case <-p.stopped:
 		return p.quit
 	}
 }
 
-// end says that nothing more will be written, and why.
-func (p *pipe) end(err error) {
-	p.err = err
-	p.once.Do(func() { close(p.kind) })
-	close(p.ended)
+// receive waits until there is a current item. It returns false if the writer has ended.
+func (p *pipe) receive() bool {
+	if len(p.current.bytes) > 0 || p.current.batch != nil {
+		return true
+	}
+	select {
+	case p.current = <-p.items:
+		return true
+	case <-p.ended:
+		return false
+	}
 }
 
-// stop says that nothing more will be read. Later writes return err.
-func (p *pipe) stop(err error) {
-	p.quit = err
-	close(p.done)
-}
-
-// input waits for the first write, and is what the next step reads.
+// input waits for the first write, and returns the next step's input.
 func (p *pipe) input(format pb.Format, maxRecord int64) (processor.Input, error) {
 	in := processor.Input{Format: format, MaxRecordBytes: maxRecord}
-	kind, wrote := <-p.kind
-	switch {
-	case !wrote && p.failed() != nil:
+	switch wrote := p.receive(); {
+	case !wrote && p.err != nil:
 		return in, errUnwanted
-	case !wrote:
-		return in, nil
-	case kind == pb.OutputKind_OUTPUT_KIND_ARROW:
-		in.Format = pb.Format_FORMAT_ARROW
-		in.Parts = []processor.Part{{Records: p.records}}
-	default:
-		in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return &pipeReader{pipe: p}, nil }}}
+	case p.current.batch != nil:
+		in.Format, in.Parts = pb.Format_FORMAT_ARROW, []processor.Part{{Records: p.records}}
+	case wrote:
+		in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(p), nil }}}
 	}
 	return in, nil
 }
 
-// failed is the writer's error, once it has ended.
-func (p *pipe) failed() error {
-	<-p.ended
-	return p.err
-}
-
 func (p *pipe) records(context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		for {
-			select {
-			case batch := <-p.batch:
-				if !yield(batch, nil) {
-					return
-				}
-				p.taken <- struct{}{}
-			case <-p.ended:
-				if p.err != nil {
-					yield(nil, p.err)
-				}
+		for p.receive() {
+			if !yield(p.current.batch, nil) {
 				return
 			}
+			p.current = item{}
+			p.taken <- struct{}{}
+		}
+		if p.err != nil {
+			yield(nil, p.err)
 		}
 	}
 }
 
-// pipeReader reads the bytes of a pipe.
-type pipeReader struct {
-	pipe *pipe
-	rest []byte
-}
-
-// Read copies what was written.
-func (r *pipeReader) Read(into []byte) (int, error) {
-	for len(r.rest) == 0 {
-		select {
-		case r.rest = <-r.pipe.bytes:
-		case <-r.pipe.ended:
-			if r.pipe.err != nil {
-				return 0, r.pipe.err
-			}
-			return 0, io.EOF
-		}
+// Read copies the bytes that were written.
+func (p *pipe) Read(into []byte) (int, error) {
+	if !p.receive() {
+		return 0, cmp.Or(p.err, io.EOF)
 	}
-	n := copy(into, r.rest)
-	r.rest = r.rest[n:]
-	if len(r.rest) == 0 {
-		r.pipe.taken <- struct{}{}
+	n := copy(into, p.current.bytes)
+	if p.current.bytes = p.current.bytes[n:]; len(p.current.bytes) == 0 {
+		p.taken <- struct{}{}
 	}
 	return n, nil
 }
 
-// Close is there for the interface; the chain itself stops the writer.
-func (r *pipeReader) Close() error { return nil }
-
-// written is the format of what a step writes when it writes bytes.
+// written returns the format of a step's output, if that is bytes.
 func written(step *pb.Step) pb.Format {
-	format := pb.Format_FORMAT_UNSPECIFIED
-	switch p := step.GetProcessor().(type) {
-	case *pb.Step_Command:
-		format = p.Command.GetOptions().GetOutputFormat()
-	case *pb.Step_Python:
-		format = pb.Format_FORMAT_JSON
-	case *pb.Step_Unite, *pb.Step_Read:
-		format = pb.Format_FORMAT_ARROW
-	case *pb.Step_Encode:
-		format = p.Encode.GetFormat()
+	switch {
+	case step.GetPython() != nil:
+		return pb.Format_FORMAT_JSON
+	case step.GetUnite() != nil, step.GetRead() != nil:
+		return pb.Format_FORMAT_ARROW
 	}
-	if format == pb.Format_FORMAT_UNSPECIFIED {
-		return pb.Format_FORMAT_LINES
-	}
-	return format
+	return cmp.Or(step.GetCommand().GetOptions().GetOutputFormat(), step.GetEncode().GetFormat(), pb.Format_FORMAT_LINES)
 }

@@ -2,78 +2,114 @@ package command
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"errors"
 	"io"
-	"strconv"
+	"maps"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// WriteArrow writes a batch as one Arrow IPC stream. Its schema's metadata says
-// which batch it is, under the names of the environment in lower case.
+// WriteArrow writes a batch as one Arrow IPC stream. The schema's metadata has the batch's
+// environment variables, in lowercase.
 func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, to io.Writer) error {
 	buffer := bufio.NewWriterSize(to, copyBytes)
 	var stream *ipc.Writer
-	for batch, err := range format.InputRecords(ctx, in, a.Skip) {
+	for batch, err := range format.InputRecords(ctx, a, in) {
 		if err != nil {
 			return err
 		}
 		if stream == nil {
-			stream = ipc.NewWriter(buffer, ipc.WithSchema(told(batch.Schema(), a, in)))
-		}
-		if a.Read != nil {
-			a.Read(batch.NumRows(), 0)
+			metadata := map[string]string{}
+			for name, value := range variables(a, in) {
+				metadata[strings.ToLower(name)] = value
+			}
+			stream = ipc.NewWriter(buffer, ipc.WithSchema(arrow.NewSchema(batch.Schema().Fields(), new(arrow.MetadataFrom(metadata)))))
 		}
 		if err := stream.Write(batch); err != nil {
 			return err
 		}
 	}
-	for _, part := range in.Parts {
-		if a.Read != nil {
-			a.Read(0, part.Bytes)
-		}
-	}
 	return errors.Join(stream.Close(), buffer.Flush())
 }
 
-// told is a schema that says which batch its records are of.
-func told(schema *arrow.Schema, a *processor.Attempt, in processor.Input) *arrow.Schema {
-	keys := []string{
-		toldPrefix + "job", toldPrefix + "stage", toldPrefix + "batch",
-		toldPrefix + "attempt", toldPrefix + "position", toldPrefix + "file",
+// errNoStream is an output that ends before its first byte.
+var errNoStream = errors.New("there is no Arrow stream")
+
+// outputError is a failure to pass records on. The program is not at fault.
+type outputError struct{ error }
+
+// Unwrap returns the failure.
+func (e outputError) Unwrap() error { return e.error }
+
+// CopyArrow passes on the records of one Arrow IPC stream, and reads nothing after it. It drops the
+// metadata of WriteArrow, which many programs copy.
+func CopyArrow(from io.Reader, out processor.Output) error {
+	first := make([]byte, 1)
+	if _, err := io.ReadFull(from, first); err == io.EOF {
+		return errNoStream
+	} else if err != nil {
+		return err
 	}
-	values := []string{
-		a.JobID, a.Stage, strconv.FormatUint(a.Batch, 10), strconv.FormatUint(uint64(a.Number), 10),
-		strconv.FormatInt(a.Position, 10), oneFile(in),
+	stream, err := format.ReadArrowStream(io.MultiReader(bytes.NewReader(first), from))
+	if err != nil {
+		return err
 	}
-	metadata := arrow.NewMetadata(keys, values)
-	return arrow.NewSchema(schema.Fields(), &metadata)
+	defer stream.Release()
+	metadata := stream.Schema().Metadata().ToMap()
+	maps.DeleteFunc(metadata, func(key, _ string) bool { return strings.HasPrefix(key, "millrace_") })
+	schema := arrow.NewSchema(stream.Schema().Fields(), new(arrow.MetadataFrom(metadata)))
+	err = out.WriteRecords(processor.None(schema))
+	for err == nil && stream.Next() {
+		checked, fault := format.Checked(stream.RecordBatch())
+		if fault != nil {
+			return fault
+		}
+		err = out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows()))
+	}
+	if err != nil {
+		return outputError{err}
+	}
+	return stream.Err()
 }
 
-// toldPrefix begins what told adds to a schema's metadata.
-const toldPrefix = "millrace_"
+// explainArrow explains an error of CopyArrow.
+func (p *program) explainArrow(err error) error {
+	if output, ok := errors.AsType[outputError](err); ok || err == nil {
+		return output.error
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.name, err)
+}
 
-// untold takes what told added out of an answer: many programs pass the metadata
-// of their input on. The caller releases the result.
-func untold(batch arrow.RecordBatch) arrow.RecordBatch {
-	metadata := batch.Schema().Metadata()
-	var keys, values []string
-	for i, key := range metadata.Keys() {
-		if !strings.HasPrefix(key, toldPrefix) {
-			keys, values = append(keys, key), append(values, metadata.Values()[i])
-		}
+// arrowTalk sends a batch to a warm program as an Arrow IPC stream, and receives another.
+type arrowTalk struct {
+	*program
+	ctx     context.Context
+	attempt *processor.Attempt
+	in      processor.Input
+	out     processor.Output
+}
+
+func (p *program) arrowTalk(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) Talk {
+	return &arrowTalk{p, ctx, a, in, out}
+}
+
+// Send writes the batch.
+func (t *arrowTalk) Send(to io.Writer, _ bool) error { return WriteArrow(t.ctx, t.attempt, t.in, to) }
+
+// Receive passes the records of the answer on.
+func (t *arrowTalk) Receive(from *bufio.Reader) error {
+	err := CopyArrow(from, t.out)
+	if err == errNoStream {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", t.name)
 	}
-	if len(keys) == metadata.Len() {
-		batch.Retain()
-		return batch
-	}
-	rest := arrow.NewMetadata(keys, values)
-	return array.NewRecordBatch(arrow.NewSchema(batch.Schema().Fields(), &rest), batch.Columns(), batch.NumRows())
+	return t.explainArrow(err)
 }

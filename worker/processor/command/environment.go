@@ -1,26 +1,25 @@
 package command
 
 import (
-	"strconv"
+	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
-// markName is the environment variable by which everything that a program
-// starts is found again.
+// markName is the environment variable that marks all processes that a program starts.
 const markName = "MILLRACE_RUN"
 
-// inherited is what programs get of the worker's environment, without what a batch sets.
+// inherited returns the part of the worker's environment that programs get, and the job's variables.
 func inherited(b *box.Box, more map[string]string) []string {
 	var env []string
 	for _, entry := range b.Environ() {
 		name, _, _ := strings.Cut(entry, "=")
-		if _, set := more[name]; set || strings.HasPrefix(name, "MILLRACE_") {
-			continue
+		if _, set := more[name]; !set && !strings.HasPrefix(name, "MILLRACE_") {
+			env = append(env, entry)
 		}
-		env = append(env, entry)
 	}
 	for name, value := range more {
 		env = append(env, name+"="+value)
@@ -28,38 +27,30 @@ func inherited(b *box.Box, more map[string]string) []string {
 	return env
 }
 
-// environment is what a batch's program sees.
+// variables describe a batch to its program. The file is empty unless the batch has exactly one.
+func variables(a *processor.Attempt, in processor.Input) map[string]string {
+	file := ""
+	if len(in.Parts) == 1 {
+		file = in.Parts[0].Name
+	}
+	return map[string]string{
+		"MILLRACE_JOB": a.JobID, "MILLRACE_STAGE": a.Stage, "MILLRACE_FILE": file,
+		"MILLRACE_BATCH": fmt.Sprint(a.Batch), "MILLRACE_ATTEMPT": fmt.Sprint(a.Number), "MILLRACE_POSITION": fmt.Sprint(a.Position),
+	}
+}
+
+// environment returns a process's environment. A warm program's says nothing about the batch.
 func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
-	base := p.base()
-	env := append(make([]string, 0, len(base)+10), base...)
+	env := append(slices.Clone(p.base()), markName+"="+mark)
 	for _, name := range []string{"HOME", "TMPDIR"} {
 		if _, set := p.step.GetOptions().GetEnv()[name]; !set && cell.Home() != "" {
 			env = append(env, name+"="+cell.Home())
 		}
 	}
-	env = append(env,
-		"MILLRACE_JOB="+a.JobID,
-		"MILLRACE_STAGE="+a.Stage,
-		markName+"="+mark,
-	)
-	if p.step.GetOptions().GetWarm() {
-		return env // it outlives the batch
-	}
-	env = append(env,
-		"MILLRACE_BATCH="+strconv.FormatUint(a.Batch, 10),
-		"MILLRACE_ATTEMPT="+strconv.FormatUint(uint64(a.Number), 10),
-		"MILLRACE_POSITION="+strconv.FormatInt(a.Position, 10),
-	)
-	if file := oneFile(in); file != "" {
-		env = append(env, "MILLRACE_FILE="+file)
+	for name, value := range variables(a, in) {
+		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
+			env = append(env, name+"="+value)
+		}
 	}
 	return env
-}
-
-// oneFile is the file that a batch is of, when it is of one.
-func oneFile(in processor.Input) string {
-	if len(in.Parts) == 1 {
-		return in.Parts[0].Name
-	}
-	return ""
 }

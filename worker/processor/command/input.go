@@ -2,8 +2,8 @@ package command
 
 import (
 	"context"
-	"errors"
 	"io"
+	"math"
 	"os"
 	"sync/atomic"
 
@@ -14,144 +14,92 @@ import (
 
 // input is a batch on its way to a program.
 type input struct {
-	attempt *processor.Attempt
-	cancel  context.CancelFunc
+	// write writes the batch, and counts it as read.
+	write  func(to io.Writer) error
+	cancel context.CancelFunc
+	over   atomic.Bool // the program has ended
 
-	// text is the batch as text; nil when it goes as Arrow records.
-	text    io.ReadCloser
-	arrow   func(to io.Writer) error
-	counter *format.Counter
-	// file is the one file that the batch is: the program reads it by itself,
-	// and text is read only to count.
-	file *os.File
-	size int64
-	// limit is how far into file there is something to count.
-	limit atomic.Int64
-	over  atomic.Bool // the program has ended
+	// These are for a batch that is one whole file.
+	text  io.ReadCloser
+	file  *os.File     // if not nil, the program reads it, and text is only counted
+	limit atomic.Int64 // write stops after this many bytes
 }
 
-// wanted is the format of a program's standard input.
-func (p *program) wanted(in processor.Input) pb.Format {
-	want := p.step.GetOptions().GetInputFormat()
-	switch {
-	case want != pb.Format_FORMAT_UNSPECIFIED:
-		return want
-	case in.Format == pb.Format_FORMAT_PARQUET || in.Format == pb.Format_FORMAT_ARROW:
-		return pb.Format_FORMAT_CSV
-	}
-	return in.Format
-}
-
-// openInput makes a batch ready for a program.
+// openInput prepares a batch for a program.
 func (p *program) openInput(ctx context.Context, a *processor.Attempt, in processor.Input) (*input, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	i := &input{attempt: a, cancel: cancel}
-	want := p.wanted(in)
-	if want == pb.Format_FORMAT_ARROW {
-		i.arrow = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
-		return i, nil
+	i, want := &input{cancel: cancel}, p.step.GetOptions().GetInputFormat()
+	if want == pb.Format_FORMAT_UNSPECIFIED {
+		if want = in.Format; want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW {
+			want = pb.Format_FORMAT_CSV
+		}
 	}
-	header := want == pb.Format_FORMAT_CSV && (in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader())
-	var err error
-	if want == in.Format && len(in.Parts) == 1 && in.Parts[0].All != nil {
-		err = i.openWhole(ctx, in)
-	} else if i.counter, err = format.TextCounter(in, want, header); err == nil {
-		i.text, err = format.Text(ctx, in, want, header, a.Skip)
+	switch {
+	case want == pb.Format_FORMAT_ARROW:
+		i.write = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
+	case want == in.Format && len(in.Parts) == 1 && in.Parts[0].All != nil:
+		return i, i.openWhole(ctx, a, in)
+	default:
+		header := in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader()
+		i.write = func(to io.Writer) error { return format.Encode(ctx, a, in, want, header, to) }
 	}
-	if err != nil {
-		cancel()
-	}
-	return i, err
+	return i, nil
 }
 
-// openWhole opens the one file that a batch is, with all its bytes. The program reads the file
-// by itself where it can.
-func (i *input) openWhole(ctx context.Context, in processor.Input) error {
+// openWhole opens a batch that is one file, with all its bytes. If the file is plain, it becomes
+// the program's standard input.
+func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processor.Input) error {
 	dialect, err := format.DialectOf(in)
 	if err != nil {
 		return err
 	}
+	i.write = func(to io.Writer) error { return i.copyWhole(to, format.NewCounter(*dialect), a) }
+	i.limit.Store(math.MaxInt64)
 	part := in.Parts[0]
-	i.counter = format.NewCounter(*dialect)
-	if i.text, err = part.All(ctx); err != nil || !part.Plain || part.File == nil {
+	text, err := part.All(ctx)
+	if err != nil {
 		return err
+	}
+	if i.text = text; !part.Plain || part.File == nil {
+		return nil
 	}
 	file, err := part.File()
 	if err != nil {
-		return nil // the source says what is wrong
+		return nil // reading the text gives the error
 	}
-	info, err := file.Stat()
-	if err != nil || !info.Mode().IsRegular() {
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
+		i.file = file
+	} else {
 		file.Close()
+	}
+	return nil
+}
+
+func (i *input) copyWhole(to io.Writer, counter *format.Counter, a *processor.Attempt) (err error) {
+	buffer := buffers.Get().(*[]byte)
+	defer buffers.Put(buffer)
+	for read := int64(0); read <= i.limit.Load() && err == nil; {
+		var n int
+		n, err = i.text.Read(*buffer)
+		read += int64(n)
+		a.Read(counter.Count((*buffer)[:n], err == io.EOF), int64(n))
+		if _, err := to.Write((*buffer)[:n]); err != nil {
+			return err
+		}
+	}
+	if err == io.EOF {
 		return nil
 	}
-	i.file, i.size = file, info.Size()
-	i.limit.Store(i.size)
-	return nil
+	return err
 }
 
-// writeTo writes the batch to a program.
-func (i *input) writeTo(pipe *os.File) error {
-	if i.arrow != nil {
-		widen(pipe)
-		return i.arrow(pipe)
-	}
-	buffer := buffers.Get().(*[]byte)
-	defer buffers.Put(buffer)
-	for large := false; ; {
-		n, err := i.read(*buffer)
-		if n == len(*buffer) && !large {
-			large = true
-			widen(pipe)
-		}
-		if _, writeErr := pipe.Write((*buffer)[:n]); writeErr != nil {
-			return writeErr
-		}
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-	}
-}
-
-// read reads text and counts it.
-func (i *input) read(p []byte) (int, error) {
-	n, err := i.text.Read(p)
-	records := i.counter.Count(p[:n], errors.Is(err, io.EOF))
-	if i.attempt.Read != nil {
-		i.attempt.Read(records, int64(n))
-	}
-	return n, err
-}
-
-// follow counts what the program reads by itself.
-func (i *input) follow() error {
-	buffer := buffers.Get().(*[]byte)
-	defer buffers.Put(buffer)
-	for read := int64(0); read < i.limit.Load() || read == i.size; { // whose end ends the last record
-		n, err := i.read(*buffer)
-		read += int64(n)
-		if errors.Is(err, io.EOF) {
-			return nil
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// ended says that the program has ended. What it did not read of its file is
-// not counted; where it read without moving the file's offset, all of it is.
+// ended stops the input after the program has ended. Of a file, the part that the program didn't
+// read is not counted, unless the file's offset never moved.
 func (i *input) ended() {
 	if i.file == nil {
 		i.over.Store(true)
 		i.cancel()
-		return
-	}
-	if at, err := i.file.Seek(0, io.SeekCurrent); err == nil && at > 0 {
+	} else if at, err := i.file.Seek(0, io.SeekCurrent); err == nil && at > 0 {
 		i.limit.Store(at)
 	}
 }
@@ -164,4 +112,18 @@ func (i *input) close() {
 	if i.file != nil {
 		i.file.Close()
 	}
+}
+
+// widening is a pipe that is enlarged before its first large write.
+type widening struct {
+	pipe *os.File
+	wide bool
+}
+
+func (w *widening) Write(p []byte) (int, error) {
+	if !w.wide && len(p) >= largeBytes {
+		w.wide = true
+		widen(w.pipe)
+	}
+	return w.pipe.Write(p)
 }

@@ -27,7 +27,7 @@ const workerTest = "COMMAND_TEST_WORKER"
 
 func beWorker() {
 	s := New(&pb.CommandStep{Argv: []string{family + "echo $$; wait"}, Options: &pb.CommandOptions{Shell: true}}, nil)
-	a := processor.Attempt{Threads: 1}
+	a := processor.Attempt{Threads: 1, Read: func(int64, int64) {}}
 	out := &lineSink{line: func(line string) { fmt.Println(line) }}
 	if err := s.Run(context.Background(), &a, texts(""), out); err != nil {
 		panic(err)

@@ -14,22 +14,17 @@ import (
 )
 
 const (
-	// lastWords is how long a pipe may stay open when the program and all that
-	// it started were killed: only somebody out of reach can still hold it.
+	// lastWords is how long a pipe may stay open after the program and its children were killed.
+	// Only a process that has escaped can still hold it.
 	lastWords = time.Second
-	// lastLook is how long a pipe is looked at again after that, and leftBytes more than what
-	// it holds.
+	// After that, reads wait for lastLook, and take at most leftBytes: more than a pipe holds.
 	lastLook  = 10 * time.Millisecond
 	leftBytes = 2 << 20
-	// copyBytes is how much is read and written at once.
-	copyBytes = 128 << 10
-	// bySignal and the signal's number are the exit status of a sandbox whose program was
-	// killed by a signal, of which lastSignal is the highest.
+	// copyBytes is how much is read at once. A read or write of largeBytes enlarges the pipe.
+	copyBytes, largeBytes = 128 << 10, 64 << 10
+	// A sandbox whose program was killed exits with bySignal plus the signal's number.
 	bySignal, lastSignal = 128, 64
 )
-
-// stdin is a file for a program's standard input; nil for a pipe.
-type stdin = *os.File
 
 // process is a running program: the leader of a process group of its own.
 type process struct {
@@ -40,7 +35,7 @@ type process struct {
 	state  *os.ProcessState // set by wait
 	report *report
 
-	// Set by finish: what it was killed for, or got no more of.
+	// finish sets these if the program reached a limit.
 	lacksMemory, lacksProcesses bool
 
 	stdin, stderr *os.File // our ends; stdin is nil when it is a file
@@ -48,19 +43,18 @@ type process struct {
 	reported      chan struct{}
 
 	mu     sync.Mutex
-	reaped bool // pid is not ours any more
+	reaped bool // pid may belong to another process
 	killed bool // by us
 }
 
-// outlet is a program's standard output, which notes its end. What is in the pipe when a
-// program is over is there for a reader who is slower than that.
+// outlet is a program's standard output. A slow reader still gets what the pipe holds at the deadline.
 type outlet struct {
 	*os.File
 	ended bool
 	left  int // how much is read at most once the deadline is over
 }
 
-// Read reads on.
+// Read reads from the pipe.
 func (o *outlet) Read(p []byte) (int, error) {
 	n, err := o.File.Read(p)
 	if errors.Is(err, os.ErrDeadlineExceeded) && o.left > 0 {
@@ -72,9 +66,9 @@ func (o *outlet) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// startProcess starts a program in a folder, or this process's own when that is empty.
-// The cell is the process's from then on.
-func startProcess(cell *box.Cell, command *box.Command, folder string, file stdin, r *report) (*process, error) {
+// startProcess starts a program in a folder; the worker's if that is empty. Its standard input is
+// the file, or a pipe if that is nil. The process takes over the cell.
+func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.File, r *report) (*process, error) {
 	defer command.Close()
 	p := &process{report: r, cell: cell, stdout: &outlet{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
@@ -103,14 +97,13 @@ func startProcess(cell *box.Cell, command *box.Command, folder string, file stdi
 	return p, nil
 }
 
-// feed writes a batch to the program's standard input, and closes it. A program
-// that wants no more of it is no failure.
+// feed writes a batch to the program's standard input, and closes it. The program may stop reading.
 func (p *process) feed(in *input) error {
 	if p.stdin == nil {
-		return in.follow()
+		return in.write(io.Discard)
 	}
 	defer p.stdin.Close()
-	err := ignoreClosed(chain.Caught(func() error { return in.writeTo(p.stdin) }))
+	err := ignoreClosed(chain.Caught(func() error { return in.write(&widening{pipe: p.stdin}) }))
 	if in.over.Load() {
 		return nil // its input was stopped with it
 	}
@@ -120,7 +113,7 @@ func (p *process) feed(in *input) error {
 	return err
 }
 
-// ignoreClosed passes over that nobody reads a pipe any more.
+// ignoreClosed returns nil for the errors with which a pipe ends.
 func ignoreClosed(err error) error {
 	if errors.Is(err, syscall.EPIPE) || errors.Is(err, os.ErrClosed) || errors.Is(err, os.ErrDeadlineExceeded) {
 		return nil
@@ -136,7 +129,7 @@ func (p *process) copyOut(out io.Writer) error {
 	defer buffers.Put(buffer)
 	for large := false; ; {
 		n, err := p.stdout.Read(*buffer)
-		if n >= 64<<10 && !large {
+		if n >= largeBytes && !large {
 			large = true
 			widen(p.stdout.File)
 		}
@@ -145,18 +138,12 @@ func (p *process) copyOut(out io.Writer) error {
 				return writeErr
 			}
 		}
-		if err != nil {
-			return endOfPipe(err)
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return ignoreClosed(err)
 		}
 	}
-}
-
-// endOfPipe is nil for the ends that a pipe may have.
-func endOfPipe(err error) error {
-	if errors.Is(err, io.EOF) || errors.Is(err, os.ErrDeadlineExceeded) || errors.Is(err, os.ErrClosed) {
-		return nil
-	}
-	return err
 }
 
 // kill kills the program and its process group.
@@ -169,7 +156,7 @@ func (p *process) kill() {
 	}
 }
 
-// died says whether the program failed by itself.
+// died reports whether the program failed by itself.
 func (p *process) died() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -181,7 +168,7 @@ func (p *process) died() bool {
 func (p *process) wait() {
 	awaitExit(p)
 	p.mu.Lock()
-	killGroup(p.pid) // while nobody else can have the number
+	killGroup(p.pid) // before another process can get the number
 	p.reaped = true
 	if p.state == nil {
 		p.state, _ = p.handle.Wait()

@@ -4,8 +4,11 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
+	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 
@@ -19,12 +22,12 @@ import (
 type program struct {
 	step    *pb.CommandStep
 	box     *box.Box
-	name    string // for people: the command "wc -w"
+	name    string // for messages: the command "wc -w"
 	argv    []string
 	find    func() (string, error) // the path of its executable, looked up once
 	base    func() []string        // the part of the environment that all batches share
-	guarded sync.Once              // the step holds the guard
-	guard   func()                 // lets it go
+	guarded sync.Once              // holdGuard was called
+	guard   func()                 // releases the guard
 }
 
 func newProgram(step *pb.CommandStep, in *box.Box) *program {
@@ -42,7 +45,7 @@ func newProgram(step *pb.CommandStep, in *box.Box) *program {
 	return p
 }
 
-// isShell says that a command line is the shell's already.
+// isShell reports whether a command line already starts the shell.
 func isShell(argv []string) bool {
 	return len(argv) == 3 && argv[0] == "/bin/sh" && argv[1] == "-c"
 }
@@ -55,8 +58,7 @@ func shorten(text string) string {
 	return strings.ToValidUTF8(text[:shown], "") + "…"
 }
 
-// lookUp finds a program's executable. One that this worker lacks another may
-// have.
+// lookUp finds a program's executable. If this worker lacks it, another may have it.
 func lookUp(argv []string) (string, error) {
 	if len(argv) == 0 {
 		return "", processor.Fatal("the command is empty")
@@ -68,16 +70,14 @@ func lookUp(argv []string) (string, error) {
 	return path, nil
 }
 
-// Run runs the program over one batch. When it returns, the program and all that
-// it started have ended.
+// Run runs the program over one batch. It returns after the program and its children have ended.
 func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	input, err := p.openInput(ctx, a, in)
+	defer input.close()
 	if err != nil {
 		return err
 	}
-	defer input.close()
-	r := newReport(a)
-	proc, err := p.start(a, in, input.file, r)
+	proc, err := p.start(a, in, input.file)
 	if err != nil {
 		return err
 	}
@@ -86,7 +86,7 @@ func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.In
 	return p.run(ctx, proc, input, out)
 }
 
-// run feeds a process, takes what it writes, and says how it ended.
+// run feeds a process, passes its output on, and waits for its end.
 func (p *program) run(ctx context.Context, proc *process, input *input, out processor.Output) error {
 	fed := make(chan error, 1)
 	go func() { fed <- proc.feed(input) }()
@@ -97,7 +97,7 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	if enough {
 		proc.stdout.Close() // as in a shell: its next write gets SIGPIPE, and its exit status is ignored
 	} else if outErr != nil {
-		proc.kill() // nobody reads it any more
+		proc.kill() // its output has no reader
 	}
 	<-exited
 	inErr := <-fed
@@ -110,24 +110,35 @@ func (p *program) run(ctx context.Context, proc *process, input *input, out proc
 	case enough, outErr != nil && !proc.died():
 		return outErr
 	}
-	if err := p.judge(proc); err != nil {
+	if err := p.exitFailure(proc); err != nil {
 		return err
 	}
 	return outErr
 }
 
-// stopped is the error of a process that ended with its context. Beside the
-// cause it holds what the program had to say.
+// take passes on a program's output: bytes as they are, or the records of an Arrow stream.
+func (p *program) take(proc *process, out processor.Output) error {
+	if p.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW {
+		return proc.copyOut(out)
+	}
+	widen(proc.stdout.File)
+	if err := CopyArrow(proc.stdout, out); err != nil && err != errNoStream {
+		return p.explainArrow(err)
+	}
+	return proc.copyOut(io.Discard)
+}
+
+// stopped returns the cause of a context's end, with the end of the program's standard error.
 func (p *program) stopped(ctx context.Context, proc *process) error {
 	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name)
 	f.Detail.Detail = proc.report.end()
 	return errors.Join(context.Cause(ctx), f)
 }
 
-// judge makes a failure of how a process ended; nil when that means success.
-func (p *program) judge(proc *process) error {
-	code := proc.state.ExitCode()
-	if code >= 0 && p.succeeded(code) {
+// exitFailure returns the failure that a process ended with; nil for success.
+func (p *program) exitFailure(proc *process) error {
+	code, ok := proc.state.ExitCode(), p.step.GetOptions().GetOkExit()
+	if code == 0 && len(ok) == 0 || code >= 0 && slices.Contains(ok, uint32(code)) {
 		return nil
 	}
 	if proc.lacksMemory {
@@ -146,8 +157,8 @@ func (p *program) judge(proc *process) error {
 		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
 	}
 	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
-	if p.step.GetOptions().GetShell() {
-		class, hint = lacking(code)
+	if problem, known := shellStatuses[code]; known && p.step.GetOptions().GetShell() {
+		class, hint = pb.OutcomeClass_OUTCOME_CLASS_UNABLE, problem
 	}
 	if proc.lacksProcesses {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
@@ -157,30 +168,8 @@ func (p *program) judge(proc *process) error {
 	return f
 }
 
-// lacking is what a shell's status says of the programs that it was to run: those
-// that this worker lacks another may have.
-func lacking(code int) (class pb.OutcomeClass, hint string) {
-	switch code {
-	case 126:
-		return pb.OutcomeClass_OUTCOME_CLASS_UNABLE, ": a program in it can't be run"
-	case 127:
-		return pb.OutcomeClass_OUTCOME_CLASS_UNABLE, ": a program in it was not found"
-	}
-	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
-}
-
-func (p *program) succeeded(code int) bool {
-	ok := p.step.GetOptions().GetOkExit()
-	if len(ok) == 0 {
-		return code == 0
-	}
-	for _, c := range ok {
-		if int(c) == code {
-			return true
-		}
-	}
-	return false
-}
+// shellStatuses are a shell's statuses for a program that it can't start. Another worker may have it.
+var shellStatuses = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
 
 // lastLine quotes the end of what a program wrote to its standard error.
 func lastLine(text string) string {
@@ -191,7 +180,7 @@ func lastLine(text string) string {
 	return ": " + shorten(text[strings.LastIndexByte(text, '\n')+1:])
 }
 
-// Close lets go of what the step held.
+// Close releases the guard.
 func (p *program) Close() error {
 	if p.guard != nil {
 		p.guard()
@@ -201,7 +190,7 @@ func (p *program) Close() error {
 
 // start starts a process. Its standard input is file, or a pipe when that is
 // nil.
-func (p *program) start(a *processor.Attempt, in processor.Input, file stdin, r *report) (*process, error) {
+func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
 	path, folder, err := p.place(a)
 	if err != nil {
 		return nil, err
@@ -216,7 +205,7 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file stdin, r 
 	if err != nil {
 		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
 	}
-	proc, err := startProcess(cell, command, folder, file, r)
+	proc, err := startProcess(cell, command, folder, file, &report{attempt: a})
 	if err != nil {
 		return nil, errors.Join(startFailure(p.name, err), cell.Close())
 	}
@@ -224,8 +213,7 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file stdin, r 
 	return proc, nil
 }
 
-// place is where the program's executable is, and the folder that it runs in; empty for
-// the worker's own.
+// place returns the program's executable, and the folder that it runs in: empty for the worker's.
 func (p *program) place(a *processor.Attempt) (path, folder string, err error) {
 	if a.Programs != nil {
 		folder, err = a.Programs()
@@ -239,7 +227,7 @@ func (p *program) place(a *processor.Attempt) (path, folder string, err error) {
 	return path, folder, err
 }
 
-// isRelative says that a program is named by a path from the folder that it runs in.
+// isRelative reports whether a program is named by a relative path.
 func isRelative(argv []string) bool {
 	return len(argv) > 0 && strings.Contains(argv[0], "/") && !filepath.IsAbs(argv[0])
 }

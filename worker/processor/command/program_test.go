@@ -266,7 +266,7 @@ func TestManyAtOnceKeepTheirOutputs(t *testing.T) {
 
 // Bytes that are not UTF-8 grow when they are replaced: the end must stay.
 func TestLastWordsThatAreNotTextKeepTheirEnd(t *testing.T) {
-	r := newReport(&processor.Attempt{})
+	r := &report{attempt: &processor.Attempt{}}
 	r.take(append(bytes.Repeat([]byte("x\xff"), 2*maxDetail), "\nthe end\n"...))
 	if end := r.end(); len(end) > maxDetail || !utf8.ValidString(end) || !strings.HasSuffix(end, "the end\n") {
 		t.Errorf("%d bytes, valid %v, ending in %q", len(end), utf8.ValidString(end), end[max(0, len(end)-20):])

@@ -21,8 +21,8 @@ const (
 	reportPrefix  = "reporter:"
 )
 
-// report takes what a program writes to its standard error: counters and
-// status, a line each, and the end of everything else.
+// report reads a program's standard error. It passes on counters and status lines, and keeps the
+// end of all other text.
 type report struct {
 	mu      sync.Mutex
 	attempt *processor.Attempt
@@ -31,8 +31,6 @@ type report struct {
 	buffer  []byte
 }
 
-func newReport(a *processor.Attempt) *report { return &report{attempt: a} }
-
 // begin forgets what was written, for another attempt of a warm program.
 func (r *report) begin(a *processor.Attempt) {
 	r.mu.Lock()
@@ -40,7 +38,7 @@ func (r *report) begin(a *processor.Attempt) {
 	r.attempt, r.tail = a, nil
 }
 
-// end is the end of what was written, at most maxDetail bytes.
+// end returns the end of the text, at most maxDetail bytes.
 func (r *report) end() string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -74,9 +72,8 @@ func (r *report) catchUp(pipe *os.File) {
 	}
 }
 
-// drain reads a pipe as far as it goes without waiting. Reading and taking are
-// one step, so that a catchUp waits for what follow has in hand. It returns
-// whether the pipe has ended.
+// drain reads a pipe without waiting, and reports whether it has ended. It holds the lock
+// throughout, so that catchUp waits for text that follow has read.
 func (r *report) drain(fd int) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -115,7 +112,7 @@ func (r *report) take(text []byte) {
 func (r *report) takeLine() {
 	line := r.line
 	r.line = r.line[:0]
-	if bytes.HasPrefix(line, []byte(reportPrefix)) && r.tell(strings.TrimSpace(string(line[len(reportPrefix):]))) {
+	if bytes.HasPrefix(line, []byte(reportPrefix)) && r.parse(strings.TrimSpace(string(line[len(reportPrefix):]))) {
 		return
 	}
 	if r.attempt.Log != nil {
@@ -127,32 +124,18 @@ func (r *report) takeLine() {
 	}
 }
 
-// tell passes a counter or a status on. It returns false for what is neither.
-func (r *report) tell(text string) bool {
-	kind, rest, _ := strings.Cut(text, ":")
-	switch kind {
-	case "status":
-		if r.attempt.Status != nil {
-			r.attempt.Status(rest)
-		}
+// parse passes on a counter or a status, and reports whether the text is one.
+func (r *report) parse(text string) bool {
+	if status, ok := strings.CutPrefix(text, "status:"); ok {
+		r.attempt.Status(status)
 		return true
-	case "counter":
-		return r.count(rest)
 	}
-	return false
-}
-
-func (r *report) count(text string) bool {
-	comma := strings.LastIndexByte(text, ',')
-	if comma <= 0 {
+	counter, ok := strings.CutPrefix(text, "counter:")
+	comma := strings.LastIndexByte(counter, ',')
+	delta, err := strconv.ParseInt(strings.TrimSpace(counter[comma+1:]), 10, 64)
+	if !ok || comma <= 0 || err != nil {
 		return false
 	}
-	delta, err := strconv.ParseInt(strings.TrimSpace(text[comma+1:]), 10, 64)
-	if err != nil {
-		return false
-	}
-	if r.attempt.Count != nil {
-		r.attempt.Count(text[:comma], delta)
-	}
+	r.attempt.Count(counter[:comma], delta)
 	return true
 }

@@ -18,26 +18,24 @@ import (
 // farewell is how long a warm program may take to end once its input has.
 const farewell = 2 * time.Second
 
-// Talk is what is said to a warm program about one batch, and what it answers.
-// Its methods are called once each, at the same time.
+// Talk is the protocol with a warm program for one batch. Its methods are called once each,
+// concurrently.
 type Talk interface {
-	// Send writes the batch to the program's standard input. first says that the
-	// program has been told nothing yet.
+	// Send writes the batch to the program's standard input. first is set for a new process.
 	Send(to io.Writer, first bool) error
-	// Receive reads the answer, and nothing behind it, and passes it on.
+	// Receive reads the answer, and nothing after it, and passes it on.
 	Receive(from *bufio.Reader) error
 }
 
-// Spared is what Receive returns of a batch that has failed when the program has ended its
-// answer, and can serve others.
-type Spared struct{ Failure error }
+// Survived is Receive's error for a failed batch whose answer is complete. The program is kept.
+type Survived struct{ Failure error }
 
-func (s Spared) Error() string { return s.Failure.Error() }
+func (s Survived) Error() string { return s.Failure.Error() }
 
 // Unwrap returns the failure.
-func (s Spared) Unwrap() error { return s.Failure }
+func (s Survived) Unwrap() error { return s.Failure }
 
-// Talker begins the talk about a batch.
+// Talker starts the Talk for a batch.
 type Talker func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) Talk
 
 // warm runs programs that are kept for many batches. A program serves one batch
@@ -49,9 +47,8 @@ type warm struct {
 	idle []*kept
 }
 
-// NewWarm makes the step that keeps programs for many batches, and speaks to them
-// as talk does. name is what messages call the program; it sees and uses what the box
-// gives it.
+// NewWarm makes the step that keeps programs for many batches, confined by the box. Messages call
+// the program by the name.
 func NewWarm(step *pb.CommandStep, name string, in *box.Box, talk Talker) processor.Step {
 	p := newProgram(step, in)
 	p.name = name
@@ -66,8 +63,7 @@ type kept struct {
 	exited chan struct{}
 }
 
-// Run has a warm program answer one batch. A program that fails is not used
-// again, unless it says that it can be.
+// Run has a warm program answer one batch. After a failure the program is ended, unless it Survived.
 func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	k, err := w.borrow(a, in)
 	if err != nil {
@@ -79,12 +75,14 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	if killed && err == nil && ctx.Err() != nil {
 		err = context.Cause(ctx)
 	}
-	if spared := errors.As(err, new(Spared)); err != nil && (killed || !spared) {
+	if survived := errors.As(err, new(Survived)); err != nil && (killed || !survived) {
 		return w.bury(ctx, k, err)
 	}
 	k.report.catchUp(k.stderr)
 	err = k.detailed(err)
-	w.giveBack(k)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.idle = append(w.idle, k)
 	return err
 }
 
@@ -115,11 +113,7 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*kept, error) {
 		k.cell.Give(a.MemoryBytes)
 		return k, nil
 	}
-	return w.fresh(a, in)
-}
-
-func (w *warm) fresh(a *processor.Attempt, in processor.Input) (*kept, error) {
-	proc, err := w.start(a, in, nil, newReport(a))
+	proc, err := w.start(a, in, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -129,12 +123,6 @@ func (w *warm) fresh(a *processor.Attempt, in processor.Input) (*kept, error) {
 	k.out = bufio.NewReaderSize(proc.stdout, copyBytes)
 	go func() { defer close(k.exited); proc.wait() }()
 	return k, nil
-}
-
-func (w *warm) giveBack(k *kept) {
-	w.mu.Lock()
-	defer w.mu.Unlock()
-	w.idle = append(w.idle, k)
 }
 
 // answer sends a batch and takes its answer at the same time.
@@ -150,19 +138,18 @@ func (w *warm) answer(ctx context.Context, k *kept, a *processor.Attempt, in pro
 		sent <- err
 	}()
 	err := chain.Caught(func() error { return talk.Receive(k.out) })
-	var spared Spared
-	if err != nil && !errors.As(err, &spared) {
+	var survived Survived
+	if err != nil && !errors.As(err, &survived) {
 		k.letEnd()
 		k.kill()
 	}
-	if failed := ignoreClosed(<-sent); failed != nil { // which has killed it
-		return errors.Join(failed, cmp.Or(spared.Failure, err))
+	if failed := ignoreClosed(<-sent); failed != nil { // which has killed the program
+		return errors.Join(failed, cmp.Or(survived.Failure, err))
 	}
 	return err
 }
 
-// letEnd waits for a program that has ended its output: how it ends by itself says
-// more than how it is killed.
+// letEnd waits for a program that has closed its output, to learn its own exit status.
 func (k *kept) letEnd() {
 	if !k.stdout.ended {
 		return
@@ -173,8 +160,7 @@ func (k *kept) letEnd() {
 	}
 }
 
-// bury ends a program after a failure, and says what it died of where that is
-// the better explanation.
+// bury ends a program after a failure, and returns its exit status if that explains more.
 func (w *warm) bury(ctx context.Context, k *kept, err error) error {
 	k.kill()
 	<-k.exited
@@ -183,37 +169,23 @@ func (w *warm) bury(ctx context.Context, k *kept, err error) error {
 		return w.stopped(ctx, k.process)
 	}
 	if k.died() {
-		err = cmp.Or(w.judge(k.process), err) // whatever its status means, it has not answered
+		err = cmp.Or(w.exitFailure(k.process), err) // whatever its status means, it has not answered
 	}
 	return k.detailed(err)
 }
 
-// Close ends the programs: their input ends, and those that do not follow are
-// killed.
+// Close ends the input of the programs, and kills those that don't exit in time.
 func (w *warm) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, k := range w.idle {
 		k.stdin.Close()
+		defer time.AfterFunc(farewell, k.kill).Stop()
 	}
-	late := time.After(farewell)
 	for _, k := range w.idle {
-		select {
-		case <-k.exited:
-		case <-late:
-			late = closedTime()
-			k.kill()
-			<-k.exited
-		}
+		<-k.exited
 		k.finish()
 	}
 	w.idle = nil
 	return w.program.Close()
-}
-
-// closedTime is a time that has come.
-func closedTime() <-chan time.Time {
-	c := make(chan time.Time)
-	close(c)
-	return c
 }

@@ -224,7 +224,7 @@ func TestNullsOfPrograms(t *testing.T) {
 		t.Fatal(err)
 	}
 	var out sink
-	if n, err := CopyArrow(&stream, &out); n != 2 || err != nil {
-		t.Errorf("%d rows, %v: %q", n, err, out.records)
+	if err := CopyArrow(&stream, &out); len(out.records) != 2 || err != nil {
+		t.Errorf("%v: %q", err, out.records)
 	}
 }

@@ -46,14 +46,14 @@ func lineEmitter[O any](add func(to []byte, o O) []byte) emitter[O] {
 		var buffer []byte
 		flush := func() error {
 			if len(buffer) == 0 {
-				return ended(ctx)
+				return context.Cause(ctx)
 			}
 			_, err := e.out.Write(buffer)
 			buffer = buffer[:0]
 			if err != nil {
 				return err
 			}
-			return ended(ctx)
+			return context.Cause(ctx)
 		}
 		emit := func(o O) {
 			buffer = append(add(buffer, o), '\n')
@@ -80,7 +80,7 @@ func rowEmitter[O any](columns []column) emitter[O] {
 			if err := b.flush(e.out.WriteRecords); err != nil {
 				return err
 			}
-			return ended(ctx)
+			return context.Cause(ctx)
 		}
 		emit := func(o O) {
 			must(b.add(unsafe.Pointer(&o)))

@@ -1,7 +1,6 @@
 package function
 
 import (
-	"context"
 	"errors"
 	"sync"
 
@@ -10,14 +9,10 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-var errAbandoned = errors.New("the attempt was abandoned")
-
-// gate stands between a function and the attempt that it works for. Once it is
-// closed, a function that was abandoned can change nothing any more.
+// gate stands between a function and its attempt. Once it is closed, an abandoned function can
+// change nothing.
 type gate struct {
-	attempt *processor.Attempt
-	out     processor.Output
-
+	out    processor.Output
 	mu     sync.Mutex
 	closed bool
 }
@@ -28,12 +23,12 @@ func (g *gate) close() {
 	g.closed = true
 }
 
-// through does f while the gate is open.
+// through calls f if the gate is open.
 func (g *gate) through(f func() error) error {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if g.closed {
-		return errAbandoned
+		return errors.New("the attempt was abandoned")
 	}
 	return f()
 }
@@ -49,39 +44,13 @@ func (g *gate) WriteRecords(batch arrow.RecordBatch) error {
 	return g.through(func() error { return g.out.WriteRecords(batch) })
 }
 
-// guarded is the attempt behind the gate. Functions that it lacks do nothing.
-func (g *gate) guarded() *processor.Attempt {
-	a := *g.attempt
-	read, status, count, skip := a.Read, a.Status, a.Count, a.Skip
+// guard returns a copy of the attempt whose functions go through the gate.
+func (g *gate) guard(a *processor.Attempt) *processor.Attempt {
+	guarded := *a
 	quietly := func(f func()) { _ = g.through(func() error { f(); return nil }) }
-	a.Read = func(records, bytes int64) {
-		if read != nil {
-			quietly(func() { read(records, bytes) })
-		}
-	}
-	a.Status = func(text string) {
-		if status != nil {
-			quietly(func() { status(text) })
-		}
-	}
-	a.Count = func(name string, delta int64) {
-		if count != nil {
-			quietly(func() { count(name, delta) })
-		}
-	}
-	a.Skip = func(bad *processor.BadRecord) error {
-		if skip == nil {
-			return processor.Fatal("bad record in %s: %s", bad.File, bad.Reason)
-		}
-		return g.through(func() error { return skip(bad) })
-	}
-	return &a
-}
-
-// ended is the error of a context that has ended, with its cause.
-func ended(ctx context.Context) error {
-	if ctx.Err() != nil {
-		return context.Cause(ctx)
-	}
-	return nil
+	guarded.Read = func(records, bytes int64) { quietly(func() { a.Read(records, bytes) }) }
+	guarded.Status = func(text string) { quietly(func() { a.Status(text) }) }
+	guarded.Count = func(name string, delta int64) { quietly(func() { a.Count(name, delta) }) }
+	guarded.Skip = func(bad *processor.BadRecord) error { return g.through(func() error { return a.Skip(bad) }) }
+	return &guarded
 }

@@ -17,9 +17,8 @@ type Input[R any] struct {
 	err  error // why All ended early
 }
 
-// All are the batch's records, in the order of the source. They can be read
-// once. Where reading fails they end early, and the batch fails whatever the
-// function returns. A function that stops early leaves the rest unread.
+// All are the batch's records, in the order of the source. They can be read once.
+// If reading fails, they end early and the batch fails, whatever the function returns.
 func (b *Input[R]) All() iter.Seq[R] {
 	return func(yield func(R) bool) {
 		err := b.read(b.ctx, b.env, func(record R) error {
@@ -34,15 +33,20 @@ func (b *Input[R]) All() iter.Seq[R] {
 	}
 }
 
-// File is the file of the record that All gave last; empty where it came from
-// none.
-func (b *Input[R]) File() string { return b.env.at.file }
+// File is the file of the record that All gave last; empty if it has none.
+func (b *Input[R]) File() string {
+	file, _ := b.env.place()
+	return file
+}
 
-// Offset is where that record starts in its file, in bytes (rows in Parquet and
-// Arrow); -1 where that is unknown.
-func (b *Input[R]) Offset() int64 { return b.env.at.offset }
+// Offset is where that record starts in its file, in bytes (rows in Parquet and Arrow); -1 if
+// that is unknown.
+func (b *Input[R]) Offset() int64 {
+	_, offset := b.env.place()
+	return offset
+}
 
-// Job is the job's identifier, and Stage the stage's name.
+// Job is the job's identifier.
 func (b *Input[R]) Job() string { return b.env.JobID }
 
 // Stage is the stage's name.
@@ -65,5 +69,5 @@ func (b *Input[R]) TempDir() (string, error) { return b.env.TempDir() }
 // Count adds to a counter of the job.
 func (b *Input[R]) Count(name string, delta int64) { b.env.Count(name, delta) }
 
-// Status tells whoever watches the job, in a few words, what is being done.
+// Status sets a short text that is shown while the job runs.
 func (b *Input[R]) Status(text string) { b.env.Status(text) }

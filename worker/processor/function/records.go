@@ -1,92 +1,198 @@
 package function
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"math"
 	"reflect"
+	"sync/atomic"
+	"time"
 	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	text "github.com/millrace/millrace/worker/reader"
+)
+
+const (
+	// chunkBytes is how much text is read at once. A record that is kept keeps that much alive.
+	chunkBytes = 256 << 10
+	minChunk   = 4 << 10
+	// pulse is how often a slow function's progress is counted and its context is checked.
+	pulse = 100 * time.Millisecond
 )
 
 // reader calls each for every record of a batch, in order.
 type reader[R any] func(ctx context.Context, e *env, each func(R) error) error
 
-// BadRecord says that a record can't be used: it is skipped and counted where
-// the job allows that, and fails the job otherwise.
+// BadRecord says that a record can't be used. The record is set aside if the job allows that, and
+// fails the job otherwise.
 type BadRecord struct {
 	// Reason is what is wrong with it.
 	Reason string
 }
 
-// Error is the reason.
+// Error returns the reason.
 func (b *BadRecord) Error() string { return b.Reason }
 
-// recordsOf finds how records become values of type R, and the columns that these
-// have; nil for text.
+// recordsOf returns the reader for records of type R, and their columns: nil for text.
 func recordsOf[R any]() (reader[R], []*pb.Column, error) {
-	t := reflect.TypeFor[R]()
-	switch {
-	case t.Kind() == reflect.String:
-		return textReader(true, func(line []byte) R {
-			s := unsafe.String(unsafe.SliceData(line), len(line))
-			return *(*R)(unsafe.Pointer(&s))
-		}), nil, nil
-	case t == reflect.TypeFor[[]byte]():
-		return textReader(false, func(line []byte) R { return *(*R)(unsafe.Pointer(&line)) }), nil, nil
+	switch t := reflect.TypeFor[R](); {
+	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
+		return func(ctx context.Context, e *env, each func(R) error) error {
+			// A string has the layout of the start of a slice.
+			return e.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
+		}, nil, nil
 	case t.Kind() == reflect.Struct:
 		return structReader[R](t)
-	}
-	return nil, nil, fmt.Errorf("a record can be a string, []byte or a struct, not %v", t)
-}
-
-// textReader reads records as the text that they are; those that are none, as
-// JSON. With kept the text stays valid.
-func textReader[R any](kept bool, record func(line []byte) R) reader[R] {
-	return func(ctx context.Context, e *env, each func(R) error) error {
-		l := &lines{env: e, kept: kept, each: func(line []byte) error {
-			return e.judge(line, each(record(line)))
-		}}
-		return e.readText(ctx, l)
+	default:
+		return nil, nil, fmt.Errorf("a record can be a string, []byte or a struct, not %v", t)
 	}
 }
 
-// judge lets a bad record pass where the job allows it.
-func (e *env) judge(record []byte, err error) error {
-	var bad *BadRecord
-	if err != nil && errors.As(err, &bad) {
-		return e.Skip(e.bad(record, bad.Reason))
-	}
-	return err
+// progress counts the records that a function has got.
+type progress struct {
+	env            *env
+	ctx            context.Context
+	records, bytes int64 // not yet reported
+	timer          *time.Timer
+	due            atomic.Bool // a pulse has passed; a channel would cost more than a small record does
 }
 
-// readText gives l the batch's records as text.
-func (e *env) readText(ctx context.Context, l *lines) (err error) {
-	if l.dialect, err = format.DialectOf(e.in); err != nil {
+func newProgress(ctx context.Context, e *env) *progress {
+	p := &progress{env: e, ctx: ctx}
+	p.timer = time.AfterFunc(pulse, func() { p.due.Store(true) })
+	return p
+}
+
+// done counts the current record, for which the function has returned err.
+func (p *progress) done(err error) error {
+	if p.records++; err == nil && !p.due.Load() {
+		return nil
+	}
+	if bad, ok := errors.AsType[*BadRecord](err); ok {
+		err = p.env.Skip(p.env.bad(bad.Reason))
+	}
+	if err != nil {
 		return err
 	}
-	for _, part := range e.in.Parts {
-		if part.Open == nil {
-			l.dialect.MaxRecord = math.MaxInt32 // rows were read before, whatever their length
-			part = e.asJSON(part)
+	return p.report()
+}
+
+// report reports what was read, and fails if the attempt has ended.
+func (p *progress) report() error {
+	p.due.Store(false)
+	p.timer.Reset(pulse)
+	p.env.Read(p.records, p.bytes)
+	p.records, p.bytes = 0, 0
+	return context.Cause(p.ctx)
+}
+
+// readRows reads an input as record batches. For each, bind returns the function for its rows.
+func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
+	p := newProgress(ctx, e)
+	defer p.timer.Stop()
+	for rows, err := range format.PlacedRecords(ctx, e.Attempt, e.in) {
+		if err != nil {
+			return err
 		}
-		if err := l.readPart(ctx, part); err != nil {
+		each, err := bind(rows.RecordBatch)
+		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+			e.rows, e.row = rows, row
+			err = p.done(each(row))
+		}
+		if err == nil {
+			err = p.report()
+		}
+		if err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// asJSON returns a part with rows as one with JSON lines.
-func (e *env) asJSON(part processor.Part) processor.Part {
-	one := e.in
-	one.Parts = []processor.Part{part}
-	return processor.Part{Name: part.Name, Offset: -1, Open: func(ctx context.Context) (io.ReadCloser, error) {
-		return format.Text(ctx, one, pb.Format_FORMAT_JSON, false, e.Skip)
-	}}
+// readText calls each with the text of every record, without its line end. Rows become JSON.
+// With kept, the text stays valid after the call.
+func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) error) error {
+	if len(e.in.Parts) > 0 && e.in.Parts[0].Open == nil {
+		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+			lines := format.JSONLines(batch)
+			return func(int) error {
+				var line []byte
+				line, lines, _ = bytes.Cut(lines, []byte{'\n'})
+				return each(line)
+			}, nil
+		})
+	}
+	dialect, err := format.DialectOf(e.in)
+	if err != nil {
+		return err
+	}
+	l := &lines{progress: newProgress(ctx, e), dialect: dialect, kept: kept, each: each}
+	defer l.timer.Stop()
+	for _, part := range e.in.Parts {
+		if err := l.readPart(part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lines reads the records of a text.
+type lines struct {
+	*progress
+	dialect *text.Dialect
+	kept    bool // records may be kept, so no memory is used twice
+	each    func(record []byte) error
+	free    []byte // memory for the next block
+}
+
+func (l *lines) buffer() []byte {
+	if len(l.free) < minChunk {
+		l.free = make([]byte, chunkBytes)
+	}
+	return l.free
+}
+
+func (l *lines) readPart(part processor.Part) error {
+	for block, err := range format.Blocks(l.ctx, part, l.dialect, l.buffer) {
+		if err != nil {
+			return cmp.Or(context.Cause(l.ctx), err)
+		}
+		if l.kept {
+			l.free = l.free[min(len(block.Text), len(l.free)):]
+		}
+		l.env.file, l.env.offset = part.Name, block.Offset
+		if err := l.readBlock(block.Text); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readBlock gives the function each record, except comments and records with an open quote.
+func (l *lines) readBlock(block []byte) (err error) {
+	for e := l.env; len(block) > 0; {
+		size := l.dialect.End(block, true)
+		e.line, block, l.bytes = text.TrimLineEnd(block[:size]), block[size:], l.bytes+int64(size)
+		switch {
+		case l.dialect.IsComment(e.line):
+		case l.dialect.HasOpenQuote(e.line):
+			err = l.done(&BadRecord{"a quote is never closed"})
+		default:
+			err = l.done(l.each(e.line))
+		}
+		if err != nil {
+			return err
+		}
+		if e.offset >= 0 {
+			e.offset += int64(size)
+		}
+	}
+	return l.report()
 }

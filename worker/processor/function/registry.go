@@ -3,6 +3,7 @@ package function
 import (
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -52,14 +53,7 @@ func (r *Registry) Lookup(name string) (Info, bool) {
 }
 
 // Names lists the functions, sorted.
-func (r *Registry) Names() []string {
-	names := make([]string, 0, len(r.functions))
-	for name := range r.functions {
-		names = append(names, name)
-	}
-	slices.Sort(names)
-	return names
-}
+func (r *Registry) Names() []string { return slices.Sorted(maps.Keys(r.functions)) }
 
 // New makes the step that runs one phase of a function. Its Run answers with a
 // FATAL failure when there is no such function or phase here.

@@ -7,16 +7,13 @@ import (
 	"runtime/debug"
 	"time"
 
-	"github.com/apache/arrow-go/v18/arrow"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/exchange/sorted"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// grace is how long a function may go on after its context has ended, before
-// the attempt is abandoned with the function still running.
+// grace is how long a function may run on after its context has ended.
 const grace = 5 * time.Second
 
 // runner runs one phase of a function.
@@ -32,8 +29,8 @@ func (r *runner) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 	if run == nil {
 		return processor.Fatal("this worker's binary has no function %q with a phase %v", r.step.GetName(), r.step.GetPhase())
 	}
-	gate := &gate{attempt: a, out: out}
-	e := &env{name: r.step.GetName(), Attempt: gate.guarded(), in: in, out: gate}
+	gate := &gate{out: out}
+	e := &env{name: r.step.GetName(), Attempt: gate.guard(a), in: in, out: gate}
 	done := make(chan error, 1)
 	go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
 	select {
@@ -48,14 +45,10 @@ func (r *runner) Run(ctx context.Context, a *processor.Attempt, in processor.Inp
 		return errors.Join(context.Cause(ctx), err)
 	case <-timer.C:
 		gate.close()
-		return r.abandoned()
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+			"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
+				"it return between records, or check its context", r.step.GetName(), grace)
 	}
-}
-
-func (r *runner) abandoned() error {
-	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-		"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
-			"it return between records, or check its context", r.step.GetName(), grace)
 }
 
 // Close frees nothing: a function keeps nothing between batches.
@@ -67,109 +60,74 @@ type env struct {
 	name string
 	in   processor.Input
 	out  processor.Output
-	at   place
-	// placed and row tell where the record at hand lies, where at doesn't.
-	placed processor.Placed
-	row    int
-	// line is the text of the record at hand, or it is a row of rows.
-	line []byte
-	rows arrow.RecordBatch
-	// each says that the function is called for each record: what goes wrong is due to
-	// the one at hand.
+	// each says that the function is working on the current record, which a failure then names.
 	each bool
-}
 
-// place is where the record at hand came from.
-type place struct {
+	// The current record is a row of rows or, if there are none, a line at an offset in a file.
+	rows   format.Rows
+	row    int
+	line   []byte
 	file   string
-	offset int64 // -1 where unknown
+	offset int64
 }
 
-// place is where the record at hand lies.
+// place returns the file and offset of the current record.
 func (e *env) place() (file string, offset int64) {
-	if e.placed != nil {
-		return e.placed.Place(e.row)
+	if e.rows.RecordBatch != nil {
+		return e.rows.Place(e.row)
 	}
-	return e.at.file, e.at.offset
+	return e.file, e.offset
 }
 
-// bad makes a bad record of the one at hand.
-func (e *env) bad(record []byte, reason string) *processor.BadRecord {
-	file, offset := e.place()
-	return format.NewBadRecord(file, offset, record, reason)
-}
-
-// record is the text of the record at hand.
-func (e *env) record() []byte {
-	if e.rows != nil {
-		return format.RowText(e.rows, e.row)
+// bad describes the current record as a bad record.
+func (e *env) bad(reason string) *processor.BadRecord {
+	if e.rows.RecordBatch != nil {
+		return e.rows.Bad(e.row, reason)
 	}
-	return e.line
+	return format.NewBadRecord(e.file, e.offset, e.line, reason)
 }
 
-// fault is what goes wrong in a function of the user's, with the record that does it
-// where only one can.
-func (e *env) fault(how string, v any) *processor.Failure {
-	file, offset := e.place()
-	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(file, offset), v)
-	if e.each {
-		f.Detail.BadRecords = []*pb.BadRecord{format.Told(format.NewBadRecord(file, offset, e.record(), fmt.Sprint(v)))}
+// fault describes an error or a panic of the user's function.
+func (e *env) fault(how string, v any, stack []byte) error {
+	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(e.place()), v)
+	if f.Detail.Detail = string(stack); e.each {
+		f.Detail.BadRecords = []*pb.BadRecord{format.Told(e.bad(fmt.Sprint(v)))}
 	}
 	return f
 }
 
-// stop is panicked with to get out of a function of the user's.
+// stop is the panic that leaves the user's function when its output fails.
 type stop struct{ err error }
 
-// protect calls what may panic, and makes a failure of a panic.
+// protect calls f, and turns a panic or an error of the user's function into a failure.
 func (e *env) protect(f func() error) (err error) {
 	defer func() {
 		switch v := recover().(type) {
 		case nil:
-			err = e.explain(err)
 		case stop:
-			err = e.explain(v.err)
+			err = v.err
 		default:
-			err = e.panicked(v, debug.Stack())
+			err = e.fault("panicked", v, debug.Stack())
+		}
+		if p, ok := errors.AsType[*sorted.Panic](err); ok {
+			err = e.fault("panicked", p.Value, p.Stack)
+		} else if errors.As(err, new(*failed)) && !errors.As(err, new(*processor.Failure)) && !errors.Is(err, context.Canceled) {
+			err = e.fault("failed", err, nil)
 		}
 	}()
 	return f()
 }
 
-// failed is an error that a function of the user's returned. All other errors
-// are not its fault.
+// failed is an error that the user's function returned.
 type failed struct{ error }
 
-// Unwrap is the error itself.
+// Unwrap returns the error itself.
 func (f *failed) Unwrap() error { return f.error }
 
-// called makes an error of the user's function known as such.
+// called marks an error as one of the user's function.
 func called(err error) error {
 	if err == nil {
 		return nil
 	}
 	return &failed{err}
-}
-
-// explain finds the class of an error.
-func (e *env) explain(err error) error {
-	if err == nil {
-		return nil
-	}
-	var p *sorted.Panic
-	if errors.As(err, &p) {
-		return e.panicked(p.Value, p.Stack)
-	}
-	var own *failed
-	var failure *processor.Failure
-	if !errors.As(err, &own) || errors.As(err, &failure) || errors.Is(err, context.Canceled) {
-		return err
-	}
-	return e.fault("failed", err)
-}
-
-func (e *env) panicked(v any, stack []byte) error {
-	f := e.fault("panicked", v)
-	f.Detail.Detail = string(stack)
-	return f
 }

@@ -77,3 +77,14 @@ func TestNumpyValues(t *testing.T) {
 		f.gives(lines(python), `{"v":`+want+"}\n")
 	}
 }
+
+func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
+	needs(t, "pyarrow")
+	f := moduleStep(t, "import pyarrow as pa\ndef parse(t): return pa.table(eval(t['line'][0].as_py()))", &pb.PythonStep{
+		Options: &pb.PythonOptions{Batches: true}, Columns: []*pb.Column{{Name: "n", Type: "INTEGER"}, {Name: "s", Type: "VARCHAR"}},
+	})
+	f.gives(lines(`{"other": [1, 2], "S": pa.array(["a", None], pa.large_string()), "n": [2.0, None]}`), `{"n":2,"s":"a"}`+"\n"+`{"n":null,"s":null}`+"\n")
+	f.gives(lines(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
+	f.fails(lines(`{"s": ["a", "b"], "n": [1, 9.99]}`), fatal, `the column "n" has "9.99", which doesn't fit the type INTEGER`)
+	f.fails(lines(`{"s": ["a"], "m": [1]}`), fatal, `returned a table with the columns s, m, but the stage declares the column "n"`)
+}

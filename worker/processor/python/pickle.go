@@ -1,9 +1,11 @@
 package python
 
-import "encoding/binary"
+import (
+	"encoding/binary"
+	"math"
+)
 
-// pickle writes plain values in pickle's protocol 4, which every Python from 3.4 on
-// reads, and makes values of faster than of JSON.
+// pickle writes values in protocol 4 of Python's pickle, which Python loads faster than JSON.
 type pickle []byte
 
 // text appends a str, which must be UTF-8.
@@ -47,16 +49,23 @@ func (p pickle) natural(v uint64) pickle {
 	return append(binary.LittleEndian.AppendUint64(append(p, 0x8a, 9), v), 0)
 }
 
-// keep remembers a name for as long as the pickle goes, under the next number.
-func (p pickle) keep() pickle { return append(p, 0x94, '0') }
+func (p pickle) float(v float64) pickle {
+	return binary.BigEndian.AppendUint64(append(p, 'G'), math.Float64bits(v))
+}
 
-// kept repeats what was remembered.
-func (p pickle) kept(number int) pickle {
+// call calls the type or function that precedes the last one to three values.
+func (p pickle) call(arguments byte) pickle { return append(p, 0x84+arguments, 'R') }
+
+// memoize moves the last value to the memo, under the next number.
+func (p pickle) memoize() pickle { return append(p, 0x94, '0') }
+
+// memo appends a memoized value.
+func (p pickle) memo(number int) pickle {
 	if number < 256 {
 		return append(p, 'h', byte(number))
 	}
 	return binary.LittleEndian.AppendUint32(append(p, 'j'), uint32(number))
 }
 
-// global names a type of Python's own.
+// global appends a type or a function of a module.
 func (p pickle) global(module, name string) pickle { return append(p.text(module).text(name), 0x93) }

@@ -1,20 +1,10 @@
-// Package python calls Python functions: for each record, or once for each batch.
-// How records become Python's values and back, and what becomes of an exception, is
-// decided here. The processes that the functions run in, one for each batch that
-// runs at the same time, are kept by package command.
+// Package python calls a Python function for each record or for each batch. It converts records
+// to Python values and back, and exceptions to failures or bad records. Package command keeps the
+// processes; they get the module as text, and need nothing of Millrace installed.
 //
-// A record is a str where the input is lines, and a dict otherwise; the function
-// returns one, or None, or yields any number of them. An exception fails the
-// attempt; one of a class named BadRecord, whoever defined it, says that the record
-// is bad, and leaves it out where the job allows that. A function that is called for
-// batches gets a pyarrow.Table, and returns one, a RecordBatch, a DataFrame, or an
-// iterable of them.
-//
-// The results of records become Arrow. Declared columns are checked value by value.
-// Otherwise each batch gets the types of its own values, and the step Unite gives all
-// batches one schema.
-//
-// The module goes along as text, and nothing of Millrace is installed in Python.
+// Results arrive as pickles, which have Python's types. Their values become JSON lines, from which
+// package reader builds the columns: the declared ones at once, and others in the step Unite, when
+// the types of all batches are known.
 package python
 
 import (
@@ -38,14 +28,13 @@ import (
 //go:embed runner.py
 var runner string
 
-// Command is the program that a step runs, for who decides whether it may.
+// Command returns the program that a step runs, for the check of --allow-command.
 func Command(step *pb.PythonStep) *pb.CommandStep {
 	interpreter := api.PythonInterpreter(step.GetOptions())
 	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner}, Options: &pb.CommandOptions{Warm: true}}
 }
 
-// Check refuses what can be known to be wrong before anything runs: a module whose
-// text is missing, or has no word of the function.
+// Check refuses a module whose text is missing, or doesn't mention the function.
 func Check(step *pb.PythonStep) error {
 	path, name, _ := api.SplitPython(step.GetFunction())
 	text := step.GetOptions().GetModule()
@@ -67,8 +56,7 @@ func Check(step *pb.PythonStep) error {
 // functions finds the functions of a module.
 var functions = regexp.MustCompile(`(?m)^def (\w+)`)
 
-// New makes the step that calls a function, in processes that see and use what the box
-// gives them.
+// New makes the step that calls a function, in processes that the box confines.
 func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	program := Command(step)
 	// Newer versions of Python import modules before the runner can clean the path.
@@ -85,8 +73,7 @@ func New(step *pb.PythonStep, in *box.Box) processor.Step {
 	})
 }
 
-// activated is an interpreter of the virtual environment that is active, or
-// the one given.
+// activated returns the interpreter of the active virtual environment, if there is one.
 func activated(interpreter string) string {
 	if active := os.Getenv("VIRTUAL_ENV"); active != "" {
 		path := filepath.Join(active, "bin", interpreter)
@@ -97,7 +84,7 @@ func activated(interpreter string) string {
 	return interpreter
 }
 
-// function is what is called.
+// function describes the function of a step.
 type function struct {
 	path, name string
 	called     string // in messages

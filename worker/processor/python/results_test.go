@@ -2,7 +2,6 @@ package python
 
 import (
 	"bytes"
-	"context"
 	"fmt"
 	"slices"
 	"strings"
@@ -75,7 +74,7 @@ func (c *call) united(batches ...[]string) *collected {
 	c.t.Helper()
 	var parts []processor.Part
 	for _, batch := range batches {
-		w := exchange.Create(c.t.Context(), nil, "", pb.OutputKind_OUTPUT_KIND_ARROW)
+		w := exchange.Create(c.t.Context(), nil, "", pb.OutputKind_OUTPUT_KIND_BYTES)
 		if err := c.Run(c.t.Context(), c.attempt(), lines(strings.Join(batch, "\n")), w); err != nil {
 			c.t.Fatal(err, detail(err))
 		}
@@ -127,6 +126,8 @@ func TestUndeclaredColumnsAreUnited(t *testing.T) {
 		{`{"a": 1}; None; {"b": [date(2026, 1, 2)], "a": 0.5}`, "STRUCT(a DOUBLE, b DATE[])", `{"a":1.0,"b":null}; null; {"a":0.5,"b":["2026-01-02"]}`},
 		{`{"a": 1}; {"b": None}; 3`, "JSON", `{"a":1}; {"b":null}; 3`},
 		{`{"a": 1}; {"A": 2}`, "JSON", `{"a":1}; {"A":2}`},
+		{`{'a"[,': 1}; {'b)': b"x"}`, `STRUCT(a"[, BIGINT, b) BLOB)`, `{"a\"[,":1,"b)":null}; {"a\"[,":null,"b)":"x"}`},
+		{`[2**53+1]; [0.5]`, "JSON[]", `[9007199254740993]; [0.5]`},
 		{`{}; {}`, "JSON", `{}; {}`},
 	} {
 		values := strings.Split(c.python, "; ")
@@ -165,18 +166,13 @@ func TestLimitsOfUndeclaredColumns(t *testing.T) {
 func TestLargeUndeclaredResults(t *testing.T) {
 	f := undeclaredEvaluator(t)
 	const rows = spoolBytes>>20 + 3
-	var batches []arrow.RecordBatch
 	in := lines(fmt.Sprintf(`row ({"n": i, "pad": "x" * (1 << 20)} for i in range(%d))`+"\n"+`row {"n": 0.5}`, rows))
-	if err := f.Run(t.Context(), f.attempt(), in, keeper{&batches}); err != nil {
+	text, err := f.run(in)
+	if err != nil {
 		t.Fatal(err)
 	}
 	out, want := &collected{}, ""
-	part := processor.Part{Records: func(context.Context) processor.Records {
-		return func(yield func(arrow.RecordBatch, error) bool) {
-			slices.Values(batches)(func(b arrow.RecordBatch) bool { return yield(b, nil) })
-		}
-	}}
-	err := Unite{}.Run(t.Context(), f.attempt(), processor.Input{Parts: []processor.Part{part}}, out)
+	err = Unite{}.Run(t.Context(), f.attempt(), lines(text), out)
 	for i := range rows {
 		want += fmt.Sprintf(`{"n":%d.0,"pad":"X"} `, i)
 	}
@@ -203,16 +199,16 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 		{"BIGINT", `-2**63; 1.7e12`, `-9223372036854775808; 1700000000000`, `2**63; D("1E+999999999")`},
 		{"HUGEINT", `10**37`, "1" + strings.Repeat("0", 37), `0.5; 10**39`},
 		{"BOOLEAN", `True; 0; "false"`, `true; false; false`, `2; "maybe"`},
-		{"FLOAT", `1; 0.5; "2.5"; D("1.25")`, `1.0; 0.5; 2.5; 1.25`, `1e300; "x"; b"1"`},
-		{"DECIMAL(10,2)", `D("9.990"); 0.1+0.2; 7; "-1.5"`, `9.99; 0.30; 7.00; -1.50`, `9.999; D("1.005"); 10**8`},
+		{"FLOAT", `1; 0.5; "2.5"; D("1.25"); b"1"`, `1.0; 0.5; 2.5; 1.25; 1.0`, `1e300; "x"; b"x"`},
+		{"DECIMAL(10,2)", `D("9.990"); 0.1+0.2; 7; "-1.5"`, `9.99; 0.30; 7.00; -1.50`, `9.999; D("1.005"); 10**8; D("1.00000000000000000001"); "0.30000000000000004"`},
 		{"DATE", `date(1969, 12, 31); "2026-01-02"; datetime(2026, 1, 2)`, `"1969-12-31"; "2026-01-02"; "2026-01-02"`, `datetime(2026, 1, 2, 5); "2026-01-01x"; 5`},
 		{"TIME", `time(1, 2); "03:04"`, `"01:02:00"; "03:04:00"`, `time(1, tzinfo=EAST); "25:00"`},
-		{"TIMESTAMP", `datetime(2026, 1, 2, 3, tzinfo=EAST); "2026-01-02T03:04:05.5Z"`, `"2026-01-02 01:00:00"; "2026-01-02 03:04:05.5"`, `"soon"; "2026-01-02 03:04:05.0000001"`},
+		{"TIMESTAMP", `datetime(2026, 1, 2, 3, tzinfo=EAST); "2026-01-02T03:04:05.5Z"`, `"2026-01-02 01:00:00"; "2026-01-02 03:04:05.5"`, `"soon"; 5`},
 		{"TIMESTAMP_NS", `date(2026, 1, 2)`, `"2026-01-02 00:00:00"`, `date(9999, 1, 1)`},
 		{"TIMESTAMP WITH TIME ZONE", `datetime(2026, 1, 2, 3); "2026-01-02 03:00:00-0100"`, `"2026-01-02 03:00:00+01"; "2026-01-02 05:00:00+01"`, `1.5`},
 		{"VARCHAR", `"a"; 5; [1, "b"]; date(2026, 1, 2)`, `"a"; "5"; "[1,\"b\"]"; "2026-01-02"`, ``},
 		{"JSON", `"a"; {"b": 1}`, `"a"; {"b":1}`, ``},
-		{"BLOB[]", `[b"\xff"]`, `["\\xFF"]`, `[1]; b"a"`},
+		{"BLOB[]", `[b"\xff\\x41", "é"]`, `["\\xFF\\x5Cx41","\\xC3\\xA9"]`, `[1]; b"a"`},
 		{"INTEGER[2]", `(1, None); None`, `[1,null]; null`, `[1]; [1, 0.5]`},
 		{`STRUCT("a,(" BIGINT, b DATE)`, `{"A,(": 1, "c": 2}; None`, `{"a,(":1,"b":null}; null`, `{"a,(": 1, "b": 2}; [1]`},
 		{"MAP(INTEGER, DECIMAL(4,1)[])", `{1: [1.5]}`, `{"1":[1.5]}`, `{1: [1.55]}; {"x": []}`},
@@ -242,8 +238,8 @@ func TestDeclaredColumnsAreChecked(t *testing.T) {
 		}
 	}
 	f.bad, f.most = nil, 0
-	f.fails(lines(`row {"c0": 9.99}`), fatal, "parse of clean.py: c0 is 9.99, and the stage's columns say INTEGER")
-	if !Converts(columns) || Converts([]*pb.Column{{Type: "STRUCT(a UUID)[]"}}) {
+	f.fails(lines(`row {"c0": 9.99}`), fatal, "parse of clean.py: the column \"c0\" has \"9.99\", which doesn't fit the type INTEGER")
+	if !Converts(slices.Delete(columns, 15, 16)) || Converts([]*pb.Column{{Type: "INTEGER[2]"}}) || Converts([]*pb.Column{{Type: "STRUCT(a UUID)[]"}}) {
 		t.Error("only rare types are left to DuckDB")
 	}
 }

@@ -5,48 +5,60 @@ import (
 	"time"
 	"unicode/utf8"
 
-	"github.com/apache/arrow-go/v18/arrow"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// sender gathers the records of a batch into blocks.
+// sender sends the records of a batch in blocks.
 type sender struct {
 	*talk
 	to    io.Writer
-	frame pickle // the block as far as it goes
+	frame pickle // of the current block
 	head  int    // the bytes of frame before the first record
 	block block
-	text  []byte // memory for reading lines
 }
 
-// begin begins a block of a file's records, all of which may use what kept keeps.
-func (s *sender) begin(file string, kept pickle) {
-	s.frame = append(s.frame[:0], make([]byte, headerBytes)...)
-	s.frame = append(append(s.frame, 0x80, 4), kept...)
-	s.frame = append(s.frame, ']', '(')
-	s.head, s.block = len(s.frame), block{file: file}
+// sendRecords sends lines as str, and other records as dict.
+func (t *talk) sendRecords(to io.Writer) error {
+	s := &sender{talk: t, to: to}
+	if t.in.Format == pb.Format_FORMAT_LINES {
+		return s.sendLines()
+	}
+	for rows, err := range format.PlacedRecords(t.ctx, t.attempt, t.in) {
+		if err == nil {
+			err = s.sendRows(rows)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
-// added counts a record that was added to the frame, and sends what is enough.
-func (s *sender) added(offset, bytes int64) error {
-	s.block.offsets = append(s.block.offsets, offset)
+// begin starts a block, whose records may use the values that the prelude memoizes.
+func (s *sender) begin(prelude pickle, place func(key int64) (string, int64)) {
+	s.frame = append(append(append(s.frame[:0], newFrame()...), prelude...), ']', '(')
+	s.head, s.block = len(s.frame), block{place: place}
+}
+
+// added counts the last record of the frame, and sends the block if it is full.
+func (s *sender) added(key, bytes int64) error {
+	s.block.keys = append(s.block.keys, key)
 	s.block.bytes += bytes
-	if int64(len(s.block.offsets)) < s.pace.Load() && len(s.frame) < blockBytes {
+	if int64(len(s.block.keys)) < s.pace.Load() && len(s.frame) < blockBytes {
 		return nil
 	}
 	return s.flush()
 }
 
-// flush sends the block, and begins another one like it.
+// flush sends the block, and starts another with the same prelude.
 func (s *sender) flush() error {
 	switch {
-	case s.enough.Load():
-		return errEnough
-	case len(s.block.offsets) == 0:
+	case s.failed.Load():
+		return errFailed
+	case len(s.block.keys) == 0:
 		return nil
 	}
 	s.mu.Lock()
@@ -55,108 +67,63 @@ func (s *sender) flush() error {
 	}
 	s.blocks = append(s.blocks, s.block)
 	s.mu.Unlock()
-	s.block = block{file: s.block.file, offsets: make([]int64, 0, len(s.block.offsets)), placed: s.block.placed}
+	s.block = block{place: s.block.place, keys: make([]int64, 0, len(s.block.keys))}
 	err := send(s.to, 'R', append(s.frame, 'e', '.'))
 	s.frame = s.frame[:s.head]
 	return err
 }
 
-// sendText writes the lines of a part, each as a str.
-func (s *sender) sendText(part processor.Part) error {
+func (s *sender) sendLines() error {
 	dialect, err := format.DialectOf(s.in)
 	if err != nil {
 		return err
 	}
-	if s.text == nil {
-		s.text = make([]byte, 64<<10)
-	}
-	s.begin(part.Name, nil)
-	for lines, err := range format.Blocks(s.ctx, part, dialect, func() []byte { return s.text }) {
-		for err == nil && len(lines.Text) > 0 {
-			size := dialect.End(lines.Text, true)
-			err = s.line(reader.TrimLineEnd(lines.Text[:size]), lines.Offset)
-			lines = lines.From(size)
+	buffer := make([]byte, 64<<10)
+	for _, part := range s.in.Parts {
+		s.begin(nil, func(offset int64) (string, int64) { return part.Name, offset })
+		for lines, err := range format.Blocks(s.ctx, part, dialect, func() []byte { return buffer }) {
+			for err == nil && len(lines.Text) > 0 {
+				size := dialect.End(lines.Text, true)
+				err = s.addLine(part.Name, lines.Offset, reader.TrimLineEnd(lines.Text[:size]))
+				lines = lines.From(size)
+			}
+			if err != nil {
+				return err
+			}
 		}
-		if err != nil {
+		if err := s.flush(); err != nil {
 			return err
 		}
 	}
-	return s.flush()
+	return nil
 }
 
-func (s *sender) line(line []byte, offset int64) error {
+func (s *sender) addLine(file string, offset int64, line []byte) error {
 	if !utf8.Valid(line) {
-		return s.attempt.Skip(format.NewBadRecord(s.block.file, offset, line, "the line isn't UTF-8"))
+		return s.attempt.Skip(format.NewBadRecord(file, offset, line, "the line isn't UTF-8"))
 	}
-	s.frame = s.frame.text(string(line))
+	s.frame = s.frame.text(asString(line))
 	return s.added(offset, int64(len(line))+1)
 }
 
-// sendRows writes the records of a part, each as a dict.
-func (s *sender) sendRows(part processor.Part) error {
-	at := int64(-1)
-	if part.Open == nil && part.Name != "" {
-		at = part.Offset
-	}
-	for batch, err := range format.ToRecords(s.ctx, s.in, part, s.attempt.Skip) {
-		if err == nil {
-			err = s.rows(batch, part.Name, at)
-		}
-		if err != nil {
-			return err
-		}
-		if at >= 0 {
-			at += batch.NumRows()
-		}
-	}
-	if s.attempt.Read != nil {
-		s.attempt.Read(0, part.Bytes)
-	}
-	return nil
-}
-
-// rows writes the rows of a record batch, the first of which lies at a place in
-// its file; -1 where that is unknown.
-func (s *sender) rows(batch arrow.RecordBatch, file string, at int64) error {
+func (s *sender) sendRows(rows format.Rows) (err error) {
 	c := &columns{}
-	row, err := c.row(batch)
-	if err != nil {
-		return processor.Fatal("%s can't be given the records: %v", s.called, err)
+	row := c.dict(rows.Schema().Fields(), rows.Column)
+	if c.err != nil {
+		return processor.Fatal("%s can't be given the records: %v", s.called, c.err)
 	}
-	s.begin(file, c.prelude)
-	s.block.placed, _ = batch.(processor.Placed)
-	for i := range int(batch.NumRows()) {
+	s.begin(c.prelude, func(row int64) (string, int64) { return rows.Place(int(row)) })
+	for i := range int(rows.NumRows()) {
 		before := len(s.frame)
-		s.frame = row(s.frame, i)
-		offset := at
-		if s.block.placed != nil || at >= 0 {
-			offset = max(at, 0) + int64(i)
-		}
-		if c.fault != "" {
-			file, offset := s.block.place(offset)
-			err = s.attempt.Skip(format.NewBadRecord(file, offset, format.RowText(batch, i), c.fault))
-			s.frame, c.fault = s.frame[:before], ""
+		if s.frame = row(s.frame, i); c.fault == "" {
+			err = s.added(int64(i), 0)
 		} else {
-			err = s.added(offset, 0)
+			err = s.attempt.Skip(rows.Bad(i, c.fault))
+			s.frame, c.fault = s.frame[:before], ""
 		}
 		if err != nil {
 			return err
 		}
 	}
 	return s.flush()
-}
-
-// sendRecords writes the batch record by record.
-func (t *talk) sendRecords(to io.Writer) error {
-	s := &sender{talk: t, to: to}
-	each := s.sendRows
-	if t.in.Format == pb.Format_FORMAT_LINES {
-		each = s.sendText
-	}
-	for _, part := range t.in.Parts {
-		if err := each(part); err != nil {
-			return err
-		}
-	}
-	return nil
 }

@@ -1,13 +1,10 @@
 package python
 
 import (
-	"math/bits"
 	"strconv"
 	"strings"
 
-	"github.com/apache/arrow-go/v18/arrow"
-
-	"github.com/millrace/millrace/worker/reader"
+	"github.com/millrace/millrace/worker/processor"
 )
 
 const (
@@ -35,8 +32,6 @@ type shape struct {
 	// Huge says that an int exceeds BIGINT, and Long that a number is not exact as a DOUBLE.
 	Huge bool `json:",omitempty"`
 	Long bool `json:",omitempty"`
-	// Ragged says that the dicts differ in their keys.
-	Ragged bool `json:",omitempty"`
 	// Opaque says that the values exceed maxFields or maxNesting.
 	Opaque bool     `json:",omitempty"`
 	Item   *shape   `json:",omitempty"` // of lists
@@ -47,7 +42,6 @@ type shape struct {
 
 // observe adds a value at a level of nesting; a row has level 0.
 func (s *shape) observe(v *value, level int) {
-	seen := s.Kinds
 	s.Kinds |= v.kind
 	switch {
 	case s.Opaque:
@@ -56,10 +50,10 @@ func (s *shape) observe(v *value, level int) {
 		s.Whole = max(s.Whole, len(strconv.AppendUint(digits[:0], uint64(max(v.n, -v.n)), 10)))
 		s.Long = s.Long || v.n > 1<<53 || v.n < -1<<53
 	case v.kind == kindInt || v.kind == kindDecimal:
-		n, _ := parseNumber(string(v.text))
-		s.Whole, s.Scale = max(s.Whole, len(n.digits)-n.scale), max(s.Scale, n.scale)
+		whole, scale := v.digits()
+		s.Whole, s.Scale = max(s.Whole, whole), max(s.Scale, scale)
 		s.Huge = s.Huge || v.kind == kindInt
-		s.Long = s.Long || len(n.digits) > doubleDigits || max(n.scale, -n.scale) > maxDigits
+		s.Long = s.Long || whole+scale > doubleDigits || max(scale, -scale) > maxDigits
 	case v.kind&(kindList|kindDict) != 0 && level > maxNesting:
 		s.Opaque = true
 	case v.kind == kindList:
@@ -67,11 +61,9 @@ func (s *shape) observe(v *value, level int) {
 			s.item().observe(&v.items[i], level+1)
 		}
 	case v.kind == kindDict:
-		known := len(s.Fields)
 		for i := 0; i < len(v.items); i += 2 {
 			s.field(v.items[i].text, i/2).observe(&v.items[i+1], level+1)
 		}
-		s.Ragged = s.Ragged || seen&kindDict != 0 && (len(s.Fields) != known || len(v.items) != 2*known)
 		s.limit(level)
 	}
 }
@@ -88,6 +80,15 @@ func (s *shape) unite(other *shape, level int) {
 		s.field([]byte(f.Name), i).unite(f, level+1)
 	}
 	s.limit(level)
+}
+
+// checkColumns fails if rows have too many different keys.
+func (s *shape) checkColumns() error {
+	if !s.Opaque {
+		return nil
+	}
+	return processor.Fatal("a Python function returned more than %d different keys, and each is a column: "+
+		"return such a dict as a value, as in {\"counts\": counts}", maxColumns)
 }
 
 // limit drops the fields of dicts that have too many.
@@ -126,33 +127,16 @@ var scalarTypes = map[kind]string{
 	kindNaive: "TIMESTAMP", kindNaive | kindDate: "TIMESTAMP", kindAware: "TIMESTAMP WITH TIME ZONE",
 }
 
-// arrowField returns the field whose type holds all values without loss. Times with a zone
-// are shown in the given one.
-func (s *shape) arrowField(zone string) arrow.Field {
-	f := arrow.Field{Name: s.Name, Nullable: true}
-	switch {
-	case s.Opaque:
-		return scalarField(s.Name, "JSON", zone)
-	case s.Kinds == kindList:
-		item := s.item().arrowField(zone)
-		item.Name = "l"
-		f.Type = arrow.ListOfField(item)
-	case s.Kinds == kindDict && s.isStruct():
-		fields := make([]arrow.Field, len(s.Fields))
-		for i, field := range s.Fields {
-			fields[i] = field.arrowField(zone)
-		}
-		f.Type = arrow.StructOf(fields...)
-	default:
-		return scalarField(s.Name, s.scalarType(), zone)
-	}
-	return f
-}
-
-func (s *shape) scalarType() string {
+// typeName returns the type that holds all values without loss.
+func (s *shape) typeName() string {
 	only := func(kinds kind) bool { return s.Kinds&^kinds == 0 }
 	name, known := scalarTypes[s.Kinds]
 	switch {
+	case s.Opaque:
+	case s.Kinds == kindList:
+		return s.item().typeName() + "[]"
+	case s.Kinds == kindDict:
+		return s.structName()
 	case known:
 		return name
 	case only(kindText):
@@ -169,47 +153,16 @@ func (s *shape) scalarType() string {
 	return "JSON"
 }
 
-// isStruct reports whether DuckDB can use the keys as the names of a STRUCT's fields.
-func (s *shape) isStruct() bool {
+// structName returns the type of dicts: a STRUCT if DuckDB can use the keys as names, else JSON.
+func (s *shape) structName() string {
+	var fields []string
 	names := map[string]bool{"": true}
 	for _, f := range s.Fields {
 		names[strings.ToLower(f.Name)] = true
+		fields = append(fields, `"`+strings.ReplaceAll(f.Name, `"`, `""`)+`" `+f.typeName())
 	}
-	return len(s.Fields) > 0 && len(names) == len(s.Fields)+1
-}
-
-// reversible reports whether the values can be restored from an Arrow column of their type.
-// An int in a DOUBLE can't, nor can a dict that lacks one of its STRUCT's fields.
-func (s *shape) reversible() bool {
-	if s.Opaque || s.Ragged || bits.OnesCount16(uint16(s.Kinds)) > 1 {
-		return false
+	if len(fields) == 0 || len(names) != len(fields)+1 {
+		return "JSON"
 	}
-	for _, f := range s.Fields {
-		if !f.reversible() {
-			return false
-		}
-	}
-	switch s.Kinds {
-	case kindList:
-		return s.item().reversible()
-	case kindDict:
-		return s.isStruct()
-	case kindDecimal:
-		return s.Whole+s.Scale <= maxDigits
-	}
-	return s.scalarType() != "JSON"
-}
-
-// scalarField returns the field for one of DuckDB's types that isn't nested.
-func scalarField(name, typeName, zone string) arrow.Field {
-	f := arrow.Field{Name: name, Type: reader.TypeOf(typeName), Nullable: true}
-	switch typeName {
-	case "JSON":
-		f.Metadata = reader.JSONText
-	case "HUGEINT":
-		f.Metadata = reader.HugeInt
-	case "TIMESTAMP WITH TIME ZONE":
-		f.Type = &arrow.TimestampType{Unit: arrow.Microsecond, TimeZone: zone}
-	}
-	return f
+	return "STRUCT(" + strings.Join(fields, ", ") + ")"
 }

@@ -14,8 +14,8 @@ import (
 	"github.com/millrace/millrace/worker/processor/command"
 )
 
-// talk is one batch on its way to the function and back. The frames that it is
-// made of are told in runner.py.
+// talk sends one batch to the function's process, and receives the results. runner.py describes
+// the frames.
 type talk struct {
 	*function
 	ctx     context.Context
@@ -23,59 +23,43 @@ type talk struct {
 	in      processor.Input
 	out     processor.Output
 
-	enough atomic.Bool // the function has failed, and wants no more of the batch
+	failed atomic.Bool // the function has raised an exception, so the rest is not sent
 	mu     sync.Mutex
-	blocks []block // that were sent and are not done
-	since  time.Time
+	blocks []block   // sent, and not yet done
+	since  time.Time // when the function began with the first of them
 }
 
-// block is a piece of a batch: the records of one frame.
+// block describes the records of one frame.
 type block struct {
-	file    string
-	offsets []int64 // where each record lies in the file; -1 where that is unknown
-	bytes   int64
-	// placed knows the places, where it isn't nil: offsets are its rows then.
-	placed processor.Placed
-}
-
-// place is where the record with an offset of the block's lies.
-func (b block) place(offset int64) (file string, at int64) {
-	if b.placed != nil {
-		return b.placed.Place(int(offset))
-	}
-	return b.file, offset
-}
-
-// placeOf is where a record of the block lies.
-func (b block) placeOf(number int) (file string, offset int64) {
-	if number < 0 || number >= len(b.offsets) {
-		return b.file, -1
-	}
-	return b.place(b.offsets[number])
+	keys  []int64 // for each record, the argument of place
+	place func(key int64) (file string, offset int64)
+	bytes int64
 }
 
 const (
-	// A block has fewRecords until their speed is known, and then as many as take
-	// about blockTime: so what is done is soon known of slow functions, too.
+	// A block starts with fewRecords, and is then sized to take about blockTime. So a slow
+	// function's progress shows soon.
 	fewRecords, mostRecords = 16, 4096
 	blockTime               = 100 * time.Millisecond
-	// blockBytes is about how much a block has at the most.
+	// blockBytes ends a block earlier.
 	blockBytes = 256 << 10
 	// headerBytes are the letter and the length that begin a frame.
 	headerBytes = 5
 )
 
-// errEnough ends the sending of a batch that has failed.
-var errEnough = errors.New("the function wants no more of the batch")
+// errFailed ends the sending of a batch that has failed.
+var errFailed = errors.New("the function has failed")
 
-// Send writes the batch.
+// Send writes the batch. A new process first gets the module.
 func (t *talk) Send(to io.Writer, first bool) error {
 	if first {
-		if err := t.introduce(to); err != nil {
+		p := append(newFrame(), '}', '(').text("path").text(t.path).text("function").text(t.name)
+		p = p.text("text").text(t.options.GetModule()).text("batches").boolean(t.options.GetBatches())
+		if err := send(to, 'M', append(p.text("search").text(t.search()), 'u', '.')); err != nil {
 			return err
 		}
 	}
-	if err := t.sendBatch(to); err != nil && !errors.Is(err, errEnough) {
+	if err := t.sendBatch(to); err != nil && !errors.Is(err, errFailed) {
 		return err
 	}
 	return send(to, 'E', make([]byte, headerBytes))
@@ -89,15 +73,6 @@ func (t *talk) sendBatch(to io.Writer) error {
 		return err
 	}
 	return command.WriteArrow(t.ctx, t.attempt, t.in, to)
-}
-
-// introduce tells a new process which function it is about.
-func (t *talk) introduce(to io.Writer) error {
-	p := append(make(pickle, headerBytes), 0x80, 4, '}', '(')
-	p = p.text("path").text(t.path).text("function").text(t.name)
-	p = p.text("text").text(t.options.GetModule()).text("batches").boolean(t.options.GetBatches())
-	p = p.text("search").text(t.search())
-	return send(to, 'M', append(p, 'u', '.'))
 }
 
 // search says when imports look in the module's folder. A file that another job wrote there
@@ -116,7 +91,10 @@ func (t *talk) search() string {
 	return "never" // it would be the worker's working folder
 }
 
-// send writes a frame, whose header has its room at the beginning.
+// newFrame returns room for a frame's header, and the start of a pickle.
+func newFrame() pickle { return append(make(pickle, headerBytes), 0x80, 4) }
+
+// send fills in a frame's header, and writes the frame.
 func send(to io.Writer, kind byte, frame []byte) error {
 	frame[0] = kind
 	binary.LittleEndian.PutUint32(frame[1:], uint32(len(frame)-headerBytes))
@@ -124,25 +102,22 @@ func send(to io.Writer, kind byte, frame []byte) error {
 	return err
 }
 
-// first is the block whose records the function is at.
-func (t *talk) first() block {
+// place returns the file and offset of a record in the block that the function works on.
+func (t *talk) place(number int) (file string, offset int64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if len(t.blocks) == 0 {
-		return block{}
+	if len(t.blocks) == 0 || number < 0 || number >= len(t.blocks[0].keys) {
+		return "", -1
 	}
-	return t.blocks[0]
+	return t.blocks[0].place(t.blocks[0].keys[number])
 }
 
-// done counts the first block, and suits the next ones to the time that it took.
+// done counts the first block, and sizes the next ones by the time that it took.
 func (t *talk) done() {
-	b := t.first()
-	if t.attempt.Read != nil {
-		t.attempt.Read(int64(len(b.offsets)), b.bytes)
-	}
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if len(t.blocks) > 0 {
+		t.attempt.Read(int64(len(t.blocks[0].keys)), t.blocks[0].bytes)
 		t.blocks = t.blocks[1:]
 	}
 	took := time.Since(t.since)

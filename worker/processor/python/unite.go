@@ -1,228 +1,88 @@
 package python
 
 import (
+	"bufio"
 	"context"
 	"encoding/json"
 	"fmt"
-	"math/big"
-	"time"
+	"io"
 
 	"github.com/apache/arrow-go/v18/arrow"
-	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/decimal128"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/reader"
 )
 
-// Unite is the step that gives the undeclared results of all batches one schema. Columns match
-// by name, and get a type that holds the values of every batch. If there are several parts,
-// it opens each twice.
+// Unite is the step that converts the undeclared results of all batches to records of one
+// schema. Columns match by name, and get a type that holds the values of every batch. If there
+// are several parts, it opens each twice.
 type Unite struct{}
 
 // Run writes the records of all parts in their common schema.
 func (Unite) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	u := &union{zone: zoneOf(a)}
-	if len(in.Parts) > 1 {
-		for _, part := range in.Parts {
-			if err := u.peek(ctx, part); err != nil {
-				return err
-			}
-		}
+	if len(in.Parts) == 0 {
+		return nil
 	}
-	for _, part := range in.Parts {
-		if err := u.copy(ctx, a, part, out); err != nil {
+	var all shape
+	parts := make([]processor.Part, len(in.Parts))
+	for i, part := range in.Parts {
+		rows, err := openRows(ctx, part, &all)
+		if err != nil {
 			return err
 		}
+		open := func(context.Context) (io.ReadCloser, error) { return rows, nil }
+		if len(parts) == 1 { // it may be a pipe
+			defer rows.Close()
+			rows = io.NopCloser(rows)
+		} else {
+			rows.Close()
+			open = func(ctx context.Context) (io.ReadCloser, error) { return openRows(ctx, part, &shape{}) }
+		}
+		parts[i] = processor.Part{Offset: -1, Bytes: part.Bytes, Open: open}
 	}
-	return nil
+	request, text := readAs(all.columns(), a.TimeZone)
+	request.Threads, request.Skip, request.Count, text.Parts = a.Threads, a.Skip, a.Read, parts
+	return request.Copy(ctx, text, out)
 }
 
 // Close has nothing to free.
 func (Unite) Close() error { return nil }
 
-// union is the common schema of several parts.
-type union struct {
-	zone   string
-	shape  shape
-	schema *arrow.Schema // nil until the first batch is written
+// openRows opens the results of one batch, and adds their shape to all.
+func openRows(ctx context.Context, part processor.Part, all *shape) (io.ReadCloser, error) {
+	text, err := part.Open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	rows, own := bufio.NewReader(text), &shape{}
+	line, err := rows.ReadBytes('\n')
+	if err == nil {
+		err = json.Unmarshal(line, own)
+	}
+	if err == nil {
+		all.unite(own, 0)
+		err = all.checkColumns()
+	}
+	if err != nil {
+		text.Close()
+		return nil, fmt.Errorf("unite the results of a Python function: %w", err)
+	}
+	return format.ReadCloser{Reader: rows, Closer: text}, nil
 }
 
-// peek adds the shape of a part.
-func (u *union) peek(ctx context.Context, part processor.Part) error {
-	for batch, err := range part.Records(ctx) {
-		if err == nil {
-			_, err = u.add(batch)
-		}
-		return err
+// columns returns the columns for rows of this shape.
+func (s *shape) columns() []*pb.Column {
+	if len(s.Fields) == 0 { // all results are empty dicts, and a table needs a column
+		return []*pb.Column{{Name: "json", Type: "VARCHAR"}}
 	}
-	return nil
-}
-
-// add adds the shape that a batch carries, and returns it.
-func (u *union) add(batch arrow.RecordBatch) (*shape, error) {
-	text, _ := batch.Schema().Metadata().GetValue(shapeKey)
-	own := &shape{}
-	if err := json.Unmarshal([]byte(text), own); err != nil {
-		return nil, fmt.Errorf("read the types of a Python function's results: %w", err)
+	keys := make([]arrow.Field, len(s.Fields))
+	for i, f := range s.Fields {
+		keys[i] = arrow.Field{Name: f.Name, Type: arrow.Null}
 	}
-	u.shape.unite(own, 0)
-	return own, u.shape.checkColumns()
-}
-
-// copy writes the records of a part.
-func (u *union) copy(ctx context.Context, a *processor.Attempt, part processor.Part, out processor.Output) error {
-	var own *shape
-	for batch, err := range part.Records(ctx) {
-		if err == nil && own == nil {
-			own, err = u.add(batch)
-		}
-		if err != nil {
-			return err
-		}
-		united, err := u.convert(batch, own)
-		if err != nil {
-			return err
-		}
-		a.Read(batch.NumRows(), 0)
-		err = out.WriteRecords(united)
-		united.Release()
-		if err != nil {
-			return err
-		}
+	var columns []*pb.Column
+	for i, name := range format.Distinct(arrow.NewSchema(keys, nil)) {
+		columns = append(columns, &pb.Column{Name: name, Member: &s.Fields[i].Name, Type: s.Fields[i].typeName()})
 	}
-	a.Read(0, part.Bytes)
-	return nil
-}
-
-// convert returns a batch of the given shape in the common schema. The caller releases it.
-func (u *union) convert(batch arrow.RecordBatch, own *shape) (arrow.RecordBatch, error) {
-	if u.schema == nil {
-		if len(u.shape.Fields) == 0 { // all results are empty dicts, and a table needs a column
-			u.shape.field([]byte("json"), 0)
-		}
-		fields := make([]arrow.Field, len(u.shape.Fields))
-		for i, column := range u.shape.Fields {
-			fields[i] = column.arrowField(u.zone)
-		}
-		for i, name := range format.Distinct(arrow.NewSchema(fields, nil)) {
-			fields[i].Name = name
-		}
-		u.schema = arrow.NewSchema(fields, nil)
-	}
-	columns := make([]arrow.Array, u.schema.NumFields())
-	for i, column := range u.shape.Fields {
-		var err error
-		if at := batch.Schema().FieldIndices(column.Name); len(at) > 0 {
-			columns[i], err = widen(batch.Column(at[0]), own.Fields[at[0]], u.schema.Field(i))
-		} else {
-			columns[i] = nulls(u.schema.Field(i).Type, int(batch.NumRows()))
-		}
-		if err != nil {
-			return nil, err
-		}
-		defer columns[i].Release()
-	}
-	return array.NewRecordBatch(u.schema, columns, batch.NumRows()), nil
-}
-
-func nulls(t arrow.DataType, n int) arrow.Array {
-	b := array.NewBuilder(memory.DefaultAllocator, t)
-	defer b.Release()
-	b.AppendNulls(n)
-	return b.NewArray()
-}
-
-// widen returns a column of the given shape in the type of a field. The caller releases it.
-func widen(column arrow.Array, own *shape, to arrow.Field) (arrow.Array, error) {
-	reversible := own.reversible()
-	if reversible && !to.Metadata.Equal(reader.JSONText) && arrow.TypeEqual(column.DataType(), to.Type, arrow.CheckMetadata()) {
-		column.Retain()
-		return column, nil
-	}
-	b := array.NewBuilder(memory.DefaultAllocator, to.Type)
-	defer b.Release()
-	write, d := newWriter(to, b, false), decoder{}
-	add := func(v *value) error {
-		if !write(v, true) {
-			return processor.Fatal("a Python function returned %.100s in the column %s, which doesn't fit %s", v.appendJSON(nil), to.Name, format.TypeName(to.Type))
-		}
-		return nil
-	}
-	for i := range column.Len() {
-		var err error
-		if reversible || column.IsNull(i) {
-			err = add(new(restore(column, i, own)))
-		} else {
-			err = d.each(column.(*array.Binary).Value(i), add)
-		}
-		if err != nil {
-			return nil, err
-		}
-	}
-	return b.NewArray(), nil
-}
-
-// restore returns the Python value in a row of a reversible column.
-func restore(column arrow.Array, row int, s *shape) value {
-	if column.IsNull(row) {
-		return value{}
-	}
-	v := value{kind: s.Kinds}
-	switch c := column.(type) {
-	case *array.Boolean:
-		if c.Value(row) {
-			v.n = 1
-		}
-	case *array.Int64:
-		v.n = c.Value(row)
-	case *array.Float64:
-		return floatValue(c.Value(row))
-	case *array.Decimal128:
-		if s.Kinds == kindInt {
-			return intValue(c.Value(row).BigInt())
-		}
-		divisor := decimal128.GetScaleMultiplier(s.Scale).BigInt()
-		v.text = []byte(new(big.Rat).SetFrac(c.Value(row).BigInt(), divisor).FloatString(s.Scale))
-	case *array.List:
-		for i, end := c.ValueOffsets(row); i < end; i++ {
-			v.items = append(v.items, restore(c.ListValues(), int(i), s.Item))
-		}
-	case *array.Struct:
-		for i, f := range s.Fields {
-			v.items = append(v.items, value{kind: kindStr, text: []byte(f.Name)}, restore(c.Field(i), row, f))
-		}
-	default:
-		v.text = restoreText(column, row, s.Kinds)
-	}
-	return v
-}
-
-// restoreText returns a str, bytes or a time in the text that runner.py sends.
-func restoreText(column arrow.Array, row int, k kind) []byte {
-	clock := func(micros int64, layout, zone string) []byte {
-		if micros%1e6 != 0 {
-			layout += ".000000"
-		}
-		return append(time.UnixMicro(micros).UTC().AppendFormat(nil, layout), zone...)
-	}
-	switch c := column.(type) {
-	case *array.String:
-		return []byte(c.Value(row))
-	case *array.Date32:
-		return c.Value(row).ToTime().AppendFormat(nil, time.DateOnly)
-	case *array.Time64:
-		return clock(int64(c.Value(row)), time.TimeOnly, "")
-	case *array.Timestamp:
-		if k == kindAware {
-			return clock(int64(c.Value(row)), time.DateTime, "+00:00")
-		}
-		return clock(int64(c.Value(row)), time.DateTime, "")
-	case *array.MonthDayNanoInterval:
-		span := c.Value(row)
-		return fmt.Appendf(nil, deltaLayout, span.Days, span.Nanoseconds/1e9, span.Nanoseconds%1e9/1e3)
-	}
-	return column.(*array.Binary).Value(row)
+	return columns
 }

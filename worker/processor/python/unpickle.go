@@ -112,12 +112,13 @@ func (d *decoder) number(op byte) bool {
 		d.long(d.take(d.size(1)))
 	case 0x8b: // LONG4
 		d.long(d.take(d.size(4)))
-	case 'L': // LONG
-		var digits []byte
-		digits, d.rest, _ = bytes.Cut(d.rest, []byte{'\n'})
-		d.push(value{kind: kindInt, text: digits})
 	case 'G': // BINFLOAT
-		d.push(floatValue(math.Float64frombits(binary.BigEndian.Uint64(d.take(8)))))
+		bits := binary.BigEndian.Uint64(d.take(8))
+		if f := math.Float64frombits(bits); math.IsNaN(f) || math.IsInf(f, 0) {
+			d.push(value{})
+		} else {
+			d.push(value{kind: kindFloat, n: int64(bits)})
+		}
 	default:
 		return false
 	}
@@ -138,7 +139,11 @@ func (d *decoder) long(little []byte) {
 	if bytes[0] >= 0x80 {
 		v.Sub(v, new(big.Int).Lsh(big.NewInt(1), uint(8*len(bytes))))
 	}
-	d.push(intValue(v))
+	if v.IsInt64() {
+		d.push(value{kind: kindInt, n: v.Int64()})
+	} else {
+		d.push(value{kind: kindInt, text: v.Append(nil, 10)})
+	}
 }
 
 func (d *decoder) string(op byte) bool {

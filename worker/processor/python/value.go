@@ -1,11 +1,10 @@
 package python
 
 import (
-	"encoding/binary"
 	"math"
-	"math/big"
 	"strconv"
 	"strings"
+	"unsafe"
 
 	"github.com/millrace/millrace/worker/format"
 )
@@ -48,22 +47,6 @@ type value struct {
 	items []value // of a list; of a dict, each key (a str) and then its value
 }
 
-func floatValue(f float64) value {
-	if math.IsNaN(f) || math.IsInf(f, 0) {
-		return value{}
-	}
-	return value{kind: kindFloat, n: int64(math.Float64bits(f))}
-}
-
-func intValue(v *big.Int) value {
-	if v.IsInt64() {
-		return value{kind: kindInt, n: v.Int64()}
-	}
-	return value{kind: kindInt, text: v.Append(nil, 10)}
-}
-
-func (v *value) float() float64 { return math.Float64frombits(uint64(v.n)) }
-
 // isInt64 reports whether the value is an int that n holds.
 func (v *value) isInt64() bool { return v.kind == kindInt && v.text == nil }
 
@@ -77,13 +60,13 @@ func (v *value) appendJSON(b []byte) []byte {
 	case v.isInt64():
 		return strconv.AppendInt(b, v.n, 10)
 	case v.kind == kindFloat:
-		return format.AppendJSONFloat(b, v.float())
+		return format.AppendJSONFloat(b, math.Float64frombits(uint64(v.n)))
 	case v.kind == kindInt || v.kind == kindDecimal:
 		return append(b, v.text...)
 	case v.kind == kindBytes:
 		return format.AppendJSONBytes(b, v.text)
 	case v.kind&kindText != 0:
-		return format.AppendJSONString(b, string(v.text))
+		return format.AppendJSONString(b, asString(v.text))
 	}
 	brackets, separators := "[]", ",,"
 	if v.kind == kindDict {
@@ -99,7 +82,7 @@ func (v *value) appendJSON(b []byte) []byte {
 	return append(b, brackets[1])
 }
 
-// plainText returns the value as a VARCHAR: JSON, but without quotes around a text.
+// plainText returns the value as a key: JSON, but without quotes around a text.
 func (v *value) plainText() []byte {
 	if v.kind&kindText != 0 {
 		return v.text
@@ -111,83 +94,15 @@ func (v *value) plainText() []byte {
 	return text
 }
 
-// value appends a value in the form that decoder reads.
-func (p pickle) value(v *value) pickle {
-	switch v.kind {
-	case kindNone:
-		return p.none()
-	case kindBool:
-		return p.boolean(v.n != 0)
-	case kindFloat:
-		return binary.BigEndian.AppendUint64(append(p, 'G'), uint64(v.n))
-	case kindStr:
-		return p.text(string(v.text))
-	case kindBytes:
-		return p.bytes(v.text)
-	case kindList:
-		return append(append(p, ']', '(').values(v.items), 'e')
-	case kindDict:
-		return append(append(p, '}', '(').values(v.items), 'u')
-	case kindInt:
-		if v.isInt64() {
-			return p.integer(v.n)
-		}
-		return append(append(append(p, 'L'), v.text...), '\n')
-	}
-	for tag, k := range tags {
-		if k == v.kind {
-			p = p.bytes([]byte(tag))
-		}
-	}
-	return append(p.text(string(v.text)), 0x86)
+// digits returns how many digits an int or a Decimal has before and after its point, in a text
+// such as -1.50 or 1E+5. One of the two may be negative.
+func (v *value) digits() (whole, scale int) {
+	mantissa, exponent, _ := strings.Cut(strings.ToUpper(string(v.text)), "E")
+	shift, _ := strconv.ParseInt(exponent, 10, 32)
+	before, after, _ := strings.Cut(mantissa, ".")
+	scale = len(after) - int(shift)
+	return len(strings.TrimLeft(before+after, "-0")) - scale, scale
 }
 
-func (p pickle) values(items []value) pickle {
-	for i := range items {
-		p = p.value(&items[i])
-	}
-	return p
-}
-
-// number is a decimal number: its digits, divided by ten to the power of its scale.
-type number struct {
-	negative bool
-	digits   string // without leading zeros; empty for zero
-	scale    int
-}
-
-// parseNumber parses a number such as -1.50 or 1E+5.
-func parseNumber(text string) (n number, ok bool) {
-	if at := strings.IndexAny(text, "eE"); at >= 0 {
-		exponent, err := strconv.ParseInt(text[at+1:], 10, 32)
-		if err != nil {
-			return n, false
-		}
-		text, n.scale = text[:at], -int(exponent)
-	}
-	if text, n.negative = strings.CutPrefix(text, "-"); !n.negative {
-		text = strings.TrimPrefix(text, "+")
-	}
-	whole, fraction, _ := strings.Cut(text, ".")
-	digits := whole + fraction
-	n.digits, n.scale = strings.TrimLeft(digits, "0"), n.scale+len(fraction)
-	return n, digits != "" && strings.Trim(digits, "0123456789") == ""
-}
-
-// scaled returns the number times ten to the power of scale. It fails if the result has a
-// fraction, or more digits than precision.
-func (n number) scaled(precision, scale int) (*big.Int, bool) {
-	digits := strings.TrimRight(n.digits, "0")
-	if digits == "" {
-		return new(big.Int), true
-	}
-	zeros := len(n.digits) - len(digits) + scale - n.scale
-	if zeros < 0 || len(digits)+zeros > precision {
-		return nil, false
-	}
-	v, ok := new(big.Int).SetString(digits+strings.Repeat("0", zeros), 10)
-	if n.negative {
-		v.Neg(v)
-	}
-	return v, ok
-}
+// asString returns text as a string without a copy. The string must not be kept.
+func asString(text []byte) string { return unsafe.String(unsafe.SliceData(text), len(text)) }

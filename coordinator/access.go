@@ -30,44 +30,44 @@ func (a Access) check() error {
 	return nil
 }
 
-// wish is what a call wants of a job.
-type wish uint8
+// action is what a call wants of a job.
+type action uint8
 
 const (
-	toRead   wish = iota // to look at it
-	toTake               // to read its result, which goes by that where it is not kept
-	toChange             // to have it end, go on, or be forgotten
+	toRead   action = iota // to look at it
+	toTake                 // to read its result, which goes by that where it is not kept
+	toChange               // to have it end, go on, or be forgotten
 )
 
-// owners are whose jobs there are. They are asked by every call, and not only by the
+// jobOwners are whose jobs there are. They are asked by every call, and not only by the
 // owner's goroutine.
-type owners struct {
+type jobOwners struct {
 	mu   sync.RWMutex
-	jobs map[plan.JobID]possession
+	jobs map[plan.JobID]ownership
 }
 
-// possession is whose a job is.
-type possession struct {
+// ownership is whose a job is.
+type ownership struct {
 	user   string
 	groups []string
 	once   bool // its result can be read once
 }
 
-func possessionOf(s *plan.Settings) possession { return possession{s.User, s.Groups, s.Once} }
+func ownershipOf(s *plan.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
 
-func (o *owners) set(id plan.JobID, s *plan.Settings) {
+func (o *jobOwners) set(id plan.JobID, s *plan.Settings) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	o.jobs[id] = possessionOf(s)
+	o.jobs[id] = ownershipOf(s)
 }
 
-func (o *owners) forget(id plan.JobID) {
+func (o *jobOwners) forget(id plan.JobID) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	delete(o.jobs, id)
 }
 
-func (o *owners) of(id plan.JobID) (possession, bool) {
+func (o *jobOwners) of(id plan.JobID) (ownership, bool) {
 	o.mu.RLock()
 	defer o.mu.RUnlock()
 	p, known := o.jobs[id]
@@ -76,44 +76,44 @@ func (o *owners) of(id plan.JobID) (possession, bool) {
 
 // allows says whether a caller may do with a job what he wants. Without TLS nobody is told
 // apart.
-func (a Access) allows(ctx context.Context, whose possession, wants wish) bool {
-	who, told := identity.PeerOf(ctx)
+func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
+	who, secured := identity.PeerOf(ctx)
 	switch {
-	case !told, a == AccessAll, who.Has(identity.Operator), who.Name == whose.user:
+	case !secured, a == AccessAll, who.Has(identity.Operator), who.Name == owned.user:
 		return true
-	case a == AccessRead && (wants == toRead || wants == toTake && !whose.once):
+	case a == AccessRead && (act == toRead || act == toTake && !owned.once):
 		return true
 	}
-	return slices.ContainsFunc(whose.groups, func(g string) bool { return slices.Contains(who.Groups, g) })
+	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(who.Groups, g) })
 }
 
 // permit refuses a call that wants more of a job than its caller may.
-func (l *leader) permit(ctx context.Context, id plan.JobID, wants wish) error {
-	whose, known := l.owners.of(id)
+func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
+	owned, known := l.jobOwners.of(id)
 	if !known {
 		_, err := ask(ctx, l, func(answer func(struct{}, error)) { answer(struct{}{}, l.unknown(id)) })
 		return err
 	}
-	if l.c.config.Access.allows(ctx, whose, wants) {
+	if l.c.config.Access.allows(ctx, owned, act) {
 		return nil
 	}
 	return api.Errorf(api.Forbidden, "job %s belongs to %s: ask them or an operator (the coordinator's --access is %s)",
-		l.names.name(id), whose.user, l.c.config.Access)
+		l.names.name(id), owned.user, l.c.config.Access)
 }
 
 // submitter is whose a new job is: the certificate says, where there is one.
-func submitter(ctx context.Context, r *pb.SubmitJobRequest) (possession, error) {
-	who, told := identity.PeerOf(ctx)
+func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
+	who, secured := identity.PeerOf(ctx)
 	switch {
-	case !told:
-		return possession{user: r.GetUser()}, nil
+	case !secured:
+		return ownership{user: r.GetUser()}, nil
 	case who.Name == "" || len(who.Name) > maxName:
-		return possession{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(who.Name), maxName)
+		return ownership{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(who.Name), maxName)
 	}
-	return possession{user: who.Name, groups: who.Groups}, nil
+	return ownership{user: who.Name, groups: who.Groups}, nil
 }
 
-// bare is what everybody may know of a job.
-func bare(j *pb.Job) *pb.Job {
+// publicView is what everybody may know of a job.
+func publicView(j *pb.Job) *pb.Job {
 	return &pb.Job{Id: j.GetId(), User: j.GetUser(), State: j.GetState(), Submitted: j.GetSubmitted(), Ended: j.GetEnded()}
 }

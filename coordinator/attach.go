@@ -25,17 +25,17 @@ const (
 	maxJobsReported = 1_000_000
 )
 
-// introduction is what a worker says of itself that is for people alone.
-type introduction struct {
+// workerIntro is what a worker says of itself that is for people alone.
+type workerIntro struct {
 	incarnation uint64
 	version     string
 	roots       []string
 	peer        string // where its session comes from
 }
 
-// introduced is what an attach says that came in a call.
-func introduced(ctx context.Context, a *pb.Attach) introduction {
-	i := introduction{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
+// introOf is what an attach says that came in a call.
+func introOf(ctx context.Context, a *pb.Attach) workerIntro {
+	i := workerIntro{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
 	if p, ok := peer.FromContext(ctx); ok {
 		i.peer = p.Addr.String()
 	}
@@ -49,7 +49,7 @@ func checkAttach(a *pb.Attach, version string) error {
 		return api.Errorf(api.Invalid, "the first message of a session must be an attach")
 	case a.GetWorker() == "" || len(a.GetWorker()) > maxName:
 		return api.Errorf(api.Invalid, "a worker's name has 1 to %d bytes, not %d", maxName, len(a.GetWorker()))
-	case strings.ContainsFunc(a.GetWorker(), unfit):
+	case strings.ContainsFunc(a.GetWorker(), badNameRune):
 		return api.Errorf(api.Invalid, "the worker's name %q contains a slash, a space or an unprintable character; choose another --name", a.GetWorker())
 	}
 	if err := checkProtocol(a, api.Protocol, version); err != nil {
@@ -77,9 +77,9 @@ func (c Config) checkStoreAccess(a *pb.Attach) error {
 	return nil
 }
 
-// unfit says whether a letter may not be part of a worker's name: names go into
+// badNameRune says whether a letter may not be part of a worker's name: names go into
 // file names, addresses and logs.
-func unfit(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
+func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
 // checkProtocol refuses a worker whose protocol is neither the coordinator's
 // nor the one before.

@@ -16,22 +16,22 @@ import (
 // coordinator that leads, alone.
 var leadership = pb.JobService_ServiceDesc.ServiceName
 
-// standing is what calls are told of who leads.
-type standing struct {
-	leader *leader       // nil where this coordinator does not lead
-	refuse error         // what calls get then; nil while it is not known who leads
-	over   chan struct{} // closed when another standing takes its place
+// routing is what calls are told of who leads.
+type routing struct {
+	leader   *leader       // nil where this coordinator does not lead
+	reject   error         // what calls get then; nil while it is not known who leads
+	replaced chan struct{} // closed when another standing takes its place
 }
 
 // stand has calls served by a leader, or refused, or, with neither, wait.
-func (c *Coordinator) stand(l *leader, refuse error) {
-	c.tellLeads(l != nil)
-	before := c.standing.Swap(&standing{l, refuse, make(chan struct{})})
-	close(before.over)
+func (c *Coordinator) route(l *leader, reject error) {
+	c.setHealth(l != nil)
+	before := c.routing.Swap(&routing{l, reject, make(chan struct{})})
+	close(before.replaced)
 }
 
-// tellLeads has health say whether this coordinator leads, and can.
-func (c *Coordinator) tellLeads(leads bool) {
+// setHealth has health say whether this coordinator leads, and can.
+func (c *Coordinator) setHealth(leads bool) {
 	status := healthpb.HealthCheckResponse_NOT_SERVING
 	if leads {
 		status = healthpb.HealthCheckResponse_SERVING
@@ -43,25 +43,25 @@ func (c *Coordinator) tellLeads(leads bool) {
 // told. It waits until that is known.
 func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	for {
-		s := c.standing.Load()
-		if s.leader != nil || s.refuse != nil {
+		s := c.routing.Load()
+		if s.leader != nil || s.reject != nil {
 			who, _ := identity.PeerOf(ctx) // it may have connected before the log was read
 			if err := c.config.Bans.Check(who); err != nil {
 				return nil, err
 			}
-			return s.leader, s.refuse
+			return s.leader, s.reject
 		}
 		select {
-		case <-s.over:
+		case <-s.replaced:
 		case <-ctx.Done():
-			return nil, outward(context.Cause(ctx))
+			return nil, clientError(context.Cause(ctx))
 		}
 	}
 }
 
-// knock is something that the owner is asked to do, as long as somebody leads, or
+// inboxItem is something that the owner is asked to do, as long as somebody leads, or
 // in any case where that is nil.
-type knock struct {
+type inboxItem struct {
 	leader *leader
 	do     func()
 	caller string // who has a share of those that wait; empty for none
@@ -70,7 +70,7 @@ type knock struct {
 // post has the owner call f, whoever leads, once there is room.
 func (c *Coordinator) post(f func()) {
 	select {
-	case c.inbox <- knock{do: f}:
+	case c.inbox <- inboxItem{do: f}:
 	case <-c.ended:
 	}
 }
@@ -80,7 +80,7 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 	result := make(chan T, 1)
 	for inbox := c.inbox; ; inbox = nil {
 		select {
-		case inbox <- knock{do: func() { result <- f(c.owner) }}:
+		case inbox <- inboxItem{do: func() { result <- f(c.owner) }}:
 		case value := <-result:
 			return value, nil
 		case <-c.ended:
@@ -91,33 +91,33 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 	}
 }
 
-// maxAsking is how many calls of clients wait for the owner at a time. The others wait until
+// maxQueuedCalls is how many calls of clients wait for the owner at a time. The others wait until
 // those of the same client are through.
-const maxAsking = 64
+const maxQueuedCalls = 64
 
 // try has the owner call f when it is its caller's turn, unless too much waits for it already.
 func (l *leader) try(ctx context.Context, f func()) error {
 	who := admission.Caller(ctx)
-	err := l.c.asking.Take(ctx, who, 1)
+	err := l.c.queuedCalls.Take(ctx, who, 1)
 	if err != nil {
 		return err
 	}
 	select {
-	case l.c.inbox <- knock{l, f, who}:
+	case l.c.inbox <- inboxItem{l, f, who}:
 		return nil
 	case <-l.ctx.Done():
 		err = context.Cause(l.ctx)
 	default:
 		err = api.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", l.c.config.Inbox)
 	}
-	l.c.asking.Give(who, 1)
+	l.c.queuedCalls.Give(who, 1)
 	return err
 }
 
 // post has the owner call f, once there is room.
 func (l *leader) post(ctx context.Context, f func()) error {
 	select {
-	case l.c.inbox <- knock{leader: l, do: f}:
+	case l.c.inbox <- inboxItem{leader: l, do: f}:
 		return nil
 	case <-l.ctx.Done():
 		return context.Cause(l.ctx)
@@ -137,8 +137,8 @@ func ask[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (
 	return answered(ctx, l, func(g func()) error { return l.try(ctx, g) }, f)
 }
 
-// askPatiently is ask for a stream that was let in already.
-func askPatiently[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
+// askAgain is ask for a stream that was let in already.
+func askAgain[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
 	return answered(ctx, l, func(g func()) error { return l.post(ctx, g) }, f)
 }
 
@@ -166,20 +166,20 @@ func answered[T any](ctx context.Context, l *leader, send func(func()) error, f 
 		})
 	})
 	if err != nil {
-		return none, outward(err)
+		return none, clientError(err)
 	}
 	select {
 	case r := <-done:
 		return r.value, r.err
 	case <-l.ctx.Done():
-		return none, outward(context.Cause(l.ctx))
+		return none, clientError(context.Cause(l.ctx))
 	case <-ctx.Done():
-		return none, outward(context.Cause(ctx))
+		return none, clientError(context.Cause(ctx))
 	}
 }
 
-// outward is an error as it may leave the process.
-func outward(err error) error {
+// clientError is an error as it may leave the process.
+func clientError(err error) error {
 	if err == nil {
 		return nil
 	}
@@ -227,8 +227,8 @@ func (l *leader) host(stream context.Context, parts ...func(ctx context.Context)
 	}
 	select {
 	case err := <-ended:
-		return outward(err)
+		return clientError(err)
 	case <-ctx.Done():
-		return outward(context.Cause(ctx))
+		return clientError(context.Cause(ctx))
 	}
 }

@@ -33,17 +33,17 @@ var errStopped = api.Errorf(api.Unavailable, "the coordinator is stopping; try a
 
 // Coordinator serves jobs to clients and leases to workers.
 type Coordinator struct {
-	config   Config
-	health   *health.Server
-	standing atomic.Pointer[standing]
-	owner    *owner // of its own goroutine, that of Run
-	inbox    chan knock
-	ended    chan struct{} // closed when the owner has
-	work     gate
-	door     *admission.Door
-	results  *admission.Budget // for what is on its way to those who read
-	asking   *admission.Budget // calls that wait for the owner
-	claimed  atomic.Int64      // bytes of the submissions that are on their way into the log
+	config      Config
+	health      *health.Server
+	routing     atomic.Pointer[routing]
+	owner       *owner // of its own goroutine, that of Run
+	inbox       chan inboxItem
+	ended       chan struct{} // closed when the owner has
+	work        gate
+	admit       *admission.Gate
+	results     *admission.Budget // for what is on its way to those who read
+	queuedCalls *admission.Budget // calls that wait for the owner
+	claimed     atomic.Int64      // bytes of the submissions that are on their way into the log
 
 	probe  string        // an object that workers look for in the store
 	probes chan struct{} // holds one for each worker that is being probed
@@ -57,18 +57,18 @@ func New(config Config) (*Coordinator, error) {
 		return nil, err
 	}
 	c := &Coordinator{
-		config:  config,
-		health:  health.NewServer(),
-		inbox:   make(chan knock, config.Inbox),
-		ended:   make(chan struct{}),
-		probes:  make(chan struct{}, maxProbes),
-		dial:    (&net.Dialer{}).DialContext,
-		door:    admission.New(config.Logger, config.MaxMemory/memoryShares, config.MaxMessage),
-		results: admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
-		asking:  admission.NewBudget(maxAsking, "too many calls wait for the coordinator"),
+		config:      config,
+		health:      health.NewServer(),
+		inbox:       make(chan inboxItem, config.Inbox),
+		ended:       make(chan struct{}),
+		probes:      make(chan struct{}, maxProbes),
+		dial:        (&net.Dialer{}).DialContext,
+		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, config.MaxMessage),
+		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
+		queuedCalls: admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
 	c.owner = newOwner(c)
-	c.standing.Store(&standing{over: make(chan struct{})})
+	c.routing.Store(&routing{replaced: make(chan struct{})})
 	c.health.SetServingStatus(leadership, healthpb.HealthCheckResponse_NOT_SERVING)
 	return c, nil
 }
@@ -86,7 +86,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	err := c.owner.run(ctx)
 	close(c.ended)
 	c.health.Shutdown()
-	c.stand(nil, errStopped)
+	c.route(nil, errStopped)
 	c.work.close()
 	return err
 }
@@ -95,7 +95,7 @@ func (c *Coordinator) Run(ctx context.Context) error {
 // results by Arrow Flight, the fleet, workers and their outputs, health and reflection. It
 // returns what takes others, which are served behind the same door.
 func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
-	services := c.door.Behind(server)
+	services := c.admit.Guard(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
 	pb.RegisterWorkerServiceServer(services, &workerService{c: c})
@@ -126,7 +126,7 @@ const (
 // made with: who is let in, message sizes, keepalive, windows, and that records pass as
 // bytes.
 func (c *Coordinator) ServerOptions() []grpc.ServerOption {
-	return append(c.door.Options(),
+	return append(c.admit.Options(),
 		grpc.ForceServerCodecV2(raw.Codec()),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(c.config.MaxMessage),

@@ -104,7 +104,7 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 		pass(5 * time.Second)
 		first.c.Observe(peerAt(two, 2, gossip.Alive))
 		synctest.Wait()
-		if first.c.standing.Load().leader != nil {
+		if first.c.routing.Load().leader != nil {
 			t.Error("the first coordinator still leads")
 		}
 	})

@@ -36,7 +36,7 @@ func (o *owner) observe(m gossip.Member) {
 		o.members[m.Name] = m
 	}
 	if m.Role == gossip.Coordinator {
-		o.buried(m)
+		o.checkLeaderGossip(m)
 		o.checkSuccessor()
 	}
 	if o.leader != nil {
@@ -58,8 +58,8 @@ var opinions = map[gossip.Opinion]workers.Opinion{
 }
 
 // known is what is kept of a worker beside what the ledger knows.
-type known struct {
-	said   introduction       // in its last session
+type workerInfo struct {
+	intro  workerIntro        // in its last session
 	probe  context.CancelFunc // ends the probing of its address; nil when there is none
 	state  workers.State      // when a line was last written about it
 	reason string
@@ -69,11 +69,13 @@ type known struct {
 // fullShownFor is how long a worker's full disk is shown after its last report.
 const fullShownFor = 10 * time.Minute
 
-func (k *known) diskFull(now plan.Time) bool { return k.fullAt > 0 && now.Sub(k.fullAt) < fullShownFor }
+func (k *workerInfo) diskFull(now plan.Time) bool {
+	return k.fullAt > 0 && now.Sub(k.fullAt) < fullShownFor
+}
 
 // withDisk adds a recent full disk to the reason for a worker's state. It doesn't quote the
 // failure, because all clients see the reason.
-func (k *known) withDisk(reason string, now plan.Time) string {
+func (k *workerInfo) withDisk(reason string, now plan.Time) string {
 	if !k.diskFull(now) {
 		return reason
 	}
@@ -92,29 +94,29 @@ func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*pb.Outcome) {
 	k.fullAt = l.now
 }
 
-func (k *known) stopProbe() {
+func (k *workerInfo) stopProbe() {
 	if k.probe != nil {
 		k.probe()
 		k.probe = nil
 	}
 }
 
-// fleetBook is what is known of the workers that have attached.
-type fleetBook struct {
-	workers map[plan.WorkerID]*known
+// workerTable is what is known of the workers that have attached.
+type workerTable struct {
+	workers map[plan.WorkerID]*workerInfo
 	refused map[refusal]bool // sessions of which there was a line lately
 	since   plan.Time
 }
 
-func newFleetBook() fleetBook {
-	return fleetBook{workers: make(map[plan.WorkerID]*known), refused: make(map[refusal]bool)}
+func newWorkerTable() workerTable {
+	return workerTable{workers: make(map[plan.WorkerID]*workerInfo), refused: make(map[refusal]bool)}
 }
 
 // of is what is known of a worker, from now on.
-func (b *fleetBook) of(id plan.WorkerID) *known {
+func (b *workerTable) of(id plan.WorkerID) *workerInfo {
 	k := b.workers[id]
 	if k == nil {
-		k = &known{}
+		k = &workerInfo{}
 		b.workers[id] = k
 	}
 	return k
@@ -133,7 +135,7 @@ const (
 )
 
 // refuses notes that a session is refused, and says whether that is news.
-func (b *fleetBook) refuses(e ledger.RefuseSession, now plan.Time) bool {
+func (b *workerTable) firstRefusal(e ledger.RefuseSession, now plan.Time) bool {
 	if now.Sub(b.since) > refusalEvery || len(b.refused) >= maxRefusals {
 		clear(b.refused)
 		b.since = now
@@ -185,7 +187,7 @@ func shown(value protoreflect.Enum) string { return cmp.Or(api.ShortName(value),
 func (l *leader) worker(v why.Worker) *pb.Worker {
 	m := wire.Worker(v)
 	if k := l.fleet.workers[v.Worker.Worker]; k != nil {
-		m.Version, m.DataRoots = k.said.version, k.said.roots
+		m.Version, m.DataRoots = k.intro.version, k.intro.roots
 		m.Reason = k.withDisk(m.Reason, l.now)
 	}
 	member := l.members[m.GetName()]

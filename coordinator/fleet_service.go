@@ -192,19 +192,19 @@ func checkSelector(who *pb.WorkerSelector) error {
 
 // selected are the workers that a selector means, by rising name.
 func selected(who *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
-	meant := make(map[plan.WorkerID]bool)
+	named := make(map[plan.WorkerID]bool)
 	for _, name := range who.GetNames() {
-		meant[plan.WorkerID(name)] = true
+		named[plan.WorkerID(name)] = true
 	}
 	var ids []plan.WorkerID
 	for _, v := range workers {
-		if meant[v.Worker.Worker] || carries(v.Labels, who.GetLabels()) {
+		if named[v.Worker.Worker] || carries(v.Labels, who.GetLabels()) {
 			ids = append(ids, v.Worker.Worker)
-			delete(meant, v.Worker.Worker)
+			delete(named, v.Worker.Worker)
 		}
 	}
 	for _, name := range who.GetNames() {
-		if meant[plan.WorkerID(name)] {
+		if named[plan.WorkerID(name)] {
 			return nil, api.Errorf(api.NotFound, "there is no worker %q; %s", api.Clip(name, maxNameShown), nearest(name, workers))
 		}
 	}
@@ -233,15 +233,15 @@ func nearest(name string, workers []why.Worker) string {
 	for i, v := range workers {
 		names[i] = string(v.Worker.Worker)
 	}
-	slices.SortStableFunc(names, func(a, b string) int { return alike(name, b) - alike(name, a) })
+	slices.SortStableFunc(names, func(a, b string) int { return commonPrefix(name, b) - commonPrefix(name, a) })
 	if len(names) > maxNamesShown {
 		return "similar names are " + strings.Join(names[:maxNamesShown], ", ")
 	}
 	return "known are " + strings.Join(names, ", ")
 }
 
-// alike is how many bytes two names begin with alike.
-func alike(a, b string) int {
+// commonPrefix is how many bytes two names begin with alike.
+func commonPrefix(a, b string) int {
 	n := 0
 	for n < min(len(a), len(b)) && a[n] == b[n] {
 		n++

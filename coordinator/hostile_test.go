@@ -203,7 +203,7 @@ func (h *hostile) say() {
 	for range h.pick(3) {
 		r.Outcomes = append(r.Outcomes, h.outcome())
 	}
-	for _, e := range wire.Said(h.active.worker, h.active.number, sentOver(h.t, r)) {
+	for _, e := range wire.Events(h.active.worker, h.active.number, sentOver(h.t, r)) {
 		h.step(e)
 	}
 }

@@ -80,14 +80,14 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	if !ok {
 		return nil, l.unknown(id)
 	}
-	told := wire.Job(v, l.names.name(id))
+	view := wire.Job(v, l.names.name(id))
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
-		told.Notes = append(told.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
+		view.Notes = append(view.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
 	}
 	if late := l.now.Add(v.Stats.Remaining).Sub(v.Settings.FinishBy); v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0 && late > 0 {
-		told.Notes = append(told.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
+		view.Notes = append(view.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
 	}
-	return told, nil
+	return view, nil
 }
 
 // context is what all leases of a stage share; of stage 0, those that plan. Old is the job
@@ -178,15 +178,15 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 	for _, s := range l.sessions {
 		l.release(s, e.Job)
 	}
-	told, err := l.view(e.Job)
+	view, err := l.view(e.Job)
 	if err != nil {
 		return // it was forgotten at once
 	}
-	l.logger.Info("job ended", "job", told.GetId(), "state", shown(told.GetState()),
-		"batches", told.GetStats().GetBatchesDone(), "retries", told.GetStats().GetRetries(),
-		"elapsed", told.GetStats().GetElapsed().AsDuration().Round(time.Millisecond), "failure", told.GetFailure().GetMessage())
+	l.logger.Info("job ended", "job", view.GetId(), "state", shown(view.GetState()),
+		"batches", view.GetStats().GetBatchesDone(), "retries", view.GetStats().GetRetries(),
+		"elapsed", view.GetStats().GetElapsed().AsDuration().Round(time.Millisecond), "failure", view.GetFailure().GetMessage())
 	if j := l.jobs[e.Job]; j != nil {
-		j.trace.end(told)
+		j.trace.end(view)
 		j.decoded = decoded{}
 		l.announceEnd(j)
 	}
@@ -195,7 +195,7 @@ func (l *leader) jobEnded(e ledger.JobEnded) {
 func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	l.chores.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
-	l.owners.forget(e.Job)
+	l.jobOwners.forget(e.Job)
 	for _, s := range l.sessions {
 		l.release(s, e.Job)
 	}
@@ -216,12 +216,12 @@ func (l *leader) announceEnd(j *job) {
 
 // endError is what the reader of an ended job's result gets, nil when the job
 // is done.
-func endError(told *pb.Job) error {
-	switch told.GetState() {
+func endError(view *pb.Job) error {
+	switch view.GetState() {
 	case pb.JobState_JOB_STATE_FAILED:
-		return &api.Error{Code: api.Failed, Message: told.GetFailure().GetMessage(), Failure: told.GetFailure()}
+		return &api.Error{Code: api.Failed, Message: view.GetFailure().GetMessage(), Failure: view.GetFailure()}
 	case pb.JobState_JOB_STATE_CANCELLED:
-		return api.Errorf(api.Cancelled, "job %s was cancelled", told.GetId())
+		return api.Errorf(api.Cancelled, "job %s was cancelled", view.GetId())
 	}
 	return nil
 }

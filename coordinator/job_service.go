@@ -33,7 +33,7 @@ type jobService struct {
 
 // jobOf is the job of a name that a client gave, if he may do with it what he wants, and
 // the leader that knows it. It is the one way from a name to a job.
-func (c *Coordinator) jobOf(ctx context.Context, name string, wants wish) (*leader, plan.JobID, error) {
+func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, plan.JobID, error) {
 	l, err := c.leading(ctx)
 	if err != nil {
 		return nil, 0, err
@@ -57,7 +57,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err != nil {
 		return nil, err
 	}
-	if who, told := identity.PeerOf(ctx); told && r.GetSpec().GetPriority() > 0 && !who.Has(identity.Operator) {
+	if who, secured := identity.PeerOf(ctx); secured && r.GetSpec().GetPriority() > 0 && !who.Has(identity.Operator) {
 		return nil, api.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
 	}
 	l, old, err := s.replacing(ctx, r)
@@ -79,12 +79,12 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 		e := wire.Submission(r, whose.user, whose.groups...)
 		e.Settings.Replaces, e.Settings.Writer = old, writer
 		e.Request = l.dispatcher.Await(func(a ledger.Answer) {
-			told, err := l.answered(a, r.GetKey())
+			view, err := l.answered(a, r.GetKey())
 			if err == nil && !a.Existed {
-				l.owners.set(a.Job, &e.Settings)
-				l.logger.Info("job submitted", "job", told.GetId(), "name", told.GetName(), "key", r.GetKey(), "user", whose.user)
+				l.jobOwners.set(a.Job, &e.Settings)
+				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", r.GetKey(), "user", whose.user)
 			}
-			answer(&pb.SubmitJobResponse{Job: told, Existed: a.Existed}, err)
+			answer(&pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err)
 		})
 		l.traced(ctx, func() { l.step(e) })
 	})
@@ -187,8 +187,8 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	told, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
-	return &pb.GetJobResponse{Job: told}, err
+	view, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
+	return &pb.GetJobResponse{Job: view}, err
 }
 
 // ListJobs tells of all jobs, newest first.
@@ -202,16 +202,16 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	}
 	match := func(j *state.Job) bool {
 		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
-			(!r.GetChangeable() || s.c.config.Access.allows(ctx, possessionOf(&j.Settings), toChange))
+			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(&j.Settings), toChange))
 	}
 	return ask(ctx, l, func(answer func(*pb.ListJobsResponse, error)) {
 		list := &pb.ListJobsResponse{}
 		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
-			told := wire.Job(v, l.names.name(v.ID))
-			if !s.c.config.Access.allows(ctx, possessionOf(&v.Settings), toRead) {
-				told = bare(told)
+			view := wire.Job(v, l.names.name(v.ID))
+			if !s.c.config.Access.allows(ctx, ownershipOf(&v.Settings), toRead) {
+				view = publicView(view)
 			}
-			list.Jobs = append(list.Jobs, told)
+			list.Jobs = append(list.Jobs, view)
 		}
 		answer(list, nil)
 	})
@@ -231,22 +231,22 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxReason {
 		return nil, api.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
-	told, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	view, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.JobCancelled{Request: q, Job: id, Reason: r.GetReason()}
 	})
-	return &pb.CancelJobResponse{Job: told}, err
+	return &pb.CancelJobResponse{Job: view}, err
 }
 
 // PauseJob stops new leases.
 func (s *jobService) PauseJob(ctx context.Context, r *pb.PauseJobRequest) (*pb.PauseJobResponse, error) {
-	told, err := s.pause(ctx, r.GetId(), true)
-	return &pb.PauseJobResponse{Job: told}, err
+	view, err := s.pause(ctx, r.GetId(), true)
+	return &pb.PauseJobResponse{Job: view}, err
 }
 
 // ResumeJob ends a pause.
 func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb.ResumeJobResponse, error) {
-	told, err := s.pause(ctx, r.GetId(), false)
-	return &pb.ResumeJobResponse{Job: told}, err
+	view, err := s.pause(ctx, r.GetId(), false)
+	return &pb.ResumeJobResponse{Job: view}, err
 }
 
 func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.Job, error) {
@@ -291,11 +291,11 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 			answer(nil, l.unknown(id))
 			return
 		}
-		told := wire.Explained(v, l.ledger.Explain(id))
+		explained := wire.Explained(v, l.ledger.Explain(id))
 		if r.GetRunning() {
-			told.Running = wire.Running(v.Plan, l.ledger.Leases(id, maxRunning, l.now))
+			explained.Running = wire.Running(v.Plan, l.ledger.Leases(id, maxRunning, l.now))
 		}
-		answer(told, nil)
+		answer(explained, nil)
 	})
 }
 

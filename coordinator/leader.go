@@ -23,15 +23,15 @@ import (
 // leader is all that there is while this coordinator leads. But for what stands
 // first it belongs to the owner's goroutine.
 type leader struct {
-	c      *Coordinator
-	logger *slog.Logger
-	ctx    context.Context // ends with the term, for the reason that its calls are told
-	end    context.CancelCauseFunc
-	names  jobNames
-	owners owners
-	chores *chores
-	fence  plan.Fence // that of no lease
-	uptime atomic.Pointer[uptime]
+	c         *Coordinator
+	logger    *slog.Logger
+	ctx       context.Context // ends with the term, for the reason that its calls are told
+	end       context.CancelCauseFunc
+	names     jobNames
+	jobOwners jobOwners
+	chores    *chores
+	fence     plan.Fence // that of no lease
+	uptime    atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
 	now    plan.Time
@@ -46,7 +46,7 @@ type leader struct {
 	sessions map[plan.WorkerID]*session
 	arriving *session   // the one whose attach the ledger is looking at
 	dirty    []*session // those with something to send
-	fleet    fleetBook
+	fleet    workerTable
 	members  map[string]gossip.Member // the owner's
 
 	jobs map[plan.JobID]*job
@@ -56,11 +56,11 @@ type leader struct {
 
 func newLeader(o *owner, n log.Leading) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), owners: owners{jobs: map[plan.JobID]possession{}},
+		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), jobOwners: jobOwners{jobs: map[plan.JobID]ownership{}},
 		calls:    make(map[*func(error)]bool),
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
-		fleet:    newFleetBook(),
+		fleet:    newWorkerTable(),
 		members:  o.members,
 
 		watchers:  admission.NewBudget(int64(o.c.config.MaxWatchers), "too many calls watch jobs"),
@@ -68,7 +68,7 @@ func newLeader(o *owner, n log.Leading) *leader {
 		uploaders: admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls upload files"),
 	}
 	for _, j := range o.replica.State.Jobs {
-		l.owners.set(j.ID, &j.Settings)
+		l.jobOwners.set(j.ID, &j.Settings)
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}

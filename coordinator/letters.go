@@ -24,7 +24,7 @@ type letterReading struct {
 
 	waiting *pb.ReadDeadLettersResponse
 	bytes   int // of what waits
-	room    frameRoom
+	room    frameBuffer
 }
 
 // letterPart is a done range of letters, whose numbers begin at from.
@@ -54,7 +54,7 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerS
 				return err
 			}
 		}
-		parts, err = askPatiently(ctx, l, func(answer func([]letterPart, error)) { answer(r.find()) })
+		parts, err = askAgain(ctx, l, func(answer func([]letterPart, error)) { answer(r.find()) })
 	}
 	if err != nil {
 		return err

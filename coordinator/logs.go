@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// lookEvery is how often it is looked for more of what programs say.
-const lookEvery = time.Second
+// pollEvery is how often it is looked for more of what programs say.
+const pollEvery = time.Second
 
 // maxLogPage is how large a part may be that a worker has put there, in bytes.
 const maxLogPage = 1 << 20
@@ -51,7 +51,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass 
 		if err = l.passLogs(ctx, id, passed, pass); err != nil || last {
 			break
 		}
-		look := time.NewTimer(lookEvery)
+		look := time.NewTimer(pollEvery)
 		select {
 		case <-look.C:
 		case <-w.ended: // its workers are told just now, and have something left

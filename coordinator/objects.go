@@ -27,13 +27,13 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 	case peer.Has(identity.Worker) && c.sealer(ctx, lease.GetWorker()).valid(lease):
 		answer := make(chan error, 1)
 		if err := l.post(ctx, func() { answer <- l.leaseCovers(lease, op, object) }); err != nil {
-			return outward(err)
+			return clientError(err)
 		}
 		select { // not ask, which would wait for the log
 		case err := <-answer:
 			return err
 		case <-l.ctx.Done():
-			return outward(context.Cause(l.ctx))
+			return clientError(context.Cause(l.ctx))
 		}
 	case op == remote.Read && peer.Has(identity.Client):
 		return l.permit(ctx, plan.JobID(output.JobOf(object)), toRead)

@@ -117,7 +117,7 @@ func (o *owner) close() {
 }
 
 // serve does what calls ask for: the first one, and those that wait already.
-func (o *owner) serve(k knock) {
+func (o *owner) serve(k inboxItem) {
 	if o.leader != nil {
 		o.leader.tick()
 	}
@@ -126,7 +126,7 @@ func (o *owner) serve(k knock) {
 			k.do()
 		}
 		if k.caller != "" {
-			o.c.asking.Give(k.caller, 1)
+			o.c.queuedCalls.Give(k.caller, 1)
 		}
 		if served == callsAtOnce {
 			return
@@ -142,7 +142,7 @@ func (o *owner) serve(k knock) {
 // follow takes what is new in the log.
 func (o *owner) follow() error {
 	for _, n := range o.log.Turn() {
-		if err := o.hear(n); err != nil {
+		if err := o.handleNews(n); err != nil {
 			return fmt.Errorf("follow the log: %w", err)
 		}
 		if o.leader == nil {
@@ -155,7 +155,7 @@ func (o *owner) follow() error {
 	return nil
 }
 
-func (o *owner) hear(n log.News) error {
+func (o *owner) handleNews(n log.News) error {
 	switch n := n.(type) {
 	case log.Restored:
 		if len(n.State) == 0 { // nobody may have led yet
@@ -200,7 +200,7 @@ func (o *owner) lead(n log.Leading) {
 		o.leader.gossiped(m)
 	}
 	o.logger.Info("this coordinator leads", "term", uint64(n.Term), "log", n.Log.String())
-	o.c.stand(o.leader, nil)
+	o.c.route(o.leader, nil)
 	o.c.config.Leads(uint64(n.Term))
 }
 
@@ -214,6 +214,6 @@ func (o *owner) resign(why error) {
 	o.leader.end(why)
 	o.leader.endTraces()
 	o.leader = nil
-	o.c.stand(nil, nil)
+	o.c.route(nil, nil)
 	o.c.config.Leads(0)
 }

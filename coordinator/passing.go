@@ -97,8 +97,8 @@ func (s *flightService) Info(ctx context.Context, name string) (flight.Info, err
 	if err := l.readRecords(ctx, id, first); first.schema == nil {
 		return flight.Info{}, err
 	}
-	told, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
-	return flight.Info{Schema: first.schema, Ticket: name, Records: told.GetStats().GetCounters().GetRecordsOut(), Bytes: told.GetResultBytes()}, err
+	view, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
+	return flight.Info{Schema: first.schema, Ticket: name, Records: view.GetStats().GetCounters().GetRecordsOut(), Bytes: view.GetResultBytes()}, err
 }
 
 // errEnough ends a reading whose client has what it wanted.

@@ -13,9 +13,9 @@ import (
 )
 
 const (
-	// firstAnswer is how long another coordinator may take to answer on a new connection. It
+	// firstAnswerWithin is how long another coordinator may take to answer on a new connection. It
 	// includes the name lookup and the TLS handshake. A refused connection fails at once.
-	firstAnswer = 5 * time.Second
+	firstAnswerWithin = 5 * time.Second
 	// askEvery is the pause before a leader is asked again.
 	askEvery = 50 * time.Millisecond
 )
@@ -35,7 +35,7 @@ func CheckAddressFree(ctx context.Context, address string, options []grpc.DialOp
 		return fmt.Errorf("--advertise %s: %w", address, err)
 	}
 	defer conn.Close()
-	if answers(ctx, conn, firstAnswer) {
+	if answers(ctx, conn, firstAnswerWithin) {
 		return errAddressTaken(address)
 	}
 	return nil
@@ -55,29 +55,29 @@ func answers(ctx context.Context, conn *grpc.ClientConn, within time.Duration) b
 
 // outlives watches the leader of a standby. It returns true when the leader is lost, and false
 // when the context ends.
-func (c *Coordinator) outlives(ctx context.Context, s standby) bool {
+func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	conn, err := dialPeer(s.leader, c.config.Peers)
 	if err != nil {
 		c.config.Logger.Error("the leader's address is invalid", "leader", s.leader, "error", err)
 		return true
 	}
 	defer conn.Close()
-	wait := max(firstAnswer, s.patience)
+	wait := max(firstAnswerWithin, s.takeoverDelay)
 	if _, _, err := net.SplitHostPort(s.leader); err != nil { // millrace run, or a restored backup
-		wait = s.patience
+		wait = s.takeoverDelay
 	}
 	pause := time.NewTicker(askEvery)
 	defer pause.Stop()
 	for heard := time.Now(); ; {
-		switch said, frozen := followLeader(ctx, conn, wait, s.doubt); {
-		case frozen, !said && time.Since(heard) >= s.patience:
+		switch confirmed, frozen := followLeader(ctx, conn, wait, s.suspected); {
+		case frozen, !confirmed && time.Since(heard) >= s.takeoverDelay:
 			return ctx.Err() == nil
-		case said:
-			heard, wait = time.Now(), s.patience
+		case confirmed:
+			heard, wait = time.Now(), s.takeoverDelay
 		}
 		select {
 		case <-pause.C:
-		case <-s.doubt:
+		case <-s.suspected:
 			return true
 		case <-ctx.Done():
 			return false
@@ -87,17 +87,17 @@ func (c *Coordinator) outlives(ctx context.Context, s standby) bool {
 
 // followLeader waits for a coordinator to say that it leads, and returns when that has ended.
 // Frozen means that gossip called the leader dead, and the leader then failed to answer.
-func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, doubt <-chan struct{}) (said, frozen bool) {
+func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, suspected <-chan struct{}) (confirmed, frozen bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(wait, cancel)
 	stream, err := healthpb.NewHealthClient(conn).Watch(ctx, &healthpb.HealthCheckRequest{Service: leadership})
 	if err == nil {
 		answer, _ := stream.Recv() // nil after an error
-		said = answer.GetStatus() == healthpb.HealthCheckResponse_SERVING
+		confirmed = answer.GetStatus() == healthpb.HealthCheckResponse_SERVING
 	}
 	silence.Stop()
-	if !said {
+	if !confirmed {
 		return false, false
 	}
 	go func() {
@@ -108,8 +108,8 @@ func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration
 		select {
 		case <-ctx.Done():
 			return true, false
-		case <-doubt:
-			if !answers(ctx, conn, patience) {
+		case <-suspected:
+			if !answers(ctx, conn, takeoverDelay) {
 				return true, true
 			}
 		}

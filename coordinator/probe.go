@@ -30,7 +30,7 @@ const (
 // time of a lease at most: after that nothing depends on it any more.
 func (l *leader) probe(s *session) {
 	member := l.members[string(s.worker)]
-	if member.Gossip == "" || member.Incarnation != s.said.incarnation {
+	if member.Gossip == "" || member.Incarnation != s.intro.incarnation {
 		return
 	}
 	k := l.fleet.of(s.worker)
@@ -39,7 +39,7 @@ func (l *leader) probe(s *session) {
 	k.probe = cancel
 	l.c.work.run(func() {
 		defer cancel()
-		if l.c.refused(ctx, member.Gossip) {
+		if l.c.waitForRefusal(ctx, member.Gossip) {
 			l.later(func() {
 				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.number), "address", member.Gossip)
 				l.step(ledger.WorkerRefused{Worker: s.worker, Session: s.number})
@@ -49,14 +49,14 @@ func (l *leader) probe(s *session) {
 }
 
 // refused tries an address again and again until it refuses, or the context ends.
-func (c *Coordinator) refused(ctx context.Context, address string) bool {
+func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
 	for pause := firstProbe; ; pause *= 2 {
 		select {
 		case c.probes <- struct{}{}:
 		case <-ctx.Done():
 			return false
 		}
-		refused := refuses(ctx, c.dial, address)
+		refused := connectionRefused(ctx, c.dial, address)
 		<-c.probes
 		if refused {
 			return true
@@ -74,8 +74,8 @@ func (c *Coordinator) refused(ctx context.Context, address string) bool {
 // dialer opens a connection.
 type dialer func(ctx context.Context, network, address string) (net.Conn, error)
 
-// refuses says whether an address refuses a connection.
-func refuses(ctx context.Context, dial dialer, address string) bool {
+// connectionRefused says whether an address refuses a connection.
+func connectionRefused(ctx context.Context, dial dialer, address string) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
 	conn, err := dial(ctx, "tcp", address)

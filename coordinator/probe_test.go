@@ -25,7 +25,7 @@ func TestWhatCountsAsRefused(t *testing.T) {
 		return ours, answers[address]
 	}
 	for address := range answers {
-		if got := refuses(t.Context(), dial, address); got != (address == "refuses") {
+		if got := connectionRefused(t.Context(), dial, address); got != (address == "refuses") {
 			t.Errorf("%s counts as refused: %v", address, got)
 		}
 	}
@@ -39,13 +39,13 @@ func TestAClosedPortRefuses(t *testing.T) {
 	}
 	address := l.Addr().String()
 	dial := (&net.Dialer{}).DialContext
-	if refuses(t.Context(), dial, address) {
+	if connectionRefused(t.Context(), dial, address) {
 		t.Error("an open port refuses")
 	}
 	if err := l.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if !refuses(t.Context(), dial, address) {
+	if !connectionRefused(t.Context(), dial, address) {
 		t.Error("a closed port does not refuse")
 	}
 }

@@ -66,11 +66,11 @@ func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	}
 	j := &job{id: r.job.ID, name: r.name} // the leader's own has no use for what an ended one was
 	shared := j.context(lease.Range.Stage, r.job, nil)
-	told := wire.Lease(lease, shared.GetDigest(), j)
+	message := wire.Lease(lease, shared.GetDigest(), j)
 	if len(splits) > 0 {
-		told.Splits = splits
+		message.Splits = splits
 	}
-	return &pb.GetBatchResponse{Context: shared, Lease: told}, nil
+	return &pb.GetBatchResponse{Context: shared, Lease: message}, nil
 }
 
 // find returns a batch, and what it reads of the source where the plan does not have that
@@ -164,7 +164,7 @@ func (r *replay) at(p *pb.Place) (*plan.Lease, error) {
 	start := plan.Position(0)
 	for i := range r.job.Plan.Fragments {
 		f := &r.job.Plan.Fragments[i]
-		if !wire.IsOf(f.Payload, p.GetFile()) {
+		if !wire.IsFile(f.Payload, p.GetFile()) {
 			start += plan.Position(f.Extent)
 			continue
 		}

@@ -43,7 +43,7 @@ const (
 )
 
 // taker gets a result frame by frame; nil ends an output.
-type taker interface {
+type resultWriter interface {
 	begin(*pb.ResultHeader, plan.OutputKind) error
 	take(frame []byte) error
 }
@@ -53,7 +53,7 @@ type reading struct {
 	l   *leader
 	id  plan.JobID
 	sub *subscriber
-	to  taker
+	to  resultWriter
 
 	opened bool          // the owner's: at and skip are right
 	basis  uint64        // of the job then
@@ -63,7 +63,7 @@ type reading struct {
 	sent   int64 // bytes of frames
 	parts  int64 // that were sent
 	behind []delivered
-	room   frameRoom
+	room   frameBuffer
 }
 
 // delivered is up to where a client has a result once enough was sent after it.
@@ -88,7 +88,7 @@ type found struct {
 }
 
 // read has a client's taker take the result of a job, without the first outputs.
-func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker) error {
+func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to resultWriter) error {
 	r := &reading{l: l, id: id, sub: newSubscriber(ctx), to: to, skip: int64(min(skip, 1<<62))}
 	r.room.who, r.room.of = r.sub.who, l.c.results
 	defer r.room.close()
@@ -115,14 +115,14 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to taker)
 				break
 			}
 		}
-		next, err = askPatiently(ctx, l, func(answer func(found, error)) { answer(r.find()) })
+		next, err = askAgain(ctx, l, func(answer func(found, error)) { answer(r.find()) })
 	}
 	return err
 }
 
 // orRestarted replaces a read error if the job has started again: a restart deletes the outputs.
 func (r *reading) orRestarted(ctx context.Context, err error) error {
-	restarted, _ := askPatiently(ctx, r.l, func(answer func(bool, error)) { answer(r.restarted(), nil) })
+	restarted, _ := askAgain(ctx, r.l, func(answer func(bool, error)) { answer(r.restarted(), nil) })
 	if restarted {
 		return api.Restarted(r.l.names.name(r.id))
 	}
@@ -167,8 +167,8 @@ func (r *reading) find() (found, error) {
 		return found{}, l.unknown(r.id)
 	}
 	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
-		told, err := l.view(r.id)
-		return found{}, errors.Join(err, endError(told))
+		view, err := l.view(r.id)
+		return found{}, errors.Join(err, endError(view))
 	}
 	if r.restarted() {
 		return found{}, api.Restarted(l.names.name(r.id))
@@ -228,7 +228,7 @@ func (r *reading) pass(ctx context.Context, f found) error {
 			return err
 		}
 		if f.once {
-			r.giveUp(p.to)
+			r.releaseDelivered(p.to)
 		}
 	}
 	if f.once && len(f.parts) > 0 {
@@ -244,9 +244,9 @@ func (r *reading) pass(ctx context.Context, f found) error {
 	return nil
 }
 
-// giveUp gives up what the client surely has of a result, now that a part more was
+// releaseDelivered gives up what the client surely has of a result, now that a part more was
 // sent.
-func (r *reading) giveUp(to plan.Position) {
+func (r *reading) releaseDelivered(to plan.Position) {
 	r.parts++
 	last := delivered{}
 	if n := len(r.behind); n > 0 {
@@ -284,8 +284,8 @@ func (r *reading) passPart(ctx context.Context, p part) error {
 	})
 }
 
-// frameRoom is the memory in which a client's call has a frame on its way, and what it sends.
-type frameRoom struct {
+// frameBuffer is the memory in which a client's call has a frame on its way, and what it sends.
+type frameBuffer struct {
 	of    *admission.Budget
 	who   string
 	has   int64 // of the budget
@@ -293,7 +293,7 @@ type frameRoom struct {
 }
 
 // read reads the next frame once there is memory for it; nil ends an output.
-func (r *frameRoom) read(ctx context.Context, from *output.Reader) ([]byte, error) {
+func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, error) {
 	n, err := from.Frame()
 	if err != nil || n == 0 {
 		return nil, err
@@ -309,7 +309,7 @@ func (r *frameRoom) read(ctx context.Context, from *output.Reader) ([]byte, erro
 	return r.bytes, err
 }
 
-func (r *frameRoom) close() {
+func (r *frameBuffer) close() {
 	if r.has > 0 {
 		r.of.Give(r.who, r.has)
 		r.has, r.bytes = 0, nil
@@ -317,7 +317,7 @@ func (r *frameRoom) close() {
 }
 
 // frames has each frame of outputs taken; nil ends an output.
-func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameRoom, take func(frame []byte) error) error {
+func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameBuffer, take func(frame []byte) error) error {
 	content, err := c.content(ctx, o)
 	if err != nil {
 		return err

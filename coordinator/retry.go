@@ -19,32 +19,32 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 		err = errStoreFull
 	}
 	for err == nil {
-		var told *pb.RetryJobResponse
-		var tidied <-chan struct{}
-		told, err = ask(ctx, l, func(answer func(*pb.RetryJobResponse, error)) {
-			if tidied = l.tidied(id); tidied != nil {
+		var response *pb.RetryJobResponse
+		var cleanedUp <-chan struct{}
+		response, err = ask(ctx, l, func(answer func(*pb.RetryJobResponse, error)) {
+			if cleanedUp = l.cleanedUp(id); cleanedUp != nil {
 				answer(nil, nil)
 				return
 			}
 			l.retry(id, answer)
 		})
-		if err != nil || told != nil {
-			return told, err
+		if err != nil || response != nil {
+			return response, err
 		}
 		select {
-		case <-tidied:
+		case <-cleanedUp:
 		case <-l.ctx.Done():
-			err = outward(context.Cause(l.ctx))
+			err = clientError(context.Cause(l.ctx))
 		case <-ctx.Done():
-			err = outward(context.Cause(ctx))
+			err = clientError(context.Cause(ctx))
 		}
 	}
 	return nil, err
 }
 
-// tidied returns a channel that closes when the cleanup after a job's end is complete, or nil if
+// cleanedUp returns a channel that closes when the cleanup after a job's end is complete, or nil if
 // it is. A retry must wait for that, or the cleanup would delete its outputs.
-func (l *leader) tidied(id plan.JobID) <-chan struct{} {
+func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 	ended := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
 	if l.dispatcher.Pending(ended) { // the cleanup starts before the caller's answer leaves
 		now := make(chan struct{})
@@ -63,7 +63,7 @@ func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) 
 	}
 	e, response := ledger.JobRetried{Job: id}, &pb.RetryJobResponse{}
 	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
-		e.Spec = wire.Beside(sj.Spec, sj.Again+1)
+		e.Spec = wire.RetrySpec(sj.Spec, sj.Again+1)
 	}
 	e.Request = l.dispatcher.Await(func(a ledger.Answer) {
 		var err error

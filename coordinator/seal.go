@@ -65,19 +65,19 @@ func (s sealer) sum(key []byte, lease leaseRef) []byte {
 	return mac.Sum(nil)[:sealBytes]
 }
 
-// voidUnsealed takes the claims without a valid seal out of a worker's message.
+// dropUnsealed takes the claims without a valid seal out of a worker's message.
 //
 // A held lease is left out, so the worker stops it. An outcome becomes a hand-back,
 // which the ledger applies only to a live lease of the same worker. So an honest worker
 // whose seal has a retired key gets its acknowledgement, and the batch runs again.
-func (l *leader) voidUnsealed(s *session, said *pb.SessionRequest) {
+func (l *leader) dropUnsealed(s *session, request *pb.SessionRequest) {
 	voided := 0
-	if a := said.GetAttach(); a != nil {
+	if a := request.GetAttach(); a != nil {
 		held := len(a.Leases)
 		a.Leases = slices.DeleteFunc(a.Leases, func(h *pb.HeldLease) bool { return !s.sealer.valid(h) })
 		voided = held - len(a.Leases)
 	}
-	for _, outcomes := range [][]*pb.Outcome{said.GetAttach().GetOutcomes(), said.GetOutcomes()} {
+	for _, outcomes := range [][]*pb.Outcome{request.GetAttach().GetOutcomes(), request.GetOutcomes()} {
 		for i, o := range outcomes {
 			if !s.sealer.valid(o) {
 				outcomes[i] = &pb.Outcome{Fence: o.GetFence(), Class: pb.OutcomeClass_OUTCOME_CLASS_RETURNED}
@@ -88,7 +88,7 @@ func (l *leader) voidUnsealed(s *session, said *pb.SessionRequest) {
 	if voided > 0 {
 		s.unsealed.Do(func() {
 			l.logger.Warn("leases without a valid seal are ignored: they are forged, or the coordinators differ in --lease-key-file",
-				"worker", string(s.worker), "certificate", s.sealer.certificate, "peer", s.said.peer)
+				"worker", string(s.worker), "certificate", s.sealer.certificate, "peer", s.intro.peer)
 		})
 	}
 }

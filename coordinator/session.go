@@ -42,7 +42,7 @@ type session struct {
 	number plan.SessionID
 	end    func(error) // ends the stream with an error
 	box    *outbox.Box
-	said   introduction
+	intro  workerIntro
 
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
@@ -101,16 +101,16 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	defer cancel(nil)
 	s := &session{
 		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
-		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), said: introduced(ctx, a),
+		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
 	}
-	l.voidUnsealed(s, first)
+	l.dropUnsealed(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()
 	e.Certificate = s.sealer.certificate
 	if err := l.post(ctx, func() { l.attach(s, e); l.endAbsent(s, jobs) }); err != nil {
 		return err
 	}
 	defer l.later(func() { l.detach(s) })
-	if err := l.hear(ctx, s, first); err != nil {
+	if err := l.handleRequest(ctx, s, first); err != nil {
 		return err
 	}
 	return l.host(ctx,
@@ -121,18 +121,18 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 // readSession brings the owner what a worker says.
 func (l *leader) readSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
-		said, err := stream.Recv()
+		request, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			return nil
 		}
 		if err != nil {
 			return err
 		}
-		if said.GetAttach() != nil {
+		if request.GetAttach() != nil {
 			return api.Errorf(api.Invalid, "worker %s attached twice in one session; only the first message may", s.worker)
 		}
-		l.voidUnsealed(s, said)
-		if err := l.hear(ctx, s, said); err != nil {
+		l.dropUnsealed(s, request)
+		if err := l.handleRequest(ctx, s, request); err != nil {
 			return err
 		}
 	}
@@ -140,8 +140,8 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 
 // hear decodes a message in the session's own goroutine, and has the owner
 // step through it.
-func (l *leader) hear(ctx context.Context, s *session, said *pb.SessionRequest) error {
-	events := wire.Said(s.worker, s.number, said)
+func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.SessionRequest) error {
+	events := wire.Events(s.worker, s.number, request)
 	if len(events) == 0 {
 		return nil
 	}
@@ -149,8 +149,8 @@ func (l *leader) hear(ctx context.Context, s *session, said *pb.SessionRequest) 
 		if l.sessions[s.worker] != s {
 			return // a refused session may have the name and number of the current one
 		}
-		s.left = s.left || said.GetDrain()
-		l.noteFullDisk(s.worker, said.GetOutcomes())
+		s.left = s.left || request.GetDrain()
+		l.noteFullDisk(s.worker, request.GetOutcomes())
 		for _, e := range events {
 			if r, ok := e.(ledger.OutcomeReported); ok {
 				l.warn(s.worker, &r.Outcome)
@@ -181,7 +181,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 	l.arriving = nil
 	if l.sessions[s.worker] == s {
 		l.logger.Info("worker attached", "worker", string(s.worker), "session", uint64(s.number),
-			"slots", e.Slots, "leases", len(e.Leases), "version", s.said.version, "peer", s.said.peer)
+			"slots", e.Slots, "leases", len(e.Leases), "version", s.intro.version, "peer", s.intro.peer)
 	}
 }
 
@@ -195,7 +195,7 @@ func (l *leader) attached(e ledger.Attached) {
 	l.sessions[e.Worker] = s
 	k := l.fleet.of(e.Worker)
 	k.stopProbe()
-	k.said = s.said
+	k.intro = s.intro
 	answer := wire.AttachAnswer(e, l.c.config.Version)
 	answer.Store, answer.StoreProbe, answer.StorePrivate = l.c.config.StoreURL, l.c.probe, l.c.config.PrivateStore
 	l.to(e.Worker, e.Session).Attached = answer
@@ -218,13 +218,13 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 // refused ends a session that is not taken up.
 func (l *leader) refused(e ledger.RefuseSession) {
 	s := l.arriving
-	if l.fleet.refuses(e, l.now) {
-		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.said.peer)
+	if l.fleet.firstRefusal(e, l.now) {
+		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.intro.peer)
 	}
 	switch e.Kind {
 	case workers.RefusedTaken:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken by a worker at %s, and this one is at %s; give one of them another name, or stop one",
-			e.Worker, l.fleet.of(e.Worker).said.peer, s.said.peer))
+			e.Worker, l.fleet.of(e.Worker).intro.peer, s.intro.peer))
 	case workers.RefusedOwned:
 		s.end(api.Errorf(api.Conflict, "the name %s is taken: %s; choose another --name, or stop that worker", e.Worker, e.Reason))
 	case workers.RefusedFull:

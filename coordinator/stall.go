@@ -63,9 +63,9 @@ func (o *owner) stall(why error) {
 	o.stalled = why
 	if o.leader != nil {
 		o.leader.stall(why)
-		o.c.tellLeads(why == nil)
+		o.c.setHealth(why == nil)
 	} else if o.standby.stop == nil {
-		o.c.stand(nil, why)
+		o.c.route(nil, why)
 	}
 }
 

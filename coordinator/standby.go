@@ -18,21 +18,21 @@ import (
 // the one of the two that did not write goes on as a stand-by.
 
 const (
-	// patience is how long a leader may not say that it leads, and most how long
+	// takeoverDelay is how long a leader may not say that it leads, and most how long
 	// after terms that were short: that doubles it.
-	patience, mostPatience = 500 * time.Millisecond, 20 * time.Second
+	takeoverDelay, maxTakeoverDelay = 500 * time.Millisecond, 20 * time.Second
 	// shortTerm is a term that was too short: something is wrong with who leads.
 	shortTerm = 30 * time.Second
 )
 
 // standby is what belongs to a coordinator that does not lead.
 type standby struct {
-	term     log.Term // that it knows of; the next one is to take over
-	leader   string
-	since    time.Time
-	patience time.Duration
-	stop     context.CancelFunc // ends the watch; nil when there is none
-	doubt    chan struct{}      // holds a token when gossip calls the watched leader dead
+	term          log.Term // that it knows of; the next one is to take over
+	leader        string
+	since         time.Time
+	takeoverDelay time.Duration
+	stop          context.CancelFunc // ends the watch; nil when there is none
+	suspected     chan struct{}      // holds a token when gossip calls the watched leader dead
 
 	led   log.Term // the last term in which this process led
 	asked log.Term // the highest term that this process has tried to take over
@@ -42,11 +42,11 @@ type standby struct {
 // one's address: each would take the other for its own dead predecessor, and depose it.
 func (o *owner) led(n log.Led) error {
 	s := &o.standby
-	s.term, s.leader, s.since, s.patience = n.Term, n.Leader, time.Now(), max(s.patience, patience)
+	s.term, s.leader, s.since, s.takeoverDelay = n.Term, n.Leader, time.Now(), max(s.takeoverDelay, takeoverDelay)
 	switch {
 	case n.Term <= s.led: // it was deposed and reads the log again; a later term follows
 		o.unwatch()
-		o.c.stand(nil, o.stalled)
+		o.c.route(nil, o.stalled)
 	case n.Leader != o.c.config.Address:
 		o.logger.Info("another coordinator leads", "leader", n.Leader, "term", uint64(n.Term))
 		o.watch()
@@ -61,7 +61,7 @@ func (o *owner) led(n log.Led) error {
 // takeOver asks to begin the next term. Calls wait meanwhile, unless the store fails.
 func (o *owner) takeOver() {
 	o.unwatch()
-	o.c.stand(nil, o.stalled)
+	o.c.route(nil, o.stalled)
 	o.standby.asked = max(o.standby.asked, o.standby.term+1)
 	o.log.Lead(o.standby.term + 1)
 }
@@ -76,44 +76,44 @@ func (o *owner) unwatch() {
 // watch sends calls to the leader, and has it watched by a goroutine of its own.
 func (o *owner) watch() {
 	o.unwatch()
-	o.c.stand(nil, &api.Error{
+	o.c.route(nil, &api.Error{
 		Code: api.NotLeader, Leader: o.standby.leader, Message: "this coordinator stands by; the one at " + o.standby.leader + " leads: ask that one",
 	})
 	ctx, cancel := context.WithCancel(context.Background())
-	o.standby.stop, o.standby.doubt = cancel, make(chan struct{}, 1)
+	o.standby.stop, o.standby.suspected = cancel, make(chan struct{}, 1)
 	s := o.standby
 	o.c.work.run(func() {
 		defer cancel()
-		if o.c.outlives(ctx, s) {
-			o.c.post(func() { o.lost(s.term, "it does not respond as the leader") })
+		if o.c.waitForLeaderLoss(ctx, s) {
+			o.c.post(func() { o.leaderLost(s.term, "it does not respond as the leader") })
 		}
 	})
 }
 
 // lost takes over from a leader, if it is still the last one.
-func (o *owner) lost(term log.Term, why string) {
+func (o *owner) leaderLost(term log.Term, why string) {
 	s := &o.standby
 	if s.stop == nil || s.term != term {
 		return
 	}
 	o.logger.Info("the leader is lost: this coordinator tries to take over", "leader", s.leader, "term", uint64(term), "reason", why)
-	if s.patience = min(2*s.patience, mostPatience); time.Since(s.since) > shortTerm {
-		s.patience = patience
+	if s.takeoverDelay = min(2*s.takeoverDelay, maxTakeoverDelay); time.Since(s.since) > shortTerm {
+		s.takeoverDelay = takeoverDelay
 	}
 	o.takeOver()
 }
 
 // buried takes over from a leader that has left. A leader that gossip calls dead is asked
 // first, because gossip is often wrong on a busy machine.
-func (o *owner) buried(m gossip.Member) {
+func (o *owner) checkLeaderGossip(m gossip.Member) {
 	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return
 	}
 	switch m.Opinion {
 	case gossip.Left:
-		o.lost(o.standby.term, "gossip reports that it left")
+		o.leaderLost(o.standby.term, "gossip reports that it left")
 	case gossip.Dead:
-		token(o.standby.doubt)
+		token(o.standby.suspected)
 	}
 }
 
@@ -124,7 +124,7 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, _ *pb.DescribeCo
 		return nil, err
 	}
 	state, err := inspect(ctx, s.c, (*owner).describe)
-	return state, outward(err)
+	return state, clientError(err)
 }
 
 // describe says whether this coordinator leads, and if not, why it doesn't take over.
@@ -138,7 +138,7 @@ func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	case s.stop == nil:
 		state.Reason = "it is reading the log, and takes over unless another coordinator leads"
 	default:
-		state.Reason = fmt.Sprintf("%s leads; it takes over when that one stops answering as the leader for %v", s.leader, s.patience)
+		state.Reason = fmt.Sprintf("%s leads; it takes over when that one stops answering as the leader for %v", s.leader, s.takeoverDelay)
 		if !o.gossipsWith(s.leader) {
 			state.Reason += ". Gossip doesn't know the leader, so a frozen one is noticed late: connect them with --join"
 		}

@@ -36,13 +36,13 @@ func (l *leader) traced(ctx context.Context, step func()) {
 	}
 }
 
-func (t jobTrace) end(told *pb.Job) {
+func (t jobTrace) end(view *pb.Job) {
 	if t.span == nil {
 		return
 	}
-	t.span.SetAttributes(attribute.String("millrace.state", shown(told.GetState())), attribute.Int64("millrace.batches", told.GetStats().GetBatchesDone()))
-	if told.GetState() == pb.JobState_JOB_STATE_FAILED {
-		t.span.SetStatus(codes.Error, told.GetFailure().GetMessage())
+	t.span.SetAttributes(attribute.String("millrace.state", shown(view.GetState())), attribute.Int64("millrace.batches", view.GetStats().GetBatchesDone()))
+	if view.GetState() == pb.JobState_JOB_STATE_FAILED {
+		t.span.SetStatus(codes.Error, view.GetFailure().GetMessage())
 	}
 	t.span.End()
 }

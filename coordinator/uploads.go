@@ -21,8 +21,8 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// heardEvery is how often the ledger is told that files come.
-const heardEvery = 10 * time.Second
+// progressEvery is how often the ledger is told that files come.
+const progressEvery = 10 * time.Second
 
 // checkUploads tells what is wrong with the files that a job is submitted with.
 func checkUploads(files []*pb.Upload, most int64) error {
@@ -160,7 +160,7 @@ func (u *upload) Read(into []byte) (int, error) {
 		if err != nil {
 			return 0, err
 		}
-		if u.rest = next.GetData(); time.Since(u.heard) >= heardEvery {
+		if u.rest = next.GetData(); time.Since(u.heard) >= progressEvery {
 			u.heard = time.Now()
 			u.l.later(func() { u.l.step(ledger.FileArriving{Job: u.job}) })
 		}
@@ -216,12 +216,12 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 		err = s.c.arrived(ctx, id, files)
 	}
 	if err != nil {
-		return nil, outward(err)
+		return nil, clientError(err)
 	}
-	told, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	view, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.FilesUploaded{Request: q, Job: id}
 	})
-	return &pb.StartJobResponse{Job: told}, err
+	return &pb.StartJobResponse{Job: view}, err
 }
 
 // arrived says which of a job's files is missing in the store, if any is.

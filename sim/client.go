@@ -29,15 +29,15 @@ func (w *world) defOf(spec []byte) *def { return w.clients[binary.BigEndian.Uint
 func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
 
 // insist asks the leader until there is an answer.
-func (c *client) insist(e func(plan.RequestID) ledger.Event, done func(ledger.Answer)) {
+func (c *client) request(e func(plan.RequestID) ledger.Event, done func(ledger.Answer)) {
 	w, answered := c.w, false
 	if leader := w.leader(); leader != nil && !w.fails(0.1) {
-		leader.later(w.between(0, w.law.latency), func() {
+		leader.later(w.between(0, w.params.latency), func() {
 			leader.ask(e, func(a ledger.Answer) {
 				if w.fails(0.1) {
 					return // it is lost on its way
 				}
-				w.after(w.between(0, w.law.latency), func() {
+				w.after(w.between(0, w.params.latency), func() {
 					if !answered {
 						answered = true
 						done(a)
@@ -49,7 +49,7 @@ func (c *client) insist(e func(plan.RequestID) ledger.Event, done func(ledger.An
 	w.after(w.between(3*time.Second, 10*time.Second), func() {
 		if !answered {
 			answered = true
-			c.insist(e, done)
+			c.request(e, done)
 		}
 	})
 }
@@ -59,10 +59,10 @@ func (c *client) submit() {
 	if c.uploads() {
 		e.Uploads = c.spec()
 	}
-	if old := c.w.book.truth.Job(c.replaces()); old != nil {
+	if old := c.w.checker.truth.Job(c.replaces()); old != nil {
 		e.Settings.Replaces, e.Settings.Writer = old.ID, cmp.Or(old.Settings.Writer, old.ID)
 	}
-	c.insist(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
+	c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
 }
 
 // replaces is the last job that another client has whose batches come one by one, as this
@@ -80,7 +80,7 @@ func (c *client) replaces() (old plan.JobID) {
 func (c *client) uploads() bool { return c.def.number%4 == 3 }
 
 func (c *client) uploaded() {
-	c.insist(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.obeyed)
+	c.request(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.obeyed)
 }
 
 func (c *client) submitted(a ledger.Answer) {
@@ -93,28 +93,28 @@ func (c *client) submitted(a ledger.Answer) {
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
 		return
 	case ledger.AnswerForgotten:
-		if j := c.w.book.jobs[a.Job]; j == nil || j.def != c.def || !j.over {
-			c.w.book.fail("%s is forgotten, and was not over", c.def.key)
+		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.over {
+			c.w.checker.fail("%s is forgotten, and was not over", c.def.key)
 		}
 		c.over = true
 		return
 	default:
-		c.w.book.fail("the submission of %s is answered with code %d", c.def.key, a.Code)
+		c.w.checker.fail("the submission of %s is answered with code %d", c.def.key, a.Code)
 	}
 	if c.id != 0 && c.id != a.Job {
-		c.w.book.fail("%s is job %d, and was job %d", c.def.key, a.Job, c.id)
+		c.w.checker.fail("%s is job %d, and was job %d", c.def.key, a.Job, c.id)
 	}
 	if c.id = a.Job; c.again {
 		c.over = true
 		return
 	}
-	c.w.tell("client %d has job %d", c.def.number, c.id)
+	c.w.trace("client %d has job %d", c.def.number, c.id)
 	if c.uploads() {
 		c.w.after(c.w.between(0, 10*time.Second), c.uploaded)
 	}
 	if at := c.def.cancelAt; at > 0 {
 		c.w.after(at, func() {
-			c.insist(func(q plan.RequestID) ledger.Event {
+			c.request(func(q plan.RequestID) ledger.Event {
 				return ledger.JobCancelled{Request: q, Job: c.id, Reason: "enough"}
 			}, c.obeyed)
 		})
@@ -126,13 +126,13 @@ func (c *client) submitted(a ledger.Answer) {
 }
 
 func (c *client) obeyed(a ledger.Answer) {
-	if a.Code == ledger.AnswerNotFound && !c.w.book.jobs[c.id].over {
-		c.w.book.fail("job %d is not known", c.id)
+	if a.Code == ledger.AnswerNotFound && !c.w.checker.jobs[c.id].over {
+		c.w.checker.fail("job %d is not known", c.id)
 	}
 }
 
 func (c *client) pause(on bool) {
-	c.insist(func(q plan.RequestID) ledger.Event { return ledger.JobPaused{Request: q, Job: c.id, Paused: on} }, func(a ledger.Answer) {
+	c.request(func(q plan.RequestID) ledger.Event { return ledger.JobPaused{Request: q, Job: c.id, Paused: on} }, func(a ledger.Answer) {
 		c.obeyed(a)
 		if on {
 			c.w.after(c.w.between(0, 10*time.Second), func() { c.pause(false) })
@@ -145,7 +145,7 @@ func (c *client) pause(on bool) {
 func (c *client) look() {
 	if leader := c.w.leader(); leader != nil && !c.asks {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
-			leader.promise(func() { c.w.book.gone(c) })
+			leader.promise(func() { c.w.checker.gone(c) })
 		} else {
 			if j.Settings.Once && j.Read < c.got {
 				leader.step(ledger.ResultConsumed{Job: c.id, To: c.got}) // the one before did not hear it, or is dead
@@ -171,7 +171,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 				continue
 			}
 			if x.From < from && !x.Value.None() {
-				c.w.book.fail("job %d has the result of %d to %d, of which some was read", c.id, x.From, x.To)
+				c.w.checker.fail("job %d has the result of %d to %d, of which some was read", c.id, x.From, x.To)
 			}
 			pieces, there := c.w.store.read(&x.Value)
 			if !there {
@@ -190,7 +190,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 		}
 		c.got, c.result = to, append(c.result, list...)
 		if over {
-			c.w.book.ended(c)
+			c.w.checker.ended(c)
 			c.finish()
 		}
 	})
@@ -199,7 +199,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 // finish retries the job at times; it removes the job at others, or
 // submits it once more: that must change nothing.
 func (c *client) finish() {
-	switch j := c.w.book.truth.Job(c.id); {
+	switch j := c.w.checker.truth.Job(c.id); {
 	case j != nil && j.CanReopen() && !c.retry && c.w.chance(0.7):
 		c.retry, c.asks, c.got, c.result = true, true, 0, nil
 		if c.w.chance(0.7) {
@@ -209,9 +209,9 @@ func (c *client) finish() {
 		if j.Phase == state.PhaseDone && j.ResultStage() == 0 {
 			e.Spec = c.spec()
 		}
-		c.insist(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.asks = false })
+		c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.asks = false })
 	case c.w.chance(0.2):
-		c.insist(func(q plan.RequestID) ledger.Event { return ledger.JobRemoved{Request: q, Job: c.id} }, func(ledger.Answer) { c.over = true })
+		c.request(func(q plan.RequestID) ledger.Event { return ledger.JobRemoved{Request: q, Job: c.id} }, func(ledger.Answer) { c.over = true })
 	case c.w.chance(0.3):
 		c.again = true
 		c.submit()

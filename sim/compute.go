@@ -55,11 +55,11 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 	case a.Kind == plan.KindSetAside:
 		return k.setAside(a)
 	case a.Timeout > 0 && k.w.now-a.began >= a.Timeout:
-		return said(plan.ClassKilledTime, "it takes too long")
+		return failure(plan.ClassKilledTime, "it takes too long")
 	case k.w.down && d.remote && a.Kind == plan.KindProcess:
-		return said(plan.ClassRetryable, "the service is down")
+		return failure(plan.ClassRetryable, "the service is down")
 	case k.sick || k.w.chance(d.flaky):
-		return said(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
 		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID(), a.widenings)}
 	case a.Kind == plan.KindMerge || a.Range.Stage > 1:
@@ -68,8 +68,8 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 	return k.digest(a)
 }
 
-// said is a failure with what its worker says.
-func said(class plan.Class, what string) plan.Outcome {
+// failure is a failure with what its worker says.
+func failure(class plan.Class, what string) plan.Outcome {
 	return plan.Outcome{Class: class, Reason: what, Mark: what, Failure: []byte(what)}
 }
 
@@ -77,7 +77,7 @@ func said(class plan.Class, what string) plan.Outcome {
 // the middle.
 func (k *worker) halve(a *attempt) plan.Outcome {
 	if k.misses(a) {
-		return said(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
 	o, cuts := plan.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
@@ -85,7 +85,7 @@ func (k *worker) halve(a *attempt) plan.Outcome {
 		cuts = []int{f.record, f.record + 1}
 	}
 	for _, record := range cuts {
-		if at := int64(record) * k.w.law.grain; at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
+		if at := int64(record) * k.w.params.grain; at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
 			o.Cuts = append(o.Cuts, at)
 		}
 	}
@@ -95,11 +95,11 @@ func (k *worker) halve(a *attempt) plan.Outcome {
 // setAside puts all records of a batch among the dead letters.
 func (k *worker) setAside(a *attempt) plan.Outcome {
 	if k.misses(a) {
-		return said(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
 	if from == to {
-		return said(plan.ClassFatal, "no record is to blame")
+		return failure(plan.ClassFatal, "no record is to blame")
 	}
 	n := int64(to - from)
 	o := plan.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: plan.Counters{RecordsIn: n, RecordsSkipped: n}}
@@ -123,23 +123,23 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	bad := d.skipped[to] - d.skipped[from]
 	switch {
 	case k.misses(a):
-		return said(plan.ClassInputGone, "there is no such file")
+		return failure(plan.ClassInputGone, "there is no such file")
 	case k.full:
 		return plan.Outcome{Class: plan.ClassNoRoom, Reason: "the disk is full"}
 	case d.memory > 0 && to-from > d.memory:
-		return said(plan.ClassKilledMemory, "it is too large")
+		return failure(plan.ClassKilledMemory, "it is too large")
 	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
-		o := said(plan.ClassFatal, "misfit")
+		o := failure(plan.ClassFatal, "misfit")
 		if a.MayRestart {
 			o.Widenings = []byte("wider")
 		}
 		return o
 	case uint64(bad) > a.MaySkip:
-		return said(plan.ClassFatal, "too many bad records")
+		return failure(plan.ClassFatal, "too many bad records")
 	}
 	if f := d.flawIn(from, to); f != nil && (f.how != hogs || a.Slots < 2) {
 		class := [harms]plan.Class{fails: plan.ClassRetryable, isWrong: plan.ClassBadData, hogs: plan.ClassKilledMemory}
-		return said(class[f.how], fmt.Sprint("it breaks by ", f.how))
+		return failure(class[f.how], fmt.Sprint("it breaks by ", f.how))
 	}
 	o := plan.Outcome{Class: plan.ClassDone, Counters: plan.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
@@ -153,10 +153,10 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	if len(a.Inputs) > 0 { // what the batch before has left
 		before, there := k.w.store.read(&a.Inputs[0])
 		if !there && a.Range.From == 0 { // it is that of another job, which has gone on
-			return said(plan.ClassRetryable, "the checkpoint is gone")
+			return failure(plan.ClassRetryable, "the checkpoint is gone")
 		}
 		if !there {
-			k.w.book.missing(a, a.Inputs[0].Object)
+			k.w.checker.missing(a, a.Inputs[0].Object)
 			return plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
 		}
 		read = sumOf(before)
@@ -172,7 +172,7 @@ func (k *worker) collect(a *attempt) plan.Outcome {
 	for i := range a.Inputs {
 		list, there := k.w.store.read(&a.Inputs[i])
 		if !there {
-			k.w.book.missing(a, a.Inputs[i].Object)
+			k.w.checker.missing(a, a.Inputs[i].Object)
 			return plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
 		}
 		read = append(read, list...)
@@ -205,7 +205,7 @@ func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 			out.Records += in.Records
 		}
 	}
-	if len(data) > inline || k.w.chance(k.w.law.large) {
+	if len(data) > inline || k.w.chance(k.w.params.large) {
 		out.Object = fmt.Sprintf("%s%d-%d-%d", stageName(a.Range), a.Range.From, a.Range.To, a.attemptID())
 		out.Length = int64(len(data))
 		k.w.store.outputs[out.Object] = data

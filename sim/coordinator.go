@@ -36,7 +36,7 @@ func (c *coordinator) clock() plan.Time {
 func (c *coordinator) start() {
 	c.begin()
 	c.born, c.leader, c.led, c.answers, c.turning = c.w.now, nil, 0, nil, false
-	config := consensus.Config{Writer: c.name, SnapshotBytes: c.w.law.snapshotBytes}
+	config := consensus.Config{Writer: c.name, SnapshotBytes: c.w.params.snapshotBytes}
 	binary.BigEndian.PutUint64(config.Nonce[:], c.w.Uint64())
 	binary.BigEndian.PutUint64(config.Fresh[:], c.w.Uint64())
 	c.log = consensus.New(config)
@@ -58,11 +58,11 @@ func (c *coordinator) turn(a consensus.Answer) {
 	}
 	c.turning = true
 	life := c.life
-	for len(c.answers) > 0 && c.w.book.fault == nil {
+	for len(c.answers) > 0 && c.w.checker.fault == nil {
 		a, c.answers = c.answers[0], c.answers[1:]
 		orders, news := c.log.Step(c.w.now-c.born, a)
 		for _, n := range news {
-			c.hearLog(n)
+			c.handleNews(n)
 		}
 		for _, o := range orders {
 			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.turn(a) }) })
@@ -78,16 +78,16 @@ func (c *coordinator) turn(a consensus.Answer) {
 	}
 }
 
-func (c *coordinator) hearLog(n consensus.News) {
+func (c *coordinator) handleNews(n consensus.News) {
 	c.w.seen[reflect.TypeOf(n).Name()]++
 	switch n := n.(type) {
 	case consensus.Restored:
 		if err := c.replica.Restore(n.State); err != nil {
-			c.w.book.fail("a snapshot can't be restored: %v", err)
+			c.w.checker.fail("a snapshot can't be restored: %v", err)
 		}
 	case consensus.Facts:
 		if err := c.replica.Apply(n); err != nil {
-			c.w.book.fail("a replica can't apply a fact: %v", err)
+			c.w.checker.fail("a replica can't apply a fact: %v", err)
 		}
 	case consensus.Led:
 		c.led = n.Term
@@ -97,19 +97,19 @@ func (c *coordinator) hearLog(n consensus.News) {
 		c.leader.dispatcher.Reached(n.Mark)
 		c.leader.settle()
 	case consensus.Deposed:
-		c.w.tell("%s is deposed", c.name)
+		c.w.trace("%s is deposed", c.name)
 		c.resign()
 	case consensus.Stalled, consensus.Resumed:
 		if _, stalled := n.(consensus.Stalled); c.leader != nil {
 			c.leader.dispatcher.Stalled = stalled
 		}
 	case consensus.Damaged:
-		c.w.book.fail("%s calls the log damaged: %v", c.name, n.Err)
+		c.w.checker.fail("%s calls the log damaged: %v", c.name, n.Err)
 	}
 }
 
 // apply changes a replica by a fact.
-func apply(b *book, s *state.State, data []byte) state.Fact {
+func apply(b *checker, s *state.State, data []byte) state.Fact {
 	f, err := state.Decode(data)
 	if err == nil {
 		err = s.Apply(f)
@@ -138,7 +138,7 @@ func (c *coordinator) resign() {
 // watch looks again and again whether somebody leads. It is wrong at times.
 func (c *coordinator) watch() {
 	c.later(c.w.between(200*time.Millisecond, 3*time.Second), func() {
-		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.law.coups)) {
+		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.params.wrongTakeovers)) {
 			c.log.Lead(c.led + 1)
 			c.turn(nil)
 		}
@@ -149,7 +149,7 @@ func (c *coordinator) watch() {
 // leader is who leads, as far as everybody can see: nil if nobody does.
 func (w *world) leader() *coordinator {
 	for _, c := range w.coordinators {
-		if c.name == w.book.writer && c.alive && !c.frozen && c.leader != nil {
+		if c.name == w.checker.writer && c.alive && !c.frozen && c.leader != nil {
 			return c
 		}
 	}
@@ -168,7 +168,7 @@ func (c *coordinator) hear(g ledger.Gossiped) {
 
 // step has the ledger take an event, if this one leads.
 func (c *coordinator) step(e ledger.Event) {
-	if c.leader != nil && c.w.book.fault == nil {
+	if c.leader != nil && c.w.checker.fault == nil {
 		c.leader.dispatcher.Step(e)
 		c.leader.settle()
 	}

@@ -21,8 +21,8 @@ func TestFairness(t *testing.T) {
 			c.def.worked = 0
 		}
 		w.run(90*time.Second, func() bool { return false })
-		if w.book.fault != nil {
-			t.Fatalf("seed %d: %v", seed, w.book.fault)
+		if w.checker.fault != nil {
+			t.Fatalf("seed %d: %v", seed, w.checker.fault)
 		}
 		var all, weights float64
 		for _, c := range w.clients[1:] {
@@ -56,8 +56,8 @@ func TestUsersShareEqually(t *testing.T) {
 		for _, c := range w.clients {
 			all += c.def.worked
 		}
-		if share := ben.worked.Seconds() / all.Seconds(); w.book.fault != nil || !(share > 0.4 && share < 0.6) {
-			t.Errorf("seed %d: ben had %v of %v (%v)", seed, ben.worked, all, w.book.fault)
+		if share := ben.worked.Seconds() / all.Seconds(); w.checker.fault != nil || !(share > 0.4 && share < 0.6) {
+			t.Errorf("seed %d: ben had %v of %v (%v)", seed, ben.worked, all, w.checker.fault)
 		}
 	}
 }
@@ -66,8 +66,8 @@ func TestUsersShareEqually(t *testing.T) {
 // priority.
 func hungryWorld(seed uint64) *world {
 	w := emptyWorld(seed)
-	w.law = law{ledger: w.drawConfig(1), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
-	w.law.ledger.Quotas, w.law.ledger.DefaultQuota, w.law.ledger.MaxJobs = nil, 0, 10
+	w.params = params{ledger: w.drawConfig(1), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
+	w.params.ledger.Quotas, w.params.ledger.DefaultQuota, w.params.ledger.MaxJobs = nil, 0, 10
 	w.populate(1, w.pick(1, 4), 0)
 	const plenty = 200_000
 	none := make([]int, plenty+1)

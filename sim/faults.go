@@ -22,7 +22,7 @@ func (w *world) begin() {
 	for _, c := range w.clients {
 		w.after(c.def.submitAt, c.submit)
 	}
-	l := &w.law
+	l := &w.params
 	w.often(l.cuts, func() {
 		if k := one(w, w.workers); k.link != nil {
 			k.link.cut()
@@ -37,7 +37,7 @@ func (w *world) begin() {
 	w.often(l.drains, w.drainWorker)
 	w.often(l.leaders, w.killLeader)
 	w.often(l.sleepers, w.freezeLeader)
-	w.often(l.rumours, w.lie)
+	w.often(l.falseGossip, w.lie)
 	w.often(l.cordons, w.cordon)
 	w.often(l.disks, func() {
 		k := one(w, w.workers)
@@ -68,7 +68,7 @@ func (w *world) often(mean time.Duration, do func()) {
 func (w *world) calmDown() {
 	w.faulty, w.down = false, false
 	w.note("calm")
-	w.tell("from now on there are no faults")
+	w.trace("from now on there are no faults")
 	for _, c := range w.coordinators {
 		if c.frozen {
 			c.thaw()
@@ -87,7 +87,7 @@ func (w *world) calmDown() {
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
 			k.lost = true // for ever, though gossip says that it lives
-			k.rumour(workers.OpinionAlive)
+			k.gossip(workers.OpinionAlive)
 			continue
 		}
 		if k.frozen {
@@ -113,7 +113,7 @@ func (w *world) freezeWorker() {
 	k.freeze()
 	life := k.life
 	w.after(w.between(0, 5*time.Second), func() { k.truth() })
-	w.after(w.between(0, 3*w.law.ledger.Fleet.Lease), func() {
+	w.after(w.between(0, 3*w.params.ledger.Fleet.Lease), func() {
 		if k.frozen && k.life == life && !k.lost {
 			k.thaw()
 			k.truth()
@@ -161,7 +161,7 @@ func (w *world) freezeLeader() {
 // lie has gossip say something wrong of a worker, for a while.
 func (w *world) lie() {
 	k := one(w, w.workers)
-	k.rumour(one(w, []workers.Opinion{workers.OpinionSuspect, workers.OpinionDead, workers.OpinionAlive}))
+	k.gossip(one(w, []workers.Opinion{workers.OpinionSuspect, workers.OpinionDead, workers.OpinionAlive}))
 	w.after(w.between(0, 10*time.Second), k.truth)
 }
 
@@ -175,13 +175,13 @@ func (w *world) cordon() {
 
 // operate has an operator's wish told until it is answered.
 func (w *world) operate(e func(plan.RequestID) ledger.Event) {
-	(&client{w: w}).insist(e, func(ledger.Answer) {})
+	(&client{w: w}).request(e, func(ledger.Answer) {})
 }
 
 // writer is who began the last term, dead or alive; nil before the first.
 func (w *world) writer() *coordinator {
 	for _, c := range w.coordinators {
-		if c.name == w.book.writer {
+		if c.name == w.checker.writer {
 			return c
 		}
 	}
@@ -189,7 +189,7 @@ func (w *world) writer() *coordinator {
 }
 
 // hail tells everybody of a new leader, sooner or later.
-func (w *world) hail(e *consensus.Entry) {
+func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
 		c.later(w.between(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < plan.Term(e.Term) {

@@ -73,7 +73,7 @@ func (d *def) flawIn(from, to int) *flaw {
 // drawFlaws makes up what is wrong with records.
 func (w *world) drawFlaws(records int) (list []flaw) {
 	most := int(harms)
-	if w.law.steady { // others would be lost with a worker
+	if w.params.steady { // others would be lost with a worker
 		most = int(kills)
 	}
 	how := harm(w.IntN(most))
@@ -94,9 +94,9 @@ const tool = "command:tool"
 func (w *world) drawJob(n int) *def {
 	d := &def{
 		number: n, key: fmt.Sprint("key-", n), planOnly: w.chance(0.05),
-		records: w.pick(1, w.law.records), grows: w.chance(0.2), passing: one(w, []int{0, 10, 50, 100, 100}),
+		records: w.pick(1, w.params.records), grows: w.chance(0.2), passing: one(w, []int{0, 10, 50, 100, 100}),
 		bad: w.atTimes(0.2, 1, 100), memory: w.atTimes(0.15, 1, 40), remote: w.chance(0.3), hidden: w.atTimes(0.1, 1, 3),
-		slow: w.between(time.Millisecond, 20*time.Millisecond), padding: w.law.padding,
+		slow: w.between(time.Millisecond, 20*time.Millisecond), padding: w.params.padding,
 		submitAt: w.between(0, 20*time.Second), cancelAt: w.sometime(0.1, 30*time.Second), pauseAt: w.sometime(0.2, 20*time.Second),
 	}
 	d.flaws = w.drawFlaws(d.records)
@@ -109,13 +109,13 @@ func (w *world) drawJob(n int) *def {
 	d.settings = w.drawSettings()
 	d.plan = plan.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
 	c := d.plan.Stages[0].Cut
-	explored := w.law.explores && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
+	explored := w.params.explores && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
 		d.settings.BatchTimeout = w.between(time.Second, 20*time.Second)
 	} else if explored {
 		d.settings.MaxConcurrency = 0
 	}
-	if w.law.grain == 1 && w.chance(0.1) {
+	if w.params.grain == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
 	d.addMisfit()
@@ -210,13 +210,13 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	files := w.pick(1, min(records, one(w, []int{1, 5, 60})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
-		f := plan.Fragment{Unit: unit, Extent: int64(n) * w.law.grain, Whole: w.chance(0.1)}
+		f := plan.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}
 		if unit != plan.UnitRecords {
 			f.SizeBytes = f.Extent
 		}
 		if w.chance(0.1) {
 			for r := w.pick(1, 9); r < n; r += w.pick(1, 9) {
-				f.Cuts = append(f.Cuts, int64(r)*w.law.grain)
+				f.Cuts = append(f.Cuts, int64(r)*w.params.grain)
 			}
 		}
 		list = append(list, f)
@@ -230,7 +230,7 @@ func (w *world) drawStages(d *def) []plan.Stage {
 	first := plan.Stage{Name: "first", Input: plan.InputSource, Output: plan.OutputArrow, Mergeable: w.chance(0.5)}
 	first.Cut = plan.Cut{Rule: plan.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	if first.Cut.Rule >= plan.CutRecords {
-		first.Cut.Size *= w.law.grain
+		first.Cut.Size *= w.params.grain
 	}
 	if w.chance(0.2) {
 		limit := int64(w.pick(0, d.records))
@@ -261,7 +261,7 @@ func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
 	p.Fragments = slices.Clone(p.Fragments)
 	p.Stages = slices.Clone(p.Stages)
 	if last := &p.Fragments[len(p.Fragments)-1]; d.grows && len(last.Cuts) == 0 {
-		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.law.grain
+		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.grain
 	}
 	p.Payload = binary.BigEndian.AppendUint64(nil, uint64(d.number)<<32|dice(attempt)>>32)
 	p.Payload = append(p.Payload, widenings...)
@@ -276,7 +276,7 @@ func planName(p *plan.Plan) uint64 { return binary.BigEndian.Uint64(p.Payload) }
 
 // recordsOf are the records that begin in a range of the source.
 func (w *world) recordsOf(from, to plan.Position) (int, int) {
-	g := plan.Position(w.law.grain)
+	g := plan.Position(w.params.grain)
 	return int((from + g - 1) / g), int((to + g - 1) / g)
 }
 

@@ -27,10 +27,10 @@ type leader struct {
 // lead begins a term.
 func (c *coordinator) lead(term plan.Term) {
 	c.w.note("lead "+c.name, uint64(term))
-	c.w.tell("%s leads in term %d", c.name, term)
-	c.w.book.same(c)
+	c.w.trace("%s leads in term %d", c.name, term)
+	c.w.checker.same(c)
 	durable := c.replica.State.Facts
-	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.law.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
+	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
@@ -41,15 +41,15 @@ func (c *coordinator) lead(term plan.Term) {
 
 // Decide steps the ledger for the dispatcher, and checks the decision.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
-	l.w.tell("%s < %s", l.name, shown{e})
+	l.w.trace("%s < %s", l.name, shown{e})
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	for _, f := range d.Facts {
-		l.w.tell("%s   fact %s", l.name, shown{f})
+		l.w.trace("%s   fact %s", l.name, shown{f})
 	}
-	l.w.book.stepped(l, &d)
+	l.w.checker.stepped(l, &d)
 	for _, o := range d.Orders {
 		if g, is := o.(ledger.Grant); is {
-			l.w.book.granting(l, g)
+			l.w.checker.granting(l, g)
 		}
 	}
 	l.wakeAt(d.Wake)
@@ -77,7 +77,7 @@ func (l *leader) wakeAt(at plan.Time) {
 
 // Do carries out an order for the dispatcher.
 func (l *leader) Do(o ledger.Order) {
-	l.w.tell("%s > %s", l.name, shown{o})
+	l.w.trace("%s > %s", l.name, shown{o})
 	l.w.seen[reflect.TypeOf(o).Name()]++
 	switch o := o.(type) {
 	case ledger.Grant:
@@ -103,18 +103,18 @@ func (l *leader) Do(o ledger.Order) {
 	case ledger.DrainWorker:
 		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: max(o.Within, 1)})
 	default:
-		l.tidy(o)
+		l.doInStore(o)
 	}
 }
 
 // tidy carries out an order to the store.
-func (l *leader) tidy(o ledger.Order) {
+func (l *leader) doInStore(o ledger.Order) {
 	s := l.w.store
 	switch o := o.(type) {
 	case ledger.Pack:
 		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Pack"])
 		data := bytes.Clone(o.Data)
-		l.later(l.w.between(0, l.w.law.writing), func() {
+		l.later(l.w.between(0, l.w.params.writing), func() {
 			if l.leader == l {
 				s.outputs[name] = data
 				l.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
@@ -166,7 +166,7 @@ func (c *coordinator) ask(e func(plan.RequestID) ledger.Event, reply func(ledger
 	d := c.leader.dispatcher
 	c.step(e(d.Await(func(a ledger.Answer) {
 		d.Promise(func() {
-			c.w.book.promised(a)
+			c.w.checker.promised(a)
 			reply(a)
 		})
 	})))

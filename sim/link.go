@@ -27,30 +27,30 @@ func (k *worker) dial(c *coordinator, n session.Number) {
 	k.link = l
 	k.w.after(l.arrival(&l.up), func() {
 		if !c.alive {
-			l.tell(session.Broken{Session: n})
+			l.deliver(session.Broken{Session: n})
 			return
 		}
 		c.run(l.reign, func() {
 			if c.leader == nil {
-				l.tell(session.Broken{Session: n, Why: session.Elsewhere})
+				l.deliver(session.Broken{Session: n, Why: session.Elsewhere})
 				return
 			}
 			l.leader = c.leader
-			l.tell(session.Opened{Session: n})
+			l.deliver(session.Opened{Session: n})
 		})
 	})
 }
 
 func (l *link) arrival(last *moment) time.Duration {
-	*last = max(*last, l.w.now+l.w.between(0, l.w.law.latency))
-	if l.w.fails(l.w.law.lags) {
+	*last = max(*last, l.w.now+l.w.between(0, l.w.params.latency))
+	if l.w.fails(l.w.params.lags) {
 		*last += l.w.between(0, time.Second)
 	}
 	return *last - l.w.now
 }
 
 // tell has something reach the worker.
-func (l *link) tell(e session.Event) {
+func (l *link) deliver(e session.Event) {
 	l.w.after(l.arrival(&l.down), func() {
 		if !l.broken {
 			l.worker.run(l.life, func() { l.worker.step(e) })
@@ -74,13 +74,13 @@ func (l *link) send(do func()) {
 // send tells a worker something, in the session that is meant.
 func (l *leader) send(id plan.WorkerID, n plan.SessionID, r session.Response) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
-		to.tell(session.Received{Session: to.session, Response: r})
+		to.deliver(session.Received{Session: to.session, Response: r})
 	}
 }
 
 // refuse ends a link since the worker is not wanted.
 func (l *link) refuse() {
-	l.tell(session.Broken{Session: l.session, Why: session.Refused})
+	l.deliver(session.Broken{Session: l.session, Why: session.Refused})
 }
 
 // cut breaks a link.
@@ -109,7 +109,7 @@ func (l *link) cut() {
 // all, at times longer than it waits for a word.
 func (l *link) notice() time.Duration {
 	if l.w.fails(0.3) {
-		return l.w.between(0, 2*l.w.law.ledger.Fleet.Lease)
+		return l.w.between(0, 2*l.w.params.ledger.Fleet.Lease)
 	}
 	return l.w.between(0, 10*time.Millisecond)
 }

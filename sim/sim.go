@@ -35,20 +35,20 @@ func Run(seed uint64, text func(string)) (o Outcome) {
 		}
 	}()
 	w.begin()
-	if !w.run(w.law.calm+settleTime, w.settled) {
-		w.book.fail("it does not settle: %s", w.unsettled())
+	if !w.run(w.params.calm+settleTime, w.settled) {
+		w.checker.fail("it does not settle: %s", w.unsettled())
 	}
 	w.run(w.now+time.Minute, func() bool { return false })
-	if w.book.fault == nil {
-		w.book.settled()
+	if w.checker.fault == nil {
+		w.checker.settled()
 	}
-	return Outcome{w.marks, w.book.fault, w.seen}
+	return Outcome{w.marks, w.checker.fault, w.seen}
 }
 
 func emptyWorld(seed uint64) *world {
 	w := &world{seen: map[string]int{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
-	w.book = newBook(w)
+	w.checker = newChecker(w)
 	return w
 }
 

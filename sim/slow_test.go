@@ -33,8 +33,8 @@ func TestSlowWorker(t *testing.T) {
 // returns how long that takes, and which part of the records is read more than once.
 func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 	w := emptyWorld(seed)
-	w.law = law{ledger: ledger.DefaultConfig(), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
-	w.law.ledger.Sizes.First, w.law.ledger.Sizes.Min = 1000, 10 // bytes, of one record each
+	w.params = params{ledger: ledger.DefaultConfig(), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
+	w.params.ledger.Sizes.First, w.params.ledger.Sizes.Min = 1000, 10 // bytes, of one record each
 	w.populate(1, 4, 0)
 	slots := w.pick(1, 4)
 	for _, k := range w.workers {
@@ -59,12 +59,12 @@ func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 	w.faulty = false
 	w.run(time.Hour, func() bool { return w.clients[0].over })
 	var read int64
-	for _, list := range w.book.runs {
+	for _, list := range w.checker.runs {
 		for _, r := range list {
 			if r.kind == plan.KindProcess && r.Stage == 1 {
 				read += r.read
 			}
 		}
 	}
-	return w.book.jobs[1].took, float64(read)/float64(records) - 1
+	return w.checker.jobs[1].took, float64(read)/float64(records) - 1
 }

@@ -24,14 +24,14 @@ var errStore = errors.New("the store fails")
 
 // soon is when the store gets to something, or its answer arrives.
 func (s *store) soon(do func()) {
-	d := s.w.between(0, s.w.law.writing)
-	if s.w.fails(s.w.law.storeLags) {
+	d := s.w.between(0, s.w.params.writing)
+	if s.w.fails(s.w.params.storeLags) {
 		d = s.w.between(0, 10*time.Second)
 	}
 	s.w.after(d, do)
 }
 
-func (s *store) fails() bool { return s.w.fails(s.w.law.storeFails) }
+func (s *store) fails() bool { return s.w.fails(s.w.params.storeFails) }
 
 // do carries out what the log of a coordinator orders. It goes on when that is dead.
 func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
@@ -56,7 +56,7 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 			if !s.fails() {
 				data, _ := io.ReadAll(snapshot.Content())
 				s.log[snapshot.Ref().Object()], err = data, nil
-				s.w.book.kept(snapshot)
+				s.w.checker.kept(snapshot)
 			}
 			s.soon(func() { answer(snapshot.Saved(err)) })
 		})
@@ -73,7 +73,7 @@ func (s *store) create(o consensus.Create, answer func(error)) {
 			return errStore
 		}
 		s.log[name] = o.Data
-		s.w.book.written(o.Number, o.Data)
+		s.w.checker.written(o.Number, o.Data)
 		return nil
 	}
 	switch {

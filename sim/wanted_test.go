@@ -50,8 +50,8 @@ func TestWanted(t *testing.T) {
 				grow()
 			}
 		}
-		if w.book.fault != nil || !w.settled() {
-			t.Fatalf("seed %d: the job is not done in time (%v): %v", seed, w.book.fault, history)
+		if w.checker.fault != nil || !w.settled() {
+			t.Fatalf("seed %d: the job is not done in time (%v): %v", seed, w.checker.fault, history)
 		}
 		settled := float64(history[2])
 		for i, wanted := range history[2:max(len(history)*3/4, 3)] {

@@ -59,18 +59,18 @@ func (k *worker) start() {
 	k.incarnation = uint64(k.w.now) + 1
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second})
 	k.link, k.attempts = nil, nil
-	k.rumour(workers.OpinionAlive)
+	k.gossip(workers.OpinionAlive)
 	k.step(session.Ticked{})
 }
 
 // stop ends a process: in order, or not.
-func (k *worker) stop(said workers.Opinion) {
+func (k *worker) stop(failure workers.Opinion) {
 	k.end()
 	if k.link != nil {
 		k.link.cut()
 	}
-	if said == workers.OpinionLeft {
-		k.rumour(said)
+	if failure == workers.OpinionLeft {
+		k.gossip(failure)
 	} else {
 		k.w.after(k.w.between(0, 3*time.Second), k.truth)
 	}
@@ -85,9 +85,9 @@ func (k *worker) revive() {
 
 // step has the session take an event, and does what it wants.
 func (k *worker) step(e session.Event) {
-	k.w.tell("    %s < %s", k.name, shown{e})
+	k.w.trace("    %s < %s", k.name, shown{e})
 	if r, is := e.(session.Received); is {
-		k.w.book.received(k, r.Response)
+		k.w.checker.received(k, r.Response)
 	}
 	life := k.life
 	for _, effect := range k.machine.Step(k.clock(), k.w.Uint64(), e) {
@@ -98,7 +98,7 @@ func (k *worker) step(e session.Event) {
 }
 
 func (k *worker) do(e session.Effect) {
-	k.w.tell("    %s > %s", k.name, shown{e})
+	k.w.trace("    %s > %s", k.name, shown{e})
 	k.w.seen[reflect.TypeOf(e).Name()]++
 	switch e := e.(type) {
 	case session.Connect:
@@ -188,7 +188,7 @@ func outcomeOf(o session.Outcome) plan.Outcome {
 func (k *worker) launch(a *attempt) {
 	k.attempts = append(k.attempts, a)
 	k.w.note("run", uint64(k.index), a.Fence.Lease)
-	k.w.book.started(k, a)
+	k.w.checker.started(k, a)
 	a.began = k.w.now
 	k.later(k.duration(a), func() {
 		switch {
@@ -225,12 +225,12 @@ func (k *worker) kill(e session.Kill) {
 func (k *worker) finish(a *attempt, o plan.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence, o.Kind, o.Range = a.Fence, a.Kind, a.Range
-	k.w.book.reports[fence(a.Fence)], a.run.class, a.run.read = &o, o.Class, a.read(k.w.now)
+	k.w.checker.reports[fence(a.Fence)], a.run.class, a.run.read = &o, o.Class, a.read(k.w.now)
 	k.step(session.Finished{Fence: fence(a.Fence), Result: &o, Bytes: int64(len(o.Output.Data))})
 }
 
 // rumour has gossip say something of the process.
-func (k *worker) rumour(o workers.Opinion) {
+func (k *worker) gossip(o workers.Opinion) {
 	k.opinion = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
@@ -243,8 +243,8 @@ func (k *worker) rumour(o workers.Opinion) {
 func (k *worker) truth() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):
-		k.rumour(workers.OpinionAlive)
+		k.gossip(workers.OpinionAlive)
 	case k.opinion != workers.OpinionLeft:
-		k.rumour(workers.OpinionDead)
+		k.gossip(workers.OpinionDead)
 	}
 }

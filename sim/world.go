@@ -19,14 +19,14 @@ type world struct {
 	lost   int            // how often a process was
 	text   func(string)   // and as text, when somebody reads it
 
-	law          law
+	params       params
 	faulty       bool // faults may happen
 	down         bool // the service is that some jobs need
 	store        *store
 	coordinators []*coordinator
 	workers      []*worker
 	clients      []*client
-	book         *book
+	checker      *checker
 }
 
 // planned is something that happens at a moment.
@@ -79,7 +79,7 @@ func (w *world) after(d time.Duration, do func()) { w.agenda.add(w.now+max(d, 0)
 // run lets the world go on until a moment, until done says so, or until the book
 // finds a fault. It says whether done did.
 func (w *world) run(until moment, done func() bool) bool {
-	for len(w.agenda.heap) > 0 && w.agenda.heap[0].at <= until && w.book.fault == nil {
+	for len(w.agenda.heap) > 0 && w.agenda.heap[0].at <= until && w.checker.fault == nil {
 		p := w.agenda.take()
 		w.now = p.at
 		p.do()
@@ -130,7 +130,7 @@ func (w *world) note(what string, numbers ...uint64) {
 }
 
 // tell adds a line of text, if somebody reads it.
-func (w *world) tell(format string, args ...any) {
+func (w *world) trace(format string, args ...any) {
 	if w.text != nil {
 		w.text(fmt.Sprintf("%9.4f ", w.now.Seconds()) + fmt.Sprintf(format, args...))
 	}
@@ -150,13 +150,13 @@ func (p *process) begin() {
 	p.life++
 	p.alive, p.frozen, p.backlog = true, false, nil
 	p.w.note("begin "+p.name, uint64(p.life))
-	p.w.tell("%s starts", p.name)
+	p.w.trace("%s starts", p.name)
 }
 
 // end kills a process.
 func (p *process) end() {
 	p.w.note("end "+p.name, uint64(p.life))
-	p.w.tell("%s is dead", p.name)
+	p.w.trace("%s is dead", p.name)
 	p.w.lost++
 	p.alive, p.frozen, p.backlog = false, false, nil
 }
@@ -179,13 +179,13 @@ func (p *process) run(life int, do func()) {
 }
 
 func (p *process) freeze() {
-	p.w.tell("%s freezes", p.name)
+	p.w.trace("%s freezes", p.name)
 	p.w.lost++
 	p.frozen = true
 }
 
 func (p *process) thaw() {
-	p.w.tell("%s thaws", p.name)
+	p.w.trace("%s thaws", p.name)
 	p.frozen = false
 	backlog := p.backlog
 	p.backlog = nil

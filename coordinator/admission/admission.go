@@ -30,8 +30,8 @@ const (
 // NoMemory is what is wrong when --max-memory is used up.
 const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 
-// Door lets calls in.
-type Door struct {
+// Gate lets calls in.
+type Gate struct {
 	log        *slog.Logger
 	calls      *Budget
 	messages   *Budget
@@ -40,12 +40,12 @@ type Door struct {
 
 // New makes a door. Calls that are open, and large messages on their way, may each take
 // so many bytes of memory; no message has more than maxMessage.
-func New(log *slog.Logger, memory int64, maxMessage int) *Door {
-	return &Door{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory), maxMessage}
+func New(log *slog.Logger, memory int64, maxMessage int) *Gate {
+	return &Gate{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory), maxMessage}
 }
 
 // Options have a server refuse calls before it reads anything of them.
-func (d *Door) Options() []grpc.ServerOption {
+func (d *Gate) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.StatsHandler(connections{}), grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
 		ctx, err := d.admit(ctx, call.FullMethodName)
 		if err != nil && changing[call.FullMethodName] {
@@ -58,7 +58,7 @@ func (d *Door) Options() []grpc.ServerOption {
 // admit refuses a call that its caller's certificate does not permit, or that is one too
 // many. What is not served at all, the server refuses itself. The context that it returns is
 // the call's from then on, and has the means to end it.
-func (d *Door) admit(ctx context.Context, method string) (context.Context, error) {
+func (d *Gate) admit(ctx context.Context, method string) (context.Context, error) {
 	may := roles[method]
 	if len(may) == 0 {
 		return ctx, nil

@@ -28,12 +28,12 @@ var changing = map[string]bool{
 	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
 
-// maxTold is how much of a request a line of the log has, in bytes.
-const maxTold = 200
+// maxAudited is how much of a request a line of the log has, in bytes.
+const maxAudited = 200
 
 // audit writes down who has changed something, or was refused: a line "audit" with who,
 // call, what, from and result.
-func (d *Door) audit(ctx context.Context, method string, request, answer any, err error) {
+func (d *Gate) audit(ctx context.Context, method string, request, answer any, err error) {
 	result := "OK"
 	if err != nil {
 		result = api.CodeOf(err).String()
@@ -42,11 +42,11 @@ func (d *Door) audit(ctx context.Context, method string, request, answer any, er
 	if p, ok := identity.PeerOf(ctx); ok {
 		who = p.Name
 	}
-	d.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(meant(request, answer), maxTold), "from", origin(ctx), "result", result)
+	d.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
 }
 
-// meant is what a call was about: a job, workers, or a name.
-func meant(request, answer any) string {
+// subject is what a call was about: a job, workers, or a name.
+func subject(request, answer any) string {
 	if a, ok := answer.(*pb.SubmitJobResponse); ok && a != nil {
 		return a.GetJob().GetId()
 	}

@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// patience is how long somebody waits who gets nothing.
-	patience = 10 * time.Second
+	// maxWait is how long somebody waits who gets nothing.
+	maxWait = 10 * time.Second
 	// maxWaiting is how many do so at a time.
 	maxWaiting = 1_000
 )
@@ -19,42 +19,42 @@ const (
 // Budget is what callers share by the rule of [plan.Fair]: memory in bytes, or places. It is
 // safe for use by several goroutines.
 type Budget struct {
-	size  int64
-	lacks string // what is wrong when there is nothing left, for people
+	size     int64
+	shortage string // what is wrong when there is nothing left, for people
 
 	mu      sync.Mutex
 	all     int64 // that was taken
 	taken   map[string]int64
-	waiting []*asker // in the order in which they came
+	waiting []*waiter // in the order in which they came
 }
 
-// asker is somebody who waits.
-type asker struct {
+// waiter is somebody who waits.
+type waiter struct {
 	who   string
 	n     int64
 	ready chan struct{} // closed when he has it
 }
 
 // NewBudget makes a budget. Lacks begins the sentence that those hear who get nothing.
-func NewBudget(size int64, lacks string) *Budget {
-	return &Budget{size: size, lacks: lacks, taken: make(map[string]int64)}
+func NewBudget(size int64, shortage string) *Budget {
+	return &Budget{size: size, shortage: shortage, taken: make(map[string]int64)}
 }
 
 // Try takes so much for somebody, if that is to be had.
 func (b *Budget) Try(who string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.take(who, b.fitting(n))
+	return b.take(who, b.capped(n))
 }
 
 // Take takes so much for somebody, once that is to be had. Who waits too long gets
 // an *api.Error with code Full.
 func (b *Budget) Take(ctx context.Context, who string, n int64) error {
-	a, err := b.ask(who, b.fitting(n))
+	a, err := b.ask(who, b.capped(n))
 	if a == nil {
 		return err
 	}
-	enough := time.NewTimer(patience)
+	enough := time.NewTimer(maxWait)
 	defer enough.Stop()
 	select {
 	case <-a.ready:
@@ -74,7 +74,7 @@ func (b *Budget) Take(ctx context.Context, who string, n int64) error {
 func (b *Budget) Give(who string, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	n = b.fitting(n)
+	n = b.capped(n)
 	b.all -= n
 	if b.taken[who] -= n; b.taken[who] == 0 {
 		delete(b.taken, who)
@@ -91,8 +91,8 @@ func (b *Budget) Give(who string, n int64) {
 	b.waiting = still
 }
 
-// fitting is what somebody takes who wants more than there is: all.
-func (b *Budget) fitting(n int64) int64 { return min(n, b.size) }
+// capped is what somebody takes who wants more than there is: all.
+func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(who string, n int64) bool {
 	fair := plan.Fair(b.taken[who], b.all, n, b.size)
@@ -104,7 +104,7 @@ func (b *Budget) take(who string, n int64) bool {
 }
 
 // ask takes something, or has somebody wait for it.
-func (b *Budget) ask(who string, n int64) (*asker, error) {
+func (b *Budget) ask(who string, n int64) (*waiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.take(who, n) {
@@ -113,13 +113,13 @@ func (b *Budget) ask(who string, n int64) (*asker, error) {
 	if len(b.waiting) >= maxWaiting {
 		return nil, b.Full()
 	}
-	a := &asker{who, n, make(chan struct{})}
+	a := &waiter{who, n, make(chan struct{})}
 	b.waiting = append(b.waiting, a)
 	return a, nil
 }
 
 // leave ends somebody's waiting. It is false when he has what he waited for.
-func (b *Budget) leave(a *asker) bool {
+func (b *Budget) leave(a *waiter) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for i, other := range b.waiting {
@@ -133,5 +133,5 @@ func (b *Budget) leave(a *asker) bool {
 
 // Full is what somebody is told who gets nothing.
 func (b *Budget) Full() error {
-	return api.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.lacks)
+	return api.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.shortage)
 }

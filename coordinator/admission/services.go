@@ -13,12 +13,12 @@ import (
 // Services is a server whose methods are served behind the door.
 type Services struct {
 	*grpc.Server
-	door *Door
+	gate *Gate
 }
 
-// Behind has services registered that are served behind the door. Their methods must be in
+// Guard has services registered that are served behind the door. Their methods must be in
 // the table of roles.
-func (d *Door) Behind(server *grpc.Server) *Services { return &Services{server, d} }
+func (d *Gate) Guard(server *grpc.Server) *Services { return &Services{server, d} }
 
 // RegisterService adds a service.
 func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
@@ -26,13 +26,13 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	guarded.Methods = make([]grpc.MethodDesc, len(desc.Methods))
 	for i, method := range desc.Methods {
 		name := fullName(desc, method.MethodName)
-		method.Handler = s.door.unary(name, method.Handler)
+		method.Handler = s.gate.unary(name, method.Handler)
 		guarded.Methods[i] = method
 	}
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
 		if name := fullName(desc, stream.StreamName); !trusted(name) { // whose messages go by the thousand
-			stream.Handler = s.door.stream(stream.Handler)
+			stream.Handler = s.gate.stream(stream.Handler)
 		}
 		guarded.Streams[i] = stream
 	}
@@ -50,16 +50,16 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 
 // unary has a method read its request so that there is memory for it, and writes down what
 // it has changed.
-func (d *Door) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
+func (d *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
-		in := d.newIntake(ctx)
+		in := d.newInbound(ctx)
 		if in != nil {
 			decode = in.read
 			defer in.close()
 		}
-		out := &outgo{door: d, who: Caller(ctx)}
-		answer, err := handle(server, context.WithValue(ctx, outgoKey{}, out), func(m any) error { request = m; return decode(m) }, next)
+		out := &outbound{gate: d, who: Caller(ctx)}
+		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return decode(m) }, next)
 		if changing[name] {
 			d.audit(ctx, name, request, answer, err)
 		}
@@ -89,9 +89,9 @@ func hold(ctx context.Context) {
 }
 
 // stream does the same for the messages of a stream.
-func (d *Door) stream(handle grpc.StreamHandler) grpc.StreamHandler {
+func (d *Gate) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
-		in := d.newIntake(stream.Context())
+		in := d.newInbound(stream.Context())
 		if in == nil {
 			return handle(server, stream)
 		}

@@ -38,10 +38,10 @@ var errChanged = errors.New("the log was shortened while it was checked; check i
 // may go on meanwhile. It tells of each Restored and of all Facts that it can read,
 // in their order, as a coordinator hears them. An error says that the store could
 // not be read.
-func Check(ctx context.Context, s store.Store, tell func(News)) (Report, error) {
+func Check(ctx context.Context, s store.Store, emit func(News)) (Report, error) {
 	var a audit
 	for range 3 { // shortening a log takes long pauses
-		a = audit{objects: objects{store: s}, tell: tell}
+		a = audit{objects: objects{store: s}, emit: emit}
 		err := a.run(ctx)
 		if err == nil {
 			return a.report, nil
@@ -57,7 +57,7 @@ func Check(ctx context.Context, s store.Store, tell func(News)) (Report, error) 
 type audit struct {
 	objects
 	report    Report
-	tell      func(News)
+	emit      func(News)
 	snapshots []*consensus.Snapshot // that can be read
 	newest    Mark                  // by the snapshots' names
 	place     consensus.Place
@@ -103,7 +103,7 @@ func (a *audit) readSnapshots(ctx context.Context, names []string) error {
 	if len(a.snapshots) > 0 {
 		a.begin(a.snapshots[0])
 	} else {
-		a.tell(Restored{})
+		a.emit(Restored{})
 	}
 	return nil
 }
@@ -175,7 +175,7 @@ func (a *audit) entry(n Mark, data []byte) {
 		err = a.place.Follow(e)
 		a.compare()
 		if err == nil && e.Kind != consensus.TermBegan {
-			a.tell(Facts(e.Facts))
+			a.emit(Facts(e.Facts))
 		}
 	}
 	if err != nil {
@@ -198,7 +198,7 @@ func (a *audit) resume(n Mark) {
 
 func (a *audit) begin(s *consensus.Snapshot) {
 	a.place = s.Place
-	a.tell(Restored{State: s.State})
+	a.emit(Restored{State: s.State})
 }
 
 // compare: a snapshot is of the entries that are there.

@@ -30,7 +30,7 @@ func (s *Server) limitConnections() []grpc.ServerOption {
 	files := connlimit.MaxFiles()
 	limited := connlimit.Listen(s.listener, min(files/8, maxHandshakes), files/2, s.config.Logger)
 	s.listener = limited
-	memory, workers := s.boss.Limits()
+	memory, workers := s.coordinator.Limits()
 	return []grpc.ServerOption{grpc.StatsHandler(connections{limited, int(min(memory/connectionBytes, math.MaxInt32)), workers * workerConnections})}
 }
 

@@ -34,7 +34,7 @@ func (s *identityService) RenewCertificate(ctx context.Context, r *pb.RenewCerti
 	if s.signer == nil {
 		return nil, errNoCAKey
 	}
-	if err := s.server.boss.Confirm(ctx); err != nil {
+	if err := s.server.coordinator.Confirm(ctx); err != nil {
 		return nil, err
 	}
 	cert, owner, err := s.signer.Renew(ctx, r.GetSigningRequest())
@@ -58,7 +58,7 @@ func (s *identityService) CreateToken(ctx context.Context, r *pb.CreateTokenRequ
 	if s.signer == nil {
 		return nil, errNoCAKey
 	}
-	if err := s.server.boss.Confirm(ctx); err != nil {
+	if err := s.server.coordinator.Confirm(ctx); err != nil {
 		return nil, err
 	}
 	if err := s.server.keeper.Bans().Check(identity.Peer{Name: r.GetName()}); err != nil {

@@ -31,7 +31,7 @@ func newMembers(self string, observe func(context.Context, gossip.Member)) *memb
 }
 
 // tell notes how a member is, and never blocks.
-func (m *members) tell(member gossip.Member) {
+func (m *members) record(member gossip.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	key := process{member.Name, member.Incarnation}

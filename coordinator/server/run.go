@@ -32,23 +32,23 @@ func (s *Server) Run(ctx context.Context) error {
 	leading, stopLeading := context.WithCancel(serving)
 	defer stopLeading()
 	led := make(chan struct{})
-	rivals := newRivals(s)
+	storeRaces := newStoreRaces(s)
 	members := newMembers(s.self.name, func(ctx context.Context, m gossip.Member) {
-		s.boss.Observe(m)
-		rivals.meet(ctx, m)
+		s.coordinator.Observe(m)
+		storeRaces.meet(ctx, m)
 	})
 	parts := []struct {
 		name string
 		run  func() error
 	}{
-		{"coordinator", func() error { defer close(led); return s.boss.Run(leading) }},
+		{"coordinator", func() error { defer close(led); return s.coordinator.Run(leading) }},
 		{"server", func() error { return s.grpc.Serve(s.listener) }},
 		{"gossip", func() error { return s.gossip.Run(serving) }},
 		{"lease keys", func() error { return s.followLeaseKeys(serving) }},
 		{"members", func() error { return members.run(serving) }},
-		{"store", func() error { return rivals.run(serving) }},
+		{"store", func() error { return storeRaces.run(serving) }},
 		{"certificate", func() error { return s.keepRenewing(serving) }},
-		{"telemetry", func() error { return s.serveWatchers(serving) }},
+		{"telemetry", func() error { return s.serveTelemetry(serving) }},
 	}
 	ended := make(chan error, len(parts))
 	for _, part := range parts {
@@ -58,7 +58,7 @@ func (s *Server) Run(ctx context.Context) error {
 			ended <- err
 		}()
 	}
-	s.gossip.Watch(members.tell)
+	s.gossip.Watch(members.record)
 	s.config.warnExposed()
 	s.config.Logger.Info("coordinator serves", "listen", s.addr, "gossip", s.GossipAddr(), "store", s.config.Store, "tls", s.config.TLS.Set(), "version", s.config.Version)
 	<-ctx.Done()
@@ -68,7 +68,7 @@ func (s *Server) Run(ctx context.Context) error {
 	stopServing()
 	s.stopGRPC()
 	for range parts {
-		faults = append(faults, besidesStop(<-ended))
+		faults = append(faults, unlessStopped(<-ended))
 	}
 	s.config.Logger.Info("coordinator stopped", "cause", context.Cause(ctx))
 	return errors.Join(append(faults, s.close())...)
@@ -81,8 +81,8 @@ func (s *Server) stopGRPC() {
 	s.grpc.GracefulStop()
 }
 
-// besidesStop is an error, unless it only says that somebody was told to stop.
-func besidesStop(err error) error {
+// unlessStopped is an error, unless it only says that somebody was told to stop.
+func unlessStopped(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped) {
 		return nil
 	}

@@ -84,20 +84,20 @@ type Config struct {
 
 // Server is a coordinator's process.
 type Server struct {
-	config   Config
-	addr     string  // as others are told; the best one
-	self     process // as gossip knows it
-	listener net.Listener
-	grpc     *grpc.Server
-	boss     *coordinator.Coordinator
-	gossip   *gossip.Gossip
-	store    store.Store
-	scratch  string           // a folder that is removed at the end; empty where there is none
-	drained  func()           // ends Run
-	keeper   *identity.Keeper // nil without TLS
-	watched  *telemetry.Server
-	calls    *grpcprometheus.ServerMetrics
-	logTimes prometheus.Histogram
+	config      Config
+	addr        string  // as others are told; the best one
+	self        process // as gossip knows it
+	listener    net.Listener
+	grpc        *grpc.Server
+	coordinator *coordinator.Coordinator
+	gossip      *gossip.Gossip
+	store       store.Store
+	scratch     string           // a folder that is removed at the end; empty where there is none
+	drained     func()           // ends Run
+	keeper      *identity.Keeper // nil without TLS
+	watched     *telemetry.Server
+	calls       *grpcprometheus.ServerMetrics
+	logTimes    prometheus.Histogram
 
 	leaseKeys *gossip.KeyFile // nil without TLS
 }
@@ -162,11 +162,11 @@ func (s *Server) open() error {
 	c.Secured = s.config.TLS.Set()
 	c.Leads = func(term uint64) { s.gossip.Lead(term) }
 	c.Leave = func() { s.drained() }
-	if s.boss, err = coordinator.New(c); err != nil {
+	if s.coordinator, err = coordinator.New(c); err != nil {
 		return err
 	}
-	s.grpc = grpc.NewServer(slices.Concat(s.boss.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
-	pb.RegisterIdentityServiceServer(s.boss.Register(s.grpc), &identityService{server: s, signer: signer})
+	s.grpc = grpc.NewServer(slices.Concat(s.coordinator.ServerOptions(), countCalls(s.calls), s.limitConnections(), secured)...)
+	pb.RegisterIdentityServiceServer(s.coordinator.Register(s.grpc), &identityService{server: s, signer: signer})
 	return s.join(addresses)
 }
 

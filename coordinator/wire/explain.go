@@ -95,12 +95,12 @@ func cutting(v why.Job) []string {
 	if v.Plan == nil || len(v.Plan.Stages) == 0 {
 		return nil
 	}
-	said := []string{rule(v.Plan.Stages[0].Cut)}
+	parts := []string{rule(v.Plan.Stages[0].Cut)}
 	if s := v.Stats; s.BatchTime > 0 {
-		said = append(said, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
+		parts = append(parts, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
 			s.BatchRecords, roughly(s.BatchTime)))
 	}
-	return said
+	return parts
 }
 
 // roughly is a time in two digits.

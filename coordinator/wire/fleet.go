@@ -24,8 +24,8 @@ func Worker(v why.Worker) *pb.Worker {
 		Zone:           v.Zone,
 		Processors:     v.Processors,
 		Incarnation:    v.Incarnation,
-		Attached:       since(v.AttachedAt),
-		Heard:          since(v.Heard),
+		Attached:       timestampOrNil(v.AttachedAt),
+		Heard:          timestampOrNil(v.Heard),
 		Done:           v.Done,
 		Failed:         v.Failed,
 	}
@@ -43,10 +43,10 @@ func labels(list []plan.Label) map[string]string {
 	return m
 }
 
-// since is a moment, absent when it never was.
-func since(t plan.Time) *timestamppb.Timestamp {
+// timestampOrNil is a moment, absent when it never was.
+func timestampOrNil(t plan.Time) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil
 	}
-	return Moment(t)
+	return Timestamp(t)
 }

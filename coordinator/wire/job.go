@@ -52,9 +52,9 @@ func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
 // retried is what the name of a folder ends in that has the files of a retry.
 var retried = regexp.MustCompile(`-retry-[0-9]+$`)
 
-// Beside is a job that Submission encoded, whose files go into a folder beside the one
+// RetrySpec is a job that Submission encoded, whose files go into a folder beside the one
 // that it was given: that of its nth retry. Nothing there is overwritten.
-func Beside(spec []byte, n int) []byte {
+func RetrySpec(spec []byte, n int) []byte {
 	again := Spec(spec)
 	files := again.GetSink().GetFiles()
 	folder := strings.TrimRight(files.GetFolder(), "/")

@@ -90,9 +90,9 @@ const (
 	givenField = 10 // Fragment.name
 )
 
-// IsOf says whether a fragment that Plan encoded is of a file, by its path or by the name
+// IsFile says whether a fragment that Plan encoded is of a file, by its path or by the name
 // that its user gave it. Without a file every one is.
-func IsOf(fragment []byte, file string) bool {
+func IsFile(fragment []byte, file string) bool {
 	path, _ := raw.Field(fragment, pathField)
 	given, _ := raw.Field(fragment, givenField)
 	return file == "" || string(path) == file || string(given) == file

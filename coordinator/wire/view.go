@@ -38,17 +38,17 @@ func Job(v why.Job, id string) *pb.Job {
 		Paused:    v.Paused,
 		Uploading: v.Uploading,
 		Stats:     stats(v),
-		Submitted: Moment(v.Submitted),
+		Submitted: Timestamp(v.Submitted),
 		Notes:     notes(v),
 		User:      v.Settings.User,
 		Retriable: v.CanReopen(),
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasFiles(v.Spec),
 	}
 	if v.Settings.FinishBy > 0 {
-		j.FinishBy = Moment(v.Settings.FinishBy)
+		j.FinishBy = Timestamp(v.Settings.FinishBy)
 	}
 	if v.Phase.Over() {
-		j.Ended, j.Expires = Moment(v.Ended), Moment(v.Expires)
+		j.Ended, j.Expires = Timestamp(v.Ended), Timestamp(v.Expires)
 	}
 	if v.Phase == state.PhaseDone && v.Result() != nil {
 		j.ResultBytes = v.Result().Bytes
@@ -92,45 +92,45 @@ func failure(v *state.Fault) *pb.Failure {
 // ranges names what a batch read of the source.
 func ranges(list []state.Input) string {
 	list = list[:min(len(list), maxInputs)]
-	said := make([]string, len(list))
+	parts := make([]string, len(list))
 	for i, in := range list {
 		f := Fragment(in.Fragment)
-		said[i] = fmt.Sprintf("%s %d to %d", cmp.Or(api.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
+		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(api.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
 		if f.GetPath() != "" {
-			said[i] = f.GetPath() + ", " + said[i]
+			parts[i] = f.GetPath() + ", " + parts[i]
 		}
 	}
-	return strings.Join(said, "; ")
+	return strings.Join(parts, "; ")
 }
 
 // notes are the reason for a restart, the planner's notes, the workers that can't run the job,
 // and the reason for a cancellation.
 func notes(v why.Job) []string {
-	var said []string
+	var parts []string
 	if v.Plan != nil {
-		said = Shared(v.Plan.Payload).GetNotes()
+		parts = Shared(v.Plan.Payload).GetNotes()
 	}
 	if len(v.Widenings) > 0 {
-		said = append([]string{api.RestartNote(Widenings(v.Widenings))}, said...) // the planner's notes may widen further
+		parts = append([]string{api.RestartNote(Widenings(v.Widenings))}, parts...) // the planner's notes may widen further
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
-		said = append(said, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
+		parts = append(parts, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
-		said = append(said, fmt.Sprintf("and %d more workers", more))
+		parts = append(parts, fmt.Sprintf("and %d more workers", more))
 	}
 	switch {
 	case v.Fault == nil:
 	case v.Phase == state.PhaseCancelled && v.Fault.Reason != "":
-		said = append(said, "cancelled: "+v.Fault.Reason)
+		parts = append(parts, "cancelled: "+v.Fault.Reason)
 	case v.Phase == state.PhaseDone:
-		said = append(said, untried(v.Fault))
+		parts = append(parts, retryFailure(v.Fault))
 	}
-	return said
+	return parts
 }
 
-// untried says that records which were set aside could not be tried again, and why.
-func untried(v *state.Fault) string {
+// retryFailure says that records which were set aside could not be tried again, and why.
+func retryFailure(v *state.Fault) string {
 	why, _, _ := strings.Cut(failure(v).GetMessage(), "\n")
 	return "the retry of the records that were set aside has failed, and the result is unchanged: " + why
 }
@@ -193,7 +193,7 @@ func Counters(c plan.Counters) *pb.Counters {
 	return m
 }
 
-// Moment is a moment as the contract has it.
-func Moment(t plan.Time) *timestamppb.Timestamp {
+// Timestamp is a moment as the contract has it.
+func Timestamp(t plan.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
 }

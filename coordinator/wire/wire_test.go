@@ -137,7 +137,7 @@ func goodPlan() *pb.Plan {
 }
 
 func TestWhatRenewsLeasesCountsFirst(t *testing.T) {
-	events := Said("w", 3, &pb.SessionRequest{
+	events := Events("w", 3, &pb.SessionRequest{
 		Credit:    &pb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
 		Outcomes:  []*pb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
 		Heartbeat: &pb.Heartbeat{Sequence: 4, Progress: []*pb.Progress{{Fence: &pb.Fence{Lease: 5}}}},
@@ -211,9 +211,9 @@ func TestWhatAnAttemptHasMade(t *testing.T) {
 	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &pb.Fence{Log: 1, Term: 2, Lease: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
 	for what, c := range map[string]struct {
-		made *pb.Output
-		want plan.Output
-		good bool
+		checkedOutput *pb.Output
+		want          plan.Output
+		good          bool
 	}{
 		"nothing":            {nil, plan.Output{}, true},
 		"an empty one":       {&pb.Output{Kind: 1, Count: 1}, plan.Output{}, true},
@@ -225,7 +225,7 @@ func TestWhatAnAttemptHasMade(t *testing.T) {
 		"what is broken off": {&pb.Output{Data: one[:5]}, plan.Output{}, false},
 		"too much":           {&pb.Output{Data: make([]byte, 1<<20)}, plan.Output{}, false},
 	} {
-		o := Outcome(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.made})
+		o := Outcome(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.checkedOutput})
 		if c.good != o.Class.Done() || !reflect.DeepEqual(o.Output, c.want) {
 			t.Errorf("%s is %+v of class %d (%s)", what, o.Output, o.Class, o.Reason)
 		}
@@ -297,7 +297,7 @@ func FuzzSaid(f *testing.F) {
 		if r.GetAttach() != nil {
 			Attached(r.GetAttach())
 		}
-		for _, e := range Said("w", 1, r) {
+		for _, e := range Events("w", 1, r) {
 			if o, ok := e.(ledger.OutcomeReported); ok && o.Outcome.Plan != nil {
 				_ = shown(o.Outcome.Plan) // what was taken can be shown
 			}

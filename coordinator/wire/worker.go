@@ -43,10 +43,10 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 // all, and no worker can hold more.
 const maxCredit = 100_000
 
-// Said is what a worker says in a session, after its attach, as events in the
+// Events is what a worker says in a session, after its attach, as events in the
 // order in which they count: what renews leases first, then that it leaves, so
 // that what its outcomes free is given to others.
-func Said(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []ledger.Event {
+func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []ledger.Event {
 	events := make([]ledger.Event, 0, len(r.GetOutcomes())+3)
 	if h := r.GetHeartbeat(); h != nil {
 		progress := make([]plan.Progress, len(h.GetProgress()))
@@ -113,11 +113,11 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 		return out
 	}
 	var err error
-	if out.Output, err = made(o.GetOutput(), o.GetRange(), o.GetFence()); err != nil {
+	if out.Output, err = checkedOutput(o.GetOutput(), o.GetRange(), o.GetFence()); err != nil {
 		return failed(out, plan.ClassRetryable, err)
 	}
 	if o.GetLetters() != nil {
-		if out.Letters, err = made(o.GetLetters(), output.Letters(o.GetRange()), o.GetFence()); err != nil {
+		if out.Letters, err = checkedOutput(o.GetLetters(), output.Letters(o.GetRange()), o.GetFence()); err != nil {
 			return failed(out, plan.ClassRetryable, err)
 		}
 	}
@@ -147,9 +147,9 @@ const _ = uint(state.LetterStage-output.LetterStage) + uint(output.LetterStage-s
 // lengths.
 const maxInline = 64<<10 + 1<<10
 
-// made is what an attempt has left. Others will read it: what is inline must be
+// checkedOutput is what an attempt has left. Others will read it: what is inline must be
 // whole outputs, and an object no other than that of the attempt.
-func made(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) {
+func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) {
 	if m == nil || m.GetObject() == "" && len(m.GetData()) == 0 {
 		return plan.Output{}, nil
 	}

@@ -20,7 +20,7 @@ type reading struct {
 	marks   []Ref  // what this replica had read where snapshots may be
 	term    Number // the entry that began its own term, to be read up to, and then led from
 	doubted Number // an entry that didn't follow, and led to a restart
-	spoilt  []Ref  // damaged snapshots
+	corrupt []Ref  // damaged snapshots
 	named   string // the last object that was called damaged
 }
 
@@ -29,7 +29,7 @@ var errMissing = errors.New("it is missing, but later entries exist")
 // restart throws away what this replica holds, and begins with a snapshot.
 func (m *Machine) restart() {
 	m.phase = restarting
-	m.reading = reading{doubted: m.reading.doubted, spoilt: m.reading.spoilt, named: m.reading.named}
+	m.reading = reading{doubted: m.reading.doubted, corrupt: m.reading.corrupt, named: m.reading.named}
 }
 
 func (m *Machine) looked(a Looked) {
@@ -59,7 +59,7 @@ func (m *Machine) choose(snapshots []Ref) {
 
 func (m *Machine) newest(snapshots []Ref) Ref {
 	for _, s := range slices.Backward(snapshots) {
-		if !slices.Contains(m.reading.spoilt, s) {
+		if !slices.Contains(m.reading.corrupt, s) {
 			return s
 		}
 	}
@@ -79,7 +79,7 @@ func (m *Machine) loaded(a Loaded) {
 	}
 	if err != nil {
 		m.damaged(m.reading.load.Object(), err)
-		m.reading.spoilt = append(m.reading.spoilt, m.reading.load)
+		m.reading.corrupt = append(m.reading.corrupt, m.reading.load)
 		m.phase = restarting
 		return
 	}
@@ -91,10 +91,10 @@ func (m *Machine) restore(s *Snapshot) {
 	m.place = s.Place
 	m.phase, m.reading.window, m.reading.marks = following, 1, nil
 	m.keeping = keeping{last: s.Ref(), size: len(s.State)}
-	m.tell(Restored{s.State})
+	m.emit(Restored{s.State})
 	if s.Number > 0 {
 		m.reading.marks = []Ref{s.Ref()}
-		m.tell(Led{s.Term, s.Leader})
+		m.emit(Led{s.Term, s.Leader})
 	}
 }
 
@@ -140,12 +140,12 @@ func (m *Machine) follow(data []byte) error {
 	m.keeping.count(len(data))
 	switch {
 	case e.Kind == TermBegan && e.Number != m.reading.term:
-		m.tell(Led{e.Term, e.Writer})
+		m.emit(Led{e.Term, e.Writer})
 	case e.Kind == StateKept:
 		m.mark()
 	}
 	if e.Kind != TermBegan && len(e.Facts) > 0 {
-		m.tell(Facts(e.Facts))
+		m.emit(Facts(e.Facts))
 	}
 	return nil
 }
@@ -178,7 +178,7 @@ func (m *Machine) doubt(err error) {
 func (m *Machine) damaged(object string, err error) {
 	if m.reading.named != object {
 		m.reading.named = object
-		m.tell(Damaged{fmt.Errorf("%s: %w", object, err)})
+		m.emit(Damaged{fmt.Errorf("%s: %w", object, err)})
 	}
 }
 
@@ -219,11 +219,11 @@ func (m *Machine) confirm(a Looked) {
 // stay is what to do at the log's end: stand for a term, if that was asked for
 // and nobody has begun it, or wait for the next entry.
 func (m *Machine) stay() {
-	if m.wishes && m.wish != 0 && m.place.Term >= m.wish {
+	if m.wantsLead && m.wantedTerm != 0 && m.place.Term >= m.wantedTerm {
 		m.giveUp()
 	}
-	if m.wishes {
-		m.stand()
+	if m.wantsLead {
+		m.campaign()
 		return
 	}
 	m.rest(nil)

@@ -23,7 +23,7 @@ type writing struct {
 // is. Leading is the answer, or Deposed, when somebody else was faster.
 func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
-		m.wishes, m.wish = true, term
+		m.wantsLead, m.wantedTerm = true, term
 		m.Wake()
 	}
 }
@@ -84,16 +84,16 @@ func (m *Machine) draft(room int) *draft {
 }
 
 // stand begins a term. Where it begins is known, what was before it perhaps not.
-func (m *Machine) stand() {
+func (m *Machine) campaign() {
 	name := m.place.Log
 	if m.config.Rename || m.place.Number == 0 {
 		name = m.config.Fresh
 	}
 	d := newDraft(m.place.Number+1, m.config.Writer)
 	d.add(name[:])
-	d.finish(m.header(d, TermBegan, max(m.wish, m.place.Term+1)))
+	d.finish(m.header(d, TermBegan, max(m.wantedTerm, m.place.Term+1)))
 	m.writing = writing{sent: d, since: m.now}
-	m.phase = standing
+	m.phase = campaigning
 }
 
 func (m *Machine) header(d *draft, k Kind, t Term) *Entry {
@@ -154,7 +154,7 @@ func (m *Machine) settle(a Fetched) {
 func (m *Machine) made() {
 	m.served()
 	m.pause = 0
-	if m.phase == standing {
+	if m.phase == campaigning {
 		m.phase = elected
 		return
 	}
@@ -163,7 +163,7 @@ func (m *Machine) made() {
 	m.place.pass(d.number, d.digest)
 	m.keeping.count(len(d.data))
 	m.keeping.time(m.now - m.writing.since)
-	m.tell(Durable{d.number})
+	m.emit(Durable{d.number})
 	if d.sealed {
 		m.save(d.state)
 	}
@@ -172,7 +172,7 @@ func (m *Machine) made() {
 // lost is for an entry that somebody else made.
 func (m *Machine) lost() {
 	m.served()
-	stood := m.phase == standing
+	stood := m.phase == campaigning
 	m.giveUp()
 	if stood {
 		m.phase = following // nothing was appended: what it holds is in the log
@@ -183,10 +183,10 @@ func (m *Machine) lost() {
 
 // giveUp ends leading, or trying to.
 func (m *Machine) giveUp() {
-	if m.wishes || m.phase == leading {
-		m.tell(Deposed{})
+	if m.wantsLead || m.phase == leading {
+		m.emit(Deposed{})
 	}
-	m.wishes, m.writing, m.reading.term = false, writing{}, 0
+	m.wantsLead, m.writing, m.reading.term = false, writing{}, 0
 	m.keeping.busy = false
 }
 
@@ -218,7 +218,7 @@ func (m *Machine) verify(a Looked) {
 
 // lead begins to write. All entries up to the one that began the term are read.
 func (m *Machine) lead() {
-	m.phase, m.wishes, m.reading.term = leading, false, 0
+	m.phase, m.wantsLead, m.reading.term = leading, false, 0
 	m.writing = writing{drafted: m.place.Number}
-	m.tell(Leading{m.place.Log, m.place.Term})
+	m.emit(Leading{m.place.Log, m.place.Term})
 }

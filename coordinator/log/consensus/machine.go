@@ -53,13 +53,13 @@ type Config struct {
 type phase int
 
 const (
-	restarting phase = iota // looks for the newest snapshot
-	loading                 // reads a snapshot
-	following               // reads entries
-	confirming              // makes sure that the log ends where an entry is missing
-	standing                // makes the entry that begins its term
-	elected                 // made it, and finds out whether it had slept
-	leading                 // makes all entries
+	restarting  phase = iota // looks for the newest snapshot
+	loading                  // reads a snapshot
+	following                // reads entries
+	confirming               // makes sure that the log ends where an entry is missing
+	campaigning              // makes the entry that begins its term
+	elected                  // made it, and finds out whether it had slept
+	leading                  // makes all entries
 )
 
 // Machine is one coordinator's part in the log.
@@ -73,16 +73,16 @@ type Machine struct {
 	until Time          // nothing is ordered before
 	pause time.Duration // the last one
 
-	wanting bool // the store owes something since
-	since   Time
-	stalled bool
-	err     error // the last one
+	awaiting bool // the store owes something since
+	since    Time
+	stalled  bool
+	err      error // the last one
 
-	reading reading
-	wishes  bool // to lead
-	wish    Term // which term, or 0 for any
-	writing writing
-	keeping keeping
+	reading    reading
+	wantsLead  bool // to lead
+	wantedTerm Term // which term, or 0 for any
+	writing    writing
+	keeping    keeping
 
 	orders []Order
 	news   []News
@@ -97,7 +97,7 @@ func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
 	m.now = max(m.now, at)
 	m.orders, m.news = m.orders[:0], m.news[:0]
 	m.take(a)
-	m.judge()
+	m.checkStall()
 	m.next()
 	return m.orders, m.news
 }
@@ -113,7 +113,7 @@ func (m *Machine) take(a Answer) {
 	case Created:
 		m.created(a)
 	case Fetched:
-		if m.phase == standing || m.phase == leading {
+		if m.phase == campaigning || m.phase == leading {
 			m.settle(a)
 		} else {
 			m.read(a)
@@ -139,7 +139,7 @@ func (m *Machine) next() {
 		m.ask(Load{m.reading.load})
 	case following:
 		m.ask(Fetch{m.place.Number + 1, m.reading.window})
-	case standing, leading:
+	case campaigning, leading:
 		m.write()
 	}
 }
@@ -147,31 +147,31 @@ func (m *Machine) next() {
 func (m *Machine) ask(o Order) {
 	m.asked = true
 	m.orders = append(m.orders, o)
-	if !m.wanting {
-		m.wanting, m.since = true, m.now
+	if !m.awaiting {
+		m.awaiting, m.since = true, m.now
 	}
 }
 
-func (m *Machine) tell(n News) { m.news = append(m.news, n) }
+func (m *Machine) emit(n News) { m.news = append(m.news, n) }
 
-// judge says that the store has owed an answer for too long.
-func (m *Machine) judge() {
-	if m.wanting && !m.stalled && m.now >= m.since+StallsAfter {
+// checkStall says that the store has owed an answer for too long.
+func (m *Machine) checkStall() {
+	if m.awaiting && !m.stalled && m.now >= m.since+StallsAfter {
 		m.stalled = true
 		err := fmt.Errorf("the store has not completed a request for %v", StallsAfter)
 		if m.err != nil {
 			err = fmt.Errorf("%w: %w", err, m.err)
 		}
-		m.tell(Stalled{err})
+		m.emit(Stalled{err})
 	}
 }
 
 // served notes that the store gave what it owed.
 func (m *Machine) served() {
-	m.wanting, m.err = false, nil
+	m.awaiting, m.err = false, nil
 	if m.stalled {
 		m.stalled = false
-		m.tell(Resumed{})
+		m.emit(Resumed{})
 	}
 }
 
@@ -198,7 +198,7 @@ func (m *Machine) Due() (Time, bool) {
 	if !m.asked && m.until > m.now {
 		due = m.until
 	}
-	if m.wanting && !m.stalled {
+	if m.awaiting && !m.stalled {
 		due = min(due, m.since+StallsAfter)
 	}
 	if at, ok := m.keeping.reclaimAt(); ok && at > m.now {

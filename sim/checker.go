@@ -15,9 +15,9 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// book is the judge: a second, dumber opinion. It reads the log as the store has it,
+// checker is the judge: a second, dumber opinion. It reads the log as the store has it,
 // and knows what the data is, and nothing of how a ledger decides.
-type book struct {
+type checker struct {
 	w       *world
 	fault   error
 	truth   *state.State // what the log has come to
@@ -68,20 +68,20 @@ type win struct {
 	aside    bool // its records were set aside
 }
 
-func newBook(w *world) *book {
-	return &book{w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{}, ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}}
+func newChecker(w *world) *checker {
+	return &checker{w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{}, ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}}
 }
 
 // fail notes the first fault.
-func (b *book) fail(format string, args ...any) {
+func (b *checker) fail(format string, args ...any) {
 	if b.fault == nil {
 		b.fault = fmt.Errorf("after %v: "+format, append([]any{b.w.now}, args...)...)
-		b.w.tell("FAULT: %v", b.fault)
+		b.w.trace("FAULT: %v", b.fault)
 	}
 }
 
 // written judges an entry that is in the store from now on.
-func (b *book) written(n consensus.Number, data []byte) {
+func (b *checker) written(n consensus.Number, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
 	case err != nil:
@@ -95,7 +95,7 @@ func (b *book) written(n consensus.Number, data []byte) {
 	b.last, b.entries = n, append(b.entries, data)
 	if e.Kind == consensus.TermBegan {
 		b.writer, b.terms = e.Writer, append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.truth.Facts})
-		b.w.hail(e)
+		b.w.announceLeader(e)
 		return
 	}
 	b.w.note("entry", uint64(n), uint64(len(e.Facts)))
@@ -110,14 +110,14 @@ func (b *book) written(n consensus.Number, data []byte) {
 }
 
 // kept judges a snapshot.
-func (b *book) kept(s *consensus.Snapshot) {
+func (b *checker) kept(s *consensus.Snapshot) {
 	if !bytes.Equal(s.State, b.sums[s.Number]) {
 		b.fail("the snapshot of entry %d is not what the log comes to", s.Number)
 	}
 	delete(b.sums, s.Number)
 }
 
-func (b *book) snapshot(s *state.State) []byte {
+func (b *checker) snapshot(s *state.State) []byte {
 	data, err := s.Snapshot()
 	if err != nil {
 		b.fail("no snapshot: %v", err)
@@ -127,13 +127,13 @@ func (b *book) snapshot(s *state.State) []byte {
 
 // same: who begins to lead knows what the log says, unless others have gone on: it
 // will learn that.
-func (b *book) same(c *coordinator) {
+func (b *checker) same(c *coordinator) {
 	if c.name == b.writer && !bytes.Equal(b.snapshot(c.replica.State), b.snapshot(b.truth)) {
 		b.fail("%s leads from a state that is not what the log comes to", c.name)
 	}
 }
 
-func (b *book) fact(f state.Fact) {
+func (b *checker) fact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	switch f := f.(type) {
 	case *state.JobAdded:
@@ -143,7 +143,7 @@ func (b *book) fact(f state.Fact) {
 		b.look(f.Range.Job)
 	case *state.RangeSplit:
 		for _, at := range f.Cuts {
-			b.jobs[f.Range.Job].halves[at] = int64(at)%b.w.law.grain == 0
+			b.jobs[f.Range.Job].halves[at] = int64(at)%b.w.params.grain == 0
 		}
 	case *state.JobReopened:
 		b.reopened(b.jobs[f.Job], len(f.Spec) > 0)
@@ -159,7 +159,7 @@ func (b *book) fact(f state.Fact) {
 }
 
 // done: a range is done once, by an attempt that read what won before.
-func (b *book) done(j *record, f *state.RangeDone) {
+func (b *checker) done(j *record, f *state.RangeDone) {
 	r := f.Range
 	if r.Stage == 0 {
 		b.planned(j, f)
@@ -200,19 +200,19 @@ func (b *book) done(j *record, f *state.RangeDone) {
 }
 
 // aside: what is set aside breaks what processes it, or has failed as often as it may.
-func (b *book) aside(j *record, r plan.Range, left []piece) {
+func (b *checker) aside(j *record, r plan.Range, left []piece) {
 	from, to := b.w.recordsOf(r.From, r.To)
-	tried := spent(slices.DeleteFunc(slices.Clone(b.founded(r.Job)), func(x *run) bool {
+	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
-	}), plan.KindProcess, b.w.law)
-	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.law.ledger.MaxLost)
+	}), plan.KindProcess, b.w.params)
+	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.params.ledger.MaxLost)
 	if len(left) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
 		b.fail("%v is set aside, with %d failures, and leaves %v", r, tried, left)
 	}
 }
 
 // attempts is how many a batch has.
-func (b *book) attempts(job plan.JobID) int {
+func (b *checker) attempts(job plan.JobID) int {
 	if most := int(b.truth.Job(job).Settings.MaxAttempts); most > 0 {
 		return most
 	}
@@ -220,7 +220,7 @@ func (b *book) attempts(job plan.JobID) int {
 }
 
 // reopened: what was set aside is not done any more, nor is what follows the source.
-func (b *book) reopened(j *record, committed bool) {
+func (b *checker) reopened(j *record, committed bool) {
 	j.over = false
 	switch {
 	case j.done:
@@ -243,7 +243,7 @@ func (b *book) reopened(j *record, committed bool) {
 }
 
 // planned notes a job's stages.
-func (b *book) planned(j *record, f *state.RangeDone) {
+func (b *checker) planned(j *record, f *state.RangeDone) {
 	if j.before != nil {
 		again := *f.Plan
 		again.Fragments = j.plan.Fragments
@@ -287,7 +287,7 @@ func (j *record) mayCut(at plan.Position) bool {
 }
 
 // fits says whether a piece was made of what a range should be made of.
-func (b *book) fits(j *record, r plan.Range, p piece) bool {
+func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 	if r.Stage > 1 {
 		before := &j.stages[r.Stage-2]
 		return p.Read == sumOf(before.between(0, before.width))
@@ -303,7 +303,7 @@ func (b *book) fits(j *record, r plan.Range, p piece) bool {
 }
 
 // counted: counters are those of the records that are done.
-func (b *book) counted(j *record, r plan.Range) {
+func (b *checker) counted(j *record, r plan.Range) {
 	var in, out, skipped int
 	for _, x := range j.stages[0].won {
 		from, to := b.w.recordsOf(x.from, x.to)
@@ -355,7 +355,7 @@ func (t *tally) cutOff(limit int64) {
 	}
 }
 
-func (b *book) piecesOf(o *plan.Output) []piece {
+func (b *checker) piecesOf(o *plan.Output) []piece {
 	list, there := b.w.store.read(o)
 	if !there {
 		b.fail("%s is not in the store", o.Object)
@@ -364,7 +364,7 @@ func (b *book) piecesOf(o *plan.Output) []piece {
 }
 
 // look judges the end of a job.
-func (b *book) look(id plan.JobID) {
+func (b *checker) look(id plan.JobID) {
 	j, now := b.jobs[id], b.truth.Job(id)
 	if j.over || !now.Phase.Over() {
 		return
@@ -390,7 +390,7 @@ func (b *book) look(id plan.JobID) {
 }
 
 // replaced says whether a later job has taken the place of one.
-func (b *book) replaced(id plan.JobID) bool {
+func (b *checker) replaced(id plan.JobID) bool {
 	writer := cmp.Or(b.truth.Job(id).Settings.Writer, id)
 	for by, j := range b.jobs {
 		if now := b.truth.Job(by); by > id && now != nil && now.Settings.Writer == writer && j.stages != nil && len(j.stages[0].won) > 0 {
@@ -401,7 +401,7 @@ func (b *book) replaced(id plan.JobID) bool {
 }
 
 // mayFail says whether a job has a reason to fail.
-func (b *book) mayFail(j *record, now *state.Job) bool {
+func (b *checker) mayFail(j *record, now *state.Job) bool {
 	d, s := j.def, &now.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	if c := d.plan.Stages[0].Cut; (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == plan.CutOne || c.Seen && s.MaxBad == plan.Allowance{}) {
@@ -419,34 +419,34 @@ func (b *book) mayFail(j *record, now *state.Job) bool {
 	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // of what was read
 		return true
 	case bad >= d.records, // and so nothing ever succeeds
-		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.law.ledger.MaxLost):
+		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
-	runs := b.founded(now.ID)
+	runs := b.validRuns(now.ID)
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning has run out of time
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); j.stages != nil && len(j.stages[0].won) == 0 && len(failed) > b.w.law.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); j.stages != nil && len(j.stages[0].won) == 0 && len(failed) > b.w.params.ledger.Alike {
 		return true // it was tried again and again, in vain
 	}
-	return max(spent(runs, plan.KindProcess, b.w.law), spent(runs, plan.KindMerge, b.w.law)) >= b.attempts(now.ID) || s.RetryBudget > 0 && len(runs) > int(s.RetryBudget)
+	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.RetryBudget > 0 && len(runs) > int(s.RetryBudget)
 }
 
-// founded are the attempts at a job that count: not those that rest on what was lost
+// validRuns are the attempts at a job that count: not those that rest on what was lost
 // with a leader.
-func (b *book) founded(job plan.JobID) []*run {
+func (b *checker) validRuns(job plan.JobID) []*run {
 	b.runs[job] = slices.DeleteFunc(b.runs[job], func(r *run) bool { return b.void(r.fence) })
 	return b.runs[job]
 }
 
 // void: a lease rests on more than was in the log when a later term began.
-func (b *book) void(f plan.Fence) bool {
+func (b *checker) void(f plan.Fence) bool {
 	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
 }
 
 // spent is how many attempts any one place may have spent: those that failed, and of
 // those that were lost all but a few.
-func spent(runs []*run, kind plan.Kind, l law) int {
+func spent(runs []*run, kind plan.Kind, l params) int {
 	lost := tries(runs, kind, func(c plan.Class) bool { return c == plan.ClassExpired })
 	failed := tries(runs, kind, failing)
 	if lost > int(l.ledger.MaxLost) {
@@ -484,7 +484,7 @@ func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) 
 }
 
 // gone: a job is forgotten only when its time is over.
-func (b *book) gone(c *client) {
+func (b *checker) gone(c *client) {
 	j := b.jobs[c.id]
 	if j == nil || !j.over {
 		b.fail("job %d was accepted, and is gone", c.id)
@@ -493,7 +493,7 @@ func (b *book) gone(c *client) {
 }
 
 // ended: a result is what the winners have left.
-func (b *book) ended(c *client) {
+func (b *checker) ended(c *client) {
 	now := b.truth.Job(c.id)
 	if now == nil || now.Phase != state.PhaseDone || now.Result() == nil {
 		return

@@ -26,9 +26,9 @@ func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 	}
 }
 
-// serveWatchers serves those who watch it.
-func (s *Server) serveWatchers(ctx context.Context) error {
-	return s.watched.Run(ctx, coordinator.Figures{Coordinator: s.boss}, s.calls, s.logTimes)
+// serveTelemetry serves those who watch it.
+func (s *Server) serveTelemetry(ctx context.Context) error {
+	return s.watched.Run(ctx, coordinator.Metrics{Coordinator: s.coordinator}, s.calls, s.logTimes)
 }
 
 // Watched is where others watch it.

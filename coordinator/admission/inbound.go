@@ -30,9 +30,9 @@ const (
 	// maxListBytes limits the memory for the decoded lists of one request. It has room for
 	// a job with the most uploads and inline records.
 	maxListBytes = 64 << 20
-	// begins is how long a large message may take to come, and slowest how many bytes a second
+	// arrivalGrace is how long a large message may take to come, and slowest how many bytes a second
 	// beside that: others could have its memory.
-	begins, slowest = 10 * time.Second, 1 << 20
+	arrivalGrace, minBytesPerSecond = 10 * time.Second, 1 << 20
 )
 
 // incoming is a call as gRPC's transport has it, whose messages can be read in two parts:
@@ -43,8 +43,8 @@ type incoming interface {
 }
 
 // intake reads the messages of a call, each once there is memory for it.
-type intake struct {
-	door  *Door
+type inbound struct {
+	gate  *Gate
 	ctx   context.Context
 	from  incoming
 	codec encoding.CodecV2
@@ -56,29 +56,29 @@ type intake struct {
 	over bool  // the call is, though somebody may still read
 }
 
-// newIntake returns nil where the transport can't tell how long a message is.
-func (d *Door) newIntake(ctx context.Context) *intake {
+// newInbound returns nil where the transport can't tell how long a message is.
+func (d *Gate) newInbound(ctx context.Context) *inbound {
 	from, ok := grpc.ServerTransportStreamFromContext(ctx).(incoming)
 	if !ok {
 		return nil
 	}
-	return &intake{door: d, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx)}
+	return &inbound{gate: d, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx)}
 }
 
 // read decodes the next message into m; io.EOF after the last.
-func (i *intake) read(m any) error {
+func (i *inbound) read(m any) error {
 	i.hold(0)
 	if err := i.from.ReadMessageHeader(i.head[:]); err != nil {
-		return broken(err)
+		return readError(err)
 	}
 	size := int(binary.BigEndian.Uint32(i.head[1:]))
 	switch {
 	case i.head[0] != 0:
 		return status.Error(codes.Unimplemented, "compressed messages are not supported")
-	case size > i.door.maxMessage:
-		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.door.maxMessage)
+	case size > i.gate.maxMessage:
+		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.gate.maxMessage)
 	case size > smallMessage:
-		if err := i.door.messages.Take(i.ctx, i.who, copies*int64(size)); err != nil {
+		if err := i.gate.messages.Take(i.ctx, i.who, copies*int64(size)); err != nil {
 			return api.AsError(err)
 		}
 		if !i.hold(copies * int64(size)) {
@@ -103,7 +103,7 @@ func (i *intake) read(m any) error {
 
 // reserveLists takes more memory for a message whose decoded lists exceed its reservation. It
 // doesn't wait for the memory, because the message is already here.
-func (i *intake) reserveLists(data []byte, m any) error {
+func (i *inbound) reserveLists(data []byte, m any) error {
 	message, ok := m.(proto.Message)
 	if !ok {
 		return nil
@@ -116,8 +116,8 @@ func (i *intake) reserveLists(data []byte, m any) error {
 		return nil
 	}
 	i.hold(0)
-	if !i.door.messages.Try(i.who, reserved+lists) {
-		return i.door.messages.Full()
+	if !i.gate.messages.Try(i.who, reserved+lists) {
+		return i.gate.messages.Full()
 	}
 	if !i.hold(reserved + lists) {
 		return status.Error(codes.Canceled, "the call is over")
@@ -126,8 +126,8 @@ func (i *intake) reserveLists(data []byte, m any) error {
 }
 
 // receive reads the rest of a message, and waits for a large one as long as that may take.
-func (i *intake) receive(size int) (mem.BufferSlice, error) {
-	within := begins + time.Duration(size/slowest)*time.Second
+func (i *inbound) receive(size int) (mem.BufferSlice, error) {
+	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
 	if call, ok := i.ctx.Value(callKey{}).(*openCall); ok && size > smallMessage {
 		late := time.AfterFunc(within, call.cancel)
 		defer late.Stop()
@@ -140,11 +140,11 @@ func (i *intake) receive(size int) (mem.BufferSlice, error) {
 	case size > smallMessage && time.Since(began) >= within:
 		return nil, api.Errorf(api.Timeout, "the %d bytes of a request did not arrive within %v, and other requests need the memory", size, within)
 	}
-	return nil, broken(err)
+	return nil, readError(err)
 }
 
-// broken is why nothing more comes, as gRPC tells it.
-func broken(err error) error {
+// readError is why nothing more comes, as gRPC tells it.
+func readError(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.EOF
 	}
@@ -156,7 +156,7 @@ func broken(err error) error {
 
 // hold gives back the memory of the last message, and keeps what was taken for the next. It
 // is false when the call is over, and gives that back, too.
-func (i *intake) hold(taken int64) bool {
+func (i *inbound) hold(taken int64) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	back := i.has
@@ -164,13 +164,13 @@ func (i *intake) hold(taken int64) bool {
 		back, i.has = back+taken, 0
 	}
 	if back > 0 {
-		i.door.messages.Give(i.who, back)
+		i.gate.messages.Give(i.who, back)
 	}
 	return !i.over
 }
 
 // close ends the call.
-func (i *intake) close() {
+func (i *inbound) close() {
 	i.mu.Lock()
 	i.over = true
 	i.mu.Unlock()
@@ -180,7 +180,7 @@ func (i *intake) close() {
 // metered is a stream whose messages are read so.
 type metered struct {
 	grpc.ServerStream
-	*intake
+	*inbound
 }
 
 // RecvMsg reads a message.
@@ -194,12 +194,12 @@ func (m *metered) RecvMsg(into any) error {
 
 // releaseWindow waits until the client has closed its side of the stream. The window stays empty
 // from then on, so the call's charge is lowered.
-func (i *intake) releaseWindow() error {
+func (i *inbound) releaseWindow() error {
 	switch err := i.from.ReadMessageHeader(i.head[:]); {
 	case err == nil:
 		return api.Errorf(api.Invalid, "the call has more than one request")
 	case !errors.Is(err, io.EOF):
-		return broken(err)
+		return readError(err)
 	}
 	if call, ok := i.ctx.Value(callKey{}).(*openCall); ok {
 		call.release()

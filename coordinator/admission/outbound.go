@@ -11,29 +11,29 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// outgo is the memory of a call's answer. A client may take its time to read that, or never
+// outbound is the memory of a call's answer. A client may take its time to read that, or never
 // do it, when the call is long over: so it is given back when the last byte has been written,
 // or the connection has ended.
-type outgo struct {
-	door *Door
+type outbound struct {
+	gate *Gate
 	who  string
 	has  int64
 }
 
-type outgoKey struct{}
+type outboundKey struct{}
 
 // Reserve takes memory for the answer of a call before that is made, once for a call. Who waits
 // too long gets an *api.Error with code Full.
 func Reserve(ctx context.Context, bytes int) error {
-	out, ok := ctx.Value(outgoKey{}).(*outgo)
+	out, ok := ctx.Value(outboundKey{}).(*outbound)
 	if !ok {
 		return nil
 	}
 	return out.take(ctx, int64(bytes))
 }
 
-func (o *outgo) take(ctx context.Context, bytes int64) error {
-	if err := o.door.messages.Take(ctx, o.who, bytes); err != nil {
+func (o *outbound) take(ctx context.Context, bytes int64) error {
+	if err := o.gate.messages.Take(ctx, o.who, bytes); err != nil {
 		return api.AsError(err)
 	}
 	o.has = bytes
@@ -41,7 +41,7 @@ func (o *outgo) take(ctx context.Context, bytes int64) error {
 }
 
 // send returns an answer as gRPC is to have it: one that has memory gives it back.
-func (o *outgo) send(ctx context.Context, answer any) (any, error) {
+func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	m, ok := answer.(proto.Message)
 	if size := proto.Size(m); o.has == 0 && size > smallMessage {
 		if err := o.take(ctx, int64(size)); err != nil {
@@ -51,7 +51,7 @@ func (o *outgo) send(ctx context.Context, answer any) (any, error) {
 	if !ok || o.has == 0 {
 		return answer, nil
 	}
-	give := sync.OnceFunc(func() { o.door.messages.Give(o.who, o.has) })
+	give := sync.OnceFunc(func() { o.gate.messages.Give(o.who, o.has) })
 	data, err := proto.Marshal(m)
 	if err != nil {
 		give()

@@ -44,12 +44,12 @@ func TestMessagesThatNeverCome(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			in := &intake{door: d, ctx: ctx, from: silent{ctx, size}, who: "x"}
+			in := &inbound{gate: d, ctx: ctx, from: silent{ctx, size}, who: "x"}
 			if ended {
 				time.AfterFunc(time.Second, in.close)
 			}
 			began := time.Now()
-			if err := in.read(nil); api.CodeOf(err) != api.Timeout || time.Since(began) != begins+4*time.Second {
+			if err := in.read(nil); api.CodeOf(err) != api.Timeout || time.Since(began) != arrivalGrace+4*time.Second {
 				t.Errorf("after %v: %v", time.Since(began), err)
 			}
 			in.close()
@@ -77,7 +77,7 @@ func TestListsAreCountedBeforeDecoding(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		in := &intake{door: d, ctx: t.Context(), from: encoded(data), codec: raw.Codec(), who: who}
+		in := &inbound{gate: d, ctx: t.Context(), from: encoded(data), codec: raw.Codec(), who: who}
 		if err = in.read(&pb.SubmitJobRequest{}); err != nil {
 			in.close()
 		}

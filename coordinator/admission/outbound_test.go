@@ -60,7 +60,7 @@ func (d *deaf) Close() error {
 func TestAnswersThatNobodyReads(t *testing.T) {
 	d := New(slog.New(slog.DiscardHandler), 8*answerBytes, 1<<20)
 	server := grpc.NewServer(append(d.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
-	pb.RegisterJobServiceServer(d.Behind(server), generous{})
+	pb.RegisterJobServiceServer(d.Guard(server), generous{})
 	listener := bufconn.Listen(1 << 10)
 	go server.Serve(listener) //nolint:errcheck // it ends with the test
 	t.Cleanup(server.Stop)

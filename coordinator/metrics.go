@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// figuresWithin is how long the owner may take to tell its figures.
-const figuresWithin = 5 * time.Second
+// metricsWithin is how long the owner may take to tell its figures.
+const metricsWithin = 5 * time.Second
 
 // What Prometheus is told. Totals count from when this coordinator began to lead.
 var (
@@ -40,15 +40,15 @@ func metric(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("millrace_"+name, help, labels, nil)
 }
 
-// Figures tells Prometheus how this coordinator is, and all that it knows while it leads. It
+// Metrics tells Prometheus how this coordinator is, and all that it knows while it leads. It
 // asks when it is asked.
-type Figures struct{ Coordinator *Coordinator }
+type Metrics struct{ Coordinator *Coordinator }
 
 // Describe names nothing: a stand-by has fewer figures than a leader.
-func (f Figures) Describe(chan<- *prometheus.Desc) {}
+func (f Metrics) Describe(chan<- *prometheus.Desc) {}
 
-// figures are those of a moment.
-type figures struct {
+// readings are those of a moment.
+type readings struct {
 	leads, stalled bool
 	ledger         ledger.Figures
 	workers        [workers.StateUnattached + 1]int
@@ -57,17 +57,17 @@ type figures struct {
 }
 
 // Collect tells the figures.
-func (f Figures) Collect(to chan<- prometheus.Metric) {
-	ctx, cancel := context.WithTimeoutCause(context.Background(), figuresWithin, errBusy)
+func (f Metrics) Collect(to chan<- prometheus.Metric) {
+	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsWithin, errBusy)
 	defer cancel()
-	now, err := inspect(ctx, f.Coordinator, (*owner).figures)
+	now, err := inspect(ctx, f.Coordinator, (*owner).readings)
 	if err != nil {
 		to <- prometheus.NewInvalidMetric(metricLeads, err)
 		return
 	}
-	t := teller{to}
-	t.gauge(metricLeads, truth(now.leads))
-	t.gauge(metricStalled, truth(now.stalled))
+	t := metricWriter{to}
+	t.gauge(metricLeads, oneIf(now.leads))
+	t.gauge(metricStalled, oneIf(now.stalled))
 	t.gauge(metricInbox, float64(len(f.Coordinator.inbox)))
 	if now.leads {
 		t.fleet(&now)
@@ -77,9 +77,9 @@ func (f Figures) Collect(to chan<- prometheus.Metric) {
 
 var errBusy = errors.New("the coordinator is too busy to report its metrics")
 
-func (o *owner) figures() figures {
+func (o *owner) readings() readings {
 	l := o.leader
-	f := figures{leads: l != nil, stalled: o.stalled != nil}
+	f := readings{leads: l != nil, stalled: o.stalled != nil}
 	if l == nil {
 		return f
 	}
@@ -97,17 +97,17 @@ func (o *owner) figures() figures {
 }
 
 // teller puts figures into the form of Prometheus.
-type teller struct{ to chan<- prometheus.Metric }
+type metricWriter struct{ to chan<- prometheus.Metric }
 
-func (t teller) gauge(what *prometheus.Desc, value float64, labels ...string) {
+func (t metricWriter) gauge(what *prometheus.Desc, value float64, labels ...string) {
 	t.to <- prometheus.MustNewConstMetric(what, prometheus.GaugeValue, value, labels...)
 }
 
-func (t teller) total(what *prometheus.Desc, value float64, labels ...string) {
+func (t metricWriter) total(what *prometheus.Desc, value float64, labels ...string) {
 	t.to <- prometheus.MustNewConstMetric(what, prometheus.CounterValue, value, labels...)
 }
 
-func (t teller) fleet(f *figures) {
+func (t metricWriter) fleet(f *readings) {
 	for state, n := range f.workers[1:] {
 		t.gauge(metricWorkers, float64(n), shown(pb.WorkerState(state+1)))
 	}
@@ -116,7 +116,7 @@ func (t teller) fleet(f *figures) {
 	t.gauge(metricWanted, float64(f.wanted))
 }
 
-func (t teller) jobs(f *ledger.Figures) {
+func (t metricWriter) jobs(f *ledger.Figures) {
 	for phase, n := range f.Jobs[1:] {
 		t.gauge(metricJobs, float64(n), shown(pb.JobState(phase+1)))
 	}
@@ -148,7 +148,7 @@ func (t teller) jobs(f *ledger.Figures) {
 	}
 }
 
-func truth(is bool) float64 {
+func oneIf(is bool) float64 {
 	if is {
 		return 1
 	}

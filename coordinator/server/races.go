@@ -18,8 +18,8 @@ import (
 // raceWithin is how long another coordinator may take to come to the store.
 const raceWithin = time.Minute
 
-// rivals are the other coordinators of the fleet.
-type rivals struct {
+// storeRaces are the other coordinators of the fleet.
+type storeRaces struct {
 	store  store.Store
 	self   process
 	logger *slog.Logger
@@ -28,12 +28,12 @@ type rivals struct {
 	met    map[process]bool
 }
 
-func newRivals(s *Server) *rivals {
-	return &rivals{store: s.store, self: s.self, logger: s.config.Logger, unfit: make(chan error, 1), met: make(map[process]bool)}
+func newStoreRaces(s *Server) *storeRaces {
+	return &storeRaces{store: s.store, self: s.self, logger: s.config.Logger, unfit: make(chan error, 1), met: make(map[process]bool)}
 }
 
 // meet tests the store together with a coordinator that is new.
-func (r *rivals) meet(ctx context.Context, m gossip.Member) {
+func (r *storeRaces) meet(ctx context.Context, m gossip.Member) {
 	other := process{m.Name, m.Incarnation}
 	if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || r.met[other] {
 		return
@@ -61,7 +61,7 @@ func (p process) pair(q process) string {
 }
 
 // run returns when the context ends, or this coordinator must.
-func (r *rivals) run(ctx context.Context) error {
+func (r *storeRaces) run(ctx context.Context) error {
 	defer r.work.Wait()
 	select {
 	case err := <-r.unfit:

@@ -15,7 +15,7 @@ import (
 // Here the book judges what a leader decides, and what workers are told.
 
 // stepped judges a decision.
-func (b *book) stepped(l *leader, d *ledger.Decision) {
+func (b *checker) stepped(l *leader, d *ledger.Decision) {
 	for _, f := range d.Facts {
 		if f, is := f.(*state.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
 			b.hopeless(l, f)
@@ -44,7 +44,7 @@ func jobOf(f state.Fact) plan.JobID {
 
 // restarted: a job starts again only once, and only if its client has no rows. All of its work
 // is forgotten here, so an old output that counts later is a fault.
-func (b *book) restarted(id plan.JobID) {
+func (b *checker) restarted(id plan.JobID) {
 	j := b.jobs[id]
 	if j.restarted || j.def.misfit == 0 || j.before != nil || j.def.streamed() || b.w.clients[j.def.number].got > 0 {
 		b.fail("job %d starts again, and may not", id)
@@ -54,7 +54,7 @@ func (b *book) restarted(id plan.JobID) {
 }
 
 // hopeless: a job fails since nobody can do it only if nobody can who is there.
-func (b *book) hopeless(l *leader, f *state.JobEnded) {
+func (b *checker) hopeless(l *leader, f *state.JobEnded) {
 	d := b.w.defOf(l.ledger.State().Job(f.Job).Spec)
 	for _, k := range b.w.workers {
 		to := l.links[k.id]
@@ -71,7 +71,7 @@ func (k *worker) can(d *def) bool {
 
 // idle: nobody has a free slot while work waits that he could do. Whose slots are all
 // taken may have another lease ahead, and need not.
-func (b *book) idle(l *leader) {
+func (b *checker) idle(l *leader) {
 	busy, seats := 0, ""
 	for _, k := range l.ledger.Workers(0) {
 		if k.State == workers.StateReady && k.Free() == 0 && k.Credit > 0 {
@@ -103,7 +103,7 @@ func (b *book) idle(l *leader) {
 
 // granting: nothing is given away that is done, or held up, or to who shall not have
 // it.
-func (b *book) granting(l *leader, g ledger.Grant) {
+func (b *checker) granting(l *leader, g ledger.Grant) {
 	r, s := g.Lease.Range, l.ledger.State()
 	j := s.Job(r.Job)
 	v, _ := l.ledger.Job(r.Job, 0)
@@ -124,7 +124,7 @@ func (b *book) granting(l *leader, g ledger.Grant) {
 
 // received: a worker gets as much as it wants, and what it can run; what is
 // acknowledged is in the log.
-func (b *book) received(k *worker, r session.Response) {
+func (b *checker) received(k *worker, r session.Response) {
 	if o := k.twin; r.Attached != nil && k.link.leader != nil && k.link.leader.links[k.id] == k.link && o != nil && o.alive && !o.frozen && !o.link.broken && o.link.leader == k.link.leader && o.machine.Attached() {
 		b.fail("%s and %s are attached by one name", k.name, o.name)
 	}
@@ -151,7 +151,7 @@ func (b *book) received(k *worker, r session.Response) {
 // started notes that an attempt runs. What commits does what the log says. In a steady
 // world nothing runs twice that rests on what is in the log, however often the leader
 // changes, but for what changes nothing.
-func (b *book) started(k *worker, a *attempt) {
+func (b *checker) started(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
 	now := b.truth.Job(job)
 	before := now != nil && a.Fence.Basis < now.Basis // the job was reopened
@@ -162,13 +162,13 @@ func (b *book) started(k *worker, a *attempt) {
 		gone := now != nil && now.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone
 	}
-	if b.w.law.steady && a.def.steady() && slices.ContainsFunc(b.founded(job), again) {
+	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), again) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
 		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= now.Basis && r.class != plan.ClassInputGone
 	}
-	if a.def.runsOnce() && a.def.settings.MaxBad == (plan.Allowance{}) && n == 1 && now != nil && !before && slices.ContainsFunc(b.founded(job), rerun) {
+	if a.def.runsOnce() && a.def.settings.MaxBad == (plan.Allowance{}) && n == 1 && now != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice, and has no retries", a.Range)
 	}
 	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0}
@@ -187,14 +187,14 @@ func (d *def) runsOnce() bool {
 }
 
 // missing: an output that is needed is there.
-func (b *book) missing(a *attempt, object string) {
+func (b *checker) missing(a *attempt, object string) {
 	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.Refuses(a.Kind, a.Range) == "" {
 		b.fail("%s is gone, and %v needs it", object, a.Range)
 	}
 }
 
 // promised: what clients are told is in the log.
-func (b *book) promised(a ledger.Answer) {
+func (b *checker) promised(a ledger.Answer) {
 	if a.Code == ledger.AnswerOK && a.Job != 0 && b.truth.LastJob < a.Job {
 		b.fail("job %d is promised, and not in the log", a.Job)
 	}
@@ -202,7 +202,7 @@ func (b *book) promised(a ledger.Answer) {
 
 // settled: in the end every worker is attached, holds nothing, and has given the
 // credit that the leader has.
-func (b *book) settled() {
+func (b *checker) settled() {
 	l := b.w.leader()
 	for _, k := range b.w.workers {
 		if k.lost {

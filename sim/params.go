@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// law is what holds in one world: its sizes, its times, and how often what fails.
-type law struct {
+// params is what holds in one world: its sizes, its times, and how often what fails.
+type params struct {
 	ledger        ledger.Config
 	grain         int64 // positions of a record
 	records       int   // of a job, at most
@@ -19,18 +19,18 @@ type law struct {
 	writing       time.Duration // of the store, at most
 	snapshotBytes int
 
-	explores                                  bool          // there is always a slot for what nobody knows
-	alone                                     bool          // there is one coordinator
-	steady                                    bool          // only leaders die, or sleep, or gossip lies
-	calm                                      time.Duration // there are no faults from then on
-	storeFails, storeLags, lags, coups, twins float64
-	cuts, crashes, freezes, drains            time.Duration // mean times between faults; none when 0
-	leaders, sleepers, rumours, cordons       time.Duration
-	disks, outages                            time.Duration
+	explores                                           bool          // there is always a slot for what nobody knows
+	alone                                              bool          // there is one coordinator
+	steady                                             bool          // only leaders die, or sleep, or gossip lies
+	calm                                               time.Duration // there are no faults from then on
+	storeFails, storeLags, lags, wrongTakeovers, twins float64
+	cuts, crashes, freezes, drains                     time.Duration // mean times between faults; none when 0
+	leaders, sleepers, falseGossip, cordons            time.Duration
+	disks, outages                                     time.Duration
 }
 
-func (w *world) drawLaw() law {
-	l := law{
+func (w *world) drawParams() params {
+	l := params{
 		grain: one(w, []int64{1, 1, 3, 1 << 22}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
 		latency: w.between(200*time.Microsecond, 20*time.Millisecond), writing: w.between(time.Microsecond, 20*time.Millisecond),
 		snapshotBytes: w.pick(0, 20_000), calm: w.between(20*time.Second, 60*time.Second),
@@ -54,16 +54,16 @@ func (w *world) drawLaw() law {
 		case 1:
 			l.alone, l.sleepers = true, often
 		case 2:
-			l.rumours = often
+			l.falseGossip = often
 		}
 		return l
 	}
 	l.storeFails, l.storeLags, l.lags = 0.05*w.Float64(), 0.02*w.Float64(), 0.01*w.Float64()
 	l.twins = 0.2
 	if w.chance(0.3) {
-		l.coups = 0.1
+		l.wrongTakeovers = 0.1
 	}
-	for _, mean := range []*time.Duration{&l.cuts, &l.crashes, &l.freezes, &l.drains, &l.leaders, &l.sleepers, &l.rumours, &l.cordons, &l.disks, &l.outages} {
+	for _, mean := range []*time.Duration{&l.cuts, &l.crashes, &l.freezes, &l.drains, &l.leaders, &l.sleepers, &l.falseGossip, &l.cordons, &l.disks, &l.outages} {
 		if w.chance(0.5) {
 			*mean = w.between(3*time.Second, 40*time.Second)
 		}
@@ -112,9 +112,9 @@ const skew = 3 * time.Second
 // newWorld makes up a world.
 func newWorld(seed uint64) *world {
 	w := emptyWorld(seed)
-	w.law = w.drawLaw()
+	w.params = w.drawParams()
 	coordinators := w.pick(1, 3)
-	if w.law.alone {
+	if w.params.alone {
 		coordinators = 1
 	}
 	w.populate(coordinators, w.pick(1, 6), w.pick(1, 6))
@@ -129,7 +129,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 	for i := range workers {
 		w.workers = append(w.workers, w.drawWorker(i))
 	}
-	if n := len(w.workers); n > 2 && w.chance(w.law.twins) {
+	if n := len(w.workers); n > 2 && w.chance(w.params.twins) {
 		a, b := w.workers[n-2], w.workers[n-1]
 		a.twin, b.twin, b.id = b, a, a.id
 	}
@@ -142,7 +142,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)
-	if i == 0 && w.law.explores {
+	if i == 0 && w.params.explores {
 		k.slots += 16 // more than there are records that hang
 	}
 	if i == 0 || w.chance(0.5) {

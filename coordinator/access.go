@@ -12,14 +12,14 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// Access is what clients may do with the jobs of others, where certificates tell them
-// apart. Operators may do everything, and so may who shares a group with a job's user.
+// Access says what a client may do with other users' jobs. It applies only with certificates.
+// Operators, and clients that share a group with the job's user, may do everything.
 type Access string
 
 // The kinds of access.
 const (
-	AccessOwn  Access = "own"  // see that they are there, whose they are, and since when
-	AccessRead Access = "read" // look at them, and read their results
+	AccessOwn  Access = "own"  // list them, with their user, state and times
+	AccessRead Access = "read" // view them and read their results
 	AccessAll  Access = "all"  // everything
 )
 
@@ -30,27 +30,26 @@ func (a Access) check() error {
 	return nil
 }
 
-// action is what a call wants of a job.
+// action is what a call wants to do with a job.
 type action uint8
 
 const (
-	toRead   action = iota // to look at it
-	toTake                 // to read its result, which goes by that where it is not kept
-	toChange               // to have it end, go on, or be forgotten
+	toRead   action = iota // view it
+	toTake                 // read its result, which deletes a result that is not kept
+	toChange               // cancel, pause, retry or remove it
 )
 
-// jobOwners are whose jobs there are. They are asked by every call, and not only by the
-// owner's goroutine.
+// jobOwners holds the ownership of every job. Calls read it from their own goroutines.
 type jobOwners struct {
 	mu   sync.RWMutex
 	jobs map[plan.JobID]ownership
 }
 
-// ownership is whose a job is.
+// ownership says who owns a job.
 type ownership struct {
 	user   string
 	groups []string
-	once   bool // its result can be read once
+	once   bool // its result can be read only once
 }
 
 func ownershipOf(s *plan.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
@@ -74,8 +73,7 @@ func (o *jobOwners) of(id plan.JobID) (ownership, bool) {
 	return p, known
 }
 
-// allows says whether a caller may do with a job what he wants. Without TLS nobody is told
-// apart.
+// allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
 func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 	who, secured := identity.PeerOf(ctx)
 	switch {
@@ -87,7 +85,7 @@ func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(who.Groups, g) })
 }
 
-// permit refuses a call that wants more of a job than its caller may.
+// permit returns an error unless the caller may perform an action on a job.
 func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 	owned, known := l.jobOwners.of(id)
 	if !known {
@@ -101,7 +99,7 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 		l.names.name(id), owned.user, l.c.config.Access)
 }
 
-// submitter is whose a new job is: the certificate says, where there is one.
+// submitter returns the owner of a new job: the name in the certificate, or else in the request.
 func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
 	who, secured := identity.PeerOf(ctx)
 	switch {
@@ -113,7 +111,7 @@ func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
 	return ownership{user: who.Name, groups: who.Groups}, nil
 }
 
-// publicView is what everybody may know of a job.
+// publicView returns the fields of a job that every client may see.
 func publicView(j *pb.Job) *pb.Job {
 	return &pb.Job{Id: j.GetId(), User: j.GetUser(), State: j.GetState(), Submitted: j.GetSubmitted(), Ended: j.GetEnded()}
 }

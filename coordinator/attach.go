@@ -13,7 +13,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Limits of an attach: counts, and bytes of one entry.
+// Limits of an attach: the lengths of lists, and of strings in bytes.
 const (
 	maxName         = 63
 	maxSlots        = 4_096
@@ -25,15 +25,14 @@ const (
 	maxJobsReported = 1_000_000
 )
 
-// workerIntro is what a worker says of itself that is for people alone.
+// workerIntro is the part of an attach that is only for display and probing.
 type workerIntro struct {
 	incarnation uint64
 	version     string
 	roots       []string
-	peer        string // where its session comes from
+	peer        string // the address that its session comes from
 }
 
-// introOf is what an attach says that came in a call.
 func introOf(ctx context.Context, a *pb.Attach) workerIntro {
 	i := workerIntro{incarnation: a.GetIncarnation(), version: a.GetVersion(), roots: a.GetDataRoots(), peer: "an unknown address"}
 	if p, ok := peer.FromContext(ctx); ok {
@@ -42,7 +41,7 @@ func introOf(ctx context.Context, a *pb.Attach) workerIntro {
 	return i
 }
 
-// checkAttach tells what is wrong with an attach.
+// checkAttach validates an attach.
 func checkAttach(a *pb.Attach, version string) error {
 	switch {
 	case a == nil:
@@ -63,7 +62,7 @@ func checkAttach(a *pb.Attach, version string) error {
 	return nil
 }
 
-// checkStoreAccess refuses a worker that would not reach the store in the required way.
+// checkStoreAccess rejects a worker that would not reach the store in the required way.
 func (c Config) checkStoreAccess(a *pb.Attach) error {
 	switch {
 	case c.LeaseKeys != nil && !a.GetProvesLeases():
@@ -77,12 +76,11 @@ func (c Config) checkStoreAccess(a *pb.Attach) error {
 	return nil
 }
 
-// badNameRune says whether a letter may not be part of a worker's name: names go into
-// file names, addresses and logs.
+// badNameRune reports whether a worker's name may not contain a rune. Names are used in file names,
+// addresses and logs.
 func badNameRune(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkProtocol refuses a worker whose protocol is neither the coordinator's
-// nor the one before.
+// checkProtocol accepts the coordinator's protocol and the one before it.
 func checkProtocol(a *pb.Attach, own uint32, version string) error {
 	theirs := a.GetProtocol()
 	if theirs == own || theirs != 0 && theirs == own-1 {
@@ -126,7 +124,7 @@ func checkLabels(a *pb.Attach) error {
 	return nil
 }
 
-// bounded checks how many entries a list has, and how long they are.
+// bounded checks the number of entries in a list, and the length of each.
 func bounded(what string, list []string, most, bytes int) error {
 	if len(list) > most {
 		return fmt.Errorf("it has %d %s; at most %d are allowed", len(list), what, most)

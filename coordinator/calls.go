@@ -12,25 +12,24 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// leadership is what health says of the service by this name: it is served by the
-// coordinator that leads, alone.
+// leadership is the service name for health checks that only the leader reports as serving.
 var leadership = pb.JobService_ServiceDesc.ServiceName
 
-// routing is what calls are told of who leads.
+// routing says where calls go.
 type routing struct {
-	leader   *leader       // nil where this coordinator does not lead
-	reject   error         // what calls get then; nil while it is not known who leads
-	replaced chan struct{} // closed when another standing takes its place
+	leader   *leader       // nil unless this coordinator leads
+	reject   error         // the error for calls without a leader; nil while the leader is unknown
+	replaced chan struct{} // closed when a newer routing is set
 }
 
-// stand has calls served by a leader, or refused, or, with neither, wait.
+// route sends calls to a leader, or rejects them. With neither, calls wait.
 func (c *Coordinator) route(l *leader, reject error) {
 	c.setHealth(l != nil)
 	before := c.routing.Swap(&routing{l, reject, make(chan struct{})})
 	close(before.replaced)
 }
 
-// setHealth has health say whether this coordinator leads, and can.
+// setHealth reports to health checks whether this coordinator is a working leader.
 func (c *Coordinator) setHealth(leads bool) {
 	status := healthpb.HealthCheckResponse_NOT_SERVING
 	if leads {
@@ -39,13 +38,13 @@ func (c *Coordinator) setHealth(leads bool) {
 	c.health.SetServingStatus(leadership, status)
 }
 
-// leading returns the leader, if this coordinator leads, or else what its caller is
-// told. It waits until that is known.
+// leading returns the leader, or the error for calls if this coordinator doesn't lead. It waits
+// until the leader is known.
 func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	for {
 		s := c.routing.Load()
 		if s.leader != nil || s.reject != nil {
-			who, _ := identity.PeerOf(ctx) // it may have connected before the log was read
+			who, _ := identity.PeerOf(ctx) // the caller may have connected before its ban was read
 			if err := c.config.Bans.Check(who); err != nil {
 				return nil, err
 			}
@@ -59,15 +58,14 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	}
 }
 
-// inboxItem is something that the owner is asked to do, as long as somebody leads, or
-// in any case where that is nil.
+// inboxItem is a function for the owner to call.
 type inboxItem struct {
-	leader *leader
+	leader *leader // the item is dropped if this term has ended; nil for any term
 	do     func()
-	caller string // who has a share of those that wait; empty for none
+	caller string // the caller that it counts against in queuedCalls; empty for none
 }
 
-// post has the owner call f, whoever leads, once there is room.
+// post queues f for the owner, on a leader or a standby. It waits for room in the inbox.
 func (c *Coordinator) post(f func()) {
 	select {
 	case c.inbox <- inboxItem{do: f}:
@@ -91,11 +89,10 @@ func inspect[T any](ctx context.Context, c *Coordinator, f func(*owner) T) (none
 	}
 }
 
-// maxQueuedCalls is how many calls of clients wait for the owner at a time. The others wait until
-// those of the same client are through.
+// maxQueuedCalls is how many client calls may be in the inbox. Clients share this number fairly.
 const maxQueuedCalls = 64
 
-// try has the owner call f when it is its caller's turn, unless too much waits for it already.
+// try queues f for the owner when the caller's share allows it. It fails if the inbox is full.
 func (l *leader) try(ctx context.Context, f func()) error {
 	who := admission.Caller(ctx)
 	err := l.c.queuedCalls.Take(ctx, who, 1)
@@ -114,7 +111,7 @@ func (l *leader) try(ctx context.Context, f func()) error {
 	return err
 }
 
-// post has the owner call f, once there is room.
+// post queues f for the owner in this term. It waits for room in the inbox.
 func (l *leader) post(ctx context.Context, f func()) error {
 	select {
 	case l.c.inbox <- inboxItem{leader: l, do: f}:
@@ -126,18 +123,18 @@ func (l *leader) post(ctx context.Context, f func()) error {
 	}
 }
 
-// later has the owner call f, whatever has become of the call meanwhile.
+// later is post for cleanup that must run even after its call has ended.
 func (l *leader) later(f func()) {
-	_ = l.post(context.Background(), f) // this one does not lead any more otherwise, and f is void
+	_ = l.post(context.Background(), f) // it fails only when the term is over
 }
 
-// ask has the owner call f, which may answer at once or later, once. The answer
-// comes when all that the owner knew by then is durable, or the store fails.
+// ask calls f in the owner's goroutine. F calls answer once, at once or later. Ask returns when all
+// facts up to the answer are durable, or when the store fails.
 func ask[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
 	return answered(ctx, l, func(g func()) error { return l.try(ctx, g) }, f)
 }
 
-// askAgain is ask for a stream that was let in already.
+// askAgain is ask for a stream that is already admitted. It waits if the inbox is full.
 func askAgain[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
 	return answered(ctx, l, func(g func()) error { return l.post(ctx, g) }, f)
 }
@@ -178,7 +175,7 @@ func answered[T any](ctx context.Context, l *leader, send func(func()) error, f 
 	}
 }
 
-// clientError is an error as it may leave the process.
+// clientError converts an error into the type that crosses processes.
 func clientError(err error) error {
 	if err == nil {
 		return nil
@@ -186,15 +183,14 @@ func clientError(err error) error {
 	return api.AsError(err)
 }
 
-// gate counts what runs on behalf of calls, so that Run can wait for it, and
-// lets nothing more in once it is closed.
+// gate tracks the goroutines of calls, so that Run can wait for them.
 type gate struct {
 	mu     sync.Mutex
 	closed bool
 	inside sync.WaitGroup
 }
 
-// run has f run in a goroutine of its own, and says whether it may.
+// run starts f in a goroutine. It returns false if the gate is closed.
 func (g *gate) run(f func()) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -204,7 +200,7 @@ func (g *gate) run(f func()) bool {
 	return !g.closed
 }
 
-// close lets nobody in any more, and waits until nobody is inside.
+// close rejects new goroutines and waits for the running ones.
 func (g *gate) close() {
 	g.mu.Lock()
 	g.closed = true
@@ -212,9 +208,9 @@ func (g *gate) close() {
 	g.inside.Wait()
 }
 
-// host runs the parts of a stream's handler, each in a goroutine of its own,
-// until the first of them returns, the stream ends, or this one leads no more. The
-// handler must return then: with it ends whatever the parts still wait for.
+// host runs each part of a stream's handler in a goroutine. It returns when a part returns, the
+// stream ends or the term ends. The handler must return then, because only that unblocks a part in
+// Send or Recv.
 func (l *leader) host(stream context.Context, parts ...func(ctx context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(stream)
 	defer cancel(nil)

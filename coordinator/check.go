@@ -10,11 +10,10 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// Check reads all that coordinators have in a store, and changes nothing: the log,
-// its snapshots, and whether every output is there that a job still needs. An error
-// says that the store could not be read.
+// Check verifies the log, its snapshots, and that every output that a job needs exists. It changes
+// nothing. An error means that the store could not be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
-	for range 3 { // coordinators may go on, and remove meanwhile what they no longer need
+	for range 3 { // a running coordinator may delete objects during the check
 		if report, err = check(ctx, s); err != nil || len(report.Findings) == 0 {
 			break
 		}
@@ -24,7 +23,7 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 
 func check(ctx context.Context, s store.Store) (log.Report, error) {
 	var replica dispatch.Replica
-	var wrong error // why the ledger can't be followed any further
+	var wrong error // the first error of the replica
 	report, err := log.Check(ctx, s, func(n log.News) {
 		switch n := n.(type) {
 		case log.Restored:

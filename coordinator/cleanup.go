@@ -15,6 +15,7 @@ import (
 //	object                    created by              deleted
 //	jobs/N/0-S/… output       a worker, or pack       when stage S+1 is done, or the job ends
 //	  of the last stage       a worker, or pack       when the job is forgotten; with --keep 0, once read
+//	  of a stream             a worker, or pack       when the next checkpoint is durable
 //	jobs/N/0-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
 //	jobs/N/upload/…           UploadFile              when the job ends and keeps nothing, or is forgotten
 //	jobs/N/log/…              a worker                when the job is forgotten

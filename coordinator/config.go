@@ -17,43 +17,38 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Config is what an operator may set. A zero field takes its default, which is
-// the figure given with it.
+// Config holds a coordinator's settings. A zero field takes the default that its comment names.
 type Config struct {
-	// Logger gets one line for each transition of a job and of a session, and
-	// one for each lease at level debug; nothing is logged when it is nil.
+	// Logger gets a line for each state change of a job or a session, and a debug line for each
+	// lease. Nil logs nothing.
 	Logger *slog.Logger
-	// Version is the version of the program, for workers and people; empty when
-	// it is not known.
+	// Version is the program's version, or empty if it is unknown.
 	Version string
 
-	// Store holds the outputs of jobs; memory when nil. It stays its owner's.
+	// Store holds the outputs of jobs; nil means memory. The caller closes it.
 	Store store.Store
-	// StoreURL is where workers may open the store themselves; empty when they
-	// can't.
+	// StoreURL is where workers can open the store directly, or empty if they can't.
 	StoreURL string
-	// PrivateStore makes workers reach the store through the coordinator, and refuses
-	// workers that can read it at StoreURL.
+	// PrivateStore makes workers reach the store through the coordinator, and rejects workers that
+	// can read it at StoreURL.
 	PrivateStore bool
 	// LeaseKeys returns the keys for sealing leases: the first seals, and all are accepted.
 	// It must be set with TLS. Leases are not sealed when it is nil.
 	LeaseKeys func() [][]byte
-	// Lasting has the ledger's log in the Store, too: jobs outlive this process, and
-	// of several coordinators with one store one leads, and the others stand by.
-	// Without it nothing is kept, and everything is promised at once.
+	// Lasting keeps the ledger's log in Store. Jobs then outlive this process, and coordinators
+	// that share the store elect a leader. Without it, promises don't wait.
 	Lasting bool
 	// Secured marks the log as that of a fleet with certificates.
 	Secured bool
-	// Address is where clients and workers reach this coordinator, as others are
-	// told; at most 255 bytes. It is needed with Lasting.
+	// Address is this coordinator's advertised address, of at most 255 bytes. Lasting needs it.
 	Address string
-	// Peers are how another coordinator is dialled.
+	// Peers are the options for dialling another coordinator.
 	Peers []grpc.DialOption
-	// Leads is called when this coordinator begins to lead in a term, and with 0 when
-	// it does no more. It must not block.
+	// Leads is called with the term when this coordinator becomes the leader, and with 0 when it
+	// stops leading. It must not block.
 	Leads func(term uint64)
 
-	// Leave ends this coordinator's process, which an operator has drained. It must not block.
+	// Leave stops the process after an operator has drained this coordinator. It must not block.
 	Leave func()
 
 	// Bans is kept equal to the banned names in the log, on the leader and on standbys.
@@ -61,71 +56,64 @@ type Config struct {
 
 	// Lease is how long a lease lasts without a renewal: 10 s.
 	Lease time.Duration
-	// Heartbeat is how often a worker must renew: 1 s, and more with many
-	// workers. At most a third of Lease, so that two lost heartbeats cost
-	// nothing.
+	// Heartbeat is how often a worker must renew: 1 s, and less often with many workers. It is at
+	// most a third of Lease, so that a lease survives two lost heartbeats.
 	Heartbeat time.Duration
-	// WorkerGone is how long a worker may be away before it is not expected back:
-	// 30 s, or three times Lease where that is more.
+	// WorkerGone is how long a disconnected worker is expected back: 30 s, or three times Lease if
+	// that is longer.
 	WorkerGone time.Duration
-	// TargetLease is how long a batch that is cut by measured speed should
-	// take: the ledger's own default.
+	// TargetLease is how long an automatically sized batch should take: the ledger's default.
 	TargetLease time.Duration
 
-	// Quotas are how many leases a user may have at a time, over all of his
-	// jobs, by his name; there are none by default. Names have 1 to 63 bytes.
+	// Quotas limit the concurrent leases of each named user, over all jobs: none. A name has 1 to
+	// 63 bytes.
 	Quotas map[string]int
 	// DefaultQuota is the quota of every user that Quotas does not name: none.
 	DefaultQuota int
 	// MaxBatchTime is the longest time for one attempt at a batch: no limit.
 	MaxBatchTime time.Duration
 
-	// KeepFor is how long an ended job, and its result, is kept when its client
-	// did not say: 1 h.
+	// KeepFor is how long an ended job and its result are kept, unless the job sets that: 1 h.
 	KeepFor time.Duration
 
-	// LoneWorker says that there is one worker and will be no other: failures do
-	// not name it then.
+	// LoneWorker means that there is exactly one worker. Failures then omit its name.
 	LoneWorker bool
 
 	// MaxUpload bounds the files that a client uploads with a job, in bytes: 100 GiB.
 	MaxUpload int64
 
-	// Access is what clients may do with the jobs of others: AccessOwn.
+	// Access says what clients may do with other users' jobs: AccessOwn.
 	Access Access
 
-	// MaxMemory is what callers may take of this process's memory, in bytes: a quarter each
-	// for open calls, for large requests, for what is kept of jobs, and for results on their
-	// way: 1 GiB.
+	// MaxMemory is the memory for callers, in bytes: 1 GiB. Open calls, large messages, job
+	// definitions and results in transit get a quarter each.
 	MaxMemory int64
-	// MaxJobs bounds the jobs that have not ended: 20,000. Nobody may have more of them than
-	// he leaves to others.
+	// MaxJobs limits the unfinished jobs: 20,000. A user may have only as many as remain free.
 	MaxJobs int
-	// WaitForWorker is how long a job waits for a worker that can run it, while there are
-	// others: 24 h.
+	// WaitForWorker is how long a job waits when workers are attached but none can run it: 24 h.
 	WaitForWorker time.Duration
-	// KeepJobs is how many ended jobs are remembered at most, newest first: 1,000.
+	// KeepJobs is how many of the newest ended jobs are kept: 1,000.
 	KeepJobs int
 	// MaxSessions bounds the workers that are attached at one time: 10,000.
 	MaxSessions int
-	// MaxWatchers bounds the WatchJob streams: 20,000. Nobody may have more than he leaves to
-	// others.
+	// MaxWatchers limits the WatchJob streams: 20,000. A caller may have only as many as remain
+	// free.
 	MaxWatchers int
-	// MaxReaders bounds those who read results at one time, likewise: 512.
+	// MaxReaders limits the streams that read results in the same way: 512.
 	MaxReaders int
 
-	// Inbox is how many calls wait for the ledger before further ones are
-	// refused, and sessions are slowed down: 4,096.
+	// Inbox is how many calls may wait for the ledger: 4,096. Further calls are rejected, and
+	// sessions are slowed down.
 	Inbox int
-	// SessionQueue is how many leases, acknowledgements and other orders wait
-	// for a worker that does not read, before it is disconnected: 100,000.
+	// SessionQueue is how many orders may wait for a slow worker before it is disconnected:
+	// 100,000.
 	SessionQueue int
 	// MaxMessage bounds a message to the coordinator in bytes, and with it a
 	// plan: 64 MiB.
 	MaxMessage int
 }
 
-// What a worker or client can be told in one go.
+// Bounds of the settings.
 const (
 	minLease     = 100 * time.Millisecond
 	maxLease     = time.Hour
@@ -136,16 +124,15 @@ const (
 	maxKeep      = 10 * 365 * 24 * time.Hour
 	maxAddress   = 255
 
-	// memoryShares is into how many parts MaxMemory is divided, and minMemory the least
-	// that makes sense.
+	// memoryShares is the number of equal parts of MaxMemory, and minMemory is its minimum.
 	memoryShares = 4
 	minMemory    = 64 << 20
 )
 
-// DefaultMaxUpload is MaxUpload where nobody says.
+// DefaultMaxUpload is the default of MaxUpload.
 const DefaultMaxUpload = 100 << 30
 
-// withDefaults fills in what was left at zero.
+// withDefaults fills in the zero fields.
 func (c Config) withDefaults() Config {
 	usual := ledger.DefaultConfig()
 	if c.Logger == nil {
@@ -183,7 +170,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// check tells all that is wrong with the settings at once.
+// check returns all errors in the settings.
 func (c Config) check() error {
 	if err := errors.Join(c.checkTimes(), c.checkLimits(), c.checkQuotas()); err != nil {
 		return err
@@ -191,8 +178,7 @@ func (c Config) check() error {
 	return c.ledger().Check()
 }
 
-// checkTimes tells what is wrong with the times of leases and workers. Those
-// that depend on another one are looked at once that is right.
+// checkTimes checks the durations. Lease comes first, because other bounds depend on it.
 func (c Config) checkTimes() error {
 	if err := within("Lease (--lease)", c.Lease, minLease, maxLease); err != nil {
 		return err
@@ -240,7 +226,7 @@ func (c Config) checkQuotas() error {
 	return errors.Join(faults...)
 }
 
-// ledger is the part of the config that is the ledger's.
+// ledger returns the ledger's settings.
 func (c Config) ledger() ledger.Config {
 	l := ledger.DefaultConfig()
 	l.Fleet.Lease, l.Fleet.Heartbeat, l.Fleet.Gone, l.Fleet.MaxWorkers = c.Lease, c.Heartbeat, c.WorkerGone, c.MaxSessions
@@ -260,7 +246,7 @@ func within[T int | int64 | time.Duration](name string, v, low, high T) error {
 	return nil
 }
 
-// figure is a setting as it is written.
+// figure formats the value of a setting.
 func figure[T int | int64 | time.Duration](v T) string {
 	if d, ok := any(v).(time.Duration); ok {
 		return api.FormatDuration(d)

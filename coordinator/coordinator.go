@@ -1,11 +1,10 @@
-// Package coordinator is the shell around the ledger: it carries events in
-// from gRPC calls and the clock, and orders out to workers, clients and the store.
-// What is decided here is how they travel: queues, message sizes, what waits for
-// the log, and what happens to a peer that is too slow. What is done with a job is
-// decided in [github.com/millrace/millrace/coordinator/ledger], and never here.
+// Package coordinator is the shell around the ledger. It brings events from gRPC calls and the
+// clock, and delivers orders to workers, clients and the store. It decides about queues, message
+// sizes and slow peers; package ledger decides about jobs, and package dispatch about what waits
+// for the log.
 //
-// One goroutine owns the ledger and all that belongs to it (owner); calls knock
-// by sending it a function. A handler decodes, asks and encodes.
+// One goroutine, the owner, runs the ledger. A handler decodes its request, sends the owner a
+// function (ask), and encodes the answer.
 package coordinator
 
 import (
@@ -28,7 +27,7 @@ import (
 	"github.com/millrace/millrace/store/remote"
 )
 
-// errStopped is what a call gets that the coordinator outlives no more.
+// errStopped is the error for calls when the coordinator stops.
 var errStopped = api.Errorf(api.Unavailable, "the coordinator is stopping; try again when it is back")
 
 // Coordinator serves jobs to clients and leases to workers.
@@ -36,21 +35,21 @@ type Coordinator struct {
 	config      Config
 	health      *health.Server
 	routing     atomic.Pointer[routing]
-	owner       *owner // of its own goroutine, that of Run
+	owner       *owner // used only by Run's goroutine
 	inbox       chan inboxItem
-	ended       chan struct{} // closed when the owner has
+	ended       chan struct{} // closed when the owner has stopped
 	work        gate
 	admit       *admission.Gate
-	results     *admission.Budget // for what is on its way to those who read
+	results     *admission.Budget // memory for results in transit
 	queuedCalls *admission.Budget // calls that wait for the owner
-	claimed     atomic.Int64      // bytes of the submissions that are on their way into the log
+	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
 
-	probe  string        // an object that workers look for in the store
-	probes chan struct{} // holds one for each worker that is being probed
+	probe  string        // the object by which workers recognize the store
+	probes chan struct{} // a semaphore for probes of workers' addresses
 	dial   dialer
 }
 
-// New makes a coordinator, or tells everything that is wrong with its config.
+// New returns a coordinator, or all errors in its config.
 func New(config Config) (*Coordinator, error) {
 	config = config.withDefaults()
 	if err := config.check(); err != nil {
@@ -78,9 +77,8 @@ func (c *Coordinator) Limits() (memory int64, workers int) {
 	return c.config.MaxMemory, c.config.MaxSessions
 }
 
-// Run serves until the context ends, and returns when everything that it
-// started has ended: streams that are open get UNAVAILABLE. It is called once.
-// Calls that arrive before it wait; calls that arrive after it fail.
+// Run serves until the context ends, and returns when all its goroutines have ended. Open streams
+// get UNAVAILABLE. Call it once. Earlier calls wait for it, and later calls fail.
 func (c *Coordinator) Run(ctx context.Context) error {
 	c.createProbe(ctx)
 	err := c.owner.run(ctx)
@@ -91,9 +89,8 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	return err
 }
 
-// Register adds the services to a server that was made with ServerOptions: jobs, their
-// results by Arrow Flight, the fleet, workers and their outputs, health and reflection. It
-// returns what takes others, which are served behind the same door.
+// Register adds all services to a server that has ServerOptions. Services that are added to the
+// returned registrar get the same admission control.
 func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	services := c.admit.Guard(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
@@ -106,13 +103,13 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	return services
 }
 
-// What a connection is held to.
+// Limits of a connection.
 const (
-	// keepaliveAfter a silence of the peer the connection is probed.
+	// keepaliveAfter is how long a peer may be silent before it is pinged.
 	keepaliveAfter = 30 * time.Second
-	// keepaliveAnswer is how long the probe's answer may take.
+	// keepaliveAnswer is the timeout of that ping.
 	keepaliveAnswer = 10 * time.Second
-	// keepaliveMin is how often a peer may probe.
+	// keepaliveMin is the shortest time between a peer's pings.
 	keepaliveMin = 5 * time.Second
 	// streamWindow is how many bytes may wait unread in one stream.
 	streamWindow = 256 << 10
@@ -122,15 +119,14 @@ const (
 	maxHeaders = 16 << 10
 )
 
-// ServerOptions are the options that a server for this coordinator must be
-// made with: who is let in, message sizes, keepalive, windows, and that records pass as
-// bytes.
+// ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
+// the codec, message sizes, windows and keepalive.
 func (c *Coordinator) ServerOptions() []grpc.ServerOption {
 	return append(c.admit.Options(),
 		grpc.ForceServerCodecV2(raw.Codec()),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(c.config.MaxMessage),
-		grpc.MaxSendMsgSize(maxMessage), // a lease may name as many files as a plan, and more of each
+		grpc.MaxSendMsgSize(maxMessage), // a lease can be larger than its plan
 		grpc.InitialWindowSize(streamWindow),
 		grpc.InitialConnWindowSize(connWindow),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveAfter, Timeout: keepaliveAnswer}),

@@ -22,8 +22,7 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// Observe tells the coordinator what gossip holds of a member. It is called
-// with every change, in order, and may wait for room.
+// Observe passes on gossip's view of a member. Call it for every change, in order. It may block.
 func (c *Coordinator) Observe(m gossip.Member) {
 	c.post(func() { c.owner.observe(m) })
 }
@@ -44,24 +43,24 @@ func (o *owner) observe(m gossip.Member) {
 	}
 }
 
-// gossiped tells the ledger what gossip holds of a worker.
+// gossiped gives the ledger gossip's opinion of a worker.
 func (l *leader) gossiped(m gossip.Member) {
 	if m.Role == gossip.Worker {
 		l.step(ledger.Gossiped{Worker: plan.WorkerID(m.Name), Incarnation: m.Incarnation, Opinion: opinions[m.Opinion]})
 	}
 }
 
-// opinions are gossip's as the ledger knows them.
+// opinions maps gossip's opinions to the ledger's.
 var opinions = map[gossip.Opinion]workers.Opinion{
 	gossip.Alive: workers.OpinionAlive, gossip.Suspect: workers.OpinionSuspect,
 	gossip.Dead: workers.OpinionDead, gossip.Left: workers.OpinionLeft,
 }
 
-// known is what is kept of a worker beside what the ledger knows.
+// workerInfo is what the leader knows of a worker besides the ledger.
 type workerInfo struct {
-	intro  workerIntro        // in its last session
-	probe  context.CancelFunc // ends the probing of its address; nil when there is none
-	state  workers.State      // when a line was last written about it
+	intro  workerIntro        // from its last session
+	probe  context.CancelFunc // stops the probe of its address; nil for none
+	state  workers.State      // the last logged state
 	reason string
 	fullAt plan.Time // when it last reported a full disk; 0 for never
 }
@@ -101,10 +100,10 @@ func (k *workerInfo) stopProbe() {
 	}
 }
 
-// workerTable is what is known of the workers that have attached.
+// workerTable holds the workers that have attached.
 type workerTable struct {
 	workers map[plan.WorkerID]*workerInfo
-	refused map[refusal]bool // sessions of which there was a line lately
+	refused map[refusal]bool // the refusals that were logged recently
 	since   plan.Time
 }
 
@@ -112,7 +111,7 @@ func newWorkerTable() workerTable {
 	return workerTable{workers: make(map[plan.WorkerID]*workerInfo), refused: make(map[refusal]bool)}
 }
 
-// of is what is known of a worker, from now on.
+// of returns a worker's entry, and creates it if necessary.
 func (b *workerTable) of(id plan.WorkerID) *workerInfo {
 	k := b.workers[id]
 	if k == nil {
@@ -122,8 +121,8 @@ func (b *workerTable) of(id plan.WorkerID) *workerInfo {
 	return k
 }
 
-// refusal is what there is one line about in refusalEvery: whoever is refused tries
-// again and again.
+// refusal is the key of a log line. A refused worker keeps retrying, so each key is logged once in
+// refusalEvery.
 type refusal struct {
 	worker plan.WorkerID
 	kind   workers.Refusal
@@ -134,7 +133,7 @@ const (
 	maxRefusals  = 1_000
 )
 
-// refuses notes that a session is refused, and says whether that is news.
+// firstRefusal records a refused session, and reports whether to log it.
 func (b *workerTable) firstRefusal(e ledger.RefuseSession, now plan.Time) bool {
 	if now.Sub(b.since) > refusalEvery || len(b.refused) >= maxRefusals {
 		clear(b.refused)
@@ -146,8 +145,8 @@ func (b *workerTable) firstRefusal(e ledger.RefuseSession, now plan.Time) bool {
 	return !known
 }
 
-// workerChanged logs a worker's transition, if there was one: of one that is
-// away also what has become known of that since. That it attached was told.
+// workerChanged logs a worker's new state, or a new reason why it is away. The first attach has its
+// own line.
 func (l *leader) workerChanged(id plan.WorkerID) {
 	k := l.fleet.workers[id]
 	if k == nil {
@@ -180,10 +179,10 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 		"session", shown(pb.SessionOpinion(v.Session)), "gossip", shown(pb.GossipOpinion(v.Opinion())))
 }
 
-// shown is a value of an enum in words.
+// shown returns the short name of an enum value.
 func shown(value protoreflect.Enum) string { return cmp.Or(api.ShortName(value), "unknown") }
 
-// worker is how a worker is, for people.
+// worker returns the view of a worker for clients.
 func (l *leader) worker(v why.Worker) *pb.Worker {
 	m := wire.Worker(v)
 	if k := l.fleet.workers[v.Worker.Worker]; k != nil {
@@ -200,8 +199,8 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	return m
 }
 
-// elsewhere is why a worker that lives may have no session here: it may have one
-// with another coordinator. It is empty when there is none.
+// elsewhere explains that a live worker may be attached to another leader. It returns "" if gossip
+// knows none.
 func (l *leader) elsewhere() string {
 	var where []string
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// Limits and defaults of what operators say.
+// Limits and defaults of operators' requests.
 const (
 	maxSelected   = 10_000
 	defaultDrain  = 30 * time.Second
@@ -25,13 +25,13 @@ const (
 	maxNamesShown = 8
 )
 
-// fleetService is how operators look at the workers, and empty them.
+// fleetService implements the calls for operators.
 type fleetService struct {
 	pb.UnimplementedFleetServiceServer
 	c *Coordinator
 }
 
-// ListWorkers tells of all workers that the coordinator or gossip knows.
+// ListWorkers lists all workers that the coordinator or gossip knows.
 func (s *fleetService) ListWorkers(ctx context.Context, _ *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
 	l, err := s.c.leading(ctx)
 	if err != nil {
@@ -49,8 +49,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, _ *pb.ListWorkersRequest
 	})
 }
 
-// wanted is how many slots the fleet should have, and how many workers that is, if they are as
-// those of these that are attached.
+// wanted returns how many slots the fleet needs, and how many workers of average size that is.
 func (l *leader) wanted(now []why.Worker) (slots, workers int) {
 	slots = l.ledger.Wanted(l.now)
 	have, attached := 0, 0
@@ -60,12 +59,12 @@ func (l *leader) wanted(now []why.Worker) (slots, workers int) {
 		}
 	}
 	if attached == 0 {
-		return slots, min(slots, 1) // how large they are is known once there is one
+		return slots, min(slots, 1) // their size is unknown until one attaches
 	}
 	return slots, (slots*attached + have - 1) / have
 }
 
-// DrainWorkers has workers finish what they run, and leave.
+// DrainWorkers makes workers finish their batches and exit.
 func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
 	within, err := drainTime(r.GetWithin())
 	if err != nil {
@@ -79,7 +78,7 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 	return &pb.DrainWorkersResponse{Workers: workers}, err
 }
 
-// drainTime is how long a drain may take.
+// drainTime validates the timeout of a drain, and applies its default.
 func drainTime(d *durationpb.Duration) (time.Duration, error) {
 	if d == nil {
 		return defaultDrain, nil
@@ -108,8 +107,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 	})
 }
 
-// standby is the address of a coordinator that could take over, by name; empty where there is
-// none.
+// standby returns the address of another live coordinator, or "" if there is none.
 func (l *leader) standby() string {
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {
 		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && !slices.Contains(m.Addresses, l.c.config.Address) {
@@ -146,8 +144,7 @@ func cordonError(a ledger.Answer) error {
 	return nil
 }
 
-// order brings the ledger an operator's wish for workers. It is answered by how
-// they are when that was done.
+// order applies an operator's request to the selected workers, and returns their new views.
 func (s *fleetService) order(ctx context.Context, who *pb.WorkerSelector, step func(l *leader, ids []plan.WorkerID, done func(error))) ([]*pb.Worker, error) {
 	if err := checkSelector(who); err != nil {
 		return nil, err
@@ -166,7 +163,7 @@ func (s *fleetService) order(ctx context.Context, who *pb.WorkerSelector, step f
 	})
 }
 
-// workersNamed is how workers are, by name.
+// workersNamed returns the views of workers.
 func (l *leader) workersNamed(ids []plan.WorkerID) []*pb.Worker {
 	workers := make([]*pb.Worker, 0, len(ids))
 	for _, id := range ids {
@@ -177,7 +174,7 @@ func (l *leader) workersNamed(ids []plan.WorkerID) []*pb.Worker {
 	return workers
 }
 
-// checkSelector tells what is wrong with a selector.
+// checkSelector validates a selector.
 func checkSelector(who *pb.WorkerSelector) error {
 	switch {
 	case len(who.GetNames()) == 0 && len(who.GetLabels()) == 0:
@@ -190,7 +187,7 @@ func checkSelector(who *pb.WorkerSelector) error {
 	return nil
 }
 
-// selected are the workers that a selector means, by rising name.
+// selected returns the workers that match a selector, sorted by name.
 func selected(who *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
 	named := make(map[plan.WorkerID]bool)
 	for _, name := range who.GetNames() {
@@ -211,8 +208,7 @@ func selected(who *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, er
 	return ids, nil
 }
 
-// carries says whether a worker carries all of the labels, of which there is
-// one at the least.
+// carries reports whether a worker has all the labels. No worker matches an empty set.
 func carries(has []plan.Label, labels map[string]string) bool {
 	found := 0
 	for _, l := range has {
@@ -223,8 +219,7 @@ func carries(has []plan.Label, labels map[string]string) bool {
 	return found > 0 && found == len(labels)
 }
 
-// nearest names the workers that somebody who wrote a name may have meant:
-// those that begin most like it.
+// nearest suggests the workers whose names have the longest prefix in common with a name.
 func nearest(name string, workers []why.Worker) string {
 	if len(workers) == 0 {
 		return "none is known"
@@ -240,7 +235,7 @@ func nearest(name string, workers []why.Worker) string {
 	return "known are " + strings.Join(names, ", ")
 }
 
-// commonPrefix is how many bytes two names begin with alike.
+// commonPrefix returns the length of the common prefix of two strings.
 func commonPrefix(a, b string) int {
 	n := 0
 	for n < min(len(a), len(b)) && a[n] == b[n] {

@@ -17,38 +17,36 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 )
 
-// fragmentsKept is up to how many fragments a job's are kept decoded. Beyond
-// it each is decoded for every lease that reads it: those are files that are
-// small, and read once.
+// fragmentsKept is the size of the largest plan whose decoded fragments are cached. Larger plans
+// mostly have small files, which one lease reads once.
 const fragmentsKept = 4_096
 
-// job is what the leader keeps of a job for its messages. All but the watchers is
-// made from the ledger when it is needed, and can be dropped at any time.
+// job is what the leader keeps of a job besides the ledger: its streams, and a cache for messages.
 type job struct {
 	id          plan.JobID
 	name        string
 	names       jobNames
-	phase       state.Phase // of which there was a line
+	phase       state.Phase // the last logged phase
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
 	decoded
 }
 
-// decoded is what leases need of a job.
+// decoded caches the messages that a job's leases need. It can be dropped at any time.
 type decoded struct {
 	basis     uint64 // the job's Basis when the rest was decoded
 	spec      *pb.JobSpec
 	uploads   []*pb.Upload
-	plan      *plan.Plan // nil before there is one
+	plan      *plan.Plan // nil before planning
 	shared    *pb.Plan   // the plan without fragments and stages
 	fragments []*pb.Fragment
 	contexts  map[int]*pb.JobContext // by stage
-	warned    map[warning]bool       // what was logged of its workers
+	warned    map[warning]bool       // the warnings that were logged
 }
 
-// find is the job with a number, if the ledger knows it. One that was just forgotten is in
-// jobs until that is durable.
+// find returns a job that the ledger knows. It asks the ledger, because l.jobs keeps a forgotten
+// job until that fact is durable.
 func (l *leader) find(id plan.JobID) (*job, error) {
 	if l.ledger.State().Job(id) == nil {
 		return nil, l.unknown(id)
@@ -64,7 +62,7 @@ func (l *leader) unknown(id plan.JobID) error {
 		l.names.name(id), l.c.config.KeepJobs)
 }
 
-// job is a job that the ledger knows.
+// job returns the entry of a job, and creates it if necessary.
 func (l *leader) job(id plan.JobID) *job {
 	j := l.jobs[id]
 	if j == nil {
@@ -74,7 +72,7 @@ func (l *leader) job(id plan.JobID) *job {
 	return j
 }
 
-// view is how a job is, for clients.
+// view returns the state of a job for clients.
 func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	v, ok := l.ledger.Job(id, l.now)
 	if !ok {
@@ -90,8 +88,8 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	return view, nil
 }
 
-// context is what all leases of a stage share; of stage 0, those that plan. Old is the job
-// whose place this one takes; nil for none.
+// context returns the message that all leases of a stage share. Stage 0 is planning. Old is the job
+// that this one replaces, or nil.
 func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if j.basis != sj.Basis { // the job has started again, and gets another plan
 		j.decoded = decoded{basis: sj.Basis}
@@ -107,7 +105,7 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(first)
 	}
-	if stage == 0 && old != nil && old.Plan != nil { // whose columns have the same types
+	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
 		c.Plan = wire.Shared(old.Plan.Payload)
 	}
 	if stage == 0 {
@@ -134,13 +132,13 @@ func (j *job) learnUploads(sj *state.Job) {
 func digest(c *pb.JobContext) string {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(c)
 	if err != nil {
-		panic(fmt.Sprintf("coordinator: encode a context: %v", err)) // all of it was decoded here
+		panic(fmt.Sprintf("coordinator: encode a context: %v", err)) // it holds only decoded messages
 	}
 	sum := sha256.Sum256(b)
 	return hex.EncodeToString(sum[:])
 }
 
-// Fragment is a fragment of the job's plan, without its cuts.
+// Fragment returns a fragment of the job's plan, without its cuts.
 func (j *job) Fragment(i int) *pb.Fragment {
 	if len(j.plan.Fragments) > fragmentsKept {
 		return wire.Fragment(j.plan.Fragments[i].Payload)
@@ -154,7 +152,7 @@ func (j *job) Fragment(i int) *pb.Fragment {
 	return j.fragments[i]
 }
 
-// changed wakes those who watch a job.
+// changed logs a job's new phase, and wakes its watchers and subscribers.
 func (l *leader) changed(id plan.JobID) {
 	sj := l.ledger.State().Job(id)
 	if sj == nil {
@@ -171,8 +169,7 @@ func (l *leader) changed(id plan.JobID) {
 	l.publishSoon(j)
 }
 
-// jobEnded is the last transition of a job: all who wait for it are told, and of
-// its workers those that may keep something of it.
+// jobEnded starts the cleanup of a job, and informs its workers and clients.
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.chores.cleanUp(e)
 	for _, s := range l.sessions {
@@ -214,8 +211,7 @@ func (l *leader) announceEnd(j *job) {
 	}
 }
 
-// endError is what the reader of an ended job's result gets, nil when the job
-// is done.
+// endError returns the error for reading the result of a failed or cancelled job, or else nil.
 func endError(view *pb.Job) error {
 	switch view.GetState() {
 	case pb.JobState_JOB_STATE_FAILED:
@@ -226,18 +222,18 @@ func endError(view *pb.Job) error {
 	return nil
 }
 
-// warning is something that a worker lacks for a job: all of it, or a file.
+// warning is the key of a log line about a worker that can't run a job or see its input.
 type warning struct {
 	worker plan.WorkerID
 	class  plan.Class
 }
 
-// warn logs what a worker lacks for a job, once: that costs work that is done
-// elsewhere, and shows nowhere else.
+// warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so
+// the problem would otherwise be invisible.
 func (l *leader) warn(worker plan.WorkerID, o *plan.Outcome) {
 	what := map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}[o.Class]
 	j, w := l.jobs[o.Range.Job], warning{worker, o.Class}
-	if what == "" || j == nil || j.warned[w] || l.c.config.LoneWorker { // whose job ends by it, and says so itself
+	if what == "" || j == nil || j.warned[w] || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
 		return
 	}
 	if j.warned == nil {

@@ -25,14 +25,14 @@ const (
 	maxRunning    = 1_000
 )
 
-// jobService is how programs submit jobs and follow them.
+// jobService implements the calls that submit and follow jobs.
 type jobService struct {
 	pb.UnimplementedJobServiceServer
 	c *Coordinator
 }
 
-// jobOf is the job of a name that a client gave, if he may do with it what he wants, and
-// the leader that knows it. It is the one way from a name to a job.
+// jobOf returns the leader and the ID for a job's name, if the caller may perform the action. Every
+// call finds its job this way.
 func (c *Coordinator) jobOf(ctx context.Context, name string, wants action) (*leader, plan.JobID, error) {
 	l, err := c.leading(ctx)
 	if err != nil {
@@ -90,7 +90,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	})
 }
 
-// replacing is the leader, and the job whose place a new one is to take; 0 for none.
+// replacing returns the leader, and the job that the new one replaces, or 0.
 func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*leader, plan.JobID, error) {
 	if r.GetReplaces() != "" {
 		return s.c.jobOf(ctx, r.GetReplaces(), toChange)
@@ -99,8 +99,8 @@ func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*le
 	return l, 0, err
 }
 
-// replaced is the first job of those whose places were taken, one after the other, up to the
-// old one, if a new one can take the place of that; 0 for none.
+// replaced checks that the new job can replace the old one. It returns the first job in the chain
+// of replacements, or 0 without an old job.
 func (l *leader) replaced(old plan.JobID, r *pb.SubmitJobRequest) (plan.JobID, error) {
 	if old == 0 {
 		return 0, nil
@@ -117,8 +117,8 @@ func (l *leader) replaced(old plan.JobID, r *pb.SubmitJobRequest) (plan.JobID, e
 	return cmp.Or(sj.Settings.Writer, old), nil
 }
 
-// checkSubmission tells everything that is wrong with a submission. Alone is the one worker
-// that there is, in the process of its client.
+// checkSubmission validates a submission. Alone means that the only worker runs in the client's
+// process.
 func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 	if len(r.GetKey()) > api.MaxKeyBytes {
 		return api.Errorf(api.Invalid, "the key has %d bytes; at most %d are allowed", len(r.GetKey()), api.MaxKeyBytes)
@@ -138,13 +138,13 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 	if err := api.Check(r.GetSpec()).Invalid(); err != nil {
 		return err
 	}
-	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // who reads it itself
+	if r.GetSpec().GetSource().GetStdin() && !(r.GetSpec().GetFollow() != nil && alone) { // that worker reads the client's stdin itself
 		return api.Errorf(api.Invalid, "source.stdin: the client must put its standard input where workers can read it, and submit that as a file")
 	}
 	return nil
 }
 
-// answered is the job that a request was about, or why it was refused.
+// answered converts the ledger's answer into a job's view or an error.
 func (l *leader) answered(a ledger.Answer, key string) (*pb.Job, error) {
 	if err := l.refusal(a, key); err != nil {
 		return nil, err
@@ -181,7 +181,7 @@ func (l *leader) refusal(a ledger.Answer, key string) error {
 	return api.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
 }
 
-// GetJob tells how a job is.
+// GetJob returns the state of a job.
 func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
@@ -191,7 +191,7 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	return &pb.GetJobResponse{Job: view}, err
 }
 
-// ListJobs tells of all jobs, newest first.
+// ListJobs lists jobs, newest first.
 func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.ListJobsResponse, error) {
 	if r.GetLimit() > maxListed {
 		return nil, api.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
@@ -217,7 +217,7 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	})
 }
 
-// WatchJob tells how a job is, now and whenever that changes.
+// WatchJob streams the state of a job, now and after every change.
 func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toRead)
 	if err != nil {
@@ -255,7 +255,7 @@ func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.J
 	})
 }
 
-// RemoveJob forgets a job that has ended, and its result with it.
+// RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
 	removed := func(l *leader, a ledger.Answer, _ string) (*pb.RemoveJobResponse, error) {
 		return &pb.RemoveJobResponse{}, l.refusal(a, "")
@@ -265,7 +265,7 @@ func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb
 	})
 }
 
-// order brings the ledger a client's wish for a job, and waits for its answer.
+// order gives the ledger a client's request about a job, and waits for the answer.
 func order[T any](ctx context.Context, c *Coordinator, name string,
 	answered func(*leader, ledger.Answer, string) (T, error), event func(plan.RequestID, plan.JobID) ledger.Event) (T, error) {
 	l, id, err := c.jobOf(ctx, name, toChange)
@@ -279,7 +279,7 @@ func order[T any](ctx context.Context, c *Coordinator, name string,
 	})
 }
 
-// ExplainJob tells the plan, and why what waits is waiting.
+// ExplainJob returns a job's plan, and the reasons why it waits.
 func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*pb.ExplainJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
@@ -317,7 +317,7 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.letters(ctx, id, stream) })
 }
 
-// DropDeadLetters forgets them.
+// DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
 	dropped := func(l *leader, a ledger.Answer, _ string) (*pb.DropDeadLettersResponse, error) {
 		return &pb.DropDeadLettersResponse{}, l.refusal(a, "")

@@ -20,37 +20,37 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// leader is all that there is while this coordinator leads. But for what stands
-// first it belongs to the owner's goroutine.
+// leader is the state of one term. Any goroutine may use the first group of fields, and the
+// budgets. The others belong to the owner.
 type leader struct {
 	c         *Coordinator
 	logger    *slog.Logger
-	ctx       context.Context // ends with the term, for the reason that its calls are told
+	ctx       context.Context // ends with the term; its cause is the error for calls
 	end       context.CancelCauseFunc
 	names     jobNames
 	jobOwners jobOwners
 	chores    *chores
-	fence     plan.Fence // that of no lease
+	fence     plan.Fence // the log and the term, without a lease
 	uptime    atomic.Pointer[uptime]
 
 	ledger *ledger.Ledger
 	now    plan.Time
-	ticked time.Time // when that was
+	ticked time.Time // the clock reading behind now
 	timer  *time.Timer
-	wake   plan.Time // when it is set to
+	wake   plan.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
 	stalled    error                 // the error for clients while the store fails
 	calls      map[*func(error)]bool // for each call that waits for the log, the function that fails it
 
 	sessions map[plan.WorkerID]*session
-	arriving *session   // the one whose attach the ledger is looking at
-	dirty    []*session // those with something to send
+	arriving *session   // the session whose attach the ledger is handling
+	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
-	members  map[string]gossip.Member // the owner's
+	members  map[string]gossip.Member // shared with the owner
 
 	jobs map[plan.JobID]*job
-	// What clients may do at a time: watch jobs, read results and upload files.
+	// Limits for streams that watch jobs, read results and upload files.
 	watchers, readers, uploaders *admission.Budget
 }
 
@@ -88,8 +88,8 @@ func newLeader(o *owner, n log.Leading) *leader {
 	return l
 }
 
-// tick looks at the clock: once for all that is served together. Where that is set back, time goes
-// on by what has passed.
+// tick reads the clock, once for each round of calls. If the clock is set back, l.now still
+// advances by the elapsed time.
 func (l *leader) tick() {
 	now := time.Now()
 	if !l.ticked.IsZero() {
@@ -155,8 +155,8 @@ func (l *leader) Do(order ledger.Order) {
 	}
 }
 
-// to is what gathers for a session, nil when that is not the worker's session
-// any more: what it should have been told, its next attach makes good.
+// to returns the next message for a session, or nil if the session has ended. The worker's next
+// attach makes up for lost orders.
 func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *pb.SessionResponse {
 	s := l.sessions[worker]
 	if s == nil || s.number != number {
@@ -169,7 +169,7 @@ func (l *leader) to(worker plan.WorkerID, number plan.SessionID) *pb.SessionResp
 	return s.out
 }
 
-// flush hands what gathered for each session to its writer.
+// flush moves each session's next message into its outbox.
 func (l *leader) flush() {
 	for i, s := range l.dirty {
 		if err := s.box.Put(s.out); err != nil {
@@ -189,7 +189,7 @@ func (l *leader) grant(e ledger.Grant) {
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
 	shared := j.context(e.Lease.Range.Stage, sj, l.ledger.State().Job(sj.Settings.Replaces))
 	if s.known.learn(shared) {
-		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // it lives again: first things first
+		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
 			l.flush()
 			out = l.to(e.Worker, e.Session)
 		}

@@ -12,28 +12,28 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// letterReading is the reading by one client of the records that a job has set aside:
-// those of the moment when it began.
+// letterReading is one client's read of a job's dead letters. It covers the letters that existed
+// when it began.
 type letterReading struct {
 	l      *leader
 	id     plan.JobID
-	at     plan.Position // up to where it was told parts
-	end    plan.Position // where it ends
-	gone   cut.Set       // those that were tried again
+	at     plan.Position // the end of the parts found so far
+	end    plan.Position // the end of the read
+	gone   cut.Set       // letters that were retried
 	stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]
 
 	waiting *pb.ReadDeadLettersResponse
-	bytes   int // of what waits
+	bytes   int // the size of waiting
 	room    frameBuffer
 }
 
-// letterPart is a done range of letters, whose numbers begin at from.
+// letterPart is an output with dead letters. The first has the number from.
 type letterPart struct {
 	plan.Output
 	from plan.Position
 }
 
-// letters passes on the records that a job has set aside.
+// letters streams a job's dead letters.
 func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	r := &letterReading{l: l, id: id, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
 	w := newSubscriber(ctx)
@@ -62,8 +62,8 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerS
 	return r.send()
 }
 
-// find returns what follows, nothing at the end. It is called by the owner. Only the
-// last part grows, so none is told twice.
+// find returns the next parts, or none at the end. It is called by the owner. Only the last part
+// can grow, so no part is returned twice.
 func (r *letterReading) find() (parts []letterPart, err error) {
 	sj := r.l.ledger.State().Job(r.id)
 	if sj == nil {
@@ -78,7 +78,7 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 	return parts, nil
 }
 
-// pass passes on the letters of a part, but for those that were tried again.
+// pass sends the letters of a part, except the retried ones.
 func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	number := p.from
 	return r.l.c.frames(ctx, p.Output, &r.room, func(frame []byte) error {
@@ -96,7 +96,7 @@ func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	})
 }
 
-// add sends a letter, together with others as long as they are small.
+// add adds a letter to the next message. It first sends that message if it is full.
 func (r *letterReading) add(letter *pb.DeadLetter, size int) error {
 	if r.bytes > 0 && r.bytes+size > maxData {
 		if err := r.send(); err != nil {

@@ -17,13 +17,13 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// pollEvery is how often it is looked for more of what programs say.
+// pollEvery is how often the store is checked for new log pages.
 const pollEvery = time.Second
 
-// maxLogPage is how large a part may be that a worker has put there, in bytes.
+// maxLogPage is the size of the largest log page, in bytes.
 const maxLogPage = 1 << 20
 
-// ReadLogs streams what the programs of a job have said.
+// ReadLogs streams the standard error of a job's programs.
 func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreamingServer[pb.ReadLogsResponse]) error {
 	l, id, err := s.c.jobOf(stream.Context(), r.GetId(), toRead)
 	if err != nil {
@@ -34,8 +34,8 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	})
 }
 
-// readLogs passes on what workers have put into the store. Clocks differ, so that a part may
-// come before one that is there already: each is known by its name.
+// readLogs sends the log pages that workers have stored. Workers' clocks differ, so a new page may
+// sort before an old one, and sent pages are remembered by name.
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass func(*pb.ReadLogsResponse) error) error {
 	w := newSubscriber(ctx)
 	defer l.later(func() { l.unsubscribe(id, w) })
@@ -54,7 +54,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass 
 		look := time.NewTimer(pollEvery)
 		select {
 		case <-look.C:
-		case <-w.ended: // its workers are told just now, and have something left
+		case <-w.ended: // the workers still have to write their last pages
 			<-look.C
 			last = true
 		case <-ctx.Done():
@@ -64,7 +64,7 @@ func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass 
 	return err
 }
 
-// passLogs passes on what was not passed yet.
+// passLogs sends the pages that were not sent yet.
 func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]bool, pass func(*pb.ReadLogsResponse) error) error {
 	for object, err := range l.c.config.Store.List(ctx, output.LogPrefix(uint64(id)), "") {
 		if err != nil {

@@ -13,10 +13,10 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// metricsWithin is how long the owner may take to tell its figures.
+// metricsWithin is how long a scrape waits for the owner.
 const metricsWithin = 5 * time.Second
 
-// What Prometheus is told. Totals count from when this coordinator began to lead.
+// The metrics. Totals start when this coordinator becomes the leader.
 var (
 	metricLeads    = metric("leads", "Whether this coordinator leads: 0 for one that stands by.")
 	metricStalled  = metric("store_failing", "Whether the store fails, so that nothing new is leased or promised.")
@@ -40,14 +40,13 @@ func metric(name, help string, labels ...string) *prometheus.Desc {
 	return prometheus.NewDesc("millrace_"+name, help, labels, nil)
 }
 
-// Metrics tells Prometheus how this coordinator is, and all that it knows while it leads. It
-// asks when it is asked.
+// Metrics is a Prometheus collector. It asks the owner at each scrape.
 type Metrics struct{ Coordinator *Coordinator }
 
-// Describe names nothing: a stand-by has fewer figures than a leader.
+// Describe sends nothing, because the set of metrics depends on who leads.
 func (f Metrics) Describe(chan<- *prometheus.Desc) {}
 
-// readings are those of a moment.
+// readings are the values for one scrape.
 type readings struct {
 	leads, stalled bool
 	ledger         ledger.Figures
@@ -56,7 +55,7 @@ type readings struct {
 	wanted         int // workers
 }
 
-// Collect tells the figures.
+// Collect sends the current metrics.
 func (f Metrics) Collect(to chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsWithin, errBusy)
 	defer cancel()
@@ -96,7 +95,7 @@ func (o *owner) readings() readings {
 	return f
 }
 
-// teller puts figures into the form of Prometheus.
+// metricWriter sends values to Prometheus.
 type metricWriter struct{ to chan<- prometheus.Metric }
 
 func (t metricWriter) gauge(what *prometheus.Desc, value float64, labels ...string) {
@@ -131,7 +130,7 @@ func (t metricWriter) jobs(f *ledger.Figures) {
 	t.total(metricBytes, float64(f.Bytes))
 	for class, n := range f.Failed {
 		switch class := plan.Class(class); {
-		case class == plan.ClassExpired: // of which no worker tells
+		case class == plan.ClassExpired: // it has no OutcomeClass
 			t.total(metricFailed, float64(n), "expired")
 		case class > plan.ClassDoneWithSkips && class != plan.ClassReturned && class != plan.ClassCancelled:
 			t.total(metricFailed, float64(n), shown(pb.OutcomeClass(class)))

@@ -11,9 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 )
 
-// jobNames makes the identifiers of jobs that people see out of their numbers,
-// and back. The prefix is the log's own: whoever asks for a job of another log
-// is told so, and not of another job with the same number.
+// jobNames converts between job numbers and the IDs that users see. The prefix comes from the log's
+// name, so an ID from another log never finds the wrong job.
 type jobNames struct{ prefix string }
 
 func namesOf(log log.Name) jobNames {
@@ -24,11 +23,10 @@ func (n jobNames) name(id plan.JobID) string {
 	return n.prefix + strconv.FormatUint(uint64(id), 10)
 }
 
-// form is the form of every job's name, of this log or of another.
+// form matches the job IDs of every log.
 var form = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
 
-// number is the job that a name stands for, if this log may have one of that
-// name; otherwise it says why there is none.
+// number parses a job ID of this log.
 func (n jobNames) number(name string) (plan.JobID, error) {
 	digits, ours := strings.CutPrefix(name, n.prefix)
 	id, err := strconv.ParseUint(digits, 10, 64)
@@ -41,5 +39,5 @@ func (n jobNames) number(name string) (plan.JobID, error) {
 	return 0, api.Errorf(api.NotFound, "there is no job %s: names of this coordinator's jobs look like %s", api.Clip(strconv.Quote(name), maxNameShown), n.name(1))
 }
 
-// maxNameShown is how much of a name that makes no sense is repeated, in bytes.
+// maxNameShown is how many bytes of an invalid name an error quotes.
 const maxNameShown = 80

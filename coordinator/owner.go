@@ -15,24 +15,22 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// callsAtOnce is how many waiting calls the owner serves before it sends what
-// they led to.
+// callsAtOnce is how many queued calls the owner serves before it sends the resulting messages.
 const callsAtOnce = 64
 
-// owner is everything that belongs to the goroutine of Run: the log, and the leader
-// or, while another coordinator leads, the state that it follows.
+// owner is the state of Run's goroutine: the log, and either the leader or the replica.
 type owner struct {
 	c      *Coordinator
 	logger *slog.Logger
-	log    *log.Log // nil when nothing is kept
+	log    *log.Log // nil without Config.Lasting
 	timer  *time.Timer
 
 	leader  *leader          // nil while this coordinator does not lead
 	replica dispatch.Replica // follows the log while another coordinator leads
 	standby standby
-	stalled error // the store fails: what calls are told while nobody is known to lead
+	stalled error // the error for calls while the store fails
 
-	members map[string]gossip.Member // the newest process of each name that gossip knows
+	members map[string]gossip.Member // gossip's newest process for each name
 }
 
 func newOwner(c *Coordinator) *owner {
@@ -42,8 +40,8 @@ func newOwner(c *Coordinator) *owner {
 	}
 }
 
-// begin opens the log, and returns what tells of news. Without one this coordinator
-// leads at once.
+// begin opens the log, and returns the channel that signals its news. Without a log, this
+// coordinator leads at once.
 func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
 		one := log.Leading{Term: 1}
@@ -87,8 +85,8 @@ func (o *owner) run(ctx context.Context) error {
 	}
 }
 
-// finish has all facts written down before a term ends, unless the store fails: who leads
-// next would have done again what rests on the others.
+// finish waits until all facts are durable, unless the store fails. Otherwise the next leader would
+// repeat finished work.
 func (o *owner) finish(news <-chan struct{}) error {
 	if o.log == nil || o.leader == nil {
 		return nil
@@ -116,7 +114,7 @@ func (o *owner) close() {
 	}
 }
 
-// serve does what calls ask for: the first one, and those that wait already.
+// serve runs an inbox item, and then others that are already queued.
 func (o *owner) serve(k inboxItem) {
 	if o.leader != nil {
 		o.leader.tick()
@@ -139,7 +137,7 @@ func (o *owner) serve(k inboxItem) {
 	}
 }
 
-// follow takes what is new in the log.
+// follow handles the log's news, and starts a snapshot when one is due.
 func (o *owner) follow() error {
 	for _, n := range o.log.Turn() {
 		if err := o.handleNews(n); err != nil {
@@ -158,7 +156,7 @@ func (o *owner) follow() error {
 func (o *owner) handleNews(n log.News) error {
 	switch n := n.(type) {
 	case log.Restored:
-		if len(n.State) == 0 { // nobody may have led yet
+		if len(n.State) == 0 { // the log may be empty
 			o.log.Lead(1)
 		}
 		return o.replica.Restore(n.State)
@@ -172,7 +170,7 @@ func (o *owner) handleNews(n log.News) error {
 		o.leader.dispatcher.Reached(n.Mark)
 	case log.Deposed:
 		o.resign(errDeposed)
-		if o.standby.leader != "" { // who may only have written his last entry
+		if o.standby.leader != "" { // the last known leader may be dead by now
 			o.watch()
 		}
 	case log.Stalled:
@@ -188,7 +186,7 @@ func (o *owner) handleNews(n log.News) error {
 	return nil
 }
 
-// errDeposed is what a call gets whose leader is none any more.
+// errDeposed is the error for calls when another coordinator takes over.
 var errDeposed = api.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
 // lead begins a term.
@@ -204,8 +202,8 @@ func (o *owner) lead(n log.Leading) {
 	o.c.config.Leads(uint64(n.Term))
 }
 
-// resign ends a term: its calls and sessions end with a reason. What it knew is
-// followed on from, unless the log says otherwise.
+// resign ends the term, and its calls and sessions with an error. The replica continues from the
+// ledger's state, unless the log restores another.
 func (o *owner) resign(why error) {
 	if o.leader == nil {
 		return

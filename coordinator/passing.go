@@ -13,15 +13,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// maxData is how many bytes of a result one message has.
+// maxData is the most result data in one message, in bytes.
 const maxData = 1 << 20
 
-// messages pass a result on to a client of ReadResult: bytes as they are, records as
-// an IPC stream for each output.
+// messages writes a result to a ReadResult stream. Bytes pass unchanged, and records become one
+// Arrow IPC stream for each output.
 type messages struct {
 	stream  grpc.ServerStreamingServer[pb.ReadResultResponse]
 	records bool
-	begins  bool // what is sent next begins an output
+	begins  bool // the next message begins an output
 	waiting []byte
 }
 
@@ -84,10 +84,10 @@ func (m *messages) send(b []byte) error {
 	return m.stream.Send(&pb.ReadResultResponse{Data: b, BeginsOutput: begins})
 }
 
-// flightService gives results to clients of Arrow Flight.
+// flightService serves results by Arrow Flight.
 type flightService struct{ c *Coordinator }
 
-// Info tells of a job's result.
+// Info returns the schema and size of a job's result.
 func (s *flightService) Info(ctx context.Context, name string) (flight.Info, error) {
 	l, id, err := s.c.jobOf(ctx, name, toTake)
 	if err != nil {
@@ -101,10 +101,10 @@ func (s *flightService) Info(ctx context.Context, name string) (flight.Info, err
 	return flight.Info{Schema: first.schema, Ticket: name, Records: view.GetStats().GetCounters().GetRecordsOut(), Bytes: view.GetResultBytes()}, err
 }
 
-// errEnough ends a reading whose client has what it wanted.
+// errEnough stops a read after the schema.
 var errEnough = errors.New("enough was read")
 
-// Get passes on the records of a job's result.
+// Get streams the records of a job's result.
 func (s *flightService) Get(ctx context.Context, name string, pass func([]byte) error) error {
 	l, id, err := s.c.jobOf(ctx, name, toTake)
 	if err != nil {
@@ -121,13 +121,13 @@ func (l *leader) readRecords(ctx context.Context, id plan.JobID, to *records) er
 	return err
 }
 
-// records pass a result on as one stream of records: the schema, which begins every
-// output, comes once.
+// records writes a result as one Arrow stream. Every output starts with the schema, but it is sent
+// only once.
 type records struct {
 	name   string
 	pass   func(frame []byte) error
 	schema []byte
-	inside bool // an output that has begun
+	inside bool // an output has begun
 }
 
 func (r *records) begin(h *pb.ResultHeader, kind plan.OutputKind) error {

@@ -24,7 +24,7 @@ const (
 func dialPeer(address string, options []grpc.DialOption) (*grpc.ClientConn, error) {
 	return grpc.NewClient(address, append([]grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDisableServiceConfig(),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}), // it may be frozen
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveAnswer, Timeout: keepaliveMin}), // the peer may be frozen
 	}, options...)...)
 }
 
@@ -53,8 +53,8 @@ func answers(ctx context.Context, conn *grpc.ClientConn, within time.Duration) b
 	return err == nil
 }
 
-// outlives watches the leader of a standby. It returns true when the leader is lost, and false
-// when the context ends.
+// waitForLeaderLoss watches the leader of a standby. It returns true when the leader is lost, and
+// false when the context ends.
 func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	conn, err := dialPeer(s.leader, c.config.Peers)
 	if err != nil {
@@ -85,7 +85,7 @@ func (c *Coordinator) waitForLeaderLoss(ctx context.Context, s standby) bool {
 	}
 }
 
-// followLeader waits for a coordinator to say that it leads, and returns when that has ended.
+// followLeader waits until a coordinator confirms that it leads, and returns when it stops leading.
 // Frozen means that gossip called the leader dead, and the leader then failed to answer.
 func followLeader(ctx context.Context, conn *grpc.ClientConn, wait time.Duration, suspected <-chan struct{}) (confirmed, frozen bool) {
 	ctx, cancel := context.WithCancel(ctx)

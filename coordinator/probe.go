@@ -10,24 +10,21 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 )
 
-// A worker whose session broke may be dead, or cut off for a moment. When where
-// it gossips then refuses connections, no process listens there any more: that is
-// a second witness of its death. Silence is none.
+// A worker whose session broke may be dead, or briefly cut off. If its gossip port refuses
+// connections, its process is gone. A timeout proves nothing.
 
-// Probing.
 const (
-	// probeTimeout is how long an address may take to answer or refuse.
+	// probeTimeout is the timeout of one connection attempt.
 	probeTimeout = time.Second
-	// firstProbe is how soon an address that still answers is tried again: a
-	// process that is dying closes one of its sockets after the other. The time
-	// doubles from try to try.
+	// firstProbe is the pause before the second attempt, and doubles after that. A dying process
+	// closes its sockets one by one.
 	firstProbe = 50 * time.Millisecond
 	// maxProbes is how many workers are probed at one time.
 	maxProbes = 64
 )
 
-// probe looks whether a worker whose session broke refuses connections, for the
-// time of a lease at most: after that nothing depends on it any more.
+// probe checks whether a disconnected worker refuses connections. It stops after one lease time,
+// because the worker's leases have expired by then.
 func (l *leader) probe(s *session) {
 	member := l.members[string(s.worker)]
 	if member.Gossip == "" || member.Incarnation != s.intro.incarnation {
@@ -48,7 +45,8 @@ func (l *leader) probe(s *session) {
 	})
 }
 
-// refused tries an address again and again until it refuses, or the context ends.
+// waitForRefusal dials an address until it refuses the connection. It returns false if the context
+// ends first.
 func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
 	for pause := firstProbe; ; pause *= 2 {
 		select {
@@ -74,7 +72,7 @@ func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
 // dialer opens a connection.
 type dialer func(ctx context.Context, network, address string) (net.Conn, error)
 
-// connectionRefused says whether an address refuses a connection.
+// connectionRefused dials an address once, and reports whether it got ECONNREFUSED.
 func connectionRefused(ctx context.Context, dial dialer, address string) bool {
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 )
 
-// GetBatch gives a batch as a worker gets it.
+// GetBatch returns the lease and the context of a batch, for millrace replay.
 func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toRead)
 	if err != nil {
@@ -21,7 +21,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	}
 	size, err := ask(ctx, l, func(answer func(int, error)) {
 		if sj := l.ledger.State().Job(id); sj != nil {
-			answer(2*len(sj.Spec)+batchBytes, nil) // as it is decoded, and as it is sent
+			answer(2*len(sj.Spec)+batchBytes, nil) // the spec is held decoded and encoded
 			return
 		}
 		answer(0, l.unknown(id))
@@ -42,11 +42,10 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	})
 }
 
-// batchBytes is about how much memory a batch takes beside its job, with as many files as it may
-// have.
+// batchBytes estimates the memory for a batch of maxReplayed files, without its job's spec.
 const batchBytes = 4 << 20
 
-// replay looks for a batch of a job that somebody wants to run alone.
+// replay finds the batch that a user wants to run locally.
 type replay struct {
 	l    *leader
 	job  *state.Job
@@ -64,7 +63,7 @@ func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Cut.Serial {
 		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
-	j := &job{id: r.job.ID, name: r.name} // the leader's own has no use for what an ended one was
+	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended
 	shared := j.context(lease.Range.Stage, r.job, nil)
 	message := wire.Lease(lease, shared.GetDigest(), j)
 	if len(splits) > 0 {
@@ -73,8 +72,7 @@ func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	return &pb.GetBatchResponse{Context: shared, Lease: message}, nil
 }
 
-// find returns a batch, and what it reads of the source where the plan does not have that
-// any more.
+// find returns a batch's lease. It also returns the splits if the plan no longer has them.
 func (r *replay) find(of *pb.GetBatchRequest) (*plan.Lease, []*pb.Split, error) {
 	switch {
 	case of.GetRange() == nil && of.GetPlace() == nil:
@@ -89,7 +87,7 @@ func (r *replay) find(of *pb.GetBatchRequest) (*plan.Lease, []*pb.Split, error) 
 	return lease, nil, err
 }
 
-// failed is the batch that ended the job, or has failed while it goes on.
+// failed returns a running job's failing batch, or the batch that ended the job.
 func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
 		return lease, nil, nil
@@ -122,7 +120,7 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 	return lease, splits, nil
 }
 
-// lease is one that nobody was granted, of a batch without a number.
+// lease makes up a lease for a range. It is never granted.
 func (r *replay) lease(at plan.Range) *plan.Lease {
 	may := r.job.Settings.MaxBad
 	skip := may.Of(float64(at.To - at.From))
@@ -132,10 +130,10 @@ func (r *replay) lease(at plan.Range) *plan.Lease {
 	return &plan.Lease{Kind: plan.KindProcess, Range: at, Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.BatchTimeout}
 }
 
-// maxReplayed is how many files a batch may have that somebody makes up.
+// maxReplayed is the most files in a batch that a user selects.
 const maxReplayed = 10_000
 
-// source is a batch of positions of the source.
+// source returns a lease for a range of the source.
 func (r *replay) source(from, to plan.Position) (*plan.Lease, error) {
 	layout := cut.New(r.job.Plan.Fragments, plan.Cut{})
 	if from < 0 || from >= to {
@@ -151,7 +149,7 @@ func (r *replay) source(from, to plan.Position) (*plan.Lease, error) {
 	return lease, nil
 }
 
-// beyond says why a file is not known.
+// beyond returns the error for a file that is not in the plan.
 func (r *replay) beyond() error {
 	if kept := len(r.job.Plan.Fragments); kept < r.job.Fragments {
 		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", r.job.Fragments, r.name, kept)
@@ -159,7 +157,7 @@ func (r *replay) beyond() error {
 	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", r.name, r.name)
 }
 
-// at is a batch of a part of one file, or of all of it where no end is said.
+// at returns a lease for part of one file. Without an end, it runs to the end of the file.
 func (r *replay) at(p *pb.Place) (*plan.Lease, error) {
 	start := plan.Position(0)
 	for i := range r.job.Plan.Fragments {

@@ -20,53 +20,52 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// A result is the outputs of a job's last stage, in source order. One that is kept
-// is read when the job is done. One that is read once is read as it is made, and
-// given up behind its reader: so far behind that a client whose connection broke
-// can go on where it was.
+// A result is the outputs of a job's last stage, in source order. A kept result is read when the
+// job is done. A read-once result is streamed while the job runs, and deleted behind its reader.
+// The deletion lags enough for a client to resume after a broken connection.
 
 const (
-	// inFlight is what a client's connection may hold that it has not read, in
-	// bytes: its window, which gRPC lets grow to 16 MiB, and some messages.
+	// inFlight is how many sent bytes a client may not have read yet: its window, which gRPC grows
+	// to 16 MiB, and a few messages.
 	inFlight = 24 << 20
-	// partsInFlight is how many parts of a result are kept at most for that: of smaller ones a
-	// connection may hold more, and a client whose connection breaks then has to begin anew.
+	// partsInFlight limits the sent parts that are kept. With tiny parts, a connection may hold
+	// more, and its client then can't resume.
 	partsInFlight = 100_000
-	// resumeWithin is how long the end of a result is still there that was read.
+	// resumeWithin is how long the end of a read-once result is kept after it was sent.
 	resumeWithin = time.Minute
-	// partsAtOnce is how many parts of a result a reader is told of in one go, and partsBytes
-	// about how many bytes of them are given up in one.
+	// partsAtOnce is how many parts a reader gets from the owner at a time. Sent parts are released
+	// in groups of that many, or of about partsBytes.
 	partsAtOnce = 1_000
 	partsBytes  = 1 << 20
-	// readBytes is how much is read of an object at once.
+	// readBytes is the size of the buffer for reading an object.
 	readBytes = 256 << 10
 )
 
-// taker gets a result frame by frame; nil ends an output.
+// resultWriter receives a result frame by frame. A nil frame ends an output.
 type resultWriter interface {
 	begin(*pb.ResultHeader, plan.OutputKind) error
 	take(frame []byte) error
 }
 
-// reading is the reading of a result by one client.
+// reading is one client's read of a result.
 type reading struct {
 	l   *leader
 	id  plan.JobID
 	sub *subscriber
 	to  resultWriter
 
-	opened bool          // the owner's: at and skip are right
-	basis  uint64        // of the job then
-	at     plan.Position // up to where the reader was told parts
-	skip   int64         // outputs that the client has already
+	opened bool          // at and skip are set; belongs to the owner
+	basis  uint64        // the job's Basis at that time
+	at     plan.Position // the end of the parts found so far
+	skip   int64         // outputs that the client already has
 	headed bool
 	sent   int64 // bytes of frames
-	parts  int64 // that were sent
+	parts  int64 // parts sent
 	behind []delivered
 	room   frameBuffer
 }
 
-// delivered is up to where a client has a result once enough was sent after it.
+// delivered is a position in a result, with the bytes and parts sent up to it.
 type delivered struct {
 	to          plan.Position
 	sent, parts int64
@@ -78,16 +77,16 @@ type part struct {
 	to plan.Position
 }
 
-// found is what there is of a result behind the parts that a reader was told.
+// found is the next piece of a result.
 type found struct {
-	header *pb.ResultHeader // once
+	header *pb.ResultHeader // only in the first piece
 	kind   plan.OutputKind
 	once   bool
 	parts  []part
 	last   bool
 }
 
-// read has a client's taker take the result of a job, without the first outputs.
+// read writes the result of a job, skipping its first outputs.
 func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to resultWriter) error {
 	r := &reading{l: l, id: id, sub: newSubscriber(ctx), to: to, skip: int64(min(skip, 1<<62))}
 	r.room.who, r.room.of = r.sub.who, l.c.results
@@ -145,7 +144,7 @@ func (r *reading) report(e ledger.Event) {
 	})
 }
 
-// readable says why a client can't read the result of a job, if it can't.
+// readable returns an error if a job has no result that a client can read.
 func (l *leader) readable(id plan.JobID) error {
 	sj := l.ledger.State().Job(id)
 	switch {
@@ -159,7 +158,7 @@ func (l *leader) readable(id plan.JobID) error {
 	return nil
 }
 
-// find looks for what follows of the result. It is called by the owner.
+// find returns the next piece of the result. It is called by the owner.
 func (r *reading) find() (found, error) {
 	l := r.l
 	sj := l.ledger.State().Job(r.id)
@@ -198,8 +197,7 @@ func (r *reading) find() (found, error) {
 	return f, nil
 }
 
-// open finds the place where a reader begins, and sees that nothing is gone of what
-// it still needs.
+// open sets the reader's start, and checks that the rest of the result still exists.
 func (r *reading) open(sj *state.Job) error {
 	if !r.opened {
 		r.opened, r.basis = true, sj.Basis
@@ -215,7 +213,7 @@ func (r *reading) open(sj *state.Job) error {
 	return nil
 }
 
-// pass passes on what was found.
+// pass writes a piece of the result, and reports the progress to the ledger.
 func (r *reading) pass(ctx context.Context, f found) error {
 	if f.header != nil {
 		r.headed = true
@@ -244,8 +242,8 @@ func (r *reading) pass(ctx context.Context, f found) error {
 	return nil
 }
 
-// releaseDelivered gives up what the client surely has of a result, now that a part more was
-// sent.
+// releaseDelivered counts a sent part, and releases the parts that the client must have read by
+// now.
 func (r *reading) releaseDelivered(to plan.Position) {
 	r.parts++
 	last := delivered{}
@@ -266,7 +264,7 @@ func (r *reading) releaseDelivered(to plan.Position) {
 	}
 }
 
-// passPart passes on the outputs of a part that the client does not have.
+// passPart writes the outputs of a part that the client doesn't have yet.
 func (r *reading) passPart(ctx context.Context, p part) error {
 	if r.skip >= p.Count {
 		r.skip -= p.Count
@@ -284,15 +282,15 @@ func (r *reading) passPart(ctx context.Context, p part) error {
 	})
 }
 
-// frameBuffer is the memory in which a client's call has a frame on its way, and what it sends.
+// frameBuffer holds one frame in transit. It reserves memory for the frame and its messages.
 type frameBuffer struct {
 	of    *admission.Budget
 	who   string
-	has   int64 // of the budget
+	has   int64 // bytes reserved
 	bytes []byte
 }
 
-// read reads the next frame once there is memory for it; nil ends an output.
+// read returns the next frame when there is memory for it. Nil ends an output.
 func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, error) {
 	n, err := from.Frame()
 	if err != nil || n == 0 {
@@ -316,7 +314,7 @@ func (r *frameBuffer) close() {
 	}
 }
 
-// frames has each frame of outputs taken; nil ends an output.
+// frames calls take for each frame of an output, and with nil after each batch.
 func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameBuffer, take func(frame []byte) error) error {
 	content, err := c.content(ctx, o)
 	if err != nil {
@@ -342,7 +340,8 @@ func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameBuff
 	}
 }
 
-// ended says whether an output was whole whose reading ended after so many batches'.
+// ended converts the error that ended a read. A clean end after the expected number of outputs is
+// no error.
 func ended(o plan.Output, outputs int64, err error) error {
 	switch {
 	case errors.Is(err, io.EOF) && outputs == o.Count:
@@ -361,7 +360,7 @@ func unread(err error) error {
 	return api.Errorf(api.Unavailable, "the job's output could not be read: %v; read it again", err)
 }
 
-// content is what an output holds, wherever it lies.
+// content opens an output, inline or in the store.
 func (c *Coordinator) content(ctx context.Context, o plan.Output) (io.ReadCloser, error) {
 	if o.Object == "" {
 		return io.NopCloser(bytes.NewReader(o.Data)), nil

@@ -90,7 +90,7 @@ func keepsFiles(sj *state.Job) bool {
 	return sj != nil && sj.Resumable && sj.SourceBatches() > 0 && wire.HasFiles(sj.Spec)
 }
 
-// release tells a worker that a job has ended, if the worker has anything of it.
+// release informs a worker that a job has ended, if the worker holds data for it.
 func (l *leader) release(s *session, id plan.JobID) {
 	if s.known[id] == nil {
 		return

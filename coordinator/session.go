@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// workerService is how workers take part.
+// workerService implements the workers' sessions.
 type workerService struct {
 	pb.UnimplementedWorkerServiceServer
 	c *Coordinator
@@ -35,8 +35,7 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[pb.SessionReques
 	return l.host(stream.Context(), func(ctx context.Context) error { return l.session(ctx, stream) })
 }
 
-// session is one worker's session. The stream's goroutines use the box; the
-// fields below it are the owner's.
+// session is one worker's session. The last group of fields belongs to the owner.
 type session struct {
 	worker plan.WorkerID
 	number plan.SessionID
@@ -47,17 +46,16 @@ type session struct {
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
 
-	out   *pb.SessionResponse // gathers until the owner's next flush
+	out   *pb.SessionResponse // collects orders until the next flush
 	known knownJobs
-	left  bool // the worker has said that it leaves
+	left  bool // the worker is draining
 }
 
-// knownJobs are the jobs that a worker keeps anything of, and of each the digests
-// of the contexts that it was given in its session. (The contexts themselves are
-// as large as their job's spec, which nobody needs once it has ended.)
+// knownJobs are the jobs that a worker holds data for, each with the digests of the contexts sent
+// in this session. Whole contexts would keep the specs of ended jobs in memory.
 type knownJobs map[plan.JobID]map[string]struct{}
 
-// add says that a worker keeps something of a job.
+// add records that the worker holds data for a job.
 func (k knownJobs) add(id plan.JobID) map[string]struct{} {
 	contexts := k[id]
 	if contexts == nil {
@@ -67,7 +65,7 @@ func (k knownJobs) add(id plan.JobID) map[string]struct{} {
 	return contexts
 }
 
-// learn says whether a context must be sent, and that it will be.
+// learn records a context as sent, and reports whether it is new.
 func (k knownJobs) learn(c *pb.JobContext) bool {
 	contexts := k.add(plan.JobID(c.GetJob()))
 	if _, ok := contexts[c.GetDigest()]; ok {
@@ -118,7 +116,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 		func(ctx context.Context) error { return writeSession(ctx, s, stream) })
 }
 
-// readSession brings the owner what a worker says.
+// readSession receives a worker's messages.
 func (l *leader) readSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
 		request, err := stream.Recv()
@@ -138,8 +136,8 @@ func (l *leader) readSession(ctx context.Context, s *session, stream sessionStre
 	}
 }
 
-// hear decodes a message in the session's own goroutine, and has the owner
-// step through it.
+// handleRequest converts a message to events in the session's goroutine, and queues them for the
+// owner.
 func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.SessionRequest) error {
 	events := wire.Events(s.worker, s.number, request)
 	if len(events) == 0 {
@@ -160,8 +158,7 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.Sess
 	})
 }
 
-// writeSession sends what gathers for a worker. What gathers while one message
-// is being written goes out in the next.
+// writeSession sends the messages in a session's outbox.
 func writeSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
 		message, err := s.box.Take(ctx)
@@ -185,8 +182,7 @@ func (l *leader) attach(s *session, e ledger.WorkerAttached) {
 	}
 }
 
-// attached takes the arriving session for the worker's, in place of one before
-// it.
+// attached makes the arriving session the worker's current one, and ends the previous one.
 func (l *leader) attached(e ledger.Attached) {
 	s := l.arriving
 	if before := l.sessions[e.Worker]; before != nil {
@@ -201,8 +197,7 @@ func (l *leader) attached(e ledger.Attached) {
 	l.to(e.Worker, e.Session).Attached = answer
 }
 
-// endAbsent tells a session which of its jobs ended while its worker was away.
-// Jobs of another log, that its coordinator does not know, have ended too.
+// endAbsent informs a worker of the jobs that ended while it was away. Unknown jobs count as ended.
 func (l *leader) endAbsent(s *session, jobs []uint64) {
 	if l.sessions[s.worker] != s {
 		return // it was refused
@@ -215,7 +210,7 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 	}
 }
 
-// refused ends a session that is not taken up.
+// refused ends a session that the ledger has refused.
 func (l *leader) refused(e ledger.RefuseSession) {
 	s := l.arriving
 	if l.fleet.firstRefusal(e, l.now) {
@@ -234,25 +229,25 @@ func (l *leader) refused(e ledger.RefuseSession) {
 	}
 }
 
-// detach ends a session. A worker that has said that it leaves, and has no
-// leases left, is gone for good; of any other, nobody knows.
+// detach ends a session. A draining worker without leases has left for good. Any other worker is
+// probed.
 func (l *leader) detach(s *session) {
 	if l.sessions[s.worker] != s {
-		return // refused, or another has taken its place
+		return // it was refused or replaced
 	}
 	delete(l.sessions, s.worker)
 	v, _ := l.ledger.Worker(s.worker, l.now)
 	gone := s.left && v.Running+v.Waiting == 0
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
-	if gone { // it need not be asked
+	if gone { // no probe is needed
 		l.step(ledger.WorkerRefused{Worker: s.worker, Session: s.number})
 	} else {
 		l.probe(s)
 	}
 }
 
-// drainWorker tells a worker to leave.
+// drainWorker orders a worker to drain.
 func (l *leader) drainWorker(e ledger.DrainWorker) {
 	if out := l.to(e.Worker, e.Session); out != nil {
 		out.Drain, out.DrainWithin = true, durationpb.New(e.Within)

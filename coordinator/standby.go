@@ -13,25 +13,25 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// A coordinator that stands by watches the one that leads, and takes over when that
-// does not say any more that it does. It may be wrong: then the store decides, and
-// the one of the two that did not write goes on as a stand-by.
+// A standby watches the leader's health service, and takes over when that stops confirming the
+// leadership. If the standby is wrong, the store decides: the coordinator that fails to write the
+// next log entry becomes the standby.
 
 const (
-	// takeoverDelay is how long a leader may not say that it leads, and most how long
-	// after terms that were short: that doubles it.
+	// takeoverDelay is how long the leader may fail to confirm that it leads. It doubles after each
+	// short term, up to maxTakeoverDelay.
 	takeoverDelay, maxTakeoverDelay = 500 * time.Millisecond, 20 * time.Second
-	// shortTerm is a term that was too short: something is wrong with who leads.
+	// shortTerm is the length below which a term suggests that coordinators depose each other.
 	shortTerm = 30 * time.Second
 )
 
-// standby is what belongs to a coordinator that does not lead.
+// standby is what a coordinator knows about the leadership.
 type standby struct {
-	term          log.Term // that it knows of; the next one is to take over
+	term          log.Term // the latest term in the log
 	leader        string
 	since         time.Time
 	takeoverDelay time.Duration
-	stop          context.CancelFunc // ends the watch; nil when there is none
+	stop          context.CancelFunc // stops watching the leader; nil while none is watched
 	suspected     chan struct{}      // holds a token when gossip calls the watched leader dead
 
 	led   log.Term // the last term in which this process led
@@ -52,7 +52,7 @@ func (o *owner) led(n log.Led) error {
 		o.watch()
 	case s.led > 0 && n.Term > s.asked:
 		return errAddressTaken(n.Leader)
-	default: // the term of a predecessor, which needs no watching
+	default: // an earlier process at this address led, and is dead
 		o.takeOver()
 	}
 	return nil
@@ -73,7 +73,7 @@ func (o *owner) unwatch() {
 	}
 }
 
-// watch sends calls to the leader, and has it watched by a goroutine of its own.
+// watch redirects calls to the leader, and starts a goroutine that watches it.
 func (o *owner) watch() {
 	o.unwatch()
 	o.c.route(nil, &api.Error{
@@ -90,7 +90,7 @@ func (o *owner) watch() {
 	})
 }
 
-// lost takes over from a leader, if it is still the last one.
+// leaderLost takes over, unless a later term has begun.
 func (o *owner) leaderLost(term log.Term, why string) {
 	s := &o.standby
 	if s.stop == nil || s.term != term {
@@ -103,8 +103,8 @@ func (o *owner) leaderLost(term log.Term, why string) {
 	o.takeOver()
 }
 
-// buried takes over from a leader that has left. A leader that gossip calls dead is asked
-// first, because gossip is often wrong on a busy machine.
+// checkLeaderGossip takes over from a leader that has left. A leader that gossip calls dead is
+// asked first, because gossip is often wrong on a busy machine.
 func (o *owner) checkLeaderGossip(m gossip.Member) {
 	if !slices.Contains(m.Addresses, o.standby.leader) || m.Incarnation < o.members[m.Name].Incarnation {
 		return

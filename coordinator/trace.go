@@ -12,15 +12,15 @@ import (
 	"github.com/millrace/millrace/telemetry"
 )
 
-// jobTrace is the span of a job: from its submission to its end, or to that of its leader,
-// who alone knows it. The spans of its leases belong to it.
+// jobTrace is the span of a job, and the parent of its leases' spans. It lasts from the submission
+// until the job or the term ends.
 type jobTrace struct {
-	span trace.Span // nil for none
-	name string     // for workers
+	span trace.Span // nil without tracing
+	name string     // the span's ID for workers
 }
 
-// traced has the job that a step adds be a part of its client's trace, or begin one. Leases
-// may be granted in that very step.
+// traced starts the span of the job that a step adds, within the client's trace if there is one.
+// The span starts first, because the step may already grant leases.
 func (l *leader) traced(ctx context.Context, step func()) {
 	next := l.ledger.State().LastJob + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
@@ -31,7 +31,7 @@ func (l *leader) traced(ctx context.Context, step func()) {
 		l.job(next).trace = jobTrace{span, name}
 	}
 	step()
-	if l.ledger.State().Job(next) == nil { // it was known, or refused
+	if l.ledger.State().Job(next) == nil { // the job existed, or was rejected
 		delete(l.jobs, next)
 	}
 }
@@ -47,7 +47,7 @@ func (t jobTrace) end(view *pb.Job) {
 	t.span.End()
 }
 
-// endTraces ends the spans of jobs that go on without this leader.
+// endTraces ends the spans of all jobs at the end of a term.
 func (l *leader) endTraces() {
 	for _, j := range l.jobs {
 		if j.trace.span != nil {

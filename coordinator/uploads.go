@@ -21,10 +21,10 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// progressEvery is how often the ledger is told that files come.
+// progressEvery is how often an upload reports to the ledger that it is alive.
 const progressEvery = 10 * time.Second
 
-// checkUploads tells what is wrong with the files that a job is submitted with.
+// checkUploads validates the uploads that a submission declares.
 func checkUploads(files []*pb.Upload, most int64) error {
 	if len(files) > api.MaxFiles {
 		return api.Errorf(api.Invalid, "%d files are to be uploaded; at most %d are allowed", len(files), api.MaxFiles)
@@ -53,7 +53,7 @@ func checkUploads(files []*pb.Upload, most int64) error {
 	return nil
 }
 
-// UploadFile takes a file of a job.
+// UploadFile receives one file of a job.
 func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -70,22 +70,22 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	return stream.SendAndClose(&pb.UploadFileResponse{})
 }
 
-// upload is a file on its way into the store.
+// upload copies one file from a client into the store.
 type upload struct {
 	l      *leader
 	job    plan.JobID
-	at     uint32 // which of the job's it is
+	at     uint32 // its index in the job's uploads
 	file   *pb.Upload
 	stream grpc.ClientStreamingServer[pb.UploadFileRequest, pb.UploadFileResponse]
-	rest   []byte // that has come
+	rest   []byte // received, and not yet read
 	read   int64
-	heard  time.Time // when the ledger was told
+	heard  time.Time // the last report to the ledger
 	sub    *subscriber
 }
 
-// take makes an object of the file.
+// take stores the file.
 func (u *upload) take(ctx context.Context) (err error) {
-	defer u.l.later(func() { u.l.unsubscribe(u.job, u.sub) }) // here, so that it comes after admit
+	defer u.l.later(func() { u.l.unsubscribe(u.job, u.sub) }) // here, so that it follows subscribe
 	u.file, err = ask(ctx, u.l, func(answer func(*pb.Upload, error)) {
 		if err := u.l.subscribe(u.job, u.sub, u.l.uploaders); err != nil {
 			answer(nil, err)
@@ -102,7 +102,7 @@ func (u *upload) take(ctx context.Context) (err error) {
 		return err
 	}
 	err = in.Create(ctx, name, output.VerifyUpload(u.file, u))
-	u.l.later(func() { // the job may have ended meanwhile, and its objects be gone
+	u.l.later(func() { // the job's cleanup may have run before the object existed
 		if j := u.l.ledger.State().Job(u.job); j == nil || j.Phase.Over() {
 			u.l.chores.remove(deletion{objects: []string{name}})
 		}
@@ -139,7 +139,7 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 	return err == nil, err
 }
 
-// jobEnds waits until nobody needs the file any more.
+// jobEnds returns an error when the job ends.
 func (u *upload) jobEnds(ctx context.Context) error {
 	select {
 	case <-u.sub.ended:
@@ -149,8 +149,8 @@ func (u *upload) jobEnds(ctx context.Context) error {
 	}
 }
 
-// Read gives what has come of the file. It ends well only when its client has said so,
-// and all of it has come.
+// Read reads the client's data. It returns io.EOF only if the client has closed the stream and the
+// size is right.
 func (u *upload) Read(into []byte) (int, error) {
 	for len(u.rest) == 0 {
 		next, err := u.stream.Recv()
@@ -177,7 +177,7 @@ func (u *upload) changed() error {
 	return api.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }
 
-// awaited is a file that a job waits for.
+// awaited returns the upload at an index, if the job waits for it.
 func (l *leader) awaited(id plan.JobID, at uint32) (*pb.Upload, error) {
 	files, err := l.uploads(id)
 	switch {
@@ -191,7 +191,7 @@ func (l *leader) awaited(id plan.JobID, at uint32) (*pb.Upload, error) {
 	return files[at], nil
 }
 
-// uploads are the files that a job waits for; nil when it doesn't.
+// uploads returns the files that a job waits for, or nil if it doesn't wait.
 func (l *leader) uploads(id plan.JobID) ([]*pb.Upload, error) {
 	j, err := l.find(id)
 	if err != nil {
@@ -205,7 +205,7 @@ func (l *leader) uploads(id plan.JobID) ([]*pb.Upload, error) {
 	return j.uploads, nil
 }
 
-// StartJob has a job begin whose files are there.
+// StartJob starts a job whose uploads are complete.
 func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.StartJobResponse, error) {
 	l, id, err := s.c.jobOf(ctx, r.GetId(), toChange)
 	if err != nil {
@@ -224,7 +224,7 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 	return &pb.StartJobResponse{Job: view}, err
 }
 
-// arrived says which of a job's files is missing in the store, if any is.
+// arrived returns an error if an upload of a job is missing in the store.
 func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Upload) error {
 	there, prefix := make([]bool, len(files)), output.UploadPrefix(uint64(id))
 	if len(files) > 0 {

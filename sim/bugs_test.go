@@ -64,7 +64,7 @@ func (b *bug) plant(t *testing.T) string {
 	return overlay
 }
 
-// TestPlantedBugs shows that the book sees: with -planted each bug must be found
+// TestPlantedBugs tests the checker: with -planted each bug must be found
 // within some worlds. Without it only the edits are checked.
 func TestPlantedBugs(t *testing.T) {
 	for _, b := range plantedBugs(t) {

@@ -15,52 +15,52 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// checker is the judge: a second, dumber opinion. It reads the log as the store has it,
-// and knows what the data is, and nothing of how a ledger decides.
+// checker is an independent, simple model. It reads the log in the store and knows the data, but
+// none of the ledger's rules.
 type checker struct {
 	w       *world
 	fault   error
-	truth   *state.State // what the log has come to
+	truth   *state.State // the state after all entries in the store
 	last    consensus.Number
 	entries [][]byte
-	sums    map[consensus.Number][]byte // of the truth, where a snapshot may be made
-	writer  string                      // who began the last term
-	terms   []state.Term                // that began, with what was in the log then
+	sums    map[consensus.Number][]byte // encodings of truth, at entries that may get a snapshot
+	writer  string                      // the coordinator that began the last term
+	terms   []state.Term                // each term, with the number of facts at its start
 	jobs    map[plan.JobID]*record
 	runs    map[plan.JobID][]*run
 	ran     map[plan.Fence]bool
-	reports map[session.Fence]*plan.Outcome // that nobody has acknowledged
+	reports map[session.Fence]*plan.Outcome // outcomes that are not acknowledged yet
 }
 
-// record is what the book knows of a job.
+// record is the checker's model of a job.
 type record struct {
 	def       *def
 	plan      *plan.Plan
-	stages    []tally                // of the plan
-	halves    map[plan.Position]bool // where batches that failed were cut
+	stages    []tally                // one for each stage of the plan
+	halves    map[plan.Position]bool // the positions where failed batches were split
 	over      bool
-	done      bool // it did not fail, and was not cancelled
+	done      bool // it succeeded
 	took      time.Duration
-	before    []tally // it was reopened
+	before    []tally // the stages before a retry of dead letters
 	restarted bool
 }
 
-// run is an attempt that began.
+// run is an attempt that has started.
 type run struct {
 	plan.Range
 	fence plan.Fence
 	kind  plan.Kind
-	class plan.Class // ClassExpired as long as nobody has said what came of it
-	read  int64      // bytes, until then
+	class plan.Class // ClassExpired until its outcome is known
+	read  int64      // bytes read
 }
 
-// tally is what is done of a stage, by position.
+// tally holds the done ranges of a stage, sorted by position.
 type tally struct {
 	width plan.Position
 	won   []win
 }
 
-// win is a range that is done, and what it has left.
+// win is a done range and its output.
 type win struct {
 	from, to plan.Position
 	left     []piece
@@ -72,7 +72,7 @@ func newChecker(w *world) *checker {
 	return &checker{w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{}, ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}}
 }
 
-// fail notes the first fault.
+// fail records the first fault.
 func (b *checker) fail(format string, args ...any) {
 	if b.fault == nil {
 		b.fault = fmt.Errorf("after %v: "+format, append([]any{b.w.now}, args...)...)
@@ -80,7 +80,7 @@ func (b *checker) fail(format string, args ...any) {
 	}
 }
 
-// written judges an entry that is in the store from now on.
+// written checks an entry that the store has just created.
 func (b *checker) written(n consensus.Number, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
@@ -88,7 +88,7 @@ func (b *checker) written(n consensus.Number, data []byte) {
 		b.fail("entry %d can't be read: %v", n, err)
 		return
 	case n <= b.last && (e.Kind == consensus.TermBegan || bytes.Equal(data, b.entries[n-1])):
-		return // by one that had slept, and will learn that, or once more
+		return // a stale candidate's entry, or a repeated write
 	case n != b.last+1:
 		b.fail("entry %d is written, and the last one is %d", n, b.last)
 	}
@@ -109,10 +109,10 @@ func (b *checker) written(n consensus.Number, data []byte) {
 	}
 }
 
-// kept judges a snapshot.
+// kept checks a snapshot against the log.
 func (b *checker) kept(s *consensus.Snapshot) {
 	if !bytes.Equal(s.State, b.sums[s.Number]) {
-		b.fail("the snapshot of entry %d is not what the log comes to", s.Number)
+		b.fail("the snapshot of entry %d differs from the log", s.Number)
 	}
 	delete(b.sums, s.Number)
 }
@@ -125,11 +125,11 @@ func (b *checker) snapshot(s *state.State) []byte {
 	return bytes.Clone(data)
 }
 
-// same: who begins to lead knows what the log says, unless others have gone on: it
-// will learn that.
+// same checks that a new leader's state equals the log's. It skips a leader that is already
+// deposed.
 func (b *checker) same(c *coordinator) {
 	if c.name == b.writer && !bytes.Equal(b.snapshot(c.replica.State), b.snapshot(b.truth)) {
-		b.fail("%s leads from a state that is not what the log comes to", c.name)
+		b.fail("%s leads from a state that differs from the log", c.name)
 	}
 }
 
@@ -158,7 +158,7 @@ func (b *checker) fact(f state.Fact) {
 	}
 }
 
-// done: a range is done once, by an attempt that read what won before.
+// done checks that a range is done only once, by an attempt that read the winning inputs.
 func (b *checker) done(j *record, f *state.RangeDone) {
 	r := f.Range
 	if r.Stage == 0 {
@@ -199,7 +199,7 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 	}
 }
 
-// aside: what is set aside breaks what processes it, or has failed as often as it may.
+// aside checks that set-aside records are flawed, or have used all their attempts.
 func (b *checker) aside(j *record, r plan.Range, left []piece) {
 	from, to := b.w.recordsOf(r.From, r.To)
 	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
@@ -211,7 +211,7 @@ func (b *checker) aside(j *record, r plan.Range, left []piece) {
 	}
 }
 
-// attempts is how many a batch has.
+// attempts returns how many attempts a job's batch may have.
 func (b *checker) attempts(job plan.JobID) int {
 	if most := int(b.truth.Job(job).Settings.MaxAttempts); most > 0 {
 		return most
@@ -219,7 +219,7 @@ func (b *checker) attempts(job plan.JobID) int {
 	return 4
 }
 
-// reopened: what was set aside is not done any more, nor is what follows the source.
+// reopened undoes a retried job's set-aside ranges, and all stages after the first.
 func (b *checker) reopened(j *record, committed bool) {
 	j.over = false
 	switch {
@@ -242,7 +242,7 @@ func (b *checker) reopened(j *record, committed bool) {
 	}
 }
 
-// planned notes a job's stages.
+// planned records a job's stages.
 func (b *checker) planned(j *record, f *state.RangeDone) {
 	if j.before != nil {
 		again := *f.Plan
@@ -265,7 +265,7 @@ func (b *checker) planned(j *record, f *state.RangeDone) {
 	}
 }
 
-// fileAt is the file that a position of the source lies in, and where in it; nil at the end.
+// fileAt returns the file and the offset of a source position. The file is nil at the end.
 func (j *record) fileAt(at plan.Position) (*plan.Fragment, int64) {
 	for i := range j.plan.Fragments {
 		if f := &j.plan.Fragments[i]; int64(at) < f.Extent {
@@ -277,7 +277,7 @@ func (j *record) fileAt(at plan.Position) (*plan.Fragment, int64) {
 	return nil, 0
 }
 
-// mayCut says whether one batch may end, and the next begin, at a position of the source.
+// mayCut reports whether a source position may be the boundary of a batch.
 func (j *record) mayCut(at plan.Position) bool {
 	f, offset := j.fileAt(at)
 	if offset == 0 || j.halves[at] {
@@ -286,7 +286,7 @@ func (j *record) mayCut(at plan.Position) bool {
 	return !f.Whole && !j.plan.Stages[0].Cut.WholeFiles && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
 }
 
-// fits says whether a piece was made of what a range should be made of.
+// fits reports whether a piece was computed from the right input for its range.
 func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 	if r.Stage > 1 {
 		before := &j.stages[r.Stage-2]
@@ -302,7 +302,7 @@ func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 	return (p.Read == read || goesOn) && int(p.From) == from && int(p.To) == to
 }
 
-// counted: counters are those of the records that are done.
+// counted checks a job's counters against the records in its done ranges.
 func (b *checker) counted(j *record, r plan.Range) {
 	var in, out, skipped int
 	for _, x := range j.stages[0].won {
@@ -323,7 +323,7 @@ func (b *checker) counted(j *record, r plan.Range) {
 	}
 }
 
-// between is what the winners of a range have left, in order.
+// between returns the winning outputs of a range, in order.
 func (t *tally) between(from, to plan.Position) (list []piece) {
 	for _, x := range t.won {
 		if x.from >= from && x.to <= to {
@@ -344,7 +344,7 @@ func (t *tally) complete() bool {
 	return at == t.width
 }
 
-// cutOff leaves out what lies behind the first records that are enough.
+// cutOff drops the ranges after the prefix that reaches the limit.
 func (t *tally) cutOff(limit int64) {
 	at, records, i := plan.Position(0), int64(0), 0
 	for ; i < len(t.won) && t.won[i].from == at; i++ {
@@ -363,7 +363,7 @@ func (b *checker) piecesOf(o *plan.Output) []piece {
 	return list
 }
 
-// look judges the end of a job.
+// look checks a job that may have just ended.
 func (b *checker) look(id plan.JobID) {
 	j, now := b.jobs[id], b.truth.Job(id)
 	if j.over || !now.Phase.Over() {
@@ -384,12 +384,12 @@ func (b *checker) look(id plan.JobID) {
 		}
 	case state.PhaseCancelled:
 		if j.def.cancelAt == 0 && !b.replaced(id) {
-			b.fail("job %d is cancelled, and nobody wanted that", id)
+			b.fail("job %d is cancelled without a request", id)
 		}
 	}
 }
 
-// replaced says whether a later job has taken the place of one.
+// replaced reports whether a later job has replaced a job.
 func (b *checker) replaced(id plan.JobID) bool {
 	writer := cmp.Or(b.truth.Job(id).Settings.Writer, id)
 	for by, j := range b.jobs {
@@ -400,12 +400,12 @@ func (b *checker) replaced(id plan.JobID) bool {
 	return false
 }
 
-// mayFail says whether a job has a reason to fail.
+// mayFail reports whether a job has a reason to fail.
 func (b *checker) mayFail(j *record, now *state.Job) bool {
 	d, s := j.def, &now.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	if c := d.plan.Stages[0].Cut; (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == plan.CutOne || c.Seen && s.MaxBad == plan.Allowance{}) {
-		return true // there are no parts of a batch
+		return true // its batches can't be split
 	}
 	switch {
 	case string(now.Fault.Detail) == "gone":
@@ -416,36 +416,34 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 		return true
 	case s.Deadline > 0 && now.Ended >= now.Submitted.Add(s.Deadline):
 		return true
-	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // of what was read
+	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
 		return true
-	case bad >= d.records, // and so nothing ever succeeds
+	case bad >= d.records, // no batch can succeed
 		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
 	runs := b.validRuns(now.ID)
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
-		return true // planning has run out of time
+		return true // planning timed out
 	}
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); j.stages != nil && len(j.stages[0].won) == 0 && len(failed) > b.w.params.ledger.Alike {
-		return true // it was tried again and again, in vain
+		return true // many attempts failed, and none succeeded
 	}
 	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.RetryBudget > 0 && len(runs) > int(s.RetryBudget)
 }
 
-// validRuns are the attempts at a job that count: not those that rest on what was lost
-// with a leader.
+// validRuns returns a job's attempts, without those whose facts were lost in a failover.
 func (b *checker) validRuns(job plan.JobID) []*run {
 	b.runs[job] = slices.DeleteFunc(b.runs[job], func(r *run) bool { return b.void(r.fence) })
 	return b.runs[job]
 }
 
-// void: a lease rests on more than was in the log when a later term began.
+// void reports whether a lease depends on facts that were not durable when a later term began.
 func (b *checker) void(f plan.Fence) bool {
 	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
 }
 
-// spent is how many attempts any one place may have spent: those that failed, and of
-// those that were lost all but a few.
+// spent returns the most attempts used at any position. Lost attempts count only above MaxLost.
 func spent(runs []*run, kind plan.Kind, l params) int {
 	lost := tries(runs, kind, func(c plan.Class) bool { return c == plan.ClassExpired })
 	failed := tries(runs, kind, failing)
@@ -455,12 +453,12 @@ func spent(runs []*run, kind plan.Kind, l params) int {
 	return failed
 }
 
-// failing says whether an attempt that ended so has failed.
+// failing reports whether a class is a failure of the attempt.
 func failing(c plan.Class) bool {
 	return !c.Done() && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired
 }
 
-// tries is how often any one place was tried with some end.
+// tries returns the most attempts at any one position whose class matches.
 func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) {
 	type edge struct {
 		stage, by int
@@ -483,7 +481,7 @@ func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) 
 	return most
 }
 
-// gone: a job is forgotten only when its time is over.
+// gone checks that a forgotten job had ended.
 func (b *checker) gone(c *client) {
 	j := b.jobs[c.id]
 	if j == nil || !j.over {
@@ -492,7 +490,7 @@ func (b *checker) gone(c *client) {
 	c.over = true
 }
 
-// ended: a result is what the winners have left.
+// ended checks that a client's result equals the winning outputs.
 func (b *checker) ended(c *client) {
 	now := b.truth.Job(c.id)
 	if now == nil || now.Phase != state.PhaseDone || now.Result() == nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// client wants one job, and insists: whatever is not answered is asked again.
+// client submits one job, and repeats every request that gets no answer.
 type client struct {
 	w      *world
 	def    *def
@@ -18,24 +18,24 @@ type client struct {
 	over   bool
 	again  bool // it was submitted once more
 	retry  bool // it was retried
-	asks   bool // for that
+	asks   bool // the retry is not answered yet
 	got    plan.Position
 	result []piece
 }
 
-// defOf returns the job that a specification names.
+// defOf returns the job for an encoded spec.
 func (w *world) defOf(spec []byte) *def { return w.clients[binary.BigEndian.Uint32(spec)].def }
 
 func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
 
-// insist asks the leader until there is an answer.
+// request sends a request to the leader until it is answered.
 func (c *client) request(e func(plan.RequestID) ledger.Event, done func(ledger.Answer)) {
 	w, answered := c.w, false
 	if leader := w.leader(); leader != nil && !w.fails(0.1) {
 		leader.later(w.between(0, w.params.latency), func() {
 			leader.ask(e, func(a ledger.Answer) {
 				if w.fails(0.1) {
-					return // it is lost on its way
+					return // the answer is lost
 				}
 				w.after(w.between(0, w.params.latency), func() {
 					if !answered {
@@ -65,8 +65,7 @@ func (c *client) submit() {
 	c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
 }
 
-// replaces is the last job that another client has whose batches come one by one, as this
-// one's do; 0 for none.
+// replaces returns the newest serial job of another client if this job is serial too, or else 0.
 func (c *client) replaces() (old plan.JobID) {
 	for _, o := range c.w.clients {
 		if o != c && o.def.plan.Stages[0].Cut.Serial && c.def.plan.Stages[0].Cut.Serial {
@@ -76,7 +75,7 @@ func (c *client) replaces() (old plan.JobID) {
 	return old
 }
 
-// uploads says whether the job waits for files of its client.
+// uploads reports whether the job waits for uploads.
 func (c *client) uploads() bool { return c.def.number%4 == 3 }
 
 func (c *client) uploaded() {
@@ -140,15 +139,14 @@ func (c *client) pause(on bool) {
 	})
 }
 
-// look looks at the job now and then until it is over, and reads its result. What
-// it sees is a promise.
+// look polls the job until it ends, and reads its result. The client acts only on promised state.
 func (c *client) look() {
 	if leader := c.w.leader(); leader != nil && !c.asks {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
 			leader.promise(func() { c.w.checker.gone(c) })
 		} else {
 			if j.Settings.Once && j.Read < c.got {
-				leader.step(ledger.ResultConsumed{Job: c.id, To: c.got}) // the one before did not hear it, or is dead
+				leader.step(ledger.ResultConsumed{Job: c.id, To: c.got}) // repeated, because an earlier leader may have lost it
 			}
 			c.read(leader, j)
 		}
@@ -158,7 +156,7 @@ func (c *client) look() {
 	}
 }
 
-// read reads what there is of a result, from where it was read to.
+// read reads the new part of a result.
 func (c *client) read(leader *coordinator, j *state.Job) {
 	over, from, to := j.Phase.Over(), c.got, c.got
 	var list []piece
@@ -175,7 +173,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 			}
 			pieces, there := c.w.store.read(&x.Value)
 			if !there {
-				return // it is looked for again: the leader may be none any more
+				return // try again later: the leader may be deposed
 			}
 			list, to = append(list, pieces...), x.To
 		}
@@ -186,7 +184,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	retry := c.retry
 	leader.promise(func() {
 		if c.got != from || c.over || c.retry != retry {
-			return // read by another look
+			return // another poll has read it
 		}
 		c.got, c.result = to, append(c.result, list...)
 		if over {
@@ -196,8 +194,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	})
 }
 
-// finish retries the job at times; it removes the job at others, or
-// submits it once more: that must change nothing.
+// finish sometimes retries the job, removes it, or submits it again, which must change nothing.
 func (c *client) finish() {
 	switch j := c.w.checker.truth.Job(c.id); {
 	case j != nil && j.CanReopen() && !c.retry && c.w.chance(0.7):

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// duration is how long an attempt takes.
+// duration draws how long an attempt takes.
 func (k *worker) duration(a *attempt) time.Duration {
 	n := 1
 	if a.Kind == plan.KindProcess && a.Range.Stage == 1 {
@@ -37,13 +37,13 @@ func (a *attempt) flaw(w *world) *flaw {
 	return a.def.flawIn(w.recordsOf(a.Range.From, a.Range.To))
 }
 
-// dies says whether an attempt ends its worker's process.
+// dies reports whether an attempt kills its worker's process.
 func (k *worker) dies(a *attempt) bool {
 	f := a.flaw(k.w)
 	return f != nil && f.how == kills
 }
 
-// compute is what comes of an attempt that has run.
+// compute returns the outcome of an attempt.
 func (k *worker) compute(a *attempt) plan.Outcome {
 	d := a.def
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
@@ -68,13 +68,12 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 	return k.digest(a)
 }
 
-// failure is a failure with what its worker says.
+// failure returns a failed outcome with a message.
 func failure(class plan.Class, what string) plan.Outcome {
 	return plan.Outcome{Class: class, Reason: what, Mark: what, Failure: []byte(what)}
 }
 
-// halve finds where a batch may be cut: around what broke it, if that was said, or in
-// the middle.
+// halve finds where to split a batch: around the flawed record if it is known, or in the middle.
 func (k *worker) halve(a *attempt) plan.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
@@ -92,7 +91,7 @@ func (k *worker) halve(a *attempt) plan.Outcome {
 	return o
 }
 
-// setAside puts all records of a batch among the dead letters.
+// setAside turns all records of a batch into dead letters.
 func (k *worker) setAside(a *attempt) plan.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
@@ -107,16 +106,16 @@ func (k *worker) setAside(a *attempt) plan.Outcome {
 	return o
 }
 
-// letters tells of records that are set aside.
+// letters adds dead letters to an outcome.
 func (k *worker) letters(a *attempt, o *plan.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
 	o.Letters = plan.Output{Kind: plan.OutputBytes, Count: 1, Records: o.Counters.RecordsSkipped, Data: p.encode()}
 }
 
-// attemptID is a lease's name as a number.
+// attemptID encodes the lease's term and number.
 func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
 
-// digest reads splits of the source.
+// digest processes a range of the source.
 func (k *worker) digest(a *attempt) plan.Outcome {
 	d := a.def
 	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
@@ -150,9 +149,9 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 		k.letters(a, &o, from, to)
 	}
 	read := planName(a.plan)
-	if len(a.Inputs) > 0 { // what the batch before has left
+	if len(a.Inputs) > 0 { // the previous batch's checkpoint
 		before, there := k.w.store.read(&a.Inputs[0])
-		if !there && a.Range.From == 0 { // it is that of another job, which has gone on
+		if !there && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
 			return failure(plan.ClassRetryable, "the checkpoint is gone")
 		}
 		if !there {
@@ -166,7 +165,7 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	return o
 }
 
-// collect reads outputs: all of a stage's, or neighbours to be merged.
+// collect reads all outputs of a stage, or the neighbours to merge.
 func (k *worker) collect(a *attempt) plan.Outcome {
 	var read []piece
 	for i := range a.Inputs {
@@ -185,10 +184,10 @@ func (k *worker) collect(a *attempt) plan.Outcome {
 	return o
 }
 
-// inline is how large an output may be that rides in its outcome.
+// inline is the size of the largest output that is sent in its outcome.
 const inline = 64 << 10
 
-// output writes what an attempt has made.
+// output stores an attempt's output, inline or as an object.
 func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 	stage := &a.plan.Stages[a.Range.Stage-1]
 	if stage.Output == plan.OutputNone {
@@ -215,10 +214,10 @@ func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 	o.Output = out
 }
 
-// blind says whether a worker does not see a job's last file.
+// blind reports whether a worker can't see a job's last file.
 func (k *worker) blind(d *def) bool { return d.hidden > 0 && d.hidden == k.index%4 }
 
-// misses says whether a worker does not see a file that a lease is about.
+// misses reports whether a lease reads a file that the worker can't see.
 func (k *worker) misses(a *attempt) bool {
 	return k.blind(a.def) && a.Splits[len(a.Splits)-1].Fragment == len(a.def.plan.Fragments)-1
 }

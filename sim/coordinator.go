@@ -13,26 +13,26 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-// coordinator is one process of several over one store: the shell around the real
-// log, and, while it leads, around the real ledger.
+// coordinator is a simulated process around the real log. While it leads, it also runs the real
+// ledger.
 type coordinator struct {
 	process
 	offset   time.Duration // of its clock
 	born     moment
 	log      *consensus.Machine
-	answers  []consensus.Answer // that the log has not taken yet
+	answers  []consensus.Answer // queued for the log
 	turning  bool
-	replica  dispatch.Replica // what it has read, while it does not lead
-	leader   *leader          // nil while it does not
+	replica  dispatch.Replica // follows the log while it doesn't lead
+	leader   *leader          // nil while it doesn't lead
 	led      consensus.Term
-	opinions []ledger.Gossiped // what gossip says of each worker
+	opinions []ledger.Gossiped // gossip's opinion of each worker
 }
 
 func (c *coordinator) clock() plan.Time {
 	return plan.Time(int64(time.Hour) + int64(c.w.now) + int64(c.offset))
 }
 
-// start begins a life.
+// start starts the process.
 func (c *coordinator) start() {
 	c.begin()
 	c.born, c.leader, c.led, c.answers, c.turning = c.w.now, nil, 0, nil, false
@@ -44,13 +44,13 @@ func (c *coordinator) start() {
 	c.watch()
 }
 
-// kill ends a life: its links break.
+// kill ends the process, and breaks its links.
 func (c *coordinator) kill() {
 	c.end()
 	c.resign()
 }
 
-// turn has the log take an answer, and go on.
+// turn steps the log with an answer, or with nil.
 func (c *coordinator) turn(a consensus.Answer) {
 	c.answers = append(c.answers, a)
 	if c.turning {
@@ -108,7 +108,7 @@ func (c *coordinator) handleNews(n consensus.News) {
 	}
 }
 
-// apply changes a replica by a fact.
+// apply applies a fact to the checker's state.
 func apply(b *checker, s *state.State, data []byte) state.Fact {
 	f, err := state.Decode(data)
 	if err == nil {
@@ -120,8 +120,8 @@ func apply(b *checker, s *state.State, data []byte) state.Fact {
 	return f
 }
 
-// resign gives up leading. What it knew is followed on from, unless the log says
-// otherwise.
+// resign ends the term. The replica continues from the ledger's state, unless the log restores
+// another.
 func (c *coordinator) resign() {
 	if c.leader == nil {
 		return
@@ -135,7 +135,7 @@ func (c *coordinator) resign() {
 	}
 }
 
-// watch looks again and again whether somebody leads. It is wrong at times.
+// watch polls for a leader, and takes over if there is none. Sometimes it takes over by mistake.
 func (c *coordinator) watch() {
 	c.later(c.w.between(200*time.Millisecond, 3*time.Second), func() {
 		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.params.wrongTakeovers)) {
@@ -146,7 +146,7 @@ func (c *coordinator) watch() {
 	})
 }
 
-// leader is who leads, as far as everybody can see: nil if nobody does.
+// leader returns the running coordinator that began the last term and still leads, or nil.
 func (w *world) leader() *coordinator {
 	for _, c := range w.coordinators {
 		if c.name == w.checker.writer && c.alive && !c.frozen && c.leader != nil {
@@ -156,7 +156,7 @@ func (w *world) leader() *coordinator {
 	return nil
 }
 
-// hear takes what gossip says of a worker.
+// hear records gossip's opinion of a worker.
 func (c *coordinator) hear(g ledger.Gossiped) {
 	i := slices.IndexFunc(c.opinions, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
 	if i < 0 {
@@ -166,7 +166,7 @@ func (c *coordinator) hear(g ledger.Gossiped) {
 	c.step(g)
 }
 
-// step has the ledger take an event, if this one leads.
+// step gives the ledger an event, if this coordinator leads.
 func (c *coordinator) step(e ledger.Event) {
 	if c.leader != nil && c.w.checker.fault == nil {
 		c.leader.dispatcher.Step(e)

@@ -12,22 +12,22 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// Here the book judges what a leader decides, and what workers are told.
+// This file checks the leader's decisions, and the messages that workers receive.
 
-// stepped judges a decision.
+// stepped checks a decision.
 func (b *checker) stepped(l *leader, d *ledger.Decision) {
 	for _, f := range d.Facts {
 		if f, is := f.(*state.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
 			b.hopeless(l, f)
 		}
 		if id := jobOf(f); id != 0 && !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: id})) {
-			b.fail("%s tells nobody of job %d: %s", l.name, id, shown{f})
+			b.fail("%s does not wake the watchers of job %d: %s", l.name, id, shown{f})
 		}
 	}
 	b.idle(l)
 }
 
-// jobOf is the job that a fact changes, as those see it who watch it.
+// jobOf returns the job whose watchers must hear of a fact, or 0.
 func jobOf(f state.Fact) plan.JobID {
 	switch f := f.(type) {
 	case *state.RangeDone:
@@ -42,8 +42,8 @@ func jobOf(f state.Fact) plan.JobID {
 	return 0
 }
 
-// restarted: a job starts again only once, and only if its client has no rows. All of its work
-// is forgotten here, so an old output that counts later is a fault.
+// restarted checks that a job starts again only once, and only if its client has no rows. All of
+// its work is forgotten here, so an old output that counts later is a fault.
 func (b *checker) restarted(id plan.JobID) {
 	j := b.jobs[id]
 	if j.restarted || j.def.misfit == 0 || j.before != nil || j.def.streamed() || b.w.clients[j.def.number].got > 0 {
@@ -53,24 +53,24 @@ func (b *checker) restarted(id plan.JobID) {
 	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
 }
 
-// hopeless: a job fails since nobody can do it only if nobody can who is there.
+// hopeless checks that a job fails as unrunnable only if no attached worker can run it.
 func (b *checker) hopeless(l *leader, f *state.JobEnded) {
 	d := b.w.defOf(l.ledger.State().Job(f.Job).Spec)
 	for _, k := range b.w.workers {
 		to := l.links[k.id]
 		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.can(d) {
-			b.fail("job %d fails since nobody can do it, and %s can: %+v", f.Job, k.name, f.Fault)
+			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
 		}
 	}
 }
 
-// can says whether a worker finds all that a job needs.
+// can reports whether a worker has everything that a job needs.
 func (k *worker) can(d *def) bool {
 	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.blind(d)
 }
 
-// idle: nobody has a free slot while work waits that he could do. Whose slots are all
-// taken may have another lease ahead, and need not.
+// idle checks that no worker has a free slot while work that it could run waits. A busy worker may
+// get a lease in advance, but doesn't have to.
 func (b *checker) idle(l *leader) {
 	busy, seats := 0, ""
 	for _, k := range l.ledger.Workers(0) {
@@ -87,7 +87,7 @@ func (b *checker) idle(l *leader) {
 		}
 		reasons := l.ledger.Explain(j.ID)
 		if len(reasons) == 0 {
-			b.fail("nobody knows why job %d waits%s", j.ID, seats)
+			b.fail("job %d waits without a reason%s", j.ID, seats)
 		}
 		unfit, all := 0, 0
 		for _, r := range reasons {
@@ -101,8 +101,8 @@ func (b *checker) idle(l *leader) {
 	}
 }
 
-// granting: nothing is given away that is done, or held up, or to who shall not have
-// it.
+// granting checks that a grant's range is not done, its job is not held up, and its worker may get
+// leases.
 func (b *checker) granting(l *leader, g ledger.Grant) {
 	r, s := g.Lease.Range, l.ledger.State()
 	j := s.Job(r.Job)
@@ -122,8 +122,8 @@ func (b *checker) granting(l *leader, g ledger.Grant) {
 	}
 }
 
-// received: a worker gets as much as it wants, and what it can run; what is
-// acknowledged is in the log.
+// received checks that grants respect a worker's credit and labels, and that acknowledged outcomes
+// are in the log.
 func (b *checker) received(k *worker, r session.Response) {
 	if o := k.twin; r.Attached != nil && k.link.leader != nil && k.link.leader.links[k.id] == k.link && o != nil && o.alive && !o.frozen && !o.link.broken && o.link.leader == k.link.leader && o.machine.Attached() {
 		b.fail("%s and %s are attached by one name", k.name, o.name)
@@ -148,9 +148,8 @@ func (b *checker) received(k *worker, r session.Response) {
 	}
 }
 
-// started notes that an attempt runs. What commits does what the log says. In a steady
-// world nothing runs twice that rests on what is in the log, however often the leader
-// changes, but for what changes nothing.
+// started records an attempt. It checks that a commit starts only when its inputs are in the log.
+// In a steady world, it checks that only merges run twice, however often the leader changes.
 func (b *checker) started(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
 	now := b.truth.Job(job)
@@ -175,33 +174,33 @@ func (b *checker) started(k *worker, a *attempt) {
 	b.runs[job] = append(b.runs[job], a.run)
 }
 
-// steady says whether every attempt at a job succeeds.
+// steady reports whether every attempt at a job succeeds.
 func (d *def) steady() bool {
 	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.mended && d.bad == 0 && d.hidden == 0 && d.needs == ""
 }
 
-// runsOnce says whether the job's first stage is a program without retries.
+// runsOnce reports whether the job's first stage is a program without retries.
 func (d *def) runsOnce() bool {
 	first := &d.plan.Stages[0]
 	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.Serial
 }
 
-// missing: an output that is needed is there.
+// missing reports a fault if a valid attempt finds its input deleted.
 func (b *checker) missing(a *attempt, object string) {
 	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.Refuses(a.Kind, a.Range) == "" {
 		b.fail("%s is gone, and %v needs it", object, a.Range)
 	}
 }
 
-// promised: what clients are told is in the log.
+// promised checks that an accepted job is in the log.
 func (b *checker) promised(a ledger.Answer) {
 	if a.Code == ledger.AnswerOK && a.Job != 0 && b.truth.LastJob < a.Job {
 		b.fail("job %d is promised, and not in the log", a.Job)
 	}
 }
 
-// settled: in the end every worker is attached, holds nothing, and has given the
-// credit that the leader has.
+// settled checks the final state: every worker is attached, holds nothing, and agrees with the
+// leader about its credit.
 func (b *checker) settled() {
 	l := b.w.leader()
 	for _, k := range b.w.workers {

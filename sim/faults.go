@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// begin has everybody start, and every kind of fault happen until the calm.
+// begin starts all processes and clients, and schedules the faults.
 func (w *world) begin() {
 	w.faulty = true
 	for _, c := range w.coordinators {
@@ -51,7 +51,7 @@ func (w *world) begin() {
 	w.after(l.calm, w.calmDown)
 }
 
-// often does something again and again, as long as there are faults.
+// often repeats a fault at random intervals, until the faults end.
 func (w *world) often(mean time.Duration, do func()) {
 	if mean == 0 {
 		return
@@ -86,7 +86,7 @@ func (w *world) calmDown() {
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
-			k.lost = true // for ever, though gossip says that it lives
+			k.lost = true // frozen for good, while gossip calls it alive
 			k.gossip(workers.OpinionAlive)
 			continue
 		}
@@ -158,7 +158,7 @@ func (w *world) freezeLeader() {
 	})
 }
 
-// lie has gossip say something wrong of a worker, for a while.
+// lie gives gossip a wrong opinion of a worker for a while.
 func (w *world) lie() {
 	k := one(w, w.workers)
 	k.gossip(one(w, []workers.Opinion{workers.OpinionSuspect, workers.OpinionDead, workers.OpinionAlive}))
@@ -173,12 +173,12 @@ func (w *world) cordon() {
 	})
 }
 
-// operate has an operator's wish told until it is answered.
+// operate repeats an operator's request until it is answered.
 func (w *world) operate(e func(plan.RequestID) ledger.Event) {
 	(&client{w: w}).request(e, func(ledger.Answer) {})
 }
 
-// writer is who began the last term, dead or alive; nil before the first.
+// writer returns the coordinator that began the last term, dead or alive, or nil.
 func (w *world) writer() *coordinator {
 	for _, c := range w.coordinators {
 		if c.name == w.checker.writer {
@@ -188,12 +188,12 @@ func (w *world) writer() *coordinator {
 	return nil
 }
 
-// hail tells everybody of a new leader, sooner or later.
+// announceLeader informs every process of a new leader, after a random delay.
 func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
 		c.later(w.between(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < plan.Term(e.Term) {
-				c.promise(func() {}) // it finds out that it leads no more
+				c.promise(func() {}) // the write shows it that it is deposed
 			}
 		})
 	}

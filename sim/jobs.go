@@ -10,58 +10,57 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// def is a job that somebody wants, and what its data is. Records have numbers; what
-// becomes of each follows from the job alone. A record has as many positions as the
-// world's grain, and belongs to the batch in which it begins.
+// def defines a job and its data. Records have numbers, and the job alone determines what happens
+// to each. A record covers params.grain positions, and belongs to the batch in which it begins.
 type def struct {
 	number   int
 	key      string
 	settings plan.Settings
 	planOnly bool
-	plan     plan.Plan // as it is planned, but for its payload
+	plan     plan.Plan // without its payload
 
 	records  int
-	grows    bool   // each time that it is planned, a file has another length
-	passing  int    // so many records in a hundred are in the output
-	bad      int    // so many in a thousand are skipped
-	flaws    []flaw // records that break what processes them, in order
+	grows    bool   // a file's length differs each time that it is planned
+	passing  int    // the percentage of records that reach the output
+	bad      int    // skipped records per thousand
+	flaws    []flaw // records that break their attempt, in order
 	misfit   int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
-	remote   bool   // it needs a service
-	mended   bool   // there were flaws
-	memory   int    // so many records fit into memory; 0 for any
+	remote   bool   // it needs a service that has outages
+	mended   bool   // its flaws were fixed before a retry
+	memory   int    // the most records that fit in memory; 0 for no limit
 	flaky    float64
-	slow     time.Duration // a record takes so long
+	slow     time.Duration // the time for one record
 	padding  int           // of an output, in bytes
-	needs    string        // a program that not everybody has
+	needs    string        // a program that only some workers have
 	hidden   int           // workers with this number, modulo 4, don't see the last file; 0 for none
 	passed   []int         // how many of the first n records pass
 	skipped  []int
 	submitAt moment
-	cancelAt moment // 0 for never, like the others
+	cancelAt moment // 0 for never, as for pauseAt
 	pauseAt  moment
 	ends     int           // the record with which a serial stage ends; 0 for the last one
-	worked   time.Duration // by all workers together
+	worked   time.Duration // the slot time of all attempts
 }
 
-// flaw is a record that breaks what processes it.
+// flaw is a record that breaks its attempt.
 type flaw struct {
 	record int
 	how    harm
 }
 
-// harm is how a record does that.
+// harm is how a flaw breaks an attempt.
 type harm uint8
 
 const (
 	fails   harm = iota
-	isWrong      // and would everywhere
+	isWrong      // bad data, on every worker
 	hangs
 	kills // the worker's process
-	hogs  // more memory than a slot has, if less than two
+	hogs  // runs out of memory with fewer than two slots
 	harms
 )
 
-// flawIn returns the first flaw of some records, nil for none.
+// flawIn returns the first flaw in a range of records, or nil.
 func (d *def) flawIn(from, to int) *flaw {
 	i := sort.Search(len(d.flaws), func(i int) bool { return d.flaws[i].record >= from })
 	if i < len(d.flaws) && d.flaws[i].record < to {
@@ -70,10 +69,10 @@ func (d *def) flawIn(from, to int) *flaw {
 	return nil
 }
 
-// drawFlaws makes up what is wrong with records.
+// drawFlaws draws a job's flaws.
 func (w *world) drawFlaws(records int) (list []flaw) {
 	most := int(harms)
-	if w.params.steady { // others would be lost with a worker
+	if w.params.steady { // a killed worker would lose other attempts
 		most = int(kills)
 	}
 	how := harm(w.IntN(most))
@@ -87,10 +86,10 @@ func (w *world) drawFlaws(records int) (list []flaw) {
 	return slices.CompactFunc(list, func(a, b flaw) bool { return a.record == b.record })
 }
 
-// tool is a program that not everybody has.
+// tool is a program that only some workers have.
 const tool = "command:tool"
 
-// drawJob makes up a job.
+// drawJob draws a job.
 func (w *world) drawJob(n int) *def {
 	d := &def{
 		number: n, key: fmt.Sprint("key-", n), planOnly: w.chance(0.05),
@@ -133,13 +132,12 @@ func (d *def) addMisfit() {
 	}
 }
 
-// streamed says whether the client gets rows while the job reads its source.
+// streamed reports whether the client gets rows while the job reads its source.
 func (d *def) streamed() bool {
 	return d.settings.Once && len(d.plan.Stages) == 1 && d.plan.Stages[0].Cut.Rule != plan.CutOne
 }
 
-// makeSerial has the records of a job processed one by one, each with what the one before has
-// left.
+// makeSerial makes a job process its records one by one, each from the previous checkpoint.
 func (w *world) makeSerial(d *def) {
 	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, 0
 	d.ends = w.atTimes(0.5, 1, d.records)
@@ -151,7 +149,7 @@ func (w *world) makeSerial(d *def) {
 	}
 }
 
-// atTimes draws a number with a probability, and else 0.
+// atTimes draws a number with probability p, and otherwise returns 0.
 func (w *world) atTimes(p float64, low, high int) int {
 	if w.chance(p) {
 		return w.pick(low, high)
@@ -159,7 +157,7 @@ func (w *world) atTimes(p float64, low, high int) int {
 	return 0
 }
 
-// sometime draws a time, up to a longest, with a probability, and else 0.
+// sometime draws a duration with probability p, and otherwise returns 0.
 func (w *world) sometime(p float64, longest time.Duration) time.Duration {
 	if w.chance(p) {
 		return w.between(1, longest)
@@ -167,7 +165,7 @@ func (w *world) sometime(p float64, longest time.Duration) time.Duration {
 	return 0
 }
 
-// count looks what becomes of each record.
+// count computes the running totals of passed and skipped records.
 func (d *def) count() {
 	d.passed, d.skipped = make([]int, 2*d.records+1), make([]int, 2*d.records+1)
 	for r := range 2 * d.records {
@@ -204,7 +202,7 @@ func (w *world) drawSettings() plan.Settings {
 	return s
 }
 
-// drawFragments makes up files that have so many records together.
+// drawFragments draws files with a given total of records.
 func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	unit := one(w, []plan.Unit{plan.UnitBytes, plan.UnitRows, plan.UnitRecords})
 	files := w.pick(1, min(records, one(w, []int{1, 5, 60})))
@@ -224,8 +222,7 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	return list
 }
 
-// drawStages makes up what is done: something with the source, then with all of that,
-// and at times files are committed.
+// drawStages draws a source stage, up to three collect stages, and sometimes a commit.
 func (w *world) drawStages(d *def) []plan.Stage {
 	first := plan.Stage{Name: "first", Input: plan.InputSource, Output: plan.OutputArrow, Mergeable: w.chance(0.5)}
 	first.Cut = plan.Cut{Rule: plan.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
@@ -237,7 +234,7 @@ func (w *world) drawStages(d *def) []plan.Stage {
 		first.PrefixLimit = &limit
 	}
 	if d.needs != "" && w.chance(0.5) {
-		first.Requires = []string{d.needs} // otherwise it turns out
+		first.Requires = []string{d.needs} // otherwise an attempt finds out
 		if d.records%2 == 0 {
 			d.settings.MaxAttempts = 1
 		}
@@ -255,7 +252,8 @@ func (w *world) drawStages(d *def) []plan.Stage {
 	return list
 }
 
-// planned is the plan as one attempt makes it. Its payload is a unique name and the wider types.
+// planned returns the plan that one attempt makes. Its payload is a unique name and the wider
+// types.
 func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
 	p := d.plan
 	p.Fragments = slices.Clone(p.Fragments)
@@ -268,22 +266,22 @@ func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
 	return &p
 }
 
-// isWidened says whether a plan was made with wider types.
+// isWidened reports whether a plan was made with wider types.
 func isWidened(p *plan.Plan) bool { return len(p.Payload) > 8 }
 
-// planName is the payload of a plan, as a number.
+// planName returns the unique name in a plan's payload.
 func planName(p *plan.Plan) uint64 { return binary.BigEndian.Uint64(p.Payload) }
 
-// recordsOf are the records that begin in a range of the source.
+// recordsOf returns the records that begin in a range of the source.
 func (w *world) recordsOf(from, to plan.Position) (int, int) {
 	g := plan.Position(w.params.grain)
 	return int((from + g - 1) / g), int((to + g - 1) / g)
 }
 
-// piece is what an attempt has left of a range. An output is a list of them.
+// piece is one attempt's output for a range. A merged output is a list of pieces.
 type piece struct {
-	Read     uint64 // what it was made of: the plan, or all that a stage has collected
-	From, To uint32 // records, of the source
+	Read     uint64 // a hash of its input: the plan, or the collected outputs
+	From, To uint32 // source records
 	Attempt  uint64 // the lease
 	Padding  uint64
 }
@@ -311,7 +309,7 @@ func decodePieces(b []byte) (list []piece) {
 	return list
 }
 
-// sumOf names a list of pieces.
+// sumOf hashes a list of pieces.
 func sumOf(list []piece) uint64 {
 	h := uint64(len(list))
 	for _, p := range list {

@@ -107,7 +107,7 @@ func (l *leader) Do(o ledger.Order) {
 	}
 }
 
-// tidy carries out an order to the store.
+// doInStore carries out an order for the store.
 func (l *leader) doInStore(o ledger.Order) {
 	s := l.w.store
 	switch o := o.(type) {
@@ -139,7 +139,7 @@ func jobName(id plan.JobID) string { return fmt.Sprintf("job-%d/", id) }
 
 func stageName(r plan.Range) string { return fmt.Sprintf("%s%d/", jobName(r.Job), r.Stage) }
 
-// work is a lease with what a worker is told of its job.
+// work is a lease with its job's context.
 type work struct {
 	*plan.Lease
 	def       *def

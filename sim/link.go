@@ -8,14 +8,14 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// link is a session's connection. What is said on it arrives in order, until it
-// breaks: then what is under way is lost, and each end learns of it in its own time.
+// link is a session's connection. Messages arrive in order. When it breaks, messages in transit are
+// lost, and each end notices after its own delay.
 type link struct {
 	w        *world
 	worker   *worker
 	life     int // of the worker
 	leader   *leader
-	reign    int // of its process
+	reign    int // the life of the leader's process
 	session  session.Number
 	broken   bool
 	up, down moment // when the last message arrives
@@ -49,7 +49,7 @@ func (l *link) arrival(last *moment) time.Duration {
 	return *last - l.w.now
 }
 
-// tell has something reach the worker.
+// deliver sends an event to the worker.
 func (l *link) deliver(e session.Event) {
 	l.w.after(l.arrival(&l.down), func() {
 		if !l.broken {
@@ -58,7 +58,7 @@ func (l *link) deliver(e session.Event) {
 	})
 }
 
-// send has something reach the leader, as long as it is one.
+// send runs a function in the leader after a delay, unless its term has ended.
 func (l *link) send(do func()) {
 	l.w.after(l.arrival(&l.up), func() {
 		if !l.broken {
@@ -71,14 +71,14 @@ func (l *link) send(do func()) {
 	})
 }
 
-// send tells a worker something, in the session that is meant.
+// send sends a response to a worker, if the session is still its current one.
 func (l *leader) send(id plan.WorkerID, n plan.SessionID, r session.Response) {
 	if to := l.links[id]; to != nil && to.session == session.Number(n) {
 		to.deliver(session.Received{Session: to.session, Response: r})
 	}
 }
 
-// refuse ends a link since the worker is not wanted.
+// refuse ends the link of a refused session.
 func (l *link) refuse() {
 	l.deliver(session.Broken{Session: l.session, Why: session.Refused})
 }
@@ -105,8 +105,8 @@ func (l *link) cut() {
 	})
 }
 
-// notice is how long it takes an end to see that its link is broken: mostly not at
-// all, at times longer than it waits for a word.
+// notice draws how long an end takes to notice a broken link: usually milliseconds, sometimes
+// longer than a lease.
 func (l *link) notice() time.Duration {
 	if l.w.fails(0.3) {
 		return l.w.between(0, 2*l.w.params.ledger.Fleet.Lease)
@@ -114,7 +114,7 @@ func (l *link) notice() time.Duration {
 	return l.w.between(0, 10*time.Millisecond)
 }
 
-// probe finds out whether a worker's address refuses connections.
+// probe reports a dead worker's port as refusing connections.
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
 		if k := to.worker; !k.alive {

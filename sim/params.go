@@ -8,21 +8,21 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// params is what holds in one world: its sizes, its times, and how often what fails.
+// params holds a world's sizes, times and fault rates.
 type params struct {
 	ledger        ledger.Config
-	grain         int64 // positions of a record
-	records       int   // of a job, at most
-	padding       int   // of an output
+	grain         int64 // positions in a record
+	records       int   // the most records in a job
+	padding       int   // extra bytes in an output
 	large         float64
-	latency       time.Duration // of a message, at most
-	writing       time.Duration // of the store, at most
+	latency       time.Duration // the longest delay of a message
+	writing       time.Duration // the longest usual delay of the store
 	snapshotBytes int
 
-	explores                                           bool          // there is always a slot for what nobody knows
+	explores                                           bool          // hanging records never fill all slots
 	alone                                              bool          // there is one coordinator
-	steady                                             bool          // only leaders die, or sleep, or gossip lies
-	calm                                               time.Duration // there are no faults from then on
+	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong
+	calm                                               time.Duration // when the faults end
 	storeFails, storeLags, lags, wrongTakeovers, twins float64
 	cuts, crashes, freezes, drains                     time.Duration // mean times between faults; none when 0
 	leaders, sleepers, falseGossip, cordons            time.Duration
@@ -71,7 +71,7 @@ func (w *world) drawParams() params {
 	return l
 }
 
-// drawConfig makes up the ledger's settings, so small that little data does.
+// drawConfig draws ledger settings that are small enough for tiny jobs to reach every limit.
 func (w *world) drawConfig(grain int64) ledger.Config {
 	c := ledger.DefaultConfig()
 	c.Fleet.Lease = w.between(2*time.Second, 8*time.Second)
@@ -106,10 +106,10 @@ func (w *world) drawConfig(grain int64) ledger.Config {
 	return c
 }
 
-// skew is how far clocks differ, at most.
+// skew is the largest difference between clocks.
 const skew = 3 * time.Second
 
-// newWorld makes up a world.
+// newWorld draws a world.
 func newWorld(seed uint64) *world {
 	w := emptyWorld(seed)
 	w.params = w.drawParams()
@@ -121,7 +121,7 @@ func newWorld(seed uint64) *world {
 	return w
 }
 
-// populate makes up everybody.
+// populate draws the coordinators, workers and clients.
 func (w *world) populate(coordinators, workers, jobs int) {
 	for i := range coordinators {
 		w.coordinators = append(w.coordinators, &coordinator{process: process{w: w, name: fmt.Sprint("c", i+1)}, offset: w.between(0, skew)})
@@ -138,12 +138,12 @@ func (w *world) populate(coordinators, workers, jobs int) {
 	}
 }
 
-// drawWorker makes up a worker. The first can run everything.
+// drawWorker draws a worker. The first can run everything.
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)
 	if i == 0 && w.params.explores {
-		k.slots += 16 // more than there are records that hang
+		k.slots += 16 // more than the number of hanging records
 	}
 	if i == 0 || w.chance(0.5) {
 		k.labels = []plan.Label{{Key: "zone", Value: "a"}}

@@ -10,20 +10,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 )
 
-// settleTime is how long everything may take once there are no faults.
+// settleTime is how long a world may take to finish after its faults end.
 const settleTime = 20 * time.Minute
 
-// Outcome is what one world came to.
+// Outcome is the result of one run.
 type Outcome struct {
-	// Marks are its trace: the same for the same seed.
+	// Marks are hashes of its events. The same seed gives the same marks.
 	Marks []uint64
-	// Fault is the first fault that the book found; nil if there was none.
+	// Fault is the first fault that the checker found, or nil.
 	Fault error
-	// Seen is how often what has happened, by kind.
+	// Seen counts the events by kind.
 	Seen map[string]int
 }
 
-// Run lets the world of a seed pass, and tells its story to text if that is not nil.
+// Run simulates the world of a seed. It passes a trace to text, unless that is nil.
 func Run(seed uint64, text func(string)) (o Outcome) {
 	w := newWorld(seed)
 	w.text = text
@@ -52,7 +52,7 @@ func emptyWorld(seed uint64) *world {
 	return w
 }
 
-// settled says whether everybody has what he wants.
+// settled reports whether the faults are over and all clients have finished.
 func (w *world) settled() bool {
 	if w.faulty {
 		return false
@@ -65,7 +65,7 @@ func (w *world) settled() bool {
 	return true
 }
 
-// unsettled tells what is missing.
+// unsettled describes the clients that still wait.
 func (w *world) unsettled() string {
 	var s strings.Builder
 	for _, c := range w.clients {
@@ -80,7 +80,7 @@ func (w *world) unsettled() string {
 	return s.String()
 }
 
-// shown is an event, an order or a fact as text, with what it points to.
+// shown formats an event, an order or a fact, following its pointers.
 type shown struct{ any }
 
 func (s shown) String() string {

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-// store is the one place for what must last. As long as there are faults, it is slow
-// at times, fails, does what it was asked and says that it has not, or does it late.
+// store is the simulated store. During faults it is sometimes slow, fails, reports an error after
+// it succeeded, or writes late.
 type store struct {
 	w       *world
 	log     map[string][]byte // entries and snapshots
@@ -22,7 +22,7 @@ type store struct {
 
 var errStore = errors.New("the store fails")
 
-// soon is when the store gets to something, or its answer arrives.
+// soon runs a function after the store's delay.
 func (s *store) soon(do func()) {
 	d := s.w.between(0, s.w.params.writing)
 	if s.w.fails(s.w.params.storeLags) {
@@ -33,7 +33,7 @@ func (s *store) soon(do func()) {
 
 func (s *store) fails() bool { return s.w.fails(s.w.params.storeFails) }
 
-// do carries out what the log of a coordinator orders. It goes on when that is dead.
+// do carries out an order of a coordinator's log. The order completes even if the coordinator dies.
 func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 	switch o := o.(type) {
 	case consensus.Create:
@@ -65,7 +65,7 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 	}
 }
 
-// create makes an entry if its number is free.
+// create writes an entry if its number is free.
 func (s *store) create(o consensus.Create, answer func(error)) {
 	land := func() error {
 		name := o.Number.Object()
@@ -77,9 +77,9 @@ func (s *store) create(o consensus.Create, answer func(error)) {
 		return nil
 	}
 	switch {
-	case s.fails(): // it never arrives
+	case s.fails(): // the request is lost
 		s.soon(func() { answer(errStore) })
-	case s.fails(): // the answer is lost, and it may yet arrive
+	case s.fails(): // an error, though the write may land later
 		s.soon(func() { land() })
 		s.soon(func() { answer(errStore) })
 	default:
@@ -116,12 +116,12 @@ func (s *store) look(o consensus.Look) (a consensus.Looked) {
 	return a
 }
 
-// drop deletes the outputs whose names begin alike.
+// drop deletes the outputs with a prefix.
 func (s *store) drop(prefix string) {
 	maps.DeleteFunc(s.outputs, func(name string, _ []byte) bool { return strings.HasPrefix(name, prefix) })
 }
 
-// read returns what an output holds, and whether all of it is there.
+// read returns the pieces of an output, and whether it exists.
 func (s *store) read(o *plan.Output) ([]piece, bool) {
 	if o.Object == "" {
 		return decodePieces(o.Data), true

@@ -11,8 +11,7 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// worker is a machine of some name. Its processes come and go: each is a shell around
-// the real session, with data that is only pretended.
+// worker is a simulated machine. Each of its processes runs the real session on simulated data.
 type worker struct {
 	process
 	id         plan.WorkerID
@@ -22,29 +21,29 @@ type worker struct {
 	processors []string
 	speed      float64
 	drift      float64 // of its clock
-	full, sick bool    // its disk; and it fails whatever it runs
-	lost       bool    // it never gets time again
-	twin       *worker // another one that goes by the same name
+	full, sick bool    // its disk is full; all its attempts fail
+	lost       bool    // it is frozen or dead for good
+	twin       *worker // another worker with the same name
 	opinion    workers.Opinion
 
 	incarnation uint64
 	machine     *session.Machine
 	link        *link
-	attempts    []*attempt // that run
-	wakes       int        // the last one counts
+	attempts    []*attempt // running
+	wakes       int        // counts timers; only the last one fires
 }
 
-// attempt is a lease that runs.
+// attempt is a running lease.
 type attempt struct {
 	work
 	killed bool
 	run    *run
 	began  moment
-	lasts  time.Duration // as long as it goes on reading
-	reads  int64         // bytes in that time
+	lasts  time.Duration // how long it reads
+	reads  int64         // the bytes that it reads in that time
 }
 
-// read is how many bytes an attempt has read.
+// read returns how many bytes an attempt has read.
 func (a *attempt) read(now moment) int64 {
 	return int64(float64(a.reads) * min(float64(now-a.began)/float64(a.lasts+1), 1))
 }
@@ -53,7 +52,7 @@ func (k *worker) clock() session.Time {
 	return session.Time(float64(k.w.now)*(1+k.drift)) + session.Time(k.index)
 }
 
-// start begins a process, which knows nothing of the one before.
+// start starts a new process without any state.
 func (k *worker) start() {
 	k.begin()
 	k.incarnation = uint64(k.w.now) + 1
@@ -63,14 +62,14 @@ func (k *worker) start() {
 	k.step(session.Ticked{})
 }
 
-// stop ends a process: in order, or not.
-func (k *worker) stop(failure workers.Opinion) {
+// stop ends the process. The opinion says whether it left or died.
+func (k *worker) stop(opinion workers.Opinion) {
 	k.end()
 	if k.link != nil {
 		k.link.cut()
 	}
-	if failure == workers.OpinionLeft {
-		k.gossip(failure)
+	if opinion == workers.OpinionLeft {
+		k.gossip(opinion)
 	} else {
 		k.w.after(k.w.between(0, 3*time.Second), k.truth)
 	}
@@ -83,7 +82,7 @@ func (k *worker) revive() {
 	}
 }
 
-// step has the session take an event, and does what it wants.
+// step gives the session an event, and carries out its effects.
 func (k *worker) step(e session.Event) {
 	k.w.trace("    %s < %s", k.name, shown{e})
 	if r, is := e.(session.Received); is {
@@ -149,7 +148,7 @@ func (k *worker) beat(e session.SendHeartbeat) {
 	l.send(func() { l.leader.step(b) })
 }
 
-// heard has the leader take what a worker says.
+// heard converts a worker's message into ledger events.
 func (l *link) heard(m session.Message) {
 	k, c, n := l.worker, l.leader.coordinator, plan.SessionID(l.session)
 	if m.Attach != nil {
@@ -204,7 +203,7 @@ func (k *worker) launch(a *attempt) {
 	})
 }
 
-// kill ends an attempt soon; it may be done before.
+// kill ends an attempt after a delay, unless it finishes first.
 func (k *worker) kill(e session.Kill) {
 	class := plan.ClassCancelled
 	if e.Leaving {
@@ -229,7 +228,7 @@ func (k *worker) finish(a *attempt, o plan.Outcome) {
 	k.step(session.Finished{Fence: fence(a.Fence), Result: &o, Bytes: int64(len(o.Output.Data))})
 }
 
-// rumour has gossip say something of the process.
+// gossip spreads an opinion of the worker.
 func (k *worker) gossip(o workers.Opinion) {
 	k.opinion = o
 	for _, c := range k.w.coordinators {
@@ -239,7 +238,7 @@ func (k *worker) gossip(o workers.Opinion) {
 	}
 }
 
-// truth has gossip say how it is.
+// truth spreads the correct opinion.
 func (k *worker) truth() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):

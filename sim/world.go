@@ -6,22 +6,22 @@ import (
 	"time"
 )
 
-// moment is a time since the world began, by no clock but the world's own.
+// moment is the true time since the world began.
 type moment = time.Duration
 
-// world is everything that happens from one seed. One goroutine runs it.
+// world is one simulation. One goroutine runs it.
 type world struct {
 	*rand.Rand
 	now    moment
 	agenda agenda
-	marks  []uint64       // what happened, as numbers: two runs of a seed have the same
-	seen   map[string]int // the same, counted by kind
-	lost   int            // how often a process was
-	text   func(string)   // and as text, when somebody reads it
+	marks  []uint64       // hashes of events; equal for two runs of a seed
+	seen   map[string]int // events counted by kind
+	lost   int            // how many processes died or froze
+	text   func(string)   // gets the trace; nil for none
 
 	params       params
 	faulty       bool // faults may happen
-	down         bool // the service is that some jobs need
+	down         bool // the service that some jobs need is down
 	store        *store
 	coordinators []*coordinator
 	workers      []*worker
@@ -29,14 +29,14 @@ type world struct {
 	checker      *checker
 }
 
-// planned is something that happens at a moment.
+// planned is a scheduled function.
 type planned struct {
 	at  moment
-	seq uint64 // of two at the same moment, what was planned first comes first
+	seq uint64 // orders functions at the same moment
 	do  func()
 }
 
-// agenda is what is planned, a heap.
+// agenda is a heap of scheduled functions.
 type agenda struct {
 	heap []planned
 	seq  uint64
@@ -73,11 +73,11 @@ func (a *agenda) take() planned {
 	return first
 }
 
-// after plans something.
+// after schedules a function.
 func (w *world) after(d time.Duration, do func()) { w.agenda.add(w.now+max(d, 0), do) }
 
-// run lets the world go on until a moment, until done says so, or until the book
-// finds a fault. It says whether done did.
+// run runs the world until a moment, until done returns true, or until a fault. It returns true in
+// the second case.
 func (w *world) run(until moment, done func() bool) bool {
 	for len(w.agenda.heap) > 0 && w.agenda.heap[0].at <= until && w.checker.fault == nil {
 		p := w.agenda.take()
@@ -93,7 +93,7 @@ func (w *world) run(until moment, done func() bool) bool {
 // chance is true with a probability.
 func (w *world) chance(p float64) bool { return w.Float64() < p }
 
-// fails is true with a probability, as long as there are faults.
+// fails is like chance, but false once the faults have ended.
 func (w *world) fails(p float64) bool { return w.faulty && w.chance(p) }
 
 // between draws a duration.
@@ -107,8 +107,7 @@ func (w *world) pick(low, high int) int { return low + w.IntN(high-low+1) }
 // one draws one of a list.
 func one[T any](w *world, list []T) T { return list[w.IntN(len(list))] }
 
-// dice is a number that depends on nothing but its arguments: what a batch comes to
-// must not depend on when it is asked for.
+// dice hashes its arguments. Batches use it for results that must not depend on when they run.
 func dice(parts ...uint64) uint64 {
 	h := uint64(0x9e3779b97f4a7c15)
 	for _, p := range parts {
@@ -119,7 +118,7 @@ func dice(parts ...uint64) uint64 {
 	return h
 }
 
-// note adds something that happened to the trace.
+// note counts an event, and adds its hash to the marks.
 func (w *world) note(what string, numbers ...uint64) {
 	w.seen[what]++
 	h := uint64(w.now)
@@ -129,20 +128,20 @@ func (w *world) note(what string, numbers ...uint64) {
 	w.marks = append(w.marks, dice(append(numbers, h)...))
 }
 
-// tell adds a line of text, if somebody reads it.
+// trace writes a line of the trace, if there is a reader.
 func (w *world) trace(format string, args ...any) {
 	if w.text != nil {
 		w.text(fmt.Sprintf("%9.4f ", w.now.Seconds()) + fmt.Sprintf(format, args...))
 	}
 }
 
-// process is something that can be killed, frozen and started again.
+// process can be killed, frozen and restarted.
 type process struct {
 	w             *world
 	name          string
 	life          int
 	alive, frozen bool
-	backlog       []func() // what happens once it isn't frozen
+	backlog       []func() // functions to run when it thaws
 }
 
 // begin starts a process.
@@ -161,8 +160,8 @@ func (p *process) end() {
 	p.alive, p.frozen, p.backlog = false, false, nil
 }
 
-// later does something in this life of a process; a frozen one does it when it
-// gets time again.
+// later schedules a function in the current life of a process. A frozen process runs it when it
+// thaws.
 func (p *process) later(d time.Duration, do func()) {
 	life := p.life
 	p.w.after(d, func() { p.run(life, do) })

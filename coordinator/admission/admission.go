@@ -1,7 +1,6 @@
-// Package admission decides who may call what of a coordinator, and how much memory
-// callers may take: by the role in their certificate before anything of a call is
-// read, and by what is left for others before a large message is. It writes down who
-// has changed something. Whose job it is, and what a call means, is decided elsewhere.
+// Package admission decides which calls a coordinator accepts, and how much memory callers may use.
+// It checks the caller's role before it reads a call, and reserves memory before it reads a large
+// message. It also writes the audit log; access to single jobs is decided elsewhere.
 package admission
 
 import (
@@ -27,10 +26,10 @@ const (
 	maxWatchRequest = 1 << 10
 )
 
-// NoMemory is what is wrong when --max-memory is used up.
+// NoMemory starts the error for a budget that --max-memory limits.
 const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 
-// Gate lets calls in.
+// Gate admits calls.
 type Gate struct {
 	log        *slog.Logger
 	calls      *Budget
@@ -38,27 +37,26 @@ type Gate struct {
 	maxMessage int
 }
 
-// New makes a door. Calls that are open, and large messages on their way, may each take
-// so many bytes of memory; no message has more than maxMessage.
+// New returns a gate. Open calls and large messages may each use memory bytes. No message may
+// exceed maxMessage bytes.
 func New(log *slog.Logger, memory int64, maxMessage int) *Gate {
 	return &Gate{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory), maxMessage}
 }
 
-// Options have a server refuse calls before it reads anything of them.
-func (d *Gate) Options() []grpc.ServerOption {
+// Options make a server check each call before it reads the request.
+func (g *Gate) Options() []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.StatsHandler(connections{}), grpc.InTapHandle(func(ctx context.Context, call *tap.Info) (context.Context, error) {
-		ctx, err := d.admit(ctx, call.FullMethodName)
+		ctx, err := g.admit(ctx, call.FullMethodName)
 		if err != nil && changing[call.FullMethodName] {
-			d.audit(ctx, call.FullMethodName, nil, nil, err)
+			g.audit(ctx, call.FullMethodName, nil, nil, err)
 		}
 		return ctx, err
 	})}
 }
 
-// admit refuses a call that its caller's certificate does not permit, or that is one too
-// many. What is not served at all, the server refuses itself. The context that it returns is
-// the call's from then on, and has the means to end it.
-func (d *Gate) admit(ctx context.Context, method string) (context.Context, error) {
+// admit checks the caller's role, and charges the call to its budget. It returns the call's new
+// context. The server itself rejects unknown methods.
+func (g *Gate) admit(ctx context.Context, method string) (context.Context, error) {
 	may := roles[method]
 	if len(may) == 0 {
 		return ctx, nil
@@ -70,13 +68,13 @@ func (d *Gate) admit(ctx context.Context, method string) (context.Context, error
 		return ctx, nil
 	}
 	who := Caller(ctx)
-	if !d.calls.Try(who, callBytes) {
-		return ctx, d.calls.Full()
+	if !g.calls.Try(who, callBytes) {
+		return ctx, g.calls.Full()
 	}
-	c := &openCall{release: sync.OnceFunc(func() { d.calls.Give(who, callBytes-watchBytes) })}
+	c := &openCall{release: sync.OnceFunc(func() { g.calls.Give(who, callBytes-watchBytes) })}
 	context.AfterFunc(ctx, func() {
 		c.release()
-		d.calls.Give(who, watchBytes)
+		g.calls.Give(who, watchBytes)
 	})
 	ctx, c.cancel = context.WithCancel(ctx)
 	return context.WithValue(ctx, callKey{}, c), nil
@@ -90,7 +88,7 @@ type openCall struct {
 
 type callKey struct{}
 
-// trusted says whether only those call a method who are a part of the cluster.
+// trusted reports whether only workers and coordinators may call a method.
 func trusted(method string) bool {
 	for _, role := range roles[method] {
 		if role != identity.Worker && role != identity.Coordinator {
@@ -100,11 +98,11 @@ func trusted(method string) bool {
 	return true
 }
 
-// Caller is who is told apart from others: the name in a certificate, or where a call
-// comes from.
+// Caller returns the name that budgets charge for a call: the name in the certificate, or else the
+// remote host.
 func Caller(ctx context.Context) string {
 	if p, ok := identity.PeerOf(ctx); ok {
-		if !p.Has(identity.Client, identity.Operator) { // who has chosen the name himself
+		if !p.Has(identity.Client, identity.Operator) { // a worker chooses its own name
 			return "worker " + p.Name
 		}
 		return p.Name
@@ -116,7 +114,7 @@ func Caller(ctx context.Context) string {
 	return from
 }
 
-// origin is the address that a call comes from.
+// origin returns the remote address of a call.
 func origin(ctx context.Context) string {
 	if p, ok := peer.FromContext(ctx); ok && p.Addr != nil {
 		return p.Addr.String()

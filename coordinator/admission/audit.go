@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// changing are the methods that change something.
+// changing are the methods that are audited.
 var changing = map[string]bool{
 	pb.JobService_SubmitJob_FullMethodName:          true,
 	pb.JobService_StartJob_FullMethodName:           true,
@@ -28,24 +28,23 @@ var changing = map[string]bool{
 	pb.IdentityService_CreateToken_FullMethodName:   true,
 }
 
-// maxAudited is how much of a request a line of the log has, in bytes.
+// maxAudited is the longest subject in an audit line, in bytes.
 const maxAudited = 200
 
-// audit writes down who has changed something, or was refused: a line "audit" with who,
-// call, what, from and result.
-func (d *Gate) audit(ctx context.Context, method string, request, answer any, err error) {
+// audit logs a call that changes something, whether it succeeded or not.
+func (g *Gate) audit(ctx context.Context, method string, request, answer any, err error) {
 	result := "OK"
 	if err != nil {
 		result = api.CodeOf(err).String()
 	}
-	who := "" // without TLS nobody knows
+	who := "" // unknown without TLS
 	if p, ok := identity.PeerOf(ctx); ok {
 		who = p.Name
 	}
-	d.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
+	g.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
 }
 
-// subject is what a call was about: a job, workers, or a name.
+// subject returns the job, the workers or the name that a call is about.
 func subject(request, answer any) string {
 	if a, ok := answer.(*pb.SubmitJobResponse); ok && a != nil {
 		return a.GetJob().GetId()

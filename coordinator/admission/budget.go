@@ -10,45 +10,45 @@ import (
 )
 
 const (
-	// maxWait is how long somebody waits who gets nothing.
+	// maxWait is how long Take waits.
 	maxWait = 10 * time.Second
-	// maxWaiting is how many do so at a time.
+	// maxWaiting is how many calls of Take may wait at a time.
 	maxWaiting = 1_000
 )
 
-// Budget is what callers share by the rule of [plan.Fair]: memory in bytes, or places. It is
-// safe for use by several goroutines.
+// Budget is a limit in bytes or calls, which callers share by the rule of [plan.Fair]. It is safe
+// for concurrent use.
 type Budget struct {
 	size     int64
-	shortage string // what is wrong when there is nothing left, for people
+	shortage string // the start of the error message
 
 	mu      sync.Mutex
-	all     int64 // that was taken
+	all     int64 // the sum of taken
 	taken   map[string]int64
-	waiting []*waiter // in the order in which they came
+	waiting []*waiter // oldest first
 }
 
-// waiter is somebody who waits.
+// waiter is a call of Take that waits.
 type waiter struct {
 	who   string
 	n     int64
-	ready chan struct{} // closed when he has it
+	ready chan struct{} // closed when it has its amount
 }
 
-// NewBudget makes a budget. Lacks begins the sentence that those hear who get nothing.
+// NewBudget returns a budget. Shortage starts the error message when it is used up.
 func NewBudget(size int64, shortage string) *Budget {
 	return &Budget{size: size, shortage: shortage, taken: make(map[string]int64)}
 }
 
-// Try takes so much for somebody, if that is to be had.
+// Try takes an amount for a caller, if it is available now.
 func (b *Budget) Try(who string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.take(who, b.capped(n))
 }
 
-// Take takes so much for somebody, once that is to be had. Who waits too long gets
-// an *api.Error with code Full.
+// Take waits until an amount is available, and takes it for a caller. After maxWait it returns an
+// *api.Error with code Full.
 func (b *Budget) Take(ctx context.Context, who string, n int64) error {
 	a, err := b.ask(who, b.capped(n))
 	if a == nil {
@@ -67,10 +67,10 @@ func (b *Budget) Take(ctx context.Context, who string, n int64) error {
 	if b.leave(a) {
 		return err
 	}
-	return nil // it came just then
+	return nil // the amount arrived at the last moment
 }
 
-// Give gives back what was taken.
+// Give returns an amount to the budget.
 func (b *Budget) Give(who string, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -91,7 +91,7 @@ func (b *Budget) Give(who string, n int64) {
 	b.waiting = still
 }
 
-// capped is what somebody takes who wants more than there is: all.
+// capped limits an amount to the whole budget, so that a huge request can still run alone.
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
 func (b *Budget) take(who string, n int64) bool {
@@ -103,7 +103,7 @@ func (b *Budget) take(who string, n int64) bool {
 	return fair
 }
 
-// ask takes something, or has somebody wait for it.
+// ask takes an amount, or queues a waiter for it.
 func (b *Budget) ask(who string, n int64) (*waiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -118,7 +118,7 @@ func (b *Budget) ask(who string, n int64) (*waiter, error) {
 	return a, nil
 }
 
-// leave ends somebody's waiting. It is false when he has what he waited for.
+// leave removes a waiter from the queue. It returns false if the waiter already has its amount.
 func (b *Budget) leave(a *waiter) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -131,7 +131,7 @@ func (b *Budget) leave(a *waiter) bool {
 	return false
 }
 
-// Full is what somebody is told who gets nothing.
+// Full returns the error for a caller that has used its share.
 func (b *Budget) Full() error {
 	return api.Errorf(api.Full, "%s, and you have used your share: try again in a moment", b.shortage)
 }

@@ -21,28 +21,26 @@ import (
 )
 
 const (
-	// smallMessage is up to which size messages need no memory of their own: the window of
-	// a call has room for them.
+	// smallMessage is the largest message that needs no reservation, in bytes. The call's own
+	// charge covers it.
 	smallMessage = 64 << 10
-	// copies is how often there is a message while its call lasts: as it came, decoded, and
-	// as it is kept.
+	// copies is how many copies of a message a call holds: received, decoded and stored.
 	copies = 3
 	// maxListBytes limits the memory for the decoded lists of one request. It has room for
 	// a job with the most uploads and inline records.
 	maxListBytes = 64 << 20
-	// arrivalGrace is how long a large message may take to come, and slowest how many bytes a second
-	// beside that: others could have its memory.
+	// A large message must arrive within arrivalGrace plus its size at minBytesPerSecond, because
+	// other callers wait for its memory.
 	arrivalGrace, minBytesPerSecond = 10 * time.Second, 1 << 20
 )
 
-// incoming is a call as gRPC's transport has it, whose messages can be read in two parts:
-// first how long one is, and then the rest.
+// incoming is gRPC's transport stream. It gives the length of a message before its content.
 type incoming interface {
 	ReadMessageHeader(header []byte) error
 	Read(n int) (mem.BufferSlice, error)
 }
 
-// intake reads the messages of a call, each once there is memory for it.
+// inbound reads the messages of a call, and reserves memory for each.
 type inbound struct {
 	gate  *Gate
 	ctx   context.Context
@@ -52,17 +50,17 @@ type inbound struct {
 	head  [5]byte
 
 	mu   sync.Mutex
-	has  int64 // of the budget, for the last message
-	over bool  // the call is, though somebody may still read
+	has  int64 // bytes reserved for the last message
+	over bool  // the call has ended, though a read may still run
 }
 
-// newInbound returns nil where the transport can't tell how long a message is.
-func (d *Gate) newInbound(ctx context.Context) *inbound {
+// newInbound returns nil if the transport doesn't give the lengths of messages.
+func (g *Gate) newInbound(ctx context.Context) *inbound {
 	from, ok := grpc.ServerTransportStreamFromContext(ctx).(incoming)
 	if !ok {
 		return nil
 	}
-	return &inbound{gate: d, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx)}
+	return &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx)}
 }
 
 // read decodes the next message into m; io.EOF after the last.
@@ -125,7 +123,7 @@ func (i *inbound) reserveLists(data []byte, m any) error {
 	return nil
 }
 
-// receive reads the rest of a message, and waits for a large one as long as that may take.
+// receive reads the content of a message. It cancels the call if a large one arrives too slowly.
 func (i *inbound) receive(size int) (mem.BufferSlice, error) {
 	within := arrivalGrace + time.Duration(size/minBytesPerSecond)*time.Second
 	if call, ok := i.ctx.Value(callKey{}).(*openCall); ok && size > smallMessage {
@@ -143,7 +141,7 @@ func (i *inbound) receive(size int) (mem.BufferSlice, error) {
 	return nil, readError(err)
 }
 
-// readError is why nothing more comes, as gRPC tells it.
+// readError converts a transport error into io.EOF or a gRPC status.
 func readError(err error) error {
 	if errors.Is(err, io.EOF) {
 		return io.EOF
@@ -154,8 +152,7 @@ func readError(err error) error {
 	return status.FromContextError(err).Err()
 }
 
-// hold gives back the memory of the last message, and keeps what was taken for the next. It
-// is false when the call is over, and gives that back, too.
+// hold replaces the call's reservation. If the call has ended, it releases both and returns false.
 func (i *inbound) hold(taken int64) bool {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -169,7 +166,7 @@ func (i *inbound) hold(taken int64) bool {
 	return !i.over
 }
 
-// close ends the call.
+// close releases the call's reservation for good.
 func (i *inbound) close() {
 	i.mu.Lock()
 	i.over = true
@@ -177,7 +174,7 @@ func (i *inbound) close() {
 	i.hold(0)
 }
 
-// metered is a stream whose messages are read so.
+// metered is a stream that reads through an inbound.
 type metered struct {
 	grpc.ServerStream
 	*inbound

@@ -11,9 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// outbound is the memory of a call's answer. A client may take its time to read that, or never
-// do it, when the call is long over: so it is given back when the last byte has been written,
-// or the connection has ended.
+// outbound is the memory reserved for a call's answer. A client may read the answer late or never.
+// So the memory is released when the last byte is written or the connection ends.
 type outbound struct {
 	gate *Gate
 	who  string
@@ -22,8 +21,8 @@ type outbound struct {
 
 type outboundKey struct{}
 
-// Reserve takes memory for the answer of a call before that is made, once for a call. Who waits
-// too long gets an *api.Error with code Full.
+// Reserve reserves memory for a call's answer before that is built. Call it at most once in a call.
+// After maxWait it returns an *api.Error with code Full.
 func Reserve(ctx context.Context, bytes int) error {
 	out, ok := ctx.Value(outboundKey{}).(*outbound)
 	if !ok {
@@ -40,7 +39,7 @@ func (o *outbound) take(ctx context.Context, bytes int64) error {
 	return nil
 }
 
-// send returns an answer as gRPC is to have it: one that has memory gives it back.
+// send reserves memory for a large answer, and wraps the answer so that writing releases it.
 func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	m, ok := answer.(proto.Message)
 	if size := proto.Size(m); o.has == 0 && size > smallMessage {
@@ -61,7 +60,7 @@ func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	return &raw.Tracked{Data: data, Written: func() { stop(); give() }}, nil
 }
 
-// connection has a context that ends with it. The contexts of its calls have it by connKey.
+// connection has a context that ends with the connection. Calls find it under connKey.
 type connection struct {
 	ctx context.Context
 	end context.CancelFunc
@@ -69,7 +68,7 @@ type connection struct {
 
 type connKey struct{}
 
-// connections hears from gRPC of each connection's beginning and end.
+// connections is a gRPC stats handler that gives each connection its context.
 type connections struct{}
 
 func (connections) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// The roles that may call a method, where there is TLS.
+// roles lists the roles that may call each method. It applies only with TLS.
 var roles = table(
 	service{pb.JobService_ServiceDesc, users},
 	service{pb.FleetService_ServiceDesc, []identity.Role{identity.Operator}},
@@ -24,20 +24,19 @@ var roles = table(
 	service{reflectionalphapb.ServerReflection_ServiceDesc, users},
 )
 
-// Roles that go together.
+// Common sets of roles.
 var (
 	users = []identity.Role{identity.Client, identity.Operator}
 	all   = []identity.Role{identity.Client, identity.Operator, identity.Worker, identity.Coordinator}
 )
 
-// service is a service and who may call it.
+// service is a service with the roles that may call it.
 type service struct {
 	desc  grpc.ServiceDesc
 	roles []identity.Role
 }
 
-// table is who may call which method. Who may submit jobs may look at the workers, and read
-// what batches of his jobs read.
+// table lists the roles for each method. Clients may also list the workers and read objects.
 func table(services ...service) map[string][]identity.Role {
 	byMethod := make(map[string][]identity.Role)
 	for _, s := range services {

@@ -10,15 +10,14 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Services is a server whose methods are served behind the door.
+// Services is a server whose services get admission control.
 type Services struct {
 	*grpc.Server
 	gate *Gate
 }
 
-// Guard has services registered that are served behind the door. Their methods must be in
-// the table of roles.
-func (d *Gate) Guard(server *grpc.Server) *Services { return &Services{server, d} }
+// Guard returns a registrar that adds admission control. Every method must be listed in roles.
+func (g *Gate) Guard(server *grpc.Server) *Services { return &Services{server, g} }
 
 // RegisterService adds a service.
 func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
@@ -31,7 +30,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	}
 	guarded.Streams = make([]grpc.StreamDesc, len(desc.Streams))
 	for i, stream := range desc.Streams {
-		if name := fullName(desc, stream.StreamName); !trusted(name) { // whose messages go by the thousand
+		if name := fullName(desc, stream.StreamName); !trusted(name) { // workers' streams skip the cost of metering
 			stream.Handler = s.gate.stream(stream.Handler)
 		}
 		guarded.Streams[i] = stream
@@ -39,7 +38,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 	s.Server.RegisterService(&guarded, server)
 }
 
-// fullName is the name of a method as calls have it.
+// fullName returns the full gRPC name of a method. It panics if roles lacks the method.
 func fullName(desc *grpc.ServiceDesc, method string) string {
 	name := "/" + desc.ServiceName + "/" + method
 	if len(roles[name]) == 0 {
@@ -48,25 +47,24 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 	return name
 }
 
-// unary has a method read its request so that there is memory for it, and writes down what
-// it has changed.
-func (d *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
+// unary adds memory reservations and the audit log to a method.
+func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
 	return func(server any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
-		in := d.newInbound(ctx)
+		in := g.newInbound(ctx)
 		if in != nil {
 			decode = in.read
 			defer in.close()
 		}
-		out := &outbound{gate: d, who: Caller(ctx)}
+		out := &outbound{gate: g, who: Caller(ctx)}
 		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return decode(m) }, next)
 		if changing[name] {
-			d.audit(ctx, name, request, answer, err)
+			g.audit(ctx, name, request, answer, err)
 		}
 		if err == nil {
 			answer, err = out.send(ctx, answer)
 		} else if out.has > 0 {
-			d.messages.Give(out.who, out.has)
+			g.messages.Give(out.who, out.has)
 		}
 		if err != nil && api.CodeOf(err) == api.Full {
 			hold(ctx)
@@ -75,8 +73,7 @@ func (d *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 	}
 }
 
-// holdFor is how long somebody waits to hear that there is no room: who asks again at once takes
-// the time of others.
+// holdFor delays an error with code Full, so that a client that retries at once costs little.
 const holdFor = 500 * time.Millisecond
 
 func hold(ctx context.Context) {
@@ -88,10 +85,10 @@ func hold(ctx context.Context) {
 	}
 }
 
-// stream does the same for the messages of a stream.
-func (d *Gate) stream(handle grpc.StreamHandler) grpc.StreamHandler {
+// stream adds memory reservations to the messages that a stream receives.
+func (g *Gate) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
-		in := d.newInbound(stream.Context())
+		in := g.newInbound(stream.Context())
 		if in == nil {
 			return handle(server, stream)
 		}

@@ -1,6 +1,6 @@
-// Package flight serves results by Arrow Flight, and knows as much of Apache Arrow
-// as that takes: records pass through it as the bytes that a worker made of them.
-// Which result is meant, and whether it can be read, is decided by its server.
+// Package flight serves results by Arrow Flight. It encodes the few Flight messages that this
+// needs, and passes record batches as the bytes that workers wrote. Its Server finds the result and
+// checks access.
 package flight
 
 import (
@@ -12,19 +12,19 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// Server answers the calls of Arrow Flight that are served.
+// Server provides the results.
 type Server interface {
-	// Info tells of a result by the name that a client has given as path or command.
+	// Info describes the result that a descriptor's path or command names.
 	Info(ctx context.Context, name string) (Info, error)
-	// Get passes on the frames of the result that a ticket names.
+	// Get calls pass for each frame of the result that a ticket names.
 	Get(ctx context.Context, ticket string, pass func(frame []byte) error) error
 }
 
-// Info is what is told of a result before it is read.
+// Info describes a result.
 type Info struct {
 	// Schema is its first frame.
 	Schema []byte
-	// Ticket is what to get it by.
+	// Ticket is the name for Get.
 	Ticket         string
 	Records, Bytes int64
 }
@@ -45,7 +45,7 @@ var Desc = grpc.ServiceDesc{
 	Metadata:    "Flight.proto",
 }
 
-// Fields of the messages of Flight.proto that are read or made here.
+// Field numbers in Flight.proto.
 const (
 	descriptorCommand = 2
 	descriptorPath    = 3

@@ -19,11 +19,11 @@ var continuation = []byte{0xff, 0xff, 0xff, 0xff}
 // EndOfStream ends an IPC stream.
 var EndOfStream = append(continuation[:4:4], 0, 0, 0, 0)
 
-// errNoHeader says that a frame is no message of Arrow.
+// errNoHeader means that a frame is not an Arrow message.
 var errNoHeader = errors.New("the output is damaged: a frame is not a record batch")
 
-// IPC returns a frame of an output, which is an encoded FlightData, as a message of
-// an IPC stream: a head, and a body that lies in the frame.
+// IPC converts a frame, which is an encoded FlightData, into the head and body of an IPC message.
+// The body points into the frame.
 func IPC(frame []byte) (head, body []byte, err error) {
 	header, ok := raw.Field(frame, headerField)
 	if !ok || len(header) == 0 {

@@ -11,36 +11,35 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Report is what Check found in a store.
+// Report is the result of Check.
 type Report struct {
 	Log       Name
 	Term      Term
-	Leader    string // who began the term
+	Leader    string // the coordinator that began the term
 	Last      Mark   // the last entry that can be read
 	Entries   int
 	Snapshots int
 	Findings  []Finding
-	Readable  bool // a coordinator would begin with all that was written
+	Readable  bool // a coordinator could restore all facts
 }
 
-// Finding is an object that is not as it was written.
+// Finding is a damaged or missing object.
 type Finding struct {
 	Object  string
 	Problem string
 }
 
-// String says what is wrong with which object.
+// String returns the object's name and its problem.
 func (f Finding) String() string { return f.Object + ": " + f.Problem }
 
 var errChanged = errors.New("the log was shortened while it was checked; check it again")
 
-// Check reads all of a log and its snapshots, and changes nothing. Coordinators
-// may go on meanwhile. It tells of each Restored and of all Facts that it can read,
-// in their order, as a coordinator hears them. An error says that the store could
-// not be read.
+// Check reads a whole log and its snapshots, and changes nothing. Coordinators may keep running. It
+// calls emit with the Restored and Facts news that a coordinator would get. An error means that the
+// store could not be read.
 func Check(ctx context.Context, s store.Store, emit func(News)) (Report, error) {
 	var a audit
-	for range 3 { // shortening a log takes long pauses
+	for range 3 { // sweeps are rare, so a retry usually succeeds
 		a = audit{objects: objects{store: s}, emit: emit}
 		err := a.run(ctx)
 		if err == nil {
@@ -53,15 +52,15 @@ func Check(ctx context.Context, s store.Store, emit func(News)) (Report, error) 
 	return Report{}, fmt.Errorf("check the log: %w", errChanged)
 }
 
-// audit is one reading of a log.
+// audit is one pass over a log.
 type audit struct {
 	objects
 	report    Report
 	emit      func(News)
-	snapshots []*consensus.Snapshot // that can be read
-	newest    Mark                  // by the snapshots' names
+	snapshots []*consensus.Snapshot // the undamaged ones
+	newest    Mark                  // the last entry in a snapshot's name
 	place     consensus.Place
-	broken    bool // nothing leads to what is behind place
+	broken    bool // the entries after place can't be reached
 }
 
 func (a *audit) run(ctx context.Context) error {
@@ -144,8 +143,8 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 	return nil
 }
 
-// reach looks at entries that are not in the list, up to a number: they came while
-// it was made, or a snapshot has made them needless, or they are missing.
+// reach advances to entry n over entries that the listing lacks. Each was written during the
+// listing, is covered by a snapshot, or is missing.
 func (a *audit) reach(ctx context.Context, n Mark) error {
 	for a.place.Number < n && !a.broken {
 		next := a.place.Number + 1
@@ -164,7 +163,7 @@ func (a *audit) reach(ctx context.Context, n Mark) error {
 	return nil
 }
 
-// entry looks at the next one that is there.
+// entry checks the next existing entry.
 func (a *audit) entry(n Mark, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
@@ -184,8 +183,7 @@ func (a *audit) entry(n Mark, data []byte) {
 	}
 }
 
-// resume goes on from the first snapshot that is at a number or past it, unless
-// that was reached.
+// resume continues from the first snapshot at or after entry n, unless n is already reached.
 func (a *audit) resume(n Mark) {
 	if n <= a.place.Number {
 		return
@@ -201,7 +199,7 @@ func (a *audit) begin(s *consensus.Snapshot) {
 	a.emit(Restored{State: s.State})
 }
 
-// compare: a snapshot is of the entries that are there.
+// compare checks a snapshot at the current place against the entries' checksum.
 func (a *audit) compare() {
 	for _, s := range a.snapshots {
 		if s.Number == a.place.Number && s.Sum != a.place.Sum {

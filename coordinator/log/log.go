@@ -1,7 +1,6 @@
-// Package log keeps the ledger's facts in a store, in one order that all
-// coordinators agree on, and tells this one whether it leads. What a fact means
-// is the ledger's matter; who may write, and what may be deleted, is decided in
-// package consensus; this package does what that one orders.
+// Package log keeps the ledger's facts in a store, in one order that all coordinators
+// agree on, and reports whether this coordinator leads. Package consensus makes the
+// decisions, and this package carries out its orders. It doesn't know what facts mean.
 //
 // A log belongs to one goroutine, which also owns the ledger:
 //
@@ -25,7 +24,7 @@
 //			case log.Leading:
 //				ledger.lead(n.Log, n.Term)
 //			case log.Durable:
-//				waiting.tell(n.Mark)
+//				waiting.keep(n.Mark)
 //			case log.Deposed:
 //				waiting.fail()
 //			}
@@ -36,7 +35,7 @@
 //	}
 //
 // Facts are applied when they are appended, and promised when they are durable.
-// While one entry is being written, the next one gathers.
+// While one entry is being written, the next one collects facts.
 package log
 
 import (
@@ -52,43 +51,39 @@ import (
 )
 
 type (
-	// News is what Turn tells: one of the types below.
+	// News is one of the types below. Turn returns them.
 	News = consensus.News
-	// Restored begins the ledger anew.
+	// Restored replaces the ledger's state.
 	Restored = consensus.Restored
-	// Facts are to be applied: others wrote them.
+	// Facts come from another leader, and must be applied.
 	Facts = consensus.Facts
-	// Led says who leads from here on, as far as the store knows.
+	// Led names the coordinator that began a term.
 	Led = consensus.Led
-	// Leading says that this coordinator leads.
+	// Leading means that this coordinator leads.
 	Leading = consensus.Leading
-	// Durable says which promises may be told.
+	// Durable means that the promises up to a mark may be kept.
 	Durable = consensus.Durable
-	// Deposed says that another coordinator writes: no waiting promise may be told.
+	// Deposed means that another coordinator writes. Waiting promises must be dropped.
 	Deposed = consensus.Deposed
-	// Stalled says that the store fails: nothing new should be granted.
+	// Stalled means that the store fails. A leader sends no new grants.
 	Stalled = consensus.Stalled
-	// Resumed says that the store works again.
+	// Resumed means that the store works again.
 	Resumed = consensus.Resumed
-	// Damaged names an object that stops this coordinator from reading on.
+	// Damaged names an object that this coordinator can't read past.
 	Damaged = consensus.Damaged
 
 	// Term counts leaders.
 	Term = consensus.Term
-	// Mark is what a promise waits for: marks become durable in their order.
+	// Mark is the entry that a promise waits for. Marks become durable in order.
 	Mark = consensus.Number
 	// Name is a log's random name.
 	Name = consensus.Name
 )
 
-// MaxFact is the size of the longest fact, in bytes. Append panics at a longer
-// one: what comes from outside is refused before it becomes a fact.
-const MaxFact = consensus.MaxFact
-
-// Options say how a coordinator uses a log.
+// Options are a coordinator's settings for the log.
 type Options struct {
-	Writer        string // its name, as others are told; at most 255 bytes
-	SnapshotBytes int    // what the facts since a snapshot must exceed to be worth another; 0 is 1 MiB
+	Writer        string // the coordinator's address; at most 255 bytes
+	SnapshotBytes int    // the least bytes of entries between two snapshots; 0 is 1 MiB
 	Secured       bool   // mark the log before writing to it; see [Secured]
 	Logger        *slog.Logger
 }
@@ -138,7 +133,7 @@ func open(s store.Store, o Options, rename bool) *Log {
 	return l
 }
 
-// Close ends all that the log does in the store. What isn't durable may be lost.
+// Close stops all store operations. Facts that are not durable may be lost.
 func (l *Log) Close() {
 	l.end()
 	l.timer.Stop()
@@ -155,8 +150,8 @@ func (l *Log) signal() {
 	}
 }
 
-// Turn writes what was appended, if nothing else is being written, and returns
-// what is new, in its order, until the next call.
+// Turn starts writing the appended facts, unless a write is running. It returns the news in order.
+// They are valid until the next call.
 func (l *Log) Turn() []News {
 	l.news = l.news[:0]
 	for {
@@ -198,42 +193,39 @@ func (l *Log) do(o consensus.Order) {
 	}
 }
 
-// Lead asks to lead, once the log is read to its end: in a term, or with 0 in
-// whichever is next. The answer is Leading, or Deposed if somebody else writes,
-// or has begun that term: then it may be asked again, after a while.
+// Lead asks to lead once the log is read to its end: in a term, or in the next one for 0. The
+// answer is Leading, or Deposed if another coordinator writes or has begun that term.
 func (l *Log) Lead(term Term) {
 	l.machine.Lead(term)
 	l.signal()
 }
 
-// Append adds facts that the ledger has applied. They are copied, and lie in one
-// entry if they have less than MaxFact bytes together. Only a leader has any;
-// those of others are dropped.
+// Append copies facts that the ledger has applied. They share one entry if they total less than
+// MaxFact bytes. A log that doesn't lead drops them.
 func (l *Log) Append(facts ...[]byte) {
 	l.machine.Append(facts...)
 	l.signal()
 }
 
-// Promise returns a mark. Once that is durable, so is all that was appended
-// before, and this coordinator still led after Promise was called.
+// Promise returns a mark. When the mark is durable, so are all facts appended before, and this
+// coordinator still led after the call.
 func (l *Log) Promise() Mark {
 	defer l.signal()
 	return l.machine.Promise()
 }
 
-// WantsSnapshot says whether it is time to call Snapshot.
+// WantsSnapshot reports whether to call Snapshot.
 func (l *Log) WantsSnapshot() bool { return l.machine.WantsSnapshot() }
 
-// Snapshot gives what all facts that were appended came to. It is written when
-// they are durable, and makes older entries needless. The log keeps state.
+// Snapshot takes a function that encodes the state after all appended facts. Another goroutine
+// calls it when those facts are durable. Older entries are deleted later.
 func (l *Log) Snapshot(state func() []byte) {
 	l.machine.Snapshot(state)
 	l.signal()
 }
 
-// Wake says that somebody else may have written, as when gossip tells of a later
-// term. A leader finds out whether it is deposed, the others read at once, and
-// not when their pause is over.
+// Wake signals that another coordinator may have written, as when gossip reports a later term. A
+// leader checks whether it is deposed, and a standby reads at once.
 func (l *Log) Wake() {
 	l.machine.Wake()
 	l.signal()

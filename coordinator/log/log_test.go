@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 )
 
@@ -295,8 +296,8 @@ func TestLargeFacts(t *testing.T) {
 		s := store.NewMemory()
 		a := openNode(t, s, "a")
 		a.lead()
-		large := strings.Repeat("x", MaxFact)
-		facts := []string{"1", large, "2", large[1:], large[:MaxFact/2]}
+		large := strings.Repeat("x", consensus.MaxFact)
+		facts := []string{"1", large, "2", large[1:], large[:consensus.MaxFact/2]}
 		a.facts = facts
 		a.Append([]byte(facts[0]), []byte(facts[1]), []byte(facts[2]), []byte(facts[3]), []byte(facts[4]))
 		a.promised()

@@ -17,15 +17,15 @@ import (
 )
 
 const (
-	entryPatience    = 30 * time.Second // for a request about entries
-	snapshotPatience = 10 * time.Minute // for a snapshot, or all that it makes needless
+	entryPatience    = 30 * time.Second // the timeout for entries
+	snapshotPatience = 10 * time.Minute // the timeout for a snapshot or a sweep
 	requestsAtOnce   = 16
 	// lowSpace is the free space above the reserve, in bytes, below which the log is kept
 	// short. It is the size of the largest submission.
 	lowSpace = 64 << 20
 )
 
-// objects does in a store what is ordered.
+// objects carries out the machine's orders in a store.
 type objects struct {
 	store  store.Store
 	logger *slog.Logger
@@ -62,7 +62,7 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 		s.warn(ctx, "can't delete obsolete log objects after a snapshot", s.sweep(ctx, o))
 		return nil
 	}
-	panic(fmt.Sprintf("log: an order that nobody knows: %T", o))
+	panic(fmt.Sprintf("log: unknown order %T", o))
 }
 
 // create writes an entry.
@@ -110,8 +110,7 @@ func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error
 	return entries, nil
 }
 
-// readAll reads entries, all at once. One that is too long loses its end, and
-// is found to be torn.
+// readAll reads entries concurrently. An oversized entry is cut off, and so fails its checksum.
 func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []error) {
 	entries, errs := make([][]byte, len(names)), make([]error, len(names))
 	var group sync.WaitGroup
@@ -123,7 +122,7 @@ func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []erro
 	return entries, errs
 }
 
-// look lists entries before snapshots: what is deleted has a snapshot by then.
+// look lists entries first and snapshots second, so every deleted entry has a listed snapshot.
 func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Number, snapshots []consensus.Ref, err error) {
 	for object, err := range s.store.List(ctx, consensus.Prefix, o.After.Object()) {
 		if err != nil {
@@ -134,7 +133,7 @@ func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Nu
 			break
 		}
 	}
-	if first := o.After + 1; next > first { // both may have come while names were listed, and only the later one be in the list
+	if first := o.After + 1; next > first { // a listing can miss an entry that is created while it runs
 		_, err := s.read(ctx, first.Object(), 0)
 		if err == nil {
 			next = first
@@ -153,7 +152,7 @@ func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Nu
 	return next, snapshots, nil
 }
 
-// save writes a snapshot. One that exists is the same: its name has a checksum.
+// save writes a snapshot. An existing one is identical, because the name has a checksum.
 func (s *objects) save(ctx context.Context, snapshot *consensus.Snapshot) error {
 	err := s.store.Create(ctx, snapshot.Ref().Object(), snapshot.Content())
 	if errors.Is(err, store.ErrExists) {
@@ -163,7 +162,7 @@ func (s *objects) save(ctx context.Context, snapshot *consensus.Snapshot) error 
 	return err
 }
 
-// sweep deletes what is needless. What fails is left to the next time.
+// sweep deletes obsolete objects. The next sweep retries any failures.
 func (s *objects) sweep(ctx context.Context, o consensus.Sweep) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(requestsAtOnce)

@@ -9,10 +9,9 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Rename gives a log another random name, which is part of every lease. A backup
-// needs it once it is restored, before a coordinator uses it: workers may hold
-// leases that were granted after the backup was made, and under the old name
-// new ones could be taken for them. No coordinator may use the store meanwhile.
+// Rename gives a log a new random name. A restored backup needs this before a coordinator uses it:
+// the name is part of every lease, and workers may hold leases from after the backup that new
+// leases could collide with. No coordinator may use the store meanwhile.
 func Rename(ctx context.Context, s store.Store) (Name, error) {
 	next, snapshots, err := (&objects{store: s}).look(ctx, consensus.Look{})
 	if err == nil && next == 0 && len(snapshots) == 0 {
@@ -40,7 +39,7 @@ func Rename(ctx context.Context, s store.Store) (Name, error) {
 	}
 }
 
-// renamed is the new name, once news tell of it.
+// renamed returns the new name if the news has it, or an error if the rename has failed.
 func renamed(n News) (Name, error) {
 	switch n := n.(type) {
 	case Leading:

@@ -7,7 +7,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// count is how many items a message holds; none when it is nil.
+// count returns the number of items in a message, or 0 for nil.
 func count(m *pb.SessionResponse) int {
 	if m == nil {
 		return 0
@@ -19,15 +19,15 @@ func count(m *pb.SessionResponse) int {
 	return n
 }
 
-// reopens says whether a message has more of a job whose end another one tells: it goes
-// by itself, for an end is that of all which came before it, or with it.
+// reopens reports whether a later message has the context of a job that m ends. The two can't be
+// joined, because a worker handles a message's ended jobs last.
 func reopens(m, later *pb.SessionResponse) bool {
 	return m != nil && len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *pb.JobContext) bool {
 		return slices.Contains(m.EndedJobs, c.GetJob())
 	})
 }
 
-// join adds the second message, which is the later one, to the first.
+// join appends a later message to m.
 func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 	if m == nil {
 		return later
@@ -50,7 +50,7 @@ func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 	return m
 }
 
-// What an item takes in a message, about, beside the parts that are counted.
+// Estimated sizes of items in bytes, without their variable parts.
 const (
 	fixedBytes  = 64
 	leaseBytes  = 160
@@ -58,9 +58,8 @@ const (
 	outputBytes = 128
 )
 
-// split takes about so many bytes off the front of a message. A context goes
-// no later than the grants that were put with it, a revocation no earlier than
-// its grant, and the end of a job goes last.
+// split takes about room bytes off the front of a message. Contexts go before their grants, grants
+// before their revocations, and the ends of jobs last.
 func split(m *pb.SessionResponse, room int) (first, rest *pb.SessionResponse) {
 	if m == nil {
 		return nil, nil
@@ -81,11 +80,11 @@ func split(m *pb.SessionResponse, room int) (first, rest *pb.SessionResponse) {
 	return first, m
 }
 
-// cutter counts down what still fits.
+// cutter holds the remaining room, in bytes.
 type cutter struct{ room int }
 
-// cut takes items from the front of a list while there is room; once a list had
-// to be cut nothing after it fits.
+// cut takes items from the front of a list while there is room. After a list is cut, no later list
+// gets any.
 func cut[T any](c *cutter, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
 		if c.room <= 0 {

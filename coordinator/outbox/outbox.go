@@ -1,7 +1,6 @@
-// Package outbox gathers what the coordinator has to say to one worker while
-// the message before is being written, so that a lone order leaves at once and
-// a flood leaves in few messages. What is decided here is the size of messages
-// and how much may wait; what is said is not.
+// Package outbox collects the orders for one worker while the previous message is being written. A
+// single order leaves at once, and many orders share a message. It decides the size of messages and
+// the length of the queue, but not their content.
 package outbox
 
 import (
@@ -12,32 +11,32 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// ErrSlow is what ends the session of a worker that does not read.
+// ErrSlow ends the session of a worker that doesn't read.
 var ErrSlow = errors.New("outbox: the worker reads its messages too slowly")
 
-// MessageBytes is about how large a message may grow before the rest goes into
-// the next one, so that an answer to a heartbeat never waits behind much.
+// MessageBytes is the approximate size limit of a message. It keeps the answers to heartbeats
+// prompt.
 const MessageBytes = 256 << 10
 
-// Box gathers for one session. One goroutine takes; any may put.
+// Box is the queue of one session. One goroutine takes, and any may put.
 type Box struct {
 	limit int
 
 	mu      sync.Mutex
-	before  []*pb.SessionResponse // what must have gone when waiting goes
+	before  []*pb.SessionResponse // closed messages that go before waiting
 	waiting *pb.SessionResponse
-	slow    bool // for good
+	slow    bool // the limit was exceeded; never reset
 
-	signal chan struct{} // holds one token when the taker should look again
+	signal chan struct{} // holds a token when Take should look again
 }
 
-// New makes an empty box. While more than limit items wait, nothing may be
-// put; one message may go beyond that, since it may have come in one go.
+// New returns an empty box. Put fails once more than limit items wait. One message may exceed the
+// limit, because a single step can produce it.
 func New(limit int) *Box {
 	return &Box{limit: limit, signal: make(chan struct{}, 1)}
 }
 
-// Put adds what is in a message, which is the box's afterwards.
+// Put adds a message. The box owns it afterwards.
 func (b *Box) Put(m *pb.SessionResponse) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -59,7 +58,7 @@ func (b *Box) wake() {
 	}
 }
 
-// Take is the next message, once there is one.
+// Take waits for the next message.
 func (b *Box) Take(ctx context.Context) (*pb.SessionResponse, error) {
 	for {
 		m, err := b.take()

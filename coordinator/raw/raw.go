@@ -1,6 +1,5 @@
-// Package raw handles encoded protobuf messages as bytes: it finds a field in one
-// without decoding the rest, and has gRPC carry one as it is. What they mean is
-// their users' business.
+// Package raw handles encoded protobuf messages. It finds a field without decoding the rest, and
+// lets gRPC carry encoded messages unchanged. It doesn't know what they mean.
 package raw
 
 import (
@@ -10,8 +9,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// Field returns the first field of a number in an encoded message that holds
-// bytes, and whether there is one. It lies in the message.
+// Field returns the first length-delimited field with a number. The value points into the message.
 func Field(message []byte, number protowire.Number) (value []byte, found bool) {
 	for len(message) > 0 {
 		n, kind, size := protowire.ConsumeTag(message)
@@ -36,8 +34,7 @@ func Append(message []byte, number protowire.Number, value []byte) []byte {
 	return protowire.AppendBytes(protowire.AppendTag(message, number, protowire.BytesType), value)
 }
 
-// Message is an encoded message. One that was given to gRPC must not be changed
-// afterwards.
+// Message is an encoded message. Don't change it after passing it to gRPC.
 type Message []byte
 
 // pooledBytes is the smallest buffer that gRPC returns to its pool.

@@ -2,13 +2,12 @@ package server
 
 import "os"
 
-// ballastBytes is what the process pretends to hold.
+// ballastBytes is the size of the ballast.
 const ballastBytes = 64 << 20
 
-// ballast is memory that nobody ever touches, so that it takes none: it only
-// moves the goal of the garbage collector. What a coordinator holds is little
-// against what it passes on, and without this it would collect garbage many
-// times a second. It is nil when an operator has set the goal (GOGC).
+// ballast returns memory that is never touched, and so uses no RAM. It raises the garbage
+// collector's goal: a coordinator has a small heap and allocates fast, and would otherwise collect
+// many times a second. It returns nil if GOGC is set.
 func ballast() []byte {
 	if os.Getenv("GOGC") != "" {
 		return nil

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// checkSecured refuses to serve the store of a fleet with certificates without TLS.
-// Otherwise a forgotten flag would show all jobs to everyone.
+// checkSecured rejects the store of a fleet with certificates if TLS is off. Otherwise a forgotten
+// flag would show all jobs to everyone.
 func (s *Server) checkSecured(ctx context.Context) error {
 	if s.config.TLS.Set() || s.config.Insecure {
 		return nil
@@ -25,8 +25,8 @@ func (s *Server) checkSecured(ctx context.Context) error {
 	return err
 }
 
-// checkAdvertised refuses to advertise the address of another coordinator. It runs before
-// this process listens, so any answer comes from another process.
+// checkAdvertised rejects the address of another coordinator. It runs before this process listens,
+// so any answer comes from another process.
 func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
 	if s.config.Advertise == "" {
 		return nil // it advertises the port that it binds

@@ -7,20 +7,20 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// members carries what gossip says of members to the coordinator, which may be
-// slower: of each process only the latest is kept.
+// members queues gossip's changes for the coordinator, which may be slower. It keeps only the
+// latest change of each process.
 type members struct {
-	self    string // the name of its own coordinator
+	self    string // this coordinator's name
 	observe func(context.Context, gossip.Member)
 
 	mu      sync.Mutex
 	waiting map[process]gossip.Member
 	order   []process
 
-	signal chan struct{} // holds one token when there is something new
+	signal chan struct{} // holds a token when changes wait
 }
 
-// process is what a member is known by.
+// process identifies one run of a member.
 type process struct {
 	name        string
 	incarnation uint64
@@ -30,7 +30,7 @@ func newMembers(self string, observe func(context.Context, gossip.Member)) *memb
 	return &members{self: self, observe: observe, waiting: make(map[process]gossip.Member), signal: make(chan struct{}, 1)}
 }
 
-// tell notes how a member is, and never blocks.
+// record queues a change. It never blocks.
 func (m *members) record(member gossip.Member) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -45,7 +45,7 @@ func (m *members) record(member gossip.Member) {
 	}
 }
 
-// run tells the coordinator of members until the context ends.
+// run delivers the changes until the context ends.
 func (m *members) run(ctx context.Context) error {
 	for {
 		select {
@@ -54,7 +54,7 @@ func (m *members) run(ctx context.Context) error {
 			return nil
 		}
 		for _, member := range m.take() {
-			if member.Name != m.self { // else it is an earlier life of this one
+			if member.Name != m.self { // skip earlier runs of this coordinator
 				m.observe(ctx, member)
 			}
 		}

@@ -12,18 +12,18 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Which of several coordinators leads is decided by the store, if that excludes
-// others. One process alone can't test that: so each two that meet do it together.
+// The store elects the leader, so only one of two concurrent creates may succeed. One process can't
+// test that alone, so each pair of coordinators tests it together.
 
-// raceWithin is how long another coordinator may take to come to the store.
+// raceWithin is how long to wait for the other coordinator to join the test.
 const raceWithin = time.Minute
 
-// storeRaces are the other coordinators of the fleet.
+// storeRaces tests the store together with each other coordinator.
 type storeRaces struct {
 	store  store.Store
 	self   process
 	logger *slog.Logger
-	unfit  chan error // holds why this coordinator must end
+	unfit  chan error // gets the error if the store fails the test
 	work   sync.WaitGroup
 	met    map[process]bool
 }
@@ -32,7 +32,7 @@ func newStoreRaces(s *Server) *storeRaces {
 	return &storeRaces{store: s.store, self: s.self, logger: s.config.Logger, unfit: make(chan error, 1), met: make(map[process]bool)}
 }
 
-// meet tests the store together with a coordinator that is new.
+// meet starts the test with a coordinator that gossip reports for the first time.
 func (r *storeRaces) meet(ctx context.Context, m gossip.Member) {
 	other := process{m.Name, m.Incarnation}
 	if m.Role != gossip.Coordinator || m.Opinion != gossip.Alive || r.met[other] {
@@ -55,12 +55,12 @@ func (r *storeRaces) meet(ctx context.Context, m gossip.Member) {
 	})
 }
 
-// pair is the name of what two processes do together.
+// pair returns a name for the test that is the same in both processes.
 func (p process) pair(q process) string {
 	return fmt.Sprintf("%d-%d", min(p.incarnation, q.incarnation), max(p.incarnation, q.incarnation))
 }
 
-// run returns when the context ends, or this coordinator must.
+// run returns when the context ends or the store fails a test.
 func (r *storeRaces) run(ctx context.Context) error {
 	defer r.work.Wait()
 	select {

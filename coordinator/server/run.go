@@ -13,15 +13,14 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// errStopping is the cause of what Run stops.
+// errStopping is the cause when Run stops its parts.
 var errStopping = errors.New("the coordinator is stopping")
 
-// errDrained is the same where an operator has asked for it.
+// errDrained is the cause when an operator has drained this coordinator.
 var errDrained = errors.New("an operator drains this coordinator")
 
-// Run serves until the context ends, and returns when everything that it
-// started has ended: streams that are open get UNAVAILABLE, and gossip hears
-// that it left. It is called once.
+// Run serves until the context ends, and returns when all its goroutines have ended. Open streams
+// get UNAVAILABLE, and the process leaves the gossip. Call it once.
 func (s *Server) Run(ctx context.Context) error {
 	defer runtime.KeepAlive(ballast())
 	ctx, cancel := context.WithCancelCause(ctx)
@@ -62,8 +61,8 @@ func (s *Server) Run(ctx context.Context) error {
 	s.config.warnExposed()
 	s.config.Logger.Info("coordinator serves", "listen", s.addr, "gossip", s.GossipAddr(), "store", s.config.Store, "tls", s.config.TLS.Set(), "version", s.config.Version)
 	<-ctx.Done()
-	stopLeading() // ends the streams, so that the rest can end by itself
-	<-led         // else another one would take over before all is written down
+	stopLeading() // ends the streams, so that the other parts can stop
+	<-led         // a standby must not take over before all facts are durable
 	faults := []error{s.gossip.Leave(leaveWithin)}
 	stopServing()
 	s.stopGRPC()
@@ -74,14 +73,14 @@ func (s *Server) Run(ctx context.Context) error {
 	return errors.Join(append(faults, s.close())...)
 }
 
-// stopGRPC lets calls that are under way finish, for some time.
+// stopGRPC gives running calls stopWithin to finish.
 func (s *Server) stopGRPC() {
 	hard := time.AfterFunc(stopWithin, s.grpc.Stop)
 	defer hard.Stop()
 	s.grpc.GracefulStop()
 }
 
-// unlessStopped is an error, unless it only says that somebody was told to stop.
+// unlessStopped returns an error, unless it only reports a requested stop.
 func unlessStopped(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, grpc.ErrServerStopped) {
 		return nil

@@ -1,7 +1,6 @@
-// Package server is a coordinator as a process: it opens its store, listens for
-// clients and workers, gossips so that workers find it, and tells who may call
-// what by their certificates. Where it listens, what it keeps where, who is let
-// in, and how it stops is decided here; what a call means is not.
+// Package server runs a coordinator as a process. It opens the store, listens for clients and
+// workers, sets up TLS, and joins the gossip. It decides about addresses, startup and shutdown;
+// package coordinator handles the calls.
 package server
 
 import (
@@ -29,37 +28,31 @@ import (
 	"github.com/millrace/millrace/telemetry"
 )
 
-// Config is what a coordinator's process is made with.
+// Config holds the settings of a coordinator's process.
 type Config struct {
-	// Listen is where clients and workers reach it, HOST:PORT; a port of 0 is
-	// chosen. HOST may be an IPv6 address in brackets, or empty for all
-	// addresses.
+	// Listen is the HOST:PORT for clients and workers. Port 0 picks a free port. HOST may be an
+	// IPv6 address in brackets, or empty for all addresses.
 	Listen string
-	// Gossip is where it gossips, HOST:PORT; the host of Listen and a free port
-	// when empty.
+	// Gossip is the HOST:PORT for gossip. The default is Listen's host and a free port.
 	Gossip string
-	// Join are members of the fleet that it joins, HOST:PORT of their gossip; workers
-	// join by themselves.
+	// Join lists the gossip addresses of other members. Workers join by themselves.
 	Join []string
-	// Store is where all lies that must last, as OpenStore takes it. Of several
-	// coordinators with one store one leads, and the others stand by. A folder of
-	// its own, by the port that it listens on, when empty; where that port is chosen
-	// it lasts as long as the process.
+	// Store is the address of the store, for OpenStore. Coordinators that share a store elect a
+	// leader. The default is a folder named after Listen's port, or a temporary folder for port 0.
 	Store string
-	// OpenStore opens a store by its address; only folders are opened when nil.
+	// OpenStore opens a store by its address. Nil opens only folders.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Advertise is what others are told to reach it at, HOST or HOST:PORT
-	// (Listen's own port then goes unsaid); found by itself when empty.
+	// Advertise is the HOST or HOST:PORT that others use. The port defaults to Listen's, and the
+	// host is detected.
 	Advertise string
-	// TLS has its certificate, its key and the CA of the cluster; without them
-	// everybody who reaches it may everything.
+	// TLS names the certificate, the key and the CA. Without TLS, every caller may do everything.
 	TLS identity.Files
-	// CAKey is the file with the key of a CA in TLS.CA, with which it signs
-	// certificates for those who have one or a token; it signs none when empty.
+	// CAKey is the key file of a CA in TLS.CA. With it, the coordinator signs certificates for
+	// callers that have a certificate or a token.
 	CAKey string
-	// CertValid is how long those are valid: 7 days.
+	// CertValid is how long those certificates are valid: 7 days.
 	CertValid time.Duration
-	// GossipKeyFile holds the keys of the fleet's gossip; plain when empty.
+	// GossipKeyFile holds the keys that encrypt gossip. Without it, gossip is not encrypted.
 	GossipKeyFile string
 	// LeaseKeyFile holds the keys that seal leases; lease.key beside TLS.Key when empty.
 	// It is not used without TLS.
@@ -68,31 +61,30 @@ type Config struct {
 	ShareStore bool
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
-	// Insecure allows to be reached from elsewhere without TLS or a gossip key.
+	// Insecure allows addresses beyond loopback without TLS or a gossip key.
 	Insecure bool
-	// Watch is where others watch the process.
+	// Watch has the addresses for metrics and profiles.
 	Watch telemetry.Addresses
-	// Version is the program's.
+	// Version is the program's version.
 	Version string
-	// Coordinator has all settings of jobs and workers. Logger and Version are
-	// taken from here when they are not set there; what has to do with the store and
-	// with other coordinators is.
+	// Coordinator has the settings for jobs and workers. Its Logger and Version default to the ones
+	// here. The server sets its fields for the store and for peers.
 	Coordinator coordinator.Config
-	// Logger takes a line for each transition; slog's default when nil.
+	// Logger gets a line for each state change. Nil means slog's default.
 	Logger *slog.Logger
 }
 
 // Server is a coordinator's process.
 type Server struct {
 	config      Config
-	addr        string  // as others are told; the best one
-	self        process // as gossip knows it
+	addr        string  // the first advertised address
+	self        process // its identity in gossip
 	listener    net.Listener
 	grpc        *grpc.Server
 	coordinator *coordinator.Coordinator
 	gossip      *gossip.Gossip
 	store       store.Store
-	scratch     string           // a folder that is removed at the end; empty where there is none
+	scratch     string           // a temporary store that is removed at the end, or empty
 	drained     func()           // ends Run
 	keeper      *identity.Keeper // nil without TLS
 	watched     *telemetry.Server
@@ -102,23 +94,21 @@ type Server struct {
 	leaseKeys *gossip.KeyFile // nil without TLS
 }
 
-// DefaultCertValid is how long certificates are valid that a coordinator signs:
-// long enough for a weekend without one.
+// DefaultCertValid is how long signed certificates are valid. It outlasts a weekend without a
+// coordinator.
 const DefaultCertValid = 7 * 24 * time.Hour
 
 // Starting and stopping.
 const (
-	// stopWithin is how long calls that are under way may take when the server
-	// stops; streams of the coordinator end at once.
+	// stopWithin is how long running calls may take at shutdown. Streams end at once.
 	stopWithin = 2 * time.Second
 	// openWithin is how long the store may take to open and be tested.
 	openWithin = 30 * time.Second
-	// leaveWithin is how long gossip may take to hear that it left.
+	// leaveWithin is how long it may take to announce the exit by gossip.
 	leaveWithin = time.Second
 )
 
-// New binds the ports, so that the addresses are known, and opens the store. It
-// tells what is wrong with the configuration. Nothing is served yet.
+// New checks the config, binds the ports and opens the store. It serves nothing until Run.
 func New(config Config) (*Server, error) {
 	config = config.withDefaults()
 	if err := config.check(); err != nil {
@@ -170,7 +160,7 @@ func (s *Server) open() error {
 	return s.join(addresses)
 }
 
-// close gives back what open has taken.
+// close releases what open has acquired.
 func (s *Server) close() error {
 	var faults []error
 	if s.listener != nil {
@@ -190,7 +180,7 @@ func (s *Server) close() error {
 	return errors.Join(faults...)
 }
 
-// withDefaults fills in what was left out.
+// withDefaults fills in the zero fields.
 func (c Config) withDefaults() Config {
 	if c.Logger == nil {
 		c.Logger = slog.Default()
@@ -211,7 +201,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// check tells what of the addresses is wrong, or open to strangers.
+// check rejects invalid addresses, and unprotected ones without Insecure.
 func (c Config) check() error {
 	if err := errors.Join(checkAddress("Listen (--listen)", c.Listen), checkAddress("Gossip (--gossip)", c.Gossip)); err != nil {
 		return err
@@ -220,7 +210,7 @@ func (c Config) check() error {
 		c.Watch.Check(c.TLS.Set(), c.Insecure))
 }
 
-// warnExposed logs what is open to strangers, as it was said to be meant.
+// warnExposed logs the unprotected addresses that Insecure allows.
 func (c Config) warnExposed() {
 	if open := identity.Exposure(identity.Coordinator, c.TLS.Set(), c.GossipKeyFile != "", c.Listen, c.Gossip); open != "" {
 		c.Logger.Warn(open + ", as --insecure says")
@@ -234,8 +224,8 @@ func checkAddress(name, address string) error {
 	return nil
 }
 
-// secure is how connections are secured: those that are accepted, and those to
-// other coordinators; and who signs certificates, if somebody does.
+// secure returns the TLS options for serving and for dialling other coordinators. It also returns
+// the signer of certificates, or nil without CAKey.
 func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Signer, error) {
 	if !s.config.TLS.Set() {
 		if s.config.CAKey != "" {
@@ -264,14 +254,13 @@ func (s *Server) secure() ([]grpc.ServerOption, []grpc.DialOption, *identity.Sig
 		[]grpc.DialOption{grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator))}, signer, nil
 }
 
-// openStore opens the store, or the folder that stands for one, and finds out
-// whether it is fit for the purpose.
+// openStore opens the store or its default folder, and tests that it can hold a log.
 func (s *Server) openStore() (err error) {
 	switch where := s.config.Store; {
 	case where == "":
 		err = s.ownFolder()
 	case !strings.Contains(where, "://"):
-		s.config.Store, err = filepath.Abs(where) // as workers may see it, too
+		s.config.Store, err = filepath.Abs(where) // workers may open it, too
 	}
 	if err != nil {
 		return err
@@ -294,17 +283,16 @@ func (s *Server) openStore() (err error) {
 		return err
 	}
 	if err = store.Check(ctx, s.store); err != nil && !errors.Is(err, store.ErrUnfit) {
-		s.config.Logger.Warn("the store could not be tested", "error", err) // which may pass
+		s.config.Logger.Warn("the store could not be tested", "error", err) // the error may be temporary
 		return nil
 	}
 	return err
 }
 
-// ownFolder makes the place where a coordinator keeps what must last when nobody
-// says.
+// ownFolder creates the default folder for the store.
 func (s *Server) ownFolder() error {
 	_, port, err := net.SplitHostPort(s.config.Listen)
-	if err == nil && port == "0" { // the next one will be another
+	if err == nil && port == "0" { // the port differs at each start
 		s.scratch, err = os.MkdirTemp("", "millrace-coordinator-")
 		s.config.Store = s.scratch
 		return err
@@ -317,7 +305,7 @@ func (s *Server) ownFolder() error {
 	return os.MkdirAll(s.config.Store, 0o700)
 }
 
-// join makes it a member of the fleet that is reached where it listens.
+// join starts gossip, and advertises the addresses.
 func (s *Server) join(addresses []string) (err error) {
 	s.gossip, err = gossip.Start(context.Background(), gossip.Config{
 		Name: s.self.name, Incarnation: s.self.incarnation, Role: gossip.Coordinator, Join: s.config.Join,
@@ -330,14 +318,14 @@ func (s *Server) join(addresses []string) (err error) {
 	return nil
 }
 
-// memberName is the name of the coordinator that is reached at an address.
+// memberName returns the gossip name of the coordinator at an address.
 func memberName(addr string) string {
 	name := "coordinator-" + addr
 	return name[:min(len(name), gossip.MaxName)]
 }
 
-// Addr is where clients and workers reach it, as it tells others: HOST:PORT.
+// Addr returns the advertised HOST:PORT for clients and workers.
 func (s *Server) Addr() string { return s.addr }
 
-// GossipAddr is where it gossips, as it tells others: HOST:PORT.
+// GossipAddr returns the advertised HOST:PORT for gossip.
 func (s *Server) GossipAddr() string { return s.gossip.Addr() }

@@ -19,22 +19,22 @@ func newCalls() *grpcprometheus.ServerMetrics {
 	return grpcprometheus.NewServerMetrics(grpcprometheus.WithServerHandlingTimeHistogram())
 }
 
-// countCalls are the options by which a server has its calls counted.
+// countCalls returns the server options that record metrics of calls.
 func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(calls.UnaryServerInterceptor()), grpc.ChainStreamInterceptor(calls.StreamServerInterceptor()),
 	}
 }
 
-// serveTelemetry serves those who watch it.
+// serveTelemetry serves metrics and profiles.
 func (s *Server) serveTelemetry(ctx context.Context) error {
 	return s.watched.Run(ctx, coordinator.Metrics{Coordinator: s.coordinator}, s.calls, s.logTimes)
 }
 
-// Watched is where others watch it.
+// Watched returns the server for metrics and profiles.
 func (s *Server) Watched() *telemetry.Server { return s.watched }
 
-// timed is a store whose writes of the ledger's log are timed.
+// timed is a store that measures the writes of log entries.
 type timed struct {
 	store.Store
 	took prometheus.Observer

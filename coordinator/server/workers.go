@@ -12,7 +12,7 @@ import (
 )
 
 // restrictWorkers turns on sealed leases and the private store. Both need TLS, which
-// tells workers apart.
+// identifies workers.
 func (s *Server) restrictWorkers() (err error) {
 	c := &s.config
 	if !c.TLS.Set() {

@@ -1,8 +1,6 @@
-// Package wire converts between the contract and the ledger's own structs, and
-// is the only place that knows both. It decides what of a message the ledger
-// needs to see, and what passes through it as bytes; and it refuses messages
-// that would break the ledger's assumptions. What they lead to is not decided
-// here.
+// Package wire converts between protobuf messages and the ledger's structs. It decides which fields
+// the ledger sees and which pass through as bytes, and it rejects values that would break the
+// ledger's assumptions. The ledger decides what the messages lead to.
 package wire
 
 import (
@@ -11,12 +9,11 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// marshal encodes a message that was made here or arrived over the wire, alike
-// for equal messages.
+// marshal encodes a message deterministically.
 func marshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("wire: encode %T: %v", m, err)) // invalid UTF-8 can't have arrived
+		panic(fmt.Sprintf("wire: encode %T: %v", m, err)) // decoded messages have valid UTF-8
 	}
 	return b
 }

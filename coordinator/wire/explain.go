@@ -16,8 +16,7 @@ import (
 // maxShown is how many fragments of a plan are shown.
 const maxShown = 100
 
-// Explained tells a job's plan, why what waits is waiting, and how the source
-// is being cut.
+// Explained returns a job's plan, the reasons why it waits, and its batch sizes.
 func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 	m := &pb.ExplainJobResponse{Cutting: cutting(v)}
 	if v.Plan != nil {
@@ -33,7 +32,7 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 	return m
 }
 
-// Running tells the batches of a job that workers have.
+// Running describes a job's leased batches.
 func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
@@ -56,8 +55,8 @@ func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 	return list
 }
 
-// stageShown is what a stage is called where the plan is shown: one that its user
-// has not named goes by its place in the plan, which may not be that in the job.
+// stageShown returns a stage's name for display. An unnamed stage gets its number in the plan,
+// which may differ from its number in the job.
 func stageShown(p *plan.Plan, name string) string {
 	if _, err := strconv.Atoi(name); err != nil || p == nil {
 		return name
@@ -70,7 +69,7 @@ func stageShown(p *plan.Plan, name string) string {
 	return name
 }
 
-// sentence is a clause as a sentence.
+// sentence capitalizes a clause and adds a full stop.
 func sentence(clause string) string {
 	if clause == "" {
 		return ""
@@ -78,7 +77,7 @@ func sentence(clause string) string {
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
-// shown is a plan with the first of its fragments.
+// shown returns a plan with its first maxShown fragments.
 func shown(p *plan.Plan) *pb.Plan {
 	m := Shared(p.Payload)
 	for _, f := range p.Fragments[:min(len(p.Fragments), maxShown)] {
@@ -90,7 +89,7 @@ func shown(p *plan.Plan) *pb.Plan {
 	return m
 }
 
-// cutting tells how the source is being cut.
+// cutting describes how the source is cut into batches.
 func cutting(v why.Job) []string {
 	if v.Plan == nil || len(v.Plan.Stages) == 0 {
 		return nil
@@ -103,7 +102,7 @@ func cutting(v why.Job) []string {
 	return parts
 }
 
-// roughly is a time in two digits.
+// roughly rounds a duration to two significant digits.
 func roughly(d time.Duration) time.Duration {
 	unit := time.Duration(1)
 	for d/unit >= 100 {

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// Worker is how a worker is, as far as the ledger knows.
+// Worker converts the ledger's view of a worker.
 func Worker(v why.Worker) *pb.Worker {
 	return &pb.Worker{
 		Name:           string(v.Worker.Worker),
@@ -43,7 +43,7 @@ func labels(list []plan.Label) map[string]string {
 	return m
 }
 
-// timestampOrNil is a moment, absent when it never was.
+// timestampOrNil converts a time, and returns nil for 0.
 func timestampOrNil(t plan.Time) *timestamppb.Timestamp {
 	if t == 0 {
 		return nil

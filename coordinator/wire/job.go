@@ -15,8 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// Submission is a request of a user, and of his groups, as the ledger sees it. The spec must
-// have been checked.
+// Submission converts a user's request into a ledger event. The spec must be valid.
 func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
 	settings.User, settings.Groups = user, groups
@@ -35,7 +34,7 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	}
 }
 
-// uploads are files as the ledger keeps them.
+// uploads encodes a job's uploads for the ledger.
 func uploads(files []*pb.Upload) []byte {
 	if len(files) == 0 {
 		return nil
@@ -43,44 +42,44 @@ func uploads(files []*pb.Upload) []byte {
 	return marshal(&pb.JobContext{Uploads: files})
 }
 
-// Uploads are the files that Submission encoded.
+// Uploads decodes the uploads that Submission encoded.
 func Uploads(b []byte) []*pb.Upload { return unmarshal[pb.JobContext](b).GetUploads() }
 
-// Spec is the job that Submission encoded.
+// Spec decodes the spec that Submission encoded.
 func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
 
-// retried is what the name of a folder ends in that has the files of a retry.
+// retried matches the suffix of a retry's output folder.
 var retried = regexp.MustCompile(`-retry-[0-9]+$`)
 
-// RetrySpec is a job that Submission encoded, whose files go into a folder beside the one
-// that it was given: that of its nth retry. Nothing there is overwritten.
+// RetrySpec returns the encoded spec for a job's nth retry. Its files go to FOLDER-retry-n, and
+// never overwrite anything.
 func RetrySpec(spec []byte, n int) []byte {
 	again := Spec(spec)
 	files := again.GetSink().GetFiles()
 	folder := strings.TrimRight(files.GetFolder(), "/")
-	if n > 1 { // it may be that of the last one
+	if n > 1 { // the folder may have the previous retry's suffix
 		folder = retried.ReplaceAllString(folder, "")
 	}
 	files.Folder, files.Overwrite = fmt.Sprintf("%s-retry-%d", folder, n), false
 	return marshal(again)
 }
 
-// Fields of a spec that are looked at without decoding the rest: a view is made
-// often, and a spec may be large.
+// Fields that are read without decoding the spec, because views are frequent and specs may be
+// large.
 const (
 	nameField      = 1 // JobSpec.name
 	sinkField      = 4 // JobSpec.sink
 	sinkFilesField = 1 // Sink.files
 )
 
-// HasFiles says whether the results of a job that Submission encoded go to files.
+// HasFiles reports whether an encoded spec has a file sink.
 func HasFiles(spec []byte) bool {
 	sink, _ := raw.Field(spec, sinkField)
 	_, files := raw.Field(sink, sinkFilesField)
 	return files
 }
 
-// Settings is what the ledger must know of a job.
+// Settings extracts the ledger's settings from a spec.
 func Settings(spec *pb.JobSpec) plan.Settings {
 	limits := spec.GetLimits()
 	s := plan.Settings{
@@ -101,7 +100,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
-	if spec.GetFollow() != nil { // a delay is that of each record, and nothing has an end that has none by itself
+	if spec.GetFollow() != nil { // a stream delays each record, and by default has no limit on retries or bad records
 		s.Stream, s.Delay = true, 0
 		if spec.Retries == nil {
 			s.MaxAttempts = 0
@@ -113,7 +112,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 	return s
 }
 
-// Labels are labels by rising key.
+// Labels returns labels sorted by key.
 func Labels(m map[string]string) []plan.Label {
 	labels := make([]plan.Label, 0, len(m))
 	for _, key := range slices.Sorted(maps.Keys(m)) {
@@ -122,12 +121,11 @@ func Labels(m map[string]string) []plan.Label {
 	return labels
 }
 
-// shell is the program that runs a command given as a shell's.
+// shell runs the commands that ask for a shell.
 const shell = "/bin/sh"
 
-// planRequires names the processors whose worker alone can plan for them: a
-// query is derived by its engine, a function says itself what it emits, and what
-// a program reads is found out where it may run.
+// planRequires returns the processors that a worker needs to plan a job. Planning binds queries,
+// asks functions for their columns, and looks at the files where programs may run.
 func planRequires(stages []*pb.Stage) []string {
 	var requires []string
 	for _, s := range stages {
@@ -146,8 +144,8 @@ func planRequires(stages []*pb.Stage) []string {
 	return slices.Compact(requires)
 }
 
-// program is the program of a stage that runs a command; one whose command
-// can't be split was refused.
+// program returns the program that a command stage runs. Validation has rejected commands that
+// can't be split.
 func program(s *pb.Stage) string {
 	if s.GetCommandOptions().GetShell() {
 		return shell

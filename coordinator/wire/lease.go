@@ -9,12 +9,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Fragments gives fragments by their index in the plan, without their cuts.
-// They are shared by many messages and never changed.
+// Fragments returns fragments by their index in the plan, without their cuts. Many messages share
+// them, so they must not be changed.
 type Fragments interface{ Fragment(i int) *pb.Fragment }
 
-// leaseBox holds what nearly every lease consists of, so that it is one piece
-// of memory and not six.
+// leaseBox holds the usual parts of a lease message in one allocation.
 type leaseBox struct {
 	lease  pb.Lease
 	fence  pb.Fence
@@ -23,7 +22,7 @@ type leaseBox struct {
 	splits [1]*pb.Split
 }
 
-// Lease is a lease as a worker gets it.
+// Lease converts a lease for a worker.
 func Lease(l *plan.Lease, context string, fragments Fragments) *pb.Lease {
 	box := &leaseBox{}
 	setFence(&box.fence, l.Fence)
@@ -74,7 +73,7 @@ func setSplit(p *pb.Split, s plan.Split, fragments Fragments) {
 	p.Source = fragments.Fragment(s.Fragment)
 }
 
-// input is an output for its reader.
+// input converts an output that a lease reads.
 func input(o *plan.Output) *pb.Output {
 	return &pb.Output{
 		Kind: pb.OutputKind(o.Kind), Bytes: o.Bytes, Records: o.Records, Count: o.Count,
@@ -90,14 +89,14 @@ func setRange(m *pb.Range, r plan.Range) {
 	m.Job, m.Stage, m.From, m.To = uint64(r.Job), uint32(r.Stage), int64(r.From), int64(r.To)
 }
 
-// Fence and Range are those of the ledger as the contract has them.
+// Fence converts a fence.
 func Fence(f plan.Fence) *pb.Fence {
 	m := &pb.Fence{}
 	setFence(m, f)
 	return m
 }
 
-// Range is where a batch is.
+// Range converts a range.
 func Range(r plan.Range) *pb.Range {
 	m := &pb.Range{}
 	setRange(m, r)
@@ -112,13 +111,13 @@ func fences(list []plan.Fence) []*pb.Fence {
 	return ms
 }
 
-// ackBox is an acknowledgement in one piece of memory.
+// ackBox holds an acknowledgement and its fence in one allocation.
 type ackBox struct {
 	ack   pb.OutcomeAck
 	fence pb.Fence
 }
 
-// Ack acknowledges an outcome.
+// Ack converts an acknowledgement.
 func Ack(e ledger.Acknowledge) *pb.OutcomeAck {
 	box := &ackBox{}
 	setFence(&box.fence, e.Fence)
@@ -126,12 +125,12 @@ func Ack(e ledger.Acknowledge) *pb.OutcomeAck {
 	return &box.ack
 }
 
-// Revoke ends a lease.
+// Revoke converts a revocation.
 func Revoke(e ledger.Revoke) *pb.Revoke {
 	return &pb.Revoke{Fence: Fence(e.Fence), IfWaiting: e.IfWaiting, Reason: e.Reason}
 }
 
-// AttachAnswer answers an attach, for a coordinator of a version.
+// AttachAnswer converts the answer to an attach, and adds the coordinator's version.
 func AttachAnswer(e ledger.Attached, version string) *pb.Attached {
 	return &pb.Attached{
 		Version:   version,

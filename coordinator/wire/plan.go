@@ -10,9 +10,8 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// Plan is a worker's plan as the ledger sees it. The message is taken apart and
-// must not be used afterwards. It is an error when it can't be understood;
-// whether it makes sense, the ledger checks.
+// Plan converts a worker's plan. It modifies the message, so don't use that afterwards. It rejects
+// unknown enum values; the ledger checks the rest.
 func Plan(m *pb.Plan) (*plan.Plan, error) {
 	if err := checkEnums(m); err != nil {
 		return nil, err
@@ -77,35 +76,35 @@ func stage(s *pb.StagePlan) plan.Stage {
 	}
 }
 
-// mergeable says whether a worker can make one output of neighbouring ones, by the
-// stage's combine step. To put others one after the other would only copy them.
+// mergeable reports whether a stage has a combine step for neighbouring outputs. Merging other
+// outputs would only copy them.
 func mergeable(s *pb.StagePlan) bool { return s.GetCombine() != nil }
 
-// Fragment is a fragment that Plan encoded, without its cuts.
+// Fragment decodes a fragment that Plan encoded. It has no cuts.
 func Fragment(b []byte) *pb.Fragment { return unmarshal[pb.Fragment](b) }
 
-// Fields of a fragment by which people call its file.
+// Fields that name a fragment's file.
 const (
 	pathField  = 1  // Fragment.path
 	givenField = 10 // Fragment.name
 )
 
-// IsFile says whether a fragment that Plan encoded is of a file, by its path or by the name
-// that its user gave it. Without a file every one is.
+// IsFile reports whether an encoded fragment belongs to a file, by its path or by the user's name
+// for it. An empty name matches every fragment.
 func IsFile(fragment []byte, file string) bool {
 	path, _ := raw.Field(fragment, pathField)
 	given, _ := raw.Field(fragment, givenField)
 	return file == "" || string(path) == file || string(given) == file
 }
 
-// Stage is a stage that Plan encoded.
+// Stage decodes a stage that Plan encoded.
 func Stage(b []byte) *pb.StagePlan { return unmarshal[pb.StagePlan](b) }
 
-// Shared is the plan without fragments and stages, as Plan encoded it.
+// Shared decodes the plan's payload, which has no fragments or stages.
 func Shared(b []byte) *pb.Plan { return unmarshal[pb.Plan](b) }
 
-// checkEnums tells the first enum in a plan that this program does not know,
-// and that would turn into another one here. All else the ledger checks.
+// checkEnums rejects a plan with an unknown enum value, which the conversion could turn into
+// another value.
 func checkEnums(p *pb.Plan) error {
 	for _, f := range p.GetFragments() {
 		if pb.Unit_name[int32(f.GetUnit())] == "" {

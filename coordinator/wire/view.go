@@ -19,16 +19,16 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// maxUnable is how many workers are named that can't run a job.
+// maxUnable is how many workers a job's notes list as unable to run it.
 const maxUnable = 5
 
 // maxSkipped is how many skipped records a job shows.
 const maxSkipped = 20
 
-// maxInputs is how much is named of what a failed batch read.
+// maxInputs is how many inputs of a failed batch are listed.
 const maxInputs = 3
 
-// Job is how a job is, for clients.
+// Job converts the ledger's view of a job for clients.
 func Job(v why.Job, id string) *pb.Job {
 	name, _ := raw.Field(v.Spec, nameField)
 	j := &pb.Job{
@@ -53,14 +53,13 @@ func Job(v why.Job, id string) *pb.Job {
 	if v.Phase == state.PhaseDone && v.Result() != nil {
 		j.ResultBytes = v.Result().Bytes
 	}
-	if v.Fault != nil && v.Phase != state.PhaseCancelled { // of one that is done: of its retry
+	if v.Fault != nil && v.Phase != state.PhaseCancelled { // a done job's fault comes from a failed retry
 		j.Failure, j.FailureClass = failure(v.Fault), outcomeClass(v.Fault.Class)
 	}
 	return j
 }
 
-// outcomeClass is a class of the contract; a worker that fell silent is a
-// reason to try again.
+// outcomeClass converts a class. An expired lease counts as retryable.
 func outcomeClass(c plan.Class) pb.OutcomeClass {
 	if c == plan.ClassExpired {
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
@@ -68,8 +67,8 @@ func outcomeClass(c plan.Class) pb.OutcomeClass {
 	return pb.OutcomeClass(c)
 }
 
-// failure is why a job failed: what the worker said, after what the ledger has
-// to add. That it was said once and for all adds nothing.
+// failure returns why a job failed: the ledger's reason, then the worker's message. The reason
+// FailedForGood adds nothing, and is left out.
 func failure(v *state.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
 	if len(v.Detail) > 0 {
@@ -83,13 +82,13 @@ func failure(v *state.Fault) *pb.Failure {
 	case v.Reason != "" && v.Reason != ledger.FailedForGood:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
-	if len(v.Detail) == 0 && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // else its worker has named it
+	if len(v.Detail) == 0 && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // a worker's detail already names the input
 		f.Message += " (input: " + ranges(v.Inputs) + ")"
 	}
 	return f
 }
 
-// ranges names what a batch read of the source.
+// ranges formats the parts of the source that a batch read.
 func ranges(list []state.Input) string {
 	list = list[:min(len(list), maxInputs)]
 	parts := make([]string, len(list))
@@ -103,7 +102,7 @@ func ranges(list []state.Input) string {
 	return strings.Join(parts, "; ")
 }
 
-// notes are the reason for a restart, the planner's notes, the workers that can't run the job,
+// notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
 // and the reason for a cancellation.
 func notes(v why.Job) []string {
 	var parts []string
@@ -129,7 +128,7 @@ func notes(v why.Job) []string {
 	return parts
 }
 
-// retryFailure says that records which were set aside could not be tried again, and why.
+// retryFailure returns the note about a failed retry of dead letters.
 func retryFailure(v *state.Fault) string {
 	why, _, _ := strings.Cut(failure(v).GetMessage(), "\n")
 	return "the retry of the records that were set aside has failed, and the result is unchanged: " + why
@@ -168,7 +167,7 @@ func stats(v why.Job) *pb.JobStats {
 	return m
 }
 
-// skipped gathers the bad records that workers told of.
+// skipped returns the first bad records that workers reported.
 func skipped(skips [][]byte) []*pb.BadRecord {
 	var bad []*pb.BadRecord
 	for _, b := range skips {
@@ -177,7 +176,7 @@ func skipped(skips [][]byte) []*pb.BadRecord {
 	return bad[:min(len(bad), maxSkipped)]
 }
 
-// Counters are counters as a client sees them.
+// Counters converts counters for clients.
 func Counters(c plan.Counters) *pb.Counters {
 	m := &pb.Counters{
 		RecordsIn: c.RecordsIn, BytesIn: c.BytesIn,
@@ -193,7 +192,7 @@ func Counters(c plan.Counters) *pb.Counters {
 	return m
 }
 
-// Timestamp is a moment as the contract has it.
+// Timestamp converts a time.
 func Timestamp(t plan.Time) *timestamppb.Timestamp {
 	return timestamppb.New(time.Unix(0, int64(t)))
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// Attached is a worker's attach as the ledger sees it.
+// Attached converts an attach into a ledger event.
 func Attached(a *pb.Attach) ledger.WorkerAttached {
 	e := ledger.WorkerAttached{Hello: workers.Hello{
 		Worker:      plan.WorkerID(a.GetWorker()),
@@ -39,13 +39,12 @@ func Attached(a *pb.Attach) ledger.WorkerAttached {
 	return e
 }
 
-// maxCredit is how many leases one message may ask for: one step grants them
-// all, and no worker can hold more.
+// maxCredit limits the credit in one message. One step grants all of it, and no worker can hold
+// more leases.
 const maxCredit = 100_000
 
-// Events is what a worker says in a session, after its attach, as events in the
-// order in which they count: what renews leases first, then that it leaves, so
-// that what its outcomes free is given to others.
+// Events converts a worker's message into ledger events. The heartbeat comes first, to renew the
+// leases. A drain comes before the outcomes, so that the work they free goes to other workers.
 func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []ledger.Event {
 	events := make([]ledger.Event, 0, len(r.GetOutcomes())+3)
 	if h := r.GetHeartbeat(); h != nil {
@@ -85,11 +84,11 @@ func where(r *pb.Range) plan.Range {
 	}
 }
 
-// maxReason bounds what the ledger keeps of a worker's reason, in bytes.
+// maxReason is how many bytes of a worker's reason the ledger keeps.
 const maxReason = 500
 
-// Outcome is a worker's outcome. One that is done and whose plan or output can't
-// be understood has failed. A plan is taken apart, and must not be used afterwards.
+// Outcome converts a worker's outcome. An invalid plan or output turns a success into a failure. It
+// modifies the plan in the message.
 func Outcome(o *pb.Outcome) plan.Outcome {
 	out := plan.Outcome{
 		Fence:    fence(o.GetFence()),
@@ -130,25 +129,24 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 	return out
 }
 
-// Widenings are the wider column types that Outcome encoded.
+// Widenings decodes the wider column types that Outcome encoded.
 func Widenings(b []byte) []*pb.Widening { return unmarshal[pb.Failure](b).GetWidenings() }
 
-// failed is an outcome of which the coordinator finds that it is none.
+// failed turns an outcome into a failure that the coordinator found.
 func failed(out plan.Outcome, class plan.Class, why error) plan.Outcome {
 	out.Class, out.Reason, out.Output = class, why.Error(), plan.Output{}
 	out.Failure = marshal(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 	return out
 }
 
-// The ledger has a name of its own for that stage: it does not compile where the two differ.
+// This fails to compile if the two LetterStage constants differ.
 const _ = uint(state.LetterStage-output.LetterStage) + uint(output.LetterStage-state.LetterStage)
 
-// maxInline is how many bytes of frames an outcome may carry, and some for their
-// lengths.
+// maxInline is the most inline data in an outcome, in bytes: 64 KiB and the frames' headers.
 const maxInline = 64<<10 + 1<<10
 
-// checkedOutput is what an attempt has left. Others will read it: what is inline must be
-// whole outputs, and an object no other than that of the attempt.
+// checkedOutput converts an attempt's output. Inline data must be complete outputs, and an object
+// must have the attempt's own name.
 func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) {
 	if m == nil || m.GetObject() == "" && len(m.GetData()) == 0 {
 		return plan.Output{}, nil
@@ -173,8 +171,7 @@ func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) 
 	return out, err
 }
 
-// class is a class that the contract knows. One that it does not is a failure
-// by a newer worker, which another may do better.
+// class converts an outcome's class. An unknown class from a newer worker counts as retryable.
 func class(c pb.OutcomeClass) plan.Class {
 	if c <= pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED || c > pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
 		return plan.ClassRetryable
@@ -182,7 +179,7 @@ func class(c pb.OutcomeClass) plan.Class {
 	return plan.Class(c)
 }
 
-// outputKind is a kind that the contract knows; any other is none.
+// outputKind converts a kind. An unknown one becomes OutputNone.
 func outputKind(k pb.OutputKind) plan.OutputKind {
 	if pb.OutputKind_name[int32(k)] == "" {
 		return plan.OutputNone
@@ -190,7 +187,7 @@ func outputKind(k pb.OutputKind) plan.OutputKind {
 	return plan.OutputKind(k)
 }
 
-// leaseKind is a kind that the contract knows; any other is none.
+// leaseKind converts a kind. An unknown one becomes KindUnspecified.
 func leaseKind(k pb.LeaseKind) plan.Kind {
 	if pb.LeaseKind_name[int32(k)] == "" {
 		return plan.KindUnspecified
@@ -198,7 +195,7 @@ func leaseKind(k pb.LeaseKind) plan.Kind {
 	return plan.Kind(k)
 }
 
-// counters are within the limits of the contract: the ledger keeps them.
+// counters converts counters, and clips them to the protocol's limits.
 func counters(c *pb.Counters) plan.Counters {
 	sum := plan.Counters{
 		RecordsIn: max(c.GetRecordsIn(), 0), BytesIn: max(c.GetBytesIn(), 0),

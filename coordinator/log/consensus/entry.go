@@ -12,17 +12,17 @@ import (
 type (
 	// Number counts entries; the first is 1.
 	Number uint64
-	// Term counts leaders: each has a higher one than those before it.
+	// Term counts leaders. Each new leader has a higher term.
 	Term uint64
 	// Name is a log's random name. A restored backup has a new one.
 	Name [16]byte
-	// Nonce tells one life of a writer from all others.
+	// Nonce is a random ID of one run of a writer.
 	Nonce [16]byte
-	// Sum is a checksum: of one object, or of all entries up to one.
+	// Sum is a checksum of one object, or of all entries up to a number.
 	Sum [16]byte
 )
 
-// String is a name as people and fences write it.
+// String returns the name in hexadecimal.
 func (n Name) String() string { return fmt.Sprintf("%x", n[:]) }
 
 const (
@@ -30,18 +30,18 @@ const (
 	MaxFact = 4 << 20
 	// MaxWriter is the length of the longest name of a writer, in bytes.
 	MaxWriter = 255
-	// MaxEntry is more than any entry has, in bytes. A bucket takes so much in
-	// one request; only then "create if absent" means what it says everywhere.
+	// MaxEntry is an upper bound for the size of an entry, in bytes. Buckets accept this size in
+	// one request, and only then do all of them honour "create if absent".
 	MaxEntry = 5 << 20
 )
 
-// Kind is what an entry is.
+// Kind is the type of an entry.
 type Kind byte
 
 const (
-	FactsAdded Kind = iota // facts of its term's leader, perhaps none
-	StateKept              // the same, and a snapshot of what they came to may exist
-	TermBegan              // its writer leads from here on; its one fact is the log's name from here on
+	FactsAdded Kind = iota // zero or more facts of the leader
+	StateKept              // like FactsAdded, and a snapshot may exist at this entry
+	TermBegan              // its writer is the new leader; its only fact is the log's name
 )
 
 // Entry is one object of the log.
@@ -52,7 +52,7 @@ type Entry struct {
 	Term   Term
 	Writer string
 	Nonce  Nonce
-	Before Sum // of all entries before it; zero where a term begins, whose writer may not know them
+	Before Sum // of all earlier entries; zero in TermBegan, whose writer may not know them
 	Facts  [][]byte
 
 	digest Sum
@@ -70,12 +70,12 @@ var (
 	errShort = errors.New("its length does not match its fields")
 )
 
-// errVersion is what a program says of objects that a later one wrote.
+// errVersion is the error for an object that a newer version wrote.
 func errVersion(v byte) error {
 	return fmt.Errorf("it has format %d, and this program reads formats up to %d: use a newer one", v, formatVersion)
 }
 
-// appendHeader appends all that is in front of the facts.
+// appendHeader appends the fields before the facts.
 func (e *Entry) appendHeader(b []byte) []byte {
 	b = append(b, entryMagic...)
 	b = append(b, formatVersion, byte(e.Kind))
@@ -87,8 +87,7 @@ func (e *Entry) appendHeader(b []byte) []byte {
 	return appendString(b, e.Writer)
 }
 
-// DecodeEntry reads an entry. Its facts lie in data. An error says what is
-// wrong with "it".
+// DecodeEntry decodes an entry. Its facts point into data. Errors call the object "it".
 func DecodeEntry(data []byte) (*Entry, error) {
 	r, err := open(data, entryMagic)
 	if err != nil {
@@ -112,13 +111,12 @@ func DecodeEntry(data []byte) (*Entry, error) {
 
 func (e *Entry) named() bool { return len(e.Facts) == 1 && len(e.Facts[0]) == len(Name{}) }
 
-// draft is an entry that gathers facts, and is then written. The room for its
-// header is in front of them.
+// draft is an entry that still collects facts. Its data starts with room for the header.
 type draft struct {
 	number Number
 	data   []byte
 	digest Sum
-	sealed bool          // nothing is added any more
+	sealed bool          // it takes no more facts
 	state  func() []byte // encodes the snapshot that follows the entry
 }
 
@@ -132,12 +130,12 @@ func (d *draft) add(fact []byte) {
 	d.data = append(d.data, fact...)
 }
 
-// room is what a fact needs in a draft, at most.
+// room returns the most bytes that a fact needs in a draft.
 func room(fact []byte) int { return len(fact) + binary.MaxVarintLen32 }
 
 func (d *draft) fits(room int) bool { return !d.sealed && len(d.data)+room <= maxDraft }
 
-// finish makes the draft an object.
+// finish adds the header and the checksum.
 func (d *draft) finish(header *Entry) {
 	header.appendHeader(d.data[:0])
 	d.digest = digest(d.data)
@@ -156,7 +154,7 @@ func digest(parts ...[]byte) (s Sum) {
 	return Sum(h.Sum(nil)[:len(s)])
 }
 
-// then is the sum of all entries up to one, given the sum of those before it.
+// then extends the checksum of all earlier entries by one entry.
 func (s Sum) then(entry Sum) Sum {
 	return digest(slices.Concat(s[:], entry[:]))
 }
@@ -165,15 +163,13 @@ func appendString(b []byte, s string) []byte {
 	return append(append(b, byte(len(s))), s...)
 }
 
-// reader takes fields off an object. Once there are too few bytes, it is short,
-// and gives zeros.
+// reader decodes the fields of an object. At the end of the data it sets short and returns zeros.
 type reader struct {
 	rest  []byte
 	short bool
 }
 
-// open checks what every object has: a mark in front, a version, and at its
-// end a checksum of all the rest.
+// open checks an object's magic bytes, version and trailing checksum.
 func open(data []byte, magic string) (*reader, error) {
 	end := len(data) - len(Sum{})
 	switch {
@@ -190,7 +186,7 @@ func open(data []byte, magic string) (*reader, error) {
 func (r *reader) take(n int) []byte {
 	if n < 0 || n > len(r.rest) {
 		r.short, r.rest = true, nil
-		return make([]byte, min(max(n, 0), 16)) // no field of fixed size has more
+		return make([]byte, min(max(n, 0), 16)) // the largest fixed field has 16 bytes
 	}
 	field := r.rest[:n:n]
 	r.rest = r.rest[n:]

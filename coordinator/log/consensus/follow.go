@@ -7,26 +7,26 @@ import (
 )
 
 const (
-	looksEvery = 12 // times that the next entry is missing, for one look at the names
+	looksEvery = 12 // polls for a missing entry between two listings
 	keptMarks  = 8
 )
 
-// reading is what a machine knows while others write.
+// reading is a machine's state while it follows the log.
 type reading struct {
 	window  int    // entries to read at once
 	whole   bool   // the log's end was confirmed since the last restart
 	missed  int    // how often the next entry was missing
 	load    Ref    // the snapshot that is being read
-	marks   []Ref  // what this replica had read where snapshots may be
-	term    Number // the entry that began its own term, to be read up to, and then led from
-	doubted Number // an entry that didn't follow, and led to a restart
+	marks   []Ref  // this replica's checksums at the entries that may have snapshots
+	term    Number // the entry that began its own term; it leads after reading that
+	doubted Number // the entry that caused the last restart
 	corrupt []Ref  // damaged snapshots
-	named   string // the last object that was called damaged
+	named   string // the last object reported as damaged
 }
 
 var errMissing = errors.New("it is missing, but later entries exist")
 
-// restart throws away what this replica holds, and begins with a snapshot.
+// restart discards the replica, and looks for a snapshot.
 func (m *Machine) restart() {
 	m.phase = restarting
 	m.reading = reading{doubted: m.reading.doubted, corrupt: m.reading.corrupt, named: m.reading.named}
@@ -48,7 +48,7 @@ func (m *Machine) looked(a Looked) {
 	}
 }
 
-// choose begins anew with the newest snapshot that isn't damaged.
+// choose loads the newest undamaged snapshot.
 func (m *Machine) choose(snapshots []Ref) {
 	m.reading.load = m.newest(snapshots)
 	m.phase = loading
@@ -86,7 +86,7 @@ func (m *Machine) loaded(a Loaded) {
 	m.restore(s)
 }
 
-// restore begins anew with what a snapshot holds.
+// restore continues from a snapshot.
 func (m *Machine) restore(s *Snapshot) {
 	m.place = s.Place
 	m.phase, m.reading.window, m.reading.marks = following, 1, nil
@@ -98,7 +98,7 @@ func (m *Machine) restore(s *Snapshot) {
 	}
 }
 
-// read applies entries of others.
+// read applies fetched entries.
 func (m *Machine) read(a Fetched) {
 	if a.Err != nil {
 		m.rest(a.Err)
@@ -127,7 +127,7 @@ func (m *Machine) read(a Fetched) {
 	}
 }
 
-// follow applies one entry, or says why it can't be the next one.
+// follow applies one entry, or returns why it can't be the next.
 func (m *Machine) follow(data []byte) error {
 	e, err := DecodeEntry(data)
 	if err != nil {
@@ -150,8 +150,8 @@ func (m *Machine) follow(data []byte) error {
 	return nil
 }
 
-// mark remembers what was read where a snapshot may be: if there is one, its
-// name tells whether this replica has strayed.
+// mark records the checksum at an entry that may have a snapshot. The snapshot's name later shows
+// whether this replica has diverged.
 func (m *Machine) mark() {
 	r := &m.reading
 	r.marks = append(r.marks, Ref{m.place.Number, m.place.Sum})
@@ -159,9 +159,9 @@ func (m *Machine) mark() {
 	m.keeping.grown, m.keeping.entries = 0, 0
 }
 
-// doubt is for an entry that can't be the next one. At first it is this replica
-// that is doubted: it may have slept, and read what another sleeper wrote where
-// entries had been deleted. What still doesn't follow after a restart is damaged.
+// doubt handles an entry that can't be the next. The replica restarts first, because it may have
+// been paused, and then have read a stale leader's entry in the place of a deleted one. An entry
+// that fails again after the restart is damaged.
 func (m *Machine) doubt(err error) {
 	n := m.place.Number + 1
 	if m.reading.doubted != n {
@@ -174,7 +174,7 @@ func (m *Machine) doubt(err error) {
 	m.rest(err)
 }
 
-// damaged names an object, once.
+// damaged reports an object once.
 func (m *Machine) damaged(object string, err error) {
 	if m.reading.named != object {
 		m.reading.named = object
@@ -182,13 +182,13 @@ func (m *Machine) damaged(object string, err error) {
 	}
 }
 
-// end is for a next entry that is missing: nobody wrote it yet, or it was
-// deleted behind a snapshot, or it was lost.
+// end handles a missing next entry. It is not written yet, was deleted after a snapshot, or is
+// lost.
 func (m *Machine) end() {
 	r := &m.reading
 	r.window = 1
 	r.missed++
-	if r.term != 0 { // what was there when it was elected is there no more
+	if r.term != 0 { // entries before its own term were deleted
 		m.giveUp()
 	}
 	if !r.whole || r.missed%looksEvery == 0 {
@@ -211,13 +211,13 @@ func (m *Machine) confirm(a Looked) {
 	case a.Next > n:
 		m.damaged(n.Object(), errMissing)
 		m.rest(errMissing)
-	default: // it has come meanwhile
+	default: // it was written meanwhile
 		m.rest(nil)
 	}
 }
 
-// stay is what to do at the log's end: stand for a term, if that was asked for
-// and nobody has begun it, or wait for the next entry.
+// stay runs at the end of the log. It starts the wanted term if that is still free, or else waits
+// for the next entry.
 func (m *Machine) stay() {
 	if m.wantsLead && m.wantedTerm != 0 && m.place.Term >= m.wantedTerm {
 		m.giveUp()

@@ -6,10 +6,10 @@ import (
 )
 
 const (
-	// worthSnapshot is how long it may have taken to write the entries since the
-	// last snapshot. Reading them, many at once, takes a new leader some seconds.
+	// worthSnapshot is the write time of new entries that makes a snapshot due. A new leader reads
+	// that many entries in a few seconds.
 	worthSnapshot = time.Minute
-	// snapshotPause follows a snapshot that could not be written.
+	// snapshotPause is the pause after a snapshot has failed.
 	snapshotPause = time.Minute
 )
 
@@ -20,20 +20,20 @@ const (
 	reclaimEntries = 16              // entries that are worth a snapshot
 	reclaimPause   = 2 * time.Second // between snapshots of a small state
 	reclaimRate    = 4 << 20         // bytes of state that add a second to that pause
-	keptSnapshots  = 2               // a removed job takes space until so many were written
+	keptSnapshots  = 2               // a removed job takes space until this many are written
 )
 
-// keeping is what a machine knows of snapshots and of what they make needless.
+// keeping is a machine's state for snapshots and sweeps.
 type keeping struct {
-	last    Ref // the newest one that is known to exist
-	size    int // of the last one's state, in bytes
+	last    Ref // the newest snapshot that is known to exist
+	size    int // of its state, in bytes
 	busy    bool
 	saving  Ref
-	after   Time // no new one before
+	after   Time // the earliest time for the next one
 	grown   int  // bytes of the entries since the last one
 	entries int  // since the last one
 	covered struct{ grown, entries int }
-	create  time.Duration // what an entry takes, smoothed
+	create  time.Duration // the smoothed time to write an entry
 
 	lowSpace bool // the store was nearly full at the last entry
 	tried    Time // when the last snapshot was written, or failed
@@ -52,8 +52,8 @@ func (k *keeping) count(bytes int) {
 
 func (k *keeping) time(d time.Duration) { k.create += (d - k.create) / 8 }
 
-// WantsSnapshot says whether it is time to call Snapshot: the entries since the
-// last one have outgrown it, would take long to read, or take space that is needed.
+// WantsSnapshot reports whether to call Snapshot: the entries since the last one are larger than
+// it, would take long to read, or take space that is needed.
 func (m *Machine) WantsSnapshot() bool {
 	k := &m.keeping
 	at, reclaims := k.reclaimAt()
@@ -70,7 +70,7 @@ func (m *Machine) WantsSnapshot() bool {
 	return k.grown >= max(m.config.SnapshotBytes, k.size) || time.Duration(k.entries)*k.create >= worthSnapshot
 }
 
-// save writes what all entries so far came to.
+// save orders a snapshot at the current place.
 func (m *Machine) save(state func() []byte) {
 	k := &m.keeping
 	k.saving = m.place.Ref()
@@ -78,13 +78,12 @@ func (m *Machine) save(state func() []byte) {
 	m.orders = append(m.orders, Save{m.place, state})
 }
 
-// saved deletes what the last snapshot but one made needless. One more than is
-// needed stays, with the entries after it: for those who are reading it, and in
-// case that the newest is damaged.
+// saved orders a sweep up to the previous snapshot. That snapshot and its later entries stay, for
+// replicas that are reading it, and in case the newest is damaged.
 func (m *Machine) saved(a Saved) {
 	k := &m.keeping
 	if a.Snapshot != k.saving {
-		return // of an earlier term
+		return // it belongs to an earlier term
 	}
 	k.busy, k.saving, k.tried, k.after, k.size = false, Ref{}, m.now, 0, a.Bytes
 	if a.Err != nil {
@@ -99,7 +98,7 @@ func (m *Machine) saved(a Saved) {
 	k.last = a.Snapshot
 }
 
-// Needless says whether an object is to be deleted.
+// Needless reports whether the sweep deletes an object.
 func (o Sweep) Needless(object string) bool {
 	if r, ok := ParseRef(object); ok {
 		return r.Number < o.Through

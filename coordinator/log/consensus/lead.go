@@ -7,20 +7,20 @@ import (
 	"slices"
 )
 
-// maxDraft is how long a draft may become: a longest fact and a header fit.
+// maxDraft is the size limit of a draft. The longest fact and a header fit.
 const maxDraft = MaxFact + 1<<10
 
-// writing is what a machine writes.
+// writing is a machine's state while it leads or campaigns.
 type writing struct {
-	sent    *draft // under way; nothing else is written until it is settled
+	sent    *draft // being written; later drafts wait until its result is known
 	since   Time
-	unsure  bool     // it may have been made, or somebody else's: reading it tells
-	drafts  []*draft // to be written after it; the last one gathers
-	drafted Number   // of the last draft
+	unsure  bool     // the write's result is unknown, so the entry must be read back
+	drafts  []*draft // queued after sent; the last one collects new facts
+	drafted Number   // the number of the last draft
 }
 
-// Lead asks to lead the log: in a term, or with 0 in the next one whatever it
-// is. Leading is the answer, or Deposed, when somebody else was faster.
+// Lead asks to lead in a term, or in the next one for 0. The answer is Leading, or Deposed if
+// another coordinator was faster.
 func (m *Machine) Lead(term Term) {
 	if m.phase != leading {
 		m.wantsLead, m.wantedTerm = true, term
@@ -28,8 +28,8 @@ func (m *Machine) Lead(term Term) {
 	}
 }
 
-// Append adds facts to what is written next. They are in one entry if they fit
-// in one. Who doesn't lead has nothing to add, and they are dropped.
+// Append adds facts to the next entry. They stay in one entry if they fit. A machine that doesn't
+// lead drops them.
 func (m *Machine) Append(facts ...[]byte) {
 	if m.phase != leading || len(facts) == 0 {
 		return
@@ -51,17 +51,17 @@ func (m *Machine) Append(facts ...[]byte) {
 	}
 }
 
-// Promise returns a mark. Once Durable tells of it, all that was appended before
-// is in the log, and this one still led after it was asked.
+// Promise returns a mark. When Durable reports it, all facts appended before are in the log, and
+// this machine still led after the call.
 func (m *Machine) Promise() Number {
 	if m.phase != leading {
-		return math.MaxUint64 // never
+		return math.MaxUint64 // never reached
 	}
 	return m.draft(0).number
 }
 
-// Snapshot gives what all facts that were appended came to. It is written once
-// they are. While another one is being written, it is dropped.
+// Snapshot takes a function that encodes the state after all appended facts. It is saved when those
+// facts are durable. It is dropped while another snapshot is being saved.
 func (m *Machine) Snapshot(state func() []byte) {
 	if m.phase != leading || m.keeping.busy {
 		return
@@ -72,7 +72,7 @@ func (m *Machine) Snapshot(state func() []byte) {
 	m.keeping.repeats++
 }
 
-// draft is an entry that isn't under way yet, and has room.
+// draft returns a queued draft with enough room.
 func (m *Machine) draft(room int) *draft {
 	w := &m.writing
 	if n := len(w.drafts); n > 0 && w.drafts[n-1].fits(room) {
@@ -83,7 +83,8 @@ func (m *Machine) draft(room int) *draft {
 	return w.drafts[len(w.drafts)-1]
 }
 
-// stand begins a term. Where it begins is known, what was before it perhaps not.
+// campaign prepares the entry that begins a term. The machine knows the entry's number, but may
+// have missed history before it.
 func (m *Machine) campaign() {
 	name := m.place.Log
 	if m.config.Rename || m.place.Number == 0 {
@@ -100,8 +101,7 @@ func (m *Machine) header(d *draft, k Kind, t Term) *Entry {
 	return &Entry{Kind: k, Log: m.place.Log, Number: d.number, Term: t, Writer: m.config.Writer, Nonce: m.config.Nonce}
 }
 
-// write makes the entry that is under way, or finds out who did, or takes the
-// next one.
+// write orders the next step for the current draft: create it, or read it back.
 func (m *Machine) write() {
 	w := &m.writing
 	if w.sent == nil && len(w.drafts) > 0 {
@@ -137,12 +137,12 @@ func (m *Machine) created(a Created) {
 	m.err, m.writing.unsure = a.Err, true
 }
 
-// settle finds out who made an entry, by its bytes.
+// settle compares an entry's bytes to find out who wrote it.
 func (m *Machine) settle(a Fetched) {
 	m.writing.unsure = false
 	switch {
 	case a.Err != nil || len(a.Entries) == 0:
-		m.rest(cmp.Or(a.Err, m.err)) // and then the same bytes again
+		m.rest(cmp.Or(a.Err, m.err)) // then retry with the same bytes
 	case bytes.Equal(a.Entries[0], m.writing.sent.data):
 		m.made()
 	default:
@@ -150,7 +150,7 @@ func (m *Machine) settle(a Fetched) {
 	}
 }
 
-// made is for an entry that is in the log.
+// made handles an own entry that is now in the log.
 func (m *Machine) made() {
 	m.served()
 	m.pause = 0
@@ -169,19 +169,19 @@ func (m *Machine) made() {
 	}
 }
 
-// lost is for an entry that somebody else made.
+// lost handles an entry that another coordinator wrote first.
 func (m *Machine) lost() {
 	m.served()
 	stood := m.phase == campaigning
 	m.giveUp()
 	if stood {
-		m.phase = following // nothing was appended: what it holds is in the log
+		m.phase = following // it applied no facts of its own, so its replica is valid
 		return
 	}
 	m.restart()
 }
 
-// giveUp ends leading, or trying to.
+// giveUp stops leading or campaigning.
 func (m *Machine) giveUp() {
 	if m.wantsLead || m.phase == leading {
 		m.emit(Deposed{})
@@ -190,9 +190,9 @@ func (m *Machine) giveUp() {
 	m.keeping.busy = false
 }
 
-// verify finds out whether the entry that began a term is in the history. It
-// isn't if this one had slept, and entries were deleted meanwhile: a snapshot is
-// past it then. Nor may it lead from a state that has strayed from the history.
+// verify checks that the entry that began this term is part of the log's history. A paused machine
+// may have written it in the place of a deleted entry; a snapshot is then past it. If the replica
+// has diverged, the machine leads from the newest snapshot.
 func (m *Machine) verify(a Looked) {
 	own := m.writing.sent
 	newest := Ref{}
@@ -203,7 +203,7 @@ func (m *Machine) verify(a Looked) {
 	case newest.Number >= own.number:
 		m.giveUp()
 		m.restart()
-	case a.Next != 0: // somebody took over already
+	case a.Next != 0: // another coordinator has already taken over
 		m.giveUp()
 		m.phase = following
 	case newest == Ref{} || slices.Contains(m.reading.marks, newest):
@@ -216,7 +216,7 @@ func (m *Machine) verify(a Looked) {
 	}
 }
 
-// lead begins to write. All entries up to the one that began the term are read.
+// lead starts leading, after all entries up to the term's first are read.
 func (m *Machine) lead() {
 	m.phase, m.wantsLead, m.reading.term = leading, false, 0
 	m.writing = writing{drafted: m.place.Number}

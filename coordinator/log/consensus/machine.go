@@ -1,25 +1,22 @@
-// Package consensus decides who writes the coordinator's log, what is read of
-// it, and what may be deleted. It is pure: time and random names are arguments,
-// and what it wants of the store are orders that somebody else carries out. It
-// doesn't know what facts mean, nor how a store works.
+// Package consensus decides which coordinator writes the log, which objects are read, and which may
+// be deleted. It is pure: time and random names are arguments, and store operations are orders for
+// its caller. It doesn't know what facts mean, or how a store works.
 //
-// Entries have numbers, and the store makes each once: whoever made it has
-// written it, and everybody else learns so. The rest follows from that:
-//   - Leading begins with an entry that begins a term. The leader before finds
-//     it under the number that it wants to write next, and is deposed.
-//   - Nothing else is written until it is known who made an entry. An answer that
-//     was lost, or says "it exists", is settled by reading and comparing bytes.
-//   - Entries that a snapshot covers are deleted, but for those that begin terms:
-//     a leader that slept for long must find the one that deposed it.
-//   - Who wants to lead may have slept, too, and begin its term where entries were
-//     deleted. So it looks for the newest snapshot after it made that entry. If
-//     that is past the entry, it follows. If it is of other entries than those it
-//     has read, it leads from the snapshot.
-//   - Such an entry in the past misleads only those who slept as well. Each entry
-//     with facts has a checksum of all before it, and they find that they strayed.
+// Entries have numbers, and the store creates each number only once. The rest follows from that:
+//   - A leader starts with an entry that begins a term. The old leader finds that entry under
+//     the next number that it wants to write, and is deposed.
+//   - A machine writes nothing more until it knows who wrote its last entry. After a lost
+//     answer or "it exists", it reads the entry and compares the bytes.
+//   - Entries that a snapshot covers are deleted, except those that begin terms. A leader that
+//     was paused for long must find the entry that deposed it.
+//   - A paused candidate may begin its term in the place of a deleted entry. So it then looks
+//     for the newest snapshot. If that is past its entry, it follows. If that has another
+//     history than its replica, it leads from the snapshot.
+//   - Such a stale entry misleads only other paused replicas. Each entry with facts has a
+//     checksum of all earlier entries, so they notice that they diverged.
 //
-// Of the store it needs that a list holds all that was there when it was asked
-// for, and that an object is read whole or not at all.
+// The store must list every object that existed when the listing began, and must return whole
+// objects only.
 package consensus
 
 import (
@@ -28,38 +25,38 @@ import (
 	"time"
 )
 
-// Time is how long the machine has lived. It never runs backwards.
+// Time is the time since the machine started. It never decreases.
 type Time = time.Duration
 
 const (
-	// StallsAfter is how long the store may fail before that is news.
+	// StallsAfter is how long the store may fail before Stalled is reported.
 	StallsAfter = 5 * time.Second
 
-	firstPause = 20 * time.Millisecond // before something is tried again; doubled up to
+	firstPause = 20 * time.Millisecond // before a retry; doubles up to lastPause
 	lastPause  = 2 * time.Second
 	maxWindow  = 16 // entries that are read at once
 )
 
-// Config is what a machine is given at its start.
+// Config holds a machine's settings.
 type Config struct {
-	Writer        string // this coordinator, as others are told; at most MaxWriter bytes
+	Writer        string // this coordinator's address; at most MaxWriter bytes
 	Nonce         Nonce  // random
-	Fresh         Name   // random: the name of a log that begins
-	Rename        bool   // take the fresh name for a log that is there, too
-	SnapshotBytes int    // entries of less than this are never worth a snapshot
+	Fresh         Name   // random; the name for a new log
+	Rename        bool   // give an existing log the fresh name, too
+	SnapshotBytes int    // the least bytes of entries between two snapshots
 }
 
-// phase is what a machine is about.
+// phase is what a machine is doing.
 type phase int
 
 const (
 	restarting  phase = iota // looks for the newest snapshot
 	loading                  // reads a snapshot
 	following                // reads entries
-	confirming               // makes sure that the log ends where an entry is missing
-	campaigning              // makes the entry that begins its term
-	elected                  // made it, and finds out whether it had slept
-	leading                  // makes all entries
+	confirming               // checks that the log ends at a missing entry
+	campaigning              // writes the entry that begins its term
+	elected                  // checks that this entry is part of the history
+	leading                  // writes all entries
 )
 
 // Machine is one coordinator's part in the log.
@@ -67,20 +64,20 @@ type Machine struct {
 	config Config
 	now    Time
 	phase  phase
-	place  Place // what the owner's ledger holds, but for drafts
+	place  Place // the last entry that was read or written
 
-	asked bool          // an order is out that the phase waits for
-	until Time          // nothing is ordered before
-	pause time.Duration // the last one
+	asked bool          // the phase waits for the answer to an order
+	until Time          // the earliest time for the next order
+	pause time.Duration // the last pause
 
-	awaiting bool // the store owes something since
+	awaiting bool // the store has owed a result from since on
 	since    Time
 	stalled  bool
-	err      error // the last one
+	err      error // the store's last error
 
 	reading    reading
-	wantsLead  bool // to lead
-	wantedTerm Term // which term, or 0 for any
+	wantsLead  bool
+	wantedTerm Term // 0 for any
 	writing    writing
 	keeping    keeping
 
@@ -91,8 +88,8 @@ type Machine struct {
 // New returns a machine that begins to read the log.
 func New(c Config) *Machine { return &Machine{config: c} }
 
-// Step takes an answer, or nil when only time has passed, and returns what is
-// to be done in the store and what is new. Both are valid until the next step.
+// Step takes an answer, or nil if only time has passed. It returns orders for the store, and news.
+// Both are valid until the next step.
 func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
 	m.now = max(m.now, at)
 	m.orders, m.news = m.orders[:0], m.news[:0]
@@ -102,7 +99,7 @@ func (m *Machine) Step(at Time, a Answer) ([]Order, []News) {
 	return m.orders, m.news
 }
 
-// take looks at an answer.
+// take handles an answer.
 func (m *Machine) take(a Answer) {
 	if s, ok := a.(Saved); ok {
 		m.saved(s)
@@ -125,7 +122,7 @@ func (m *Machine) take(a Answer) {
 	}
 }
 
-// next orders what the phase needs, unless that is out, or a pause has to pass.
+// next issues the phase's order, unless an order is open or the machine pauses.
 func (m *Machine) next() {
 	if m.asked || m.now < m.until {
 		return
@@ -154,7 +151,7 @@ func (m *Machine) ask(o Order) {
 
 func (m *Machine) emit(n News) { m.news = append(m.news, n) }
 
-// checkStall says that the store has owed an answer for too long.
+// checkStall reports Stalled when the store has owed a result for too long.
 func (m *Machine) checkStall() {
 	if m.awaiting && !m.stalled && m.now >= m.since+StallsAfter {
 		m.stalled = true
@@ -166,7 +163,7 @@ func (m *Machine) checkStall() {
 	}
 }
 
-// served notes that the store gave what it owed.
+// served records that the store has delivered a result.
 func (m *Machine) served() {
 	m.awaiting, m.err = false, nil
 	if m.stalled {
@@ -175,15 +172,15 @@ func (m *Machine) served() {
 	}
 }
 
-// rest lets a while pass before the next order, each time a longer one.
+// rest pauses before the next order, twice as long as the last time.
 func (m *Machine) rest(err error) {
 	m.err = err
 	m.pause = min(max(2*m.pause, firstPause), lastPause)
 	m.until = m.now + m.pause
 }
 
-// Wake says that somebody else may have written. A leader finds out by writing
-// an empty entry, the others by reading before their pause is over.
+// Wake signals that another coordinator may have written. A leader checks by writing an empty
+// entry, and a follower reads at once.
 func (m *Machine) Wake() {
 	m.pause, m.until = 0, 0
 	if m.phase == leading {
@@ -191,8 +188,7 @@ func (m *Machine) Wake() {
 	}
 }
 
-// Due is when the next step is due, if nothing else causes one before. It is
-// false if time alone changes nothing.
+// Due returns the time of the next step, or false if no timer is needed.
 func (m *Machine) Due() (Time, bool) {
 	due := Time(math.MaxInt64)
 	if !m.asked && m.until > m.now {

@@ -1,23 +1,22 @@
 package consensus
 
-// Order is something to be done in the store. Each is answered once, by the
-// answer that its comment names; at most one is out at a time, and beside it
-// one of Save and Sweep.
+// Order is an operation in the store. Each gets one answer, which its comment names. At most one
+// order is open at a time, besides one Save or Sweep.
 type Order any
 
 type (
-	// Create makes an entry, if its number is free: Created.
+	// Create writes an entry if its number is free: Created.
 	Create struct {
 		Number Number
 		Data   []byte
 	}
-	// Fetch reads so many entries, one after the other: Fetched.
+	// Fetch reads Count consecutive entries: Fetched.
 	Fetch struct {
 		From  Number
 		Count int
 	}
-	// Look lists the first entry after a number, and then all snapshots: Looked.
-	// In this order, since an entry is deleted after its snapshot was written.
+	// Look lists the first entry after a number, and then all snapshots: Looked. The sequence
+	// matters, because an entry is deleted after its snapshot is written.
 	Look struct{ After Number }
 	// Load reads a snapshot: Loaded.
 	Load struct{ Snapshot Ref }
@@ -26,26 +25,25 @@ type (
 		Place  Place
 		Encode func() []byte
 	}
-	// Sweep deletes the entries up to a number, except those to keep, and the
-	// snapshots before it. It has no answer, and may be done in part.
+	// Sweep deletes the entries up to a number, except Keep, and the snapshots before it. It has no
+	// answer, and may stop halfway.
 	Sweep struct {
 		Through Number
 		Keep    []Number // in ascending order
 	}
 )
 
-// Answer is what became of an order.
+// Answer is the result of an order.
 type Answer any
 
 type (
-	// Created says without an error that the entry was made by this very
-	// order. With one it may have been, also with "it exists".
+	// Created without an error means that this order wrote the entry. After any error, even "it
+	// exists", it may have.
 	Created struct {
 		Err      error
 		LowSpace bool // the store is nearly full
 	}
-	// Fetched has the entries in a row that are there: fewer than were asked
-	// for if one is missing.
+	// Fetched has the requested entries, up to the first missing one.
 	Fetched struct {
 		Entries [][]byte
 		Err     error
@@ -62,7 +60,7 @@ type (
 		Data []byte
 		Err  error
 	}
-	// Saved says whether the snapshot was written.
+	// Saved reports whether the snapshot was written.
 	Saved struct {
 		Snapshot Ref
 		Bytes    int // of its state
@@ -70,37 +68,35 @@ type (
 	}
 )
 
-// News is what the owner of the ledger has to know. The comments say what it
-// does about it.
+// News is an event for the ledger's owner.
 type News any
 
 type (
-	// Restored begins anew: the ledger is what State says, and new if it is nil.
+	// Restored replaces the ledger's state by State. Nil means a new state.
 	Restored struct{ State []byte }
-	// Facts were written by others, and are to be applied. They are not copied.
+	// Facts come from another leader, and must be applied. They are not copied.
 	Facts [][]byte
-	// Led says who leads from here on: one that the store knows, dead or alive.
+	// Led names the coordinator that began a term. It may be dead by now.
 	Led struct {
 		Term   Term
 		Leader string
 	}
-	// Leading says that this one leads: orders may go out, facts be appended.
+	// Leading means that this coordinator leads. It may send orders and append facts.
 	Leading struct {
 		Log  Name
 		Term Term
 	}
-	// Durable says that every promise up to a mark may be told.
+	// Durable means that all promises up to a mark may be kept.
 	Durable struct{ Mark Number }
-	// Deposed says that somebody else writes the log, and what Lead asked for
-	// has ended. No promise that still waits may be told. If facts were
-	// appended that may be lost, Restored follows.
+	// Deposed means that another coordinator writes the log, which ends this one's term or
+	// campaign. Waiting promises must be dropped. Restored follows if appended facts may be lost.
 	Deposed struct{}
-	// Stalled says that the store has failed, or not answered, for some time. A
-	// leader grants nothing new.
+	// Stalled means that the store has failed or been silent for StallsAfter. A leader sends no new
+	// grants.
 	Stalled struct{ Err error }
-	// Resumed says that the store works again.
+	// Resumed means that the store works again.
 	Resumed struct{}
-	// Damaged names an object that is not as it was written, or missing. The log
-	// isn't read past it, nor led, until it is mended or a snapshot is past it.
+	// Damaged names a damaged or missing object. The machine neither reads past it nor leads, until
+	// the object is repaired or a snapshot covers it.
 	Damaged struct{ Err error }
 )

@@ -6,17 +6,17 @@ import (
 	"strings"
 )
 
-// Place is how far somebody has read the log, and what is known there.
+// Place is a position in the log, with the term and the checksum there.
 type Place struct {
 	Log    Name
 	Number Number // of the last entry that was read
 	Sum    Sum    // of all entries up to it
 	Term   Term
-	Leader string   // who began the term
+	Leader string   // the coordinator that began the term
 	Terms  []Number // the entries that began terms
 }
 
-// Follow moves on by one entry, or says why it doesn't follow.
+// Follow advances by one entry, or returns why the entry can't be the next.
 func (p *Place) Follow(e *Entry) error {
 	begins := e.Kind == TermBegan
 	switch {
@@ -40,25 +40,24 @@ func (p *Place) Follow(e *Entry) error {
 	return nil
 }
 
-// pass moves on by an entry that is known to follow.
+// pass advances by an entry without checking it.
 func (p *Place) pass(n Number, entry Sum) {
 	p.Number, p.Sum = n, p.Sum.then(entry)
 }
 
 const (
-	// Prefix is what the names of all objects of the log begin with.
+	// Prefix starts the name of every object of the log.
 	Prefix = "log/"
-	// SnapshotPrefix is what the names of all snapshots begin with. They come
-	// after all entries. Both lie in one folder, since a network file system may
-	// show an old list of a folder until one has made something in it: a leader
-	// that looks for snapshots has just made an entry.
+	// SnapshotPrefix starts the names of snapshots, which sort after all entries. Both share a
+	// folder, because a network file system may show a stale listing until this client creates a
+	// file there. A leader that lists snapshots has just created an entry.
 	SnapshotPrefix = Prefix + "snapshot-"
 )
 
-// Object is the name of the object that holds an entry.
+// Object returns the name of an entry's object.
 func (n Number) Object() string { return fmt.Sprintf("%s%016x", Prefix, uint64(n)) }
 
-// ParseEntry tells which entry an object holds by its name.
+// ParseEntry returns the entry number in an object's name.
 func ParseEntry(object string) (Number, bool) {
 	n, err := strconv.ParseUint(strings.TrimPrefix(object, Prefix), 16, 64)
 	return Number(n), err == nil && Number(n).Object() == object

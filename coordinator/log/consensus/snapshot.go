@@ -9,14 +9,14 @@ import (
 	"strings"
 )
 
-// Snapshot is what all entries up to a place came to.
+// Snapshot is the state after all entries up to a place.
 type Snapshot struct {
 	Place
 	State []byte
 }
 
-// Ref names a snapshot: by its last entry, and by the sum of all entries up to
-// it, so that a list of names tells who has read the same.
+// Ref names a snapshot by its last entry and the checksum up to it. So a listing is enough to
+// compare a replica's history with a snapshot's.
 type Ref struct {
 	Number Number
 	Sum    Sum
@@ -31,12 +31,12 @@ func (o Save) Snapshot() *Snapshot { return &Snapshot{o.Place, o.Encode()} }
 // Saved returns the answer to a Save.
 func (s *Snapshot) Saved(err error) Saved { return Saved{s.Ref(), len(s.State), err} }
 
-// Object is the name of the object that holds a snapshot.
+// Object returns the name of a snapshot's object.
 func (r Ref) Object() string {
 	return fmt.Sprintf("%s%016x-%x", SnapshotPrefix, uint64(r.Number), r.Sum[:])
 }
 
-// ParseRef tells which snapshot an object holds by its name.
+// ParseRef parses the name of a snapshot's object.
 func ParseRef(object string) (r Ref, ok bool) {
 	number, sum, _ := strings.Cut(strings.TrimPrefix(object, SnapshotPrefix), "-")
 	n, _ := ParseEntry(Prefix + number)
@@ -48,7 +48,7 @@ func ParseRef(object string) (r Ref, ok bool) {
 
 const snapshotMagic = "msnp"
 
-// Content is the snapshot as it is stored. It reads all of the state once.
+// Content returns the bytes to store. It hashes the whole state.
 func (s *Snapshot) Content() io.Reader {
 	head := s.head()
 	sum := digest(head, s.State)
@@ -71,8 +71,7 @@ func (s *Snapshot) head() []byte {
 	return b
 }
 
-// DecodeSnapshot reads a snapshot. Its state lies in data. An error says what
-// is wrong with "it".
+// DecodeSnapshot decodes a snapshot. Its state points into data. Errors call the object "it".
 func DecodeSnapshot(data []byte) (*Snapshot, error) {
 	r, err := open(data, snapshotMagic)
 	if err != nil {

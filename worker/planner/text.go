@@ -24,6 +24,8 @@ const (
 	sampleFiles = 64
 	// mostSampled replaces sampleFiles if the whole input is no larger than the sample.
 	mostSampled = 1024
+	// maxColumns is the width of the widest CSV that can be queried. DuckDB plans a wider one for minutes.
+	maxColumns = 100_000
 	// shownBytes is how much of a line or a value a message shows.
 	shownBytes = 60
 )
@@ -275,6 +277,8 @@ func (f *csvFiles) names(ctx context.Context, s *started) (names []string, err e
 	for i, name := range names {
 		switch {
 		case f.textFault != nil:
+		case i == maxColumns:
+			f.textFault = processor.Fatal("%s has %d columns, but the limit is %d: check --csv-delimiter, or use --format lines", f.nameOf(s.fragment), len(names), maxColumns)
 		case !utf8.ValidString(name):
 			f.textFault = processor.Fatal("%s: its header (%s) is not UTF-8: name the encoding, as in --encoding latin-1", f.nameOf(s.fragment), format.Excerpt([]byte(name), shownBytes))
 		case strings.ContainsRune(name, 0):

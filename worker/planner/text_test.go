@@ -49,6 +49,7 @@ func TestTextFiles(t *testing.T) {
 		{"a word in one of two columns", "", "", []string{"1,1\n2,2\n", "3,n/a\n"}, "csv: column0 BIGINT, column1 VARCHAR\n"},
 		{"united", "union_by_name: true", "", []string{"a,d\n1,01/02/2026\n", "c\n", "D,a\n01/13/2026,2.5\n"}, "csv: a DOUBLE, d DATE, c VARCHAR\n"},
 		{"unknown specifier", "csv: {date_format: '%Q'}", "", []string{"a\n"}, `source.csv.date_format: "%Q" has the unknown specifier %Q`},
+		{"too wide", "", "", []string{strings.Repeat("a,", maxColumns) + "a\n"}, "0.csv has 100001 columns, but the limit is 100000"},
 		{"encoding", "", "", []string{"Caf\xe9,n\nx,1\n"}, "is not UTF-8: name the encoding, as in --encoding latin-1"},
 		{"no header", "", "sum(b)", []string{"a,1\nb,2\n"}, "The first line of 0.csv was read as a record"},
 		{"one column", "", "sum(b)", []string{"a b\n1 2\n"}, "0.csv was read as one column"},

@@ -78,6 +78,19 @@ func TestJSONMisfitsAreBounded(t *testing.T) {
 	}
 }
 
+func TestDetectionIgnoresDeepJSON(t *testing.T) {
+	text := []byte(strings.Repeat(`{"a":`, maxDepth) + "1" + strings.Repeat("}", maxDepth))
+	var d jsonDetector
+	d.addRecord(text)
+	levels := 0
+	for s := &d.root; len(s.fields) > 0; s = &s.fields[0].jsonShape {
+		levels++
+	}
+	if levels < maxTypeDepth || levels > maxTypeDepth+2 {
+		t.Errorf("a shape of %d levels", levels)
+	}
+}
+
 // checkAnyDialect reads a text with any bytes as its delimiter, quote, escape and comment.
 func checkAnyDialect(t *testing.T, text []byte, delimiter string, quote, escape, comment, flags uint8) {
 	d := Dialect{

@@ -117,6 +117,9 @@ func (d *Decoder) addDocument(block Block) (end int) {
 	if s.start == len(s.text) {
 		return s.start
 	}
+	if !punctuation[s.text[s.start]] { // the error in a number must not depend on the text after it
+		s.text = s.text[:s.start+jsonEnd(s.text[s.start:], true)]
+	}
 	if end = d.addJSONRow(s.start, block.OffsetOf(s.start)); end == failed {
 		end = s.start + jsonEnd(s.text[s.start:], true)
 	}

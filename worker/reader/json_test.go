@@ -104,6 +104,7 @@ func TestJSONRecords(t *testing.T) {
 		{"a BIGINT", "documents", `{"a":1} {"a":2, {"a":3}`, `{"a":1} | malformed JSON: the text lacks a closing brace at byte 23`},
 		{"a BIGINT", "documents", `[{"a":1},`, `{"a":1} | malformed JSON: the text lacks its closing bracket at byte 9`},
 		{"a BIGINT", "documents", `[{"a":1}{"a":2}]`, `{"a":1} | malformed JSON: the text lacks a comma at byte 8`},
+		{"json BIGINT", "whole documents", "0. 0", `{"json":0} | 0: malformed JSON: expected a digit, but the record ends`},
 		{"a BIGINT", "documents", `[,]`, `malformed JSON: the text lacks an element at byte 1`},
 		{"a BIGINT", "documents", `[]] {"a":`, `2: malformed JSON: expected a value at byte 0 of the record, found "]" | 4: malformed JSON: expected a value, but the record ends`},
 	} {

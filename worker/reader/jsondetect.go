@@ -65,13 +65,15 @@ func (d *jsonDetector) addRecord(record []byte) {
 
 // add adds the well-formed value at a place to a shape, and returns the value's end.
 func (d *jsonDetector) add(s *jsonShape, at int) (end int) {
-	switch d.text[at] {
-	case '{':
+	switch c := d.text[at]; {
+	case d.depth > maxTypeDepth+1: // no type is that deep
+		return d.skip(at)
+	case c == '{':
 		return d.addObject(s, at)
-	case '[':
+	case c == '[':
 		s.kinds |= isArray
 		return d.elements(at, func(at int) int { return d.add(s.elements(), at) })
-	case '"':
+	case c == '"':
 		end, escaped := d.skipString(at)
 		text := d.text[at+1 : end-1]
 		if escaped && !(s.times.isText() && s.notUUID) {

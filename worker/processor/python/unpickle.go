@@ -13,6 +13,9 @@ import (
 // maxDepth is how deep values may be nested; Python's own limit is about the same.
 const maxDepth = 1000
 
+// maxKeyBytes limits the text that is made of a key. Its escapes double with each dict in a key.
+const maxKeyBytes = 1 << 20
+
 // decoder reads the pickles of plain values, in protocol 4.
 type decoder struct {
 	rest  []byte // of the pickles
@@ -65,7 +68,7 @@ func (d *decoder) take(n uint64) []byte {
 	return taken
 }
 
-// size takes an unsigned number of so many bytes.
+// size takes an unsigned number of the given length.
 func (d *decoder) size(bytes uint64) uint64 {
 	var n [8]byte
 	copy(n[:], d.take(bytes))
@@ -224,6 +227,9 @@ func (d *decoder) fill(first int, k kind) {
 	for i := range items {
 		if k == kindDict && i%2 == 0 && items[i].kind != kindStr {
 			items[i] = value{kind: kindStr, text: items[i].plainText()}
+			if len(items[i].text) > maxKeyBytes {
+				d.fail("a key that is no str is longer than %d bytes", maxKeyBytes)
+			}
 		}
 		into.depth = max(into.depth, items[i].depth+1)
 	}

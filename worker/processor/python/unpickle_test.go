@@ -1,0 +1,28 @@
+package python
+
+import (
+	"strings"
+	"testing"
+)
+
+// A function can write any bytes in place of its results.
+func FuzzUnpickle(f *testing.F) {
+	f.Add("\x80\x04}(\x8c\x01aK\x01\x8c\x01b]\x8f(K\x02K\x01\x90au.")
+	f.Add("\x8c\x01m\x8c\x01n\x93C\x01x\x85R.\x8a\x09123456789.L12\n.")
+	f.Fuzz(func(t *testing.T, pickles string) {
+		_ = new(decoder).each([]byte(pickles), func(v *value) error {
+			if len(v.appendJSON(nil)) > (1+len(pickles))*maxKeyBytes {
+				t.Errorf("%q has a huge value", pickles)
+			}
+			return nil
+		})
+	})
+}
+
+func TestDictsInKeysAreBounded(t *testing.T) {
+	nested := strings.Repeat("}", 25) + "N" + strings.Repeat("Ns", 25) + "."
+	err := new(decoder).each([]byte(nested), func(*value) error { return nil })
+	if err == nil || !strings.Contains(err.Error(), "a key that is no str is longer") {
+		t.Error(err)
+	}
+}

@@ -36,6 +36,7 @@ func (c badCase) text() (text string, offsets []int64) {
 
 var badCSV = []badCase{
 	{"wrong type", []string{"a,1\n", "!b,x\n", "c,3\n"}, []string{`"n" has "x"`}},
+	{"hexadecimal", []string{"a,1\n", "!b,0x1F\n"}, []string{`"0x1F", which doesn't fit the type BIGINT`}},
 	{"out of range", []string{"a,1\n", "!b,99999999999999999999\n"}, []string{"BIGINT"}},
 	{"ragged", []string{"a,1\n", "!b,2,3\n", "!short\n", "c,3\n"}, []string{"3 fields", "--csv-null-padding"}},
 	{"far too wide", []string{"a,1\n", "!" + strings.Repeat("b,", 30000) + "b\n", "c,3\n"}, []string{"30001 fields"}},

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 
@@ -55,5 +56,23 @@ func TestValuesAreThoseOfReadCSV(t *testing.T) {
 				t.Errorf("%q as %s is %s, and %s in DuckDB", value, typ, ours[i], theirs[i][0])
 			}
 		}
+	}
+}
+
+// A late bad record is set aside in the same run. A second run would draw other random rows.
+func TestALateBadRecordRepeatsNoRow(t *testing.T) {
+	var text strings.Builder
+	for id := range 30_000 {
+		fmt.Fprintf(&text, "%d,2022-01-21 13:47:00+01\n", id)
+	}
+	a := newAttempt(t)
+	a.allowed = 1
+	in := csvInput(columns("id BIGINT", "t TIMESTAMP WITH TIME ZONE"), textPart("f", 0, text.String()+"30000,soon\n"))
+	rows, err := runQuery(t, a, "SELECT id FROM batch WHERE random() < 0.5 AND t IS NOT NULL", in)
+	if distinct := len(slices.Compact(slices.Sorted(slices.Values(rows)))); err != nil || distinct != len(rows) || distinct == 0 {
+		t.Errorf("%d rows, %d distinct: %v", len(rows), distinct, err)
+	}
+	if len(a.bad) != 1 || string(a.bad[0].Record) != "30000,soon" {
+		t.Errorf("bad records: %v", a.bad)
 	}
 }

@@ -276,7 +276,7 @@ func (h *hostile) around() {
 		h.step(ledger.ResultConsumed{Job: id, To: plan.Position(h.any())})
 	case 6:
 		if h.active != nil {
-			h.step(ledger.WorkerRefused{Worker: h.active.worker, Session: h.active.number})
+			h.step(ledger.WorkerPortClosed{Worker: h.active.worker, Session: h.active.number})
 		}
 	}
 }

@@ -47,7 +47,7 @@ func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) 
 	state := l.ledger.State()
 	fence, batch := wire.Proof(lease)
 	job := state.Job(batch.Job)
-	known := job != nil && fence.Log == l.fence.Log && state.Founded(fence)
+	known := job != nil && fence.Log == l.fence.Log && state.BasisIntact(fence)
 	running := known && !job.Phase.Over()
 	own := object == output.Name(lease.GetRange(), lease.GetFence()) ||
 		object == output.Name(output.Letters(lease.GetRange()), lease.GetFence())

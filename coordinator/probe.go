@@ -39,7 +39,7 @@ func (l *leader) probe(s *session) {
 		if l.c.waitForRefusal(ctx, member.Gossip) {
 			l.later(func() {
 				l.logger.Warn("worker refuses connections", "worker", string(s.worker), "session", uint64(s.number), "address", member.Gossip)
-				l.step(ledger.WorkerRefused{Worker: s.worker, Session: s.number})
+				l.step(ledger.WorkerPortClosed{Worker: s.worker, Session: s.number})
 			})
 		}
 	})

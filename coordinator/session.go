@@ -241,7 +241,7 @@ func (l *leader) detach(s *session) {
 	l.logger.Info("worker detached", "worker", string(s.worker), "session", uint64(s.number), "left", gone)
 	l.step(ledger.SessionLost{Worker: s.worker, Session: s.number})
 	if gone { // no probe is needed
-		l.step(ledger.WorkerRefused{Worker: s.worker, Session: s.number})
+		l.step(ledger.WorkerPortClosed{Worker: s.worker, Session: s.number})
 	} else {
 		l.probe(s)
 	}

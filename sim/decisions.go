@@ -117,7 +117,7 @@ func (b *checker) granting(l *leader, g ledger.Grant) {
 		b.fail("%s gets a lease, and is cordoned, or leaves", g.Worker)
 	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
 	case j.Basis > b.truth.Facts: // the job's restart is not in the log yet
-	case b.truth.Refuses(g.Lease.Kind, r) == "the batch is done":
+	case b.truth.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
 		b.fail("%v is done, and given away again", r)
 	}
 }
@@ -141,7 +141,7 @@ func (b *checker) received(k *worker, r session.Response) {
 		b.ran[m.Fence] = true
 	}
 	for _, a := range r.Acks {
-		if o := b.reports[a.Fence]; o != nil && !a.Refused && o.Class.Done() && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.truth.Refuses(o.Kind, o.Range) == "" && o.Fence.Basis >= b.truth.Job(o.Range.Job).Basis {
+		if o := b.reports[a.Fence]; o != nil && !a.Refused && o.Class.Done() && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.truth.WhyObsolete(o.Kind, o.Range) == "" && o.Fence.Basis >= b.truth.Job(o.Range.Job).Basis {
 			b.fail("%v is acknowledged, and not in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -187,7 +187,7 @@ func (d *def) runsOnce() bool {
 
 // missing reports a fault if a valid attempt finds its input deleted.
 func (b *checker) missing(a *attempt, object string) {
-	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.Refuses(a.Kind, a.Range) == "" {
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.WhyObsolete(a.Kind, a.Range) == "" {
 		b.fail("%s is gone, and %v needs it", object, a.Range)
 	}
 }

@@ -118,7 +118,7 @@ func (l *link) notice() time.Duration {
 func (l *leader) probe(to *link) {
 	l.later(l.w.between(0, time.Second), func() {
 		if k := to.worker; !k.alive {
-			l.step(ledger.WorkerRefused{Worker: k.id, Session: plan.SessionID(to.session)})
+			l.step(ledger.WorkerPortClosed{Worker: k.id, Session: plan.SessionID(to.session)})
 		}
 	})
 }

@@ -10,90 +10,89 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// A batch of the source that fails is cut in two, and its halves are how it is tried
-// again: so one record that breaks a stage is found among n by log2(n)+1 failures, and
-// what is good of the batch counts at once (group testing by halves: F. K. Hwang, JASA
-// 1972). Where it may be cut a worker finds out, by a lease of its own.
+// A failed batch of the source is retried as two halves. One bad record among n is found with
+// log2(n)+1 failures, and the good halves count at once (F. K. Hwang, JASA 1972). A worker finds
+// the record boundary for the cut, in a lease of KindHalve.
 
-// aloneAfter is how often in a row a batch may be lost with its worker until it gets one
-// for itself: so it is told apart from what only ran beside it.
+// aloneAfter is how often in a row a batch may be lost with its worker before it runs alone.
+// Running alone shows whether this batch or a neighbour crashes the worker.
 const aloneAfter = 2
 
-// ofSource says whether a task processes records of the source, which can be told apart.
+// ofSource reports whether the task processes records of the source.
 func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.stage == 1 }
 
-// wantsAll says whether a batch needs a worker for itself.
+// wantsAll reports whether the batch needs a whole worker.
 func (t *task) wantsAll() bool { return t.alone && t.kind == plan.KindProcess }
 
-// halves says whether a batch that has failed is cut in two. Where its bounds mean
-// something, that is when it has no attempt left.
-func (l *Ledger) halves(t *task) bool {
-	return t.parts() && (t.lost == 0 || t.lost > aloneAfter) && (t.work.anywhere() || t.inherited > 0 || l.isSpent(t))
+// shouldHalve reports whether a failed batch is halved now. A batch whose bounds the user chose or
+// can see uses up its attempts first.
+func (l *Ledger) shouldHalve(t *task) bool {
+	return t.divisible() && (t.lost == 0 || t.lost > aloneAfter) && (t.work.cutsAnywhere() || t.inherited > 0 || l.exhausted(t))
 }
 
-// parts says whether a batch may be cut in two at all. Where a user's code sees its bounds,
-// that is only if records may be left out; and of what must be one batch there are no parts.
-func (t *task) parts() bool {
-	if !t.ofSource() || t.single {
+// divisible reports whether the batch may be halved at all. If the user's code sees batch bounds,
+// that requires --max-bad.
+func (t *task) divisible() bool {
+	if !t.ofSource() || t.indivisible {
 		return false
 	}
 	c := &t.work.plan.Cut
 	return !c.Whole() && (!c.Seen || t.work.job.allowsBad())
 }
 
-// allowsBad says whether the job may set records aside.
+// allowsBad reports whether the job may set records aside.
 func (j *job) allowsBad() bool { return j.Settings.MaxBad != plan.Allowance{} }
 
-// anywhere says whether the source may be cut wherever there is a record.
-func (k *work) anywhere() bool {
+// cutsAnywhere reports whether the source may be cut at any record.
+func (k *work) cutsAnywhere() bool {
 	c := &k.plan.Cut
 	return c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen
 }
 
-// become has something else done with a batch than to process it, or that again.
-func (l *Ledger) become(t *task, kind plan.Kind) {
+// changeKind makes the task ready as another kind of lease, with new attempts.
+func (l *Ledger) changeKind(t *task, kind plan.Kind) {
 	if t.kind == plan.KindProcess {
-		t.broken = t.spent
+		t.processFailures = t.spent
 	}
 	t.kind, t.spent = kind, 0
 	l.makeReady(t)
 }
 
-// halved goes on with a batch of which a worker has found where it may be cut.
+// halved handles the cut positions that a worker has found for a failed batch.
 func (l *Ledger) halved(t *task, o *plan.Outcome) {
 	k := t.work
-	t.kind, t.spent = plan.KindProcess, t.broken
+	t.kind, t.spent = plan.KindProcess, t.processFailures
 	if len(o.Failure) > 0 {
-		t.said.failure, t.said.reason = o.Failure, o.Reason // it names the record now
+		t.lastErr.failure, t.lastErr.reason = o.Failure, o.Reason // the new error names the record
 	}
-	t.single = len(o.Cuts) == 0
-	if t.single {
+	t.indivisible = len(o.Cuts) == 0
+	if t.indivisible {
 		l.retry(t, true)
 	} else {
 		l.split(t, o.Cuts)
 	}
-	l.touch(k.job)
+	l.requeue(k.job)
 }
 
-// split makes several batches of one.
+// split replaces a batch by its parts, which inherit its failures.
 func (l *Ledger) split(t *task, at []int64) {
 	k := t.work
 	f := &state.RangeSplit{Range: t.rangeOf()}
 	for _, p := range at {
 		f.Cuts = append(f.Cuts, plan.Position(p))
 	}
-	l.fact(f)
-	k.since = l.state.Facts // what is cut so rests on it
+	l.record(f)
+	k.basis = l.state.Facts // the parts' leases depend on this fact
 	k.dropTask(t)
-	from, waits := t.from, !failures[t.said.class].certain && t.said.class != plan.ClassKilledMemory // which time alone may mend
+	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory // waiting may help
 	var parts []*task
 	for _, to := range append(slices.Clone(f.Cuts), t.to) {
 		n := l.addTask(k, from, to)
-		n.spent, n.inherited, n.since, n.said, n.timed = t.spent, t.spent, t.since, t.said, t.timed
+		n.spent, n.inherited, n.firstFailure, n.lastErr, n.timedOut = t.spent, t.spent, t.firstFailure, t.lastErr, t.timedOut
 		n.partOf = t.origin()
 		n.lost, n.alone = min(t.lost, aloneAfter), t.alone
 		for _, x := range t.excluded {
-			l.keepOut(n, x)
+			l.excludeFromTask(n, x)
 		}
 		if from = to; waits && n.spent < k.job.attempts() {
 			l.backOff(n)
@@ -103,38 +102,37 @@ func (l *Ledger) split(t *task, at []int64) {
 		parts = append(parts, n)
 	}
 	for _, n := range parts {
-		l.strand(n)
+		l.checkExcluded(n)
 	}
 }
 
-// convict decides about a batch that can't be cut, and is out of attempts. Its data is
-// to blame if others have succeeded since it began to fail. Else that is waited for, as
-// long as there is anything else to do.
-func (l *Ledger) convict(t *task) {
+// giveUp handles an indivisible batch without attempts. Its data is bad if other batches have
+// succeeded since its first failure. Otherwise the batch is a suspect: the cause may be an outage,
+// so it waits for the other batches.
+func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
 	case !t.ofSource(), k.plan.Cut.Whole():
-		l.lastFailure(t, spentReason(t))
-	case failures[t.said.class].certain && k.durable.Batches > 0, k.doneAt() > t.since:
-		l.condemn(t)
+		l.failJobBy(t, spentReason(t))
+	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
+		l.setAside(t)
 	default:
 		t.suspect, k.suspects = true, true
 		l.park(t)
 	}
 }
 
-// park has a batch wait until more is known of others, if there are any.
+// park makes a batch wait for the outcome of the stage's other batches.
 func (l *Ledger) park(t *task) {
 	t.parked, t.work.parked = true, true
-	l.conclude(t.work)
+	l.settleSuspects(t.work)
 }
 
-// doneAt is when a batch of a stage was done last.
-func (k *work) doneAt() plan.Time { return k.lately[0].at }
+// doneAt is the time of the stage's last success.
+func (k *work) doneAt() plan.Time { return k.recent[0].at }
 
-// acquit gives the batches another chance that failed while nothing succeeded, now that
-// something has.
-func (l *Ledger) acquit(k *work) {
+// retrySuspects gives each suspect another attempt, after a batch has succeeded.
+func (l *Ledger) retrySuspects(k *work) {
 	if !k.suspects {
 		return
 	}
@@ -144,12 +142,12 @@ func (l *Ledger) acquit(k *work) {
 			l.makeReady(t)
 		}
 	}
-	l.strandStage(k)
+	l.checkStageExcluded(k)
 }
 
-// conclude decides about the batches that wait for others to succeed when there are no
-// others.
-func (l *Ledger) conclude(k *work) {
+// settleSuspects decides about the suspects once no other batch can run. They are set aside, unless
+// the stage has no success at all.
+func (l *Ledger) settleSuspects(k *work) {
 	goesOn := func(x cut.Span[*task]) bool {
 		t := x.Value
 		return t.lease != nil || t.retryAt > l.now || !t.parked && l.leasable(t)
@@ -159,48 +157,47 @@ func (l *Ledger) conclude(k *work) {
 	}
 	for _, x := range slices.Clone(k.tasks.List) {
 		t := x.Value
-		if !t.suspect { // it may not be needed
+		if !t.suspect { // it may be parked as unneeded
 			continue
 		}
 		t.suspect = false
 		if k.durable.Batches == 0 {
-			l.lastFailure(t, "no batch succeeded")
+			l.failJobBy(t, "no batch succeeded")
 			return
 		}
-		l.condemn(t)
+		l.setAside(t)
 		if k.job.Phase.Over() {
 			return
 		}
 	}
 }
 
-// condemn has a batch set aside whose records break the stage, or ends the job if there
-// are too many.
-func (l *Ledger) condemn(t *task) {
+// setAside turns a batch into dead letters, or fails the job if --max-bad is exceeded.
+func (l *Ledger) setAside(t *task) {
 	switch j := t.work.job; {
 	case t.unneeded():
 		l.park(t)
-	case uint64(j.bad())+1 <= j.mayBe(t.to-t.from, 1):
-		l.become(t, plan.KindSetAside)
-	case t.single:
-		l.lastFailure(t, tooMany(j.bad()+1, j.Settings.MaxBad))
+	case uint64(j.badRecords())+1 <= j.maxBad(t.to-t.from, 1):
+		l.changeKind(t, plan.KindSetAside)
+	case t.indivisible:
+		l.failJobBy(t, tooMany(j.badRecords()+1, j.Settings.MaxBad))
 	default:
-		l.lastFailure(t, spentReason(t))
+		l.failJobBy(t, spentReason(t))
 	}
 }
 
-// bad is how many records a job's winners have set aside.
-func (j *job) bad() (n int64) {
+// badRecords is the number of records that the job has set aside.
+func (j *job) badRecords() (n int64) {
 	for _, g := range j.Stages {
 		n += g.Sum.RecordsSkipped
 	}
 	return n
 }
 
-// mayBe is how many bad records a job may have, once more positions and records of the
-// source are done. A share is one of all records: while not all are read it is one of
-// twice as many as there seem to be, and of many no more than half may be bad.
-func (j *job) mayBe(positions plan.Position, records int64) uint64 {
+// maxBad is how many bad records the job may have, once the given positions and records are done
+// too. A percentage refers to all records. Until all are read, it applies to twice the estimated
+// total, and is capped at manyBad or half of the records read, whichever is more.
+func (j *job) maxBad(positions plan.Position, records int64) uint64 {
 	if j.Settings.MaxBad.Share == 0 || j.Plan == nil {
 		return j.Settings.MaxBad.Records
 	}
@@ -216,7 +213,7 @@ func (j *job) mayBe(positions plan.Position, records int64) uint64 {
 	return j.Settings.MaxBad.Of(all)
 }
 
-// manyBad is how many of the first records may be bad at least, where a share of all may.
+// manyBad is how many bad records a percentage allows before any record is read.
 const manyBad = 1000
 
 func tooMany(bad int64, allowed plan.Allowance) string {

@@ -9,19 +9,19 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// breaker holds a stage back of which everything fails alike: a service is down, say.
-// Then one batch is tried at a time, ever more seldom, until one succeeds (a circuit
+// breaker pauses a stage whose batches all fail with the same error, as when a service is down. It
+// then allows one trial batch at a time, at growing intervals, until one succeeds (a circuit
 // breaker: M. Nygard, Release It!).
 type breaker struct {
-	mark   string              // what all say alike
-	said   string              // by the last one
-	failed cut.Spans[struct{}] // that have failed so, with nothing done since; none lies in another
-	tried  int                 // how often one was tried since
-	wait   time.Duration
-	until  plan.Time // when the next one is; 0 while nothing is held back
-	began  plan.Time // when the last one was leased
-	origin uint32    // of which batch that was a part; 0 when it has told all that it can
-	over   bool      // it has waited for long, and lets all pass
+	mark     string              // the error that the failures have in common
+	reason   string              // the message of the failure that opened the breaker
+	failed   cut.Spans[struct{}] // ranges with that error since the last success
+	tried    int                 // failed trials
+	wait     time.Duration
+	until    plan.Time // the time of the next trial; 0 while the breaker is closed
+	began    plan.Time // when the last trial started
+	origin   uint32    // the last trial's original batch; 0 once its failure is counted
+	disabled bool      // the longest wait has passed, and failures are handled as usual
 }
 
 // add counts a failed range. A different error starts a new count.
@@ -42,10 +42,10 @@ func (t *task) countsForBreaker() bool {
 	k, j := t.work, t.work.job
 	retriesLetters := j.Before != nil || k.noSuccess() && j.EarlierBatches > 0 && j.allowsBad()
 	switch {
-	case !t.ofSource() || retriesLetters || k.breaker.over:
+	case !t.ofSource() || retriesLetters || k.breaker.disabled:
 		return false
-	case k.hides():
-		return !t.parts()
+	case k.mayAllBeBad():
+		return !t.divisible()
 	}
 	return !t.usedUp()
 }
@@ -57,7 +57,7 @@ func (l *Ledger) updateBreaker(t *task, mark string) {
 	b.origin = 0
 	if b.until == 0 {
 		// The batch's data is the likely cause if other batches succeed meanwhile.
-		if !k.noSuccess() && (t.inherited > 0 || failures[t.said.class].certain || k.doneAt() > t.since) {
+		if !k.noSuccess() && (t.inherited > 0 || failures[t.lastErr.class].certain || k.doneAt() > t.firstFailure) {
 			return
 		}
 		b.add(t.from, t.to, mark)
@@ -66,45 +66,44 @@ func (l *Ledger) updateBreaker(t *task, mark string) {
 	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.job.leases):
 		return
 	case b.until == 0:
-		b.wait, b.said = l.cfg.BackoffMin, t.said.reason
+		b.wait, b.reason = l.cfg.BackoffMin, t.lastErr.reason
 	case l.now < b.until: // the attempt started before the breaker opened
 		return
-	case b.tried >= fewTrials && k.noSuccess():
-		l.lastFailure(t, "no batch succeeded, and all failed with the same error")
+	case b.tried >= trialsWithoutSuccess && k.noSuccess():
+		l.failJobBy(t, "no batch succeeded, and all failed with the same error")
 		return
 	case b.wait >= l.cfg.BreakerMax && k.free.Size == 0: // the last batches may have bad data
-		b.over, b.until = true, 0
+		b.disabled, b.until = true, 0
 		return
 	default:
 		b.tried++
 		b.wait = min(2*b.wait, l.cfg.BreakerMax)
 	}
 	b.until = l.now.Add(b.wait)
-	l.at(b.until, jobDue{k.job.ID})
+	l.schedule(b.until, jobDue{k.job.ID})
 }
 
-// fewTrials is how often a stage is tried of which nothing has ever succeeded.
-const fewTrials = 1
+// trialsWithoutSuccess is how many failed trials a stage without any success survives.
+const trialsWithoutSuccess = 1
 
-// hides says whether a batch that fails tells nothing while it can be cut: nothing has ever
-// succeeded, and one bad record in each, which is allowed, would be enough for that.
-func (k *work) hides() bool {
+// mayAllBeBad reports whether one bad record per batch would explain all failures so far: no batch
+// has succeeded, and the job allows bad records.
+func (k *work) mayAllBeBad() bool {
 	return k.durable.Batches == 0 && k.job.allowsBad()
 }
 
-// broken reports whether the breaker holds a stage back now. The other batches wait during a
+// breakerBlocks reports whether the breaker blocks a stage now. The other batches wait during a
 // trial, but only for a limited time, because the trial may hang.
-func (l *Ledger) broken(k *work) bool {
+func (l *Ledger) breakerBlocks(k *work) bool {
 	b := &k.breaker
-	return b.until > 0 && (l.now < b.until || k.job.leases > len(k.over) && l.now < b.began.Add(l.cfg.Stuck))
+	return b.until > 0 && (l.now < b.until || k.job.leases > len(k.duplicates) && l.now < b.began.Add(l.cfg.Stuck))
 }
 
-// trial returns the batch of a stage that is held back which says most of whether it can
-// go on: one that nobody has tried, or that has failed least. Of one that hides what is bad
-// the parts come next.
+// trial returns the batch that best tests whether an outage is over: a new one, or the one with the
+// fewest failures. If mayAllBeBad holds, the parts of the last trial come first.
 func (l *Ledger) trial(k *work, w *workers.Worker) (found *task) {
 	for _, t := range k.ready {
-		if k.hides() && t.origin() == k.breaker.origin && l.leasable(t) && l.fit(t, w).Kind == why.Nothing {
+		if k.mayAllBeBad() && t.origin() == k.breaker.origin && l.leasable(t) && l.fit(t, w).Kind == why.Nothing {
 			return t
 		}
 	}

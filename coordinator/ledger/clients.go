@@ -20,35 +20,35 @@ func (l *Ledger) jobSubmitted(e JobSubmitted) {
 		l.answerKnown(e, k)
 		return
 	}
-	if code := l.room(&e); code != AnswerOK {
+	if code := l.checkRoom(&e); code != AnswerOK {
 		l.answer(e.Request, code, 0)
 		return
 	}
-	l.fact(&state.JobAdded{At: l.now, Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads})
+	l.record(&state.JobAdded{At: l.now, Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads})
 	l.pruneKeys()
-	j := l.takeUp(l.state.Job(l.state.LastJob))
-	l.held.add(j.Job, 1)
+	j := l.startJob(l.state.Job(l.state.LastJob))
+	l.memory.add(j.Job, 1)
 	l.answer(e.Request, AnswerOK, j.ID)
-	l.change(j.ID)
+	l.notifyJob(j.ID)
 }
 
-// room says whether there is any for a job: in number, and in memory.
-func (l *Ledger) room(e *JobSubmitted) AnswerCode {
+// checkRoom checks a submission against the limits on the number and the memory of jobs.
+func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 	user := e.Settings.User
 	if !l.roomForLive(user) {
 		return AnswerFull
 	}
-	l.countHeld()
-	if l.pinned(&e.Settings) && !plan.Fair(l.held.ownPinned[user], l.held.pinned, 1, int64(l.cfg.MaxJobs)) {
+	l.countMemory()
+	if l.pinned(&e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
-	if !plan.Fair(l.held.own[user], l.held.all+min(l.held.plans, l.cfg.MaxHeld/2), int64(len(e.Spec)+len(e.Uploads)), l.cfg.MaxHeld) {
+	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), int64(len(e.Spec)+len(e.Uploads)), l.cfg.MaxHeld) {
 		return AnswerHeavy
 	}
 	return AnswerOK
 }
 
-// roomForLive says whether a user may have one more job that has not ended.
+// roomForLive reports whether a user may have one more live job.
 func (l *Ledger) roomForLive(user string) bool {
 	own := 0
 	if u := l.users[user]; u != nil {
@@ -57,37 +57,37 @@ func (l *Ledger) roomForLive(user string) bool {
 	return plan.Fair(int64(own), int64(len(l.jobs)), 1, int64(l.cfg.MaxJobs))
 }
 
-// holding is about how much memory it takes what each user has submitted, and all that there is.
-// Plans of many files, which nobody chose, leave half of the room in any case.
-type holding struct {
+// memoryUse estimates the bytes that jobs take, per user and in total. Plans count for at most half
+// of MaxHeld, because users don't choose their size.
+type memoryUse struct {
 	own        map[string]int64
 	all, plans int64
-	until      plan.Time // when it is counted anew
+	until      plan.Time // the time of the next recount
 
 	// The number of jobs with a keep time of their own.
 	ownPinned map[string]int64
 	pinned    int64
 }
 
-func newHolding(until plan.Time) holding {
-	return holding{own: map[string]int64{}, ownPinned: map[string]int64{}, until: until}
+func newMemoryUse(until plan.Time) memoryUse {
+	return memoryUse{own: map[string]int64{}, ownPinned: map[string]int64{}, until: until}
 }
 
-// countEvery is how seldom that is: there may be thousands of submissions a second, and of jobs.
+// countEvery is the shortest interval between walks over all jobs, to recount or expire them.
 const countEvery = 100 * time.Millisecond
 
-func (l *Ledger) countHeld() {
-	if l.now < l.held.until {
+func (l *Ledger) countMemory() {
+	if l.now < l.memory.until {
 		return
 	}
-	l.held = newHolding(l.now.Add(countEvery))
+	l.memory = newMemoryUse(l.now.Add(countEvery))
 	for _, j := range l.state.Jobs {
-		l.held.add(j, 1)
+		l.memory.add(j, 1)
 	}
 }
 
-// add counts a job, or with -1 takes it off.
-func (h *holding) add(j *state.Job, n int64) {
+// add counts a job if n is 1, and subtracts it if n is -1.
+func (h *memoryUse) add(j *state.Job, n int64) {
 	submitted := n * int64(len(j.Spec)+len(j.Uploads))
 	h.own[j.Settings.User] += submitted
 	h.all += submitted
@@ -98,8 +98,7 @@ func (h *holding) add(j *state.Job, n int64) {
 	}
 }
 
-// answerKnown answers a submission whose key is taken: well, if it is by the same
-// job.
+// answerKnown answers a submission whose key is in use. It succeeds if the job is the same.
 func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) {
 	code := AnswerOK
 	switch {
@@ -111,9 +110,9 @@ func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) {
 	l.promise(Answer{Request: e.Request, Code: code, Job: k.Job, Existed: true})
 }
 
-// asked returns the job that a client wants to change, nil when it can't be, and
-// then that was answered.
-func (l *Ledger) asked(q plan.RequestID, id plan.JobID) *job {
+// liveJob returns the job that a request names. If the job is unknown or has ended, liveJob answers
+// the request and returns nil.
+func (l *Ledger) liveJob(q plan.RequestID, id plan.JobID) *job {
 	j := l.jobs[id]
 	switch {
 	case j != nil:
@@ -130,7 +129,7 @@ func (l *Ledger) jobCancelled(e JobCancelled) {
 		l.answer(e.Request, AnswerOK, e.Job)
 		return
 	}
-	switch j := l.asked(e.Request, e.Job); {
+	switch j := l.liveJob(e.Request, e.Job); {
 	case j == nil:
 	case j.placing():
 		l.answer(e.Request, AnswerPlacing, e.Job)
@@ -141,10 +140,10 @@ func (l *Ledger) jobCancelled(e JobCancelled) {
 }
 
 func (l *Ledger) jobPaused(e JobPaused) {
-	if j := l.asked(e.Request, e.Job); j != nil {
-		l.fact(&state.PauseSet{Job: e.Job, Paused: e.Paused})
-		l.touch(j)
-		l.change(e.Job)
+	if j := l.liveJob(e.Request, e.Job); j != nil {
+		l.record(&state.PauseSet{Job: e.Job, Paused: e.Paused})
+		l.requeue(j)
+		l.notifyJob(e.Job)
 		l.answer(e.Request, AnswerOK, e.Job)
 	}
 }
@@ -172,18 +171,18 @@ func (l *Ledger) jobRetried(e JobRetried) {
 	case !l.roomForLive(j.Settings.User):
 		l.answer(e.Request, AnswerFull, e.Job)
 	default:
-		l.fact(&state.JobReopened{At: l.now, Job: e.Job, Spec: e.Spec})
+		l.record(&state.JobReopened{At: l.now, Job: e.Job, Spec: e.Spec})
 		l.countEnded(j, -1)
-		l.takeUp(j)
+		l.startJob(j)
 		l.answer(e.Request, AnswerOK, e.Job)
-		l.change(e.Job)
+		l.notifyJob(e.Job)
 	}
 }
 
 func (l *Ledger) forget(j *state.Job) {
-	l.held.add(j, -1)
+	l.memory.add(j, -1)
 	l.countEnded(j, -1)
-	l.fact(&state.JobForgotten{At: l.now, Job: j.ID})
+	l.record(&state.JobForgotten{At: l.now, Job: j.ID})
 	l.promise(JobForgotten{j.ID})
 }
 
@@ -195,15 +194,15 @@ func (l *Ledger) expires(j *state.Job) plan.Time {
 	return j.Ended.Add(l.cfg.KeepFor)
 }
 
-// expireAt has ended jobs looked through at a time, unless that happens before.
+// expireAt schedules expiryDue, unless it is scheduled for an earlier time.
 func (l *Ledger) expireAt(when plan.Time) {
 	if when < l.expiry {
 		l.expiry = when
-		l.at(when, expiryDue{})
+		l.schedule(when, expiryDue{})
 	}
 }
 
-// expiryDue forgets the jobs and keys whose time is over.
+// expiryDue forgets expired jobs and keys.
 func (l *Ledger) expiryDue() {
 	if l.now < l.expiry {
 		return
@@ -228,18 +227,18 @@ func (l *Ledger) expiryDue() {
 		}
 	}
 	if old {
-		l.fact(&state.KeysDropped{Before: before})
+		l.record(&state.KeysDropped{Before: before})
 	}
 	l.expireAt(next)
 }
 
-// keysEvery is how seldom keys are looked through.
+// keysEvery is the shortest interval between searches for expired keys.
 const keysEvery = plan.Duration(60e9)
 
-// maxKeys is how many keys are known at most, of which each takes some 300 bytes.
+// maxKeys limits the remembered keys. Each takes about 300 bytes.
 const maxKeys = 200_000
 
-// pruneKeys forgets half of the keys whose jobs are forgotten, when there are too many.
+// pruneKeys drops the older half of the keys of forgotten jobs, if there are too many keys.
 func (l *Ledger) pruneKeys() {
 	if len(l.state.Keys) <= maxKeys {
 		return
@@ -252,23 +251,23 @@ func (l *Ledger) pruneKeys() {
 	}
 	if len(gone) > 0 {
 		slices.Sort(gone)
-		l.fact(&state.KeysDropped{Before: gone[len(gone)/2] + 1})
+		l.record(&state.KeysDropped{Before: gone[len(gone)/2] + 1})
 	}
 }
 
-// pinned says whether a job is kept for the time that its submission named, however many jobs
-// end after it. The store of a lone worker needs only its latest job.
+// pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. The store of
+// a lone worker needs only its latest job.
 func (l *Ledger) pinned(s *plan.Settings) bool { return s.KeepFor > 0 && !l.cfg.LoneWorker }
 
-// countEnded counts an ended job toward KeepJobs, or with -1 takes it off.
+// countEnded counts an ended job toward KeepJobs if n is 1, and subtracts it if n is -1.
 func (l *Ledger) countEnded(j *state.Job, n int) {
 	if !l.pinned(&j.Settings) {
 		l.prunable += n
 	}
 }
 
-// prune forgets ended jobs when there are too many, and then some: those that ended first of
-// whoever has most of them, so that nobody's go for another's.
+// prune forgets ended jobs when there are more than KeepJobs. It takes the oldest jobs of the user
+// who has the most, so that one user can't push out another's results.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return
@@ -285,30 +284,30 @@ func (l *Ledger) prune() {
 	for _, list := range ended {
 		slices.SortStableFunc(list, func(a, b *state.Job) int { return cmp.Compare(a.Ended, b.Ended) })
 	}
-	for l.prunable > l.cfg.KeepJobs-l.cfg.KeepJobs/pruned {
+	for l.prunable > l.cfg.KeepJobs-l.cfg.KeepJobs/pruneDivisor {
 		most := slices.MaxFunc(users, func(a, b string) int { return cmp.Compare(len(ended[a]), len(ended[b])) })
 		l.forget(ended[most][0])
 		ended[most] = ended[most][1:]
 	}
 }
 
-// pruned is which part of the ended jobs goes at once when there are too many.
-const pruned = 20
+// pruneDivisor makes prune go a twentieth below the limit, so that it runs rarely.
+const pruneDivisor = 20
 
 func (l *Ledger) workersCordoned(e WorkersCordoned) {
 	if e.Cordoned && len(l.state.Cordoned)+len(e.Workers) > l.cfg.MaxCordoned {
 		l.answer(e.Request, AnswerFull, 0)
 		return
 	}
-	l.fact(&state.CordonSet{Workers: slices.Clone(e.Workers), Cordoned: e.Cordoned})
+	l.record(&state.CordonSet{Workers: slices.Clone(e.Workers), Cordoned: e.Cordoned})
 	for _, id := range e.Workers {
 		if w := l.fleet.Get(id); w != nil {
 			l.fleet.Cordon(w, e.Cordoned)
-			l.changeWorker(w)
+			l.notifyWorker(w)
 			l.wake(w)
 		}
 	}
-	l.strandAll()
+	l.checkAllExcluded()
 	l.answer(e.Request, AnswerOK, 0)
 }
 

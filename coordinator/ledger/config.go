@@ -11,52 +11,52 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Config holds every limit and every knob of the ledger.
+// Config holds the ledger's limits and settings.
 type Config struct {
 	Fleet workers.Config
 	Sizes cut.Sizes
 
-	// Grace is how long a new leader waits for the workers of the one before.
+	// Grace is how long a new leader waits for the previous leader's workers.
 	Grace time.Duration
-	// StandStill is how much later than asked for the ledger must be stepped to
-	// have stood still; with 0 it never has.
+	// StandStill is how late a step must be for the leader to count as suspended. Leases are then
+	// extended. 0 turns this off.
 	StandStill time.Duration
 	// BackoffMin and BackoffMax bound the wait before the next attempt.
 	BackoffMin, BackoffMax time.Duration
-	// RecallAfter is how long a lease waits unstarted before it is asked back for
-	// an idle worker.
+	// RecallAfter is how long a lease may wait at a busy worker before it is recalled for an idle
+	// one.
 	RecallAfter time.Duration
-	// LoneBytes is the input from which the only batch of a stage takes all free
-	// slots of its worker.
+	// LoneBytes is the input size from which the only batch of a stage takes all free slots of its
+	// worker.
 	LoneBytes int64
-	// MaxLost is how often in a row a batch may be lost with its worker for
-	// nothing.
+	// MaxLost is how often in a row a batch may be lost with its worker without spending an
+	// attempt.
 	MaxLost uint32
-	// Stuck is how long a batch may at least go on without a sign of progress, and
-	// StuckPart the same for a part of one that was stuck.
+	// Stuck is the least time that a batch may run without progress. StuckPart is the same for a
+	// part of a batch that was stuck.
 	Stuck, StuckPart time.Duration
-	// Race is how many times longer than a new attempt would take a batch must still go
-	// on to get a second lease; it never gets one when 0.
+	// Race starts speculative execution when a batch's remaining time is this many times that of a
+	// new attempt. 0 turns speculation off.
 	Race float64
-	// Alike is how many batches must fail alike, one after the other, for their stage to
-	// be held back, and BreakerMax the longest wait before it is tried again.
+	// Alike is how many batches in a row must fail with the same error to open the breaker.
+	// BreakerMax is the longest wait between trials.
 	Alike      int
 	BreakerMax time.Duration
 
-	// MergeFanIn is how many neighbouring outputs are merged into one, when there
-	// are more, and MergeBytes or more together, of a stage that is collected.
+	// MergeFanIn is how many neighbouring outputs one merge reads. A stage's outputs are merged
+	// before they are collected if there are more than that, with at least MergeBytes in total.
 	MergeFanIn int
 	MergeBytes int64
-	// InlineBytes is up to how many bytes a result stays in the ledger, and not in
-	// objects, and MaxInline how many a lease brings along.
+	// InlineBytes is the largest result that stays in the ledger instead of the store. MaxInline is
+	// the most input bytes that a lease carries.
 	InlineBytes, MaxInline int
-	// UnreadBytes and UnreadOutputs are from how much of a result on, that goes as
-	// it is read, its job waits for the reader.
+	// UnreadBytes and UnreadOutputs limit the unread part of a read-once result. At either limit,
+	// the job waits for its reader.
 	UnreadBytes   int64
 	UnreadOutputs int
 
-	// Quotas are how many slots a user may have at a time, over all of his jobs;
-	// DefaultQuota is that of everybody else, and no limit when 0.
+	// Quotas limit each named user's slots across all jobs. DefaultQuota applies to the other
+	// users; 0 is no limit.
 	Quotas       map[string]int
 	DefaultQuota int
 	// PreemptAfter is how long a user waits before slots are taken from a user who has more.
@@ -64,23 +64,22 @@ type Config struct {
 	// PlanTime is the time limit of planning for a job without a batch timeout. MaxBatchTime
 	// caps every job's time limit, unless it is 0.
 	PlanTime, MaxBatchTime time.Duration
-	// KeepFor is how long an ended job, and its result, is kept where the job does
-	// not say so itself, and KeepKey how much longer the key of its submission.
+	// KeepFor is the default time for which an ended job and its result are kept. KeepKey is how
+	// much longer its submission key is kept.
 	KeepFor, KeepKey time.Duration
-	// KeepJobs is how many ended jobs are kept at most, MaxJobs how many may not have
-	// ended, and MaxCordoned how many names are cordoned.
+	// KeepJobs limits ended jobs, MaxJobs live jobs, and MaxCordoned cordoned names.
 	KeepJobs, MaxJobs, MaxCordoned int
 
-	// MaxHeld is how much memory jobs may take that are kept, in bytes.
+	// MaxHeld limits the memory of live and kept jobs, in bytes.
 	MaxHeld int64
 
 	// WaitForWorker is how long a job waits for a worker that can run it.
 	WaitForWorker time.Duration
-	// UploadGone is how long a job waits for files of its client that don't come.
+	// UploadGone is how long a job waits for a silent client's uploads.
 	UploadGone time.Duration
 
-	// LoneWorker: there never is but one worker, in the process of the client:
-	// what went wrong need not name it.
+	// LoneWorker is set if the only worker runs in the client's process. Errors then don't name the
+	// worker.
 	LoneWorker bool
 }
 
@@ -108,7 +107,7 @@ func DefaultConfig() Config {
 	}
 }
 
-// Check returns every fault of the config, joined.
+// Check returns all errors in the config, joined.
 func (c Config) Check() error {
 	var faults []error
 	check := func(ok bool, format string, args ...any) {

@@ -8,20 +8,20 @@ import (
 // Event is something that happened. [Ledger.Step] takes these types, by value.
 type Event any
 
-// What clients want.
+// Events from clients.
 type (
-	// JobSubmitted: a client wants a job.
+	// JobSubmitted: a client submitted a job.
 	JobSubmitted struct {
 		Request plan.RequestID
-		// Key makes the submission idempotent; none when empty. The same key with
-		// another Spec is refused.
+		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
+		// is refused.
 		Key      string
 		Settings plan.Settings
-		// Spec is the job as its user wrote it, encoded alike for equal jobs.
+		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
-		// Uploads are the files that its client will upload, encoded likewise; none when
-		// empty. Nothing of the job is leased before they are there.
+		// Uploads is the encoded list of files that the client will upload, if any. The job gets no
+		// lease until they have arrived.
 		Uploads []byte
 	}
 	// FileArriving: a client is uploading files of a job.
@@ -31,24 +31,24 @@ type (
 		Request plan.RequestID
 		Job     plan.JobID
 	}
-	// JobCancelled: a client wants no more of a job.
+	// JobCancelled: a client cancelled a job.
 	JobCancelled struct {
 		Request plan.RequestID
 		Job     plan.JobID
 		Reason  string
 	}
-	// JobPaused: a client wants no new leases of a job, or wants them again.
+	// JobPaused: a client paused or resumed a job.
 	JobPaused struct {
 		Request plan.RequestID
 		Job     plan.JobID
 		Paused  bool
 	}
-	// JobRemoved: a client wants an ended job forgotten, with its result.
+	// JobRemoved: a client asked to delete an ended job and its result.
 	JobRemoved struct {
 		Request plan.RequestID
 		Job     plan.JobID
 	}
-	// LettersDropped: a client wants the records forgotten that a job has set aside.
+	// LettersDropped: a client asked to delete a job's dead letters.
 	LettersDropped struct {
 		Request plan.RequestID
 		Job     plan.JobID
@@ -60,30 +60,28 @@ type (
 		Job     plan.JobID
 		Spec    []byte
 	}
-	// ResultSent: a result that goes as it is read is on its way to its client up to a
-	// position.
+	// ResultSent: a read-once result was sent to its client up to a position.
 	ResultSent struct {
 		Job plan.JobID
 		To  plan.Position
 	}
-	// ResultConsumed: a client has a result that goes as it is read up to a
-	// position: the end of a done range.
+	// ResultConsumed: a client has received a read-once result up to the end of a done range.
 	ResultConsumed struct {
 		Job plan.JobID
 		To  plan.Position
 	}
 )
 
-// OutputPacked: small outputs lie in an object now, as a [Pack] has asked for.
+// OutputPacked: the store has the object that a [Pack] order asked for.
 type OutputPacked struct {
 	Range  plan.Range
 	Object string
-	Data   []byte // that it has
+	Data   []byte // the object's content
 }
 
-// What operators want.
+// Events from operators.
 type (
-	// WorkersCordoned: workers get no new leases, or get them again.
+	// WorkersCordoned: an operator stopped or resumed new leases for workers.
 	WorkersCordoned struct {
 		Request  plan.RequestID
 		Workers  []plan.WorkerID
@@ -94,24 +92,24 @@ type (
 		Name   string
 		Banned bool
 	}
-	// WorkersDrained: workers finish what they run within a time, return what
-	// waits, and leave. Those that are not attached are left out.
+	// WorkersDrained: an operator asked workers to return their waiting leases, finish the running
+	// ones within a time, and leave. Detached workers are ignored.
 	WorkersDrained struct {
 		Workers []plan.WorkerID
 		Within  plan.Duration
 	}
 )
 
-// What becomes of workers.
+// Events about a worker's connection and liveness.
 type (
-	// WorkerAttached: a worker opened a session and told what it holds.
+	// WorkerAttached: a worker opened a session and reported its leases.
 	WorkerAttached struct {
 		workers.Hello
 		// Certificate is the name in the worker's certificate; empty without TLS.
 		Certificate string
-		// Leases that it holds, running or waiting; not those of Outcomes.
+		// Leases are running or waiting on the worker. They exclude those of Outcomes.
 		Leases []plan.HeldLease
-		// Outcomes that nobody has acknowledged.
+		// Outcomes are the worker's unacknowledged outcomes.
 		Outcomes []plan.Outcome
 	}
 	// SessionLost: a session broke or fell silent.
@@ -119,15 +117,14 @@ type (
 		Worker  plan.WorkerID
 		Session plan.SessionID
 	}
-	// WorkerRefused: after a worker's session broke, its address refused a
-	// connection: the second witness of its death.
-	WorkerRefused struct {
+	// WorkerPortClosed: a worker's session broke, and its address then refused a connection.
+	// Together, the two show that it is dead.
+	WorkerPortClosed struct {
 		Worker  plan.WorkerID
-		Session plan.SessionID // the one that broke
+		Session plan.SessionID // the session that broke
 	}
-	// Gossiped: gossip has changed its opinion of a worker's process. The shell
-	// tells every change, in order, and the present opinion of everybody when the
-	// ledger is new.
+	// Gossiped: gossip changed its opinion of a worker's process. The shell reports every change in
+	// order, and all current opinions to a new ledger.
 	Gossiped struct {
 		Worker      plan.WorkerID
 		Incarnation uint64
@@ -135,27 +132,27 @@ type (
 	}
 )
 
-// What workers say in a session.
+// Messages in a worker's session.
 type (
-	// Heartbeat: a worker lives. It renews all leases of the session.
+	// Heartbeat: a worker is alive. It renews all leases of the session.
 	Heartbeat struct {
 		Worker   plan.WorkerID
 		Session  plan.SessionID
 		Sequence uint64
-		// Progress is that of the leases that run.
+		// Progress has an entry for each running lease.
 		Progress []plan.Progress
 	}
-	// CreditGranted: a worker is ready to take so many leases more. Those that
-	// must wait for a slot there are to be shorter than Ahead.
+	// CreditGranted: a worker can take more leases. A lease that has to wait for a slot there must
+	// be shorter than Ahead.
 	CreditGranted struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Leases  int
 		Ahead   plan.Duration
-		// Unsent: they were granted, and taken back before the worker knew.
+		// Unsent: the credit is that of grants that were revoked before they were sent.
 		Unsent bool
 	}
-	// OutcomeReported: a worker says what became of an attempt.
+	// OutcomeReported: a worker reported how an attempt ended.
 	OutcomeReported struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -168,16 +165,16 @@ type (
 	}
 )
 
-// Ticked: time has passed, as [Decision] has asked for.
+// Ticked: the Wake time of a [Decision] has come.
 type Ticked struct{}
 
-// What time brings.
+// Events from the ledger's own timers.
 type (
-	workerDue  struct{ worker *workers.Worker } // something about it may have changed
-	taskDue    struct{ task *task }             // it may be tried again
-	jobDue     struct{ job plan.JobID }         // it may go on, or must have ended
-	uploadDue  struct{ job plan.JobID }         // its client may be gone
-	hopeDue    struct{ job plan.JobID }         // it may have waited for a worker in vain
-	awaitedDue struct{}                         // nobody is waited for any more
-	expiryDue  struct{}                         // an ended job may be forgotten
+	workerDue   struct{ worker *workers.Worker } // a lease, a quarantine or an absence may have run out
+	taskDue     struct{ task *task }             // a backoff or an exclusion has ended
+	jobDue      struct{ job plan.JobID }         // a delay, a deadline or a breaker's wait has ended
+	uploadDue   struct{ job plan.JobID }         // the uploading client may be gone
+	runnableDue struct{ job plan.JobID }         // the job may have waited too long for a worker
+	graceDue    struct{}                         // the wait for the previous leader's workers has ended
+	expiryDue   struct{}                         // an ended job may have expired
 )

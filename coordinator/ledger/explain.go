@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Job returns how a job is at a time.
+// Job returns a view of a job at a time.
 func (l *Ledger) Job(id plan.JobID, at plan.Time) (why.Job, bool) {
 	sj := l.state.Job(id)
 	if sj == nil {
@@ -56,8 +56,8 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	return v
 }
 
-// Workers returns how all workers are, by name: those that are attached, were
-// lately, are cordoned, or are known by gossip.
+// Workers returns a view of each worker that is attached, was recently, is cordoned, or is known to
+// gossip. The list is sorted by name.
 func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	var list []why.Worker
 	for _, w := range l.fleet.All() {
@@ -73,7 +73,7 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	return list
 }
 
-// Worker returns how a worker is at a time.
+// Worker returns a view of a worker at a time.
 func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 	if w := l.fleet.Get(id); w != nil {
 		return why.WorkerOf(w, max(at, l.now)), true
@@ -81,14 +81,14 @@ func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 	return why.Worker{}, false
 }
 
-// Explain returns why what waits of a job is waiting, the nearest reasons first. It
-// is empty when the job has ended or nothing waits.
+// Explain returns why a job's batches are waiting, the most immediate reason first. The list is
+// empty if the job has ended or no batch waits.
 func (l *Ledger) Explain(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
 	if j == nil {
 		return nil
 	}
-	if r := l.holds(j); r.Kind != why.Nothing {
+	if r := l.blocked(j); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
 	return l.explain(j.work)
@@ -102,11 +102,11 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 			leased++
 		case t.suspect:
 			suspects++
-		case t.usedUp() && k.job.leases > 0: // it is not tried again
+		case t.usedUp() && k.job.leases > 0: // it will not be retried
 		case t.retryAt > l.now:
 			failed++
 			if t.retryAt < first {
-				first, said = t.retryAt, t.said.reason
+				first, said = t.retryAt, t.lastErr.reason
 			}
 		}
 	}
@@ -134,7 +134,7 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 	return reasons
 }
 
-// next returns the batch of a stage that is to be leased next, nil for none.
+// next returns the stage's next batch to lease, or nil.
 func (l *Ledger) next(k *work) *task {
 	for _, t := range k.ready {
 		if l.leasable(t) {
@@ -147,7 +147,7 @@ func (l *Ledger) next(k *work) *task {
 	return nil
 }
 
-// explainWorkers returns why no worker takes a batch, by the rule that grants.
+// explainWorkers returns why no worker takes a batch. It applies the same rule as granting.
 func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	if l.fleet.Attached() == 0 {
 		return []why.Reason{{Kind: why.NoWorkers}}
@@ -155,8 +155,8 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	var reasons []why.Reason
 	for _, w := range l.fleet.All() {
 		r := l.fit(t, w)
-		if r.Kind == why.Nothing && w.Hunger() == workers.Ahead {
-			r.Kind = why.Busy // and somebody else comes first
+		if r.Kind == why.Nothing && w.Demand() == workers.Ahead {
+			r.Kind = why.Busy // another batch comes first
 		}
 		if !w.Attached || r.Kind == why.Nothing {
 			continue
@@ -170,22 +170,22 @@ func (l *Ledger) explainWorkers(t *task) []why.Reason {
 	return reasons
 }
 
-// unfit returns the attached workers that are kept from a batch, and why, by name.
+// unfit returns the attached workers that are excluded from a batch, sorted by name.
 func (l *Ledger) unfit(t *task) (list []why.Unfit) {
 	for _, x := range slices.Concat(t.work.excluded, t.excluded) {
-		if w := l.fleet.Get(x.worker); w != nil && w.Attached && x.said != "" {
-			list = append(list, why.Unfit{Worker: x.worker, Reason: x.said})
+		if w := l.fleet.Get(x.worker); w != nil && w.Attached && x.reason != "" {
+			list = append(list, why.Unfit{Worker: x.worker, Reason: x.reason})
 		}
 	}
 	slices.SortFunc(list, func(a, b why.Unfit) int { return cmp.Compare(a.Worker, b.Worker) })
 	return list
 }
 
-// maxNamed is how many reasons, and workers for each, are told.
+// maxNamed limits the reasons in a message, and the workers named for each.
 const maxNamed = 5
 
-// said tells each reason once, with its workers.
-func said(list []why.Unfit) string {
+// describeUnfit lists each reason once, with its workers.
+func describeUnfit(list []why.Unfit) string {
 	var reasons []string
 	names := map[string][]string{}
 	for _, x := range list {

@@ -7,21 +7,21 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// phases is how many phases a job can be in.
+// phases is the number of job phases.
 const phases = state.PhaseCancelled + 1
 
-// Figures are about all jobs together, for those who watch over a fleet.
+// Figures are the metrics of all jobs together.
 type Figures struct {
 	Totals
-	// Jobs that are known, by phase.
+	// Jobs counts the known jobs by phase.
 	Jobs [phases]int
-	// Ready batches were cut and wait for a worker; Leased ones have one.
+	// Ready batches are cut and wait for a worker. Leased batches have one.
 	Ready, Leased int
-	// Hungry is the longest time that a job which has something to lease got no lease.
+	// Hungry is the longest time that a queued job has waited for a lease.
 	Hungry plan.Duration
 }
 
-// Totals are sums since this leader began. They never go down, whatever is forgotten.
+// Totals are counters since this leader started. They never decrease.
 type Totals struct {
 	// Ended jobs, by phase.
 	Ended [phases]int64
@@ -29,16 +29,16 @@ type Totals struct {
 	Done int64
 	// Failed attempts, by class.
 	Failed [plan.Classes]int64
-	// Records and Bytes that were read of sources, by attempts that count.
+	// Records and Bytes are the source input of the winning attempts.
 	Records, Bytes int64
-	// Time is what slots have spent. That of a job comes in when it is written down.
+	// Time is the slot time spent. A job's time is added when it is logged.
 	Time plan.SlotTime
 }
 
-// Figures returns how all is at a time.
+// Figures returns the metrics at a time.
 func (l *Ledger) Figures(at plan.Time) Figures {
 	f := Figures{Totals: l.totals}
-	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free) // not that of jobs, which share slots
+	f.Time.Idle = l.idle + max(at.Sub(l.now), 0)*time.Duration(l.fleet.Free) // the jobs' idle times overlap
 	for _, j := range l.state.Jobs {
 		f.Jobs[j.Phase]++
 	}
@@ -46,7 +46,7 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 		f.Leased += j.leases
 		f.Ready += len(j.work.ready)
 		if j.queue != nil && !j.user.full() {
-			f.Hungry = max(f.Hungry, at.Sub(j.hungry))
+			f.Hungry = max(f.Hungry, at.Sub(j.waitingSince))
 		}
 	}
 	return f

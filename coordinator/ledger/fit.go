@@ -10,17 +10,17 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// holds says why nothing of a job may be leased at all, if that is so.
-func (l *Ledger) holds(j *job) why.Reason {
-	r := l.jobHolds(j)
+// blocked returns why no batch of a job may be leased now, if there is a reason.
+func (l *Ledger) blocked(j *job) why.Reason {
+	r := l.jobBlocked(j)
 	if r.Kind == why.Nothing && j.user.full() {
 		return why.Reason{Kind: why.Quota, Name: j.user.name, N: j.user.quota}
 	}
 	return r
 }
 
-// jobHolds is holds without the user's quota. Jobs stay queued while their user is at the quota.
-func (l *Ledger) jobHolds(j *job) why.Reason {
+// jobBlocked is blocked without the quota. Jobs stay queued while their user is at the quota.
+func (l *Ledger) jobBlocked(j *job) why.Reason {
 	due := j.Submitted.Add(j.Settings.Delay)
 	switch {
 	case j.Uploading:
@@ -32,38 +32,38 @@ func (l *Ledger) jobHolds(j *job) why.Reason {
 	case l.now < due && j.work.stage == 1:
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
-	if k := j.work; l.broken(k) {
-		return why.Reason{Kind: why.Alike, Name: k.breaker.said, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
+	if k := j.work; l.breakerBlocks(k) {
+		return why.Reason{Kind: why.Alike, Name: k.breaker.reason, N: len(k.breaker.failed.List), For: max(k.breaker.until.Sub(l.now), 0)}
 	}
 	return why.Reason{}
 }
 
-// full says whether a job has all leases that it may have.
+// full reports whether the job is at its concurrency limit.
 func (j *job) full() bool {
 	limit := int(j.Settings.MaxConcurrency)
 	return limit > 0 && j.leases >= limit
 }
 
-// full says the same of a user, and his slots.
+// full reports whether the user is at the slot quota.
 func (u *user) full() bool { return u.quota > 0 && u.slots >= u.quota }
 
-// fit says whether a worker may have a batch now, or the first reason why not.
-// Granting asks it, and so does whoever wants to know why something waits.
+// fit returns the first reason why a worker may not have a batch now, or why.Nothing. Granting and
+// Explain both use it.
 func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
-	if r := l.holds(t.work.job); r.Kind != why.Nothing {
+	if r := l.blocked(t.work.job); r.Kind != why.Nothing {
 		return r
 	}
-	if r := l.suits(t, w); r.Kind != why.Nothing {
+	if r := l.canRun(t, w); r.Kind != why.Nothing {
 		return r
 	}
 	if t.wantsAll() && l.occupied(w) {
 		return why.Reason{Kind: why.Alone}
 	}
-	if l.kept(w, t) {
-		return why.Reason{Kind: why.Kept}
+	if l.reservedForOthers(w, t) {
+		return why.Reason{Kind: why.Reserved}
 	}
-	if hunger := w.Hunger(); hunger != workers.Sated { // who is on trial may have one, too
-		if hunger == workers.Ahead && (!t.short(w) || l.hands[w].stalled) {
+	if demand := w.Demand(); demand != workers.NoDemand { // this includes a quarantined worker on trial
+		if demand == workers.Ahead && (!t.short(w) || l.loads[w].stalled) {
 			return why.Reason{Kind: why.Busy}
 		}
 		return why.Reason{}
@@ -83,36 +83,35 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 	return why.Reason{Kind: why.Away}
 }
 
-// occupied says whether a worker does anything that ends some time.
+// occupied reports whether a worker has a lease other than a stream's.
 func (l *Ledger) occupied(w *workers.Worker) bool {
-	return w.Leases > 0 && slices.ContainsFunc(l.hands[w].leases, func(x *lease) bool { return !x.task.work.isSerial() })
+	return w.Leases > 0 && slices.ContainsFunc(l.loads[w].leases, func(x *lease) bool { return !x.task.work.isSerial() })
 }
 
-// suits says whether a worker can do a batch, however busy it is, or why not.
-func (l *Ledger) suits(t *task, w *workers.Worker) why.Reason {
+// canRun returns why a worker can't run a batch even with a free slot, or why.Nothing.
+func (l *Ledger) canRun(t *task, w *workers.Worker) why.Reason {
 	k := t.work
 	if r := k.pool.missing(w); r.Kind != why.Nothing {
 		return r
 	}
 	if x := k.excluded.find(w, l.now); x != nil {
-		return why.Reason{Kind: failures[x.class].said, Name: x.said}
+		return why.Reason{Kind: failures[x.class].reason, Name: x.reason}
 	}
 	if x := t.excluded.find(w, l.now); x != nil && (t.kind < plan.KindHalve || failures[x.class].excludes != fromBatch) {
-		return why.Reason{Kind: failures[x.class].said}
+		return why.Reason{Kind: failures[x.class].reason}
 	}
 	return why.Reason{}
 }
 
-// exclusion keeps a worker from a batch, or from a stage.
+// exclusion bars a worker from a batch or a stage.
 type exclusion struct {
 	worker plan.WorkerID
-	// incarnation of its process that is meant, where the exclusion lasts as long
-	// as that, and until when it lasts otherwise.
+	// An exclusion ends at until. If that is Never, it ends with this incarnation of the worker.
 	incarnation uint64
 	until       plan.Time
-	fence       plan.Fence // of the attempt that failed
-	class       plan.Class // of what it said
-	said        string
+	fence       plan.Fence // of the failed attempt
+	class       plan.Class // of the failure
+	reason      string
 }
 
 func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
@@ -121,7 +120,7 @@ func (x *exclusion) applies(w *workers.Worker, now plan.Time) bool {
 
 type exclusions []exclusion
 
-// find returns what keeps a worker out now, nil for nothing.
+// find returns the exclusion that applies to a worker now, or nil.
 func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
 	for i := range list {
 		if x := &list[i]; x.applies(w, now) {
@@ -131,13 +130,12 @@ func (list exclusions) find(w *workers.Worker, now plan.Time) *exclusion {
 	return nil
 }
 
-// add keeps a worker out, in place of what was said of it before.
+// add adds an exclusion, and replaces any earlier one of the same worker.
 func (list *exclusions) add(x exclusion) {
 	*list = append(slices.DeleteFunc(*list, func(o exclusion) bool { return o.worker == x.worker }), x)
 }
 
-// uncut returns the first range of a stage that nobody has and that may be
-// leased.
+// uncut returns the stage's first free range, and whether it may be leased.
 func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 	if k.inline > l.cfg.MaxInline {
 		return 0, 0, false
@@ -153,20 +151,17 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 	return from, to, from <= l.readable(k)
 }
 
-// leasable says whether a batch that was cut before may be leased again, as far as
-// its place is concerned.
+// leasable reports whether the position of a ready batch allows leasing it now.
 func (l *Ledger) leasable(t *task) bool {
 	return t.from >= t.work.withheld && t.from <= l.readable(t.work)
 }
 
-// isSerial says whether each batch of a stage needs the output of the one before.
+// isSerial reports whether each batch of the stage needs the previous batch's output.
 func (k *work) isSerial() bool { return k.plan != nil && k.plan.Cut.Serial }
 
-// readable is the last position where a batch may begin. In a serial stage that is
-// where the last one has ended. And a result that goes as it is read must not pile up:
-// over the bound its job gets nothing more but what the reader waits for; there is
-// always room for that. What is on its way to him is kept, and does not count: he may have
-// it all.
+// readable is the last position at which a batch may start. In a serial stage, that is the end of
+// the previous batch. When too much of a read-once result is unread, only the batch that the reader
+// waits for may start. Outputs that were already sent don't count toward UnreadOutputs.
 func (l *Ledger) readable(k *work) plan.Position {
 	g := k.durable
 	if k.isSerial() {
@@ -182,8 +177,7 @@ func (l *Ledger) readable(k *work) plan.Position {
 	return -1
 }
 
-// cutFor returns the batch at the start of a range that nobody has, as large as is
-// right for a worker. It is not made yet.
+// cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	t := task{work: k, kind: k.kind, from: from, to: to}
 	if k.stage != 1 || k.plan.Input == plan.InputCollect {
@@ -191,7 +185,7 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	}
 	y, slots := k.job.Layout(), l.slotsFor(k)
 	most := k.durable.Most
-	if most > 0 { // where others as large are done, it was a record that needs much
+	if most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
 		most = max(most, k.durable.Largest)
 	}
 	if limit := k.plan.PrefixLimit; limit != nil {
@@ -204,16 +198,15 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 	return t
 }
 
-// pace is how fast workers are at a stage, in positions a second; 0 while that is
-// not known.
+// pace is the speed of workers in a stage, in positions per second. It is 0 while unknown.
 type pace struct {
 	mean   float64
 	worker map[plan.WorkerID]float64
-	lately [32]float64 // seconds a position of the last batches
+	recent [32]float64 // seconds per position of the last batches
 	n      int
 }
 
-// smoothing is the weight of a new measure.
+// smoothing is the weight of a new measurement.
 const smoothing = 0.3
 
 func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Duration) {
@@ -229,25 +222,23 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Durat
 	}
 	p.mean, p.worker[w.Worker] = smooth(p.mean), smooth(p.worker[w.Worker])
 	w.Speed += smoothing * (measured/p.mean - w.Speed)
-	p.lately[p.n%len(p.lately)] = 1 / measured
+	p.recent[p.n%len(p.recent)] = 1 / measured
 	p.n++
 }
 
-// guess takes what is known before a batch is done: by what another leader has left, or by
-// how far the first one is. Slow ones take some times as long.
+// guess sets the pace from a previous leader's totals or a running batch's progress. It assumes
+// that slow batches take four times the mean.
 func (p *pace) guess(positions float64, took time.Duration) {
 	if positions > 0 && took > 0 {
 		p.mean = positions / took.Seconds()
-		p.lately[0], p.n = 4/p.mean, 1
+		p.recent[0], p.n = 4/p.mean, 1
 	}
 }
 
-// slowest returns how many seconds a position took in the slowest of the last batches; 0
-// while there is none.
-func (p *pace) slowest() float64 { return slices.Max(p.lately[:]) }
+// slowest returns the seconds per position of the slowest recent batch, or 0 if there is none.
+func (p *pace) slowest() float64 { return slices.Max(p.recent[:]) }
 
-// of returns a worker's pace, or what follows from the mean of all while its own is not
-// known.
+// of returns a worker's pace. Without a measurement, it scales the mean by the worker's speed.
 func (p *pace) of(w *workers.Worker) float64 {
 	if own := p.worker[w.Worker]; own > 0 {
 		return own
@@ -255,8 +246,7 @@ func (p *pace) of(w *workers.Worker) float64 {
 	return p.mean * w.Speed
 }
 
-// estimate returns about how long a batch will take a worker; 0 while nobody
-// knows.
+// estimate returns the batch's expected duration on a worker, or 0 if it is unknown.
 func (t *task) estimate(w *workers.Worker) plan.Duration {
 	speed := t.work.pace.of(w)
 	if speed == 0 || t.kind >= plan.KindHalve {
@@ -265,8 +255,8 @@ func (t *task) estimate(w *workers.Worker) plan.Duration {
 	return plan.Duration(min(float64(t.to-t.from)/speed, 3600) * 1e9)
 }
 
-// short says whether a batch may wait at a worker whose slots are taken: long ones
-// wait at the coordinator, where they are free for whoever comes.
+// short reports whether a batch may wait at a busy worker. Long batches wait at the coordinator,
+// where the next free slot can take them.
 func (t *task) short(w *workers.Worker) bool {
 	d := t.estimate(w)
 	return d > 0 && d <= w.Ahead

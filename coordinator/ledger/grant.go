@@ -12,23 +12,23 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// hands are the leases that a worker has, as they were granted.
-type hands struct {
+// workerLoad is the ledger's scheduling state for one worker. Its leases are in grant order.
+type workerLoad struct {
 	leases []*lease
 	pools  []*pool   // that the worker is a member of
-	due    plan.Time // of its next timer
-	// claimer waits until it has nothing to do; nil for none.
-	claimer *job
+	due    plan.Time // the time of its next timer
+	// reservedBy is the job that waits for the whole worker, or nil.
+	reservedBy *job
 	// stalled: the worker gets no lease ahead until it has a free slot again.
 	stalled bool
 }
 
 // match grants leases to the workers that an event has woken. If new work has appeared, it also
-// offers that to the other workers, the hungriest first.
+// offers that to the other workers, idle ones first.
 func (l *Ledger) match() {
 	l.feedWoken()
-	for l.look {
-		l.look = false
+	for l.newWork {
+		l.newWork = false
 		l.offerRound()
 		l.feedWoken()
 	}
@@ -39,21 +39,21 @@ func (l *Ledger) match() {
 // feedWoken fills the woken workers. A busy one waits until new work was offered to free slots.
 func (l *Ledger) feedWoken() {
 	for _, w := range l.woken {
-		for (w.Hunger() != workers.Ahead || !l.look) && l.feed(w) {
+		for (w.Demand() != workers.Ahead || !l.newWork) && l.feed(w) {
 		}
 	}
 }
 
-// offerRound offers each hungry worker a lease, and asks for another round if one takes it.
+// offerRound offers a lease to each worker with demand, and asks for another round if one takes it.
 func (l *Ledger) offerRound() {
 	if !l.hasDemand() {
 		return
 	}
-	for h := range workers.Hungers {
-		for w := range l.fleet.Hungry(h) {
+	for h := range workers.Demands {
+		for w := range l.fleet.WithDemand(h) {
 			if granted := l.feed(w); granted {
-				l.fleet.Turn(w)
-				l.look = true
+				l.fleet.MoveToBack(w)
+				l.newWork = true
 				if !l.hasDemand() {
 					return
 				}
@@ -64,11 +64,11 @@ func (l *Ledger) offerRound() {
 	}
 }
 
-// feed grants a hungry worker its next lease, if there is one for it. When one that
-// is too long to wait there is next, it gets none: else short ones that come after it
-// would take every slot that becomes free.
+// feed grants a worker its next lease, and reports whether there was one. If the next batch is too
+// long to wait there, the worker gets none. Otherwise later, short batches would take every slot
+// that becomes free.
 func (l *Ledger) feed(w *workers.Worker) bool {
-	if w.Hunger() == workers.Sated {
+	if w.Demand() == workers.NoDemand {
 		return false
 	}
 	for j := range l.turns(w) {
@@ -83,9 +83,8 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	return false
 }
 
-// choose returns the first batch of a stage that fits a worker: one that was cut
-// before, or a new one. It is nil when there is none, and when there is one that only
-// needs a free slot.
+// choose returns the stage's first batch that fits a worker: a ready one, or else a new one. It
+// returns nil and busy if that batch lacks only a free slot.
 func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 	if k.breaker.until > 0 {
 		return l.trial(k, w), false
@@ -100,44 +99,44 @@ func (l *Ledger) choose(k *work, w *workers.Worker) (t *task, busy bool) {
 		case why.Busy:
 			return nil, true
 		case why.Alone:
-			l.claim(k.job, w)
+			l.reserve(k.job, w)
 		}
 	}
 	return l.chooseNew(k, w)
 }
 
-// claim keeps a worker's slots free until nothing runs there, for a batch that needs all
-// of it. A job has one worker at most so; whoever else has nothing to do may be faster.
-func (l *Ledger) claim(j *job, w *workers.Worker) {
-	if h := l.hands[w]; h.claimer == nil && (j.claimed == nil || !j.claimed.Able()) {
-		l.release(j)
-		j.claimed, h.claimer = w, j
+// reserve lets a worker run empty for a batch that needs all of it. A job reserves at most one
+// worker. Any other idle worker may still take the batch first.
+func (l *Ledger) reserve(j *job, w *workers.Worker) {
+	if h := l.loads[w]; h.reservedBy == nil && (j.reserved == nil || !j.reserved.Ready()) {
+		l.unreserve(j)
+		j.reserved, h.reservedBy = w, j
 	}
 }
 
-// release lets others have the worker that a job has claimed.
-func (l *Ledger) release(j *job) {
-	if w := j.claimed; w != nil {
-		l.hands[w].claimer, j.claimed = nil, nil
-		l.look = true
+// unreserve ends a job's reservation.
+func (l *Ledger) unreserve(j *job) {
+	if w := j.reserved; w != nil {
+		l.loads[w].reservedBy, j.reserved = nil, nil
+		l.newWork = true
 	}
 }
 
-// kept says whether a worker is kept free for other batches than this one: for those that
-// need all of it, whose job is as urgent.
-func (l *Ledger) kept(w *workers.Worker, t *task) bool {
-	h := l.hands[w]
-	if h == nil || h.claimer == nil || t.wantsAll() {
+// reservedForOthers reports whether a reservation bars a batch from a worker. Batches of a higher
+// priority and those that need a whole worker pass.
+func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
+	h := l.loads[w]
+	if h == nil || h.reservedBy == nil || t.wantsAll() {
 		return false
 	}
-	own := func(x *lease) bool { return x.task.work.job.user == h.claimer.user && !x.task.work.isSerial() }
-	if t.work.job.user != h.claimer.user && slices.ContainsFunc(h.leases, own) {
-		return false // else one endless batch of the claimer's user would block the whole worker
+	own := func(x *lease) bool { return x.task.work.job.user == h.reservedBy.user && !x.task.work.isSerial() }
+	if t.work.job.user != h.reservedBy.user && slices.ContainsFunc(h.leases, own) {
+		return false // else one endless batch of the reserving user would block the whole worker
 	}
-	return t.work.job.Settings.Priority <= h.claimer.Settings.Priority
+	return t.work.job.Settings.Priority <= h.reservedBy.Settings.Priority
 }
 
-// chooseNew returns a new batch of a stage, likewise.
+// chooseNew is choose for a batch that is not cut yet.
 func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	from, to, ok := l.uncut(k)
 	if !ok {
@@ -150,10 +149,9 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	return l.addTask(k, next.from, next.to), false
 }
 
-// grant leases a batch to a worker. It is the one way in which a lease begins, but
-// for those that workers bring along.
+// grant leases a batch to a worker. Every lease starts here, except those that adopt takes over.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
-	l.last++
+	l.lastLease++
 	k, slots := t.work, 1
 	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && l.bytesOf(t) >= l.cfg.LoneBytes {
 		slots = w.Free()
@@ -164,18 +162,18 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	}
 	if k.breaker.until > 0 {
 		k.breaker.began, k.breaker.origin = l.now, t.origin()
-		l.at(l.now.Add(l.cfg.Stuck), jobDue{k.job.ID})
+		l.schedule(l.now.Add(l.cfg.Stuck), jobDue{k.job.ID})
 	}
 	w.Credit--
-	x := l.hand(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.last, Basis: k.since}, slots)
+	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}
 	if k.commits() || t.runsOnce() { // neither can be undone
-		g.After = k.since // what it places, others see
+		g.After = k.basis // its effects are visible outside
 	}
 	if at := k.durable.HandedOut; t.kind == plan.KindProcess && t.to+k.durable.Step()/2 > at && at < k.durable.Width {
 		r := t.rangeOf()
 		r.To = min(max(t.to, at)+k.durable.Step(), k.durable.Width)
-		l.fact(&state.HandedOut{Range: r})
+		l.record(&state.HandedOut{Range: r})
 		if t.to > at {
 			g.After = l.state.Facts
 		}
@@ -183,12 +181,12 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.order(g)
 }
 
-// lone says whether a batch is all of its stage.
+// lone reports whether the batch covers its whole stage.
 func (t *task) lone() bool {
 	return t.kind == plan.KindProcess && t.from == 0 && t.to == t.work.durable.Width
 }
 
-// bytesOf is how many bytes a batch reads.
+// bytesOf is the size of a batch's input.
 func (l *Ledger) bytesOf(t *task) int64 {
 	k := t.work
 	switch {
@@ -200,36 +198,36 @@ func (l *Ledger) bytesOf(t *task) int64 {
 	return 0
 }
 
-// hand makes a worker the holder of a lease.
-func (l *Ledger) hand(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
+// assign creates a lease, and charges it to its worker, job and user.
+func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int) *lease {
 	x := &lease{fence: fence, task: t, worker: w, granted: l.now, slots: slots, limit: l.timeout(t)}
 	x.cost = int64(max(t.estimate(w), l.cfg.Sizes.Least)) * int64(slots)
 	t.work.unready(t)
 	t.lease, t.tries = x, t.tries+1
 	l.leases[fence], l.lastGrant = x, l.now
-	h := l.hands[w]
+	h := l.loads[w]
 	h.leases = append(h.leases, x)
 	l.fillSlots(w)
 	h.stalled = h.stalled && !x.running
 	l.fleet.Take(w, slots)
-	l.crowd(w)
-	l.watch(w)
+	l.updateCrowded(w)
+	l.scheduleCheck(w)
 
 	j := t.work.job
-	j.leases, j.user.slots, j.hungry, j.hoped = j.leases+1, j.user.slots+slots, l.now, l.now
+	j.leases, j.user.slots, j.waitingSince, j.runnableAt = j.leases+1, j.user.slots+slots, l.now, l.now
 	s := j.share
 	if s.owed {
 		s.owed, s.preemptAt = false, l.now
 	}
-	s.clock = max(s.clock, j.spent-float64(j.out)/float64(j.weight))
-	j.out += x.cost
+	s.clock = max(s.clock, j.virtualTime-float64(j.pendingCost)/float64(j.weight))
+	j.pendingCost += x.cost
 	j.charge(x.cost)
-	l.touch(j)
-	l.change(j.ID)
+	l.requeue(j)
+	l.notifyJob(j.ID)
 	return x
 }
 
-// describe says what a worker is to do.
+// describe builds the lease that is sent to the worker.
 func (l *Ledger) describe(x *lease) *plan.Lease {
 	t := x.task
 	k, j := t.work, t.work.job
@@ -237,11 +235,11 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 		Fence: x.fence, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
 		Timeout: l.timeout(t), Slots: x.slots, MayRestart: t.mayRestart(),
 	}
-	if bad, may := uint64(j.bad()), j.mayBe(0, 0); bad < may {
+	if bad, may := uint64(j.badRecords()), j.maxBad(0, 0); bad < may {
 		d.MaySkip = may - bad
 	}
 	if t.kind == plan.KindHalve || t.kind == plan.KindSetAside {
-		d.Failure, d.Reason, d.Failed, d.FailedAttempt = t.said.failure, t.said.reason, t.broken, t.said.attempt
+		d.Failure, d.Reason, d.Failed, d.FailedAttempt = t.lastErr.failure, t.lastErr.reason, t.processFailures, t.lastErr.attempt
 		if len(d.Failure) == 0 {
 			d.Reason = spentReason(t)
 		}
@@ -280,41 +278,40 @@ func appendOutput(list []plan.Output, o plan.Output) []plan.Output {
 type ending uint8
 
 const (
-	reported   ending = iota // its worker has said what came of it
-	returned                 // its worker has not begun
-	stopped                  // its worker has begun, and was told to stop
+	reported   ending = iota // the worker reported an outcome
+	returned                 // the worker never started it
+	stopped                  // the worker started it, and stopped on request
 	preempted                // another user gets its slot
-	lost                     // its worker is dead, or does not have it
-	expired                  // its worker was silent for too long
-	stuck                    // it takes far too long
-	superseded               // its range is done, or nobody needs it
+	lost                     // the worker is dead, or doesn't have it
+	expired                  // the worker was silent for too long
+	stuck                    // it ran far too long
+	superseded               // its range is done, or no longer needed
 )
 
-// endings says whether a worker is told that a lease has ended, and how its batch has
-// failed by that.
+// endings says for each ending whether the worker gets a Revoke, and which failure it counts as.
 var endings = [...]struct {
-	told  bool
-	class plan.Class
+	revokes bool
+	class   plan.Class
 }{
-	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {told: true}, preempted: {told: true},
+	lost: {class: plan.ClassExpired}, expired: {true, plan.ClassExpired}, stuck: {true, plan.ClassKilledTime}, superseded: {revokes: true}, preempted: {revokes: true},
 }
 
-// end ends a lease, and says what becomes of its batch. It is the one place where
-// leases are given back. Of one that its worker has reported the outcome decides.
+// end is the one place where a lease ends. It also decides what happens to the batch, except after
+// a reported outcome, which the caller handles.
 func (l *Ledger) end(x *lease, how ending, reason string) {
 	t, w, j := x.task, x.worker, x.task.work.job
 	waited := x.waited || l.waits(x)
 	delete(l.leases, x.fence)
-	l.hands[w].release(x)
+	l.loads[w].remove(x)
 	l.fillSlots(w)
-	if x.over {
+	if x.duplicate {
 		l.duplicated--
-		t.work.over = without(t.work.over, x)
+		t.work.duplicates = without(t.work.duplicates, x)
 	} else {
 		t.lease = nil
 	}
 	l.fleet.Return(w, x.slots)
-	l.crowd(w)
+	l.updateCrowded(w)
 	l.wake(w)
 	l.settle(x)
 
@@ -322,17 +319,17 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	if how == expired {
 		l.fleet.Silence(w)
 	}
-	if endings[how].told {
-		l.tellRevoke(x, reason)
+	if endings[how].revokes {
+		l.revoke(x, reason)
 	}
 	switch {
 	case how == reported:
 	case how == superseded && waited:
-	case how == superseded && x.over:
+	case how == superseded && x.duplicate:
 		j.time.Raced += l.cost(x, o)
 	case how == superseded:
 		j.time.Refused += l.cost(x, o)
-	case x.over:
+	case x.duplicate:
 	case t.runsOnce() && how != returned && how != stuck:
 		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
 	case o.Class != plan.ClassUnspecified && !waited:
@@ -340,15 +337,14 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	default:
 		l.makeReady(t)
 	}
-	l.touch(j)
-	l.change(j.ID)
+	l.requeue(j)
+	l.notifyJob(j.ID)
 }
 
-// waits says whether a lease waits for a slot at its worker, as far as one can know: they
-// begin in the order in which they were granted.
+// waits reports whether a lease probably waits for a slot. Workers start leases in grant order.
 func (l *Ledger) waits(x *lease) bool {
 	taken := 0
-	for _, o := range l.hands[x.worker].leases {
+	for _, o := range l.loads[x.worker].leases {
 		if x.started || o == x || taken >= x.worker.Slots {
 			break
 		}
@@ -357,34 +353,33 @@ func (l *Ledger) waits(x *lease) bool {
 	return taken >= x.worker.Slots
 }
 
-// cost is how much time of slots an attempt has taken.
+// cost is the slot time of an attempt.
 func (l *Ledger) cost(x *lease, o *plan.Outcome) time.Duration {
 	return o.Elapsed * time.Duration(x.slots)
 }
 
-// timeOf returns what slots have spent on a job since that was last written down.
-func (l *Ledger) timeOf(j *job) plan.SlotTime {
+// takeSlotTime returns the job's slot time that is not logged yet, and resets it.
+func (l *Ledger) takeSlotTime(j *job) plan.SlotTime {
 	t := j.time
 	t.Idle = l.idle - j.idle
-	j.time, j.idle, j.told = plan.SlotTime{}, l.idle, l.now
+	j.time, j.idle, j.timeLogged = plan.SlotTime{}, l.idle, l.now
 	return t
 }
 
-// release takes a lease out of a list. They end nearly in the order of their grants:
-// so those before it are moved, and not the thousands behind.
-func (h *hands) release(x *lease) {
+// remove takes a lease out of the list. Leases end roughly in grant order, so it moves the few
+// before the lease and not the thousands after it.
+func (h *workerLoad) remove(x *lease) {
 	i := slices.Index(h.leases, x)
 	copy(h.leases[1:], h.leases[:i])
 	h.leases[0] = nil
 	h.leases = h.leases[1:]
 }
 
-// settle corrects what a job was charged for a lease, and lets others go on whom a
-// limit has kept back.
+// settle frees an ended lease's slots, and replaces its estimated cost by the real one.
 func (l *Ledger) settle(x *lease) {
 	j := x.task.work.job
 	if j.user.full() {
-		l.look = true
+		l.newWork = true
 		for _, s := range j.user.shares { // time at the quota doesn't count as waiting
 			l.startWait(s)
 		}
@@ -393,30 +388,31 @@ func (l *Ledger) settle(x *lease) {
 	if x.running {
 		j.user.run(-x.slots, l.now)
 	}
-	j.out -= x.cost
+	j.pendingCost -= x.cost
 	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
 }
 
-// noteWaiting notes which leases of a worker wait for a slot there, before several end.
+// noteWaiting marks the leases that wait for a slot. Call it before ending several leases, because
+// each end moves the others forward.
 func (l *Ledger) noteWaiting(w *workers.Worker) {
-	for _, x := range l.handsOf(w).leases {
+	for _, x := range l.loadOf(w).leases {
 		x.waited = l.waits(x)
 	}
 }
 
-func (l *Ledger) tellRevoke(x *lease, reason string) {
+func (l *Ledger) revoke(x *lease, reason string) {
 	if x.worker.Attached {
 		l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, false, reason})
 	}
 }
 
-// everything is behind every position.
-const everything = plan.Position(1 << 62)
+// endOfInput is greater than every position.
+const endOfInput = plan.Position(1 << 62)
 
-// dissolve ends the leases of a range, and takes its batches apart: what of them is
-// not done is nobody's again.
-func (l *Ledger) dissolve(k *work, from, to plan.Position, reason string) {
-	for _, x := range slices.Clone(k.over) {
+// cancelRange ends the leases and drops the tasks that overlap a range. Their unfinished positions
+// become free.
+func (l *Ledger) cancelRange(k *work, from, to plan.Position, reason string) {
+	for _, x := range slices.Clone(k.duplicates) {
 		if x.task.from < to && from < x.task.to {
 			l.end(x, superseded, reason)
 		}
@@ -438,8 +434,8 @@ func (l *Ledger) dissolve(k *work, from, to plan.Position, reason string) {
 	}
 }
 
-// crowd notes whether leases wait for a slot at a worker.
-func (l *Ledger) crowd(w *workers.Worker) {
+// updateCrowded updates the list of workers at which leases wait for a slot.
+func (l *Ledger) updateCrowded(w *workers.Worker) {
 	i, in := slices.BinarySearchFunc(l.crowded, w, func(a, b *workers.Worker) int { return strings.Compare(string(a.Worker), string(b.Worker)) })
 	switch waits := w.Taken > w.Slots; {
 	case waits && !in:
@@ -449,17 +445,17 @@ func (l *Ledger) crowd(w *workers.Worker) {
 	}
 }
 
-// recall asks leases back that wait for a slot while a worker is idle that could
-// have them: there are few, since only short ones wait.
+// recall asks busy workers to return waiting leases that an idle worker could run. It searches at
+// most twice per RecallAfter.
 func (l *Ledger) recall() {
 	if len(l.crowded) == 0 || l.now < l.recallAt {
 		return
 	}
 	from := 0
-	for w := range l.fleet.Hungry(workers.Idle) {
+	for w := range l.fleet.WithDemand(workers.Idle) {
 		if l.recallAt <= l.now {
 			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
-			l.at(l.recallAt, Ticked{})
+			l.schedule(l.recallAt, Ticked{})
 		}
 		for ; from < len(l.crowded); from++ {
 			if l.recallFor(w, l.crowded[from]) {
@@ -473,10 +469,9 @@ func (l *Ledger) recall() {
 	}
 }
 
-// recallFor asks a worker for the lease that it was granted last, if that waits for
-// long and fits another one.
+// recallFor recalls a busy worker's newest lease if it has waited for long and fits w.
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
-	list := l.hands[from].leases
+	list := l.loads[from].leases
 	x := list[len(list)-1]
 	if x.started || x.recalled || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
 		return false

@@ -9,41 +9,41 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// looks is how often a job is looked at while the time runs that it may wait for a worker.
-const looks = 4
+// runnableChecks is how often a job is checked during WaitForWorker.
+const runnableChecks = 4
 
-// lookLater has a job looked at that no worker may be able to run.
-func (l *Ledger) lookLater(j *job) {
-	l.at(l.now.Add(l.cfg.WaitForWorker/looks), hopeDue{j.ID})
+// checkRunnableLater schedules the job's next runnableDue.
+func (l *Ledger) checkRunnableLater(j *job) {
+	l.schedule(l.now.Add(l.cfg.WaitForWorker/runnableChecks), runnableDue{j.ID})
 }
 
-// hopeDue ends a job that no worker could have run for too long.
-func (l *Ledger) hopeDue(id plan.JobID) {
+// runnableDue fails a job that no worker could run for WaitForWorker.
+func (l *Ledger) runnableDue(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil {
 		return
 	}
 	reasons := l.Hopeless(id)
-	if reasons == nil || l.fleet.Attached() == 0 { // a fleet may be started for it
-		j.hoped = l.now
+	if reasons == nil || l.fleet.Attached() == 0 { // a fleet may still be started
+		j.runnableAt = l.now
 	}
-	if l.now.Sub(j.hoped) < l.cfg.WaitForWorker {
-		l.lookLater(j)
+	if l.now.Sub(j.runnableAt) < l.cfg.WaitForWorker {
+		l.checkRunnableLater(j)
 		return
 	}
 	l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 
-// Hopeless returns why no worker that is here can run what is next of a job, however free it
-// may be; nil when one can, and when the job itself is what waits.
+// Hopeless returns why no known worker can run a job's next batch, even with a free slot. It
+// returns nil if a worker can, or if the job waits for another reason.
 func (l *Ledger) Hopeless(id plan.JobID) []why.Reason {
 	j := l.jobs[id]
-	if j == nil || j.leases > 0 || l.holds(j).Kind != why.Nothing {
+	if j == nil || j.leases > 0 || l.blocked(j).Kind != why.Nothing {
 		return nil
 	}
 	t := l.next(j.work)
-	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.suits(t, w).Kind == why.Nothing }) {
+	if t == nil || l.fleet.Some(func(w *workers.Worker) bool { return w.Session == 0 || l.canRun(t, w).Kind == why.Nothing }) {
 		return nil
 	}
 	return l.explainWorkers(t)

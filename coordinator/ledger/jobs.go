@@ -12,119 +12,118 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// job is the leader's side of a job that has not ended.
+// job is the leader's volatile state of a live job.
 type job struct {
 	*state.Job
-	work    *work // the current stage
-	user    *user
-	share   *share
-	queue   *queue // nil while the job has nothing to lease
-	index   int    // in queue
-	leases  int    // that are out
-	batches uint32 // numbered so far
-	wasted  int64
-	filed   plan.Position // up to where its dead letters go into objects
-	time    plan.SlotTime // that is not written down yet
-	told    plan.Time     // when that last was
-	idle    time.Duration // of the fleet's, when that was
-	sent    plan.Position // up to where a result that goes as it is read is on its way
+	work          *work // the current stage
+	user          *user
+	share         *share
+	queue         *queue // nil while the job has nothing to lease
+	index         int    // in queue
+	leases        int    // active ones
+	batches       uint32 // the last batch number
+	wasted        int64
+	lettersPacked plan.Position // dead letters up to here are being packed
+	time          plan.SlotTime // not logged yet
+	timeLogged    plan.Time     // when time was last logged
+	idle          time.Duration // the ledger's idle time at that moment
+	sent          plan.Position // a read-once result is sent up to here
 
-	weight int64     // in thousandths
-	spent  float64   // virtual time: work granted so far, by weight
-	out    int64     // of that, for leases that are out: an estimate, in nanoseconds
-	hungry plan.Time // since when it has something to lease, and got no lease; while it is queued
+	weight       int64     // in thousandths
+	virtualTime  float64   // the work granted so far, divided by weight
+	pendingCost  int64     // the estimated cost of its active leases, in nanoseconds
+	waitingSince plan.Time // when it was last queued or got a lease
 
-	claimed *workers.Worker // gets nothing more until a batch can have all of it
+	reserved *workers.Worker // runs empty for a batch that needs a whole worker
 
-	arriving plan.Time // when its client was last heard of that uploads files
-	hoped    plan.Time // when a worker was last seen to run it, or to be able to
+	arriving   plan.Time // when its client last uploaded
+	runnableAt plan.Time // when a worker last ran it, or could have
 }
 
-// work is what is to be done of the stage that a job is at: positions are done,
-// in a task, or nobody's.
+// work is the unfinished part of a job's current stage. Each position is done, in a task, or free.
 type work struct {
-	job     *job
-	stage   int
-	kind    plan.Kind
-	pool    *pool
-	durable *state.Stage
-	plan    *plan.Stage // nil for planning
-	free    cut.Set     // nobody's
-	tasks   cut.Spans[*task]
-	over    []*lease // whose batches others do, too
-	shared  cut.Set  // where that is or was so: once is enough
-	ready   []*task  // of them, those that wait for a worker, by position
+	job        *job
+	stage      int
+	kind       plan.Kind
+	pool       *pool
+	durable    *state.Stage
+	plan       *plan.Stage // nil for planning
+	free       cut.Set     // positions that are not cut yet
+	tasks      cut.Spans[*task]
+	duplicates []*lease // leases whose ranges other tasks also process
+	raced      cut.Set  // ranges that have had speculative execution, which happens once
+	ready      []*task  // tasks that wait for a worker, by position
 
-	// withheld is up to where another leader may have granted leases, of which it
-	// is not known yet who has them.
+	// withheld is the position up to which the previous leader may have granted leases. It is 0
+	// once that leader's workers have reported.
 	withheld plan.Position
-	excluded exclusions             // workers that can run nothing of it
-	since    uint64                 // how many facts its leases rest on
-	packing  map[plan.Position]bool // piles that are being put into objects, by their start
-	inline   int                    // bytes of its inputs that are in no object yet
+	excluded exclusions             // workers that can't run the stage
+	basis    uint64                 // the number of facts that its leases depend on
+	packing  map[plan.Position]bool // the starts of piles that are being packed
+	inline   int                    // input bytes that are not in an object yet
 	pace     pace
 	breaker  breaker
 	parked   bool       // a task is or was parked
-	suspects bool       // some of its tasks may be
-	lately   [2]success // of different workers, the last first
+	suspects bool       // a task may be a suspect
+	recent   [2]success // of two different workers, the latest first
 }
 
-// success is a batch that a worker has done.
+// success is the time at which a worker finished a batch.
 type success struct {
 	worker *workers.Worker
 	at     plan.Time
 }
 
-// task is a batch to be done, with what is known of its failures.
+// task is an unfinished batch with its history of failures.
 type task struct {
 	work      *work
 	kind      plan.Kind
 	from, to  plan.Position
 	number    uint32
 	tries     uint32 // leases so far
-	lease     *lease // that is out, or nil
+	lease     *lease // the active lease, or nil
 	retryAt   plan.Time
-	preempted bool       // it has lost its slots to another user, and takes only one from now on
-	ran       bool       // it may be started only once, and was
-	parked    bool       // it failed for the last time, and may turn out not to be needed
-	spent     uint32     // attempts of its kind
-	lost      uint32     // how often in a row with its worker
-	excluded  exclusions // workers that leave it to others
+	preempted bool   // it was preempted, and takes only one slot from now on
+	ran       bool   // it may start only once, and has started
+	parked    bool   // it has no attempt left, and waits for other batches
+	spent     uint32 // attempts spent in its current kind
+	lost      uint32 // how often in a row it was lost with its worker
+	excluded  exclusions
 
-	// Of a batch that breaks what processes it:
-	said      complaint // last
-	broken    uint32    // how many attempts it has broken
-	partOf    uint32    // the number of the batch that was cut first
-	inherited uint32    // of them, those of what it is a part of
-	since     plan.Time // when it, or what it is a part of, failed first
-	timed     bool      // one of them ran for too long
-	single    bool      // it can't be cut
-	alone     bool      // it gets all of a worker
-	suspect   bool      // it waits for others to succeed
+	// For bisection:
+	lastErr         attemptError
+	processFailures uint32    // attempts spent before its kind changed
+	partOf          uint32    // the number of the original batch
+	inherited       uint32    // attempts spent before it was split off
+	firstFailure    plan.Time // of the task or of its original batch
+	timedOut        bool      // an attempt ran too long
+	indivisible     bool      // a worker found no place to cut it
+	alone           bool      // it needs a whole worker
+	suspect         bool      // it is parked until another batch succeeds
 }
 
-// lease is a worker's right to try a task.
+// lease is a worker's right to attempt a task.
 type lease struct {
-	fence    plan.Fence
-	task     *task
-	worker   *workers.Worker
-	granted  plan.Time
-	slots    int
-	cost     int64         // what its job was charged for it, in nanoseconds
-	limit    time.Duration // of its time; 0 for none
-	running  bool          // it has a slot, by the order of the grants
-	began    plan.Time     // since when
-	started  bool          // its worker has said so
-	over     bool          // others do its batch, too
-	waited   bool          // for a slot, when its worker was lost
-	read     plan.Progress // how far it was
-	moved    plan.Time     // when that changed
-	recalled bool
-	again    bool // it had ended in this term, and its worker still holds it: it was counted
+	fence      plan.Fence
+	task       *task
+	worker     *workers.Worker
+	granted    plan.Time
+	slots      int
+	cost       int64         // the estimate charged to its job, in nanoseconds
+	limit      time.Duration // its time limit; 0 for none
+	running    bool          // it has a slot, going by the grant order
+	began      plan.Time     // when it got the slot
+	started    bool          // the worker has reported its start
+	duplicate  bool          // other tasks also process its range
+	waited     bool          // it had no slot when noteWaiting ran
+	read       plan.Progress // the last reported progress
+	progressAt plan.Time     // when read last changed
+	recalled   bool
+	readopted  bool // it had ended in this term, so its failure is counted already
 }
 
-// takeUp takes up a job: a new one, or one that a new leader finds.
-func (l *Ledger) takeUp(sj *state.Job) *job {
+// startJob makes a job live: a new one, a retried one, or one that a new leader finds.
+func (l *Ledger) startJob(sj *state.Job) *job {
 	j := &job{Job: sj, weight: 1000, idle: l.idle}
 	if w := sj.Settings.Weight; w > 0 {
 		j.weight = max(int64(w*1000), 1)
@@ -145,27 +144,26 @@ func (l *Ledger) takeUp(sj *state.Job) *job {
 		}
 	}
 	if d := sj.Settings.Delay; d > 0 {
-		l.at(max(sj.Submitted.Add(d), l.now), jobDue{j.ID})
+		l.schedule(max(sj.Submitted.Add(d), l.now), jobDue{j.ID})
 	}
 	if d := sj.Settings.Deadline; d > 0 {
-		l.at(sj.Began().Add(d), jobDue{j.ID})
+		l.schedule(sj.Began().Add(d), jobDue{j.ID})
 	}
 	if j.Uploading {
 		l.fileArriving(FileArriving{j.ID})
-		l.at(j.arriving.Add(l.cfg.UploadGone), uploadDue{j.ID})
+		l.schedule(j.arriving.Add(l.cfg.UploadGone), uploadDue{j.ID})
 	}
-	j.hoped = l.now
-	l.lookLater(j)
-	l.touch(j)
+	j.runnableAt = l.now
+	l.checkRunnableLater(j)
+	l.requeue(j)
 	return j
 }
 
-// beginWork finds what is to be done of the stage that a job is at: all but
-// what is done, as it was cut before where it failed. Outputs that are too many
-// for the stage that collects them are merged first.
+// beginWork sets up the job's current stage. Failed ranges keep their bounds. If the stage collects
+// too many outputs, merges of those come first.
 func (l *Ledger) beginWork(j *job) {
 	stage, g := j.Current()
-	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), since: l.state.Facts}
+	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
 	l.packInputs(k)
 	merges := l.mergeRanges(k)
@@ -194,8 +192,8 @@ func (l *Ledger) beginWork(j *job) {
 	}
 	for _, x := range g.Failed.List {
 		t := l.addTask(k, x.From, x.To)
-		t.spent, t.since, t.said = x.Value.Spent, l.now, complaint{class: x.Value.Class, failure: x.Value.Detail}
-		t.ran = t.runsOnce() && t.spent > 0 && (!j.allowsBad() || t.said.class == plan.ClassExpired) // else it may be a new half
+		t.spent, t.firstFailure, t.lastErr = x.Value.Spent, l.now, attemptError{class: x.Value.Class, failure: x.Value.Detail}
+		t.ran = t.runsOnce() && t.spent > 0 && (!j.allowsBad() || t.lastErr.class == plan.ClassExpired) // otherwise it may be a new half
 		l.backOff(t)
 	}
 }
@@ -216,7 +214,7 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 	if !k.job.StagePlan(k.stage-1).Mergeable || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
-	large := before.Bytes / int64(l.cfg.MergeFanIn) // what would only be copied
+	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
 	list := before.Done.List
 	for i := 0; i < len(list); {
 		n := i
@@ -234,7 +232,7 @@ func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
 func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	k.job.batches++
 	t := &task{work: k, kind: k.kind, from: from, to: to, number: k.job.batches}
-	for _, x := range k.over { // programs tell what they write by the number of their attempt
+	for _, x := range k.duplicates { // programs name their files by the attempt number
 		if x.task.from < to && from < x.task.to {
 			t.tries = max(t.tries, x.task.tries)
 		}
@@ -244,7 +242,7 @@ func (l *Ledger) addTask(k *work, from, to plan.Position) *task {
 	return t
 }
 
-// dropTask takes a task away that is done, or is to be cut otherwise.
+// dropTask removes a task that is done or will be cut again.
 func (k *work) dropTask(t *task) {
 	k.unready(t)
 	if i := k.tasks.After(t.from); i < len(k.tasks.List) && k.tasks.List[i].Value == t {
@@ -265,13 +263,13 @@ func (k *work) readyIndex(t *task) (int, bool) {
 func (l *Ledger) makeReady(t *task) {
 	t.retryAt, t.parked, t.suspect = 0, false, false
 	if t.usedUp() {
-		l.waitFor(t, 1) // not in this step: it may end the job
+		l.waitFor(t, 1) // abandon may end the job, so it runs in a later step
 		return
 	}
 	if i, found := t.work.readyIndex(t); !found {
 		t.work.ready = slices.Insert(t.work.ready, i, t)
 	}
-	l.look = true
+	l.newWork = true
 }
 
 func (k *work) unready(t *task) {
@@ -280,47 +278,47 @@ func (k *work) unready(t *task) {
 	}
 }
 
-// rangeOf returns where a task is.
+// rangeOf returns the task's range.
 func (t *task) rangeOf() plan.Range {
 	return plan.Range{Job: t.work.job.ID, Stage: t.work.stage, From: t.from, To: t.to}
 }
 
-// touch puts a job into the right queue, or takes it out. Call it after any change to the job.
-func (l *Ledger) touch(j *job) {
-	ready := l.jobs[j.ID] == j && l.jobHolds(j).Kind == why.Nothing && j.open(l)
+// requeue puts a job into the right queue, or takes it out. Call it after any change to the job.
+func (l *Ledger) requeue(j *job) {
+	ready := l.jobs[j.ID] == j && l.jobBlocked(j).Kind == why.Nothing && j.hasLeasable(l)
 	if j.queue != nil && (!ready || j.queue.pool != j.work.pool) {
 		l.dequeue(j)
 	}
 	if ready && j.queue == nil {
 		l.enqueue(j)
 	}
-	if j.claimed != nil && (!ready || j.user.full() || !l.needsAll(j, j.claimed)) {
-		l.release(j)
+	if j.reserved != nil && (!ready || j.user.full() || !l.needsAll(j, j.reserved)) {
+		l.unreserve(j)
 	}
 }
 
-// needsAll says whether a batch waits that needs all of a worker, and could have it.
+// needsAll reports whether a ready batch needs a whole worker and can run on w.
 func (l *Ledger) needsAll(j *job, w *workers.Worker) bool {
-	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.suits(t, w).Kind == why.Nothing }
+	could := func(t *task) bool { return t.wantsAll() && l.leasable(t) && l.canRun(t, w).Kind == why.Nothing }
 	return slices.ContainsFunc(j.work.ready, could)
 }
 
-// open says whether a job has anything that could be leased now.
-func (j *job) open(l *Ledger) bool {
+// hasLeasable reports whether the job has a batch that could be leased now.
+func (j *job) hasLeasable(l *Ledger) bool {
 	_, _, ok := l.uncut(j.work)
 	return ok || slices.ContainsFunc(j.work.ready, l.leasable)
 }
 
-// placing says whether a worker has begun to put a job's files in their places. That is
-// finished whatever comes: what was there before may be half gone.
+// placing reports whether a worker has begun to move the job's files into place. That step can't be
+// cancelled, because the old output may be partly gone.
 func (j *job) placing() bool { return j.work.places() && j.work.begun() }
 
-// begun says whether a worker has had any batch of a stage, or may have one from another leader.
+// begun reports whether a batch of the stage was leased, or may have been by a previous leader.
 func (k *work) begun() bool {
 	return k.withheld > 0 || slices.ContainsFunc(k.tasks.List, func(s cut.Span[*task]) bool { return s.Value.tries > 0 })
 }
 
-// jobDue looks at a job whose delay is over, or whose time.
+// jobDue fails a job at its deadline, and otherwise checks whether it can run again.
 func (l *Ledger) jobDue(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil {
@@ -330,17 +328,17 @@ func (l *Ledger) jobDue(id plan.JobID) {
 		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return
 	}
-	l.strandStage(j.work)
-	l.touch(j)
+	l.checkStageExcluded(j.work)
+	l.requeue(j)
 }
 
-// endJob ends a job otherwise than done.
+// endJob ends a job as failed or cancelled.
 func (l *Ledger) endJob(j *job, phase state.Phase, why state.Fault) {
-	l.fact(&state.JobEnded{At: l.now, Job: j.ID, Phase: phase, Fault: why, Time: l.timeOf(j), Resumable: j.resumable(), Numbered: j.batches})
-	l.close(j)
+	l.record(&state.JobEnded{At: l.now, Job: j.ID, Phase: phase, Fault: why, Time: l.takeSlotTime(j), Resumable: j.resumable(), Numbered: j.batches})
+	l.closeJob(j)
 }
 
-// resumable says whether a job could be continued if it failed now. The last step of a commit
+// resumable reports whether a job could be continued if it failed now. The last step of a commit
 // can't: it follows a listing of the output folder, which would be stale by then.
 func (j *job) resumable() bool {
 	if j.Settings.Once || j.Settings.Stream || j.PlanOnly || j.Uploading || j.Before != nil {
@@ -349,23 +347,23 @@ func (j *job) resumable() bool {
 	return !j.work.isSerial() && !j.work.places()
 }
 
-// places says whether the stage moves the job's files into the output folder.
+// places reports whether the stage moves the job's files into the output folder.
 func (k *work) places() bool { return k.commits() && k.stage == len(k.job.Plan.Stages) }
 
-// commits says whether the stage is a step of the commit of the job's files.
+// commits reports whether the stage is a step of the commit of the job's files.
 func (k *work) commits() bool { return k.plan != nil && k.plan.Commits }
 
-// close lets go of a job that has ended.
-func (l *Ledger) close(j *job) {
-	l.dissolve(j.work, 0, everything, "the job has ended")
+// closeJob releases the leases and outputs of an ended job, and schedules its expiry.
+func (l *Ledger) closeJob(j *job) {
+	l.cancelRange(j.work, 0, endOfInput, "the job has ended")
 	delete(l.jobs, j.ID)
 	l.totals.Ended[j.Phase]++
-	l.touch(j)
+	l.requeue(j)
 	l.endWork(j)
 	if j.user.jobs--; j.user.jobs == 0 {
 		delete(l.users, j.user.name)
 	}
-	l.change(j.ID)
+	l.notifyJob(j.ID)
 	result, letters := j.Keeps()
 	if letters && !result {
 		for i := range j.Stages {

@@ -1,17 +1,14 @@
-// Package ledger decides who gets what, and what a failure means: cutting,
-// leasing, retrying, sharing and ending of jobs. It is deterministic and does no
-// I/O: time and randomness are arguments, and what it wants done comes back from
-// [Ledger.Step], its one door.
+// Package ledger schedules jobs: it cuts batches, leases them to workers, and decides what each
+// failure means. It is deterministic and does no I/O. [Ledger.Step] takes an event, the time and a
+// random seed, and returns what the shell must do.
 //
-// A fact changes the [state.State] at once, and every replica that reads it in
-// the log alike. What others may rely on is a promise: the shell keeps it back
-// until every fact before it is durable. What may be lost (who is attached, which
-// leases are out, how fast everybody is) is the leader's alone; a new leader
-// learns it from the workers.
+// A fact changes the [state.State] at once, and changes each replica when it reads the log. A
+// promise is an order that others rely on, so the shell holds it until all earlier facts are
+// durable. Sessions, leases and speeds exist only in the leader's memory; a new leader learns them
+// from the workers.
 //
-// Who asks "may this run there, and if not, why?" finds the answer in fit, "when is
-// a lease given back?" in end, "what does this failure mean?" in the table
-// failures, "how large is the next batch?" in package cut.
+// To follow a failing batch, read outcome, then fail and decide in failures.go, then bad.go.
+// docs/architecture.md says where each of the other rules is.
 package ledger
 
 import (
@@ -23,28 +20,28 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Ledger is the leader's side: a State, and what may be lost.
+// Ledger is a leader's state: the durable State and the volatile scheduling state.
 type Ledger struct {
-	cfg      Config
-	state    *state.State
-	log      plan.LogID
-	term     plan.Term
-	now      plan.Time
-	seed     uint64
-	thawed   plan.Time     // when it had last stood still
-	idle     time.Duration // that slots had nothing to do, all together
-	recallAt plan.Time     // when waiting leases may next be recalled
-	raceAt   plan.Time     // when leases are next looked through for slow ones
+	cfg       Config
+	state     *state.State
+	log       plan.LogID
+	term      plan.Term
+	now       plan.Time
+	seed      uint64
+	resumedAt plan.Time     // when the leader last resumed after a suspension
+	idle      time.Duration // the total idle time of all slots
+	recallAt  plan.Time     // when waiting leases may next be recalled
+	raceAt    plan.Time     // the time of the next search for stragglers
 
 	fleet   *workers.Fleet
-	hands   map[*workers.Worker]*hands
-	crowded []*workers.Worker // leases wait for a slot there; by name
-	woken   []*workers.Worker // to be asked at the end of the step
-	look    bool              // something may fit now that did not: all are asked
+	loads   map[*workers.Worker]*workerLoad
+	crowded []*workers.Worker // workers at which leases wait for a slot, by name
+	woken   []*workers.Worker // workers to feed at the end of the step
+	newWork bool              // a batch may have become available to any worker
 	awaited map[plan.WorkerID]bool
-	awaitBy plan.Time // until when they are waited for
+	awaitBy plan.Time // the end of the grace period for awaited
 
-	jobs       map[plan.JobID]*job // that have not ended
+	jobs       map[plan.JobID]*job // live jobs
 	users      map[string]*user
 	pools      map[string]*pool
 	waiting    []*share            // shares with queued jobs
@@ -53,34 +50,32 @@ type Ledger struct {
 	leases     map[plan.Fence]*lease
 	lastGrant  plan.Time
 	duplicated int    // leases whose ranges other batches also process
-	last       uint64 // the number of the last lease
+	lastLease  uint64 // the number of the last lease
 
 	timers   timers
-	expiry   plan.Time // when ended jobs are looked through
-	held     holding
+	expiry   plan.Time // the time of the next expiryDue
+	memory   memoryUse
 	prunable int // ended jobs that are not pinned
 	decision Decision
-	early    Decision   // of New, for the first step
-	changed  plan.JobID // told last in this step
+	initial  Decision   // what New decided; the first step returns it
+	changed  plan.JobID // the job last notified in this step
 	totals   Totals
 }
 
-// Decision is what a step wants done. It is good until the next one.
+// Decision is the result of a step. It is valid until the next step.
 type Decision struct {
-	// Orders are carried out at once. One that is lost on its way to a worker is
-	// made good by the worker's next attach.
+	// Orders are carried out at once. If one is lost, its worker's next attach repairs that.
 	Orders []Order
-	// Facts go to the log, in order. They are applied already.
+	// Facts go to the log, in order. They are already applied.
 	Facts []state.Fact
-	// Promises are carried out when all facts up to here, of this step and of those
-	// before, are durable.
+	// Promises are carried out when the facts of this step and all earlier steps are durable.
 	Promises []Order
 	// Wake is when to step with [Ticked] if nothing else happens before.
 	Wake plan.Time
 }
 
-// New returns the ledger of a leader that begins a term over a state. It panics
-// when cfg does not check, or the term is not higher than every one before.
+// New returns the ledger for a leader's new term. It panics if cfg is invalid, or the term is not
+// higher than all earlier ones.
 func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Time) *Ledger {
 	if err := cfg.Check(); err != nil {
 		panic(fmt.Sprintf("ledger: %v", err))
@@ -88,20 +83,20 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
 	}
-	for _, j := range s.Jobs { // whose clock may have been ahead
+	for _, j := range s.Jobs { // the previous leader's clock may have been ahead
 		at = max(at, j.Submitted, j.Ended)
 	}
 	l := &Ledger{
 		cfg: cfg, state: s, log: log, term: term, now: at, expiry: plan.Never,
-		fleet: workers.New(cfg.Fleet), hands: map[*workers.Worker]*hands{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
+		fleet: workers.New(cfg.Fleet), loads: map[*workers.Worker]*workerLoad{}, awaited: map[plan.WorkerID]bool{}, awaitBy: at.Add(cfg.Grace),
 		jobs: map[plan.JobID]*job{}, users: map[string]*user{}, leases: map[plan.Fence]*lease{},
-		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, held: newHolding(0),
+		pools: map[string]*pool{}, excluding: map[plan.JobID]bool{}, memory: newMemoryUse(0),
 	}
 	l.timers.less, l.candidates.less = timer.before, l.servedBefore
 	for _, id := range s.Workers {
 		l.fleet.Expect(id, at)
 		l.awaited[id] = true
-		l.watch(l.fleet.Get(id))
+		l.scheduleCheck(l.fleet.Get(id))
 	}
 	for _, j := range s.Jobs {
 		if j.Phase.Over() {
@@ -109,31 +104,30 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 			l.packRest(j)
 			l.countEnded(j, 1)
 		} else {
-			l.takeUp(j)
+			l.startJob(j)
 		}
 	}
 	if len(l.awaited) > 0 {
-		l.at(l.awaitBy, awaitedDue{})
+		l.schedule(l.awaitBy, graceDue{})
 	}
-	l.fact(&state.TermBegan{Term: term}) // what is leased of the jobs above does not rest on it
-	l.early, l.decision = l.decision, Decision{}
+	l.record(&state.TermBegan{Term: term}) // last, so that the leases of existing jobs don't depend on it
+	l.initial, l.decision = l.decision, Decision{}
 	return l
 }
 
-// Now is the time of the last step; at first that of the state, whose clock may have been ahead.
+// Now is the time of the last step. Before the first step it may be ahead of the leader's clock.
 func (l *Ledger) Now() plan.Time { return l.now }
 
-// State returns the durable part, to be read and not changed.
+// State returns the durable state. The caller must not change it.
 func (l *Ledger) State() *state.State { return l.state }
 
-// Step takes what happened, at a time and with a random seed of its own, and
-// returns what to do.
+// Step handles an event at a time, with a fresh random seed, and returns what to do.
 func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.begin(at, seed)
 	for d := l.timers.due(l.now); d != nil; d = l.timers.due(l.now) {
-		l.take(d) // a deadline is an event like others, and comes before them
+		l.handle(d) // due timers come before the event
 	}
-	l.take(e)
+	l.handle(e)
 	l.match()
 	l.preempt()
 	l.recall()
@@ -145,10 +139,10 @@ func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Orders)
 	clear(l.decision.Promises)
-	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.early.Orders...), Promises: l.decision.Promises[:0], Facts: l.early.Facts} // the log keeps those before
-	l.early, l.changed = Decision{}, 0
+	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: l.decision.Promises[:0], Facts: l.initial.Facts} // the log still uses the previous Facts slice
+	l.initial, l.changed = Decision{}, 0
 	if wake := l.timers.next(); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill {
-		l.thawed = at // what workers said meanwhile is still to be heard
+		l.resumedAt = at // the workers' heartbeats are still unread
 	}
 	if at > l.now { // a new leader's clock may lag the old one's
 		l.idle += at.Sub(l.now) * time.Duration(l.fleet.Free)
@@ -157,8 +151,8 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	l.seed = seed
 }
 
-// fact makes something true for good.
-func (l *Ledger) fact(f state.Fact) {
+// record applies a fact, and adds it to the decision for the log.
+func (l *Ledger) record(f state.Fact) {
 	if err := l.state.Apply(f); err != nil {
 		panic("ledger: " + err.Error())
 	}
@@ -169,15 +163,15 @@ func (l *Ledger) fact(f state.Fact) {
 func (l *Ledger) order(o Order)   { l.decision.Orders = append(l.decision.Orders, o) }
 func (l *Ledger) promise(o Order) { l.decision.Promises = append(l.decision.Promises, o) }
 
-// change tells those who watch a job, once a step for the same one.
-func (l *Ledger) change(id plan.JobID) {
+// notifyJob notifies a job's watchers. Consecutive calls for one job in a step count once.
+func (l *Ledger) notifyJob(id plan.JobID) {
 	if l.changed != id {
 		l.changed = id
 		l.promise(Changed{id})
 	}
 }
 
-func (l *Ledger) take(e Event) {
+func (l *Ledger) handle(e Event) {
 	switch e := e.(type) {
 	case JobSubmitted:
 		l.jobSubmitted(e)
@@ -202,7 +196,7 @@ func (l *Ledger) take(e Event) {
 	case OutputPacked:
 		l.outputPacked(e)
 	case NameBanned:
-		l.fact(&state.BanSet{Name: e.Name, Banned: e.Banned})
+		l.record(&state.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:
 		l.workersCordoned(e)
 	case WorkersDrained:
@@ -211,8 +205,8 @@ func (l *Ledger) take(e Event) {
 		l.workerAttached(e)
 	case SessionLost:
 		l.sessionLost(e)
-	case WorkerRefused:
-		l.workerRefused(e)
+	case WorkerPortClosed:
+		l.workerPortClosed(e)
 	case Gossiped:
 		l.gossiped(e)
 	case Heartbeat:
@@ -225,12 +219,12 @@ func (l *Ledger) take(e Event) {
 		l.workerDraining(e)
 	case Ticked:
 	default:
-		l.takeDue(e)
+		l.handleDue(e)
 	}
 }
 
-// takeDue takes an event that time has brought.
-func (l *Ledger) takeDue(e Event) {
+// handleDue handles a timer's event.
+func (l *Ledger) handleDue(e Event) {
 	switch e := e.(type) {
 	case workerDue:
 		l.workerDue(e.worker)
@@ -240,10 +234,10 @@ func (l *Ledger) takeDue(e Event) {
 		l.jobDue(e.job)
 	case uploadDue:
 		l.uploadDue(e.job)
-	case hopeDue:
-		l.hopeDue(e.job)
-	case awaitedDue:
-		l.gathered()
+	case runnableDue:
+		l.runnableDue(e.job)
+	case graceDue:
+		l.endGrace()
 	case expiryDue:
 		l.expiryDue()
 	default:

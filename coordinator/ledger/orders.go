@@ -9,10 +9,10 @@ import (
 // Order is something for the shell to do. The types are returned by value.
 type Order any
 
-// To workers. A worker is meant with the session that it had.
+// Orders for workers. Each applies only to the session that it names.
 type (
-	// Attached answers an attach: the leases of the inventory that go on, and
-	// those that must stop. Acknowledgements and grants follow.
+	// Attached answers an attach. Keep lists the worker's leases that continue, and Drop those that
+	// must stop. Acknowledgements and grants follow.
 	Attached struct {
 		Worker           plan.WorkerID
 		Session          plan.SessionID
@@ -20,7 +20,7 @@ type (
 		Lease, Heartbeat plan.Duration
 		Keep, Drop       []plan.Fence
 	}
-	// RefuseSession ends a session that is not taken up.
+	// RefuseSession ends a session that the ledger doesn't accept.
 	RefuseSession struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -33,15 +33,15 @@ type (
 		Session  plan.SessionID
 		Sequence uint64
 	}
-	// Grant gives a lease to a worker, as soon as the first After facts are durable.
-	// That is nearly always so already.
+	// Grant gives a lease to a worker once the first After facts are durable. Usually they already
+	// are.
 	Grant struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Lease   *plan.Lease
 		After   uint64
 	}
-	// Revoke ends a lease, or asks for one back that has not started.
+	// Revoke ends a lease. With IfWaiting, it applies only if the lease has not started.
 	Revoke struct {
 		Worker    plan.WorkerID
 		Session   plan.SessionID
@@ -49,15 +49,15 @@ type (
 		IfWaiting bool
 		Reason    string
 	}
-	// Acknowledge tells a worker that it can forget an outcome: it is taken, or,
-	// with a reason, refused, and then its output is of no use.
+	// Acknowledge lets a worker forget an outcome. If Refused has a reason, the outcome doesn't
+	// count and its output is unused.
 	Acknowledge struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
 		Fence   plan.Fence
 		Refused string
 	}
-	// DrainWorker tells a worker to drain: running leases may take so long.
+	// DrainWorker asks a worker to finish its running leases within a time, and leave.
 	DrainWorker struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
@@ -65,7 +65,7 @@ type (
 	}
 )
 
-// To clients.
+// Orders for clients.
 type (
 	// Answer answers a client's request.
 	Answer struct {
@@ -75,9 +75,9 @@ type (
 		// Existed: the submission's key was known.
 		Existed bool
 	}
-	// Changed tells watchers that a job is not as it was.
+	// Changed notifies watchers that a job has changed.
 	Changed struct{ Job plan.JobID }
-	// WorkerChanged tells that a worker is not as it was.
+	// WorkerChanged reports that a worker's state may have changed.
 	WorkerChanged struct{ Worker plan.WorkerID }
 )
 
@@ -86,42 +86,40 @@ type AnswerCode uint8
 
 // The codes.
 const (
-	AnswerOK        AnswerCode = iota // it is done
+	AnswerOK        AnswerCode = iota // the request succeeded
 	AnswerNotFound                    // there is no such job
 	AnswerKeyTaken                    // the key belongs to another job
-	AnswerForgotten                   // the job of that key was forgotten
+	AnswerForgotten                   // the key's job was forgotten
 	AnswerEnded                       // the job has ended
-	AnswerFull                        // there are too many: try again later
+	AnswerFull                        // a limit is reached: try again later
 	AnswerRunning                     // the job has not ended
-	AnswerNothing                     // there is nothing of the kind
-	AnswerHeavy                       // the jobs that are kept take too much memory
+	AnswerNothing                     // the job has nothing to retry
+	AnswerHeavy                       // live and kept jobs take too much memory
 	AnswerPlacing                     // the job's files are being put in place
 	AnswerKept                        // too many jobs have a keep time of their own
 )
 
-// To the store, and to all who keep something of a job.
+// Orders for the store, and for workers that keep data of a job.
 type (
-	// Pack asks for small outputs to be put into an object: the answer is
-	// [OutputPacked].
+	// Pack asks the shell to write small outputs to one object. It answers with [OutputPacked].
 	Pack struct {
 		Range plan.Range
 		Data  []byte
 	}
-	// DropStage says that the outputs of a stage are not needed any more.
+	// DropStage deletes the outputs of a stage.
 	DropStage struct {
 		Job   plan.JobID
 		Stage int
 	}
-	// DropObjects says the same of single ones.
+	// DropObjects deletes single objects.
 	DropObjects struct{ Objects []string }
-	// JobEnded tells that a job has ended: workers can let go of what they keep for
-	// it.
+	// JobEnded announces a job's end. Workers can free what they keep for it.
 	JobEnded struct {
 		Job   plan.JobID
 		Phase state.Phase
-		// Drop: nothing is needed of its outputs.
+		// Drop: all outputs of the job can be deleted.
 		Drop bool
 	}
-	// JobForgotten tells that an ended job is kept no longer, nor is its result.
+	// JobForgotten announces that an ended job and its result are no longer kept.
 	JobForgotten struct{ Job plan.JobID }
 )

@@ -14,15 +14,15 @@ import (
 func (l *Ledger) outcomeReported(e OutcomeReported) {
 	w := l.fleet.Of(e.Worker, e.Session)
 	if w == nil {
-		return // it is told again when the worker attaches
+		return // the worker repeats it when it attaches
 	}
 	l.fleet.Hear(w, l.now)
 	l.outcome(w, &e.Outcome)
 	l.wake(w)
 }
 
-// outcome takes what a worker says of an attempt. One that is done counts if its
-// range is still wanted, whoever granted the lease, and however late it comes.
+// outcome handles the end of an attempt. A success counts if its range is still needed, even if it
+// is late or another leader granted the lease.
 func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
 	x := l.leases[o.Fence]
 	if x != nil && x.worker != w {
@@ -30,10 +30,10 @@ func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
 	}
 	refused := ""
 	if o.Class.Done() {
-		refused = l.refuses(o.Fence, o.Kind, o.Range)
+		refused = l.whyStale(o.Fence, o.Kind, o.Range)
 	}
 	if refused != "" && (l.state.Holds(o.Range, o.Output.Object) || l.state.HoldsLetters(o.Range.Job, o.Letters.Object)) {
-		l.promise(Acknowledge{w.Worker, w.Session, o.Fence, ""}) // it has won, and was not told
+		l.promise(Acknowledge{w.Worker, w.Session, o.Fence, ""}) // a repeated report of the winner
 		return
 	}
 	l.promise(Acknowledge{w.Worker, w.Session, o.Fence, refused})
@@ -45,16 +45,16 @@ func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
 		}
 		if x != nil {
 			l.end(x, reported, "")
-			l.dissolve(x.task.work, x.task.from, x.task.to, refused)
-			l.touch(x.task.work.job)
+			l.cancelRange(x.task.work, x.task.from, x.task.to, refused)
+			l.requeue(x.task.work.job)
 		}
 	case o.Class.Done():
-		l.done(x, w, o)
+		l.batchDone(x, w, o)
 	case x != nil && o.Elapsed > 0 && (o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, stopped, "")
-	case x != nil && (x.again || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
+	case x != nil && (x.readopted || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, returned, "")
-	case x != nil && len(o.Widenings) > 0 && !x.over && x.task.mayRestart() && !x.task.unneeded():
+	case x != nil && len(o.Widenings) > 0 && !x.duplicate && x.task.mayRestart() && !x.task.unneeded():
 		l.restart(x, o)
 	case x != nil:
 		l.end(x, reported, "")
@@ -62,15 +62,15 @@ func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
 	}
 }
 
-// refuses says why an attempt can't count, or go on; empty if it can.
-func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
+// whyStale returns why an attempt can't count or continue, or "" if it can.
+func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	if f.Log != l.log {
 		return "it belongs to another coordinator's log"
 	}
-	if !l.state.Founded(f) {
+	if !l.state.BasisIntact(f) {
 		return "it depends on state that was lost in a failover"
 	}
-	if refused := l.state.Refuses(kind, r); refused != "" {
+	if refused := l.state.WhyObsolete(kind, r); refused != "" {
 		return refused
 	}
 	if f.Basis < l.state.Job(r.Job).Basis {
@@ -82,8 +82,8 @@ func (l *Ledger) refuses(f plan.Fence, kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// done makes a range done, or goes on with what was found out about it.
-func (l *Ledger) done(x *lease, w *workers.Worker, o *plan.Outcome) {
+// batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
+func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 	j := l.jobs[o.Range.Job]
 	k := j.work
 	took := o.Elapsed
@@ -91,10 +91,10 @@ func (l *Ledger) done(x *lease, w *workers.Worker, o *plan.Outcome) {
 		l.end(x, reported, "")
 		took = l.cost(x, o)
 	}
-	if refused := j.refuses(o); refused != "" {
-		fault := state.Fault{Class: plan.ClassFatal, Reason: refused, Detail: o.Failure}
+	if reason := j.whyFatal(o); reason != "" {
+		fault := state.Fault{Class: plan.ClassFatal, Reason: reason, Detail: o.Failure}
 		if x != nil {
-			x.task.blame(&fault)
+			x.task.describeIn(&fault)
 		}
 		l.endJob(j, state.PhaseFailed, fault)
 		return
@@ -113,34 +113,33 @@ func (l *Ledger) done(x *lease, w *workers.Worker, o *plan.Outcome) {
 		l.succeeded(k, x, w, o)
 	}
 
-	l.dissolve(k, o.Range.From, o.Range.To, "the batch is done")
+	l.cancelRange(k, o.Range.From, o.Range.To, "the batch is done")
 	k.free.Cut(o.Range.From, o.Range.To)
 	f := &state.RangeDone{
 		At: l.now, Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: o.Counters, Elapsed: o.Elapsed, Plan: o.Plan,
 		Letters: o.Letters, Last: o.Last && k.isSerial(),
 	}
 	if k.isSerial() {
-		l.giveUp(k.durable, o.Range.From)
+		l.dropOutputs(k.durable, o.Range.From)
 	}
-	if g := k.durable; l.now.Sub(j.told) >= time.Second || g.Done.Size+o.Range.To-o.Range.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
-		f.Time = l.timeOf(j)
+	if g := k.durable; l.now.Sub(j.timeLogged) >= time.Second || g.Done.Size+o.Range.To-o.Range.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
+		f.Time = l.takeSlotTime(j)
 	}
 	if o.Class == plan.ClassDoneWithSkips {
 		f.Skips = o.Failure
 	}
-	l.fact(f)
+	l.record(f)
 	if k.isSerial() {
-		k.since = l.state.Facts // the next batch rests on this one's output
+		k.basis = l.state.Facts // the next batch depends on this one's output
 		if o.Range.From == 0 && j.Settings.Writer != 0 {
 			l.replace(j)
 		}
 	}
 	l.packLetters(j)
-	l.moveOn(j, k, o.Range.From)
+	l.advance(j, k, o.Range.From)
 }
 
-// replace ends the job whose place another one takes, which is as far by now, and all others
-// that were to do so before.
+// replace cancels the stream that a job has taken over, and all earlier replacements of it.
 func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
@@ -150,26 +149,26 @@ func (l *Ledger) replace(by *job) {
 	}
 }
 
-// succeeded learns from an attempt that is done: how fast its worker is, and that what
-// failed meanwhile did not do so for want of what all need.
+// succeeded learns from a success: it updates the speeds, closes the breaker, and retries the
+// suspects.
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome) {
 	if x != nil {
 		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
 	}
 	if w.State() == workers.StateQuarantined {
-		l.changeWorker(w)
+		l.notifyWorker(w)
 	}
 	l.fleet.Succeed(w)
-	if k.lately[0].worker != w {
-		k.lately[1] = k.lately[0]
+	if k.recent[0].worker != w {
+		k.recent[1] = k.recent[0]
 	}
-	k.lately[0] = success{w, l.now}
+	k.recent[0] = success{w, l.now}
 	k.breaker = breaker{}
-	l.acquit(k)
+	l.retrySuspects(k)
 }
 
-// refuses says why an outcome that is done ends its job, empty if it does not.
-func (j *job) refuses(o *plan.Outcome) string {
+// whyFatal returns why a successful outcome fails its job, or "" if it doesn't.
+func (j *job) whyFatal(o *plan.Outcome) string {
 	if o.Kind == plan.KindPlan {
 		if o.Plan == nil {
 			return "the planner gave no plan"
@@ -181,17 +180,17 @@ func (j *job) refuses(o *plan.Outcome) string {
 			return "the input has changed since the records were set aside"
 		}
 	}
-	if o.Kind == plan.KindHalve && !inside(o) {
+	if o.Kind == plan.KindHalve && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
-	if bad := j.bad() + o.Counters.RecordsSkipped; bad > 0 && uint64(bad) > j.mayBe(o.Range.To-o.Range.From, o.Counters.RecordsIn) {
+	if bad := j.badRecords() + o.Counters.RecordsSkipped; bad > 0 && uint64(bad) > j.maxBad(o.Range.To-o.Range.From, o.Counters.RecordsIn) {
 		return tooMany(bad, j.Settings.MaxBad)
 	}
 	return ""
 }
 
-// inside says whether places rise and lie inside of a batch, where it may be cut.
-func inside(o *plan.Outcome) bool {
+// cutsInside reports whether an outcome has at most two cuts, ascending and inside its batch.
+func cutsInside(o *plan.Outcome) bool {
 	last := int64(o.Range.From)
 	for _, at := range o.Cuts {
 		if at <= last || at >= int64(o.Range.To) {
@@ -202,10 +201,10 @@ func inside(o *plan.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// moveOn follows what has become of a stage in which a range is done that begins at
-// a position.
-func (l *Ledger) moveOn(j *job, k *work, at plan.Position) {
-	l.change(j.ID)
+// advance continues a job after the range at a position is done: it packs outputs, starts the next
+// stage, or closes the job.
+func (l *Ledger) advance(j *job, k *work, at plan.Position) {
+	l.notifyJob(j.ID)
 	g := k.durable
 	l.pack(k, at)
 	if k.stage > 1 && k.kind != plan.KindMerge && g.Complete() && j.Before == nil && !j.Retriable() {
@@ -213,16 +212,16 @@ func (l *Ledger) moveOn(j *job, k *work, at plan.Position) {
 	}
 	switch {
 	case j.Phase.Over():
-		l.close(j)
+		l.closeJob(j)
 		return
-	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // others are still merged
+	case k.kind == plan.KindMerge && len(k.tasks.List) > 0: // other merges are unfinished
 	case k.kind == plan.KindMerge || g.Complete():
-		l.dissolve(k, 0, everything, "the records before it are enough")
+		l.cancelRange(k, 0, endOfInput, "the records before it are enough")
 		l.beginWork(j)
-		l.look = true
+		l.newWork = true
 	default:
 		l.unpark(k)
-		l.conclude(k)
+		l.settleSuspects(k)
 	}
-	l.touch(j)
+	l.requeue(j)
 }

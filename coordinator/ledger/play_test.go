@@ -21,8 +21,8 @@ import (
 
 var update = flag.Bool("update", false, "write what the ledger does into the scripts")
 
-// TestScripts acts the scripts in testdata out: a line is a time and what happens,
-// the lines after it that begin with > are what the ledger does then.
+// TestScripts runs the scripts in testdata. A line has a time and an event. The lines after it
+// that start with > are the ledger's response.
 func TestScripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
@@ -82,7 +82,7 @@ type play struct {
 	session map[plan.WorkerID]plan.SessionID
 	asked   plan.RequestID
 	said    []string
-	wakes   bool // tell them
+	wakes   bool // print the wake times
 }
 
 func newPlay(t *testing.T) *play {
@@ -104,8 +104,8 @@ func (p *play) begin(s *state.State) {
 	p.l = ledger.New(p.cfg, s, 1, p.term, p.at)
 }
 
-// step has the ledger take an event, tells what it does, and sees that a replica
-// that reads the log comes to the same.
+// step passes an event to the ledger, prints the response, and checks that a replica that reads
+// the log reaches the same state.
 func (p *play) step(e ledger.Event) {
 	p.seed++
 	d := p.l.Step(p.at, p.seed, e)
@@ -190,10 +190,10 @@ func (p *play) play(line string) []string {
 		p.wakes = true
 	case "restart": // another leader, that has read the log
 		p.begin(p.replica)
-	case "dead": // its session broke, and its address refuses
+	case "dead": // its session broke, and its port is closed
 		w, s := p.worker(a)
 		p.step(ledger.SessionLost{Worker: w, Session: s})
-		p.step(ledger.WorkerRefused{Worker: w, Session: s})
+		p.step(ledger.WorkerPortClosed{Worker: w, Session: s})
 	case "explain":
 		for _, r := range p.l.Explain(p.job(a)) {
 			p.said = append(p.said, r.String())
@@ -361,8 +361,8 @@ func (p *play) workerEvent(a args) ledger.Event {
 		return e
 	case "silent":
 		return ledger.SessionLost{Worker: w, Session: s}
-	case "refuses":
-		return ledger.WorkerRefused{Worker: w, Session: s}
+	case "closed":
+		return ledger.WorkerPortClosed{Worker: w, Session: s}
 	case "gossip":
 		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.plain[1]]}
 	case "drain":

@@ -56,7 +56,7 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	if p == nil {
 		p = &pool{key: key, labels: labels, processors: processors}
 		l.pools[key] = p
-		for w, h := range l.hands {
+		for w, h := range l.loads {
 			p.admit(w, h)
 		}
 	}
@@ -71,14 +71,14 @@ func (l *Ledger) releasePool(p *pool) {
 	}
 	delete(l.pools, p.key)
 	for _, w := range p.members {
-		h := l.hands[w]
+		h := l.loads[w]
 		h.pools = without(h.pools, p)
 	}
 }
 
-// admit adds the worker if it meets the requirements. Those of a worker that has not attached
-// to this leader are unknown.
-func (p *pool) admit(w *workers.Worker, h *hands) {
+// admit adds the worker if it meets the requirements. A worker's labels are unknown until it has
+// attached to this leader.
+func (p *pool) admit(w *workers.Worker, h *workerLoad) {
 	if w.Session != 0 && p.missing(w).Kind == why.Nothing {
 		p.members, p.hadMember = append(p.members, w), true
 		h.pools = append(h.pools, p)
@@ -89,12 +89,12 @@ func (p *pool) admit(w *workers.Worker, h *hands) {
 func (l *Ledger) joinPools(w *workers.Worker) {
 	l.leavePools(w)
 	for _, p := range l.pools {
-		p.admit(w, l.hands[w])
+		p.admit(w, l.loads[w])
 	}
 }
 
 func (l *Ledger) leavePools(w *workers.Worker) {
-	h := l.handsOf(w)
+	h := l.loadOf(w)
 	for _, p := range h.pools {
 		p.members = without(p.members, w)
 	}
@@ -104,10 +104,10 @@ func (l *Ledger) leavePools(w *workers.Worker) {
 // slotsFor counts the slots that could run a stage. The result is at least 1.
 func (l *Ledger) slotsFor(k *work) int {
 	p := k.pool
-	if p.slotsAt != l.fleet.Changed {
-		p.slots, p.slotsAt = 0, l.fleet.Changed
+	if p.slotsAt != l.fleet.Version {
+		p.slots, p.slotsAt = 0, l.fleet.Version
 		for _, w := range p.members {
-			if w.Able() {
+			if w.Ready() {
 				p.slots += w.Slots
 			}
 		}
@@ -115,7 +115,7 @@ func (l *Ledger) slotsFor(k *work) int {
 	slots := p.slots
 	for i := range k.excluded {
 		x := &k.excluded[i]
-		if w := l.fleet.Get(x.worker); w != nil && w.Able() && x.applies(w, l.now) {
+		if w := l.fleet.Get(x.worker); w != nil && w.Ready() && x.applies(w, l.now) {
 			slots -= w.Slots
 		}
 	}

@@ -37,7 +37,7 @@ func (l *Ledger) preempt() {
 // victim returns the lease whose slot a share should get, or nil: a cheap one before a costly one,
 // then that of the user with the most slots, then the youngest.
 func (l *Ledger) victim(s *share) (found *lease) {
-	for w, h := range l.hands { // in any order: compareVictims is a total order
+	for w, h := range l.loads { // in any order: compareVictims is a total order
 		best := found
 		for _, x := range h.leases {
 			if l.mustYield(x, s) && (best == nil || l.compareVictims(x, best) < 0) {
@@ -51,24 +51,24 @@ func (l *Ledger) victim(s *share) (found *lease) {
 	return found
 }
 
-// patienceWith is how long a lease runs, and another user waits, before it is preempted.
-func (l *Ledger) patienceWith(x *lease) time.Duration {
+// preemptAfter is how long a lease runs, and another user waits, before it is preempted.
+func (l *Ledger) preemptAfter(x *lease) time.Duration {
 	if x.task.runsOnce() || x.task.wantsAll() {
 		return costlyWait * l.cfg.PreemptAfter
 	}
 	return l.cfg.PreemptAfter
 }
 
-// mustYield says whether a lease may be preempted for a share. Its user must be two slots
+// mustYield reports whether a lease may be preempted for a share. Its user must be two slots
 // ahead, or the two users would only swap places.
 func (l *Ledger) mustYield(x *lease, s *share) bool {
 	j := x.task.work.job
 	return x.running && j.user.running >= s.user.running+2 && j.Settings.Priority <= s.priority &&
-		!x.task.work.commits() && l.now.Sub(max(x.began, s.since)) >= l.patienceWith(x)
+		!x.task.work.commits() && l.now.Sub(max(x.began, s.since)) >= l.preemptAfter(x)
 }
 
 func (l *Ledger) compareVictims(a, b *lease) int {
-	return cmp.Or(cmp.Compare(l.patienceWith(a), l.patienceWith(b)), cmp.Compare(b.task.work.job.user.running, a.task.work.job.user.running),
+	return cmp.Or(cmp.Compare(l.preemptAfter(a), l.preemptAfter(b)), cmp.Compare(b.task.work.job.user.running, a.task.work.job.user.running),
 		cmp.Compare(b.fence.Term, a.fence.Term), cmp.Compare(b.fence.Lease, a.fence.Lease))
 }
 
@@ -83,13 +83,13 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	})
 }
 
-// recallStalled asks a worker for the leases that have waited there for long, behind batches that
-// may never end. Their users then wait at the coordinator, where preempt sees them.
+// recallStalled recalls leases that have waited at a worker for long, behind batches that may never
+// end. Their users then wait at the coordinator, where preempt sees them.
 func (l *Ledger) recallStalled(w *workers.Worker) {
-	h := l.hands[w]
+	h := l.loads[w]
 	stalled := func(x *lease) bool { return !x.running && l.now.Sub(x.granted) >= l.cfg.PreemptAfter }
 	if slices.ContainsFunc(h.leases, stalled) {
 		h.stalled = true
-		l.handBack(w, "it has waited for a slot for too long")
+		l.recallWaiting(w, "it has waited for a slot for too long")
 	}
 }

@@ -13,12 +13,12 @@ func (l *Ledger) restart(x *lease, o *plan.Outcome) {
 	k, j := x.task.work, x.task.work.job
 	l.end(x, reported, "")
 	j.time.Refused += l.cost(x, o)
-	l.dissolve(k, 0, everything, "the job starts again with wider types")
-	l.giveUp(k.durable, everything) // by name: the new run writes to the same folder of the store
-	l.giveUp(&j.Letters, everything)
-	l.fact(&state.JobRestarted{Job: j.ID, Widenings: o.Widenings, Time: l.timeOf(j), Numbered: j.batches})
-	j.filed, j.sent = 0, 0
+	l.cancelRange(k, 0, endOfInput, "the job starts again with wider types")
+	l.dropOutputs(k.durable, endOfInput) // by name: the new run uses the same store folder
+	l.dropOutputs(&j.Letters, endOfInput)
+	l.record(&state.JobRestarted{Job: j.ID, Widenings: o.Widenings, Time: l.takeSlotTime(j), Numbered: j.batches})
+	j.lettersPacked, j.sent = 0, 0
 	l.beginWork(j)
-	l.look = true
-	l.touch(j)
+	l.newWork = true
+	l.requeue(j)
 }

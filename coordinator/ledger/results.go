@@ -8,20 +8,18 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// Small outputs ride in facts, and neighbours pile up. A full pile goes into an
-// object, and so does what is left of a result when its job is done, if it is more
-// than a little: so the state stays small, and a million tiny batches cost few
-// objects.
+// Small outputs are stored inline in facts, and neighbours are joined into a pile. A full pile is
+// packed into an object, and so is the rest of a large result when its job ends. The state stays
+// small, and a million tiny batches need few objects.
 
-// pack has the pile of a stage that a position is in put into an object, if it is
-// full.
+// pack packs the pile at a position if it is full.
 func (l *Ledger) pack(k *work, at plan.Position) {
 	if i := k.durable.Done.After(at); i < len(k.durable.Done.List) {
 		l.packOne(k, k.stage, &k.durable.Done.List[i], state.FullPile)
 	}
 }
 
-// packOne has a pile of a stage put into an object, if it has so many bytes.
+// packOne packs a pile if it has at least the given size.
 func (l *Ledger) packOne(k *work, stage int, x *cut.Span[plan.Output], least int) {
 	if x.Value.Object != "" || len(x.Value.Data) < max(least, 1) || k.packing[x.From] {
 		return
@@ -33,8 +31,7 @@ func (l *Ledger) packOne(k *work, stage int, x *cut.Span[plan.Output], least int
 	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
 }
 
-// packInputs has all that a stage reads put into objects, if it is too much for a
-// lease to bring along.
+// packInputs packs a stage's inline inputs if they are too large for a lease.
 func (l *Ledger) packInputs(k *work) {
 	if k.stage < 2 {
 		return
@@ -51,7 +48,7 @@ func (l *Ledger) packInputs(k *work) {
 	}
 }
 
-// packRest puts what an ended job keeps into objects.
+// packRest packs the outputs that an ended job keeps.
 func (l *Ledger) packRest(j *state.Job) {
 	l.packAll(j.ID, state.LetterStage, &j.Letters)
 	if j.Resumable {
@@ -63,7 +60,7 @@ func (l *Ledger) packRest(j *state.Job) {
 	}
 }
 
-// packAll puts all that is done of a stage into objects, if it is more than a little.
+// packAll packs a stage's inline outputs if they exceed InlineBytes in total.
 func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 	bytes := 0
 	for i := range g.Done.List {
@@ -76,12 +73,11 @@ func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 	}
 }
 
-// packLetters has the records that a job has set aside put into an object, once they
-// are many.
+// packLetters packs the full piles of a job's dead letters.
 func (l *Ledger) packLetters(j *job) {
-	for i := j.Letters.Done.After(j.filed); i < len(j.Letters.Done.List); i++ {
+	for i := j.Letters.Done.After(j.lettersPacked); i < len(j.Letters.Done.List); i++ {
 		if x := &j.Letters.Done.List[i]; len(x.Value.Data) >= state.FullPile {
-			j.filed = x.To
+			j.lettersPacked = x.To
 			l.order(Pack{plan.Range{Job: j.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.Data})
 		}
 	}
@@ -89,33 +85,33 @@ func (l *Ledger) packLetters(j *job) {
 
 func (l *Ledger) outputPacked(e OutputPacked) {
 	j := l.state.Job(e.Range.Job)
-	if j == nil || !wants(j, e.Range) {
+	if j == nil || !stillNeeds(j, e.Range) {
 		l.promise(DropObjects{[]string{e.Object}})
 		return
 	}
-	if !bytes.Equal(j.Inline(e.Range), e.Data) { // others were merged with it meanwhile, or it was packed twice
+	if !bytes.Equal(j.Inline(e.Range), e.Data) { // the pile has grown since, or was packed twice
 		if e.Range.Stage != state.LetterStage && !l.state.Holds(e.Range, e.Object) {
 			l.promise(DropObjects{[]string{e.Object}})
 		}
 		return
 	}
-	l.fact(&state.RangePacked{Range: e.Range, Object: e.Object})
+	l.record(&state.RangePacked{Range: e.Range, Object: e.Object})
 	if live := l.jobs[j.ID]; live != nil {
 		l.packInputs(live.work)
-		l.touch(live)
+		l.requeue(live)
 	}
 }
 
-// wants says whether a job still needs what a pile holds that was put into an object.
-func wants(j *state.Job, r plan.Range) bool {
+// stillNeeds reports whether a job still needs the outputs of a range.
+func stillNeeds(j *state.Job, r plan.Range) bool {
 	if r.Stage == state.LetterStage {
 		return j.Letters.Done.Overlaps(r.From, r.To)
 	}
 	return !j.Phase.Over() || j.Resumable || j.ResultStage() == r.Stage
 }
 
-// lettersDropped gives up the records that a job has set aside. Workers may be writing
-// down others: only the objects go that are known.
+// lettersDropped deletes a job's dead letters. It names the objects, because workers may be writing
+// new ones.
 func (l *Ledger) lettersDropped(e LettersDropped) {
 	j := l.state.Job(e.Job)
 	if j == nil {
@@ -123,20 +119,19 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 		return
 	}
 	if len(j.Letters.Done.List) > 0 {
-		l.giveUp(&j.Letters, j.Letters.Width)
-		for i := range j.ResultStage() { // which were there to try them again
+		l.dropOutputs(&j.Letters, j.Letters.Width)
+		for i := range j.ResultStage() { // these outputs were kept for a retry
 			if j.Phase == state.PhaseDone && j.Retriable() {
 				l.promise(DropStage{j.ID, i})
 			}
 		}
-		l.fact(&state.LettersDropped{Job: j.ID})
+		l.record(&state.LettersDropped{Job: j.ID})
 	}
 	l.answer(e.Request, AnswerOK, e.Job)
 }
 
-// giveUp has the objects deleted that hold what was done up to a position, once the
-// facts of this step say that nobody needs them.
-func (l *Ledger) giveUp(g *state.Stage, to plan.Position) {
+// dropOutputs deletes a stage's objects up to a position, once this step's facts are durable.
+func (l *Ledger) dropOutputs(g *state.Stage, to plan.Position) {
 	var objects []string
 	for i := 0; i < len(g.Done.List) && g.Done.List[i].To <= to; i++ {
 		if object := g.Done.List[i].Value.Object; object != "" {
@@ -148,24 +143,23 @@ func (l *Ledger) giveUp(g *state.Stage, to plan.Position) {
 	}
 }
 
-// resultSent has a job go on that waits for its reader.
+// resultSent resumes a job that waits for its reader.
 func (l *Ledger) resultSent(e ResultSent) {
 	if j := l.jobs[e.Job]; j != nil && e.To > j.sent {
 		j.sent = e.To
-		l.touch(j)
+		l.requeue(j)
 	}
 }
 
-// resultConsumed gives up what a client has read of a result that goes as it is
-// read.
+// resultConsumed deletes the part of a read-once result that its client has received.
 func (l *Ledger) resultConsumed(e ResultConsumed) {
 	j := l.state.Job(e.Job)
 	if j == nil || !j.Settings.Once || j.Result() == nil || e.To <= j.Read || e.To > j.Result().Front {
 		return
 	}
-	l.giveUp(j.Result(), e.To)
-	l.fact(&state.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}})
+	l.dropOutputs(j.Result(), e.To)
+	l.record(&state.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}})
 	if live := l.jobs[j.ID]; live != nil {
-		l.touch(live)
+		l.requeue(live)
 	}
 }

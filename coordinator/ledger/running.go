@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// Leases returns at most limit leases of a job that are out at a time, the oldest first.
+// Leases returns at most limit active leases of a job, the oldest first.
 func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 	leases := l.leasesOf(l.jobs[id])
 	slices.SortFunc(leases, func(a, b *lease) int {
@@ -20,7 +20,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 		t := x.task
 		list[i] = why.Lease{
 			Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
-			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.left(x), Waits: l.waits(x), Read: x.read,
+			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: l.waits(x), Read: x.read,
 		}
 		if t.ofSource() {
 			list[i].Splits = t.work.job.Layout().Splits(t.from, t.to)
@@ -29,13 +29,13 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 	return list
 }
 
-// leasesOf are the leases of a job that are out, in no order.
+// leasesOf returns a job's active leases, in no order.
 func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	if j == nil || j.leases == 0 {
 		return nil
 	}
 	k := j.work
-	leases = append(leases, k.over...)
+	leases = append(leases, k.duplicates...)
 	for _, x := range k.tasks.List {
 		if x.Value.lease != nil {
 			leases = append(leases, x.Value.lease)
@@ -44,32 +44,30 @@ func (l *Ledger) leasesOf(j *job) (leases []*lease) {
 	return leases
 }
 
-// remaining is how long a job will take: by the speed so far, and at least as long as the
-// slowest of what is leased.
+// remaining returns the longer of bySpeed and the time left of the job's slowest lease.
 func (l *Ledger) remaining(j *job, bySpeed plan.Duration) plan.Duration {
 	if bySpeed < 0 {
 		return bySpeed
 	}
 	for _, x := range l.leasesOf(j) {
-		if !x.over && !x.task.work.isSerial() {
-			bySpeed = max(bySpeed, l.left(x))
+		if !x.duplicate && !x.task.work.isSerial() {
+			bySpeed = max(bySpeed, l.timeLeft(x))
 		}
 	}
 	return bySpeed
 }
 
-// Failing returns a lease of a batch that has failed of a job that goes on, as a worker
-// would get it, but for its fence: to be run where nothing of it counts. It is nil when
-// there is none.
+// Failing returns a lease without a fence for a failed batch of a live job, or nil if there is
+// none. It is meant for replay.
 func (l *Ledger) Failing(id plan.JobID) *plan.Lease {
 	j := l.jobs[id]
 	if j == nil {
 		return nil
 	}
 	for _, x := range j.work.tasks.List {
-		if t := x.Value; t.said.attempt > 0 {
+		if t := x.Value; t.lastErr.attempt > 0 {
 			d := l.describe(&lease{task: t, slots: 1})
-			d.Kind, d.Attempt = t.purpose(), t.said.attempt
+			d.Kind, d.Attempt = t.purpose(), t.lastErr.attempt
 			return d
 		}
 	}

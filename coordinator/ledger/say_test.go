@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// say writes an order as a line of a script; what no script tells is empty.
+// say writes an order as a line of a script. It returns "" for orders that scripts omit.
 func (p *play) say(o ledger.Order) string {
 	switch o := o.(type) {
 	case ledger.Answer:
@@ -121,7 +121,7 @@ func (p *play) fences(list []plan.Fence) string {
 	return strings.Join(s, " ")
 }
 
-// describe tells how a job is.
+// describe prints a job's state.
 func (p *play) describe(id plan.JobID) string {
 	v, ok := p.l.Job(id, p.at)
 	if !ok {

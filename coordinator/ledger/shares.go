@@ -69,7 +69,7 @@ func (l *Ledger) shareFor(j *job) *share {
 // loadWindow is the time constant of a user's load.
 const loadWindow = 10 * time.Second
 
-// loadNow is the number of slots that the user has run lately, on average.
+// loadNow is the user's recent average of running slots.
 func (u *user) loadNow(now plan.Time) float64 {
 	running := float64(u.running)
 	return running + (u.load-running)*math.Exp(-float64(now.Sub(u.loadAt))/float64(loadWindow))
@@ -81,10 +81,10 @@ func (u *user) run(slots int, now plan.Time) {
 	u.running += slots
 }
 
-// fillSlots marks the leases of a worker as running that have a slot by now.
+// fillSlots marks a worker's leases as running once they have a slot.
 func (l *Ledger) fillSlots(w *workers.Worker) {
 	taken := 0
-	for _, x := range l.hands[w].leases {
+	for _, x := range l.loads[w].leases {
 		if taken >= w.Slots {
 			return
 		}
@@ -99,7 +99,7 @@ func (l *Ledger) fillSlots(w *workers.Worker) {
 func (l *Ledger) servedBefore(a, b *job) bool {
 	switch {
 	case a.share == b.share:
-		return a.spent < b.spent || a.spent == b.spent && a.ID < b.ID
+		return a.virtualTime < b.virtualTime || a.virtualTime == b.virtualTime && a.ID < b.ID
 	case a.share.priority != b.share.priority:
 		return a.share.priority > b.share.priority
 	case a.user.running != b.user.running:
@@ -113,7 +113,7 @@ func (l *Ledger) servedBefore(a, b *job) bool {
 func (l *Ledger) turns(w *workers.Worker) iter.Seq[*job] {
 	return func(yield func(*job) bool) {
 		next := &l.candidates
-		for _, p := range l.hands[w].pools {
+		for _, p := range l.loads[w].pools {
 			for _, q := range p.queues {
 				if !q.share.user.full() {
 					heap.Push(next, q.list[0])
@@ -147,7 +147,7 @@ func (s *share) clockFor(j *job) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
 		if len(q.pool.labels) > 0 && slices.Equal(q.pool.labels, j.Settings.Labels) {
-			clock = min(clock, q.list[0].spent)
+			clock = min(clock, q.list[0].virtualTime)
 		}
 	}
 	return clock
@@ -161,7 +161,7 @@ func (l *Ledger) enqueue(j *job) {
 	if !s.servable() {
 		l.startWait(s)
 	}
-	j.spent, j.hungry = max(j.spent, s.clockFor(j)), l.now
+	j.virtualTime, j.waitingSince = max(j.virtualTime, s.clockFor(j)), l.now
 	if i := slices.IndexFunc(s.queues, func(q *queue) bool { return q.pool == p }); i >= 0 {
 		j.queue = s.queues[i]
 	} else {
@@ -170,7 +170,7 @@ func (l *Ledger) enqueue(j *job) {
 	}
 	j.index = j.queue.Len()
 	heap.Push(j.queue, j)
-	l.look = true
+	l.newWork = true
 }
 
 // startWait starts the time after which a slot is taken from another user for the share.
@@ -192,7 +192,7 @@ func (l *Ledger) dequeue(j *job) {
 
 // charge adds nanoseconds of work to a job's virtual time. The cost may be negative.
 func (j *job) charge(cost int64) {
-	j.spent += float64(cost) / float64(j.weight)
+	j.virtualTime += float64(cost) / float64(j.weight)
 	if j.queue != nil {
 		heap.Fix(j.queue, j.index)
 	}

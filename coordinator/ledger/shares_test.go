@@ -31,7 +31,7 @@ func TestTurnsSkipOtherPools(t *testing.T) {
 	}
 	want = want[50:]
 	slices.SortStableFunc(want, func(a, b *job) int {
-		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.spent, b.spent))
+		return cmp.Or(cmp.Compare(b.Settings.Priority, a.Settings.Priority), cmp.Compare(a.virtualTime, b.virtualTime))
 	})
 	if got := slices.Collect(l.turns(l.fleet.Get("w"))); !slices.Equal(got, want) {
 		t.Errorf("the worker is offered %d jobs, want %d, or their order differs", len(got), len(want))
@@ -40,7 +40,7 @@ func TestTurnsSkipOtherPools(t *testing.T) {
 	for id := range plan.JobID(500) {
 		l.Step(0, 0, JobCancelled{Job: id + 1})
 	}
-	if left := len(l.pools) + len(l.waiting) + len(l.hands[l.fleet.Get("w")].pools); left > 0 {
+	if left := len(l.pools) + len(l.waiting) + len(l.loads[l.fleet.Get("w")].pools); left > 0 {
 		t.Errorf("%d pools or shares outlive their jobs", left)
 	}
 }

@@ -18,8 +18,8 @@ const timedPlans = 2
 func (l *Ledger) timeout(t *task) time.Duration {
 	s := &t.work.job.Settings
 	limit := s.BatchTimeout
-	if limit == 0 && t.timed {
-		limit = l.patience(t)
+	if limit == 0 && t.timedOut {
+		limit = l.stuckAfter(t)
 	}
 	if s.Stream || t.work.isSerial() || t.work.commits() {
 		return limit
@@ -39,7 +39,7 @@ func (l *Ledger) endOverdue(w *workers.Worker) {
 	overdue := func(x *lease) bool {
 		return x.running && x.limit > 0 && l.now > x.began.Add(x.limit).Add(x.limit).Add(l.cfg.Fleet.Lease)
 	}
-	h := l.hands[w]
+	h := l.loads[w]
 	for i := slices.IndexFunc(h.leases, overdue); i >= 0; i = slices.IndexFunc(h.leases, overdue) {
 		x := h.leases[i]
 		l.end(x, stuck, fmt.Sprintf("the batch did not stop at its time limit of %v (--timeout)", x.limit))

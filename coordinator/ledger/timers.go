@@ -10,7 +10,7 @@ import (
 // timer is an event that is due at a time. Its handler checks whether it still applies.
 type timer struct {
 	at    plan.Time
-	seq   uint64 // of two at the same time, what was set first comes first
+	seq   uint64 // orders timers with the same time
 	event Event
 }
 
@@ -23,7 +23,7 @@ type timers struct {
 	ended int // jobs that have ended since the last sweep
 }
 
-// next returns when the next one is due.
+// next returns the time of the earliest timer.
 func (t *timers) next() plan.Time {
 	if len(t.list) == 0 {
 		return plan.Never
@@ -31,7 +31,7 @@ func (t *timers) next() plan.Time {
 	return t.list[0].at
 }
 
-// due takes out the first event that is due, nil when there is none.
+// due removes and returns the first due event, or nil.
 func (t *timers) due(now plan.Time) Event {
 	if t.next() > now {
 		return nil
@@ -39,8 +39,8 @@ func (t *timers) due(now plan.Time) Event {
 	return heap.Pop(t).(timer).event
 }
 
-// at has an event taken at a time.
-func (l *Ledger) at(when plan.Time, e Event) {
+// schedule sets a timer for an event.
+func (l *Ledger) schedule(when plan.Time, e Event) {
 	if when != plan.Never {
 		l.timers.seq++
 		heap.Push(&l.timers, timer{when, l.timers.seq, e})
@@ -50,7 +50,7 @@ func (l *Ledger) at(when plan.Time, e Event) {
 // sweepTimers is called when a job ends. Now and then it removes the timers of ended jobs,
 // whose deadlines may be years ahead.
 func (l *Ledger) sweepTimers() {
-	const timersPerJob = 8 // that a sweep may look at
+	const timersPerJob = 8 // a sweep costs at most this many timers per ended job
 	t := &l.timers
 	if t.ended++; t.ended*timersPerJob < len(t.list) {
 		return
@@ -59,7 +59,7 @@ func (l *Ledger) sweepTimers() {
 		switch e := x.event.(type) {
 		case jobDue:
 			return l.jobs[e.job] == nil
-		case hopeDue:
+		case runnableDue:
 			return l.jobs[e.job] == nil
 		}
 		return false

@@ -5,9 +5,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// A job whose client uploads files is there before the first of them: so whatever lies
-// in the store belongs to a job, and goes with it. The job waits for as long as its
-// client is heard of, which is a lease on it. A new leader grants a new one.
+// A job is created before its client uploads the first file, so every object in the store belongs
+// to a job and is deleted with it. The job waits as long as uploads keep arriving. A new leader
+// starts that wait again.
 
 func (l *Ledger) fileArriving(e FileArriving) {
 	if j := l.jobs[e.Job]; j != nil {
@@ -21,21 +21,21 @@ func (l *Ledger) filesUploaded(e FilesUploaded) {
 		return
 	}
 	if j := l.jobs[e.Job]; j != nil && j.Uploading {
-		l.fact(&state.FilesUploaded{Job: e.Job})
-		l.touch(j)
-		l.change(e.Job)
+		l.record(&state.FilesUploaded{Job: e.Job})
+		l.requeue(j)
+		l.notifyJob(e.Job)
 	}
-	l.answer(e.Request, AnswerOK, e.Job) // also when the client asks again
+	l.answer(e.Request, AnswerOK, e.Job) // also for a repeated request
 }
 
-// uploadDue ends a job whose client was not heard of for too long.
+// uploadDue fails a job whose client has uploaded nothing for UploadGone.
 func (l *Ledger) uploadDue(id plan.JobID) {
 	j := l.jobs[id]
 	if j == nil || !j.Uploading {
 		return
 	}
 	if due := j.arriving.Add(l.cfg.UploadGone); due > l.now {
-		l.at(due, uploadDue{id})
+		l.schedule(due, uploadDue{id})
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"

@@ -8,21 +8,19 @@ import (
 )
 
 const (
-	// usualEnd is how long after its submission a job should be done that does not say.
-	usualEnd = 10 * time.Minute
-	// leastEnd is how soon jobs are to be done that are late: workers need time to come.
-	leastEnd = time.Minute
-	// leastAsked is how soon, where somebody said when.
-	leastAsked = 10 * time.Second
-	// inReserve is which part of the time is left for what goes wrong, and for the last
-	// batches: a tenth.
-	inReserve = 10
+	// defaultFinish is the target duration of a job without FinishBy.
+	defaultFinish = 10 * time.Minute
+	// minFinish is the shortest time that is planned for, because new workers need time to start.
+	minFinish = time.Minute
+	// minRequestedFinish replaces minFinish for a job with FinishBy.
+	minRequestedFinish = 10 * time.Second
+	// reserveDivisor keeps a tenth of the time for failures and the last batches.
+	reserveDivisor = 10
 )
 
-// Wanted returns how many slots the fleet should have, so that every job is done when it is
-// to be: what is left of it by the rate of one slot that is busy, over the time that is left.
-// (Rates of useful time alone lead there in few steps, without swinging: V. Kalavri et al.,
-// Three steps is all you need, OSDI 2018.)
+// Wanted returns how many slots the fleet needs to finish every job in time. A job needs its
+// remaining work, at the rate of one busy slot, divided by its remaining time. Rates that exclude
+// idle time converge in few steps (V. Kalavri et al., Three steps is all you need, OSDI 2018).
 func (l *Ledger) Wanted(at plan.Time) int {
 	sum, users := 0.0, make(map[*user]float64)
 	for _, sj := range l.state.Jobs {
@@ -40,15 +38,15 @@ func (l *Ledger) Wanted(at plan.Time) int {
 	return int(math.Ceil(sum - 1e-9))
 }
 
-// wants returns how many slots a job should have: none, where more workers like those that are
-// here would not help.
+// wants returns how many slots a job needs. It is 0 if more workers of the present kinds would not
+// help.
 func (l *Ledger) wants(j *job, at plan.Time) float64 {
 	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay) || !j.work.pool.hadMember && l.fleet.Attached() > 0 {
 		return 0
 	}
-	least := leastEnd
+	least := minFinish
 	if j.Settings.FinishBy > 0 {
-		least = leastAsked
+		least = minRequestedFinish
 	}
 	slots := j.work.wants(j.finishBy().Sub(at), least)
 	if most := j.Settings.MaxConcurrency; most > 0 {
@@ -57,10 +55,10 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 	return slots
 }
 
-// wants returns how many slots a stage should have that is to be done in a time, or in the
-// least one if that is over: one at least, and while nobody knows how fast it is.
+// wants returns how many slots a stage needs to finish within a time, or within least if that is
+// longer. It is at least 1, and exactly 1 while the pace is unknown.
 func (k *work) wants(within, least time.Duration) float64 {
-	rate, g := k.pace.mean, k.durable // positions that a slot does in a second
+	rate, g := k.pace.mean, k.durable // positions per slot and second
 	if g.Elapsed > 0 {
 		rate = float64(g.Done.Size) / g.Elapsed.Seconds()
 	}
@@ -68,17 +66,17 @@ func (k *work) wants(within, least time.Duration) float64 {
 		return 1
 	}
 	left := float64(g.Width-g.Done.Size) / rate
-	if within < least { // more would come too late, and what it has is still needed
+	if within < least { // new workers would come too late, and the present ones are still needed
 		return max(left/least.Seconds(), min(left, float64(k.job.leases)), 1)
 	}
 	return max(left/within.Seconds(), 1)
 }
 
-// finishBy is when a job should be done, some of its time before it is to be.
+// finishBy is the job's target time, less the reserve.
 func (j *job) finishBy() plan.Time {
-	has := usualEnd
+	has := defaultFinish
 	if by := j.Settings.FinishBy; by > 0 {
 		has = by.Sub(j.Began())
 	}
-	return j.Began().Add(has - has/inReserve)
+	return j.Began().Add(has - has/reserveDivisor)
 }

@@ -8,16 +8,16 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// workerAttached takes up a worker's session, with everything that it holds.
+// workerAttached accepts a worker's session, with its leases and outcomes.
 func (l *Ledger) workerAttached(e WorkerAttached) {
 	owner := l.state.CertificateOf(e.Worker)
 	if owner != "" && e.Certificate != "" && owner != e.Certificate {
 		l.order(RefuseSession{e.Worker, e.Session, workers.RefusedOwned, "it belongs to a worker with the certificate of " + owner})
 		return
 	}
-	unheld := lost // what becomes of leases that it does not have
+	unheld := lost // how the leases end that the worker doesn't report
 	if w := l.fleet.Get(e.Worker); w != nil && w.Incarnation == e.Incarnation {
-		unheld = returned // they did not reach its process
+		unheld = returned // their grants never arrived
 	}
 	w, refused, reason := l.fleet.Attach(e.Hello, l.state.HasCordoned(e.Worker), l.now)
 	if refused != workers.Accepted {
@@ -25,7 +25,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		return
 	}
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known || owner != e.Certificate {
-		l.fact(&state.WorkerJoined{Worker: w.Worker, Certificate: e.Certificate})
+		l.record(&state.WorkerJoined{Worker: w.Worker, Certificate: e.Certificate})
 	}
 	l.joinPools(w)
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
@@ -45,7 +45,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		l.outcome(w, &e.Outcomes[i])
 	}
 	l.noteWaiting(w)
-	for _, x := range slices.Clone(l.handsOf(w).leases) {
+	for _, x := range slices.Clone(l.loadOf(w).leases) {
 		if !held[x.fence] && l.leases[x.fence] == x {
 			l.end(x, unheld, "")
 		}
@@ -53,29 +53,29 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 	if w.DrainBy > 0 {
 		l.drain(w)
 	}
-	l.changeWorker(w)
-	l.found(w.Worker)
-	l.watch(w)
-	l.look = true
+	l.notifyWorker(w)
+	l.stopAwaiting(w.Worker)
+	l.scheduleCheck(w)
+	l.newWork = true
 }
 
-func (l *Ledger) handsOf(w *workers.Worker) *hands {
-	h := l.hands[w]
+func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
+	h := l.loads[w]
 	if h == nil {
-		h = &hands{due: plan.Never}
-		l.hands[w] = h
+		h = &workerLoad{due: plan.Never}
+		l.loads[w] = h
 	}
 	return h
 }
 
-// adopt makes a lease live that a worker holds, if nothing stands against that: the
-// range is wanted, and nobody else has any of it.
+// adopt takes over a lease that a worker reports, and returns whether it continues. It does if its
+// range is still needed and no other lease overlaps it.
 func (l *Ledger) adopt(w *workers.Worker, h *plan.HeldLease) bool {
 	if x := l.leases[h.Fence]; x != nil {
 		x.started = x.started || h.Started
 		return x.worker == w
 	}
-	if l.refuses(h.Fence, h.Kind, h.Range) != "" || l.state.HasFailed(h.Fence, h.Range) {
+	if l.whyStale(h.Fence, h.Kind, h.Range) != "" || l.state.HasFailed(h.Fence, h.Range) {
 		return false
 	}
 	k := l.jobs[h.Range.Job].work
@@ -90,47 +90,47 @@ func (l *Ledger) adopt(w *workers.Worker, h *plan.HeldLease) bool {
 	}
 	t.parked, t.suspect, t.retryAt = false, false, 0
 	if t.kind != h.Kind {
-		t.broken, t.kind = max(t.spent, t.broken), h.Kind
+		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
-	x := l.hand(t, w, h.Fence, min(max(h.Slots, 1), w.Slots))
-	x.started, x.again = h.Started, h.Fence.Term == l.term
+	x := l.assign(t, w, h.Fence, min(max(h.Slots, 1), w.Slots))
+	x.started, x.readopted = h.Started, h.Fence.Term == l.term
 	return true
 }
 
-// found notes that a worker of the leader before is here, or will not come.
-func (l *Ledger) found(id plan.WorkerID) {
+// stopAwaiting notes that a worker of the previous leader has attached, or never will.
+func (l *Ledger) stopAwaiting(id plan.WorkerID) {
 	if !l.awaited[id] {
 		return
 	}
 	if delete(l.awaited, id); len(l.awaited) == 0 {
-		l.gathered()
+		l.endGrace()
 	}
 }
 
-// gathered lets everything be leased that another leader may have granted: whoever
-// may have it has said so, or had his time.
-func (l *Ledger) gathered() {
+// endGrace releases the withheld ranges. All workers of the previous leader have reported their
+// leases, or had the time to.
+func (l *Ledger) endGrace() {
 	clear(l.awaited)
 	for _, sj := range l.state.Jobs {
 		if j := l.jobs[sj.ID]; j != nil {
 			j.work.withheld = 0
-			l.touch(j)
+			l.requeue(j)
 		}
 	}
-	l.look = true
+	l.newWork = true
 }
 
 func (l *Ledger) sessionLost(e SessionLost) {
 	if w := l.fleet.Of(e.Worker, e.Session); w != nil {
 		l.fleet.Detach(w, l.now)
-		l.judge(w)
+		l.checkLiveness(w)
 	}
 }
 
-func (l *Ledger) workerRefused(e WorkerRefused) {
+func (l *Ledger) workerPortClosed(e WorkerPortClosed) {
 	if w := l.fleet.Get(e.Worker); w != nil && !w.Attached && w.Session == e.Session {
-		l.fleet.Refuse(w)
-		l.judge(w)
+		l.fleet.MarkPortClosed(w)
+		l.checkLiveness(w)
 	}
 }
 
@@ -140,77 +140,77 @@ func (l *Ledger) gossiped(e Gossiped) {
 		w = l.fleet.Get(e.Worker)
 	}
 	if w != nil {
-		l.judge(w)
+		l.checkLiveness(w)
 		l.wake(w)
 	}
 }
 
-// judge takes everything back from a worker when both witnesses agree that it is
-// dead. One that had said that it leaves is not expected back.
-func (l *Ledger) judge(w *workers.Worker) {
-	l.changeWorker(w)
+// checkLiveness ends a worker's leases if the worker is dead. A worker that left cleanly is also
+// forgotten.
+func (l *Ledger) checkLiveness(w *workers.Worker) {
+	l.notifyWorker(w)
 	if w.Dead(l.now) {
 		l.noteWaiting(w)
-		for _, x := range slices.Clone(l.hands[w].leases) {
-			if l.leases[x.fence] == x { // else its job has ended by another
-				l.tellRevoke(x, "the worker is silent, and gossip reports it dead") // it may be asleep
+		for _, x := range slices.Clone(l.loads[w].leases) {
+			if l.leases[x.fence] == x { // else an earlier lease's end has ended its job
+				l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
 				l.end(x, lost, "")
 			}
 		}
-		l.found(w.Worker)
+		l.stopAwaiting(w.Worker)
 	}
 	if w.Left() {
 		l.forgetWorker(w)
 		return
 	}
-	l.watch(w)
+	l.scheduleCheck(w)
 }
 
 func (l *Ledger) forgetWorker(w *workers.Worker) {
 	if w.Leases > 0 {
-		return // their time ends first
+		return // its leases must expire first
 	}
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); known {
-		l.fact(&state.WorkerForgotten{Worker: w.Worker})
+		l.record(&state.WorkerForgotten{Worker: w.Worker})
 	}
-	if h := l.hands[w]; h != nil && h.claimer != nil {
-		l.release(h.claimer)
+	if h := l.loads[w]; h != nil && h.reservedBy != nil {
+		l.unreserve(h.reservedBy)
 	}
 	l.leavePools(w)
-	delete(l.hands, w)
+	delete(l.loads, w)
 	l.fleet.Forget(w)
-	l.found(w.Worker)
-	l.changeWorker(w)
-	l.strandAll()
+	l.stopAwaiting(w.Worker)
+	l.notifyWorker(w)
+	l.checkAllExcluded()
 }
 
-// deadline returns when a lease ends.
+// deadline returns when a lease expires.
 func (l *Ledger) deadline(x *lease) plan.Time {
-	return max(x.granted, x.worker.Renewed, l.thawed).Add(l.cfg.Fleet.Lease)
+	return max(x.granted, x.worker.Renewed, l.resumedAt).Add(l.cfg.Fleet.Lease)
 }
 
-// watch has a worker looked at when time alone may change something about it.
-func (l *Ledger) watch(w *workers.Worker) {
-	next := w.Retried()
-	if doubted := w.Doubted(); doubted > l.now { // else it was judged
-		next = min(next, doubted)
+// scheduleCheck sets a worker's timer to the next time at which its state can change by itself.
+func (l *Ledger) scheduleCheck(w *workers.Worker) {
+	next := w.TrialAt()
+	if recheck := w.RecheckAt(); recheck > l.now { // else checkLiveness has run
+		next = min(next, recheck)
 	}
-	h := l.handsOf(w)
+	h := l.loadOf(w)
 	if len(h.leases) > 0 {
-		next = min(next, l.deadline(h.leases[0])) // the oldest ends first
+		next = min(next, l.deadline(h.leases[0])) // the oldest expires first
 	}
 	if !w.Attached && w.Expected {
 		next = min(next, w.AwaySince.Add(l.cfg.Fleet.Gone))
 	}
 	if next < h.due {
 		h.due = next
-		l.at(next, workerDue{w})
+		l.schedule(next, workerDue{w})
 	}
 }
 
-// workerDue looks what time has changed about a worker.
+// workerDue handles a worker's expired leases, the end of its quarantine, and its long absence.
 func (l *Ledger) workerDue(w *workers.Worker) {
-	h := l.hands[w]
+	h := l.loads[w]
 	if h == nil {
 		return
 	}
@@ -218,26 +218,26 @@ func (l *Ledger) workerDue(w *workers.Worker) {
 	l.noteWaiting(w)
 	for len(h.leases) > 0 && l.deadline(h.leases[0]) <= l.now {
 		l.end(h.leases[0], expired, "the lease has run out")
-		l.changeWorker(w)
+		l.notifyWorker(w)
 	}
-	if w.Retried() <= l.now {
-		l.fleet.Try(w)
+	if w.TrialAt() <= l.now {
+		l.fleet.StartTrial(w)
 		l.wake(w)
 	}
-	if w.Doubted() <= l.now {
-		l.judge(w)
+	if w.RecheckAt() <= l.now {
+		l.checkLiveness(w)
 	}
 	if !w.Attached && w.Expected && w.AwaySince.Add(l.cfg.Fleet.Gone) <= l.now {
 		l.forgetWorker(w)
 		return
 	}
-	l.watch(w)
+	l.scheduleCheck(w)
 }
 
-// wake has a worker asked for more at the end of the step.
+// wake makes match feed a worker at the end of the step.
 func (l *Ledger) wake(w *workers.Worker) { l.woken = append(l.woken, w) }
 
-func (l *Ledger) changeWorker(w *workers.Worker) { l.order(WorkerChanged{w.Worker}) }
+func (l *Ledger) notifyWorker(w *workers.Worker) { l.order(WorkerChanged{w.Worker}) }
 
 func (l *Ledger) heartbeat(e Heartbeat) {
 	w := l.fleet.Of(e.Worker, e.Session)
@@ -267,22 +267,22 @@ func (l *Ledger) creditGranted(e CreditGranted) {
 	} else {
 		l.fleet.Hear(w, l.now)
 	}
-	l.fleet.Grant(w, e.Leases, e.Ahead)
+	l.fleet.AddCredit(w, e.Leases, e.Ahead)
 	l.wake(w)
 }
 
 func (l *Ledger) workerDraining(e WorkerDraining) {
 	if w := l.fleet.Of(e.Worker, e.Session); w != nil && !w.Draining {
 		l.fleet.Drain(w)
-		l.changeWorker(w)
-		l.strandAll()
+		l.notifyWorker(w)
+		l.checkAllExcluded()
 	}
 }
 
-// drain has a worker leave, since an operator said so.
+// drain asks a worker to leave, on an operator's request.
 func (l *Ledger) drain(w *workers.Worker) {
 	l.fleet.Drain(w)
 	l.order(DrainWorker{w.Worker, w.Session, max(w.DrainBy.Sub(l.now), 0)})
-	l.changeWorker(w)
-	l.strandAll()
+	l.notifyWorker(w)
+	l.checkAllExcluded()
 }

@@ -9,11 +9,10 @@ import (
 
 // Sizes bound the batches that are cut by measured speed.
 type Sizes struct {
-	// Target is how long a batch should take, and Least how short it may become
-	// toward the end.
+	// Target is how long a batch should take. Toward the end, batches shrink to Least.
 	Target, Least time.Duration
-	// First is the size of batches while no speed is known, and Min the least
-	// then; Max bounds all, in bytes.
+	// First and Min are the largest and smallest batch while the speed is unknown. Max bounds all
+	// batches. The unit is bytes.
 	First, Min, Max int64
 	// FirstRecords, MinRecords and MaxRecords are the same for inline records
 	// and ranges, which have no size in bytes.
@@ -22,15 +21,15 @@ type Sizes struct {
 	MaxFiles int
 }
 
-// columnar is how many times the bytes of text a batch of rows may have: rows
-// are compressed, and read by column, so that a byte of them takes less time.
+// columnar scales the byte limits for columnar files. They are read by column, so a byte takes less
+// time than a byte of text.
 const columnar = 4
 
 // bounds are the limits of a late cut, in positions.
 type bounds struct{ first, least, most float64 }
 
 func (y *Layout) bounds(s *Sizes) bounds {
-	per := 1.0 // positions a byte
+	per := 1.0 // positions per byte
 	switch {
 	case y.unit == plan.UnitBytes:
 	case y.bytes == 0:
@@ -41,26 +40,23 @@ func (y *Layout) bounds(s *Sizes) bounds {
 	return bounds{float64(s.First) * per, float64(s.Min) * per, float64(s.Max) * per}
 }
 
-// Largest returns how large a batch may be at most.
+// Largest returns the maximum size of a batch.
 func (y *Layout) Largest(s *Sizes) plan.Position { return plan.Position(y.bounds(s).most) }
 
-// Ask is what decides how large the next batch is.
+// Ask holds the inputs for sizing the next batch.
 type Ask struct {
-	// Left is how many positions nobody has, and Slots how many could do them at
-	// a time.
+	// Left is the number of free positions. Slots is how many batches could run at a time.
 	Left  plan.Position
 	Slots int
-	// Speed of whoever gets it, in positions a second; 0 while it is not known.
+	// Speed is the worker's, in positions per second; 0 while it is unknown.
 	Speed float64
-	// Most that it may be, since larger ones used too much memory, or nobody
-	// knows yet how much of the source is needed; no bound when 0.
+	// Most caps the size, after a batch ran out of memory or while a LIMIT is probed; 0 is no cap.
 	Most plan.Position
 }
 
-// End returns where the batch ends that begins at the start of a range that
-// nobody has. It takes the target time at the speed of its worker, and less
-// toward the end, so that all finish together; while no speed is known it is a
-// fair share. A user's own rule comes before that.
+// End returns the end of a batch at the start of the free range [from, end). The batch takes the
+// target time at its worker's speed, and less toward the end, so that all workers finish together.
+// While the speed is unknown, it is a fair share. A user's fixed rule overrides this.
 func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
@@ -82,9 +78,8 @@ func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
 	return plan.Position(min(max(min(target, math.Ceil(left/(2*slots))), least), b.most))
 }
 
-// Probe returns how large a batch should be at most while it is not known how
-// much of the source a number of records needs, when the first positions up to a
-// front were looked at: small at first, and growing with that.
+// Probe returns the largest batch for a job that needs only its first records. The size starts
+// small, and grows with front, the number of positions read so far.
 func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) plan.Position {
 	b := y.bounds(s)
 	least := b.least
@@ -118,8 +113,8 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 	return last
 }
 
-// inside returns where to cut a fragment, want positions after from. A small
-// rest is not left over.
+// inside returns where to cut a fragment, about want positions after from. A small remainder joins
+// the batch.
 func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	if last-from <= want+want/2 {
 		return last
@@ -127,8 +122,7 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	return y.cutNear(f, from, last, from+want)
 }
 
-// cutNear returns the last place before or at a wanted one where a fragment
-// may be cut, or the first after it.
+// cutNear returns a fragment's last allowed cut at or before want, or else its first one after.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
 	cuts := y.fragments[f].Cuts
 	if len(cuts) == 0 {

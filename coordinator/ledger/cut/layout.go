@@ -9,19 +9,18 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Layout is a source as one line of positions, and where a fixed rule cuts it.
-// It follows from the plan alone.
+// Layout maps a source's fragments to one line of positions, and holds the cuts of a fixed rule. It
+// depends only on the plan.
 type Layout struct {
 	fragments []plan.Fragment
 	cut       plan.Cut
 	starts    []plan.Position // of each fragment, and the end of the last
-	bytes     int64           // of all fragments; 0 where they have no size
+	bytes     int64           // of all fragments; 0 if they have no size
 	unit      plan.Unit
-	// pieces tells the batches of a fixed rule: in how many a fragment is cut,
-	// or 0 where it belongs to the batch of the fragment before. It is nil
-	// when batches are cut late.
+	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
+	// joins the previous batch. The slice is nil if batches are cut late.
 	pieces []int32
-	stride int64 // positions a piece, where that is given
+	stride int64 // positions per piece, if the rule fixes that
 }
 
 // New lays out fragments, to be cut by a rule.
@@ -67,7 +66,7 @@ func (y *Layout) Splits(from, to plan.Position) []plan.Split {
 	return out
 }
 
-// Start returns the first place from p on where a batch may begin.
+// Start returns the first position at or after p where a batch may start.
 func (y *Layout) Start(p plan.Position) plan.Position {
 	if p <= 0 || p >= y.Total() {
 		return p
@@ -86,7 +85,7 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 	return y.starts[f+1]
 }
 
-// SizeOf returns about how many bytes [from, to) are.
+// SizeOf estimates the bytes in [from, to).
 func (y *Layout) SizeOf(from, to plan.Position) int64 {
 	if y.unit == plan.UnitBytes {
 		return int64(to - from)
@@ -94,15 +93,14 @@ func (y *Layout) SizeOf(from, to plan.Position) int64 {
 	return mulDiv(y.bytes, int64(to-from), int64(y.Total()))
 }
 
-// mulDiv returns a*b/c without overflow between; all are positive, and the
-// result fits.
+// mulDiv returns a*b/c without intermediate overflow. All are positive, and the result must fit.
 func mulDiv(a, b, c int64) int64 {
 	hi, lo := bits.Mul64(uint64(a), uint64(b))
 	q, _ := bits.Div64(hi, lo, uint64(c))
 	return int64(q)
 }
 
-// Next returns where the fixed batch ends that p is in.
+// Next returns the end of the fixed batch that contains p.
 func (y *Layout) Next(p plan.Position) plan.Position {
 	f := y.at(p)
 	if y.pieces[f] > 1 {
@@ -113,8 +111,7 @@ func (y *Layout) Next(p plan.Position) plan.Position {
 	return y.starts[f]
 }
 
-// piece returns the offset where the piece of a fragment ends that an offset
-// is in.
+// piece returns the end of the fragment's piece that contains an offset.
 func (y *Layout) piece(f int, offset int64) int64 {
 	fr := &y.fragments[f]
 	k := int64(y.pieces[f])
@@ -138,7 +135,7 @@ func (y *Layout) piece(f int, offset int64) int64 {
 	}
 }
 
-// most returns in how many pieces a fragment can be cut.
+// most returns the largest number of pieces that a fragment allows.
 func (y *Layout) most(f int) int64 {
 	fr := &y.fragments[f]
 	switch {
@@ -172,8 +169,8 @@ func (y *Layout) fix() {
 	}
 }
 
-// fixRecords makes a batch of each interval between cuts. Records that are
-// positions need no cuts to be counted.
+// fixRecords makes a batch of each interval between cuts. If positions are records, it counts them
+// instead.
 func (y *Layout) fixRecords() {
 	if y.unit != plan.UnitBytes {
 		y.stride = max(y.cut.Size, 1)
@@ -219,8 +216,8 @@ func (y *Layout) maxFiles() int64 {
 	return int64(y.cut.MaxFiles)
 }
 
-// fixGroups makes fewer batches than there are fragments: each of neighbouring
-// whole ones, as even as that allows. A limit of files may make it more.
+// fixGroups groups neighbouring fragments into batches of about equal size. MaxFiles may force more
+// batches than requested.
 func (y *Layout) fixGroups() {
 	n := max(y.cut.Size, 1)
 	var group, files int64 // groups begun, files in the last
@@ -236,16 +233,16 @@ func (y *Layout) fixGroups() {
 	}
 }
 
-// fixPieces gives each fragment its share of the batches, at least one, so
-// that the sum is what was asked for if the fragments can be cut so often.
+// fixPieces gives each fragment its share of the batches, and at least one. The sum is the
+// requested number if the fragments allow that many cuts.
 func (y *Layout) fixPieces() {
 	left := y.cut.Size
 	order := make([]int, len(y.pieces))
 	for f := range order {
 		order[f] = f
 	}
-	// Those that can be cut least for their size are served first, so that
-	// what they can't take goes to others.
+	// Fragments with the fewest cuts for their size come first, so that the others can take the
+	// rest.
 	density := func(f int) float64 { return float64(y.most(f)) / float64(y.fragments[f].Extent) }
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(density(a), density(b)) })
 	extent := int64(y.Total())

@@ -1,5 +1,5 @@
-// Package cut knows positions: which are in a set, where a source may be cut,
-// and how large a batch should be. Who gets a batch is decided elsewhere.
+// Package cut works with positions: sets of them, where a source may be cut, and how large a batch
+// should be. It doesn't decide which worker gets a batch.
 package cut
 
 import (
@@ -9,21 +9,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Span is a half-open range of positions with something that is known of it.
+// Span is a half-open range of positions with a value.
 type Span[T any] struct {
 	From, To plan.Position
 	Value    T
 }
 
-// Spans are ranges that do not overlap, by rising position. There are as many as
-// there are holes and leases, and most changes are near one of the ends: a sorted
-// slice does.
+// Spans are disjoint ranges, sorted by position. A slice is enough: there is one span per gap or
+// lease, and most changes are near an end.
 type Spans[T any] struct {
 	List []Span[T]
-	Size plan.Position // of all together
+	Size plan.Position // the sum of all lengths
 }
 
-// After returns the index of the first span that ends behind a position.
+// After returns the index of the first span that ends after a position.
 func (s *Spans[T]) After(p plan.Position) int {
 	if n := len(s.List); n > 0 && s.List[n-1].To <= p {
 		return n
@@ -31,14 +30,14 @@ func (s *Spans[T]) After(p plan.Position) int {
 	return sort.Search(len(s.List), func(i int) bool { return s.List[i].To > p })
 }
 
-// Overlaps says whether any position of [from, to) is in a span.
+// Overlaps reports whether any position of [from, to) is in a span.
 func (s *Spans[T]) Overlaps(from, to plan.Position) bool {
 	i := s.After(from)
 	return i < len(s.List) && s.List[i].From < to
 }
 
-// Get returns the span that is exactly [from, to), nil when there is none. It is
-// good until the next change.
+// Get returns the span that is exactly [from, to), or nil. The pointer is valid until the next
+// change.
 func (s *Spans[T]) Get(from, to plan.Position) *Span[T] {
 	if i := s.After(from); i < len(s.List) && s.List[i].From == from && s.List[i].To == to {
 		return &s.List[i]
@@ -97,7 +96,7 @@ func (s *Set) Add(from, to plan.Position) {
 	s.Put(from, to, struct{}{})
 }
 
-// Cut takes [from, to) out of the set, as far as it is in.
+// Cut removes [from, to) from the set.
 func (s *Set) Cut(from, to plan.Position) {
 	for i := s.After(from); from < to && i < len(s.List) && s.List[i].From < to; {
 		x := s.List[i]

@@ -5,10 +5,10 @@ import (
 	"fmt"
 )
 
-// Fair says whether somebody who has own of all that was taken may have n more of most: as
-// much as is then left for others. One who takes all that he can leaves half, two leave a
-// third, and whoever comes finds some. (The dynamic threshold of Choudhury and Hahne,
-// IEEE/ACM Transactions on Networking 6(2), 1998, with a factor of 1.)
+// Fair reports whether a user may take n more of a resource with capacity most, of which the user
+// has own and all users have all. A user may hold as much as then stays free. One greedy user
+// leaves half, and two leave a third, so a newcomer finds room (the dynamic threshold of Choudhury
+// and Hahne, IEEE/ACM Transactions on Networking 6(2), 1998, with a factor of 1).
 func Fair(own, all, n, most int64) bool {
 	left := most - all - n
 	return left >= 0 && (own == 0 || own+n <= left)
@@ -18,12 +18,11 @@ func Fair(own, all, n, most int64) bool {
 const (
 	maxFragments = 1_000_000
 	maxPositions = 1 << 60
-	maxStages    = 66 // those of a job, and the two that commit files
+	maxStages    = 66 // a job's stages, and the two that commit files
 	maxBatches   = 10_000_000
 )
 
-// Check returns what is wrong with a plan: the first fault of each part,
-// joined. A plan that does not check fails its job.
+// Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
 func (p *Plan) Check() error {
 	var faults []error
 	if n := len(p.Fragments); n > maxFragments {

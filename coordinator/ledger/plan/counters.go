@@ -12,7 +12,7 @@ func (c *Counters) Add(o *Counters) {
 	c.Custom = AddCounts(c.Custom, o.Custom)
 }
 
-// Subtract takes off what was added of o, but for the processors' own counters.
+// Subtract subtracts o from c, except for the custom counters.
 func (c *Counters) Subtract(o *Counters) {
 	c.RecordsIn -= o.RecordsIn
 	c.BytesIn -= o.BytesIn
@@ -21,14 +21,14 @@ func (c *Counters) Subtract(o *Counters) {
 	c.RecordsSkipped -= o.RecordsSkipped
 }
 
-// SlotTime is what slots spent their time on: two of them for a second are two seconds.
+// SlotTime breaks down how slots spent their time. Two slots for one second count as two seconds.
 type SlotTime struct {
-	Useful   Duration // attempts that count
-	Retried  Duration // failed ones, of batches that were tried again as they were
-	Bisected Duration // failed ones, of batches that were cut, and the search for where
-	Raced    Duration // ones that another at the same batch has overtaken
-	Refused  Duration // others whose work was thrown away
-	Idle     Duration // there was nothing to do
+	Useful   Duration // winning attempts
+	Retried  Duration // failed attempts whose batches kept their range
+	Bisected Duration // failed attempts whose batches were halved, and the search for cuts
+	Raced    Duration // attempts that lost against speculative execution
+	Refused  Duration // other attempts whose work was discarded
+	Idle     Duration // time without a lease
 }
 
 // Add adds o to t.
@@ -41,8 +41,7 @@ func (t *SlotTime) Add(o *SlotTime) {
 	t.Idle += o.Idle
 }
 
-// AddCounts adds two lists by rising name. Neither is changed, for they may be
-// shared.
+// AddCounts adds two lists that are sorted by name. It changes neither, because they may be shared.
 func AddCounts(a, b []Count) []Count {
 	if len(b) == 0 {
 		return a

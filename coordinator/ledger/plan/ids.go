@@ -8,7 +8,7 @@ type Duration = time.Duration
 // Time is a moment in nanoseconds since 1970, on the leader's clock.
 type Time int64
 
-// Never is later than every moment that is.
+// Never is later than every real time.
 const Never = Time(1<<63 - 1)
 
 // Add returns the moment d later, or Never if that is out of range.
@@ -37,22 +37,20 @@ type WorkerID string
 // SessionID is a session's number; a worker's later session has a higher one.
 type SessionID uint64
 
-// RequestID is the shell's name for a request of a client that wants an answer;
-// 0 wants none.
+// RequestID identifies a client's request to the shell. 0 means that no answer is wanted.
 type RequestID uint64
 
-// Position is a place in a stage's input: for the source, counted over all
-// fragments, each as wide as its extent. The input of planning and of a collect
-// is the one position 0.
+// Position is a place in a stage's input. In the source, positions run through all fragments, each
+// as wide as its extent. Planning and collecting stages have the single position 0.
 type Position int64
 
-// Fence names a lease, unique over all logs and terms. A stale one can neither
-// renew nor report for another.
+// Fence identifies a lease across all logs and terms. A stale fence can't renew or report another
+// lease.
 type Fence struct {
 	Log   LogID
 	Term  Term
 	Lease uint64 // from 1 in its term
-	// Basis is how many facts the lease rests on. It was granted before they were
-	// durable, and is void if they were lost with their leader.
+	// Basis is the number of facts that the lease depends on. The lease is void if a failover loses
+	// one of them.
 	Basis uint64
 }

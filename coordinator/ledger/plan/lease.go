@@ -3,19 +3,19 @@ package plan
 // Kind is what a lease asks for.
 type Kind uint8
 
-// The kinds, with the numbers of the contract.
+// The kinds, numbered as in proto/.
 const (
 	KindUnspecified Kind = iota // not a lease
 	KindPlan                    // make the job's plan
 	KindProcess                 // run a stage's steps
 	KindMerge                   // merge neighbouring outputs of a stage into one
 	_                           // reserved
-	KindHalve                   // find where a batch of the source may be cut, for what breaks it
+	KindHalve                   // find where a failed batch of the source can be cut
 	KindSetAside                // put a batch's records among the dead letters
 )
 
-// Range is where a batch is: positions of one stage of a job. Stage
-// 0 is planning, and stage n the nth of the plan.
+// Range is a batch's positions in one stage of a job. Stage 0 is planning, and stage n is the
+// plan's nth stage.
 type Range struct {
 	Job      JobID
 	Stage    int
@@ -35,34 +35,33 @@ type Lease struct {
 	Range Range
 	// Splits of the source, in source order.
 	Splits []Split
-	// Inputs that are outputs of the stage before, or of the same one for a merge,
-	// in source order.
+	// Inputs are outputs of the previous stage, or of the same stage for a merge, in source order.
 	Inputs []Output
-	// Batch numbers the batches of a job, and Attempt the leases of one, from 1;
+	// Batch numbers a job's batches, and Attempt a batch's leases. Both start at 1, and are meant
 	// for people.
 	Batch, Attempt uint32
 	Timeout        Duration
-	// Slots of its worker that it takes.
+	// Slots is how many of its worker's slots the lease takes.
 	Slots int
 	// MaySkip is how many bad records the job may still set aside.
 	MaySkip uint64
 	// MayRestart: an outcome with Widenings starts the job again.
 	MayRestart bool
-	// Failure is what was said when the batch failed last, and Reason the ledger's own
-	// words where nobody was left to say anything, for KindHalve and KindSetAside; Failed
-	// is how often it did, and FailedAttempt which attempt it was.
+	// These fields are set for KindHalve and KindSetAside. Failure is the batch's last error, and
+	// Reason its message, or the ledger's own if no worker reported one. Failed counts the
+	// failures, and FailedAttempt is the attempt that reported Failure.
 	Failure       []byte
 	Reason        string
 	Failed        uint32
 	FailedAttempt uint32
 }
 
-// Progress is how far a lease is that runs.
+// Progress is a worker's report on a running lease.
 type Progress struct {
 	Fence Fence
-	// Records and Bytes that it has read.
+	// Records and Bytes count the input read so far.
 	Records, Bytes int64
-	// Status is what it says of itself.
+	// Status is the attempt's own status text.
 	Status string
 }
 
@@ -75,22 +74,22 @@ type HeldLease struct {
 	Started bool
 }
 
-// Output is what attempts have left of a range, in source order: that of one
-// batch, or, once packed, of many.
+// Output is the output of a range, in source order. It belongs to one batch, or to many after
+// packing.
 type Output struct {
 	Kind OutputKind
-	// Bytes and Records of what processors wrote.
+	// Bytes and Records count what the processors wrote.
 	Bytes, Records int64
-	// Count is how many batches' outputs it is; 0 when there is none.
+	// Count is the number of batch outputs in it; 0 if there is none.
 	Count int64
-	// Object of the store that holds it, Length bytes long.
+	// Object names the store object that holds it. Length is that object's size.
 	Object string
 	Length int64
-	// Data is the output itself, where it is small and in no object yet.
+	// Data holds a small output inline, until it is packed.
 	Data []byte
 }
 
-// None says whether there is no output.
+// None reports whether there is no output.
 func (o *Output) None() bool { return o.Count == 0 }
 
 // Count is a processor's own counter.
@@ -99,42 +98,42 @@ type Count struct {
 	Value int64
 }
 
-// Counters is what an attempt counted, or a sum of that.
+// Counters are the counts of one attempt, or the sum of several.
 type Counters struct {
 	RecordsIn, BytesIn   int64
 	RecordsOut, BytesOut int64
 	RecordsSkipped       int64
-	// Custom are the processor's own, by rising name.
+	// Custom are the processor's own counters, sorted by name.
 	Custom []Count
 }
 
 // Class is how an attempt ended.
 type Class uint8
 
-// The classes, with the numbers of the contract, and one of the ledger's own.
+// The classes, numbered as in proto/, and one of the ledger's own.
 const (
 	ClassUnspecified   Class = iota // no outcome
 	ClassDone                       // all records are in the output
-	ClassDoneWithSkips              // done, but for skipped records
+	ClassDoneWithSkips              // done, except for skipped records
 	ClassRetryable                  // another attempt may succeed
-	ClassFatal                      // another attempt would fail alike
+	ClassFatal                      // another attempt would fail too
 	ClassKilledMemory               // used too much memory
 	ClassKilledTime                 // ran too long
-	ClassKilledSignal               // died by somebody's signal
-	ClassInputGone                  // an input is not there, as this worker sees it
-	ClassReturned                   // given back
+	ClassKilledSignal               // killed by a signal from outside
+	ClassInputGone                  // this worker can't find an input
+	ClassReturned                   // returned to the coordinator
 	ClassCancelled                  // ended by a revoke
 	ClassNoRoom                     // the worker's disk is full
 	ClassUnable                     // the worker can run no batch of the stage
-	ClassBadData                    // a record can't be processed, by whoever tries
-	ClassExpired                    // the worker fell silent, or was lost; only the ledger says so
+	ClassBadData                    // a record fails on every worker
+	ClassExpired                    // the worker fell silent or was lost; only the ledger uses it
 	Classes
 )
 
-// Done says whether an attempt has an output that may count.
+// Done reports whether an attempt has an output that may count.
 func (c Class) Done() bool { return c == ClassDone || c == ClassDoneWithSkips }
 
-// Outcome is what became of one attempt.
+// Outcome is the result of one attempt.
 type Outcome struct {
 	Fence    Fence
 	Kind     Kind
@@ -142,21 +141,21 @@ type Outcome struct {
 	Class    Class
 	Output   Output
 	Counters Counters
-	// Failure is what went wrong, for others; kept as it is.
+	// Failure is the encoded error. The ledger passes it on unchanged.
 	Failure []byte
-	// Reason is what Failure says, for people, and Mark the same for failures that are
-	// alike: without what differs from record to record.
+	// Reason is the error's message. Mark is the message without the parts that vary by record, so
+	// that equal errors can be recognized.
 	Reason, Mark string
 	// Widenings are the wider column types that a failed attempt asks for, encoded.
 	Widenings []byte
 	// Elapsed is how long the processor ran.
 	Elapsed Duration
-	// Plan, for a planning lease that is done.
+	// Plan is the result of a successful planning lease.
 	Plan *Plan
 	// Cuts are the places to cut the batch at, for KindHalve; none if it is one record.
 	Cuts []int64
 	// Letters are the records that were set aside.
 	Letters Output
-	// Last: of a serial stage, no batch follows.
+	// Last: this is the final batch of a serial stage.
 	Last bool
 }

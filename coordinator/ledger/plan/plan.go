@@ -1,9 +1,8 @@
-// Package plan is the vocabulary of the ledger: what a job will do, what a
-// worker is asked to do for it, and what came of that, with the limits of each.
-// It decides nothing. Payloads that only others understand pass through as bytes.
+// Package plan defines the ledger's data types and their limits: plans, leases and outcomes. It
+// decides nothing. Payloads that the ledger doesn't interpret pass through as bytes.
 package plan
 
-// Settings is what the ledger must know of a job, beside its plan.
+// Settings are the job options that the ledger needs besides the plan.
 type Settings struct {
 	// Priority: a job of higher priority is served first.
 	Priority int32
@@ -13,50 +12,49 @@ type Settings struct {
 	Delay Duration
 	// Deadline from submission after which the job fails; no limit when 0.
 	Deadline Duration
-	// FinishBy is when the job should be done: that many workers are wanted. 0 for no time.
+	// FinishBy is the target time from which the wanted slots are computed; 0 for none.
 	FinishBy Time
-	// BatchTimeout kills an attempt; no limit when 0. The worker does it.
+	// BatchTimeout is the time after which the worker kills an attempt; no limit when 0.
 	BatchTimeout Duration
-	// MaxAttempts at one batch (retries + 1); 0 means 4, and no end in a serial stage.
+	// MaxAttempts is a batch's retries + 1. 0 means 4, or no limit in a serial stage.
 	MaxAttempts uint32
-	// NoRace: a batch that is slow gets no second lease beside the first.
+	// NoRace turns speculative execution off.
 	NoRace bool
 	// RetryBudget is how many attempts may fail in the whole job; no limit
 	// when 0.
 	RetryBudget uint64
 	// MaxBad is how many bad records the whole job may set aside.
 	MaxBad Allowance
-	// MaxConcurrency is how many leases may be out at a time; no limit when 0.
+	// MaxConcurrency limits the job's active leases; no limit when 0.
 	MaxConcurrency uint32
-	// User whose job it is; quotas are counted by it. Empty is a user, too. Groups share it.
+	// User owns the job, and its quota applies. The empty name is a user too. Groups share the job.
 	User   string
 	Groups []string
-	// Once: the result is read once, while the job runs, and goes as it is read.
+	// Once: the result is read once while the job runs, and is deleted as it is read.
 	Once bool
 	// Restartable: the job has no side effects, so it may start again with wider column types.
 	// Rereads: the reader of a Once result can discard the rows that it has read.
 	Restartable, Rereads bool
 	// Stream: the job follows an input that never ends.
 	Stream bool
-	// KeepFor is how long the job, and its result, is kept once it has ended;
-	// 0 means the ledger's own time.
+	// KeepFor is how long the ended job and its result are kept; 0 means the ledger's default.
 	KeepFor Duration
 	// Labels that a worker must carry to run anything of the job.
 	Labels []Label
 	// Requires are the processors that planning needs.
 	Requires []string
-	// Replaces is the job whose place this one takes, once its first batch is done; Writer is
-	// the first of all that were replaced so. Both are 0 for none.
+	// Replaces is the job that this one takes over once its first batch is done. Writer is the
+	// first job in that chain. Both are 0 for none.
 	Replaces, Writer JobID
 }
 
 // Allowance is a number of records, or a share of all.
 type Allowance struct {
 	Records uint64
-	Share   float64 // up to 1; Records counts when it is 0
+	Share   float64 // up to 1; if it is 0, Records applies
 }
 
-// Of returns how many records are allowed of so many.
+// Of returns how many records are allowed out of a total.
 func (a Allowance) Of(records float64) uint64 {
 	if a.Share > 0 {
 		return uint64(a.Share * records)
@@ -71,14 +69,14 @@ type Label struct{ Key, Value string }
 type Plan struct {
 	Fragments []Fragment
 	Stages    []Stage
-	// Payload is the rest of the plan, for others.
+	// Payload is the rest of the plan, which the ledger doesn't interpret.
 	Payload []byte
 }
 
 // Unit is what a fragment's positions count.
 type Unit uint8
 
-// The units, with the numbers of the contract.
+// The units, numbered as in proto/.
 const (
 	UnitUnspecified Unit = iota // counted as bytes
 	UnitBytes                   // bytes of a text file
@@ -94,26 +92,26 @@ type Fragment struct {
 	Whole bool
 	// Extent is how many positions it has; at least 1.
 	Extent int64
-	// SizeBytes is its size in bytes; 0 where it has none.
+	// SizeBytes is its size in bytes; 0 if it has none.
 	SizeBytes int64
-	// Cuts are the only inner positions where it may be cut, rising; it may
-	// be cut anywhere when there are none.
+	// Cuts are the inner positions where it may be cut, ascending. Without any, it may be cut
+	// anywhere.
 	Cuts []int64
 	// Unindexed is positive only in plans of older workers, which need a record start at each
 	// cut. Such a fragment is cut only at its Cuts.
 	Unindexed int64
-	// Payload is the rest of the fragment, for others.
+	// Payload is the rest of the fragment, which the ledger doesn't interpret.
 	Payload []byte
 }
 
 // StageInput is what a stage reads.
 type StageInput uint8
 
-// The inputs, with the numbers of the contract.
+// The inputs, numbered as in proto/.
 const (
 	InputUnspecified StageInput = iota // read as the source
 	InputSource                        // the source's fragments
-	InputCollect                       // all outputs of the stage before, in one batch
+	InputCollect                       // all outputs of the previous stage, in one batch
 )
 
 // Stage is one stage as it runs. Only the first reads the source.
@@ -126,13 +124,12 @@ type Stage struct {
 	Output   OutputKind
 	// Mergeable: neighbouring outputs may be merged into one by a merge lease.
 	Mergeable bool
-	// PrefixLimit is how many records the outputs of the first stage must have
-	// together, in source order: the rest of the source is left out then. All
-	// of it is needed when nil.
+	// PrefixLimit ends the first stage once its outputs have this many records, in source order. If
+	// it is nil, the whole source is read.
 	PrefixLimit *int64
-	// Commits: the stage moves the results to where others look for them.
+	// Commits: the stage is a step of moving the results into the output folder.
 	Commits bool
-	// Payload is the rest of the stage, for others.
+	// Payload is the rest of the stage, which the ledger doesn't interpret.
 	Payload []byte
 }
 
@@ -141,37 +138,36 @@ type Cut struct {
 	Rule CutRule
 	// Size is the batches, records or bytes that a fixed rule asks for.
 	Size int64
-	// MaxFiles in one batch of whole files; no limit but the ledger's own
-	// when 0.
+	// MaxFiles limits the whole files in one batch. With 0, only the ledger's limit applies.
 	MaxFiles uint32
 	// WholeFiles: fragments are never cut.
 	WholeFiles bool
-	// Seen: what is made of a batch depends on its bounds.
+	// Seen: the output depends on the batch bounds.
 	Seen bool
-	// Serial: each batch begins when the one before is done, and gets its output.
+	// Serial: each batch starts when the previous one is done, and gets its output.
 	Serial bool
 }
 
-// Whole says whether no batch can be taken apart, whatever becomes of it.
+// Whole reports whether batches must never be split, even after a failure.
 func (c *Cut) Whole() bool { return c.Rule == CutOne || c.Serial }
 
 // CutRule is the rule of a cut.
 type CutRule uint8
 
-// The rules, with the numbers of the contract.
+// The rules, numbered as in proto/.
 const (
-	CutUnspecified CutRule = iota // late
+	CutUnspecified CutRule = iota // the same as CutLate
 	CutLate                       // by measured speed, smaller toward the end
 	CutOne                        // everything in one batch
 	CutBatches                    // a number of batches
-	CutRecords                    // records a batch, at the fragments' cuts
-	CutBytes                      // about so many bytes a batch
+	CutRecords                    // a number of records per batch, at the fragments' cuts
+	CutBytes                      // about a number of bytes per batch
 )
 
-// OutputKind is what an output is.
+// OutputKind is the format of an output.
 type OutputKind uint8
 
-// The kinds, with the numbers of the contract.
+// The kinds, numbered as in proto/.
 const (
 	OutputNone   OutputKind = iota // no outputs
 	OutputBytes                    // bytes as a processor wrote them

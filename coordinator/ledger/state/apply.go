@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Apply changes the state by a fact. One that does not fit changes nothing and is
-// an error: no leader writes such a fact, so the log is not what it was.
+// Apply applies a fact. A fact that doesn't fit the state is an error and changes nothing. No
+// leader writes such a fact, so the log is corrupt.
 func (s *State) Apply(f Fact) error {
 	err := s.apply(f)
 	if err == nil {
@@ -67,43 +67,43 @@ func (s *State) termBegan(n plan.Term) error {
 func (s *State) applyToJob(f Fact) error {
 	switch f := f.(type) {
 	case *FilesUploaded:
-		return s.live(f.Job, func(j *Job) error { j.Uploading = false; return nil })
+		return s.updateLiveJob(f.Job, func(j *Job) error { j.Uploading = false; return nil })
 	case *PauseSet:
-		return s.live(f.Job, func(j *Job) error { j.Paused = f.Paused; return nil })
+		return s.updateLiveJob(f.Job, func(j *Job) error { j.Paused = f.Paused; return nil })
 	case *HandedOut:
-		return s.live(f.Range.Job, func(j *Job) error { return j.handedOut(f) })
+		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.handedOut(f) })
 	case *RangeDone:
-		return s.live(f.Range.Job, func(j *Job) error { return j.rangeDone(f) })
+		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.rangeDone(f) })
 	case *RangeFailed:
-		return s.live(f.Range.Job, func(j *Job) error { return j.rangeFailed(f) })
+		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.rangeFailed(f) })
 	case *RangeSplit:
-		return s.live(f.Range.Job, func(j *Job) error { return j.split(f) })
+		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.split(f) })
 	case *fragmentIndexed:
 		return nil
 	case *JobEnded:
-		return s.live(f.Job, func(j *Job) error {
+		return s.updateLiveJob(f.Job, func(j *Job) error {
 			j.Time.Add(&f.Time)
 			j.Resumable, j.Numbered = f.Resumable, f.Numbered
 			j.end(f.Phase, f.At, &f.Fault)
 			return nil
 		})
 	case *LettersDropped:
-		return s.known(f.Job, func(j *Job) error { return j.dropLetters() })
+		return s.updateJob(f.Job, func(j *Job) error { return j.dropLetters() })
 	case *JobReopened:
-		return s.known(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
+		return s.updateJob(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
 	case *JobRestarted:
-		return s.live(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
+		return s.updateLiveJob(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
 	case *RangePacked:
-		return s.known(f.Range.Job, func(j *Job) error { return j.packed(f) })
+		return s.updateJob(f.Range.Job, func(j *Job) error { return j.packed(f) })
 	case *ResultRead:
-		return s.known(f.Range.Job, func(j *Job) error { return j.resultRead(f) })
+		return s.updateJob(f.Range.Job, func(j *Job) error { return j.resultRead(f) })
 	case *JobForgotten:
-		return s.known(f.Job, func(j *Job) error { return s.forget(j, f.At) })
+		return s.updateJob(f.Job, func(j *Job) error { return s.forget(j, f.At) })
 	}
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
-func (s *State) known(id plan.JobID, do func(*Job) error) error {
+func (s *State) updateJob(id plan.JobID, do func(*Job) error) error {
 	j := s.jobs[id]
 	if j == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
@@ -111,8 +111,8 @@ func (s *State) known(id plan.JobID, do func(*Job) error) error {
 	return do(j)
 }
 
-func (s *State) live(id plan.JobID, do func(*Job) error) error {
-	return s.known(id, func(j *Job) error {
+func (s *State) updateLiveJob(id plan.JobID, do func(*Job) error) error {
+	return s.updateJob(id, func(j *Job) error {
 		if j.Phase.Over() {
 			return fmt.Errorf("a fact of job %d, which has ended", id)
 		}
@@ -120,7 +120,7 @@ func (s *State) live(id plan.JobID, do func(*Job) error) error {
 	})
 }
 
-// with and without return a sorted list that has a name, or has it not.
+// with and without add a name to a sorted list, and remove it.
 func with[T ~string](list []T, w T) []T {
 	i, found := slices.BinarySearch(list, w)
 	if found {
@@ -185,7 +185,7 @@ func (j *Job) planned(p *plan.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", j.ID)
 	}
-	if j.Before != nil { // what is known of the source stays
+	if j.Before != nil { // a retry of dead letters keeps the fragments
 		again := *p
 		again.Fragments = j.Plan.Fragments
 		j.Plan = &again
@@ -213,14 +213,14 @@ func (j *Job) planned(p *plan.Plan) error {
 	return nil
 }
 
-// Sources of more than smallSource bytes are handed out in so many steps, so that
-// a new leader need not wait for whoever may have leases of the rest.
+// A source larger than smallSource bytes is handed out in steps. A new leader can then lease the
+// rest at once, without waiting for the previous leader's workers.
 const (
 	smallSource = 1 << 30
 	steps       = 16
 )
 
-// Step is how far ahead a stage is said to be handed out.
+// Step is how many positions one HandedOut fact reaches ahead.
 func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
 
 func (j *Job) handedOut(f *HandedOut) error {
@@ -231,10 +231,10 @@ func (j *Job) handedOut(f *HandedOut) error {
 	return err
 }
 
-// end ends a job, and lets go of all that only a running one needs.
+// end ends a job, and frees the state that only a live job needs.
 func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 	if why != nil && why.Spent {
-		j.Retries-- // it was not tried again
+		j.Retries-- // the last failure was not retried
 	}
 	j.Phase, j.Ended, j.Fault, j.Paused, j.Uploading = p, max(at, j.Submitted), why, false, false
 	if j.Before != nil && p != PhaseDone {
@@ -246,7 +246,7 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 		g.Failed = cut.Spans[Failure]{}
 		kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.Serial // a checkpoint
 		if !kept && !again {
-			g.consumed()
+			g.dropOutputs()
 		}
 	}
 	j.layout = nil
@@ -261,6 +261,5 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 	}
 }
 
-// keptFragments is how many fragments of a plan are kept, for people, when its
-// job has ended.
+// keptFragments is how many fragments of an ended job's plan are kept for display.
 const keptFragments = 100

@@ -11,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 )
 
-// kinds are the facts by their numbers in the log. New ones go to the end.
+// kinds lists the facts by their numbers in the log. Add new ones at the end.
 var kinds = []Fact{
 	1: &TermBegan{}, &WorkerJoined{}, &WorkerForgotten{}, &CordonSet{}, &JobAdded{}, &PauseSet{}, &HandedOut{}, &RangeDone{},
 	&RangeFailed{}, &RangePacked{}, &ResultRead{}, &JobEnded{}, &JobForgotten{}, &KeysDropped{}, &FilesUploaded{}, &fragmentIndexed{},
@@ -26,11 +26,11 @@ var numbers = func() map[reflect.Type]byte {
 	return m
 }()
 
-// usualFact is how long most facts are at most, in bytes.
+// usualFact is a buffer size in bytes that fits most facts.
 const usualFact = 128
 
-// Encode returns a fact as it is written down: its kind's number and its fields
-// by their names, so that another version may have more of them.
+// Encode returns a fact's stored form: its kind's number, then its fields by name. Other versions
+// may add fields.
 func Encode(f Fact) ([]byte, error) {
 	number := numbers[reflect.TypeOf(f)]
 	if done, ok := f.(*RangeDone); ok {
@@ -79,14 +79,14 @@ func (s *stageList) DecodeMsgpack(d *msgpack.Decoder) error {
 	return err
 }
 
-// Snapshot returns all of the state. Of equal states it is the same.
+// Snapshot encodes the whole state. Equal states give equal bytes.
 func (s *State) Snapshot() ([]byte, error) {
 	var b bytes.Buffer
 	err := encode(&b, s)
 	return b.Bytes(), err
 }
 
-// Restore undoes Snapshot; nothing gives a new state.
+// Restore undoes Snapshot. An empty snapshot gives a new state.
 func Restore(snapshot []byte) (*State, error) {
 	s := New()
 	if len(snapshot) == 0 {
@@ -102,7 +102,7 @@ func Restore(snapshot []byte) (*State, error) {
 		}
 	}
 	for _, k := range s.Keys {
-		if j := s.jobs[k.Job]; j != nil { // an older version did not say whose it is
+		if j := s.jobs[k.Job]; j != nil { // older versions didn't store the user
 			k.User = j.Settings.User
 		}
 		s.keys[keyOf{k.User, k.Name}] = k
@@ -110,7 +110,7 @@ func Restore(snapshot []byte) (*State, error) {
 	return s, nil
 }
 
-// Sum tells submissions apart that have the same key.
+// Sum is a hash that distinguishes submissions with the same key.
 func Sum(spec, uploads []byte, planOnly bool) uint64 {
 	h := fnv.New64a()
 	h.Write(spec)    //nolint:errcheck // it has no errors

@@ -9,11 +9,11 @@ import (
 
 	"github.com/vmihailenco/msgpack/v5"
 
+	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// What is written by hand is what the encoder writes by itself, whatever fields there
-// are, and whichever of them are empty.
+// The hand-written encoding equals the generic one, whichever fields are empty.
 func TestRangeDoneIsWrittenAsOthersAre(t *testing.T) {
 	type byItself RangeDone
 	r := rand.New(rand.NewPCG(1, 1))
@@ -41,7 +41,7 @@ func TestNegativeNumbersAreRead(t *testing.T) {
 	}
 }
 
-// fill sets some of what is in v, to what is not negative.
+// fill sets random fields of v to non-negative values.
 func fill(r *rand.Rand, v reflect.Value) {
 	if r.IntN(3) == 0 {
 		return
@@ -123,11 +123,18 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 }
 
 // Snapshots keep the layout that older versions read and write.
-func TestStagesAreStoredInOneEpoch(t *testing.T) {
-	type epoch struct{ Stages []*Stage }
+func TestSnapshotLayout(t *testing.T) {
+	type failure struct{ Told []plan.Fence }
+	type stage struct {
+		Width  int
+		Failed cut.Spans[failure]
+	}
+	type epoch struct{ Stages []*stage }
 	type job struct{ Epochs []*epoch }
 	type snapshot struct{ Jobs []job }
-	old := snapshot{[]job{{[]*epoch{{[]*Stage{{Width: 1}, {Width: 7}}}}}}}
+	failed := &stage{Width: 7}
+	failed.Failed.Put(0, 1, failure{[]plan.Fence{{Lease: 3}}})
+	old := snapshot{[]job{{[]*epoch{{[]*stage{{Width: 1}, failed}}}}}}
 	var written bytes.Buffer
 	if err := encode(&written, old); err != nil {
 		t.Fatal(err)

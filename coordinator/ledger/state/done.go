@@ -8,8 +8,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// appendTo writes a fact as the encoder would. Nearly all facts are of this type, and
-// the encoder takes ten times as long, most of it to find out which fields are empty.
+// appendTo writes the same bytes as the generic encoder. Nearly all facts have this type, and the
+// generic encoder takes ten times as long, mostly to find the empty fields.
 func (f *RangeDone) appendTo(b []byte) ([]byte, error) {
 	w := fields{b: append(b, emptyMap), head: len(b)}
 	w.number("At", int64(f.At))
@@ -50,17 +50,17 @@ func (f *RangeDone) appendTo(b []byte) ([]byte, error) {
 	return w.b, w.err
 }
 
-// fields writes those of structs that are not empty, at most 15 of each.
+// fields writes the non-empty fields of structs, at most 15 per struct.
 type fields struct {
 	b    []byte
-	head int // where the number of fields of the present struct stands
+	head int // the offset of the current struct's field count
 	err  error
 }
 
-// What values begin with in MessagePack.
+// The first bytes of MessagePack values.
 const (
-	emptyMap    = 0x80 // and the number of its fields
-	shortString = 0xa0 // and its length, up to 31
+	emptyMap    = 0x80 // plus the number of fields
+	shortString = 0xa0 // plus the length, up to 31
 	uint8Head   = 0xcc
 	uint16Head  = 0xcd
 	uint32Head  = 0xce
@@ -73,7 +73,7 @@ func (w *fields) name(name string) {
 	w.b = append(append(w.b, shortString|byte(len(name))), name...)
 }
 
-// begin begins a struct in a field, and returns what end wants.
+// begin starts a nested struct. Pass its result to end.
 func (w *fields) begin(name string) (outer [2]int) {
 	outer = [2]int{w.head, len(w.b)}
 	w.name(name)
@@ -81,7 +81,7 @@ func (w *fields) begin(name string) (outer [2]int) {
 	return outer
 }
 
-// end ends it; a field that turned out to be empty is taken back.
+// end ends a nested struct, and removes it if it is empty.
 func (w *fields) end(outer [2]int) {
 	empty := w.b[w.head] == emptyMap
 	w.head = outer[0]
@@ -113,7 +113,7 @@ func (w *fields) output(name string, o *plan.Output) {
 	w.end(outer)
 }
 
-// number writes an integer; one that is not negative in as few bytes as it needs.
+// number writes an integer. A positive one takes as few bytes as possible.
 func (w *fields) number(name string, n int64) {
 	if n == 0 {
 		return

@@ -2,15 +2,14 @@ package state
 
 import "github.com/millrace/millrace/coordinator/ledger/plan"
 
-// Fact is something that has happened for good. The types are used by pointer,
-// and written down by the names of their fields: these may be added to.
+// Fact is a durable state change. Facts are used by pointer, and stored by their field names, so
+// fields may be added but not renamed.
 type Fact interface{ fact() }
 
 // TermBegan: a leader began its term.
 type TermBegan struct{ Term plan.Term }
 
-// WorkerJoined: a worker may hold leases from now on, also when the next leader
-// comes.
+// WorkerJoined: a worker may hold leases from now on, and the next leader must wait for it.
 type WorkerJoined struct {
 	Worker plan.WorkerID
 	// Certificate is the name in the worker's certificate; empty without TLS.
@@ -42,7 +41,7 @@ type JobAdded struct {
 	Uploads  []byte
 }
 
-// FilesUploaded: all files are there that the job was submitted with.
+// FilesUploaded: all of the job's uploads have arrived.
 type FilesUploaded struct{ Job plan.JobID }
 
 // PauseSet: the job was paused or resumed.
@@ -52,9 +51,9 @@ type PauseSet struct {
 }
 
 // HandedOut: leases of a stage may be granted up to a position.
-type HandedOut struct{ Range plan.Range } // its end counts
+type HandedOut struct{ Range plan.Range } // only its end is used
 
-// RangeDone: an attempt won its batch, or made one output of neighbouring ones.
+// RangeDone: an attempt won its batch, or merged neighbouring outputs.
 type RangeDone struct {
 	At       plan.Time
 	Kind     plan.Kind
@@ -62,13 +61,13 @@ type RangeDone struct {
 	Output   plan.Output
 	Counters plan.Counters
 	Elapsed  plan.Duration
-	// Skips is what the worker says of the first records that it set aside, and Letters
-	// are all of them.
+	// Skips is the worker's report on the first records that it set aside. Letters holds all of
+	// them.
 	Skips   []byte
 	Letters plan.Output
-	// Time is what slots have spent on the job since that was last written down.
+	// Time is the job's slot time since it was last logged.
 	Time plan.SlotTime
-	// Plan, of a planning lease.
+	// Plan is the result of a planning lease.
 	Plan *plan.Plan
 	// Last: the stage ends with it.
 	Last bool
@@ -76,15 +75,15 @@ type RangeDone struct {
 
 // RangeFailed: an attempt failed.
 type RangeFailed struct {
-	Fence  plan.Fence // of the attempt, if its worker has said so
+	Fence  plan.Fence // of the attempt, if its worker reported the failure
 	Range  plan.Range
 	Class  plan.Class
 	Detail []byte
-	// Spends one of the batch's attempts.
+	// Spends: the batch has spent an attempt.
 	Spends bool
 }
 
-// RangeSplit: a range that failed is several batches from now on.
+// RangeSplit: a failed range was split into several batches.
 type RangeSplit struct {
 	Range plan.Range
 	Cuts  []plan.Position
@@ -107,10 +106,10 @@ type JobRestarted struct {
 	Numbered uint32
 }
 
-// LettersDropped: nobody needs the records any more that a job has set aside.
+// LettersDropped: the job's dead letters were deleted.
 type LettersDropped struct{ Job plan.JobID }
 
-// RangePacked: the outputs of a done range lie in an object of the store now.
+// RangePacked: the outputs of a done range were moved into an object.
 type RangePacked struct {
 	Range  plan.Range
 	Object string
@@ -122,8 +121,7 @@ type fragmentIndexed struct{}
 // ResultRead: the client has the result up to the end of a range.
 type ResultRead struct{ Range plan.Range }
 
-// JobEnded: the job failed or was cancelled. That it is done follows from its
-// last range.
+// JobEnded: the job failed or was cancelled. A successful job ends with its last RangeDone.
 type JobEnded struct {
 	At    plan.Time
 	Job   plan.JobID
@@ -136,13 +134,13 @@ type JobEnded struct {
 	Numbered uint32
 }
 
-// JobForgotten: an ended job, and its result, is kept no longer.
+// JobForgotten: an ended job and its result are no longer kept.
 type JobForgotten struct {
 	At  plan.Time
 	Job plan.JobID
 }
 
-// KeysDropped: the keys of jobs that were forgotten up to a moment are free.
+// KeysDropped: the keys of jobs that were forgotten before a time are free.
 type KeysDropped struct{ Before plan.Time }
 
 func (*TermBegan) fact()       {}

@@ -8,7 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// stage returns the stage of a range that lies in it.
+// stage returns a range's stage, or an error if the range is out of bounds.
 func (j *Job) stage(r plan.Range) (*Stage, error) {
 	if r.Stage < 0 || r.Stage >= len(j.Stages) {
 		return nil, fmt.Errorf("job %d has no stage %d", j.ID, r.Stage)
@@ -20,22 +20,22 @@ func (j *Job) stage(r plan.Range) (*Stage, error) {
 	return g, nil
 }
 
-// Refuses says why an attempt at a range can't win any more, whoever granted its
-// lease and whenever that was; empty if it can.
-func (s *State) Refuses(kind plan.Kind, r plan.Range) string {
+// WhyObsolete returns why an attempt at a range can no longer win, or "" if it can. The answer
+// doesn't depend on the lease.
+func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 	j := s.jobs[r.Job]
 	if j == nil || j.Phase.Over() {
 		return "the job has ended"
 	}
 	g, err := j.stage(r)
 	if err != nil {
-		return "nobody needs it any more"
+		return "it is no longer needed"
 	}
 	switch current, _ := j.Current(); {
 	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && r.Stage != 1:
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
-		return "nobody needs it any more"
+		return "it is no longer needed"
 	case kind == plan.KindMerge && !g.tiles(r.From, r.To):
 		return "its inputs were merged already"
 	case kind != plan.KindMerge && r.Stage > current:
@@ -46,18 +46,18 @@ func (s *State) Refuses(kind plan.Kind, r plan.Range) string {
 	return ""
 }
 
-// HasFailed says whether it is known that an attempt at a range has failed: its worker
-// tells every leader until one has acknowledged it.
+// HasFailed reports whether an attempt's failure is already logged. A worker repeats an outcome
+// until a leader acknowledges it.
 func (s *State) HasFailed(f plan.Fence, r plan.Range) bool {
 	g := s.stageOf(r)
 	if g == nil {
 		return false
 	}
 	x := g.Failed.Get(r.From, r.To)
-	return x != nil && slices.Contains(x.Value.Told, f)
+	return x != nil && slices.Contains(x.Value.Reported, f)
 }
 
-// stageOf returns the stage that a range lies in, nil when there is none.
+// stageOf returns a range's stage, or nil.
 func (s *State) stageOf(r plan.Range) *Stage {
 	j := s.jobs[r.Job]
 	if j == nil {
@@ -67,8 +67,8 @@ func (s *State) stageOf(r plan.Range) *Stage {
 	return g
 }
 
-// Holds says whether an object has the output of a done range, or of one that was done before
-// a retry: that counts again if the retry fails.
+// Holds reports whether an object is the output of a done range. That includes outputs from before
+// a retry, which count again if the retry fails.
 func (s *State) Holds(r plan.Range, object string) bool {
 	if g := s.stageOf(r); g != nil && g.holds(r.From, object) {
 		return true
@@ -94,7 +94,7 @@ func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 	return false
 }
 
-// tiles says whether done ranges begin and end where a range does.
+// tiles reports whether [from, to) starts and ends at bounds of done ranges.
 func (g *Stage) tiles(from, to plan.Position) bool {
 	i, j := g.Done.After(from), g.Done.After(to-1)
 	return j < len(g.Done.List) && g.Done.List[i].From == from && g.Done.List[j].To == to
@@ -134,7 +134,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 		*said = append(*said, f.Skips)
 	}
 	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.Serial {
-		g.giveUp(r.From) // this one stands for all before it
+		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
 	}
 	g.insert(r.From, r.To, f.Output)
 	if r.Stage == 0 {
@@ -148,10 +148,10 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	return nil
 }
 
-// maxSkips is how many reports of records that were set aside a job keeps, of each kind.
+// maxSkips limits a job's Skips, and its Breaks.
 const maxSkips = 20
 
-// add adds an output behind the others, and returns where it begins.
+// add appends an output, and returns its first position.
 func (g *Stage) add(out plan.Output) (from plan.Position) {
 	from = g.Width
 	if !out.None() {
@@ -161,13 +161,12 @@ func (g *Stage) add(out plan.Output) (from plan.Position) {
 	return from
 }
 
-// advance follows the completion of stages: what they have read is given up, and
-// with the last the job is done.
+// advance drops the inputs of complete stages, and updates the job's phase.
 func (j *Job) advance(at plan.Time) {
 	current, g := j.Current()
 	for i := range current - 1 {
 		if !j.Retriable() {
-			j.Stages[i].consumed()
+			j.Stages[i].dropOutputs()
 		}
 	}
 	switch {
@@ -180,7 +179,7 @@ func (j *Job) advance(at plan.Time) {
 	}
 }
 
-// insert adds a done range, as one with its neighbours where it can be.
+// insert adds a done range, and joins it with its neighbours if possible.
 func (g *Stage) insert(from, to plan.Position, out plan.Output) {
 	i := g.Done.Put(from, to, out)
 	g.Bytes += out.Bytes
@@ -192,12 +191,10 @@ func (g *Stage) insert(from, to plan.Position, out plan.Output) {
 	g.join(i - 1)
 }
 
-// FullPile is from how many bytes on small outputs that lie together take no
-// more: they are to be packed.
+// FullPile is the size in bytes at which a pile of inline outputs stops growing and is packed.
 const FullPile = 1 << 20
 
-// join makes the ranges i and i+1 one, if they touch, and one of them left
-// nothing or both left little.
+// join joins the ranges i and i+1 if they touch, and one has no output or both have small ones.
 func (g *Stage) join(i int) {
 	list := g.Done.List
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
@@ -205,7 +202,7 @@ func (g *Stage) join(i int) {
 	}
 	a, b := &list[i].Value, &list[i+1].Value
 	switch {
-	case !g.Apart && g.Aside.Overlaps(list[i].From, list[i+1].To): // which may be undone
+	case !g.Apart && g.Aside.Overlaps(list[i].From, list[i+1].To): // a retry may undo set-aside ranges
 		return
 	case a.None() && b.None():
 	case g.Apart:
@@ -220,12 +217,12 @@ func (g *Stage) join(i int) {
 		a.Bytes, a.Records, a.Count = a.Bytes+b.Bytes, a.Records+b.Records, a.Count+b.Count
 	}
 	to := list[i+1].To
-	g.Done.Size += to - list[i].To // which Remove takes off again
+	g.Done.Size += to - list[i].To // Remove subtracts it again
 	list[i].To = to
 	g.Done.Remove(i+1, i+2)
 }
 
-// cutOff ends a stage where it has enough records: what lies behind is left out.
+// cutOff ends a stage at its front, and discards everything after it.
 func (g *Stage) cutOff() {
 	i := g.Done.After(g.Front)
 	for _, x := range g.Done.List[i:] {
@@ -236,8 +233,8 @@ func (g *Stage) cutOff() {
 	g.Width = g.Front
 }
 
-// consumed gives up the outputs of a stage: what is done stays done.
-func (g *Stage) consumed() {
+// dropOutputs forgets a stage's outputs. Its ranges stay done.
+func (g *Stage) dropOutputs() {
 	if g.Bytes == 0 && len(g.Done.List) <= 1 {
 		return
 	}
@@ -269,8 +266,7 @@ func (g *Stage) merged(r plan.Range, out plan.Output) error {
 	return nil
 }
 
-// takeFailure takes out what is known of a range that has failed, so that it can be put in
-// anew.
+// takeFailure removes and returns a range's failure record, so that the caller can replace it.
 func (j *Job) takeFailure(r plan.Range) (g *Stage, known Failure, err error) {
 	if g, err = j.stage(r); err != nil {
 		return nil, known, err
@@ -295,7 +291,7 @@ func (j *Job) rangeFailed(f *RangeFailed) error {
 		known.Spent++
 		j.Retries++
 		if f.Fence.Lease > 0 {
-			known.Told = append(slices.Clip(known.Told), f.Fence)
+			known.Reported = append(slices.Clip(known.Reported), f.Fence)
 		}
 	}
 	if len(known.Detail) == 0 {
@@ -310,7 +306,7 @@ func (j *Job) rangeFailed(f *RangeFailed) error {
 	return nil
 }
 
-// split makes several ranges of one that failed; each has what is known of it.
+// split splits a failed range. Each part inherits its failure record.
 func (j *Job) split(f *RangeSplit) error {
 	g, known, err := j.takeFailure(f.Range)
 	if err != nil {
@@ -327,7 +323,7 @@ func (j *Job) split(f *RangeSplit) error {
 	return nil
 }
 
-// LetterStage stands for the stage that the records are which a job has set aside.
+// LetterStage is the stage number under which dead letters are stored.
 const LetterStage = 1000
 
 func (j *Job) packed(f *RangePacked) error {
@@ -338,7 +334,7 @@ func (j *Job) packed(f *RangePacked) error {
 	return err
 }
 
-// Inline is the data of a range that lies in no object.
+// Inline returns a range's inline data, or nil.
 func (j *Job) Inline(r plan.Range) []byte {
 	if o, _ := j.pile(r); o != nil {
 		return o.Data
@@ -346,8 +342,8 @@ func (j *Job) Inline(r plan.Range) []byte {
 	return nil
 }
 
-// pile is the output of a range that lies in no object; nil if there is none. The range may
-// have grown since, by neighbours that left nothing.
+// pile returns a range's inline output, or nil. Neighbours without output may have joined the range
+// since.
 func (j *Job) pile(r plan.Range) (*plan.Output, error) {
 	g, err := &j.Letters, error(nil)
 	if r.Stage != LetterStage {
@@ -366,19 +362,19 @@ func (j *Job) pile(r plan.Range) (*plan.Output, error) {
 	return nil, nil
 }
 
-// resultRead gives up what a client has read.
+// resultRead forgets the outputs that the client has read.
 func (j *Job) resultRead(f *ResultRead) error {
 	g, err := j.stage(f.Range)
 	if err != nil {
 		return err
 	}
 	j.Read = max(j.Read, f.Range.To)
-	j.ReadOutputs += g.giveUp(j.Read)
+	j.ReadOutputs += g.dropOutputsTo(j.Read)
 	return nil
 }
 
-// giveUp lets go of the outputs up to a position, and returns how many those are.
-func (g *Stage) giveUp(to plan.Position) (outputs int64) {
+// dropOutputsTo forgets the outputs up to a position, and returns their number.
+func (g *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
 	for i := range g.Done.List {
 		x := &g.Done.List[i]
 		if x.To > to {

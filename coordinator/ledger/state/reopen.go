@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Before is what a job was before the records were tried again that it had set aside.
+// Before is a done job's state before a retry of its dead letters.
 type Before struct {
 	Spec   []byte
 	Plan   *plan.Plan
@@ -21,13 +21,13 @@ type Before struct {
 	Rested plan.Duration
 }
 
-// Retriable says whether the records can be tried again that a stage of a job could not
-// process: all that it made of the others is still there then.
+// Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
+// outputs of all its stages.
 func (j *Job) Retriable() bool {
 	return j.Plan != nil && !j.Settings.Once && !j.PlanOnly && j.Stages[1].Aside.Size > 0
 }
 
-// CanReopen says whether the job has ended and can be retried.
+// CanReopen reports whether the job has ended and can be retried.
 func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j.Retriable() }
 
 // SourceBatches is the number of finished batches of the first stage.
@@ -82,8 +82,8 @@ func (j *Job) undoSetAside(spec []byte) {
 	}
 }
 
-// undo returns a stage whose ranges that were set aside are not done, and without the
-// outputs of the others if they were committed.
+// undo returns a copy of the stage in which the set-aside ranges are not done. If the other outputs
+// were committed, the copy omits them.
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
 	again.Done, again.Aside, again.AsideSum = cut.Spans[plan.Output]{}, cut.Set{}, plan.Counters{}
@@ -101,22 +101,21 @@ func (g *Stage) undo(committed bool) *Stage {
 	return &again
 }
 
-// restore makes a job what it was before: what was tried again has failed, and why and
-// when is all that is left of it.
+// restore undoes a failed retry of dead letters. Only the retry's fault and end time remain.
 func (j *Job) restore() {
 	b := j.Before
 	j.Phase, j.Spec, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Plan, b.Gone, b.Breaks
 	j.Rested = b.Rested + j.Ended.Sub(b.Ended)
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
-	j.Gone.Add(b.Width, j.Letters.Width) // which were set aside once more
+	j.Gone.Add(b.Width, j.Letters.Width) // the retry set these aside again
 }
 
 // Began is when a job was submitted, or last reopened.
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
-// SamePlan says whether another plan of a job has the same source. Files that have come
-// since are left out of it.
+// SamePlan reports whether a new plan has the job's source. It removes files from p that were added
+// since.
 func (j *Job) SamePlan(p *plan.Plan) bool {
 	had := j.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f plan.Fragment) bool {
@@ -129,8 +128,8 @@ func (j *Job) SamePlan(p *plan.Plan) bool {
 	return len(had) == 0 && len(p.Stages) == len(j.Plan.Stages)
 }
 
-// dropLetters forgets all records that were set aside: they can't be tried again. Their
-// numbers are not used again: a pile of them may be on its way into an object.
+// dropLetters forgets all dead letters. Their numbers are not reused, because a pile of them may
+// still be being packed.
 func (j *Job) dropLetters() error {
 	n := j.Letters.Width
 	j.Letters, j.Broken, j.Gone = Stage{Width: n, Front: n}, cut.Set{}, cut.Set{}
@@ -138,7 +137,7 @@ func (j *Job) dropLetters() error {
 		for i, g := range j.Stages {
 			g.Aside = cut.Set{}
 			if i != j.ResultStage() || j.Phase != PhaseDone {
-				g.consumed()
+				g.dropOutputs()
 			}
 		}
 	}

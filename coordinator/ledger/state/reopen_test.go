@@ -6,8 +6,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// A worker that was not told that it has won must not remove what a retry gives back when
-// it fails.
+// A worker that missed its acknowledgement must not delete an output that a failed retry restores.
 func TestResultsOfBeforeARetryAreHeld(t *testing.T) {
 	const object = "result"
 	of := func(object string) *Stage {

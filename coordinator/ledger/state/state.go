@@ -1,6 +1,5 @@
-// Package state is what of the ledger must outlive its process: facts change it,
-// alike on every replica that reads the same log. It decides whether a fact fits,
-// and never what should happen.
+// Package state is the durable part of the ledger. Facts change it in the same way on every replica
+// that reads the log. It checks whether a fact fits, and makes no scheduling decisions.
 package state
 
 import (
@@ -12,15 +11,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// State is what facts have come to.
+// State is the result of all facts so far.
 type State struct {
-	Facts   uint64 // how many those are
-	Terms   []Term // the last ones, rising
+	Facts   uint64 // the number of facts applied
+	Terms   []Term // the latest terms, ascending
 	LastJob plan.JobID
-	Jobs    []*Job // by rising number
-	Keys    []*Key // of submissions, by rising job
-	// Cordoned workers get no new leases. Workers have been attached, and may come
-	// back with leases. Both by name.
+	Jobs    []*Job // sorted by ID
+	Keys    []*Key // of submissions, sorted by job
+	// Cordoned workers get no new leases. Workers have attached, and may return with leases. Both
+	// lists are sorted.
 	Cordoned, Workers []plan.WorkerID
 	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
 	Banned []string
@@ -31,14 +30,13 @@ type State struct {
 	keys map[keyOf]*Key
 }
 
-// Term is where a leader's term began.
+// Term marks the start of a leader's term.
 type Term struct {
 	Number plan.Term
-	Facts  uint64 // that there were before it
+	Facts  uint64 // the number of facts before it
 }
 
-// keptTerms is how many terms are known: an attempt is told nothing of after that many
-// new leaders.
+// keptTerms is how many terms are remembered. Leases from older terms are void.
 const keptTerms = 1000
 
 // New returns a state without any job.
@@ -46,36 +44,36 @@ func New() *State {
 	return &State{jobs: map[plan.JobID]*Job{}, keys: map[keyOf]*Key{}}
 }
 
-// Key makes the submission of a job idempotent. It is its user's own, and outlives its job.
+// Key makes a submission idempotent. It belongs to one user, and outlives its job.
 type Key struct {
 	Name string
 	User string
 	Job  plan.JobID
-	Sum  uint64    // of what was submitted
+	Sum  uint64    // the hash of the submission
 	Gone plan.Time // when the job was forgotten; 0 before
 }
 
-// keyOf is what tells keys apart.
+// keyOf identifies a key.
 type keyOf struct{ user, name string }
 
 // Phase is where a job is in its life.
 type Phase uint8
 
-// The phases, with the numbers of the contract.
+// The phases, numbered as in proto/.
 const (
 	PhaseNone       Phase = iota // no job
 	PhasePlanning                // a worker makes the plan
 	PhaseRunning                 // batches run
-	PhaseCommitting              // results are moved to where others look for them
+	PhaseCommitting              // results are moved into the output folder
 	PhaseDone                    // everything is done
 	PhaseFailed                  // the job failed
 	PhaseCancelled               // the job was cancelled
 )
 
-// Over says whether the job has ended.
+// Over reports whether the job has ended.
 func (p Phase) Over() bool { return p >= PhaseDone }
 
-// Job is the durable side of a job.
+// Job is the durable state of a job.
 type Job struct {
 	ID        plan.JobID
 	Key       string
@@ -83,7 +81,7 @@ type Job struct {
 	Spec      []byte
 	PlanOnly  bool
 	Uploads   []byte // the files that its client uploads
-	Uploading bool   // they are not all there yet
+	Uploading bool   // some uploads have not arrived yet
 	Submitted plan.Time
 	Reopened  plan.Time // when it was last retried; 0 for never
 	Again     int       // how often it was retried after it was done
@@ -93,47 +91,47 @@ type Job struct {
 	Numbered  uint32    // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries and EarlierBatches are Retries and SourceBatches at the last retry.
 	EarlierRetries, EarlierBatches int64
-	// Rested is how long the job had ended before.
+	// Rested is the total time between the job's ends and its retries.
 	Rested    plan.Duration
-	Basis     uint64 // the number of facts at the last retry or restart; attempts that rest on fewer don't count
+	Basis     uint64 // the number of facts at the last retry or restart; leases with a lower basis are void
 	Phase     Phase
 	Paused    bool
 	Ended     plan.Time // 0 before the end
 	Fault     *Fault    // why it failed, or was cancelled
 	Plan      *plan.Plan
-	Fragments int       // that the plan was made with
+	Fragments int       // the plan's original number of fragments
 	Stages    stageList `msgpack:"Epochs"` // planning, then those of the plan
 	Retries   int64     // attempts that failed, and were or will be tried again
-	Skips     [][]byte  // what workers said of the first records that could not be read
-	Breaks    [][]byte  // and of the first that a stage could not process
-	// Letters are all of them, as a stage is whose positions number them. Broken are those
-	// that a stage could not process, and Gone those that were tried again since.
+	Skips     [][]byte  // workers' reports on the first unreadable records
+	Breaks    [][]byte  // reports on the first records that failed a stage
+	// Letters holds the dead letters, numbered by position. Broken are those that failed a stage,
+	// and Gone those that were retried since.
 	Letters      Stage
 	Broken, Gone cut.Set
-	// Before is what the job was before they were, until it is done again.
+	// Before is set while dead letters are being retried.
 	Before *Before
-	Time   plan.SlotTime // that slots have spent on it
-	// Read is up to where the result was read, of one that goes as it is read, and
-	// ReadOutputs how many outputs that were.
+	Time   plan.SlotTime // the slot time spent on it
+	// Read is the position up to which a read-once result was read. ReadOutputs counts those
+	// outputs.
 	Read        plan.Position
 	ReadOutputs int64
 
 	layout *cut.Layout
 }
 
-// Fault is why a job ended otherwise than done.
+// Fault is why a job failed or was cancelled.
 type Fault struct {
 	Class plan.Class
-	// Reason is the ledger's or the client's, Detail a worker's.
+	// Reason comes from the ledger or the client, and Detail from a worker.
 	Reason string
 	Detail []byte
-	// Spent says that its last attempt was the last that it had.
+	// Spent: the batch or the job had no retry left.
 	Spent bool
 	// Kind, Range, Batch and Attempt are those of the lease that ended the job, if one did.
 	Kind           plan.Kind
 	Range          plan.Range
 	Batch, Attempt uint32
-	// Inputs are what it read of the source: the first of it.
+	// Inputs are the first splits that the lease read from the source.
 	Inputs []Input
 }
 
@@ -143,49 +141,47 @@ type Input struct {
 	From, To int64
 }
 
-// Stage is what is done of a stage. Done ranges, what is leased and what is
-// nobody's tile its width.
+// Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// Width is how many positions it has: those of the source, or 1.
+	// Width is the number of positions: those of the source, or 1.
 	Width plan.Position
-	// HandedOut is up to where leases may have been granted, by whichever leader.
+	// HandedOut is the position up to which any leader may have granted leases.
 	HandedOut plan.Position
-	// Done ranges, each with what it left. Neighbours are one when neither left
-	// anything, or both little.
+	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
+	// joined.
 	Done cut.Spans[plan.Output]
-	// Apart: each batch's output stays one of its own, since a client reads them as
-	// they are made.
+	// Apart: outputs are not joined, because a client reads them as they are made.
 	Apart bool
-	// Failed are ranges that failed and are not done: they keep their bounds.
+	// Failed holds the unfinished ranges that have failed. They keep their bounds.
 	Failed cut.Spans[Failure]
-	// Front is up to where everything is done, and Records how many that has.
+	// Front is the end of the finished prefix. Records counts that prefix's output.
 	Front   plan.Position
 	Records int64
 	// Bytes of the outputs of Done.
 	Bytes int64
-	// Most bounds batches, since larger ones used too much memory; 0 is no bound. Largest
-	// is how large one was that is done.
+	// Most caps the batch size after a batch ran out of memory; 0 is no cap. Largest is the size of
+	// the largest finished batch.
 	Most, Largest plan.Position
 
-	// Aside are the ranges whose records were set aside, and AsideSum what they count.
+	// Aside holds the ranges that were set aside, and AsideSum their counters.
 	Aside    cut.Set
 	AsideSum plan.Counters
 
-	Sum     plan.Counters // of winners
+	Sum     plan.Counters // of winning attempts
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
 }
 
-// Failure is what is known of a range that failed.
+// Failure is the history of a failed range.
 type Failure struct {
-	Spent  uint32       // attempts
-	Told   []plan.Fence // those of them whose workers have said so
-	Class  plan.Class
-	Detail []byte // of the first that said something
+	Spent    uint32       // attempts
+	Reported []plan.Fence `msgpack:"Told"` // the spent attempts that workers reported
+	Class    plan.Class
+	Detail   []byte // the first error that had any detail
 }
 
-// Complete says whether every position is done.
+// Complete reports whether every position is done.
 func (g *Stage) Complete() bool { return g.Done.Size == g.Width }
 
 // Term returns the highest term that began, 0 before the first.
@@ -196,9 +192,9 @@ func (s *State) Term() plan.Term {
 	return s.Terms[len(s.Terms)-1].Number
 }
 
-// Founded says whether all is true that a lease rests on: its leader granted it when
-// that was not durable yet, and what was lost with a leader is not true any more.
-func (s *State) Founded(f plan.Fence) bool {
+// BasisIntact reports whether the facts that a lease depends on are in the log. A leader grants
+// leases before their facts are durable, so a failover can lose them.
+func (s *State) BasisIntact(f plan.Fence) bool {
 	next, _ := slices.BinarySearchFunc(s.Terms, f.Term+1, func(t Term, n plan.Term) int { return cmp.Compare(t.Number, n) })
 	if next == len(s.Terms) {
 		return f.Basis <= s.Facts
@@ -206,11 +202,11 @@ func (s *State) Founded(f plan.Fence) bool {
 	return f.Basis <= s.Terms[next].Facts && (next > 0 || len(s.Terms) < keptTerms)
 }
 
-// Job returns a job, nil when there is none of that number.
+// Job returns a job, or nil if it is unknown.
 func (s *State) Job(id plan.JobID) *Job { return s.jobs[id] }
 
-// Key returns what is known of the key of a user's submission, nil for nothing. Of jobs that
-// were forgotten when keys were everybody's, nobody knows whose they were.
+// Key returns a user's submission key, or nil. Older versions stored keys without a user; such a
+// key of a forgotten job matches every user.
 func (s *State) Key(user, name string) *Key {
 	if k := s.keys[keyOf{user, name}]; k != nil {
 		return k
@@ -221,7 +217,7 @@ func (s *State) Key(user, name string) *Key {
 	return nil
 }
 
-// HasCordoned says whether a worker of that name gets no new leases.
+// HasCordoned reports whether a worker of that name gets no new leases.
 func (s *State) HasCordoned(w plan.WorkerID) bool {
 	_, found := slices.BinarySearch(s.Cordoned, w)
 	return found
@@ -238,8 +234,7 @@ func (j *Job) Planned() int64 {
 	return int64(len(j.Plan.Payload) + len(j.Plan.Fragments)*fragmentBytes)
 }
 
-// Layout is the source as positions; nil before there is a plan, and once nothing
-// is left to do.
+// Layout maps the source to positions. It is nil before planning and after the job's end.
 func (j *Job) Layout() *cut.Layout { return j.layout }
 
 // Current returns the first stage that is not complete and its index. The stage is nil if
@@ -253,7 +248,7 @@ func (j *Job) Current() (int, *Stage) {
 	return len(j.Stages), nil
 }
 
-// StagePlan returns what the plan says of a stage; nil for planning.
+// StagePlan returns a stage's plan, or nil for the planning stage.
 func (j *Job) StagePlan(stage int) *plan.Stage {
 	if stage == 0 {
 		return nil
@@ -261,8 +256,8 @@ func (j *Job) StagePlan(stage int) *plan.Stage {
 	return &j.Plan.Stages[stage-1]
 }
 
-// ResultStage returns the index of the stage whose outputs are the result, 0 when
-// there are none that a client can read: they went elsewhere, or the job has no plan.
+// ResultStage returns the index of the stage whose outputs a client can read. It is 0 if the job
+// has no plan, or writes its results elsewhere.
 func (j *Job) ResultStage() int {
 	if j.Plan == nil || j.PlanOnly {
 		return 0
@@ -282,8 +277,8 @@ func (j *Job) Result() *Stage {
 	return nil
 }
 
-// Checkpoint returns what the last batch of a serial stage has left: who takes the place of
-// the job begins with it. It is nil where there is none.
+// Checkpoint returns the last output of a serial stage, or nil. A job that replaces this one starts
+// from it.
 func (j *Job) Checkpoint() *plan.Output {
 	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.Serial {
 		return nil
@@ -295,15 +290,14 @@ func (j *Job) Checkpoint() *plan.Output {
 	return &done[len(done)-1].Value
 }
 
-// Keeps says what of a job that has ended is still needed: its result, or how far it was,
-// and the records that it has set aside.
+// Keeps reports what an ended job still needs in the store: its result or progress, and its dead
+// letters.
 func (j *Job) Keeps() (result, letters bool) {
 	return j.Resumable || j.Phase == PhaseDone && j.ResultStage() > 0 || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// Objects returns the outputs of a job that lie in the store and are still needed:
-// its result, the records that it has set aside, and, before its end, what stages to
-// come will read.
+// Objects yields the outputs in the store that a job still needs: its result, its dead letters, and
+// the inputs of its unfinished stages.
 func (j *Job) Objects() iter.Seq[plan.Output] {
 	return func(yield func(plan.Output) bool) {
 		for _, x := range j.Letters.Done.List {

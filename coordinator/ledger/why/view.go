@@ -6,28 +6,27 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Job is how a job is. It belongs to the ledger: it is read, and not kept beyond
-// the next step.
+// Job is a read-only view of a job. It is valid until the ledger's next step.
 type Job struct {
 	*state.Job
 	Stats Stats
-	// Unable are the workers that can run nothing of the stage that the job is at.
+	// Unable are the workers that can't run the job's current stage.
 	Unable []Unfit
 	// Expires is when an ended job is forgotten; 0 before it has ended.
 	Expires plan.Time
 }
 
-// Lease is a lease that is out.
+// Lease is a view of an active lease.
 type Lease struct {
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range
-	Splits         []plan.Split // that it reads of the source
+	Splits         []plan.Split // its input from the source
 	Batch, Attempt uint32
-	// Age since it was granted; how long such a batch usually takes there, 0 while nobody
-	// knows; and about how long it will go on.
+	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
+	// unknown. Left is the estimated remaining time.
 	Age, Usual, Left plan.Duration
-	// Waits for a slot of its worker.
+	// Waits: the lease has no slot on its worker yet.
 	Waits bool
 	Read  plan.Progress
 }
@@ -40,27 +39,26 @@ type Unfit struct {
 
 // Stats is a job's progress in numbers.
 type Stats struct {
-	// Batches done in all stages, and leases Running now; planning, merges and
-	// commits are not counted as done.
+	// Batches counts the finished batches of all stages, without planning, merges and commits.
+	// Running counts the active leases.
 	Batches, Running int64
 	// Done and Total positions of the source stage.
 	Done, Total plan.Position
-	// Counters of winners: input of the source stage, output of the last stage,
-	// the processors' own of all stages.
+	// Counters sums the winning attempts: the source stage's input, the last stage's output, and
+	// the custom counters of all stages.
 	Counters plan.Counters
-	// Wasted are finished attempts whose work was thrown away, as far as this
-	// leader knows.
+	// Wasted counts the finished attempts that this leader has discarded.
 	Merges, Wasted int64
-	// Time is what slots have spent on it.
+	// Time is the job's slot time.
 	Time plan.SlotTime
 	// BatchRecords and BatchTime are means over the source stage's batches.
 	BatchRecords float64
 	BatchTime    plan.Duration
-	// Elapsed since submission, until the end; but for the time before it was reopened.
+	// Elapsed is the time from submission to the end, without the pauses before retries.
 	Elapsed plan.Duration
-	// Remaining by the speed so far; negative while unknown.
+	// Remaining is estimated from the speed so far; negative while unknown.
 	Remaining plan.Duration
-	// Status is what the lease of a serial stage says of itself.
+	// Status is the status text of a serial stage's lease.
 	Status string
 }
 
@@ -86,7 +84,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	c := &s.Counters
 	c.RecordsIn, c.BytesIn = source.Sum.RecordsIn, source.Sum.BytesIn
 	c.RecordsOut, c.BytesOut = last.Sum.RecordsOut, last.Sum.BytesOut
-	if !j.Plan.Stages[0].Cut.Serial { // nobody knows how much is to come
+	if !j.Plan.Stages[0].Cut.Serial { // a stream's total is unknown
 		s.Done, s.Total = source.Done.Size, source.Width
 		s.Remaining = remaining(j, source, s.Elapsed)
 	}
@@ -97,7 +95,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	return s
 }
 
-// written is the last stage that does not only move what others wrote.
+// written returns the last stage that is not a commit step.
 func written(j *state.Job, stages []*state.Stage) *state.Stage {
 	n := len(stages) - 1
 	for n > 0 && j.Plan.Stages[n].Commits {
@@ -106,7 +104,7 @@ func written(j *state.Job, stages []*state.Stage) *state.Stage {
 	return stages[n]
 }
 
-// remaining is how long the source will take by the speed so far.
+// remaining estimates the source stage's remaining time from its speed so far.
 func remaining(j *state.Job, source *state.Stage, elapsed plan.Duration) plan.Duration {
 	switch {
 	case j.Phase.Over():
@@ -121,18 +119,18 @@ func remaining(j *state.Job, source *state.Stage, elapsed plan.Duration) plan.Du
 	return plan.Duration(float64(elapsed) * left)
 }
 
-// Worker is how a worker is.
+// Worker is a view of a worker.
 type Worker struct {
 	*workers.Worker
 	State workers.State
-	// Reason says more of the state; empty where there is no more.
+	// Reason explains the state, and may be empty.
 	Reason  string
 	Session workers.SessionOpinion
 	// Running leases have a slot; Waiting ones wait for one.
 	Running, Waiting int
 }
 
-// WorkerOf tells how a worker is at a moment.
+// WorkerOf returns a view of a worker at a time.
 func WorkerOf(w *workers.Worker, at plan.Time) Worker {
 	v := Worker{Worker: w, State: w.State(), Session: w.SessionOpinion(at), Running: w.Leases}
 	if w.Taken > w.Slots {
@@ -148,9 +146,9 @@ func WorkerOf(w *workers.Worker, at plan.Time) Worker {
 	case workers.StateCordoned:
 		v.Reason = "an operator cordoned it: it gets no new batches"
 	case workers.StateSuspected, workers.StateAway:
-		v.Reason = w.Doubt(at)
+		v.Reason = w.LivenessReason(at)
 	case workers.StateQuarantined:
-		v.Reason = w.Distrust(at)
+		v.Reason = w.QuarantineReason(at)
 	}
 	return v
 }

@@ -1,5 +1,5 @@
-// Package why says to people why something waits, and how jobs and workers are.
-// The reasons come from the rule that grants leases; here are only the words.
+// Package why describes jobs, workers and the reasons for waiting to people. It has only the
+// wording and the views. The ledger finds the reasons, with the rule that grants leases.
 package why
 
 import (
@@ -13,43 +13,43 @@ import (
 // Kind is a kind of reason why a batch is not leased.
 type Kind uint8
 
-// The kinds: first what holds up a job, then what keeps a worker from a batch.
+// The kinds: first the reasons of a job, then those of a worker.
 const (
-	Nothing   Kind = iota // it fits
+	Nothing   Kind = iota // the batch can be leased
 	Uploading             // its client has not uploaded all of its files yet
 	Paused                // the job is paused
-	Gathering             // a new coordinator waits for workers that may run it: N of them
-	Limit                 // the job has all N leases that it may have
-	Quota                 // its user has all N leases that he may have, over all of his jobs
+	Gathering             // a new leader waits for N workers that may be running the job
+	Limit                 // the job is at its limit of N leases
+	Quota                 // the user is at the quota of N slots
 	Delay                 // its data is not old enough
-	Alike                 // N batches failed alike, for the reason named: one is tried in a while
-	Backoff               // N batches failed, and wait to be tried again
-	Suspect               // N batches failed for the last time, unless others fail as well
-	Leased                // everything that is left is leased: N leases
-	Later                 // the stage named waits for this one: N of M positions are done
+	Alike                 // N batches failed with the named error, and the breaker is open
+	Backoff               // N batches wait for a retry
+	Suspect               // N batches have no attempt left, and wait for the outcome of others
+	Leased                // all remaining batches are in N leases
+	Later                 // the named stage waits for this one: N of M positions are done
 	Reader                // the job waits for its result to be read
-	Packing               // what it reads is being written to the store
+	Packing               // the stage's input is being written to the store
 	NoWorkers             // no worker is attached
 
 	LacksLabel     // the worker lacks the label named
 	LacksProcessor // the worker lacks the processor named
 	Away           // it has no session
-	Draining       // it leaves
-	Cordoned       // an operator said so
-	Suspected      // session or gossip doubts that it lives
-	Quarantined    // it failed what others do
-	Failed         // it has failed the batch, and leaves it to others
-	NoInput        // it does not find the input, and leaves it to others
-	Full           // its disk is full, and it leaves the batch to others
-	Unable         // it can run nothing of the stage, for the reason named
+	Draining       // it is shutting down
+	Cordoned       // an operator cordoned it
+	Suspected      // its session or gossip suggests that it is dead
+	Quarantined    // it failed batches while other workers succeeded
+	Failed         // it has failed the batch
+	NoInput        // it can't find the batch's input
+	Full           // its disk is full
+	Unable         // it can't run the stage, for the named reason
 	Alone          // it is busy, and the batch needs all of it
-	Kept           // it is kept free for a batch that needs all of it
-	Busy           // it has no slot for it
+	Reserved       // it is reserved for a batch that needs a whole worker
+	Busy           // it has no free slot
 	Kinds
 )
 
-// whatWorkersDo is what workers do that a batch waits for, one or several.
-var whatWorkersDo = [Kinds][2]string{
+// workerPhrases has the singular and the plural phrase for each reason of a worker.
+var workerPhrases = [Kinds][2]string{
 	LacksLabel:     {"lacks the label `%s`", "lack the label `%s`"},
 	LacksProcessor: {"lacks the processor `%s`", "lack the processor `%s`"},
 	Draining:       {"is draining", "are draining"},
@@ -61,23 +61,22 @@ var whatWorkersDo = [Kinds][2]string{
 	Full:           {"has a full disk", "have full disks"},
 	Unable:         {"can't run it: %s", "can't run it: %s"},
 	Alone:          {"is busy, and the batch must run alone because it may have crashed workers", "are busy, and the batch must run alone because it may have crashed workers"},
-	Kept:           {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
+	Reserved:       {"is reserved for a batch that must run alone", "are reserved for batches that must run alone"},
 	Busy:           {"is busy", "are busy"},
 }
 
-// Reason is why a batch, or what is left of a job, waits.
+// Reason is why a batch or a job waits.
 type Reason struct {
 	Kind Kind
-	// Name is the label, processor, stage or user concerned, or what a worker
-	// said.
+	// Name is the label, processor, stage or user concerned, or a worker's message.
 	Name string
 	// N of M workers, batches or positions are concerned.
 	N, M int
-	// For is how long it will be so, where that is known.
+	// For is how long the reason will last, if that is known.
 	For plan.Duration
 }
 
-// String returns the reason as a sentence, without a stop.
+// String returns the reason as a sentence without a full stop.
 func (r Reason) String() string {
 	switch r.Kind {
 	case Uploading:
@@ -129,9 +128,9 @@ func Sentence(reasons []Reason) string {
 	return strings.Join(said, ", ")
 }
 
-// workers says what N of M workers do.
+// workers describes a reason that applies to N of M workers.
 func (r Reason) workers() string {
-	one, many := whatWorkersDo[r.Kind][0], whatWorkersDo[r.Kind][1]
+	one, many := workerPhrases[r.Kind][0], workerPhrases[r.Kind][1]
 	if r.Name != "" {
 		one, many = fmt.Sprintf(one, r.Name), fmt.Sprintf(many, r.Name)
 	}
@@ -159,7 +158,7 @@ func isAre(n int) string {
 	return "are"
 }
 
-// Shown is a time as people want it.
+// Shown rounds a duration for display.
 func Shown(d time.Duration) time.Duration {
 	if d < time.Second {
 		return d.Round(time.Millisecond)

@@ -1,10 +1,9 @@
-// Package workers decides which workers live, which are trusted, and which have
-// room for another lease. It knows no jobs.
+// Package workers tracks which workers are alive, which are quarantined, and which can take another
+// lease. It knows nothing about jobs.
 //
-// Two witnesses tell of a worker's life: its session, and gossip (or its address,
-// which refuses a connection once nobody listens there). When both say that it is
-// dead, it is. When only one does, it gets nothing new, and keeps what it has
-// until that runs out.
+// There are two signs of a worker's death: its session ends or falls silent, and gossip reports it
+// dead or its port is closed. With both, the worker is dead. With only one, it gets no new leases,
+// and keeps its present ones until they expire.
 package workers
 
 import (
@@ -20,31 +19,30 @@ import (
 type Config struct {
 	// Lease is how long a lease lasts without a renewal.
 	Lease time.Duration
-	// Heartbeat is how often a worker must say that it lives; with many workers
-	// more seldom.
+	// Heartbeat is the interval between a worker's heartbeats. It grows in large fleets.
 	Heartbeat time.Duration
 	// Gone is how long a worker may be away before it is not expected back.
 	Gone time.Duration
-	// PauseAfter is how many different batches in a row a worker must fail, while
-	// others do the same work, to be paused. It is tried with one lease after
-	// PauseMin, and after twice the time whenever that fails, up to PauseMax.
+	// PauseAfter is how many different batches in a row a worker must fail, while others succeed,
+	// to be quarantined. It gets a trial lease after PauseMin. Each failed trial doubles the wait,
+	// up to PauseMax.
 	PauseAfter         int
 	PauseMin, PauseMax time.Duration
-	// MaxWorkers bounds those that are attached, MaxSlots the slots of one, and
-	// MaxCredit the leases that it may ask for ahead.
+	// MaxWorkers limits attached workers. MaxSlots and MaxCredit limit each worker's slots and
+	// credit.
 	MaxWorkers, MaxSlots, MaxCredit int
 }
 
-// Fleet is all workers that are attached, were lately, or are known by gossip.
+// Fleet holds the workers that are attached, were recently, or are known to gossip.
 type Fleet struct {
 	cfg      Config
 	workers  map[plan.WorkerID]*Worker
 	failing  map[*Worker]bool // workers whose last batch failed
 	attached int
-	hungry   [Hungers]list
-	// Changed rises when who may run what does.
-	Changed uint64
-	// Free is how many slots have nothing to do, of all that are ready for it.
+	byDemand [Demands]list
+	// Version increases when the set of ready workers, or their slots, may have changed.
+	Version uint64
+	// Free is the number of free slots on ready workers.
 	Free int
 }
 
@@ -53,38 +51,37 @@ func New(cfg Config) *Fleet {
 	return &Fleet{cfg: cfg, workers: map[plan.WorkerID]*Worker{}, failing: map[*Worker]bool{}}
 }
 
-// Hello is what a worker says of itself when it attaches.
+// Hello is a worker's description of itself when it attaches.
 type Hello struct {
 	Worker  plan.WorkerID
 	Session plan.SessionID
-	// Incarnation is the number of its process, which rises when the worker is
-	// started again; 0 where it is not known.
+	// Incarnation identifies its process, and increases with each restart; 0 if it is unknown.
 	Incarnation uint64
 	Slots       int
 	Memory      int64
 	Labels      []plan.Label
 	// Processors are what it can run. "command:*" stands for every program.
 	Processors []string
-	// Zone is where it is, for people.
+	// Zone is its location, for display.
 	Zone string
 }
 
-// Refusal is why a session is refused, and with it what its worker can do.
+// Refusal is why a session is refused.
 type Refusal uint8
 
 // The refusals.
 const (
-	Accepted     Refusal = iota // it is not
-	RefusedStale                // the worker has a later session: this one is over
+	Accepted     Refusal = iota // the session is accepted
+	RefusedStale                // the worker has a later session
 	RefusedTaken                // another process of that name is alive: rename it, or stop the other one
 	RefusedFull                 // too many workers are attached: try again later
 	RefusedOwned                // the name belongs to another certificate: rename the worker
 )
 
-// Get returns a worker, nil when it is not known.
+// Get returns a worker, or nil if it is unknown.
 func (f *Fleet) Get(id plan.WorkerID) *Worker { return f.workers[id] }
 
-// Of returns a worker whose session is the current one, nil otherwise.
+// Of returns a worker if the session is its current one, and otherwise nil.
 func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
 	if w := f.workers[id]; w != nil && w.Attached && w.Session == session {
 		return w
@@ -102,9 +99,9 @@ func (f *Fleet) All() []*Worker {
 	})
 }
 
-// Some says whether something holds for any worker.
+// Some reports whether any worker satisfies a condition.
 func (f *Fleet) Some(is func(*Worker) bool) bool {
-	for _, w := range f.workers { // in any order: it is a question of yes or no
+	for _, w := range f.workers { // the order doesn't affect the answer
 		if is(w) {
 			return true
 		}
@@ -115,7 +112,7 @@ func (f *Fleet) Some(is func(*Worker) bool) bool {
 // Attached returns how many workers have a session.
 func (f *Fleet) Attached() int { return f.attached }
 
-// add returns a worker by name, from now on.
+// add returns a worker, and creates it if it is unknown.
 func (f *Fleet) add(id plan.WorkerID) *Worker {
 	w := f.workers[id]
 	if w == nil {
@@ -125,7 +122,7 @@ func (f *Fleet) add(id plan.WorkerID) *Worker {
 	return w
 }
 
-// Expect notes a worker that the leader before had, and that may come back.
+// Expect adds a worker of the previous leader, which may come back.
 func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 	w := f.add(id)
 	w.Expected, w.AwaySince = true, at
@@ -135,7 +132,7 @@ func (f *Fleet) Expect(id plan.WorkerID, at plan.Time) {
 func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, string) {
 	w := f.workers[h.Worker]
 	switch {
-	case w != nil && f.taken(w, h.Incarnation, at):
+	case w != nil && f.nameTaken(w, h.Incarnation, at):
 		return nil, RefusedTaken, "another process of that name is alive"
 	case w != nil && w.supersedes(h, at):
 		return nil, RefusedStale, "the worker has a later session"
@@ -147,18 +144,18 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 		f.attached++
 	}
 	if w.Incarnation != h.Incarnation {
-		w.trust, w.DrainBy, w.opinion = trust{}, 0, w.rumour.of(h.Incarnation)
+		w.health, w.DrainBy, w.opinion = health{}, 0, w.rumour.of(h.Incarnation)
 	}
 	if w.rumour.incarnation <= h.Incarnation {
 		w.rumour = rumour{}
 	}
 	w.Hello, w.Cordoned = h, cordoned
 	w.Slots = min(max(h.Slots, 1), f.cfg.MaxSlots)
-	w.Attached, w.Expected, w.Draining, w.silent, w.refused = true, true, w.DrainBy > 0, false, false
+	w.Attached, w.Expected, w.Draining, w.silent, w.portClosed = true, true, w.DrainBy > 0, false, false
 	w.AttachedAt, w.Heard, w.Renewed = at, at, at
 	w.Credit, w.Heartbeat = 0, f.heartbeat()
-	f.Changed++
-	f.Seat(w)
+	f.Version++
+	f.reindex(w)
 	return w, Accepted, ""
 }
 
@@ -166,23 +163,23 @@ func (f *Fleet) Attach(h Hello, cordoned bool, at plan.Time) (*Worker, Refusal, 
 // attaches. A process numbers its sessions from the clock at its start, and clocks can be
 // set back. So the higher number of another process counts only while that process is heard.
 func (w *Worker) supersedes(h Hello, at plan.Time) bool {
-	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.hushed()) {
+	if h.Incarnation != w.Incarnation && (!w.Attached || at >= w.silentAt()) {
 		return h.Session == w.Session
 	}
 	return h.Session <= w.Session
 }
 
-// taken says whether the process of a worker's name lives on, and is not the one
-// that attaches. One that leaves, or that a witness calls dead, gives way.
-func (f *Fleet) taken(w *Worker, incarnation uint64, at plan.Time) bool {
-	if w.Session == 0 || w.Incarnation == incarnation || w.refused || w.opinion.deadly() || w.Draining && !w.Attached {
+// nameTaken reports whether another live process has the worker's name. A process that has left, or
+// shows a sign of death, gives up the name.
+func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
+	if w.Session == 0 || w.Incarnation == incarnation || w.portClosed || w.opinion.meansDead() || w.Draining && !w.Attached {
 		return false
 	}
-	return at < w.hushed()
+	return at < w.silentAt()
 }
 
-// heartbeat is how often a worker that attaches now is to say that it lives: all
-// together no more than a thousand times a second, but three times in a lease.
+// heartbeat returns the interval for a worker that attaches now. It aims at no more than 1,000
+// heartbeats per second in the fleet, but at least three per lease period.
 func (f *Fleet) heartbeat() time.Duration {
 	scaled := time.Duration(f.attached) * time.Millisecond
 	return max(f.cfg.Heartbeat, min(scaled, f.cfg.Lease/3))
@@ -192,33 +189,33 @@ func (f *Fleet) heartbeat() time.Duration {
 func (f *Fleet) Detach(w *Worker, at plan.Time) {
 	w.Attached, w.AwaySince, w.Credit = false, at, 0
 	f.attached--
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Forget forgets a worker that is not expected back, but for what gossip says of
-// another process of its name.
+// Forget removes a worker that is not expected back. It keeps gossip about another process with the
+// same name.
 func (f *Fleet) Forget(w *Worker) {
 	delete(f.workers, w.Worker)
 	delete(f.failing, w)
 	if w.rumour.alive() {
 		f.add(w.Worker).rumour = w.rumour
 	}
-	f.Changed++
+	f.Version++
 }
 
-// Gossiped takes what gossip thinks of a process, and returns the worker that it
-// is the current process of; nil when it is none that has attached.
+// Gossiped records gossip's opinion of a process. It returns the worker if that process is the one
+// that attached last, and otherwise nil.
 func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o Opinion) *Worker {
 	w := f.workers[id]
 	if w == nil {
-		if o.deadly() || len(f.workers) >= 2*f.cfg.MaxWorkers {
+		if o.meansDead() || len(f.workers) >= 2*f.cfg.MaxWorkers {
 			return nil
 		}
 		w = f.add(id)
 	}
 	if w.Session != 0 && incarnation == w.Incarnation {
 		w.opinion = o
-		f.Seat(w)
+		f.reindex(w)
 		return w
 	}
 	if incarnation >= w.rumour.incarnation {

@@ -8,49 +8,48 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Worker is what is known of a worker. What its leases are about is not.
+// Worker is a worker's state. It counts leases, and doesn't know their content.
 type Worker struct {
 	Hello
 	Attached   bool
 	Expected   bool // it is attached, or may come back
 	Cordoned   bool // by an operator
 	Draining   bool
-	DrainBy    plan.Time // an operator wants it to have left by then; 0 if not
+	DrainBy    plan.Time // the deadline of an operator's drain; 0 for none
 	AttachedAt plan.Time
 	AwaySince  plan.Time // while it is not attached
-	Heard      plan.Time // when it last said anything
+	Heard      plan.Time // the time of its last message
 	Renewed    plan.Time // when its leases were last renewed
 	Heartbeat  time.Duration
 
-	// Credit is how many more leases it is ready to take. Leases that it has take
-	// Taken of its slots together; those beyond wait. Ahead is how short a lease
-	// must be to wait there.
+	// Credit is how many more leases it can take. Its Leases need Taken slots in total; those
+	// beyond Slots wait. Ahead is the longest lease that may wait there.
 	Credit, Leases, Taken int
 	Ahead                 time.Duration
 	Done, Failed          int64
-	// Speed is how fast it is, against the mean of all that did the same.
+	// Speed is relative to the mean of the workers in the same stages.
 	Speed float64
 
-	opinion Opinion
-	rumour  rumour // of another process than the one that attached last
-	refused bool   // its address has refused a connection since its session broke
-	silent  bool   // a lease ran out, and nothing was heard since
-	trust   trust
-	able    bool // as it was last seated
-	free    int  // slots, likewise
-	place   node
+	opinion    Opinion
+	rumour     rumour // about a process other than the one that attached last
+	portClosed bool   // its address has refused a connection since its session broke
+	silent     bool   // a lease expired, and no message has come since
+	health     health
+	ready      bool // as of the last reindex
+	free       int  // slots, as of the last reindex
+	place      node
 }
 
-// Opinion is what gossip says of a worker's life.
+// Opinion is gossip's view of whether a worker is alive.
 type Opinion uint8
 
-// The opinions, with the numbers of the contract.
+// The opinions, numbered as in proto/.
 const (
 	OpinionUnknown Opinion = iota // gossip does not know it
 	OpinionAlive                  // it answers
-	OpinionSuspect                // it did not answer somebody, and may yet
-	OpinionDead                   // it answers nobody
-	OpinionLeft                   // it said that it leaves
+	OpinionSuspect                // it missed a probe
+	OpinionDead                   // it missed all probes
+	OpinionLeft                   // it announced that it leaves
 )
 
 var opinions = [...]string{
@@ -59,7 +58,7 @@ var opinions = [...]string{
 	OpinionLeft: "gossip reports that it left",
 }
 
-func (o Opinion) deadly() bool { return o == OpinionDead || o == OpinionLeft }
+func (o Opinion) meansDead() bool { return o == OpinionDead || o == OpinionLeft }
 
 // rumour is what gossip says of a process that has not attached.
 type rumour struct {
@@ -76,23 +75,23 @@ func (r rumour) of(incarnation uint64) Opinion {
 	return OpinionUnknown
 }
 
-// State is what a worker is good for now. Where several hold, the first of
-// draining, cordoned, suspected and quarantined counts.
+// State is a worker's availability. If several states apply, the order of precedence is draining,
+// cordoned, suspected, quarantined.
 type State uint8
 
-// The states, with the numbers of the contract.
+// The states, numbered as in proto/.
 const (
 	StateNone        State = iota // no worker
 	StateReady                    // it takes leases
-	StateCordoned                 // it gets no new leases: an operator said so
-	StateDraining                 // it finishes what it runs, and leaves
-	StateQuarantined              // it failed what others do
-	StateSuspected                // session or gossip doubts that it lives
+	StateCordoned                 // an operator stopped its new leases
+	StateDraining                 // it finishes its running leases, and leaves
+	StateQuarantined              // it failed batches while other workers succeeded
+	StateSuspected                // its session or gossip suggests that it is dead
 	StateAway                     // it has no session
 	StateUnattached               // gossip knows it, but it has never attached
 )
 
-// State returns what a worker is good for.
+// State returns the worker's availability.
 func (w *Worker) State() State {
 	switch {
 	case w.Session == 0 && !w.Expected && w.rumour.alive():
@@ -105,94 +104,90 @@ func (w *Worker) State() State {
 		return StateCordoned
 	case w.silent || w.opinion >= OpinionSuspect:
 		return StateSuspected
-	case w.trust.paused:
+	case w.health.quarantined:
 		return StateQuarantined
 	}
 	return StateReady
 }
 
-// hushed is from when on a worker counts as silent that says nothing more: the
-// time of three heartbeats.
-func (w *Worker) hushed() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
+// silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
+func (w *Worker) silentAt() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
 
-// Dead says whether both witnesses agree that a worker is dead.
+// Dead reports whether the worker shows both signs of death.
 func (w *Worker) Dead(at plan.Time) bool {
-	return (w.Opinion().deadly() || w.refused) && (!w.Attached || at >= w.hushed())
+	return (w.Opinion().meansDead() || w.portClosed) && (!w.Attached || at >= w.silentAt())
 }
 
-// Left says whether a worker is dead, and had said that it leaves.
+// Left reports whether the worker announced its shutdown and is gone.
 func (w *Worker) Left() bool {
-	return !w.Attached && (w.opinion == OpinionLeft || w.Draining && w.refused)
+	return !w.Attached && (w.opinion == OpinionLeft || w.Draining && w.portClosed)
 }
 
-// Doubted returns when to look again whether a worker is dead of which gossip says
-// so, and whose session may yet fall silent; Never when there is no such doubt.
-func (w *Worker) Doubted() plan.Time {
-	if w.Attached && w.opinion.deadly() {
-		return w.hushed()
+// RecheckAt returns when the session of a worker that gossip reports dead would count as silent. It
+// returns Never for other workers.
+func (w *Worker) RecheckAt() plan.Time {
+	if w.Attached && w.opinion.meansDead() {
+		return w.silentAt()
 	}
 	return plan.Never
 }
 
-// Hear notes that a worker has said something.
+// Hear records a message from a worker.
 func (f *Fleet) Hear(w *Worker, at plan.Time) {
 	w.Heard = at
 	if w.silent {
 		w.silent = false
-		f.Seat(w)
+		f.reindex(w)
 	}
 }
 
-// Silence notes that a lease ran out without a word: the worker gets nothing more
-// until it is heard again.
+// Silence records that a lease expired. The worker gets no leases until its next message.
 func (f *Fleet) Silence(w *Worker) {
 	w.silent = true
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Refuse notes that a worker's address has refused a connection after a session
-// broke.
-func (f *Fleet) Refuse(w *Worker) { w.refused = true }
+// MarkPortClosed records that a worker's address refused a connection after its session broke.
+func (f *Fleet) MarkPortClosed(w *Worker) { w.portClosed = true }
 
-// Cordon sets whether an operator gives a worker new leases.
+// Cordon stops or resumes new leases for a worker.
 func (f *Fleet) Cordon(w *Worker, cordoned bool) {
 	w.Cordoned = cordoned
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Drain has a worker get nothing more: it leaves.
+// Drain stops new leases for a worker that is shutting down.
 func (f *Fleet) Drain(w *Worker) {
 	w.Draining = true
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Grant notes that a worker is ready to take more leases, those that wait being
-// shorter than a time.
-func (f *Fleet) Grant(w *Worker, more int, ahead time.Duration) {
+// AddCredit lets a worker take more leases, and sets the longest lease that may wait there.
+func (f *Fleet) AddCredit(w *Worker, more int, ahead time.Duration) {
 	w.Credit, w.Ahead = min(w.Credit+more, f.cfg.MaxCredit), ahead
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Take and Return count a worker's leases, each with its slots.
+// Take counts a new lease and its slots.
 func (f *Fleet) Take(w *Worker, slots int) {
 	w.Leases, w.Taken = w.Leases+1, w.Taken+slots
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Return counts one lease less.
+// Return undoes Take.
 func (f *Fleet) Return(w *Worker, slots int) {
 	w.Leases, w.Taken = w.Leases-1, w.Taken-slots
 	if w.Leases < 0 || w.Taken < 0 {
 		panic("workers: a lease ended twice")
 	}
-	f.Seat(w)
+	f.reindex(w)
 }
 
-// Free returns how many slots of a worker nothing takes.
+// Free returns the worker's number of free slots.
 func (w *Worker) Free() int { return max(w.Slots-w.Taken, 0) }
 
-// Doubt says who doubts that a worker lives, or what is known of its absence.
-func (w *Worker) Doubt(at plan.Time) string {
+// LivenessReason explains why a worker is suspected or away.
+func (w *Worker) LivenessReason(at plan.Time) string {
 	doubts := w.opinion >= OpinionSuspect
 	switch {
 	case w.SessionOpinion(at) == SessionSilent && doubts:
@@ -203,9 +198,9 @@ func (w *Worker) Doubt(at plan.Time) string {
 		return opinions[w.opinion] + ", but its session is active"
 	case w.Session == 0:
 		return "it has not attached since this coordinator became leader"
-	case w.Draining && w.refused:
+	case w.Draining && w.portClosed:
 		return "it shut down cleanly"
-	case w.refused:
+	case w.portClosed:
 		return "its session broke, and its address refuses connections"
 	case doubts:
 		return "its session broke, and " + opinions[w.opinion]
@@ -221,48 +216,48 @@ func (w *Worker) Opinion() Opinion {
 	return w.opinion
 }
 
-// SessionOpinion is what the session says of a worker's life.
+// SessionOpinion is the session's view of whether a worker is alive.
 type SessionOpinion uint8
 
-// The opinions, with the numbers of the contract.
+// The opinions, numbered as in proto/.
 const (
 	SessionNone   SessionOpinion = iota // there was none
-	SessionAlive                        // heard lately
+	SessionAlive                        // it had a message recently
 	SessionSilent                       // attached, and silent
 	SessionBroken                       // it broke
 )
 
-// SessionOpinion returns what the session says of a worker's life.
+// SessionOpinion returns the session's view of whether the worker is alive.
 func (w *Worker) SessionOpinion(at plan.Time) SessionOpinion {
 	switch {
 	case w.Session == 0:
 		return SessionNone
 	case !w.Attached:
 		return SessionBroken
-	case w.silent || at >= w.hushed():
+	case w.silent || at >= w.silentAt():
 		return SessionSilent
 	}
 	return SessionAlive
 }
 
-// trust is what a worker's failures have come to.
-type trust struct {
-	failed []any     // different batches, with none done between; at most as many as count
-	streak int       // failures, with none done between
-	since  plan.Time // of the first of them
-	paused bool
-	wait   time.Duration
-	until  plan.Time // when it is tried again
-	trial  bool      // it is being tried: it gets one lease at a time
+// health is a worker's record of failures since its last success.
+type health struct {
+	failed      []any     // distinct batches, at most PauseAfter
+	streak      int       // failures in a row
+	since       plan.Time // the time of the first failure
+	quarantined bool
+	wait        time.Duration
+	until       plan.Time // the start of the next trial
+	trial       bool      // it is on trial, and gets one lease at a time
 }
 
-// Failing returns since when a worker has failed all that it got.
-func (w *Worker) Failing() plan.Time { return w.trust.since }
+// FailingSince returns the time of the worker's first failure since its last success.
+func (w *Worker) FailingSince() plan.Time { return w.health.since }
 
-// Fail notes that a worker has failed a batch. When it fails one after the other
-// that others do, it is paused, and Fail says so.
+// Fail records a failed batch. It quarantines a worker that fails several batches in a row while
+// others succeed, and reports whether it did.
 func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
-	t := &w.trust
+	t := &w.health
 	w.Failed++
 	f.failing[w] = true
 	if t.streak++; t.streak == 1 {
@@ -272,55 +267,55 @@ func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
 		t.failed = append(t.failed, batch)
 	}
 	switch {
-	case t.paused && t.trial:
+	case t.quarantined && t.trial:
 		t.wait = min(2*t.wait, f.cfg.PauseMax)
-	case t.paused || !othersDo || len(t.failed) < f.cfg.PauseAfter:
+	case t.quarantined || !othersDo || len(t.failed) < f.cfg.PauseAfter:
 		return false
 	default:
 		t.wait = f.cfg.PauseMin
 	}
-	t.paused, t.trial, t.until = true, false, at.Add(t.wait)
-	f.Seat(w)
+	t.quarantined, t.trial, t.until = true, false, at.Add(t.wait)
+	f.reindex(w)
 	return true
 }
 
-// Excuse notes that a worker has failed a batch that another one had failed before: that
-// is the fault of neither.
+// Excuse records the failure of a batch that failed on another worker before. The batch then counts
+// against neither worker.
 func (f *Fleet) Excuse(w *Worker, batch any) {
 	w.Failed++
 	for o := range f.failing {
-		o.trust.failed = slices.DeleteFunc(o.trust.failed, func(b any) bool { return b == batch })
+		o.health.failed = slices.DeleteFunc(o.health.failed, func(b any) bool { return b == batch })
 	}
 }
 
-// Succeed notes that a worker has done a batch.
+// Succeed records a finished batch, and ends any quarantine.
 func (f *Fleet) Succeed(w *Worker) {
 	w.Done++
-	if w.trust.streak > 0 || w.trust.paused {
-		w.trust = trust{}
+	if w.health.streak > 0 || w.health.quarantined {
+		w.health = health{}
 		delete(f.failing, w)
-		f.Seat(w)
+		f.reindex(w)
 	}
 }
 
-// Retried returns when a paused worker is tried again; Never when it is not.
-func (w *Worker) Retried() plan.Time {
-	if !w.trust.paused || w.trust.trial {
+// TrialAt returns when a quarantined worker's next trial starts, or Never.
+func (w *Worker) TrialAt() plan.Time {
+	if !w.health.quarantined || w.health.trial {
 		return plan.Never
 	}
-	return w.trust.until
+	return w.health.until
 }
 
-// Try gives a paused worker a chance.
-func (f *Fleet) Try(w *Worker) {
-	w.trust.trial = true
-	f.Seat(w)
+// StartTrial lets a quarantined worker take one lease at a time.
+func (f *Fleet) StartTrial(w *Worker) {
+	w.health.trial = true
+	f.reindex(w)
 }
 
-// Distrust says why a worker is paused, for people.
-func (w *Worker) Distrust(at plan.Time) string {
-	if at < w.trust.until {
-		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", w.trust.streak, w.trust.until.Sub(at).Round(time.Millisecond))
+// QuarantineReason explains why a worker is quarantined.
+func (w *Worker) QuarantineReason(at plan.Time) string {
+	if at < w.health.until {
+		return fmt.Sprintf("it failed %d batches that succeeded on other workers: next trial in %v", w.health.streak, w.health.until.Sub(at).Round(time.Millisecond))
 	}
-	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.trust.streak)
+	return fmt.Sprintf("it failed %d batches that succeeded on other workers: on trial with one batch at a time", w.health.streak)
 }

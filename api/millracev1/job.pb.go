@@ -952,7 +952,9 @@ type Csv struct {
 	// The byte between groups of digits. Default: none.
 	Thousands *string `protobuf:"bytes,13,opt,name=thousands,proto3,oneof" json:"thousands,omitempty"`
 	// Accept records without their last fields, which are then NULL.
-	NullPadding   *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`
+	NullPadding *bool `protobuf:"varint,14,opt,name=null_padding,json=nullPadding,proto3,oneof" json:"null_padding,omitempty"`
+	// A comment line with as many fields as a record is a bad record. Default: true if comments were detected.
+	CheckComments *bool `protobuf:"varint,15,opt,name=check_comments,json=checkComments,proto3,oneof" json:"check_comments,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1081,6 +1083,13 @@ func (x *Csv) GetThousands() string {
 func (x *Csv) GetNullPadding() bool {
 	if x != nil && x.NullPadding != nil {
 		return *x.NullPadding
+	}
+	return false
+}
+
+func (x *Csv) GetCheckComments() bool {
+	if x != nil && x.CheckComments != nil {
+		return *x.CheckComments
 	}
 	return false
 }
@@ -1955,7 +1964,7 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x03key\x18\a \x01(\tR\x03key\"2\n" +
 	"\fIntegerRange\x12\x12\n" +
 	"\x04from\x18\x01 \x01(\x03R\x04from\x12\x0e\n" +
-	"\x02to\x18\x02 \x01(\x03R\x02to\"\xf3\x04\n" +
+	"\x02to\x18\x02 \x01(\x03R\x02to\"\xb2\x05\n" +
 	"\x03Csv\x12!\n" +
 	"\tdelimiter\x18\x01 \x01(\tH\x00R\tdelimiter\x88\x01\x01\x12\x19\n" +
 	"\x05quote\x18\x02 \x01(\tH\x01R\x05quote\x88\x01\x01\x12\x1b\n" +
@@ -1973,7 +1982,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\adecimal\x18\f \x01(\tH\n" +
 	"R\adecimal\x88\x01\x01\x12!\n" +
 	"\tthousands\x18\r \x01(\tH\vR\tthousands\x88\x01\x01\x12&\n" +
-	"\fnull_padding\x18\x0e \x01(\bH\fR\vnullPadding\x88\x01\x01B\f\n" +
+	"\fnull_padding\x18\x0e \x01(\bH\fR\vnullPadding\x88\x01\x01\x12*\n" +
+	"\x0echeck_comments\x18\x0f \x01(\bH\rR\rcheckComments\x88\x01\x01B\f\n" +
 	"\n" +
 	"_delimiterB\b\n" +
 	"\x06_quoteB\t\n" +
@@ -1990,7 +2000,8 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\b_decimalB\f\n" +
 	"\n" +
 	"_thousandsB\x0f\n" +
-	"\r_null_padding\"\xfc\x02\n" +
+	"\r_null_paddingB\x11\n" +
+	"\x0f_check_comments\"\xfc\x02\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x03sql\x18\x02 \x01(\tH\x00R\x03sql\x12\x1a\n" +

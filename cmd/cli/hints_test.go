@@ -64,6 +64,16 @@ func TestSkippedLinesAreReported(t *testing.T) {
 		`skipped a preamble of 1 line in each file, from "Sales of May" in a.csv`, "skipped lines that begin with # as comments")
 }
 
+// Values beyond the sample that could lose information are errors that name the flag.
+func TestLaterDoubtsAreErrors(t *testing.T) {
+	needSQL(t)
+	many := "a,b\n# checked\n" + strings.Repeat("x,1\n", 700_000)
+	w := place(t, map[string]string{"hash.csv": many + "#f00,2\n", "plus.csv": many + "y,+43\n"})
+	w.want(w.run("", "run", "--sql", "SELECT sum(b) FROM input", "hash.csv"), 1, "", "--csv-comment '' reads them); --max-bad")
+	w.want(w.run("", "run", "--csv-comment", "#", "--sql", "SELECT sum(b) AS s FROM input", "hash.csv"), 0, "s\n700000\n")
+	w.want(w.run("", "run", "--sql", "SELECT sum(b) FROM input", "plus.csv"), 1, "", "--types 'b VARCHAR'")
+}
+
 func TestPythonFailureOffersMaxBadOnlyIfOtherRecordsPass(t *testing.T) {
 	if _, err := exec.LookPath("python3"); err != nil {
 		t.Skip(err)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"iter"
 	"slices"
@@ -222,9 +223,14 @@ func (r Request) decodeInParallel(options reader.Options, chunks iter.Seq[*chunk
 				}
 				decoder := <-idle
 				running.Go(func() {
+					defer func() {
+						if p := recover(); p != nil { // a bug must fail the batch, not the worker
+							send(results, decoded{err: fmt.Errorf("the text reader panicked: %v", p)}, stop)
+						}
+						close(results)
+						idle <- decoder
+					}()
 					c.decode(decoder, func(d decoded) bool { return send(results, d, stop) })
-					close(results)
-					idle <- decoder
 				})
 			}
 		})

@@ -155,7 +155,7 @@ func DialectOf(in processor.Input) (*reader.Dialect, error) {
 		}
 		d.Escape, d.Comment, d.CarriageReturn = firstByte(c.GetEscape()), firstByte(c.GetComment()), c.GetNewLine() == "\r"
 		d.Skip, d.Header, d.Lenient = int(c.GetSkip()), c.GetHeader(), c != nil && c.Strict != nil && !c.GetStrict()
-		d.NullPadding, d.Nulls = c.GetNullPadding(), c.GetNulls()
+		d.NullPadding, d.Nulls, d.CheckComments = c.GetNullPadding(), c.GetNulls(), c.GetCheckComments()
 		d.DecimalMark, d.Thousands = firstByte(c.GetDecimal()), firstByte(c.GetThousands())
 		if strings.ContainsAny(d.Delimiter+c.GetQuote(), "\r\n") || d.Quote != 0 && strings.IndexByte(d.Delimiter, d.Quote) >= 0 {
 			return nil, processor.Fatal("the CSV delimiter, the quote and the line end must differ")
@@ -200,6 +200,8 @@ func Reason(err error) string {
 		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
 	case count.Has < count.Wanted:
 		hint = "--csv-null-padding reads missing fields as NULL"
+	case errors.Is(err, reader.ErrComment):
+		hint = "--csv-comment '#' skips such lines, and --csv-comment '' reads them"
 	case errors.Is(err, reader.ErrStrayQuote):
 		hint = "--csv-strict=false accepts that"
 	case errors.Is(err, reader.ErrOpenQuote):

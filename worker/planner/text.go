@@ -126,6 +126,9 @@ func (p *planner) givenCSV() (reader.Given, error) {
 func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
 	text := func(c byte) *string { return new(strings.TrimPrefix(string([]byte{c}), "\x00")) }
 	csv := proto.CloneOf(cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{}))
+	if d.Comment != 0 && csv.Comment == nil && csv.CheckComments == nil {
+		csv.CheckComments = new(true)
+	}
 	csv.Delimiter, csv.Quote, csv.Escape, csv.Comment = &d.Delimiter, text(d.Quote), text(cmp.Or(d.Escape, d.Quote)), text(d.Comment)
 	csv.Skip, csv.Header, csv.Strict = new(uint32(d.Skip)), &d.Header, new(!d.Lenient)
 	if d.CarriageReturn {

@@ -2,10 +2,14 @@ package reader
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
 )
+
+// ErrComment is the error for a comment line that CheckComments refuses.
+var ErrComment = errors.New("it could be a comment or a record")
 
 // FieldCount is the error for a CSV record with too few or too many fields.
 type FieldCount struct{ Has, Wanted int }
@@ -182,6 +186,12 @@ func (d *Decoder) checkCount(fields, filled int) error {
 	return nil
 }
 
+// couldBeRecord reports whether a line has as many fields as the file.
+func (d *Decoder) couldBeRecord(line []byte) bool {
+	fields, err := d.options.Dialect.Fields(line)
+	return err == nil && len(fields) == len(d.csv.fields)
+}
+
 // splitByScanning fills the table from text of any dialect, with a copy of each value.
 func (d *Decoder) splitByScanning(text []byte) (used int) {
 	s, fields, filled := &d.csv, 0, 0
@@ -207,6 +217,8 @@ func (d *Decoder) splitByScanning(text []byte) (used int) {
 			err = d.checkCount(fields, filled)
 		}
 		switch record := text[r.from:r.to]; {
+		case d.options.IsComment(record) && d.options.CheckComments && d.couldBeRecord(record[1:]):
+			s.bad = append(s.bad, badRow{r, ErrComment})
 		case d.options.IsComment(record), d.isBlank(record):
 		case err != nil:
 			s.bad = append(s.bad, badRow{r, err})

@@ -99,6 +99,10 @@ func TestCSVRules(t *testing.T) {
 		{name: "quote closed too late", change: func(d *Dialect) { d.MaxRecord = 8 }, text: "1,\"a\n2,b\n3,c\n4,d\"\n", want: []string{`!1,"a`, "2|b", "3|c", `4|d"`}},
 		{name: "lenient", change: func(d *Dialect) { d.Lenient = true }, text: "1,\"Ann \"nan\" Lee, jr\"\n2,\"5\" pipe\n3,a,b\n", want: []string{`1|Ann "nan" Lee, jr`, `2|"5" pipe`, "3|a"}},
 		{name: "escapes", change: func(d *Dialect) { d.Escape = '\\' }, text: `"a\"b\\","c\d"` + "\n", want: []string{`a"b\|c\d`}},
+		{
+			name: "checked comments", change: func(d *Dialect) { d.Comment, d.CheckComments = '#', true },
+			text: "1,a\n# text\n#f00,2\n# a, b, c\n", want: []string{"1|a", "!#f00,2"},
+		},
 		{name: "comments", change: func(d *Dialect) { d.Comment = '#' }, text: "#a,\"b\n1,#fff\n#\n\"2\n#\",3\n", want: []string{"1|#fff", "2\n#|3"}},
 		{name: "white space", change: func(d *Dialect) { d.Delimiter = Whitespace }, text: "  a \t b  \n \n\"c d\" \"\"\n", want: []string{"a|b", "c d|"}},
 		{name: "nulls", change: func(d *Dialect) { d.Nulls = []string{"NA", `\N`} }, text: "NA,\\N\nNAN,\n", want: []string{"|", "NAN|"}},

@@ -41,6 +41,8 @@ type Dialect struct {
 	Escape byte
 	// Comment begins CSV lines that are no records; 0 for none.
 	Comment byte
+	// CheckComments makes a comment line with as many fields as a record a bad record.
+	CheckComments bool
 	// CarriageReturn means that \r ends CSV lines. Otherwise \n does, and any \r before it
 	// is ignored.
 	CarriageReturn bool

@@ -148,7 +148,7 @@ func (d *Dialect) numberTypes(value []byte) (types typeSet, fraction bool) {
 		return asDouble, true
 	}
 	n, ok := parseNumeral(value)
-	if !ok && !isSpecialFloat(value) || ok && n.leadingZero() || value[0] == '+' {
+	if !ok && !isSpecialFloat(value) || ok && n.isCode() || value[0] == '+' {
 		return 0, false
 	}
 	if _, err := strconv.ParseFloat(asString(value), 64); err == nil && !n.isRoundedInteger() {
@@ -246,7 +246,10 @@ func (b *builder) widerNumber(value []byte) string {
 		value, _ = b.options.plainNumber(nil, value)
 	}
 	n, ok := parseNumeral(value)
-	if ok && n.leadingZero() && b.column.Guessed {
+	if ok && n.isCode() && b.column.Guessed {
+		if n.plus { // it may be a phone number or just positive
+			return ""
+		}
 		return "VARCHAR"
 	}
 	types, fraction := new(Dialect).numberTypes(bytes.TrimPrefix(value, []byte("+")))

@@ -111,7 +111,7 @@ func (b *builder) appendPlainNumber(text []byte) bool {
 	text = bytes.TrimSpace(text)
 	n, ok := parseNumeral(text)
 	switch {
-	case ok && n.leadingZero() && b.column.Guessed:
+	case ok && n.isCode() && b.column.Guessed:
 		return false
 	case b.kind == kindFloat && b.column.Guessed && ok && n.isRoundedInteger():
 		return false
@@ -181,7 +181,7 @@ func isSpecialFloat(text []byte) bool {
 
 // numeral is a decimal number as it is written: whole.fraction times 10^exponent.
 type numeral struct {
-	negative        bool
+	negative, plus  bool
 	whole, fraction []byte
 	exponent        int
 	integer         bool // it has no point and no exponent
@@ -190,7 +190,7 @@ type numeral struct {
 // parseNumeral reads a decimal number with an optional sign, point and exponent.
 func parseNumeral(text []byte) (n numeral, ok bool) {
 	if len(text) > 0 && (text[0] == '-' || text[0] == '+') {
-		n.negative, text = text[0] == '-', text[1:]
+		n.negative, n.plus, text = text[0] == '-', text[0] == '+', text[1:]
 	}
 	n.whole, text = cutDigits(text)
 	n.integer = len(text) == 0
@@ -215,8 +215,9 @@ func cutDigits(text []byte) (digits, rest []byte) {
 	return text[:n], text[n:]
 }
 
-// leadingZero reports whether the number has zeros in front, as postal codes do.
-func (n numeral) leadingZero() bool { return len(n.whole) > 1 && n.whole[0] == '0' }
+// isCode reports whether the number has zeros or a plus in front, like a postal code or a phone
+// number. A numeric type would lose them.
+func (n numeral) isCode() bool { return n.plus || len(n.whole) > 1 && n.whole[0] == '0' }
 
 // scaled returns the number's magnitude times 10^scale, if that is an integer below 2^127.
 func (n numeral) scaled(scale int) (magnitude decimal128.Num, exact bool) {

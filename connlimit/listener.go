@@ -7,14 +7,15 @@ import (
 	"time"
 )
 
-// handshakeWithin is how long a new connection may take until its peer is known.
-const handshakeWithin = 5 * time.Second
+// handshakeTimeout is the time that a new connection has to authenticate.
+const handshakeTimeout = 5 * time.Second
 
-// Listener limits connections in their handshake, and those of known peers, separately:
-// strangers never displace a known peer.
+// Listener limits unauthenticated and admitted connections separately, so that an
+// unauthenticated connection never displaces an admitted one.
 //
 // Accept returns TCP connections unwrapped, because servers set socket options on them. A
-// connection is identified by the pointer that its RemoteAddr returns, which TLS and gRPC pass on.
+// connection is identified by the pointer that its RemoteAddr returns, which TLS and gRPC pass
+// on.
 type Listener struct {
 	net.Listener
 	handshakes, known *Pool
@@ -34,7 +35,7 @@ func Listen(l net.Listener, handshakes, known int, log *slog.Logger) *Listener {
 		handshakes: NewPool(handshakes, log, "too many open handshakes: the host with the most loses its oldest"),
 		known:      NewPool(known, log, "too many connections: the peer with the most loses its newest"),
 	}
-	limited.known.keepOld = true
+	limited.known.closeNewest = true
 	return limited
 }
 
@@ -46,7 +47,7 @@ func (l *Listener) Accept() (net.Conn, error) {
 	}
 	h := &handshake{conn: c, release: l.handshakes.Add(c)}
 	l.conns.Store(c.RemoteAddr(), h)
-	h.timeout = time.AfterFunc(handshakeWithin, func() {
+	h.timeout = time.AfterFunc(handshakeTimeout, func() {
 		l.conns.Delete(c.RemoteAddr())
 		h.release()
 		c.Close()
@@ -55,12 +56,12 @@ func (l *Listener) Accept() (net.Conn, error) {
 }
 
 // Admit ends the handshake of a connection, and counts it for a peer until Closed is called.
-// The connection is closed if the peer already has the most that it may.
-func (l *Listener) Admit(remote net.Addr, peer string, most int) {
+// It closes the connection if the peer already has limit connections.
+func (l *Listener) Admit(remote net.Addr, peer string, limit int) {
 	found, _ := l.conns.Load(remote)
 	if h, ok := found.(*handshake); ok && h.timeout.Stop() {
 		h.release()
-		l.conns.Store(remote, l.known.add(h.conn, peer, most))
+		l.conns.Store(remote, l.known.add(h.conn, peer, limit))
 	}
 }
 

@@ -58,7 +58,7 @@ func TestWhichConnectionIsClosed(t *testing.T) {
 						t.Errorf("%s: connection %d is not as in %s", c.arrive, i, want)
 					}
 				}
-				<-time.After(handshakeWithin + time.Second)
+				<-time.After(handshakeTimeout + time.Second)
 			}
 			for _, conn := range conns {
 				l.Closed(conn.from)

@@ -17,13 +17,13 @@ import (
 const logEvery = time.Minute
 
 // Pool holds a bounded number of connections. When it is full, it closes a connection of the
-// peer that has the most. So a peer that holds connections open locks no other peer out.
+// peer that has the most, so one peer can't lock the others out.
 type Pool struct {
-	size    int
-	log     *slog.Logger
-	warning string
-	keepOld bool // close a peer's newest connection instead of its oldest
-	logged  rate.Sometimes
+	size        int
+	log         *slog.Logger
+	warning     string
+	closeNewest bool // close a peer's newest connection instead of its oldest
+	logged      rate.Sometimes
 
 	mu     sync.Mutex
 	peers  map[string][]*entry // oldest first
@@ -48,20 +48,20 @@ func NewPool(size int, log *slog.Logger, warning string) *Pool {
 func (p *Pool) Add(c net.Conn) (release func()) { return p.add(c, Host(c.RemoteAddr()), p.size) }
 
 // add counts a connection against a peer's limit.
-func (p *Pool) add(c net.Conn, peer string, most int) (release func()) {
+func (p *Pool) add(c net.Conn, peer string, limit int) (release func()) {
 	p.mu.Lock()
 	p.open++
 	p.serial++
 	e := &entry{c, peer, p.serial}
 	p.peers[peer] = append(p.peers[peer], e)
-	victim := p.victim(peer, most)
+	victim := p.victim(peer, limit)
 	if victim != nil {
 		p.remove(victim)
 	}
 	p.mu.Unlock()
 	if victim != nil && victim.conn.Close() == nil {
 		p.logged.Do(func() {
-			p.log.Warn(p.warning, "peer", victim.peer, "at", c.LocalAddr().String(), "limit", min(most, p.size))
+			p.log.Warn(p.warning, "peer", victim.peer, "at", c.LocalAddr().String(), "limit", min(limit, p.size))
 		})
 	}
 	return func() {
@@ -72,20 +72,20 @@ func (p *Pool) add(c net.Conn, peer string, most int) (release func()) {
 }
 
 // victim returns the connection to close after a peer has added one, or nil.
-func (p *Pool) victim(peer string, most int) *entry {
+func (p *Pool) victim(peer string, limit int) *entry {
 	largest := p.peers[peer]
-	if len(largest) <= most {
+	if len(largest) <= limit {
 		if p.open <= p.size {
 			return nil
 		}
 		for _, list := range p.peers {
-			older := !p.keepOld && list[0].serial < largest[0].serial
+			older := !p.closeNewest && list[0].serial < largest[0].serial
 			if len(list) > len(largest) || len(list) == len(largest) && older {
 				largest = list
 			}
 		}
 	}
-	if p.keepOld {
+	if p.closeNewest {
 		return largest[len(largest)-1]
 	}
 	return largest[0]

@@ -24,10 +24,10 @@ type jobTrace struct {
 func (l *leader) traced(ctx context.Context, step func()) {
 	next := l.ledger.State().LastJob + 1
 	for _, name := range metadata.ValueFromIncomingContext(ctx, telemetry.Header) {
-		ctx = telemetry.Under(ctx, name)
+		ctx = telemetry.WithTraceParent(ctx, name)
 	}
-	ctx, span := telemetry.Begin(ctx, "job", attribute.String("millrace.job", l.names.name(next)))
-	if name := telemetry.Name(ctx); name != "" {
+	ctx, span := telemetry.StartSpan(ctx, "job", attribute.String("millrace.job", l.names.name(next)))
+	if name := telemetry.TraceParent(ctx); name != "" {
 		l.job(next).trace = jobTrace{span, name}
 	}
 	step()

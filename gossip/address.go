@@ -11,14 +11,14 @@ import (
 	"time"
 )
 
-// resolveTimeout is how long a name may take to resolve.
+// resolveTimeout limits one DNS lookup.
 const resolveTimeout = 3 * time.Second
 
-// Resolver finds the addresses of a host.
+// Resolver looks up the IP addresses of a host.
 type Resolver func(ctx context.Context, host string) ([]netip.Addr, error)
 
-// Resolve asks r, or the system when that is nil, for at most some seconds; an
-// address stands for itself.
+// Resolve looks up a host within resolveTimeout. A nil Resolver uses the system's. An IP
+// address resolves to itself.
 func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error) {
 	if a, err := netip.ParseAddr(host); err == nil {
 		return []netip.Addr{a.Unmap()}, nil
@@ -37,7 +37,7 @@ func (r Resolver) Resolve(ctx context.Context, host string) ([]netip.Addr, error
 	return found, err
 }
 
-// splitAddress takes "host:port" apart.
+// splitAddress parses "host:port".
 func splitAddress(address string) (host string, port uint16, err error) {
 	host, text, err := net.SplitHostPort(address)
 	if err != nil {
@@ -50,8 +50,7 @@ func splitAddress(address string) (host string, port uint16, err error) {
 	return host, uint16(n), nil
 }
 
-// splitAdvertise takes "host:port" or "host" apart; port 0 means the one that
-// is listened on.
+// splitAdvertise parses "host:port" or "host". Port 0 means the listening port.
 func splitAdvertise(advertise string) (host string, port uint16, err error) {
 	if _, err := netip.ParseAddr(advertise); err == nil {
 		return advertise, 0, nil
@@ -62,12 +61,13 @@ func splitAdvertise(advertise string) (host string, port uint16, err error) {
 	return splitAddress(advertise)
 }
 
-// AdvertisedHost is the host at which others reach a server that listens on
-// bind ("host:port"): that of advertise ("host" or "host:port") when given, else
-// bind's own unless that means every address of the machine, else the address
-// from which the first of join is reached, else a private address of this
-// machine. No packet is sent, but names are resolved; one that can't be is passed
-// over, since it may be there later.
+// AdvertisedHost returns the host at which other machines reach a server that listens on bind
+// ("host:port"). It takes the first of these that exists: the host of advertise ("host" or
+// "host:port"); the host of bind, unless it is a wildcard; the local address of the route to a
+// join address; the best address of this machine.
+//
+// It resolves names but sends no packet to a member. It skips a join address that doesn't
+// resolve, because the name may appear later.
 func AdvertisedHost(ctx context.Context, advertise, bind string, join []string) (string, error) {
 	return Resolver(nil).advertisedHost(ctx, advertise, bind, join, ownAddresses())
 }
@@ -84,27 +84,27 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 	if err != nil {
 		return "", err
 	}
-	if !everyAddress(host) {
+	if !isWildcard(host) {
 		return host, nil
 	}
-	targets, err := targetsOf(join)
+	targets, err := parseTargets(join)
 	if err != nil {
 		return "", err
 	}
 	for _, t := range targets {
-		if a, ok := r.reachedFrom(ctx, t); ok {
+		if a, ok := r.sourceAddress(ctx, t); ok {
 			return a.String(), nil
 		}
 	}
-	return likeliest(own).String(), nil
+	return bestAddress(own).String(), nil
 }
 
-// AdvertisedAddresses are where others reach a server that listens on bind
-// ("host:port", with the port that was chosen), each "host:port", the best first.
-// The host is AdvertisedHost, and after it an address of the other family of IP
-// when bind is every address of the machine, of either family, and it has one
-// that others may reach: who speaks only one of them tries both. The port is
-// that of advertise, unless it names none, or 0.
+// AdvertisedAddresses returns the "host:port" addresses of a server that listens on bind, best
+// first. Bind must have the actual port, not 0.
+//
+// The first host is AdvertisedHost. If the server listens on both IPv4 and IPv6, a routable
+// address of the other family follows, for peers that have only that family. The port is that
+// of advertise if it has one, and otherwise that of bind.
 func AdvertisedAddresses(ctx context.Context, advertise, bind string, join []string) ([]string, error) {
 	hosts, err := Resolver(nil).advertisedHosts(ctx, advertise, bind, join, ownAddresses())
 	if err != nil {
@@ -128,7 +128,7 @@ func advertisedPort(advertise, bind string) (uint16, error) {
 	return port, err
 }
 
-// HostOf is the host of "host:port", or of "host".
+// HostOf returns the host of "host:port" or "host".
 func HostOf(address string) string {
 	if host, _, err := net.SplitHostPort(address); err == nil {
 		return host
@@ -144,25 +144,25 @@ func (r Resolver) advertisedHosts(ctx context.Context, advertise, bind string, j
 	listened, _, err := splitAddress(bind)
 	bound, _ := netip.ParseAddr(listened)
 	best, bad := netip.ParseAddr(host)
-	if advertise != "" || errors.Join(err, bad) != nil || !everyAddress(listened) || bound.Is4() || best.IsLoopback() {
+	if advertise != "" || errors.Join(err, bad) != nil || !isWildcard(listened) || bound.Is4() || best.IsLoopback() {
 		return []string{host}, nil
 	}
 	others := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
-	if other := likeliest(others); rank(other) > 0 {
+	if other := bestAddress(others); rank(other) > 0 {
 		return []string{host, other.String()}, nil
 	}
 	return []string{host}, nil
 }
 
-// everyAddress says whether listening on host means every address.
-func everyAddress(host string) bool {
+// isWildcard reports whether listening on host means listening on all addresses.
+func isWildcard(host string) bool {
 	a, err := netip.ParseAddr(host)
 	return host == "" || err == nil && a.IsUnspecified()
 }
 
-// reachedFrom is the address from which this machine reaches another: what the
-// kernel's routes say, without a packet.
-func (r Resolver) reachedFrom(ctx context.Context, t target) (netip.Addr, bool) {
+// sourceAddress returns the local address of the kernel's route to a target. It sends no
+// packet to the target.
+func (r Resolver) sourceAddress(ctx context.Context, t target) (netip.Addr, bool) {
 	found, _ := r.Resolve(ctx, t.host)
 	for _, a := range found {
 		c, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(netip.AddrPortFrom(a, t.port)))
@@ -176,13 +176,14 @@ func (r Resolver) reachedFrom(ctx context.Context, t target) (netip.Addr, bool) 
 	return netip.Addr{}, false
 }
 
-// IsOwn says whether an address is one of this machine's, as far as it tells.
+// IsOwn reports whether an address belongs to a network interface of this machine.
 func IsOwn(a netip.Addr) bool { return slices.Contains(ownAddresses(), a.Unmap()) }
 
-// ownAddresses are those of this machine, as far as it tells.
+// ownAddresses returns the addresses of this machine's interfaces, or none if they can't be
+// listed.
 func ownAddresses() (own []netip.Addr) {
-	told, _ := net.InterfaceAddrs()
-	for _, a := range told {
+	addrs, _ := net.InterfaceAddrs()
+	for _, a := range addrs {
 		if p, err := netip.ParsePrefix(a.String()); err == nil {
 			own = append(own, p.Addr().Unmap())
 		}
@@ -190,11 +191,10 @@ func ownAddresses() (own []netip.Addr) {
 	return own
 }
 
-// likeliest is the address by which other machines most likely reach this one:
-// IPv4 rather than IPv6, a private one rather than a public one, loopback when
-// there is no other. (Most machines have an IPv6 address of some kind, and few
-// fleets nothing else.)
-func likeliest(own []netip.Addr) netip.Addr {
+// bestAddress picks the address at which other machines most likely reach this one. It prefers
+// IPv4 to IPv6, because few fleets are IPv6-only, and then private to public addresses. It
+// falls back to loopback.
+func bestAddress(own []netip.Addr) netip.Addr {
 	best := netip.AddrFrom4([4]byte{127, 0, 0, 1})
 	for _, a := range own {
 		if rank(a) > rank(best) {
@@ -218,9 +218,8 @@ func rank(a netip.Addr) int {
 	return n
 }
 
-// pick is the address of a host that goes with where is listened: of the same
-// family where that is known.
-func (r Resolver) pick(ctx context.Context, host string, bind netip.Addr) (netip.Addr, error) {
+// resolveOne returns one address of a host, of the same IP family as bind if possible.
+func (r Resolver) resolveOne(ctx context.Context, host string, bind netip.Addr) (netip.Addr, error) {
 	found, err := r.Resolve(ctx, host)
 	if err != nil {
 		return netip.Addr{}, err

@@ -44,15 +44,14 @@ func TestAdvertisedHost(t *testing.T) {
 	}
 }
 
-func TestAdvertisedHostSaysWhatIsNoMember(t *testing.T) {
+func TestAdvertisedHostRejectsBadSeeds(t *testing.T) {
 	_, err := AdvertisedHost(t.Context(), "", ":0", []string{"127.0.0.1:7", "foo"})
 	if err == nil || !strings.Contains(err.Error(), `join "foo" is not HOST:PORT`) {
 		t.Errorf("the error is: %v", err)
 	}
 }
 
-// Without a word from anybody, an address of this machine is found that can be
-// listened on.
+// Without any hint, AdvertisedHost returns an address that this machine can listen on.
 func TestOwnAddress(t *testing.T) {
 	host, err := AdvertisedHost(t.Context(), "", ":0", nil)
 	if err != nil {
@@ -65,7 +64,7 @@ func TestOwnAddress(t *testing.T) {
 	l.Close()
 }
 
-func TestPrivateIPv4IsLikeliest(t *testing.T) {
+func TestPrivateIPv4RanksFirst(t *testing.T) {
 	order := []string{"::1", "2001:db8::1", "fd00::1", "203.0.113.5", "10.0.0.1"}
 	for i := range order[1:] {
 		if rank(netip.MustParseAddr(order[i])) >= rank(netip.MustParseAddr(order[i+1])) {
@@ -104,8 +103,7 @@ func TestAdvertisedHostsAreOfBothFamilies(t *testing.T) {
 	}
 }
 
-// The port is the one that was told, unless that is to be chosen: then it is the
-// one that is listened on.
+// The port is the advertised one, or the listening port if that is absent or 0.
 func TestAdvertisedAddresses(t *testing.T) {
 	for _, c := range []struct{ advertise, bind, want string }{
 		{"example.org", "[::]:70", "example.org:70"},
@@ -117,17 +115,17 @@ func TestAdvertisedAddresses(t *testing.T) {
 	} {
 		got, err := AdvertisedAddresses(t.Context(), c.advertise, c.bind, nil)
 		if err != nil || len(got) != 1 || got[0] != c.want {
-			t.Errorf("%q on %s is told as %v, %v", c.advertise, c.bind, got, err)
+			t.Errorf("%q on %s is advertised as %v, %v", c.advertise, c.bind, got, err)
 		}
 	}
 	for _, c := range [][2]string{{"", "nowhere"}, {"example.org:https", ":70"}, {":443", ":70"}} {
 		if got, err := AdvertisedAddresses(t.Context(), c[0], c[1], nil); err == nil {
-			t.Errorf("%q is told as %v", c, got)
+			t.Errorf("%q is advertised as %v", c, got)
 		}
 	}
 }
 
-// Who listens on all addresses is told at one of each family that there is.
+// A wildcard listener advertises at most one address per IP family.
 func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
 	for listen, most := range map[string]int{"[::]:7": 2, "0.0.0.0:7": 1, "127.0.0.1:7": 1, "[::1]:7": 1} {
 		got, err := AdvertisedAddresses(t.Context(), "", listen, []string{"192.0.2.77:7401"})
@@ -146,7 +144,7 @@ func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
 func TestProfileGoesWithTheAddress(t *testing.T) {
 	for address, fast := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false} {
 		p, err := profileOf("", net.ParseIP(address))
-		if err != nil || (p.retry == local().retry) != fast {
+		if err != nil || (p.maxRetry == local().maxRetry) != fast {
 			t.Errorf("%s is on loopback: %v, %v", address, !fast, err)
 		}
 	}

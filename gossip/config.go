@@ -9,45 +9,44 @@ import (
 	"net/netip"
 )
 
-// Config says who a member is, and how it gossips.
+// Config describes this process as a member, and how it gossips.
 type Config struct {
-	// Name is its name, unique among the living; 1 to 63 bytes.
+	// Name has 1 to 63 bytes and is unique among live members.
 	Name string
-	// Incarnation is the number of its process: higher at every start.
+	// Incarnation identifies the process. It increases with every start.
 	Incarnation uint64
-	// Role is what it is.
+	// Role is Coordinator or Worker.
 	Role Role
-	// Bind is where it listens for gossip, "host:port", UDP and TCP alike. Port 0
-	// chooses one; an empty host is every address of the machine.
+	// Bind is the "host:port" to listen on, for both UDP and TCP. Port 0 picks a free port. An
+	// empty host means all addresses.
 	Bind string
-	// Advertise is where others reach it, "host:port", or "host" with the port
-	// that is listened on. Chosen when empty: see AdvertisedHost.
+	// Advertise is the address that other members use: "host:port", or "host" for the
+	// listening port. If it is empty, AdvertisedHost chooses one.
 	Advertise string
-	// Join are members to begin with, each "host:port"; a name stands for all
-	// addresses that it resolves to, and is resolved again and again.
+	// Join lists the seed members as "host:port". A name means all addresses that it resolves
+	// to, and is resolved again periodically.
 	Join []string
-	// KeyFile holds the cluster's keys; without it, gossip is neither encrypted
-	// nor authenticated.
+	// KeyFile is the path of the fleet's key file. Without it, gossip is neither encrypted nor
+	// authenticated.
 	KeyFile string
-	// Profile is "lan", "wan" or "local"; when empty "local" where the advertised
-	// address is loopback, and "lan" elsewhere.
+	// Profile is "lan", "wan" or "local". The default is "local" if the advertised address is
+	// loopback, and "lan" otherwise.
 	Profile string
-	// Addresses are where its gRPC server is reached, "host:port", the best in
-	// front; a worker has none.
+	// Addresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	Addresses []string
-	// Slots is how many batches it runs at once; 0 for a coordinator.
+	// Slots is the number of batches that a worker runs at once.
 	Slots int
-	// Zone is where it is.
+	// Zone is the member's location, such as a rack.
 	Zone string
-	// Version is the version of its program.
+	// Version is the version of Millrace that the member runs.
 	Version string
-	// Resolve finds the addresses of hosts; the system's resolver when nil.
+	// Resolve looks up host names. Nil means the system's resolver.
 	Resolve Resolver
-	// Logger gets a line for each transition; slog's default when nil.
+	// Logger gets a line for each change of a member. Nil means slog's default.
 	Logger *slog.Logger
 }
 
-// check says all that is wrong with c.
+// check returns all errors in c.
 func (c Config) check() error {
 	var errs []error
 	if c.Name == "" || len(c.Name) > MaxName {
@@ -62,7 +61,7 @@ func (c Config) check() error {
 	if len(c.Addresses) > MaxAddresses {
 		errs = append(errs, fmt.Errorf("%d addresses: at most %d", len(c.Addresses), MaxAddresses))
 	}
-	_, err := targetsOf(c.Join)
+	_, err := parseTargets(c.Join)
 	return errors.Join(append(errs, err)...)
 }
 
@@ -70,20 +69,20 @@ func (c Config) member(term uint64) Member {
 	return Member{Role: c.Role, Term: term, Addresses: c.Addresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
 }
 
-// place is where a member listens, and where others find it.
-type place struct {
-	bind, advertised         netip.Addr // bind is invalid for every address
-	bindPort, advertisedPort uint16     // 0: chosen; the same as the other
+// endpoint holds the addresses that a member listens on and advertises.
+type endpoint struct {
+	bind, advertised         netip.Addr // bind is the zero Addr for all addresses
+	bindPort, advertisedPort uint16     // 0 means any free port, and the bound port
 }
 
-func (c Config) place(ctx context.Context) (p place, err error) {
+func (c Config) endpoint(ctx context.Context) (p endpoint, err error) {
 	host, port, err := splitAddress(c.Bind)
 	if err != nil {
 		return p, fmt.Errorf("gossip on %w", err)
 	}
 	p.bindPort = port
-	if !everyAddress(host) {
-		if p.bind, err = c.Resolve.pick(ctx, host, netip.Addr{}); err != nil {
+	if !isWildcard(host) {
+		if p.bind, err = c.Resolve.resolveOne(ctx, host, netip.Addr{}); err != nil {
 			return p, fmt.Errorf("gossip on %s: %w", c.Bind, err)
 		}
 	}
@@ -95,7 +94,7 @@ func (c Config) place(ctx context.Context) (p place, err error) {
 	if host, err = c.Resolve.advertisedHost(ctx, c.Advertise, c.Bind, c.Join, ownAddresses()); err != nil {
 		return p, fmt.Errorf("advertise %w", err)
 	}
-	if p.advertised, err = c.Resolve.pick(ctx, host, p.bind); err != nil {
+	if p.advertised, err = c.Resolve.resolveOne(ctx, host, p.bind); err != nil {
 		return p, fmt.Errorf("advertise %s: %w", host, err)
 	}
 	return p, nil

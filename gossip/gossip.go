@@ -1,17 +1,16 @@
-// Package gossip lets coordinators and workers find each other by gossip
-// (hashicorp/memberlist), and keeps an opinion of who lives. What is decided here
-// is how members find each other, which address is told, how soon a silent
-// member is doubted and buried, and which keys count. What an opinion is good
-// for is not decided here: gossip is one of two witnesses (see
-// docs/adr/0008-two-witnesses.md), and takes nothing away by itself.
+// Package gossip lets coordinators and workers discover each other and detect failures, using
+// hashicorp/memberlist. It decides which address a member advertises, when a silent member is
+// suspect or dead, and which keys are valid. It doesn't act on a failure: the coordinator
+// combines gossip with the state of the worker's session (see docs/adr/0008-two-witnesses.md).
 //
 // # Keys
 //
-// A key file has one key a line, in base64 or hex, of 16, 24 or 32 bytes; lines
-// that start with # and empty ones are passed over. The first key is sent with,
-// all are received with. The file is read again when it changes, so keys rotate
-// without a restart, in three steps, each done on every member before the next:
-// add the new key as the second line; move it to the first; remove the old one.
+// A key file has one key per line: 16, 24 or 32 bytes in base64 or hex. Empty lines and lines
+// that start with # are ignored. The first key encrypts, and all keys decrypt.
+//
+// The file is reloaded when it changes, so keys rotate without a restart. Finish each of these
+// steps on all members before the next: add the new key as the second line; move it to the
+// first line; remove the old key.
 package gossip
 
 import (
@@ -30,35 +29,34 @@ import (
 )
 
 const (
-	// label is in every packet, so that others who use memberlist are not taken
-	// for members.
+	// label is in every packet. It keeps other programs that use memberlist out of the fleet.
 	label = "millrace/1"
-	// keysEvery is how often the key file is looked at.
-	keysEvery = time.Second
+	// keyCheckInterval is how often the key file is checked for changes.
+	keyCheckInterval = time.Second
 )
 
 // Gossip is this process's membership in the fleet.
 type Gossip struct {
-	config  Config
-	profile profile
-	list    *memberlist.Memberlist
-	looker  *looker
-	said    description
-	table   *table
-	keys    *KeyFile // nil without keys
-	trouble *trouble
-	log     *slog.Logger
-	own     []netip.AddrPort // where this member is reached, by all accounts
-	news    chan struct{}    // somebody came or went
-	ended   chan struct{}    // somebody went
-	hangUp  context.CancelFunc
-	done    chan struct{} // closed with the membership
+	config      Config
+	profile     profile
+	list        *memberlist.Memberlist
+	listReader  *listReader
+	delegate    delegate
+	table       *table
+	keys        *KeyFile // nil without keys
+	warnings    *warnLimiter
+	log         *slog.Logger
+	own         []netip.AddrPort // the advertised address, then the bound one
+	changed     chan struct{}    // signals that a member joined, left or changed
+	ended       chan struct{}    // signals that a member died or left
+	cancelDials context.CancelFunc
+	done        chan struct{} // closed by close
 
-	life   sync.Mutex // held while the list is looked at, left or closed
+	mu     sync.Mutex // held while list is read, updated, left or shut down
 	closed bool
 }
 
-// Start binds, so that Addr is known. Nobody is called before Run.
+// Start binds the ports and answers other members. Run joins the fleet.
 func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if c.Logger == nil {
 		c.Logger = slog.Default()
@@ -71,11 +69,11 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 		return nil, err
 	}
 	g := &Gossip{
-		config: c, log: c.Logger, trouble: &trouble{},
-		news: make(chan struct{}, 1), ended: make(chan struct{}, 1), done: make(chan struct{}),
+		config: c, log: c.Logger, warnings: &warnLimiter{},
+		changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), done: make(chan struct{}),
 		table: &table{self: gossipName(c.Name, c.Incarnation), log: c.Logger},
 	}
-	g.said.meta.Store(&meta)
+	g.delegate.meta.Store(&meta)
 	if c.KeyFile != "" {
 		if g.keys, err = OpenKeys("gossip", c.KeyFile, g.log); err != nil {
 			return nil, err
@@ -87,39 +85,38 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	return g, nil
 }
 
-// start binds and begins to answer.
 func (g *Gossip) start(ctx context.Context) error {
-	place, err := g.config.place(ctx)
+	endpoint, err := g.config.endpoint(ctx)
 	if err != nil {
 		return err
 	}
-	if g.profile, err = profileOf(g.config.Profile, place.advertised.AsSlice()); err != nil {
+	if g.profile, err = profileOf(g.config.Profile, endpoint.advertised.AsSlice()); err != nil {
 		return err
 	}
-	logger := newLibraryLog(g.log, g.trouble)
-	calls, hangUp := context.WithCancel(context.WithoutCancel(ctx))
-	g.hangUp = hangUp
-	t, port, err := listen(calls, place.bind, place.bindPort, logger, g.log)
+	logger := newLibraryLog(g.log, g.warnings)
+	dials, cancelDials := context.WithCancel(context.WithoutCancel(ctx))
+	g.cancelDials = cancelDials
+	t, port, err := listen(dials, endpoint.bind, endpoint.bindPort, logger, g.log)
 	if err != nil {
-		hangUp()
+		cancelDials()
 		return err
 	}
-	place.bindPort = port
-	if place.advertisedPort == 0 {
-		place.advertisedPort = port
+	endpoint.bindPort = port
+	if endpoint.advertisedPort == 0 {
+		endpoint.advertisedPort = port
 	}
 	g.own = []netip.AddrPort{
-		netip.AddrPortFrom(place.advertised, place.advertisedPort), netip.AddrPortFrom(place.bind, port),
+		netip.AddrPortFrom(endpoint.advertised, endpoint.advertisedPort), netip.AddrPortFrom(endpoint.bind, port),
 	}
-	if err := g.create(t, place); err != nil {
-		hangUp()
-		t.Shutdown() //nolint:errcheck // it has none
+	if err := g.create(t, endpoint); err != nil {
+		cancelDials()
+		t.Shutdown() //nolint:errcheck // it never fails
 		return err
 	}
 	return nil
 }
 
-func (g *Gossip) create(t *transport, p place) (err error) {
+func (g *Gossip) create(t *transport, p endpoint) (err error) {
 	c := *g.profile.base
 	c.Name = g.table.self
 	c.Label = label
@@ -127,30 +124,29 @@ func (g *Gossip) create(t *transport, p place) (err error) {
 	c.BindPort = int(p.bindPort)
 	c.AdvertiseAddr, c.AdvertisePort = p.advertised.String(), int(p.advertisedPort)
 	c.EnableCompression = false // it costs more than it saves on packets this small
-	c.Delegate = &g.said
+	c.Delegate = &g.delegate
 	c.Events = events{g}
-	c.Logger = newLibraryLog(g.log, g.trouble)
+	c.Logger = newLibraryLog(g.log, g.warnings)
 	if g.keys != nil {
 		c.Keyring = g.keys.ring
 	}
 	if g.list, err = memberlist.Create(&c); err != nil {
 		return fmt.Errorf("gossip: %w", err)
 	}
-	if g.looker, err = newLooker(t, c.Keyring); err != nil {
-		g.list.Shutdown() //nolint:errcheck // the other error counts
+	if g.listReader, err = newListReader(t, c.Keyring); err != nil {
+		g.list.Shutdown() //nolint:errcheck // err is the cause
 		return fmt.Errorf("gossip: %w", err)
 	}
 	return nil
 }
 
-// Run joins, again and again, re-reads the keys when their file changes, and
-// tells watchers of changes. It returns when ctx is done or after Leave, when
-// all that was started has ended. A member that is to leave calls Leave before
-// it ends ctx: to the others, one whose ctx ended is dead.
+// Run keeps this member joined, reloads the keys and notifies watchers. It returns when ctx is
+// done or after Leave, once its goroutines have ended. To leave gracefully, call Leave before
+// cancelling ctx. Otherwise the other members consider this one dead.
 func (g *Gossip) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(ctx, g.hangUp)() // calls end with ctx, not 3 s later
+	defer context.AfterFunc(ctx, g.cancelDials)() // don't wait for the TCP timeout
 	var joining sync.WaitGroup
 	joining.Go(func() { g.joiner().run(ctx, g.ended) })
 	g.watchList(ctx)
@@ -159,12 +155,12 @@ func (g *Gossip) Run(ctx context.Context) error {
 	return g.close()
 }
 
-// watchList looks at the list when somebody came or went, and now and then, to
-// see who is suspected, until ctx is done or the membership ends.
+// watchList refreshes the table until ctx is done or the membership ends. It does so after
+// each memberlist event, and periodically, because suspicions have no event.
 func (g *Gossip) watchList(ctx context.Context) {
-	keys, look := time.NewTicker(keysEvery), time.NewTimer(g.lookEvery())
+	keys, poll := time.NewTicker(keyCheckInterval), time.NewTimer(g.refreshInterval())
 	defer keys.Stop()
-	defer look.Stop()
+	defer poll.Stop()
 	for {
 		select {
 		case <-ctx.Done():
@@ -176,151 +172,146 @@ func (g *Gossip) watchList(ctx context.Context) {
 				g.keys.refresh()
 			}
 			continue
-		case <-g.news:
-		case <-look.C:
+		case <-g.changed:
+		case <-poll.C:
 		}
-		g.look()
-		look.Reset(g.lookEvery())
+		g.refresh()
+		poll.Reset(g.refreshInterval())
 	}
 }
 
-// lookEvery is how often the list is looked at without a reason: often enough
-// to see a suspicion before it ends, and as it, slower in a large fleet.
-func (g *Gossip) lookEvery() time.Duration {
+// refreshInterval is short enough to see a suspicion before it ends. Like the suspicion
+// timeout, it grows with the size of the fleet.
+func (g *Gossip) refreshInterval() time.Duration {
 	scale := max(1, math.Log10(float64(g.list.NumMembers())))
 	return time.Duration(scale * float64(g.profile.base.ProbeInterval))
 }
 
-// look brings the table up to the list.
-func (g *Gossip) look() {
-	g.life.Lock()
-	defer g.life.Unlock()
+// refresh copies memberlist's current state into the table.
+func (g *Gossip) refresh() {
+	g.mu.Lock()
+	defer g.mu.Unlock()
 	if g.closed {
 		return
 	}
-	nodes, err := g.looker.look()
+	nodes, err := g.listReader.read()
 	if err != nil {
-		g.trouble.say(g.log, "can't read the gossip member list", "error", err.Error())
+		g.warnings.warn(g.log, "can't read the gossip member list", "error", err.Error())
 		return
 	}
 	if g.table.update(nodes) {
-		knock(g.ended)
+		wake(g.ended)
 	}
 }
 
 func (g *Gossip) joiner() *joiner {
-	targets, _ := targetsOf(g.config.Join) // checked at the start
+	targets, _ := parseTargets(g.config.Join) // Start has checked it
 	return &joiner{
 		role: g.config.Role, targets: targets, resolve: g.config.Resolve, profile: g.profile, table: g.table,
-		trouble: g.trouble, log: g.log, answered: make(map[netip.AddrPort]time.Time),
-		call: g.call,
-		self: func(a netip.AddrPort) bool { return slices.Contains(g.own, a) },
+		warnings: g.warnings, log: g.log, answered: make(map[netip.AddrPort]time.Time),
+		pushPull: g.pushPull,
+		isSelf:   func(a netip.AddrPort) bool { return slices.Contains(g.own, a) },
 	}
 }
 
-// call exchanges lists with the member at a.
-func (g *Gossip) call(a netip.AddrPort) error {
+// pushPull exchanges member lists with the member at a.
+func (g *Gossip) pushPull(a netip.AddrPort) error {
 	if _, err := g.list.Join([]string{a.String()}); err != nil {
 		if one := errors.Unwrap(err); one != nil {
-			return one // of one call, without the library's heading for many
+			return one // strip memberlist's multi-error heading
 		}
 		return err
 	}
-	g.look() // before the joiner asks who is here
+	g.refresh() // the joiner reads the table next
 	return nil
 }
 
-// Members are all others that gossip knows, by name and incarnation; the dead
-// and the left for some time too.
+// Members returns all other known members, sorted by name and incarnation. Members that died
+// or left stay in the list for some time.
 func (g *Gossip) Members() []Member { return g.table.list() }
 
-// Watch has f called for every change, one call at a time, and at once for all
-// members that are known. A member that gossip forgets, some time after its
-// end, is told as Unknown. f must not block, and must call nothing of g.
+// Watch calls f for every known member now, and for every change later, one call at a time.
+// When gossip forgets a member that died or left, f gets it with the opinion Unknown. f must
+// not block or call methods of g.
 func (g *Gossip) Watch(f func(Member)) { g.table.watch(f) }
 
-// Addr is where others reach this member's gossip, "host:port".
+// Addr returns this member's advertised gossip address as "host:port".
 func (g *Gossip) Addr() string { return g.own[0].String() }
 
-// Lead tells the others that this coordinator leads in a term, or, with 0, that it does
-// not. It does not wait until they know.
+// Lead announces that this coordinator is the leader in a term. Term 0 announces that it
+// isn't. Lead doesn't wait for other members to learn it.
 func (g *Gossip) Lead(term uint64) {
 	meta, err := encodeMeta(g.config.member(term))
 	if err != nil {
-		panic("gossip: " + err.Error()) // a term has a size, for which there was room at the start
+		panic("gossip: " + err.Error()) // the term has a fixed size, and Start has checked that it fits
 	}
-	g.said.meta.Store(&meta)
-	g.life.Lock()
-	defer g.life.Unlock()
+	g.delegate.meta.Store(&meta)
+	g.mu.Lock()
+	defer g.mu.Unlock()
 	if !g.closed {
-		g.list.UpdateNode(time.Nanosecond) //nolint:errcheck // it says that nobody has heard it yet
+		g.list.UpdateNode(time.Nanosecond) //nolint:errcheck // it always times out: we don't wait for the broadcast
 	}
 }
 
-// Leave tells the others that this member leaves on purpose, waits until that
-// was sent, but no longer than within, and ends Run.
+// Leave announces a graceful exit and ends Run. It waits at most the given time for the
+// announcement to be sent.
 func (g *Gossip) Leave(within time.Duration) error {
-	g.life.Lock()
+	g.mu.Lock()
 	if g.closed {
-		g.life.Unlock()
+		g.mu.Unlock()
 		return nil
 	}
 	err := g.list.Leave(within)
-	g.life.Unlock()
+	g.mu.Unlock()
 	if err != nil {
 		err = fmt.Errorf("leave the fleet: no member was notified within %v", within)
 	}
 	return errors.Join(err, g.close())
 }
 
-// close ends the membership without a word to others.
+// close ends the membership without notifying other members.
 func (g *Gossip) close() error {
-	g.life.Lock()
-	defer g.life.Unlock()
+	g.mu.Lock()
+	defer g.mu.Unlock()
 	if g.closed {
 		return nil
 	}
 	g.closed = true
-	g.hangUp()
-	g.looker.close()
+	g.cancelDials()
+	g.listReader.close()
 	err := g.list.Shutdown()
 	close(g.done)
 	return err
 }
 
-// description is what a member says of itself, as memberlist asks for it.
-type description struct{ meta atomic.Pointer[[]byte] }
+// delegate implements memberlist.Delegate. Only the metadata is used.
+type delegate struct{ meta atomic.Pointer[[]byte] }
 
-// NodeMeta is the description.
-func (d *description) NodeMeta(int) []byte { return *d.meta.Load() }
+// NodeMeta returns this member's encoded metadata.
+func (d *delegate) NodeMeta(int) []byte { return *d.meta.Load() }
 
-// NotifyMsg drops a message: there are none.
-func (d *description) NotifyMsg([]byte) {}
+func (d *delegate) NotifyMsg([]byte) {}
 
-// GetBroadcasts has nothing to say.
-func (d *description) GetBroadcasts(int, int) [][]byte { return nil }
+func (d *delegate) GetBroadcasts(int, int) [][]byte { return nil }
 
-// LocalState has nothing to add to a list.
-func (d *description) LocalState(bool) []byte { return nil }
+func (d *delegate) LocalState(bool) []byte { return nil }
 
-// MergeRemoteState drops what others add.
-func (d *description) MergeRemoteState([]byte, bool) {}
+func (d *delegate) MergeRemoteState([]byte, bool) {}
 
-// events hears from memberlist, which holds its lock meanwhile: it only knocks.
+// events implements memberlist.EventDelegate. Memberlist holds its lock during these calls, so
+// they only wake watchList.
 type events struct{ g *Gossip }
 
-// NotifyJoin knocks.
-func (e events) NotifyJoin(*memberlist.Node) { knock(e.g.news) }
+func (e events) NotifyJoin(*memberlist.Node) { wake(e.g.changed) }
 
-// NotifyLeave knocks.
-func (e events) NotifyLeave(*memberlist.Node) { knock(e.g.news) }
+func (e events) NotifyLeave(*memberlist.Node) { wake(e.g.changed) }
 
-// NotifyUpdate knocks.
-func (e events) NotifyUpdate(*memberlist.Node) { knock(e.g.news) }
+func (e events) NotifyUpdate(*memberlist.Node) { wake(e.g.changed) }
 
-func knock(door chan struct{}) {
+// wake signals a channel without blocking.
+func wake(c chan struct{}) {
 	select {
-	case door <- struct{}{}:
+	case c <- struct{}{}:
 	default:
 	}
 }

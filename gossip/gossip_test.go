@@ -18,7 +18,7 @@ import (
 	"google.golang.org/grpc"
 )
 
-// patience is how long a test waits for what must happen some time.
+// patience is the timeout for an event that must happen eventually.
 const patience = 30 * time.Second
 
 // node is a member in a test.
@@ -29,8 +29,8 @@ type node struct {
 	stop    func()
 }
 
-// start starts a member on a free port of loopback, unless change says
-// otherwise; it ends with the test.
+// start starts a member on a free loopback port until the test ends. The function change may
+// edit its configuration.
 func start(t *testing.T, name string, change func(*Config)) *node {
 	t.Helper()
 	c := Config{Name: name, Incarnation: 1, Role: Worker, Bind: "127.0.0.1:0", Version: "test", Logger: testLog(t, nil).With("at", name)}
@@ -60,7 +60,7 @@ func join(addresses ...string) func(*Config) {
 	return func(c *Config) { c.Join = addresses }
 }
 
-// await waits for a change that is wanted, and gives it.
+// await waits for a matching change and returns it.
 func (n *node) await(what string, want func(Member) bool) Member {
 	n.t.Helper()
 	deadline := time.NewTimer(patience)
@@ -91,12 +91,12 @@ type logged struct {
 
 func newLogged() *logged { return &logged{news: make(chan struct{}, 1)} }
 
-// Write takes a line.
+// Write records a line.
 func (l *logged) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, string(b))
-	knock(l.news)
+	wake(l.news)
 	return len(b), nil
 }
 
@@ -155,7 +155,7 @@ func TestMembersFindEachOther(t *testing.T) {
 	c.awaitOpinion("b", Alive)
 }
 
-func TestALeaderIsTold(t *testing.T) {
+func TestLeaderIsAnnounced(t *testing.T) {
 	a := start(t, "a", func(c *Config) { c.Role = Coordinator })
 	b := start(t, "b", join(a.Addr()))
 	b.awaitOpinion("a", Alive)
@@ -165,7 +165,7 @@ func TestALeaderIsTold(t *testing.T) {
 	}
 }
 
-func TestLateWatcherHearsOfAllThatAreKnown(t *testing.T) {
+func TestLateWatcherGetsKnownMembers(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
@@ -177,8 +177,9 @@ func TestLateWatcherHearsOfAllThatAreKnown(t *testing.T) {
 	}
 }
 
-// A crashed member is buried, and one that leaves is not. Its successor on another port is no conflict, and hears of it.
-func TestCrashAndLeaveAreTold(t *testing.T) {
+// A crashed member becomes Dead, and one that leaves becomes Left. A restart on another port
+// is not a name conflict.
+func TestCrashAndLeave(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
@@ -209,8 +210,8 @@ func TestCrashAndLeaveAreTold(t *testing.T) {
 	}
 }
 
-// A member whose coordinator starts later, elsewhere or again finds it by name.
-func TestNamesAreResolvedAgainAndAgain(t *testing.T) {
+// A member finds its coordinator by name, also if that starts later, moves or restarts.
+func TestSeedsAreResolvedAgain(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
 	var now []netip.Addr
@@ -218,7 +219,7 @@ func TestNamesAreResolvedAgainAndAgain(t *testing.T) {
 	resolve := func(_ context.Context, host string) ([]netip.Addr, error) {
 		mu.Lock()
 		defer mu.Unlock()
-		knock(asked)
+		wake(asked)
 		if host != "fleet.example" || len(now) == 0 {
 			return nil, errors.New("no such host")
 		}
@@ -237,7 +238,7 @@ func TestNamesAreResolvedAgainAndAgain(t *testing.T) {
 	second := start(t, "c2", func(c *Config) { c.Bind = "127.0.0.2:" + port })
 
 	a := start(t, "a", func(c *Config) { c.Join, c.Resolve = []string{"fleet.example:" + port}, resolve })
-	for range 3 { // while there is no such name
+	for range 3 { // while the name doesn't resolve
 		<-asked
 	}
 	point("127.0.0.1", "127.0.0.2")
@@ -252,9 +253,8 @@ func TestNamesAreResolvedAgainAndAgain(t *testing.T) {
 	third.awaitOpinion("a", Alive)
 }
 
-// The fleet falls apart when everybody buries everybody, and grows together
-// again by the members to begin with.
-func TestPausedMemberComesBack(t *testing.T) {
+// A member rejoins a seed that was declared dead and has restarted.
+func TestRestartedSeedIsRejoined(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
@@ -267,8 +267,8 @@ func TestPausedMemberComesBack(t *testing.T) {
 	again.awaitOpinion("a", Alive)
 }
 
-// Who can't be reached is said in a line, and once.
-func TestUnreachableMemberIsSaid(t *testing.T) {
+// An unreachable seed is logged once.
+func TestUnreachableSeedIsLogged(t *testing.T) {
 	t.Parallel()
 	log := newLogged()
 	a := start(t, "a", func(c *Config) { c.Join, c.Logger = []string{"127.0.0.1:2", "127.0.0.1:1"}, testLog(t, log) })
@@ -282,8 +282,8 @@ func TestUnreachableMemberIsSaid(t *testing.T) {
 	}
 }
 
-// A member that is told the port of something else hears that.
-func TestWrongPortIsSaid(t *testing.T) {
+// Joining a gRPC port logs advice about the right port.
+func TestWrongPortIsLogged(t *testing.T) {
 	t.Parallel()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -299,18 +299,17 @@ func TestWrongPortIsSaid(t *testing.T) {
 
 func writeKeys(t *testing.T, file string, keys ...string) {
 	t.Helper()
-	aside := file + ".new"
-	if err := os.WriteFile(aside, []byte("# keys\n"+strings.Join(keys, "\n")+"\n"), 0o600); err != nil {
+	temp := file + ".new"
+	if err := os.WriteFile(temp, []byte("# keys\n"+strings.Join(keys, "\n")+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Rename(aside, file); err != nil {
+	if err := os.Rename(temp, file); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// Keys change on two members one after the other while they gossip; neither is
-// ever suspected, and one who comes with the new key alone is let in, one with
-// the old key is not.
+// Two members rotate their keys, one after the other, and neither is declared dead. Afterwards
+// the new key admits a member, and the old key doesn't.
 func TestKeysRotate(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
@@ -320,7 +319,7 @@ func TestKeysRotate(t *testing.T) {
 	for _, f := range files {
 		writeKeys(t, f, old)
 	}
-	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) }) // "local" buries a slow member
+	a := start(t, "a", func(c *Config) { c.Profile, c.KeyFile, c.Logger = "lan", files[0], testLog(t, logs[0]) }) // "local" would declare a slow member dead
 	b := start(t, "b", func(c *Config) {
 		c.Profile, c.KeyFile, c.Logger, c.Join = "lan", files[1], testLog(t, logs[1]), []string{a.Addr()}
 	})
@@ -342,7 +341,7 @@ func TestKeysRotate(t *testing.T) {
 	writeKeys(t, fresh, next)
 	start(t, "fresh", func(c *Config) { c.Profile, c.KeyFile, c.Join = "lan", fresh, []string{a.Addr()} })
 	a.await("fresh is alive", func(m Member) bool {
-		if m.Opinion > Suspect { // which a member is that answers late
+		if m.Opinion > Suspect { // a slow member may be Suspect
 			t.Errorf("%s is %v", m.Name, m.Opinion)
 		}
 		return m.Name == "fresh"
@@ -363,8 +362,8 @@ func (l *logged) clear() {
 	l.lines = nil
 }
 
-// A wrong key, and a key on one side only, are said on both sides.
-func TestWrongKeysAreSaid(t *testing.T) {
+// Both sides log a key mismatch, also if only one has a key.
+func TestWrongKeysAreLogged(t *testing.T) {
 	t.Parallel()
 	dir := t.TempDir()
 	right, wrong := filepath.Join(dir, "right"), filepath.Join(dir, "wrong")
@@ -419,8 +418,8 @@ func TestIPv6(t *testing.T) {
 	a.awaitOpinion("c", Alive)
 }
 
-// What is advertised is what others are told, whatever is listened on.
-func TestAdvertisedAddressIsTold(t *testing.T) {
+// Other members learn the advertised address, not the bound one.
+func TestAdvertisedAddressIsGossiped(t *testing.T) {
 	t.Parallel()
 	c := start(t, "c", nil)
 	a := start(t, "a", func(cfg *Config) {
@@ -432,7 +431,7 @@ func TestAdvertisedAddressIsTold(t *testing.T) {
 	}
 }
 
-func TestStartSaysAllThatIsWrong(t *testing.T) {
+func TestStartReportsAllErrors(t *testing.T) {
 	_, err := Start(t.Context(), Config{Role: "cook", Bind: "127.0.0.1:0", Slots: -1, Join: []string{"here", ":7", "a:0"}})
 	if err == nil {
 		t.Fatal("it started")

@@ -10,7 +10,7 @@ import (
 )
 
 // The test reads connections as memberlist does before it checks the key.
-func TestStrangersTakeLittleMemory(t *testing.T) {
+func TestIncomingStreamsAreLimited(t *testing.T) {
 	host := netip.MustParseAddr("127.0.0.1")
 	transport, port, err := listen(t.Context(), host, 0, log.New(io.Discard, "", 0), testLog(t, nil))
 	if err != nil {
@@ -28,7 +28,7 @@ func TestStrangersTakeLittleMemory(t *testing.T) {
 		_, err = io.CopyN(io.Discard, accepted, bytes)
 		return accepted, err
 	}
-	for _, c := range []struct{ calls, bytes, most int64 }{{30, 2 * smallCallBytes, maxLargeCalls}, {maxCalls + 10, 1, maxCalls}} {
+	for _, c := range []struct{ calls, bytes, most int64 }{{30, 2 * smallStreamBytes, maxLargeStreams}, {maxStreams + 10, 1, maxStreams}} {
 		conns, open := make([]net.Conn, c.calls), int64(0)
 		for i := range conns {
 			if conns[i], err = call(c.bytes); err != nil {
@@ -44,7 +44,7 @@ func TestStrangersTakeLittleMemory(t *testing.T) {
 			t.Errorf("%d calls of %d bytes were open, want at most %d", open, c.bytes, c.most)
 		}
 	}
-	if _, err := call(maxCallBytes + 1); !errors.Is(err, errCallTooLarge) {
+	if _, err := call(maxStreamBytes + 1); !errors.Is(err, errStreamTooLarge) {
 		t.Errorf("a message that is too large: %v", err)
 	}
 }

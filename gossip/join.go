@@ -13,42 +13,40 @@ import (
 	"time"
 )
 
-// The pace of joining.
 const (
-	firstRetry = 50 * time.Millisecond // doubled up to the profile's retry
-	atOnce     = 16                    // calls at the same time
+	firstRetry         = 50 * time.Millisecond // doubles up to profile.maxRetry
+	maxConcurrentJoins = 16                    // addresses that are contacted at a time
 )
 
-// joiner calls the members to begin with, until they are in the fleet, and when
-// they are no more. A member that knows nobody tries again soon; one that has
-// company looks up names again now and then, so that a fleet that fell apart
-// grows together, and a member that came back elsewhere is found. It calls the
-// dead, too, while they are remembered: one that lives after all learns so that
-// it was buried, and objects. (Where it was not cut off for long it may have
-// noticed nothing.)
+// joiner contacts the seed addresses (Config.Join) whenever no live member is known there. An
+// isolated member retries quickly. A connected member resolves the seeds again periodically,
+// which heals partitions and finds a seed that moved.
+//
+// The joiner also contacts dead members until gossip forgets them. A member that was wrongly
+// declared dead may not have noticed a short partition. The contact lets it refute its death.
 type joiner struct {
-	role    Role
-	targets []target
-	resolve Resolver
-	profile profile
-	call    func(netip.AddrPort) error
-	self    func(netip.AddrPort) bool
-	table   *table
-	trouble *trouble
-	log     *slog.Logger
+	role     Role
+	targets  []target
+	resolve  Resolver
+	profile  profile
+	pushPull func(netip.AddrPort) error
+	isSelf   func(netip.AddrPort) bool
+	table    *table
+	warnings *warnLimiter
+	log      *slog.Logger
 
 	answered map[netip.AddrPort]time.Time
-	pause    time.Duration // the last one before a retry
+	pause    time.Duration // the previous backoff
 }
 
-// target is an entry of Config.Join.
+// target is a parsed entry of Config.Join.
 type target struct {
 	host string
 	port uint16
 }
 
-// targetsOf reads Config.Join, and says all that is wrong with it.
-func targetsOf(join []string) ([]target, error) {
+// parseTargets parses Config.Join and returns all errors in it.
+func parseTargets(join []string) ([]target, error) {
 	var targets []target
 	var errs []error
 	for _, j := range join {
@@ -64,7 +62,8 @@ func targetsOf(join []string) ([]target, error) {
 	return targets, errors.Join(errs...)
 }
 
-// run calls until ctx is done; ended hints that a member has gone.
+// run repeats round until ctx is done. A signal on ended, that a member died or left, starts
+// the next round early.
 func (j *joiner) run(ctx context.Context, ended <-chan struct{}) {
 	for {
 		wait := time.NewTimer(j.round(ctx))
@@ -80,106 +79,106 @@ func (j *joiner) run(ctx context.Context, ended <-chan struct{}) {
 	}
 }
 
-// round calls all that should be called, and says when to come back.
+// round contacts the addresses that are due, and returns the delay until the next round.
 func (j *joiner) round(ctx context.Context) time.Duration {
-	found, resolved := j.find(ctx)
-	j.callAll(ctx, j.due(found), true)
-	j.callAll(ctx, j.lost(found), false)
-	lives := j.table.standing()
-	company := slices.Contains(slices.Collect(maps.Values(lives)), true) || len(j.targets) == 0
-	missing := slices.ContainsFunc(found, func(a netip.AddrPort) bool { return j.missing(a, lives) })
-	if company && resolved && !missing && len(j.table.lost(j.role)) == 0 {
+	seeds, resolved := j.resolveSeeds(ctx)
+	j.contactAll(ctx, j.due(seeds), true)
+	j.contactAll(ctx, j.deadToContact(seeds), false)
+	alive := j.table.aliveByAddress()
+	connected := slices.Contains(slices.Collect(maps.Values(alive)), true) || len(j.targets) == 0
+	missing := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.missing(a, alive) })
+	if connected && resolved && !missing && len(j.table.deadAddresses(j.role)) == 0 {
 		j.pause = 0
-		return jitter(j.profile.again)
+		return jitter(j.profile.rejoin)
 	}
-	j.pause = min(max(2*j.pause, firstRetry), j.profile.retry)
-	if company {
-		j.pause = j.profile.retry
+	j.pause = min(max(2*j.pause, firstRetry), j.profile.maxRetry)
+	if connected {
+		j.pause = j.profile.maxRetry
 	}
 	return jitter(j.pause)
 }
 
-// lost are some of the dead that matter to this member, those in found
-// excepted, which are called anyway.
-func (j *joiner) lost(found []netip.AddrPort) []netip.AddrPort {
-	lost := slices.DeleteFunc(j.table.lost(j.role), func(a netip.AddrPort) bool { return slices.Contains(found, a) })
-	rand.Shuffle(len(lost), func(i, k int) { lost[i], lost[k] = lost[k], lost[i] })
-	return lost[:min(len(lost), atOnce)]
+// deadToContact returns a random sample of the dead members that matter to this one. It omits
+// the seeds, which are contacted anyway.
+func (j *joiner) deadToContact(seeds []netip.AddrPort) []netip.AddrPort {
+	dead := slices.DeleteFunc(j.table.deadAddresses(j.role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
+	rand.Shuffle(len(dead), func(i, k int) { dead[i], dead[k] = dead[k], dead[i] })
+	return dead[:min(len(dead), maxConcurrentJoins)]
 }
 
-// jitter keeps many from calling one at the same moment.
+// jitter keeps members from contacting a seed all at the same moment.
 func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 
-// find are the addresses of all targets now but this member's own, and whether
-// all names could be resolved.
-func (j *joiner) find(ctx context.Context) (found []netip.AddrPort, resolved bool) {
+// resolveSeeds returns the current addresses of the seeds, except this member's own. It also
+// reports whether all names resolved.
+func (j *joiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, resolved bool) {
 	resolved = true
 	for _, t := range j.targets {
 		addrs, err := j.resolve.Resolve(ctx, t.host)
 		if err != nil || len(addrs) == 0 {
 			resolved = false
-			j.trouble.say(j.log, "cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
+			j.warnings.warn(j.log, "cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
 		}
 		for _, a := range addrs {
-			if to := netip.AddrPortFrom(a, t.port); !j.self(to) && !slices.Contains(found, to) {
-				found = append(found, to)
+			if to := netip.AddrPortFrom(a, t.port); !j.isSelf(to) && !slices.Contains(seeds, to) {
+				seeds = append(seeds, to)
 			}
 		}
 	}
-	maps.DeleteFunc(j.answered, func(a netip.AddrPort, _ time.Time) bool { return !slices.Contains(found, a) })
-	return found, resolved
+	maps.DeleteFunc(j.answered, func(a netip.AddrPort, _ time.Time) bool { return !slices.Contains(seeds, a) })
+	return seeds, resolved
 }
 
-// due are those to call now: no living member gossips there, and they did not
-// answer a short while ago. (A member behind a translated address answers and
-// is never seen there.)
-func (j *joiner) due(found []netip.AddrPort) []netip.AddrPort {
-	lives := j.table.standing()
-	alone := !slices.Contains(slices.Collect(maps.Values(lives)), true)
-	return slices.DeleteFunc(slices.Clone(found), func(a netip.AddrPort) bool {
-		recent := time.Since(j.answered[a]) < j.profile.again
-		return lives[a.String()] || recent && !alone && !j.missing(a, lives)
+// due returns the seeds to contact now: those where no live member is known. A seed that
+// answered recently is skipped, because a member behind NAT answers at an address that never
+// appears in the list.
+func (j *joiner) due(seeds []netip.AddrPort) []netip.AddrPort {
+	alive := j.table.aliveByAddress()
+	alone := !slices.Contains(slices.Collect(maps.Values(alive)), true)
+	return slices.DeleteFunc(slices.Clone(seeds), func(a netip.AddrPort) bool {
+		recent := time.Since(j.answered[a]) < j.profile.rejoin
+		return alive[a.String()] || recent && !alone && !j.missing(a, alive)
 	})
 }
 
-// missing says whether a should be called again soon: nobody answered there, or
-// the list still has its end, which the next call mends.
-func (j *joiner) missing(a netip.AddrPort, lives map[string]bool) bool {
-	alive, known := lives[a.String()]
+// missing reports whether a seed needs a quick retry: it didn't answer, or the list still
+// shows it as dead or left, which the next exchange corrects.
+func (j *joiner) missing(a netip.AddrPort, alive map[string]bool) bool {
+	isAlive, known := alive[a.String()]
 	_, answered := j.answered[a]
-	return !alive && (known || !answered)
+	return !isAlive && (known || !answered)
 }
 
-// callAll calls each, several at a time, and says who does not answer, if
-// somebody wants to know.
-func (j *joiner) callAll(ctx context.Context, due []netip.AddrPort, say bool) {
+// contactAll exchanges lists with the addresses, several at a time. If warn is set, it logs
+// the failures.
+func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool) {
 	errs := make([]error, len(due))
-	var calls sync.WaitGroup
-	room := make(chan struct{}, atOnce)
+	var group sync.WaitGroup
+	slots := make(chan struct{}, maxConcurrentJoins)
 	for i, a := range due {
-		room <- struct{}{}
-		calls.Go(func() {
-			errs[i] = j.call(a)
-			<-room
+		slots <- struct{}{}
+		group.Go(func() {
+			errs[i] = j.pushPull(a)
+			<-slots
 		})
 	}
-	calls.Wait()
+	group.Wait()
 	for i, err := range errs {
 		if err == nil {
 			j.answered[due[i]] = time.Now()
 			continue
 		}
 		delete(j.answered, due[i])
-		if say && ctx.Err() == nil {
-			j.complain(due[i], err)
+		if warn && ctx.Err() == nil {
+			j.warnFailed(due[i], err)
 		}
 	}
 }
 
-func (j *joiner) complain(a netip.AddrPort, err error) {
-	if why := keyTrouble(err.Error()); why != "" {
-		j.trouble.say(j.log, why, "from", a.Addr().String())
+func (j *joiner) warnFailed(a netip.AddrPort, err error) {
+	if why := explainKeyError(err.Error()); why != "" {
+		j.warnings.warn(j.log, why, "from", a.Addr().String())
 		return
 	}
-	j.trouble.say(j.log, "cannot join", "member", fmt.Sprintf("%s: %s", a, plainWords(a.String(), err.Error())))
+	j.warnings.warn(j.log, "cannot join", "member", fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())))
 }

@@ -21,14 +21,14 @@ import (
 // maxKeys is how many keys a file may hold.
 const maxKeys = 16
 
-// NewKey is a fresh key of 32 bytes as a line for a key file.
+// NewKey returns a random key of 32 bytes, as a line for a key file.
 func NewKey() string {
 	key := make([]byte, 32)
 	rand.Read(key) //nolint:errcheck // it never fails
 	return base64.StdEncoding.EncodeToString(key)
 }
 
-// parseKeys reads a key file's lines: the keys in their order.
+// parseKeys returns the keys of a key file in order.
 func parseKeys(text []byte) ([][]byte, error) {
 	var keys [][]byte
 	lines := bufio.NewScanner(bytes.NewReader(text))
@@ -57,8 +57,7 @@ func parseKeys(text []byte) ([][]byte, error) {
 	return keys, nil
 }
 
-// parseKey reads one key. The error does not repeat the line, which may be
-// nearly right.
+// parseKey decodes one key. The error omits the line, which may be almost a secret key.
 func parseKey(line string) ([]byte, error) {
 	if key, err := hex.DecodeString(line); err == nil && memberlist.ValidateKey(key) == nil {
 		return key, nil
@@ -85,7 +84,7 @@ type KeyFile struct {
 	log     *slog.Logger
 }
 
-// stamp tells one content of a file from the next, without reading it.
+// stamp detects that a file has changed without reading it.
 type stamp struct {
 	changed time.Time
 	size    int64
@@ -108,9 +107,9 @@ func OpenKeys(purpose, path string, log *slog.Logger) (*KeyFile, error) {
 // call it.
 func (f *KeyFile) Keys() [][]byte { return f.ring.GetKeys() }
 
-// Follow reads the file again whenever it changes, until the context ends.
+// Follow reloads the file whenever it changes, until ctx ends.
 func (f *KeyFile) Follow(ctx context.Context) {
-	tick := time.NewTicker(keysEvery)
+	tick := time.NewTicker(keyCheckInterval)
 	defer tick.Stop()
 	for {
 		select {
@@ -122,8 +121,8 @@ func (f *KeyFile) Follow(ctx context.Context) {
 	}
 }
 
-// load reads the file, and takes its stamp before, so that a change between the
-// two is seen the next time.
+// load reads the file. It takes the stamp first, so that the next refresh sees a concurrent
+// change.
 func (f *KeyFile) load() ([][]byte, error) {
 	info, err := os.Stat(f.path)
 	if err != nil {
@@ -140,15 +139,15 @@ func (f *KeyFile) load() ([][]byte, error) {
 	return parseKeys(text)
 }
 
-// refresh reads the file again if it has changed. A broken one changes nothing:
-// the keys that worked go on.
+// refresh reloads the file if it has changed. If the file is invalid, the old keys stay in
+// use.
 func (f *KeyFile) refresh() {
 	info, err := os.Stat(f.path)
 	if err == nil && (stamp{info.ModTime(), info.Size()}) == f.read {
 		return
 	}
 	if err != nil && f.read == (stamp{}) {
-		return // said so before
+		return // already logged
 	}
 	f.read = stamp{}
 	keys, err := f.load()
@@ -162,18 +161,18 @@ func (f *KeyFile) refresh() {
 	f.log.Info(f.purpose+" keys changed", "file", f.path, "keys", len(keys))
 }
 
-// install makes the ring hold keys and no others, the first of them to send
-// with. New ones come first, so that nothing is refused meanwhile.
+// install replaces the keys in the ring, and makes the first one primary. It adds before it
+// removes, so that no valid packet is rejected meanwhile.
 func (f *KeyFile) install(keys [][]byte) error {
 	for _, key := range keys {
 		if err := f.ring.AddKey(key); err != nil {
 			return err
 		}
 	}
-	// The ring shifts keys in place when one is removed, while packets are being
-	// read with them; not so for the last. The wanted ones are moved before it,
-	// last the one to send with.
-	for _, key := range slices.Backward(f.wantedOrder(keys)) {
+	// RemoveKey shifts the ring in place, which races with decryption unless it removes the
+	// last key. UseKey moves a key to the front, so move the wanted keys there first, ending
+	// with the primary.
+	for _, key := range slices.Backward(f.keysToMove(keys)) {
 		if err := f.ring.UseKey(key); err != nil {
 			return err
 		}
@@ -186,9 +185,9 @@ func (f *KeyFile) install(keys [][]byte) error {
 	return nil
 }
 
-// wantedOrder is keys, or only the first of them if those to remove are at the
-// ring's end anyway.
-func (f *KeyFile) wantedOrder(keys [][]byte) [][]byte {
+// keysToMove returns the keys that install must move to the front. That is only the primary if
+// the obsolete keys are already at the end of the ring.
+func (f *KeyFile) keysToMove(keys [][]byte) [][]byte {
 	after := slices.DeleteFunc(slices.Clone(f.ring.GetKeys()), func(k []byte) bool { return bytes.Equal(k, keys[0]) })
 	for i, key := range after {
 		unwanted := !slices.ContainsFunc(keys, func(k []byte) bool { return bytes.Equal(k, key) })

@@ -33,7 +33,7 @@ func TestKeysInTheirFormats(t *testing.T) {
 	}
 }
 
-func TestBadKeysAreSaidByLine(t *testing.T) {
+func TestKeyErrorsNameTheLine(t *testing.T) {
 	good := NewKey()
 	for text, want := range map[string]string{
 		"":                                "no key in it",
@@ -48,7 +48,7 @@ func TestBadKeysAreSaidByLine(t *testing.T) {
 			t.Errorf("want %q, got: %v", want, err)
 		}
 		if err != nil && strings.Contains(err.Error(), "secret") {
-			t.Errorf("it tells the line: %v", err)
+			t.Errorf("the error repeats the key: %v", err)
 		}
 	}
 }
@@ -60,8 +60,7 @@ func freshKeys(n int) (keys []string) {
 	return keys
 }
 
-// Whatever the ring held, it holds what the file says afterwards, the first of
-// them to send with.
+// After any change, the ring has exactly the file's keys, and the first one is primary.
 func TestRingFollowsItsFile(t *testing.T) {
 	all := freshKeys(5)
 	file := filepath.Join(t.TempDir(), "keys")
@@ -79,7 +78,7 @@ func TestRingFollowsItsFile(t *testing.T) {
 		}
 		for range rapid.IntRange(1, 5).Draw(r, "changes") {
 			keys := write()
-			f.read = stamp{size: -1} // changed, however fast
+			f.read = stamp{size: -1} // force a reload, even within one clock tick
 			f.refresh()
 			r.Log(keys)
 			if got := ringKeys(f); len(got) != len(keys) || got[0] != keys[0] || fmt.Sprint(sorted(got)) != fmt.Sprint(sorted(keys)) {

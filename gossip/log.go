@@ -9,41 +9,41 @@ import (
 	"time"
 )
 
-// sayAgain is how long the same trouble is kept quiet about.
-const sayAgain = time.Minute
+// warnInterval is the minimum time between two identical warnings.
+const warnInterval = time.Minute
 
-// maxTroubles bounds the warnings in that time: the sender of a packet can be forged.
-const maxTroubles = 100
+// maxWarnings limits the warnings per warnInterval, because a packet's sender can be forged.
+const maxWarnings = 100
 
-// libraryLog takes what memberlist logs: noise at debug, and trouble with keys as
-// the warning that an operator needs.
+// libraryLog receives memberlist's log. Key mismatches become warnings, and all other lines
+// become debug messages.
 type libraryLog struct {
-	log     *slog.Logger
-	trouble *trouble
+	log      *slog.Logger
+	warnings *warnLimiter
 }
 
-func newLibraryLog(l *slog.Logger, t *trouble) *log.Logger {
-	return log.New(&libraryLog{log: l, trouble: t}, "", 0)
+func newLibraryLog(l *slog.Logger, w *warnLimiter) *log.Logger {
+	return log.New(&libraryLog{log: l, warnings: w}, "", 0)
 }
 
-// Write takes one line.
+// Write handles one log line.
 func (l *libraryLog) Write(line []byte) (int, error) {
 	text := string(bytes.TrimSpace(line))
 	if _, after, ok := strings.Cut(text, "memberlist: "); ok {
 		text = after
 	}
-	if strings.Contains(text, lookFrom) {
-		return len(line), nil // ourselves, looking at our own list
+	if strings.Contains(text, fromPipe) {
+		return len(line), nil // about our own listReader
 	}
-	if why := keyTrouble(text); why != "" {
-		l.trouble.say(l.log, why, "from", sender(text))
+	if why := explainKeyError(text); why != "" {
+		l.warnings.warn(l.log, why, "from", sender(text))
 	} else {
 		l.log.Debug("gossip", "says", text)
 	}
 	return len(line), nil
 }
 
-// sender is the host of the peer that a line is about.
+// sender extracts the peer's host from a log line.
 func sender(text string) string {
 	_, from, _ := strings.Cut(text, "from=")
 	from, _, _ = strings.Cut(from, " ")
@@ -53,9 +53,9 @@ func sender(text string) string {
 	return from
 }
 
-// keyTrouble says in an operator's words what is wrong between two members'
-// keys; nothing when text is about something else.
-func keyTrouble(text string) string {
+// explainKeyError turns a memberlist message about mismatched keys into advice for the
+// operator. It returns "" for other messages.
+func explainKeyError(text string) string {
 	switch {
 	case strings.Contains(text, "installed keys could decrypt"):
 		return "gossip refused: it is encrypted with a key that is not in this member's key file; give both the same file"
@@ -69,51 +69,50 @@ func keyTrouble(text string) string {
 	return ""
 }
 
-// foreign is what is said of something that answers, and does not gossip.
-const foreign = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
+// notGossipPort is the advice when an address answers with another protocol.
+const notGossipPort = "this is not a gossip port: use the coordinator's --gossip address (default port 7401), not its --listen address (7400)"
 
-// plainWords is what a failed call says, in an operator's words.
-func plainWords(member, why string) string {
+// explainJoinError rewrites memberlist's error of a failed join for the operator.
+func explainJoinError(member, why string) string {
 	why = strings.TrimPrefix(why, "failed to join "+member+": ")
 	if strings.Contains(why, "invalid msgType") {
-		return foreign
+		return notGossipPort
 	}
 	return why
 }
 
-// trouble says each kind of trouble with each peer once in a while.
-type trouble struct {
-	mu   sync.Mutex
-	said map[string]time.Time
+// warnLimiter logs each warning at most once per peer and warnInterval.
+type warnLimiter struct {
+	mu     sync.Mutex
+	logged map[string]time.Time
 }
 
-func (t *trouble) say(log *slog.Logger, what, key, peer string) {
-	t.mu.Lock()
+func (w *warnLimiter) warn(log *slog.Logger, message, key, peer string) {
+	w.mu.Lock()
 	now := time.Now()
-	last, ok := t.said[what+peer]
-	quiet := ok && now.Sub(last) < sayAgain
+	last, ok := w.logged[message+peer]
+	quiet := ok && now.Sub(last) < warnInterval
 	if !quiet {
-		t.forget(now)
-		quiet = len(t.said) >= maxTroubles
+		w.expire(now)
+		quiet = len(w.logged) >= maxWarnings
 	}
 	if !quiet {
-		t.said[what+peer] = now
+		w.logged[message+peer] = now
 	}
-	t.mu.Unlock()
+	w.mu.Unlock()
 	if !quiet {
-		log.Warn(what, key, peer)
+		log.Warn(message, key, peer)
 	}
 }
 
-// forget drops what was said long ago, so that the table is bounded by what
-// happens in a while.
-func (t *trouble) forget(now time.Time) {
-	if t.said == nil {
-		t.said = make(map[string]time.Time)
+// expire drops the entries that are older than warnInterval.
+func (w *warnLimiter) expire(now time.Time) {
+	if w.logged == nil {
+		w.logged = make(map[string]time.Time)
 	}
-	for what, at := range t.said {
-		if now.Sub(at) >= sayAgain {
-			delete(t.said, what)
+	for message, at := range w.logged {
+		if now.Sub(at) >= warnInterval {
+			delete(w.logged, message)
 		}
 	}
 }

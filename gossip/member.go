@@ -2,7 +2,7 @@ package gossip
 
 import "fmt"
 
-// Role is what a member is in the fleet.
+// Role is a member's function in the fleet.
 type Role string
 
 // The roles.
@@ -13,25 +13,25 @@ const (
 	Worker Role = "worker"
 )
 
-// Opinion is what gossip holds of a member's life.
+// Opinion is the failure detector's view of a member.
 type Opinion uint8
 
 // The opinions.
 const (
-	// Unknown is a member that gossip does not know, or has forgotten some time
-	// after its end.
+	// Unknown means that gossip has never seen the member, or has forgotten it some time after
+	// it died or left.
 	Unknown Opinion = iota
-	// Alive answers.
+	// Alive means that the member answers probes.
 	Alive
-	// Suspect did not answer somebody, and may yet.
+	// Suspect means that the member missed a probe, and can still refute the suspicion.
 	Suspect
-	// Dead did not answer anybody in the time that it had.
+	// Dead means that the member didn't refute a suspicion in time.
 	Dead
-	// Left said that it leaves.
+	// Left means that the member left gracefully.
 	Left
 )
 
-// String is the opinion's name.
+// String returns the opinion's name.
 func (o Opinion) String() string {
 	names := [...]string{Unknown: "unknown", Alive: "alive", Suspect: "suspect", Dead: "dead", Left: "left"}
 	if int(o) < len(names) {
@@ -40,28 +40,27 @@ func (o Opinion) String() string {
 	return fmt.Sprintf("Opinion(%d)", o)
 }
 
-// Member is one process in the fleet, as gossip knows it. A program that was
-// started again is another member of the same name, with a higher incarnation.
+// Member is one process in the fleet. A restarted process is a new member with the same name
+// and a higher incarnation.
 type Member struct {
-	// Name is the operator's name for it.
+	// Name is chosen by the operator.
 	Name string
-	// Incarnation is the number of its process; it rises with every start.
+	// Incarnation identifies the process. It increases with every start.
 	Incarnation uint64
-	// Role is what it is.
+	// Role is Coordinator or Worker.
 	Role Role
-	// Term is the term in which a coordinator leads; 0 when it does not.
+	// Term is the term in which a coordinator is the leader, or 0 if it isn't.
 	Term uint64
-	// Addresses are where its gRPC server is reached, "host:port", the best in
-	// front; a worker has none.
+	// Addresses are the "host:port" addresses of a coordinator's gRPC server, best first.
 	Addresses []string
-	// Gossip is where it gossips, "host:port".
+	// Gossip is the member's gossip address as "host:port".
 	Gossip string
-	// Slots is how many batches it runs at once; 0 for a coordinator.
+	// Slots is the number of batches that a worker runs at once.
 	Slots int
-	// Zone is where it is, for people and for choices among equals.
+	// Zone is the member's location, such as a rack.
 	Zone string
-	// Version is the version of its program.
+	// Version is the version of Millrace that the member runs.
 	Version string
-	// Opinion is what gossip holds of its life.
+	// Opinion is the failure detector's view of the member.
 	Opinion Opinion
 }

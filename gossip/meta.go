@@ -12,22 +12,20 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-// What a member says of itself travels with its name in every packet that
-// mentions it, so it is small: a byte for the format, then a protobuf message
-// whose unknown fields are passed over. The name and the incarnation are in the
-// gossip name.
+// A member's metadata travels in gossip packets, so it must be small. It is one format byte
+// followed by a protobuf message, whose unknown fields are ignored. The member's name and
+// incarnation are in its memberlist name instead.
 const (
 	metaFormat = 1
-	// maxMetadata is how much a member can say of itself, in bytes encoded:
-	// role, addresses, zone and version.
-	maxMetadata = memberlist.MetaMaxSize
-	// MaxName is the longest name of a member, in bytes.
+	// maxMetaBytes limits the encoded metadata.
+	maxMetaBytes = memberlist.MetaMaxSize
+	// MaxName is the maximum length of a member's name, in bytes.
 	MaxName = 63
-	// MaxAddresses is how many addresses a member can have.
+	// MaxAddresses is the maximum number of a member's gRPC addresses.
 	MaxAddresses = 16
 )
 
-// The fields of the message.
+// The field numbers of the metadata message.
 const (
 	metaRole      protowire.Number = 1
 	metaAddress   protowire.Number = 2
@@ -38,9 +36,9 @@ const (
 	metaFieldsEnd                  = metaTerm
 )
 
-var errMeta = errors.New("not a description of a member")
+var errMeta = errors.New("invalid member metadata")
 
-// encodeMeta is what a member says of itself, or an error if that is too much.
+// encodeMeta encodes a member's metadata. It fails if the result is too large.
 func encodeMeta(m Member) ([]byte, error) {
 	b := []byte{metaFormat}
 	b = appendText(b, metaRole, string(m.Role))
@@ -53,13 +51,13 @@ func encodeMeta(m Member) ([]byte, error) {
 	}
 	b = appendText(b, metaZone, m.Zone)
 	b = appendText(b, metaVersion, m.Version)
-	if m.Role == Coordinator { // of one size, so that there is room for every term
+	if m.Role == Coordinator { // fixed size, so that every later term fits
 		b = protowire.AppendTag(b, metaTerm, protowire.Fixed64Type)
 		b = protowire.AppendFixed64(b, m.Term)
 	}
-	if len(b) > maxMetadata {
+	if len(b) > maxMetaBytes {
 		return nil, fmt.Errorf("gossip allows %d bytes per member, but the addresses, zone (%d bytes) and version (%d bytes) take %d: give fewer or shorter ones",
-			maxMetadata, len(m.Zone), len(m.Version), len(b))
+			maxMetaBytes, len(m.Zone), len(m.Version), len(b))
 	}
 	return b, nil
 }
@@ -72,7 +70,7 @@ func appendText(b []byte, field protowire.Number, text string) []byte {
 	return protowire.AppendString(b, text)
 }
 
-// decodeMeta adds to m what b says.
+// decodeMeta decodes metadata into m.
 func decodeMeta(b []byte, m *Member) error {
 	if len(b) == 0 || b[0] != metaFormat {
 		return errMeta
@@ -94,8 +92,8 @@ func decodeMeta(b []byte, m *Member) error {
 	return nil
 }
 
-// decodeField adds one field to m, and returns its length; negative for
-// nonsense.
+// decodeField decodes one field's value into m. It returns the value's length, or a negative
+// number if the value is invalid.
 func decodeField(b []byte, field protowire.Number, kind protowire.Type, m *Member) int {
 	switch {
 	case field > metaFieldsEnd:
@@ -135,21 +133,21 @@ func (m *Member) set(field protowire.Number, text string) {
 	}
 }
 
-// gossipName is the name under which a process gossips: its own name and its
-// incarnation, so that a restart on another port is no conflict.
+// gossipName returns the memberlist name of a process. It includes the incarnation, so that a
+// restart on another port is not a name conflict.
 func gossipName(name string, incarnation uint64) string {
 	return name + "/" + strconv.FormatUint(incarnation, 10)
 }
 
-// splitName undoes gossipName.
-func splitName(gossip string) (name string, incarnation uint64, err error) {
-	slash := strings.LastIndexByte(gossip, '/')
+// splitName is the inverse of gossipName.
+func splitName(full string) (name string, incarnation uint64, err error) {
+	slash := strings.LastIndexByte(full, '/')
 	if slash < 1 || slash > MaxName {
 		return "", 0, errMeta
 	}
-	incarnation, err = strconv.ParseUint(gossip[slash+1:], 10, 64)
+	incarnation, err = strconv.ParseUint(full[slash+1:], 10, 64)
 	if err != nil {
 		return "", 0, errMeta
 	}
-	return gossip[:slash], incarnation, nil
+	return full[:slash], incarnation, nil
 }

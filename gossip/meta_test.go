@@ -33,7 +33,7 @@ func many(n int) (addresses []string) {
 	return addresses
 }
 
-func TestMetadataThatDoesNotFitIsRefused(t *testing.T) {
+func TestOversizedMetadata(t *testing.T) {
 	_, err := encodeMeta(Member{Role: Worker, Zone: strings.Repeat("z", 300), Version: strings.Repeat("v", 300)})
 	if err == nil || !strings.Contains(err.Error(), "zone (300 bytes)") || !strings.Contains(err.Error(), "512 bytes") {
 		t.Errorf("the error is: %v", err)
@@ -43,8 +43,8 @@ func TestMetadataThatDoesNotFitIsRefused(t *testing.T) {
 	}
 }
 
-// What a later version adds is passed over; what is nonsense is refused.
-func TestMetadataOfOthers(t *testing.T) {
+// Unknown fields are ignored, and malformed metadata is rejected.
+func TestForeignMetadata(t *testing.T) {
 	later, err := encodeMeta(Member{Role: Worker, Slots: 3})
 	if err != nil {
 		t.Fatal(err)
@@ -79,8 +79,7 @@ func TestGossipNames(t *testing.T) {
 	}
 }
 
-// Whatever comes from the network is either refused or means the same when it
-// is written again.
+// Any metadata that decodes survives a round trip.
 func FuzzMetadata(f *testing.F) {
 	b, _ := encodeMeta(Member{Role: Worker, Addresses: many(2), Slots: 3, Zone: "z", Version: "v"})
 	f.Add(b)
@@ -92,7 +91,7 @@ func FuzzMetadata(f *testing.F) {
 		}
 		written, err := encodeMeta(m)
 		if err != nil {
-			if len(b) <= maxMetadata {
+			if len(b) <= maxMetaBytes {
 				t.Fatalf("%d bytes do not fit when written again: %v", len(b), err)
 			}
 			return

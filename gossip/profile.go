@@ -8,20 +8,17 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// profile is how fast a member gossips, and how soon it doubts and buries.
+// profile holds the timing of gossip and failure detection for one kind of network.
 type profile struct {
 	base *memberlist.Config
-	// retry is the longest pause between two tries to reach a member that must
-	// be there.
-	retry time.Duration
-	// again is how often names are resolved anew and members to begin with that
-	// are not in the fleet are called, so that a fleet that fell apart grows
-	// together.
-	again time.Duration
+	// maxRetry is the longest backoff between attempts to reach a seed.
+	maxRetry time.Duration
+	// rejoin is how often a connected member resolves the seeds again and contacts the absent
+	// ones, to heal partitions.
+	rejoin time.Duration
 }
 
-// profileOf is the profile of that name; the one for an address when it has
-// none.
+// profileOf returns the named profile. For an empty name, the advertised address decides.
 func profileOf(name string, advertised net.IP) (profile, error) {
 	if name == "" && advertised.IsLoopback() {
 		name = "local"
@@ -32,15 +29,15 @@ func profileOf(name string, advertised net.IP) (profile, error) {
 	case "lan", "":
 		lan := memberlist.DefaultLANConfig()
 		lan.TCPTimeout = 3 * time.Second
-		return profile{base: lan, retry: time.Second, again: 15 * time.Second}, nil
+		return profile{base: lan, maxRetry: time.Second, rejoin: 15 * time.Second}, nil
 	case "wan":
-		return profile{base: memberlist.DefaultWANConfig(), retry: 3 * time.Second, again: time.Minute}, nil
+		return profile{base: memberlist.DefaultWANConfig(), maxRetry: 3 * time.Second, rejoin: time.Minute}, nil
 	}
 	return profile{}, fmt.Errorf("gossip profile %q: it is lan, wan or local", name)
 }
 
-// local is for one machine, where a packet takes microseconds and only a
-// starved process is slow: nobody's confirmation of a suspicion is awaited.
+// local is the profile for one machine, where a packet takes microseconds and only a starved
+// process is slow. A suspicion doesn't wait for confirmation by other members.
 func local() profile {
 	c := memberlist.DefaultLocalConfig()
 	c.ProbeInterval = 200 * time.Millisecond
@@ -50,5 +47,5 @@ func local() profile {
 	c.SuspicionMaxTimeoutMult = 1
 	c.GossipInterval = 50 * time.Millisecond
 	c.PushPullInterval = 5 * time.Second
-	return profile{base: c, retry: 500 * time.Millisecond, again: 3 * time.Second}
+	return profile{base: c, maxRetry: 500 * time.Millisecond, rejoin: 3 * time.Second}
 }

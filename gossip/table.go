@@ -13,24 +13,24 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// table is who is in the fleet, and who wants to know.
+// table holds the known members and the watchers of their changes.
 type table struct {
-	self string // gossip name
+	self string // this process's gossipName
 	log  *slog.Logger
 
 	mu       sync.Mutex
-	members  map[string]Member // by gossip name
-	strange  map[string]bool   // gossip names of those that could not be read
+	members  map[string]Member // by gossipName
+	invalid  map[string]bool   // members with invalid metadata that have been logged
 	watchers []func(Member)
 
-	telling sync.Mutex // held while watchers are told: one call at a time
+	notifying sync.Mutex // serializes the calls of watchers
 }
 
-// update takes the list as it is now, tells watchers of what has changed, and
-// says whether somebody died or left.
+// update replaces the members with memberlist's current list and notifies the watchers of
+// changes. It reports whether a member died or left.
 func (t *table) update(nodes []*memberlist.Node) (someEnded bool) {
-	t.telling.Lock()
-	defer t.telling.Unlock()
+	t.notifying.Lock()
+	defer t.notifying.Unlock()
 	changes, watchers := t.merge(nodes)
 	for _, m := range changes {
 		someEnded = someEnded || m.ended()
@@ -73,10 +73,10 @@ func byName(a, b Member) int {
 	return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Incarnation, b.Incarnation))
 }
 
-// read makes members of a list, others than this process itself.
+// read decodes memberlist's nodes, except this process. It skips nodes with invalid metadata.
 func (t *table) read(nodes []*memberlist.Node) map[string]Member {
 	members := make(map[string]Member, len(nodes))
-	strange := make(map[string]bool)
+	invalid := make(map[string]bool)
 	for _, n := range nodes {
 		if n.Name == t.self {
 			continue
@@ -86,11 +86,11 @@ func (t *table) read(nodes []*memberlist.Node) map[string]Member {
 			members[n.Name] = m
 			continue
 		}
-		if strange[n.Name] = true; !t.strange[n.Name] {
+		if invalid[n.Name] = true; !t.invalid[n.Name] {
 			t.log.Warn("member ignored: its metadata is missing or from a newer version", "name", n.Name, "gossip", n.Address())
 		}
 	}
-	t.strange = strange
+	t.invalid = invalid
 	return members
 }
 
@@ -118,10 +118,10 @@ func opinionOf(s memberlist.NodeStateType) Opinion {
 	return Dead
 }
 
-// watch adds f, and tells it of all that are known.
+// watch adds a watcher and calls it for every known member.
 func (t *table) watch(f func(Member)) {
-	t.telling.Lock()
-	defer t.telling.Unlock()
+	t.notifying.Lock()
+	defer t.notifying.Unlock()
 	known := t.list()
 	t.mu.Lock()
 	t.watchers = append(slices.Clone(t.watchers), f)
@@ -137,29 +137,28 @@ func (t *table) list() []Member {
 	return slices.SortedFunc(maps.Values(t.members), byName)
 }
 
-// standing is whether a member lives, by where it gossips; those whose end is
-// remembered are there too.
-func (t *table) standing() map[string]bool {
+// aliveByAddress maps each known gossip address to whether a member there is alive or suspect.
+func (t *table) aliveByAddress() map[string]bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	lives := make(map[string]bool)
+	alive := make(map[string]bool)
 	for _, m := range t.members {
-		lives[m.Gossip] = lives[m.Gossip] || !m.ended()
+		alive[m.Gossip] = alive[m.Gossip] || !m.ended()
 	}
-	return lives
+	return alive
 }
 
-// lost are where the dead gossiped that matter to a member of this role:
-// everybody to a coordinator, coordinators to everybody.
-func (t *table) lost(role Role) (lost []netip.AddrPort) {
-	lives := t.standing()
+// deadAddresses returns the gossip addresses of the dead members that a member of this role
+// should contact. A coordinator contacts all members, and a worker only coordinators.
+func (t *table) deadAddresses(role Role) (dead []netip.AddrPort) {
+	alive := t.aliveByAddress()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for _, m := range t.members {
 		matters := role == Coordinator || m.Role == Coordinator
-		if a, err := netip.ParseAddrPort(m.Gossip); err == nil && matters && m.Opinion == Dead && !lives[m.Gossip] {
-			lost = append(lost, a)
+		if a, err := netip.ParseAddrPort(m.Gossip); err == nil && matters && m.Opinion == Dead && !alive[m.Gossip] {
+			dead = append(dead, a)
 		}
 	}
-	return lost
+	return dead
 }

@@ -14,20 +14,20 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// bindTries is how often a chosen port is tried: it must be free for TCP and
-// for UDP.
+// bindTries is the number of attempts to pick a port that is free for both TCP and UDP.
 const bindTries = 20
 
-// transport is memberlist's own over UDP and TCP, whose calls end when the
-// member does.
+// transport wraps memberlist's network transport. It limits incoming connections, and closes
+// outgoing ones when ctx ends.
 type transport struct {
 	*memberlist.NetTransport
 	ctx          context.Context
-	calls        chan net.Conn // incoming connections that are within the limits
+	streams      chan net.Conn // incoming connections that are within the limits
 	stopLimiting func()
 }
 
-// listen binds to every address of host, or to that one.
+// listen binds to an address, or to all addresses if bind is the zero Addr. It returns the
+// bound port.
 func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logger, warnings *slog.Logger) (*transport, uint16, error) {
 	host := ""
 	if bind.IsValid() {
@@ -44,37 +44,37 @@ func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logge
 		if t, err = memberlist.NewNetTransport(c); err == nil {
 			open, stop := context.WithCancel(context.Background())
 			limited := &transport{t, ctx, make(chan net.Conn), stop}
-			go limited.limitCalls(open.Done(), warnings)
+			go limited.limitStreams(open.Done(), warnings)
 			return limited, uint16(t.GetAutoBindPort()), nil
 		}
 	}
 	return nil, 0, fmt.Errorf("gossip on %s: %w", net.JoinHostPort(host, strconv.Itoa(int(port))), err)
 }
 
-// DialAddressTimeout calls another member.
+// DialAddressTimeout connects to another member.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	d := net.Dialer{Timeout: timeout}
 	c, err := d.DialContext(t.ctx, "tcp", a.Addr)
 	if err != nil {
 		return nil, err
 	}
-	return &call{Conn: c, stop: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
+	return &outgoing{Conn: c, stop: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
 }
 
-// DialTimeout calls another member.
+// DialTimeout connects to another member.
 func (t *transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
 	return t.DialAddressTimeout(memberlist.Address{Addr: addr}, timeout)
 }
 
-// call is a connection that is closed with its member.
-type call struct {
+// outgoing is a connection that is closed when the transport's context ends.
+type outgoing struct {
 	net.Conn
 	stop func() bool
 	once sync.Once
 }
 
-// Close hangs up.
-func (c *call) Close() error {
+// Close closes the connection.
+func (c *outgoing) Close() error {
 	c.once.Do(func() { c.stop() })
 	return c.Conn.Close()
 }

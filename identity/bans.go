@@ -9,9 +9,8 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Bans holds the names that a server refuses, and the server's open connections,
-// so that a new ban closes them. The zero value bans no name. It is safe for
-// concurrent use.
+// Bans holds the banned names. It also tracks a server's open connections, so that a new ban
+// closes them. The zero value bans no name. It is safe for concurrent use.
 type Bans struct {
 	mu    sync.RWMutex
 	names []string // sorted
@@ -56,8 +55,8 @@ func (b *Bans) check(p Peer) error {
 	return nil
 }
 
-// Guard refuses the HTTPS requests of banned peers, also on connections that are older
-// than the ban.
+// Guard rejects the HTTPS requests of banned peers, also on connections that are older than
+// the ban.
 func (b *Bans) Guard(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if err := b.Check(peerOf(r.TLS.PeerCertificates[0])); err != nil {

@@ -11,9 +11,9 @@ import (
 	"time"
 )
 
-// A certificate's end is told beforehand, when it comes, and until a new one is
-// there; nothing is said of one that has time.
-func TestTheEndOfACertificateIsTold(t *testing.T) {
+// The keeper warns from shortly before the expiry until the certificate is replaced, and not
+// earlier.
+func TestExpiryWarnings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		dir := authority(t)
 		f := sealed(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
@@ -48,8 +48,8 @@ func TestTheEndOfACertificateIsTold(t *testing.T) {
 	})
 }
 
-func TestRefusalsAreCounted(t *testing.T) {
-	var r refusals
+func TestRejectionsAreRateLimited(t *testing.T) {
+	var r rejections
 	start := time.Now()
 	from := func(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 	count := func(ip string, at time.Duration, err error, want string) {

@@ -9,18 +9,17 @@ import (
 	"strings"
 )
 
-// CheckExposure is nil when a process of a role, Coordinator or Worker, is safe
-// in listening on addresses ("host:port"): on loopback, or with TLS and a gossip
-// key, or when insecure says that it is meant. Otherwise it says what is open to
-// whom, and what to do.
+// CheckExposure checks that a Coordinator or Worker can safely listen on the "host:port"
+// addresses. That requires loopback addresses, or both TLS and a gossip key. Setting insecure
+// accepts the risk. The error describes the risk and the flags that remove it.
 func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string) error {
 	for _, listen := range addresses {
 		if _, _, err := net.SplitHostPort(listen); err != nil {
 			return fmt.Errorf("%q is not HOST:PORT (an IPv6 address goes in brackets)", listen)
 		}
 	}
-	open := Exposure(role, hasTLS, hasKey, addresses...)
-	if insecure || open == "" {
+	risks := Exposure(role, hasTLS, hasKey, addresses...)
+	if insecure || risks == "" {
 		return nil
 	}
 	var fix []string
@@ -39,43 +38,42 @@ func CheckExposure(role Role, hasTLS, hasKey, insecure bool, addresses ...string
 	if role == Worker {
 		instead = "join a fleet"
 	}
-	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", open, strings.Join(fix, " and "), instead)
+	return fmt.Errorf("%s: give %s, or %s on 127.0.0.1, or accept the risk with --insecure", risks, strings.Join(fix, " and "), instead)
 }
 
-// Exposure says what is open to whom where a process of a role, Coordinator or
-// Worker, listens ("host:port"), at the first address where anything is; empty
-// on loopback, and with TLS and a gossip key.
+// Exposure describes what an attacker could do at the first address that isn't loopback. It
+// returns "" if all addresses are loopback, or with both TLS and a gossip key.
 func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	i := slices.IndexFunc(addresses, func(listen string) bool { return !isLoopback(hostOf(listen)) })
 	if hasTLS && hasKey || i < 0 {
 		return ""
 	}
-	d := dangerOf(role, addresses[i])
-	var open []string
+	r := riskOf(role, addresses[i])
+	var risks []string
 	if !hasTLS {
-		open = append(open, d.calls)
+		risks = append(risks, r.withoutTLS)
 	}
 	if !hasKey {
-		open = append(open, d.gossip)
+		risks = append(risks, r.withoutKey)
 	}
-	return fmt.Sprintf("%s lets anyone who can reach it %s", d.what, strings.Join(open, ", and "))
+	return fmt.Sprintf("%s lets anyone who can reach it %s", r.subject, strings.Join(risks, ", and "))
 }
 
-// danger is what strangers could do without TLS and without a gossip key.
-type danger struct{ what, calls, gossip string }
+// risk holds the parts of Exposure's message.
+type risk struct{ subject, withoutTLS, withoutKey string }
 
-func dangerOf(role Role, listen string) danger {
+func riskOf(role Role, listen string) risk {
 	if role == Worker {
-		return danger{
-			what:   "a worker on " + cmp.Or(hostOf(listen), "all addresses"),
-			calls:  "impersonate a coordinator, and make workers run programs and read and write files",
-			gossip: "join the fleet's gossip and impersonate any member",
+		return risk{
+			subject:    "a worker on " + cmp.Or(hostOf(listen), "all addresses"),
+			withoutTLS: "impersonate a coordinator, and make workers run programs and read and write files",
+			withoutKey: "join the fleet's gossip and impersonate any member",
 		}
 	}
-	return danger{
-		what:   "listening on " + listen,
-		calls:  "act as a client or a worker: submit jobs, which run programs and read files, and read their results",
-		gossip: "join the fleet's gossip and impersonate any worker",
+	return risk{
+		subject:    "listening on " + listen,
+		withoutTLS: "act as a client or a worker: submit jobs, which run programs and read files, and read their results",
+		withoutKey: "join the fleet's gossip and impersonate any worker",
 	}
 }
 
@@ -84,8 +82,8 @@ func hostOf(listen string) string {
 	return host
 }
 
-// IsLocal says whether an address, or the first of several with commas between
-// them, is reached from this machine alone.
+// IsLocal reports whether a "host:port" address is loopback. Of a comma-separated list, it
+// checks the first address.
 func IsLocal(addresses string) bool {
 	first, _, _ := strings.Cut(addresses, ",")
 	return isLoopback(hostOf(first))

@@ -18,13 +18,14 @@ import (
 	"google.golang.org/grpc/credentials"
 )
 
-// ServerCredentials are Server for gRPC. Who is refused is logged with the
-// reason, and a client without TLS is told that this server wants it.
+// ServerCredentials returns the configuration of Server for gRPC. Rejected connections are
+// logged with the reason. A plaintext client gets an error that explains how to use TLS.
 func (k *Keeper) ServerCredentials() credentials.TransportCredentials {
 	return &serverCredentials{credentials.NewTLS(k.Server()), k}
 }
 
-// ClientCredentials are Client for gRPC, with errors that say what to do.
+// ClientCredentials returns the configuration of Client for gRPC. It explains the error when
+// the server doesn't use TLS.
 func (k *Keeper) ClientCredentials(want ...Role) credentials.TransportCredentials {
 	return &clientCredentials{credentials.NewTLS(k.Client(want...))}
 }
@@ -34,101 +35,100 @@ type serverCredentials struct {
 	keeper *Keeper
 }
 
-// ServerHandshake lets a client in, or says why not.
+// ServerHandshake authenticates a client, or logs why it was rejected.
 func (s *serverCredentials) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	tcp, ok := c.(*net.TCPConn)
 	if !ok {
 		return s.TransportCredentials.ServerHandshake(c)
 	}
-	k := &kept{TCPConn: tcp, open: true}
-	secured, info, err := s.handshake(k)
-	k.open = false
+	p := &peekedConn{TCPConn: tcp, handshaking: true}
+	secured, info, err := s.handshake(p)
+	p.handshaking = false
 	if err == nil {
 		secured, err = s.keeper.bans.track(secured, peerOf(info.(credentials.TLSInfo).State.PeerCertificates[0]))
 	}
-	if err != nil && !errors.Is(err, io.EOF) { // which is a port scan, or a check of health
-		s.keeper.tellRefused(c.RemoteAddr(), err)
-		hangUp(tcp)
+	if err != nil && !errors.Is(err, io.EOF) { // EOF is a port scan or a health check
+		s.keeper.logRejection(c.RemoteAddr(), err)
+		lingerClose(tcp)
 	}
 	return secured, info, err
 }
 
-func (s *serverCredentials) handshake(k *kept) (net.Conn, credentials.AuthInfo, error) {
-	start := make([]byte, len(plainStart))
-	n, err := io.ReadFull(k.TCPConn, start)
+func (s *serverCredentials) handshake(p *peekedConn) (net.Conn, credentials.AuthInfo, error) {
+	peeked := make([]byte, len(plaintextPrefix))
+	n, err := io.ReadFull(p.TCPConn, peeked)
 	if err != nil {
-		k.TCPConn.Close()
+		p.TCPConn.Close()
 		return nil, nil, io.EOF
 	}
-	k.start = start[:n]
-	if string(start) == plainStart {
-		refusePlain(k)
+	p.peeked = peeked[:n]
+	if string(peeked) == plaintextPrefix {
+		rejectPlaintext(p)
 		return nil, nil, errors.New("it does not use TLS")
 	}
-	return s.TransportCredentials.ServerHandshake(k)
+	return s.TransportCredentials.ServerHandshake(p)
 }
 
-// Clone is another of the same.
+// Clone returns a copy.
 func (s *serverCredentials) Clone() credentials.TransportCredentials {
 	return &serverCredentials{s.TransportCredentials.Clone(), s.keeper}
 }
 
-// kept is a connection whose start was read already, and that the library does
-// not close when a handshake fails: the other side is to hear why.
-type kept struct {
+// peekedConn is a connection whose first bytes have been read already. It ignores Close during
+// the handshake, so that the client can still receive the reason for a failure.
+type peekedConn struct {
 	*net.TCPConn
-	start []byte
-	open  bool // during the handshake, by the one goroutine that does it
+	peeked      []byte
+	handshaking bool // only the handshake's goroutine sets it
 }
 
-// Read reads.
-func (k *kept) Read(b []byte) (int, error) {
-	if len(k.start) > 0 {
-		n := copy(b, k.start)
-		k.start = k.start[n:]
+// Read returns the peeked bytes first.
+func (p *peekedConn) Read(b []byte) (int, error) {
+	if len(p.peeked) > 0 {
+		n := copy(b, p.peeked)
+		p.peeked = p.peeked[n:]
 		return n, nil
 	}
-	return k.TCPConn.Read(b)
+	return p.TCPConn.Read(b)
 }
 
-// Close closes the connection, unless it is kept.
-func (k *kept) Close() error {
-	if k.open {
+// Close closes the connection, except during the handshake.
+func (p *peekedConn) Close() error {
+	if p.handshaking {
 		return nil
 	}
-	return k.TCPConn.Close()
+	return p.TCPConn.Close()
 }
 
-// The end of a refused connection.
+// The limits on draining a rejected connection.
 const (
 	lingerTime  = time.Second
 	lingerBytes = 64 << 10
 )
 
-// hangUp closes a connection so that what was said last arrives: to close one
-// that has unread bytes would take it back.
-func hangUp(c *net.TCPConn) {
+// lingerClose drains a connection before it closes it. Closing with unread bytes sends a TCP
+// reset, which can discard our last message.
+func lingerClose(c *net.TCPConn) {
 	if c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTime)) == nil {
-		io.CopyN(io.Discard, c, lingerBytes) //nolint:errcheck // whatever it was
+		io.CopyN(io.Discard, c, lingerBytes) //nolint:errcheck // the connection is closed either way
 	}
 	c.Close()
 }
 
 const (
-	// plainStart is how HTTP/2 without TLS begins.
-	plainStart = "PRI *"
-	// plainHint is what a client without TLS is told.
-	plainHint = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
-	// plainFrames is how many frames of such a client are looked at until it
-	// calls.
-	plainFrames = 20
-	// plainFrame is how long one may be, in bytes: HTTP/2's least.
-	plainFrame = 16 << 10
+	// plaintextPrefix is the start of an HTTP/2 connection without TLS.
+	plaintextPrefix = "PRI *"
+	// plaintextHint is the error message for a client without TLS.
+	plaintextHint = "this server wants TLS: use a token (millrace login, millrace worker --token), or --pki, or --tls-cert, --tls-key and --tls-ca"
+	// maxPlaintextFrames is how many frames are read while waiting for its first request.
+	maxPlaintextFrames = 20
+	// maxPlaintextFrameBytes is the lowest limit that HTTP/2 allows.
+	maxPlaintextFrameBytes = 16 << 10
 )
 
-// refusePlain answers the first call of a client without TLS in its own words,
-// so that its user reads what is wrong.
-func refusePlain(c *kept) {
+// rejectPlaintext answers a plaintext client's first request with a gRPC error, so that the
+// user sees plaintextHint instead of a broken connection.
+func rejectPlaintext(c *peekedConn) {
 	if c.SetDeadline(time.Now().Add(lingerTime)) != nil {
 		return
 	}
@@ -137,35 +137,35 @@ func refusePlain(c *kept) {
 		return
 	}
 	f := http2.NewFramer(c, c)
-	f.SetMaxReadFrameSize(plainFrame)
+	f.SetMaxReadFrameSize(maxPlaintextFrameBytes)
 	if f.WriteSettings() != nil {
 		return
 	}
-	for range plainFrames {
+	for range maxPlaintextFrames {
 		got, err := f.ReadFrame()
 		if err != nil {
 			return
 		}
 		if call, ok := got.(*http2.HeadersFrame); ok {
-			f.WriteHeaders(http2.HeadersFrameParam{ //nolint:errcheck // it is refused either way
-				StreamID: call.StreamID, BlockFragment: refusal(), EndStream: true, EndHeaders: true,
+			f.WriteHeaders(http2.HeadersFrameParam{ //nolint:errcheck // the client is rejected either way
+				StreamID: call.StreamID, BlockFragment: plaintextResponse(), EndStream: true, EndHeaders: true,
 			})
 			return
 		}
 	}
 }
 
-// refusal is the header of an answer that has nothing else.
-func refusal() []byte {
+// plaintextResponse returns the header block of a trailers-only gRPC response.
+func plaintextResponse() []byte {
 	var text bytes.Buffer
 	e := hpack.NewEncoder(&text)
 	for _, h := range []hpack.HeaderField{
 		{Name: ":status", Value: "200"},
 		{Name: "content-type", Value: "application/grpc"},
 		{Name: "grpc-status", Value: strconv.Itoa(int(codes.Unauthenticated))},
-		{Name: "grpc-message", Value: plainHint},
+		{Name: "grpc-message", Value: plaintextHint},
 	} {
-		e.WriteField(h) //nolint:errcheck // a buffer has none
+		e.WriteField(h) //nolint:errcheck // writing to a buffer never fails
 	}
 	return text.Bytes()
 }
@@ -174,19 +174,19 @@ type clientCredentials struct {
 	credentials.TransportCredentials
 }
 
-// ClientHandshake introduces both sides.
+// ClientHandshake runs the TLS handshake.
 func (c *clientCredentials) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
 	secured, info, err := c.TransportCredentials.ClientHandshake(ctx, authority, conn)
 	if err == nil {
 		return secured, info, nil
 	}
 	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok || strings.Contains(err.Error(), "first record does not look like a TLS handshake") {
-		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", host(conn.RemoteAddr()))
+		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", addrText(conn.RemoteAddr()))
 	}
 	return nil, nil, err
 }
 
-// Clone is another of the same.
+// Clone returns a copy.
 func (c *clientCredentials) Clone() credentials.TransportCredentials {
 	return &clientCredentials{c.TransportCredentials.Clone()}
 }

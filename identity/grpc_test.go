@@ -63,7 +63,7 @@ type syncBuffer struct {
 	change chan struct{}
 }
 
-// Write takes a line.
+// Write records a line.
 func (s *syncBuffer) Write(p []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -78,8 +78,8 @@ func (s *syncBuffer) read() (text string, change <-chan struct{}) {
 	return s.b.String(), s.change
 }
 
-// await waits until all of the words are in the log: the other side may be told
-// before it is written.
+// await waits until the log contains all words. The client may get its error before the server
+// logs.
 func (s *syncBuffer) await(t *testing.T, words ...string) {
 	t.Helper()
 	deadline := time.After(30 * time.Second)
@@ -100,9 +100,9 @@ func logged(k *Keeper) *syncBuffer {
 	return b
 }
 
-// serve starts a server whose calls take a role, and gives its address. It tells
-// seen of each caller.
-func serve(t *testing.T, creds credentials.TransportCredentials, seen func(Peer), takes ...Role) string {
+// serve starts a server whose calls require one of the roles, and returns its address. It
+// passes each caller to seen.
+func serve(t *testing.T, creds credentials.TransportCredentials, seen func(Peer), roles ...Role) string {
 	t.Helper()
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -112,7 +112,7 @@ func serve(t *testing.T, creds credentials.TransportCredentials, seen func(Peer)
 		if p, ok := PeerOf(ctx); ok && seen != nil {
 			seen(p)
 		}
-		return Require(ctx, takes...)
+		return Require(ctx, roles...)
 	}
 	s := grpc.NewServer(grpc.Creds(creds),
 		grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
@@ -153,7 +153,7 @@ func wantError(t *testing.T, err error, words ...string) {
 	}
 }
 
-func TestCallsTakeTheirRole(t *testing.T) {
+func TestCallsRequireTheirRole(t *testing.T) {
 	dir := authority(t)
 	var mu sync.Mutex
 	var seen Peer
@@ -187,10 +187,10 @@ func TestCallsTakeTheirRole(t *testing.T) {
 	}
 }
 
-// A company's CA may give organizational units of its own: those are no roles.
-func TestOtherUnitsAreNoRoles(t *testing.T) {
+// The organizational units of a company's own CA are not roles.
+func TestOtherUnitsAreNotRoles(t *testing.T) {
 	dir := authority(t)
-	c, err := request("staff", []Role{Client}, nil, year)
+	c, err := newCertificate("staff", []Role{Client}, nil, year)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -211,12 +211,12 @@ func TestClientWantsARole(t *testing.T) {
 	if err := call(t, address, client.ClientCredentials(Coordinator, Worker)); err != nil {
 		t.Error(err)
 	}
-	// A client that poses as a server, with a certificate that can't be one.
+	// A client certificate can't be used by a server.
 	poser := serve(t, open(t, issue(t, dir, "poser", Client)).ServerCredentials(), nil, Client)
 	wantError(t, call(t, poser, client.ClientCredentials(Client)), "poser", "key usage")
 }
 
-func TestStrangersAreRefusedOnBothSides(t *testing.T) {
+func TestOtherCAsAreRejectedOnBothSides(t *testing.T) {
 	ours, theirs := authority(t), authority(t)
 	server := open(t, issue(t, ours, "c", Coordinator))
 	log := logged(server)
@@ -225,7 +225,7 @@ func TestStrangersAreRefusedOnBothSides(t *testing.T) {
 	stranger := issue(t, theirs, "stranger", Client)
 	wantError(t, call(t, address, open(t, stranger).ClientCredentials(Coordinator)), `c was signed by`, stranger.CA, "one CA")
 	trusting := open(t, stranger)
-	trusting.now.cas = server.now.cas // it takes the server, and the server does not take it
+	trusting.loaded.cas = server.loaded.cas // it trusts the server, but the server doesn't trust it
 	wantError(t, call(t, address, trusting.ClientCredentials(Coordinator)), "tls: bad certificate")
 	log.await(t, "connection refused", "the certificate of stranger was signed by")
 	nobody := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
@@ -240,7 +240,7 @@ func TestPlainAndTLSDoNotMix(t *testing.T) {
 	server := open(t, issue(t, dir, "c", Coordinator))
 	log := logged(server)
 	secured := serve(t, server.ServerCredentials(), nil, Client)
-	wantError(t, call(t, secured, insecure.NewCredentials()), plainHint)
+	wantError(t, call(t, secured, insecure.NewCredentials()), plaintextHint)
 	log.await(t, "it does not use TLS")
 	plain := serve(t, insecure.NewCredentials(), nil, Client)
 	wantError(t, call(t, plain, open(t, issue(t, dir, "me", Client)).ClientCredentials(Coordinator)), "does not use TLS", "leave out --tls-cert")
@@ -263,7 +263,7 @@ func TestTimesAreChecked(t *testing.T) {
 		_, err := Open(f)
 		wantError(t, err, append(c.says, f.Cert)...)
 		stale := open(t, issue(t, dir, name+" later", Client))
-		stale.now.cert = *pair(t, f)
+		stale.loaded.cert = *pair(t, f)
 		server := serve(t, stale.ServerCredentials(), nil, Client)
 		wantError(t, call(t, server, open(t, issue(t, dir, name+"'s client", Client)).ClientCredentials(Coordinator)), c.says...)
 		wantError(t, call(t, address, stale.ClientCredentials(Coordinator)), "tls: bad certificate")
@@ -272,7 +272,7 @@ func TestTimesAreChecked(t *testing.T) {
 
 func sealed(t *testing.T, dir, name string, from, to time.Duration, roles ...Role) Files {
 	t.Helper()
-	c, err := request(name, roles, nil, year)
+	c, err := newCertificate(name, roles, nil, year)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -293,7 +293,7 @@ func pair(t *testing.T, f Files) *tls.Certificate {
 	return &p
 }
 
-// move replaces a file at once.
+// move replaces a file atomically.
 func move(t *testing.T, from, to string) {
 	t.Helper()
 	b, err := os.ReadFile(from)
@@ -308,8 +308,8 @@ func move(t *testing.T, from, to string) {
 	}
 }
 
-// Files change under a server: connections that stand go on, new ones get the
-// new certificate, and while the files do not fit together the old one.
+// When a server's files change, open connections continue and new ones get the new
+// certificate. While the files don't match, the old certificate stays in use.
 func TestCertificatesRotate(t *testing.T) {
 	dir := authority(t)
 	f := issue(t, dir, "before", Coordinator)
@@ -319,15 +319,15 @@ func TestCertificatesRotate(t *testing.T) {
 	address := serve(t, server.ServerCredentials(), nil, Client)
 	client := open(t, issue(t, dir, "me", Client))
 
-	standing := connect(t, address, client.ClientCredentials(Coordinator))
+	established := connect(t, address, client.ClientCredentials(Coordinator))
 	check := func() error {
-		_, err := healthpb.NewHealthClient(standing).Check(t.Context(), &healthpb.HealthCheckRequest{})
+		_, err := healthpb.NewHealthClient(established).Check(t.Context(), &healthpb.HealthCheckRequest{})
 		return err
 	}
 	if err := check(); err != nil {
 		t.Fatal(err)
 	}
-	shows := func() string { return shownBy(t, address, client) }
+	shows := func() string { return servedName(t, address, client) }
 	if name := shows(); name != "before" {
 		t.Errorf("it shows %s at first", name)
 	}
@@ -346,8 +346,8 @@ func TestCertificatesRotate(t *testing.T) {
 	}
 }
 
-// shownBy is the name in the certificate that a server shows now.
-func shownBy(t *testing.T, address string, as *Keeper) string {
+// servedName returns the name in a server's current certificate.
+func servedName(t *testing.T, address string, as *Keeper) string {
 	t.Helper()
 	conn, err := tls.Dial("tcp", address, as.Client(Coordinator))
 	if err != nil {
@@ -357,7 +357,7 @@ func shownBy(t *testing.T, address string, as *Keeper) string {
 	return conn.ConnectionState().PeerCertificates[0].Subject.CommonName
 }
 
-// A cluster changes its CA: both in the file for a while.
+// During a CA rotation, the CA file holds both CAs.
 func TestCAsRotate(t *testing.T) {
 	before, after := authority(t), authority(t)
 	f := issue(t, before, "c", Coordinator)
@@ -386,11 +386,11 @@ func read(t *testing.T, path string) []byte {
 	return b
 }
 
-// Nobody but the CA can make certificates, a member of the cluster neither.
-func TestMembersAreNoAuthorities(t *testing.T) {
+// A member's certificate can't sign other certificates.
+func TestMembersCannotSign(t *testing.T) {
 	dir := authority(t)
 	w := issue(t, dir, "w", Worker)
-	c, err := request("root", []Role{Operator}, nil, year/2)
+	c, err := newCertificate("root", []Role{Operator}, nil, year/2)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -1,14 +1,16 @@
-// Package identity says who is at the other end of a connection, and what they
-// may do: certificates, roles and mutual TLS. What is decided here is whom a
-// certificate makes somebody, and whether it counts; which role a call takes is
-// decided by the service that serves it.
+// Package identity authenticates the peers of connections with certificates and mutual TLS. It
+// decides whether a certificate is valid, and which name, roles and groups it grants. Each
+// service decides which roles its calls require.
 //
-// A certificate's common name is its owner's name; each organizational unit
-// "millrace:ROLE" in its subject is a role that they have, and each
-// "millrace-group:GROUP" a group that shares their jobs. A token is a certificate
-// with its key that permits nothing but to get another one, with the roles that it
-// promises. Both sides of a connection check the chain up to the cluster's own CA,
-// and the role; host names are not checked, since workers come and go on any address (see
+// A certificate's common name is its owner's name. Each organizational unit "millrace:ROLE" in
+// its subject grants a role. Each unit "millrace-group:GROUP" names a group whose members
+// share their jobs.
+//
+// A token is a certificate bundled with its key. It only permits requesting a regular
+// certificate, with the roles that the token promises.
+//
+// Both sides of a connection verify the chain against the fleet's CA, and check the role. Host
+// names are not checked, because workers come and go on any address (see
 // docs/adr/0006-roles-not-host-names.md).
 package identity
 
@@ -24,7 +26,7 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Role is what a certificate's owner may be.
+// Role is a set of permissions that a certificate grants.
 type Role string
 
 // The roles.
@@ -40,38 +42,36 @@ const (
 	Coordinator Role = "coordinator"
 	// Monitor only reads metrics.
 	Monitor Role = "monitor"
-	// Newcomer gets a certificate with the roles that it was promised, and may
-	// nothing else: who has a token.
+	// Newcomer is the role of a token. It only permits requesting a certificate with the
+	// token's promised roles.
 	Newcomer Role = "newcomer"
 )
 
-// Roles are all roles that last.
+// Roles returns the roles of regular certificates: all but Newcomer.
 func Roles() []Role { return []Role{Worker, Client, Operator, Coordinator, Monitor} }
 
-// unitPrefix marks the organizational units that are roles here, among those
-// that a company's own CA may give, groupPrefix those that are groups,
-// promisePrefix the roles that a newcomer gets, and tokenPrefix the name of the
-// token by which somebody came.
+// Prefixes of the organizational units that Millrace reads. Other units, which a company's own
+// CA may add, are ignored.
 const (
-	unitPrefix    = "millrace:"
-	groupPrefix   = "millrace-group:"
-	promisePrefix = "millrace-promise:"
-	tokenPrefix   = "millrace-token:"
+	unitPrefix    = "millrace:"         // a role
+	groupPrefix   = "millrace-group:"   // a group
+	promisePrefix = "millrace-promise:" // in a token: a role of the certificate that it is exchanged for
+	tokenPrefix   = "millrace-token:"   // the token that a certificate was issued for
 )
 
-// Peer is who is at the other end.
+// Peer is the authenticated identity of the other end of a connection.
 type Peer struct {
-	// Name is the name in its certificate.
+	// Name is the certificate's common name.
 	Name string
-	// Roles are what it may be.
+	// Roles are the roles that the certificate grants.
 	Roles []Role
-	// Groups are those whose members share their jobs.
+	// Groups are the peer's groups. Members of a group share their jobs.
 	Groups []string
 
-	token string // by which it came; empty for others
+	token string // the name of the token that it joined with, if any
 }
 
-// Has says whether the peer has one of the roles.
+// Has reports whether the peer has any of the roles.
 func (p Peer) Has(roles ...Role) bool {
 	return slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(p.Roles, r) })
 }
@@ -85,20 +85,20 @@ func (p Peer) Names() []string {
 	return []string{p.Name, p.token}
 }
 
-// has is p's roles for people.
-func (p Peer) has() string {
+// describeRoles formats the peer's roles for an error message.
+func (p Peer) describeRoles() string {
 	if len(p.Roles) == 0 {
 		return "no role (no organizational unit " + unitPrefix + "ROLE)"
 	}
-	return "the role " + list(p.Roles, " and ")
+	return "the role " + joinRoles(p.Roles, " and ")
 }
 
-func list(roles []Role, between string) string {
+func joinRoles(roles []Role, separator string) string {
 	names := make([]string, len(roles))
 	for i, r := range roles {
 		names[i] = string(r)
 	}
-	return strings.Join(names, between)
+	return strings.Join(names, separator)
 }
 
 func peerOf(c *x509.Certificate) Peer {
@@ -109,7 +109,7 @@ func peerOf(c *x509.Certificate) Peer {
 	return p
 }
 
-// unitsIn are the organizational units with a prefix, without it.
+// unitsIn returns the organizational units that have a prefix, with the prefix removed.
 func unitsIn(c *x509.Certificate, prefix string) (units []string) {
 	for _, unit := range c.Subject.OrganizationalUnit {
 		if rest, ok := strings.CutPrefix(unit, prefix); ok && rest != "" {
@@ -119,7 +119,7 @@ func unitsIn(c *x509.Certificate, prefix string) (units []string) {
 	return units
 }
 
-// rolesIn are those that units with a prefix name, in the order of all roles.
+// rolesIn returns the roles that the units with a prefix name, in a fixed order.
 func rolesIn(c *x509.Certificate, prefix string) (roles []Role) {
 	units := unitsIn(c, prefix)
 	for _, role := range append(Roles(), Newcomer) {
@@ -130,7 +130,7 @@ func rolesIn(c *x509.Certificate, prefix string) (roles []Role) {
 	return roles
 }
 
-// PeerOf is the peer of a gRPC call; false without TLS.
+// PeerOf returns the peer of a gRPC call. It returns false for a call without TLS.
 func PeerOf(ctx context.Context) (Peer, bool) {
 	p, ok := peer.FromContext(ctx)
 	if !ok {
@@ -140,27 +140,26 @@ func PeerOf(ctx context.Context) (Peer, bool) {
 	if !ok {
 		return Peer{}, false
 	}
-	if shown := info.State.PeerCertificates; len(shown) > 0 {
-		return peerOf(shown[0]), true
+	if chain := info.State.PeerCertificates; len(chain) > 0 {
+		return peerOf(chain[0]), true
 	}
 	return Peer{}, true
 }
 
-// Require is nil when the peer of a gRPC call has one of the roles, or when the
-// call came without TLS, and otherwise an *api.Error with code Forbidden that
-// says what it lacks.
+// Require checks that the peer of a gRPC call has one of the roles. A call without TLS always
+// passes. The error is an *api.Error with the code Forbidden.
 func Require(ctx context.Context, roles ...Role) error {
 	p, secured := PeerOf(ctx)
 	if !secured || p.Has(roles...) {
 		return nil
 	}
 	return api.Errorf(api.Forbidden, "the certificate of %s has %s, and this call takes %s: use a certificate with that role",
-		p.Name, p.has(), list(roles, " or "))
+		p.Name, p.describeRoles(), joinRoles(roles, " or "))
 }
 
-// RequireName is nil when the peer of a gRPC call may call itself by a name: who
-// came by a token only by that in its certificate, so that it can be thrown out by
-// the name that people see. Otherwise it is an *api.Error with code Forbidden.
+// RequireName checks that the peer of a gRPC call may use a name. A peer that joined with a
+// token must use the name in its certificate, so that an operator can ban the name that is
+// displayed. The error is an *api.Error with the code Forbidden.
 func RequireName(ctx context.Context, name string) error {
 	if p, _ := PeerOf(ctx); p.token != "" && p.Name != name {
 		return api.Errorf(api.Forbidden, "the certificate issued for the token %s has the name %s, not %q", p.token, p.Name, name)

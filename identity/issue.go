@@ -34,22 +34,19 @@ func AuthorityIn(dir string) Authority {
 	return Authority{filepath.Join(dir, caCert), filepath.Join(dir, caKey)}
 }
 
-// maxName is how long the name of a certificate and those of its groups may be, in
-// bytes.
-const maxName = 63
+// maxNameBytes limits the name of a certificate and of each of its groups.
+const maxNameBytes = 63
 
-// backdate is how far a fresh certificate's time begins in the past, for clocks
-// that differ.
+// backdate is how far in the past a new certificate's validity starts, to allow for clock
+// skew.
 const backdate = time.Hour
 
-// sameEnd is how much longer than its CA's a certificate's validity may be
-// asked for, and ends with it: both were made valid for as long, one after the
-// other.
-const sameEnd = 24 * time.Hour
+// caExpirySlack is how far a requested validity may exceed the CA's. The certificate then
+// expires with the CA. This allows creating both with the same validity, one after the other.
+const caExpirySlack = 24 * time.Hour
 
-// MakeCA writes a new certificate authority into the folder dir, which is made
-// if need be: ca.crt, for everybody, and ca.key, for whoever issues
-// certificates. It replaces nothing.
+// MakeCA creates a certificate authority in dir: the public ca.crt and the secret ca.key. It
+// creates dir if necessary, and never overwrites a file.
 func MakeCA(dir string, validity time.Duration) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
@@ -71,12 +68,11 @@ func MakeCA(dir string, validity time.Duration) error {
 	return writePair(filepath.Join(dir, caCert), filepath.Join(dir, caKey), der, key)
 }
 
-// Issue writes name.crt and name.key into the folder dir, signed by the CA
-// there, and gives the paths of both and the CA. Groups share their jobs. Hosts are
-// names and addresses for other programs, which check them; Millrace does not. It
-// replaces nothing.
+// Issue creates name.crt and name.key in dir, signed by the CA in dir. It never overwrites a
+// file. Hosts become subject alternative names, for other programs that check them; Millrace
+// doesn't.
 func Issue(dir, name string, roles []Role, hosts []string, validity time.Duration, groups ...string) (Files, error) {
-	c, err := request(name, roles, groups, validity)
+	c, err := newCertificate(name, roles, groups, validity)
 	if err != nil {
 		return Files{}, err
 	}
@@ -103,7 +99,7 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 	if err != nil {
 		return Files{}, fmt.Errorf("the CA in %s: %w", dir, err)
 	}
-	if c.NotAfter.Sub(ca.cert.NotAfter) >= sameEnd {
+	if c.NotAfter.Sub(ca.cert.NotAfter) >= caExpirySlack {
 		return Files{}, fmt.Errorf("the certificate of %q would outlive the CA in %s, which expires at %s: choose a shorter validity",
 			name, dir, ca.cert.NotAfter.Format(time.RFC3339))
 	}
@@ -118,21 +114,21 @@ func sign(dir string, c *x509.Certificate) (Files, error) {
 	return f, writePair(f.Cert, f.Key, der, key)
 }
 
-// request is what a certificate is to say, or all that is wrong with that.
-func request(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
+// newCertificate returns an unsigned certificate, or all errors in the arguments.
+func newCertificate(name string, roles []Role, groups []string, validity time.Duration) (*x509.Certificate, error) {
 	c, err := template(name, validity)
 	errs := []error{err, checkName(name)}
 	if len(roles) == 0 {
-		errs = append(errs, fmt.Errorf("no role: give one or more of %s", list(Roles(), ", ")))
+		errs = append(errs, fmt.Errorf("no role: give one or more of %s", joinRoles(Roles(), ", ")))
 	}
 	for _, r := range roles {
 		if !slices.Contains(Roles(), r) {
-			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, list(Roles(), ", ")))
+			errs = append(errs, fmt.Errorf("the role %q: it is one of %s", r, joinRoles(Roles(), ", ")))
 		}
 	}
 	for _, g := range groups {
-		if g == "" || len(g) > maxName {
-			errs = append(errs, fmt.Errorf("the group %.100q: it must have 1 to %d bytes", g, maxName))
+		if g == "" || len(g) > maxNameBytes {
+			errs = append(errs, fmt.Errorf("the group %.100q: it must have 1 to %d bytes", g, maxNameBytes))
 		}
 	}
 	if err := errors.Join(errs...); err != nil {
@@ -144,25 +140,26 @@ func request(name string, roles []Role, groups []string, validity time.Duration)
 	for _, g := range groups {
 		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, groupPrefix+g)
 	}
-	useFor(c, roles)
+	setKeyUsage(c, roles)
 	return c, nil
 }
 
-// useFor says for which side of connections a certificate is.
-func useFor(c *x509.Certificate, roles []Role) {
+// setKeyUsage allows client authentication, and server authentication for the roles that
+// serve.
+func setKeyUsage(c *x509.Certificate, roles []Role) {
 	c.KeyUsage, c.ExtKeyUsage = x509.KeyUsageDigitalSignature, []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}
 	if slices.Contains(roles, Worker) || slices.Contains(roles, Coordinator) {
 		c.ExtKeyUsage = append(c.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	}
 }
 
-// checkName refuses names that would make no file of their own.
+// checkName rejects names that can't be typed or used as a file name in the CA's folder.
 func checkName(name string) error {
 	if strings.ContainsFunc(name, unicode.IsControl) { // an operator could not type it to ban it
 		return fmt.Errorf("the name %.100q has a control character", name)
 	}
-	if name == "" || len(name) > maxName || strings.ContainsAny(name, `/\`) || name == "ca" {
-		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, and can't be a path or ca", name, maxName)
+	if name == "" || len(name) > maxNameBytes || strings.ContainsAny(name, `/\`) || name == "ca" {
+		return fmt.Errorf("the name %.100q: it must have 1 to %d bytes, and can't be a path or ca", name, maxNameBytes)
 	}
 	return nil
 }
@@ -182,8 +179,7 @@ func template(name string, validity time.Duration) (*x509.Certificate, error) {
 	}, nil
 }
 
-// writePair writes a certificate and its key; neither if one of them is there
-// already.
+// writePair writes a certificate and its key. It writes neither if one of the files exists.
 func writePair(certPath, keyPath string, der []byte, key *ecdsa.PrivateKey) error {
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {

@@ -57,7 +57,7 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	wantError(t, err, "the CA in")
 }
 
-func TestOpenSaysWhatIsWrong(t *testing.T) {
+func TestOpenErrors(t *testing.T) {
 	dir, other := authority(t), authority(t)
 	f, stranger := issue(t, dir, "w", Worker), issue(t, other, "s", Worker)
 	for want, files := range map[string]Files{
@@ -75,7 +75,7 @@ func TestOpenSaysWhatIsWrong(t *testing.T) {
 	}
 }
 
-// A CA and its certificates can be made for the same time, one after the other.
+// A CA and its certificates can be created with the same validity, one after the other.
 func TestCertificatesEndWithTheirCA(t *testing.T) {
 	dir := authority(t)
 	f, err := Issue(dir, "w", []Role{Worker}, nil, 2*year)
@@ -85,13 +85,13 @@ func TestCertificatesEndWithTheirCA(t *testing.T) {
 	open(t, f)
 }
 
-func TestHostsAreForOthers(t *testing.T) {
+func TestHostsBecomeAlternativeNames(t *testing.T) {
 	dir := authority(t)
 	f, err := Issue(dir, "c", []Role{Coordinator}, []string{"mill.example", "10.0.0.1", "::1"}, year)
 	if err != nil {
 		t.Fatal(err)
 	}
-	leaf := open(t, f).now.cert.Leaf
+	leaf := open(t, f).loaded.cert.Leaf
 	if len(leaf.DNSNames) != 1 || len(leaf.IPAddresses) != 2 {
 		t.Errorf("names %v, addresses %v", leaf.DNSNames, leaf.IPAddresses)
 	}

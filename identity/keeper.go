@@ -13,18 +13,17 @@ import (
 	"time"
 )
 
-// Files are the paths of a certificate, its key and the CA that signs all of a
-// cluster's certificates, each in PEM. All empty: no TLS. The certificate's file
-// may hold intermediate ones after it, that of the CA several CAs, one of which
-// must have signed.
+// Files are the paths of a certificate, its key and the fleet's CA, all in PEM. The zero value
+// means no TLS. Intermediate certificates may follow the certificate in its file. The CA file
+// may hold several CAs, and each of them is trusted.
 type Files struct {
 	Cert, Key, CA string
 }
 
-// Set says whether TLS is wanted: whether any of the files is named.
+// Set reports whether any path is set, which means that TLS is wanted.
 func (f Files) Set() bool { return f != Files{} }
 
-// check says which files are not named.
+// check returns an error for each missing path.
 func (f Files) check() error {
 	var errs []error
 	for _, c := range []struct{ path, flag string }{{f.Cert, "--tls-cert"}, {f.Key, "--tls-key"}, {f.CA, "--tls-ca"}} {
@@ -35,36 +34,34 @@ func (f Files) check() error {
 	return errors.Join(errs...)
 }
 
-// Keeper holds a certificate and the CA, and reads them again when their files
-// have changed: before a handshake it looks at the files' times and sizes.
-// Open connections stay. If the new files don't fit together, the keeper logs that
-// and keeps the old certificate.
+// Keeper holds a process's certificate and CAs. Before each handshake it reloads the files if
+// they have changed. Open connections are not affected. If the new files are invalid, the
+// keeper logs the error and keeps the old certificate.
 type Keeper struct {
 	files Files
 
 	mu     sync.Mutex
 	log    *slog.Logger
-	stamps stamps // of what was read last, broken or not
-	now    *holding
-	timer  *time.Timer // of the next look at its own time; nil before LogTo
+	stamps stamps // of the files last read, even if they were invalid
+	loaded *keyMaterial
+	timer  *time.Timer // for checkExpiry; nil before LogTo
 
-	refusals refusals
-	bans     Bans
+	rejections rejections
+	bans       Bans
 }
 
-// holding is what the files held at one time.
-type holding struct {
+// keyMaterial is the parsed content of the three files.
+type keyMaterial struct {
 	cert tls.Certificate
 	cas  *x509.CertPool
 	ca   string // the file, for messages
 }
 
-// stamps tell one content of the three files from the next; nil for a file that
-// is not there.
+// stamps detect changes of the three files. An entry is nil if the file is missing.
 type stamps [3]os.FileInfo
 
-// same says whether the files are what they were: not only by time and size,
-// which one that took the place of another may share with it.
+// same reports whether the files are unchanged. It also compares file identity, because a
+// replacement can have the same time and size.
 func (s stamps) same(before stamps) bool {
 	for i, now := range s {
 		was := before[i]
@@ -78,27 +75,26 @@ func (s stamps) same(before stamps) bool {
 	return true
 }
 
-// Open reads the files, and says all that is wrong with them.
+// Open reads and validates the files.
 func Open(f Files) (*Keeper, error) {
 	if err := f.check(); err != nil {
 		return nil, err
 	}
 	k := &Keeper{files: f, log: slog.Default(), stamps: f.stamps()}
 	var err error
-	if k.now, err = f.read(); err != nil {
+	if k.loaded, err = f.read(); err != nil {
 		return nil, err
 	}
 	return k, nil
 }
 
-// LogTo has the keeper say in log when it took up new files and why it did not,
-// whom it refused, and, now and every hour, that its own certificate is over or
-// soon will be; slog's default until then, and nothing of its own certificate.
+// LogTo sets the logger for reloads and rejected connections, which is slog's default until
+// then. It also starts the hourly warnings about the certificate's expiry.
 func (k *Keeper) LogTo(log *slog.Logger) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	k.log = log
-	k.judge(time.Now())
+	k.warnExpiry(time.Now())
 }
 
 func (k *Keeper) logger() *slog.Logger {
@@ -107,34 +103,33 @@ func (k *Keeper) logger() *slog.Logger {
 	return k.log
 }
 
-// Bans are the names that the keeper refuses.
+// Bans returns the bans that the keeper enforces.
 func (k *Keeper) Bans() *Bans { return &k.bans }
 
-// Name is the name in the certificate.
+// Name returns the common name of the keeper's certificate.
 func (k *Keeper) Name() string { return peerOf(k.current().cert.Leaf).Name }
 
-// Require is nil when its own certificate has a role, and otherwise says that
-// nobody would accept it in that.
+// Require checks that the keeper's own certificate has a role.
 func (k *Keeper) Require(role Role) error {
 	if own := peerOf(k.current().cert.Leaf); !own.Has(role) {
 		return fmt.Errorf("the certificate %s of %s has %s, but needs the role %s: create one with millrace certs",
-			k.files.Cert, own.Name, own.has(), role)
+			k.files.Cert, own.Name, own.describeRoles(), role)
 	}
 	return nil
 }
 
-// current is what the files hold now, or held before they broke.
-func (k *Keeper) current() *holding {
+// current reloads the files if necessary, and returns their latest valid content.
+func (k *Keeper) current() *keyMaterial {
 	k.mu.Lock()
 	defer k.mu.Unlock()
 	if k.refresh() && k.timer != nil {
-		k.judge(time.Now())
+		k.warnExpiry(time.Now())
 	}
-	return k.now
+	return k.loaded
 }
 
-// refresh reads the files again if they have changed, and says whether it took
-// up something new. The caller holds mu.
+// refresh reloads the files if they have changed, and reports whether it loaded new content.
+// The caller holds mu.
 func (k *Keeper) refresh() bool {
 	stamps := k.files.stamps()
 	if stamps.same(k.stamps) {
@@ -146,7 +141,7 @@ func (k *Keeper) refresh() bool {
 		k.log.Error("certificate not reloaded: the files do not match", "error", err)
 		return false
 	}
-	k.now = fresh
+	k.loaded = fresh
 	k.log.Info("certificate changed", "file", k.files.Cert, "name", fresh.cert.Leaf.Subject.CommonName, "expires", fresh.cert.Leaf.NotAfter)
 	return true
 }
@@ -160,19 +155,20 @@ func (f Files) stamps() (s stamps) {
 	return s
 }
 
-// read reads the three files and sees whether they fit together.
-func (f Files) read() (*holding, error) {
+// read reads and validates the three files.
+func (f Files) read() (*keyMaterial, error) {
 	cert, errCert := os.ReadFile(f.Cert)
 	key, errKey := os.ReadFile(f.Key)
 	ca, errCA := os.ReadFile(f.CA)
 	if err := errors.Join(errCert, errKey, errCA); err != nil {
 		return nil, err
 	}
-	return f.fit(cert, key, ca)
+	return f.parse(cert, key, ca)
 }
 
-// fit sees whether what is or shall be in the files fits together.
-func (f Files) fit(cert, key, ca []byte) (*holding, error) {
+// parse validates the contents of the three files, and checks that they match. It uses the
+// paths only in error messages.
+func (f Files) parse(cert, key, ca []byte) (*keyMaterial, error) {
 	cas, err := readCAs(f.CA, ca)
 	if err != nil {
 		return nil, err
@@ -184,14 +180,14 @@ func (f Files) fit(cert, key, ca []byte) (*holding, error) {
 	if peerOf(pair.Leaf).Has(Coordinator) && bytes.Contains(ca, []byte("BEGIN X509 CRL")) {
 		return nil, fmt.Errorf("CA file %s has a revocation list, which has no effect: remove its X509 CRL block, and ban the names instead (millrace ban)", f.CA)
 	}
-	h := &holding{cert: pair, cas: x509.NewCertPool(), ca: f.CA}
+	m := &keyMaterial{cert: pair, cas: x509.NewCertPool(), ca: f.CA}
 	for _, c := range cas {
-		h.cas.AddCert(c)
+		m.cas.AddCert(c)
 	}
-	if err := h.verify([]*x509.Certificate{pair.Leaf}, x509.ExtKeyUsageAny, parsed(pair.Certificate[1:])); err != nil {
+	if err := m.verify(pair.Leaf, x509.ExtKeyUsageAny, parseCertificates(pair.Certificate[1:])); err != nil {
 		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
 	}
-	return h, nil
+	return m, nil
 }
 
 // readCAs parses the certificates in a CA file.
@@ -222,7 +218,7 @@ func keyHint(text []byte) string {
 	return ""
 }
 
-func parsed(ders [][]byte) (certs []*x509.Certificate) {
+func parseCertificates(ders [][]byte) (certs []*x509.Certificate) {
 	for _, der := range ders {
 		if c, err := x509.ParseCertificate(der); err == nil {
 			certs = append(certs, c)

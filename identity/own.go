@@ -25,32 +25,33 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The files of an Own, beside ca.crt. Certificate and key are one file, so that they
-// always fit together.
+// The files in an Own's folder, besides ca.crt. The certificate and its key share a file, so
+// that they are replaced together.
 const (
 	ownPair    = "own.pem"
 	ownKeys    = "gossip.key"
 	ownServers = "coordinators"
 )
 
-// askWithin is how long a coordinator may take to sign.
-const askWithin = 5 * time.Second
+// renewTimeout limits one request for a certificate.
+const renewTimeout = 5 * time.Second
 
-// Conn is a connection to a coordinator that its user closes.
+// Conn is a connection to a coordinator that can be closed.
 type Conn interface {
 	grpc.ClientConnInterface
 	Close() error
 }
 
-// Own is a certificate that came of a token and is renewed again and again, in a
-// folder. Its keys are made there, and never leave it.
+// Own is a folder with a process's own certificate, which is obtained with a token and then
+// renewed regularly. The certificate's private keys are generated locally and never sent.
 type Own struct {
 	dir string
-	mu  sync.Mutex // one asks at a time
+	mu  sync.Mutex // serializes Refresh
 }
 
-// OpenOwn is the certificate in a folder, which is made if need be. With a token,
-// what the folder has counts on as long as it is good and no older than that.
+// OpenOwn opens the certificate in a folder, and creates the folder if necessary. A token,
+// which may be nil, replaces the folder's certificate. An unexpired certificate is kept if the
+// token has expired, or if the same fleet issued the certificate after the token.
 func OpenOwn(dir string, token *Token) (*Own, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -59,27 +60,27 @@ func OpenOwn(dir string, token *Token) (*Own, error) {
 	if token == nil {
 		return o, nil
 	}
-	over := token.over(time.Now())
-	if has, err := o.leaf(); err == nil && time.Now().Before(has.NotAfter) && (over != nil || token.before(has)) {
+	errExpired := token.checkExpiry(time.Now())
+	if cert, err := o.leaf(); err == nil && time.Now().Before(cert.NotAfter) && (errExpired != nil || token.predates(cert)) {
 		return o, nil
 	}
-	if over != nil {
-		return nil, over
+	if errExpired != nil {
+		return nil, errExpired
 	}
 	key, err := x509.MarshalPKCS8PrivateKey(token.cert.PrivateKey)
 	if err != nil {
 		return nil, err
 	}
-	return o, o.keep(key, token.cert.Certificate[0], token.authorities(), token.gossipKeys)
+	return o, o.save(key, token.cert.Certificate[0], token.authorities(), token.gossipKeys)
 }
 
-// Files are where the certificate is.
+// Files returns the paths of the certificate, its key and the CAs.
 func (o *Own) Files() Files {
 	pair := filepath.Join(o.dir, ownPair)
 	return Files{Cert: pair, Key: pair, CA: filepath.Join(o.dir, caCert)}
 }
 
-// GossipKeyFile holds the keys of the fleet's gossip; empty where there are none.
+// GossipKeyFile returns the path of the fleet's gossip keys, or "" if there are none.
 func (o *Own) GossipKeyFile() string {
 	path := filepath.Join(o.dir, ownKeys)
 	if _, err := os.Stat(path); err != nil {
@@ -99,19 +100,19 @@ func (o *Own) leaf() (*x509.Certificate, error) {
 	return pair.Leaf, err
 }
 
-// Refresh gets a new certificate, over a connection that dial makes, when two
-// thirds of the time of this one are over, or when it is a token's still; the name
-// counts then, for workers. Where it fails, that is an error only if the old one is
-// good for nothing else any more, and logged otherwise.
+// Refresh requests a new certificate from a coordinator if the current one is still a token,
+// or if two thirds of its lifetime are over. The name is used only to exchange a worker's
+// token. If the request fails while the current certificate is still usable, Refresh logs the
+// error and returns nil.
 func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial func() (Conn, error)) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
-	has, err := o.leaf()
+	cert, err := o.leaf()
 	if err != nil {
 		return err
 	}
-	isNew, now := peerOf(has).Has(Newcomer), time.Now()
-	if !isNew && !dueForRenewal(has, now) {
+	isToken, now := peerOf(cert).Has(Newcomer), time.Now()
+	if !isToken && !dueForRenewal(cert, now) {
 		return nil
 	}
 	got, err := o.renew(ctx, name, dial)
@@ -119,14 +120,14 @@ func (o *Own) Refresh(ctx context.Context, name string, log *slog.Logger, dial f
 		log.Info("certificate renewed", "name", got.Subject.CommonName, "expires", got.NotAfter)
 		return nil
 	}
-	if isNew || now.After(has.NotAfter) {
+	if isToken || now.After(cert.NotAfter) {
 		return err
 	}
-	log.Warn("certificate not renewed; retrying", "name", has.Subject.CommonName, "expires", has.NotAfter, "error", err)
+	log.Warn("certificate not renewed; retrying", "name", cert.Subject.CommonName, "expires", cert.NotAfter, "error", err)
 	return nil
 }
 
-// renew asks a coordinator for a certificate for a new key, and keeps it.
+// renew generates a key, requests a certificate for it, and saves both.
 func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error)) (*x509.Certificate, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -141,7 +142,7 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 		return nil, err
 	}
 	defer conn.Close()
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+	ctx, cancel := context.WithTimeout(ctx, renewTimeout)
 	defer cancel()
 	got, err := pb.NewIdentityServiceClient(conn).RenewCertificate(ctx, &pb.RenewCertificateRequest{SigningRequest: request})
 	if err != nil {
@@ -151,21 +152,21 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 	if err != nil {
 		return nil, err
 	}
-	if err := o.keep(keyDER, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
+	if err := o.save(keyDER, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
-	if err := replace(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n")), 0o600); err != nil {
+	if err := replaceFile(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n")), 0o600); err != nil {
 		return nil, err
 	}
 	return o.leaf()
 }
 
-// keep writes what fits together, the certificate last.
-func (o *Own) keep(key, cert, authorities, gossipKeys []byte) error {
+// save validates and writes the files, the certificate last.
+func (o *Own) save(key, cert, authorities, gossipKeys []byte) error {
 	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
 	f := o.Files()
-	if _, err := f.fit(pair, pair, authorities); err != nil {
+	if _, err := f.parse(pair, pair, authorities); err != nil {
 		return err
 	}
 	keys := filepath.Join(o.dir, ownKeys)
@@ -173,17 +174,17 @@ func (o *Own) keep(key, cert, authorities, gossipKeys []byte) error {
 		if err := os.Remove(keys); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
-	} else if err := replace(keys, gossipKeys, 0o600); err != nil {
+	} else if err := replaceFile(keys, gossipKeys, 0o600); err != nil {
 		return err
 	}
-	if err := replace(f.CA, authorities, 0o600); err != nil {
+	if err := replaceFile(f.CA, authorities, 0o600); err != nil {
 		return err
 	}
-	return replace(f.Cert, pair, 0o600)
+	return replaceFile(f.Cert, pair, 0o600)
 }
 
-// replace writes a file so that whoever reads it sees the old text or the new one.
-func replace(path string, text []byte, mode fs.FileMode) error {
+// replaceFile writes a file atomically.
+func replaceFile(path string, text []byte, mode fs.FileMode) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-")
 	if err != nil {
 		return err

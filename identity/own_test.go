@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// refresh has an own renewed by the server at an address, as a name.
+// refresh calls Refresh against the server at an address.
 func refresh(t *testing.T, o *Own, address, name string) {
 	t.Helper()
 	if err := tryRefresh(t, o, address, name); err != nil {
@@ -24,11 +24,11 @@ func tryRefresh(t *testing.T, o *Own, address, name string) error {
 	})
 }
 
-// A token becomes a certificate, which is renewed when two thirds of its time are
-// over and not before, with another key each time.
+// A token is exchanged for a certificate. The certificate is renewed with a new key, only
+// after two thirds of its lifetime.
 func TestAnOwnCertificateRenewsItself(t *testing.T) {
 	dir := authority(t)
-	short, _ := signing(t, dir, time.Minute) // over by more than two thirds, as it begins an hour ago
+	short, _ := signing(t, dir, time.Minute) // due at once, because it is backdated by an hour
 	long, _ := signing(t, dir, 24*time.Hour)
 	o := holder(t, dir, "token-1", nil, Worker)
 	serial := func() string {
@@ -57,9 +57,8 @@ func TestAnOwnCertificateRenewsItself(t *testing.T) {
 	}
 }
 
-// Who has a certificate goes on with it when the token is over, and a newer token
-// takes its place.
-func TestATokenThatIsOver(t *testing.T) {
+// A certificate outlives its token, and a newer token replaces it.
+func TestExpiredToken(t *testing.T) {
 	dir := authority(t)
 	address, _ := signing(t, dir, 24*time.Hour)
 	read := func(valid time.Duration) *Token {
@@ -100,9 +99,8 @@ func TestATokenThatIsOver(t *testing.T) {
 	wantError(t, tryRefresh(t, o, address, ""), "was signed by", "use certificates of one CA")
 }
 
-// Where nobody renews it, a certificate that is good stays, and is no error; a token
-// alone is good for nothing else.
-func TestNobodyRenews(t *testing.T) {
+// A failed renewal is an error for a token, but not for a valid certificate.
+func TestRenewalWithoutACoordinator(t *testing.T) {
 	dir := authority(t)
 	short, _ := signing(t, dir, time.Minute)
 	o := holder(t, dir, "anna", nil, Client)

@@ -24,24 +24,21 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// Bounds on requests for certificates.
+// The limits on certificate requests.
 const (
-	// maxRequest is how long a signing request may be, in bytes.
-	maxRequest = 4 << 10
-	// signsPerSecond is how many are answered in the long run, and signsAtOnce
-	// when there were few before, such as when a fleet starts.
-	signsPerSecond, signsAtOnce = 20, 200
+	maxRequestBytes = 4 << 10
+	// The rate limit. The burst lets a whole fleet start at once.
+	signsPerSecond, signBurst = 20, 200
 )
 
-// issuer is a CA that can sign.
+// issuer is a CA with its private key.
 type issuer struct {
 	cert *x509.Certificate
 	key  crypto.Signer
-	cas  []*x509.Certificate // all in its file
+	cas  []*x509.Certificate // all CAs in the CA file
 }
 
-// openIssuer reads a CA's key, and the certificate that belongs to it among
-// those in a CA file.
+// openIssuer reads a CA's key, and finds the matching certificate in a CA file.
 func openIssuer(caFile, keyFile string) (*issuer, error) {
 	text, errCA := os.ReadFile(caFile)
 	keyText, errKey := os.ReadFile(keyFile)
@@ -70,7 +67,7 @@ func (a *issuer) sign(c *x509.Certificate, key crypto.PublicKey) ([]byte, error)
 	return x509.CreateCertificate(rand.Reader, c, a.cert, key, a.key)
 }
 
-// Signer gives certificates to those who have one, or a token.
+// Signer renews certificates and exchanges tokens for certificates.
 type Signer struct {
 	keeper  *Keeper
 	keyFile string
@@ -78,27 +75,27 @@ type Signer struct {
 	limit   *rate.Limiter
 }
 
-// Signer signs with the key of one of the CAs that the keeper knows. What it
-// signs is valid for the time given.
+// Signer returns a signer that issues certificates with the given validity. The key must
+// belong to one of the keeper's CAs.
 func (k *Keeper) Signer(keyFile string, valid time.Duration) (*Signer, error) {
 	if _, err := openIssuer(k.files.CA, keyFile); err != nil {
 		return nil, err
 	}
-	return &Signer{k, keyFile, valid, rate.NewLimiter(signsPerSecond, signsAtOnce)}, nil
+	return &Signer{k, keyFile, valid, rate.NewLimiter(signsPerSecond, signBurst)}, nil
 }
 
-// Renew signs a certificate for the key in a signing request (PKCS #10, in DER),
-// and says whose it is. It permits what that of the call's peer does, and what a
-// token promises. Errors are those of package api.
+// Renew issues a certificate for the key in a signing request (PKCS #10, in DER), and returns
+// it with its owner. The certificate has the caller's roles and groups. If the caller uses a
+// token, it has the promised roles. Errors about the request are *api.Error values.
 func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error) {
 	p, _ := peer.FromContext(ctx)
 	info, secured := p.AuthInfo.(credentials.TLSInfo)
 	if !secured {
 		return nil, Peer{}, api.Errorf(api.Invalid, "a certificate request needs a client certificate: use TLS")
 	}
-	shown := info.State.PeerCertificates
-	if err := s.keeper.accept(shown, x509.ExtKeyUsageClientAuth); err != nil {
-		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // since it was shown
+	chain := info.State.PeerCertificates
+	if err := s.keeper.accept(chain, x509.ExtKeyUsageClientAuth); err != nil {
+		return nil, Peer{}, api.Errorf(api.Forbidden, "%v", err) // expired or banned since the handshake
 	}
 	if !s.limit.Allow() {
 		return nil, Peer{}, api.Errorf(api.Full, "too many certificate requests; try again in a moment")
@@ -107,7 +104,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	if err != nil {
 		return nil, Peer{}, api.Errorf(api.Invalid, "the signing request: %v", err)
 	}
-	c, err := successor(shown[0], wanted.Subject.CommonName, s.valid)
+	c, err := successor(chain[0], wanted.Subject.CommonName, s.valid)
 	if err != nil {
 		return nil, Peer{}, api.Errorf(api.Invalid, "the signing request: %v", err)
 	}
@@ -122,7 +119,7 @@ func (s *Signer) Renew(ctx context.Context, request []byte) ([]byte, Peer, error
 	der, err := ca.sign(c, wanted.PublicKey)
 	if err == nil {
 		s.keeper.logger().Info("certificate issued", "name", owner.Name, "roles", owner.Roles, "groups", owner.Groups,
-			"by", shown[0].Subject.CommonName, "from", host(p.Addr), "expires", c.NotAfter)
+			"by", chain[0].Subject.CommonName, "from", addrText(p.Addr), "expires", c.NotAfter)
 	}
 	return der, owner, err
 }
@@ -161,7 +158,7 @@ func RenewOwn(f Files, caKeyFile string) error {
 		}
 		text = append(text, pem.EncodeToMemory(block)...)
 	}
-	return replace(f.Cert, text, 0o600)
+	return replaceFile(f.Cert, text, 0o600)
 }
 
 // dueForRenewal reports whether two thirds of a certificate's lifetime are over.
@@ -169,10 +166,10 @@ func dueForRenewal(c *x509.Certificate, now time.Time) bool {
 	return c.NotAfter.Sub(now) <= c.NotAfter.Sub(c.NotBefore)/3
 }
 
-// readRequest reads a signing request, whose sender has the key in it.
+// readRequest parses a signing request and checks that its sender holds the private key.
 func readRequest(der []byte) (*x509.CertificateRequest, error) {
-	if len(der) > maxRequest {
-		return nil, fmt.Errorf("it has %d bytes, and may have %d", len(der), maxRequest)
+	if len(der) > maxRequestBytes {
+		return nil, fmt.Errorf("it has %d bytes, and may have %d", len(der), maxRequestBytes)
 	}
 	r, err := x509.ParseCertificateRequest(der)
 	if err != nil {
@@ -185,12 +182,12 @@ func readRequest(der []byte) (*x509.CertificateRequest, error) {
 	return nil, fmt.Errorf("a key of %v: it must be one of ECDSA or Ed25519", r.PublicKeyAlgorithm)
 }
 
-// successor is what the next certificate says of who has shown one: the same, for
-// other times. Only who has a token for workers chooses its name.
-func successor(shown *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
-	before := shown.Subject.CommonName
-	if !slices.Equal(rolesIn(shown, promisePrefix), []Role{Worker}) {
-		name = before
+// successor returns an unsigned certificate with the identity of old and a new validity. A
+// token's promised roles become real roles. The name is used only if old is a worker's token.
+func successor(old *x509.Certificate, name string, valid time.Duration) (*x509.Certificate, error) {
+	oldName := old.Subject.CommonName
+	if !slices.Equal(rolesIn(old, promisePrefix), []Role{Worker}) {
+		name = oldName
 	}
 	if err := checkName(name); err != nil {
 		return nil, err
@@ -199,16 +196,16 @@ func successor(shown *x509.Certificate, name string, valid time.Duration) (*x509
 	if err != nil {
 		return nil, err
 	}
-	for _, unit := range shown.Subject.OrganizationalUnit {
+	for _, unit := range old.Subject.OrganizationalUnit {
 		if role, promised := strings.CutPrefix(unit, promisePrefix); promised {
 			unit = unitPrefix + role
 		}
 		if unit == unitPrefix+string(Newcomer) {
-			unit = tokenPrefix + before
+			unit = tokenPrefix + oldName
 		}
 		c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unit)
 	}
-	c.DNSNames, c.IPAddresses = shown.DNSNames, shown.IPAddresses
-	useFor(c, peerOf(c).Roles)
+	c.DNSNames, c.IPAddresses = old.DNSNames, old.IPAddresses
+	setKeyUsage(c, peerOf(c).Roles)
 	return c, nil
 }

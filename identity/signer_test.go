@@ -22,15 +22,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// signs serves a signer as a coordinator does, to everybody.
-type signs struct {
+// signerService serves a Signer as a coordinator does, but without role checks.
+type signerService struct {
 	pb.UnimplementedIdentityServiceServer
 	*Signer
 	authorities func() []byte
 }
 
-// RenewCertificate signs.
-func (s signs) RenewCertificate(ctx context.Context, r *pb.RenewCertificateRequest) (*pb.RenewCertificateResponse, error) {
+func (s signerService) RenewCertificate(ctx context.Context, r *pb.RenewCertificateRequest) (*pb.RenewCertificateResponse, error) {
 	der, _, err := s.Renew(ctx, r.GetSigningRequest())
 	if err != nil {
 		return nil, api.AsError(err)
@@ -38,7 +37,7 @@ func (s signs) RenewCertificate(ctx context.Context, r *pb.RenewCertificateReque
 	return &pb.RenewCertificateResponse{Certificate: der, Authorities: s.authorities()}, nil
 }
 
-// signing starts a server that signs with the CA in a folder, and gives its keeper.
+// signing starts a server that signs with the CA in a folder.
 func signing(t *testing.T, dir string, valid time.Duration) (address string, k *Keeper) {
 	t.Helper()
 	k = open(t, issue(t, dir, "c-"+rand.Text(), Coordinator))
@@ -51,13 +50,13 @@ func signing(t *testing.T, dir string, valid time.Duration) (address string, k *
 		t.Fatal(err)
 	}
 	s := grpc.NewServer(grpc.Creds(k.ServerCredentials()))
-	pb.RegisterIdentityServiceServer(s, signs{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, caCert)) }})
+	pb.RegisterIdentityServiceServer(s, signerService{Signer: signer, authorities: func() []byte { return read(t, filepath.Join(dir, caCert)) }})
 	go s.Serve(l) //nolint:errcheck // it ends with the test
 	t.Cleanup(s.Stop)
 	return l.Addr().String(), k
 }
 
-// csr is a signing request.
+// csr returns a signing request.
 func csr(t *testing.T, key crypto.Signer, subject pkix.Name) []byte {
 	t.Helper()
 	der, err := x509.CreateCertificateRequest(rand.Reader, &x509.CertificateRequest{Subject: subject}, key)
@@ -75,7 +74,7 @@ func freshKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-// holder is who has a token, in a folder of its own.
+// holder returns an Own that holds a new token.
 func holder(t *testing.T, dir, name string, groups []string, roles ...Role) *Own {
 	t.Helper()
 	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Valid: time.Hour})
@@ -93,9 +92,8 @@ func holder(t *testing.T, dir, name string, groups []string, roles ...Role) *Own
 	return o
 }
 
-// Nobody gets more than they were given, whatever they ask for; only workers choose
-// their name.
-func TestARequestAsksForNothingButAKey(t *testing.T) {
+// A request can't add roles or groups, and only a worker can choose its name.
+func TestRequestsCannotEscalate(t *testing.T) {
 	dir := authority(t)
 	address, _ := signing(t, dir, time.Hour)
 	greedy := pkix.Name{CommonName: "greedy", OrganizationalUnit: []string{
@@ -138,10 +136,10 @@ func TestBadSigningRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	stolen := csr(t, freshKey(t), pkix.Name{CommonName: "w"})
-	stolen[len(stolen)-1] ^= 1 // whoever asks has not the key
+	stolen[len(stolen)-1] ^= 1 // an invalid signature: the sender doesn't hold the key
 	for says, request := range map[string][]byte{
 		"asn1":            []byte("what"),
-		"may have 4096":   make([]byte, maxRequest+1),
+		"may have 4096":   make([]byte, maxRequestBytes+1),
 		"RSA":             csr(t, slow, pkix.Name{CommonName: "w"}),
 		"can't be a path": csr(t, freshKey(t), pkix.Name{CommonName: "../w"}),
 		"verification":    stolen,
@@ -178,7 +176,7 @@ func FuzzSigningRequest(f *testing.F) {
 
 func TestACoordinatorRenewsItsOwnCertificate(t *testing.T) {
 	dir := authority(t)
-	c, err := request("c", []Role{Coordinator}, nil, time.Hour)
+	c, err := newCertificate("c", []Role{Coordinator}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}

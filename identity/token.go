@@ -17,37 +17,37 @@ import (
 )
 
 const (
-	// TokenPrefix begins every token, so that one is known where it is found.
-	TokenPrefix = "mr1-"
-	// maxToken is how long a token may be, in bytes.
-	maxToken = 16 << 10
+	// TokenPrefix starts every token, so that people and secret scanners recognize one.
+	TokenPrefix   = "mr1-"
+	maxTokenBytes = 16 << 10
 )
 
-// Token is a certificate that is exchanged for one of its holder's own, with its
-// key, and all else that a newcomer needs to know of the fleet.
+// Token lets a worker or a person join a fleet. It holds a certificate and key that are
+// exchanged for the holder's own certificate, and the fleet's CAs, gossip keys and addresses.
 type Token struct {
 	cert tls.Certificate
 	cas  []*x509.Certificate
-	// gossipKeys are those of the fleet, one a line; nil where it has none.
+	// gossipKeys is the content of the gossip key file, or nil.
 	gossipKeys []byte
 	addresses  Addresses
 }
 
-// Addresses say where a fleet's coordinators are, each as HOST:PORT.
+// Addresses lists a fleet's coordinators, each as HOST:PORT.
 type Addresses struct {
 	Servers []string // for clients
 	Gossip  []string // for joining workers
 }
 
-// written is the encoding of a token, in ASN.1.
-type written struct {
+// encodedToken is the ASN.1 structure of a token.
+type encodedToken struct {
 	Seed, Certificate, Authorities, GossipKeys []byte
 	Addresses                                  Addresses `asn1:"optional"`
 }
 
 // TokenSpec describes a token.
 type TokenSpec struct {
-	// Name is the person's name. Workers choose their own, and Name names the token.
+	// Name is the person's name. In a token for workers it names the token, and each worker
+	// chooses its own name.
 	Name string
 	// Roles and Groups are those of the certificate that the token is exchanged for.
 	Roles  []Role
@@ -62,7 +62,7 @@ type TokenSpec struct {
 
 // NewToken returns a token as text, signed with the key of one of the CAs in ca.Cert.
 func NewToken(ca Authority, spec TokenSpec) (string, error) {
-	c, err := request(spec.Name, spec.Roles, spec.Groups, spec.Valid)
+	c, err := newCertificate(spec.Name, spec.Roles, spec.Groups, spec.Valid)
 	if err != nil {
 		return "", err
 	}
@@ -73,7 +73,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 		c.Subject.OrganizationalUnit[i] = promisePrefix + string(role)
 	}
 	c.Subject.OrganizationalUnit = append(c.Subject.OrganizationalUnit, unitPrefix+string(Newcomer))
-	useFor(c, nil)
+	setKeyUsage(c, nil)
 	signer, err := openIssuer(ca.Cert, ca.Key)
 	if err != nil {
 		return "", err
@@ -82,7 +82,7 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	w := written{Seed: private.Seed(), Addresses: spec.Addresses}
+	w := encodedToken{Seed: private.Seed(), Addresses: spec.Addresses}
 	if slices.Contains(spec.Roles, Worker) {
 		w.GossipKeys = spec.GossipKeys
 	}
@@ -97,21 +97,21 @@ func NewToken(ca Authority, spec TokenSpec) (string, error) {
 		return "", err
 	}
 	token := TokenPrefix + base64.RawURLEncoding.EncodeToString(der)
-	if len(token) > maxToken {
-		return "", fmt.Errorf("the token would have %d bytes, but the limit is %d: remove unused CAs and keys from their files", len(token), maxToken)
+	if len(token) > maxTokenBytes {
+		return "", fmt.Errorf("the token would have %d bytes, but the limit is %d: remove unused CAs and keys from their files", len(token), maxTokenBytes)
 	}
 	return token, nil
 }
 
-// ReadToken reads a token, also one that is over.
+// ReadToken parses a token. It accepts an expired one.
 func ReadToken(text string) (*Token, error) {
 	text = strings.TrimSpace(text)
 	encoded, begins := strings.CutPrefix(text, TokenPrefix)
 	switch {
 	case !begins:
 		return nil, fmt.Errorf("this is not a token: tokens begin with %s (see millrace token create)", TokenPrefix)
-	case len(text) > maxToken:
-		return nil, fmt.Errorf("this is not a token: it has %d bytes, and the limit is %d", len(text), maxToken)
+	case len(text) > maxTokenBytes:
+		return nil, fmt.Errorf("this is not a token: it has %d bytes, and the limit is %d", len(text), maxTokenBytes)
 	}
 	t, err := decode(encoded)
 	if err != nil {
@@ -125,7 +125,7 @@ func decode(encoded string) (*Token, error) {
 	if err != nil {
 		return nil, err
 	}
-	var w written
+	var w encodedToken
 	if rest, err := asn1.Unmarshal(der, &w); err != nil {
 		return nil, err
 	} else if len(rest) > 0 {
@@ -153,44 +153,43 @@ func decode(encoded string) (*Token, error) {
 	return t, nil
 }
 
-// signed says whether one of the authorities that a token names has signed a
-// certificate.
+// signed reports whether one of the token's CAs signed a certificate.
 func (t *Token) signed(c *x509.Certificate) bool {
 	return slices.ContainsFunc(t.cas, func(ca *x509.Certificate) bool {
 		return ca.IsCA && bytes.Equal(ca.RawSubject, c.RawIssuer) && c.CheckSignatureFrom(ca) == nil
 	})
 }
 
-// before says whether a certificate of the same fleet came after the token.
-func (t *Token) before(c *x509.Certificate) bool {
+// predates reports whether the token's fleet issued a certificate, no earlier than the token.
+func (t *Token) predates(c *x509.Certificate) bool {
 	return t.signed(c) && !c.NotBefore.Before(t.cert.Leaf.NotBefore)
 }
 
-// Name is the name in the token: for workers its own, for others theirs.
+// Name returns the token's name (see TokenSpec.Name).
 func (t *Token) Name() string { return t.cert.Leaf.Subject.CommonName }
 
 // Addresses are the coordinators that ran when the token was created. They are empty
 // in a token that was created without a coordinator.
 func (t *Token) Addresses() Addresses { return t.addresses }
 
-// For is nil for a token that promises one of the roles.
+// For checks that the token promises one of the roles.
 func (t *Token) For(roles ...Role) error {
 	promised := rolesIn(t.cert.Leaf, promisePrefix)
 	if slices.ContainsFunc(roles, func(r Role) bool { return slices.Contains(promised, r) }) {
 		return nil
 	}
-	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), list(promised, " and "), list(roles, " or "))
+	return fmt.Errorf("the token %s is for a %s, but a %s token is needed", t.Name(), joinRoles(promised, " and "), joinRoles(roles, " or "))
 }
 
-// over is an error once a token's time has passed.
-func (t *Token) over(now time.Time) error {
+// checkExpiry returns an error if the token has expired.
+func (t *Token) checkExpiry(now time.Time) error {
 	if end := t.cert.Leaf.NotAfter; now.After(end) {
 		return fmt.Errorf("the token %s expired at %s: create another one (millrace token create)", t.Name(), end.Format(time.RFC3339))
 	}
 	return nil
 }
 
-// authorities are the CAs that a token names, in PEM.
+// authorities returns the token's CAs in PEM.
 func (t *Token) authorities() (text []byte) {
 	for _, ca := range t.cas {
 		text = append(text, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: ca.Raw})...)

@@ -39,14 +39,14 @@ func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
 	wantError(t, err, "broken", "was all of it copied")
 	_, err = ReadToken("password")
 	wantError(t, err, "begin with mr1-")
-	_, err = ReadToken(text + strings.Repeat("A", maxToken))
+	_, err = ReadToken(text + strings.Repeat("A", maxTokenBytes))
 	wantError(t, err, "the limit is")
 }
 
-// A token can't be put together of parts of others.
+// A token can't be assembled from parts of other tokens.
 func TestForgedTokens(t *testing.T) {
 	ours, theirs := parts(t, token(t, authority(t), time.Hour)), parts(t, token(t, authority(t), time.Hour))
-	for says, w := range map[string]written{
+	for says, w := range map[string]encodedToken{
 		"does not match":  {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
 		"none of its CAs": {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
 		"wrong size":      {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
@@ -58,11 +58,11 @@ func TestForgedTokens(t *testing.T) {
 	if bytes.Equal(bent, ours.Certificate) {
 		t.Fatal("the certificate does not name its role")
 	}
-	_, err := ReadToken(whole(t, written{ours.Seed, bent, ours.Authorities, nil, Addresses{}}))
+	_, err := ReadToken(whole(t, encodedToken{ours.Seed, bent, ours.Authorities, nil, Addresses{}}))
 	wantError(t, err, "none of its CAs signed it")
 }
 
-func parts(t *testing.T, text string) (w written) {
+func parts(t *testing.T, text string) (w encodedToken) {
 	t.Helper()
 	der, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(text, TokenPrefix))
 	if err == nil {
@@ -74,7 +74,7 @@ func parts(t *testing.T, text string) (w written) {
 	return w
 }
 
-func whole(t *testing.T, w written) string {
+func whole(t *testing.T, w encodedToken) string {
 	t.Helper()
 	der, err := asn1.Marshal(w)
 	if err != nil {
@@ -93,7 +93,7 @@ func TestBadTokensAreNotMade(t *testing.T) {
 		"can't use tokens":    {Coordinator, "g", 0},
 		`the role "newcomer"`: {Newcomer, "g", 0},
 		"the group":           {Client, "", 0},
-		"but the limit is":    {Worker, "g", maxToken},
+		"but the limit is":    {Worker, "g", maxTokenBytes},
 	} {
 		_, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Valid: time.Hour})
 		wantError(t, err, says)

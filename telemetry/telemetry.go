@@ -1,7 +1,6 @@
-// Package telemetry lets others watch a process from outside: figures for Prometheus,
-// profiles, and traces by OpenTelemetry. Where they are served and sent, who may read them,
-// and what that may cost is decided here. Which figures and spans there are is decided by
-// those who know them.
+// Package telemetry exposes a process's Prometheus metrics, Go profiles and OpenTelemetry
+// traces. It decides where they are served or sent, who may read them, and the limits on
+// readers. Other packages define the metrics and spans.
 package telemetry
 
 import (
@@ -24,60 +23,60 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// Addresses are where a process is watched, each HOST:PORT; a port of 0 is chosen. What is
-// empty is not served.
+// Addresses are the HOST:PORT addresses to listen on. Port 0 picks a free port. An empty
+// address disables the endpoint.
 type Addresses struct {
-	// Metrics is where Prometheus reads /metrics: by HTTPS from who shows a certificate of
-	// the fleet's CA, where the process has one itself, and else by HTTP.
+	// Metrics serves /metrics. If the process has a certificate, it uses HTTPS and requires a
+	// client certificate from the fleet's CA. Otherwise it uses HTTP.
 	Metrics string
-	// Profiles is where Go's profiles are, by HTTP.
+	// Profiles serves /debug/pprof/ over HTTP.
 	Profiles string
 }
 
-// What a reader is held to.
+// The limits on clients.
 const (
 	maxReaders     = 16 // requests to one address at a time
 	maxHandshakes  = 32 // connections to one address that have sent no request yet
 	maxHeaderBytes = 16 << 10
-	requestWithin  = 5 * time.Second
-	idleWithin     = 2 * time.Minute
-	// answerWithin is how long an answer may take, beside the time that its reader asks a
-	// profile to go on for.
-	answerWithin = 10 * time.Second
+	readTimeout    = 5 * time.Second
+	idleTimeout    = 2 * time.Minute
+	// writeTimeout limits a response. Package pprof adds the requested duration of a profile.
+	writeTimeout = 10 * time.Second
 )
 
-// Check says what strangers could read, unless insecure says that it is meant.
+// Check validates the addresses. Unless insecure is set, it rejects an address that other
+// machines could read without authentication.
 func (a Addresses) Check(hasTLS, insecure bool) error {
-	var faults []error
+	var errs []error
 	for _, at := range []struct {
-		flag, address, shows, instead string
-		safe                          bool
+		flag, address, exposes, fix string
+		safe                        bool
 	}{
-		{"--metrics", a.Metrics, "how the fleet is", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
-		{"--pprof", a.Profiles, "what the process does, and slow it down", "listen on 127.0.0.1", false},
+		{"--metrics", a.Metrics, "the fleet's metrics", "give --tls-cert, --tls-key and --tls-ca, or listen on 127.0.0.1", hasTLS},
+		{"--pprof", a.Profiles, "the process's profiles and slow it down", "listen on 127.0.0.1", false},
 	} {
 		if at.address == "" {
 			continue
 		}
 		if _, _, err := net.SplitHostPort(at.address); err != nil {
-			faults = append(faults, fmt.Errorf("%s is %q; it must be HOST:PORT, an IPv6 address in brackets", at.flag, at.address))
+			errs = append(errs, fmt.Errorf("%s is %q; it must be HOST:PORT, an IPv6 address in brackets", at.flag, at.address))
 		} else if !at.safe && !insecure && !identity.IsLocal(at.address) {
-			faults = append(faults, fmt.Errorf("%s %s lets everybody who reaches it see %s: %s, or say that it is meant with --insecure",
-				at.flag, at.address, at.shows, at.instead))
+			errs = append(errs, fmt.Errorf("%s %s lets anyone who can reach it read %s: %s, or accept the risk with --insecure",
+				at.flag, at.address, at.exposes, at.fix))
 		}
 	}
-	return errors.Join(faults...)
+	return errors.Join(errs...)
 }
 
-// Server serves what others watch a process by.
+// Server serves metrics and profiles.
 type Server struct {
 	keeper            *identity.Keeper // nil without TLS
 	log               *slog.Logger
-	metrics, profiles net.Listener // nil where there is none
+	metrics, profiles net.Listener // nil if disabled
 }
 
-// Listen binds the addresses, which have passed Check. Keeper has the process's certificate;
-// nil without TLS.
+// Listen binds the addresses, which must have passed Check. The keeper holds the process's
+// certificate, and is nil without TLS.
 func Listen(a Addresses, keeper *identity.Keeper, log *slog.Logger) (*Server, error) {
 	s := &Server{keeper: keeper, log: log}
 	var errMetrics, errProfiles error
@@ -88,7 +87,7 @@ func Listen(a Addresses, keeper *identity.Keeper, log *slog.Logger) (*Server, er
 		return nil, err
 	}
 	if a.Check(keeper != nil, false) != nil {
-		log.Warn("strangers can watch this process, as --insecure says", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
+		log.Warn("metrics or profiles are served without authentication (--insecure)", "metrics", s.MetricsAddr(), "pprof", s.ProfilesAddr())
 	}
 	return s, nil
 }
@@ -104,7 +103,7 @@ func listen(flag, address string) (net.Listener, error) {
 	return listener, nil
 }
 
-// Close gives back the addresses.
+// Close closes the listeners.
 func (s *Server) Close() {
 	for _, listener := range []net.Listener{s.metrics, s.profiles} {
 		if listener != nil {
@@ -113,10 +112,10 @@ func (s *Server) Close() {
 	}
 }
 
-// MetricsAddr is where the figures are, HOST:PORT; empty where there are none.
+// MetricsAddr returns the bound HOST:PORT of the metrics, or "" if they are disabled.
 func (s *Server) MetricsAddr() string { return addressOf(s.metrics) }
 
-// ProfilesAddr is where the profiles are, HOST:PORT; empty where there are none.
+// ProfilesAddr returns the bound HOST:PORT of the profiles, or "" if they are disabled.
 func (s *Server) ProfilesAddr() string { return addressOf(s.profiles) }
 
 func addressOf(l net.Listener) string {
@@ -126,15 +125,14 @@ func addressOf(l net.Listener) string {
 	return l.Addr().String()
 }
 
-// Run serves the figures, and the profiles, until ctx ends, and returns then. It is called
-// once.
-func (s *Server) Run(ctx context.Context, figures ...prometheus.Collector) error {
+// Run serves the metrics and profiles until ctx ends. Call it only once.
+func (s *Server) Run(ctx context.Context, metrics ...prometheus.Collector) error {
 	var serving errgroup.Group
 	if s.metrics != nil {
-		serving.Go(func() error { return s.serve(ctx, s.metrics, s.keeper, s.figures(figures)) })
+		serving.Go(func() error { return s.serve(ctx, s.metrics, s.keeper, s.metricsHandler(metrics)) })
 	}
 	if s.profiles != nil {
-		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profiles()) })
+		serving.Go(func() error { return s.serve(ctx, s.profiles, nil, profilesHandler()) })
 	}
 	err := serving.Wait()
 	<-ctx.Done()
@@ -142,14 +140,14 @@ func (s *Server) Run(ctx context.Context, figures ...prometheus.Collector) error
 }
 
 // serve serves HTTP, or HTTPS if there is a keeper.
-func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Keeper, what http.Handler) error {
+func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Keeper, handler http.Handler) error {
 	limited := connlimit.Listen(at, maxHandshakes, maxReaders, s.log)
 	if at = limited; keeper != nil {
 		at = tls.NewListener(at, keeper.Server())
 	}
 	server := &http.Server{
-		Handler: what, ReadTimeout: requestWithin, WriteTimeout: answerWithin, IdleTimeout: idleWithin, MaxHeaderBytes: maxHeaderBytes,
-		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug), // of strangers, mostly
+		Handler: handler, ReadTimeout: readTimeout, WriteTimeout: writeTimeout, IdleTimeout: idleTimeout, MaxHeaderBytes: maxHeaderBytes,
+		ErrorLog: slog.NewLogLogger(s.log.Handler(), slog.LevelDebug), // mostly failed handshakes
 		ConnState: func(c net.Conn, state http.ConnState) {
 			switch state {
 			case http.StateActive:
@@ -159,7 +157,7 @@ func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Ke
 			}
 		},
 	}
-	server.SetKeepAlivesEnabled(false) // who was thrown out is let in no more
+	server.SetKeepAlivesEnabled(false) // each request needs a handshake, which checks the certificate
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	if err := server.Serve(at); !errors.Is(err, http.ErrServerClosed) {
 		return err
@@ -167,14 +165,14 @@ func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Ke
 	return nil
 }
 
-// figures serves those that are given, and those that every process has.
-func (s *Server) figures(given []prometheus.Collector) http.Handler {
+// metricsHandler serves the given metrics and those that every process has.
+func (s *Server) metricsHandler(given []prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(given...)
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	if s.keeper != nil {
 		registry.MustRegister(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
-			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate ends, in seconds since 1970.",
+			Name: "millrace_certificate_expiry_timestamp_seconds", Help: "When the process's own certificate expires, in seconds since 1970.",
 		}, func() float64 { return float64(s.keeper.Expires().Unix()) }))
 	}
 	mux := http.NewServeMux()
@@ -185,8 +183,8 @@ func (s *Server) figures(given []prometheus.Collector) http.Handler {
 	return mux
 }
 
-// profiles serves Go's profiles, but not the process's command line.
-func profiles() http.Handler {
+// profilesHandler serves Go's profiles. It hides the command line, which may hold secrets.
+func profilesHandler() http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /debug/pprof/", pprof.Index)
 	mux.HandleFunc("GET /debug/pprof/cmdline", http.NotFound)

@@ -32,7 +32,7 @@ func serve(t *testing.T, keeper *identity.Keeper) *Server {
 	return s
 }
 
-// get returns the status of an answer, 0 for none, and its text.
+// get returns a response's status and body. The status is 0 if the request failed.
 func get(t *testing.T, url string, as *tls.Config) (int, string) {
 	t.Helper()
 	client := http.Client{Transport: &http.Transport{TLSClientConfig: as, DisableKeepAlives: true}}
@@ -61,9 +61,8 @@ func TestNothingElseIsServed(t *testing.T) {
 	}
 }
 
-// With a certificate of its own a process shows its figures to those alone who have one of
-// the same CA.
-func TestWhoReadsFigures(t *testing.T) {
+// With TLS, only clients with a certificate from the same CA can read metrics.
+func TestMetricsRequireACertificate(t *testing.T) {
 	keeperOf := func(dir string) *identity.Keeper {
 		if err := identity.MakeCA(dir, time.Hour); err != nil {
 			t.Fatal(err)
@@ -95,7 +94,7 @@ func TestWhoReadsFigures(t *testing.T) {
 	}
 }
 
-func TestWhereStrangersRead(t *testing.T) {
+func TestCheckRejectsExposedAddresses(t *testing.T) {
 	for _, c := range []struct {
 		at            Addresses
 		tls, insecure bool
@@ -103,9 +102,9 @@ func TestWhereStrangersRead(t *testing.T) {
 	}{
 		{at: Addresses{}},
 		{at: Addresses{Metrics: "127.0.0.1:1", Profiles: "[::1]:1"}},
-		{at: Addresses{Metrics: ":1"}, fault: "--metrics :1 lets everybody"},
+		{at: Addresses{Metrics: ":1"}, fault: "--metrics :1 lets anyone"},
 		{at: Addresses{Metrics: "0.0.0.0:1"}, tls: true},
-		{at: Addresses{Profiles: "0.0.0.0:1"}, tls: true, fault: "--pprof 0.0.0.0:1 lets everybody"},
+		{at: Addresses{Profiles: "0.0.0.0:1"}, tls: true, fault: "--pprof 0.0.0.0:1 lets anyone"},
 		{at: Addresses{Metrics: ":1", Profiles: ":1"}, insecure: true},
 		{at: Addresses{Metrics: "here"}, insecure: true, fault: `--metrics is "here"`},
 	} {

@@ -16,32 +16,32 @@ import (
 	"go.opentelemetry.io/otel/trace"
 )
 
-// flushWithin is how long the end of a process waits for the last spans to be sent.
-const flushWithin = 2 * time.Second
+// flushTimeout is how long an exiting process waits for its last spans to be sent.
+const flushTimeout = 2 * time.Second
 
-// SendTraces has the process's spans sent to where OpenTelemetry's own variables say
-// (OTEL_EXPORTER_OTLP_ENDPOINT and so on), by gRPC. Where they say nothing there are no
-// spans. What it returns sends the last ones.
+// SendTraces exports the process's spans over OTLP/gRPC, as configured by OpenTelemetry's
+// environment variables (OTEL_EXPORTER_OTLP_ENDPOINT and others). Without an endpoint, tracing
+// is off. Call flush before the process exits.
 func SendTraces(service, version string, log *slog.Logger) (flush func(), err error) {
 	if os.Getenv("OTEL_EXPORTER_OTLP_ENDPOINT")+os.Getenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT") == "" ||
 		os.Getenv("OTEL_SDK_DISABLED") == "true" || os.Getenv("OTEL_TRACES_EXPORTER") == "none" {
 		return func() {}, nil
 	}
-	exporter, err := otlptracegrpc.New(context.Background()) // connects later
+	exporter, err := otlptracegrpc.New(context.Background()) // connects lazily
 	if err != nil {
 		return nil, fmt.Errorf("send traces: %w", err)
 	}
-	of, err := resource.New(context.Background(), resource.WithTelemetrySDK(), resource.WithHost(),
+	process, err := resource.New(context.Background(), resource.WithTelemetrySDK(), resource.WithHost(),
 		resource.WithAttributes(attribute.String("service.name", service), attribute.String("service.version", version)),
 		resource.WithFromEnv())
 	if err != nil {
-		return nil, fmt.Errorf("say whose traces these are: %w", err)
+		return nil, fmt.Errorf("describe this process for traces: %w", err)
 	}
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("traces are lost", "error", err) }))
-	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(of))
+	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("spans not exported", "error", err) }))
+	provider := sdktrace.NewTracerProvider(sdktrace.WithBatcher(exporter), sdktrace.WithResource(process))
 	otel.SetTracerProvider(provider)
 	return func() {
-		ctx, cancel := context.WithTimeout(context.Background(), flushWithin)
+		ctx, cancel := context.WithTimeout(context.Background(), flushTimeout)
 		defer cancel()
 		if err := provider.Shutdown(ctx); err != nil {
 			otel.Handle(err)
@@ -49,34 +49,34 @@ func SendTraces(service, version string, log *slog.Logger) (flush func(), err er
 	}, nil
 }
 
-// tracerName is what spans are said to come from.
+// tracerName is the instrumentation scope of all spans.
 const tracerName = "github.com/millrace/millrace"
 
-// Begin begins a span, within that of ctx if there is one.
-func Begin(ctx context.Context, name string, about ...attribute.KeyValue) (context.Context, trace.Span) {
-	return otel.Tracer(tracerName).Start(ctx, name, trace.WithAttributes(about...))
+// StartSpan starts a span. It is a child of the span in ctx, or the root of a new trace.
+func StartSpan(ctx context.Context, name string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
+	return otel.Tracer(tracerName).Start(ctx, name, trace.WithAttributes(attributes...))
 }
 
-// Within begins a span within that of ctx, and none where there is none.
-func Within(ctx context.Context, name string, about ...attribute.KeyValue) (context.Context, trace.Span) {
+// StartChildSpan starts a child of the span in ctx. If ctx has no span, it records nothing.
+func StartChildSpan(ctx context.Context, name string, attributes ...attribute.KeyValue) (context.Context, trace.Span) {
 	if !trace.SpanContextFromContext(ctx).IsValid() {
 		return ctx, trace.SpanFromContext(ctx)
 	}
-	return Begin(ctx, name, about...)
+	return StartSpan(ctx, name, attributes...)
 }
 
-// Header is how a span is named to others, as W3C's Trace Context has it.
+// Header is the W3C Trace Context header that identifies a span.
 const Header = "traceparent"
 
-// Name is the name of a ctx's span, for another process; empty where there is none.
-func Name(ctx context.Context) string {
+// TraceParent returns the Header value for the span in ctx, or "" if there is none.
+func TraceParent(ctx context.Context) string {
 	carrier := propagation.MapCarrier{}
 	propagation.TraceContext{}.Inject(ctx, carrier)
 	return carrier[Header]
 }
 
-// Under is ctx within a span of another process, by its name; ctx itself where that is
-// empty, or none.
-func Under(ctx context.Context, name string) context.Context {
-	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{Header: name})
+// WithTraceParent returns a context whose span is the remote one that a Header value
+// identifies. It returns ctx if the value is empty or invalid.
+func WithTraceParent(ctx context.Context, parent string) context.Context {
+	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier{Header: parent})
 }

@@ -56,7 +56,7 @@ func (r *remote) start(ctx context.Context) (err error) {
 }
 
 func (r *remote) send(ctx context.Context) (*pb.Job, error) {
-	ctx, span := telemetry.Begin(ctx, "submit")
+	ctx, span := telemetry.StartSpan(ctx, "submit")
 	defer span.End()
 	options := append(r.ask.options(), r.out.rereading)
 	if r.along != nil {

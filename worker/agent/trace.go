@@ -32,7 +32,7 @@ func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*p
 	if r.job.GetTrace() == "" || !isTraced(r.lease) {
 		return ctx, func(*pb.Outcome) {}
 	}
-	ctx, span := telemetry.Within(telemetry.Under(ctx, r.job.GetTrace()), "lease",
+	ctx, span := telemetry.StartChildSpan(telemetry.WithTraceParent(ctx, r.job.GetTrace()), "lease",
 		attribute.String("millrace.job", r.job.GetJobId()), attribute.String("millrace.kind", api.ShortName(r.lease.GetKind())),
 		attribute.String("millrace.stage", r.job.GetStage().GetName()), attribute.Int64("millrace.batch", int64(r.lease.GetBatch())),
 		attribute.Int64("millrace.attempt", int64(r.lease.GetAttempt())), attribute.String("millrace.worker", a.config.Name))

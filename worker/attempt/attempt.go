@@ -231,7 +231,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		letters.abandon()
 		return err
 	}
-	_, writing := telemetry.Within(ctx, "write")
+	_, writing := telemetry.StartChildSpan(ctx, "write")
 	defer writing.End()
 	if outcome.Letters, err = letters.finish(); err != nil {
 		out.Abandon()

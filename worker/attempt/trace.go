@@ -16,7 +16,7 @@ import (
 // each: they overlap, since a step processes what is read while more is read.
 func run(ctx context.Context, a *processor.Attempt, links []chain.Link, in processor.Input, out processor.Output) error {
 	defer traceReading(ctx, a)()
-	ctx, span := telemetry.Within(ctx, "process")
+	ctx, span := telemetry.StartChildSpan(ctx, "process")
 	defer span.End()
 	return chain.Run(ctx, a, links, in, out)
 }
@@ -24,7 +24,7 @@ func run(ctx context.Context, a *processor.Attempt, links []chain.Link, in proce
 // traceReading begins a span that ends where the attempt has read its last record. What it
 // returns is called once nothing more is read.
 func traceReading(ctx context.Context, a *processor.Attempt) (over func()) {
-	_, span := telemetry.Within(ctx, "read")
+	_, span := telemetry.StartChildSpan(ctx, "read")
 	if !span.IsRecording() {
 		return func() {}
 	}

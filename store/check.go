@@ -13,27 +13,26 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// ErrUnfit is what Check and Race say of a store that broke a promise: trying it
-// again would be luck. Any other error of theirs may pass.
+// ErrUnfit means that Check or Race saw the storage violate a guarantee of Store. Don't retry:
+// a second run could pass by luck. Their other errors may be transient.
 var ErrUnfit = errors.New("this storage is unsuitable as a store")
 
 const (
-	checks         = "check" // the folder of objects that are made to test the store
-	staleAfter     = 24 * time.Hour
-	removedAtATime = 32
+	checkFolder        = "check" // the folder for the objects of Check and Race
+	staleAfter         = 24 * time.Hour
+	checkDeletesAtOnce = 32
 )
 
-// Check finds out whether a store keeps its promises, as far as one process can:
-// whether it excludes others, Race finds out. It takes some 500 requests, and
-// leaves nothing.
+// Check tests the guarantees of Store, as far as one process can. Race tests atomic creation
+// across processes. Check takes about 500 requests and deletes its objects.
 func Check(ctx context.Context, s Store) error {
-	t := trial{Under(s, checks+"/"+rand.Text())}
+	t := trial{Under(s, checkFolder+"/"+rand.Text())}
 	for _, step := range []func() error{
-		func() error { return t.one(ctx) },
-		func() error { return t.second(ctx) },
-		func() error { return t.rivals(ctx) },
-		func() error { return sweep(ctx, s) },
-		func() error { return clean(ctx, t) },
+		func() error { return t.createOnce(ctx) },
+		func() error { return t.createAgain(ctx) },
+		func() error { return t.createConcurrently(ctx) },
+		func() error { return deleteStale(ctx, s) },
+		func() error { return deleteAndVerify(ctx, t) },
 	} {
 		if err := step(); err != nil {
 			return fmt.Errorf("test the store: %w", err)
@@ -42,37 +41,38 @@ func Check(ctx context.Context, s Store) error {
 	return nil
 }
 
+// trial runs the steps of Check in a folder of its own.
 type trial struct{ Store }
 
-// one creates an object, and looks at it in all ways.
-func (t trial) one(ctx context.Context) error {
+// createOnce creates an object, reads it and lists it.
+func (t trial) createOnce(ctx context.Context) error {
 	if err := t.Create(ctx, "one", strings.NewReader("first")); err != nil {
 		return err
 	}
-	if err := t.holds(ctx, "one", "first"); err != nil {
+	if err := t.expectContent(ctx, "one", "first"); err != nil {
 		return err
 	}
-	all, err := list(ctx, t)
+	all, err := listAll(ctx, t)
 	if err == nil && (len(all) != 1 || all[0].Name != "one" || all[0].Size != 5) {
 		return fmt.Errorf("%w: it doesn't list an object that was just created", ErrUnfit)
 	}
 	return err
 }
 
-// second tries to create it again.
-func (t trial) second(ctx context.Context) error {
+// createAgain checks that the object can't be overwritten.
+func (t trial) createAgain(ctx context.Context) error {
 	err := t.Create(ctx, "one", strings.NewReader("second"))
 	if err == nil {
-		return fmt.Errorf("%w: it lets an object be created that exists", ErrUnfit)
+		return fmt.Errorf("%w: it overwrote an existing object", ErrUnfit)
 	} else if !errors.Is(err, ErrExists) {
 		return err
 	}
-	return t.holds(ctx, "one", "first")
+	return t.expectContent(ctx, "one", "first")
 }
 
-// rivals race as two processes would, which shows most stores that look first
-// whether a name is free, and take it then.
-func (t trial) rivals(ctx context.Context) error {
+// createConcurrently runs both sides of Race in this process. That catches most stores whose
+// Create checks for the name and then writes, in two steps.
+func (t trial) createConcurrently(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	for range 2 {
 		group.Go(func() error { return race(ctx, Under(t, "race")) })
@@ -80,25 +80,25 @@ func (t trial) rivals(ctx context.Context) error {
 	return group.Wait()
 }
 
-func (t trial) holds(ctx context.Context, name, want string) error {
+func (t trial) expectContent(ctx context.Context, name, want string) error {
 	r, err := t.Read(ctx, name, 0, -1)
 	if errors.Is(err, ErrMissing) {
-		return fmt.Errorf("%w: it lacks an object that was just created", ErrUnfit)
+		return fmt.Errorf("%w: it can't find an object that was just created", ErrUnfit)
 	} else if err != nil {
 		return err
 	}
 	defer r.Close()
 	data, err := io.ReadAll(r)
 	if err == nil && string(data) != want {
-		return fmt.Errorf("%w: an object holds %q, and was created with %q", ErrUnfit, data, want)
+		return fmt.Errorf("%w: an object contains %q, but was created with %q", ErrUnfit, data, want)
 	}
 	return err
 }
 
-// sweep deletes what tests left that were broken off. The newest object is this
-// test's own, and tells the store's time.
-func sweep(ctx context.Context, s Store) error {
-	all, err := list(ctx, Under(s, checks))
+// deleteStale deletes the objects of interrupted checks. It takes the store's current time
+// from the newest object, which this check has just created.
+func deleteStale(ctx context.Context, s Store) error {
+	all, err := listAll(ctx, Under(s, checkFolder))
 	if err != nil {
 		return err
 	}
@@ -109,26 +109,26 @@ func sweep(ctx context.Context, s Store) error {
 		}
 	}
 	old := slices.DeleteFunc(all, func(o Object) bool { return now.Sub(o.Changed) < staleAfter })
-	return remove(ctx, Under(s, checks), old)
+	return deleteObjects(ctx, Under(s, checkFolder), old)
 }
 
-// clean deletes all objects of a test.
-func clean(ctx context.Context, s Store) error {
-	all, err := list(ctx, s)
+// deleteAndVerify deletes all objects and checks that they are gone.
+func deleteAndVerify(ctx context.Context, s Store) error {
+	all, err := listAll(ctx, s)
 	if err != nil {
 		return err
 	}
-	if err := remove(ctx, s, all); err != nil {
+	if err := deleteObjects(ctx, s, all); err != nil {
 		return err
 	}
-	left, err := list(ctx, s)
+	left, err := listAll(ctx, s)
 	if err == nil && len(left) > 0 {
 		return fmt.Errorf("%w: it still has an object that was deleted", ErrUnfit)
 	}
 	return err
 }
 
-func list(ctx context.Context, s Store) (all []Object, err error) {
+func listAll(ctx context.Context, s Store) (all []Object, err error) {
 	for o, err := range s.List(ctx, "", "") {
 		if err != nil {
 			return nil, err
@@ -138,9 +138,9 @@ func list(ctx context.Context, s Store) (all []Object, err error) {
 	return all, nil
 }
 
-func remove(ctx context.Context, s Store, all []Object) error {
+func deleteObjects(ctx context.Context, s Store, all []Object) error {
 	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(removedAtATime)
+	group.SetLimit(checkDeletesAtOnce)
 	for _, o := range all {
 		group.Go(func() error { return s.Delete(ctx, o.Name) })
 	}

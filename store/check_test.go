@@ -15,19 +15,19 @@ import (
 	"github.com/millrace/millrace/store/storetest"
 )
 
-// liar is a store that breaks one promise.
+// liar is a store that violates one guarantee.
 type liar struct {
 	*store.Memory
-	overwrites bool // what exists
-	looksFirst bool // whether a name is free, and takes it a while later
-	forgets    bool // what was created
+	overwrites  bool // Create replaces an existing object
+	checksFirst bool // Create checks for the name, and writes later
+	forgets     bool // Create loses the object
 }
 
 func (l liar) Create(ctx context.Context, name string, content io.Reader) error {
 	_, err := l.Memory.Read(ctx, name, 0, 0)
 	free := errors.Is(err, store.ErrMissing)
 	<-time.After(20 * time.Millisecond)
-	if l.overwrites || l.looksFirst && free {
+	if l.overwrites || l.checksFirst && free {
 		l.Memory.Delete(ctx, name) //nolint:errcheck // it can't fail
 	}
 	if err := l.Memory.Create(ctx, name, content); err != nil || !l.forgets {
@@ -37,7 +37,7 @@ func (l liar) Create(ctx context.Context, name string, content io.Reader) error 
 }
 
 func TestCheckFindsLiars(t *testing.T) {
-	for _, l := range []liar{{overwrites: true}, {looksFirst: true}, {forgets: true}} {
+	for _, l := range []liar{{overwrites: true}, {checksFirst: true}, {forgets: true}} {
 		synctest.Test(t, func(t *testing.T) {
 			l.Memory = store.NewMemory()
 			if err := store.Check(t.Context(), l); !errors.Is(err, store.ErrUnfit) {
@@ -47,8 +47,8 @@ func TestCheckFindsLiars(t *testing.T) {
 	}
 }
 
-// What broken tests left goes with a later one.
-func TestCheckSweeps(t *testing.T) {
+// Check deletes the old objects of interrupted checks.
+func TestCheckDeletesStaleObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := store.NewMemory()
 		for _, name := range []string{"check/old/one", "log/1", "check/young/one"} {
@@ -80,7 +80,7 @@ func race(ctx context.Context, a, b store.Store) error {
 	return errors.Join(errs...)
 }
 
-// split excludes others within one process only, as gocloud's folders do.
+// split makes Create atomic only within one process, as gocloud's folder store does.
 type split struct {
 	store.Store
 	mine map[string]bool
@@ -124,8 +124,8 @@ func TestRaceAlone(t *testing.T) {
 	})
 }
 
-// Nobody calls a store unfit that only fails now and then.
-func TestFaultsAreNoLies(t *testing.T) {
+// Transient errors never make a store unfit.
+func TestTransientErrorsAreNotUnfit(t *testing.T) {
 	ended := map[bool]int{}
 	for seed := range uint64(50) {
 		synctest.Test(t, func(t *testing.T) {

@@ -17,83 +17,83 @@ import (
 	"time"
 )
 
-// Folder is a store in a folder, which several machines may have mounted. An
-// object is a file: it is written aside, synced, and linked to its name, which
-// only one can do. The whole folder must lie on one file system with hard links.
+// Folder is a store in a folder, which several machines may share. Each object is a file.
+// Create writes a temporary file, syncs it, and hard-links it to the object's name, which
+// fails if the name exists. The whole folder must be on one file system that has hard links.
 type Folder struct {
 	root   *os.Root
 	synced bool
 
-	mu    sync.Mutex
-	known map[string]bool // folders whose own names would survive a crash
+	mu      sync.Mutex
+	durable map[string]bool // folders whose directory entries are known to be durable
 }
 
 var _ Store = (*Folder)(nil)
 
 const (
-	aside     = ".aside" // where objects are written; no object's name has such a part
-	leftAfter = 15 * time.Minute
-	maxKnown  = 10_000
-	maxTries  = 100 // to make a folder that others remove
+	tempFolder        = ".aside" // holds temporary files; not a valid object name
+	abandonedAfter    = 15 * time.Minute
+	maxDurableFolders = 10_000
+	maxLinkTries      = 100 // of link, whose folder a concurrent Delete can remove
 )
 
-// OpenFolder opens a store in a folder, which is made if only it is missing.
+// OpenFolder opens a store in a folder. It creates the folder, but not its parent.
 func OpenFolder(path string) (*Folder, error) { return openFolder(path, true) }
 
-// OpenScratch opens a store in a folder for what need not survive a crash of the
-// machine, only one of the process: it waits for no disk.
+// OpenScratch is OpenFolder without syncs. Its objects survive a crash of the process, but not
+// of the machine.
 func OpenScratch(path string) (*Folder, error) { return openFolder(path, false) }
 
 func openFolder(path string, synced bool) (*Folder, error) {
-	made := os.Mkdir(path, 0o700)
-	if made != nil && !errors.Is(made, fs.ErrExist) {
-		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", made)
+	errMkdir := os.Mkdir(path, 0o700)
+	if errMkdir != nil && !errors.Is(errMkdir, fs.ErrExist) {
+		return nil, fmt.Errorf("open the store: %w; the parent folder must exist", errMkdir)
 	}
 	root, err := os.OpenRoot(path)
 	if err != nil {
 		return nil, fmt.Errorf("open the store: %w", err)
 	}
-	f := &Folder{root: root, synced: synced, known: map[string]bool{}}
-	if made == nil {
+	f := &Folder{root: root, synced: synced, durable: map[string]bool{}}
+	if errMkdir == nil {
 		err = f.sync(os.Open, filepath.Dir(path))
 	}
-	if err = cmp.Or(err, f.tidy()); err != nil {
+	if err = cmp.Or(err, f.prepare()); err != nil {
 		root.Close()
 		return nil, fmt.Errorf("open the store %s: %w", path, err)
 	}
 	return f, nil
 }
 
-// tidy removes what crashed processes left half written. It goes by the file
-// system's own clock. What a living process loses by it, because it wrote nothing
-// for so long, is a Create that fails.
-func (f *Folder) tidy() error {
-	if err := f.root.Mkdir(aside, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
+// prepare checks that the file system has hard links, and removes the temporary files of
+// crashed processes. It measures their age by the file system's clock. If it removes the file
+// of a live but stalled writer, that writer's Create fails.
+func (f *Folder) prepare() error {
+	if err := f.root.Mkdir(tempFolder, 0o777); err != nil && !errors.Is(err, fs.ErrExist) {
 		return err
 	}
-	probe, err := f.write(context.Background(), strings.NewReader(""))
+	probe, err := f.writeTemp(context.Background(), strings.NewReader(""))
 	if err != nil {
 		return err
 	}
-	defer f.root.Remove(probe.name) //nolint:errcheck // what is left is removed by the next
+	defer f.root.Remove(probe.name) //nolint:errcheck // a later prepare removes leftovers
 	linked := probe.name + "-linked"
 	if err := f.root.Link(probe.name, linked); err != nil {
 		return fmt.Errorf("its file system has no hard links, which a store needs: %w", err)
 	}
 	f.root.Remove(linked) //nolint:errcheck // as above
-	left, err := fs.ReadDir(f.root.FS(), aside)
-	for _, entry := range left {
-		if info, err := entry.Info(); err == nil && probe.info.ModTime().Sub(info.ModTime()) > leftAfter {
-			f.root.Remove(path.Join(aside, entry.Name())) //nolint:errcheck // as above
+	entries, err := fs.ReadDir(f.root.FS(), tempFolder)
+	for _, entry := range entries {
+		if info, err := entry.Info(); err == nil && probe.info.ModTime().Sub(info.ModTime()) > abandonedAfter {
+			f.root.Remove(path.Join(tempFolder, entry.Name())) //nolint:errcheck // as above
 		}
 	}
 	return err
 }
 
-// Path is where an object lies as a file, which nobody may change.
+// Path returns the path of an object's file. The caller must not modify the file.
 func (f *Folder) Path(name string) string { return filepath.Join(f.root.Name(), name) }
 
-// Create makes an object.
+// Create implements Store.
 func (f *Folder) Create(ctx context.Context, name string, content io.Reader) error {
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
@@ -105,20 +105,20 @@ func (f *Folder) Create(ctx context.Context, name string, content io.Reader) err
 }
 
 func (f *Folder) create(ctx context.Context, name string, content io.Reader) error {
-	file, err := f.write(ctx, f.guard(name, content))
+	file, err := f.writeTemp(ctx, f.guard(name, content))
 	if err != nil {
 		return err
 	}
-	defer f.root.Remove(file.name) //nolint:errcheck // tidy finds it
+	defer f.root.Remove(file.name) //nolint:errcheck // prepare removes leftovers
 	return f.publish(file, name)
 }
 
-// publish makes a file an object, and what its folder holds last, also for those
-// who only learn that the object exists.
-func (f *Folder) publish(file written, name string) error {
+// publish links a temporary file to an object's name and syncs the folder. It also syncs
+// before it returns ErrExists, because the winner may not have synced yet.
+func (f *Folder) publish(file tempFile, name string) error {
 	err := f.link(file.name, name)
 	switch {
-	case errors.Is(err, fs.ErrExist) && f.is(name, file.info):
+	case errors.Is(err, fs.ErrExist) && f.isSameFile(name, file.info):
 		err = nil
 	case errors.Is(err, fs.ErrExist):
 		err = ErrExists
@@ -128,32 +128,32 @@ func (f *Folder) publish(file written, name string) error {
 	return cmp.Or(f.sync(f.root.Open, path.Dir(name)), err)
 }
 
-// is says whether an object is a file. When the reply to a link is lost, an NFS
-// client asks again, and meets its own.
-func (f *Folder) is(name string, file fs.FileInfo) bool {
+// isSameFile reports whether an object is the given file. If the reply to a link is lost, the
+// NFS client retries and gets EEXIST for its own link.
+func (f *Folder) isSameFile(name string, file fs.FileInfo) bool {
 	there, err := f.root.Lstat(name)
 	return err == nil && os.SameFile(there, file)
 }
 
-// written is a file without its object's name.
-type written struct {
+// tempFile is a complete file that isn't linked to an object's name yet.
+type tempFile struct {
 	name string
 	info fs.FileInfo
 }
 
-// write puts content into a new file aside, and syncs it.
-func (f *Folder) write(ctx context.Context, content io.Reader) (written, error) {
-	name := path.Join(aside, rand.Text())
+// writeTemp writes and syncs a new temporary file.
+func (f *Folder) writeTemp(ctx context.Context, content io.Reader) (tempFile, error) {
+	name := path.Join(tempFolder, rand.Text())
 	file, err := f.root.OpenFile(name, os.O_CREATE|os.O_EXCL|os.O_WRONLY, 0o666)
 	if err != nil {
-		return written{}, err
+		return tempFile{}, err
 	}
-	info, err := f.fill(file, during{ctx, content})
+	info, err := f.fill(file, contextReader{ctx, content})
 	if err = cmp.Or(err, file.Close()); err != nil {
-		f.root.Remove(name) //nolint:errcheck // tidy finds it
-		return written{}, err
+		f.root.Remove(name) //nolint:errcheck // prepare removes leftovers
+		return tempFile{}, err
 	}
-	return written{name, info}, nil
+	return tempFile{name, info}, nil
 }
 
 func (f *Folder) fill(file *os.File, content io.Reader) (fs.FileInfo, error) {
@@ -167,25 +167,25 @@ func (f *Folder) fill(file *os.File, content io.Reader) (fs.FileInfo, error) {
 	return file.Stat()
 }
 
-// link gives a file the name of an object. The folder may vanish meanwhile:
-// Delete removes empty ones.
+// link creates an object's folder and links a file into it. It retries if a concurrent Delete
+// removes the empty folder in between.
 func (f *Folder) link(file, name string) error {
 	for tries := 1; ; tries++ {
 		err := f.makeFolder(path.Dir(name))
 		if err == nil {
 			err = f.root.Link(file, name)
 		}
-		if !errors.Is(err, fs.ErrNotExist) || tries == maxTries {
+		if !errors.Is(err, fs.ErrNotExist) || tries == maxLinkTries {
 			return err
 		}
-		f.forget()
+		f.forgetDurable()
 	}
 }
 
-// makeFolder makes a folder and those above it. One that is there may be so new
-// that its name would not survive a crash, so all are synced once.
+// makeFolder durably creates a folder and its parents. It also syncs existing folders once,
+// because the process that created them may not have done so yet.
 func (f *Folder) makeFolder(name string) error {
-	if name == "." || f.knows(name) {
+	if name == "." || f.isDurable(name) {
 		return nil
 	}
 	if err := f.makeFolder(path.Dir(name)); err != nil {
@@ -199,27 +199,27 @@ func (f *Folder) makeFolder(name string) error {
 	}
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if len(f.known) == maxKnown {
-		clear(f.known)
+	if len(f.durable) == maxDurableFolders {
+		clear(f.durable)
 	}
-	f.known[name] = true
+	f.durable[name] = true
 	return nil
 }
 
-func (f *Folder) knows(folder string) bool {
+func (f *Folder) isDurable(folder string) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.known[folder]
+	return f.durable[folder]
 }
 
-func (f *Folder) forget() {
+func (f *Folder) forgetDurable() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	clear(f.known)
+	clear(f.durable)
 }
 
-// sync makes the names in a folder last. Windows can't, and its file system
-// writes such changes in their order.
+// sync makes a folder's entries durable. Windows can't sync a folder, but its file system
+// persists such changes in order.
 func (f *Folder) sync(open func(string) (*os.File, error), name string) error {
 	if !f.synced || runtime.GOOS == "windows" {
 		return nil
@@ -231,7 +231,7 @@ func (f *Folder) sync(open func(string) (*os.File, error), name string) error {
 	return cmp.Or(folder.Sync(), folder.Close())
 }
 
-// Read returns a part of an object.
+// Read implements Store.
 func (f *Folder) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	file, err := f.open(name)
 	if err == nil {
@@ -255,8 +255,8 @@ func (f *Folder) open(name string) (*os.File, error) {
 	}
 	file, err := f.root.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
-		// An NFS client remembers for up to a minute that a name was missing, unless
-		// its folder is opened.
+		// An NFS client caches a failed lookup for up to a minute. Opening the folder
+		// revalidates the cache.
 		if folder, err := f.root.Open(path.Dir(name)); err == nil {
 			folder.Close()
 		}
@@ -268,7 +268,7 @@ func (f *Folder) open(name string) (*os.File, error) {
 	return file, err
 }
 
-// Delete removes an object, and the folders that it leaves empty.
+// Delete implements Store. It also removes folders that become empty.
 func (f *Folder) Delete(_ context.Context, name string) error {
 	err := CheckName(name)
 	if err == nil {
@@ -283,18 +283,18 @@ func (f *Folder) Delete(_ context.Context, name string) error {
 	return nil
 }
 
-// Close lets go of the folder.
+// Close implements Store.
 func (f *Folder) Close() error { return f.root.Close() }
 
-// during reads until its context ends.
-type during struct {
+// contextReader is a reader that fails once its context ends.
+type contextReader struct {
 	ctx context.Context
 	io.Reader
 }
 
-func (d during) Read(p []byte) (int, error) {
-	if err := d.ctx.Err(); err != nil {
+func (r contextReader) Read(p []byte) (int, error) {
+	if err := r.ctx.Err(); err != nil {
 		return 0, err
 	}
-	return d.Reader.Read(p)
+	return r.Reader.Read(p)
 }

@@ -11,8 +11,7 @@ import (
 	"strings"
 )
 
-// List returns objects by their names. What else lies in the folder and has no
-// name that an object could have is passed over.
+// List implements Store. It ignores files whose names are not valid object names.
 func (f *Folder) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		l := lister{f.root.FS(), prefix, after, yield}
@@ -28,13 +27,13 @@ type lister struct {
 	yield         func(Object, error) bool
 }
 
-// folder lists what lies in a folder, and says whether more is wanted.
+// folder lists a folder recursively. It returns false to stop the listing.
 func (l lister) folder(ctx context.Context, name string) bool {
 	entries, err := fs.ReadDir(l.files, name)
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		return errors.Is(err, fs.ErrNotExist) || l.yield(Object{}, err) && false
 	}
-	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(ordered(a), ordered(b)) })
+	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return strings.Compare(sortKey(a), sortKey(b)) })
 	for _, entry := range entries {
 		if CheckName(entry.Name()) == nil && !l.entry(ctx, path.Join(name, entry.Name()), entry) {
 			return false
@@ -43,9 +42,9 @@ func (l lister) folder(ctx context.Context, name string) bool {
 	return true
 }
 
-// ordered is what an entry's place depends on: the names in a folder go on with
-// a slash, which comes after a dash and before a letter.
-func ordered(entry fs.DirEntry) string {
+// sortKey orders entries as their objects' full names are ordered. A folder's name continues
+// with a slash, which sorts after "-" and before the letters.
+func sortKey(entry fs.DirEntry) string {
 	if entry.IsDir() {
 		return entry.Name() + "/"
 	}
@@ -63,7 +62,7 @@ func (l lister) entry(ctx context.Context, name string, entry fs.DirEntry) bool 
 		return true
 	}
 	info, err := entry.Info()
-	if errors.Is(err, fs.ErrNotExist) { // it was just deleted
+	if errors.Is(err, fs.ErrNotExist) { // deleted concurrently
 		return true
 	} else if err != nil {
 		return l.yield(Object{}, err) && false

@@ -6,17 +6,16 @@ import (
 	"testing"
 )
 
-// Whoever links his file again, since the reply was lost, has created the object;
-// somebody else has not.
+// Linking the same file again succeeds, as after a lost NFS reply. Linking another file fails.
 func TestLinkedTwice(t *testing.T) {
 	f, err := OpenFolder(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer f.Close()
-	var files [2]written
+	var files [2]tempFile
 	for i := range files {
-		if files[i], err = f.write(t.Context(), strings.NewReader("x")); err != nil {
+		if files[i], err = f.writeTemp(t.Context(), strings.NewReader("x")); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -14,34 +14,34 @@ import (
 	"time"
 )
 
-// Memory is a store that lives as long as its process.
+// Memory is a store in the memory of one process.
 type Memory struct {
 	mu      sync.Mutex
-	objects map[string]kept
+	objects map[string]memoryObject
 }
 
-type kept struct {
-	data    pieces
+type memoryObject struct {
+	data    chunks
 	changed time.Time
 }
 
-// pieces are the content of an object as it came: to join them would copy it again.
-type pieces [][]byte
+// chunks holds an object's content as it was written, because joining it would copy it again.
+type chunks [][]byte
 
-// Write keeps a copy of p.
-func (s *pieces) Write(p []byte) (int, error) {
+// Write appends a copy of p.
+func (s *chunks) Write(p []byte) (int, error) {
 	*s = append(*s, bytes.Clone(p))
 	return len(p), nil
 }
 
-func (s pieces) size() (n int64) {
+func (s chunks) size() (n int64) {
 	for _, p := range s {
 		n += int64(len(p))
 	}
 	return n
 }
 
-func (s pieces) reader() io.Reader {
+func (s chunks) reader() io.Reader {
 	readers := make([]io.Reader, len(s))
 	for i, p := range s {
 		readers[i] = bytes.NewReader(p)
@@ -52,32 +52,32 @@ func (s pieces) reader() io.Reader {
 var _ Store = (*Memory)(nil)
 
 // NewMemory returns an empty store.
-func NewMemory() *Memory { return &Memory{objects: map[string]kept{}} }
+func NewMemory() *Memory { return &Memory{objects: map[string]memoryObject{}} }
 
-// Create makes an object.
+// Create implements Store.
 func (m *Memory) Create(ctx context.Context, name string, content io.Reader) error {
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	var data pieces
+	var data chunks
 	_, err := io.Copy(&data, content)
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		return fmt.Errorf("create %s: %w", name, err)
 	}
-	return m.keep(name, data)
+	return m.insert(name, data)
 }
 
-func (m *Memory) keep(name string, data pieces) error {
+func (m *Memory) insert(name string, data chunks) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if _, ok := m.objects[name]; ok {
 		return fmt.Errorf("create %s: %w", name, ErrExists)
 	}
-	m.objects[name] = kept{data, time.Now()}
+	m.objects[name] = memoryObject{data, time.Now()}
 	return nil
 }
 
-// Read returns a part of an object.
+// Read implements Store.
 func (m *Memory) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -95,7 +95,7 @@ func (m *Memory) Read(_ context.Context, name string, offset, length int64) (io.
 	return io.NopCloser(from), nil
 }
 
-// List returns objects by their names.
+// List implements Store.
 func (m *Memory) List(_ context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		for _, o := range m.list(prefix, after) {
@@ -119,13 +119,13 @@ func (m *Memory) list(prefix, after string) []Object {
 	return found
 }
 
-// Delete removes an object.
+// Delete implements Store.
 func (m *Memory) Delete(_ context.Context, name string) error {
 	m.drop(name)
 	return nil
 }
 
-// drop removes an object, and returns how many bytes it had.
+// drop removes an object and returns its size in bytes.
 func (m *Memory) drop(name string) int64 {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -11,100 +11,100 @@ import (
 	"time"
 )
 
-// Race is one side of a test that no process can do alone: two create the same
-// objects at once, and of each exactly one may succeed. Both call it at about the
-// same time with the same name, which nobody used before, and both learn how it
-// ended. It waits for the other side until ctx ends.
+// Race tests that Create is atomic across two processes: both create the same objects
+// concurrently, and only one may succeed for each object. Both processes call Race at about
+// the same time with the same, unused name, and both get the result. Race waits for the other
+// process until ctx ends.
 func Race(ctx context.Context, s Store, name string) error {
-	if err := race(ctx, Under(s, checks+"/"+name)); err != nil {
+	if err := race(ctx, Under(s, checkFolder+"/"+name)); err != nil {
 		return fmt.Errorf("test concurrent writes to the store: %w", err)
 	}
 	return nil
 }
 
-// race races for objects in a part of the store that is there for nothing else.
+// race runs one side of Race in a store that holds no other objects.
 func race(ctx context.Context, s Store) error { return racer{s, rand.Text()}.run(ctx) }
 
 type racer struct {
 	Store
-	me string
+	id string
 }
 
-// raced is how many objects are created. Of stores that look first whether a name
-// is free, and take it then, this finds nearly all.
-const raced = 128
+// raceObjects is the number of contested objects. It is enough to catch nearly every store
+// whose Create checks for the name and then writes, in two steps.
+const raceObjects = 128
 
-// glance is how often a side looks for the other one: what comes next is to
-// happen at the same time.
-const glance = 10 * time.Millisecond
+// racePollInterval is short, so that both sides start their creates at almost the same time.
+const racePollInterval = 10 * time.Millisecond
 
-// How a create ended, as it is told to the other side.
+// The outcomes of a Create, as the two sides exchange them.
 const (
-	made    = 'm'
-	existed = 'e'
-	unclear = '?'
+	outcomeCreated = 'm'
+	outcomeExisted = 'e'
+	outcomeUnknown = '?'
 )
 
 func (r racer) run(ctx context.Context) error {
-	if _, err := r.swap(ctx, "here", ""); err != nil {
+	if _, err := r.exchange(ctx, "here", ""); err != nil {
 		return err
 	}
 	mine, err := r.create(ctx)
 	if err != nil {
 		return err
 	}
-	theirs, err := r.swap(ctx, "ended", mine)
+	theirs, err := r.exchange(ctx, "ended", mine)
 	if err != nil {
 		return err
 	}
-	if err := judge(mine, theirs); err != nil {
+	if err := compareOutcomes(mine, theirs); err != nil {
 		return err
 	}
 	return r.leave(ctx)
 }
 
-// create tries to create all objects, and returns how each ended.
+// create tries to create all objects, and returns one outcome for each.
 func (r racer) create(ctx context.Context) (string, error) {
-	ends, errs := make([]byte, raced), make([]error, raced)
+	outcomes, errs := make([]byte, raceObjects), make([]error, raceObjects)
 	var group sync.WaitGroup
-	for i := range ends {
+	for i := range outcomes {
 		group.Go(func() {
-			errs[i] = r.Create(ctx, fmt.Sprintf("object/%d", i), strings.NewReader(r.me))
+			errs[i] = r.Create(ctx, fmt.Sprintf("object/%d", i), strings.NewReader(r.id))
 			switch {
 			case errs[i] == nil:
-				ends[i] = made
+				outcomes[i] = outcomeCreated
 			case errors.Is(errs[i], ErrExists):
-				ends[i] = existed
+				outcomes[i] = outcomeExisted
 			default:
-				ends[i] = unclear
+				outcomes[i] = outcomeUnknown
 			}
 		})
 	}
 	group.Wait()
-	if strings.Trim(string(ends), string(unclear)) == "" {
+	if strings.Trim(string(outcomes), string(outcomeUnknown)) == "" {
 		return "", errors.Join(errs...)
 	}
-	return string(ends), nil
+	return string(outcomes), nil
 }
 
-func judge(mine, theirs string) error {
+// compareOutcomes checks that no object had two winners or two losers.
+func compareOutcomes(mine, theirs string) error {
 	if len(mine) != len(theirs) {
 		return errors.New("the other side runs another version: update it")
 	}
 	for i := range mine {
 		switch {
-		case mine[i] == made && theirs[i] == made:
-			return fmt.Errorf("%w: it told two processes that they created one object", ErrUnfit)
-		case mine[i] == existed && theirs[i] == existed:
-			return fmt.Errorf("%w: it told two processes that an object exists which none of them could create", ErrUnfit)
+		case mine[i] == outcomeCreated && theirs[i] == outcomeCreated:
+			return fmt.Errorf("%w: two processes both created the same object", ErrUnfit)
+		case mine[i] == outcomeExisted && theirs[i] == outcomeExisted:
+			return fmt.Errorf("%w: it reported to both of two processes that the other had created an object", ErrUnfit)
 		}
 	}
 	return nil
 }
 
-// swap tells the other side something, and waits for what that tells.
-func (r racer) swap(ctx context.Context, topic, mine string) (string, error) {
-	if err := r.Create(ctx, topic+"/"+r.me, strings.NewReader(mine)); err != nil {
+// exchange publishes a message under a topic, and waits for the other side's message.
+func (r racer) exchange(ctx context.Context, topic, mine string) (string, error) {
+	if err := r.Create(ctx, topic+"/"+r.id, strings.NewReader(mine)); err != nil {
 		return "", err
 	}
 	for {
@@ -112,14 +112,14 @@ func (r racer) swap(ctx context.Context, topic, mine string) (string, error) {
 			if err != nil {
 				return "", err
 			}
-			if o.Name != topic+"/"+r.me {
+			if o.Name != topic+"/"+r.id {
 				return r.read(ctx, o.Name)
 			}
 		}
 		select {
 		case <-ctx.Done():
 			return "", fmt.Errorf("the other side doesn't answer: %w", ctx.Err())
-		case <-time.After(glance):
+		case <-time.After(racePollInterval):
 		}
 	}
 }
@@ -134,11 +134,11 @@ func (r racer) read(ctx context.Context, name string) (string, error) {
 	return string(data), err
 }
 
-// leave cleans up, if the other side has left.
+// leave marks this side as finished. The side that finishes last deletes the objects.
 func (r racer) leave(ctx context.Context) error {
 	err := r.Create(ctx, "left", strings.NewReader(""))
 	if errors.Is(err, ErrExists) {
-		return clean(ctx, r.Store)
+		return deleteAndVerify(ctx, r.Store)
 	}
 	return err
 }

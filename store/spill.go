@@ -13,44 +13,43 @@ import (
 	"sync/atomic"
 )
 
-// Spill is a store that lives as long as its process: in memory as far as that
-// goes, and in a folder beyond.
+// Spill is a store for one process. It keeps objects in memory up to a budget, and spills the
+// rest to a folder.
 type Spill struct {
 	memory *Memory
 	folder *Folder
-	free   atomic.Int64 // bytes that memory may still take
-	names  sync.Map     // of all objects, with a channel that is closed when one is there
+	free   atomic.Int64 // the unused memory budget, in bytes
+	names  sync.Map     // name to a channel that is closed when the object's Create ends
 }
 
 var _ Store = (*Spill)(nil)
 
-// NewSpill returns an empty store with so many bytes of memory. What does not fit
-// goes to the folder, which is its own.
+// NewSpill returns an empty store with a memory budget in bytes. The store owns the folder.
 func NewSpill(memory int64, folder *Folder) *Spill {
 	s := &Spill{memory: NewMemory(), folder: folder}
 	s.free.Store(memory)
 	return s
 }
 
-// Create makes an object.
+// Create implements Store.
 func (s *Spill) Create(ctx context.Context, name string, content io.Reader) error {
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	head, fits, err := s.gather(content)
+	head, fits, err := s.buffer(content)
 	size := head.size()
 	if err = cmp.Or(err, ctx.Err()); err != nil {
 		s.free.Add(size)
 		return fmt.Errorf("create %s: %w", name, err)
 	}
-	made := make(chan struct{})
-	if err := s.claim(ctx, name, made); err != nil {
+	done := make(chan struct{})
+	if err := s.claim(ctx, name, done); err != nil {
 		s.free.Add(size)
 		return fmt.Errorf("create %s: %w", name, err)
 	}
-	defer close(made)
+	defer close(done)
 	if fits {
-		return s.memory.keep(name, head)
+		return s.memory.insert(name, head)
 	}
 	err = s.folder.Create(ctx, name, io.MultiReader(head.reader(), content))
 	s.free.Add(size)
@@ -60,11 +59,11 @@ func (s *Spill) Create(ctx context.Context, name string, content io.Reader) erro
 	return err
 }
 
-// claim takes a name for an object that is there once made is closed. Who is told that another
-// one exists can read that.
-func (s *Spill) claim(ctx context.Context, name string, made chan struct{}) error {
+// claim reserves a name. The caller closes done when its Create ends. If another Create has
+// the name, claim waits for it, so that ErrExists means that the object is readable.
+func (s *Spill) claim(ctx context.Context, name string, done chan struct{}) error {
 	for {
-		other, taken := s.names.LoadOrStore(name, made)
+		other, taken := s.names.LoadOrStore(name, done)
 		if !taken {
 			return nil
 		}
@@ -73,21 +72,21 @@ func (s *Spill) claim(ctx context.Context, name string, made chan struct{}) erro
 		case <-ctx.Done():
 			return ctx.Err()
 		}
-		if now, _ := s.names.Load(name); now == other { // else it could not be made, or is deleted
+		if now, _ := s.names.Load(name); now == other { // otherwise that Create failed, or the object was deleted
 			return ErrExists
 		}
 	}
 }
 
-// gatherBytes is how much is read of an object before memory is looked at again.
-const gatherBytes = 256 << 10
+// bufferStepBytes is how much is read between two checks of the memory budget.
+const bufferStepBytes = 256 << 10
 
-// gather reads an object into memory as far as that goes, and says whether it fits.
-// What it has read is taken from the memory at once: others are made meanwhile.
-func (s *Spill) gather(content io.Reader) (head pieces, fits bool, err error) {
+// buffer reads content until it ends or exceeds the memory budget, and reports whether it
+// fits. It charges the budget as it reads, because other Creates run concurrently.
+func (s *Spill) buffer(content io.Reader) (head chunks, fits bool, err error) {
 	for err == nil && s.free.Load() >= 0 {
 		var n int64
-		n, err = io.CopyN(&head, content, gatherBytes)
+		n, err = io.CopyN(&head, content, bufferStepBytes)
 		s.free.Add(-n)
 	}
 	if errors.Is(err, io.EOF) {
@@ -96,7 +95,7 @@ func (s *Spill) gather(content io.Reader) (head pieces, fits bool, err error) {
 	return head, false, err
 }
 
-// Read returns a part of an object.
+// Read implements Store.
 func (s *Spill) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	r, err := s.memory.Read(ctx, name, offset, length)
 	if errors.Is(err, ErrMissing) {
@@ -105,7 +104,7 @@ func (s *Spill) Read(ctx context.Context, name string, offset, length int64) (io
 	return r, err
 }
 
-// List returns objects by their names.
+// List implements Store.
 func (s *Spill) List(ctx context.Context, prefix, after string) iter.Seq2[Object, error] {
 	return func(yield func(Object, error) bool) {
 		all := s.memory.list(prefix, after)
@@ -125,7 +124,7 @@ func (s *Spill) List(ctx context.Context, prefix, after string) iter.Seq2[Object
 	}
 }
 
-// Delete removes an object.
+// Delete implements Store.
 func (s *Spill) Delete(ctx context.Context, name string) error {
 	s.free.Add(s.memory.drop(name))
 	err := s.folder.Delete(ctx, name)
@@ -133,5 +132,5 @@ func (s *Spill) Delete(ctx context.Context, name string) error {
 	return err
 }
 
-// Close lets go of the folder.
+// Close closes the folder.
 func (s *Spill) Close() error { return s.folder.Close() }

@@ -5,8 +5,8 @@ import (
 	"path/filepath"
 )
 
-// StateFolder is where processes of this user keep what must last when nobody says
-// where: $XDG_STATE_HOME/millrace. It may not be there yet.
+// StateFolder returns the default folder for this user's persistent state,
+// $XDG_STATE_HOME/millrace. It doesn't create the folder.
 func StateFolder() (string, error) {
 	state := os.Getenv("XDG_STATE_HOME")
 	if state == "" {

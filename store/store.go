@@ -1,6 +1,6 @@
-// Package store is the one place for what must outlive a process: objects with
-// names, created once and never changed. It does not know what they hold.
-// Package store/open finds the store that a path or a URL names.
+// Package store keeps the data that must outlive a process, as named objects that are created
+// once and never changed. It doesn't interpret their content. Package store/open opens a store
+// by its path or URL.
 package store
 
 import (
@@ -14,39 +14,37 @@ import (
 )
 
 var (
-	// ErrExists is what Create says of a name that somebody else has taken.
+	// ErrExists means that Create found an object with the same name.
 	ErrExists = errors.New("the object exists")
-	// ErrMissing is what Read says of a name that nothing has.
+	// ErrMissing means that Read found no object with the name.
 	ErrMissing = errors.New("no such object")
-	// ErrName is what all say of a name that no object can have.
-	ErrName = errors.New("a name is made of parts with slashes between them, each of at most 200 of the characters a-z A-Z 0-9 - _ . with no dot at its ends, and all of at most 600")
+	// ErrName means that a name is invalid. See CheckName.
+	ErrName = errors.New("invalid object name: use at most 600 bytes, in parts separated by slashes; a part has 1 to 200 of the characters a-z A-Z 0-9 - _ . and no dot at either end")
 )
 
-// Store keeps objects. Several goroutines, processes and machines may use one at
-// a time. A name is a relative path with slashes, as in "log/0000000042"; see
-// CheckName. What is an object can't be the folder of others.
+// Store holds objects. It is safe for concurrent use by goroutines, processes and machines. A
+// name is a relative path with slashes, such as "log/0000000042"; see CheckName. An object's
+// name can't also be the folder of other objects.
 type Store interface {
-	// Create makes an object of what content gives, whole or not at all, and
-	// returns once it would survive a crash. Of several that create one name
-	// exactly one succeeds, and the others get ErrExists; the object that they met
-	// would survive a crash, too. After any other error nobody knows whether the
-	// object was made: who must know creates it again, or reads it.
+	// Create atomically creates an object, and returns once it is durable. If several callers
+	// create the same name, exactly one succeeds. The others get ErrExists, and the existing
+	// object is then durable, too. After any other error the object may or may not exist:
+	// create it again or read it to find out.
 	Create(ctx context.Context, name string, content io.Reader) error
-	// Read returns length bytes of an object from an offset, fewer where it ends
-	// before; a negative length is all that follows. The caller closes the reader.
+	// Read returns length bytes of an object from an offset, or fewer at the object's end. A
+	// negative length reads to the end. The caller closes the reader.
 	Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
-	// List returns the objects whose names begin with prefix and come after a
-	// name, in the order of their names' bytes. What is created or deleted
-	// meanwhile may be among them or not.
+	// List returns the objects whose names start with prefix and sort after the given name, in
+	// byte order. Objects that are created or deleted concurrently may or may not appear.
 	List(ctx context.Context, prefix, after string) iter.Seq2[Object, error]
-	// Delete removes an object. One that is not there is no error. After a crash
-	// of the machine it may be there again.
+	// Delete removes an object. Deleting a missing object succeeds. A deletion is not durable:
+	// the object may reappear after a machine crash.
 	Delete(ctx context.Context, name string) error
-	// Close lets go of connections.
+	// Close releases the store's connections and files.
 	Close() error
 }
 
-// Object is what List tells of one.
+// Object is an entry of a listing.
 type Object struct {
 	Name    string
 	Size    int64     // in bytes
@@ -54,16 +52,16 @@ type Object struct {
 }
 
 const (
-	maxName = 600 // bytes: buckets take 1,024, some of them for their own prefix
-	maxPart = 200 // bytes: folders take 255
+	maxNameBytes = 600 // buckets allow 1,024, including the store's prefix
+	maxPartBytes = 200 // file systems allow 255
 )
 
-// CheckName returns ErrName if no object can have a name. What it lets through
-// means the same to all stores, and never leaves a folder.
+// CheckName returns ErrName if a name is invalid. A valid name means the same in every kind of
+// store, and can't escape from a folder.
 func CheckName(name string) error {
-	ok := len(name) <= maxName
+	ok := len(name) <= maxNameBytes
 	for part := range strings.SplitSeq(name, "/") {
-		ok = ok && part != "" && len(part) <= maxPart && strings.Trim(part, ".") == part && !strings.ContainsFunc(part, isOdd)
+		ok = ok && part != "" && len(part) <= maxPartBytes && strings.Trim(part, ".") == part && !strings.ContainsFunc(part, isForbidden)
 	}
 	if !ok {
 		return fmt.Errorf("%q: %w", name, ErrName)
@@ -71,7 +69,7 @@ func CheckName(name string) error {
 	return nil
 }
 
-func isOdd(r rune) bool {
+func isForbidden(r rune) bool {
 	letter := 'a' <= r && r <= 'z' || 'A' <= r && r <= 'Z'
 	return !letter && (r < '0' || r > '9') && r != '-' && r != '_' && r != '.'
 }

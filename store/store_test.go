@@ -16,7 +16,7 @@ import (
 
 func TestMemory(t *testing.T) { storetest.Run(t, store.NewMemory(), 10_000) }
 
-// Objects that fit in memory, and those that don't, are one store.
+// Spill passes the suite with all, some or none of its objects in memory.
 func TestSpill(t *testing.T) {
 	for _, memory := range []int64{0, 100, 1 << 20} {
 		folder, err := store.OpenScratch(filepath.Join(t.TempDir(), "store"))
@@ -41,9 +41,8 @@ func TestFolder(t *testing.T) {
 	}
 }
 
-// What a dead process left half written is removed; what a living one writes is
-// not, and neither is listed.
-func TestLeavings(t *testing.T) {
+// Opening a folder removes old temporary files and keeps recent ones. List ignores both.
+func TestTemporaryFiles(t *testing.T) {
 	where := t.TempDir()
 	s, err := store.OpenFolder(where)
 	if err != nil {
@@ -74,7 +73,7 @@ func TestLeavings(t *testing.T) {
 	}
 }
 
-// Folders that Delete empties go, also while others create objects in them.
+// Delete removes empty folders without breaking concurrent creates.
 func TestEmptyFolders(t *testing.T) {
 	where := t.TempDir()
 	s, err := store.OpenScratch(where)
@@ -100,7 +99,7 @@ func TestEmptyFolders(t *testing.T) {
 	}
 }
 
-// A link out of the folder leads nowhere.
+// A symbolic link can't lead out of the folder.
 func TestNoEscape(t *testing.T) {
 	where, outside := t.TempDir(), t.TempDir()
 	s, err := store.OpenFolder(where)

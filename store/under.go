@@ -7,8 +7,8 @@ import (
 	"strings"
 )
 
-// Under is the part of a store that lies in a folder of it: the names of its
-// objects go on from there. Closing it closes the store.
+// Under returns a view of one folder of a store. Names in the view are relative to the folder.
+// Closing the view closes the store.
 func Under(s Store, folder string) Store { return under{s, folder + "/"} }
 
 type under struct {

@@ -26,19 +26,18 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// azure is a container of Azure Blob Storage.
+// azure is the client for Azure Blob Storage.
 type azure struct{ *container.Client }
 
-// openAzure opens a container with the credentials that other programs for Azure
-// take.
+// openAzure opens a container with the standard Azure credentials.
 func openAzure(name string, q url.Values) (client, error) {
 	options := &container.ClientOptions{ClientOptions: policy.ClientOptions{
 		Transport: &http.Client{Transport: transport},
 		Retry:     policy.RetryOptions{MaxRetries: -1},
 	}}
-	if all := os.Getenv("AZURE_STORAGE_CONNECTION_STRING"); all != "" && len(q) == 0 {
-		c, err := container.NewClientFromConnectionString(all, name, options)
-		if err != nil { // its text may hold a secret
+	if connection := os.Getenv("AZURE_STORAGE_CONNECTION_STRING"); connection != "" && len(q) == 0 {
+		c, err := container.NewClientFromConnectionString(connection, name, options)
+		if err != nil { // the error may contain a secret
 			return nil, errors.New("AZURE_STORAGE_CONNECTION_STRING can't be read")
 		}
 		return azure{c}, nil
@@ -47,7 +46,7 @@ func openAzure(name string, q url.Values) (client, error) {
 	if account == "" {
 		return nil, errors.New("the storage account is missing: add ?account=NAME, or set AZURE_STORAGE_ACCOUNT")
 	}
-	endpoint, err := endpointOf(cmp.Or(q.Get("endpoint"), "https://"+account+".blob.core.windows.net"))
+	endpoint, err := parseEndpoint(cmp.Or(q.Get("endpoint"), "https://"+account+".blob.core.windows.net"))
 	if err != nil {
 		return nil, err
 	}
@@ -55,19 +54,19 @@ func openAzure(name string, q url.Values) (client, error) {
 	return azure{c}, err
 }
 
-func azureClient(where, account string, options *container.ClientOptions) (*container.Client, error) {
+func azureClient(containerURL, account string, options *container.ClientOptions) (*container.Client, error) {
 	if secret := os.Getenv("AZURE_STORAGE_KEY"); secret != "" {
 		key, err := container.NewSharedKeyCredential(account, secret)
 		if err != nil {
 			return nil, errors.New("AZURE_STORAGE_KEY is not a valid storage account key")
 		}
-		return container.NewClientWithSharedKeyCredential(where, key, options)
+		return container.NewClientWithSharedKeyCredential(containerURL, key, options)
 	}
 	identity, err := azidentity.NewDefaultAzureCredential(&azidentity.DefaultAzureCredentialOptions{ClientOptions: options.ClientOptions})
 	if err != nil {
 		return nil, fmt.Errorf("no credentials for Azure are found: set AZURE_STORAGE_KEY, or run `az login`, or give the machine an identity: %w", err)
 	}
-	return container.NewClient(where, identity, options)
+	return container.NewClient(containerURL, identity, options)
 }
 
 // ifAbsent is the condition that no object has the name.
@@ -75,64 +74,64 @@ func ifAbsent() *blob.AccessConditions {
 	return &blob.AccessConditions{ModifiedAccessConditions: &blob.ModifiedAccessConditions{IfNoneMatch: to.Ptr(azcore.ETagAny)}}
 }
 
-// short leaves of an error what its many lines come down to.
-func short(err error) error {
-	if answer, ok := errors.AsType[*azcore.ResponseError](err); ok {
-		return refused{answer.StatusCode, answer.ErrorCode}
+// shorten reduces the SDK's multi-line error to its status and code.
+func shorten(err error) error {
+	if response, ok := errors.AsType[*azcore.ResponseError](err); ok {
+		return httpError{response.StatusCode, response.ErrorCode}
 	}
 	return err
 }
 
 func body(data []byte) io.ReadSeekCloser { return streaming.NopCloser(bytes.NewReader(data)) }
 
-func (a azure) put(ctx context.Context, name, mark string, data []byte) error {
+func (a azure) put(ctx context.Context, name, writerID string, data []byte) error {
 	_, err := a.NewBlockBlobClient(name).Upload(ctx, body(data), &blockblob.UploadOptions{
-		Metadata:         map[string]*string{markKey: &mark},
+		Metadata:         map[string]*string{writerKey: &writerID},
 		AccessConditions: ifAbsent(),
 	})
-	return short(err)
+	return shorten(err)
 }
 
-func (a azure) mark(ctx context.Context, name string) (string, error) {
+func (a azure) writerID(ctx context.Context, name string) (string, error) {
 	o, err := a.NewBlobClient(name).GetProperties(ctx, nil)
-	if mark := o.Metadata[http.CanonicalHeaderKey(markKey)]; mark != nil {
-		return *mark, nil
+	if writerID := o.Metadata[http.CanonicalHeaderKey(writerKey)]; writerID != nil {
+		return *writerID, nil
 	}
-	return "", short(err)
+	return "", shorten(err)
 }
 
-func (a azure) begin(_ context.Context, name, mark string) (upload, error) {
-	return &azureUpload{blob: a.NewBlockBlobClient(name), mark: mark}, nil
+func (a azure) begin(_ context.Context, name, writerID string) (upload, error) {
+	return &azureUpload{blob: a.NewBlockBlobClient(name), writerID: writerID}, nil
 }
 
-// azureUpload sends blocks, which lie with the name until one commits a list of
-// them: so their names begin with the upload's mark.
+// azureUpload stages blocks. Concurrent uploads to one name share its staged blocks, so each
+// block ID starts with the writer ID.
 type azureUpload struct {
-	blob   *blockblob.Client
-	mark   string
-	blocks []string
+	blob     *blockblob.Client
+	writerID string
+	blocks   []string
 }
 
-func (u *azureUpload) piece(ctx context.Context, n int, data []byte, _ bool) error {
-	block := base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s%06d", u.mark, n))
+func (u *azureUpload) putPart(ctx context.Context, n int, data []byte, _ bool) error {
+	block := base64.StdEncoding.EncodeToString(fmt.Appendf(nil, "%s%06d", u.writerID, n))
 	u.blocks = append(u.blocks[:n], block)
 	_, err := u.blob.StageBlock(ctx, block, body(data), nil)
-	return short(err)
+	return shorten(err)
 }
 
 func (u *azureUpload) finish(ctx context.Context) error {
 	_, err := u.blob.CommitBlockList(ctx, u.blocks, &blockblob.CommitBlockListOptions{
-		Metadata:         map[string]*string{markKey: &u.mark},
+		Metadata:         map[string]*string{writerKey: &u.writerID},
 		AccessConditions: ifAbsent(),
 	})
-	return short(err)
+	return shorten(err)
 }
 
-func (u *azureUpload) abort(context.Context) {} // blocks without a list are forgotten after a week
+func (u *azureUpload) abort(context.Context) {} // Azure drops uncommitted blocks after a week
 
 func (a azure) get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	resp, err := a.NewBlobClient(name).DownloadStream(ctx, &blob.DownloadStreamOptions{Range: blob.HTTPRange{Offset: offset, Count: max(length, 0)}})
-	return resp.Body, short(err)
+	return resp.Body, shorten(err)
 }
 
 func (a azure) list(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
@@ -141,7 +140,7 @@ func (a azure) list(ctx context.Context, prefix, after string) iter.Seq2[store.O
 		for pages.More() {
 			page, err := pages.NextPage(ctx)
 			if err != nil {
-				yield(store.Object{}, short(err))
+				yield(store.Object{}, shorten(err))
 				return
 			}
 			for _, o := range page.Segment.BlobItems {
@@ -155,19 +154,19 @@ func (a azure) list(ctx context.Context, prefix, after string) iter.Seq2[store.O
 
 func (a azure) remove(ctx context.Context, name string) error {
 	_, err := a.NewBlobClient(name).Delete(ctx, nil)
-	return short(err)
+	return shorten(err)
 }
 
-func (a azure) judge(err error) verdict {
-	answer, ok := errors.AsType[refused](err)
+func (a azure) classify(err error) errorClass {
+	response, ok := errors.AsType[httpError](err)
 	if !ok {
-		return passing
+		return transient
 	}
-	switch bloberror.Code(answer.text) {
+	switch bloberror.Code(response.text) {
 	case bloberror.BlobAlreadyExists, bloberror.ConditionNotMet:
 		return exists
 	case bloberror.BlobNotFound:
 		return missing
 	}
-	return byStatus(answer.status)
+	return classifyStatus(response.status)
 }

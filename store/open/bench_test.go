@@ -34,7 +34,7 @@ func create(b *testing.B, s store.Store, data []byte) string {
 	return name
 }
 
-// BenchmarkCreate is how long one small object takes.
+// BenchmarkCreate measures the latency of one small object.
 func BenchmarkCreate(b *testing.B) {
 	eachBench(b, func(b *testing.B, s store.Store) {
 		for data := make([]byte, 1000); b.Loop(); {
@@ -43,8 +43,7 @@ func BenchmarkCreate(b *testing.B) {
 	})
 }
 
-// BenchmarkCreates is how many small objects are created in a second by 16 at
-// once for each processor.
+// BenchmarkCreates measures the throughput of small objects, with 16 writers per processor.
 func BenchmarkCreates(b *testing.B) {
 	eachBench(b, func(b *testing.B, s store.Store) {
 		b.SetParallelism(16)
@@ -57,7 +56,7 @@ func BenchmarkCreates(b *testing.B) {
 	})
 }
 
-// BenchmarkLarge is the throughput of one large object after the other.
+// BenchmarkLarge measures the sequential throughput of large objects.
 func BenchmarkLarge(b *testing.B) {
 	data := make([]byte, 64<<20)
 	b.Run("write", func(b *testing.B) {

@@ -17,64 +17,64 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// client is a service's protocol: each method sends its request once, or a few
-// for a list.
+// client is one provider's protocol. Its methods don't retry: bucket does.
 type client interface {
-	// put makes a whole object with a mark, if there is none.
-	put(ctx context.Context, name, mark string, data []byte) error
-	// begin begins an object of several pieces.
-	begin(ctx context.Context, name, mark string) (upload, error)
-	// mark returns an object's mark.
-	mark(ctx context.Context, name string) (string, error)
+	// put creates an object in one request, unless it exists. It stores the writer ID in the
+	// object's metadata.
+	put(ctx context.Context, name, writerID string, data []byte) error
+	// begin starts a multipart upload.
+	begin(ctx context.Context, name, writerID string) (upload, error)
+	// writerID returns the writer ID of an object.
+	writerID(ctx context.Context, name string) (string, error)
 	get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error)
 	list(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error]
 	remove(ctx context.Context, name string) error
-	// judge says what an error of the others means.
-	judge(error) verdict
+	// classify interprets an error of the other methods.
+	classify(error) errorClass
 }
 
-// upload is an object on its way.
+// upload is a multipart upload in progress.
 type upload interface {
-	// piece sends the nth piece, which may have been sent before. All but the last
-	// one have pieceBytes.
-	piece(ctx context.Context, n int, data []byte, last bool) error
-	// finish makes the object of the pieces, if there is none.
+	// putPart sends part n, counted from 0. It can be retried. All parts but the last have
+	// partBytes.
+	putPart(ctx context.Context, n int, data []byte, last bool) error
+	// finish creates the object from the parts, unless it exists.
 	finish(ctx context.Context) error
 	abort(ctx context.Context)
 }
 
-// verdict is what an error means to whoever could try again.
-type verdict int
+// errorClass is the meaning of a provider's error.
+type errorClass int
 
 const (
-	final   verdict = iota // it would fail again
-	exists                 // the name is taken
-	missing                // no object has the name
-	beyond                 // a range begins behind an object's end
-	passing                // it may have been done or not, and may be tried again
+	permanent errorClass = iota // a retry would fail, too
+	exists                      // the name is taken
+	missing                     // no object has the name
+	pastEnd                     // the range starts after the object's end
+	transient                   // the request may have taken effect, and can be retried
 )
 
 const (
-	// pieceBytes is what is sent as a whole. A Create holds one piece in memory,
-	// in a buffer that has up to twice its size. S3 wants at least 5 MiB, and takes
-	// 10,000 pieces.
-	pieceBytes  = 8 << 20
-	maxTries    = 5
-	firstPause  = 100 * time.Millisecond
-	abortWithin = 10 * time.Second
+	// partBytes is the size of a part, and the limit for a single put. A Create holds one part
+	// in memory, in a buffer of up to twice this size. S3 requires at least 5 MiB, and allows
+	// 10,000 parts.
+	partBytes    = 8 << 20
+	maxTries     = 5
+	firstBackoff = 100 * time.Millisecond
+	abortTimeout = 10 * time.Second
 )
 
-// bucket is a store in a bucket.
+// bucket implements Store on top of a provider's client.
 type bucket struct{ client }
 
 var _ store.Store = (*bucket)(nil)
 
-// again repeats what fails in passing.
-func (b *bucket) again(ctx context.Context, do func() error) error {
-	pause := firstPause
+// retry retries transient errors, with exponential backoff and jitter.
+func (b *bucket) retry(ctx context.Context, do func() error) error {
+	pause := firstBackoff
 	for try := 1; ; try++ {
 		err := do()
-		if err == nil || try == maxTries || ctx.Err() != nil || b.judge(err) != passing {
+		if err == nil || try == maxTries || ctx.Err() != nil || b.classify(err) != transient {
 			return err
 		}
 		select {
@@ -86,17 +86,17 @@ func (b *bucket) again(ctx context.Context, do func() error) error {
 	}
 }
 
-// markKey is what an object's mark is called among its metadata.
-const markKey = "writer"
+// writerKey is the metadata key of the writer ID.
+const writerKey = "writer"
 
-// Create makes an object. When a reply is lost, the next try meets what the one
-// before has made: so each Create has a mark, by which it knows its own.
+// Create implements Store. If a response is lost, the retry finds the object of the earlier
+// request. So each Create stores a random writer ID, to recognize its own object.
 func (b *bucket) Create(ctx context.Context, name string, content io.Reader) error {
 	err := store.CheckName(name)
 	if err == nil {
-		mark := rand.Text()
-		if err = b.create(ctx, name, mark, bufio.NewReader(content)); err != nil {
-			err = b.settle(ctx, name, mark, err)
+		writerID := rand.Text()
+		if err = b.create(ctx, name, writerID, bufio.NewReader(content)); err != nil {
+			err = b.resolveCreate(ctx, name, writerID, err)
 		}
 	}
 	if err != nil {
@@ -105,80 +105,81 @@ func (b *bucket) Create(ctx context.Context, name string, content io.Reader) err
 	return nil
 }
 
-// settle finds out who made an object that could not be created.
-func (b *bucket) settle(ctx context.Context, name, mark string, err error) error {
-	if b.judge(err) == final {
+// resolveCreate determines the outcome of a Create that returned an error, from the writer ID
+// of the object.
+func (b *bucket) resolveCreate(ctx context.Context, name, writerID string, err error) error {
+	if b.classify(err) == permanent {
 		return err
 	}
 	var found string
-	asked := b.again(ctx, func() (err error) {
-		found, err = b.mark(ctx, name)
+	errLookup := b.retry(ctx, func() (err error) {
+		found, err = b.writerID(ctx, name)
 		return err
 	})
 	switch {
-	case asked != nil:
+	case errLookup != nil:
 		return err
-	case found == mark:
+	case found == writerID:
 		return nil
 	}
 	return store.ErrExists
 }
 
-func (b *bucket) create(ctx context.Context, name, mark string, content *bufio.Reader) error {
+func (b *bucket) create(ctx context.Context, name, writerID string, content *bufio.Reader) error {
 	var buffer bytes.Buffer
-	last, err := next(&buffer, content)
+	last, err := readPart(&buffer, content)
 	if err != nil {
 		return err
 	}
 	if last {
-		return b.again(ctx, func() error { return b.put(ctx, name, mark, buffer.Bytes()) })
+		return b.retry(ctx, func() error { return b.put(ctx, name, writerID, buffer.Bytes()) })
 	}
 	var u upload
-	err = b.again(ctx, func() (err error) {
-		u, err = b.begin(ctx, name, mark)
+	err = b.retry(ctx, func() (err error) {
+		u, err = b.begin(ctx, name, writerID)
 		return err
 	})
 	if err != nil {
 		return err
 	}
 	if err = b.send(ctx, u, &buffer, content); err != nil {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortWithin)
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), abortTimeout)
 		defer cancel()
 		u.abort(ctx)
 	}
 	return err
 }
 
-// send sends the piece in the buffer and all that follow.
+// send uploads the part in the buffer and all later parts, and finishes the upload.
 func (b *bucket) send(ctx context.Context, u upload, buffer *bytes.Buffer, content *bufio.Reader) error {
 	last := false
 	for n := 0; ; n++ {
-		err := b.again(ctx, func() error { return u.piece(ctx, n, buffer.Bytes(), last) })
+		err := b.retry(ctx, func() error { return u.putPart(ctx, n, buffer.Bytes(), last) })
 		if err != nil {
 			return err
 		}
 		if last {
 			return u.finish(ctx)
 		}
-		if last, err = next(buffer, content); err != nil {
+		if last, err = readPart(buffer, content); err != nil {
 			return err
 		}
 	}
 }
 
-// next fills a buffer with the next piece, and says whether it is the last.
-func next(buffer *bytes.Buffer, content *bufio.Reader) (last bool, err error) {
+// readPart fills the buffer with the next part, and reports whether it is the last.
+func readPart(buffer *bytes.Buffer, content *bufio.Reader) (last bool, err error) {
 	buffer.Reset()
-	if _, err = io.CopyN(buffer, content, pieceBytes); err == nil {
+	if _, err = io.CopyN(buffer, content, partBytes); err == nil {
 		_, err = content.Peek(1)
 	}
-	if err == io.EOF { // one that is wrapped is no end, but a failure
+	if err == io.EOF { // a wrapped EOF is a failure of the content's reader
 		return true, nil
 	}
 	return false, err
 }
 
-// Read returns a part of an object.
+// Read implements Store.
 func (b *bucket) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	r := &reader{ctx: ctx, bucket: b, name: name, offset: offset, left: length}
 	err := store.CheckName(name)
@@ -191,26 +192,26 @@ func (b *bucket) Read(ctx context.Context, name string, offset, length int64) (i
 	return r, nil
 }
 
-// reader reads an object, and goes on where a connection broke: objects never
-// change.
+// reader reads an object, and resumes at its offset if the connection breaks. That is safe
+// because objects never change.
 type reader struct {
-	ctx    context.Context
-	bucket *bucket
-	name   string
-	offset int64
-	left   int64 // bytes that are wanted; negative for all
-	body   io.ReadCloser
-	breaks int
+	ctx     context.Context
+	bucket  *bucket
+	name    string
+	offset  int64
+	left    int64 // bytes still to read; negative means to the end
+	body    io.ReadCloser
+	resumes int
 }
 
 func (r *reader) open() error {
-	err := r.bucket.again(r.ctx, func() error {
+	err := r.bucket.retry(r.ctx, func() error {
 		length := r.left
 		if length == 0 {
-			length = 1 // no service can be asked for nothing
+			length = 1 // an HTTP range can't be empty
 		}
 		body, err := r.bucket.get(r.ctx, r.name, r.offset, length)
-		if err == nil { // else there is still the last one to be closed
+		if err == nil { // on an error, keep the old body for Close
 			r.body = body
 		}
 		return err
@@ -218,16 +219,16 @@ func (r *reader) open() error {
 	switch {
 	case err == nil:
 		return nil
-	case r.bucket.judge(err) == missing:
+	case r.bucket.classify(err) == missing:
 		return store.ErrMissing
-	case r.bucket.judge(err) == beyond:
+	case r.bucket.classify(err) == pastEnd:
 		r.body = http.NoBody
 		return nil
 	}
 	return err
 }
 
-// Read reads on.
+// Read reads from the response, and reopens it after an error.
 func (r *reader) Read(p []byte) (int, error) {
 	if r.left == 0 {
 		return 0, io.EOF
@@ -240,10 +241,10 @@ func (r *reader) Read(p []byte) (int, error) {
 	if r.left > 0 {
 		r.left -= int64(n)
 	}
-	if err == nil || err == io.EOF || r.ctx.Err() != nil || r.breaks == maxTries {
+	if err == nil || err == io.EOF || r.ctx.Err() != nil || r.resumes == maxTries {
 		return n, err
 	}
-	r.breaks++
+	r.resumes++
 	r.body.Close()
 	if r.left != 0 {
 		err = r.open()
@@ -254,21 +255,20 @@ func (r *reader) Read(p []byte) (int, error) {
 // Close ends the request.
 func (r *reader) Close() error { return r.body.Close() }
 
-// List returns objects by their names. What has no name that an object of a store
-// could have is passed over.
+// List implements Store. It ignores keys that are not valid object names.
 func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		if strings.Contains("/"+prefix, "/../") {
 			return // no object has such a name, and some servers answer with an error
 		}
 		last := after
-		var disorder error // which trying again would hide
-		err := b.again(ctx, func() error {
+		var errOrder error // not returned to retry, because a retry would hide it
+		err := b.retry(ctx, func() error {
 			for o, err := range b.list(ctx, prefix, last) {
 				if err != nil {
 					return err
 				} else if o.Name < last {
-					disorder = fmt.Errorf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Name, last)
+					errOrder = fmt.Errorf("the bucket doesn't list objects in the order of their names: %s comes after %s", o.Name, last)
 					return nil
 				}
 				isNew := o.Name > last
@@ -279,25 +279,25 @@ func (b *bucket) List(ctx context.Context, prefix, after string) iter.Seq2[store
 			}
 			return nil
 		})
-		if err = cmp.Or(err, disorder); err != nil {
+		if err = cmp.Or(err, errOrder); err != nil {
 			yield(store.Object{}, fmt.Errorf("list %q: %w", prefix, err))
 		}
 	}
 }
 
-// Delete removes an object.
+// Delete implements Store.
 func (b *bucket) Delete(ctx context.Context, name string) error {
 	err := store.CheckName(name)
 	if err == nil {
-		err = b.again(ctx, func() error { return b.remove(ctx, name) })
+		err = b.retry(ctx, func() error { return b.remove(ctx, name) })
 	}
-	if err != nil && b.judge(err) != missing {
+	if err != nil && b.classify(err) != missing {
 		return fmt.Errorf("delete %s: %w", name, err)
 	}
 	return nil
 }
 
-// Close lets connections that nobody uses go.
+// Close closes idle connections.
 func (b *bucket) Close() error {
 	transport.CloseIdleConnections()
 	return nil

@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/store/storetest"
 )
 
-// When replies are lost, everybody still knows what he has created.
+// Create reports the right outcome although responses are lost.
 func TestLostReplies(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
@@ -25,7 +25,7 @@ func TestLostReplies(t *testing.T) {
 				client: open(t, bucketURL(t, scheme)).(*bucket).client,
 				seen:   map[string]bool{},
 			}}, "lossy")
-			for name, content := range map[string]string{"small": "x", "large": strings.Repeat("0123456789", pieceBytes/9)} {
+			for name, content := range map[string]string{"small": "x", "large": strings.Repeat("0123456789", partBytes/9)} {
 				if err := s.Create(t.Context(), name, strings.NewReader(content)); err != nil {
 					t.Fatal(err)
 				}
@@ -47,7 +47,7 @@ func TestLostReplies(t *testing.T) {
 	}
 }
 
-// jumbled lists objects in an order of its own.
+// jumbled lists objects out of order.
 type jumbled struct{ client }
 
 func (jumbled) list(_ context.Context, _, after string) iter.Seq2[store.Object, error] {
@@ -60,25 +60,24 @@ func (jumbled) list(_ context.Context, _, after string) iter.Seq2[store.Object, 
 	}
 }
 
-func (jumbled) judge(error) verdict { return passing }
+func (jumbled) classify(error) errorClass { return transient }
 
-// An order that isn't that of names would hide objects from whoever goes on
-// after one.
-func TestDisorder(t *testing.T) {
+// A listing that is out of order is an error: resuming after a name would miss objects.
+func TestUnsortedListing(t *testing.T) {
 	var got []string
-	var fault error
+	var lastErr error
 	for o, err := range (&bucket{client: jumbled{}}).List(t.Context(), "", "") {
-		got, fault = append(got, o.Name), err
+		got, lastErr = append(got, o.Name), err
 	}
-	if fault == nil || !slices.Equal(got, []string{"a", "c", ""}) {
-		t.Errorf("%q, %v", got, fault)
+	if lastErr == nil || !slices.Equal(got, []string{"a", "c", ""}) {
+		t.Errorf("%q, %v", got, lastErr)
 	}
 }
 
 var errLost = errors.New("the reply was lost")
 
-// lossy loses the first reply to each request that changes something, whatever it
-// said, and breaks the first answer to each read.
+// lossy drops the first response to each write, and interrupts the first response to each
+// read.
 type lossy struct {
 	client
 	mu   sync.Mutex
@@ -96,13 +95,13 @@ func (l *lossy) lose(err error, request ...any) error {
 	return errLost
 }
 
-func (l *lossy) put(ctx context.Context, name, mark string, data []byte) error {
-	return l.lose(l.client.put(ctx, name, mark, data), mark)
+func (l *lossy) put(ctx context.Context, name, writerID string, data []byte) error {
+	return l.lose(l.client.put(ctx, name, writerID, data), writerID)
 }
 
-func (l *lossy) begin(ctx context.Context, name, mark string) (upload, error) {
-	u, err := l.client.begin(ctx, name, mark)
-	return &lossyUpload{upload: u, lossy: l, mark: mark}, l.lose(err, mark)
+func (l *lossy) begin(ctx context.Context, name, writerID string) (upload, error) {
+	u, err := l.client.begin(ctx, name, writerID)
+	return &lossyUpload{upload: u, lossy: l, writerID: writerID}, l.lose(err, writerID)
 }
 
 func (l *lossy) remove(ctx context.Context, name string) error {
@@ -120,7 +119,7 @@ func (l *lossy) get(ctx context.Context, name string, offset, length int64) (io.
 	}{io.MultiReader(io.LimitReader(r, 3), lost{}), r}, nil
 }
 
-// dying answers one read, and breaks off within it.
+// dying fails in the middle of its first read, and rejects all later ones.
 type dying struct {
 	client
 	dead bool
@@ -134,9 +133,9 @@ func (d *dying) get(context.Context, string, int64, int64) (io.ReadCloser, error
 	return io.NopCloser(io.MultiReader(strings.NewReader("some"), lost{})), nil
 }
 
-func (*dying) judge(error) verdict { return final }
+func (*dying) classify(error) errorClass { return permanent }
 
-// A service that dies while it is read from costs its reader an error.
+// A read fails with an error if the provider goes down in the middle of it.
 func TestDiesWhileRead(t *testing.T) {
 	r, err := (&bucket{client: &dying{}}).Read(t.Context(), "name", 0, -1)
 	if err != nil {
@@ -156,53 +155,52 @@ func (lost) Read([]byte) (int, error) { return 0, errLost }
 
 type lossyUpload struct {
 	upload
-	lossy *lossy
-	mark  string
+	lossy    *lossy
+	writerID string
 }
 
-func (u *lossyUpload) piece(ctx context.Context, n int, data []byte, last bool) error {
-	err := u.upload.piece(ctx, n, data, last)
+func (u *lossyUpload) putPart(ctx context.Context, n int, data []byte, last bool) error {
+	err := u.upload.putPart(ctx, n, data, last)
 	if _, ok := u.upload.(*googleUpload); ok && err == nil {
-		return nil // fake-gcs-server appends what comes twice
+		return nil // fake-gcs-server appends a repeated part
 	}
-	return u.lossy.lose(err, u.mark, "piece", n)
+	return u.lossy.lose(err, u.writerID, "piece", n)
 }
 
 func (u *lossyUpload) finish(ctx context.Context) error {
-	return u.lossy.lose(u.upload.finish(ctx), u.mark, "finish")
+	return u.lossy.lose(u.upload.finish(ctx), u.writerID, "finish")
 }
 
-// What errors of services mean. Most of these no server of the tests can be
-// brought to give.
-func TestJudge(t *testing.T) {
-	answer := func(status int, code string) error {
+// The emulators can't be made to return most of these errors.
+func TestClassify(t *testing.T) {
+	response := func(status int, code string) error {
 		return fmt.Errorf("wrapped: %w", minio.ErrorResponse{StatusCode: status, Code: code})
 	}
 	for _, c := range []struct {
 		client client
 		err    error
-		want   verdict
+		want   errorClass
 	}{
-		{s3{}, answer(412, "PreconditionFailed"), exists},
-		{s3{}, answer(409, "ConditionalRequestConflict"), passing},
-		{s3{}, answer(503, "SlowDown"), passing},
-		{s3{}, answer(500, "InternalError"), passing},
-		{s3{}, answer(404, "NoSuchKey"), missing},
-		{s3{}, answer(404, "NoSuchBucket"), final},
-		{s3{}, answer(403, "AccessDenied"), final},
-		{s3{}, answer(501, "NotImplemented"), final},
-		{s3{}, io.ErrUnexpectedEOF, passing},
-		{azure{}, refused{409, "BlobAlreadyExists"}, exists},
-		{azure{}, refused{412, "ConditionNotMet"}, exists},
-		{azure{}, refused{404, "BlobNotFound"}, missing},
-		{azure{}, refused{404, "ContainerNotFound"}, final},
-		{azure{}, refused{409, "ContainerBeingDeleted"}, final},
-		{azure{}, refused{503, "ServerBusy"}, passing},
-		{google{}, refused{412, "At least one of the pre-conditions you specified did not hold."}, exists},
-		{google{}, refused{429, "The object exceeded the rate limit"}, passing},
-		{google{}, refused{401, "Invalid Credentials"}, final},
+		{s3{}, response(412, "PreconditionFailed"), exists},
+		{s3{}, response(409, "ConditionalRequestConflict"), transient},
+		{s3{}, response(503, "SlowDown"), transient},
+		{s3{}, response(500, "InternalError"), transient},
+		{s3{}, response(404, "NoSuchKey"), missing},
+		{s3{}, response(404, "NoSuchBucket"), permanent},
+		{s3{}, response(403, "AccessDenied"), permanent},
+		{s3{}, response(501, "NotImplemented"), permanent},
+		{s3{}, io.ErrUnexpectedEOF, transient},
+		{azure{}, httpError{409, "BlobAlreadyExists"}, exists},
+		{azure{}, httpError{412, "ConditionNotMet"}, exists},
+		{azure{}, httpError{404, "BlobNotFound"}, missing},
+		{azure{}, httpError{404, "ContainerNotFound"}, permanent},
+		{azure{}, httpError{409, "ContainerBeingDeleted"}, permanent},
+		{azure{}, httpError{503, "ServerBusy"}, transient},
+		{google{}, httpError{412, "At least one of the pre-conditions you specified did not hold."}, exists},
+		{google{}, httpError{429, "The object exceeded the rate limit"}, transient},
+		{google{}, httpError{401, "Invalid Credentials"}, permanent},
 	} {
-		if got := c.client.judge(c.err); got != c.want {
+		if got := c.client.classify(c.err); got != c.want {
 			t.Errorf("%T: %v: %d, want %d", c.client, c.err, got, c.want)
 		}
 	}

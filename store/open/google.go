@@ -24,13 +24,12 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// google is a bucket of Google Cloud Storage, by its JSON API: the few requests
-// that a store needs cost a thirtieth of what its client library adds to a
-// program.
+// google is the client for Google Cloud Storage. It calls the JSON API directly, because the
+// official library would add thirty times as much to the binary.
 type google struct {
 	http    *http.Client
 	objects string // the URL of the bucket's objects
-	uploads string // and that of new ones
+	uploads string // the URL for uploads
 }
 
 // openGoogle opens a bucket with the application default credentials.
@@ -39,7 +38,7 @@ func openGoogle(name string, q url.Values) (client, error) {
 	if emulator != "" && !strings.Contains(emulator, "://") {
 		emulator = "http://" + emulator
 	}
-	endpoint, err := endpointOf(cmp.Or(q.Get("endpoint"), emulator, "https://storage.googleapis.com"))
+	endpoint, err := parseEndpoint(cmp.Or(q.Get("endpoint"), emulator, "https://storage.googleapis.com"))
 	if err != nil {
 		return nil, err
 	}
@@ -49,23 +48,23 @@ func openGoogle(name string, q url.Values) (client, error) {
 		uploads: endpoint.JoinPath("upload/storage/v1/b", name, "o").String(),
 	}
 	if endpoint.Scheme == "http" {
-		return g, nil // an emulator's; nobody else is told a token in clear text
+		return g, nil // an emulator; never send a token without TLS
 	}
-	keys, err := googleauth.FindDefaultCredentials(context.Background(), "https://www.googleapis.com/auth/devstorage.read_write")
+	creds, err := googleauth.FindDefaultCredentials(context.Background(), "https://www.googleapis.com/auth/devstorage.read_write")
 	if err != nil {
 		return nil, errors.New("no credentials for Google Cloud Storage are found: set GOOGLE_APPLICATION_CREDENTIALS to the path of a key file, or run `gcloud auth application-default login`, or give the machine a service account")
 	}
-	g.http.Transport = &oauth2.Transport{Source: keys.TokenSource, Base: transport}
+	g.http.Transport = &oauth2.Transport{Source: creds.TokenSource, Base: transport}
 	return g, nil
 }
 
-// request sends a request, and returns the answer if that is a success, or asks
-// for more of an upload.
-func (g google) request(ctx context.Context, method, where string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+// request sends a request. It returns the response for a success and for status 308, with
+// which the server asks for more of an upload. The caller closes the body.
+func (g google) request(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
 	if len(q) > 0 {
-		where += "?" + q.Encode()
+		target += "?" + q.Encode()
 	}
-	req, err := http.NewRequestWithContext(ctx, method, where, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, target, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
@@ -77,24 +76,24 @@ func (g google) request(ctx context.Context, method, where string, q url.Values,
 		return resp, err
 	}
 	defer resp.Body.Close()
-	text, _ := io.ReadAll(io.LimitReader(resp.Body, 4<<10)) //nolint:errcheck // the status says enough
-	return nil, refused{resp.StatusCode, message(text)}
+	text, _ := io.ReadAll(io.LimitReader(resp.Body, 4<<10)) //nolint:errcheck // the status is enough
+	return nil, httpError{resp.StatusCode, errorMessage(text)}
 }
 
-// message finds what an answer says, which may be JSON or not.
-func message(text []byte) string {
-	var answer struct {
+// errorMessage extracts the message from an error response, which may be JSON or text.
+func errorMessage(text []byte) string {
+	var response struct {
 		Error struct{ Message string }
 	}
-	if json.Unmarshal(text, &answer) == nil && answer.Error.Message != "" {
-		return answer.Error.Message
+	if json.Unmarshal(text, &response) == nil && response.Error.Message != "" {
+		return response.Error.Message
 	}
 	return strings.TrimSpace(string(text))
 }
 
-// do is a request whose answer's body doesn't matter.
-func (g google) do(ctx context.Context, method, where string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
-	resp, err := g.request(ctx, method, where, q, header, body)
+// do sends a request and discards the response body.
+func (g google) do(ctx context.Context, method, target string, q url.Values, header http.Header, body []byte) (*http.Response, error) {
+	resp, err := g.request(ctx, method, target, q, header, body)
 	if err != nil {
 		return nil, err
 	}
@@ -103,83 +102,83 @@ func (g google) do(ctx context.Context, method, where string, q url.Values, head
 	return resp, err
 }
 
-// ifNone asks for a new object, if there is none of the name.
-func ifNone(how, name string) url.Values {
-	return url.Values{"uploadType": {how}, "name": {name}, "ifGenerationMatch": {"0"}, "fields": {"name"}}
+// createQuery returns the parameters of an upload that fails if the object exists.
+func createQuery(uploadType, name string) url.Values {
+	return url.Values{"uploadType": {uploadType}, "name": {name}, "ifGenerationMatch": {"0"}, "fields": {"name"}}
 }
 
-// described is what an object is beside its data.
-type described struct {
+// objectResource is the part of an object's JSON description that we use.
+type objectResource struct {
 	Metadata map[string]string `json:"metadata"`
 }
 
-func describe(mark string) ([]byte, error) {
-	return json.Marshal(described{map[string]string{markKey: mark}})
+func encodeResource(writerID string) ([]byte, error) {
+	return json.Marshal(objectResource{map[string]string{writerKey: writerID}})
 }
 
-// put sends two parts, the object's description and its data.
-func (g google) put(ctx context.Context, name, mark string, data []byte) error {
-	var both bytes.Buffer
-	parts := multipart.NewWriter(&both)
-	description, err := describe(mark)
+// put sends the object's metadata and data in one multipart request.
+func (g google) put(ctx context.Context, name, writerID string, data []byte) error {
+	var body bytes.Buffer
+	parts := multipart.NewWriter(&body)
+	description, err := encodeResource(writerID)
 	for _, part := range []struct {
 		kind string
 		data []byte
 	}{{"application/json", description}, {"application/octet-stream", data}} {
-		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {part.kind}}) //nolint:errcheck // a buffer takes all
+		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {part.kind}}) //nolint:errcheck // writing to a buffer never fails
 		w.Write(part.data)                                                          //nolint:errcheck // as above
 	}
 	parts.Close()
 	header := http.Header{"Content-Type": {"multipart/related; boundary=" + parts.Boundary()}}
 	if err == nil {
-		_, err = g.do(ctx, http.MethodPost, g.uploads, ifNone("multipart", name), header, both.Bytes())
+		_, err = g.do(ctx, http.MethodPost, g.uploads, createQuery("multipart", name), header, body.Bytes())
 	}
 	return err
 }
 
-func (g google) mark(ctx context.Context, name string) (string, error) {
+func (g google) writerID(ctx context.Context, name string) (string, error) {
 	resp, err := g.request(ctx, http.MethodGet, g.objects+"/"+url.PathEscape(name), url.Values{"fields": {"metadata"}}, nil, nil)
 	if err != nil {
 		return "", err
 	}
 	defer resp.Body.Close()
-	var found described
+	var found objectResource
 	err = json.NewDecoder(resp.Body).Decode(&found)
-	return found.Metadata[markKey], err
+	return found.Metadata[writerKey], err
 }
 
-func (g google) begin(ctx context.Context, name, mark string) (upload, error) {
-	description, err := describe(mark)
+func (g google) begin(ctx context.Context, name, writerID string) (upload, error) {
+	description, err := encodeResource(writerID)
 	if err != nil {
 		return nil, err
 	}
-	resp, err := g.do(ctx, http.MethodPost, g.uploads, ifNone("resumable", name), http.Header{"Content-Type": {"application/json"}}, description)
+	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", name), http.Header{"Content-Type": {"application/json"}}, description)
 	if err != nil {
 		return nil, err
 	}
-	return &googleUpload{google: g, where: resp.Header.Get("Location")}, nil
+	return &googleUpload{google: g, target: resp.Header.Get("Location")}, nil
 }
 
 type googleUpload struct {
 	google
-	where string
+	target string
 }
 
-// piece sends a piece to its place, where the service passes over what it has
-// already, as Google's own clients rely on. With the last one the object is made.
-func (u *googleUpload) piece(ctx context.Context, n int, data []byte, last bool) error {
-	begin, total := n*pieceBytes, "*"
+// putPart sends a part at its offset. The server ignores bytes that it already has, which
+// Google's own clients also rely on. The last part creates the object.
+func (u *googleUpload) putPart(ctx context.Context, n int, data []byte, last bool) error {
+	begin, total := n*partBytes, "*"
 	end := begin + len(data)
 	if last {
 		total = strconv.Itoa(end)
 	}
 	span := fmt.Sprintf("bytes %d-%d/%s", begin, end-1, total)
-	resp, err := u.do(ctx, http.MethodPut, u.where, nil, http.Header{"Content-Range": {span}}, data)
+	resp, err := u.do(ctx, http.MethodPut, u.target, nil, http.Header{"Content-Range": {span}}, data)
 	if err != nil || resp.StatusCode != http.StatusPermanentRedirect {
 		return err
 	}
-	if has := resp.Header.Get("Range"); last || !strings.HasSuffix(has, fmt.Sprintf("-%d", end-1)) {
-		return fmt.Errorf("of an object's %d bytes the bucket took only %s", end, has)
+	if received := resp.Header.Get("Range"); last || !strings.HasSuffix(received, fmt.Sprintf("-%d", end-1)) {
+		return fmt.Errorf("the bucket received only part of the %d bytes that were sent: %s", end, received)
 	}
 	return nil
 }
@@ -187,7 +186,7 @@ func (u *googleUpload) piece(ctx context.Context, n int, data []byte, last bool)
 func (u *googleUpload) finish(context.Context) error { return nil }
 
 func (u *googleUpload) abort(ctx context.Context) {
-	u.do(ctx, http.MethodDelete, u.where, nil, nil, nil) //nolint:errcheck // it is forgotten after a week
+	u.do(ctx, http.MethodDelete, u.target, nil, nil, nil) //nolint:errcheck // the upload expires after a week
 }
 
 func (g google) get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
@@ -230,7 +229,7 @@ func (g google) page(ctx context.Context, q url.Values) (objects []store.Object,
 		return nil, "", err
 	}
 	defer resp.Body.Close()
-	var answer struct {
+	var response struct {
 		Items []struct {
 			Name    string
 			Size    int64 `json:",string"`
@@ -238,13 +237,13 @@ func (g google) page(ctx context.Context, q url.Values) (objects []store.Object,
 		}
 		NextPageToken string
 	}
-	if err := json.NewDecoder(resp.Body).Decode(&answer); err != nil {
+	if err := json.NewDecoder(resp.Body).Decode(&response); err != nil {
 		return nil, "", fmt.Errorf("the bucket's list of objects can't be read: %w", err)
 	}
-	for _, o := range answer.Items {
+	for _, o := range response.Items {
 		objects = append(objects, store.Object{Name: o.Name, Size: o.Size, Changed: o.Updated})
 	}
-	return objects, answer.NextPageToken, nil
+	return objects, response.NextPageToken, nil
 }
 
 func (g google) remove(ctx context.Context, name string) error {
@@ -252,15 +251,15 @@ func (g google) remove(ctx context.Context, name string) error {
 	return err
 }
 
-func (g google) judge(err error) verdict {
-	answer, ok := errors.AsType[refused](err)
+func (g google) classify(err error) errorClass {
+	response, ok := errors.AsType[httpError](err)
 	switch {
 	case !ok:
-		return passing
-	case answer.status == http.StatusPreconditionFailed:
+		return transient
+	case response.status == http.StatusPreconditionFailed:
 		return exists
-	case answer.status == http.StatusNotFound: // also when the bucket is missing; a list tells
+	case response.status == http.StatusNotFound: // also a missing bucket, which Store detects by listing
 		return missing
 	}
-	return byStatus(answer.status)
+	return classifyStatus(response.status)
 }

@@ -9,8 +9,8 @@ import (
 	"time"
 )
 
-// transport carries the requests to all buckets. Many small ones at once need as
-// many connections, and a large one is not to wait for others in one.
+// transport is shared by all buckets. It uses HTTP/1.1 with many connections, so that small
+// and large requests don't block each other on one HTTP/2 connection.
 var transport = func() *http.Transport {
 	t := http.DefaultTransport.(*http.Transport).Clone()
 	t.Protocols = new(http.Protocols)
@@ -21,8 +21,8 @@ var transport = func() *http.Transport {
 	return t
 }()
 
-// endpointOf reads where a service is.
-func endpointOf(text string) (*url.URL, error) {
+// parseEndpoint parses the base URL of a provider.
+func parseEndpoint(text string) (*url.URL, error) {
 	u, err := url.Parse(text)
 	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.User != nil {
 		return nil, errors.New("an endpoint is a URL like https://storage.example:9000, without credentials")
@@ -31,7 +31,8 @@ func endpointOf(text string) (*url.URL, error) {
 	return u, nil
 }
 
-// byteRange is the header for length bytes from an offset, or for all that follow.
+// byteRange returns the Range header for length bytes from an offset. A negative length means
+// to the end.
 func byteRange(offset, length int64) string {
 	if length < 0 {
 		return fmt.Sprintf("bytes=%d-", offset)
@@ -39,23 +40,23 @@ func byteRange(offset, length int64) string {
 	return fmt.Sprintf("bytes=%d-%d", offset, offset+length-1)
 }
 
-// byStatus judges an answer whose status says all.
-func byStatus(status int) verdict {
+// classifyStatus classifies an error by its HTTP status alone.
+func classifyStatus(status int) errorClass {
 	switch {
 	case status == http.StatusRequestedRangeNotSatisfiable:
-		return beyond
+		return pastEnd
 	case status == http.StatusNotImplemented:
-		return final
+		return permanent
 	case status == http.StatusTooManyRequests || status == http.StatusRequestTimeout || status >= 500:
-		return passing
+		return transient
 	}
-	return final
+	return permanent
 }
 
-// refused is an answer other than success.
-type refused struct {
+// httpError is a response with an error status.
+type httpError struct {
 	status int
 	text   string
 }
 
-func (r refused) Error() string { return fmt.Sprintf("%d %s", r.status, r.text) }
+func (r httpError) Error() string { return fmt.Sprintf("%d %s", r.status, r.text) }

@@ -1,6 +1,6 @@
-// Package open finds the store that a path or a URL names: a folder, or a bucket
-// of S3, Google Cloud Storage or Azure. It is apart from package store so that
-// only those who open stores link the clients of buckets.
+// Package open opens a store by its path or URL: a folder, or a bucket in S3, Google Cloud
+// Storage or Azure. It decides which requests to a bucket are retried. It is separate from
+// package store so that only the programs that open stores link the cloud clients.
 package open
 
 import (
@@ -14,25 +14,25 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Store opens a store, and looks whether it answers. It is a folder's path, or a
-// URL: s3://BUCKET, gs://BUCKET or azblob://CONTAINER, with a folder in it if
-// wanted, and with ?endpoint=URL for other servers that speak the same protocol.
-func Store(ctx context.Context, where string) (store.Store, error) {
-	if !strings.Contains(where, "://") {
-		return openFolder(where)
+// Store opens a store and checks that it is reachable. The location is a folder's path or a
+// URL: s3://BUCKET, gs://BUCKET or azblob://CONTAINER. A URL may add a folder in the bucket,
+// and ?endpoint=URL for a compatible server.
+func Store(ctx context.Context, location string) (store.Store, error) {
+	if !strings.Contains(location, "://") {
+		return openFolder(location)
 	}
-	u, err := url.Parse(where)
-	if err != nil { // its text may hold a secret
+	u, err := url.Parse(location)
+	if err != nil { // the error may contain a secret
 		return nil, errors.New("open the store: invalid URL: check for spaces and for a stray colon or percent sign")
 	}
 	s, err := openBucket(u)
 	if err != nil {
-		return nil, fmt.Errorf("open the store %s: %w", plain(u), err)
+		return nil, fmt.Errorf("open the store %s: %w", redacted(u), err)
 	}
 	for _, err := range s.List(ctx, "", "") {
 		if err != nil {
 			s.Close()
-			return nil, fmt.Errorf("open the store %s: %w", plain(u), err)
+			return nil, fmt.Errorf("open the store %s: %w", redacted(u), err)
 		}
 		break
 	}
@@ -46,10 +46,10 @@ func openFolder(path string) (store.Store, error) {
 	return store.OpenFolder(path)
 }
 
-// plain is a URL without what could be a secret.
-func plain(u *url.URL) string { return u.Scheme + "://" + u.Host + u.Path }
+// redacted formats a URL without its user and query, which may contain secrets.
+func redacted(u *url.URL) string { return u.Scheme + "://" + u.Host + u.Path }
 
-// A service is what a scheme stands for, with the parameters that its URLs take.
+// service is a cloud provider, with the query parameters that its URLs accept.
 type service struct {
 	open       func(name string, q url.Values) (client, error)
 	parameters []string

@@ -39,7 +39,7 @@ func open(t testing.TB, where string) store.Store {
 }
 
 func TestStores(t *testing.T) {
-	eachStore(t, func(t *testing.T, where string) { storetest.Run(t, open(t, where), pieceBytes+12345) })
+	eachStore(t, func(t *testing.T, where string) { storetest.Run(t, open(t, where), partBytes+12345) })
 }
 
 func TestMisspelt(t *testing.T) {
@@ -64,7 +64,7 @@ func TestMisspelt(t *testing.T) {
 	}
 }
 
-// A bucket that isn't there is no empty one.
+// A missing bucket is an error, not an empty store.
 func TestNoBucket(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {

@@ -19,7 +19,8 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Tests start their own program again as another process, with a job.
+// The tests run their own binary as a child process. These variables give it a job and a
+// store.
 const (
 	childJob   = "MILLRACE_TEST_JOB"
 	childStore = "MILLRACE_TEST_STORE"
@@ -44,7 +45,7 @@ func child(job string) int {
 	return 0
 }
 
-// worker is another process at its job, which prints what it has done.
+// worker is a child process. It prints the objects that it has created.
 type worker struct {
 	*exec.Cmd
 	in    io.Writer
@@ -72,8 +73,8 @@ func start(t *testing.T, job, where string) worker {
 
 const prizes = 100
 
-// win creates what another process creates, too, and prints what it won. It
-// begins when it is told to.
+// win competes with another process for the same objects, and prints those that it created. It
+// starts when it reads a byte.
 func win(ctx context.Context, s store.Store) error {
 	fmt.Println("ready")
 	if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {
@@ -91,7 +92,7 @@ func win(ctx context.Context, s store.Store) error {
 	return nil
 }
 
-// Of two processes exactly one creates an object, each time.
+// Exactly one of two processes creates each object.
 func TestTwoProcesses(t *testing.T) {
 	eachStore(t, func(t *testing.T, where string) {
 		sides := []worker{start(t, "win", where), start(t, "win", where)}
@@ -101,7 +102,7 @@ func TestTwoProcesses(t *testing.T) {
 			}
 		}
 		for _, side := range sides {
-			io.WriteString(side.in, "!") //nolint:errcheck // Wait tells
+			io.WriteString(side.in, "!") //nolint:errcheck // Wait reports a failure
 		}
 		won := map[string]int{}
 		for i, side := range sides {
@@ -125,7 +126,7 @@ func TestTwoProcesses(t *testing.T) {
 	})
 }
 
-// Two processes find out together that they can share a store.
+// Race succeeds between two real processes.
 func TestRaceOfProcesses(t *testing.T) {
 	eachStore(t, func(t *testing.T, where string) {
 		other := start(t, "race", where)
@@ -138,8 +139,7 @@ func TestRaceOfProcesses(t *testing.T) {
 	})
 }
 
-// contentOf is what fill writes into an object: it can be recognised, and takes
-// several writes.
+// contentOf returns an object's expected content, which is long enough for several writes.
 func contentOf(name string) string { return strings.Repeat(name+"\n", 20_000) }
 
 // fill creates objects, several at a time, until it is killed.
@@ -159,8 +159,8 @@ func fill(ctx context.Context, s store.Store) error {
 	return group.Wait()
 }
 
-// promises reads what a process says to have created: n objects, or all until it
-// ends.
+// promises reads the names of n objects that the process has created. A negative n reads until
+// it exits.
 func (w worker) promises(n int) (names []string) {
 	for (n < 0 || len(names) < n) && w.lines.Scan() {
 		names = append(names, w.lines.Text())
@@ -168,8 +168,7 @@ func (w worker) promises(n int) (names []string) {
 	return names
 }
 
-// checkFilled looks whether all that fill promised is there, and all that is
-// there is whole.
+// checkFilled checks that every acknowledged object exists, and that every object is complete.
 func checkFilled(t *testing.T, s store.Store, promised []string) {
 	t.Helper()
 	there := map[string]bool{}
@@ -194,7 +193,7 @@ func checkFilled(t *testing.T, s store.Store, promised []string) {
 	t.Logf("%d objects were promised, %d are there", len(promised), len(there))
 }
 
-// A process that is killed leaves whole objects only, and all that it promised.
+// A killed process leaves only complete objects, including all that it acknowledged.
 func TestKilled(t *testing.T) {
 	where := filepath.Join(t.TempDir(), "store")
 	s := open(t, where)

@@ -18,30 +18,29 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// keysWithin is how long a machine's own service for credentials may take.
-const keysWithin = 3 * time.Second
+// credentialsTimeout limits a request to the instance metadata service.
+const credentialsTimeout = 3 * time.Second
 
-// s3 is a bucket of S3, or of a server that speaks its protocol.
+// s3 is the client for S3 and compatible servers.
 type s3 struct {
 	minio.Core
 	bucket string
 }
 
-// openS3 opens a bucket with the credentials and the region that other programs
-// for S3 take.
+// openS3 opens a bucket with the standard AWS credentials and region.
 func openS3(name string, q url.Values) (client, error) {
-	endpoint, err := endpointOf(cmp.Or(q.Get("endpoint"), os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com"))
+	endpoint, err := parseEndpoint(cmp.Or(q.Get("endpoint"), os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"), "https://s3.amazonaws.com"))
 	if err != nil {
 		return nil, err
 	}
-	keys := credentials.NewChainCredentials([]credentials.Provider{
+	creds := credentials.NewChainCredentials([]credentials.Provider{
 		&credentials.EnvAWS{}, &credentials.FileAWSCredentials{}, &credentials.IAM{},
 	})
-	if found, err := keys.GetWithContext(&credentials.CredContext{Client: &http.Client{Timeout: keysWithin}}); err != nil || found.AccessKeyID == "" {
+	if found, err := creds.GetWithContext(&credentials.CredContext{Client: &http.Client{Timeout: credentialsTimeout}}); err != nil || found.AccessKeyID == "" {
 		return nil, errors.New("no credentials for S3 are found: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them into ~/.aws/credentials, or give the machine a role")
 	}
 	core, err := minio.NewCore(endpoint.Host, &minio.Options{
-		Creds:      keys,
+		Creds:      creds,
 		Secure:     endpoint.Scheme == "https",
 		Transport:  transport,
 		Region:     cmp.Or(q.Get("region"), os.Getenv("AWS_REGION"), os.Getenv("AWS_DEFAULT_REGION")),
@@ -53,24 +52,24 @@ func openS3(name string, q url.Values) (client, error) {
 	return s3{*core, name}, nil
 }
 
-func (s s3) put(ctx context.Context, name, mark string, data []byte) error {
-	o := marked(mark)
+func (s s3) put(ctx context.Context, name, writerID string, data []byte) error {
+	o := withWriterID(writerID)
 	o.SetMatchETagExcept("*")
 	_, err := s.PutObject(ctx, s.bucket, name, bytes.NewReader(data), int64(len(data)), "", "", o)
 	return err
 }
 
-func marked(mark string) minio.PutObjectOptions {
-	return minio.PutObjectOptions{UserMetadata: map[string]string{markKey: mark}}
+func withWriterID(writerID string) minio.PutObjectOptions {
+	return minio.PutObjectOptions{UserMetadata: map[string]string{writerKey: writerID}}
 }
 
-func (s s3) mark(ctx context.Context, name string) (string, error) {
+func (s s3) writerID(ctx context.Context, name string) (string, error) {
 	o, err := s.StatObject(ctx, s.bucket, name, minio.StatObjectOptions{})
-	return o.UserMetadata[http.CanonicalHeaderKey(markKey)], err
+	return o.UserMetadata[http.CanonicalHeaderKey(writerKey)], err
 }
 
-func (s s3) begin(ctx context.Context, name, mark string) (upload, error) {
-	id, err := s.NewMultipartUpload(ctx, s.bucket, name, marked(mark))
+func (s s3) begin(ctx context.Context, name, writerID string) (upload, error) {
+	id, err := s.NewMultipartUpload(ctx, s.bucket, name, withWriterID(writerID))
 	return &s3Upload{s3: s, name: name, id: id}, err
 }
 
@@ -80,7 +79,7 @@ type s3Upload struct {
 	parts    []minio.CompletePart
 }
 
-func (u *s3Upload) piece(ctx context.Context, n int, data []byte, _ bool) error {
+func (u *s3Upload) putPart(ctx context.Context, n int, data []byte, _ bool) error {
 	part, err := u.PutObjectPart(ctx, u.bucket, u.name, u.id, n+1, bytes.NewReader(data), int64(len(data)), minio.PutObjectPartOptions{})
 	u.parts = append(u.parts[:n], minio.CompletePart{PartNumber: n + 1, ETag: part.ETag})
 	return err
@@ -94,7 +93,7 @@ func (u *s3Upload) finish(ctx context.Context) error {
 }
 
 func (u *s3Upload) abort(ctx context.Context) {
-	u.AbortMultipartUpload(ctx, u.bucket, u.name, u.id) //nolint:errcheck // the bucket's rules remove what is left
+	u.AbortMultipartUpload(ctx, u.bucket, u.name, u.id) //nolint:errcheck // a lifecycle rule of the bucket can remove leftovers
 }
 
 func (s s3) get(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
@@ -120,20 +119,20 @@ func (s s3) remove(ctx context.Context, name string) error {
 	return s.RemoveObject(ctx, s.bucket, name, minio.RemoveObjectOptions{})
 }
 
-func (s s3) judge(err error) verdict {
-	var answer minio.ErrorResponse
-	if !errors.As(err, &answer) {
-		return passing
+func (s s3) classify(err error) errorClass {
+	var response minio.ErrorResponse
+	if !errors.As(err, &response) {
+		return transient
 	}
-	switch answer.Code {
+	switch response.Code {
 	case "PreconditionFailed":
 		return exists
 	case "NoSuchKey":
 		return missing
 	case "InvalidRange":
-		return beyond
+		return pastEnd
 	case "ConditionalRequestConflict", "SlowDown":
-		return passing
+		return transient
 	}
-	return byStatus(answer.StatusCode)
+	return classifyStatus(response.StatusCode)
 }

@@ -10,7 +10,8 @@ import (
 // servers run until the tests end, one for each scheme.
 var servers = map[string]*storetest.Server{}
 
-// bucketURL returns the URL of a bucket of a server, whose keys the test then has.
+// bucketURL returns the URL of an emulator's bucket, and puts its credentials in the test's
+// environment.
 func bucketURL(t testing.TB, scheme string) string {
 	t.Helper()
 	if servers[scheme] == nil {
@@ -25,6 +26,6 @@ func bucketURL(t testing.TB, scheme string) string {
 
 func stopServers() {
 	for _, s := range servers {
-		s.Close() //nolint:errcheck // it lay in a temporary folder
+		s.Close() //nolint:errcheck // its data is temporary
 	}
 }

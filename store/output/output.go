@@ -1,6 +1,6 @@
-// Package output says how the outputs of batches lie in the store: by which names,
-// and in which frames. What a frame holds is its writer's and its reader's
-// business; who needs an output, and for how long, is the ledger's.
+// Package output defines the names of a job's objects in the store, and the framing of batch
+// outputs. An output is a sequence of length-prefixed frames that ends with an empty frame.
+// The package doesn't interpret frames, and the ledger decides how long an output is kept.
 package output
 
 import (
@@ -16,13 +16,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Root is what the names of all outputs begin with.
+// Root is the prefix of all objects of jobs.
 const Root = "jobs/"
 
-// JobPrefix is what the names of a job's outputs begin with.
+// JobPrefix returns the prefix of all objects of a job.
 func JobPrefix(job uint64) string { return Root + strconv.FormatUint(job, 10) + "/" }
 
-// JobOf is the job that an output belongs to, by its name; 0 when none does.
+// JobOf returns the job in an object's name, or 0 if there is none.
 func JobOf(name string) uint64 {
 	number, _, _ := strings.Cut(strings.TrimPrefix(name, Root), "/")
 	id, err := strconv.ParseUint(number, 10, 64)
@@ -32,52 +32,52 @@ func JobOf(name string) uint64 {
 	return id
 }
 
-// StagePrefix is the same for a stage of one of its epochs.
+// StagePrefix returns the prefix of a stage's outputs in one epoch of a job.
 func StagePrefix(job uint64, epoch, stage int) string {
 	return JobPrefix(job) + strconv.Itoa(epoch) + "-" + strconv.Itoa(stage) + "/"
 }
 
-// LetterStage stands for the stage that the records are which a job has set aside.
+// LetterStage is the pseudo-stage under which a job's dead letters are stored.
 const LetterStage = 1000
 
-// Letters is where the records lie that are set aside of a range.
+// Letters returns the range under which the dead letters of r are stored.
 func Letters(r *pb.Range) *pb.Range {
 	return &pb.Range{Job: r.GetJob(), Epoch: r.GetEpoch(), Stage: LetterStage, From: r.GetFrom(), To: r.GetTo()}
 }
 
-// UploadPrefix is what the names of the files begin with that its client has uploaded.
+// UploadPrefix returns the prefix of the files that a job's client uploaded.
 func UploadPrefix(job uint64) string { return JobPrefix(job) + "upload/" }
 
-// UploadName is the name of the file that a job names at a place of its uploads.
-func UploadName(job uint64, at int) string { return UploadPrefix(job) + strconv.Itoa(at) }
+// UploadName returns the name of the upload with the given index in a job's list.
+func UploadName(job uint64, index int) string { return UploadPrefix(job) + strconv.Itoa(index) }
 
-// BatchPrefix is what the names begin with of all that the batches of a job have left.
+// BatchPrefix returns the prefix of a job's batch outputs and dead letters.
 func BatchPrefix(job uint64) string { return JobPrefix(job) + "0-" }
 
-// LogPrefix is what the names of what its programs have said begin with, and LogName the
-// name of a part of that: they are in the order of their times.
+// LogPrefix returns the prefix of the objects that hold the standard error of a job's
+// programs.
 func LogPrefix(job uint64) string { return JobPrefix(job) + "log/" }
 
-// LogName makes a name of a time and a word that nobody else has.
-func LogName(job uint64, at time.Time, own string) string {
-	return fmt.Sprintf("%s%020d-%s", LogPrefix(job), at.UnixNano(), own)
+// LogName returns the name of one such object. The names sort by time, and the unique suffix
+// prevents collisions.
+func LogName(job uint64, at time.Time, unique string) string {
+	return fmt.Sprintf("%s%020d-%s", LogPrefix(job), at.UnixNano(), unique)
 }
 
-// Name is the name of what an attempt leaves: no two have the same.
+// Name returns the name of an attempt's output. The fence makes it unique.
 func Name(r *pb.Range, f *pb.Fence) string {
 	log := hex.EncodeToString(binary.BigEndian.AppendUint64(nil, f.GetLog()))
 	return StagePrefix(r.GetJob(), int(r.GetEpoch()), int(r.GetStage())) +
 		log + "-" + strconv.FormatUint(f.GetTerm(), 10) + "-" + strconv.FormatUint(f.GetLease(), 10)
 }
 
-// MaxFrame is how long a frame may be, in bytes.
+// MaxFrame is the maximum length of a frame, in bytes.
 const MaxFrame = 1<<31 - 1
 
-// header is how many bytes say how long a frame is.
-const header = 4
+// headerBytes is the size of a frame's big-endian length prefix.
+const headerBytes = 4
 
-// Append appends a frame that is made of parts to b. Without a byte in them it ends
-// the output.
+// Append appends one frame with the concatenated parts to b. An empty frame ends the output.
 func Append(b []byte, parts ...[]byte) []byte {
 	n := 0
 	for _, p := range parts {
@@ -90,19 +90,19 @@ func Append(b []byte, parts ...[]byte) []byte {
 	return b
 }
 
-// ErrDamaged says that an output is not what was written.
+// ErrDamaged means that an output is truncated or corrupt.
 var ErrDamaged = errors.New("the output is damaged")
 
-// Count counts the outputs that lie one after the other in data.
+// Count returns the number of concatenated outputs in data.
 func Count(data []byte) (n int64, err error) {
 	inside := false
 	for len(data) > 0 || inside {
-		if len(data) < header {
-			return 0, fmt.Errorf("%w: it breaks off", ErrDamaged)
+		if len(data) < headerBytes {
+			return 0, fmt.Errorf("%w: it is truncated", ErrDamaged)
 		}
 		size := binary.BigEndian.Uint32(data)
-		if data = data[header:]; uint64(size) > uint64(len(data)) {
-			return 0, fmt.Errorf("%w: a frame breaks off", ErrDamaged)
+		if data = data[headerBytes:]; uint64(size) > uint64(len(data)) {
+			return 0, fmt.Errorf("%w: a frame is truncated", ErrDamaged)
 		}
 		data = data[size:]
 		if inside = size > 0; !inside {
@@ -112,20 +112,19 @@ func Count(data []byte) (n int64, err error) {
 	return n, nil
 }
 
-// Reader reads outputs that lie one after the other, frame by frame.
+// Reader reads concatenated outputs frame by frame.
 type Reader struct {
 	from   io.Reader
-	inside bool  // an output that has not ended
-	left   int64 // of the frame
-	head   [header]byte
+	inside bool  // the current output has not ended
+	left   int64 // unread bytes of the current frame
+	head   [headerBytes]byte
 }
 
-// NewReader reads outputs. It reads little at a time: from should be buffered.
+// NewReader returns a Reader. It makes small reads, so from should be buffered.
 func NewReader(from io.Reader) *Reader { return &Reader{from: from} }
 
-// Frame goes to the next frame, which Read reads, and returns how many bytes it has:
-// 0 at the end of each output, and io.EOF behind the last. What was not read of the
-// one before is passed over.
+// Frame advances to the next frame and returns its length. It skips the unread part of the
+// current frame. It returns 0 at the end of each output, and io.EOF after the last output.
 func (r *Reader) Frame() (int64, error) {
 	if r.left > 0 {
 		if _, err := io.Copy(io.Discard, r); err != nil {
@@ -137,7 +136,7 @@ func (r *Reader) Frame() (int64, error) {
 	case errors.Is(err, io.EOF) && !r.inside:
 		return 0, io.EOF
 	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
-		return 0, fmt.Errorf("%w: it breaks off", ErrDamaged)
+		return 0, fmt.Errorf("%w: it is truncated", ErrDamaged)
 	case err != nil:
 		return 0, err
 	}
@@ -149,23 +148,23 @@ func (r *Reader) Frame() (int64, error) {
 	return n, nil
 }
 
-// Read reads on in the frame, and returns io.EOF at its end.
+// Read reads from the current frame, and returns io.EOF at the frame's end.
 func (r *Reader) Read(p []byte) (int, error) {
 	if r.left == 0 {
 		return 0, io.EOF
 	}
 	n, err := r.from.Read(p[:min(int64(len(p)), r.left)])
 	if r.left -= int64(n); errors.Is(err, io.EOF) && r.left > 0 {
-		return n, fmt.Errorf("%w: a frame breaks off", ErrDamaged)
+		return n, fmt.Errorf("%w: a frame is truncated", ErrDamaged)
 	}
 	if errors.Is(err, io.EOF) {
-		err = nil // the next call says so
+		err = nil // the next call returns io.EOF
 	}
 	return n, err
 }
 
-// Next returns the next frame, in buffer if it fits there: nil at the end of each
-// output, and io.EOF behind the last.
+// Next returns the next frame, in buffer if it fits. It returns nil at the end of each output,
+// and io.EOF after the last output.
 func (r *Reader) Next(buffer []byte) ([]byte, error) {
 	n, err := r.Frame()
 	if n == 0 || err != nil {
@@ -174,12 +173,12 @@ func (r *Reader) Next(buffer []byte) ([]byte, error) {
 	return r.Rest(buffer)
 }
 
-// Rest returns what is left of the frame, in buffer if it fits there.
+// Rest returns the unread part of the current frame, in buffer if it fits.
 func (r *Reader) Rest(buffer []byte) ([]byte, error) {
 	frame, n := buffer[:0], r.left
 	for r.left > 0 {
-		const pieces = 16 << 20 // bounds what is allocated before as many bytes have come
-		piece := int(min(r.left, pieces))
+		const maxPiece = 16 << 20 // limits the allocation for a corrupt length
+		piece := int(min(r.left, maxPiece))
 		if cap(frame)-len(frame) < piece {
 			frame = append(make([]byte, 0, min(int(n), max(2*cap(frame), piece+len(frame)))), frame...)
 		}

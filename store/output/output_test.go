@@ -7,20 +7,20 @@ import (
 	"testing"
 )
 
-// read tells outputs apart by a bar.
+// read returns the frames as text, with "|" after each output.
 func read(t *testing.T, data []byte) (string, error) {
 	t.Helper()
-	r, said := NewReader(bytes.NewReader(data)), ""
+	r, text := NewReader(bytes.NewReader(data)), ""
 	for {
 		frame, err := r.Next(make([]byte, 0, 2))
 		if errors.Is(err, io.EOF) {
-			return said, nil
+			return text, nil
 		}
 		if err != nil {
-			return said, err
+			return text, err
 		}
-		if said += string(frame); frame == nil {
-			said += "|"
+		if text += string(frame); frame == nil {
+			text += "|"
 		}
 	}
 }

@@ -19,52 +19,51 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// pause is how long a broken call waits before it is made again.
-const pause = 100 * time.Millisecond
+// retryDelay is the wait before a retry.
+const retryDelay = 100 * time.Millisecond
 
-// Client is a store behind a coordinator. A call that its coordinator does not end is
-// made again until its context is done: another one may lead by then. It is safe for
-// use by several goroutines.
+// Client is a store that is reached through a coordinator. It retries interrupted calls until
+// their context ends, because another coordinator may take over. It is safe for concurrent
+// use.
 type Client struct {
 	temp string
-	way  atomic.Pointer[way]
+	stub atomic.Pointer[stub]
 }
 
-type way struct{ pb.StoreServiceClient }
+type stub struct{ pb.StoreServiceClient }
 
 var _ store.Store = (*Client)(nil)
 
-// New returns a client that goes nowhere before Use. What it sends is kept in temporary
-// files in a folder until it has arrived.
+// New returns a client whose calls wait until Use is called. Create spools its content to the
+// folder temp, so that it can retry.
 func New(temp string) *Client { return &Client{temp: temp} }
 
-// Use has calls go through a connection from now on, those too that break on the one
-// before.
+// Use sets the connection for new calls and for retries.
 func (c *Client) Use(conn grpc.ClientConnInterface) {
-	c.way.Store(&way{pb.NewStoreServiceClient(conn)})
+	c.stub.Store(&stub{pb.NewStoreServiceClient(conn)})
 }
 
-// insist makes a call until it is answered.
-func (c *Client) insist(ctx context.Context, call func(pb.StoreServiceClient) error) error {
+// retry repeats a call until it succeeds or fails permanently, or ctx ends.
+func (c *Client) retry(ctx context.Context, call func(pb.StoreServiceClient) error) error {
 	for {
 		err := error(api.Errorf(api.Unavailable, "no coordinator is known yet"))
-		if way := c.way.Load(); way != nil {
-			err = call(way)
+		if stub := c.stub.Load(); stub != nil {
+			err = call(stub)
 		}
-		if !broken(err) || ctx.Err() != nil {
+		if !retryable(err) || ctx.Err() != nil {
 			return err
 		}
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
-		case <-time.After(pause):
+		case <-time.After(retryDelay):
 		}
 	}
 }
 
-// broken says whether a call may end otherwise when it is made again: its coordinator is
-// gone or leads no more, or its connection was closed for another one.
-func broken(err error) bool {
+// retryable reports whether the coordinator is unreachable or no longer the leader, or the
+// connection was closed in favor of another one.
+func retryable(err error) bool {
 	if err == nil {
 		return false
 	}
@@ -72,49 +71,49 @@ func broken(err error) bool {
 	return code == api.Unavailable || code == api.NotLeader || code == api.Cancelled
 }
 
-// Create makes an object. An attempt's outputs have names of their own, so one that is
-// there after a broken call is what that call has made.
+// Create implements Store. An attempt's outputs have unique names, so if a retry finds the
+// object, an earlier try of this call has created it.
 func (c *Client) Create(ctx context.Context, name string, content io.Reader) error {
-	kept := keep(c.temp, content)
-	defer kept.close()
+	spooled := newSpool(c.temp, content)
+	defer spooled.close()
 	tries := 0
-	err := c.insist(ctx, func(client pb.StoreServiceClient) error {
-		again, err := kept.open()
+	err := c.retry(ctx, func(client pb.StoreServiceClient) error {
+		data, err := spooled.open()
 		if err != nil {
 			return err
 		}
 		tries++
-		if err = send(ctx, client, name, again); kept.failed() {
+		if err = send(ctx, client, name, data); spooled.failed() {
 			return nil
 		}
 		return err
 	})
 	switch {
-	case kept.failed():
-		err = kept.over
+	case spooled.failed():
+		err = spooled.readErr
 	case tries > 1 && status.Code(err) == codes.AlreadyExists:
 		err = nil
 	}
-	return named("create", name, err)
+	return storeError("create", name, err)
 }
 
-// send sends an object once.
+// send makes one attempt to send an object.
 func send(ctx context.Context, client pb.StoreServiceClient, name string, content io.Reader) error {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // what breaks off must not look like an end
+	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
 	stream, err := client.CreateObject(ctx, grpc.WaitForReady(true))
 	if err != nil {
 		return err
 	}
-	message, piece := &pb.CreateObjectRequest{Name: name, Lease: leaseOf(ctx)}, make([]byte, pieceBytes)
+	message, chunk := &pb.CreateObjectRequest{Name: name, Lease: leaseOf(ctx)}, make([]byte, chunkBytes)
 	for {
-		n, err := io.ReadFull(content, piece)
-		over := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
-		if err != nil && !over {
+		n, err := io.ReadFull(content, chunk)
+		last := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		if err != nil && !last {
 			return err
 		}
-		message.Data = piece[:n]
-		if stream.Send(message) != nil || over { // its end says why
+		message.Data = chunk[:n]
+		if stream.Send(message) != nil || last { // CloseAndRecv returns the cause of a failed Send
 			_, err := stream.CloseAndRecv()
 			return err
 		}
@@ -122,10 +121,10 @@ func send(ctx context.Context, client pb.StoreServiceClient, name string, conten
 	}
 }
 
-// Read returns a part of an object. Where it breaks off it is read on from there.
+// Read implements Store. The reader resumes at its offset after an interruption.
 func (c *Client) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	ctx, cancel := context.WithCancel(ctx)
-	r := &reader{client: c, ctx: ctx, cancel: cancel, name: name, at: offset, left: length}
+	r := &reader{client: c, ctx: ctx, cancel: cancel, name: name, offset: offset, left: length}
 	if err := r.fill(); err != nil && !errors.Is(err, io.EOF) {
 		cancel()
 		return nil, err
@@ -133,18 +132,18 @@ func (c *Client) Read(ctx context.Context, name string, offset, length int64) (i
 	return r, nil
 }
 
-// reader reads an object that is being sent.
+// reader reads an object from a ReadObject stream.
 type reader struct {
-	client   *Client
-	ctx      context.Context
-	cancel   context.CancelFunc
-	name     string
-	at, left int64 // where to read on, and how much; negative for all that follows
-	stream   grpc.ServerStreamingClient[pb.ReadObjectResponse]
-	rest     []byte
+	client       *Client
+	ctx          context.Context
+	cancel       context.CancelFunc
+	name         string
+	offset, left int64 // the next byte to request, and the bytes still wanted (negative: all)
+	stream       grpc.ServerStreamingClient[pb.ReadObjectResponse]
+	rest         []byte
 }
 
-// Read gives what has come.
+// Read returns received bytes, and waits if there are none.
 func (r *reader) Read(into []byte) (int, error) {
 	if len(r.rest) == 0 && len(into) > 0 {
 		if err := r.fill(); err != nil {
@@ -156,18 +155,18 @@ func (r *reader) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// Close ends the reading.
+// Close cancels the stream.
 func (r *reader) Close() error {
 	r.cancel()
 	return nil
 }
 
-// fill waits for the next piece. It is io.EOF behind the last.
+// fill receives the next chunk. It returns io.EOF after the last one.
 func (r *reader) fill() error {
 	if r.left == 0 {
 		return io.EOF
 	}
-	err := r.client.insist(r.ctx, func(client pb.StoreServiceClient) error {
+	err := r.client.retry(r.ctx, func(client pb.StoreServiceClient) error {
 		err := r.receive(client)
 		if err != nil {
 			r.stream = nil
@@ -178,12 +177,12 @@ func (r *reader) fill() error {
 		r.left = 0
 		return io.EOF
 	}
-	return named("read", r.name, err)
+	return storeError("read", r.name, err)
 }
 
 func (r *reader) receive(client pb.StoreServiceClient) (err error) {
 	if r.stream == nil {
-		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.at, Lease: leaseOf(r.ctx)}
+		request := &pb.ReadObjectRequest{Name: r.name, Offset: r.offset, Lease: leaseOf(r.ctx)}
 		if r.left > 0 {
 			request.Length = proto.Int64(r.left)
 		}
@@ -191,38 +190,38 @@ func (r *reader) receive(client pb.StoreServiceClient) (err error) {
 			return err
 		}
 	}
-	piece, err := r.stream.Recv()
+	chunk, err := r.stream.Recv()
 	if err != nil {
 		return err
 	}
-	r.rest = piece.GetData()
-	r.at += int64(len(r.rest))
+	r.rest = chunk.GetData()
+	r.offset += int64(len(r.rest))
 	if r.left > 0 {
 		r.left = max(r.left-int64(len(r.rest)), 0)
 	}
 	return nil
 }
 
-// List is not offered: workers are told what to read.
+// List is unsupported: a worker's leases name the objects to read.
 func (c *Client) List(context.Context, string, string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		yield(store.Object{}, fmt.Errorf("list a store through its coordinator: %w", errors.ErrUnsupported))
 	}
 }
 
-// Delete removes an object.
+// Delete implements Store.
 func (c *Client) Delete(ctx context.Context, name string) error {
-	return named("delete", name, c.insist(ctx, func(client pb.StoreServiceClient) error {
+	return storeError("delete", name, c.retry(ctx, func(client pb.StoreServiceClient) error {
 		_, err := client.DeleteObject(ctx, &pb.DeleteObjectRequest{Name: name, Lease: leaseOf(ctx)}, grpc.WaitForReady(true))
 		return err
 	}))
 }
 
-// Close does nothing: connections are closed by who made them.
+// Close does nothing: the caller of Use owns the connection.
 func (c *Client) Close() error { return nil }
 
-// named is the error of a call as a store says it.
-func named(what, name string, err error) error {
+// storeError converts a gRPC error to the errors of package store, and adds context.
+func storeError(op, name string, err error) error {
 	if err == nil {
 		return nil
 	}
@@ -232,5 +231,5 @@ func named(what, name string, err error) error {
 	case codes.NotFound:
 		err = store.ErrMissing
 	}
-	return fmt.Errorf("%s %s through the coordinator: %w", what, name, err)
+	return fmt.Errorf("%s %s through the coordinator: %w", op, name, err)
 }

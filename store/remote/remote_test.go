@@ -19,7 +19,7 @@ import (
 	"github.com/millrace/millrace/store/remote"
 )
 
-// coordinator passes on a store, and can be killed.
+// coordinator serves a store, and can be stopped.
 type coordinator struct {
 	*grpc.Server
 	conn *grpc.ClientConn
@@ -41,7 +41,7 @@ func start(t *testing.T, of store.Store) coordinator {
 	return coordinator{server, conn}
 }
 
-// client reaches a store.
+// client returns a client of a store.
 func client(t *testing.T, of store.Store) *remote.Client {
 	c := remote.New(t.TempDir())
 	c.Use(start(t, of).conn)
@@ -91,7 +91,7 @@ func TestObjectsCross(t *testing.T) {
 	}
 }
 
-// The log lies beside the outputs.
+// The log is in the same store as the outputs.
 func TestOnlyOutputsAreReached(t *testing.T) {
 	m := store.NewMemory()
 	if err := m.Create(t.Context(), "log/1", strings.NewReader("fact")); err != nil {
@@ -111,14 +111,14 @@ func TestOnlyOutputsAreReached(t *testing.T) {
 	}
 }
 
-// at does something once when so many bytes were read.
-type at struct {
+// trigger is a reader that calls do once, after a number of bytes.
+type trigger struct {
 	io.Reader
 	bytes int
 	do    func()
 }
 
-func (a *at) Read(into []byte) (int, error) {
+func (a *trigger) Read(into []byte) (int, error) {
 	n, err := a.Reader.Read(into[:min(len(into), 10_000)])
 	if a.bytes -= n; a.bytes <= 0 && a.do != nil {
 		a.do()
@@ -127,13 +127,13 @@ func (a *at) Read(into []byte) (int, error) {
 	return n, err
 }
 
-// A coordinator that ends takes no output with it that is on its way.
-func TestTheNextCoordinatorGoesOn(t *testing.T) {
+// A transfer survives a failover.
+func TestTransfersSurviveFailover(t *testing.T) {
 	m, want := store.NewMemory(), text(5<<20)
 	first, second, third := start(t, m), start(t, m), start(t, m)
 	c := remote.New(t.TempDir())
 	c.Use(first.conn)
-	content := &at{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.Use(second.conn) }}
+	content := &trigger{strings.NewReader(want), 2 << 20, func() { first.Stop(); c.Use(second.conn) }}
 	if err := c.Create(t.Context(), "jobs/1/o", content); err != nil {
 		t.Fatal(err)
 	}
@@ -141,13 +141,13 @@ func TestTheNextCoordinatorGoesOn(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	got, err := io.ReadAll(&at{r, 2 << 20, func() { second.Stop(); c.Use(third.conn) }})
+	got, err := io.ReadAll(&trigger{r, 2 << 20, func() { second.Stop(); c.Use(third.conn) }})
 	if err != nil || string(got) != want[1:len(want)-1] {
 		t.Errorf("%d bytes are read, %v", len(got), err)
 	}
 }
 
-// mute is a store whose coordinator ends before it can say that an object is made.
+// mute is a store whose coordinator stops after a Create, before it responds.
 type mute struct {
 	*store.Memory
 	end func()
@@ -159,7 +159,7 @@ func (m mute) Create(ctx context.Context, name string, content io.Reader) error 
 	return err
 }
 
-func TestAnAnswerIsLost(t *testing.T) {
+func TestLostResponse(t *testing.T) {
 	m := store.NewMemory()
 	next := start(t, m)
 	c := remote.New(t.TempDir())
@@ -176,8 +176,8 @@ func TestAnAnswerIsLost(t *testing.T) {
 
 var errAbandoned = errors.New("abandoned")
 
-// What its writer gives up, or has no time for, is not made.
-func TestHalfAnObjectIsNone(t *testing.T) {
+// A Create whose content fails, or whose context ends, leaves no object.
+func TestInterruptedCreateLeavesNoObject(t *testing.T) {
 	m := store.NewMemory()
 	c := client(t, m)
 	half := io.MultiReader(bytes.NewReader(make([]byte, 1<<20)), broken{})
@@ -185,7 +185,7 @@ func TestHalfAnObjectIsNone(t *testing.T) {
 		t.Errorf("the writer gives up: %v", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	if err := c.Create(ctx, "jobs/1/o", &at{strings.NewReader(text(1 << 20)), 1 << 19, cancel}); !errors.Is(err, context.Canceled) && api.CodeOf(err) != api.Cancelled {
+	if err := c.Create(ctx, "jobs/1/o", &trigger{strings.NewReader(text(1 << 20)), 1 << 19, cancel}); !errors.Is(err, context.Canceled) && api.CodeOf(err) != api.Cancelled {
 		t.Errorf("its time is over: %v", err)
 	}
 	for o := range m.List(t.Context(), "", "") {

@@ -1,7 +1,6 @@
-// Package remote brings the outputs of jobs to the coordinator's store, and from there,
-// for workers that can't open it themselves: both ends of StoreService. A call that
-// breaks, since its coordinator ended for instance, goes on through the next one. Who
-// may call is decided by whose gRPC server it is; what is needed, by the ledger.
+// Package remote is the client and server of StoreService, through which workers without
+// access to the store read and write the objects of jobs. It decides which names a worker can
+// reach, and retries calls across a failover. The coordinator authorizes each call.
 package remote
 
 import (
@@ -22,9 +21,8 @@ import (
 )
 
 const (
-	// pieceBytes is how many bytes of an object go in one message.
-	pieceBytes = 256 << 10
-	// maxNameBytes is how long the name of an output may be.
+	// chunkBytes is the most object data in one message.
+	chunkBytes   = 256 << 10
 	maxNameBytes = 512
 )
 
@@ -43,8 +41,8 @@ const (
 type Permit func(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error
 
 // Register serves the objects of jobs on a gRPC server.
-func Register(server grpc.ServiceRegistrar, of store.Store, permit Permit) {
-	pb.RegisterStoreServiceServer(server, &service{store: of, permit: permit})
+func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit) {
+	pb.RegisterStoreServiceServer(server, &service{store: objects, permit: permit})
 }
 
 type service struct {
@@ -53,7 +51,7 @@ type service struct {
 	permit Permit
 }
 
-// CreateObject makes an output of what comes.
+// CreateObject creates an object from the stream's data.
 func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]) error {
 	first, err := stream.Recv()
 	if err != nil {
@@ -63,19 +61,19 @@ func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObject
 		return err
 	}
 	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
-		return told(err)
+		return rpcError(err)
 	}
 	return stream.SendAndClose(&pb.CreateObjectResponse{})
 }
 
-// incoming is the content of an object on its way. It ends well only when its sender
-// has said so.
+// incoming reads an object's content from a stream. It returns io.EOF only if the sender
+// closed the stream cleanly.
 type incoming struct {
 	stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]
 	rest   []byte
 }
 
-// Read gives what has come.
+// Read returns received bytes, and waits if there are none.
 func (c *incoming) Read(into []byte) (int, error) {
 	for len(c.rest) == 0 {
 		next, err := c.stream.Recv()
@@ -89,7 +87,7 @@ func (c *incoming) Read(into []byte) (int, error) {
 	return n, nil
 }
 
-// ReadObject sends a part of an output.
+// ReadObject streams a range of an object.
 func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamingServer[pb.ReadObjectResponse]) error {
 	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
 		return err
@@ -103,14 +101,14 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 	}
 	object, err := s.store.Read(stream.Context(), r.GetName(), r.GetOffset(), length)
 	if err != nil {
-		return told(err)
+		return rpcError(err)
 	}
 	defer object.Close()
-	piece := make([]byte, pieceBytes)
+	chunk := make([]byte, chunkBytes)
 	for {
-		n, err := io.ReadFull(object, piece)
+		n, err := io.ReadFull(object, chunk)
 		if n > 0 {
-			if err := stream.Send(&pb.ReadObjectResponse{Data: piece[:n]}); err != nil {
+			if err := stream.Send(&pb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
 				return err
 			}
 		}
@@ -118,23 +116,23 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
 			return nil
 		case err != nil:
-			return told(err)
+			return rpcError(err)
 		}
 	}
 }
 
-// DeleteObject removes an output.
+// DeleteObject deletes an object.
 func (s *service) DeleteObject(ctx context.Context, r *pb.DeleteObjectRequest) (*pb.DeleteObjectResponse, error) {
 	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
 		return nil, err
 	}
-	return &pb.DeleteObjectResponse{}, told(s.store.Delete(ctx, r.GetName()))
+	return &pb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
 }
 
-// check authorizes a call. No caller reaches the log, or changes an upload.
+// check authorizes a call. It rejects all access to the log, and changes to uploads.
 func (s *service) check(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error {
 	if len(name) > maxNameBytes || !strings.HasPrefix(name, output.Root) || !fs.ValidPath(name) {
-		return api.Errorf(api.Forbidden, "%s is not the name of an output: workers reach nothing else of the store", api.Clip(name, maxNameBytes))
+		return api.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs", api.Clip(name, maxNameBytes))
 	}
 	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
 		return api.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
@@ -142,8 +140,8 @@ func (s *service) check(ctx context.Context, op Op, name string, lease *pb.Lease
 	return s.permit(ctx, op, name, lease)
 }
 
-// told is an error as a client understands it.
-func told(err error) error {
+// rpcError converts an error of package store to a gRPC status. See storeError.
+func rpcError(err error) error {
 	switch {
 	case err == nil:
 		return nil

@@ -14,19 +14,19 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// ErrFault is what a call says that failed by chance.
-var ErrFault = errors.New("a fault of the test's")
+// ErrFault is the injected error.
+var ErrFault = errors.New("injected fault")
 
-// Odds say how often what goes wrong, from 0 to 1.
+// Odds configures fault injection. Probabilities are from 0 to 1.
 type Odds struct {
-	Fail  float64       // nothing is done, or a read or a list breaks off
-	Lose  float64       // a create or a delete is done, and an error is the answer
-	Delay time.Duration // a call takes up to so long, half of it before it is done
+	Fail  float64       // a call fails without effect, or a read or list fails midway
+	Lose  float64       // a create or delete takes effect, but returns an error
+	Delay time.Duration // the most latency of a call; half of it precedes the effect
 }
 
-// Faults is a store where calls fail by chance. What happens to a call follows
-// from the seed, from what is called with which name, and how often that was
-// called before; it does not depend on what other goroutines do.
+// Faults is a store that injects random faults. A call's fault depends only on the seed, the
+// method, the name and the number of earlier such calls. So it doesn't depend on how
+// goroutines are scheduled.
 type Faults struct {
 	store.Store
 	seed uint64
@@ -36,7 +36,7 @@ type Faults struct {
 	calls map[string]uint64
 }
 
-// NewFaults makes a store unreliable.
+// NewFaults wraps a store.
 func NewFaults(s store.Store, seed uint64, odds Odds) *Faults {
 	return &Faults{Store: s, seed: seed, odds: odds, calls: map[string]uint64{}}
 }
@@ -48,14 +48,14 @@ func (f *Faults) Set(odds Odds) {
 	f.odds = odds
 }
 
-// fate is what becomes of one call.
-type fate struct {
+// fault is the fault drawn for one call.
+type fault struct {
 	fails, loses bool
 	pause        time.Duration
-	after        int // bytes or objects until a call breaks off that fails
+	after        int // bytes or objects that a failing call delivers first
 }
 
-func (f *Faults) draw(call, name string) fate {
+func (f *Faults) draw(call, name string) fault {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	key := call + " " + name
@@ -63,7 +63,7 @@ func (f *Faults) draw(call, name string) fate {
 	hash := fnv.New64a()
 	fmt.Fprint(hash, key, f.calls[key])
 	random := rand.New(rand.NewPCG(f.seed, hash.Sum64()))
-	return fate{
+	return fault{
 		fails: random.Float64() < f.odds.Fail,
 		loses: random.Float64() < f.odds.Lose,
 		pause: time.Duration(random.Float64() * float64(f.odds.Delay) / 2),
@@ -71,8 +71,8 @@ func (f *Faults) draw(call, name string) fate {
 	}
 }
 
-// pause waits for as long as one way of a call takes.
-func (f fate) wait(ctx context.Context) error {
+// wait simulates the latency of one direction of a call.
+func (f fault) wait(ctx context.Context) error {
 	if f.pause == 0 {
 		return ctx.Err()
 	}
@@ -84,8 +84,8 @@ func (f fate) wait(ctx context.Context) error {
 	}
 }
 
-// change does what changes the store.
-func (f fate) change(ctx context.Context, do func() error) error {
+// change applies the fault to a create or delete.
+func (f fault) change(ctx context.Context, do func() error) error {
 	if err := f.wait(ctx); err != nil {
 		return err
 	}
@@ -102,57 +102,53 @@ func (f fate) change(ctx context.Context, do func() error) error {
 	return err
 }
 
-// Create makes an object, or not.
+// Create implements Store, with faults.
 func (f *Faults) Create(ctx context.Context, name string, content io.Reader) error {
 	return f.draw("create", name).change(ctx, func() error { return f.Store.Create(ctx, name, content) })
 }
 
-// Delete removes an object, or not.
+// Delete implements Store, with faults.
 func (f *Faults) Delete(ctx context.Context, name string) error {
 	return f.draw("delete", name).change(ctx, func() error { return f.Store.Delete(ctx, name) })
 }
 
-// Read returns a part of an object, or less.
+// Read implements Store, with faults.
 func (f *Faults) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	fate := f.draw("read", name)
-	if err := fate.wait(ctx); err != nil {
+	fault := f.draw("read", name)
+	if err := fault.wait(ctx); err != nil {
 		return nil, err
 	}
-	if fate.fails && fate.after == 0 {
+	if fault.fails && fault.after == 0 {
 		return nil, ErrFault
 	}
 	r, err := f.Store.Read(ctx, name, offset, length)
-	if err != nil || !fate.fails {
+	if err != nil || !fault.fails {
 		return r, err
 	}
 	return struct {
 		io.Reader
 		io.Closer
-	}{io.MultiReader(io.LimitReader(r, int64(fate.after)), broken{}), r}, nil
+	}{io.MultiReader(io.LimitReader(r, int64(fault.after)), failing{ErrFault}), r}, nil
 }
 
-type broken struct{}
-
-func (broken) Read([]byte) (int, error) { return 0, ErrFault }
-
-// List returns objects, or some of them and an error.
+// List implements Store, with faults.
 func (f *Faults) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
-		fate := f.draw("list", prefix)
-		if err := fate.wait(ctx); err != nil {
+		fault := f.draw("list", prefix)
+		if err := fault.wait(ctx); err != nil {
 			yield(store.Object{}, err)
 			return
 		}
 		n := 0
 		for o, err := range f.Store.List(ctx, prefix, after) {
-			if fate.fails && n == fate.after {
+			if fault.fails && n == fault.after {
 				break
 			}
 			if n++; !yield(o, err) {
 				return
 			}
 		}
-		if fate.fails {
+		if fault.fails {
 			yield(store.Object{}, ErrFault)
 		}
 	}

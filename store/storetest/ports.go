@@ -8,13 +8,13 @@ import (
 	"sync"
 )
 
-// givenPorts are never returned again: a test may restart its server there, and the other
-// members of its fleet keep calling the port.
+// givenPorts holds the ports that FreePorts has tried. It never returns one twice, because a
+// test may restart its server there, and other members of its fleet keep dialing the port.
 var givenPorts sync.Map
 
-// FreePorts are ports that nobody listens at, below those that the system gives to outgoing
-// connections: one of them would take the place of a server that was killed, even its own
-// client's, which then speaks to itself.
+// FreePorts returns n unused ports below the ephemeral range. An outgoing connection could
+// take an ephemeral port while its server is down. That includes the server's own client,
+// which would then connect to itself.
 func FreePorts(n int) (ports []string, err error) {
 	const from, to, tries = 20_000, 32_000, 100
 	for range tries {

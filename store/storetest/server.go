@@ -18,24 +18,23 @@ import (
 	"github.com/millrace/millrace/scripts/longtest"
 )
 
-// kind is a program that speaks a service's protocol. scripts/servers installs all of
-// them.
-type kind struct {
-	program string
-	args    func(port, dir string) []string
-	env     []string                         // for it and for whoever uses it
-	fill    func(endpoint, dir string) error // makes the bucket
-	where   string                           // the bucket's URL, with %s for the endpoint
+// emulator describes a program that emulates a cloud provider. scripts/servers installs them.
+type emulator struct {
+	program      string
+	args         func(port, dir string) []string
+	env          []string                         // for the server and its clients
+	createBucket func(endpoint, dir string) error // creates the bucket
+	url          string                           // the bucket's URL, with %s for the endpoint
 }
 
-// The account and the key that Azurite is known to have.
+// Azurite's well-known development account and key.
 const (
 	azuriteAccount = "devstoreaccount1"
 	azuriteKey     = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
 )
 
-// kinds are the servers by the scheme of their URLs.
-var kinds = map[string]kind{
+// emulators are indexed by URL scheme.
+var emulators = map[string]emulator{
 	"s3": {
 		program: "minio",
 		args: func(port, dir string) []string {
@@ -45,22 +44,22 @@ var kinds = map[string]kind{
 			"MINIO_ROOT_USER=user", "MINIO_ROOT_PASSWORD=password", "MINIO_BROWSER=off", "MINIO_UPDATE=off",
 			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
 		},
-		fill:  func(_, dir string) error { return os.MkdirAll(filepath.Join(dir, "data", "bucket"), 0o700) },
-		where: "s3://bucket?endpoint=%s",
+		createBucket: func(_, dir string) error { return os.MkdirAll(filepath.Join(dir, "data", "bucket"), 0o700) },
+		url:          "s3://bucket?endpoint=%s",
 	},
 	"gs": {
 		program: "fake-gcs-server",
 		args: func(port, _ string) []string {
 			return []string{"-backend", "memory", "-scheme", "http", "-host", "127.0.0.1", "-port", port, "-external-url", "http://127.0.0.1:" + port}
 		},
-		fill: func(endpoint, _ string) error {
+		createBucket: func(endpoint, _ string) error {
 			resp, err := http.Post(endpoint+"/storage/v1/b", "application/json", strings.NewReader(`{"name":"bucket"}`))
 			if err == nil {
 				err = resp.Body.Close()
 			}
 			return err
 		},
-		where: "gs://bucket?endpoint=%s",
+		url: "gs://bucket?endpoint=%s",
 	},
 	"azblob": {
 		program: "azurite-blob",
@@ -68,7 +67,7 @@ var kinds = map[string]kind{
 			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--skipApiVersionCheck", "--disableTelemetry"}
 		},
 		env: []string{"AZURE_STORAGE_KEY=" + azuriteKey},
-		fill: func(endpoint, _ string) error {
+		createBucket: func(endpoint, _ string) error {
 			key, err := container.NewSharedKeyCredential(azuriteAccount, azuriteKey)
 			if err != nil {
 				return err
@@ -79,26 +78,26 @@ var kinds = map[string]kind{
 			}
 			return err
 		},
-		where: "azblob://bucket?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
+		url: "azblob://bucket?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
 	},
 }
 
-// Schemes are those of the URLs for which there are servers.
+// Schemes lists the URL schemes that have an emulator.
 var Schemes = []string{"azblob", "gs", "s3"}
 
-// Server is a server with one bucket, on loopback.
+// Server is an emulator with one bucket, on loopback.
 type Server struct {
-	kind
+	emulator
 	path, dir, address string
 	process            *exec.Cmd
 	ended              chan struct{} // closed when the process has ended
 }
 
-// NewServer starts a server. Where its program is not installed the test is skipped.
+// NewServer starts an emulator. It skips the test if the program is not installed.
 func NewServer(t testing.TB, scheme string) *Server {
 	t.Helper()
 	longtest.Skip(t)
-	s := &Server{kind: kinds[scheme]}
+	s := &Server{emulator: emulators[scheme]}
 	var err error
 	if s.path, err = find(s.program); err != nil {
 		t.Skipf("SKIPPED: there is no %s: run scripts/servers", s.program)
@@ -110,9 +109,9 @@ func NewServer(t testing.TB, scheme string) *Server {
 }
 
 // URL returns the bucket's URL.
-func (s *Server) URL() string { return fmt.Sprintf(s.where, "http://"+s.address) }
+func (s *Server) URL() string { return fmt.Sprintf(s.url, "http://"+s.address) }
 
-// Env is what must be in the environment of whoever uses the bucket.
+// Env returns the environment variables that the bucket's clients need.
 func (s *Server) Env() []string { return s.env }
 
 // find looks for a program on PATH, and where scripts/servers puts it.
@@ -139,10 +138,10 @@ func (s *Server) begin() error {
 	if err := s.Start(); err != nil {
 		return err
 	}
-	return s.fill("http://"+s.address, s.dir)
+	return s.createBucket("http://"+s.address, s.dir)
 }
 
-// Start starts the server again where it was killed, with what it had.
+// Start starts the server. After Kill, it reuses the address and the data folder.
 func (s *Server) Start() error {
 	_, port, _ := net.SplitHostPort(s.address)
 	s.process = exec.Command(s.path, s.args(port, s.dir)...)
@@ -182,5 +181,5 @@ func (s *Server) Kill() error {
 	return err
 }
 
-// Close ends the server, and removes what it had.
+// Close kills the server and removes its data.
 func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.dir)) }

@@ -1,5 +1,5 @@
-// Package storetest tests what a store promises, and makes stores that fail, for
-// the tests of those who use one.
+// Package storetest has the test suite that every Store must pass, a store that injects
+// faults, and emulators of cloud buckets. Only tests use it.
 package storetest
 
 import (
@@ -17,22 +17,22 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Run tests a store. Each test works in a folder of its own. An object of large
-// bytes is one that the store takes in several pieces, if it has any such.
+// Run runs the suite. Each test uses a folder of its own. An object of large bytes must be big
+// enough to need a multipart upload, if the store has those.
 func Run(t *testing.T, s store.Store, large int) {
 	for name, test := range map[string]func(tester){
-		"create":   tester.create,
-		"empty":    tester.empty,
-		"ranges":   tester.ranges,
-		"list":     tester.list,
-		"delete":   tester.delete,
-		"names":    tester.names,
-		"half":     func(t tester) { t.half(10); t.half(large) },
-		"rivals":   func(t tester) { t.rivals(16, 1000) },
-		"large":    func(t tester) { t.large(large) },
-		"check":    func(t tester) { t.ok(store.Check(t.Context(), t.Store)) },
-		"race":     tester.race,
-		"shutdown": tester.cancelled,
+		"create":             tester.create,
+		"empty":              tester.empty,
+		"ranges":             tester.ranges,
+		"list":               tester.list,
+		"delete":             tester.delete,
+		"names":              tester.names,
+		"failed content":     func(t tester) { t.failedContent(10); t.failedContent(large) },
+		"concurrent creates": func(t tester) { t.concurrentCreates(16, 1000) },
+		"large":              func(t tester) { t.large(large) },
+		"check":              func(t tester) { t.ok(store.Check(t.Context(), t.Store)) },
+		"race":               tester.race,
+		"cancelled":          tester.cancelled,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -77,14 +77,14 @@ func (t tester) read(name string, offset, length int64) string {
 	return string(data)
 }
 
-func (t tester) holds(name, want string) {
+func (t tester) wantContent(name, want string) {
 	t.Helper()
 	if got := t.read(name, 0, -1); got != want {
 		t.Errorf("%s has %d bytes, want %d; it begins with %.40q, want %.40q", name, len(got), len(want), got, want)
 	}
 }
 
-func (t tester) lists(prefix, after string, want ...string) {
+func (t tester) wantList(prefix, after string, want ...string) {
 	t.Helper()
 	var got []string
 	for o, err := range t.List(t.Context(), prefix, after) {
@@ -103,16 +103,16 @@ func (t tester) create() {
 	_, err := t.Read(t.Context(), "log/1", 0, -1)
 	t.is(err, store.ErrMissing)
 	t.make("log/1")
-	t.holds("log/1", "of log/1")
+	t.wantContent("log/1", "of log/1")
 	t.is(t.Create(t.Context(), "log/1", strings.NewReader("other")), store.ErrExists)
-	t.holds("log/1", "of log/1")
+	t.wantContent("log/1", "of log/1")
 	_, err = t.Read(t.Context(), "log/2", 0, -1)
 	t.is(err, store.ErrMissing)
 }
 
 func (t tester) empty() {
 	t.ok(t.Create(t.Context(), "a", strings.NewReader("")))
-	t.holds("a", "")
+	t.wantContent("a", "")
 	if got := t.read("a", 0, 5) + t.read("a", 5, -1); got != "" {
 		t.Errorf("%q", got)
 	}
@@ -131,26 +131,25 @@ func (t tester) ranges() {
 	}
 }
 
-// The order is that of bytes: a dash and a dot come before the slash, digits and
-// letters after it.
+// list checks byte order: "-" and "." sort before "/", and digits and letters after it.
 func (t tester) list() {
 	names := []string{"a-b", "a.b/c", "a/1", "a/2/x", "a/2/y", "a/3", "a0", "b/1", "c"}
 	t.make("b/1", "a/3", "c", "a/2/y", "a/2/x", "a-b", "a0", "a.b/c", "a/1")
-	t.lists("", "", names...)
+	t.wantList("", "", names...)
 	for i, after := range names {
-		t.lists("", after, names[i+1:]...)
+		t.wantList("", after, names[i+1:]...)
 	}
-	t.lists("a/", "", "a/1", "a/2/x", "a/2/y", "a/3")
-	t.lists("a/", "a/2", "a/2/x", "a/2/y", "a/3")
-	t.lists("a/", "a/2/z", "a/3")
-	t.lists("a/2/", "a/2/x", "a/2/y")
-	t.lists("a/2/", "a/1", "a/2/x", "a/2/y")
-	t.lists("a", "a/2/y", "a/3", "a0")
-	t.lists("a/2", "", "a/2/x", "a/2/y")
-	t.lists("a/2", "b")
-	t.lists("nothing/there/", "")
-	t.lists("../", "")
-	for o, err := range t.List(t.Context(), "", "") { // whoever has enough stops
+	t.wantList("a/", "", "a/1", "a/2/x", "a/2/y", "a/3")
+	t.wantList("a/", "a/2", "a/2/x", "a/2/y", "a/3")
+	t.wantList("a/", "a/2/z", "a/3")
+	t.wantList("a/2/", "a/2/x", "a/2/y")
+	t.wantList("a/2/", "a/1", "a/2/x", "a/2/y")
+	t.wantList("a", "a/2/y", "a/3", "a0")
+	t.wantList("a/2", "", "a/2/x", "a/2/y")
+	t.wantList("a/2", "b")
+	t.wantList("nothing/there/", "")
+	t.wantList("../", "")
+	for o, err := range t.List(t.Context(), "", "") { // stopping early must work
 		t.ok(err)
 		t.Log(o.Name)
 		break
@@ -164,16 +163,16 @@ func (t tester) delete() {
 	t.ok(t.Delete(t.Context(), "never/was/there"))
 	_, err := t.Read(t.Context(), "a/b/c", 0, -1)
 	t.is(err, store.ErrMissing)
-	t.lists("", "", "a/d")
+	t.wantList("", "", "a/d")
 	t.make("a/b/c")
-	t.lists("", "", "a/b/c", "a/d")
+	t.wantList("", "", "a/b/c", "a/d")
 }
 
 func (t tester) names() {
 	long := strings.Repeat("x", 200)
 	for _, name := range []string{"A-z_0.9", long + "/" + long} {
 		t.make(name)
-		t.holds(name, "of "+name)
+		t.wantContent(name, "of "+name)
 	}
 	for _, name := range []string{"", "/", "a/", "/a", "a//b", ".", "..", "a/../b", "../../a", ".a", "a.", "a b", "a\\b", "a\x00", "ä", "a:b", "%41", long + "x", strings.Repeat("x/", 300) + "x"} {
 		t.is(t.Create(t.Context(), name, strings.NewReader("")), store.ErrName)
@@ -183,8 +182,8 @@ func (t tester) names() {
 	}
 }
 
-// half: content that breaks off leaves nothing.
-func (t tester) half(size int) {
+// failedContent checks that a Create whose content fails leaves no object.
+func (t tester) failedContent(size int) {
 	broken := errors.New("broken")
 	name := fmt.Sprint("half/", size)
 	content := io.MultiReader(bytes.NewReader(random(size)), failing{broken})
@@ -198,8 +197,9 @@ type failing struct{ error }
 
 func (f failing) Read([]byte) (int, error) { return 0, f.error }
 
-// rivals create one object, and all but one learn that it exists: they can read it then.
-func (t tester) rivals(n, size int) {
+// concurrentCreates checks that exactly one of n creates succeeds, and that the others can
+// read the object as soon as they get ErrExists.
+func (t tester) concurrentCreates(n, size int) {
 	for round := range 5 {
 		name := fmt.Sprint("rivals/", round)
 		contents, errs := make([][]byte, n), make([]error, n)
@@ -217,7 +217,7 @@ func (t tester) rivals(n, size int) {
 		if won < 0 {
 			t.Fatal(errors.Join(errs...))
 		}
-		t.holds(name, string(contents[won]))
+		t.wantContent(name, string(contents[won]))
 		for i, err := range errs {
 			if i != won {
 				t.is(err, store.ErrExists)
@@ -229,12 +229,12 @@ func (t tester) rivals(n, size int) {
 func (t tester) large(size int) {
 	content := random(size)
 	t.ok(t.Create(t.Context(), "large", bytes.NewReader(content)))
-	t.holds("large", string(content))
+	t.wantContent("large", string(content))
 	if got := t.read("large", int64(size)-1000, 10); got != string(content[size-1000:][:10]) {
 		t.Error("a range of it has other bytes")
 	}
 	t.is(t.Create(t.Context(), "large", bytes.NewReader(content[1:])), store.ErrExists)
-	t.holds("large", string(content))
+	t.wantContent("large", string(content))
 }
 
 func (t tester) race() {
@@ -244,7 +244,7 @@ func (t tester) race() {
 	err := store.Race(t.Context(), t.Store, "abc")
 	group.Wait()
 	t.ok(errors.Join(err, other))
-	t.lists("", "")
+	t.wantList("", "")
 }
 
 func (t tester) cancelled() {

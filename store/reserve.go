@@ -9,14 +9,14 @@ import (
 )
 
 // Cancelling and removing jobs frees space, but needs space in the log first. So all other
-// objects leave a reserve: reserve bytes, or 1/reservePart of a small file system.
+// objects leave a reserve free: reserveBytes, or 1/reserveDivisor of a small file system.
 const (
-	reserve     = 64 << 20
-	reservePart = 50
-	// A writer checks the free space again after lookAfter bytes, or after 1/lookPart of the
-	// spare space if that is less: other writers use the same space meanwhile.
-	lookAfter = 4 << 20
-	lookPart  = 1024
+	reserveBytes   = 64 << 20
+	reserveDivisor = 50
+	// A writer checks the free space again after recheckBytes, or after 1/recheckDivisor of
+	// the spare space if that is less, because other writers use the same space.
+	recheckBytes   = 4 << 20
+	recheckDivisor = 1024
 
 	logPrefix      = "log/"
 	snapshotPrefix = logPrefix + "snapshot-"
@@ -32,19 +32,19 @@ func Spare(s Store) int64 {
 }
 
 // Spare returns the free bytes above the log's reserve.
-func (f *Folder) Spare() int64 { return f.freeAbove(reserve) }
+func (f *Folder) Spare() int64 { return f.freeAbove(reserveBytes) }
 
 // freeAbove returns the free bytes above a floor, or above the reserve if that is lower.
 func (f *Folder) freeAbove(floor int64) int64 {
-	left, all := free(f.root.Name())
-	if all == 0 { // the file system doesn't report its size
+	available, total := diskSpace(f.root.Name())
+	if total == 0 { // the file system doesn't report its size
 		return math.MaxInt64
 	}
-	return left - min(floor, reserve, all/reservePart)
+	return available - min(floor, reserveBytes, total/reserveDivisor)
 }
 
-// guard returns a reader of an object's content that fails before the object takes the
-// reserve. Entries of the log may take all of it.
+// guard wraps an object's content in a reader that fails before the object uses the reserve.
+// Log entries may use the whole reserve.
 func (f *Folder) guard(name string, content io.Reader) io.Reader {
 	snapshot := strings.HasPrefix(name, snapshotPrefix)
 	if strings.HasPrefix(name, logPrefix) && !snapshot {
@@ -61,20 +61,20 @@ type guarded struct {
 	checkAt  int64 // the value of read at which the free space is checked next
 }
 
-// Read fails with ENOSPC if there is no room for the bytes that it has read.
+// Read fails with ENOSPC if the bytes that it has read would use the reserve.
 func (g *guarded) Read(p []byte) (int, error) {
 	n, err := g.Reader.Read(p)
 	if g.read += int64(n); g.read < g.checkAt {
 		return n, err
 	}
-	floor := int64(reserve)
-	if g.snapshot { // it frees space, so it may take half of what is left
+	floor := int64(reserveBytes)
+	if g.snapshot { // a snapshot frees space, so it may use half of what is left
 		floor = g.read
 	}
 	spare := g.folder.freeAbove(floor) - int64(n)
 	if spare < 0 {
 		return 0, fmt.Errorf("the remaining space is reserved for the log: %w", syscall.ENOSPC)
 	}
-	g.checkAt = g.read + min(lookAfter, spare/lookPart)
+	g.checkAt = g.read + min(recheckBytes, spare/recheckDivisor)
 	return n, err
 }

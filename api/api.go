@@ -1,9 +1,8 @@
-// Package api is the Go client of Millrace, and the job file. What a job may
-// say, how its faults are told, and what each error asks of its caller is
-// decided here, once, for clients and coordinator alike. How a job runs is not:
-// this package only speaks the contract of api/millracev1.
+// Package api is Millrace's Go client and its job-file parser. It decides which jobs are
+// valid, how validation errors read, and what each error code means, for both clients and
+// coordinators. It doesn't run jobs: it calls the services of api/millracev1.
 //
-// A program that submits jobs imports this package alone:
+// A program that submits jobs needs only this package:
 //
 //	client, err := api.Dial("localhost:7400")
 //	job, err := client.Submit(ctx, spec, "nightly-2026-01-31")

@@ -2,8 +2,8 @@ package api
 
 import pb "github.com/millrace/millrace/api/millracev1"
 
-// Check finds all that is wrong with a job that can be told from the job alone;
-// none when it can be submitted. Paths name fields as a job file does.
+// Check returns all faults that are visible in the spec itself, without reading any input. A
+// job without faults can be submitted. Paths name fields as in a job file.
 func Check(spec *pb.JobSpec) Faults {
 	c := &checker{}
 	c.message("", spec.ProtoReflect())

@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// checker gathers the faults of a job.
+// checker collects the faults of a job.
 type checker struct {
 	faults Faults
 }
@@ -19,13 +19,13 @@ type checker struct {
 // maxCheckFaults limits the memory for the faults of one job.
 const maxCheckFaults = MaxFiles
 
-func (c *checker) add(path, problem, meant string) {
+func (c *checker) add(path, problem, hint string) {
 	if len(c.faults) < maxCheckFaults {
-		c.faults = append(c.faults, Fault{Path: path, Problem: problem, Meant: meant})
+		c.faults = append(c.faults, Fault{Path: path, Problem: problem, Meant: hint})
 	}
 }
 
-// message checks each field that is set, and those below it, against bounds.
+// message recursively checks the fields that are set against their bounds.
 func (c *checker) message(path string, m protoreflect.Message) {
 	fields := m.Descriptor().Fields()
 	for i := range fields.Len() {
@@ -40,87 +40,88 @@ func (c *checker) message(path string, m protoreflect.Message) {
 }
 
 func (c *checker) field(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
-	limit, known := bounds()[field.FullName()]
+	limit, bounded := bounds()[field.FullName()]
 	switch {
 	case field.IsMap():
 		c.mapping(path, value.Map(), limit)
 	case field.IsList():
 		c.list(path, field, value.List(), limit)
 	case isDuration(field):
-		c.duration(path, value.Message(), limit, known)
+		c.duration(path, value.Message(), limit, bounded)
 	case field.Message() != nil:
 		c.message(path, value.Message())
 	default:
-		c.scalar(path, field, value, limit, known)
+		c.scalar(path, field, value, limit, bounded)
 	}
 }
 
-func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value protoreflect.Value, limit bound, known bool) {
+func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value protoreflect.Value, limit bound, bounded bool) {
 	switch v := value.Interface().(type) {
 	case string:
-		c.text(path, v, limit, known)
+		c.text(path, v, limit, bounded)
 	case float64:
-		c.number(path, v, strconv.FormatFloat(v, 'g', -1, 64), limit, known)
+		c.number(path, v, strconv.FormatFloat(v, 'g', -1, 64), limit, bounded)
 	case int32:
-		c.number(path, float64(v), strconv.Itoa(int(v)), limit, known)
+		c.number(path, float64(v), strconv.Itoa(int(v)), limit, bounded)
 	case int64:
-		c.number(path, float64(v), strconv.FormatInt(v, 10), limit, known)
+		c.number(path, float64(v), strconv.FormatInt(v, 10), limit, bounded)
 	case uint32:
-		c.number(path, float64(v), strconv.FormatUint(uint64(v), 10), limit, known)
+		c.number(path, float64(v), strconv.FormatUint(uint64(v), 10), limit, bounded)
 	case uint64:
-		// Signed from here on: a float can't tell this edge.
+		// The value must fit an int64. A float64 can't distinguish values near that limit, so
+		// lower the bound.
 		if v > math.MaxInt64 {
-			limit, known = bound{0, min(orInf(limit.max), inf-2048), 0}, true
+			limit, bounded = bound{0, min(orInf(limit.max), inf-2048), 0}, true
 		}
-		c.number(path, float64(v), strconv.FormatUint(v, 10), limit, known)
+		c.number(path, float64(v), strconv.FormatUint(v, 10), limit, bounded)
 	case protoreflect.EnumNumber:
 		if field.Enum().Values().ByNumber(v) == nil {
-			c.add(path, fmt.Sprintf("is %d", v), meantEnum(field.Enum()))
+			c.add(path, fmt.Sprintf("is %d", v), enumHint(field.Enum()))
 		}
 	}
 }
 
-func (c *checker) number(path string, v float64, shown string, limit bound, known bool) {
-	if !known {
+func (c *checker) number(path string, v float64, shown string, limit bound, bounded bool) {
+	if !bounded {
 		limit = bound{0, inf, 0}
 	}
 	if !(v >= limit.min && v <= limit.max) {
-		c.add(path, "is "+shown, meantNumber(limit))
+		c.add(path, "is "+shown, numberHint(limit))
 	}
 }
 
-// meantNumber says which numbers are meant.
-func meantNumber(limit bound) string {
+// numberHint describes the allowed range.
+func numberHint(limit bound) string {
 	if limit.max == inf {
-		return fmt.Sprintf("at least %s", plain(limit.min))
+		return fmt.Sprintf("at least %s", formatNumber(limit.min))
 	}
-	return fmt.Sprintf("%s to %s", plain(limit.min), plain(limit.max))
+	return fmt.Sprintf("%s to %s", formatNumber(limit.min), formatNumber(limit.max))
 }
 
-func plain(v float64) string { return strconv.FormatFloat(v, 'f', -1, 64) }
+func formatNumber(v float64) string { return strconv.FormatFloat(v, 'f', -1, 64) }
 
-func (c *checker) text(path, v string, limit bound, known bool) {
+func (c *checker) text(path, v string, limit bound, bounded bool) {
 	switch size := float64(len(v)); {
 	case !utf8.ValidString(v):
 		c.add(path, "is not valid UTF-8", "text in UTF-8")
 	case strings.ContainsRune(v, 0):
 		c.add(path, "contains a NUL byte", "remove it; only input files may contain one")
-	case !known:
+	case !bounded:
 	case size > limit.max && limit.max == 1:
 		c.add(path, "is "+quoted(v), "one byte")
 	case size > limit.max:
-		c.add(path, fmt.Sprintf("has %d bytes", len(v)), fmt.Sprintf("at most %s", plain(limit.max)))
+		c.add(path, fmt.Sprintf("has %d bytes", len(v)), fmt.Sprintf("at most %s", formatNumber(limit.max)))
 	case size < limit.min:
 		c.add(path, "is empty", "leave it out, or give a value")
 	}
 }
 
-// maxQuoted is how much of a value a fault repeats, in bytes.
-const maxQuoted = 60
+// maxQuotedBytes limits the part of a value that a fault quotes.
+const maxQuotedBytes = 60
 
 func quoted(v string) string {
-	if len(v) > maxQuoted {
-		v = v[:maxQuoted] + "…"
+	if len(v) > maxQuotedBytes {
+		v = v[:maxQuotedBytes] + "…"
 	}
 	return strconv.Quote(v)
 }
@@ -147,7 +148,7 @@ func orInf(v float64) float64 {
 
 func (c *checker) entries(path string, n int, limit bound) {
 	if limit.max > 0 && float64(n) > limit.max {
-		c.add(path, fmt.Sprintf("has %d entries", n), fmt.Sprintf("at most %s", plain(limit.max)))
+		c.add(path, fmt.Sprintf("has %d entries", n), fmt.Sprintf("at most %s", formatNumber(limit.max)))
 	}
 }
 
@@ -167,13 +168,13 @@ func isDuration(field protoreflect.FieldDescriptor) bool {
 	return field.Message() != nil && field.Message().FullName() == "google.protobuf.Duration"
 }
 
-func (c *checker) duration(path string, m protoreflect.Message, limit bound, known bool) {
+func (c *checker) duration(path string, m protoreflect.Message, limit bound, bounded bool) {
 	d, ok := m.Interface().(*durationpb.Duration)
 	if !ok || !d.IsValid() {
 		c.add(path, "is not a duration", "seconds and nanoseconds must have the same sign")
 		return
 	}
-	if !known {
+	if !bounded {
 		limit = bound{0, inf, 0}
 	}
 	v := float64(d.GetSeconds())*1e9 + float64(d.GetNanos())

@@ -12,57 +12,56 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// rules are those that no bound of a single field tells.
+// rules runs the checks that the bounds of single fields can't express.
 func (c *checker) rules(spec *pb.JobSpec) {
 	c.source(spec.GetSource())
 	c.stages(spec.GetStages())
 	c.sink(spec.GetSink())
-	c.exclusive("keep one", batchRules(spec.GetBatch())...)
-	c.named(spec)
+	c.exclusive("keep one", batchSizeFields(spec.GetBatch())...)
+	c.namedOutputs(spec)
 	c.urls(spec)
-	c.endless(spec)
+	c.streaming(spec)
 	if limit := spec.GetLimits().GetMaxBad(); limit != "" {
 		if _, err := ParseMaxBad(limit); err != nil {
-			c.add("limits.max_bad", "is "+quoted(limit), meantMaxBad)
+			c.add("limits.max_bad", "is "+quoted(limit), maxBadHint)
 		}
 	}
 }
 
-// given is a field, and whether the job has it.
-type given struct {
+// presence records whether a field is set.
+type presence struct {
 	field string
-	is    bool
+	set   bool
 }
 
-// exclusive finds fields that are given together and must not be.
-func (c *checker) exclusive(meant string, fields ...given) {
+// exclusive reports a fault if more than one of the fields is set.
+func (c *checker) exclusive(hint string, fields ...presence) {
 	var all []string
 	for _, field := range fields {
-		if field.is {
+		if field.set {
 			all = append(all, field.field)
 		}
 	}
 	if len(all) > 1 {
-		c.add(all[0], "and "+strings.Join(all[1:], " and ")+" are given", meant)
+		c.add(all[0], "and "+strings.Join(all[1:], " and ")+" are given", hint)
 	}
 }
 
-// meantSource says what a source is.
-const meantSource = "one of files, stdin, records, range and kafka"
+const sourceHint = "one of files, stdin, records, range and kafka"
 
 func (c *checker) source(s *pb.Source) {
 	if s == nil {
-		c.add("source", "is missing", "name the input with "+meantSource)
+		c.add("source", "is missing", "name the input with "+sourceHint)
 		return
 	}
-	kinds := []given{
+	kinds := []presence{
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
 		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil}, {"source.kafka", s.GetKafka() != nil},
 	}
-	if !slices.ContainsFunc(kinds, func(kind given) bool { return kind.is }) {
-		c.add("source", "is empty", meantSource)
+	if !slices.ContainsFunc(kinds, func(kind presence) bool { return kind.set }) {
+		c.add("source", "is empty", sourceHint)
 	}
-	if topics := kinds[len(kinds)-1]; kinds[0].is && topics.is { // which come behind the files
+	if topics := kinds[len(kinds)-1]; kinds[0].set && topics.set { // files and kafka can be combined: the topics follow the files
 		kinds = kinds[:len(kinds)-1]
 	}
 	c.exclusive("keep one", kinds...)
@@ -100,7 +99,7 @@ func (c *checker) urls(spec *pb.JobSpec) {
 	check("sink.files.folder", spec.GetSink().GetFiles().GetFolder(), "write to a folder, and upload it")
 }
 
-// inline checks records and range: both are lines.
+// inline checks the sources that are part of the spec: records and range.
 func (c *checker) inline(s *pb.Source) {
 	size := 0
 	for i, record := range s.GetRecords() {
@@ -119,10 +118,10 @@ func (c *checker) inline(s *pb.Source) {
 		c.add("source.range", "is too long", "at most 9223372036854775807 integers")
 	}
 	if s.GetRange() != nil && s.GetFormat() > pb.Format_FORMAT_LINES {
-		c.add("source.format", "is "+enumName(s.GetFormat()), "a range is lines")
+		c.add("source.format", "is "+ShortName(s.GetFormat()), "a range is lines")
 	}
 	if len(s.GetRecords()) > 0 && s.GetFormat() > pb.Format_FORMAT_JSON {
-		c.add("source.format", "is "+enumName(s.GetFormat()), "records are lines, csv or json")
+		c.add("source.format", "is "+ShortName(s.GetFormat()), "records are lines, csv or json")
 	}
 }
 
@@ -155,7 +154,7 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 		c.blank(at+".sql", p.Sql)
 	case *pb.Stage_Command:
 		c.blank(at+".command", p.Command)
-		c.splits(at+".command", p.Command, stage.GetCommandOptions())
+		c.commandLine(at+".command", p.Command, stage.GetCommandOptions())
 	case *pb.Stage_Function:
 		c.blank(at+".function", p.Function)
 	case *pb.Stage_Python:
@@ -174,15 +173,15 @@ func (c *checker) stage(at string, stage *pb.Stage) {
 	}
 }
 
-// blank finds text that is spaces only; what is empty was found by its bound.
+// blank rejects text that is only whitespace. The field's bound rejects empty text.
 func (c *checker) blank(at, text string) {
 	if text != "" && strings.TrimSpace(text) == "" {
 		c.add(at, "is blank", "give it a value")
 	}
 }
 
-// splits finds a program's line that can't be split into words.
-func (c *checker) splits(at, line string, options *pb.CommandOptions) {
+// commandLine checks that a command can be split into words.
+func (c *checker) commandLine(at, line string, options *pb.CommandOptions) {
 	if options.GetShell() || strings.TrimSpace(line) == "" {
 		return
 	}
@@ -220,14 +219,14 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 	}
 }
 
-// warm checks a process that is kept: it speaks Arrow both ways.
+// warm checks the formats of a warm command, which reads and writes Arrow.
 func (c *checker) warm(at string, options *pb.CommandOptions) {
 	for _, f := range []struct {
 		name   string
 		format pb.Format
 	}{{"input_format", options.GetInputFormat()}, {"output_format", options.GetOutputFormat()}} {
 		if f.format != pb.Format_FORMAT_UNSPECIFIED && f.format != pb.Format_FORMAT_ARROW {
-			c.add(at+"."+f.name, "is "+enumName(f.format), "a warm command always uses arrow; leave it out")
+			c.add(at+"."+f.name, "is "+ShortName(f.format), "a warm command always uses arrow; leave it out")
 		}
 	}
 }
@@ -270,10 +269,10 @@ func (c *checker) sink(s *pb.Sink) {
 	}
 }
 
-// endless checks what only a job that follows its input can have, and what such a one can't.
-func (c *checker) endless(spec *pb.JobSpec) {
+// streaming checks follow, and the sources and sinks that require it.
+func (c *checker) streaming(spec *pb.JobSpec) {
 	s, to := spec.GetSource(), spec.GetSink()
-	c.exclusive("keep one", given{"sink.files", to.GetFiles() != nil}, given{"sink.kafka", to.GetKafka() != nil}, given{"sink.postgres", to.GetPostgres() != nil}, given{"sink.webhook", to.GetWebhook() != nil})
+	c.exclusive("keep one", presence{"sink.files", to.GetFiles() != nil}, presence{"sink.kafka", to.GetKafka() != nil}, presence{"sink.postgres", to.GetPostgres() != nil}, presence{"sink.webhook", to.GetWebhook() != nil})
 	c.topics("source.kafka", s.GetKafka(), MaxTopics)
 	c.topics("sink.kafka", to.GetKafka(), 1)
 	if p := to.GetPostgres(); p != nil && (p.GetUrl() == "" || p.GetTable() == "") {
@@ -298,26 +297,26 @@ func (c *checker) endless(spec *pb.JobSpec) {
 		}
 		return
 	}
-	for _, field := range []given{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.postgres", to.GetPostgres() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
-		if field.is {
+	for _, field := range []presence{{"source.kafka", s.GetKafka() != nil}, {"sink.kafka", to.GetKafka() != nil}, {"sink.postgres", to.GetPostgres() != nil}, {"sink.webhook", to.GetWebhook() != nil}} {
+		if field.set {
 			c.add(field.field, "needs a job that follows its input", "add follow: {} (--follow)")
 		}
 	}
 }
 
-func (c *checker) topics(at string, k *pb.Kafka, most int) {
+func (c *checker) topics(at string, k *pb.Kafka, limit int) {
 	switch {
 	case k == nil:
 	case len(k.GetBrokers()) == 0:
 		c.add(at+".brokers", "are missing", "one or more, as host:port")
-	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > most:
-		c.add(at+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[most == 1])
+	case len(k.GetTopics()) == 0 || len(k.GetTopics()) > limit:
+		c.add(at+".topics", fmt.Sprintf("are %d", len(k.GetTopics())), map[bool]string{true: "exactly one", false: "at least one"}[limit == 1])
 	}
 }
 
-// batchRules are the ways to say how large a batch is.
-func batchRules(b *pb.Batching) []given {
-	return []given{
+// batchSizeFields returns the mutually exclusive ways to set the batch size.
+func batchSizeFields(b *pb.Batching) []presence {
+	return []presence{
 		{"batch.batches", b.GetBatches() > 0}, {"batch.records", b.GetRecords() > 0}, {"batch.bytes", b.GetBytes() > 0},
 	}
 }

@@ -13,14 +13,14 @@ import (
 // WhitespaceDelimiter is the CSV delimiter that stands for any run of spaces and tabs.
 const WhitespaceDelimiter = `\s+`
 
-// csv checks that the bytes of a CSV dialect can be told apart.
+// csv checks that the special bytes of a CSV dialect don't conflict.
 func (c *checker) csv(s *pb.Source) {
 	csv := s.GetCsv()
 	if csv == nil {
 		return
 	}
 	if f := s.GetFormat(); f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_UNSPECIFIED {
-		c.add("source.csv", "can't be used with source.format "+enumName(f), "leave one of them out")
+		c.add("source.csv", "can't be used with source.format "+ShortName(f), "leave one of them out")
 	}
 	delimiter := csv.GetDelimiter()
 	if delimiter == WhitespaceDelimiter {
@@ -64,7 +64,7 @@ func (c *checker) recordStart(s *pb.Source) {
 	}
 	switch {
 	case s.GetFormat() > pb.Format_FORMAT_LINES:
-		c.add(at, "can't be used with source.format "+enumName(s.GetFormat()), "it applies only to lines")
+		c.add(at, "can't be used with source.format "+ShortName(s.GetFormat()), "it applies only to lines")
 	case s.GetCsv() != nil:
 		c.add(at, "can't be used with source.csv", "it applies only to lines")
 	case len(s.GetRecords()) > 0 || s.GetRange() != nil || s.GetKafka() != nil:

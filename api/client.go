@@ -11,122 +11,123 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxMessageBytes is the largest message that client and coordinator exchange:
-// a plan with very many files is the largest there is.
+// MaxMessageBytes limits a message between a client and a coordinator. The largest messages
+// are plans with many files.
 const MaxMessageBytes = 64 << 20
 
-// A coordinator that is silent for probeAfter is asked whether it lives, and has
-// probeAnswer to say so: one that is frozen breaks no connection.
-const probeAfter, probeAnswer = 10 * time.Second, 5 * time.Second
+// Keepalive pings detect a frozen coordinator, whose connections stay open.
+const keepaliveTime, keepaliveTimeout = 10 * time.Second, 5 * time.Second
 
-// Client submits jobs and follows them. Every error that it returns is an
-// *Error. It can be used by several goroutines at once.
+// Client submits and watches jobs. Every error that it returns is an *Error. It is safe for
+// concurrent use.
 type Client struct {
-	jobs  pb.JobServiceClient
-	fleet pb.FleetServiceClient
-	conn  grpc.ClientConnInterface
-	way   *way // nil when the connection is the caller's
+	jobs   pb.JobServiceClient
+	fleet  pb.FleetServiceClient
+	conn   grpc.ClientConnInterface
+	leader *leaderConn // nil if the caller owns conn
 }
 
-// Dial makes a client of the coordinator at addr ("host:port"), without TLS
-// unless an option says otherwise. Of several coordinators with one store all that
-// are known may be named, with commas between them: calls go to the one that leads,
-// and, when that is gone, to its heir. Nothing is sent yet: a wrong address shows
-// with the first call.
+// Dial returns a client of the coordinator at addr ("host:port"). It uses no TLS unless an
+// option sets credentials.
+//
+// Addr may list several coordinators of one fleet, separated by commas. Calls go to the
+// leader, and follow a failover. Dial doesn't connect, so a wrong address fails the first
+// call.
 func Dial(addr string, opts ...grpc.DialOption) (*Client, error) {
 	defaults := []grpc.DialOption{
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithDefaultCallOptions(
 			grpc.MaxCallRecvMsgSize(MaxMessageBytes), grpc.MaxCallSendMsgSize(MaxMessageBytes)),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: probeAfter, Timeout: probeAnswer}),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: keepaliveTime, Timeout: keepaliveTimeout}),
 	}
-	way, err := newWay(addr, append(defaults, opts...))
+	leader, err := newLeaderConn(addr, append(defaults, opts...))
 	if err != nil {
 		return nil, err
 	}
-	client := NewClient(way)
-	client.way = way
+	client := NewClient(leader)
+	client.leader = leader
 	return client, nil
 }
 
-// NewClient makes a client over a connection, which stays the caller's.
+// NewClient returns a client that uses conn. The caller closes conn.
 func NewClient(conn grpc.ClientConnInterface) *Client {
 	return &Client{jobs: pb.NewJobServiceClient(conn), fleet: pb.NewFleetServiceClient(conn), conn: conn}
 }
 
-// Conn is the connection that calls go over, for services that have no methods here.
+// Conn returns the client's connection, for calls that have no method here.
 func (c *Client) Conn() grpc.ClientConnInterface { return c.conn }
 
-// Close ends the connection that Dial made.
+// Close closes the connections that Dial opened.
 func (c *Client) Close() error {
-	if c.way == nil {
+	if c.leader == nil {
 		return nil
 	}
-	return c.way.Close()
+	return c.leader.Close()
 }
 
-// Get tells how a job is.
+// Get returns the current state of a job.
 func (c *Client) Get(ctx context.Context, id string) (*pb.Job, error) {
-	answer, err := c.jobs.GetJob(ctx, &pb.GetJobRequest{Id: id})
-	return answer.GetJob(), wire(err)
+	response, err := c.jobs.GetJob(ctx, &pb.GetJobRequest{Id: id})
+	return response.GetJob(), clientError(err)
 }
 
-// List tells of the newest jobs, newest first: at most limit, at most 1,000,
-// and 100 for 0.
+// List returns up to limit jobs, newest first. A limit of 0 means 100, and the maximum is
+// 1,000.
 func (c *Client) List(ctx context.Context, limit int) ([]*pb.Job, error) {
 	return c.Find(ctx, &pb.ListJobsRequest{Limit: uint32(max(limit, 0))})
 }
 
 // Find lists the jobs that match a filter, newest first.
 func (c *Client) Find(ctx context.Context, filter *pb.ListJobsRequest) ([]*pb.Job, error) {
-	answer, err := c.jobs.ListJobs(ctx, filter)
-	return answer.GetJobs(), wire(err)
+	response, err := c.jobs.ListJobs(ctx, filter)
+	return response.GetJobs(), clientError(err)
 }
 
-// Cancel ends a job; why is for people.
-func (c *Client) Cancel(ctx context.Context, id, why string) (*pb.Job, error) {
-	answer, err := c.jobs.CancelJob(ctx, &pb.CancelJobRequest{Id: id, Reason: why})
-	return answer.GetJob(), wire(err)
+// Cancel cancels a job. The reason is shown to users.
+func (c *Client) Cancel(ctx context.Context, id, reason string) (*pb.Job, error) {
+	response, err := c.jobs.CancelJob(ctx, &pb.CancelJobRequest{Id: id, Reason: reason})
+	return response.GetJob(), clientError(err)
 }
 
-// Pause stops new leases of a job; what runs finishes.
+// Pause stops granting leases for a job. Running batches finish.
 func (c *Client) Pause(ctx context.Context, id string) (*pb.Job, error) {
-	answer, err := c.jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
-	return answer.GetJob(), wire(err)
+	response, err := c.jobs.PauseJob(ctx, &pb.PauseJobRequest{Id: id})
+	return response.GetJob(), clientError(err)
 }
 
-// Resume ends a pause.
+// Resume continues a paused job.
 func (c *Client) Resume(ctx context.Context, id string) (*pb.Job, error) {
-	answer, err := c.jobs.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id})
-	return answer.GetJob(), wire(err)
+	response, err := c.jobs.ResumeJob(ctx, &pb.ResumeJobRequest{Id: id})
+	return response.GetJob(), clientError(err)
 }
 
-// Explain tells a job's plan, and why what waits is waiting.
+// Explain returns a job's plan, and why its batches are waiting.
 func (c *Client) Explain(ctx context.Context, id string) (*pb.ExplainJobResponse, error) {
-	answer, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id})
-	return answer, wire(err)
+	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id})
+	return response, clientError(err)
 }
 
-// Running tells the batches of a job that workers have, the oldest first, at most 1,000.
+// Running returns up to 1,000 of a job's leased batches, oldest first.
 func (c *Client) Running(ctx context.Context, id string) ([]*pb.RunningBatch, error) {
-	answer, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, Running: true})
-	return answer.GetRunning(), wire(err)
+	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id, Running: true})
+	return response.GetRunning(), clientError(err)
 }
 
-// Batch gives a batch of a job as a worker gets it, so that it can be run alone.
-func (c *Client) Batch(ctx context.Context, of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
-	answer, err := c.jobs.GetBatch(ctx, of)
-	return answer, wire(err)
+// Batch returns a batch as a worker receives it, so that it can be run on its own.
+func (c *Client) Batch(ctx context.Context, request *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
+	response, err := c.jobs.GetBatch(ctx, request)
+	return response, clientError(err)
 }
 
-// Remove forgets a job that has ended, and its result with it.
+// Remove deletes an ended job and its result.
 func (c *Client) Remove(ctx context.Context, id string) error {
 	_, err := c.jobs.RemoveJob(ctx, &pb.RemoveJobRequest{Id: id})
-	return wire(err)
+	return clientError(err)
 }
 
-// wire is AsError for a return value: nil stays a nil error.
-func wire(err error) error {
+// clientError is AsError with the result type error, so that nil doesn't become a non-nil
+// interface.
+func clientError(err error) error {
 	if err == nil {
 		return nil
 	}

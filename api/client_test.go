@@ -20,7 +20,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// fake is a coordinator that answers as a test says.
+// fake is a coordinator with scripted responses.
 type fake struct {
 	pb.UnimplementedJobServiceServer
 	submit  func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error)
@@ -49,7 +49,7 @@ func (f *fake) ReadResult(_ *pb.ReadResultRequest, s grpc.ServerStreamingServer[
 	return f.ends
 }
 
-// client serves a fake and dials it.
+// client serves the fake and dials it.
 func (f *fake) client(t *testing.T) *Client {
 	t.Helper()
 	listener := bufconn.Listen(1 << 16)
@@ -72,12 +72,12 @@ func (f *fake) client(t *testing.T) *Client {
 	return client
 }
 
-// An error is the same on both sides: nobody has to read its text.
+// An error keeps its fields across gRPC, so no caller has to parse its text.
 func TestErrorsCrossProcesses(t *testing.T) {
 	failure := &pb.Failure{Message: "exit status 3", ExitStatus: 3, Detail: "boom"}
 	for code := range Code(len(codeInfos)) {
 		if code == NotLeader {
-			continue // is followed, and not told
+			continue // the client follows this error instead of returning it
 		}
 		sent := &Error{Code: code, Message: "why", Leader: "there:1", Failure: failure}
 		f := &fake{submit: func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
@@ -94,7 +94,7 @@ func TestErrorsCrossProcesses(t *testing.T) {
 	}
 }
 
-func TestErrorsOfOthers(t *testing.T) {
+func TestForeignErrors(t *testing.T) {
 	for c, want := range map[codes.Code]Code{
 		codes.InvalidArgument: Invalid, codes.NotFound: NotFound, codes.Unavailable: Unavailable,
 		codes.ResourceExhausted: Full, codes.Unknown: Internal, codes.Canceled: Cancelled,
@@ -134,8 +134,8 @@ func job(state pb.JobState) *pb.WatchJobResponse {
 	return &pb.WatchJobResponse{Job: &pb.Job{Id: "j", State: state}}
 }
 
-// A watch goes on over a new connection, and ends with the job.
-func TestWatchComesBack(t *testing.T) {
+// Watch reconnects, and ends when the job ends.
+func TestWatchReconnects(t *testing.T) {
 	f := &fake{watch: func(call int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 		if call == 1 {
 			s.Send(job(pb.JobState_JOB_STATE_RUNNING))
@@ -151,11 +151,11 @@ func TestWatchComesBack(t *testing.T) {
 		states = append(states, job.GetState())
 	}
 	if len(states) != 2 || states[1] != pb.JobState_JOB_STATE_DONE {
-		t.Errorf("told %v", states)
+		t.Errorf("states %v", states)
 	}
 }
 
-// What never answered is not asked again, and neither is one that says no.
+// Watch doesn't retry a coordinator that has never answered, or a permanent error.
 func TestWatchEndsWithAnError(t *testing.T) {
 	for _, c := range []codes.Code{codes.Unavailable, codes.NotFound} {
 		f := &fake{watch: func(int, grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
@@ -250,7 +250,7 @@ func TestResultByOutputs(t *testing.T) {
 	}
 }
 
-// A job that fails ends its result with its own error, not with an end of file.
+// The result of a failed job ends with the job's error, not with io.EOF.
 func TestResultOfAFailedJob(t *testing.T) {
 	f := &fake{result: parts()[:2], ends: &Error{Code: Failed, Message: "a batch failed", Failure: &pb.Failure{Message: "x"}}}
 	client := f.client(t)
@@ -268,7 +268,7 @@ func TestResultOfAFailedJob(t *testing.T) {
 	}
 }
 
-// A resumed call begins with a header, which shows whether the job has started again meanwhile.
+// A resumed stream starts with a header, which shows whether the job has restarted.
 func TestResultOfARestartedJob(t *testing.T) {
 	second := &pb.ReadResultResponse{Header: &pb.ResultHeader{Restarted: true}, Data: []byte("new"), BeginsOutput: true}
 	r, err := (&fake{result: append(parts()[:2], second)}).client(t).Result(t.Context(), "j")
@@ -280,7 +280,7 @@ func TestResultOfARestartedJob(t *testing.T) {
 	}
 }
 
-func TestResultWithoutAnything(t *testing.T) {
+func TestEmptyResult(t *testing.T) {
 	r, err := (&fake{}).client(t).Result(t.Context(), "j")
 	if err != nil {
 		t.Fatal(err)

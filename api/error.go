@@ -14,42 +14,42 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Code says what the caller can do next about an error.
+// Code classifies an error by what the caller can do next.
 type Code int
 
-// The codes of errors.
+// The error codes.
 const (
-	// Internal is a bug or a broken disk: report it.
+	// Internal means a bug or a broken disk. Report it.
 	Internal Code = iota
-	// Invalid is a request that must be fixed.
+	// Invalid means that the request is wrong. Fix it.
 	Invalid
-	// NotFound is a job that is unknown, or was forgotten since.
+	// NotFound means that the job is unknown or has been removed.
 	NotFound
-	// Conflict is a request that the job's state does not allow, such as to
-	// read a result twice: look at the job before asking again.
+	// Conflict means that the job's state doesn't allow the request, such as a second read of
+	// a result. Check the job before you retry.
 	Conflict
-	// Stale is work that somebody else was given meanwhile: drop it.
+	// Stale means that the work has been superseded, such as a reassigned lease or a restarted
+	// job. Discard it.
 	Stale
-	// Full is a limit that is reached for now: try again after a pause.
+	// Full means that a limit is reached for now. Retry after a pause.
 	Full
-	// NotLeader is a question to the wrong coordinator: ask the one named in
-	// Leader.
+	// NotLeader means that the coordinator is a standby. Ask Error.Leader.
 	NotLeader
-	// Unavailable is a coordinator that can't be reached: try again.
+	// Unavailable means that the coordinator can't be reached. Retry.
 	Unavailable
-	// Failed is a job that failed: Failure says why.
+	// Failed means that the job failed. Error.Failure has the cause.
 	Failed
-	// Cancelled is a job, or a call, that somebody ended.
+	// Cancelled means that the job or the call was cancelled.
 	Cancelled
-	// Timeout is a call whose own time ran out.
+	// Timeout means that the call's deadline passed.
 	Timeout
-	// Forbidden is a request that the caller's certificate does not permit: use
-	// one with the role that the message names.
+	// Forbidden means that the caller's certificate doesn't permit the request. Use one with
+	// the role that the message names.
 	Forbidden
 )
 
-// codeInfos holds, for each code, its name on the wire and the status code that
-// programs without this package see.
+// codeInfos maps each code to its name on the wire, and to the gRPC code that other clients
+// see.
 var codeInfos = [...]struct {
 	name string
 	grpc codes.Code
@@ -68,7 +68,7 @@ var codeInfos = [...]struct {
 	Forbidden:   {"FORBIDDEN", codes.PermissionDenied},
 }
 
-// String is the code's name, as on the wire.
+// String returns the code's name on the wire.
 func (c Code) String() string {
 	if c < 0 || int(c) >= len(codeInfos) {
 		return fmt.Sprintf("Code(%d)", int(c))
@@ -76,34 +76,35 @@ func (c Code) String() string {
 	return codeInfos[c].name
 }
 
-// Error is the only error that crosses a process. It survives the way through
-// gRPC as it is: Code, Message, Leader and Failure.
+// Error is the only error type that crosses process boundaries. Code, Message, Leader and
+// Failure are preserved through gRPC.
 type Error struct {
 	// Code says what to do next.
 	Code Code
 	// Message says what went wrong, where, and what to do, in a sentence.
 	Message string
-	// Leader is the address to ask in place of this one, with NotLeader.
+	// Leader is the leader's address, if Code is NotLeader and the leader is known.
 	Leader string
-	// Failure is what went wrong in a job, with Failed.
+	// Failure is the cause of a job's failure, if Code is Failed.
 	Failure *pb.Failure
-	// Answered says that a coordinator gave this answer, and not the way to it.
+	// Answered is true if a coordinator sent the error, and false if it arose locally or in
+	// the transport.
 	Answered bool
 }
 
-// Errorf makes an error with a code and a message.
+// Errorf returns an error with a code and a formatted message.
 func Errorf(code Code, format string, args ...any) *Error {
 	return &Error{Code: code, Message: fmt.Sprintf(format, args...)}
 }
 
-// Error is the message.
+// Error returns the message.
 func (e *Error) Error() string { return e.Message }
 
-// errorDomain marks our details among those that others may attach.
+// errorDomain identifies Millrace's ErrorInfo among the details of a status.
 const errorDomain = "millrace"
 
-// GRPCStatus is the error as gRPC carries it; a service that returns an *Error
-// sends this.
+// GRPCStatus encodes the error as a gRPC status. gRPC calls it when a service returns an
+// *Error.
 func (e *Error) GRPCStatus() *status.Status {
 	info := &errdetails.ErrorInfo{Reason: e.Code.String(), Domain: errorDomain}
 	if e.Leader != "" {
@@ -128,9 +129,9 @@ func (c Code) grpcCode() codes.Code {
 	return codeInfos[c].grpc
 }
 
-// AsError is err as an *Error: one that came through gRPC, one that was wrapped,
-// or any other, which counts as Internal (Cancelled and Timeout for what a
-// context says). It is nil for nil.
+// AsError converts err to an *Error. It unwraps a wrapped *Error and decodes a gRPC status. A
+// context's error becomes Cancelled or Timeout, and any other error becomes Internal. It
+// returns nil for nil.
 func AsError(err error) *Error {
 	if err == nil {
 		return nil
@@ -154,17 +155,16 @@ func contextCode(err error) Code {
 	return Internal
 }
 
-// CodeOf is the code of err; Internal for an error without one. It is not to be
-// asked about nil.
+// CodeOf returns AsError(err).Code. err must not be nil.
 func CodeOf(err error) Code { return AsError(err).Code }
 
-// refusedCertificate is what TLS says when the server refuses the client's
-// certificate. Asking again does not help.
-const refusedCertificate = "remote error: tls: "
+// tlsAlert appears in the error when the server rejects the client's certificate. A retry
+// doesn't help.
+const tlsAlert = "remote error: tls: "
 
 func fromStatus(s *status.Status) *Error {
 	e := &Error{Code: statusCode(s.Code()), Message: s.Message()}
-	if e.Code == Unavailable && strings.Contains(e.Message, refusedCertificate) {
+	if e.Code == Unavailable && strings.Contains(e.Message, tlsAlert) {
 		e.Code = Forbidden
 		e.Message = "the coordinator refuses this certificate: its name is banned, or it has expired, or another authority signed it; the coordinator's log says which"
 	}
@@ -191,8 +191,8 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 	e.Leader, e.Answered = info.GetMetadata()["leader"], true
 }
 
-// statusCode is the code for a status that carries none of ours: gRPC's own, or
-// another server's.
+// statusCode maps a status without Millrace's details, from gRPC itself or another server, to
+// a Code.
 func statusCode(c codes.Code) Code {
 	switch c {
 	case codes.InvalidArgument, codes.OutOfRange, codes.Unimplemented:

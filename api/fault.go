@@ -7,23 +7,22 @@ import (
 	"strings"
 )
 
-// Fault is one thing that is wrong with a job, for its user to correct.
+// Fault is one validation error in a job.
 type Fault struct {
 	// Path is the field, such as "stages[0].command"; empty for the job as a
 	// whole.
 	Path string
-	// Problem says what is wrong with it: "is 5000".
+	// Problem describes the error: "is 5000".
 	Problem string
-	// Meant says what would be right: "at most 1000".
+	// Meant describes a valid value or a fix: "at most 1000".
 	Meant string
-	// File, Line and Column say where it stands in a job file, from 1; Line is
-	// 0 where the job is not from a file.
+	// File, Line and Column locate the field in a job file, counted from 1. Line is 0 if the
+	// job is not from a file.
 	File         string
 	Line, Column int
 }
 
-// String is the fault as people read it: "job.yaml:3:11: priority is 5000: at
-// most 1000".
+// String formats the fault: "job.yaml:3:11: priority is 5000: at most 1000".
 func (f Fault) String() string {
 	var b strings.Builder
 	if f.Line > 0 {
@@ -38,10 +37,10 @@ func (f Fault) String() string {
 	return b.String()
 }
 
-// Faults is all that is wrong with a job.
+// Faults lists the validation errors of a job.
 type Faults []Fault
 
-// Error is a line for each fault.
+// Error returns one line per fault.
 func (f Faults) Error() string {
 	lines := make([]string, len(f))
 	for i, fault := range f {
@@ -50,7 +49,7 @@ func (f Faults) Error() string {
 	return strings.Join(lines, "\n")
 }
 
-// sort puts faults in the order of the file, with equal ones told once.
+// sort orders the faults by position and removes duplicates.
 func (f Faults) sort() Faults {
 	slices.SortStableFunc(f, func(a, b Fault) int {
 		return cmp.Or(cmp.Compare(a.Line, b.Line), cmp.Compare(a.Column, b.Column))
@@ -58,18 +57,18 @@ func (f Faults) sort() Faults {
 	return slices.Compact(f)
 }
 
-// maxTold is how many faults a caller of a service is told: an error travels in
-// the headers of an answer, which can't hold those of 100,000 files.
-const maxTold = 100
+// maxFaultsInError limits the faults in a service's error. The error travels in gRPC trailers,
+// which can't hold a fault for each of 100,000 files.
+const maxFaultsInError = 100
 
-// Invalid is the faults as an error for a caller of a service, or nil when there
-// are none. Of very many it tells the first.
+// Invalid returns the first faults as an *Error with the code Invalid, or nil if there are
+// none.
 func (f Faults) Invalid() error {
 	switch {
 	case len(f) == 0:
 		return nil
-	case len(f) > maxTold:
-		return Errorf(Invalid, "%v\nand %d more", f[:maxTold], len(f)-maxTold)
+	case len(f) > maxFaultsInError:
+		return Errorf(Invalid, "%v\nand %d more", f[:maxFaultsInError], len(f)-maxFaultsInError)
 	}
 	return Errorf(Invalid, "%v", f)
 }

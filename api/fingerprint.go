@@ -7,25 +7,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// changing is what differs in messages about one and the same fault: quoted text, which
-// an apostrophe within a word neither begins nor ends, paths, and numbers, but for a digit
-// at the end of a name. The status of a program is a number that tells faults apart.
-var changing = regexp.MustCompile(`(?s)\bstatus [0-9]+|(?:\bb|\B)'.*?'\B|"(?:[^"\\]|\\.)*"|` + "`[^`]*`|‘[^’]*’" +
+// variableParts matches the parts that differ between messages about the same failure: quoted
+// text, paths and numbers. An apostrophe inside a word is not a quote, and a single digit at
+// the end of a name is not a number. It also matches an exit status, so that Fingerprint can
+// keep it.
+var variableParts = regexp.MustCompile(`(?s)\bstatus [0-9]+|(?:\bb|\B)'.*?'\B|"(?:[^"\\]|\\.)*"|` + "`[^`]*`|‘[^’]*’" +
 	`|(?:/[^/\s:,;)]+)+/?|\b(?:0x)?[0-9a-fA-F]*[0-9][0-9a-fA-F]*|[0-9]{2,}`)
 
-// maxFingerprint is how much of a message tells faults apart, in bytes.
-const maxFingerprint = 200
+const maxFingerprintBytes = 200
 
-// Fingerprint is the same for failures that are alike: its message without what differs
-// from record to record. People can read it.
+// Fingerprint returns a readable key that groups similar failures. It is the first line of the
+// message, without the parts that vary from record to record.
 func Fingerprint(f *pb.Failure) string {
-	said := changing.ReplaceAllStringFunc(f.GetMessage(), func(part string) string {
+	text := variableParts.ReplaceAllStringFunc(f.GetMessage(), func(part string) string {
 		if strings.HasPrefix(part, "status ") {
 			return part
 		}
 		return "…"
 	})
-	said, _, _ = strings.Cut(said, "\n")
-	said, _, _ = strings.Cut(said, " (input: ")
-	return Clip(said, maxFingerprint)
+	text, _, _ = strings.Cut(text, "\n")
+	text, _, _ = strings.Cut(text, " (input: ")
+	return Clip(text, maxFingerprintBytes)
 }

@@ -7,8 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// alike are messages of DuckDB, Python and other programs: those of a group tell of the
-// same fault in several records, and no two groups do.
+// alike holds messages of DuckDB, Python and other programs. Each group is one failure in
+// several records, and different groups are different failures.
 var alike = [][]string{
 	{
 		"Conversion Error: Could not convert string 'lots' to INT32 when casting from source column v (input: /data/a.csv)\n\nLINE 1: SELECT",
@@ -62,7 +62,7 @@ var alike = [][]string{
 	{`strconv.ParseInt: parsing "lots": invalid syntax`, `strconv.ParseInt: parsing "\"": invalid syntax`},
 }
 
-func TestFailuresAreToldApart(t *testing.T) {
+func TestFingerprintGroupsFailures(t *testing.T) {
 	groups := map[string]int{}
 	for i, messages := range alike {
 		first := Fingerprint(&pb.Failure{Message: messages[0]})
@@ -79,7 +79,7 @@ func TestFailuresAreToldApart(t *testing.T) {
 }
 
 func TestFingerprintIsShort(t *testing.T) {
-	if n := len(Fingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprint {
+	if n := len(Fingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprintBytes {
 		t.Errorf("it has %d bytes", n)
 	}
 }

@@ -16,8 +16,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// overseer is a coordinator that answers of workers, and keeps what it was asked.
-type overseer struct {
+// fakeFleet is a coordinator that serves the calls about workers, and records their requests.
+type fakeFleet struct {
 	pb.UnimplementedFleetServiceServer
 	pb.UnimplementedJobServiceServer
 	drained  *pb.DrainWorkersRequest
@@ -29,36 +29,36 @@ type overseer struct {
 
 var someWorkers = []*pb.Worker{{Name: "a"}, {Name: "b"}}
 
-func (o *overseer) ListWorkers(context.Context, *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
+func (o *fakeFleet) ListWorkers(context.Context, *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
 	return &pb.ListWorkersResponse{Workers: someWorkers}, o.ends
 }
 
-func (o *overseer) DrainWorkers(_ context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
+func (o *fakeFleet) DrainWorkers(_ context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
 	o.drained = r
 	return &pb.DrainWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *overseer) CordonWorkers(_ context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
+func (o *fakeFleet) CordonWorkers(_ context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
 	o.cordoned = r.GetWorkers()
 	return &pb.CordonWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *overseer) UncordonWorkers(_ context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
+func (o *fakeFleet) UncordonWorkers(_ context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
 	o.cordoned = nil
 	return &pb.UncordonWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *overseer) RemoveJob(_ context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
+func (o *fakeFleet) RemoveJob(_ context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
 	o.removed = r.GetId()
 	return &pb.RemoveJobResponse{}, nil
 }
 
-func (o *overseer) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
+func (o *fakeFleet) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
 	o.skipped = r.GetSkipOutputs()
 	return s.Send(&pb.ReadResultResponse{Data: []byte("rest")})
 }
 
-func (o *overseer) client(t *testing.T) *Client {
+func (o *fakeFleet) client(t *testing.T) *Client {
 	t.Helper()
 	listener := bufconn.Listen(1 << 16)
 	server := grpc.NewServer()
@@ -76,22 +76,22 @@ func (o *overseer) client(t *testing.T) *Client {
 }
 
 func TestWorkers(t *testing.T) {
-	o := &overseer{}
+	o := &fakeFleet{}
 	client, ctx := o.client(t), t.Context()
 	if all, err := client.Workers(ctx); err != nil || len(all) != 2 || all[1].GetName() != "b" {
 		t.Errorf("%v, %v", all, err)
 	}
-	who := &pb.WorkerSelector{Names: []string{"a"}}
+	selector := &pb.WorkerSelector{Names: []string{"a"}}
 	for within, want := range map[time.Duration]bool{-1: false, 0: true, time.Minute: true} {
-		meant, err := client.Drain(ctx, who, within)
+		meant, err := client.Drain(ctx, selector, within)
 		if err != nil || len(meant) != 1 || (o.drained.Within != nil) != want || want && o.drained.Within.AsDuration() != within {
 			t.Errorf("within %v: %v, %v, %v", within, o.drained, meant, err)
 		}
 	}
-	if _, err := client.Cordon(ctx, who); err != nil || o.cordoned.GetNames()[0] != "a" {
+	if _, err := client.Cordon(ctx, selector); err != nil || o.cordoned.GetNames()[0] != "a" {
 		t.Errorf("%v, %v", o.cordoned, err)
 	}
-	if _, err := client.Uncordon(ctx, who); err != nil || o.cordoned != nil {
+	if _, err := client.Uncordon(ctx, selector); err != nil || o.cordoned != nil {
 		t.Errorf("%v, %v", o.cordoned, err)
 	}
 	if err := client.Remove(ctx, "j"); err != nil || o.removed != "j" {
@@ -99,12 +99,12 @@ func TestWorkers(t *testing.T) {
 	}
 }
 
-func TestWhatIsForbidden(t *testing.T) {
+func TestForbiddenErrors(t *testing.T) {
 	for _, ends := range []error{
 		status.Error(codes.PermissionDenied, "no"), status.Error(codes.Unauthenticated, "who?"),
 		&Error{Code: Forbidden, Message: "no"},
 	} {
-		_, err := (&overseer{ends: ends}).client(t).Workers(t.Context())
+		_, err := (&fakeFleet{ends: ends}).client(t).Workers(t.Context())
 		if err == nil || CodeOf(err) != Forbidden {
 			t.Errorf("%v came as %v", ends, err)
 		}
@@ -115,7 +115,7 @@ func TestWhatIsForbidden(t *testing.T) {
 }
 
 func TestResultFrom(t *testing.T) {
-	o := &overseer{}
+	o := &fakeFleet{}
 	result, err := o.client(t).ResultFrom(t.Context(), "j", 7)
 	if err != nil {
 		t.Fatal(err)

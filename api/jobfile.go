@@ -14,59 +14,57 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxJobFileBytes is the largest job file that is read.
+// MaxJobFileBytes is the maximum size of a job file.
 const MaxJobFileBytes = 8 << 20
 
-// maxFaults is how many faults are told at once; somebody who has more has one
-// cause for them.
-const maxFaults = 100
+// maxFileFaults limits the faults that ParseJob reports. More usually share one cause.
+const maxFileFaults = 100
 
-// ParseJob reads a job file: YAML, or JSON, which is YAML too. Its fields are
-// those of JobSpec, by the same names. Enums are short lowercase words (csv,
-// gzip, collect), durations are like "1m30s", and sizes may be like "64MiB".
-// Paths are used as they are: relative ones are relative to the working
-// directory, as on the command line.
+// ParseJob parses and checks a job file in YAML or JSON. Its fields are those of JobSpec.
+// Enums are short lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes
+// may look like "64MiB". Relative paths are left unchanged, so they are relative to the
+// working directory, as on the command line.
 //
-// The error is all Faults at once, each with its place in the file called name.
+// The error has the type Faults. Each fault has the given file name and a position.
 func ParseJob(data []byte, name string) (*pb.JobSpec, error) {
-	d := &decoder{file: name, places: map[string]place{"": {1, 1}}, anchors: map[string]ast.Node{}}
+	d := &decoder{file: name, positions: map[string]position{"": {1, 1}}, anchors: map[string]ast.Node{}}
 	spec := d.job(data)
 	if len(d.faults) > 0 {
-		return nil, d.told()
+		return nil, d.reported()
 	}
 	return spec, nil
 }
 
-// place is where something stands in a file, from 1.
-type place struct{ line, column int }
+// position is a line and column in a file, counted from 1.
+type position struct{ line, column int }
 
-// decoder fills a message from the tree of a YAML file, led by the message's
-// descriptor, and gathers faults.
+// decoder fills a message from a YAML syntax tree, guided by the message's descriptor. It
+// collects faults instead of stopping at the first.
 type decoder struct {
-	file    string
-	faults  Faults
-	places  map[string]place    // where the value of each path stands
-	broken  []string            // paths that hold something that could not be used
-	anchors map[string]ast.Node // by name
+	file      string
+	faults    Faults
+	positions map[string]position // the position of each path's value
+	undecoded []string            // paths whose values could not be decoded
+	anchors   map[string]ast.Node // by name
 }
 
-func (d *decoder) fault(at place, path, problem, meant string) {
+func (d *decoder) fault(at position, path, problem, hint string) {
 	d.faults = append(d.faults, Fault{
-		Path: path, Problem: problem, Meant: meant,
+		Path: path, Problem: problem, Meant: hint,
 		File: d.file, Line: at.line, Column: at.column,
 	})
 }
 
-// told is the faults in the order of the file, as many as one can read.
-func (d *decoder) told() Faults {
+// reported returns at most maxFileFaults faults, in file order.
+func (d *decoder) reported() Faults {
 	faults := d.faults.sort()
-	if len(faults) <= maxFaults {
+	if len(faults) <= maxFileFaults {
 		return faults
 	}
-	last := faults[maxFaults-1]
+	last := faults[maxFileFaults-1]
 	last.Path, last.Meant = "", "correct the first ones"
-	last.Problem = fmt.Sprintf("has %d more faults", len(faults)-maxFaults+1)
-	return append(faults[:maxFaults-1:maxFaults-1], last)
+	last.Problem = fmt.Sprintf("has %d more faults", len(faults)-maxFileFaults+1)
+	return append(faults[:maxFileFaults-1:maxFileFaults-1], last)
 }
 
 func (d *decoder) job(data []byte) *pb.JobSpec {
@@ -76,19 +74,19 @@ func (d *decoder) job(data []byte) *pb.JobSpec {
 	}
 	d.gatherAnchors(root)
 	spec := &pb.JobSpec{}
-	d.places[""] = placeOf(root)
+	d.positions[""] = positionOf(root)
 	d.message("", spec.ProtoReflect(), root)
 	d.check(spec)
 	return spec
 }
 
-// check adds what Check finds, but for what follows from a fault told already.
+// check adds the faults that Check finds, except those that a decoding fault has caused.
 func (d *decoder) check(spec *pb.JobSpec) {
-	if slices.Contains(d.broken, "") {
+	if slices.Contains(d.undecoded, "") {
 		return
 	}
 	for _, f := range Check(spec) {
-		if d.follows(f.Path) {
+		if d.hasUndecoded(f.Path) {
 			continue
 		}
 		at := d.nearest(f.Path)
@@ -97,10 +95,10 @@ func (d *decoder) check(spec *pb.JobSpec) {
 	}
 }
 
-// follows says whether something at path, or below it, could not be used.
-func (d *decoder) follows(path string) bool {
-	for _, broken := range d.broken {
-		rest, ok := strings.CutPrefix(broken, path)
+// hasUndecoded reports whether decoding failed at or below a path.
+func (d *decoder) hasUndecoded(path string) bool {
+	for _, failed := range d.undecoded {
+		rest, ok := strings.CutPrefix(failed, path)
 		if ok && path != "" && (rest == "" || rest[0] == '.' || rest[0] == '[') {
 			return true
 		}
@@ -108,33 +106,33 @@ func (d *decoder) follows(path string) bool {
 	return false
 }
 
-// nearest is the place of a path, or of the closest thing around it.
-func (d *decoder) nearest(path string) place {
+// nearest returns the position of a path, or of its closest ancestor in the file.
+func (d *decoder) nearest(path string) position {
 	for {
-		if at, ok := d.places[path]; ok {
+		if at, ok := d.positions[path]; ok {
 			return at
 		}
 		path = path[:max(strings.LastIndexAny(path, ".["), 0)]
 	}
 }
 
-// parse reads the file into a tree; nil when that is not possible.
+// parse returns the file's syntax tree, or records a fault and returns nil.
 func (d *decoder) parse(data []byte) (root ast.Node) {
-	start := place{1, 1}
+	start := position{1, 1}
 	data = bytes.TrimPrefix(data, []byte("\xef\xbb\xbf"))
 	switch {
 	case len(data) > MaxJobFileBytes:
 		d.fault(start, "", fmt.Sprintf("has %d bytes", len(data)), fmt.Sprintf("at most %d", MaxJobFileBytes))
 		return nil
 	case !utf8.Valid(data) || bytes.IndexByte(data, 0) >= 0:
-		d.fault(badText(data), "", "is not text in UTF-8", "save the file as UTF-8")
+		d.fault(firstInvalidByte(data), "", "is not text in UTF-8", "save the file as UTF-8")
 		return nil
 	case tooDeep(data):
 		d.fault(start, "", "is nested too deeply", fmt.Sprintf("at most %d levels", maxNesting))
 		return nil
 	}
 	defer func() {
-		if r := recover(); r != nil { // the parser's own bug; the file is odd
+		if r := recover(); r != nil { // a bug in the parser, on an unusual file
 			d.fault(start, "", "can't be read as YAML", "simplify it")
 			root = nil
 		}
@@ -147,14 +145,14 @@ func (d *decoder) parse(data []byte) (root ast.Node) {
 	return d.document(file)
 }
 
-// maxNesting is how deep brackets may be nested. A job needs five levels.
+// maxNesting limits the depth of brackets. A job needs five levels.
 const maxNesting = 100
 
-// tooDeep keeps what would overflow the parser's stack away from it. Brackets in
-// text count too, so that it errs on the safe side: a hundred of them open at
-// once, or of dashes in a row, are no job.
+// tooDeep detects nesting that could overflow the parser's stack: too many open brackets, or
+// too many block indicators (- ? :) in a row. It is conservative, and also counts them inside
+// strings.
 func tooDeep(data []byte) bool {
-	open, dashes := 0, 0
+	open, indicators := 0, 0
 	for _, c := range data {
 		switch c {
 		case '[', '{':
@@ -162,34 +160,34 @@ func tooDeep(data []byte) bool {
 		case ']', '}':
 			open = max(open-1, 0)
 		case '-', '?', ':':
-			dashes++
+			indicators++
 		case ' ':
 		default:
-			dashes = 0
+			indicators = 0
 		}
 		if open > maxNesting {
 			return true
 		}
 		if c == '\n' {
-			dashes = 0
+			indicators = 0
 		}
-		if dashes > maxNesting*10 {
+		if indicators > maxNesting*10 {
 			return true
 		}
 	}
 	return false
 }
 
-// badText is where data stops being text.
-func badText(data []byte) place {
-	at := place{1, 1}
+// firstInvalidByte returns the position of the first NUL or invalid UTF-8 byte.
+func firstInvalidByte(data []byte) position {
+	at := position{1, 1}
 	for len(data) > 0 {
 		r, size := utf8.DecodeRune(data)
 		switch {
 		case r == 0, r == utf8.RuneError && size == 1:
 			return at
 		case r == '\n':
-			at = place{at.line + 1, 1}
+			at = position{at.line + 1, 1}
 		default:
 			at.column++
 		}
@@ -199,17 +197,17 @@ func badText(data []byte) place {
 }
 
 func (d *decoder) syntax(err error) {
-	at, problem := place{1, 1}, err.Error()
+	at, problem := position{1, 1}, err.Error()
 	if e, ok := err.(yaml.Error); ok {
 		problem = e.GetMessage()
 		if token := e.GetToken(); token != nil && token.Position != nil {
-			at = place{token.Position.Line, token.Position.Column}
+			at = position{token.Position.Line, token.Position.Column}
 		}
 	}
 	d.fault(at, "", "can't be read as YAML", problem)
 }
 
-// document is the one document of a file.
+// document returns the file's only document.
 func (d *decoder) document(file *ast.File) ast.Node {
 	var root ast.Node
 	for _, doc := range file.Docs {
@@ -217,19 +215,19 @@ func (d *decoder) document(file *ast.File) ast.Node {
 		case nil, *ast.DirectiveNode, *ast.CommentGroupNode:
 		default:
 			if root != nil {
-				d.fault(placeOf(body), "", "has a second document", "one job for each file")
+				d.fault(positionOf(body), "", "has a second document", "one job for each file")
 				return root
 			}
 			root = body
 		}
 	}
 	if root == nil {
-		d.fault(place{1, 1}, "", "is empty", "a job has at least a source and stages")
+		d.fault(position{1, 1}, "", "is empty", "a job has at least a source and stages")
 	}
 	return root
 }
 
-// gatherAnchors finds what aliases can name.
+// gatherAnchors records the anchors in a tree, for aliases to refer to.
 func (d *decoder) gatherAnchors(node ast.Node) {
 	switch n := node.(type) {
 	case *ast.AnchorNode:
@@ -252,20 +250,20 @@ func (d *decoder) gatherAnchors(node ast.Node) {
 	}
 }
 
-// placeOf is where a node begins. A mapping begins with its first key: its own
-// token is the first colon.
-func placeOf(node ast.Node) place {
+// positionOf returns where a node starts. A block mapping starts at its first key, although
+// its own token is the first colon.
+func positionOf(node ast.Node) position {
 	switch n := node.(type) {
 	case *ast.MappingNode:
 		if !n.IsFlowStyle && len(n.Values) > 0 {
-			return placeOf(n.Values[0])
+			return positionOf(n.Values[0])
 		}
 	case *ast.MappingValueNode:
-		return placeOf(n.Key)
+		return positionOf(n.Key)
 	}
 	if node == nil || node.GetToken() == nil || node.GetToken().Position == nil {
-		return place{1, 1}
+		return position{1, 1}
 	}
-	position := node.GetToken().Position
-	return place{position.Line, position.Column}
+	p := node.GetToken().Position
+	return position{p.Line, p.Column}
 }

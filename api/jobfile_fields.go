@@ -8,9 +8,9 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// resolve looks through aliases, anchors and comments at the value itself.
+// resolve follows aliases and anchors to the value.
 func (d *decoder) resolve(node ast.Node) ast.Node {
-	for range 10 { // an alias of an alias of an alias …
+	for range 10 { // limits chains and cycles of aliases
 		switch n := node.(type) {
 		case *ast.AnchorNode:
 			node = n.Value
@@ -34,7 +34,7 @@ func aliasName(n *ast.AliasNode) string {
 	return n.Value.GetToken().Value
 }
 
-// pairs are the fields of a mapping; false for anything else.
+// pairs returns the entries of a mapping, or false for any other node.
 func pairs(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	switch n := node.(type) {
 	case *ast.MappingNode:
@@ -65,9 +65,9 @@ func exampleField(m protoreflect.MessageDescriptor) string {
 	return string(m.Fields().Get(0).Name()) + ": …"
 }
 
-// key is the name of a field, unless it can't be one or was there already.
+// key returns an entry's key. It records a fault if the key is not a string or is a duplicate.
 func (d *decoder) key(path string, pair *ast.MappingValueNode, seen map[string]int) (string, bool) {
-	at := placeOf(pair.Key)
+	at := positionOf(pair.Key)
 	if pair.Key.IsMergeKey() {
 		d.fault(at, path, "has a merge key <<", "write the fields out, or give whole values as *aliases")
 		return "", false
@@ -85,7 +85,7 @@ func (d *decoder) key(path string, pair *ast.MappingValueNode, seen map[string]i
 	return name, true
 }
 
-// keyNode is what stands as a key: `? key` is a node around it.
+// keyNode unwraps the explicit key syntax `? key`.
 func keyNode(key ast.MapKeyNode) ast.Node {
 	if k, ok := key.(*ast.MappingKeyNode); ok {
 		return k.Value
@@ -101,18 +101,18 @@ func (d *decoder) member(path, name string, m protoreflect.Message, pair *ast.Ma
 		return
 	}
 	at := join(path, name)
-	d.places[at] = d.placeOfValue(pair)
+	d.positions[at] = d.valuePosition(pair)
 	if other := d.otherOfOneof(m, field); other != "" {
-		d.fault(placeOf(pair.Key), at, "is given beside "+other, "only one of "+oneofNames(field.ContainingOneof()))
+		d.fault(positionOf(pair.Key), at, "can't be used with "+other, "only one of "+oneofNames(field.ContainingOneof()))
 		return
 	}
 	d.value(at, m, field, pair.Value)
 }
 
-// placeOfValue is where a field's value stands; its name for a value of several
-// lines.
-func (d *decoder) placeOfValue(pair *ast.MappingValueNode) place {
-	key, value := placeOf(pair.Key), placeOf(pair.Value)
+// valuePosition returns the position of an entry's value, or of its key if the value starts on
+// another line.
+func (d *decoder) valuePosition(pair *ast.MappingValueNode) position {
+	key, value := positionOf(pair.Key), positionOf(pair.Value)
 	if value.line != key.line {
 		return key
 	}
@@ -121,16 +121,16 @@ func (d *decoder) placeOfValue(pair *ast.MappingValueNode) place {
 
 func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
 	known := fieldNames(m)
-	meant := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
+	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
 	if parents := parentsOf(name, m); len(parents) > 0 {
-		meant = "it belongs under " + strings.Join(parents, " or ")
+		hint = "it belongs under " + strings.Join(parents, " or ")
 	}
 	for _, k := range known {
-		if strings.Contains(meant, `"`+k+`"`) {
-			d.broken = append(d.broken, join(path, k))
+		if strings.Contains(hint, `"`+k+`"`) {
+			d.undecoded = append(d.undecoded, join(path, k))
 		}
 	}
-	d.fault(placeOf(pair.Key), path, "has an unknown field "+quoted(name), meant)
+	d.fault(positionOf(pair.Key), path, "has an unknown field "+quoted(name), hint)
 }
 
 func fieldNames(m protoreflect.MessageDescriptor) []string {
@@ -141,7 +141,7 @@ func fieldNames(m protoreflect.MessageDescriptor) []string {
 	return names
 }
 
-// otherOfOneof names the field of the same oneof that is set already.
+// otherOfOneof returns the name of the field that is already set in the same oneof, or "".
 func (d *decoder) otherOfOneof(m protoreflect.Message, field protoreflect.FieldDescriptor) string {
 	oneof := field.ContainingOneof()
 	if oneof == nil || oneof.IsSynthetic() {
@@ -165,8 +165,8 @@ func oneofNames(oneof protoreflect.OneofDescriptor) string {
 func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.FieldDescriptor, node ast.Node) {
 	node = d.resolve(node)
 	switch {
-	case isNothing(node):
-		d.unusable(placeOf(node), path, "has no value", "give one, or leave it out")
+	case isNull(node):
+		d.valueFault(positionOf(node), path, "has no value", "give one, or leave it out")
 	case field.IsMap():
 		d.mapping(path, m.Mutable(field).Map(), node)
 	case field.IsList():
@@ -180,26 +180,27 @@ func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.
 	}
 }
 
-func isNothing(node ast.Node) bool {
+func isNull(node ast.Node) bool {
 	_, null := node.(*ast.NullNode)
 	return null || node == nil
 }
 
-// unusable is a fault of a value: what is missing without it is told no more.
-func (d *decoder) unusable(at place, path, problem, meant string) {
-	d.broken = append(d.broken, path)
-	d.fault(at, path, problem, meant)
+// valueFault records that a value could not be decoded. It suppresses the faults that Check
+// would report because the value is missing.
+func (d *decoder) valueFault(at position, path, problem, hint string) {
+	d.undecoded = append(d.undecoded, path)
+	d.fault(at, path, problem, hint)
 }
 
-func (d *decoder) wrongType(path string, node ast.Node, meant string) {
+func (d *decoder) wrongType(path string, node ast.Node, hint string) {
 	if alias, ok := node.(*ast.AliasNode); ok {
-		d.unusable(placeOf(node), path, "is *"+aliasName(alias), "there is no &"+aliasName(alias)+" to stand for it")
+		d.valueFault(positionOf(node), path, "is *"+aliasName(alias), "there is no &"+aliasName(alias)+" in this file")
 		return
 	}
-	d.unusable(placeOf(node), path, "is "+describe(node), meant)
+	d.valueFault(positionOf(node), path, "is "+describe(node), hint)
 }
 
-// describe says what a node is, in words.
+// describe names a node's type for an error message.
 func describe(node ast.Node) string {
 	switch n := node.(type) {
 	case *ast.MappingNode, *ast.MappingValueNode:
@@ -227,11 +228,11 @@ func (d *decoder) list(path string, list protoreflect.List, field protoreflect.F
 	}
 	for i, entry := range sequence.Values {
 		at := fmt.Sprintf("%s[%d]", path, i)
-		d.places[at] = placeOf(entry)
+		d.positions[at] = positionOf(entry)
 		entry = d.resolve(entry)
 		switch {
-		case isNothing(entry):
-			d.unusable(placeOf(sequence), at, "has no value", "give one, or leave it out")
+		case isNull(entry):
+			d.valueFault(positionOf(sequence), at, "has no value", "give one, or leave it out")
 		case field.Message() != nil:
 			d.message(at, list.AppendMutable().Message(), entry)
 		default:
@@ -242,9 +243,9 @@ func (d *decoder) list(path string, list protoreflect.List, field protoreflect.F
 	}
 }
 
-// exampleList shows the value given as the entry of a list.
+// exampleList shows how to write the given value as a list.
 func exampleList(node ast.Node) string {
-	if s, ok := text(node); ok && len(s) <= maxQuoted && !strings.Contains(s, "\n") {
+	if s, ok := text(node); ok && len(s) <= maxQuotedBytes && !strings.Contains(s, "\n") {
 		return "[" + quoted(s) + "]"
 	}
 	return "[a, b]"
@@ -263,7 +264,7 @@ func (d *decoder) mapping(path string, m protoreflect.Map, node ast.Node) {
 			continue
 		}
 		at := join(path, name)
-		d.places[at] = d.placeOfValue(pair)
+		d.positions[at] = d.valuePosition(pair)
 		if s, ok := d.text(at, d.resolve(pair.Value)); ok {
 			m.Set(protoreflect.ValueOfString(name).MapKey(), protoreflect.ValueOfString(s))
 		}

@@ -11,8 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 )
 
-// scalar reads a value that is neither list nor message; a duration counts as
-// one.
+// scalar decodes a single value. Durations count as scalars, although they are messages.
 func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
 	switch {
 	case isDuration(field):
@@ -36,18 +35,18 @@ func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node a
 	return d.integer(path, field, node)
 }
 
-// isBytes says whether a field is a size: its name ends so.
+// isBytes reports whether a field is a size, by its name.
 func isBytes(field protoreflect.FieldDescriptor) bool {
 	name := string(field.Name())
 	return field.Kind() == protoreflect.Int64Kind && (name == "bytes" || strings.HasSuffix(name, "_bytes"))
 }
 
-// isMaxBad says whether a field is what ParseMaxBad reads.
+// isMaxBad reports whether a field has the syntax of ParseMaxBad.
 func isMaxBad(field protoreflect.FieldDescriptor) bool {
 	return field.FullName() == "millrace.v1.Limits.max_bad"
 }
 
-// maxBad reads a number or text; whether it is right is looked at with the job.
+// maxBad decodes a number or a string. Check validates it later.
 func (d *decoder) maxBad(path string, node ast.Node) (protoreflect.Value, bool) {
 	given, ok := plainText(node)
 	if !ok {
@@ -56,7 +55,7 @@ func (d *decoder) maxBad(path string, node ast.Node) (protoreflect.Value, bool) 
 	return protoreflect.ValueOfString(given), ok
 }
 
-// text is the text of a node that is text: quoted, plain or a block.
+// text returns the value of a string node: quoted, plain, a block or tagged !!str.
 func text(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.StringNode:
@@ -71,7 +70,7 @@ func text(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// tagged is the text that !!str makes of a number or the like.
+// tagged returns the text of a scalar that is tagged !!str.
 func tagged(node ast.Node) (string, bool) {
 	if s, ok := text(node); ok {
 		return s, true
@@ -82,7 +81,7 @@ func tagged(node ast.Node) (string, bool) {
 	return "", false
 }
 
-// plainText is what stands there without quotes: a number, a word.
+// plainText returns the text of an unquoted number or word.
 func plainText(node ast.Node) (string, bool) {
 	switch n := node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode:
@@ -102,8 +101,8 @@ func (d *decoder) text(path string, node ast.Node) (string, bool) {
 	case *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
 		d.wrongType(path, node, "expected text, "+strconv.Quote(n.GetToken().Value)+" in quotes")
 	default:
-		if isNothing(node) {
-			d.unusable(placeOf(node), path, "has no value", `give one; empty text is ""`)
+		if isNull(node) {
+			d.valueFault(positionOf(node), path, "has no value", `give one; empty text is ""`)
 			break
 		}
 		d.wrongType(path, node, "expected text")
@@ -123,17 +122,17 @@ func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool)
 func (d *decoder) enum(path string, enum protoreflect.EnumDescriptor, node ast.Node) (protoreflect.Value, bool) {
 	given, ok := text(node)
 	if !ok {
-		d.wrongType(path, node, meantEnum(enum))
+		d.wrongType(path, node, enumHint(enum))
 		return protoreflect.Value{}, false
 	}
 	if number, ok := ParseEnum(enum, given); ok {
 		return protoreflect.ValueOfEnum(number), true
 	}
-	d.unusable(placeOf(node), path, "is "+quoted(given), meantEnum(enum))
+	d.valueFault(positionOf(node), path, "is "+quoted(given), enumHint(enum))
 	return protoreflect.Value{}, false
 }
 
-// ParseEnum finds the value of an enum by the short name that users give it.
+// ParseEnum returns the enum value that has a short name. See ShortName.
 func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.EnumNumber, bool) {
 	for i := range enum.Values().Len() {
 		number := enum.Values().Get(i).Number()
@@ -147,12 +146,12 @@ func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.Enum
 func (d *decoder) duration(path string, node ast.Node) (protoreflect.Value, bool) {
 	given, ok := text(node)
 	if !ok {
-		d.wrongType(path, node, meantDuration)
+		d.wrongType(path, node, durationHint)
 		return protoreflect.Value{}, false
 	}
 	v, err := ParseDuration(given)
 	if err != nil {
-		d.unusable(placeOf(node), path, "is "+quoted(given), meantDuration)
+		d.valueFault(positionOf(node), path, "is "+quoted(given), durationHint)
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect()), true
@@ -164,12 +163,12 @@ func (d *decoder) bytes(path string, node ast.Node) (protoreflect.Value, bool) {
 		given, ok = text(node)
 	}
 	if !ok {
-		d.wrongType(path, node, meantBytes)
+		d.wrongType(path, node, bytesHint)
 		return protoreflect.Value{}, false
 	}
 	n, err := ParseBytes(given)
 	if err != nil {
-		d.unusable(placeOf(node), path, "is "+quoted(given), meantBytes)
+		d.valueFault(positionOf(node), path, "is "+quoted(given), bytesHint)
 		return protoreflect.Value{}, false
 	}
 	return protoreflect.ValueOfInt64(n), true
@@ -193,13 +192,13 @@ func (d *decoder) integer(path string, field protoreflect.FieldDescriptor, node 
 	}
 	v, ok := parseInteger(field.Kind(), given)
 	if !ok {
-		d.unusable(placeOf(node), path, "is "+given, meantNumber(integerBound(field)))
+		d.valueFault(positionOf(node), path, "is "+given, numberHint(integerBound(field)))
 	}
 	return v, ok
 }
 
-// wholeNumber keeps to decimal digits: 010, 0x10 and 1_000 mean different things
-// to different readers.
+// wholeNumber accepts only plain decimal integers, because YAML parsers disagree about 010,
+// 0x10 and 1_000.
 func wholeNumber(s string) bool {
 	digits := strings.TrimPrefix(s, "-")
 	return digits == "0" || digits != "" && digits[0] != '0' && strings.Trim(digits, "0123456789") == ""
@@ -221,10 +220,10 @@ func parseInteger(kind protoreflect.Kind, s string) (protoreflect.Value, bool) {
 	return protoreflect.ValueOfInt64(n), err == nil
 }
 
-// integerBound is what a field may hold by its own limits, or else its type's.
+// integerBound returns a field's bound, narrowed to the range of its type.
 func integerBound(field protoreflect.FieldDescriptor) bound {
-	limit, known := bounds()[field.FullName()]
-	if !known || field.IsList() {
+	limit, bounded := bounds()[field.FullName()]
+	if !bounded || field.IsList() {
 		limit = bound{0, inf, 0}
 	}
 	switch field.Kind() {

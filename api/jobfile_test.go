@@ -100,7 +100,7 @@ func jsonOf(t *testing.T, spec *pb.JobSpec) string {
 	return string(pretty) + "\n"
 }
 
-// A job file may be JSON: the same job, the same faults.
+// A job file in JSON yields the same job and the same faults.
 func TestJSON(t *testing.T) {
 	const asYAML = "source: {files: [a.csv]}\nstages:\n- sql: SELECT 1 FROM input\n"
 	const asJSON = `{"source": {"files": ["a.csv"]}, "stages": [{"sql": "SELECT 1 FROM input"}]}`
@@ -120,7 +120,7 @@ func TestJSON(t *testing.T) {
 func TestManyFaults(t *testing.T) {
 	_, err := ParseJob([]byte("source: {files: ["+strings.Repeat("1, ", 5000)+"]}\nstages: []\n"), "f")
 	lines := strings.Split(err.Error(), "\n")
-	if len(lines) != maxFaults || !strings.Contains(lines[maxFaults-1], "more faults") {
+	if len(lines) != maxFileFaults || !strings.Contains(lines[maxFileFaults-1], "more faults") {
 		t.Errorf("%d lines, the last: %s", len(lines), lines[len(lines)-1])
 	}
 }

@@ -9,48 +9,47 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// DeadLetters reads the records that a job has set aside by now, in the order in which
-// that happened. When its connection breaks it goes on over another one. The last pair
-// is an error when the reading ended with one.
+// DeadLetters returns the bad records that a job has skipped so far, oldest first. It
+// reconnects and resumes if the connection breaks. An error ends the sequence.
 func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
 	return func(yield func(*pb.DeadLetter, error) bool) {
-		r := &letters{client: c, id: id}
+		r := &letterReader{client: c, id: id}
 		for {
-			err, over := r.once(ctx, yield)
+			err, done := r.once(ctx, yield)
 			switch {
-			case over, errors.Is(err, io.EOF):
+			case done, errors.Is(err, io.EOF):
 				return
-			case !c.again(ctx, err, r.got > 0, &r.retry):
-				yield(nil, wire(err))
+			case !c.shouldReconnect(ctx, err, r.delivered > 0, &r.retry):
+				yield(nil, clientError(err))
 				return
 			}
 		}
 	}
 }
 
-// DropDeadLetters forgets the records that a job has set aside.
+// DropDeadLetters deletes a job's dead letters.
 func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
 	_, err := c.jobs.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})
-	return wire(err)
+	return clientError(err)
 }
 
-// Retry continues a job that failed, was cancelled or has set records aside. Finished
-// batches stay finished. It returns at once: Watch follows the job.
+// Retry continues a job that failed, was cancelled or has dead letters. Finished batches don't
+// run again. Retry returns immediately; use Watch to follow the job.
 func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, error) {
-	answer, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
-	return answer, wire(err)
+	response, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
+	return response, clientError(err)
 }
 
-type letters struct {
-	client *Client
-	id     string
-	got    int // that the caller has
-	retry  retry
+type letterReader struct {
+	client    *Client
+	id        string
+	delivered int // letters that the caller has received
+	retry     backoff
 }
 
-// once reads over one stream, without what the caller has already. It is over when he
-// has enough.
-func (r *letters) once(ctx context.Context, yield func(*pb.DeadLetter, error) bool) (err error, over bool) {
+// once reads one stream, and skips the letters that the caller already has. Done is true if
+// the caller stopped the iteration.
+func (r *letterReader) once(ctx context.Context, yield func(*pb.DeadLetter, error) bool) (err error, done bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := r.client.jobs.ReadDeadLetters(ctx, &pb.ReadDeadLettersRequest{Id: r.id})
@@ -58,16 +57,16 @@ func (r *letters) once(ctx context.Context, yield func(*pb.DeadLetter, error) bo
 		return err, false
 	}
 	for at := 0; ; {
-		answer, err := stream.Recv()
+		response, err := stream.Recv()
 		if err != nil {
 			return err, false
 		}
-		r.retry = retry{}
-		for _, letter := range answer.GetLetters() {
-			if at++; at <= r.got {
+		r.retry = backoff{}
+		for _, letter := range response.GetLetters() {
+			if at++; at <= r.delivered {
 				continue
 			}
-			r.got = at
+			r.delivered = at
 			if !yield(letter, nil) {
 				return nil, true
 			}

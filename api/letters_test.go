@@ -16,7 +16,7 @@ func (f *fake) ReadDeadLetters(_ *pb.ReadDeadLettersRequest, s grpc.ServerStream
 	return f.letters(f.calls, s)
 }
 
-// sendLetters sends letters whose offsets are from and those behind it.
+// sendLetters sends letters with the offsets from to to-1.
 func sendLetters(s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse], from, to int64) error {
 	m := &pb.ReadDeadLettersResponse{}
 	for at := from; at < to; at++ {
@@ -25,7 +25,7 @@ func sendLetters(s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse], from,
 	return s.Send(m)
 }
 
-// A connection that breaks costs no letter, and none comes twice.
+// A reconnect neither loses nor repeats a letter.
 func TestDeadLettersComeOnceOverBrokenConnections(t *testing.T) {
 	f := &fake{letters: func(call int, s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 		if err := sendLetters(s, 0, 3); err != nil || call == 1 {

@@ -22,7 +22,7 @@ const (
 	MaxOkExits           = 256
 	MaxExitStatus        = 255
 	MaxEnvironment       = 256
-	MaxEnvironmentBytes  = 128 << 10 // of one name or value, as Linux has it
+	MaxEnvironmentBytes  = 128 << 10 // of one name or value; Linux's limit
 	MaxLabels            = 64
 	MaxLabelBytes        = 63
 	MaxBatches           = 10_000_000
@@ -50,18 +50,17 @@ const (
 	maxSkippedLines      = 10_000
 )
 
-// bound is what a field may hold. For numbers it bounds the value, in
-// nanoseconds for durations; for strings the bytes, for lists and maps the
-// entries.
+// bound is the allowed range of a field. It limits the value of a number, the nanoseconds of a
+// duration, the bytes of a string, and the entries of a list or map.
 type bound struct {
 	min, max float64
-	each     float64 // the most bytes of one string in a list or a map; 0: no limit
+	each     float64 // the maximum bytes of each string in a list or map; 0 means no limit
 }
 
 const inf = math.MaxInt64
 
-// bounds holds the limits by field; a field that is absent here has none but
-// its type's, and no number may be negative unless it says so here.
+// bounds returns the limits by field name. A field without an entry is limited only by its
+// type, except that numbers must not be negative.
 var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 	const day30 = float64(MaxDelay)
 	return map[protoreflect.FullName]bound{

@@ -8,18 +8,18 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// MaxBad is how many records a job may set aside: a number, or a share of all.
+// MaxBad limits a job's dead letters, as a count or as a fraction of all records.
 type MaxBad struct {
 	Records uint64
-	// Share of all records, up to 1; Records counts when it is 0.
+	// Share is the fraction, up to 1. If it is 0, Records applies.
 	Share float64
 }
 
-// None says that the first bad record ends the job.
+// None reports whether the first bad record fails the job.
 func (m MaxBad) None() bool { return m == MaxBad{} }
 
-// ParseMaxBad reads a number of records, or a share of them such as 1% or 0.05%. It is
-// what a job file and the command line take; empty is none.
+// ParseMaxBad parses a count such as 100, or a percentage such as 0.05%. The empty string
+// allows no bad records.
 func ParseMaxBad(s string) (MaxBad, error) {
 	if s == "" {
 		return MaxBad{}, nil
@@ -31,14 +31,13 @@ func ParseMaxBad(s string) (MaxBad, error) {
 	} else if n, err := strconv.ParseUint(s, 10, 64); err == nil {
 		return MaxBad{Records: n}, nil
 	}
-	return MaxBad{}, fmt.Errorf("%s is not %s", strconv.Quote(s), meantMaxBad)
+	return MaxBad{}, fmt.Errorf("%s is not %s", strconv.Quote(s), maxBadHint)
 }
 
-// meantMaxBad says what a number of bad records looks like.
-const meantMaxBad = "a number of records such as 100, or a percentage such as 1%"
+const maxBadHint = "a number of records such as 100, or a percentage such as 1%"
 
-// MaxBadOf is what a job that was checked says of its bad records.
+// MaxBadOf returns the limit of a job that has passed Check.
 func MaxBadOf(spec *pb.JobSpec) MaxBad {
-	m, _ := ParseMaxBad(spec.GetLimits().GetMaxBad()) // which Check has looked at
+	m, _ := ParseMaxBad(spec.GetLimits().GetMaxBad()) // Check has validated it
 	return m
 }

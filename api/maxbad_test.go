@@ -11,25 +11,25 @@ var maxBads = map[string]MaxBad{
 }
 
 func TestParseMaxBad(t *testing.T) {
-	for said, want := range maxBads {
-		if got, err := ParseMaxBad(said); err != nil || got != want || got.None() != (want == MaxBad{}) {
-			t.Errorf("%q is %+v, %v", said, got, err)
+	for input, want := range maxBads {
+		if got, err := ParseMaxBad(input); err != nil || got != want || got.None() != (want == MaxBad{}) {
+			t.Errorf("%q is %+v, %v", input, got, err)
 		}
 	}
-	for _, said := range []string{"-1", "1.5", "many", "101%", "-1%", "%", "1 %", "NaN%", "inf%", "0x10%", "1e1%", "18446744073709551616"} {
-		if got, err := ParseMaxBad(said); err == nil || !strings.Contains(err.Error(), "1%") {
-			t.Errorf("%q is %+v, %v", said, got, err)
+	for _, input := range []string{"-1", "1.5", "many", "101%", "-1%", "%", "1 %", "NaN%", "inf%", "0x10%", "1e1%", "18446744073709551616"} {
+		if got, err := ParseMaxBad(input); err == nil || !strings.Contains(err.Error(), "1%") {
+			t.Errorf("%q is %+v, %v", input, got, err)
 		}
 	}
 }
 
-// A job file says it as a number or as text.
+// A job file may give a number or a string.
 func TestMaxBadOfAJobFile(t *testing.T) {
 	const job = "source: {files: [a.csv]}\nstages: [{command: cat}]\nlimits: {max_bad: %s}\n"
-	for said, want := range map[string]MaxBad{"10": {Records: 10}, `"10"`: {Records: 10}, "1%": {Share: 0.01}, `"0.5%"`: {Share: 0.005}, "0": {}} {
-		spec, err := ParseJob(fmt.Appendf(nil, job, said), "job.yaml")
+	for input, want := range map[string]MaxBad{"10": {Records: 10}, `"10"`: {Records: 10}, "1%": {Share: 0.01}, `"0.5%"`: {Share: 0.005}, "0": {}} {
+		spec, err := ParseJob(fmt.Appendf(nil, job, input), "job.yaml")
 		if err != nil || MaxBadOf(spec) != want {
-			t.Errorf("%s is %+v, %v", said, MaxBadOf(spec), err)
+			t.Errorf("%s is %+v, %v", input, MaxBadOf(spec), err)
 		}
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// join makes the path of a field below another.
+// join appends a field's name to a path.
 func join(path, name string) string {
 	if path == "" {
 		return name
@@ -25,14 +25,11 @@ func sortedKeys(m protoreflect.Map) []string {
 	return keys
 }
 
-// ShortName is the name of an enum's value in job files and on the command line:
-// "csv" for FORMAT_CSV. Zero values have none, since leaving a field out says
-// the same.
+// ShortName returns the name of an enum value in job files and flags: "csv" for FORMAT_CSV.
+// The zero value has no name, because omitting the field means the same.
 func ShortName(value protoreflect.Enum) string {
 	return shortName(value.Descriptor(), value.Number())
 }
-
-func enumName(value protoreflect.Enum) string { return ShortName(value) }
 
 func shortName(enum protoreflect.EnumDescriptor, number protoreflect.EnumNumber) string {
 	value := enum.Values().ByNumber(number)
@@ -42,12 +39,12 @@ func shortName(enum protoreflect.EnumDescriptor, number protoreflect.EnumNumber)
 	return strings.ToLower(strings.TrimPrefix(string(value.Name()), enumPrefix(enum)))
 }
 
-// enumPrefix is what all values of an enum begin with: FORMAT_.
+// enumPrefix returns the common prefix of an enum's values, such as FORMAT_.
 func enumPrefix(enum protoreflect.EnumDescriptor) string {
 	return strings.TrimSuffix(string(enum.Values().Get(0).Name()), "UNSPECIFIED")
 }
 
-// ShortNames are the names of an enum's values that a user may give.
+// ShortNames returns the short names of all values of an enum.
 func ShortNames(enum protoreflect.EnumDescriptor) []string {
 	var names []string
 	for i := range enum.Values().Len() {
@@ -58,40 +55,40 @@ func ShortNames(enum protoreflect.EnumDescriptor) []string {
 	return names
 }
 
-// meantEnum says which names are meant.
-func meantEnum(enum protoreflect.EnumDescriptor) string {
+// enumHint lists the allowed values.
+func enumHint(enum protoreflect.EnumDescriptor) string {
 	return "one of " + strings.Join(ShortNames(enum), ", ")
 }
 
-// DidYouMean is the known name that is nearest to the one given, as a question
-// for people, or else what is said otherwise.
-func DidYouMean(given string, known []string, otherwise string) string {
-	if len(given) > maxQuoted {
-		return otherwise
+// DidYouMean suggests the known name that is most similar to the given one. If none is
+// similar, it returns fallback.
+func DidYouMean(given string, known []string, fallback string) string {
+	if len(given) > maxQuotedBytes {
+		return fallback
 	}
 	best, distance := "", max(1, len(given)/3)+1
 	for _, name := range known {
-		if len(name) > 2*maxQuoted { // too long to be similar, and expensive to compare
+		if len(name) > 2*maxQuotedBytes { // too long to be similar, and expensive to compare
 			continue
 		}
-		if d := edits(folded(given), folded(name)); d < distance {
+		if d := editDistance(normalized(given), normalized(name)); d < distance {
 			best, distance = name, d
 		}
 	}
 	if best == "" {
-		return otherwise
+		return fallback
 	}
 	return `did you mean "` + best + `"?`
 }
 
-// folded makes maxRecordBytes, max-record-bytes and max_record_bytes one.
-func folded(name string) string {
+// normalized makes maxRecordBytes, max-record-bytes and max_record_bytes equal.
+func normalized(name string) string {
 	return strings.NewReplacer("_", "", "-", "", " ", "").Replace(strings.ToLower(name))
 }
 
-// edits counts the letters that must be put in, left out, replaced or swapped
-// with a neighbour to make b of a.
-func edits(a, b string) int {
+// editDistance counts the insertions, deletions, substitutions and adjacent swaps that turn a
+// into b.
+func editDistance(a, b string) int {
 	before, last, next := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)
 	for j := range last {
 		last[j] = j

@@ -10,14 +10,13 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// outputParts are what may stand in the name of output files for a part of the
-// input's path.
-var outputParts = []string{"{stem}", "{name}", "{ext}", "{dir}"}
+// placeholders may appear in sink.files.name.
+var placeholders = []string{"{stem}", "{name}", "{ext}", "{dir}"}
 
-// OutputName is what an output file is called, below its folder, that is named
-// after the input file: pattern with {stem}, {name}, {ext} and {dir} replaced.
-// Dir is the input's folder below the one that all inputs lie in, and empty where
-// it is that one. The dot before an extension that the input has not goes too.
+// OutputName returns the path of an input file's output, relative to the output folder. It
+// replaces {stem}, {name}, {ext} and {dir} in pattern. Dir is the input's folder relative to
+// the common folder of all inputs, and may be empty. If the input has no extension, ".{ext}"
+// expands to nothing.
 func OutputName(pattern, dir, file string) string {
 	_, plain := CompressionOf(file)
 	if plain == "" {
@@ -35,8 +34,8 @@ func OutputName(pattern, dir, file string) string {
 	return path.Clean(parts.Replace(pattern))
 }
 
-// CompressionOf is how a file is compressed by its name, and the name without the
-// ending that says so.
+// CompressionOf returns the compression that a file's extension indicates, and the name
+// without that extension.
 func CompressionOf(name string) (pb.Compression, string) {
 	ext := path.Ext(name)
 	rest := strings.TrimSuffix(name, ext)
@@ -51,13 +50,13 @@ func CompressionOf(name string) (pb.Compression, string) {
 	return pb.Compression_COMPRESSION_UNSPECIFIED, name
 }
 
-// braced is what stands in braces, and a brace that stands alone.
+// braced matches a placeholder or an unmatched brace.
 var braced = regexp.MustCompile(`\{[^{}]*\}|[{}]`)
 
-// outputName checks how files are to be named after their inputs.
+// outputName checks the pattern in sink.files.name.
 func (c *checker) outputName(name string) {
 	for _, part := range braced.FindAllString(name, -1) {
-		if !slices.Contains(outputParts, part) {
+		if !slices.Contains(placeholders, part) {
 			c.add("sink.files.name", "has "+part, "the placeholders are {stem}, {name}, {ext} and {dir}")
 		}
 	}
@@ -67,9 +66,9 @@ func (c *checker) outputName(name string) {
 	}
 }
 
-// named checks that there is an input file for each output file, where those are
-// named after them.
-func (c *checker) named(spec *pb.JobSpec) {
+// namedOutputs checks that a job with sink.files.name has exactly one input file for each
+// output file.
+func (c *checker) namedOutputs(spec *pb.JobSpec) {
 	files, source, batch := spec.GetSink().GetFiles(), spec.GetSource(), spec.GetBatch()
 	if files.GetName() == "" {
 		return
@@ -78,7 +77,7 @@ func (c *checker) named(spec *pb.JobSpec) {
 	if source.GetStdin() || slices.Contains(source.GetFiles(), "-") || len(source.GetRecords()) > 0 || source.GetRange() != nil {
 		c.add("sink.files.name", "names files after their inputs, but the input is not a file", "leave it out, or name input files")
 	}
-	for _, other := range append(batchRules(batch), given{"batch.files", batch.GetFiles() > 1}, given{"sink.files.single", files.GetSingle()}) {
-		c.exclusive("keep one, because each named output file comes from exactly one input file", other, given{"sink.files.name", true})
+	for _, other := range append(batchSizeFields(batch), presence{"batch.files", batch.GetFiles() > 1}, presence{"sink.files.single", files.GetSingle()}) {
+		c.exclusive("keep one, because each named output file comes from exactly one input file", other, presence{"sink.files.name", true})
 	}
 }

@@ -7,8 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// SplitPython takes FILE.py:FUNCTION apart. It returns false for what is not
-// written so. The function may be an attribute of another value: Cleaner.parse.
+// SplitPython parses FILE.py:FUNCTION, and reports whether the syntax is valid. The function
+// may be an attribute, as in Cleaner.parse.
 func SplitPython(function string) (path, name string, ok bool) {
 	colon := strings.LastIndexByte(function, ':')
 	if colon <= 0 {
@@ -18,7 +18,7 @@ func SplitPython(function string) (path, name string, ok bool) {
 	return path, name, name != "" && !strings.ContainsAny(name, " /\\()")
 }
 
-// PythonInterpreter is the program that runs a Python function.
+// PythonInterpreter returns the interpreter for a Python stage.
 func PythonInterpreter(options *pb.PythonOptions) string {
 	return cmp.Or(options.GetInterpreter(), "python3")
 }

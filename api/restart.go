@@ -2,7 +2,6 @@ package api
 
 import (
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -18,19 +17,19 @@ const (
 	maxWidenedFileBytes  = 512
 )
 
-// Restartable reports whether a job may start again with wider column types: it has only SQL
-// stages, and it is no stream.
+// Restartable reports whether a job may restart with wider column types: it has only SQL
+// stages, and it is not a stream.
 func Restartable(spec *pb.JobSpec) bool {
 	return spec.GetFollow() == nil && !slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
 }
 
-// Restarted is the error for the reader of a result whose job has started again.
+// Restarted returns the error for the reader of a result whose job has restarted.
 func Restarted(id string) error {
 	return Errorf(Stale, "job %s has started again with wider column types: discard its rows, and read the result again", id)
 }
 
-// clipWidenings applies the limits. A clipped name or type would be another one, so such a
-// widening is left out.
+// clipWidenings applies the limits. It drops a widening whose column name or new type is too
+// long, because clipping would change its meaning.
 func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
@@ -44,19 +43,20 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	return clipped
 }
 
-// SkipNotePrefix begins the notes about lines that were detected to be no records.
+// SkipNotePrefix starts a note about lines that were skipped because they are not records.
 const SkipNotePrefix = "skipped "
 
-// UniteNotePrefix begins the note about Parquet or Arrow files whose columns differ.
+// UniteNotePrefix starts the note about Parquet or Arrow files whose columns differ.
 const UniteNotePrefix = "united files that differ by column name: "
 
-// RestartNotePrefix begins the note of a job that has started again.
+// RestartNotePrefix starts the note of a job that has restarted.
 const RestartNotePrefix = "started again: "
 
-// maxDescribed is the number of widenings that a note explains. Its flag has all of them.
+// maxDescribed limits the widenings that a note explains. The suggested flag lists all of
+// them.
 const maxDescribed = 3
 
-// RestartNote says why a job has started again, and which flag avoids that.
+// RestartNote explains why a job has restarted, and which flag avoids that.
 func RestartNote(list []*pb.Widening) string {
 	var reasons, types []string
 	for i, w := range list {
@@ -71,14 +71,4 @@ func RestartNote(list []*pb.Widening) string {
 	}
 	flag := strings.ReplaceAll(strings.Join(types, ", "), "'", `'\''`)
 	return fmt.Sprintf("%s%s; --types '%s' avoids the second run", RestartNotePrefix, strings.Join(reasons, "; "), flag)
-}
-
-var bareName = regexp.MustCompile(`^[A-Za-z_]\w*$`)
-
-// SQLName quotes a column's name if it is more than one word.
-func SQLName(name string) string {
-	if bareName.MatchString(name) {
-		return name
-	}
-	return `"` + strings.ReplaceAll(name, `"`, `""`) + `"`
 }

@@ -11,9 +11,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Result is a job's result as it comes in, in source order. It is read once, by
-// one goroutine, either as bytes (it is an io.Reader) or output by output. When its
-// connection breaks it goes on over another one, for as long as its context lasts.
+// Result streams a job's result in source order. One goroutine reads it once, either as an
+// io.Reader or with Outputs. If the connection breaks, Result reconnects and resumes until its
+// context ends.
 type Result struct {
 	client *Client
 	ctx    context.Context
@@ -22,26 +22,26 @@ type Result struct {
 	stream grpc.ServerStreamingClient[pb.ReadResultResponse]
 
 	header *pb.ResultHeader // nil before the first message
-	data   []byte           // received, and not yet read
-	begins bool             // data begins an output that has not been handed out
-	err    error            // ended the result; io.EOF at its end
+	data   []byte           // received but not yet read
+	begins bool             // data starts an output that the caller hasn't begun to read
+	err    error            // the error that ended the result; io.EOF at its normal end
 
-	outputs uint64 // that have begun, and those that were left out
-	inside  bool   // one has begun
-	got     int    // bytes of the last one
-	known   int    // of these, how many come once more
-	again   bool   // that output itself begins once more
-	retry   retry
+	outputs      uint64 // outputs that have started or were skipped
+	started      bool   // an output has started
+	received     int    // bytes received of the current output
+	repeated     int    // bytes that a resumed stream repeats
+	repeatsStart bool   // a resumed stream starts with the current output again
+	retry        backoff
 }
 
-// Result opens the result of a job that has no file sink, and waits until it is
-// known what it is made of. The caller must Close it. A job that fails ends the
-// result with an error of code Failed, before or after bytes were read.
+// Result opens the result of a job that has no file sink, and waits for its header. The caller
+// must Close it. If the job fails, the result ends with an error of code Failed, possibly
+// after some data.
 func (c *Client) Result(ctx context.Context, id string) (*Result, error) {
 	return c.ResultFrom(ctx, id, 0)
 }
 
-// ResultFrom is Result without the first outputs.
+// ResultFrom is like Result, but skips the first skip outputs.
 func (c *Client) ResultFrom(ctx context.Context, id string, skip uint64) (*Result, error) {
 	r := &Result{client: c, id: id, outputs: skip}
 	r.ctx, r.cancel = context.WithCancel(ctx)
@@ -52,7 +52,7 @@ func (c *Client) ResultFrom(ctx context.Context, id string, skip uint64) (*Resul
 	return r, nil
 }
 
-// Header tells what the bytes are.
+// Header describes the result's format.
 func (r *Result) Header() *pb.ResultHeader {
 	if r.header == nil {
 		return &pb.ResultHeader{}
@@ -60,13 +60,13 @@ func (r *Result) Header() *pb.ResultHeader {
 	return r.header
 }
 
-// Close ends the reading. What was not read is lost.
+// Close stops reading, and discards unread data.
 func (r *Result) Close() error {
 	r.cancel()
 	return nil
 }
 
-// receive takes the next message. It is called only when all data was read.
+// receive replaces data with the next message's, and reconnects if necessary.
 func (r *Result) receive() error {
 	for r.err == nil {
 		message, err := r.next()
@@ -78,10 +78,10 @@ func (r *Result) receive() error {
 			return nil
 		case errors.Is(err, io.EOF):
 			r.err = io.EOF
-		case r.client.again(r.ctx, err, r.header != nil, &r.retry):
+		case r.client.shouldReconnect(r.ctx, err, r.header != nil, &r.retry):
 			r.resume()
 		default:
-			r.err = wire(err)
+			r.err = clientError(err)
 		}
 	}
 	return r.err
@@ -90,7 +90,7 @@ func (r *Result) receive() error {
 func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 	if r.stream == nil {
 		skip := r.outputs
-		if r.again {
+		if r.repeatsStart {
 			skip--
 		}
 		r.stream, err = r.client.jobs.ReadResult(r.ctx, &pb.ReadResultRequest{Id: r.id, SkipOutputs: skip})
@@ -101,31 +101,31 @@ func (r *Result) next() (message *pb.ReadResultResponse, err error) {
 	return r.stream.Recv()
 }
 
-// resume has the result read on from the output that was being read.
+// resume makes the next stream start at the current output, and skip its received bytes.
 func (r *Result) resume() {
 	r.stream = nil
-	r.known, r.again = r.got, r.inside
+	r.repeated, r.repeatsStart = r.received, r.started
 }
 
-// take takes a message, but for what came before the connection broke.
+// take stores a message's data, without the bytes that arrived before a reconnect.
 func (r *Result) take(m *pb.ReadResultResponse) {
-	r.retry = retry{}
+	r.retry = backoff{}
 	if r.header == nil {
 		r.header = m.GetHeader()
 	}
-	if m.GetBeginsOutput() && r.again {
-		r.again = false
+	if m.GetBeginsOutput() && r.repeatsStart {
+		r.repeatsStart = false
 	} else if m.GetBeginsOutput() {
 		r.outputs++
-		r.begins, r.inside, r.got = true, true, 0
+		r.begins, r.started, r.received = true, true, 0
 	}
-	known := min(r.known, len(m.GetData()))
-	r.known -= known
-	r.data = m.GetData()[known:]
-	r.got += len(r.data)
+	repeated := min(r.repeated, len(m.GetData()))
+	r.repeated -= repeated
+	r.data = m.GetData()[repeated:]
+	r.received += len(r.data)
 }
 
-// Read reads the bytes of all outputs, one after the other.
+// Read reads the concatenated outputs.
 func (r *Result) Read(p []byte) (int, error) {
 	for len(r.data) == 0 {
 		if err := r.receive(); err != nil {
@@ -138,7 +138,7 @@ func (r *Result) Read(p []byte) (int, error) {
 	return n, nil
 }
 
-// WriteTo writes the bytes of all outputs to w, as they come.
+// WriteTo writes the concatenated outputs to w as they arrive.
 func (r *Result) WriteTo(w io.Writer) (int64, error) {
 	var written int64
 	for {
@@ -160,9 +160,9 @@ func eofIsNil(err error) error {
 	return err
 }
 
-// Outputs reads output by output: for Arrow, each is an IPC stream of its own.
-// A reader is good until the next is asked for; what it has not read is skipped.
-// The last pair is an error when the result ended with one.
+// Outputs returns a reader for each output. For Arrow, each output is a separate IPC stream. A
+// reader is valid until the next iteration, which skips its unread bytes. An error ends the
+// sequence.
 func (r *Result) Outputs() iter.Seq2[io.Reader, error] {
 	return func(yield func(io.Reader, error) bool) {
 		for {
@@ -179,7 +179,7 @@ func (r *Result) Outputs() iter.Seq2[io.Reader, error] {
 	}
 }
 
-// nextOutput skips to where an output begins, and marks it as handed out.
+// nextOutput skips to the start of the next output.
 func (r *Result) nextOutput() error {
 	for !r.begins {
 		if err := r.receive(); err != nil {
@@ -192,7 +192,7 @@ func (r *Result) nextOutput() error {
 
 type outputReader struct{ result *Result }
 
-// Read reads up to where the next output begins.
+// Read returns io.EOF at the start of the next output.
 func (o *outputReader) Read(p []byte) (int, error) {
 	r := o.result
 	for len(r.data) == 0 && !r.begins {

@@ -11,15 +11,14 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// comments.txt holds what job.proto says of each message, field and value: a
-// name, a tab, the text, a line each. Generated code doesn't carry it. A test
-// keeps it current.
+// comments.txt holds the comments of job.proto, which the generated descriptors lack. Each
+// line has a full name, a tab and the comment. A test keeps it current.
 //
 //go:generate go test . -run "TestCommentsAreCurrent|TestSchema$" -update
 //go:embed comments.txt
 var commentsFile string
 
-// Schema is the JSON Schema (draft 2020-12) of a job file, for editors.
+// Schema returns the JSON Schema (draft 2020-12) of a job file, for editors.
 func Schema() []byte {
 	s := &schema{comments: readComments(), defs: object{}}
 	root := s.message((&pb.JobSpec{}).ProtoReflect().Descriptor())
@@ -33,10 +32,10 @@ func Schema() []byte {
 	return append(data, '\n')
 }
 
-// object is a JSON object; its keys are written in order.
+// object is a JSON object. Its keys are marshaled in sorted order.
 type object = map[string]any
 
-// schema gathers the definitions that the root refers to.
+// schema collects the definitions that the root refers to.
 type schema struct {
 	comments map[string]string
 	defs     object
@@ -51,7 +50,7 @@ func readComments() map[string]string {
 	return comments
 }
 
-// message is the schema of a message's fields.
+// message returns the schema of a message.
 func (s *schema) message(m protoreflect.MessageDescriptor) object {
 	properties := object{}
 	for i := range m.Fields().Len() {
@@ -68,15 +67,15 @@ func (s *schema) message(m protoreflect.MessageDescriptor) object {
 	return o
 }
 
-// addRules adds what binds fields together.
+// addRules adds a message's required and mutually exclusive fields.
 func addRules(o object, message protoreflect.Name) {
 	switch message {
 	case "JobSpec":
 		o["required"] = []string{"source", "stages"}
 	case "Source":
-		o["oneOf"] = append(oneEach("stdin", "records", "range"), object{"anyOf": oneEach("files", "kafka")})
+		o["oneOf"] = append(requireEach("stdin", "records", "range"), object{"anyOf": requireEach("files", "kafka")})
 	case "Stage":
-		o["oneOf"] = oneEach("sql", "command", "python", "function")
+		o["oneOf"] = requireEach("sql", "command", "python", "function")
 	case "FileSink":
 		o["required"] = []string{"folder"}
 	case "IntegerRange":
@@ -84,8 +83,8 @@ func addRules(o object, message protoreflect.Name) {
 	}
 }
 
-// oneEach is the alternatives of which a mapping must have exactly one.
-func oneEach(names ...string) []object {
+// requireEach returns one schema per field, which requires that field.
+func requireEach(names ...string) []object {
 	alternatives := make([]object, len(names))
 	for i, name := range names {
 		alternatives[i] = object{"required": []string{name}}
@@ -94,10 +93,10 @@ func oneEach(names ...string) []object {
 }
 
 func (s *schema) field(field protoreflect.FieldDescriptor) object {
-	limit, known := bounds()[field.FullName()]
+	limit, bounded := bounds()[field.FullName()]
 	switch {
 	case field.IsMap():
-		o := object{"type": "object", "additionalProperties": textOf(limit.each)}
+		o := object{"type": "object", "additionalProperties": stringSchema(limit.each)}
 		addCount(o, "maxProperties", limit.max)
 		return o
 	case field.IsList():
@@ -106,24 +105,24 @@ func (s *schema) field(field protoreflect.FieldDescriptor) object {
 		addCount(o, "maxItems", limit.max)
 		return o
 	}
-	return s.single(field, limit, known)
+	return s.single(field, limit, bounded)
 }
 
-// textOf is the schema of text of at most so many bytes; 0 for any.
-func textOf(most float64) object {
+// stringSchema returns the schema of a string with a maximum length. 0 means no limit.
+func stringSchema(maxLength float64) object {
 	o := object{"type": "string"}
-	addCount(o, "maxLength", most)
+	addCount(o, "maxLength", maxLength)
 	return o
 }
 
-// addCount adds a limit that is one.
+// addCount sets a keyword, unless n means no limit.
 func addCount(o object, keyword string, n float64) {
 	if n > 0 && n < inf {
 		o[keyword] = n
 	}
 }
 
-// entry is the schema of one entry of a list; the list's own limit is not its.
+// entry returns the schema of a list's entries.
 func (s *schema) entry(field protoreflect.FieldDescriptor, limit bound) object {
 	if field.FullName() == "millrace.v1.CommandOptions.ok_exit" {
 		return s.single(field, bound{0, MaxExitStatus, 0}, true)
@@ -131,14 +130,14 @@ func (s *schema) entry(field protoreflect.FieldDescriptor, limit bound) object {
 	return s.single(field, bound{0, limit.each, 0}, limit.each > 0)
 }
 
-// single is the schema of one value.
-func (s *schema) single(field protoreflect.FieldDescriptor, limit bound, known bool) object {
+// single returns the schema of a single value.
+func (s *schema) single(field protoreflect.FieldDescriptor, limit bound, bounded bool) object {
 	switch {
 	case isDuration(field):
 		return object{"type": "string", "pattern": durationPattern, "examples": []string{"5s", "1m30s", "2d"}}
 	case isBytes(field):
 		return object{"anyOf": []object{
-			number("integer", limit, known),
+			number("integer", limit, bounded),
 			{"type": "string", "pattern": bytesPattern, "examples": []string{"64MiB", "1.5GB"}},
 		}}
 	case isMaxBad(field):
@@ -153,27 +152,27 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound, known b
 	}
 	switch field.Kind() {
 	case protoreflect.StringKind:
-		o := textOf(limit.max)
+		o := stringSchema(limit.max)
 		addCount(o, "minLength", limit.min)
 		return o
 	case protoreflect.BoolKind:
 		return object{"type": "boolean"}
 	case protoreflect.DoubleKind:
-		return number("number", limit, known)
+		return number("number", limit, bounded)
 	}
-	return number("integer", limit, known)
+	return number("integer", limit, bounded)
 }
 
-// What ParseDuration, ParseBytes and ParseMaxBad read.
+// The syntax of ParseDuration, ParseBytes and ParseMaxBad.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
 	bytesPattern    = `^[0-9]+(\.[0-9]+)? ?([KMGT]iB|[kKMGT]B|B)?$`
 	maxBadPattern   = `^[0-9]+$|^[0-9]*\.?[0-9]+%$`
 )
 
-func number(kind string, limit bound, known bool) object {
+func number(kind string, limit bound, bounded bool) object {
 	o := object{"type": kind}
-	if !known {
+	if !bounded {
 		limit = bound{0, inf, 0}
 	}
 	if limit.min > math.MinInt64 {
@@ -187,14 +186,14 @@ func number(kind string, limit bound, known bool) object {
 
 func (s *schema) reference(m protoreflect.MessageDescriptor) object {
 	name := string(m.Name())
-	if _, there := s.defs[name]; !there {
-		s.defs[name] = object{} // keeps a message within itself from going on for ever
+	if _, ok := s.defs[name]; !ok {
+		s.defs[name] = object{} // ends the recursion of a message that contains itself
 		s.defs[name] = s.message(m)
 	}
 	return object{"$ref": "#/$defs/" + name}
 }
 
-// enum is the values with what each means.
+// enum returns the schema of an enum, with a description of each value.
 func (s *schema) enum(enum protoreflect.EnumDescriptor) object {
 	var values []object
 	for i := range enum.Values().Len() {

@@ -16,8 +16,8 @@ import (
 
 const jobProto = "../proto/millrace/v1/job.proto"
 
-// declaration finds what a line of a formatted .proto file declares: a message,
-// a oneof or an enum, a field, an enum's value.
+// declaration matches a line of a formatted .proto file that declares a message, oneof, enum,
+// field or enum value.
 var declaration = regexp.MustCompile(`^\s*(?:(message|enum|oneof) (\w+) \{|(?:[\w.<>, ]+ )?(\w+) = \d+;)`)
 
 // protoComments reads the comments of a .proto file that buf has formatted.
@@ -43,8 +43,8 @@ func protoComments(t *testing.T, path string) string {
 	return strings.Join(out, "\n") + "\n"
 }
 
-// declared is the full name of what a line declares; values of an enum are named
-// beside it, not in it.
+// declared returns the full name that a line declares. Protobuf scopes an enum's values as
+// siblings of the enum.
 func declared(line string, message *string) string {
 	m := declaration.FindStringSubmatch(line)
 	switch {
@@ -64,7 +64,7 @@ func TestCommentsAreCurrent(t *testing.T) {
 	comments := protoComments(t, jobProto)
 	golden(t, "comments.txt", comments)
 	if *update {
-		commentsFile = comments // what was embedded is old; the schema below is made of this
+		commentsFile = comments // the embedded file is stale, and TestSchema needs the new one
 	}
 }
 
@@ -90,7 +90,7 @@ func TestSchema(t *testing.T) {
 	golden(t, "testdata/schema.json", string(Schema()))
 }
 
-// Every limit is one of a field that there is.
+// Every bound names an existing field.
 func TestBoundsNameFields(t *testing.T) {
 	file := (&pb.JobSpec{}).ProtoReflect().Descriptor().ParentFile()
 	for name := range bounds() {

@@ -6,11 +6,11 @@ import (
 	"time"
 )
 
-// Now is the moment at which a job begins.
+// Now is the value of follow.since or follow.until that means the job's start.
 const Now = "now"
 
-// ParseSince reads a moment: a time, a date, a span up to now, or now. Nothing is the zero
-// time.
+// ParseSince parses a past time: a timestamp, a date, a duration before now, or "now". The
+// empty string yields the zero time.
 func ParseSince(text string, now time.Time) (time.Time, error) {
 	switch text {
 	case "":
@@ -27,13 +27,14 @@ func ParseSince(text string, now time.Time) (time.Time, error) {
 	return now.Add(-span), err
 }
 
-// ParseUntil reads a moment to come: a time, a span from now on, or an hour of the day such as
-// 07:00, which is the next one in the zone of now. It refuses a time that is over.
+// ParseUntil parses a future time: a timestamp, a date, a duration after now, or a time of day
+// such as 07:00. A time of day means its next occurrence in now's time zone. A past timestamp
+// or date is an error.
 func ParseUntil(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly} {
 		t, err := time.ParseInLocation(layout, text, now.Location())
 		if err == nil && !t.After(now) {
-			return t, fmt.Errorf("%s is over", t.Format(time.RFC3339))
+			return t, fmt.Errorf("%s is in the past", t.Format(time.RFC3339))
 		}
 		if err == nil {
 			return t, nil

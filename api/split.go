@@ -5,17 +5,17 @@ import (
 	"strings"
 )
 
-// Faults of a command line.
+// Errors of SplitCommand.
 var (
 	errOpenQuote  = errors.New("the command has a quote that is never closed")
 	errLastEscape = errors.New("the command ends in a backslash, which escapes nothing")
 	errNoCommand  = errors.New("the command is empty")
 )
 
-// SplitCommand cuts a command line into a program and its arguments by a shell's rules
-// of quoting, without any expansion: words end at blanks; within '…' everything
-// stands for itself; within "…" a backslash escapes `"`, `\`, `$`, a backquote
-// and the end of a line; elsewhere it escapes any byte. No word is a comment.
+// SplitCommand splits a command line into words by the shell's quoting rules, without
+// expansions or comments. Whitespace separates words. Inside '…', every byte is literal.
+// Inside "…", a backslash escapes `"`, `\`, `$`, a backquote and a newline. Elsewhere it
+// escapes any byte.
 func SplitCommand(line string) ([]string, error) {
 	var s splitter
 	for i := 0; i < len(line); i++ {
@@ -34,7 +34,7 @@ func SplitCommand(line string) ([]string, error) {
 	return s.words, nil
 }
 
-// splitter is where SplitCommand is in a line.
+// splitter is the state of SplitCommand.
 type splitter struct {
 	words   []string
 	word    []byte
@@ -63,7 +63,7 @@ func (s *splitter) take(c byte) {
 func (s *splitter) unescape(c byte) {
 	s.escaped = false
 	if c == '\n' {
-		return // a line that goes on
+		return // a line continuation
 	}
 	if s.quote == '"' && strings.IndexByte("\"\\$`", c) < 0 {
 		s.add('\\')

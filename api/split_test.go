@@ -31,7 +31,7 @@ func TestSplitCommand(t *testing.T) {
 	}
 }
 
-func TestSplitCommandRefuses(t *testing.T) {
+func TestSplitCommandErrors(t *testing.T) {
 	for line, want := range map[string]error{
 		`a 'b`: errOpenQuote, `a "b\"`: errOpenQuote, `a\`: errLastEscape, `  `: errNoCommand, ``: errNoCommand,
 	} {
@@ -41,7 +41,7 @@ func TestSplitCommandRefuses(t *testing.T) {
 	}
 }
 
-// Quoting any words for a shell, and splitting that, gives them back.
+// SplitCommand undoes shell quoting of any words.
 func FuzzSplitCommandUndoesQuoting(f *testing.F) {
 	f.Add("wc", "-w")
 	f.Add("it's", "")

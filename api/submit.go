@@ -13,52 +13,50 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// SubmitOption says more of a submission than the job itself does.
+// SubmitOption sets an option of a submission that is not part of the job's spec.
 type SubmitOption func(*pb.SubmitJobRequest)
 
-// KeepFor keeps the job and its result for d once it has ended: until then the
-// result can be read as often as wanted. Without it the coordinator's own time
-// counts.
+// KeepFor keeps the job and its result for d after the job ends. The result can be read
+// repeatedly in that time. The default is the coordinator's setting.
 func KeepFor(d time.Duration) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.KeepFor = durationpb.New(d) }
 }
 
-// ReadOnce has the result streamed while the job runs, to one reader; it goes as
-// it is read.
+// ReadOnce streams the result to one reader while the job runs, and deletes it as it is read.
 func ReadOnce() SubmitOption { return KeepFor(0) }
 
-// Rereading says that the reader of a ReadOnce result can discard the rows that it has read.
-// The job may then start again with wider column types after it has sent rows. The result
+// Rereading declares that the reader of a ReadOnce result can discard the rows that it has
+// read. The job may then restart with wider column types after it has sent rows. The result
 // ends with an error of code Stale, and the reader opens it again.
 func Rereading() SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Rereads = true }
 }
 
-// As names who submits, where there is no certificate that does; at most 63
-// bytes.
+// As sets the submitting user's name, of at most 63 bytes. A client certificate overrides it.
 func As(user string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.User = user }
 }
 
-// FinishBy says when the job should be done: as many workers are wanted as that takes.
+// FinishBy sets the job's target completion time. It determines the number of workers that
+// Fleet asks for, and is not a deadline.
 func FinishBy(t time.Time) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.FinishBy = timestamppb.New(t) }
 }
 
-// Replacing has a job that never ends take the place of another one: it goes on where that
-// one is, once it has read what that one has read.
+// Replacing makes a stream replace another one. The new stream first rereads the old one's
+// input without producing results, and then continues from the old one's position.
 func Replacing(id string) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Replaces = id }
 }
 
-// Submit adds a job. Submitting again with the same key answers with the job
-// that has it; the key is the caller's own choice. Where it is empty each call makes
-// a job of its own, but never two: a random key goes along.
+// Submit adds a job. The key makes the call idempotent: submitting the same key again returns
+// the existing job. An empty key is replaced with a random one, so that internal retries never
+// add a second job.
 func (c *Client) Submit(ctx context.Context, spec *pb.JobSpec, key string, options ...SubmitOption) (*pb.Job, error) {
 	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, Key: key}, options)
 }
 
-// Plan adds a job that ends, done, once its plan is made; Explain tells it.
+// Plan adds a job that is done as soon as it is planned. Explain returns the plan.
 func (c *Client) Plan(ctx context.Context, spec *pb.JobSpec, options ...SubmitOption) (*pb.Job, error) {
 	return c.submit(ctx, &pb.SubmitJobRequest{Spec: spec, PlanOnly: true}, options)
 }
@@ -68,20 +66,21 @@ func (c *Client) submit(ctx context.Context, request *pb.SubmitJobRequest, optio
 		option(request)
 	}
 	if err := hashUploads(ctx, request.GetUploads()); err != nil {
-		return nil, wire(err)
+		return nil, clientError(err)
 	}
 	if request.Key == "" {
 		request.Key = rand.Text()
 	}
-	answer, err := c.jobs.SubmitJob(traced(ctx), request)
-	return answer.GetJob(), wire(err)
+	response, err := c.jobs.SubmitJob(traced(ctx), request)
+	return response.GetJob(), clientError(err)
 }
 
-// traced has a call tell which trace ctx belongs to, if any, so that the job does too.
+// traced adds the trace context of ctx to the call's metadata, so that the job joins the
+// trace.
 func traced(ctx context.Context) context.Context {
-	names := propagation.MapCarrier{}
-	propagation.TraceContext{}.Inject(ctx, names)
-	for key, value := range names {
+	carrier := propagation.MapCarrier{}
+	propagation.TraceContext{}.Inject(ctx, carrier)
+	for key, value := range carrier {
 		ctx = metadata.AppendToOutgoingContext(ctx, key, value)
 	}
 	return ctx

@@ -12,8 +12,8 @@ import (
 // day is the longest unit of a duration.
 const day = 24 * time.Hour
 
-// ParseDuration reads a duration such as "5s", "1m30s", "250ms" or "2d". It is
-// what a job file and the command line take; days are 24 hours.
+// ParseDuration parses a duration of a job file or flag, such as "1m30s", "250ms" or "2d". A
+// day is 24 hours.
 func ParseDuration(s string) (time.Duration, error) {
 	days, rest, found := strings.Cut(s, "d")
 	if !found {
@@ -35,17 +35,16 @@ func ParseDuration(s string) (time.Duration, error) {
 	return total + d, nil
 }
 
-// meantDuration says what a duration looks like.
-const meantDuration = "a duration such as 5s, 1m30s, 250ms or 2d"
+const durationHint = "a duration such as 5s, 1m30s, 250ms or 2d"
 
 func durationError(s string, err error) error {
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%s is not %s", strconv.Quote(s), meantDuration)
+	return fmt.Errorf("%s is not %s", strconv.Quote(s), durationHint)
 }
 
-// FormatDuration writes a duration so that ParseDuration reads it: "1m30s".
+// FormatDuration formats a duration for ParseDuration, without trailing zero units: "1h30m".
 func FormatDuration(d time.Duration) string {
 	if d != 0 && d%day == 0 {
 		return fmt.Sprintf("%dd", d/day)
@@ -67,8 +66,7 @@ func durationOf(nanos float64) time.Duration {
 	return time.Duration(nanos)
 }
 
-// byteUnits are the units of sizes: longer names first, so that a suffix is
-// never taken for a shorter one.
+// byteUnits are the units of sizes. "B" is last, because it is a suffix of the others.
 var byteUnits = [...]struct {
 	name string
 	size float64
@@ -78,11 +76,10 @@ var byteUnits = [...]struct {
 	{"B", 1},
 }
 
-// meantBytes says what a size looks like.
-const meantBytes = "a size such as 64MiB, 1.5GB or a number of bytes"
+const bytesHint = "a size such as 64MiB, 1.5GB or a number of bytes"
 
-// ParseBytes reads a size such as "64MiB" (of 1,048,576 bytes each), "1.5GB" (of
-// 1,000,000,000) or "4096".
+// ParseBytes parses a size such as "64MiB" (powers of 1,024), "1.5GB" (powers of 1,000) or
+// "4096".
 func ParseBytes(s string) (int64, error) {
 	number, unit := strings.TrimSpace(s), 1.0
 	for _, u := range byteUnits {
@@ -97,12 +94,12 @@ func ParseBytes(s string) (int64, error) {
 	n, err := strconv.ParseFloat(number, 64)
 	size := math.Round(n * unit)
 	if err != nil || !decimal(number) || !(math.Abs(size) < math.MaxInt64) {
-		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), meantBytes)
+		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), bytesHint)
 	}
 	return int64(size), nil
 }
 
-// decimal keeps out what strconv reads besides: hexadecimal, infinities.
+// decimal rejects the other forms that ParseFloat accepts, such as hexadecimal and infinity.
 func decimal(s string) bool {
 	return s != "" && strings.Trim(s, "0123456789.-") == ""
 }

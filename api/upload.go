@@ -16,15 +16,16 @@ import (
 const (
 	// uploadsAtOnce is how many files of a job are sent at a time.
 	uploadsAtOnce = 16
-	// uploadBytes is how much of a file goes in one message.
-	uploadBytes = 256 << 10
+	// uploadChunkBytes is the most file data in one message.
+	uploadChunkBytes = 256 << 10
 	// maxHashedInput is how many bytes of a job's input files are hashed. Hashing reads
 	// a file an extra time, and delays the submission.
 	maxHashedInput = 256 << 20
 )
 
-// With submits a job with files that workers don't see. It waits for Upload.
-// Submit sets a missing Sha256 for all programs, and for up to 256 MiB of input files.
+// With declares files that the client uploads because workers can't read them. The job waits
+// until Upload is called. Submit sets a missing Sha256 for all programs, and for up to 256 MiB
+// of input files.
 func With(files []*pb.Upload) SubmitOption {
 	return func(r *pb.SubmitJobRequest) { r.Uploads = files }
 }
@@ -68,10 +69,11 @@ func hashUpload(ctx context.Context, u *pb.Upload) error {
 	return nil
 }
 
-// Upload sends the files that a job was submitted with, and has it start. Files that are
-// there already are not sent again, and a connection that breaks is made anew for as long
-// as ctx lasts. Sent, which may be nil, is told how many bytes have gone, less those that
-// must go again; it is called from several goroutines.
+// Upload sends the files that a job was submitted with, and starts the job. It skips files
+// that the coordinator already has, and reconnects until ctx ends.
+//
+// If sent is not nil, several goroutines call it with increments of the bytes sent. An
+// increment is negative when a file must be sent again.
 func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent func(bytes int64)) error {
 	if sent == nil {
 		sent = func(int64) {}
@@ -81,23 +83,23 @@ func (c *Client) Upload(ctx context.Context, id string, files []*pb.Upload, sent
 	for i, file := range files {
 		if file.GetSameAs() == 0 {
 			group.Go(func() error {
-				u := upload{client: c, job: id, at: uint32(i), file: file, sent: sent}
+				u := upload{client: c, job: id, index: uint32(i), file: file, sent: sent}
 				return u.run(sending)
 			})
 		}
 	}
 	if err := group.Wait(); err != nil {
-		return wire(err)
+		return clientError(err)
 	}
 	_, err := c.jobs.StartJob(ctx, &pb.StartJobRequest{Id: id})
-	return wire(err)
+	return clientError(err)
 }
 
-// upload sends a file.
+// upload is the transfer of one file.
 type upload struct {
 	client *Client
 	job    string
-	at     uint32 // which of the job's it is
+	index  uint32 // the file's index in the job's uploads
 	file   *pb.Upload
 	sent   func(bytes int64)
 }
@@ -111,27 +113,27 @@ func (u *upload) run(ctx context.Context) error {
 		return Errorf(Invalid, "upload: %v", err)
 	}
 	defer file.Close()
-	if err := u.unchanged(file); err != nil {
+	if err := u.checkUnchanged(file); err != nil {
 		return err
 	}
-	for r := (&retry{}); ; {
+	for r := (&backoff{}); ; {
 		n, err := u.once(ctx, io.NewSectionReader(file, 0, u.file.GetSizeBytes()))
 		if err == nil {
 			u.sent(u.file.GetSizeBytes() - n)
-			return u.unchanged(file) // while it was sent
+			return u.checkUnchanged(file) // it may have changed during the transfer
 		}
 		u.sent(-n)
 		if n > 0 {
-			r = &retry{}
+			r = &backoff{}
 		}
-		if !u.client.again(ctx, err, false, r) {
+		if !u.client.shouldReconnect(ctx, err, false, r) {
 			return err
 		}
 	}
 }
 
-// unchanged compares the file with what was submitted.
-func (u *upload) unchanged(file *os.File) error {
+// checkUnchanged compares the file's size and modification time with the submitted ones.
+func (u *upload) checkUnchanged(file *os.File) error {
 	info, err := file.Stat()
 	if err != nil {
 		return Errorf(Invalid, "upload: %v", err)
@@ -142,23 +144,23 @@ func (u *upload) unchanged(file *os.File) error {
 	return nil
 }
 
-// once sends the file over one stream, and returns how many bytes have gone.
+// once sends the file over one stream, and returns the bytes that it reported to sent.
 func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err error) {
 	ctx, cancel := context.WithCancel(ctx)
-	defer cancel() // what breaks off must not look like an end
+	defer cancel() // abort the stream on errors, so that the server doesn't see a clean end
 	stream, err := u.client.jobs.UploadFile(ctx)
 	if err != nil {
 		return 0, err
 	}
-	message, piece := &pb.UploadFileRequest{Id: u.job, Upload: u.at}, make([]byte, uploadBytes)
+	message, chunk := &pb.UploadFileRequest{Id: u.job, Upload: u.index}, make([]byte, uploadChunkBytes)
 	for {
-		read, err := io.ReadFull(content, piece)
-		over := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
-		if err != nil && !over {
+		read, err := io.ReadFull(content, chunk)
+		last := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		if err != nil && !last {
 			return n, Errorf(Invalid, "upload: %v", err)
 		}
-		message.Data = piece[:read]
-		if stream.Send(message) != nil || over { // its end says why
+		message.Data = chunk[:read]
+		if stream.Send(message) != nil || last { // CloseAndRecv returns the cause of a failed Send
 			_, err := stream.CloseAndRecv()
 			return n, err
 		}

@@ -7,26 +7,25 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Ended says that a job in this state changes no more.
+// Ended reports whether a job in this state is done, failed or cancelled.
 func Ended(state pb.JobState) bool { return state >= pb.JobState_JOB_STATE_DONE }
 
-// Watch tells how a job is, now and whenever that changes, until it has ended.
-// Once it has told anything, a connection that breaks is made anew for as long
-// as ctx lasts: what is told is how the job is, not what happened, so nothing is
-// missed. The last pair is a job that has ended, or an error.
+// Watch yields a job's current state, and then each change until the job ends. After the first
+// state, it reconnects until ctx ends. Each value is a full state, so a reconnect loses
+// nothing. The sequence ends with an ended job or an error.
 func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error] {
 	return func(yield func(*pb.Job, error) bool) {
 		w := &watch{client: c, id: id}
 		for {
-			err, over := w.once(ctx, yield)
-			if over {
+			err, done := w.once(ctx, yield)
+			if done {
 				return
 			}
 			if CodeOf(err) == Full && w.retry.tries < fullRetries && w.retry.wait(ctx) {
 				continue
 			}
-			if !c.again(ctx, err, w.told, &w.retry) {
-				yield(nil, wire(err))
+			if !c.shouldReconnect(ctx, err, w.connected, &w.retry) {
+				yield(nil, clientError(err))
 				return
 			}
 		}
@@ -38,14 +37,14 @@ func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error]
 const fullRetries = 6
 
 type watch struct {
-	client *Client
-	id     string
-	told   bool // a job was told over some connection
-	retry  retry
+	client    *Client
+	id        string
+	connected bool // a state has been received
+	retry     backoff
 }
 
-// once watches over one stream. It is over when the caller or the job is.
-func (w *watch) once(ctx context.Context, yield func(*pb.Job, error) bool) (err error, over bool) {
+// once watches one stream. Done is true if the job ended or the caller stopped the iteration.
+func (w *watch) once(ctx context.Context, yield func(*pb.Job, error) bool) (err error, done bool) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	stream, err := w.client.jobs.WatchJob(ctx, &pb.WatchJobRequest{Id: w.id})
@@ -53,12 +52,12 @@ func (w *watch) once(ctx context.Context, yield func(*pb.Job, error) bool) (err 
 		return err, false
 	}
 	for {
-		answer, err := stream.Recv()
+		response, err := stream.Recv()
 		if err != nil {
 			return err, false
 		}
-		w.told, w.retry = true, retry{}
-		if !yield(answer.GetJob(), nil) || Ended(answer.GetJob().GetState()) {
+		w.connected, w.retry = true, backoff{}
+		if !yield(response.GetJob(), nil) || Ended(response.GetJob().GetState()) {
 			return nil, true
 		}
 	}

@@ -29,7 +29,7 @@ func TestClipKeepsWholeCharacters(t *testing.T) {
 	}
 }
 
-func TestVeryManyFaultsAreToldInPart(t *testing.T) {
+func TestInvalidLimitsItsFaults(t *testing.T) {
 	faults := make(Faults, 100_000)
 	for i := range faults {
 		faults[i] = Fault{Path: "source.files", Problem: "is empty"}

@@ -20,26 +20,26 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// some are coordinators by their addresses, one of which leads.
-type some struct {
+// cluster is a set of fake coordinators, one of which is the leader.
+type cluster struct {
 	pb.UnimplementedJobServiceServer
 	listeners map[string]*bufconn.Listener
 	leader    string
-	later     string    // who leads from a moment on
-	from      time.Time // that moment
+	later     string    // the next leader
+	from      time.Time // when it takes over
 	keys      []string
-	breaks    int // submissions whose answer is lost
+	breaks    int // submissions whose response is lost
 	result    []*pb.ReadResultResponse
-	cut       int // messages of a result that come before its connection breaks
+	cut       int // messages of a result that are sent before the connection breaks
 }
 
-// one is the coordinator at an address.
-type one struct {
-	*some
+// member is the coordinator at one address.
+type member struct {
+	*cluster
 	address string
 }
 
-func (o *one) stands() error {
+func (o *member) checkLeader() error {
 	if o.later != "" && time.Now().After(o.from) {
 		o.leader, o.later = o.later, ""
 	}
@@ -52,8 +52,8 @@ func (o *one) stands() error {
 	return nil
 }
 
-func (o *one) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
-	if err := o.stands(); err != nil {
+func (o *member) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+	if err := o.checkLeader(); err != nil {
 		return nil, err
 	}
 	o.keys = append(o.keys, r.GetKey())
@@ -65,8 +65,8 @@ func (o *one) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJo
 	return &pb.SubmitJobResponse{Job: &pb.Job{Id: o.address}}, nil
 }
 
-func (o *one) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	if err := o.stands(); err != nil {
+func (o *member) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
+	if err := o.checkLeader(); err != nil {
 		return err
 	}
 	if err := s.Send(&pb.ReadResultResponse{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}}); err != nil {
@@ -81,7 +81,7 @@ func (o *one) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[p
 			continue
 		}
 		if sent == o.cut {
-			o.cut += 2 // each time it comes further
+			o.cut += 2 // each stream gets further
 			return status.Error(codes.Unavailable, "killed")
 		}
 		if err := s.Send(m); err != nil {
@@ -92,14 +92,14 @@ func (o *one) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[p
 	return nil
 }
 
-// client serves all of them, and dials some.
-func (s *some) client(t *testing.T, addresses string) *Client {
+// client serves all coordinators, and dials the given addresses.
+func (s *cluster) client(t *testing.T, addresses string) *Client {
 	t.Helper()
 	s.listeners = make(map[string]*bufconn.Listener)
 	for _, address := range []string{"a", "b", "c"} {
 		listener, server := bufconn.Listen(1<<16), grpc.NewServer()
 		s.listeners[address] = listener
-		pb.RegisterJobServiceServer(server, &one{s, address})
+		pb.RegisterJobServiceServer(server, &member{s, address})
 		served := make(chan error, 1)
 		go func() { served <- server.Serve(listener) }()
 		t.Cleanup(func() { server.Stop(); <-served })
@@ -122,25 +122,25 @@ const all = "passthrough:///a, passthrough:///b"
 
 func TestCallsGoToTheLeader(t *testing.T) {
 	for _, addresses := range []string{all, "passthrough:///a", "passthrough:///gone,passthrough:///a"} {
-		s := &some{leader: "c"}
+		s := &cluster{leader: "c"}
 		job, err := s.client(t, addresses).Submit(t.Context(), &pb.JobSpec{}, "k")
 		if err != nil || job.GetId() != "c" {
 			t.Errorf("by %s: %v, %v", addresses, job, err)
 		}
 	}
 	began := time.Now()
-	if _, err := (&some{}).client(t, "passthrough:///gone").Submit(t.Context(), &pb.JobSpec{}, "k"); CodeOf(err) != Unavailable || time.Since(began) > 20*time.Second {
-		t.Errorf("who never answers: %v after %v", err, time.Since(began))
+	if _, err := (&cluster{}).client(t, "passthrough:///gone").Submit(t.Context(), &pb.JobSpec{}, "k"); CodeOf(err) != Unavailable || time.Since(began) > 20*time.Second {
+		t.Errorf("a coordinator that never answers: %v after %v", err, time.Since(began))
 	}
 	if _, err := Dial("a,\x00:1"); CodeOf(err) != Invalid {
 		t.Errorf("an address that makes no sense: %v", err)
 	}
 }
 
-// The leader is gone, and the stand-by does not know it yet.
-func TestAStandByIsWaitedFor(t *testing.T) {
+// The leader is gone, and the standby hasn't noticed yet.
+func TestCallsWaitForFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &some{leader: "gone", later: "b", from: time.Now().Add(time.Second)}
+		s := &cluster{leader: "gone", later: "b", from: time.Now().Add(time.Second)}
 		job, err := s.client(t, "passthrough:///gone,passthrough:///b").Submit(t.Context(), &pb.JobSpec{}, "k")
 		if err != nil || job.GetId() != "b" {
 			t.Errorf("%v, %v", job, err)
@@ -148,10 +148,10 @@ func TestAStandByIsWaitedFor(t *testing.T) {
 	})
 }
 
-// A submission whose answer is lost with the leader is made again, with its key.
+// If the leader dies before it responds, the submission is retried with the same key.
 func TestASubmissionOutlivesItsLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &some{leader: "a"}
+		s := &cluster{leader: "a"}
 		client := s.client(t, all)
 		if _, err := client.Submit(t.Context(), &pb.JobSpec{}, ""); err != nil {
 			t.Fatal(err)
@@ -167,8 +167,8 @@ func TestASubmissionOutlivesItsLeader(t *testing.T) {
 	})
 }
 
-// Wherever a result breaks off, its reader gets each byte once, and each output.
-func TestAResultIsReadOn(t *testing.T) {
+// The reader gets each byte and each output once, wherever the stream breaks.
+func TestResultResumes(t *testing.T) {
 	var messages []*pb.ReadResultResponse
 	for _, output := range []string{"aaa bbb ccc", "", "ddd", "", "", "eee fff"} {
 		for j, piece := range strings.SplitAfter(output, " ") {
@@ -177,7 +177,7 @@ func TestAResultIsReadOn(t *testing.T) {
 	}
 	for cut := range len(messages) {
 		synctest.Test(t, func(t *testing.T) {
-			s := &some{leader: "a", result: messages, cut: cut}
+			s := &cluster{leader: "a", result: messages, cut: cut}
 			r, err := s.client(t, all).Result(t.Context(), "j")
 			if err != nil {
 				t.Fatal(err)

@@ -7,10 +7,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The limits of what workers tell of a batch, in bytes where they are not
-// counts. Programs, file names and records decide what the texts hold: a worker
-// clips them, since a message that is too long or not UTF-8 would break its
-// session again and again, and the coordinator clips them, since it keeps them.
+// The limits on a worker's report about a batch. The texts come from programs, file names and
+// records, so they can be anything. The worker clips them, because an oversized or non-UTF-8
+// message would break its session on every retry. The coordinator clips them again, because it
+// stores them.
 const (
 	MaxFailureBytes       = 16 << 10
 	MaxDetailBytes        = 8 << 10
@@ -24,20 +24,19 @@ const (
 	maxBadRecordFileBytes = MaxPathBytes
 )
 
-// Clip is the start of a text, as valid UTF-8 of at most so many bytes.
-func Clip(text string, most int) string {
+// Clip truncates text to at most maxBytes bytes of valid UTF-8.
+func Clip(text string, maxBytes int) string {
 	text = strings.ToValidUTF8(text, "\uFFFD")
-	if len(text) <= most {
+	if len(text) <= maxBytes {
 		return text
 	}
-	for most > 0 && !utf8.RuneStart(text[most]) {
-		most--
+	for maxBytes > 0 && !utf8.RuneStart(text[maxBytes]) {
+		maxBytes--
 	}
-	return text[:most]
+	return text[:maxBytes]
 }
 
-// ClipFailure is a failure within its limits, nil for nil. The one given stays
-// as it is.
+// ClipFailure returns a copy of f that is within the limits, or nil for nil.
 func ClipFailure(f *pb.Failure) *pb.Failure {
 	if f == nil {
 		return nil
@@ -54,7 +53,7 @@ func ClipFailure(f *pb.Failure) *pb.Failure {
 	return clipped
 }
 
-// ClipBadRecord is a bad record within its limits. The one given stays as it is.
+// ClipBadRecord returns a copy of a bad record that is within the limits.
 func ClipBadRecord(bad *pb.BadRecord) *pb.BadRecord {
 	return &pb.BadRecord{
 		File: Clip(bad.GetFile(), maxBadRecordFileBytes), Offset: bad.GetOffset(),

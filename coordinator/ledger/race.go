@@ -66,11 +66,14 @@ func (l *Ledger) racing() (jobs []*job) {
 	return jobs
 }
 
-// cancelSuperseded ends the silent original attempts of split batches when no slot is free.
+// cancelSuperseded ends the silent original attempts of split batches when their slots are needed:
+// no slot is free, or their worker must run empty for another batch.
 func (l *Ledger) cancelSuperseded(j *job) {
 	k := j.work
-	for i := 0; i < len(k.duplicates) && l.fleet.Free == 0; i++ {
-		if x := k.duplicates[i]; l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
+	for i := 0; i < len(k.duplicates); i++ {
+		x := k.duplicates[i]
+		needed := l.fleet.Free == 0 || l.loads[x.worker].reservedBy != nil
+		if needed && l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
 			l.end(x, superseded, "the batch was split, and its parts need the slot")
 			i--
 		}

@@ -176,7 +176,7 @@ func TestNoTestSleeps(t *testing.T) {
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
-		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "agent/tables.go", "exchange/sorted/run.go",
+		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "exchange/sorted/run.go",
 		"processor/command/box/group.go", "processor/command/process_linux.go", "stream/servers/",
 	}
 	for _, path := range goFiles(t, "worker", func(name string) bool { return !strings.HasSuffix(name, "_test.go") }) {

@@ -22,7 +22,7 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// equip makes what runs attempts.
+// equip makes the SQL engine and the runner of attempts.
 func (a *Agent) equip() {
 	c := &a.config
 	a.engine = sql.NewEngine(a.sqlOptions())
@@ -39,7 +39,7 @@ func (a *Agent) equip() {
 	}
 }
 
-// confine finds out how to hold the programs of others, if it runs any.
+// confine opens the sandbox for programs, if the worker runs any.
 func (a *Agent) confine() (err error) {
 	if a.config.Programs == nil || len(a.config.AllowCommands) == 0 {
 		return nil
@@ -59,10 +59,10 @@ func (a *Agent) confine() (err error) {
 }
 
 func (a *Agent) sqlOptions() sql.Options {
-	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, Folders: a.config.Roots.Folders(), Roots: a.config.Roots}
+	return sql.Options{TempDir: a.temp.Path(), MaxTempBytes: a.config.TempBytes, Roots: a.config.Roots}
 }
 
-// processors is what this worker can run, as plans ask for it.
+// processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
 	list := append(a.config.AllowCommands.Processors(), api.PlanVersion)
 	if duckdb.Built {
@@ -112,4 +112,15 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
 		Begin: a.beginning, TempDir: a.temp.Path(),
 	})
+}
+
+// query makes a query's step, if this worker can read its tables.
+func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
+	for _, t := range step.GetTables() {
+		uploaded := func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == t.GetPath() }
+		if err := a.config.Roots.Check(t.GetPath()); err != nil && !slices.ContainsFunc(job.GetUploads(), uploaded) {
+			return nil, processor.Unable("the table %s: %v", t.GetName(), err)
+		}
+	}
+	return engine.Step(step, func(ctx context.Context) *uploads.Files { return a.runner.Uploads.Of(ctx, job) }), nil
 }

@@ -8,8 +8,8 @@ import "C"
 
 import (
 	"encoding/json"
+	"errors"
 	"fmt"
-	"strings"
 	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -21,7 +21,7 @@ import (
 func (r *Result) importSchema() (*arrow.Schema, error) {
 	columns := int(bindings.ColumnCount(&r.result))
 	if columns == 0 {
-		return nil, errNoSchema
+		return nil, errors.New("DuckDB returned no schema for the result")
 	}
 	types := unsafe.Slice((*unsafe.Pointer)(C.calloc(C.size_t(columns), C.size_t(unsafe.Sizeof(uintptr(0))))), columns)
 	defer C.free(unsafe.Pointer(unsafe.SliceData(types)))
@@ -81,25 +81,5 @@ func takeError(data unsafe.Pointer) error {
 	if json.Unmarshal([]byte(message), &e) == nil {
 		message = e.Type + " Error: " + e.Message
 	}
-	return newError(bindings.ErrorTypeInvalid, message)
-}
-
-// appendRows adds a batch's rows as text.
-func appendRows(rows [][]string, batch arrow.RecordBatch) [][]string {
-	for i := range int(batch.NumRows()) {
-		row := make([]string, batch.NumCols())
-		for c, column := range batch.Columns() {
-			row[c] = cell(column, i)
-		}
-		rows = append(rows, row)
-	}
-	return rows
-}
-
-// cell is a value as text, in memory of its own: the batch's is DuckDB's.
-func cell(column arrow.Array, i int) string {
-	if column.IsNull(i) {
-		return ""
-	}
-	return strings.Clone(column.ValueStr(i))
+	return newError(message)
 }

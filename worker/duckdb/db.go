@@ -7,8 +7,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strconv"
 	"strings"
 	"sync"
 
@@ -16,6 +14,9 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
+
+// Built reports whether this build has SQL.
+const Built = true
 
 // DB is an instance of DuckDB in memory, with one connection. It runs one query
 // at a time.
@@ -33,7 +34,7 @@ type DB struct {
 // statement is a query that is prepared.
 type statement struct {
 	bindings.PreparedStatement
-	kept  bool // it is the instance's
+	kept  bool // it is in DB.prepared
 	ran   bool // once at least
 	reads int  // how often it reads an attached stream
 }
@@ -41,17 +42,21 @@ type statement struct {
 // maxPrepared is how many prepared queries an instance keeps.
 const maxPrepared = 8
 
-// Open starts an instance with one thread, which doesn't spill. It may read
-// files until Lock is called; nothing is ever installed or loaded from
-// elsewhere.
+// Open starts an instance with one thread, which doesn't spill. It may read files until Lock is
+// called. It never installs or loads an extension.
 func Open() (*DB, error) {
 	returnMemory()
 	d := &DB{prepared: map[string]*statement{}}
-	config, err := newConfig()
-	if err != nil {
-		return nil, err
+	var config bindings.Config
+	if bindings.CreateConfig(&config) == bindings.StateError {
+		return nil, errors.New("DuckDB gave no configuration")
 	}
 	defer bindings.DestroyConfig(&config)
+	for name, value := range settings {
+		if bindings.SetConfig(config, name, value) == bindings.StateError {
+			return nil, fmt.Errorf("DuckDB does not take %s = %s", name, value)
+		}
+	}
 	var message string
 	if bindings.OpenExt(":memory:", &d.db, config, &message) == bindings.StateError {
 		return nil, &Error{Kind: KindInternal, Message: message}
@@ -74,67 +79,23 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// newConfig is the configuration that an instance starts with.
-func newConfig() (bindings.Config, error) {
-	var config bindings.Config
-	if bindings.CreateConfig(&config) == bindings.StateError {
-		return config, errors.New("DuckDB gave no configuration")
-	}
-	for name, value := range settings {
-		if bindings.SetConfig(config, name, value) == bindings.StateError {
-			bindings.DestroyConfig(&config)
-			return config, fmt.Errorf("DuckDB does not take %s = %s", name, value)
-		}
-	}
-	return config, nil
-}
-
-// bytesSetting is a number of bytes as DuckDB's settings take it.
-func bytesSetting(n int64) string { return strconv.FormatInt(n, 10) + "B" }
-
-// Lock gives an instance what the options say, and shuts it in for good: from
-// now on it reads the allowed paths and nothing else, and no setting can be
-// changed.
+// Lock applies the options for good. Afterwards the instance reads only the allowed folders, and
+// no setting can be changed.
 func (d *DB) Lock(ctx context.Context, o Options) error {
 	d.threads = max(o.Threads, 1)
-	statements := fmt.Sprintf("SET threads = %d; SET temp_directory = %s; SET allowed_paths = %s; SET allowed_directories = %s; SET TimeZone = %s; ",
-		d.threads, QuoteString(o.TempDir), quotedList(o.AllowedPaths), quotedList(o.AllowedFolders), QuoteString(cmp.Or(o.TimeZone, "UTC")))
+	var folders []string
+	for _, folder := range o.AllowedFolders {
+		folders = append(folders, QuoteString(folder))
+	}
+	statements := fmt.Sprintf("SET threads = %d; SET temp_directory = %s; SET allowed_directories = [%s]; SET TimeZone = %s; ",
+		d.threads, QuoteString(o.TempDir), strings.Join(folders, ", "), QuoteString(cmp.Or(o.TimeZone, "UTC")))
 	if o.MemoryBytes > 0 {
-		statements += fmt.Sprintf("SET memory_limit = '%s'; ", bytesSetting(o.MemoryBytes))
+		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", o.MemoryBytes)
 	}
 	if o.MaxTempBytes > 0 {
-		statements += fmt.Sprintf("SET max_temp_directory_size = '%s'; ", bytesSetting(o.MaxTempBytes))
+		statements += fmt.Sprintf("SET max_temp_directory_size = '%dB'; ", o.MaxTempBytes)
 	}
-	if err := d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true"); err != nil {
-		return err
-	}
-	return d.checkPaths(ctx, o.AllowedPaths)
-}
-
-// checkPaths sees that an instance may read the files that were said: DuckDB allows what a path
-// leads to, and somebody may have put a link there since its links were resolved.
-func (d *DB) checkPaths(ctx context.Context, said []string) error {
-	if len(said) == 0 {
-		return nil
-	}
-	rows, err := d.Rows(ctx, "SELECT unnest(current_setting('allowed_paths'))")
-	if err != nil {
-		return err
-	}
-	for _, path := range said {
-		if !slices.ContainsFunc(rows, func(row []string) bool { return row[0] == path }) {
-			return &Error{Kind: KindInternal, Message: path + " has become a link, which the query may not follow"}
-		}
-	}
-	return nil
-}
-
-func quotedList(texts []string) string {
-	quoted := make([]string, len(texts))
-	for i, text := range texts {
-		quoted[i] = QuoteString(text)
-	}
-	return "[" + strings.Join(quoted, ", ") + "]"
+	return d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true")
 }
 
 // Close ends the instance and frees all that it has. No query may be running.
@@ -148,8 +109,8 @@ func (d *DB) Close() error {
 	return nil
 }
 
-// Forget drops what is prepared. That is to be done when something has changed that a query
-// reads: DuckDB does not see it where that is a view over a stream.
+// Forget drops the prepared queries. Call it after a change to a view over a stream, which DuckDB
+// doesn't notice.
 func (d *DB) Forget() {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -163,7 +124,7 @@ func (d *DB) forget() {
 	}
 }
 
-// Exec runs statements of our own, one or several, for their effect.
+// Exec runs one or several trusted statements.
 func (d *DB) Exec(ctx context.Context, statements string) error {
 	d.lock.Lock()
 	defer d.lock.Unlock()
@@ -172,15 +133,13 @@ func (d *DB) Exec(ctx context.Context, statements string) error {
 	state := bindings.Query(d.conn, statements, &result)
 	defer bindings.DestroyResult(&result)
 	if state == bindings.StateError {
-		return orCancelled(ctx, resultError(&result))
+		return orCancelled(ctx, newError(bindings.ResultError(&result)))
 	}
 	return nil
 }
 
-// Rows answers a small query with all its rows as text, for planning. The
-// arguments are bound as VARCHAR parameters. A NULL is the empty string, and
-// what is not VARCHAR is given as Arrow would print it: cast it in the query
-// where its spelling matters.
+// Rows returns all rows of a small query as text. The arguments are bound as VARCHAR. NULL is the
+// empty string, and other types are spelled as in Arrow.
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	result, err := d.query(ctx, query, args, false)
 	if err != nil {
@@ -192,49 +151,25 @@ func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string
 		if err != nil {
 			return nil, err
 		}
-		rows = appendRows(rows, batch)
+		for i := range int(batch.NumRows()) {
+			row := make([]string, batch.NumCols())
+			for c, column := range batch.Columns() {
+				if column.IsValid(i) {
+					row[c] = strings.Clone(column.ValueStr(i)) // the batch's memory is DuckDB's
+				}
+			}
+			rows = append(rows, row)
+		}
 	}
 	return rows, nil
 }
 
-// Describe tells the columns that a single statement answers with, without
-// running it. Anything but a SELECT is refused.
+// Describe returns the columns of a trusted SELECT, without running it.
 func (d *DB) Describe(ctx context.Context, query string) ([]*pb.Column, error) {
-	d.lock.Lock()
-	release := d.interruptOn(ctx)
-	kind, err := d.statementKind(query)
-	release()
-	d.lock.Unlock()
-	if err != nil {
-		return nil, orCancelled(ctx, err)
+	rows, err := d.Rows(ctx, "DESCRIBE "+query)
+	var columns []*pb.Column
+	for _, row := range rows {
+		columns = append(columns, &pb.Column{Name: row[0], Type: row[1]})
 	}
-	if kind != bindings.StatementTypeSelect {
-		return nil, &Error{Kind: KindQuery, Message: "only a SELECT can be run here"}
-	}
-	rows, err := d.Rows(ctx, "SELECT column_name, column_type FROM (DESCRIBE "+trimStatement(query)+"\n)")
-	if err != nil {
-		return nil, err
-	}
-	columns := make([]*pb.Column, len(rows))
-	for i, row := range rows {
-		columns[i] = &pb.Column{Name: row[0], Type: row[1]}
-	}
-	return columns, nil
-}
-
-// statementKind prepares query, which shows every fault that it has over the
-// tables that there are now.
-func (d *DB) statementKind(query string) (bindings.StatementType, error) {
-	var statement bindings.PreparedStatement
-	state := bindings.Prepare(d.conn, query, &statement)
-	defer bindings.DestroyPrepare(&statement)
-	if state == bindings.StateError {
-		return 0, prepareError(statement)
-	}
-	return bindings.PreparedStatementType(statement), nil
-}
-
-// trimStatement is a statement without the semicolon that ends it.
-func trimStatement(query string) string {
-	return strings.TrimRight(query, "; \t\r\n")
+	return columns, err
 }

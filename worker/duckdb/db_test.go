@@ -42,21 +42,21 @@ func TestRows(t *testing.T) {
 
 func TestErrors(t *testing.T) {
 	db := openLocked(t, Options{MemoryBytes: 20 << 20})
-	for query, want := range map[string]Error{
-		"SELECT\n  a FRM b":                                  {Kind: KindQuery, Line: 2, Column: 9},
-		"SELECT nope":                                        {Kind: KindQuery, Line: 1, Column: 8},
-		"SELECT CAST('x' AS INTEGER)":                        {Kind: KindData, Line: 1, Column: 8},
-		"FROM read_csv('/etc/passwd')":                       {Kind: KindPermission, Line: 1, Column: 6},
-		"SELECT CAST(s AS INTEGER) FROM (VALUES ('x')) v(s)": {Kind: KindData, Line: 1, Column: 8},
-		"SELECT list(range) FROM range(100000000)":           {Kind: KindMemory},
+	for query, want := range map[string]Kind{
+		"SELECT\n  a FRM b":                                  KindQuery,
+		"SELECT nope":                                        KindQuery,
+		"SELECT CAST('x' AS INTEGER)":                        KindData,
+		"FROM read_csv('/etc/passwd')":                       KindPermission,
+		"SELECT CAST(s AS INTEGER) FROM (VALUES ('x')) v(s)": KindData,
+		"SELECT list(range) FROM range(100000000)":           KindMemory,
 	} {
 		_, err := db.Rows(t.Context(), query)
 		e, ok := errors.AsType[*Error](err)
 		if !ok {
 			t.Fatalf("%s: %v", query, err)
 		}
-		if e.Kind != want.Kind || e.Line != want.Line || e.Column != want.Column {
-			t.Errorf("%s: %v\nkind %s, line %d, column %d", query, err, e.Kind, e.Line, e.Column)
+		if e.Kind != want {
+			t.Errorf("%s: %v\nkind %d", query, err, e.Kind)
 		}
 	}
 }
@@ -117,25 +117,26 @@ func TestStreamEnds(t *testing.T) {
 	}
 }
 
-// What is allowed is a file, and not where a link leads that somebody has put in its place.
+// TestAFileThatBecomesALink checks that a link doesn't lead out of an allowed folder.
 func TestAFileThatBecomesALink(t *testing.T) {
 	folder, err := filepath.EvalSymlinks(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
 	}
-	table, secret := filepath.Join(folder, "t.csv"), filepath.Join(folder, "secret.csv")
+	table, secret := filepath.Join(folder, "t.csv"), filepath.Join(t.TempDir(), "secret.csv")
 	for _, path := range []string{table, secret} {
 		if err := os.WriteFile(path, []byte("a\n1\n"), 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if rows, err := openLocked(t, Options{AllowedPaths: []string{table}}).Rows(t.Context(), "FROM "+QuoteString(table)); err != nil || rows[0][0] != "1" {
+	db := openLocked(t, Options{AllowedFolders: []string{folder}})
+	if rows, err := db.Rows(t.Context(), "FROM "+QuoteString(table)); err != nil || rows[0][0] != "1" {
 		t.Errorf("a file: %v, %v", rows, err)
 	}
 	if err := errors.Join(os.Remove(table), os.Symlink(secret, table)); err != nil {
 		t.Skip("no links here:", err)
 	}
-	if err := open(t).Lock(t.Context(), Options{AllowedPaths: []string{table}}); err == nil || !strings.Contains(err.Error(), "has become a link") {
+	if _, err := db.Rows(t.Context(), "FROM "+QuoteString(table)); err == nil || !strings.Contains(err.Error(), "Permission Error") {
 		t.Errorf("a link in its place: %v", err)
 	}
 }

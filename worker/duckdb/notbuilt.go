@@ -11,43 +11,46 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
+// Built reports whether this build has SQL.
+const Built = false
+
 // StreamFunction is the table function of streams; there is none.
 const StreamFunction = "millrace_stream"
 
 // DB is an instance of DuckDB; there is none in this build.
 type DB struct{}
 
-// Open answers ErrNotBuilt.
+// Open returns ErrNotBuilt.
 func Open() (*DB, error) { return nil, ErrNotBuilt }
 
 // Close does nothing.
 func (*DB) Close() error { return nil }
 
-// Lock answers ErrNotBuilt.
+// Lock returns ErrNotBuilt.
 func (*DB) Lock(context.Context, Options) error { return ErrNotBuilt }
 
-// Exec answers ErrNotBuilt.
+// Exec returns ErrNotBuilt.
 func (*DB) Exec(context.Context, string) error { return ErrNotBuilt }
 
-// Rows answers ErrNotBuilt.
+// Rows returns ErrNotBuilt.
 func (*DB) Rows(context.Context, string, ...string) ([][]string, error) { return nil, ErrNotBuilt }
 
-// Describe answers ErrNotBuilt.
+// Describe returns ErrNotBuilt.
 func (*DB) Describe(context.Context, string) ([]*pb.Column, error) { return nil, ErrNotBuilt }
 
-// Query answers ErrNotBuilt.
+// Query returns ErrNotBuilt.
 func (*DB) Query(context.Context, string) (*Result, error) { return nil, ErrNotBuilt }
 
-// Again answers ErrNotBuilt.
+// Again returns ErrNotBuilt.
 func (*DB) Again(context.Context, string) (*Result, error) { return nil, ErrNotBuilt }
 
-// Attach answers ErrNotBuilt.
+// Attach returns ErrNotBuilt.
 func (*DB) Attach(*Stream) error { return ErrNotBuilt }
 
 // Forget does nothing.
 func (*DB) Forget() {}
 
-// Reads answers ErrNotBuilt.
+// Reads returns ErrNotBuilt.
 func (*DB) Reads(string) (int, error) { return 0, ErrNotBuilt }
 
 // Result is the answer to a query.
@@ -56,7 +59,7 @@ type Result struct{}
 // Schema is nil.
 func (*Result) Schema() *arrow.Schema { return nil }
 
-// Records answers ErrNotBuilt.
+// Records returns ErrNotBuilt.
 func (*Result) Records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) { yield(nil, ErrNotBuilt) }
 }
@@ -67,7 +70,7 @@ func (*Result) Close() {}
 // Stream is a stream of records that a query can read.
 type Stream struct{}
 
-// NewStream answers ErrNotBuilt.
+// NewStream returns ErrNotBuilt.
 func NewStream(context.Context, processor.Records) (*Stream, error) { return nil, ErrNotBuilt }
 
 // NewProjectedStream returns a stream that no query can read.
@@ -84,5 +87,5 @@ func (*Stream) Err() error { return ErrNotBuilt }
 // Close does nothing.
 func (*Stream) Close() {}
 
-// Statements answers ErrNotBuilt.
+// Statements returns ErrNotBuilt.
 func Statements(context.Context, string, string) ([]string, error) { return nil, ErrNotBuilt }

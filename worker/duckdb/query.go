@@ -4,8 +4,7 @@ package duckdb
 
 import (
 	"context"
-	"errors"
-	"iter"
+	"strings"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -14,8 +13,7 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Result is the answer to a query, as it is being made. Its instance runs
-// nothing else until it is closed.
+// Result is the answer to a running query. Its instance runs nothing else until it is closed.
 type Result struct {
 	db        *DB
 	ctx       context.Context
@@ -33,8 +31,7 @@ func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, false)
 }
 
-// Again is Query for a statement that will run again, over other records: it stays prepared.
-// One that reads files is planned whenever it runs, and once more while it is prepared.
+// Again is Query for a statement that will run again over other records, and so stays prepared.
 func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, true)
 }
@@ -54,32 +51,31 @@ func (d *DB) query(ctx context.Context, query string, args []string, again bool)
 
 // start prepares and starts the query, and learns its schema.
 func (r *Result) start(query string, args []string, again bool) error {
-	statement, err := r.db.prepare(query, again || len(args) > 0) // one that has arguments is one of few
+	statement, err := r.db.prepare(query, again || len(args) > 0) // queries with arguments are few, and recur
 	if err != nil {
 		return err
 	}
 	r.statement = statement
 	for i, arg := range args {
 		if bindings.BindVarchar(statement.PreparedStatement, bindings.IdxT(i+1), arg) == bindings.StateError {
-			return prepareError(statement.PreparedStatement)
+			return newError(bindings.PrepareError(statement.PreparedStatement))
 		}
 	}
 	var pending bindings.PendingResult
 	state := bindings.PendingPreparedStreaming(statement.PreparedStatement, &pending)
 	defer bindings.DestroyPending(&pending)
 	if state == bindings.StateError {
-		return newError(bindings.ErrorTypeInvalid, bindings.PendingError(pending))
+		return newError(bindings.PendingError(pending))
 	}
 	if bindings.ExecutePending(pending, &r.result) == bindings.StateError {
-		return resultError(&r.result)
+		return newError(bindings.ResultError(&r.result))
 	}
 	r.options = bindings.ResultGetArrowOptions(&r.result)
 	r.schema, err = r.importSchema()
 	return err
 }
 
-// prepare prepares a query, or finds it prepared. One that is kept takes the place of others
-// where there are many.
+// prepare returns a prepared query. If too many are kept, it drops them all.
 func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	if s := d.prepared[query]; s != nil {
 		return s, nil
@@ -87,7 +83,7 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	s, before := &statement{kept: keep}, d.streams.binds
 	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
 		defer bindings.DestroyPrepare(&s.PreparedStatement)
-		return nil, prepareError(s.PreparedStatement)
+		return nil, newError(bindings.PrepareError(s.PreparedStatement))
 	}
 	s.reads = d.streams.binds - before
 	if keep {
@@ -105,56 +101,32 @@ func (r *Result) Schema() *arrow.Schema { return r.schema }
 // Records streams the answer. It can be ranged over once.
 func (r *Result) Records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		for chunk, err := range r.chunks() {
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			batch, err := r.importChunk(chunk)
-			if err != nil {
-				yield(nil, err)
-				return
-			}
-			more := yield(batch, nil)
-			batch.Release()
-			if !more {
-				return
+		for more := true; more; {
+			batch, err := r.next()
+			if more = (batch != nil || err != nil) && yield(batch, err) && err == nil; batch != nil {
+				batch.Release()
 			}
 		}
 	}
 }
 
-// chunks streams DuckDB's own batches; each is gone when the next is asked for.
-func (r *Result) chunks() iter.Seq2[bindings.DataChunk, error] {
-	return func(yield func(bindings.DataChunk, error) bool) {
-		for {
-			var chunk bindings.DataChunk
-			if bindings.StreamFetchChunk(r.result, &chunk) == bindings.StateError {
-				if err := r.failure(); err != nil {
-					yield(chunk, err)
-				}
-				return
-			}
-			size := bindings.DataChunkGetSize(chunk)
-			more := size > 0 && yield(chunk, nil)
-			bindings.DestroyDataChunk(&chunk)
-			if !more {
-				return
-			}
+// next returns the next batch, which the caller releases; nil at the end.
+func (r *Result) next() (arrow.RecordBatch, error) {
+	var chunk bindings.DataChunk
+	if bindings.StreamFetchChunk(r.result, &chunk) == bindings.StateError {
+		if message := bindings.ResultError(&r.result); message != "" {
+			return nil, orCancelled(r.ctx, newError(message))
 		}
+		return nil, nil
 	}
+	defer bindings.DestroyDataChunk(&chunk)
+	if bindings.DataChunkGetSize(chunk) == 0 {
+		return nil, nil
+	}
+	return r.importChunk(chunk)
 }
 
-// failure is why there is no next chunk; nil at the end.
-func (r *Result) failure() error {
-	if bindings.ResultError(&r.result) == "" {
-		return nil
-	}
-	return orCancelled(r.ctx, resultError(&r.result))
-}
-
-// Close ends the query, which need not have ended by itself, and frees its
-// instance for the next.
+// Close ends the query, also before its last row, and frees its instance.
 func (r *Result) Close() {
 	if r.closed {
 		return
@@ -175,12 +147,10 @@ func (r *Result) Close() {
 	r.db.lock.Unlock()
 }
 
-// interruptAgain is how long to wait before a query is interrupted again: one
-// that was about to start forgets that it was.
+// interruptAgain is the time between interrupts. A query that is about to start misses one.
 const interruptAgain = 5 * time.Millisecond
 
-// interruptOn interrupts the connection's query when ctx ends, until the
-// function that it returns is called.
+// interruptOn interrupts the connection's query when ctx ends, until release is called.
 func (d *DB) interruptOn(ctx context.Context) (release func()) {
 	if ctx.Done() == nil {
 		return func() {}
@@ -205,7 +175,7 @@ func (d *DB) interruptOn(ctx context.Context) (release func()) {
 	}
 }
 
-// orCancelled is ctx's error where ctx is why a query failed.
+// orCancelled returns ctx's error in place of an interrupt.
 func orCancelled(ctx context.Context, err error) error {
 	if kind, _ := KindOf(err); kind == KindInterrupt && ctx.Err() != nil {
 		return context.Cause(ctx)
@@ -213,22 +183,19 @@ func orCancelled(ctx context.Context, err error) error {
 	return err
 }
 
-// newError makes an error of a message, and of a type where it is known.
-func newError(kind bindings.ErrorType, message string) error {
-	e := &Error{Kind: kindOf(kind), Message: message}
-	if kind == bindings.ErrorTypeInvalid {
-		e.Kind = kindOfMessage(message)
+// errorKinds gives the kind for the words that DuckDB's messages begin with.
+var errorKinds = map[string]Kind{
+	"Out of Memory": KindMemory, "Permission": KindPermission, "INTERRUPT": KindInterrupt, "IO": KindIO,
+	"INTERNAL": KindInternal, "FATAL": KindInternal, "NullPointer": KindInternal,
+	"Parser": KindQuery, "Syntax": KindQuery, "Binder": KindQuery, "Catalog": KindQuery, "Planner": KindQuery, "Invalid": KindQuery,
+	"Not implemented": KindQuery, "Parameter Not Resolved": KindQuery, "Parameter Not Allowed": KindQuery,
+}
+
+// newError returns the error for a message of DuckDB.
+func newError(message string) error {
+	words, _, _ := strings.Cut(message, " Error")
+	if kind, ok := errorKinds[words]; ok {
+		return &Error{kind, message}
 	}
-	return e.locate()
+	return &Error{KindData, message}
 }
-
-func resultError(result *bindings.Result) error {
-	return newError(bindings.ResultErrorType(result), bindings.ResultError(result))
-}
-
-func prepareError(statement bindings.PreparedStatement) error {
-	return newError(bindings.ErrorTypeInvalid, bindings.PrepareError(statement))
-}
-
-// errNoSchema is a result whose columns DuckDB could not tell.
-var errNoSchema = errors.New("DuckDB returned no schema for the result")

@@ -7,11 +7,9 @@ import (
 	"strings"
 )
 
-// Statements tells, as text, the statements that DuckDB makes of one query: a
-// PIVOT whose values are in the data is several, of which all but the last
-// create the types that hold the values. It runs those, over tables that the
-// statements given first make, in an instance of its own that can read no file.
-// Where one of them fails, its error comes with the statements up to it.
+// Statements returns the statements that DuckDB makes of one query. A PIVOT without a list of values
+// is several: all but the last create the types for the values. They run in a new, locked instance,
+// after the statements in tables. If one fails, its error comes with the statements up to it.
 func Statements(ctx context.Context, tables, query string) ([]string, error) {
 	db, err := Open()
 	if err != nil {
@@ -26,7 +24,7 @@ func Statements(ctx context.Context, tables, query string) ([]string, error) {
 	}
 	// The parentheses let a single query through, and nothing else.
 	const prepare = "PREPARE made AS "
-	failed := db.Exec(ctx, prepare+"(\n"+trimStatement(query)+"\n)")
+	failed := db.Exec(ctx, prepare+"(\n"+strings.TrimRight(query, "; \t\r\n")+"\n)")
 	if failed != nil {
 		_ = db.Exec(ctx, "ROLLBACK") // the log can't be read before
 	}

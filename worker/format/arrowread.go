@@ -51,18 +51,19 @@ func (m framedMessages) Message() (_ *ipc.Message, err error) {
 	return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
 }
 
-// ReadArrowFile is ReadArrowStream for Arrow's file format.
-func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, err error) {
+// ReadArrowFile is ReadArrowStream for Arrow's file format. It also returns the number of rows in
+// each record batch.
+func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err error) {
 	defer recoverMalformed(&err)
 	var tail [10]byte // the footer's length, and ARROW1
 	end := from.Size() - int64(len(tail))
 	if _, err := from.ReadAt(tail[:], end); err != nil || string(tail[4:]) != "ARROW1" {
-		return nil, errors.Join(errors.New("not a complete Arrow file"), err)
+		return nil, nil, errors.Join(errors.New("not a complete Arrow file"), err)
 	}
 	size := int64(binary.LittleEndian.Uint32(tail[:]))
 	footer, err := readDeclared(io.NewSectionReader(from, end-size, size), size, maxArrowMetadata)
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
 	var c arrowChecker
 	err = c.checkFooter(footer, func(at int64) (*ipc.Message, error) {
@@ -70,12 +71,18 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, err error) {
 		if err != nil {
 			return nil, err
 		}
-		return ipc.NewMessage(header, memory.NewBufferBytes(nil)), nil
+		m := ipc.NewMessage(header, memory.NewBufferBytes(nil))
+		if m.Type() == ipc.MessageRecordBatch {
+			batch := rootTable(header.Bytes()).child(messageHeader)
+			rows = append(rows, batch.GetInt64Slot(slot(batchLength), 0))
+		}
+		return m, nil
 	})
 	if err != nil {
-		return nil, err
+		return nil, nil, err
 	}
-	return ipc.NewFileReader(from, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+	r, err := ipc.NewFileReader(from, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+	return r, rows, err
 }
 
 // arrowMessages gives an Arrow reader the checked messages of a stream.

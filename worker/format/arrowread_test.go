@@ -23,7 +23,7 @@ func streamBatch(data []byte) (arrow.RecordBatch, error) {
 }
 
 func fileBatch(data []byte) (arrow.RecordBatch, error) {
-	r, err := ReadArrowFile(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))
+	r, _, err := ReadArrowFile(io.NewSectionReader(bytes.NewReader(data), 0, int64(len(data))))
 	if err != nil {
 		return nil, err
 	}

@@ -84,7 +84,7 @@ func (p *planner) leaveOut(ctx context.Context, condition string) error {
 	for i, f := range fragments {
 		values := []string{fmt.Sprint(i), duckdb.QuoteString(f.GetName())}
 		for _, c := range p.folders {
-			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.FolderValue(f.GetPath(), c.GetName()), c.GetType()))
+			values = append(values, fmt.Sprintf("CAST(%s AS %s)", sql.PathValue(processor.Part{Name: f.GetPath()}, c.GetName()), c.GetType()))
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}

@@ -57,7 +57,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.answer(d.Whole, d.BatchColumns, d, "")
 	case d.Kind == derive.Direct:
 		b.visible = b.visible || d.PerMicroBatch
-		return b.answer(d.Partial, d.BatchColumns, d, d.Reason)
+		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 	case d.Kind == derive.PartialMerge && b.isSmall():
 		b.collect("")
 		return b.answer(d.Whole, d.BatchColumns, d, "one batch, since the input is small")
@@ -194,7 +194,7 @@ func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation,
 	if err != nil {
 		return nil, err
 	}
-	table := derive.Table{Columns: b.flow.columns, Carried: b.flow.carried, Endless: b.spec.GetFollow() != nil, Others: b.others()}
+	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil, Others: b.others()}
 	if b.flow.source {
 		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")
 	}
@@ -239,7 +239,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
 		}
 		step.Query, step.Result = carrying, wire
-		out.columns, out.carried = seen, true
+		out.columns = seen
 	} else {
 		step.Query, step.Result = derive.Show(query, d.ResultColumns)
 		out.columns = step.Result
@@ -272,5 +272,5 @@ func (b *builder) addSplit(d *derive.Derivation) error {
 		}}}
 	}
 	b.end()
-	return b.answer(d.Merge, d.MergeColumns, d, "one batch: the partial results are merged")
+	return b.answer(d.Merge, d.PartialColumns, d, "one batch: the partial results are merged")
 }

@@ -156,7 +156,7 @@ func (p *planner) readSource(ctx context.Context) error {
 	}
 	p.plan.Fragments = fragments
 	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
-	p.plan.Notes, p.plan.Mixed = append(p.plan.Notes, p.sniffed.Notes...), p.sniffed.Mixed
+	p.plan.Mixed = p.sniffed.Mixed
 	if err := p.placeOutputs(fragments); err != nil {
 		return err
 	}

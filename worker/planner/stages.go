@@ -14,9 +14,6 @@ type flow struct {
 	columns []*pb.Column
 	// source says that it is the source itself, which nothing has read yet.
 	source bool
-	// carried says that a query made them, and that they cross in columns that
-	// lose nothing.
-	carried bool
 	// sorted says that they are a function's keyed values.
 	sorted bool
 	// python says that a Python function returned them for records. Without columns,

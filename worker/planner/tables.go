@@ -92,17 +92,12 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) (err error) {
 	if err := file.readTable(ctx); err != nil {
 		return err
 	}
-	switch t.Format = file.plan.GetFormat(); t.GetFormat() {
-	case pb.Format_FORMAT_ARROW:
+	if t.Format = file.plan.GetFormat(); t.GetFormat() == pb.Format_FORMAT_ARROW {
 		return processor.Fatal("%s is Arrow, but a table must be text or Parquet", t.GetPath())
-	case pb.Format_FORMAT_PARQUET:
-		paths, err := file.paths()
-		if err != nil {
-			return err
-		}
-		return file.pins.restorePaths(p.queries.Know(ctx, &pb.Table{Name: t.GetName(), Format: t.GetFormat(), Path: paths[0]}))
 	}
-	if err := cmp.Or(file.sniffed.Packed, file.typeColumns(ctx)); err != nil {
+	if err := cmp.Or(file.sniffed.Packed, file.typeColumns(ctx)); err != nil && t.GetFormat() == pb.Format_FORMAT_PARQUET {
+		return file.pins.restorePaths(err)
+	} else if err != nil {
 		return processor.Fatal("%v; %s", err, sql.TableAdvice)
 	}
 	t.Csv, t.Documents, t.Compression = file.plan.GetCsv(), file.plan.GetDocuments(), file.plan.GetFragments()[0].GetCompression()

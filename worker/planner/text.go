@@ -152,7 +152,7 @@ func (p *planner) nameOf(fragment int) string {
 
 func (f *csvFiles) conflict(first, second int, text string, args ...any) error {
 	a, b := f.plan.GetFragments()[first].GetPath(), f.plan.GetFragments()[second].GetPath()
-	return &source.Problem{Kind: source.Conflict, Path: a, Other: b, Text: fmt.Sprintf(text, append([]any{b}, args...)...)}
+	return source.Problemf("%s: %s", a, fmt.Sprintf(text, append([]any{b}, args...)...))
 }
 
 // checkQuotes refuses files of which one has single quotes and another double quotes.
@@ -303,7 +303,7 @@ func (f *csvFiles) checkUnion(first int, known []string, s started, names []stri
 	}
 	if !f.spec.GetSource().GetUnionByName() {
 		return f.conflict(first, s.fragment, "has other columns than %s: %s (--union-by-name unites them; --csv-header=false if their first lines are records)",
-			source.Difference(known, names))
+			namesDiffer(known, names))
 	}
 	return nil
 }
@@ -342,4 +342,19 @@ func lineEnd(d *reader.Dialect) []byte {
 		return []byte("\r")
 	}
 	return []byte("\n")
+}
+
+// namesDiffer describes the first difference between two headers.
+func namesDiffer(a, b []string) string {
+	for i := range a {
+		if len(a) == len(b) && a[i] != b[i] {
+			return fmt.Sprintf("column %d is called %q in one and %q in the other", i+1, a[i], b[i])
+		}
+	}
+	counts := plural(int64(len(a)), "column") + " and " + plural(int64(len(b)), "column")
+	if len(a) > len(b) {
+		a, b = b, a
+	}
+	extra := slices.IndexFunc(b, func(name string) bool { return !slices.Contains(a, name) })
+	return fmt.Sprintf("%s (%q is in one only)", counts, b[max(extra, 0)])
 }

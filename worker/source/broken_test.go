@@ -43,7 +43,7 @@ func TestNamesThatAreNoText(t *testing.T) {
 	for _, entry := range []string{dir, filepath.Join(dir, "*")} {
 		_, err := listed(t, entry)
 		var p *Problem
-		if !errors.As(err, &p) || p.Kind != Unsupported || !strings.Contains(err.Error(), `bad\xff.txt`) {
+		if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), `bad\xff.txt`) {
 			t.Errorf("%s: got %v", entry, err)
 		}
 	}

@@ -11,49 +11,28 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// traits is how one file is written, as far as its name and start tell.
-type traits struct {
-	format      pb.Format // unspecified: nothing says
-	compression pb.Compression
-	// first is the first line of CSV; empty where it is long.
-	first string
-	// stream says that Arrow data isn't in the file format.
-	stream bool
-	// document says that JSON isn't an object a line.
-	document bool
-	// packed is what the file is, if it holds others or is compressed in a way that
-	// isn't read.
-	packed string
-	utf16  bool
-}
-
-// byName is what a file's name says.
-func byName(path string) traits {
-	var t traits
-	var name string
-	t.compression, name = api.CompressionOf(strings.ToLower(filepath.Base(path)))
+// FormatCalled returns the format that a file's extension names; unspecified if there is none.
+func FormatCalled(path string) pb.Format {
+	_, name := api.CompressionOf(strings.ToLower(filepath.Base(path)))
 	switch filepath.Ext(name) {
 	case ".csv", ".tsv", ".tab", ".psv":
-		t.format = pb.Format_FORMAT_CSV
+		return pb.Format_FORMAT_CSV
 	case ".json", ".jsonl", ".ndjson":
-		t.format = pb.Format_FORMAT_JSON
+		return pb.Format_FORMAT_JSON
 	case ".parquet", ".pq":
-		t.format = pb.Format_FORMAT_PARQUET
+		return pb.Format_FORMAT_PARQUET
 	case ".arrow", ".arrows", ".feather", ".ipc":
-		t.format = pb.Format_FORMAT_ARROW
+		return pb.Format_FORMAT_ARROW
 	case ".txt", ".log", ".text":
-		t.format = pb.Format_FORMAT_LINES
+		return pb.Format_FORMAT_LINES
 	}
-	return t
+	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// FormatCalled is the format that a file's name ends in; unspecified for none.
-func FormatCalled(name string) pb.Format { return byName(name).format }
-
-// emptyBzip2 stands in place of a first block where there is none.
+// emptyBzip2 replaces the first block in an empty bzip2 file.
 const emptyBzip2 = "\x17rE8P\x90"
 
-// compressionOf is what the first bytes of a file say.
+// compressionOf returns the compression that a file's first bytes show.
 func compressionOf(b []byte) pb.Compression {
 	switch {
 	case bytes.HasPrefix(b, []byte{0x1f, 0x8b}):
@@ -66,7 +45,7 @@ func compressionOf(b []byte) pb.Compression {
 	return pb.Compression_COMPRESSION_NONE
 }
 
-// packedFiles are known by bytes at a place.
+// packedFiles are archives, and compressions that can't be read, with their magic bytes.
 var packedFiles = []struct {
 	at         int
 	mark, name string
@@ -85,16 +64,12 @@ func packedAs(b []byte) string {
 	return ""
 }
 
-// IsText says whether a file that begins so may be text: what is compressed, an archive or of
-// a format of its own is whole, and does not grow.
+// IsText reports whether a file with this start may be text. Other files don't grow.
 func IsText(start []byte) bool {
-	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && packedAs(start) == "" && !isBinary(formatOf(start))
+	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && packedAs(start) == "" && isText(formatOf(start))
 }
 
-func isBinary(f pb.Format) bool { return f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW }
-
-// formatOf is what the first decompressed bytes of a file say; unspecified for
-// text of no certain sort.
+// formatOf returns the format that a file's first decompressed bytes show; unspecified if they don't.
 func formatOf(b []byte) pb.Format {
 	switch {
 	case bytes.HasPrefix(b, []byte("PAR1")):
@@ -107,8 +82,8 @@ func formatOf(b []byte) pb.Format {
 	return pb.Format_FORMAT_UNSPECIFIED
 }
 
-// isArrowStream knows the start of an IPC stream: a continuation mark, and a
-// length that is a multiple of 8.
+// isArrowStream recognizes the start of an IPC stream: a continuation mark, and a length that is a
+// multiple of 8.
 func isArrowStream(b []byte) bool {
 	return len(b) >= 8 && bytes.HasPrefix(b, []byte{0xff, 0xff, 0xff, 0xff}) && b[4]%8 == 0 && b[7] == 0
 }
@@ -126,7 +101,7 @@ func isObject(b []byte) bool {
 	return json.Valid(b) || len(b) > 1 && beginsJSON(b)
 }
 
-// beginsJSON says that nothing is wrong with JSON text up to its end.
+// beginsJSON reports whether a text is valid JSON as far as it goes.
 func beginsJSON(b []byte) bool {
 	d := json.NewDecoder(bytes.NewReader(b))
 	for {
@@ -134,16 +109,4 @@ func beginsJSON(b []byte) bool {
 			return err == io.EOF || err == io.ErrUnexpectedEOF
 		}
 	}
-}
-
-// merge is what a file is, by what its name and its content say; the content
-// is right where they differ in a way that is certain.
-func (t traits) merge(content pb.Format) traits {
-	binary := func(f pb.Format) bool { return f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW }
-	switch {
-	case content == pb.Format_FORMAT_UNSPECIFIED:
-	case binary(content), t.format == pb.Format_FORMAT_UNSPECIFIED:
-		t.format = content
-	}
-	return t
 }

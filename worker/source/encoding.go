@@ -12,9 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// encodingOf finds how text is encoded by the name that a job gives: nil for
-// UTF-8. DuckDB's names are among those known: latin-1 and utf-16, which is
-// little-endian where no mark says otherwise.
+// encodingOf returns the encoding of a name; nil for UTF-8. It also knows DuckDB's names: latin-1, and
+// utf-16, which is little-endian unless a byte order mark says otherwise.
 func encodingOf(name string) (encoding.Encoding, error) {
 	switch plain := strings.ReplaceAll(strings.ToLower(name), "_", "-"); plain {
 	case "", "utf-8", "utf8":
@@ -26,12 +25,12 @@ func encodingOf(name string) (encoding.Encoding, error) {
 	}
 	found, err := ianaindex.IANA.Encoding(name)
 	if err != nil || found == nil {
-		return nil, &Problem{Kind: Unsupported, Path: "source", Text: "the encoding " + name + " is not known: name it as IANA does, such as latin-1, utf-16, windows-1252 or shift_jis"}
+		return nil, Problemf("source: the encoding %s is not known: name it as IANA does, such as latin-1, utf-16, windows-1252 or shift_jis", name)
 	}
 	return found, nil
 }
 
-// Decoded is text in UTF-8 where its source is in another encoding.
+// Decoded converts a source's text to UTF-8.
 func Decoded(in io.Reader, src *pb.Source) (io.Reader, error) {
 	from, err := encodingOf(src.GetEncoding())
 	if err != nil || from == nil {
@@ -53,7 +52,7 @@ func Encoder(to io.Writer, name string) (io.WriteCloser, error) {
 	return transform.NewWriter(to, encoding.ReplaceUnsupported(into.NewEncoder())), nil
 }
 
-// encoded says that a source's text is not UTF-8.
+// encoded reports whether a source's text is not UTF-8.
 func encoded(src *pb.Source) bool {
 	from, err := encodingOf(src.GetEncoding())
 	return from != nil || err != nil

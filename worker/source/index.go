@@ -11,7 +11,7 @@ import (
 // Index sets the Cuts of fragments at every n records. An empty line counts as a record; a
 // header doesn't. A whole fragment stays whole, and one without a cut becomes whole.
 func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) error {
-	return eachOne(ctx, len(fragments), r.options.threads(), func(i int) error {
+	return r.options.each(ctx, len(fragments), func(i int) error {
 		switch f := fragments[i]; {
 		case f.GetWhole():
 		case f.GetUnit() != pb.Unit_UNIT_BYTES:
@@ -44,8 +44,8 @@ func (r *Reader) indexText(ctx context.Context, f *pb.Fragment, n int64) error {
 	}
 }
 
-// every cuts rows or inline records at every n, which needs no reading. An
-// Arrow file is cut at the first of its own boundaries behind each.
+// every cuts rows or inline records at every n, without reading. An Arrow file is cut at the next end
+// of a record batch.
 func every(f *pb.Fragment, n int64) {
 	var cuts []int64
 	if len(f.Cuts) > 0 {

@@ -1,7 +1,6 @@
 package source
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,131 +8,114 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
-	"strconv"
+	"slices"
 	"strings"
 	"syscall"
 	"unicode/utf8"
-
-	"golang.org/x/sync/errgroup"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/roots"
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// MaxFragments is how many fragments a source may have.
-const MaxFragments = 1_000_000
+// maxFragments is how many files a source may have.
+const maxFragments = 1_000_000
 
-// List finds the fragments of a source, in the order in which its entries are
-// given; those of a folder (read with all folders below) or a pattern are
-// sorted by name, folder by folder. An existing path is taken as it is, even
-// when it reads like a pattern. Names that begin with a dot or an underscore
-// are left out of folders and patterns, unless the pattern's part begins with
-// the same character. A file is read once however many folders and patterns
-// hold it, and as often as its own path is given when that is more. Links are
-// followed, but for one that leads back to a folder it lies in, and those that lead out
-// of the folders that are served, of which Options.Note is told.
+// List returns the fragments of a source, in the order of its entries. The files of a folder,
+// with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
+// is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
+// the pattern's part begins with the same character. They add each file once, but a file is read
+// as often as its own path is given. Links are followed, unless they form a loop or lead out of
+// the data roots.
 //
-// Fragments of files have path, size and modification time; Sniff completes
-// them. Errors are *Problem.
+// The fragments of files have a path, a size and a time; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
-	switch {
-	case src.GetRange() != nil:
-		return listRange(src.GetRange())
-	case len(src.GetRecords()) > 0:
-		return listRecords(src.GetRecords())
+	switch r, records := src.GetRange(), src.GetRecords(); {
+	case r.GetTo()-r.GetFrom() < 0:
+		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
+	case r != nil:
+		return inlineFragment(r.GetTo() - r.GetFrom()), nil
+	case len(records) > 0:
+		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
+			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
+		}
+		return inlineFragment(int64(len(records))), nil
 	case src.GetStdin():
-		return nil, &Problem{Kind: Unsupported, Path: "-", Text: "standard input reaches workers as a file only"}
+		return nil, Problemf("-: standard input reaches workers as a file only")
 	case o.uploaded():
-		return listUploads(o.Uploads.Inputs()), nil
+		var list []*pb.Fragment
+		for _, file := range o.Uploads.Inputs() {
+			list = append(list, fileFragment(file.GetPath(), file.GetName(), uploads.Info{Upload: file}))
+		}
+		return list, nil
 	case len(src.GetFiles()) == 0:
-		return nil, &Problem{Kind: Malformed, Path: "source", Text: "names no files, records or range"}
+		return nil, Problemf("source: names no files, records or range")
 	}
 	return listFiles(ctx, src, o)
 }
 
-func listRange(r *pb.IntegerRange) ([]*pb.Fragment, error) {
-	n := r.GetTo() - r.GetFrom()
-	if n < 0 {
-		return nil, &Problem{Kind: Malformed, Path: "range", Text: fmt.Sprintf("it ends at %d, before its start %d", r.GetTo(), r.GetFrom())}
-	}
-	return []*pb.Fragment{recordsFragment(n)}, nil
+func inlineFragment(records int64) []*pb.Fragment {
+	return []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
 
-func listRecords(records []string) ([]*pb.Fragment, error) {
-	for i, r := range records {
-		if strings.ContainsRune(r, '\n') {
-			return nil, &Problem{Kind: Malformed, Path: "records", Text: fmt.Sprintf("record %d holds a newline: each is one line", i+1)}
-		}
+// fileFragment returns the fragment of a file. Name is the path as the user gave it.
+func fileFragment(path, name string, info os.FileInfo) *pb.Fragment {
+	return &pb.Fragment{
+		Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
+		Unit: pb.Unit_UNIT_BYTES, Extent: max(info.Size(), 1), Records: -1,
 	}
-	return []*pb.Fragment{recordsFragment(int64(len(records)))}, nil
-}
-
-// listUploads gives the files that a client has listed, as it would here.
-func listUploads(files []*pb.Upload) []*pb.Fragment {
-	list := make([]*pb.Fragment, len(files))
-	for i, file := range files {
-		list[i] = fileFragment(file.GetPath(), uploads.Info{Upload: file})
-		list[i].Name = file.GetName()
-	}
-	return list
-}
-
-func recordsFragment(n int64) *pb.Fragment {
-	return &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: max(n, 1), Records: n, Compression: pb.Compression_COMPRESSION_NONE}
 }
 
 func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
-	l := &lister{ctx: ctx, roots: o.Roots, explicit: map[string]bool{}}
 	folder, err := filepath.Abs(below(src, "."))
 	if err != nil {
 		return nil, err
 	}
+	var list []*pb.Fragment
+	w, named := &walker{ctx: ctx, roots: o.Roots}, map[string]bool{} // of each file so far: an entry is its path
 	for _, entry := range src.GetFiles() {
-		if l.below = ""; !filepath.IsAbs(entry) {
-			l.below = folder
-		}
-		if err := l.entry(entry, below(src, entry)); err != nil {
+		paths, isFile, err := w.entry(entry, below(src, entry))
+		if err != nil {
 			return nil, err
 		}
-	}
-	if l.links > 0 && o.Note != nil {
-		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", l.links, l.first))
-	}
-	return l.fragments(o.threads())
-}
-
-// lister gathers the files of a source.
-type lister struct {
-	ctx   context.Context
-	roots *roots.Roots
-	files []found
-	// below is the folder that the entry at hand is relative to; empty where it is
-	// absolute.
-	below string
-	// explicit has every file found so far, and whether it was named itself.
-	explicit map[string]bool
-	astray
-}
-
-// found is a file, and what is known of it without asking again.
-type found struct {
-	path  string
-	given string      // as its entry would name it
-	info  os.FileInfo // nil when it wasn't asked for
-}
-
-// found is a file with the name that its entry gives it.
-func (l *lister) found(path string, info os.FileInfo) found {
-	given := path
-	if name, ok := pipeName(path); ok {
-		path, given = resolveCopy(path), name
-	} else if l.below != "" {
-		if relative, err := filepath.Rel(l.below, path); err == nil {
-			given = relative
+		for _, path := range paths {
+			again, known := named[path]
+			if named[path] = again || isFile; !known || again && isFile {
+				list = append(list, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
+			}
 		}
 	}
-	return found{path, given, info}
+	if len(w.links) > 0 && o.Note != nil {
+		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", len(w.links), w.links[0]))
+	}
+	if len(list) > maxFragments {
+		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), maxFragments)
+	}
+	return list, o.each(ctx, len(list), func(i int) error {
+		path := list[i].Path
+		if !utf8.ValidString(path) {
+			return Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", path)
+		}
+		info, err := o.Roots.Stat(path)
+		if err != nil {
+			return unreadable(path, err)
+		}
+		list[i] = fileFragment(path, list[i].Name, info)
+		return nil
+	})
+}
+
+// givenName returns a file's path in the style of its entry: absolute, or relative to a folder.
+func givenName(path, entry, folder string) string {
+	if name, ok := pipeName(path); ok {
+		return name
+	}
+	if !filepath.IsAbs(entry) {
+		if relative, err := filepath.Rel(folder, path); err == nil {
+			return relative
+		}
+	}
+	return path
 }
 
 // copiesFolder holds a client's copies of standard input and of pipes.
@@ -166,182 +148,73 @@ func resolveCopy(path string) string {
 	return path
 }
 
-// entry adds the files of one entry, which lies at a place.
-func (l *lister) entry(entry, place string) error {
+// entry returns the files of a source's entry, and whether the entry is a file itself. Place is
+// the entry below the source's folder.
+func (w *walker) entry(entry, place string) (paths []string, isFile bool, err error) {
 	if entry == "" {
-		return &Problem{Kind: Malformed, Path: `""`, Text: "the path is empty"}
+		return nil, false, Problemf(`"": the path is empty`)
 	}
-	if err := l.roots.Check(place); err != nil {
-		return outside(place, err)
+	if err := w.roots.Check(place); err != nil {
+		return nil, false, outside(place, err)
 	}
 	path, err := filepath.Abs(place)
 	if err != nil {
-		return &Problem{Kind: Unreadable, Path: entry, Text: "can't be made absolute", Err: err}
+		return nil, false, unreadable(entry, err)
 	}
-	info, err := l.roots.Stat(path)
+	none, links := "no such file or folder"+pathHint(entry), len(w.links)
+	w.files = nil
+	switch info, failed := w.roots.Stat(path); {
+	case failed == nil && info.Mode().IsRegular():
+		return []string{path}, true, nil
+	case failed == nil && info.IsDir():
+		none, err = "the folder holds no files (hidden ones don't count)", w.match(path, nil, nil)
+	case failed == nil:
+		err = Problemf("%s: is neither a file nor a folder", path)
+	case hasMeta(entry) && (missing(failed) || isOutside(failed)):
+		none, err = "no file matches"+pathHint(entry), w.pattern(entry, place)
+	case isOutside(failed):
+		err = outside(place, failed)
+	case !missing(failed):
+		err = unreadable(entry, failed)
+	default:
+		if _, failed := w.roots.Lstat(path); failed == nil {
+			err = Problemf("%s: is a broken link", entry)
+		}
+	}
 	switch {
-	case err == nil && info.IsDir():
-		return l.folder(path, entry)
-	case err == nil:
-		return l.named(path, info)
-	case hasMeta(entry) && (missing(err) || isOutside(err)):
-		return l.pattern(entry, place)
-	case isOutside(err):
-		return outside(place, err)
-	case !missing(err):
-		return unreadable(entry, err)
+	case err != nil || len(w.files) > 0:
+		return w.files, false, err
+	case len(w.links) > links:
+		return nil, false, w.links[links]
 	}
-	if _, err := l.roots.Lstat(path); err == nil {
-		return &Problem{Kind: Unreadable, Path: entry, Text: "is a broken link"}
-	}
-	return &Problem{Kind: NoMatch, Path: entry, Text: "no such file or folder" + pathHint(entry)}
+	return nil, false, &Problem{fmt.Errorf("%s: %s", entry, none), NoMatch}
 }
 
-// missing says that a path names nothing; an odd name or a pattern may be too
-// long for the file system, or pass through a file.
+// missing reports whether a path names nothing. An odd name or a pattern may be too long for the
+// file system, or pass through a file.
 func missing(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) ||
 		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
 }
 
-func isOutside(err error) bool {
-	var out *roots.Outside
-	return errors.As(err, &out)
-}
+func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
 
-// outside is about a path that is not served.
-func outside(path string, err error) *Problem {
-	kind := Outside
+// outside returns the problem of a path that is not served. No worker serves a relative path.
+func outside(path string, err error) error {
 	if !filepath.IsAbs(path) {
-		kind = Unsupported // for no worker would it be another
+		return Problemf("%s: can't be used: %w", path, err)
 	}
-	return &Problem{Kind: kind, Path: path, Text: "can't be used", Err: err}
+	return &Problem{err, Outside}
 }
 
-func unreadable(path string, err error) *Problem {
+func unreadable(path string, err error) error {
 	if isOutside(err) {
 		return outside(path, err)
 	}
-	var pe *fs.PathError
-	if errors.As(err, &pe) {
-		err = pe.Err // the path is said already
+	if named, ok := errors.AsType[*fs.PathError](err); ok {
+		err = named.Err
 	}
-	return &Problem{Kind: Unreadable, Path: path, Text: "can't be read", Err: err}
-}
-
-// named adds a file that was named by its own path.
-func (l *lister) named(path string, info os.FileInfo) error {
-	if !info.Mode().IsRegular() {
-		return &Problem{Kind: Unsupported, Path: path, Text: "is neither a file nor a folder"}
-	}
-	explicit, known := l.explicit[path]
-	l.explicit[path] = true
-	if known && !explicit {
-		return nil
-	}
-	l.files = append(l.files, l.found(path, info))
-	return nil
-}
-
-// hit adds a file that a folder or a pattern holds.
-func (l *lister) hit(path string) {
-	if _, known := l.explicit[path]; !known {
-		l.explicit[path] = false
-		l.files = append(l.files, l.found(path, nil))
-	}
-}
-
-func (l *lister) folder(path, entry string) error {
-	w := walker{ctx: l.ctx, roots: l.roots}
-	if err := w.tree(path, nil); err != nil {
-		return err
-	}
-	for _, f := range w.files {
-		l.hit(f)
-	}
-	return l.among(w, &Problem{Kind: NoMatch, Path: entry, Text: "the folder holds no files (hidden ones don't count)"})
-}
-
-// among says what is wrong with a folder or a pattern in which no file was found.
-func (l *lister) among(w walker, none error) error {
-	l.add(w.astray)
-	if len(w.files) > 0 {
-		return nil
-	}
-	return cmp.Or(w.first, none)
-}
-
-// fragments asks for the size and time of every file, several at once.
-func (l *lister) fragments(threads int) ([]*pb.Fragment, error) {
-	if len(l.files) > MaxFragments {
-		return nil, &Problem{Kind: Unsupported, Path: l.files[0].path, Text: fmt.Sprintf("the source holds %d files, more than %d", len(l.files), MaxFragments)}
-	}
-	for _, f := range l.files {
-		if !utf8.ValidString(f.path) {
-			return nil, &Problem{Kind: Unsupported, Path: strconv.Quote(f.path), Text: "the name is not UTF-8 text: rename the file, or leave it out"}
-		}
-	}
-	out := make([]*pb.Fragment, len(l.files))
-	err := each(l.ctx, len(l.files), threads, func(i int) error {
-		f := l.files[i]
-		if f.info == nil {
-			info, err := l.roots.Stat(f.path)
-			if err != nil {
-				return unreadable(f.path, err)
-			}
-			f.info = info
-		}
-		out[i] = fileFragment(f.path, f.info)
-		out[i].Name = f.given
-		return nil
-	})
-	return out, err
-}
-
-func fileFragment(path string, info os.FileInfo) *pb.Fragment {
-	return &pb.Fragment{
-		Path: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
-		Unit: pb.Unit_UNIT_BYTES, Extent: max(info.Size(), 1), Records: -1,
-	}
-}
-
-// each calls f for 0 to n-1 on several threads, each with a run of neighbours
-// at a time, and returns the error of the smallest index that was tried.
-func each(ctx context.Context, n, threads int, f func(i int) error) error {
-	return eachRun(ctx, n, 64, threads, f)
-}
-
-// eachOne is each for calls that are long.
-func eachOne(ctx context.Context, n, threads int, f func(i int) error) error {
-	return eachRun(ctx, n, 1, threads, f)
-}
-
-func eachRun(ctx context.Context, n, run, threads int, f func(i int) error) error {
-	var g errgroup.Group
-	g.SetLimit(max(threads, 1))
-	errs := make([]error, (n+run-1)/run)
-	for k := range errs {
-		if ctx.Err() != nil {
-			break
-		}
-		g.Go(func() error {
-			for i := k * run; i < min(n, (k+1)*run); i++ {
-				if errs[k] = f(i); errs[k] != nil {
-					return errs[k]
-				}
-			}
-			return nil
-		})
-	}
-	if g.Wait() == nil {
-		return ctx.Err()
-	}
-	for _, err := range errs {
-		if err != nil {
-			return err
-		}
-	}
-	return nil
+	return Problemf("%s: can't be read: %w", path, err)
 }
 
 // pathHint adds advice for a missing path that uses the syntax of a shell or of GNU parallel.

@@ -83,7 +83,7 @@ func TestListProblems(t *testing.T) {
 	}
 	for entry, want := range map[string]ProblemKind{
 		"missing.csv": NoMatch, "*.json": NoMatch, "nothere/**/*.csv": NoMatch, "full": NoMatch,
-		"[": Malformed, "a.csv/b": NoMatch, "": Malformed, "dangling": Unreadable, "/dev/null": Unsupported,
+		"[": Invalid, "a.csv/b": NoMatch, "": Invalid, "dangling": Invalid, "/dev/null": Invalid,
 		strings.Repeat("x", 5000): NoMatch,
 	} {
 		_, err := listed(t, entry)
@@ -112,7 +112,7 @@ func TestListUnreadable(t *testing.T) {
 	for _, entry := range []string{"closed", ".", "**/*.csv"} {
 		_, err := listed(t, entry)
 		var p *Problem
-		if !errors.As(err, &p) || p.Kind != Unreadable || !strings.Contains(err.Error(), "closed") {
+		if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), "closed") {
 			t.Errorf("%s: got %v", entry, err)
 		}
 	}

@@ -2,6 +2,7 @@ package source
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"os"
 	"strings"
@@ -30,8 +31,7 @@ type Reader struct {
 	options   Options
 }
 
-// NewReader makes a reader of a source by its plan (whose fragments and stages
-// it doesn't need).
+// NewReader returns a reader for a source. It ignores the plan's fragments and stages.
 func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	r := &Reader{
 		format: plan.GetFormat(), mixed: plan.GetMixed(), csv: plan.GetCsv(), columns: plan.GetColumns(),
@@ -45,7 +45,7 @@ func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
 	return r
 }
 
-// Input is the input of a step that reads the splits.
+// Input returns the input of a step that reads the splits.
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	return processor.Input{
 		Format: r.format, Csv: r.csv, Columns: r.columns, Documents: r.documents, Mixed: r.mixed,
@@ -53,12 +53,9 @@ func (r *Reader) Input(splits []*pb.Split) processor.Input {
 	}
 }
 
-// Parts makes the parts of splits, in their order; nothing is opened yet. Text
-// knows where it starts: see format.Open.
-//
-// A file that isn't what was planned is a *processor.Failure of class
-// INPUT_GONE, when it is opened or at its end; one whose content is broken is
-// FATAL.
+// Parts returns one part for each split, without opening any. A file that has changed since planning
+// gives a failure of class INPUT_GONE, when it is opened or at its end. Broken content gives one of
+// class FATAL.
 func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
 	parts := make([]processor.Part, len(splits))
 	same := &layout{columns: r.columns, several: len(splits) > 1}
@@ -99,7 +96,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	return p
 }
 
-// splitBytes is about how many bytes a split reads.
+// splitBytes estimates how many bytes a split reads.
 func splitBytes(s *pb.Split) int64 {
 	f := s.GetSource()
 	n := s.GetTo() - s.GetFrom()
@@ -112,8 +109,7 @@ func splitBytes(s *pb.Split) int64 {
 	return min(n, f.GetSizeBytes())
 }
 
-// check compares a fragment's file with what was planned: nil, or the failure
-// INPUT_GONE.
+// check returns a failure of class INPUT_GONE if a file has changed since planning.
 func check(f *pb.Fragment, o Options) error {
 	file, err := openChecked(f, o)
 	if err != nil {
@@ -122,8 +118,7 @@ func check(f *pb.Fragment, o Options) error {
 	return file.Close()
 }
 
-// columnsOf are the columns of a CSV file that has others than the source; nil for
-// all that have the same.
+// columnsOf returns the columns of a CSV file with a header of its own; nil for other files.
 func (r *Reader) columnsOf(f *pb.Fragment) []*pb.Column {
 	if f.GetHeader() == 0 || int(f.GetHeader()) > len(r.headers) {
 		return nil
@@ -158,4 +153,25 @@ func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 		return r.openNumbered(ctx, s)
 	}
 	return r.openText(ctx, s)
+}
+
+// OpenTable returns a table's file as it is now, as an input of one part. It fails if the file has
+// changed since planning, unless the table is a stream's.
+func OpenTable(t *pb.Table, o Options) (processor.Input, *pb.Fragment, error) {
+	var info os.FileInfo
+	file, err := o.open(t.GetPath())
+	if err == nil {
+		defer file.Close()
+		info, err = file.Stat()
+	}
+	if err == nil && t.ModifiedUnixNanos != nil && t.GetModifiedUnixNanos() != info.ModTime().UnixNano() {
+		err = fmt.Errorf("%s has changed since it was planned: run the job again to read it as it is now", t.GetPath())
+	}
+	if err != nil {
+		return processor.Input{}, nil, processor.InputGone("the table %s: %v", t.GetName(), err)
+	}
+	f := fileFragment(t.GetPath(), t.GetPath(), info)
+	f.Compression = t.GetCompression()
+	plan := &pb.Plan{Format: t.GetFormat(), Csv: t.GetCsv(), Documents: t.GetDocuments(), Columns: t.GetFileColumns()}
+	return NewReader(nil, plan, o).Input([]*pb.Split{{Source: f, To: f.GetExtent()}}), f, nil
 }

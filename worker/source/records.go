@@ -1,6 +1,9 @@
 package source
 
 import (
+	"bufio"
+	"bytes"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -8,6 +11,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
@@ -17,12 +21,11 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// rowsPerBatch is how many rows a record batch read from Parquet has.
+// rowsPerBatch is the size of a record batch that is read from Parquet.
 const rowsPerBatch = 8 << 10
 
-// records reads the rows of a split in a layout, between two looks at whether its
-// file is what was planned. Broken content makes some readers panic: that is the
-// file's fault, and its failure; a panic of who takes the records is not.
+// records reads the rows of a split in a layout. It checks before and after that the file is
+// unchanged.
 func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
@@ -32,51 +35,65 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) process
 			return
 		}
 		defer in.Close()
+		from, to := span(s)
 		var invalid error
-		stopped, taking := false, false
-		err = protect(&taking, func() error {
-			return r.rows(ctx, in, s, func(b arrow.RecordBatch) bool {
+		stopped, yielding := false, false
+		err = protect(&yielding, func() error {
+			return r.rows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
+				first, end := max(from-at, 0), min(to-at, b.NumRows())
+				if first > end || first == end && b.NumRows() > 0 {
+					return at < to
+				}
+				if end-first < b.NumRows() {
+					b = b.NewSlice(first, end)
+					defer b.Release()
+				}
 				if b, invalid = same.lay(ctx, b); invalid != nil {
 					return false
 				}
 				defer b.Release()
-				taking = true
-				stopped = !yield(b, nil)
-				taking = false
-				return !stopped
+				yielding = true
+				stopped, yielding = !yield(b, nil), false
+				return !stopped && at+end < to && ctx.Err() == nil
 			})
 		})
 		if stopped {
 			return
 		}
-		if err == nil {
-			err = invalid
+		if err = cmp.Or(err, invalid); err != nil {
+			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formatName(r.format), err)
 		}
-		if changed := verify(in, f); changed != nil {
-			err = changed
-		} else if err != nil {
-			err = brokenFile(f, r.format, err)
-		}
-		if err != nil {
+		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
 			yield(nil, err)
 		}
 	}
 }
 
-// rows yields the records of a split as its file has them.
-func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(arrow.RecordBatch) bool) error {
+// rows yields the record batches that may overlap a split, each with the number of its first row.
+func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	switch {
 	case r.format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
 	case s.GetSource().GetUnit() == pb.Unit_UNIT_ROWS:
-		return arrowRows(ctx, in, s, yield)
+		return arrowRows(in, s, yield)
 	}
-	return arrowStream(ctx, s, r.options, yield)
+	rows, stream, err := openArrow(s.GetSource(), r.options)
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	defer rows.Release()
+	for at := int64(0); ctx.Err() == nil && rows.Next() && yield(at, rows.RecordBatch()); {
+		at += rows.RecordBatch().NumRows()
+	}
+	return rows.Err()
 }
 
-func protect(taking *bool, f func() error) (err error) {
+// protect turns a panic of f into an error, since broken files make Arrow's readers panic. A panic
+// of the consumer, while *yielding is true, stays one.
+func protect(yielding *bool, f func() error) (err error) {
 	defer func() {
-		if *taking {
+		if *yielding {
 			return
 		}
 		if p := recover(); p != nil {
@@ -86,17 +103,9 @@ func protect(taking *bool, f func() error) (err error) {
 	return f()
 }
 
-func brokenFile(f *pb.Fragment, as pb.Format, err error) error {
-	if err == context.Canceled || err == context.DeadlineExceeded {
-		return err
-	}
-	return processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), FormatName(as), err)
-}
-
 func section(f File, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
 
-// openParquet opens a Parquet file. What Arrow may have noted there of its types is not
-// looked at: DuckDB doesn't, either.
+// openParquet opens a Parquet file. Like DuckDB, it ignores the types that Arrow has noted there.
 func openParquet(in File, f *pb.Fragment) (*file.Reader, error) {
 	pf, err := file.NewParquetReader(section(in, f.GetSizeBytes()))
 	if err == nil {
@@ -105,18 +114,22 @@ func openParquet(in File, f *pb.Fragment) (*file.Reader, error) {
 	return pf, err
 }
 
-func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(arrow.RecordBatch) bool) error {
+func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	pf, err := openParquet(in, s.GetSource())
 	if err != nil {
 		return err
 	}
-	groups, skip := rowGroups(pf, s)
-	rest := min(s.GetTo(), pf.NumRows()) - s.GetFrom()
-	if len(groups) == 0 || rest <= 0 {
-		return nil
+	var groups []int // that overlap the split
+	skip, end := s.GetFrom(), min(s.GetTo(), pf.NumRows())
+	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
+		if at += pf.MetaData().RowGroup(i).NumRows(); at > s.GetFrom() {
+			groups = append(groups, i)
+		} else {
+			skip = s.GetFrom() - at
+		}
 	}
 	fr, err := pqarrow.NewFileReader(pf, pqarrow.ArrowReadProperties{BatchSize: rowsPerBatch}, memory.DefaultAllocator)
-	if err != nil {
+	if err != nil || len(groups) == 0 {
 		return err
 	}
 	rows, err := fr.GetRecordReader(ctx, nil, groups)
@@ -129,128 +142,45 @@ func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(arrow.Rec
 			return err
 		}
 	}
-	read := func() (arrow.RecordBatch, error) {
+	for at := s.GetFrom(); at < end; {
 		b, err := rows.Read()
-		if err != nil {
-			return nil, err
+		if err == io.EOF {
+			return fmt.Errorf("%d rows are missing at its end", end-at)
+		} else if err != nil {
+			return err
 		}
 		columns := make([]arrow.Array, b.NumCols())
 		for i, column := range b.Columns() {
 			columns[i] = array.MakeFromData(withoutGaps(column.Data()))
 		}
-		return array.NewRecordBatch(b.Schema(), columns, b.NumRows()), nil
-	}
-	return take(ctx, read, rest, yield)
-}
-
-// rowGroups are those that a split touches, and how many rows of the first lie
-// before it.
-func rowGroups(pf *file.Reader, s *pb.Split) (groups []int, skip int64) {
-	at := int64(0)
-	for i := range pf.NumRowGroups() {
-		n := pf.MetaData().RowGroup(i).NumRows()
-		if at < s.GetTo() && at+n > s.GetFrom() {
-			if len(groups) == 0 {
-				skip = s.GetFrom() - at
-			}
-			groups = append(groups, i)
+		if !yield(at, array.NewRecordBatch(b.Schema(), columns, b.NumRows())) {
+			break
 		}
-		at += n
-	}
-	return groups, skip
-}
-
-// take yields the first rest rows that read reads.
-func take(ctx context.Context, read func() (arrow.RecordBatch, error), rest int64, yield func(arrow.RecordBatch) bool) error {
-	for rest > 0 {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		b, err := read()
-		if err == io.EOF {
-			return fmt.Errorf("%d rows are missing at its end", rest)
-		}
-		if err != nil {
-			return err
-		}
-		if !slice(b, 0, min(rest, b.NumRows()), yield) {
-			return nil
-		}
-		rest -= b.NumRows()
+		at += b.NumRows()
 	}
 	return nil
 }
 
-// slice yields rows [from, to) of a batch.
-func slice(b arrow.RecordBatch, from, to int64, yield func(arrow.RecordBatch) bool) bool {
-	if from == 0 && to == b.NumRows() {
-		return yield(b)
-	}
-	part := b.NewSlice(from, to)
-	defer part.Release()
-	return yield(part)
-}
-
-func arrowStream(ctx context.Context, s *pb.Split, o Options, yield func(arrow.RecordBatch) bool) error {
-	rows, in, err := openArrow(s.GetSource(), o)
-	if err != nil {
-		return err
-	}
-	defer in.Close()
-	defer rows.Release()
-	from, to := span(s)
-	for at := int64(0); at < to && rows.Next(); {
-		if err := ctx.Err(); err != nil {
-			return err
-		}
-		b := rows.RecordBatch()
-		first, end := max(from-at, 0), min(to-at, b.NumRows())
-		if at += b.NumRows(); first > end || first == end && b.NumRows() > 0 {
-			continue
-		}
-		if !slice(b, first, end, yield) {
-			return nil
-		}
-	}
-	return rows.Err()
-}
-
-func arrowRows(ctx context.Context, in File, s *pb.Split, yield func(arrow.RecordBatch) bool) error {
-	size := s.GetSource().GetSizeBytes()
-	fr, err := format.ReadArrowFile(section(in, size))
-	if err != nil {
-		return err
-	}
-	defer fr.Close()
-	counts, err := arrowCounts(in, size, fr.NumRecords())
+func arrowRows(in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	fr, counts, err := format.ReadArrowFile(section(in, s.GetSource().GetSizeBytes()))
 	if err != nil {
 		return err
 	}
 	at := int64(0)
 	for i, n := range counts {
-		from, to := max(s.GetFrom()-at, 0), min(s.GetTo()-at, n)
-		at += n
-		if from >= to {
+		if at += n; n == 0 || at <= s.GetFrom() {
 			continue
 		}
-		if err := ctx.Err(); err != nil {
-			return err
-		}
 		b, err := fr.RecordBatchAt(i)
-		if err != nil {
+		if err != nil || !yield(at-n, b) {
 			return err
-		}
-		more := slice(b, from, to, yield)
-		b.Release()
-		if !more {
-			return nil
 		}
 	}
 	return nil
 }
 
-// withoutGaps mends lists that DuckDB has written of arrays of a fixed size: it names the places
-// of values in those that are NULL, too, and Arrow's reader counts them, though there are none.
+// withoutGaps repairs the lists that DuckDB writes for arrays of a fixed size. Arrow's reader counts
+// elements for NULL arrays, although the file has none.
 func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 	children := make([]arrow.ArrayData, len(d.Children()))
 	for i, child := range d.Children() {
@@ -271,4 +201,23 @@ func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
 		}
 	}
 	return array.NewData(d.DataType(), d.Len(), buffers, children, d.NullN(), d.Offset())
+}
+
+// openArrow opens a whole file as an Arrow stream. The file format is a stream, too, between its magic
+// bytes and its footer.
+func openArrow(f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
+	in, err := openCompressed(f, o)
+	if err != nil {
+		return nil, nil, err
+	}
+	buffered := bufio.NewReaderSize(in, 64<<10)
+	if start, _ := buffered.Peek(8); bytes.HasPrefix(start, []byte("ARROW1")) {
+		buffered.Discard(8)
+	}
+	r, err := format.ReadArrowStream(buffered)
+	if err != nil {
+		in.Close()
+		return nil, nil, err
+	}
+	return r, in, nil
 }

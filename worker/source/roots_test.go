@@ -118,7 +118,7 @@ func TestReadOutsideOfRoots(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := fileFragment(path, info)
+		f := fileFragment(path, path, info)
 		splits := wholes([]*pb.Fragment{f})
 		for _, format := range []pb.Format{pb.Format_FORMAT_LINES, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW} {
 			part := NewReader(&pb.Source{}, &pb.Plan{Format: format}, o).Parts(splits)[0]

@@ -33,7 +33,7 @@ func sniffed(t *testing.T, src *pb.Source, contents ...string) (string, error) {
 	for _, c := range s.Columns {
 		names = append(names, c.Name)
 	}
-	return strings.TrimSpace(FormatName(s.Format) + " " + strings.Join(names, ",")), nil
+	return strings.TrimSpace(formatName(s.Format) + " " + strings.Join(names, ",")), nil
 }
 
 func TestSniff(t *testing.T) {
@@ -89,7 +89,7 @@ func TestSniffConflicts(t *testing.T) {
 		if !errors.As(err, &p) || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), contents[0]) {
 			t.Errorf("%q: got %v", want, err)
 		}
-		if p != nil && p.Kind == Conflict && !strings.Contains(err.Error(), contents[2]) {
+		if strings.HasSuffix(want, "but") && !strings.Contains(err.Error(), contents[2]) {
 			t.Errorf("%v: the other file isn't named", err)
 		}
 	}
@@ -285,7 +285,7 @@ func TestTruncatedParquet(t *testing.T) {
 	path := write(t, filepath.Join(t.TempDir(), "x.parquet"), string(data[:len(data)/2]))
 	_, _, err = plan(t, files(path))
 	var p *Problem
-	if !errors.As(err, &p) || p.Kind != Malformed || !strings.Contains(err.Error(), path) {
+	if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), path) {
 		t.Fatalf("got %v", err)
 	}
 }

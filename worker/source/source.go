@@ -1,17 +1,18 @@
-// Package source turns what a job names as its source into fragments, and
-// splits of fragments into records: it lists files, finds out how they are
-// written, finds where they may be cut, and reads splits. What is cut, when
-// and for whom is decided elsewhere, and so is what becomes of the records;
-// the types of columns are the SQL engine's to guess.
+// Package source lists the files of a job's source, finds their formats, and reads parts of
+// them. The coordinator decides where batches end, and package reader what the text means.
 package source
 
 import (
+	"cmp"
+	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"path/filepath"
 	"runtime"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -20,21 +21,19 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// A File is an opened input. *os.File is one.
+// A File is an opened input.
 type File = roots.File
 
-// Options says how a source is reached.
+// Options say how a source's files are reached.
 type Options struct {
-	// Roots are the door through which every file is listed and opened; all
-	// files when nil.
+	// Roots list and open the files; nil allows all.
 	Roots *roots.Roots
-	// Uploads are the files that the job's client has uploaded. If any of them are
-	// input, they are the whole source, and Roots are not asked.
+	// Uploads are the files that the job's client has uploaded. If any of them are input, they
+	// replace Roots.
 	Uploads *uploads.Files
-	// Note takes what the job's user is to know of its files, a sentence each; nil for
-	// nobody.
+	// Note takes a sentence for the job's user. It may be nil.
 	Note func(sentence string)
-	// Threads that may work at once; as many as there are cores when 0.
+	// Threads may work at once; one for each core if 0.
 	Threads int
 	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
 	AnyText bool
@@ -43,8 +42,8 @@ type Options struct {
 	Job    uint64
 }
 
-// below is an entry of a source as a path: relative ones start from the folder that
-// the source gives, or the worker's own.
+// below returns the path of a source's entry. A relative entry starts from the source's folder, or
+// else from the working directory.
 func below(src *pb.Source, entry string) string {
 	if src.GetFolder() == "" || filepath.IsAbs(entry) || entry == "" {
 		return entry
@@ -56,22 +55,13 @@ func below(src *pb.Source, entry string) string {
 	return strings.TrimSuffix(folder, "/") + "/" + strings.TrimPrefix(entry, "./")
 }
 
-// escapeMeta makes a path that stands for itself where a pattern is read.
-func escapeMeta(path string) string {
-	var escaped strings.Builder
-	for _, c := range path {
-		if strings.ContainsRune(`*?[]{}\`, c) {
-			escaped.WriteByte('\\')
-		}
-		escaped.WriteRune(c)
-	}
-	return escaped.String()
-}
+// escapeMeta quotes the characters that have a meaning in patterns.
+var escapeMeta = strings.NewReplacer(`*`, `\*`, `?`, `\?`, `[`, `\[`, `]`, `\]`, `{`, `\{`, `}`, `\}`, `\`, `\\`).Replace
 
-// uploaded says that the source is files that the job's client has uploaded.
+// uploaded reports whether the source's files were uploaded.
 func (o Options) uploaded() bool { return len(o.Uploads.Inputs()) > 0 }
 
-// Path is where a file of the source lies for who opens it by itself.
+// Path returns the local path of a source's file, for code that opens the file itself.
 func (o Options) Path(path string) (string, error) {
 	switch {
 	case o.uploaded():
@@ -93,71 +83,59 @@ func (o Options) open(path string) (File, error) {
 	return o.Roots.OpenAt(path)
 }
 
-func (o Options) threads() int {
-	if o.Threads > 0 {
-		return o.Threads
-	}
-	return runtime.GOMAXPROCS(0)
-}
-
-// Problem is what is wrong with a source, so that its user can mend it.
+// Problem is a fault of a source that its user can correct.
 type Problem struct {
-	// Kind says what sort of thing is wrong.
+	error
 	Kind ProblemKind
-	// Path is the file, folder or pattern it is about.
-	Path string
-	// Other is the second file of a conflict.
-	Other string
-	// Text says what is wrong, without the path.
-	Text string
-	// Err is the cause, where there is one.
-	Err error
 }
 
-// ProblemKind is a sort of problem.
+// ProblemKind tells the problems apart that depend on the worker.
 type ProblemKind int
 
 // The kinds of problems.
 const (
-	// NoMatch is a pattern or path that names nothing here; another worker may
-	// see more.
-	NoMatch ProblemKind = iota
-	// Outside is a path that this worker does not serve; another may.
+	// Invalid is a file that can't be read, or that doesn't fit the others.
+	Invalid ProblemKind = iota
+	// NoMatch is a pattern or path that names nothing on this worker.
+	NoMatch
+	// Outside is a path that this worker does not serve.
 	Outside
-	// Unreadable is a file or folder that can't be opened or read.
-	Unreadable
-	// Conflict is two files that can't be of one source.
-	Conflict
-	// Malformed is a file whose content isn't what it claims to be.
-	Malformed
-	// Unsupported is an input of a sort that can't be read.
-	Unsupported
 )
 
-// Elsewhere says that another worker, which sees other files, may not have the
-// problem.
-func (p *Problem) Elsewhere() bool {
-	return p.Kind == NoMatch || p.Kind == Outside || errors.Is(p.Err, fs.ErrNotExist)
+// Problemf returns a problem of the kind Invalid.
+func Problemf(format string, args ...any) error {
+	return &Problem{fmt.Errorf(format, args...), Invalid}
 }
 
-// Error is a sentence that names what it is about.
-func (p *Problem) Error() string {
-	if p.Kind == Outside {
-		return p.Err.Error() // which names the path
-	}
-	if p.Err != nil {
-		return fmt.Sprintf("%s: %s: %v", p.Path, p.Text, p.Err)
-	}
-	return fmt.Sprintf("%s: %s", p.Path, p.Text)
-}
+// Elsewhere reports whether a worker that sees other files may not have the problem.
+func (p *Problem) Elsewhere() bool { return p.Kind != Invalid || errors.Is(p, fs.ErrNotExist) }
 
-// Unwrap is the cause.
-func (p *Problem) Unwrap() error { return p.Err }
+// Unwrap returns the cause.
+func (p *Problem) Unwrap() error { return p.error }
 
-// MaxRecordBytes is the longest record that a source may have.
+// MaxRecordBytes returns the length of the longest record that a source may have.
 func MaxRecordBytes(src *pb.Source) int64 {
 	if src != nil && src.MaxRecordBytes != nil {
 		return src.GetMaxRecordBytes()
 	}
 	return api.DefaultRecordBytes
+}
+
+// each calls f for 0 to n-1 on several threads. It stops after an error, and returns that of the
+// smallest index.
+func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
+	var next atomic.Int64
+	var threads sync.WaitGroup
+	errs := make([]error, n)
+	for range min(n, cmp.Or(o.Threads, runtime.GOMAXPROCS(0))) {
+		threads.Go(func() {
+			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
+				if errs[i] = f(i); errs[i] != nil {
+					next.Store(int64(n))
+				}
+			}
+		})
+	}
+	threads.Wait()
+	return cmp.Or(cmp.Or(errs...), ctx.Err())
 }

@@ -60,13 +60,13 @@ func WholeLines(text []byte) []byte {
 	return text[:end+1]
 }
 
-// Spread picks up to n fragments to look at: the first, the last, the largest,
-// and some between; none of the empty ones.
+// Spread picks about n fragments for a sample: the first, the last, the largest, and some between. It
+// omits empty files.
 func Spread(fragments []*pb.Fragment, n int) []int {
 	var full []int
 	largest := -1
 	for i, f := range fragments {
-		if f.GetUnit() == pb.Unit_UNIT_BYTES && f.GetSizeBytes() == 0 {
+		if !hasContent(f) {
 			continue
 		}
 		full = append(full, i)

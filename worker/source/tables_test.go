@@ -13,6 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 )
 
 // arrowFile is an Arrow file of rows that are given as JSON.
@@ -74,8 +75,11 @@ func TestTablesAreUnited(t *testing.T) {
 		write(t, filepath.Join(dir, "b.arrow"), arrowFile(t, `[{"S":"y","N":2,"e":"z"}]`, field("e", text), field("S", arrow.BinaryTypes.LargeString), field("N", arrow.PrimitiveTypes.Int8))),
 		write(t, filepath.Join(dir, "c.arrow.gz"), string(compressions[".gz"](arrowFile(t, `[{"n":3,"more":true}]`, field("n", number), field("more", arrow.FixedWidthTypes.Boolean))))),
 	)
-	if _, s := planned(t, src); len(s.Notes) != 1 || !strings.Contains(s.Notes[0], `"n" is BIGINT in `+src.Files[0]+", and TINYINT in "+src.Files[1]) {
-		t.Errorf("the notes are %q", s.Notes)
+	var notes []string
+	fragments, _ := List(t.Context(), src, Options{})
+	Sniff(t.Context(), src, fragments, Options{Note: func(note string) { notes = append(notes, note) }})
+	if len(notes) != 1 || !strings.Contains(notes[0], `"n" is BIGINT in `+src.Files[0]+", and TINYINT in "+src.Files[1]) {
+		t.Errorf("the notes are %q", notes)
 	}
 	rows, columns := rowsOfAll(t, src)
 	if want := `[{"e":null,"more":null,"n":1,"s":"x"}][{"e":"z","more":null,"n":2,"s":"y"}][{"e":null,"more":true,"n":3,"s":null}]`; rows != want {
@@ -126,15 +130,12 @@ func TestArrowIsCountedByItsHeaders(t *testing.T) {
 	}
 	data := numbers(t, false, sizes...)
 	in := &countedFile{Reader: strings.NewReader(data)}
-	counts, err := arrowCounts(in, int64(len(data)), batches)
+	_, counts, err := format.ReadArrowFile(section(in, int64(len(data))))
 	if err != nil || len(counts) != batches || counts[7] != rows {
 		t.Fatalf("%v, %v", counts, err)
 	}
 	if in.read > batches*1000 {
 		t.Errorf("%d of %d bytes were read", in.read, len(data))
-	}
-	if _, err := arrowCounts(in, int64(len(data)), batches+1); err == nil {
-		t.Error("a batch that is not there was counted")
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"slices"
@@ -16,135 +15,101 @@ import (
 	"github.com/millrace/millrace/worker/roots"
 )
 
-// walker gathers the files below a folder, or those that a pattern matches.
+// walker finds the files below a folder, or those that a pattern matches.
 type walker struct {
 	ctx   context.Context
 	roots *roots.Roots
 	files []string
-	astray
+	// links has an error for each link that leads out of the data roots. Any user can make such
+	// a link, so it must not fail the jobs of others.
+	links []error
 }
 
-// astray are the links that lead out of the folders that are served. Whoever may write
-// there can make one: it is left out, and harms no other's job.
-type astray struct {
-	links int
-	first error // what is wrong with the first one
-}
-
-func (a *astray) add(more astray) {
-	a.links += more.links
-	a.first = cmp.Or(a.first, more.first)
-}
-
-// trail is the folders that lead to one, to know when a link leads back.
+// trail is the folders above a path. It detects links that lead back.
 type trail struct {
 	info os.FileInfo
 	up   *trail
 }
 
 func (t *trail) holds(info os.FileInfo) bool {
-	for ; t != nil; t = t.up {
-		if os.SameFile(t.info, info) {
-			return true
-		}
-	}
-	return false
-}
-
-// enter reads a folder's entries, sorted by name; none when its trail holds it
-// already.
-func (w *walker) enter(path string, up *trail) ([]os.DirEntry, *trail, error) {
-	if err := w.ctx.Err(); err != nil {
-		return nil, nil, err
-	}
-	info, err := w.roots.Stat(path)
-	if err != nil {
-		return nil, nil, unreadable(path, err)
-	}
-	if up.holds(info) {
-		return nil, up, nil
-	}
-	entries, err := w.roots.ReadDir(path)
-	if err != nil {
-		return nil, nil, unreadable(path, err)
-	}
-	return entries, &trail{info, up}, nil
-}
-
-// kind of an entry: a file, a folder, or nothing to be read. Links are
-// followed; one that only leads to itself is nothing.
-func (w *walker) kind(path string, e os.DirEntry) (file, folder bool, err error) {
-	mode := e.Type()
-	if mode&fs.ModeSymlink != 0 {
-		info, err := w.roots.Stat(path)
-		if errors.Is(err, syscall.ELOOP) {
-			return false, false, nil
-		}
-		if isOutside(err) {
-			w.add(astray{1, unreadable(path, err)})
-			return false, false, nil
-		}
-		if err != nil {
-			return false, false, unreadable(path, err)
-		}
-		mode = info.Mode()
-	}
-	return mode.IsRegular(), mode.IsDir(), nil
+	return t != nil && (os.SameFile(t.info, info) || t.up.holds(info))
 }
 
 func hidden(name string) bool { return name[0] == '.' || name[0] == '_' }
 
-// tree adds every file below a folder.
-func (w *walker) tree(path string, up *trail) error {
-	entries, here, err := w.enter(path, up)
-	if err != nil {
-		return err
-	}
-	for _, e := range entries {
-		if hidden(e.Name()) {
-			continue
-		}
-		if err := w.leaf(filepath.Join(path, e.Name()), e, here); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// leaf adds a file, or all that a folder holds.
-func (w *walker) leaf(path string, e os.DirEntry, here *trail) error {
-	file, folder, err := w.kind(path, e)
-	switch {
-	case err != nil:
-		return err
-	case file:
-		w.files = append(w.files, path)
-	case folder:
-		return w.tree(path, here)
-	}
-	return nil
-}
-
-// hasMeta says that a path can be read as a pattern.
+// hasMeta reports whether a path can be read as a pattern.
 func hasMeta(path string) bool { return strings.ContainsAny(path, `*?[{\`) }
 
-// pattern adds the files that a pattern matches; a folder that it matches
-// stands for all files in it, as it would on a shell's command line.
-func (l *lister) pattern(entry, pattern string) error {
+// pattern adds the files that a pattern matches. As in a shell, a folder that matches stands for
+// all its files.
+func (w *walker) pattern(entry, pattern string) error {
 	if !doublestar.ValidatePattern(pattern) {
-		return &Problem{Kind: Malformed, Path: entry, Text: "no such file, and not a pattern: check its brackets and braces"}
+		return Problemf("%s: no such file, and not a pattern: check its brackets and braces", entry)
 	}
-	w := walker{ctx: l.ctx, roots: l.roots}
 	for _, p := range braces(pattern) {
-		if err := w.glob(p); err != nil {
+		root, err := "/", error(nil)
+		if !filepath.IsAbs(p) {
+			root, err = filepath.Abs(".")
+		}
+		parts := slices.DeleteFunc(strings.Split(p, "/"), func(s string) bool { return s == "" || s == "." })
+		if err == nil {
+			err = w.match(root, slices.CompactFunc(parts, func(a, b string) bool { return a == "**" && b == "**" }), nil)
+		}
+		if err != nil {
 			return err
 		}
 	}
 	slices.SortFunc(w.files, byFolder)
-	for _, f := range slices.Compact(w.files) {
-		l.hit(f)
+	w.files = slices.Compact(w.files)
+	return nil
+}
+
+// match adds the files below path that the parts of a pattern match. Without parts, it adds path
+// itself or all files below it. Up is nil until a wildcard has matched.
+func (w *walker) match(path string, parts []string, up *trail) error {
+	matched, literal := up != nil, false
+	for len(parts) > 0 && !hasMeta(parts[0]) { // without a look at these folders, which may lie above the data roots
+		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
 	}
-	return l.among(w, &Problem{Kind: NoMatch, Path: entry, Text: "no file matches" + pathHint(entry)})
+	switch info, err := w.roots.Stat(path); {
+	case matched && isOutside(err):
+		w.links = append(w.links, unreadable(path, err))
+	case matched && errors.Is(err, syscall.ELOOP), literal && missing(err):
+	case err != nil:
+		return unreadable(path, err)
+	case info.Mode().IsRegular() && len(parts) == 0:
+		w.files = append(w.files, path)
+	case info.IsDir() && !up.holds(info):
+		return w.matchEntries(path, parts, &trail{info, up})
+	}
+	return nil
+}
+
+// matchEntries is match for a folder, which is the last one of the trail.
+func (w *walker) matchEntries(folder string, parts []string, here *trail) error {
+	entries, err := w.roots.ReadDir(folder)
+	if err != nil {
+		return unreadable(folder, err)
+	}
+	part, rest := "**", parts
+	if len(parts) > 0 {
+		part, rest = parts[0], parts[1:]
+	}
+	if part == "**" && len(rest) > 0 { // it matches no folder, or this one and any below
+		err, rest = w.match(folder, rest, here.up), parts
+	}
+	for _, e := range entries {
+		switch name := e.Name(); {
+		case err != nil:
+			return err
+		case hidden(name) && part[0] != name[0], part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case !e.Type().IsRegular():
+			err = w.match(filepath.Join(folder, name), rest, here)
+		case len(rest) == 0:
+			w.files = append(w.files, filepath.Join(folder, name))
+		}
+	}
+	return cmp.Or(err, w.ctx.Err())
 }
 
 // byFolder orders paths as a walk meets them.
@@ -164,92 +129,8 @@ func byFolder(a, b string) int {
 	return len(a) - len(b)
 }
 
-// glob adds what one pattern, without braces around slashes, matches.
-func (w *walker) glob(pattern string) error {
-	root, rest := ".", pattern
-	if filepath.IsAbs(pattern) {
-		root, rest = "/", strings.TrimLeft(pattern, "/")
-	}
-	root, err := filepath.Abs(root)
-	if err != nil {
-		return err
-	}
-	parts := slices.DeleteFunc(strings.Split(rest, "/"), func(s string) bool { return s == "" || s == "." })
-	parts = slices.CompactFunc(parts, func(a, b string) bool { return a == "**" && b == "**" })
-	return w.match(root, parts, nil)
-}
-
-// match adds the files below path that the parts of a pattern match.
-func (w *walker) match(path string, parts []string, up *trail) error {
-	if len(parts) > 0 && !hasMeta(parts[0]) {
-		return w.step(filepath.Join(path, parts[0]), parts[1:], up != nil)
-	}
-	entries, here, err := w.enter(path, up)
-	if err != nil {
-		return err
-	}
-	if parts[0] == "**" && len(parts) > 1 {
-		if err := w.match(path, parts[1:], up); err != nil {
-			return err
-		}
-	}
-	for _, e := range entries {
-		if err := w.matchEntry(path, e, parts, here); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// step follows a part without wildcards, whether or not it is there. Only the
-// last of several is looked at: those around a root are not to be seen. Found says that it
-// lies in a folder that a wildcard has matched.
-func (w *walker) step(path string, parts []string, found bool) error {
-	if len(parts) > 0 && !hasMeta(parts[0]) {
-		return w.step(filepath.Join(path, parts[0]), parts[1:], found)
-	}
-	info, err := w.roots.Stat(path)
-	switch {
-	case found && isOutside(err):
-		w.add(astray{1, unreadable(path, err)})
-	case err != nil && missing(err):
-		return nil
-	case err != nil:
-		return unreadable(path, err)
-	case len(parts) == 0 && info.Mode().IsRegular():
-		w.files = append(w.files, path)
-	case len(parts) == 0 && info.IsDir():
-		return w.tree(path, nil)
-	case info.IsDir():
-		return w.match(path, parts, nil)
-	}
-	return nil
-}
-
-func (w *walker) matchEntry(dir string, e os.DirEntry, parts []string, here *trail) error {
-	name, path := e.Name(), filepath.Join(dir, e.Name())
-	if hidden(name) && parts[0][0] != name[0] {
-		return nil
-	}
-	if parts[0] != "**" {
-		if ok, _ := doublestar.Match(parts[0], name); !ok {
-			return nil
-		}
-	}
-	if len(parts) == 1 {
-		return w.leaf(path, e, here)
-	}
-	if _, folder, err := w.kind(path, e); err != nil || !folder {
-		return err
-	}
-	if parts[0] == "**" {
-		return w.match(path, parts, here)
-	}
-	return w.match(path, parts[1:], here)
-}
-
-// braces expands the alternatives of a pattern where any of them crosses
-// folders; doublestar matches the others.
+// braces expands the alternatives of a pattern if any of them has a slash. Doublestar matches the
+// others.
 func braces(pattern string) []string {
 	if !crossing(pattern) {
 		return []string{pattern}
@@ -281,7 +162,7 @@ func braces(pattern string) []string {
 	return out
 }
 
-// crossing says that a pattern has a slash inside braces.
+// crossing reports whether a pattern has a slash inside braces.
 func crossing(pattern string) bool {
 	depth := 0
 	for i := range len(pattern) {

@@ -11,11 +11,11 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/uploads"
 )
 
-// Engine is what all queries of a worker share: instances of DuckDB, which go
-// from planning to the batches and from stage to stage of a job, since one takes
-// longer to start than a small query to run. It may be used from several goroutines.
+// Engine holds the DuckDB instances of a worker. They pass from planning to batches and from stage to
+// stage, since starting one takes longer than a small query. It is safe for use by several goroutines.
 type Engine struct {
 	opts Options
 
@@ -28,17 +28,16 @@ type Engine struct {
 	rest   *time.Timer
 }
 
-// spare gives an instance that isn't locked, once it has started.
+// spare waits for an unlocked instance to start.
 type spare func() (*duckdb.DB, error)
 
-// maxSpares is how many instances are kept that aren't locked: one for
-// planning, and one that starts meanwhile.
+// maxSpares is how many unlocked instances are kept: one for planning, and one that starts meanwhile.
 const maxSpares = 2
 
 // NewEngine makes an engine without an instance.
 func NewEngine(o Options) *Engine { return &Engine{opts: o} }
 
-// Warm starts an instance in the background, for the first who wants one.
+// Warm starts an instance in the background.
 func (e *Engine) Warm() {
 	opened := sync.OnceValues(duckdb.Open)
 	go opened()
@@ -54,10 +53,9 @@ func (e *Engine) Planner() (*Planner, error) {
 	return &Planner{db: db, engine: e}, nil
 }
 
-// Step makes a step of a query over the table `batch`. Its Run may be called from
-// several goroutines. What a query may do is checked while planning; here it can read
-// its batch, and nothing else of the machine.
-func (e *Engine) Step(step *pb.SqlStep) processor.Step {
+// Step returns the step for a query over the table `batch`. Its Run may be called from several
+// goroutines. Uploaded returns the job's uploads, and may be nil.
+func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.Files) processor.Step {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	e.steps++
@@ -66,7 +64,7 @@ func (e *Engine) Step(step *pb.SqlStep) processor.Step {
 	}
 	return &query{
 		sql: exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult()), before: step.GetBefore(),
-		columns: step.GetColumns(), members: step.GetMembers(), tables: step.GetTables(), engine: e,
+		columns: step.GetColumns(), members: step.GetMembers(), tables: step.GetTables(), uploads: uploaded, engine: e,
 	}
 }
 
@@ -87,7 +85,7 @@ func (e *Engine) Close() error {
 	return err
 }
 
-// takeSpare gives the spare instance that was kept last, or a new one.
+// takeSpare returns the latest spare instance, or a new one.
 func (e *Engine) takeSpare() (*duckdb.DB, error) {
 	next := spare(duckdb.Open)
 	e.lock.Lock()
@@ -114,35 +112,18 @@ func (e *Engine) keepSpare(spare spare) {
 	}
 }
 
-// get is an idle instance that serves the kind and the attempt's size, or a new
-// one.
-func (e *Engine) get(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
-	if i := e.take(k, a); i != nil {
-		return i, nil
-	}
-	var err error
-	if a.Threads > 1 {
-		err = e.clearIdle()
-	}
-	var i *instance
-	if err == nil {
+// get returns an idle instance that serves the kind and the attempt, or a new one.
+func (e *Engine) get(ctx context.Context, k kind, a *processor.Attempt) (i *instance, err error) {
+	if i, err = e.take(k, a); i == nil && err == nil {
 		i, err = e.open(ctx, k, a)
 	}
 	if err != nil {
-		e.drop()
+		e.put(nil)
 	}
 	return i, err
 }
 
-// clearIdle closes what is idle, for its memory: an attempt with several threads
-// may use all that the worker has.
-func (e *Engine) clearIdle() error {
-	e.lock.Lock()
-	defer e.lock.Unlock()
-	return e.closeIdle()
-}
-
-func (e *Engine) take(k kind, a *processor.Attempt) *instance {
+func (e *Engine) take(k kind, a *processor.Attempt) (*instance, error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	e.inUse++
@@ -154,42 +135,40 @@ func (e *Engine) take(k kind, a *processor.Attempt) *instance {
 		}
 	}
 	if found < 0 || len(e.idle) < e.opts.Idle && !e.idle[found].ready(k) {
-		return nil
+		if a.Threads > 1 { // the attempt may use all the worker's memory
+			return nil, e.closeIdle()
+		}
+		return nil, nil
 	}
 	i := e.idle[found]
 	e.idle = slices.Delete(e.idle, found, found+1)
 	i.job = a.JobID
-	return i
+	return i, nil
 }
 
-// put keeps an instance for the next batch, in place of the one that was idle
-// longest if need be.
+// put ends the use of an instance, which is nil if it was closed. It may close the one that was idle
+// longest.
 func (e *Engine) put(i *instance) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	e.inUse--
+	if e.inUse--; i == nil {
+		return
+	}
 	if e.idle = append(e.idle, i); len(e.idle) > max(e.most, e.opts.Idle) {
 		e.idle[0].close()
 		e.idle = slices.Delete(e.idle, 0, 1)
 	}
 }
 
-// drop notes that an instance which was in use is gone.
-func (e *Engine) drop() {
-	e.lock.Lock()
-	defer e.lock.Unlock()
-	e.inUse--
-}
-
-// closeStep notes that a step is closed. With the last one the instances go that have
-// something on the disk, and the others some time later: until then the next job finds them.
+// closeStep notes that a step is closed. After the last one, instances that have spilled are closed at
+// once. The others wait for the next job for restAfter.
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	if e.steps--; e.steps > 0 {
 		return nil
 	}
-	if e.opts.Idle > 0 { // a stream's own engine, to which no other job comes
+	if e.opts.Idle > 0 { // a stream's own engine serves no other job
 		return e.closeIdle()
 	}
 	var err error
@@ -206,7 +185,7 @@ func (e *Engine) closeStep() error {
 	return err
 }
 
-// restAfter is how long instances are kept that no step may need.
+// restAfter is how long instances are kept without a step.
 const restAfter = 5 * time.Second
 
 // sleep closes what is idle, unless there are steps again.

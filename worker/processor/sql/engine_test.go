@@ -45,7 +45,7 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 			t.Fatalf("the planner's instance is gone: %v", err)
 		}
 	}
-	step := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"})
+	step := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
 	runStep(t, step, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n2\n")), "3")
 	if len(e.spares) != 0 || len(e.idle) != 1 {
 		t.Errorf("%d instances are idle", len(e.idle))
@@ -61,10 +61,10 @@ func TestPlannerLeavesItsInstance(t *testing.T) {
 // A job whose own statements have run leaves its instance to nobody.
 func TestTracesOfJobs(t *testing.T) {
 	e := newEngine(t)
-	marks := e.Step(&pb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"})
+	marks := e.Step(&pb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"}, nil)
 	defer marks.Close()
 	runStep(t, marks, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "42")
-	reads := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM duckdb_functions() WHERE function_name = 'secret'"})
+	reads := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM duckdb_functions() WHERE function_name = 'secret'"}, nil)
 	defer reads.Close()
 	runStep(t, reads, "b", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "0")
 }
@@ -72,9 +72,9 @@ func TestTracesOfJobs(t *testing.T) {
 // Instances go from stage to stage, from one sort of input to another, and from job to job.
 func TestInstancesAreOfOneJob(t *testing.T) {
 	e := newEngine(t)
-	text := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"})
+	text := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
 	defer text.Close()
-	empty := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM batch", Columns: columns("n BIGINT")})
+	empty := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM batch", Columns: columns("n BIGINT")}, nil)
 	defer empty.Close()
 	for _, job := range []string{"a", "b"} {
 		for range 2 {

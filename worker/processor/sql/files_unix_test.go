@@ -36,7 +36,7 @@ func TestATablesPathIsNoPattern(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	table := &pb.Table{Name: "t", Path: dir + "/to[k].parquet", Format: pb.Format_FORMAT_PARQUET}
+	table := &pb.Table{Name: "t", Path: dir + "/to[k].parquet", Format: pb.Format_FORMAT_PARQUET, Columns: columns("a INTEGER")}
 	rows, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}, linesInput())
 	wantRows(t, rows, err, "1")
 }

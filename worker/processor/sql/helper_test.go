@@ -85,7 +85,7 @@ func newAttempt(t *testing.T) *attempt {
 }
 
 // newStep makes a step of a query with instances of its own.
-func newStep(s *pb.SqlStep, o Options) (processor.Step, error) { return NewEngine(o).Step(s), nil }
+func newStep(s *pb.SqlStep, o Options) (processor.Step, error) { return NewEngine(o).Step(s, nil), nil }
 
 // runQuery runs a query over one batch by a step of its own.
 func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]string, error) {
@@ -96,7 +96,7 @@ func runQuery(t *testing.T, a *attempt, query string, in processor.Input) ([]str
 // runSQL is runQuery for a step that reads files anywhere.
 func runSQL(t *testing.T, a *attempt, s *pb.SqlStep, in processor.Input) ([]string, error) {
 	t.Helper()
-	step, err := newStep(s, Options{TempDir: t.TempDir(), Folders: []string{"/"}})
+	step, err := newStep(s, Options{TempDir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}

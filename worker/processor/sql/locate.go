@@ -3,7 +3,6 @@ package sql
 import (
 	"context"
 	"errors"
-	"iter"
 	"slices"
 	"strings"
 
@@ -25,7 +24,7 @@ func (r *run) locate(ctx context.Context, err error) error {
 		return err
 	}
 	quiet := *r.a
-	quiet.Read = nil
+	quiet.Read = func(int64, int64) {}
 	s := &search{run: &run{q: r.q, a: &quiet, in: r.in, out: discard{}, columns: r.columns}, request: r.request}
 	if s.with(ctx, kind{}, func(i *instance) error { return s.scan(ctx, i) }) != nil || s.found == nil {
 		return err
@@ -57,7 +56,7 @@ func (s *search) scan(ctx context.Context, i *instance) error {
 }
 
 // bisect finds the first row of a failed batch that fails alone.
-func (s *search) bisect(ctx context.Context, i *instance, batch placedBatch) error {
+func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatch) error {
 	from, to := int64(0), batch.NumRows()
 	for to-from > 1 {
 		middle := (from + to) / 2
@@ -71,7 +70,7 @@ func (s *search) bisect(ctx context.Context, i *instance, batch placedBatch) err
 		}
 	}
 	failure, err := s.try(ctx, i, batch, from, to)
-	if file, offset := batch.Place(int(from)); failure != nil && offset >= 0 {
+	if file, offset := batch.(processor.Placed).Place(int(from)); failure != nil && offset >= 0 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n")
 		bad := &processor.BadRecord{File: file, Offset: offset, Record: format.RowText(batch, int(from)), Reason: reason}
 		s.found, failure.Detail.BadRecords = failure, []*pb.BadRecord{format.Told(bad)}
@@ -101,53 +100,15 @@ func (s *search) try(ctx context.Context, i *instance, batch arrow.RecordBatch, 
 	return nil, err
 }
 
-// placedBatch is a record batch whose rows know their places.
-type placedBatch interface {
-	arrow.RecordBatch
-	processor.Placed
-}
-
 // batches reads the input again, without the records that the reader finds bad.
-func (s *search) batches(ctx context.Context) iter.Seq2[placedBatch, error] {
+func (s *search) batches(ctx context.Context) processor.Records {
 	if s.request == nil {
-		return s.rowBatches(ctx)
+		return s.parts(ctx)
 	}
 	request := *s.request
 	request.Skip, request.Count = func(*processor.BadRecord) error { return nil }, nil
-	return func(yield func(placedBatch, error) bool) {
-		for batch, err := range format.Read(ctx, s.in, request) {
-			if placed, _ := batch.(placedBatch); !yield(placed, err) {
-				return
-			}
-		}
-	}
+	return format.Read(ctx, s.in, request)
 }
-
-// rowBatches reads Parquet or Arrow files again.
-func (s *search) rowBatches(ctx context.Context) iter.Seq2[placedBatch, error] {
-	return func(yield func(placedBatch, error) bool) {
-		for _, part := range s.in.Parts {
-			one, row := &run{a: s.a, in: s.in, columns: s.columns}, part.Offset
-			one.in.Parts = []processor.Part{part}
-			for batch, err := range one.parts(ctx) {
-				if !yield(fileRows{batch, part.Name, row}, err) || err != nil {
-					return
-				}
-				row += batch.NumRows()
-			}
-		}
-	}
-}
-
-// fileRows are consecutive rows of a file.
-type fileRows struct {
-	arrow.RecordBatch
-	file  string
-	first int64
-}
-
-// Place returns a row's file and its number there.
-func (f fileRows) Place(row int) (string, int64) { return f.file, f.first + int64(row) }
 
 // discard is an output that keeps nothing.
 type discard struct{}

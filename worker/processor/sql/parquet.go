@@ -8,17 +8,21 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// parquet runs the query over rows of Parquet files, which DuckDB reads by
-// their paths. Whether they are still what was planned is checked before and after.
+// parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
+// before and after that the files are unchanged.
 func (r *run) parquet(ctx context.Context) error {
-	query, err := r.union(r.virtual())
+	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
+		return r.records(ctx) // the files' column hides DuckDB's
+	}
+	query, err := parquetQuery(r.in, r.columns)
 	if err != nil {
 		return err
 	}
-	err = r.with(ctx, kind{files: true, folder: r.in.Folder}, func(i *instance) error {
+	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder)}, func(i *instance) error {
 		if err := i.define(ctx, query); err != nil {
 			return err
 		}
@@ -28,7 +32,7 @@ func (r *run) parquet(ctx context.Context) error {
 		if changed := part.Check(); changed != nil {
 			return changed
 		}
-		r.read(part.ToRow-part.FromRow, part.Bytes)
+		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
 	}
 	return err
 }
@@ -36,69 +40,65 @@ func (r *run) parquet(ctx context.Context) error {
 // rowNumber is DuckDB's name for the number of a row in its file.
 const rowNumber = "file_row_number"
 
-// misnumbered says that parts of files are to be read that have a column of that name: by
-// it DuckDB would tell their rows.
-func (r *run) misnumbered() bool {
-	named := func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), rowNumber) }
-	return slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && slices.ContainsFunc(r.in.Columns, named)
-}
-
-// union is a query for the rows of all parts, in source order. Neighbouring
-// whole files are read as one list. The virtual columns are those that follow
-// from where a file lies: filename, and what folders are named after.
-func (r *run) union(virtual []string) (string, error) {
-	var selects []string
-	for parts := r.in.Parts; len(parts) > 0; {
-		n := 1
-		for parts[0].Whole && n < len(parts) && parts[n].Whole {
-			n++
+// parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
+// are read as one list.
+func parquetQuery(in processor.Input, columns []*pb.Column) (string, error) {
+	var selects, paths []string
+	for i, part := range in.Parts {
+		path, err := part.Name, part.Check() // DuckDB would block on a pipe
+		if err == nil && part.Path != nil {
+			path, err = part.Path()
 		}
-		next, err := r.files(parts[:n], virtual)
 		if err != nil {
 			return "", err
 		}
-		selects = append(selects, next)
-		parts = parts[n:]
+		if paths = append(paths, path); !part.Whole || i+1 == len(in.Parts) || !in.Parts[i+1].Whole {
+			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths)), nil
+		}
 	}
 	return strings.Join(selects, " UNION ALL "), nil
 }
 
-// files is a query for the rows of whole files, or of one part.
-func (r *run) files(parts []processor.Part, virtual []string) (string, error) {
-	paths := make([]string, len(parts))
-	for i, part := range parts {
-		if err := part.Check(); err != nil { // DuckDB would block on a pipe
-			return "", err
-		}
-		paths[i] = part.Name
-		if part.Path != nil {
-			var err error
-			if paths[i], err = part.Path(); err != nil {
-				return "", err
-			}
-		}
-	}
+// selectFiles returns a query for whole files, or for one part of a file.
+func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string) string {
 	var list, schema []string
-	for _, c := range r.columns {
-		name := duckdb.QuoteName(c.GetName())
-		if slices.Contains(virtual, c.GetName()) {
-			list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", virtualValue(c.GetName(), parts), c.GetType(), name))
-			continue
+	for _, c := range columns {
+		value := duckdb.QuoteName(c.GetName())
+		if fromPath(in, c) {
+			var values []string
+			for _, part := range parts {
+				values = append(values, PathValue(part, c.GetName()))
+			}
+			value = fmt.Sprintf("([%s])[CAST(file_index AS BIGINT) + 1]", strings.Join(values, ", "))
+		} else {
+			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
-		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %[1]s", name, c.GetType()))
-		schema = append(schema, schemaEntry(c))
+		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
 	options, where := "hive_partitioning = false", ""
-	if r.in.Mixed {
+	if in.Mixed { // each file's values are cast, and missing columns are NULL
 		options += ", schema = MAP {" + strings.Join(schema, ", ") + "}"
 	}
 	if !parts[0].Whole {
 		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)
 	}
-	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where), nil
+	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where)
 }
 
-// pathList is a list of files as DuckDB reads them, none of them a pattern.
+// fromPath reports whether a column is filename or a folder's column, which the files don't hold.
+func fromPath(in processor.Input, c *pb.Column) bool {
+	return len(in.Columns) > 0 && format.Find(in.Columns, c.GetName()) == nil
+}
+
+// PathValue returns a part's value of filename or of a folder's column, as a SQL literal.
+func PathValue(part processor.Part, column string) string {
+	if value, ok := format.PlaceValue(part, column); ok {
+		return duckdb.QuoteString(value)
+	}
+	return "NULL"
+}
+
+// pathList returns a SQL list of files, in which no path is a pattern.
 func pathList(paths []string) string {
 	quoted := make([]string, len(paths))
 	for i, path := range paths {
@@ -108,10 +108,3 @@ func pathList(paths []string) string {
 }
 
 var literally = strings.NewReplacer("[", "[[]", "*", "[*]", "?", "[?]")
-
-// schemaEntry has each file's values of a column cast to its type, and NULL
-// where a file has none.
-func schemaEntry(c *pb.Column) string {
-	name := duckdb.QuoteString(c.GetName())
-	return fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", name, duckdb.QuoteString(c.GetType()))
-}

@@ -10,13 +10,12 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Planner answers what a plan needs to know of DuckDB, with one instance for
-// all questions. It is used by one goroutine at a time. What it refuses is a
-// *processor.Failure of class FATAL.
+// Planner answers the questions of planning with one DuckDB instance, for one goroutine at a time. Its
+// refusals are failures of class FATAL.
 type Planner struct {
 	db     *duckdb.DB
 	engine *Engine  // that takes the instance over; nil for none
-	known  []string // what is to be done to forget tables
+	drops  []string // the statements that remove its tables
 }
 
 // OpenPlanner starts a planner with an instance of its own.
@@ -27,7 +26,7 @@ func OpenPlanner() (*Planner, error) {
 
 // Close ends the planner.
 func (p *Planner) Close() error {
-	if p.engine == nil || len(p.known) > 0 && p.db.Exec(context.Background(), strings.Join(p.known, "; ")) != nil {
+	if p.engine == nil || len(p.drops) > 0 && p.db.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
 		return p.db.Close()
 	}
 	p.engine.keepSpare(func() (*duckdb.DB, error) { return p.db, nil })
@@ -39,8 +38,7 @@ func (p *Planner) SetTimeZone(name string) error {
 	return p.db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name))
 }
 
-// Rows answers a query of our own with rows of text; it is what the derivation
-// of stages asks its questions with.
+// Rows returns the rows of a trusted query as text.
 func (p *Planner) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
 	return p.db.Rows(ctx, query, args...)
 }
@@ -48,8 +46,8 @@ func (p *Planner) Rows(ctx context.Context, query string, args ...string) ([][]s
 // NoType is the type of a column without a value.
 const NoType = `"NULL"`
 
-// Unite gives the columns of several tables together by their names, in types that
-// the values of all fit, as UNION ALL BY NAME does.
+// Unite matches the columns of several tables by name, and finds types for all their values, as UNION
+// ALL BY NAME does.
 func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Column, error) {
 	selects, valued := make([]string, len(tables)), map[string]bool{}
 	for i, columns := range tables {
@@ -66,11 +64,14 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 			c.Type = "VARCHAR"
 		}
 	}
-	return columns, refused(err)
+	if err != nil {
+		return nil, processor.Fatal("%s", strings.TrimSpace(strings.Split(err.Error(), "\nLINE 1: ")[0]))
+	}
+	return columns, nil
 }
 
-// DescribeParquet tells the columns that Parquet files make together: those of
-// the first, or of all where they are united by name.
+// DescribeParquet returns the columns of the first Parquet file, or those of all files if byName is
+// set.
 func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {
 	columns, err := p.db.Describe(ctx, fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
 	if err != nil {
@@ -82,14 +83,4 @@ func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bo
 		}
 	}
 	return columns, nil
-}
-
-// refused makes a failure of DuckDB's refusal to plan something; errors of
-// other kinds stay what they are.
-func refused(err error) error {
-	kind, ok := duckdb.KindOf(err)
-	if !ok || kind == duckdb.KindInterrupt || kind == duckdb.KindInternal {
-		return err
-	}
-	return processor.Fatal("%s", strings.TrimSpace(strings.Split(err.Error(), "\nLINE 1: ")[0]))
 }

@@ -3,9 +3,13 @@ package sql
 import (
 	"context"
 	"fmt"
+	"regexp"
+	"slices"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -14,39 +18,67 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// parts streams the records of all parts that hold Arrow records, and counts them.
+// parts streams and counts the Arrow records of all parts. The batches are processor.Placed.
 func (r *run) parts(ctx context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		virtual := r.virtual()
+		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *pb.Column) bool { return !fromPath(r.in, c) })
 		for _, part := range r.in.Parts {
+			row := part.Offset
 			for batch, err := range part.Records(ctx) {
 				if err != nil {
 					yield(nil, err)
 					return
 				}
-				r.read(batch.NumRows(), 0)
-				placed := located(batch, part, virtual)
-				more := yield(placed, nil)
-				placed.Release()
-				if !more {
+				r.a.Read(batch.NumRows(), 0)
+				batch = withPathColumns(batch, part, added)
+				more := yield(fileRows{batch, part.Name, row}, nil)
+				row += batch.NumRows()
+				if batch.Release(); !more {
 					return
 				}
 			}
-			r.read(0, part.Bytes)
+			r.a.Read(0, part.Bytes)
 		}
 	}
 }
 
-// records runs the query over a stream of records. Their columns are cast to the given types,
-// since Arrow lacks some that DuckDB has.
-func (r *run) records(ctx context.Context, columns []*pb.Column, records processor.Records) error {
-	stream, err := duckdb.NewStream(ctx, records)
+// fileRows are consecutive rows of a file.
+type fileRows struct {
+	arrow.RecordBatch
+	file  string
+	first int64
+}
+
+// Place returns a row's file and its number there.
+func (f fileRows) Place(row int) (string, int64) { return f.file, f.first + int64(row) }
+
+// withPathColumns adds filename and folders' columns to a part's records. The caller releases the result.
+func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*pb.Column) arrow.RecordBatch {
+	if len(added) == 0 {
+		batch.Retain()
+		return batch
+	}
+	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	for _, c := range added {
+		value, ok := format.PlaceValue(part, c.GetName())
+		values := array.NewStringBuilder(memory.DefaultAllocator)
+		values.AppendValues(slices.Repeat([]string{value}, int(batch.NumRows())), slices.Repeat([]bool{ok}, int(batch.NumRows())))
+		fields, columns = append(fields, arrow.Field{Name: c.GetName(), Type: values.Type(), Nullable: true}), append(columns, values.NewArray())
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
+}
+
+// records runs the query over Arrow records. Their columns are cast to the step's types, since
+// Arrow lacks some that DuckDB has.
+func (r *run) records(ctx context.Context) error {
+	stream, err := duckdb.NewStream(ctx, r.parts(ctx))
 	if err != nil {
 		return err
 	}
 	if stream.Schema() == nil {
 		return r.empty(ctx)
 	}
+	columns := r.columns
 	if len(columns) == 0 {
 		columns = columnsOf(stream.Schema())
 	}
@@ -82,21 +114,16 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 	if once {
 		return r.query(ctx, i)
 	}
-	if err := i.store(ctx, "AS "+r.narrow(ctx, i, v).sql()); err != nil {
-		return err
-	}
-	if err := r.query(ctx, i); err != nil {
-		return err
-	}
-	return i.clear(ctx)
+	return r.overTable(ctx, i, "AS "+r.narrow(ctx, i, v).sql())
 }
 
-// exported is a query that answers in types that Arrow has: a VARIANT becomes
-// its text, as in what DuckDB writes to files.
+var quotedName = regexp.MustCompile(`"[^"]*"`)
+
+// exported returns a query whose columns with a VARIANT are text, since Arrow lacks that type.
 func exported(query string, result []*pb.Column) string {
 	var texts []string
 	for _, c := range result {
-		if strings.Contains(unquoted(c.GetType()), "VARIANT") {
+		if strings.Contains(quotedName.ReplaceAllString(c.GetType(), ""), "VARIANT") {
 			texts = append(texts, fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s", duckdb.QuoteName(c.GetName())))
 		}
 	}
@@ -106,17 +133,8 @@ func exported(query string, result []*pb.Column) string {
 	return fmt.Sprintf("SELECT * REPLACE (%s) FROM (%s\n)", strings.Join(texts, ", "), query)
 }
 
-// unquoted is a type without the names of its fields that are quoted.
-func unquoted(t string) string {
-	parts := strings.Split(t, `"`)
-	for i := 1; i < len(parts); i += 2 {
-		parts[i] = ""
-	}
-	return strings.Join(parts, "")
-}
-
-// readsOnce says whether the query reads its batch once at most. Statements that
-// run first may read it, too, and a recursive query again and again.
+// readsOnce reports whether the query reads its batch at most once. Statements that run first may read
+// it too, and a recursive query reads it repeatedly.
 func (q *query) readsOnce(i *instance) (bool, error) {
 	if len(q.before) > 0 || strings.Contains(strings.ToLower(q.sql), "recursive") {
 		return false, nil
@@ -125,7 +143,7 @@ func (q *query) readsOnce(i *instance) (bool, error) {
 	return reads < 2, err
 }
 
-// columnsOf are the columns of records that a query has made, with the types that Arrow lacks.
+// columnsOf returns the columns of a query's records. Only HUGEINT, which Arrow lacks, has a type.
 func columnsOf(schema *arrow.Schema) []*pb.Column {
 	var columns []*pb.Column
 	for i, name := range format.Distinct(schema) {

@@ -4,6 +4,7 @@
 package sql
 
 import (
+	"cmp"
 	"context"
 	"strings"
 
@@ -14,34 +15,30 @@ import (
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/roots"
+	"github.com/millrace/millrace/worker/uploads"
 )
 
-// Options are what a step needs beside the query.
+// Options configure an Engine.
 type Options struct {
-	// TempDir is the stage's folder: instances outlive attempts, so what they
-	// spill lies here, not in an attempt's own folder. Queries can't spill when
-	// it is empty.
+	// TempDir is where instances spill, which outlive attempts. They can't if it is empty.
 	TempDir string
-	// MaxTempBytes bounds what each instance spills; no bound of its own when
-	// 0.
+	// MaxTempBytes limits what each instance spills; no limit if 0.
 	MaxTempBytes int64
-	// Idle is how many instances are kept while nobody uses them, though fewer were ever in
-	// use at one time: queries that run in turns find their own again.
+	// Idle is how many idle instances are kept at least, so that queries that run in turns each
+	// keep their own.
 	Idle int
-	// Folders are those in which queries over Parquet may read, as far as the
-	// parse tree lets them: what a worker serves anyhow. None when empty.
-	Folders []string
-	// Roots open the input files that the step reads without DuckDB; nil allows every file.
+	// Roots hold the tables and the Parquet files that queries may read; nil allows every file.
 	Roots *roots.Roots
 }
 
 // query is a stage's query.
 type query struct {
 	sql     string
-	before  []string     // statements that run first
-	columns []*pb.Column // of the table `batch`
-	members []string     // see SqlStep
-	tables  []*pb.Table  // beside the batch
+	before  []string                             // statements that run first
+	columns []*pb.Column                         // of the table `batch`
+	members []string                             // see SqlStep
+	tables  []*pb.Table                          // beside the batch
+	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
 }
 
@@ -72,74 +69,76 @@ type run struct {
 	written int64           // rows that went to out
 }
 
-// batch brings the batch's records to an instance by the way that suits their
-// format, and runs the query.
+// batch runs the query in the way that suits the input's format.
 func (r *run) batch(ctx context.Context) error {
-	if len(r.in.Parts) == 0 {
+	switch {
+	case len(r.in.Parts) == 0:
 		return r.empty(ctx)
-	}
-	switch r.in.Format {
-	case pb.Format_FORMAT_CSV, pb.Format_FORMAT_JSON, pb.Format_FORMAT_LINES:
-		return r.text(ctx)
-	case pb.Format_FORMAT_PARQUET:
-		if r.misnumbered() {
-			return r.records(ctx, r.columns, r.parts(ctx))
-		}
+	case r.in.Format == pb.Format_FORMAT_PARQUET:
 		return r.parquet(ctx)
-	case pb.Format_FORMAT_ARROW:
-		return r.records(ctx, r.columns, r.parts(ctx))
+	case r.in.Format == pb.Format_FORMAT_ARROW:
+		return r.records(ctx)
 	}
-	return processor.Fatal("SQL can't read the format %s", r.in.Format)
+	return r.text(ctx)
 }
 
-// empty runs the query over no records at all: an aggregate over nothing has an
-// answer too.
+// empty runs the query over no records, since an aggregate has an answer even then. If the columns
+// are unknown, a query over a micro-batch has no answer. One over the whole input, which has
+// statements that run before it, gets a placeholder column.
 func (r *run) empty(ctx context.Context) error {
-	if len(r.columns) == 0 {
-		return r.nothing(ctx)
-	}
-	return r.with(ctx, kind{}, func(i *instance) error {
-		if err := i.store(ctx, "("+duckdb.ColumnList(r.columns)+")"); err != nil {
-			return err
-		}
-		if err := r.query(ctx, i); err != nil {
-			return err
-		}
-		return i.clear(ctx)
-	})
-}
-
-// nothing runs the query over no records of unknown columns. A micro-batch has no answer then. A
-// query over the whole input has statements that run before it, and gets a placeholder column.
-func (r *run) nothing(ctx context.Context) error {
-	if len(r.q.before) == 0 {
+	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
+	if len(r.columns) == 0 && len(r.q.before) == 0 {
 		return nil
 	}
-	r.columns = []*pb.Column{{Name: "json", Type: "JSON"}}
-	if err := r.empty(ctx); err != nil {
+	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
+	if err != nil && len(r.columns) == 0 {
 		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
 	}
-	return nil
+	return err
 }
 
-// with lends an instance of a kind to use. An instance that failed is not used
-// again: the next starts from a clean one.
+// overTable stores the table `batch`, runs the query, and frees the table's memory.
+func (r *run) overTable(ctx context.Context, i *instance, definition string) error {
+	if err := i.create(ctx, "TABLE", definition); err != nil {
+		return err
+	}
+	if err := r.query(ctx, i); err != nil {
+		return err
+	}
+	i.sort = ""
+	return i.db.Exec(ctx, "DROP TABLE batch")
+}
+
+// with calls use with an instance of a kind that has the query's tables. An instance that fails is
+// closed, so that the next batch starts clean.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
-	k.beside = paths(r.q.tables)
+	var uploaded *uploads.Files
+	if len(r.q.tables) > 0 && r.q.uploads != nil {
+		uploaded = r.q.uploads(ctx)
+	}
+	for _, t := range r.q.tables {
+		if t.GetFormat() == pb.Format_FORMAT_PARQUET {
+			k.folders = append(k.folders, r.q.engine.folders(uploaded.Table(t.GetPath()).Folder())...)
+		}
+	}
 	i, err := r.q.engine.get(ctx, k, r.a)
 	if err != nil {
 		return err
 	}
-	if err = i.load(ctx, r.a, r.q.tables); err == nil {
+	for _, t := range r.q.tables {
+		if err == nil {
+			err = r.load(ctx, i, t, uploaded.Table(t.GetPath()))
+		}
+	}
+	if err == nil {
 		err = use(i)
 	}
 	if err != nil {
 		i.close()
-		r.q.engine.drop()
-		return err
+		i = nil
 	}
 	r.q.engine.put(i)
-	return nil
+	return err
 }
 
 // query runs the query and writes its answer. An empty batch goes first, for the columns.
@@ -183,14 +182,7 @@ func (r *run) write(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// writeError is an error of the output, which is none of DuckDB's.
+// writeError is an error of the output, and not of DuckDB.
 type writeError struct{ error }
 
 func (e writeError) Unwrap() error { return e.error }
-
-// read counts input.
-func (r *run) read(records, bytes int64) {
-	if r.a.Read != nil {
-		r.a.Read(records, bytes)
-	}
-}

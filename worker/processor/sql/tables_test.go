@@ -15,7 +15,7 @@ import (
 func TestAStreamReloadsItsTables(t *testing.T) {
 	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("k VARCHAR", "n BIGINT")
 	table := &pb.Table{Name: "t", Path: path, Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Header: new(true)}, Columns: cols, FileColumns: cols}
-	step := NewEngine(Options{}).Step(&pb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*pb.Table{table}})
+	step := NewEngine(Options{}).Step(&pb.SqlStep{Query: "SELECT line || k || n FROM batch, t", Columns: format.LineColumns()[:1], Tables: []*pb.Table{table}}, nil)
 	defer step.Close()
 	// Each version has another size, so the test does not depend on the clock.
 	for _, version := range []struct{ text, want, logged string }{

@@ -16,7 +16,7 @@ import (
 // text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
 func (r *run) text(ctx context.Context) error {
 	request := format.Request{
-		Columns: r.columns, Members: r.q.members, TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.read,
+		Columns: r.columns, Members: r.q.members, TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read,
 	}
 	r.request = &request
 	decoder, err := request.Decoder(r.in)

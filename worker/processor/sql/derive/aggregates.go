@@ -5,8 +5,7 @@ import (
 	"strings"
 )
 
-// part is a column that a partial carries for aggregates: what each batch
-// computes, and what makes one of several.
+// part is a column of a partial, for aggregates.
 type part struct {
 	name string
 	// partial is an expression over the input.
@@ -32,20 +31,19 @@ type aggregate struct {
 
 func (a *aggregate) name() string { return strings.ToLower(text(a.node, "function_name")) }
 
-// call is the SQL of a function of the aggregate's arguments, with its filter.
+// call returns the SQL for a function of some arguments, with the aggregate's filter.
 func (a *aggregate) call(function, args string) string {
 	return fmt.Sprintf("%s(%s)%s", function, args, a.filter)
 }
 
-// combinable are aggregates that combine by themselves.
+// combinable are the aggregates that also combine their own results.
 var combinable = map[string]bool{
 	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true,
 	"bit_xor": true, "product": true, "any_value": true,
 }
 
-// moments are the aggregates of count, mean and squared deviations, each as
-// what it makes of the struct %[1]s of n, m and s, and as the name that DuckDB
-// gives it in errors.
+// moments are the aggregates of count, mean and squared deviations. Each has a formula over the struct
+// %[1]s of n, m and s, and its name in DuckDB's errors.
 var moments = map[string]moment{
 	"var_samp":    {varSamp, "VARSAMP"},
 	"variance":    {varSamp, "VARSAMP"},
@@ -63,15 +61,14 @@ const (
 
 type moment struct{ value, name string }
 
-// distinctable are aggregates that may be asked of distinct values, whatever
-// the order in which these come.
+// distinctable are the aggregates whose value over distinct values doesn't depend on their order.
 var distinctable = map[string]bool{
 	"count": true, "sum": true, "avg": true, "mean": true, "median": true, "bit_xor": true, "product": true,
 	"var_samp": true, "variance": true, "var_pop": true, "stddev": true, "stddev_samp": true, "stddev_pop": true,
 	"count_if": true, "fsum": true, "kahan_sum": true, "sumkahan": true, "favg": true,
 }
 
-// idempotent are aggregates that don't care how often a value comes.
+// idempotent are the aggregates that ignore repeated values.
 var idempotent = map[string]bool{
 	"min": true, "max": true, "bool_and": true, "bool_or": true, "bit_and": true, "bit_or": true,
 }
@@ -82,7 +79,7 @@ type parts struct {
 	seen map[string]*part
 }
 
-// add is the name of the column for a partial expression.
+// add returns the name of the column for a partial expression.
 func (p *parts) add(partial, combine, wire string) string {
 	key := partial + "\x00" + combine
 	if have := p.seen[key]; have != nil {
@@ -94,7 +91,7 @@ func (p *parts) add(partial, combine, wire string) string {
 	return quote(name)
 }
 
-// checkAggregate says why an aggregate can't be taken apart at all.
+// checkAggregate returns why an aggregate can't be split; nil if it may be.
 func checkAggregate(n node) error {
 	name := strings.ToLower(text(n, "function_name"))
 	switch {
@@ -108,16 +105,15 @@ func checkAggregate(n node) error {
 	return nil
 }
 
-// takeApart finds what a batch computes for an aggregate, and how its value is
-// made of that.
+// takeApart adds the partial columns of an aggregate, and sets its final expression.
 func (p *parts) takeApart(a *aggregate) error {
 	name := a.name()
 	one := len(a.args) == 1
 	switch {
 	case name == "count_star" || name == "count" && len(a.args) == 0:
-		p.takeCount(a, "*")
+		a.final = p.countOf(a, "*")
 	case name == "count" && one:
-		p.takeCount(a, a.args[0])
+		a.final = p.countOf(a, a.args[0])
 	case one && (name == "count_if" || name == "countif"):
 		// Over no rows it is NULL, as a sum is.
 		a.final = p.add(a.call(name, a.args[0]), "sum(%s)", "DECIMAL(38,0)")
@@ -134,24 +130,20 @@ func (p *parts) takeApart(a *aggregate) error {
 		a.final = p.add(a.call(name, a.args[0]), name+"(%s)", "")
 	case moments[name].name != "" && one:
 		p.takeMoments(a)
-	case extremeBy(name) != "" && len(a.args) == 2:
-		p.takeExtremeBy(a, extremeBy(name))
+	case extremeBy[name] != "" && len(a.args) == 2:
+		p.takeExtremeBy(a, extremeBy[name])
 	default:
 		return unsplittable(name + " needs all records at once")
 	}
 	return nil
 }
 
-func (p *parts) takeCount(a *aggregate, arg string) {
-	a.final = p.countOf(a, arg)
-}
-
 func (p *parts) countOf(a *aggregate, arg string) string {
 	return "coalesce(" + p.add(a.call("count", arg), "sum(%s)", "") + ", 0)"
 }
 
-// sumWire is the type in which a sum of values of a type crosses: sums of 64
-// bits fit into 38 digits, which cost less than text.
+// sumWire returns the type that carries a sum of small integers: 38 digits hold it, and cost less than
+// text. It returns "" for other types.
 func sumWire(kind string) string {
 	switch kind {
 	case "BOOLEAN", "TINYINT", "SMALLINT", "INTEGER", "BIGINT", "UTINYINT", "USMALLINT", "UINTEGER", "UBIGINT":
@@ -160,17 +152,8 @@ func sumWire(kind string) string {
 	return ""
 }
 
-// extremeBy is min or max for an aggregate of the value that goes with the
-// least or the greatest of another.
-func extremeBy(name string) string {
-	switch name {
-	case "arg_min", "argmin", "min_by":
-		return "min"
-	case "arg_max", "argmax", "max_by":
-		return "max"
-	}
-	return ""
-}
+// extremeBy gives min or max for the aggregates that return the value at the extreme of another.
+var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
 
 // takeExtremeBy carries the value and what it goes with. DuckDB leaves out rows
 // in which either is NULL; of equals it keeps the first, and so does the merge.
@@ -200,4 +183,24 @@ func (p *parts) takeMoments(a *aggregate) {
 	value := fmt.Sprintf(formula.value, column)
 	a.final = fmt.Sprintf("CASE WHEN %[1]s.n > 0 THEN CASE WHEN isfinite(%[2]s) OR (%[2]s) IS NULL THEN %[2]s"+
 		" ELSE CAST(error('%[3]s is out of range!') AS DOUBLE) END END", column, value, formula.name)
+}
+
+// takeAverage carries the exact sum and count. Their quotient may differ from DuckDB's in the last
+// digit, since DuckDB divides in the machine's long floats.
+func (p *parts) takeAverage(a *aggregate) error {
+	kind := a.kinds[0]
+	sum, count := p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(kind)), p.countOf(a, a.args[0])
+	var width, scale int
+	switch n, _ := fmt.Sscanf(kind, "DECIMAL(%d,%d)", &width, &scale); {
+	case kind == "FLOAT" || kind == "DOUBLE" || kind == "UHUGEINT":
+		a.final = fmt.Sprintf("%s / %s", sum, count)
+	case n == 2 && scale <= 18: // the sum's digits, divided by the count and the scale
+		a.final = fmt.Sprintf("CAST(CAST(replace(CAST(%s AS VARCHAR), '.', '') AS HUGEINT) AS DOUBLE) / CAST(CAST(%s AS HUGEINT) * 1%s AS DOUBLE)",
+			sum, count, strings.Repeat("0", scale))
+	case sumWire(kind) != "" || kind == "HUGEINT":
+		a.final = fmt.Sprintf("CAST(%s AS DOUBLE) / %s", sum, count)
+	default:
+		return unsplittable("an average of " + kind + " needs all records at once")
+	}
+	return nil
 }

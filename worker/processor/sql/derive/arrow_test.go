@@ -71,7 +71,7 @@ func (w *world) viaArrow(ctx context.Context, d *Derivation) (*answer, error) {
 }
 
 func (w *world) step(ctx context.Context, query string, columns []*pb.Column, parts []*kept) (*kept, error) {
-	step := sql.NewEngine(sql.Options{TempDir: w.t.TempDir()}).Step(&pb.SqlStep{Query: query, Columns: columns})
+	step := sql.NewEngine(sql.Options{TempDir: w.t.TempDir()}).Step(&pb.SqlStep{Query: query, Columns: columns}, nil)
 	defer step.Close()
 	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Columns: columns, MaxRecordBytes: 1 << 20}
 	for _, k := range parts {
@@ -87,7 +87,7 @@ func (w *world) step(ctx context.Context, query string, columns []*pb.Column, pa
 
 func (w *world) mergeStep(ctx context.Context, d *Derivation, parts []*kept) (*answer, error) {
 	query := "SELECT coalesce(CAST(COLUMNS(*) AS VARCHAR), '<NULL>') FROM (" + d.Merge + ")"
-	out, err := w.step(ctx, query, d.MergeColumns, parts)
+	out, err := w.step(ctx, query, d.PartialColumns, parts)
 	if err != nil {
 		return nil, fmt.Errorf("merge over Arrow: %w", err)
 	}

@@ -7,9 +7,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// split makes the stages of a query over input, or says by unsplittable why
-// there can be only one.
-func (d *deriver) split(ctx context.Context, t *tree, whole string, inputs int, result []*pb.Column) (*Derivation, error) {
+// split derives a query over input. It returns an unsplittable if the query must run as one batch.
+func (d *deriver) split(ctx context.Context, t *tree, inputs int, result []*pb.Column) (*Derivation, error) {
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
@@ -17,9 +16,8 @@ func (d *deriver) split(ctx context.Context, t *tree, whole string, inputs int, 
 	if err != nil {
 		return nil, err
 	}
-	notRows := d.rowwise(s.target)
-	if s.root && notRows == nil && len(list(s.target, "modifiers")) == 0 {
-		return d.direct(whole, result, "rows are filtered and projected: each batch is processed independently, in source order"), nil
+	if s.root && d.rowwise(s.target) && len(list(s.target, "modifiers")) == 0 {
+		return &Derivation{Kind: Direct, Reason: "rows are filtered and projected: each batch is processed independently, in source order"}, nil
 	}
 	if names := d.perBatch(); len(names) > 0 {
 		return nil, unsplittable(names[0] + " returns a different value on each call")
@@ -30,42 +28,27 @@ func (d *deriver) split(ctx context.Context, t *tree, whole string, inputs int, 
 			return nil, unsplittable("its SELECT over input can't stand alone")
 		}
 	}
-	var parts *split
-	switch {
-	case notRows == nil:
-		parts, err = d.splitRows(ctx, s, columns)
-	case d.grouped(s.target):
-		parts, err = d.splitGroups(ctx, s, columns)
-	default:
-		err = notRows
+	if err := d.checkSelect(s.target); err != nil {
+		return nil, err
 	}
+	splitSelect := d.splitRows
+	if d.grouped(s.target) {
+		splitSelect = d.splitGroups
+	}
+	parts, err := splitSelect(ctx, s, columns)
 	if err != nil {
 		return nil, err
 	}
-	return d.assemble(ctx, t, s, parts, result)
-}
-
-// assemble puts the merge in the place of what was split, and has DuckDB check
-// all queries against what they are given.
-func (d *deriver) assemble(ctx context.Context, t *tree, s *spot, parts *split, result []*pb.Column) (*Derivation, error) {
 	s.replace(parts.merge)
 	s.forget(t.root())
-	merge, err := d.mergeQuery(ctx, t, parts.columns, result)
-	if err != nil {
-		return nil, err
+	if parts.Merge, err = d.mergeQuery(ctx, t, parts.PartialColumns, result); err == nil && parts.Combine != "" {
+		err = d.verify(ctx, parts.Combine, parts.PartialColumns, parts.PartialColumns)
 	}
-	out := &Derivation{
-		Kind: PartialMerge, Partial: parts.partial, PartialColumns: parts.columns,
-		Combine: parts.combine, Merge: merge, MergeColumns: parts.columns,
-		ResultColumns: result, Reason: parts.reason, PrefixLimit: parts.prefix,
-	}
-	if out.Combine == "" {
-		return out, nil
-	}
-	return out, d.verify(ctx, out.Combine, out.PartialColumns, out.PartialColumns)
+	parts.Kind = PartialMerge
+	return &parts.Derivation, err
 }
 
-// verify sees to it that a query that was made here answers what it should.
+// verify checks that a derived query has the wanted types.
 func (d *deriver) verify(ctx context.Context, query string, over, want []*pb.Column) error {
 	got, err := d.describeText(ctx, query, over)
 	if err != nil {
@@ -77,7 +60,7 @@ func (d *deriver) verify(ctx context.Context, query string, over, want []*pb.Col
 	return nil
 }
 
-// mergeQuery prints the merge; columns whose types it would change are cast.
+// mergeQuery prints the merge, with casts to the result's names and types where they differ.
 func (d *deriver) mergeQuery(ctx context.Context, t *tree, over, result []*pb.Column) (string, error) {
 	query, err := printOne(ctx, d.q, t)
 	if err != nil {

@@ -36,9 +36,7 @@ var systemViews = strings.Fields(`
 	pg_description pg_enum pg_index pg_indexes pg_namespace pg_prepared_statements pg_proc
 	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
-// check refuses what a query may not do, and says how often it reads the two
-// tables. It is the only place that decides this: batches run what was planned,
-// in an instance that can read nothing but the batch.
+// check refuses what a query may not do, and counts how often it reads input and batch.
 func check(v any, others []string) (inputs, batches int, err error) {
 	defined := cteNames(v)
 	for _, name := range others {
@@ -49,13 +47,10 @@ func check(v any, others []string) (inputs, batches int, err error) {
 			return 0, 0, refuse("the name %q is reserved for the input: give the WITH query another name", name)
 		}
 	}
-	walk(v, func(n node) bool {
-		if err == nil {
-			err = checkNode(n, defined)
-		}
+	err = walkUntilError(v, func(n node) error {
 		inputs += count(isTable(n) && tableName(n) == wholeInput)
 		batches += count(isTable(n) && tableName(n) == microBatch)
-		return err == nil
+		return checkNode(n, defined)
 	})
 	return inputs, batches, err
 }
@@ -104,7 +99,7 @@ func checkTable(n node, defined map[string]int) error {
 	return at(n, "there is no table %s: write FROM input to read the job's input, or add the table with --table %s=FILE", quote(name), name)
 }
 
-// at is a refusal with the place of n.
+// at returns a refusal with the position of n.
 func at(n node, format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: number(n["query_location"])}
 }

@@ -17,6 +17,7 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -28,8 +29,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Querier asks DuckDB. Arguments are bound as VARCHAR parameters (`?`), every
-// value comes back as text, NULL as the empty string.
+// Querier runs queries in DuckDB. Arguments are bound as VARCHAR parameters. Values return as text,
+// and NULL as the empty string.
 type Querier interface {
 	Rows(ctx context.Context, query string, args ...string) ([][]string, error)
 }
@@ -49,84 +50,62 @@ const (
 	PartialMerge
 )
 
-// String names the kind.
-func (k Kind) String() string {
-	return [...]string{"one", "direct", "partial+merge"}[k]
-}
-
-// Table is what a query reads by the names input and batch.
+// Table is what a query reads as input or batch.
 type Table struct {
 	// Columns are those that `*` stands for.
 	Columns []*pb.Column
-	// Virtual columns can be named, as DuckDB's filename can, but `*` leaves
-	// them out. Columns of the same names hide them.
+	// Virtual columns, such as filename, can be named, but `*` leaves them out. A column of the
+	// same name hides one.
 	Virtual []*pb.Column
 	// PerFile names the columns that have one value in all records of a file.
 	PerFile []string
-	// Carried says that another query's answer is read, through Carry: batches
-	// have the columns of Carry, of the same names.
-	Carried bool
-	// Others are the names, in lower case, of more tables: Querier knows them, with their
-	// columns, and every batch has all of their rows.
+	// Others are the names of the job's other tables, in lower case. The Querier has their columns.
 	Others []string
-	// Endless says that records come for ever, so that Groups are to be told.
+	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
 }
 
 // Derivation is a query as stages. Its queries read the table `batch`.
 type Derivation struct {
-	// Kind says which of the queries are set.
 	Kind Kind
-	// Virtual are the virtual columns that the query names, in their order.
-	Virtual []*pb.Column
-	// BatchColumns are the columns of `batch` for Partial and Whole: those of
-	// the input, then the virtual ones.
+	// Reason explains the kind in one sentence.
+	Reason string
+	// BatchColumns are the columns of `batch` for Whole and Partial: the input's, and then the
+	// virtual ones that the query names.
 	BatchColumns []*pb.Column
-	// FileCondition is what the query asks of the columns that have one value a
-	// file, in SQL over their names; empty for nothing. Files for which it isn't
-	// true may be left out. It may fail on some values, which says nothing.
-	FileCondition string
+	// Whole is the user's query over one batch: all of the input, or each micro-batch for Direct.
+	Whole string
 	// Before are statements that run before Whole, over the same `batch`.
 	Before []string
-	// Partial runs over each batch of the input (Direct, PartialMerge).
-	Partial string
-	// PartialColumns are what Partial answers. Their types are such that Arrow
-	// carries every value unharmed.
-	PartialColumns []*pb.Column
-	// Combine makes of several neighbouring partials, one after the other, one
-	// partial of the same columns (PartialMerge). It may be applied to any
-	// runs of neighbours, any number of times, in a tree. It is empty where a
-	// mere concatenation does the same.
-	Combine string
-	// Merge makes the answer: of all partials (PartialMerge), or of the whole
-	// input (One). It runs once, also over no rows at all.
-	Merge string
-	// MergeColumns are the columns of Merge's `batch`.
-	MergeColumns []*pb.Column
-	// Whole is the user's query over one batch that is all of the input. It
-	// gives the answer whatever the kind.
-	Whole string
-	// ResultColumns are the columns of the answer. They are nil for a PIVOT whose
-	// columns depend on the data.
+	// ResultColumns are the columns of the answer; nil if they depend on the data.
 	ResultColumns []*pb.Column
-	// PerMicroBatch says that the query reads `batch`: what it answers depends
-	// on where batches begin and end.
-	PerMicroBatch bool
-	// Reason says in a sentence why the query is split so.
-	Reason string
-	// PrefixLimit is set when the first so many rows of the partials, in
-	// source order, are enough for the merge: later batches need not run.
+
+	// Partial runs over each batch of a PartialMerge.
+	Partial string
+	// PartialColumns are the columns of Partial and Combine. Arrow carries their values unchanged.
+	PartialColumns []*pb.Column
+	// Combine makes one partial of several neighbouring ones, any number of times. It is empty if
+	// concatenation does the same.
+	Combine string
+	// Merge makes the answer from all partials. It runs once, also over no rows.
+	Merge string
+	// PrefixLimit is set if that many rows of the partials, in source order, are enough for Merge.
 	PrefixLimit *int64
-	// PerBatch names functions in the query whose values differ from batch to
-	// batch (random and the like).
+
+	// FileCondition is the query's condition on the PerFile columns, in SQL; empty if there is none.
+	// Files for which it isn't true can be skipped. It may fail on some values.
+	FileCondition string
+	// PerMicroBatch means that the query reads `batch`, so that its answer depends on the cut.
+	PerMicroBatch bool
+	// PerBatch names the query's functions whose values differ from batch to batch, such as random.
 	PerBatch []string
-	// Groups are told where the input is endless, and the query can be answered for each
-	// by itself.
+	// Groups is set if the input is a stream, and each group's row depends only on its own records.
 	Groups *Groups
+
+	readsClock bool // the queries contain the time of planning
 }
 
-// Refusal is the error for a query that is wrong in itself: another try would
-// meet it again. Its message is DuckDB's own, or says what to do.
+// Refusal is the error for a query that is wrong in itself, so that a retry can't help.
 type Refusal struct {
 	// Message is what was wrong.
 	Message string
@@ -141,7 +120,7 @@ func refuse(format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
-// shown is the refusal with the line of the query that it is about.
+// shown adds the query's line and a caret to the message.
 func (r *Refusal) shown(query string) *Refusal {
 	if r.Position < 0 || r.Position > len(query) {
 		return r
@@ -156,27 +135,19 @@ func (r *Refusal) shown(query string) *Refusal {
 	}
 }
 
-// deriver is what one derivation knows.
+// deriver holds the state of one derivation.
 type deriver struct {
-	q  Querier
-	in Table
-	// virtual are the virtual columns that the query names.
-	virtual []*pb.Column
-	// columns are those of the input, the virtual ones last, and carried are
-	// those of its batches: the same, or such as Carry makes.
-	columns, carried []*pb.Column
-	// restored is the input's columns out of a batch's; nil where they are the
-	// same.
-	restored node
-	natures  natures
-	// empties are tables without rows, by the query that makes them.
-	empties map[string]node
-	// renamed says that the answer's names are not those that the tree gives.
-	renamed bool
+	q       Querier
+	in      Table
+	virtual []*pb.Column // that the query names
+	columns []*pb.Column // the input's, and then the virtual ones
+	natures natures
+	empties map[string]node // tables without rows, by the query that makes them
+	renamed bool            // the answer's names differ from those that the tree gives
 }
 
-// Derive makes the stages of a user's query over input or batch. A query that
-// may not run, or is wrong in itself, is a *Refusal.
+// Derive splits a user's query over input or batch into stages. It returns a *Refusal for a query that
+// is wrong or not allowed.
 func Derive(ctx context.Context, q Querier, query string, in Table) (*Derivation, error) {
 	d := &deriver{q: q, in: in, empties: map[string]node{}}
 	out, err := d.derive(ctx, query)
@@ -205,13 +176,19 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err := checkSize(t.document); err != nil {
 		return nil, err
 	}
-	if len(d.in.Columns) == 0 {
-		return overUnknown(query, batches > 0), nil
+	if len(d.in.Columns) == 0 && batches > 0 {
+		return &Derivation{Kind: Direct, Whole: query, PerMicroBatch: true, Reason: eachBatch}, nil
+	} else if len(d.in.Columns) == 0 {
+		return asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)"), nil
 	}
 	if err := d.reach(ctx, t); err != nil {
 		return nil, err
 	}
-	if err := d.settle(ctx, t); err != nil {
+	if d.natures, err = lookUp(ctx, d.q, t.document); err != nil {
+		return nil, err
+	}
+	readsClock := anywhere(t.document, isClock)
+	if err := freeze(ctx, d.q, t, d.taken(t.document)); err != nil {
 		return nil, err
 	}
 	condition, err := d.fileCondition(ctx, t.document)
@@ -227,7 +204,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err != nil {
 		return nil, err
 	}
-	out.Virtual, out.BatchColumns, out.FileCondition = d.virtual, d.carried, condition
+	out.BatchColumns, out.FileCondition, out.readsClock = d.columns, condition, readsClock
 	out.PerBatch, out.PerMicroBatch = d.perBatch(), batches > 0
 	return out, nil
 }
@@ -238,9 +215,9 @@ func (d *deriver) stages(ctx context.Context, query string, t *tree, inputs int)
 	result, err := d.describe(ctx, t, d.columns)
 	switch known := wrong == nil && inputs > 0 && len(d.virtual) == 0 && ctx.Err() == nil; {
 	case known && (err != nil || !sameTypes(result, written)):
-		return d.asItStands(query, written), nil
+		return asWritten(query, written, "the query can't be rewritten to run in parallel"), nil
 	case err != nil:
-		return nil, firstError(wrong, err)
+		return nil, cmp.Or(wrong, err)
 	}
 	d.nameAsWritten(result, written)
 	var groups *Groups
@@ -253,57 +230,30 @@ func (d *deriver) stages(ctx context.Context, query string, t *tree, inputs int)
 	if err != nil {
 		return nil, err
 	}
-	out := d.direct(whole, result, "the query reads batch: each micro-batch is processed independently")
+	out := &Derivation{Kind: Direct, Reason: eachBatch}
 	if inputs > 0 {
-		out, err = d.overInput(ctx, t, whole, inputs, result)
+		out, err = d.split(ctx, t, inputs, result)
 	}
-	if err == nil {
-		out.Whole, out.Groups = whole, groups
+	if why, ok := errors.AsType[unsplittable](err); ok {
+		out = &Derivation{Kind: One, Reason: "one batch: " + string(why)}
+	} else if err != nil {
+		return nil, err
 	}
-	return out, err
+	out.Whole, out.ResultColumns, out.Groups = whole, result, groups
+	return out, nil
 }
 
-// asItStands is a query that DuckDB understands, but not in the text that it
-// makes of the query's tree.
-func (d *deriver) asItStands(query string, written []*pb.Column) *Derivation {
-	input := "FROM batch"
-	if d.restored != nil {
-		input = "SELECT " + castList(d.carried, d.columns) + " FROM batch"
-	}
-	return &Derivation{
-		Kind: One, Merge: query, Whole: query, MergeColumns: d.carried, ResultColumns: written,
-		Before: []string{"CREATE OR REPLACE TEMP VIEW input AS " + input},
-		Reason: "one batch: the query can't be rewritten to run in parallel",
-	}
+const eachBatch = "the query reads batch: each micro-batch is processed independently"
+
+// asWritten derives a query that runs unchanged, as one batch.
+func asWritten(query string, result []*pb.Column, reason string) *Derivation {
+	return &Derivation{Kind: One, Whole: query, ResultColumns: result, Before: []string{inputView}, Reason: "one batch: " + reason}
 }
 
-// InputIsBatch makes batch the input, for a query that reads all as one batch.
-var InputIsBatch = []string{"CREATE OR REPLACE TEMP VIEW input AS FROM batch"}
+// inputView lets a query read its one batch as input.
+const inputView = "CREATE OR REPLACE TEMP VIEW input AS FROM batch"
 
-// overUnknown is a query over columns that only the data tells: it runs as it is
-// written.
-func overUnknown(query string, batches bool) *Derivation {
-	out := &Derivation{
-		Kind: One, Merge: query, Whole: query, Before: InputIsBatch,
-		Reason: "one batch: the columns are known only when the previous stage has ended (`columns` declares them)",
-	}
-	if batches {
-		out.Kind, out.Partial, out.PerMicroBatch, out.Before = Direct, query, true, nil
-		out.Reason = "the query reads batch: each micro-batch is processed independently"
-	}
-	return out
-}
-
-// settle finds out about the functions of a query, and stops its clocks.
-func (d *deriver) settle(ctx context.Context, t *tree) (err error) {
-	if d.natures, err = lookUp(ctx, d.q, t.document); err != nil {
-		return err
-	}
-	return freeze(ctx, d.q, t, d.taken(t.document))
-}
-
-// taken are names that mean a column: of the input, or one that the query
-// makes.
+// taken returns the names that mean a column of the input or of the query, in lower case.
 func (d *deriver) taken(v any) map[string]bool {
 	taken := map[string]bool{}
 	for _, c := range d.columns {
@@ -319,19 +269,7 @@ func (d *deriver) taken(v any) map[string]bool {
 	return taken
 }
 
-func (d *deriver) overInput(ctx context.Context, t *tree, whole string, inputs int, result []*pb.Column) (*Derivation, error) {
-	out, err := d.split(ctx, t, whole, inputs, result)
-	var why unsplittable
-	if errors.As(err, &why) {
-		return &Derivation{
-			Kind: One, Merge: whole, MergeColumns: d.carried, ResultColumns: result,
-			Reason: "one batch: " + string(why),
-		}, nil
-	}
-	return out, err
-}
-
-// perBatch are the functions that give other values in each batch.
+// perBatch returns the functions whose values differ from batch to batch.
 func (d *deriver) perBatch() []string {
 	var names []string
 	for _, name := range slices.Sorted(maps.Keys(d.natures)) {
@@ -342,15 +280,9 @@ func (d *deriver) perBatch() []string {
 	return names
 }
 
-func (d *deriver) direct(whole string, result []*pb.Column, reason string) *Derivation {
-	return &Derivation{
-		Kind: Direct, Partial: whole, PartialColumns: result, ResultColumns: result, Reason: reason,
-	}
-}
-
-// whole is the user's query over batch.
+// whole returns the user's query over batch.
 func (d *deriver) whole(ctx context.Context, t *tree, result []*pb.Column) (string, error) {
-	d.overBatch(t.root())
+	overBatch(t.root())
 	query, err := printOne(ctx, d.q, t)
 	if err != nil || !d.renamed {
 		return query, err

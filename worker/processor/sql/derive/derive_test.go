@@ -409,11 +409,11 @@ func TestCarry(t *testing.T) {
 		"SELECT h, count(*) FROM input GROUP BY h ORDER BY h",
 		"SELECT max(h) FROM batch",
 	} {
-		d, err := Derive(t.Context(), w.db, second, Table{Columns: seen, Carried: true})
+		d, err := Derive(t.Context(), w.db, second, Table{Columns: seen})
 		if err != nil {
 			t.Fatal(second, err)
 		}
-		if err := w.batch(kept); err != nil {
+		if err := w.batch("SELECT " + castList(wire, seen) + " FROM (" + kept + ")"); err != nil {
 			t.Fatal(err)
 		}
 		last := d.Whole

@@ -10,8 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// describe gives the columns of a query's answer. Both tables stand for an
-// empty one of the columns given.
+// describe returns the columns of a query's answer, if input and batch have the columns over.
 func (d *deriver) describe(ctx context.Context, t *tree, over []*pb.Column) ([]*pb.Column, error) {
 	empty, err := d.empty(ctx, over)
 	if err != nil {
@@ -34,7 +33,7 @@ func (d *deriver) describe(ctx context.Context, t *tree, over []*pb.Column) ([]*
 	return columnsIn(rows), nil
 }
 
-// describeText is describe of a query's text.
+// describeText is describe for a query's text.
 func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Column) ([]*pb.Column, error) {
 	t, err := parse(ctx, d.q, query)
 	if err != nil {
@@ -43,7 +42,7 @@ func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Col
 	return d.describe(ctx, t, over)
 }
 
-// empty is a SELECT of no rows of the columns given.
+// empty returns a SELECT of these columns without rows.
 func (d *deriver) empty(ctx context.Context, columns []*pb.Column) (node, error) {
 	query := emptyTable(columns)
 	if n := d.empties[query]; n != nil {
@@ -65,7 +64,7 @@ func emptyTable(columns []*pb.Column) string {
 	return "SELECT " + strings.Join(items, ", ") + " WHERE false"
 }
 
-// replaceTables puts something else where input or batch are read, in place.
+// replaceTables replaces each use of input or batch.
 func replaceTables(root node, with func(n node) node) {
 	rewriteNode(root, func(n node) (node, bool) {
 		if isTable(n) && isData(n) {
@@ -80,7 +79,7 @@ func isData(n node) bool {
 	return isTable(n) && (name == wholeInput || name == microBatch)
 }
 
-// alias is the name by which a query knows a table.
+// alias returns the name by which a query refers to a table.
 func alias(n node) string {
 	if a := text(n, "alias"); a != "" {
 		return a
@@ -88,21 +87,15 @@ func alias(n node) string {
 	return text(n, "table_name")
 }
 
-// overBatch makes a query read batch where it reads input, in place.
-func (d *deriver) overBatch(root node) {
+// overBatch makes a query read batch in place of input.
+func overBatch(root node) {
 	replaceTables(root, func(n node) node {
-		if d.restored != nil {
-			r := subqueryRef(copyOf(d.restored), alias(n))
-			r["column_name_alias"] = n["column_name_alias"]
-			return r
-		}
 		n["alias"], n["table_name"] = alias(n), microBatch
 		return n
 	})
 }
 
-// refusal takes what DuckDB says of a query for the query's fault, unless the
-// caller gave up.
+// refusal turns DuckDB's error about a query into a *Refusal, unless the context has ended.
 func refusal(err error) error {
 	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
 		return err
@@ -111,9 +104,8 @@ func refusal(err error) error {
 	return &Refusal{Message: strings.TrimSpace(message), Position: -1}
 }
 
-// bind has DuckDB look at a query as it is written, over empty tables. It gives
-// the columns of the answer, or says what is wrong in DuckDB's words. Where
-// there are virtual columns, `*` stands for more than it should.
+// bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
+// includes the virtual columns.
 func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) {
 	before := fmt.Sprintf("DESCRIBE WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n", emptyTable(d.columns))
 	rows, err := d.q.Rows(ctx, before+strings.TrimRight(query, "; \t\r\n")+"\n)")
@@ -123,7 +115,7 @@ func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) 
 	return columnsIn(rows), err
 }
 
-// columnsIn are the columns that DESCRIBE tells of.
+// columnsIn converts the rows of a DESCRIBE.
 func columnsIn(rows [][]string) []*pb.Column {
 	columns := make([]*pb.Column, len(rows))
 	for i, r := range rows {
@@ -132,7 +124,7 @@ func columnsIn(rows [][]string) []*pb.Column {
 	return columns
 }
 
-// moved is DuckDB's message about a query that stood some lines further down.
+// moved corrects the line number in DuckDB's message about a query that had some lines above it.
 func moved(message string, lines int) string {
 	said, place, found := strings.Cut(message, "\nLINE ")
 	line, rest, _ := strings.Cut(place, ":")
@@ -145,8 +137,8 @@ func moved(message string, lines int) string {
 	return said + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
 }
 
-// nameAsWritten gives columns the names that the query's own text makes. The
-// tree's differ from them where it prints lambdas and subqueries anew.
+// nameAsWritten gives columns the names that the query's text gives them. The tree prints lambdas and
+// subqueries differently.
 func (d *deriver) nameAsWritten(columns, written []*pb.Column) {
 	written = d.unstarred(columns, written)
 	if len(columns) != len(written) {
@@ -165,7 +157,7 @@ func (d *deriver) nameAsWritten(columns, written []*pb.Column) {
 	}
 }
 
-// unstarred are the columns written without the virtual ones that `*` adds there.
+// unstarred removes the virtual columns that `*` has added to written.
 func (d *deriver) unstarred(columns, written []*pb.Column) []*pb.Column {
 	var out []*pb.Column
 	for _, c := range written {
@@ -178,7 +170,7 @@ func (d *deriver) unstarred(columns, written []*pb.Column) []*pb.Column {
 	return out
 }
 
-// cantWrite makes one batch of a query whose merge DuckDB can't parse.
+// cantWrite makes a query unsplittable whose merge DuckDB can't parse.
 func cantWrite(ctx context.Context, err error) error {
 	if ctx.Err() != nil {
 		return ctx.Err()

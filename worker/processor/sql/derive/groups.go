@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -8,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// grouping is a SELECT that aggregates, while it is taken apart.
+// grouping is the state of splitting a SELECT that aggregates.
 type grouping struct {
 	*deriver
 	*scope
@@ -28,7 +29,6 @@ type grouping struct {
 	// keyTypes and distinctType are what is carried beside the parts.
 	keyTypes     []string
 	distinctType string
-	limits       modifiers
 }
 
 // splitGroups splits a SELECT that aggregates.
@@ -57,18 +57,12 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 	return g.queries(ctx, top)
 }
 
-// checkGroups says what keeps a SELECT that aggregates from being split.
+// checkGroups returns why a SELECT that aggregates can't be split; nil if it can.
 func (d *deriver) checkGroups(n node) error {
 	sets := list(n, "group_sets")
 	switch {
-	case n["sample"] != nil:
-		return unsplittable("a sample is drawn from all records at once")
 	case len(sets) > 1 || len(sets) == 1 && len(sets[0].([]any)) != len(list(n, "group_expressions")):
 		return unsplittable("grouping sets need all records at once")
-	case contains(n, isClass("WINDOW")) || n["qualify"] != nil:
-		return unsplittable("a window function needs all records at once")
-	case contains(n, d.natures.isOpaque):
-		return unsplittable("it calls a function that hides an aggregate or a clock")
 	case contains(n["select_list"], isClass("STAR")) || contains(n["having"], isClass("STAR")):
 		return unsplittable("it selects aggregates without listing its other columns")
 	}
@@ -80,8 +74,7 @@ func (d *deriver) checkGroups(n node) error {
 	return nil
 }
 
-// fromColumns are the columns of the FROM. Subqueries that look at them from
-// outside are found on the way.
+// fromColumns returns the columns of the FROM. It refuses correlated subqueries.
 func (d *deriver) fromColumns(ctx context.Context, s *spot) ([]*pb.Column, error) {
 	n := s.alone()
 	for _, key := range []string{"select_list", "having", "modifiers"} {
@@ -101,7 +94,7 @@ func (d *deriver) fromColumns(ctx context.Context, s *spot) ([]*pb.Column, error
 	return columns, nil
 }
 
-// checkSubqueries sees to it that the subqueries in v can stand alone.
+// checkSubqueries refuses subqueries in v that refer to the SELECT n.
 func (d *deriver) checkSubqueries(ctx context.Context, n node, v any) error {
 	var err error
 	walkHere(v, func(sub node) bool {
@@ -119,11 +112,10 @@ func (d *deriver) checkSubqueries(ctx context.Context, n node, v any) error {
 	return err
 }
 
-// rewriteSelect gives the SELECT over keys and aggregates that is left, without
-// its FROM, and collects keys and aggregates.
+// rewriteSelect collects the keys and aggregates, and returns the SELECT over them, without a FROM.
 func (g *grouping) rewriteSelect() (node, error) {
-	var err error
-	if g.limits, err = readModifiers(g.spot.target); err != nil {
+	_, err := readModifiers(g.spot.target)
+	if err != nil {
 		return nil, err
 	}
 	if err := g.findKeys(); err != nil {
@@ -168,7 +160,7 @@ func (g *grouping) findKeys() error {
 	return nil
 }
 
-// groupByAll groups by all items that look at a column, outside of aggregates.
+// groupByAll groups by all items that read a column and have no aggregate.
 func (g *grouping) groupByAll() error {
 	aggregates := false
 	for i, item := range g.items {
@@ -191,8 +183,7 @@ func (g *grouping) groupByAll() error {
 	return nil
 }
 
-// key is what one term of GROUP BY means: an item by its number, a column, an
-// item by its name, or an expression over columns.
+// key resolves one term of GROUP BY: an item's number, a column, an item's name, or an expression.
 func (g *grouping) key(e node) (node, error) {
 	if n, err := constant(e); err == nil && n >= 1 && int(n) <= len(g.items) {
 		return g.resolveBelow(g.items[n-1], int(n)-1)
@@ -229,7 +220,7 @@ func (g *grouping) overGroups(e node) (node, error) {
 			return n, false
 		}
 		r, final, err := g.overGroup(n)
-		failed = firstError(failed, err)
+		failed = cmp.Or(failed, err)
 		return r, final || err != nil
 	})
 	return out, failed
@@ -264,7 +255,7 @@ func (g *grouping) overGroup(n node) (node, bool, error) {
 	return n, false, nil
 }
 
-// named is a reference to a column that stands for n, under n's name.
+// named returns a reference to a column, with the alias of n.
 func named(n node, name string) node {
 	c := column(name)
 	c["alias"] = n["alias"]
@@ -293,8 +284,8 @@ func (g *grouping) addAggregate(n node) (int, error) {
 	return g.found[name], nil
 }
 
-// having rewrites HAVING, where a name means a key first, then an item; the other way
-// round under GROUP BY ALL, which also groups by what an item there is made of.
+// having rewrites HAVING. A name there means a key first, and then an item. GROUP BY ALL reverses that
+// order, and also groups by the columns of such an item.
 func (g *grouping) having(e node) (node, error) {
 	var failed error
 	e = rewriteNode(copyOf(e), func(n node) (node, bool) {
@@ -310,11 +301,11 @@ func (g *grouping) having(e node) (node, error) {
 			err = unsplittable("GROUP BY ALL takes " + name + " in HAVING for another group")
 		}
 		if item == nil || err != nil {
-			failed = firstError(failed, err)
+			failed = cmp.Or(failed, err)
 			return n, false
 		}
 		r, err := g.resolveBelow(item, g.aliases[name])
-		failed = firstError(failed, err)
+		failed = cmp.Or(failed, err)
 		return r, true
 	})
 	if failed != nil {

@@ -9,13 +9,11 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 )
 
-// asEnum stands in a statement that makes a type, before the query for its
-// values.
+// asEnum precedes the query for the values in a statement that creates a type.
 const asEnum = " AS ENUM ("
 
-// read gives the tree of a query. That of a PIVOT whose values are in the data
-// has several statements, since DuckDB first makes types of the values; types are
-// what begins those.
+// read parses a query. For a PIVOT without a list of values, the tree has several statements, since
+// DuckDB first creates types for the values. Types are the beginnings of those statements.
 func (d *deriver) read(ctx context.Context, query string) (t *tree, types []string, err error) {
 	t, err = parse(ctx, d.q, query)
 	if errors.Is(err, errNoTree) {
@@ -57,10 +55,9 @@ func (d *deriver) readPivot(ctx context.Context, query string) (t *tree, types [
 	return t, types, nil
 }
 
-// pivot derives a query of several statements. The columns of its answer depend
-// on the data, and so nothing of it can be split.
+// pivot derives a query of several statements. Its columns depend on the data, so it can't be split.
 func (d *deriver) pivot(ctx context.Context, t *tree, types []string) (*Derivation, error) {
-	d.overBatch(t.document)
+	overBatch(t.document)
 	trees := make([]*tree, 0, len(types)+1)
 	for _, s := range nodes(t.document, "statements") {
 		trees = append(trees, statement(child(s, "node")))
@@ -72,9 +69,8 @@ func (d *deriver) pivot(ctx context.Context, t *tree, types []string) (*Derivati
 	for i, head := range types {
 		types[i] = head + queries[i] + ")"
 	}
-	whole := queries[len(types)]
 	return &Derivation{
-		Kind: One, Before: types, Merge: whole, Whole: whole, MergeColumns: d.carried,
+		Kind: One, Before: types, Whole: queries[len(types)],
 		Reason: "one batch: the columns of a PIVOT depend on all records",
 	}, nil
 }

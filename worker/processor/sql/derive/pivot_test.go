@@ -81,7 +81,7 @@ func (q illiterate) Rows(ctx context.Context, query string, args ...string) ([][
 func TestAsItStands(t *testing.T) {
 	w := openWorld(t)
 	w.fill(3, 10)
-	d, err := Derive(t.Context(), illiterate{w.db}, "SELECT input.id, h FROM input WHERE a > 0;", Table{Columns: w.columns, Carried: true})
+	d, err := Derive(t.Context(), illiterate{w.db}, "SELECT input.id, h FROM input WHERE a > 0;", Table{Columns: w.columns})
 	if err != nil {
 		t.Fatal(err)
 	}

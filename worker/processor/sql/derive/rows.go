@@ -4,60 +4,44 @@ import (
 	"context"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// split is a SELECT as the queries that stand for it.
+// split is a SELECT as a partial, a combine, and the tree of the merge that replaces it.
 type split struct {
-	partial, combine string
-	columns          []*pb.Column
-	merge            node
-	prefix           *int64
-	reason           string
+	Derivation
+	merge node
 }
 
-// rowwise says why a SELECT does more than make rows of each row by itself;
-// nil if it doesn't. Its modifiers (DISTINCT, ORDER BY, LIMIT) are not looked at.
-func (d *deriver) rowwise(n node) error {
+// checkSelect returns why a SELECT needs all records at once, apart from aggregates and modifiers;
+// nil if it doesn't.
+func (d *deriver) checkSelect(n node) error {
 	switch {
 	case n["sample"] != nil:
 		return unsplittable("a sample is drawn from all records at once")
 	case contains(n, isClass("WINDOW")) || n["qualify"] != nil:
 		return unsplittable("a window function needs all records at once")
-	case d.grouped(n):
-		return unsplittable("it aggregates")
 	case contains(n, d.natures.isOpaque):
 		return unsplittable("it calls a function that hides an aggregate or a clock")
 	}
 	return nil
 }
 
-// grouped says whether a SELECT aggregates.
+// rowwise reports whether a SELECT treats each row by itself, apart from its modifiers.
+func (d *deriver) rowwise(n node) bool { return !d.grouped(n) && d.checkSelect(n) == nil }
+
+// grouped reports whether a SELECT aggregates.
 func (d *deriver) grouped(n node) bool {
 	return len(list(n, "group_expressions")) > 0 || len(list(n, "group_sets")) > 0 ||
 		text(n, "aggregate_handling") != "STANDARD_HANDLING" || n["having"] != nil ||
 		contains(n["select_list"], d.natures.isFolding) || contains(n["modifiers"], d.natures.isFolding)
 }
 
-// ordering is one term of an ORDER BY, over columns that the partial carries.
-type ordering struct {
-	column    string
-	collation string
-	direction string
-}
-
-func (o ordering) String() string {
-	s := quote(o.column)
-	if o.collation != "" {
-		s += " COLLATE " + o.collation
-	}
-	return s + o.direction
-}
-
-// modifiers are what a SELECT says after its rows are made.
+// modifiers are the DISTINCT, ORDER BY, LIMIT and OFFSET of a SELECT.
 type modifiers struct {
 	distinct bool
 	orders   []node
@@ -65,7 +49,7 @@ type modifiers struct {
 	limit, offset int64
 }
 
-// readModifiers reads them, and answers unsplittable for those not understood.
+// readModifiers returns an unsplittable for modifiers that need all records at once.
 func readModifiers(n node) (modifiers, error) {
 	m := modifiers{limit: -1, offset: -1}
 	for _, mod := range nodes(n, "modifiers") {
@@ -92,7 +76,7 @@ func readModifiers(n node) (modifiers, error) {
 	return m, nil
 }
 
-// constant is the number that a LIMIT or OFFSET gives; -1 for none.
+// constant returns the number of a LIMIT or OFFSET; -1 if there is none.
 func constant(v any) (int64, error) {
 	n, _ := v.(node)
 	if n == nil {
@@ -107,7 +91,7 @@ func constant(v any) (int64, error) {
 	return number, nil
 }
 
-// first is how many rows of each batch are enough; -1 for all.
+// first returns how many rows of each batch are enough; -1 for all.
 func (m modifiers) first() int64 {
 	if m.limit < 0 || m.distinct {
 		return -1
@@ -119,19 +103,17 @@ func (m modifiers) first() int64 {
 }
 
 // tail writes ORDER BY, LIMIT and OFFSET.
-func tail(orders []ordering, limit, offset int64) string {
-	var b strings.Builder
-	for i, o := range orders {
-		b.WriteString([]string{", ", " ORDER BY "}[count(i == 0)])
-		b.WriteString(o.String())
+func tail(orders []string, limit, offset int64) (sql string) {
+	if len(orders) > 0 {
+		sql = " ORDER BY " + strings.Join(orders, ", ")
 	}
 	if limit >= 0 {
-		fmt.Fprintf(&b, " LIMIT %d", limit)
+		sql += fmt.Sprintf(" LIMIT %d", limit)
 	}
 	if offset > 0 {
-		fmt.Fprintf(&b, " OFFSET %d", offset)
+		sql += fmt.Sprintf(" OFFSET %d", offset)
 	}
-	return b.String()
+	return sql
 }
 
 // splitRows splits a SELECT that filters and projects, and maybe removes
@@ -143,8 +125,8 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) 
 	}
 	rows := s.alone()
 	rows["modifiers"] = []any{}
-	if err := d.checkCarried(rows); err != nil {
-		return nil, err
+	if contains(rows["select_list"], isClass("COLLATE")) { // it is a part of the type, which Arrow lacks
+		return nil, unsplittable("a collation can't be carried from batch to batch")
 	}
 	orders, extra, err := d.rowOrders(rows, m, columns)
 	if err != nil {
@@ -155,7 +137,7 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) 
 	if err != nil {
 		return nil, unsplittable("its SELECT over input can't stand alone")
 	}
-	d.overBatch(rows)
+	overBatch(rows)
 	query, err := printOne(ctx, d.q, statement(rows))
 	if err != nil {
 		return nil, err
@@ -166,8 +148,7 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) 
 	return d.rowQueries(ctx, query, inner, columns, m, orders)
 }
 
-// rowName is the i-th column that a partial carries, of n that are the answer's
-// and some more to sort by.
+// rowName names column i of a partial. The first n are the answer's, and the others are sort keys.
 func rowName(i, n int) string {
 	if i < n {
 		return fmt.Sprintf("__c%d", i)
@@ -175,16 +156,7 @@ func rowName(i, n int) string {
 	return fmt.Sprintf("__o%d", i-n)
 }
 
-// checkCarried refuses to split what a column can't take along: a collation is
-// a part of a text's type, and lost on the way.
-func (d *deriver) checkCarried(n node) error {
-	if contains(n["select_list"], isClass("COLLATE")) {
-		return unsplittable("a collation can't be carried from batch to batch")
-	}
-	return nil
-}
-
-func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns []*pb.Column, m modifiers, orders []ordering) (*split, error) {
+func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns []*pb.Column, m modifiers, orders []string) (*split, error) {
 	wire, err := wired(inner)
 	if err != nil {
 		return nil, unsplittable(err.Error())
@@ -199,21 +171,21 @@ func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns [
 	}
 	distinct := []string{"", "DISTINCT "}[count(m.distinct)]
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
-	out := &split{columns: wire, reason: rowReason(m)}
+	out := &split{Derivation: Derivation{PartialColumns: wire, Reason: rowReason(m)}}
 	made := fmt.Sprintf("SELECT %s* FROM (%s) AS made(%s)", distinct, query, strings.Join(all, ", "))
 	top := ""
 	if first := m.first(); first >= 0 {
 		top = tail(orders, first, -1)
 		if len(orders) == 0 {
-			out.prefix = &first
+			out.PrefixLimit = &first
 		}
 	}
-	out.partial = fmt.Sprintf("SELECT %s FROM (%s%s)", castList(inner, wire), made, top)
-	if err := d.verify(ctx, out.partial, d.carried, wire); err != nil {
+	out.Partial = fmt.Sprintf("SELECT %s FROM (%s%s)", castList(inner, wire), made, top)
+	if err := d.verify(ctx, out.Partial, d.columns, wire); err != nil {
 		return nil, err
 	}
 	if top != "" || m.distinct {
-		out.combine = fmt.Sprintf("SELECT %s FROM (SELECT * FROM (%s)%s)", castList(inner, wire), restored, top)
+		out.Combine = fmt.Sprintf("SELECT %s FROM (SELECT * FROM (%s)%s)", castList(inner, wire), restored, top)
 	}
 	t, err := parse(ctx, d.q, fmt.Sprintf("SELECT %s FROM (%s)%s",
 		strings.Join(results, ", "), restored, tail(orders, m.limit, m.offset)))
@@ -239,20 +211,20 @@ func rowReason(m modifiers) string {
 	}
 }
 
-// rowOrders resolves ORDER BY to columns of the answer, or to more columns that
-// the partial then carries.
-func (d *deriver) rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []ordering, extra []any, err error) {
+// rowOrders returns the terms of ORDER BY over a partial's columns, and the expressions that the
+// partial must add for them.
+func (d *deriver) rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []string, extra []any, err error) {
 	for _, o := range m.orders {
 		e := child(o, "expression")
 		collation := ""
 		if class(e) == "COLLATE" {
-			e, collation = child(e, "child"), text(e, "collation")
+			e, collation = child(e, "child"), " COLLATE "+text(e, "collation")
 		}
-		targets, found, err := orderTargets(rows, e, columns, collation != "")
+		targets, err := orderTargets(rows, e, columns, collation != "")
 		if err != nil {
 			return nil, nil, err
 		}
-		if !found {
+		if len(targets) == 0 {
 			if m.distinct || contains(e, isClass("COLLATE")) || contains(e, isUnnest) || contains(e, isClass("STAR")) {
 				return nil, nil, unsplittable("its ORDER BY is not understood")
 			}
@@ -260,7 +232,7 @@ func (d *deriver) rowOrders(rows node, m modifiers, columns []*pb.Column) (order
 			extra = append(extra, copyOf(e))
 		}
 		for _, t := range targets {
-			orders = append(orders, ordering{column: t, collation: collation, direction: direction(o)})
+			orders = append(orders, quote(t)+collation+direction(o))
 		}
 	}
 	return orders, extra, nil
@@ -278,79 +250,47 @@ func direction(o node) string {
 	return s
 }
 
-// orderTargets are the columns of the answer that a term of ORDER BY means: by
-// its number, by its name, by its expression, or all of them. A term that is
-// none of these means an expression over the input.
-func orderTargets(rows, e node, columns []*pb.Column, nested bool) ([]string, bool, error) {
-	switch class(e) {
-	case "CONSTANT":
-		if n, err := constant(e); err == nil && n >= 1 && int(n) <= len(columns) {
-			return []string{rowName(int(n)-1, len(columns))}, true, nil
-		}
-	case "STAR":
-		return allTargets(e, columns)
-	case "COLUMN_REF":
-		if name := plainName(e); name != "" {
-			if targets, found, err := namedTarget(rows, name, columns, nested); found || err != nil {
-				return targets, found, err
-			}
-		}
+// orderTargets returns the columns of the answer that a term of ORDER BY means: by number, by name,
+// by expression, or all. It returns none for another expression over the input.
+func orderTargets(rows, e node, columns []*pb.Column, nested bool) (targets []string, err error) {
+	if n, err := constant(e); err == nil && n >= 1 && int(n) <= len(columns) {
+		return []string{rowName(int(n)-1, len(columns))}, nil
 	}
-	return sameTarget(rows, e, columns)
+	if class(e) == "STAR" && plainStar(e) {
+		for i := range columns {
+			targets = append(targets, rowName(i, len(columns)))
+		}
+	} else if name := plainName(e); name != "" {
+		targets, err = namedTarget(rows, name, columns, nested)
+	}
+	items := nodes(rows, "select_list")
+	if len(targets) > 0 || err != nil || len(items) != len(columns) || contains(rows["select_list"], isClass("STAR")) {
+		return targets, err
+	}
+	if i := slices.IndexFunc(items, func(item node) bool { return canonical(item) == canonical(e) }); i >= 0 {
+		return []string{rowName(i, len(columns))}, nil
+	}
+	return nil, nil
 }
 
-func allTargets(e node, columns []*pb.Column) ([]string, bool, error) {
-	if !plainStar(e) {
-		return nil, false, unsplittable("its ORDER BY is not understood")
-	}
-	targets := make([]string, len(columns))
-	for i := range columns {
-		targets[i] = rowName(i, len(columns))
-	}
-	return targets, true, nil
-}
-
-// plainStar says whether a star stands for columns as they are.
+// plainStar reports whether a star leaves its columns unchanged.
 func plainStar(e node) bool {
 	return e["expr"] == nil && len(list(e, "replace_list")) == 0 && len(list(e, "rename_list")) == 0
 }
 
-// namedTarget is the column of the answer to which AS gives a name, or a star
-// that changes columns. Below the top of a term a name means the input's column
-// first, so that there the two must not differ.
-func namedTarget(rows node, name string, columns []*pb.Column, nested bool) ([]string, bool, error) {
-	given, stars := 0, 0
-	for _, item := range nodes(rows, "select_list") {
-		given += count(strings.EqualFold(text(item, "alias"), name))
-		stars += count(contains(item, isClass("STAR")) && !(class(item) == "STAR" && plainStar(item)))
+// namedTarget returns the column of the answer that gets a name from AS, or from a star that
+// changes columns. In a nested term the name means the input's column first, which is ambiguous.
+func namedTarget(rows node, name string, columns []*pb.Column, nested bool) (targets []string, err error) {
+	gives := func(item node) bool {
+		return strings.EqualFold(text(item, "alias"), name) || contains(item, isClass("STAR")) && !(class(item) == "STAR" && plainStar(item))
 	}
-	if given == 0 && stars == 0 {
-		return nil, false, nil
-	}
-	var targets []string
 	for i, c := range columns {
-		if strings.EqualFold(c.GetName(), name) {
+		if strings.EqualFold(c.GetName(), name) && slices.ContainsFunc(nodes(rows, "select_list"), gives) {
 			targets = append(targets, rowName(i, len(columns)))
 		}
 	}
-	if len(targets) == 1 && !nested {
-		return targets, true, nil
+	if len(targets) > 1 || len(targets) == 1 && nested {
+		return nil, unsplittable("its ORDER BY means one of several columns named " + name)
 	}
-	if len(targets) == 0 {
-		return nil, false, nil
-	}
-	return nil, false, unsplittable("its ORDER BY means one of several columns named " + name)
-}
-
-// sameTarget is the column of the answer that is the very expression of a term.
-func sameTarget(rows, e node, columns []*pb.Column) ([]string, bool, error) {
-	items := nodes(rows, "select_list")
-	if len(items) == len(columns) && !contains(rows["select_list"], isClass("STAR")) {
-		for i, item := range items {
-			if canonical(item) == canonical(e) {
-				return []string{rowName(i, len(columns))}, true, nil
-			}
-		}
-	}
-	return nil, false, nil
+	return targets, nil
 }

@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"cmp"
 	"slices"
 	"strings"
 
@@ -130,24 +131,16 @@ func (r *resolver) reference(n node) node {
 	}
 	item, err := r.itemNamed(name)
 	if err != nil || item == nil || r.aliases[name] >= r.depth {
-		r.err = firstError(r.err, err)
+		r.err = cmp.Or(r.err, err)
 		return n
 	}
 	out, err := r.resolveBelow(item, r.aliases[name])
 	if err != nil {
-		r.err = firstError(r.err, err)
+		r.err = cmp.Or(r.err, err)
 		return n
 	}
 	out["alias"] = n["alias"]
 	return out
-}
-
-// firstError is the first of two errors.
-func firstError(a, b error) error {
-	if a != nil {
-		return a
-	}
-	return b
 }
 
 // unqualified drops the table from a column's name where that changes nothing.

@@ -137,7 +137,7 @@ func checkJoin(n node, side string) error {
 // climb goes from a SELECT that only filters and projects to the SELECT that
 // reads it, when that reads nothing else of input.
 func (d *deriver) climb(root node, way path, i int, s *spot) (path, bool) {
-	if d.rowwise(way.nodes[i]) != nil || len(list(way.nodes[i], "modifiers")) > 0 || i < 2 {
+	if !d.rowwise(way.nodes[i]) || len(list(way.nodes[i], "modifiers")) > 0 || i < 2 {
 		return path{}, false
 	}
 	holder := way.nodes[i-2]

@@ -10,8 +10,7 @@ import (
 
 const distinctName = "__d"
 
-// takeAllApart finds the types of keys and arguments, and what a batch computes
-// for each aggregate.
+// takeAllApart finds the types of keys and arguments, and the partial columns of each aggregate.
 func (g *grouping) takeAllApart(ctx context.Context) error {
 	if err := g.printAggregates(ctx); err != nil {
 		return err
@@ -85,7 +84,7 @@ func (g *grouping) argumentTypes(ctx context.Context) error {
 	return nil
 }
 
-// typesOf are the types of expressions over the FROM.
+// typesOf returns the types of expressions over the FROM.
 func (g *grouping) typesOf(ctx context.Context, items []any) ([]string, error) {
 	if len(items) == 0 {
 		return nil, nil
@@ -103,7 +102,7 @@ func (g *grouping) typesOf(ctx context.Context, items []any) ([]string, error) {
 	return types, nil
 }
 
-// source is the SELECT with nothing but its FROM and WHERE.
+// source returns the SELECT with only its FROM and WHERE.
 func (g *grouping) source() node {
 	alone := g.spot.alone()
 	n := selectNode(nil, child(alone, "from_table"))
@@ -111,8 +110,8 @@ func (g *grouping) source() node {
 	return n
 }
 
-// takeDistinct has the distinct values of the argument carried, and the
-// aggregate run over them in the merge.
+// takeDistinct makes the partials carry the argument's distinct values. The aggregate runs over them
+// in the merge.
 func (g *grouping) takeDistinct(a *aggregate) error {
 	switch first := g.distinct; {
 	case !distinctable[a.name()] || len(a.args) != 1:
@@ -132,7 +131,7 @@ func (g *grouping) queries(ctx context.Context, top node) (*split, error) {
 	if err != nil {
 		return nil, err
 	}
-	made, err := g.describeText(ctx, partial, g.carried)
+	made, err := g.describeText(ctx, partial, g.columns)
 	if err != nil {
 		return nil, unsplittable("its parts do not bind: " + err.Error())
 	}
@@ -147,11 +146,11 @@ func (g *grouping) queries(ctx context.Context, top node) (*split, error) {
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
 	merge, err := g.merge(ctx, top, restored, made)
-	return &split{
-		partial: fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
-		combine: fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, made, true)),
-		columns: wire, merge: merge, reason: g.reason(),
-	}, err
+	return &split{merge: merge, Derivation: Derivation{
+		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
+		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, made, true)),
+		PartialColumns: wire, Reason: g.reason(),
+	}}, err
 }
 
 func (g *grouping) reason() string {
@@ -161,10 +160,10 @@ func (g *grouping) reason() string {
 	return "partial aggregates of each batch, merged once"
 }
 
-// groupedBy is how many columns a partial groups by.
+// groupedBy returns how many columns a partial groups by.
 func (g *grouping) groupedBy() int { return len(g.keys) + count(g.distinct != nil) }
 
-// partial is the query over a batch, before its columns are made fit to cross.
+// partial returns the query over a batch, before its columns are cast for Arrow.
 func (g *grouping) partial(ctx context.Context) (string, error) {
 	var items []any
 	for i, k := range g.keys {
@@ -180,7 +179,7 @@ func (g *grouping) partial(ctx context.Context) (string, error) {
 	const marker = "__parts"
 	n := g.source()
 	n["select_list"] = append(items, column(marker))
-	g.overBatch(n)
+	overBatch(n)
 	query, err := printOne(ctx, g.q, statement(n))
 	if err != nil {
 		return "", err
@@ -211,8 +210,8 @@ func (g *grouping) groupBy(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combined makes one partial of several; in the merge the distinct values are
-// no longer a key.
+// combined returns a query that makes one partial of several. Unless the result is combined again, it
+// aggregates the distinct values.
 func (g *grouping) combined(restored string, made []*pb.Column, again bool) string {
 	var items []string
 	for i := range g.keys {
@@ -235,7 +234,7 @@ func (g *grouping) combined(restored string, made []*pb.Column, again bool) stri
 	return "SELECT " + strings.Join(items, ", ") + " FROM " + restored + g.groupBy(keys)
 }
 
-// distinctValues are the aggregates of distinct values, over all of them.
+// distinctValues returns the aggregates over the distinct values.
 func (g *grouping) distinctValues() []string {
 	var items []string
 	for i, a := range g.aggregates {
@@ -247,7 +246,7 @@ func (g *grouping) distinctValues() []string {
 	return items
 }
 
-// merge puts the values of the aggregates below the SELECT that is left.
+// merge gives top a FROM with the final values of the keys and aggregates.
 func (g *grouping) merge(ctx context.Context, top node, restored string, made []*pb.Column) (node, error) {
 	from := "(" + g.combined(restored, made, false) + ")"
 	var items []string

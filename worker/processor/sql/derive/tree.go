@@ -2,11 +2,14 @@ package derive
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
 	"strconv"
 	"strings"
+
+	"github.com/millrace/millrace/worker/duckdb"
 )
 
 // node is a part of DuckDB's parse tree: an object as json_serialize_sql writes
@@ -48,7 +51,7 @@ func parse(ctx context.Context, q Querier, query string) (*tree, error) {
 		if _, err = q.Rows(ctx, form+"'v1.5.0'"); err == nil {
 			document, err = serialize(ctx, q, query)
 			_, failed := q.Rows(ctx, form+"'v0.10.2'")
-			err = firstError(err, failed)
+			err = cmp.Or(err, failed)
 		}
 	}
 	if err != nil {
@@ -271,10 +274,7 @@ func copyValue(v any) any {
 	}
 }
 
-// quote writes a name as an identifier.
-func quote(name string) string { return `"` + strings.ReplaceAll(name, `"`, `""`) + `"` }
-
-func quoteText(s string) string { return "'" + strings.ReplaceAll(s, "'", "''") + "'" }
+var quote, quoteText = duckdb.QuoteName, duckdb.QuoteString
 
 // expression is the tree of an expression.
 func expression(ctx context.Context, q Querier, sql string) (node, error) {

@@ -2,13 +2,15 @@ package derive
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// plainTypes cross from one query to another as Arrow columns, unharmed.
+// plainTypes are the types that Arrow carries unchanged.
 var plainTypes = map[string]bool{
 	"BOOLEAN": true, "TINYINT": true, "SMALLINT": true, "INTEGER": true, "BIGINT": true,
 	"UTINYINT": true, "USMALLINT": true, "UINTEGER": true, "UBIGINT": true,
@@ -17,95 +19,98 @@ var plainTypes = map[string]bool{
 	"TIMESTAMP_MS": true, "TIMESTAMP_NS": true,
 }
 
-// textTypes have no like in Arrow, but their text gives the same value back.
+// textTypes are the types that Arrow lacks, and whose text gives the same value back.
 var textTypes = map[string]bool{
 	"HUGEINT": true, "UHUGEINT": true, "BIGNUM": true, "UUID": true, "BIT": true,
 	"TIME": true, "TIME_NS": true, "TIME WITH TIME ZONE": true, "INTERVAL": true, "JSON": true,
 }
 
-// wireType is the type in which values of a type cross from one query to
-// another. It answers false for a type that can't cross unharmed.
-func wireType(t string) (string, bool) {
-	switch t = strings.TrimSpace(t); {
-	case strings.HasSuffix(t, "]"):
-		return wireList(t)
-	case plainTypes[t], strings.HasPrefix(t, "DECIMAL("):
-		return t, true
-	case textTypes[t], strings.HasPrefix(t, "ENUM("):
-		return "VARCHAR", true
-	case strings.HasPrefix(t, "STRUCT("), strings.HasPrefix(t, "MAP("):
-		return wireFields(t)
-	default:
-		return "", false
+// mapType replaces each type in t that is no list, struct or map. A struct's field without a name
+// keeps none, so no cast can spell such a type.
+func mapType(t string, change func(string) string) string {
+	t = strings.TrimSpace(t)
+	if open := strings.LastIndexByte(t, '['); strings.HasSuffix(t, "]") {
+		return mapType(t[:open], change) + t[open:]
 	}
-}
-
-func wireList(t string) (string, bool) {
-	open := strings.LastIndexByte(t, '[')
-	element, ok := wireType(t[:open])
-	return element + t[open:], ok && !isEnum(t)
-}
-
-func wireFields(t string) (string, bool) {
-	ok := !strings.Contains(t, "ENUM(")
-	wire := inFields(t, func(of string) string {
-		crossing, crosses := wireType(of)
-		ok = ok && crosses
-		return crossing
-	})
-	return wire, ok
-}
-
-// inFields changes the types of a struct's fields, or those of a map. A field without a
-// name has none: it can't be spelt in a cast.
-func inFields(t string, change func(string) string) string {
-	kind, inner, _ := strings.Cut(strings.TrimSuffix(t, ")"), "(")
+	outer, inner, _ := strings.Cut(strings.TrimSuffix(t, ")"), "(")
+	if outer != "STRUCT" && outer != "MAP" {
+		return change(t)
+	}
 	parts, _ := reader.SplitTypes(inner)
 	for i, part := range parts {
-		if kind != "STRUCT" {
-			parts[i] = change(part)
-			continue
+		of := part
+		if outer == "STRUCT" {
+			_, of = reader.CutName(part)
 		}
-		_, of := reader.CutName(part)
-		parts[i] = strings.TrimSpace(strings.TrimSpace(strings.TrimSuffix(part, of)) + " " + change(of))
+		parts[i] = strings.TrimSpace(strings.TrimSpace(strings.TrimSuffix(part, of)) + " " + mapType(of, change))
 	}
-	return kind + "(" + strings.Join(parts, ", ") + ")"
+	return outer + "(" + strings.Join(parts, ", ") + ")"
 }
 
-// shownType is the type in which values of a type leave the last query: their text, where
-// Arrow has nothing like them.
-func shownType(t string) string {
-	switch t = strings.TrimSpace(t); {
-	case strings.HasSuffix(t, "]"):
-		open := strings.LastIndexByte(t, '[')
-		return shownType(t[:open]) + t[open:]
-	case t == "BIT", t == "BIGNUM", t == "TIME WITH TIME ZONE", strings.HasPrefix(t, "UNION("):
-		return "VARCHAR"
-	case strings.HasPrefix(t, "STRUCT("), strings.HasPrefix(t, "MAP("):
-		return inFields(t, shownType)
+// wired returns columns in types that Arrow carries unchanged from one query to another.
+func wired(columns []*pb.Column) (out []*pb.Column, err error) {
+	for _, c := range columns {
+		out = append(out, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() { // DuckDB can't print a cast to a nested ENUM
+				return "VARCHAR"
+			}
+			if !plainTypes[t] && !strings.HasPrefix(t, "DECIMAL(") {
+				err = fmt.Errorf("values of type %s can't be carried from batch to batch", c.GetType())
+			}
+			return t
+		})})
 	}
-	return t
+	return out, err
 }
 
-// isEnum says whether the elements of a list are of an ENUM. DuckDB can't write
-// the tree of a cast to such a type.
-func isEnum(t string) bool { return strings.HasPrefix(t, "ENUM(") }
+// Carry adapts a query whose answer another query reads. It returns the columns as the next query
+// declares them, with distinct names, and as Arrow carries them.
+func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*pb.Column, err error) {
+	seen = distinctNames(columns)
+	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
+		query = cast(query, columns, wire)
+	}
+	return query, seen, wire, err
+}
 
-// wired are columns as they cross.
-func wired(columns []*pb.Column) ([]*pb.Column, error) {
-	out := make([]*pb.Column, len(columns))
-	for i, c := range columns {
-		t, ok := wireType(c.GetType())
-		if !ok {
-			return nil, fmt.Errorf("values of type %s can't be carried from batch to batch", c.GetType())
+// Show adapts a query whose answer leaves DuckDB: values of types that Arrow lacks become text.
+func Show(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
+	for _, c := range columns {
+		shown = append(shown, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+			if t == "BIT" || t == "BIGNUM" || t == "TIME WITH TIME ZONE" || strings.HasPrefix(t, "UNION(") {
+				return "VARCHAR"
+			}
+			return t
+		})})
+	}
+	if sameTypes(columns, shown) {
+		return query, columns
+	}
+	return cast(query, columns, shown), shown
+}
+
+// distinctNames numbers the columns whose names come again, as DuckDB does.
+func distinctNames(columns []*pb.Column) (distinct []*pb.Column) {
+	for i, name := range reader.Distinct(format.NamesOf(columns)) {
+		distinct = append(distinct, &pb.Column{Name: name, Type: columns[i].GetType()})
+	}
+	return distinct
+}
+
+// cast gives a query's answer the names and types that are wanted.
+func cast(query string, got, want []*pb.Column) string {
+	inner, items := make([]string, len(got)), make([]string, len(got))
+	for i, c := range want {
+		inner[i] = quote(rowName(i, len(got)))
+		items[i] = inner[i] + " AS " + quote(c.GetName())
+		if got[i].GetType() != c.GetType() {
+			items[i] = fmt.Sprintf("CAST(%s AS %s) AS %s", inner[i], c.GetType(), quote(c.GetName()))
 		}
-		out[i] = &pb.Column{Name: c.GetName(), Type: t}
 	}
-	return out, nil
+	return fmt.Sprintf("SELECT %s FROM (%s) AS made(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
 }
 
-// castList are columns of a table cast from one type to another, as a select
-// list.
+// castList returns a select list that casts columns to other types.
 func castList(from, to []*pb.Column) string {
 	items := make([]string, len(from))
 	for i, c := range from {
@@ -119,10 +124,5 @@ func castList(from, to []*pb.Column) string {
 }
 
 func sameTypes(a, b []*pb.Column) bool {
-	for i := range a {
-		if a[i].GetType() != b[i].GetType() {
-			return false
-		}
-	}
-	return len(a) == len(b)
+	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetType() == b.GetType() })
 }

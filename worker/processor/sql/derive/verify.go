@@ -8,11 +8,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// The two forms of Derivation.Before. The group is the query inside.
-var (
-	viewStatement = regexp.MustCompile(`(?s)^CREATE OR REPLACE TEMP VIEW input AS (.*)$`)
-	enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEMPORARY )?TYPE (?:\w+|"[\w-]+") AS ENUM \((.*)\)$`)
-)
+// enumStatement matches the statements that run before a PIVOT. The group is the query inside.
+var enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEMPORARY )?TYPE (?:\w+|"[\w-]+") AS ENUM \((.*)\)$`)
 
 // Verify applies the rules for a user's query to a step that another worker has derived.
 // It returns a *Refusal if the step does more than select from its batch and its tables.
@@ -23,14 +20,11 @@ func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 	}
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {
-		match := viewStatement.FindStringSubmatch(statement)
-		if match == nil {
-			match = enumStatement.FindStringSubmatch(statement)
-		}
-		if match == nil {
+		if match := enumStatement.FindStringSubmatch(statement); match != nil {
+			queries = append(queries, match[1])
+		} else if statement != inputView {
 			return refuse("the statement %.200q is not allowed", statement)
 		}
-		queries = append(queries, match[1])
 	}
 	for _, query := range queries {
 		if err := verifySelect(ctx, q, query, tables); err != nil {
@@ -52,13 +46,7 @@ func verifySelect(ctx context.Context, q Querier, query string, tables []string)
 	for _, name := range tables {
 		defined[name]++
 	}
-	walk(t.document, func(n node) bool {
-		if err == nil {
-			err = checkNode(n, defined)
-		}
-		return err == nil
-	})
-	return err
+	return walkUntilError(t.document, func(n node) error { return checkNode(n, defined) })
 }
 
 var (

@@ -12,9 +12,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// reach makes the virtual columns that a query names the last columns of its
-// tables, and changes the tree so that it means what it meant: what stands for
-// all columns of a table leaves them out.
+// reach appends the virtual columns that a query names to its tables. It then rewrites the tree, so
+// that `*` and similar forms leave them out.
 func (d *deriver) reach(ctx context.Context, t *tree) error {
 	for _, c := range d.in.Virtual {
 		if !hasColumn(d.in.Columns, c.GetName()) && anywhere(t.document, func(n node) bool {
@@ -24,43 +23,19 @@ func (d *deriver) reach(ctx context.Context, t *tree) error {
 		}
 	}
 	d.columns = slices.Concat(d.in.Columns, d.virtual)
-	if err := d.restore(ctx); err != nil || len(d.virtual) == 0 {
-		return err
-	}
-	var err error
-	walk(t.document, func(n node) bool {
-		if err == nil {
-			err = d.hide(ctx, t, n)
-		}
-		return err == nil
-	})
-	return err
+	return d.hideAll(ctx, t)
 }
 
-// restore finds how the columns of batches become those of the input.
-func (d *deriver) restore(ctx context.Context) error {
-	d.carried = d.columns
-	if !d.in.Carried {
-		return nil
-	}
-	wire, err := wired(d.columns)
-	if err != nil || sameTypes(d.columns, wire) {
-		return err
-	}
-	t, err := parse(ctx, d.q, "SELECT "+castList(wire, d.columns)+" FROM batch")
-	if err != nil {
-		return err
-	}
-	d.carried, d.restored = wire, t.root()
-	return nil
+// hideAll applies hide to a whole tree.
+func (d *deriver) hideAll(ctx context.Context, t *tree) error {
+	return walkUntilError(t.document, func(n node) error { return d.hide(ctx, t, n) })
 }
 
 func hasColumn(columns []*pb.Column, name string) bool {
 	return slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), name) })
 }
 
-// tablesOf are the places where a SELECT, PIVOT or JOIN reads input or batch
-// itself.
+// tablesOf returns the places where a SELECT, PIVOT or JOIN reads input or batch directly.
 func tablesOf(n node) []node {
 	switch kind(n) {
 	case "SELECT_NODE":
@@ -71,7 +46,7 @@ func tablesOf(n node) []node {
 	return tablesIn(n)
 }
 
-// tablesIn are the places where a FROM reads input or batch itself.
+// tablesIn returns the places where a FROM reads input or batch directly.
 func tablesIn(from node) []node {
 	switch {
 	case isTable(from) && isData(from):
@@ -82,8 +57,8 @@ func tablesIn(from node) []node {
 	return nil
 }
 
-// mentions says whether something in v is named so, as far as that may mean a
-// column of a table. A NATURAL JOIN names what the other side has.
+// mentions reports whether v may refer to a column of this name. A NATURAL JOIN refers to the names of
+// its other side.
 func mentions(v any, name string) bool {
 	natural := anywhere(v, isNatural)
 	return anywhere(v, func(n node) bool {
@@ -101,11 +76,11 @@ func hasName(n node, key, name string) bool {
 	})
 }
 
-// hide keeps the virtual columns out of what n makes of its tables.
+// hide keeps the virtual columns out of what n derives from all columns of its tables.
 func (d *deriver) hide(ctx context.Context, t *tree, n node) error {
 	tables := tablesOf(n)
 	switch {
-	case len(tables) == 0:
+	case len(tables) == 0 || len(d.virtual) == 0:
 	case kind(n) == "PIVOT":
 		// It groups by all columns that it doesn't name.
 		parts := maps.Clone(n)
@@ -125,8 +100,7 @@ func (d *deriver) hide(ctx context.Context, t *tree, n node) error {
 	return nil
 }
 
-// enclose puts a SELECT of all columns, and of the virtual ones that parts
-// mention, in the place of a FROM.
+// enclose replaces a FROM by a SELECT of `*` and of the virtual columns that parts mention.
 func (d *deriver) enclose(from node, parts any) {
 	inner := maps.Clone(from)
 	items := []any{star()}
@@ -147,8 +121,7 @@ func (d *deriver) enclose(from node, parts any) {
 // expressions are the parts of a SELECT that hold expressions over its FROM.
 var expressions = []string{"select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers"}
 
-// leaveOut has the expressions of a SELECT leave out the virtual columns of one
-// of its tables.
+// leaveOut rewrites the expressions of a SELECT so that they omit the virtual columns of one table.
 func (d *deriver) leaveOut(ctx context.Context, t *tree, n, table node) error {
 	for _, item := range nodes(n, "select_list") {
 		if text(item, "alias") == "" && hasColumn(d.virtual, plainName(item)) {
@@ -167,8 +140,7 @@ func (d *deriver) leaveOut(ctx context.Context, t *tree, n, table node) error {
 	return err
 }
 
-// writeRows writes out what the name of a table means where no column has it: a
-// struct of the table's columns.
+// writeRows replaces a table's name, used as a value, by a struct of the table's own columns.
 func (d *deriver) writeRows(ctx context.Context, t *tree, n, table node) error {
 	isRow := func(e node) bool { return strings.EqualFold(plainName(e), alias(table)) }
 	if !slices.ContainsFunc(expressions, func(key string) bool { return anywhere(n[key], isRow) }) {
@@ -204,7 +176,7 @@ func (d *deriver) writeRows(ctx context.Context, t *tree, n, table node) error {
 	return nil
 }
 
-// isOrderByAll says whether a term of ORDER BY means all columns of the answer.
+// isOrderByAll reports whether a term of ORDER BY means all columns of the answer.
 func isOrderByAll(n node) bool {
 	e := child(n, "expression")
 	return n["null_order"] != nil && class(e) == "STAR" && plainStar(e)
@@ -242,8 +214,8 @@ func matches(pattern, name string) bool {
 	return found || err != nil
 }
 
-// joinUsing writes out what a NATURAL JOIN joins by: columns that `*` stands for
-// on its left side, and any of its right side.
+// joinUsing rewrites a NATURAL JOIN as a join with USING. It matches the columns of `*` on the left
+// with any on the right.
 func (d *deriver) joinUsing(ctx context.Context, t *tree, join node) error {
 	join["ref_type"] = "CROSS" // while the tree around it is looked at
 	left, err := d.columnsOf(ctx, t, child(join, "left"))
@@ -270,7 +242,7 @@ func (d *deriver) joinUsing(ctx context.Context, t *tree, join node) error {
 	return nil
 }
 
-// columnsOf are the columns that `*` stands for over a FROM.
+// columnsOf returns the columns of `*` over a FROM.
 func (d *deriver) columnsOf(ctx context.Context, t *tree, from node) ([]*pb.Column, error) {
 	all := selectNode([]any{star()}, copyOf(from))
 	walk(t.document, func(n node) bool {
@@ -280,14 +252,7 @@ func (d *deriver) columnsOf(ctx context.Context, t *tree, from node) ([]*pb.Colu
 		return true
 	})
 	alone := statement(all)
-	var err error
-	walk(alone.document, func(n node) bool {
-		if err == nil {
-			err = d.hide(ctx, alone, n)
-		}
-		return err == nil
-	})
-	if err != nil {
+	if err := d.hideAll(ctx, alone); err != nil {
 		return nil, err
 	}
 	return d.describe(ctx, alone, d.columns)

@@ -3,6 +3,7 @@
 package derive
 
 import (
+	"cmp"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -84,7 +85,7 @@ func TestVirtual(t *testing.T) {
 	} {
 		err := w.db.Exec(t.Context(), "CREATE OR REPLACE TABLE want AS "+strings.ReplaceAll(query, "$", files))
 		want, failed := w.ask(t.Context(), "FROM want")
-		if err = firstError(err, failed); err != nil {
+		if err = cmp.Or(err, failed); err != nil {
 			t.Errorf("%s: DuckDB: %v", query, err)
 			continue
 		}
@@ -93,7 +94,7 @@ func TestVirtual(t *testing.T) {
 			t.Errorf("%s: %v", query, err)
 			continue
 		}
-		if names := fmt.Sprint(d.Virtual); !strings.Contains(names, "filename") || strings.Contains(names, "offset") {
+		if names := fmt.Sprint(d.BatchColumns); !strings.Contains(names, "filename") || strings.Contains(names, "offset") {
 			t.Errorf("%s: needs %s", query, names)
 		}
 		if err := w.batch("SELECT *, filename FROM " + files); err != nil {
@@ -101,7 +102,7 @@ func TestVirtual(t *testing.T) {
 		}
 		err = w.db.Exec(t.Context(), strings.Join(append(d.Before, "CREATE OR REPLACE TABLE got AS "+d.Whole), ";"))
 		got, failed := w.ask(t.Context(), "FROM got")
-		err = firstError(err, failed)
+		err = cmp.Or(err, failed)
 		if err != nil {
 			t.Errorf("%s: %v\nin %s", query, err, d.Whole)
 		} else if diff := differ(want, got, strings.Contains(query, "ORDER")); diff != "" {

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// walk visits v and all below it, parents first, in a fixed order. It goes
-// below an object when visit says so.
+// walk visits v and all objects below it, parents first, in a fixed order. It skips the children of an
+// object for which visit returns false.
 func walk(v any, visit func(n node) bool) {
 	switch v := v.(type) {
 	case node:
@@ -24,8 +24,18 @@ func walk(v any, visit func(n node) bool) {
 	}
 }
 
-// walkHere is walk that stays out of subqueries: what it visits belongs to the
-// SELECT that v is a part of.
+// walkUntilError visits v and all below it, until visit fails.
+func walkUntilError(v any, visit func(n node) error) (err error) {
+	walk(v, func(n node) bool {
+		if err == nil {
+			err = visit(n)
+		}
+		return err == nil
+	})
+	return err
+}
+
+// walkHere is walk without subqueries.
 func walkHere(v any, visit func(n node) bool) {
 	walk(v, func(n node) bool {
 		if class(n) == "SUBQUERY" {
@@ -38,8 +48,8 @@ func walkHere(v any, visit func(n node) bool) {
 	})
 }
 
-// rewrite replaces parts of v from the top down: replace gives what stands for
-// an object, and whether that is final. Objects below a final one are left.
+// rewrite replaces objects in v from the top down. Replace returns the new object, and whether its
+// children stay as they are.
 func rewrite(v any, replace func(n node) (node, bool)) any {
 	switch v := v.(type) {
 	case node:
@@ -69,7 +79,7 @@ func rewriteNode(n node, replace func(n node) (node, bool)) node {
 	return out
 }
 
-// contains says whether something here satisfies is, outside of subqueries.
+// contains reports whether an object in v satisfies is, outside of subqueries.
 func contains(v any, is func(n node) bool) bool {
 	found := false
 	walkHere(v, func(n node) bool {
@@ -79,7 +89,7 @@ func contains(v any, is func(n node) bool) bool {
 	return found
 }
 
-// anywhere says whether something in v satisfies is, subqueries included.
+// anywhere reports whether an object in v satisfies is, also in subqueries.
 func anywhere(v any, is func(n node) bool) bool {
 	found := false
 	walk(v, func(n node) bool {
@@ -104,7 +114,7 @@ type path struct {
 	keys  []string
 }
 
-// find gives the paths to everything that satisfies is, in a fixed order.
+// find returns the paths to all objects that satisfy is, in a fixed order.
 func find(root node, is func(n node) bool) []path {
 	var found []path
 	var at path
@@ -130,8 +140,8 @@ func find(root node, is func(n node) bool) []path {
 	return found
 }
 
-// canonical is a text that is the same for expressions that DuckDB takes for
-// equal: places, the outer alias and the case of names don't matter.
+// canonical returns a text that is the same for expressions that DuckDB treats as equal. It ignores
+// positions, the outer alias and the case of names.
 func canonical(e node) string {
 	c := copyOf(e)
 	c["alias"] = ""

@@ -183,7 +183,7 @@ func (w *world) cut() []string {
 // virtual has batches hold what a derivation wants.
 func (w *world) virtual(d *Derivation) {
 	w.star = "*"
-	if len(d.Virtual) > 0 {
+	if len(d.BatchColumns) > len(w.columns) {
 		w.star = "*, rowid"
 	}
 }
@@ -195,8 +195,9 @@ func (w *world) derived(ctx context.Context, d *Derivation) (*answer, error) {
 		if err := w.batch("SELECT " + w.star + " FROM input"); err != nil {
 			return nil, err
 		}
-		return w.ask(ctx, d.Merge)
+		return w.ask(ctx, d.Whole)
 	}
+	d = perBatch(d)
 	var partials []string
 	for _, b := range w.cut() {
 		if err := w.batch(b); err != nil {
@@ -260,7 +261,7 @@ func newRand(seed uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, 17)) }
 // verify checks that another worker would accept a derivation.
 func (w *world) verify(d *Derivation) {
 	w.t.Helper()
-	for _, query := range []string{d.Partial, d.Combine, d.Merge} {
+	for _, query := range []string{d.Whole, d.Partial, d.Combine, d.Merge} {
 		if query == "" {
 			continue
 		}
@@ -273,4 +274,17 @@ func (w *world) verify(d *Derivation) {
 			w.t.Errorf("the type %s is refused", c.GetType())
 		}
 	}
+}
+
+// String names the kind.
+func (k Kind) String() string {
+	return [...]string{"one", "direct", "partial+merge"}[k]
+}
+
+// perBatch gives a Direct derivation its query as the partial.
+func perBatch(d *Derivation) *Derivation {
+	if d.Kind != Direct {
+		return d
+	}
+	return &Derivation{Kind: Direct, Partial: d.Whole, PartialColumns: d.ResultColumns}
 }

@@ -1,6 +1,0 @@
-//go:build cgo
-
-package duckdb
-
-// Built says whether this build has SQL.
-const Built = true

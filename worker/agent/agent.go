@@ -11,6 +11,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -60,6 +61,7 @@ type Agent struct {
 	ending   []*ended      // jobs that are over
 
 	totals   totals
+	busy     atomic.Int64 // slots that run an attempt
 	trouble  trouble
 	private  privateStore
 	verified sync.Map // the *source.Scope of each verified context, by digest

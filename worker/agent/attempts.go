@@ -46,7 +46,9 @@ func (a *Agent) attempt(r *running) {
 	ctx, stop := timed(r.ctx, r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
+	a.busy.Add(1)
 	outcome := a.runner.Run(ctx, r.lease, r.job, &r.live)
+	a.busy.Add(-1)
 	traced(outcome)
 	a.noteFailure(outcome)
 	ended := session.Finished{Fence: fence(r.lease.GetFence()), Result: outcome, Bytes: int64(proto.Size(outcome))}

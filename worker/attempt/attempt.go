@@ -1,7 +1,5 @@
-// Package attempt runs one attempt of one lease, from what the coordinator
-// granted to the outcome that it is told: it opens the input, runs the steps of
-// the stage one after the other, keeps the output, and says how it ended. When
-// it runs, and whether its outcome still counts, is decided by the session.
+// Package attempt runs one lease: it opens the input, runs the stage's steps, stores the output,
+// and returns the outcome. The session decides when a lease runs, and whether its outcome counts.
 package attempt
 
 import (
@@ -10,10 +8,14 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"log/slog"
+	"os"
 	"path"
 	"path/filepath"
+	"sync"
 	"time"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
@@ -38,14 +40,13 @@ import (
 var (
 	// ErrRevoked says that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
-	// ErrDrained says that the worker leaves and could wait no longer.
+	// ErrDrained means that the worker leaves and can't wait any longer.
 	ErrDrained = errors.New("the worker leaves")
 	// ErrTimeout says that the batch ran longer than the job allows.
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
-// Planner makes the plan of a job, of which only the spec, the identifier and the files
-// that its client has uploaded are known.
+// Planner makes a job's plan from its spec, its ID and its uploads.
 type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error)
 
 // Config is what a Runner needs.
@@ -56,14 +57,13 @@ type Config struct {
 	Slots int
 	// MemoryBytes is shared by the slots.
 	MemoryBytes int64
-	// Store takes the outputs that an outcome doesn't carry, and has those that
-	// attempts read.
+	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
 	// Temp is where temporary files lie.
 	Temp *temp.Folder
 	// Roots are the folders whose files jobs may read and write; all when nil.
 	Roots *roots.Roots
-	// Logs keeps what programs say; nobody does when nil.
+	// Logs keeps the programs' messages. It may be nil.
 	Logs *joblog.Book
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
@@ -84,22 +84,20 @@ type Runner struct {
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
-	r := &Runner{Config: config}
-	r.stages.make = config.Steps
-	return r
+	return &Runner{Config: config, stages: stages{open: map[stageKey][]chain.Link{}}}
 }
 
-// Close frees what the stages of all jobs keep. No attempt may be running.
-func (r *Runner) Close() error { return r.stages.closeAll() }
+// Close closes the steps of all jobs. No attempt may be running.
+func (r *Runner) Close() error { return r.stages.close(func(uint64) bool { return true }) }
 
-// EndJob frees what the stages of a job that is over keep, and removes files that
-// lie aside in its sink. No attempt of the job may be running. Contexts are those that
-// the worker had of it: each retry has a sink of its own.
+// EndJob closes the steps of a job that has ended, and removes its uncommitted output files. No
+// attempt of the job may be running. Contexts are all that the worker had for it, since each retry has
+// its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
-	r.stages.end(number)
+	err := r.stages.close(func(job uint64) bool { return job == number })
 	r.starts.Forget(number)
 	r.Logs.End(number)
-	err := r.Uploads.End(number)
+	err = errors.Join(err, r.Uploads.End(number))
 	discarded := map[uint32]bool{}
 	for _, c := range contexts {
 		if c.GetSpec().GetSink().GetFiles() != nil && !discarded[c.GetRetry()] {
@@ -110,8 +108,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	return err
 }
 
-// Run runs one attempt to its end. What panics on the way is a failure.
-// Live is where others may look at its progress meanwhile.
+// Run runs one attempt, and shows its progress in live. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, live *Live) *pb.Outcome {
 	started, made := time.Now(), r.Temp.Made()
 	outcome := &pb.Outcome{
@@ -122,7 +119,7 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	defer files.Close()
 	err := chain.Caught(func() error { return r.dispatch(ctx, lease, job, files, live, outcome) })
 	if err == nil {
-		err = live.tooManySkipped()
+		err = live.tooManySkipped(lease.GetMaySkip())
 	}
 	outcome.Elapsed = durationpb.New(time.Since(started))
 	if err != nil {
@@ -146,8 +143,8 @@ func (r *Runner) Proof(lease *pb.Lease) *pb.LeaseProof {
 	return &pb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
 }
 
-// blameless is the error of an attempt, unless another than the attempt is to blame
-// for it.
+// blameless returns an attempt's error, or the class RETURNED if the worker's temporary folder caused
+// it.
 func (r *Runner) blameless(ctx context.Context, err error, made int) error {
 	excuse, fault := r.Temp.Excuse(ctx, err, made)
 	if excuse != "" {
@@ -194,32 +191,46 @@ func (r *Runner) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fi
 	return plan, checkPlan(plan)
 }
 
+// maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.
+const maxPlan = 60 << 20
+
+// checkPlan refuses a plan that can't be sent. It would break every session.
+func checkPlan(plan *pb.Plan) error {
+	encoded, err := proto.Marshal(plan)
+	if err != nil {
+		return processor.Fatal("the plan contains a name that is not UTF-8, such as a column name: %v", err)
+	}
+	if len(encoded) > maxPlan {
+		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+
+			"give the files in several jobs, or join small ones", len(encoded), len(plan.GetFragments()), maxPlan)
+	}
+	return nil
+}
+
 func (r *Runner) folder(job *pb.JobContext) *sink.Folder { return sink.In(r.Roots, job) }
 
 // process runs the steps of a stage over the lease's input.
 func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
-	stage, err := r.stages.use(job, lease.GetKind())
+	links, err := r.steps(job, lease.GetKind())
 	if err != nil {
 		return err
 	}
-	defer r.stages.release(stage)
-	temp := tempFolder{parent: r.Temp.Path()}
-	defer temp.remove()
 
 	out, err := r.output(ctx, lease, job)
 	if err != nil {
 		return err
 	}
 	counted := &tap{Output: out}
-	links, last := stage.tapped(counted)
-	attempt, letters := r.attempt(lease, job, live, &temp), r.letters(ctx, lease)
+	links, last := counted.insert(links)
+	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
+	defer r.lendTempDir(attempt)()
 	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
 	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
 	attempt.Skip = func(bad *processor.BadRecord) error {
 		if wider.take(bad) {
 			return nil // the rest of the batch may need still wider types
 		}
-		atOnce := job.GetStage().GetCut().GetSerial() // whose results are there at once, too
+		atOnce := job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
 		if err := live.skip(format.Told(bad), lease.GetMaySkip(), atOnce); err != nil {
 			return err
 		}
@@ -259,20 +270,34 @@ func (r *Runner) output(ctx context.Context, lease *pb.Lease, job *pb.JobContext
 	return r.folder(job).Begin(r.Worker, path.Base(name), lease.GetSplits())
 }
 
-func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live, temp *tempFolder) *processor.Attempt {
-	live.maySkip.Store(lease.GetMaySkip())
+func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live) *processor.Attempt {
 	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
 	return &processor.Attempt{
 		JobID: job.GetJobId(), Job: job.GetJob(), Stage: job.GetStage().GetName(),
 		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
-		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots), TempDir: temp.make,
+		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
 		Read: live.read, Told: live.tell, Status: live.setStatus, Count: live.count,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Log: func(text []byte) {
 			r.Logs.Note(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
 		},
+	}
+}
+
+// lendTempDir gives an attempt a temporary folder. It is made on first use, because that takes
+// longer than a small batch.
+func (r *Runner) lendTempDir(a *processor.Attempt) (remove func()) {
+	var path string
+	a.TempDir = sync.OnceValues(func() (_ string, err error) {
+		path, err = os.MkdirTemp(r.Temp.Path(), "temp-")
+		return path, err
+	})
+	return func() {
+		if err := os.RemoveAll(path); err != nil {
+			slog.Warn("temporary files could not be removed", "folder", path, "error", err)
+		}
 	}
 }
 
@@ -287,7 +312,7 @@ func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader
 	return source.NewReader(job.GetSpec().GetSource(), job.GetPlan(), source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob()})
 }
 
-// input is what the first step of a lease reads.
+// input returns the input of a lease's first step.
 func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files) processor.Input {
 	in := r.reader(job, files).Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
@@ -298,7 +323,7 @@ func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files
 	return in
 }
 
-// collectedFormat is the format of outputs that a stage reads.
+// collectedFormat returns the format of the outputs that a stage reads.
 func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 	for _, ref := range lease.GetInputs() {
 		if ref.GetKind() != pb.OutputKind_OUTPUT_KIND_BYTES {
@@ -311,7 +336,7 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 	return pb.Format_FORMAT_LINES
 }
 
-// classify says how an attempt ended that returned an error.
+// classify returns the class and the failure for an attempt's error.
 func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
 	switch cause := context.Cause(ctx); {
 	case errors.Is(cause, ErrTimeout):
@@ -332,7 +357,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *
 	}
 	var failure *processor.Failure
 	if errors.As(err, &failure) {
-		if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED { // and nobody cancelled it: it would be leased for ever
+		if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED { // without a cancellation, it would be leased again for ever
 			return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
 		}
 		return failure.Class, failure.Detail
@@ -347,7 +372,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *
 	return class, &pb.Failure{Message: message, ExitStatus: -1}
 }
 
-// withEvidence keeps what a killed program had said.
+// withEvidence keeps the last messages of a killed program.
 func withEvidence(f *pb.Failure, err error) *pb.Failure {
 	var said *processor.Failure
 	if errors.As(err, &said) {

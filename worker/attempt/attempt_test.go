@@ -442,26 +442,3 @@ func TestBadRecordsAreSkippedUpToTheLimit(t *testing.T) {
 		b.empty()
 	}
 }
-
-func TestATempFolderIsMadeOnce(t *testing.T) {
-	temp := tempFolder{parent: t.TempDir()}
-	temp.remove() // there is none
-	first, err := temp.make()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if again, err := temp.make(); again != first || err != nil {
-		t.Errorf("then %s, %v after %s", again, err, first)
-	}
-	if err := os.WriteFile(filepath.Join(first, "x"), []byte("x"), 0o400); err != nil {
-		t.Fatal(err)
-	}
-	temp.remove()
-	if left, _ := os.ReadDir(temp.parent); len(left) > 0 {
-		t.Errorf("%v is left", left)
-	}
-	broken := tempFolder{parent: filepath.Join(t.TempDir(), "absent")}
-	if _, err := broken.make(); err == nil {
-		t.Error("a folder in none was made")
-	}
-}

@@ -14,8 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// halve finds where a batch that has failed may be cut. Of one that can't be, it tells
-// which record it is.
+// halve finds where a failed batch can be cut. If it can't be, the outcome names its record.
 func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, outcome *pb.Outcome) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
@@ -45,11 +44,10 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 	})
 }
 
-// ofFiles says that each file of the source makes one that is named after it: what is made
-// of a part of it has no place then.
+// ofFiles reports whether each input file has its own output file, and so can't be cut.
 func ofFiles(job *pb.JobContext) bool { return job.GetSpec().GetSink().GetFiles().GetName() != "" }
 
-// records reads what of a batch can be left out.
+// records returns a reader for the units of a batch that can be set aside.
 func (r *Runner) records(job *pb.JobContext, files *uploads.Files) *source.Reader {
 	if ofFiles(job) {
 		return r.reader(job, files).OfFiles()
@@ -57,10 +55,9 @@ func (r *Runner) records(job *pb.JobContext, files *uploads.Files) *source.Reade
 	return r.reader(job, files)
 }
 
-// setAside puts the records of a batch that breaks its stage among the dead letters.
+// setAside makes dead letters of the records of a batch that breaks its stage.
 func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
 	failure := lease.GetFailure()
-	live.maySkip.Store(lease.GetMaySkip())
 	said := proto.CloneOf(failure)
 	if said != nil {
 		said.BadRecords = nil // the letter has it
@@ -88,7 +85,7 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	return err
 }
 
-// told is a record that breaks its stage, with what the stage says of it.
+// told describes a record that breaks its stage, with the stage's reason.
 func told(record source.Record, failure *pb.Failure) *pb.BadRecord {
 	reason, _, _ := strings.Cut(unplaced(failure.GetMessage()), "\n")
 	for _, known := range failure.GetBadRecords() {

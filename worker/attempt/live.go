@@ -16,7 +16,6 @@ import (
 type Live struct {
 	records, bytes atomic.Int64
 	told, size     atomic.Int64 // results that went elsewhere than to the output
-	maySkip        atomic.Uint64
 
 	mu     sync.Mutex
 	status string
@@ -25,7 +24,7 @@ type Live struct {
 	nbad   int64
 }
 
-// Progress is how far the attempt is.
+// Progress returns how far the attempt is.
 func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -62,9 +61,8 @@ func (l *Live) count(name string, delta int64) {
 	l.custom[name] += delta
 }
 
-// skip notes a bad record, of which people are told no more than that. Some more than the
-// job allows are noted before it fails, so that its user sees more than one at a time; unless
-// it is to fail at once.
+// skip notes a bad record. Unless atOnce is set, it fails only after some more than limit, so that the
+// user sees several at a time.
 func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -78,12 +76,11 @@ func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
 	return nil
 }
 
-// tooManySkipped is the failure of an attempt that skipped more than the job
-// allows.
-func (l *Live) tooManySkipped() error {
+// tooManySkipped returns a failure if more than limit records were skipped.
+func (l *Live) tooManySkipped(limit uint64) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if limit := l.maySkip.Load(); uint64(l.nbad) > limit {
+	if uint64(l.nbad) > limit {
 		return l.failure(limit)
 	}
 	return nil
@@ -103,7 +100,7 @@ func counted(n int64, limit uint64) string {
 	return fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", n, limit)
 }
 
-// skipped tells of the records that were left out; nil when there are none.
+// skipped describes the skipped records; nil if there are none.
 func (l *Live) skipped() *pb.Failure {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -8,11 +8,11 @@ import (
 	"github.com/millrace/millrace/worker/temp"
 )
 
-// inputMark begins what a failure says of its place, at the end of its first line.
+// inputMark precedes the input's name at the end of a failure's first line.
 const inputMark = " (input: "
 
-// placed is a failure that tells which part of the source the attempt was
-// about, unless it does already, or the place has nothing to do with it.
+// placed adds the attempt's input to a failure's message, unless the message has it or doesn't depend
+// on it.
 func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits())
 	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || strings.HasPrefix(f.GetMessage(), "the table ") {
@@ -31,7 +31,7 @@ func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 	return f
 }
 
-// unplaced is what a failure says without that.
+// unplaced reverses placed.
 func unplaced(message string) string {
 	line, rest, more := strings.Cut(message, "\n")
 	line, _, _ = strings.Cut(line, inputMark)
@@ -52,7 +52,7 @@ func inputOf(splits []*pb.Split) string {
 	return fmt.Sprintf("%d files, from %s to %s", len(splits), splits[0].GetSource().GetPath(), splits[len(splits)-1].GetSource().GetPath())
 }
 
-// splitName is a file, with the range that was read where that is not all.
+// splitName returns a split's file, with its range unless it is the whole file.
 func splitName(s *pb.Split) string {
 	source, unit := s.GetSource(), "bytes"
 	switch source.GetUnit() {

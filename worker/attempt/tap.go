@@ -3,12 +3,14 @@ package attempt
 import (
 	"bytes"
 	"context"
+	"slices"
 	"sync/atomic"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/chain"
 )
 
 // writer is where the last step of a stage writes.
@@ -18,18 +20,17 @@ type writer interface {
 	Abandon()
 }
 
-// tap counts the records and bytes that pass through an output.
+// tap counts the records that pass through an output.
 type tap struct {
 	processor.Output
-	records, bytes atomic.Int64
-	midLine        bool
+	records atomic.Int64
+	midLine bool
 }
 
 // Write counts lines.
 func (t *tap) Write(p []byte) (int, error) {
 	if len(p) > 0 {
 		t.records.Add(int64(bytes.Count(p, []byte{'\n'})))
-		t.bytes.Add(int64(len(p)))
 		t.midLine = p[len(p)-1] != '\n'
 	}
 	return t.Output.Write(p)
@@ -41,7 +42,7 @@ func (t *tap) WriteRecords(batch arrow.RecordBatch) error {
 	return t.Output.WriteRecords(batch)
 }
 
-// total is the records so far; a line without its end is one.
+// total returns the records so far. A line without its end counts.
 func (t *tap) total() int64 {
 	if t.midLine {
 		return t.records.Load() + 1
@@ -49,13 +50,26 @@ func (t *tap) total() int64 {
 	return t.records.Load()
 }
 
-// tapped counts what a step writes on its way to the next.
+// insert returns links whose records the tap counts, and the output for the last link. Records are
+// counted before they are encoded.
+func (t *tap) insert(links []chain.Link) ([]chain.Link, processor.Output) {
+	last := len(links) - 1
+	if last == 0 || !links[last].Encodes {
+		return links, t
+	}
+	links = slices.Clone(links)
+	links[last-1].Step = tapped{links[last-1].Step, t}
+	return links, t.Output
+}
+
+// tapped is a step that writes to the next through a tap.
 type tapped struct {
 	processor.Step
-	count func(processor.Output) processor.Output
+	tap *tap
 }
 
 // Run runs the step with its output counted.
 func (s tapped) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	return s.Step.Run(ctx, a, in, s.count(out))
+	s.tap.Output = out
+	return s.Step.Run(ctx, a, in, s.tap)
 }

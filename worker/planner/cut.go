@@ -10,7 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// cut is how the source is cut, as far as the job's batching says.
+// cut returns the cut that the job's batching asks for.
 func (b *builder) cut() *pb.Cut {
 	batching := b.spec.GetBatch()
 	cut := &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE, MaxFiles: batching.GetFiles()}
@@ -25,8 +25,7 @@ func (b *builder) cut() *pb.Cut {
 	return cut
 }
 
-// settleCut gives batches of whole files to code that sees where batches begin
-// and end, unless the job says how big they are.
+// settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size.
 func (b *builder) settleCut() {
 	first := b.stages[0]
 	cut := first.GetCut()
@@ -43,30 +42,21 @@ func (b *builder) settleCut() {
 	first.Reason = join(b.sourceReason(cut), first.GetReason())
 }
 
-// smallSource is up to which size a source is one batch whatever its speed: in bytes, and in
-// positions, since integers have no size.
+// smallSource is the largest source that is always one batch, in bytes or positions.
 const smallSource = 64 << 10
 
-// isSmall says that the source comes to one batch, and that nobody has read it yet: a query may
-// answer at once then, without parts that are merged.
+// isSmall reports whether the unread source is one batch, so that a query needs no merge.
 func (b *builder) isSmall() bool {
 	fragments := b.plan.GetFragments()
 	return b.flow.source && b.current == nil && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource &&
 		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
 }
 
-func join(a, b string) string {
-	if b == "" {
-		return a
-	}
-	return a + "; " + b
-}
-
 func ofFiles(fragments []*pb.Fragment) bool {
 	return len(fragments) == 0 || fragments[0].GetPath() != ""
 }
 
-// sourceReason says what the source is and how it is cut.
+// sourceReason describes the source and its cut.
 func (b *builder) sourceReason(cut *pb.Cut) string {
 	words := cutWords(cut)
 	if cut.GetSize() > 1 && cut.GetMaxFiles() == 0 && !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool { return !f.GetWhole() }) {
@@ -101,7 +91,7 @@ func cutWords(cut *pb.Cut) string {
 	return "batches sized by measured speed"
 }
 
-// describe says how much a source is.
+// describe returns the size of a source in words.
 func describe(fragments []*pb.Fragment) string {
 	if !ofFiles(fragments) {
 		var records int64
@@ -113,7 +103,7 @@ func describe(fragments []*pb.Fragment) string {
 	return plural(int64(len(fragments)), "file") + ", " + byteWords(total(fragments))
 }
 
-// total is the size of a source's files, in bytes.
+// total returns the size of a source's files, in bytes.
 func total(fragments []*pb.Fragment) (bytes int64) {
 	for _, f := range fragments {
 		bytes += f.GetSizeBytes()
@@ -128,7 +118,7 @@ func plural(n int64, what string) string {
 	return fmt.Sprintf("%d %ss", n, what)
 }
 
-// byteWords is a size for people, in powers of 1000.
+// byteWords formats a size in powers of 1000.
 func byteWords(n int64) string {
 	const kilo = 1000
 	if n < kilo {
@@ -139,11 +129,4 @@ func byteWords(n int64) string {
 		value, unit = value/kilo, unit+1
 	}
 	return fmt.Sprintf("%.1f %cB", value, "kMGT"[unit])
-}
-
-func stageName(s *pb.Stage, i int) string {
-	if s.GetName() != "" {
-		return s.GetName()
-	}
-	return fmt.Sprintf("%d", i+1)
 }

@@ -15,7 +15,6 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
 	"github.com/millrace/millrace/worker/reader"
-	"github.com/millrace/millrace/worker/source"
 )
 
 // explainRefusal adds to the error of a query over text what detection has found: why a column is
@@ -101,7 +100,7 @@ type flaws struct {
 // decode reads a column from the starts of files. It returns the number of its values, without
 // NULLs, and the flaws.
 func (p *planner) decode(starts []started, column *pb.Column) (values int, bad flaws) {
-	in := source.NewReader(p.spec.GetSource(), p.plan, p.source).Input(nil)
+	in := p.reader().Input(nil)
 	dialect, err := format.DialectOf(in)
 	decoder, failed := format.Request{Columns: []*pb.Column{column}}.Decoder(in)
 	if err != nil || failed != nil || in.Documents {

@@ -22,18 +22,16 @@ import (
 	"github.com/millrace/millrace/worker/source"
 )
 
-// checkpoints is how many of them a stream may have.
+// checkpoints is how many checkpoints a stream may have.
 const checkpoints = 1 << 40
 
-// The last columns of rows that belong to a window of time: when they were, and the start of
-// the window.
+// The last two columns of a windowed query's rows: the record's time, and its window's start.
 const (
 	timeColumn   = "__time"
 	windowColumn = "__window"
 )
 
-// follow makes the plan of a job whose input never ends: that of a job over the start of
-// the input, as the steps of a keeper.
+// follow plans a stream: it plans a job over the first records, and makes its steps those of a keeper.
 func (p *planner) follow(ctx context.Context) (err error) {
 	switch files := p.spec.GetSink().GetFiles(); {
 	case p.deps.Begin == nil:
@@ -54,7 +52,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	}
 	defer func() {
 		os.RemoveAll(filepath.Dir(start.Path))
-		if known, ok := errors.AsType[*processor.Failure](failure(err)); ok { // which would name that file
+		if known, ok := errors.AsType[*processor.Failure](failure(err)); ok { // it must not name the temporary file
 			known.Detail.Message = strings.ReplaceAll(known.Detail.GetMessage(), start.Path, start.Name)
 			err = known
 		}
@@ -66,12 +64,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	}
 	note := p.source.Note
 	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(strings.ReplaceAll(sentence, start.Path, start.Name)) }}
-	if p.spec.GetLimits().GetMaxBad() == "" { // there is no limit for what never ends
-		p.spec.Limits = proto.CloneOf(p.spec.GetLimits())
-		if p.spec.Limits == nil {
-			p.spec.Limits = &pb.Limits{}
-		}
-		p.spec.Limits.MaxBad = "100%"
+	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
+		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
 	}
 	if err := p.readSource(ctx); err != nil {
 		return err
@@ -82,8 +76,8 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
 		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", api.ShortName(f))
 	}
-	b := &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
-	if err := b.build(ctx); err != nil {
+	b, err := p.build(ctx)
+	if err != nil {
 		return err
 	}
 	format, err := b.results(ctx)
@@ -101,62 +95,11 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	return nil
 }
 
-// retype gives columns the types that the job says, or else had before, and not those that the
-// first records have now.
-func (p *planner) retype(ctx context.Context) error {
-	if p.before.GetFormat() == p.plan.GetFormat() {
-		for _, c := range p.plan.Columns {
-			i := slices.IndexFunc(p.before.GetColumns(), func(had *pb.Column) bool { return had.GetName() == c.GetName() })
-			if i >= 0 && c.GetType() != "" {
-				had := p.before.GetColumns()[i]
-				c.Type, c.TimeFormat = had.GetType(), had.TimeFormat
-			}
-		}
-	}
-	said, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
-	if f := p.plan.GetFormat(); len(said) > 0 && f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
-		return processor.Fatal("source.types is for CSV and JSON, and the input is %s", api.ShortName(f))
-	}
-	for _, c := range said {
-		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return strings.EqualFold(known.GetName(), c.GetName()) })
-		folder := func(f *pb.Fragment) bool {
-			return strings.Contains(strings.ToLower("/"+f.GetPath()), strings.ToLower("/"+c.GetName()+"="))
-		}
-		switch {
-		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):
-			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
-		case i >= 0:
-			p.declare(p.plan.Columns[i], c.GetType())
-		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
-			p.plan.Columns = append(p.plan.Columns, c)
-		default:
-			return processor.Fatal("source.types: there is no column %s", c.GetName())
-		}
-	}
-	return err
-}
-
-// declare gives a detected column the job's type. Times keep the format that the sample showed, or
-// else have the job's.
-func (p *planner) declare(c *pb.Column, typ string) {
-	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
-	switch csv := p.spec.GetSource().GetCsv(); {
-	case isTime(c.GetType()) && isTime(typ):
-	case typ == "DATE" && csv.GetDateFormat() != "":
-		c.TimeFormat = csv.DateFormat
-	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
-		c.TimeFormat = csv.TimestampFormat
-	default:
-		c.TimeFormat = nil
-	}
-	c.Type, c.Guessed = typ, false
-}
-
-// results makes records of what the last stage writes as text, unless that can be passed on as
-// it is: sinks write records in any format, which is given.
+// results returns the format of a stream's results. It converts the last stage's text to records,
+// unless the sink takes it unchanged.
 func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	python := lastOf(b.spec.GetStages()).GetPython() != ""
-	if python && (b.lone || len(b.flow.columns) > 0) { // what it returns are records, not text
+	if python && (b.lone || len(b.flow.columns) > 0) { // it returns records, not text
 		err = b.table(ctx, nil)
 	}
 	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
@@ -169,7 +112,7 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 
 func lastOf(stages []*pb.Stage) *pb.Stage { return stages[len(stages)-1] }
 
-// keeper is the one stage that does what all stages would.
+// keeper returns the one stage that has the steps of all stages.
 func (b *builder) keeper() *pb.StagePlan {
 	first, rest := b.stages[0], b.stages[1:]
 	step := &pb.StreamStep{Rows: first.GetSteps()}
@@ -202,16 +145,16 @@ func (b *builder) keeper() *pb.StagePlan {
 	return stage
 }
 
-// followed is what a builder knows of a query whose input never ends.
+// followed is a builder's state for a stream's query.
 type followed struct {
 	groups *derive.Groups
 	window *pb.Window
 	timed  int          // how many steps of the first stage make rows
-	kept   []*pb.Column // what is kept of them
-	beside []*pb.Column // what a query reads beside the source's own columns
+	kept   []*pb.Column // the columns of the stream's state
+	beside []*pb.Column // the virtual columns that the query reads
 }
 
-// addEndless adds a query that groups records, where they come for ever.
+// addEndless adds a query that groups the records of a stream.
 func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
 	switch {
 	case b.lone:
@@ -248,8 +191,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 	return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 }
 
-// rows makes records of the source, lines too, with what a query reads that the source does
-// not have itself.
+// rows converts the source to records, with the virtual columns that a query reads.
 func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
 	if b.flow.format != pb.Format_FORMAT_LINES {
 		for _, c := range b.virtual() {
@@ -264,22 +206,22 @@ func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
 	return b.selectAll(ctx, b.flow.columns)
 }
 
-// narrow leaves out the columns that a query does not read, which each record would carry on;
-// but not where late records are set aside, which are whole.
+// narrow drops the columns that a windowed query doesn't read, unless late records are set aside with
+// all their columns.
 func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Derivation, error) {
 	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
 		return d, nil
 	}
-	query, narrow := cmp.Or(d.Partial, d.Whole), *d // which others may have, too
+	query, narrow := cmp.Or(d.Partial, d.Whole), *d // d may be shared
 	read, err := b.queries.Members(ctx, query, d.BatchColumns)
-	if err != nil || slices.Contains(read, "") { // it reads all, or nobody knows
+	if err != nil || slices.Contains(read, "") { // it may read all columns
 		return d, err
 	}
 	unread := func(c *pb.Column) bool {
 		return !slices.Contains(read, c.GetName()) && slices.Contains(plainTypes, c.GetType())
 	}
 	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
-	// Names may be told otherwise than they are written: the query must still be understood.
+	// The plan may spell names differently, so check that the query still binds.
 	if read, err = b.queries.Members(ctx, query, narrow.BatchColumns); err != nil || slices.Contains(read, "") || len(narrow.BatchColumns) == 0 {
 		return d, err
 	}
@@ -287,10 +229,10 @@ func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Der
 	return &narrow, nil
 }
 
-// plainTypes are those of columns that are read whole or not at all.
+// plainTypes are the types without fields.
 var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP"}
 
-// addTime gives rows the time that they are of.
+// addTime adds timeColumn and windowColumn to the rows.
 func (b *builder) addTime(w *derive.Window) {
 	b.window = &pb.Window{Start: w.Start, Of: w.Of}
 	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, timeColumn, w.In, windowColumn)

@@ -1,17 +1,16 @@
-// Package planner makes the plan of a job, in the job's planning lease: it
-// checks the stages against each other and against the worker's functions,
-// lists and sniffs the source, has queries derived, and decides which stages
-// run, how their inputs are cut, and why. What a query may be split into is
-// decided by package derive, how a source is read by package source, and where
-// a batch ends by the coordinator, which alone sees all of its workers.
+// Package planner makes a job's plan: it lists and samples the source, and decides which stages
+// run and how their inputs are cut. Package derive decides how a query is split, and the
+// coordinator where each batch ends.
 package planner
 
 import (
 	"cmp"
 	"context"
+	"errors"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/function"
 	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
@@ -35,12 +34,11 @@ type Deps struct {
 	Functions Functions
 	// Threads that listing and indexing may use; all cores when 0.
 	Threads int
-	// Queries starts what answers for queries; one of its own when nil.
+	// Queries opens the SQL engine; sql.OpenPlanner if nil.
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.
 	Derived *derive.Memo
-	// Warm is called where several batches will run queries, before planning
-	// asks its own; it may be nil.
+	// Warm is called early if several batches will run queries. It may be nil.
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.
 	Roots *roots.Roots
@@ -52,27 +50,24 @@ type Deps struct {
 	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
 }
 
-// Beginning is how an input that never ends begins.
+// Beginning is the start of a stream's input.
 type Beginning struct {
-	// Path of a file with the first records, which is whoever's who asked, and Name is what
-	// people know them by.
+	// Path is a file with the first records, which the caller removes. Name is for messages.
 	Path, Name string
-	// Positions at which fragments begin, where that is not their start.
+	// Positions are the first positions of fragments that are not read from their start.
 	Positions map[string]int64
-	// Since is before when windows are left out; the zero time for none.
+	// Since is the time before which windows are left out; zero if none are.
 	Since time.Time
 }
 
-// Plan makes the plan of a job, and marks the folder of its sink. An error that
-// another try would meet again is a *processor.Failure of class FATAL, in a
-// sentence that says what to do; one that a worker which sees other files may not
-// meet is of class INPUT_GONE.
+// Plan makes a job's plan, and marks its output folder. A failure is of class FATAL if a retry would
+// meet it again, and of class INPUT_GONE if a worker that sees other files may not.
 func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) {
 	if deps.Queries == nil {
 		deps.Queries = sql.OpenPlanner
 	}
 	p := &planner{
-		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), told: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
 		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
 		pins:   pins{temp: deps.TempDir},
 	}
@@ -88,4 +83,161 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 		return nil, context.Cause(ctx)
 	}
 	return p.plan, nil
+}
+
+const (
+	// sampleBytes is how much of the source gives the types of its columns.
+	sampleBytes = 2 << 20
+	// warmBytes is the size from which a source has batches for several slots.
+	warmBytes = 16 << 20
+)
+
+// planner holds the state of planning one job.
+type planner struct {
+	spec      *pb.JobSpec
+	before    *pb.Plan       // of the job that this one replaces; nil if there is none
+	widenings []*pb.Widening // of a job that has started again
+	planOnly  bool           // the job will not run
+	deps      Deps
+	plan      *pb.Plan
+
+	source  source.Options
+	folder  *sink.Folder // nil without a file sink
+	queries *sql.Planner // nil before the first query
+	pins    pins         // the files that queries reads
+	tables  []*pb.Table
+
+	sniffed   *source.Sniffed
+	columns   []*pb.Column // of the source's files and folders; nil before typeColumns
+	folders   []*pb.Column // that folders are named after
+	sample    int64        // bytes; sampleBytes if 0
+	seen      bool         // the sample is all of the source
+	textFault error        // why only programs can read the source's CSV
+}
+
+func (p *planner) close() {
+	defer p.pins.close()
+	if p.queries != nil {
+		_ = p.queries.Close()
+	}
+}
+
+// engine returns the SQL engine, which knows the job's tables. It opens that on first use.
+func (p *planner) engine(ctx context.Context) (*sql.Planner, error) {
+	if p.queries == nil {
+		opened, err := p.deps.Queries()
+		if err != nil {
+			return nil, processor.Fatal("the job needs SQL, but %v", err)
+		}
+		if err := opened.SetTimeZone(cmp.Or(p.spec.GetTimeZone(), "UTC")); err != nil {
+			return nil, errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
+		}
+		p.queries = opened
+		if err := p.describeTables(ctx); err != nil {
+			return nil, err
+		}
+	}
+	return p.queries, nil
+}
+
+// failure converts a source's problem to a failure.
+func failure(err error) error {
+	var known *processor.Failure
+	if errors.As(err, &known) {
+		return known
+	}
+	var problem *source.Problem
+	switch {
+	case !errors.As(err, &problem):
+		return err
+	case problem.Elsewhere():
+		return processor.InputGone("%v", problem)
+	}
+	return processor.Fatal("%v", problem)
+}
+
+// make makes the plan. The cheap checks come first. The spec has passed api.Check.
+func (p *planner) make(ctx context.Context) error {
+	for _, s := range p.spec.GetStages() {
+		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
+			return err
+		}
+	}
+	if err := p.findTables(); err != nil {
+		return err
+	}
+	if p.spec.GetFollow() != nil {
+		return p.follow(ctx)
+	}
+	if p.folder != nil {
+		if err := p.folder.Check(); err != nil {
+			return err
+		}
+	}
+	if err := p.readSource(ctx); err != nil {
+		return err
+	}
+	b, err := p.build(ctx)
+	if err == nil {
+		err = b.sink(ctx)
+	}
+	if err != nil || p.planOnly {
+		return err
+	}
+	if cut := b.stages[0].GetCut(); cut.GetRule() == pb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles() {
+		err = p.reader().Index(ctx, p.plan.GetFragments(), cut.GetSize())
+	}
+	if err == nil && p.folder != nil { // last, so that a failed planning leaves nothing behind
+		p.plan.SinkMarker, err = p.folder.Mark()
+	}
+	return err
+}
+
+func (p *planner) reader() *source.Reader {
+	return source.NewReader(p.spec.GetSource(), p.plan, p.source)
+}
+
+// readSource lists and sniffs the source.
+func (p *planner) readSource(ctx context.Context) error {
+	fragments, err := source.List(ctx, p.spec.GetSource(), p.source)
+	if err != nil {
+		return err
+	}
+	options, stages := p.source, p.spec.GetStages()
+	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
+	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
+		return err
+	}
+	p.plan.Fragments = fragments
+	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
+	p.plan.Mixed = p.sniffed.Mixed
+	if err := p.placeOutputs(fragments); err != nil {
+		return err
+	}
+	if p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.sniffed.Packed == nil {
+		return p.readCSV(ctx)
+	}
+	return nil
+}
+
+// placeOutputs checks that output files can be named after the inputs, and don't overwrite them.
+func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
+	if p.folder == nil {
+		return nil
+	}
+	if p.spec.GetSink().GetFiles().GetName() != "" {
+		if p.plan.InputFolder, err = p.folder.NameAfter(fragments); err != nil {
+			return err
+		}
+	}
+	var read []*pb.Fragment
+	if len(p.deps.Uploads.Inputs()) == 0 { // which lie on another machine
+		read = append(read, fragments...)
+	}
+	for _, t := range p.tables {
+		if p.deps.Uploads.Table(t.GetPath()) == nil {
+			read = append(read, &pb.Fragment{Path: t.GetPath()})
+		}
+	}
+	return p.folder.CheckInputs(read)
 }

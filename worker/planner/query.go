@@ -20,8 +20,11 @@ import (
 // addQuery adds the stages of a query.
 func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.flow.source && b.sniffed.Packed == nil {
-		if err := b.startSQL(ctx); err != nil {
+		if _, err := b.engine(ctx); err != nil {
 			return err
+		}
+		if b.deps.Warm != nil && total(b.plan.GetFragments()) > warmBytes {
+			b.deps.Warm()
 		}
 	}
 	if err := b.queryable(ctx); err != nil {
@@ -37,12 +40,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err := b.findMembers(ctx, s.GetSql()); err != nil {
 		return err
 	}
-	if b.flow.source {
-		if err := b.ignoreUnread(ctx, s.GetSql()); err != nil {
-			return err
-		}
-	}
-	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch { // else each file has an answer, also where that is nothing
+	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch { // otherwise each file has an answer
 		if err := b.leaveOut(ctx, d.FileCondition); err != nil {
 			return err
 		}
@@ -69,8 +67,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	}
 }
 
-// queryable finds the columns that a query reads, where they can be known while
-// planning.
+// queryable finds the flow's columns, if planning can know them.
 func (b *builder) queryable(ctx context.Context) error {
 	switch {
 	case b.flow.source && b.sniffed.Packed != nil:
@@ -100,16 +97,24 @@ func (b *builder) checksMembers() bool {
 	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil
 }
 
-// findMembers finds the JSON objects of which a query reads all fields.
-func (b *builder) findMembers(ctx context.Context, query string) (err error) {
+// findMembers finds the JSON objects of which a checked query reads all fields. It also lets empty
+// CSV columns that the query ignores have any value, since a stream converts them all the same.
+func (b *builder) findMembers(ctx context.Context, query string) error {
+	if !b.checksMembers() && !(b.flow.source && slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)) {
+		return nil
+	}
+	read, err := b.queries.Members(ctx, query, b.flow.columns)
+	for _, c := range b.plan.GetColumns() {
+		c.Empty = c.GetEmpty() && slices.Contains(read, c.GetName())
+	}
 	if b.checksMembers() {
-		b.members, err = b.queries.Members(ctx, query, b.flow.columns)
+		b.members = read
 	}
 	return err
 }
 
-// isRecords says that those who read records may take the flow as it is: lines of
-// files, which have a place there, and Arrow, but for files that lack something.
+// isRecords reports whether steps that read records can take the flow unchanged: lines of files, and
+// Arrow with the same columns in all files.
 func (b *builder) isRecords() bool {
 	switch b.flow.format {
 	case pb.Format_FORMAT_LINES:
@@ -188,7 +193,7 @@ func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
 	return nil
 }
 
-// derive has a query derived over what the steps so far make.
+// derive derives a query over the flow.
 func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation, error) {
 	engine, err := b.engine(ctx)
 	if err != nil {
@@ -226,8 +231,8 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 	return err
 }
 
-// answer adds a query over a table of the columns given. Where another query
-// reads its answer, that is made fit to cross.
+// answer adds a query over a table of these columns. Its result is adapted for the next query, or for
+// other readers.
 func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) error {
 	step := &pb.SqlStep{Columns: columns, Before: d.Before}
 	out := flow{format: pb.Format_FORMAT_ARROW}
@@ -251,7 +256,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 
 func (b *builder) addSQL(step *pb.SqlStep) *pb.StagePlan {
 	for _, t := range b.tables {
-		if strings.Contains(strings.ToLower(step.GetQuery()), strings.ToLower(t.GetName())) { // or a column is called so, which does no harm
+		if strings.Contains(strings.ToLower(step.GetQuery()), strings.ToLower(t.GetName())) { // a false match does no harm
 			step.Tables = append(step.Tables, t)
 		}
 	}

@@ -53,6 +53,7 @@ func (b *builder) sink(ctx context.Context) error {
 		last.Output = pb.OutputKind_OUTPUT_KIND_ARROW
 	}
 	b.settleCut()
+	b.plan.Stages = b.stages
 	return nil
 }
 

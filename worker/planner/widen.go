@@ -81,7 +81,7 @@ func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
 				}
 			},
 		}
-		for range format.Read(scan, source.NewReader(p.spec.GetSource(), p.plan, p.source).Input(splits), request) {
+		for range format.Read(scan, p.reader().Input(splits), request) {
 			// Only the bad records matter. The batches will report a file that can't be read.
 		}
 		stop()
@@ -89,17 +89,4 @@ func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
 			p.source.Note(api.RestartNote(found.List))
 		}
 	}
-}
-
-// ignoreUnread lets empty columns that the query doesn't read have any value. A stream converts
-// them all the same. The query must have passed its checks.
-func (p *planner) ignoreUnread(ctx context.Context, query string) error {
-	if !slices.ContainsFunc(p.plan.GetColumns(), (*pb.Column).GetEmpty) {
-		return nil
-	}
-	read, err := p.queries.Members(ctx, query, p.columns)
-	for _, c := range p.plan.GetColumns() {
-		c.Empty = c.GetEmpty() && slices.Contains(read, c.GetName())
-	}
-	return err
 }

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/worker/agent"
 )
 
 // Stopping, and complaining.
@@ -39,7 +38,7 @@ func (s *Server) Run(parent context.Context) error {
 		gossiped <- err
 	}()
 	watched := make(chan error, 1)
-	go func() { watched <- s.watched.Run(helping, agent.Figures{Agent: s.agent}) }()
+	go func() { watched <- s.watched.Run(helping, s.agent.Metrics()...) }()
 	go s.lookOut(helping)
 	s.gossip.Watch(s.follow)
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),

@@ -91,7 +91,7 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if len(list) > maxFragments {
 		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), maxFragments)
 	}
-	return list, o.each(ctx, len(list), func(i int) error {
+	err = o.each(ctx, len(list), func(i int) error {
 		path := list[i].Path
 		if !utf8.ValidString(path) {
 			return Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", path)
@@ -103,6 +103,10 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		list[i] = fileFragment(path, list[i].Name, info)
 		return nil
 	})
+	if err != nil {
+		return nil, err
+	}
+	return list, nil
 }
 
 // givenName returns a file's path in the style of its entry: absolute, or relative to a folder.

@@ -25,7 +25,7 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// epoch is what has come since the last one, on its way to results.
+// epoch is the records that are processed together, with their results.
 type epoch struct {
 	*keeper
 	ctx context.Context
@@ -45,7 +45,7 @@ func (e *epoch) release() {
 	}
 }
 
-// count tells what was read.
+// count reports the records that were read.
 func (e *epoch) count() {
 	e.a.Read(e.records, e.bytes)
 	if e.late > 0 {
@@ -53,7 +53,7 @@ func (e *epoch) count() {
 	}
 }
 
-// gathered is what steps have made, all of it.
+// gathered collects the output of steps.
 type gathered struct{ sinks.Results }
 
 // Write takes bytes.
@@ -69,8 +69,8 @@ func (g *gathered) WriteRecords(batch arrow.RecordBatch) error {
 	return nil
 }
 
-// process runs the steps over pieces. A record that breaks them is found by halves, and
-// set aside.
+// process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
+// aside.
 func (e *epoch) process(pieces []sources.Piece) error {
 	part := &epoch{keeper: e.keeper, ctx: e.ctx, high: map[string]clock.Micros{}}
 	attempt := *e.a
@@ -101,20 +101,14 @@ func (e *epoch) process(pieces []sources.Piece) error {
 	}
 	record := pieces[0]
 	e.records, e.bytes, e.broken = e.records+1, e.bytes+int64(len(record.Text)), e.broken+1
-	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), firstLine(failure.Error())))
+	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
+	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
 }
 
-// firstLine is what a message says before a query and a mark in it follow.
-func firstLine(message string) string {
-	line, _, _ := strings.Cut(message, "\n")
-	return strings.TrimPrefix(line, "Invalid Input Error: ")
-}
-
-// allAlike is how many records may break the steps while none has passed: then it is the steps
-// that are to blame.
+// allAlike is how many records may fail before any has passed. More mean that the steps are wrong.
 const allAlike = 20
 
-// add takes over what a part has made.
+// add takes over the output of a part.
 func (e *epoch) add(part *epoch) {
 	e.made.Records, e.made.Text = append(e.made.Records, part.made.Records...), append(e.made.Text, part.made.Text...)
 	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
@@ -128,8 +122,8 @@ func (e *epoch) add(part *epoch) {
 	}
 }
 
-// breaks says whether it may be a record that steps have failed on: when it is tried for the
-// last time or again, that is so for all but what time may mend.
+// breaks reports whether a record may have caused an error. If this is a retry, or none can follow,
+// that includes crashes.
 func breaks(err error, again bool) (*processor.Failure, bool) {
 	var failure *processor.Failure
 	if !errors.As(err, &failure) {
@@ -144,8 +138,7 @@ func breaks(err error, again bool) (*processor.Failure, bool) {
 	return failure, false
 }
 
-// halves cuts pieces in two, about in the middle; the second half is empty where they are
-// one record.
+// halves cuts pieces in two, near the middle. The second half is empty if they are one record.
 func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []sources.Piece) {
 	if n := len(pieces); n > 1 {
 		return pieces[:n/2], pieces[n/2:]
@@ -301,8 +294,8 @@ func (e *epoch) through(links []chain.Link, batches processor.Records, to proces
 	return chain.Run(e.ctx, &quiet, links, in, to)
 }
 
-// timely notes the highest time among rows, and leaves out those whose window has ended.
-// Their last two columns have the time, and the start of the window.
+// timely notes the latest time among rows, and drops those whose window has closed. Their last two
+// columns are the time and the window's start.
 func (e *epoch) timely(of *sources.Piece, batches []arrow.RecordBatch) (left []arrow.RecordBatch, err error) {
 	ahead := clock.At(time.Now().Add(clock.Ahead))
 	high, known := e.high[of.Fragment]
@@ -346,7 +339,7 @@ func (e *epoch) timely(of *sources.Piece, batches []arrow.RecordBatch) (left []a
 	return left, err
 }
 
-// setLate sets a row aside whose window has ended, where that is wanted.
+// setLate sets a late row aside, if the job asks for that.
 func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Micros) error {
 	defer row.Release()
 	if !e.job.GetSpec().GetFollow().GetKeepLate() {
@@ -359,7 +352,7 @@ func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Mi
 	return e.a.Skip(format.NewBadRecord(of.Name, of.From, format.RowText(record, 0), why))
 }
 
-// keep adds what was made to what is kept, and makes results of the groups that are due.
+// keep adds the epoch's rows to the state, and makes the results of the groups that are due.
 func (e *epoch) keep(now time.Time) error {
 	if err := e.kept.add(e.ctx, e.made.Records); err != nil {
 		return err
@@ -378,7 +371,7 @@ func (e *epoch) keep(now time.Time) error {
 	return nil
 }
 
-// end ends the windows whose time is over.
+// end closes the windows that the watermark has passed.
 func (e *epoch) end(now time.Time) error {
 	mark, idle := e.clock.Watermark(clock.At(now))
 	if mark <= e.Ended || mark == clock.Never {
@@ -394,14 +387,16 @@ func (e *epoch) end(now time.Time) error {
 	return e.endEach(start, idle)
 }
 
-// endEach ends the windows that start before a time, and tells each by itself. Where some have
-// nothing, the last of them is told, too: what was there before is no longer.
+// endEach closes the windows that start before a time, and commits each separately. It also commits
+// the last window of each run of empty ones, so that the sink sees rows disappear.
 func (e *epoch) endEach(start int64, idle bool) error {
-	starts, err := e.kept.starts(e.ctx, start)
-	if err != nil {
-		return err
-	}
-	for _, at := range starts {
+	for {
+		at, found, err := e.kept.start(e.ctx, "min", start)
+		if err != nil || !found && idle {
+			return err
+		} else if !found {
+			return e.endEmpty(start)
+		}
 		if err := e.endEmpty(at); err != nil {
 			return err
 		}
@@ -412,13 +407,9 @@ func (e *epoch) endEach(start int64, idle bool) error {
 			return err
 		}
 	}
-	if idle {
-		return nil
-	}
-	return e.endEmpty(start)
 }
 
-// endEmpty ends windows of which nothing is kept, up to the start of another.
+// endEmpty closes the empty windows before a window's start.
 func (e *epoch) endEmpty(before int64) error {
 	last, err := e.kept.window(e.ctx, before-1)
 	if err != nil || e.Ended == clock.Never || clock.Micros(last) < e.Ended {
@@ -430,7 +421,7 @@ func (e *epoch) endEmpty(before int64) error {
 	return e.tellWindow(last)
 }
 
-// tellWindow brings the results of a window that has ended.
+// tellWindow commits the results of a closed window.
 func (e *epoch) tellWindow(start int64) error {
 	e.results.Ended = time.UnixMicro(start).UTC()
 	if err := e.commit(e.ctx, &e.results); err != nil {
@@ -442,10 +433,10 @@ func (e *epoch) tellWindow(start int64) error {
 	return nil
 }
 
-// endBefore ends the windows that start before a time, and tells their groups. Later ones that
-// are over may yet have records where nothing but the wall clock says so.
+// endBefore closes the windows that start before a time, and makes their results. If the input is
+// idle, it closes none after the last one with records.
 func (e *epoch) endBefore(start int64, idle bool) error {
-	last, found, err := e.kept.lastStart(e.ctx, start)
+	last, found, err := e.kept.start(e.ctx, "max", start)
 	if err != nil || idle && !found {
 		return err
 	}
@@ -466,7 +457,7 @@ func (e *epoch) endBefore(start int64, idle bool) error {
 	return e.kept.drop(e.ctx, start)
 }
 
-// tell makes results of what is kept of some groups.
+// tell makes results from the state of some groups.
 func (e *epoch) tell(of processor.Records) error {
 	to := gathered{e.results}
 	err := e.through(e.merge, of, &to)

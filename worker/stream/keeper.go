@@ -338,7 +338,7 @@ func (k *keeper) finish(ctx context.Context, a *processor.Attempt) error {
 		defer e.release()
 		return e.endEach(math.MaxInt64, true)
 	}
-	last, found, err := k.kept.lastStart(ctx, math.MaxInt64)
+	last, found, err := k.kept.start(ctx, "max", math.MaxInt64)
 	if err != nil {
 		return err
 	}

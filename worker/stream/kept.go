@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"io"
 	"path/filepath"
-	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -18,9 +18,8 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// kept is what is kept of the input for results to come: partials, or rows, of groups that
-// are not final. It is a table that is only ever appended to, made anew and dropped, since
-// DuckDB's memory grows with rows that are updated or deleted.
+// kept is a stream's state: a table with the partials or rows of the groups that are not final. The
+// table is only appended to or replaced, since DuckDB's memory grows with updated and deleted rows.
 type kept struct {
 	db      *duckdb.DB
 	plan    *pb.StreamStep
@@ -28,7 +27,7 @@ type kept struct {
 	settled int64 // that it had when it was made anew
 }
 
-// newKept opens an instance of its own for the table.
+// newKept opens a DuckDB instance for the table.
 func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept, error) {
 	db, err := duckdb.Open()
 	if err != nil {
@@ -49,17 +48,7 @@ func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept,
 
 func (k *kept) close() error { return k.db.Close() }
 
-// columns selects those of the table from a stream, in their types.
-func (k *kept) columns() string {
-	list := make([]string, len(k.plan.GetKept()))
-	for i, c := range k.plan.GetKept() {
-		name := duckdb.QuoteName(c.GetName())
-		list[i] = fmt.Sprintf("CAST(%s AS %s) AS %[1]s", name, c.GetType())
-	}
-	return strings.Join(list, ", ")
-}
-
-// add adds rows. Those that are new are in the table `fresh` until the next are.
+// add adds rows. For a stream of changes, they stay in the table `fresh` until the next call.
 func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
 	stream, err := duckdb.NewStream(ctx, records(batches))
 	if err != nil {
@@ -72,19 +61,17 @@ func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
 	if err := k.db.Attach(stream); err != nil {
 		return err
 	}
-	from := fmt.Sprintf("SELECT %s FROM %s()", k.columns(), duckdb.StreamFunction)
+	from := fmt.Sprintf("SELECT %s FROM %s()", duckdb.NameList(k.plan.GetKept()), duckdb.StreamFunction) // INSERT casts the columns
 	if !k.plan.GetChanges() {
 		err = k.db.Exec(ctx, "INSERT INTO kept "+from)
 	} else {
-		err = k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE fresh AS "+from+"; INSERT INTO kept FROM fresh")
+		err = k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE fresh ("+duckdb.ColumnList(k.plan.GetKept())+"); INSERT INTO fresh "+from+"; INSERT INTO kept FROM fresh")
 	}
-	for _, batch := range batches {
-		k.rows += batch.NumRows()
-	}
+	k.rows += rowsOf(batches)
 	return err
 }
 
-// records are batches as a stream, which leaves them to their owner.
+// records returns batches as a stream. The caller still owns them.
 func records(batches []arrow.RecordBatch) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for _, batch := range batches {
@@ -95,7 +82,7 @@ func records(batches []arrow.RecordBatch) processor.Records {
 	}
 }
 
-// settle makes one row of those that belong to a group, once half of them are new.
+// settle combines the rows of each group, once half of all rows are new.
 func (k *kept) settle(ctx context.Context) error {
 	const few = 10_000
 	combine := k.plan.GetCombine().GetSql().GetQuery()
@@ -105,30 +92,31 @@ func (k *kept) settle(ctx context.Context) error {
 	return k.anew(ctx, combine)
 }
 
-// anew puts the answer of a query over `batch`, which is all that is kept, in its place.
+// anew replaces the table by the answer of a query that reads it as `batch`.
 func (k *kept) anew(ctx context.Context, query string) error {
 	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TEMP TABLE next AS "+query+
 		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
 	if err != nil {
 		return err
 	}
-	rows, err := k.db.Rows(ctx, "SELECT CAST(count(*) AS VARCHAR) FROM kept")
-	if err != nil {
-		return err
-	}
-	_, err = fmt.Sscan(rows[0][0], &k.rows)
+	k.rows, _, err = k.number(ctx, "SELECT count(*) FROM kept")
 	k.settled = k.rows
 	return err
 }
 
-// lastStart returns the latest start of a kept window before a time, in microseconds.
-func (k *kept) lastStart(ctx context.Context, before int64) (last int64, found bool, err error) {
-	latest, err := k.db.Rows(ctx, fmt.Sprintf("SELECT CAST(max(%s) AS VARCHAR) FROM kept WHERE %[1]s < %d", k.plan.GetWindow().GetStart(), before))
-	if err != nil || latest[0][0] == "" {
+// number returns the answer of a query for one integer; found is false if that is NULL.
+func (k *kept) number(ctx context.Context, query string, args ...string) (n int64, found bool, err error) {
+	rows, err := k.db.Rows(ctx, query, args...)
+	if err != nil || rows[0][0] == "" {
 		return 0, false, err
 	}
-	_, err = fmt.Sscan(latest[0][0], &last)
-	return last, true, err
+	n, err = strconv.ParseInt(rows[0][0], 10, 64)
+	return n, true, err
+}
+
+// start returns the min or the max of the starts of the kept windows before a time, in microseconds.
+func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
+	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
 }
 
 // windows streams the rows of the windows that start before a time.
@@ -141,26 +129,12 @@ func (k *kept) drop(ctx context.Context, before int64) error {
 	return k.anew(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
 }
 
-// starts are those of the windows of which something is kept, before a time.
-func (k *kept) starts(ctx context.Context, before int64) (starts []int64, err error) {
-	rows, err := k.db.Rows(ctx, fmt.Sprintf("SELECT DISTINCT CAST(%s AS VARCHAR) AS start FROM kept WHERE %[1]s < %d", k.plan.GetWindow().GetStart(), before))
-	for _, row := range rows {
-		var start int64
-		if _, err := fmt.Sscan(row[0], &start); err != nil {
-			return nil, err
-		}
-		starts = append(starts, start)
-	}
-	slices.Sort(starts)
-	return starts, err
-}
-
 // all streams the whole table.
 func (k *kept) all(ctx context.Context) processor.Records {
 	return k.query(ctx, "FROM kept")
 }
 
-// changed gives what is kept of the groups to which the last rows belong.
+// changed streams the rows of the groups that the last add has changed.
 func (k *kept) changed(ctx context.Context) processor.Records {
 	var same []string
 	for _, c := range k.plan.GetKept()[:k.plan.GetKeys()] {
@@ -212,10 +186,10 @@ func rowsOf(batches []arrow.RecordBatch) (n int64) {
 }
 
 // window returns the start of the window that a time is in, both in microseconds.
-func (k *kept) window(ctx context.Context, at int64) (start int64, err error) {
-	rows, err := k.db.Rows(ctx, k.plan.GetWindow().GetOf(), fmt.Sprint(at))
-	if err == nil {
-		_, err = fmt.Sscan(rows[0][0], &start)
+func (k *kept) window(ctx context.Context, at int64) (int64, error) {
+	start, found, err := k.number(ctx, k.plan.GetWindow().GetOf(), fmt.Sprint(at))
+	if err == nil && !found {
+		err = fmt.Errorf("the time %d has no window", at)
 	}
 	return start, err
 }

@@ -112,8 +112,7 @@ func TestParquetFilename(t *testing.T) {
 		writeParquet(t, filepath.Join(dir, name), fmt.Sprintf("SELECT %d AS n FROM range(3)", i))
 		parts = append(parts, parquetPart(t, filepath.Join(dir, name)))
 	}
-	r := &run{in: parquetInput(nil, parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns: columns("n BIGINT", "filename VARCHAR")}
-	union, err := r.union([]string{"filename"})
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -136,8 +135,7 @@ func TestParquetInFolders(t *testing.T) {
 		parts = append(parts, parquetPart(t, path))
 		parts[len(parts)-1].Given = "in " + day
 	}
-	r := &run{in: parquetInput(nil, parts...), columns: columns("n BIGINT", "day VARCHAR", "filename VARCHAR")}
-	union, err := r.union([]string{"day", "filename"})
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"))
 	if err != nil {
 		t.Fatal(err)
 	}

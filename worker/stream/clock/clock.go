@@ -80,17 +80,9 @@ func (c *Clock) fragment(name string) *Fragment {
 // that are not idle. Where all are, it is the wall clock that says which windows are over;
 // but time does not go on by that, for older records may yet come.
 func (c *Clock) Watermark(now Micros) (mark Micros, idle bool) {
-	low, active := Micros(0), false
-	for _, f := range c.Fragments { // in any order: the least counts
-		if f.Quiet != 0 && now >= f.Quiet.Add(c.Idle) {
-			continue
-		}
-		if !active || f.High < low {
-			low, active = f.High, true
-		}
-	}
+	slowest, low := c.Holds(now)
 	switch {
-	case !active:
+	case slowest == "":
 		return max(c.Mark, now.Add(-c.Late)), true
 	case low != Never:
 		c.Mark = max(c.Mark, low.Add(-c.Late))

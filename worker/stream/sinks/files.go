@@ -15,7 +15,6 @@ import (
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/roots"
 )
@@ -118,8 +117,8 @@ func (f *Files) place(name string) error {
 func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
 	n := f.last + 1
 	name := fmt.Sprintf("part-%s-%08d%s", f.Job, n, f.extension())
-	content, err := f.encode(r)
-	if err != nil {
+	content := bytes.NewBuffer(r.Text) // results are text or records
+	if err := encode(content, f.Format, true, r.Records...); err != nil {
 		return err
 	}
 	head, base := SplitMark(mark)
@@ -167,23 +166,6 @@ func (f *Files) extension() string {
 	return map[pb.Format]string{
 		pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".json", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrow",
 	}[f.Format]
-}
-
-func (f *Files) encode(r *Results) (io.Reader, error) {
-	if len(r.Records) == 0 {
-		return bytes.NewReader(r.Text), nil
-	}
-	var text bytes.Buffer
-	encoder, err := format.NewEncoder(f.Format, &text, r.Records[0].Schema(), format.EncoderOptions{Header: true})
-	if err != nil {
-		return nil, err
-	}
-	for _, batch := range r.Records {
-		if err := encoder.Write(batch); err != nil {
-			return nil, err
-		}
-	}
-	return &text, encoder.Close()
 }
 
 // Close removes the scratch folder.

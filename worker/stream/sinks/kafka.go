@@ -14,7 +14,6 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/kafka"
 	"github.com/millrace/millrace/worker/stream/network"
@@ -155,11 +154,7 @@ func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 			return nil, err
 		}
 		var text bytes.Buffer
-		encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
-		if err == nil {
-			err = errors.Join(encoder.Write(batch), encoder.Close())
-		}
-		if err != nil {
+		if err := encode(&text, pb.Format_FORMAT_JSON, false, batch); err != nil {
 			return nil, err
 		}
 		row := 0

@@ -187,10 +187,7 @@ func asJSON(column arrow.Array) (values []string, err error) {
 	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
 	defer batch.Release()
 	var text bytes.Buffer
-	encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
-	if err == nil {
-		err = errors.Join(encoder.Write(batch), encoder.Close())
-	}
+	err = encode(&text, pb.Format_FORMAT_JSON, false, batch)
 	for row := range strings.Lines(text.String()) {
 		values = append(values, strings.TrimSuffix(strings.TrimPrefix(row, `{"v":`), "}\n"))
 	}

@@ -5,10 +5,13 @@ package sinks
 import (
 	"bytes"
 	"context"
+	"io"
 	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -47,15 +50,8 @@ func (r *Results) Size() (bytes int64) {
 	return bytes + int64(len(r.Text))
 }
 
-// Empty says whether there is nothing to bring.
-func (r *Results) Empty() bool {
-	for _, batch := range r.Records {
-		if batch.NumRows() > 0 {
-			return false
-		}
-	}
-	return len(r.Text) == 0
-}
+// Empty reports whether there are no results.
+func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 
 // Sink takes results. What was committed is there for good, and once: with it lies a mark
 // that says how far the input was processed.
@@ -121,4 +117,21 @@ func (r *rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = ski
 
 func (r *rejects) reject(result []byte, reason string) error {
 	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
+}
+
+// encode writes batches of one schema in a format.
+func encode(to io.Writer, as pb.Format, header bool, batches ...arrow.RecordBatch) error {
+	if len(batches) == 0 {
+		return nil
+	}
+	encoder, err := format.NewEncoder(as, to, batches[0].Schema(), format.EncoderOptions{Header: header})
+	if err != nil {
+		return err
+	}
+	for _, batch := range batches {
+		if err := encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return encoder.Close()
 }

@@ -18,7 +18,6 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/network"
 )
@@ -242,14 +241,8 @@ func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
 	rows := map[string]json.RawMessage{}
 	var text bytes.Buffer
 	text.Write(r.Text)
-	for _, batch := range r.Records {
-		encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
-		if err == nil {
-			err = errors.Join(encoder.Write(batch), encoder.Close())
-		}
-		if err != nil {
-			return nil, err
-		}
+	if err := encode(&text, pb.Format_FORMAT_JSON, false, r.Records...); err != nil {
+		return nil, err
 	}
 	for line := range bytes.Lines(text.Bytes()) {
 		var columns map[string]json.RawMessage

@@ -5,21 +5,17 @@ import (
 	"errors"
 	"io"
 
-	"github.com/apache/arrow-go/v18/arrow"
-
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Writer writes results to a pipe or a terminal: they are there until the next process has
-// read them.
+// Writer writes results to a pipe or a terminal.
 type Writer struct {
 	To     io.Writer
 	Format pb.Format
 
 	headed bool
-	mark   []byte // which is there as long as the process
+	mark   []byte // it lasts as long as the process
 }
 
 // Begin returns the last mark.
@@ -28,11 +24,13 @@ func (w *Writer) Begin(context.Context) ([]byte, error) { return w.mark, nil }
 // Last returns it, too.
 func (w *Writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
-// Commit writes the results. Where nobody reads them any more, the job ends.
+// Commit writes the results. A closed pipe ends the job.
 func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
 	_, err := w.To.Write(r.Text)
 	for _, batch := range r.Records {
-		err = errors.Join(err, w.write(batch))
+		if batch.NumRows() > 0 {
+			err, w.headed = errors.Join(err, encode(w.To, w.Format, !w.headed, batch)), true
+		}
 	}
 	if err != nil {
 		return processor.Fatal("write the results: %v", err)
@@ -41,20 +39,5 @@ func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
 	return nil
 }
 
-func (w *Writer) write(batch arrow.RecordBatch) error {
-	if batch.NumRows() == 0 {
-		return nil
-	}
-	encoder, err := format.NewEncoder(w.Format, w.To, batch.Schema(), format.EncoderOptions{Header: !w.headed})
-	if err != nil {
-		return err
-	}
-	w.headed = true
-	if err := encoder.Write(batch); err != nil {
-		return err
-	}
-	return encoder.Close()
-}
-
-// Close leaves the writer open, which is its process's.
+// Close leaves To open.
 func (w *Writer) Close() error { return nil }

@@ -1,6 +1,5 @@
-// Package sources reads inputs that never end: pipes, files that grow, topics. It gives
-// whole records as they come, and where they lie; what is done with them, and when, is
-// decided elsewhere.
+// Package sources reads the inputs of streams: pipes, growing files and Kafka topics. It delivers
+// whole records with their positions. Package stream decides when they are processed.
 package sources
 
 import (
@@ -13,7 +12,7 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Piece is some records of one fragment, one behind the other.
+// Piece is consecutive records of one fragment.
 type Piece struct {
 	// Fragment is a file, a partition or a pipe, by a name that it keeps when it is
 	// renamed; Name is how people call it.
@@ -30,7 +29,7 @@ type Piece struct {
 	Came time.Time
 }
 
-// End is where a message ends, which may have several lines.
+// End is the end of a message, which may have several lines.
 type End struct {
 	// Bytes that it has in the text, with its last newline.
 	Bytes int
@@ -38,7 +37,7 @@ type End struct {
 	Position int64
 }
 
-// Cut takes a piece apart behind n bytes of its text, which is behind a record.
+// Cut splits a piece after n bytes, which must be the end of a record.
 func (p Piece) Cut(n int) (head, tail Piece) {
 	head, tail = p, p
 	head.Text, tail.Text = p.Text[:n], p.Text[n:]
@@ -58,7 +57,7 @@ func (p Piece) Cut(n int) (head, tail Piece) {
 	return head, tail
 }
 
-// until takes a piece apart at a position.
+// until splits a piece at a position.
 func (p Piece) until(at int64) (head, tail Piece) {
 	if p.Ends == nil {
 		return p.Cut(int(at - p.From))
@@ -75,7 +74,7 @@ func (p Piece) until(at int64) (head, tail Piece) {
 	return head, tail
 }
 
-// Positions are where one is in each fragment.
+// Positions has the position of the next record in each fragment.
 type Positions map[string]int64
 
 // Source is an input that never ends.
@@ -91,10 +90,10 @@ type Source interface {
 	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
 }
 
-// maxBuffer is how many bytes wait to be processed where nothing else is said.
+// maxBuffer is the default for Buffer.Most.
 const maxBuffer = 8 << 20
 
-// Buffer is what was read, and is not processed yet.
+// Buffer holds the records that are read and not yet processed.
 type Buffer struct {
 	// Most is how many bytes wait until the source does, too.
 	Most int64
@@ -120,8 +119,7 @@ func NewBuffer() *Buffer {
 	return &Buffer{Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1)}
 }
 
-// Put adds a piece, as soon as there is room. One from the future came now: a clock that runs
-// ahead holds nobody up.
+// Put adds a piece as soon as there is room. A time in the future counts as now.
 func (b *Buffer) Put(ctx context.Context, p Piece) error {
 	if now := time.Now(); p.Came.After(now) {
 		p.Came = now
@@ -149,8 +147,7 @@ func (b *Buffer) put(p Piece) bool {
 	b.fragments[p.Fragment] = time.Time{}
 	b.bytes += int64(len(p.Text))
 	if n := len(b.pieces); n > 0 && b.pieces[n-1].joins(&p) {
-		last := &b.pieces[n-1]
-		last.Text, last.Ends, last.To = append(last.Text, p.Text...), append(last.Ends, p.Ends...), p.To
+		b.pieces[n-1].extend(p)
 		return true
 	}
 	b.pieces = append(b.pieces, p)
@@ -158,17 +155,16 @@ func (b *Buffer) put(p Piece) bool {
 	return true
 }
 
-// atOnce is how far apart records may be in time that are one piece, so that a delay is that of
-// all of them.
+// atOnce is how far apart in time the records of one piece may be.
 const atOnce = 10 * time.Millisecond
 
-// joins says whether a piece continues another, which isn't large yet.
+// joins reports whether next continues p, and both fit into one piece.
 func (p *Piece) joins(next *Piece) bool {
 	const large = 1 << 20
 	return p.Fragment == next.Fragment && p.To == next.From && len(p.Text)+len(next.Text) <= large && next.Came.Sub(p.Came) < atOnce
 }
 
-// Expect tells of a fragment that will be read.
+// Expect announces a fragment that will be read.
 func (b *Buffer) Expect(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -184,7 +180,7 @@ func (b *Buffer) Rest(fragment string) {
 	}
 }
 
-// Lost are records that nobody gets.
+// Lost are records that the steps never get.
 type Lost struct {
 	// Missed is how many were gone before they were read.
 	Missed int64
@@ -215,7 +211,7 @@ func (b *Buffer) Lost() (lost Lost) {
 	return lost
 }
 
-// End says that the input has ended: well, or by an error.
+// End notes that the input has ended, with or without an error.
 func (b *Buffer) End(err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -230,11 +226,10 @@ func signal(c chan struct{}) {
 	}
 }
 
-// News is signalled when there is something where nothing was, and at the end.
+// News is signalled when a piece is added, and at the end.
 func (b *Buffer) News() <-chan struct{} { return b.news }
 
-// Waiting tells how many bytes wait, since when the first of them does, and whether the
-// input has ended.
+// Waiting returns how many bytes wait, when the oldest came, and whether the input has ended.
 func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -244,8 +239,8 @@ func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error)
 	return b.bytes, since, b.ended, b.err
 }
 
-// Take takes the next pieces that came before a moment, of about so many bytes together; up
-// to some positions, unless those are nil.
+// Take removes the next pieces that came before a time, about most bytes in all. Unless until is nil,
+// it stops at these positions.
 func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -277,35 +272,26 @@ func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
 	return together(taken)
 }
 
-// together makes one piece of those of a fragment that follow each other: what reads them
-// takes its time for each.
+// together joins consecutive pieces of each fragment, since each piece costs the steps time.
 func together(pieces []Piece) (joined []Piece) {
-	var runs [][]Piece
-	last := map[string]int{} // the run of each fragment
+	last := map[string]int{} // the index of each fragment's last piece
 	for _, p := range pieces {
-		i, known := last[p.Fragment]
-		if !known || runs[i][len(runs[i])-1].To != p.From {
-			i, last[p.Fragment] = len(runs), len(runs)
-			runs = append(runs, nil)
+		if i, known := last[p.Fragment]; known && joined[i].To == p.From {
+			joined[i].extend(p)
+			continue
 		}
-		runs[i] = append(runs[i], p)
-	}
-	for _, run := range runs {
-		p, text, ends := run[0], 0, 0
-		for _, next := range run[1:] {
-			text, ends = text+len(next.Text), ends+len(next.Ends)
-		}
-		p.Text, p.Ends = slices.Grow(slices.Clip(p.Text), text), slices.Grow(slices.Clip(p.Ends), ends) // others may lie behind them
-		for _, next := range run[1:] {
-			p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
-		}
-		joined = append(joined, p)
+		p.Text, p.Ends = slices.Clip(p.Text), slices.Clip(p.Ends) // other pieces may share their memory
+		last[p.Fragment], joined = len(joined), append(joined, p)
 	}
 	return joined
 }
 
-// Fragments are all that there are, with the time since which there is nothing more to read
-// in each, which is zero while there is.
+// extend appends the piece that follows p.
+func (p *Piece) extend(next Piece) {
+	p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
+}
+
+// Fragments returns the time since which each fragment has had nothing to read; zero if it has.
 func (b *Buffer) Fragments() map[string]time.Time {
 	b.lock.Lock()
 	defer b.lock.Unlock()

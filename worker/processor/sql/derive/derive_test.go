@@ -376,7 +376,8 @@ func TestWireTypes(t *testing.T) {
 		"ENUM('a')[]":                                 "",
 		`"NULL"`:                                      "",
 	} {
-		got, ok := wireType(kind)
+		wire, err := wired([]*pb.Column{{Type: kind}})
+		got, ok := wire[0].GetType(), err == nil
 		if ok != (want != "") || ok && got != want {
 			t.Errorf("%s crosses as %q, %v; want %q", kind, got, ok, want)
 		}

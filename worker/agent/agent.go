@@ -1,7 +1,6 @@
-// Package agent is a worker as it runs: the thin shell around the session machine. It
-// moves messages between the machine and the coordinator, runs the attempts that the
-// machine starts, and finds the way to the store. What starts when, and what may be
-// reported, is decided by worker/session; how a batch is computed, by worker/attempt.
+// Package agent is the shell around a worker's session machine. It moves messages between the
+// machine and the coordinator, runs attempts, and connects to the store. Package session decides
+// when a lease starts and is reported, and package attempt how a batch is computed.
 package agent
 
 import (
@@ -24,8 +23,7 @@ import (
 	"github.com/millrace/millrace/worker/temp"
 )
 
-// inboxSize bounds what waits for the agent's goroutine. Its senders wait when it is
-// full.
+// inboxSize limits the work that waits for the agent's goroutine. Senders block when it is full.
 const inboxSize = 4096
 
 // Agent is a worker. Everything but the channels and the configuration belongs to the
@@ -36,8 +34,8 @@ type Agent struct {
 	machine *session.Machine
 	started time.Time // the machine's time counts from here
 
-	inbox   chan func()     // what the agent's goroutine is to do
-	over    chan struct{}   // closed when nobody reads the inbox any more
+	inbox   chan func()     // work for the agent's goroutine
+	over    chan struct{}   // closed when the inbox is no longer read
 	ctx     context.Context // ends with Run
 	wake    *time.Timer
 	workers sync.WaitGroup // all that is waited for at the end
@@ -45,13 +43,13 @@ type Agent struct {
 	fault   error // why the worker gave up; nil when it just left
 
 	temp   *temp.Folder
-	access *access // nil where the store was given
+	access *access // nil if the configuration has the store
 	store  store.Store
 	runner *attempt.Runner
 	engine *sql.Engine
 	// derived are queries that were planned lately.
 	derived derive.Memo
-	box     *box.Box // where programs run; nil for those of its own user
+	box     *box.Box // the sandbox for programs; nil if they run as the worker's user
 
 	link     *link                     // nil before the first
 	lost     lost                      // the session before
@@ -77,8 +75,8 @@ type running struct {
 	after  []*ended // that it waits for
 }
 
-// New makes a worker. Its folder for temporary files is made, and what crashed workers
-// left beside it is removed; nothing runs yet.
+// New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
+// runs yet.
 func New(config Config) (*Agent, error) {
 	config = config.withDefaults()
 	err := config.Check()
@@ -120,16 +118,14 @@ func (a *Agent) Drain(within time.Duration) {
 	a.knock(func() { a.step(session.DrainAsked{Within: within}) })
 }
 
-// Follow tells the worker that a coordinator leads in a term. It leaves one of an earlier
-// term, which may be too still to say that it was deposed.
+// Follow announces the leader of a term. The worker leaves an earlier leader, which may not know that
+// it was deposed.
 func (a *Agent) Follow(term uint64) {
 	a.knock(func() { a.step(session.Led{Term: term}) })
 }
 
-// Run takes part until the worker has drained, until the coordinator has refused it for
-// good, or until ctx ends, which stops everything at once; the error of either it then
-// returns. It returns when all that it started has ended, and its temporary files are
-// gone.
+// Run works until the worker has drained, the coordinator has refused it for good, or ctx ends. It
+// returns when everything it started has ended and its temporary files are gone.
 func (a *Agent) Run(parent context.Context) error {
 	ctx, cancel := context.WithCancel(parent)
 	a.ctx = ctx
@@ -151,7 +147,7 @@ func (a *Agent) Run(parent context.Context) error {
 	return errors.Join(parent.Err(), a.fault, a.close())
 }
 
-// close stops what runs, and waits for it.
+// close stops the running attempts, and waits for them.
 func (a *Agent) close() error {
 	for _, r := range a.running {
 		r.cancel(attempt.ErrDrained)
@@ -163,7 +159,7 @@ func (a *Agent) close() error {
 	go func() { a.workers.Wait(); close(done) }()
 	for {
 		select {
-		case <-a.inbox: // attempts still tell how they ended
+		case <-a.inbox: // attempts still report their outcomes
 		case <-done:
 			a.endRest()
 			return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
@@ -171,11 +167,10 @@ func (a *Agent) close() error {
 	}
 }
 
-// post has the agent's goroutine do something. It is for those that the agent waits for
-// when it ends.
+// post sends work to the agent's goroutine. Only goroutines that close waits for may call it.
 func (a *Agent) post(do func()) { a.inbox <- do }
 
-// knock is post for those that it does not wait for.
+// knock is post for other goroutines.
 func (a *Agent) knock(do func()) {
 	select {
 	case a.inbox <- do:
@@ -183,7 +178,7 @@ func (a *Agent) knock(do func()) {
 	}
 }
 
-// step has the machine take an event, and does what it wants.
+// step gives the machine an event, and carries out its effects.
 func (a *Agent) step(e session.Event) {
 	now := session.Time(time.Since(a.started))
 	for _, effect := range a.machine.Step(now, rand.Uint64(), e) {

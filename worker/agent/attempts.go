@@ -60,7 +60,7 @@ func (a *Agent) attempt(r *running) {
 	})
 }
 
-// timed ends an attempt's context when it has had the time that its lease gives it.
+// timed applies a lease's timeout to a context.
 func timed(ctx context.Context, lease *pb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
 		return context.WithTimeoutCause(ctx, limit, attempt.ErrTimeout)
@@ -71,8 +71,7 @@ func timed(ctx context.Context, lease *pb.Lease) (context.Context, context.Cance
 // discardWithin is how long it may take to delete an output.
 const discardWithin = time.Minute
 
-// discard deletes what an outcome that was refused has left. Where that fails it goes
-// with its job.
+// discard deletes the outputs of a refused outcome. If that fails, they are deleted with their job.
 func (a *Agent) discard(o session.Outcome) {
 	result, _ := o.Result.(*pb.Outcome) // there is none for a lease that was given back
 	for _, left := range []*pb.Output{result.GetOutput(), result.GetLetters()} {

@@ -38,11 +38,11 @@ import (
 
 // Causes of a cancelled attempt, given to the context that it runs in.
 var (
-	// ErrRevoked says that the coordinator took the lease back.
+	// ErrRevoked means that the coordinator took the lease back.
 	ErrRevoked = errors.New("the lease was revoked")
 	// ErrDrained means that the worker leaves and can't wait any longer.
 	ErrDrained = errors.New("the worker leaves")
-	// ErrTimeout says that the batch ran longer than the job allows.
+	// ErrTimeout means that the batch ran longer than the job allows.
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
@@ -59,7 +59,7 @@ type Config struct {
 	MemoryBytes int64
 	// Store holds the outputs that are too large for an outcome.
 	Store store.Store
-	// Temp is where temporary files lie.
+	// Temp is the folder for temporary files.
 	Temp *temp.Folder
 	// Roots are the folders whose files jobs may read and write; all when nil.
 	Roots *roots.Roots

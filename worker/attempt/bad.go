@@ -33,12 +33,12 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 	}
 	outcome.Failure = proto.CloneOf(lease.GetFailure())
 	if bad.GetFile() != "" && ofFiles(job) {
-		return nil // it says more than which file it is
+		return nil // the failure already names a record in the file
 	}
 	outcome.Failure.Message, outcome.Failure.BadRecords = unplaced(lease.GetFailure().GetMessage()), nil
 	return reader.Each(ctx, lease.GetSplits(), api.MaxBadRecordBytes, func(record source.Record) error {
 		if len(outcome.Failure.BadRecords) < api.MaxBadRecords {
-			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, told(record, lease.GetFailure()))
+			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, badRecord(record, lease.GetFailure()))
 		}
 		return nil
 	})
@@ -66,7 +66,7 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	err := r.records(job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		n++
 		live.read(1, record.Size)
-		if err := live.skip(told(record, failure), lease.GetMaySkip(), false); err != nil {
+		if err := live.skip(badRecord(record, failure), lease.GetMaySkip(), false); err != nil {
 			return err
 		}
 		return letters.add(&pb.DeadLetter{
@@ -85,8 +85,8 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	return err
 }
 
-// told describes a record that breaks its stage, with the stage's reason.
-func told(record source.Record, failure *pb.Failure) *pb.BadRecord {
+// badRecord describes a record that breaks its stage, with the stage's reason.
+func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
 	reason, _, _ := strings.Cut(unplaced(failure.GetMessage()), "\n")
 	for _, known := range failure.GetBadRecords() {
 		if known.GetOffset() < 0 || known.GetFile() == record.File && known.GetOffset() == record.Offset {

@@ -42,11 +42,11 @@ const (
 	// KindData is a failure on the data that the query met: a conversion, an
 	// overflow, a malformed file.
 	KindData
-	// KindMemory says that the instance's memory did not suffice.
+	// KindMemory means that the instance's memory did not suffice.
 	KindMemory
-	// KindPermission is an attempt to reach what the instance may not see.
+	// KindPermission is an access to a file or setting that is locked.
 	KindPermission
-	// KindInterrupt says that the query was interrupted.
+	// KindInterrupt means that the query was interrupted.
 	KindInterrupt
 	// KindIO is a file that could not be read or written.
 	KindIO

@@ -39,7 +39,7 @@ func (b *builder) settleCut() {
 			cut.MaxFiles = 1
 		}
 	}
-	first.Reason = join(b.sourceReason(cut), first.GetReason())
+	first.Reason = join(b.cutReason(cut), first.GetReason())
 }
 
 // smallSource is the largest source that is always one batch, in bytes or positions.
@@ -56,51 +56,17 @@ func ofFiles(fragments []*pb.Fragment) bool {
 	return len(fragments) == 0 || fragments[0].GetPath() != ""
 }
 
-// sourceReason describes the source and its cut.
-func (b *builder) sourceReason(cut *pb.Cut) string {
-	words := cutWords(cut)
-	if cut.GetSize() > 1 && cut.GetMaxFiles() == 0 && !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool { return !f.GetWhole() }) {
-		words += " at most, since files like these are read whole"
-	}
-	if b.spec.GetSink().GetFiles().GetName() != "" {
-		words = "one file per batch, because outputs are named after inputs"
-	}
-	return describe(b.plan.GetFragments()) + ", " + words
-}
-
-func cutWords(cut *pb.Cut) string {
-	switch cut.GetRule() {
-	case pb.CutRule_CUT_RULE_ONE:
-		return "not cut"
-	case pb.CutRule_CUT_RULE_BATCHES:
-		if cut.GetSize() == 1 {
-			return "not cut"
-		}
-		return fmt.Sprintf("cut into %d batches", cut.GetSize())
-	case pb.CutRule_CUT_RULE_RECORDS:
-		return fmt.Sprintf("cut at every %s", plural(cut.GetSize(), "record"))
-	case pb.CutRule_CUT_RULE_BYTES:
-		return fmt.Sprintf("cut at about every %s", byteWords(cut.GetSize()))
-	}
+// cutReason explains a cut that the job has not asked for; "" for other cuts.
+func (b *builder) cutReason(cut *pb.Cut) string {
 	switch {
-	case cut.GetWholeFiles() && cut.GetMaxFiles() == 1:
-		return "one file per batch, because the stage's result depends on batch boundaries"
+	case b.spec.GetSink().GetFiles().GetName() != "":
+		return "one file per batch, because outputs are named after inputs"
 	case cut.GetWholeFiles():
-		return fmt.Sprintf("up to %d whole files per batch", cut.GetMaxFiles())
+		return "whole files, because the stage's result depends on batch boundaries"
+	case cut.GetSize() > 1 && !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool { return !f.GetWhole() }):
+		return "files like these are read whole, so there may be fewer batches"
 	}
-	return "batches sized by measured speed"
-}
-
-// describe returns the size of a source in words.
-func describe(fragments []*pb.Fragment) string {
-	if !ofFiles(fragments) {
-		var records int64
-		for _, f := range fragments {
-			records += f.GetExtent()
-		}
-		return plural(records, "record")
-	}
-	return plural(int64(len(fragments)), "file") + ", " + byteWords(total(fragments))
+	return ""
 }
 
 // total returns the size of a source's files, in bytes.
@@ -116,17 +82,4 @@ func plural(n int64, what string) string {
 		return "1 " + what
 	}
 	return fmt.Sprintf("%d %ss", n, what)
-}
-
-// byteWords formats a size in powers of 1000.
-func byteWords(n int64) string {
-	const kilo = 1000
-	if n < kilo {
-		return fmt.Sprintf("%d B", n)
-	}
-	value, unit := float64(n)/kilo, 0
-	for value >= kilo && unit < 3 {
-		value, unit = value/kilo, unit+1
-	}
-	return fmt.Sprintf("%.1f %cB", value, "kMGT"[unit])
 }

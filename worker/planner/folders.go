@@ -91,7 +91,7 @@ func (p *planner) leaveOut(ctx context.Context, condition string) error {
 	kept, err := p.queries.Rows(ctx, fmt.Sprintf("SELECT CAST(place AS VARCHAR) FROM (VALUES %s) files(%s) WHERE %s",
 		strings.Join(rows, ", "), strings.Join(names, ", "), condition))
 	if err != nil || len(kept) == len(fragments) {
-		return ctx.Err() // a condition that fails on a value says nothing of files
+		return ctx.Err() // if the condition fails on a value, all files stay
 	}
 	wanted := map[string]bool{}
 	for _, row := range kept {

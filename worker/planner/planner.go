@@ -231,7 +231,7 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 		}
 	}
 	var read []*pb.Fragment
-	if len(p.deps.Uploads.Inputs()) == 0 { // which lie on another machine
+	if len(p.deps.Uploads.Inputs()) == 0 { // uploaded files come from another machine
 		read = append(read, fragments...)
 	}
 	for _, t := range p.tables {

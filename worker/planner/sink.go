@@ -8,18 +8,17 @@ import (
 	"github.com/millrace/millrace/worker/source"
 )
 
-// sink adds what brings the results into the form in which they are wanted, and
-// settles how the source is cut.
+// sink adds the steps that convert and commit the results, and settles the source's cut.
 func (b *builder) sink(ctx context.Context) error {
 	files, stages := b.spec.GetSink().GetFiles(), b.spec.GetStages()
-	if stages[len(stages)-1].GetPython() != "" { // what it returns are records, not text
+	if stages[len(stages)-1].GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
 			return err
 		}
 	}
 	want := b.resultFormat(files != nil)
-	if err := b.checkResult(); err != nil {
-		return err
+	if b.flow.format == pb.Format_FORMAT_PARQUET {
+		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
 	}
 	// A program may write a CSV header for each batch, and a result with declared columns has it once.
 	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
@@ -57,7 +56,7 @@ func (b *builder) sink(ctx context.Context) error {
 	return nil
 }
 
-// commit is a stage that does a part of the commit of files.
+// commit returns a stage for one phase of the commit of files.
 func commit(phase pb.CommitPhase, output pb.OutputKind, reason string) *pb.StagePlan {
 	return &pb.StagePlan{
 		Name: "commit", Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE},
@@ -66,8 +65,8 @@ func commit(phase pb.CommitPhase, output pb.OutputKind, reason string) *pb.Stage
 	}
 }
 
-// encode writes records in a format. The client's stream names its columns
-// itself, once for all batches; a file names them at its beginning.
+// encode returns the step that writes records in a format. Only a file needs a header: a client writes
+// its own.
 func encode(format pb.Format, header bool) *pb.Step {
 	return &pb.Step{Processor: &pb.Step_Encode{Encode: &pb.EncodeStep{
 		Format: format, Header: header && format == pb.Format_FORMAT_CSV,
@@ -84,8 +83,7 @@ func (b *builder) collectResults() {
 	explain(b.open(), "one batch: the results become one file")
 }
 
-// checkNamed refuses to name files after their inputs where no stage knows which
-// input its results are of.
+// checkNamed refuses to name output files after their inputs if a stage combines the inputs.
 func (b *builder) checkNamed(files *pb.FileSink) error {
 	last := b.stages[len(b.stages)-1]
 	if files.GetName() == "" || len(b.stages) == 1 && !b.lone {
@@ -95,9 +93,8 @@ func (b *builder) checkNamed(files *pb.FileSink) error {
 		"each file separately, or leave out the job's sink.files.name", b.name, last.GetReason())
 }
 
-// resultFormat is the format of the results: as asked for, or as the last stage
-// makes them. A table that becomes files is written as their names say, else like the
-// source where that is a table too, and as CSV otherwise.
+// resultFormat returns the format that the job asks for, or else the last stage's. Records that become
+// files have the format of their name, or else the source's, or else CSV.
 func (b *builder) resultFormat(files bool) pb.Format {
 	if want := b.spec.GetSink().GetFormat(); want != pb.Format_FORMAT_UNSPECIFIED {
 		return want
@@ -112,12 +109,4 @@ func (b *builder) resultFormat(files bool) pb.Format {
 		return f
 	}
 	return pb.Format_FORMAT_CSV
-}
-
-// checkResult refuses conversions that can't be made.
-func (b *builder) checkResult() error {
-	if b.flow.format == pb.Format_FORMAT_PARQUET {
-		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
-	}
-	return nil
 }

@@ -39,8 +39,7 @@ func Decoded(in io.Reader, src *pb.Source) (io.Reader, error) {
 	return transform.NewReader(in, from.NewDecoder()), nil
 }
 
-// Encoder encodes text in UTF-8 as a source is encoded, by the name that a job gives; it
-// leaves what is below it open.
+// Encoder returns a writer that converts UTF-8 to the named encoding. Closing it leaves to open.
 func Encoder(to io.Writer, name string) (io.WriteCloser, error) {
 	into, err := encodingOf(name)
 	if err != nil {

@@ -3,10 +3,12 @@ package source
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/reader"
 )
 
@@ -15,7 +17,7 @@ import (
 type Start struct {
 	// Text is whole lines, unless the file has no more.
 	Text []byte
-	// Whole says that the file has no more.
+	// Whole means that Text is all of the file.
 	Whole bool
 }
 
@@ -23,8 +25,7 @@ type Start struct {
 // if that is one line, because a header says little about the records. The dialect is not yet
 // known, so the text may end inside a quoted value.
 func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
-	r := NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o)
-	in, err := r.open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
+	in, err := openLines(ctx, src, f, o)
 	if err != nil {
 		return Start{}, err
 	}
@@ -40,14 +41,39 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 			return Start{}, err
 		}
 		lines := WholeLines(buf)
-		if several := len(WholeLines(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > r.max {
+		if several := len(WholeLines(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
 			return Start{Text: lines}, nil
 		}
-		if int64(len(buf)) > r.max {
-			return Start{}, tooLong(f, 0, r.max)
+		if int64(len(buf)) > MaxRecordBytes(src) {
+			return Start{}, tooLong(f, 0, MaxRecordBytes(src))
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
+}
+
+// ReadDocuments is ReadStart for JSON documents. The text has at least one whole record, if the
+// file has one, and may end inside the next.
+func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
+	in, err := openLines(ctx, src, f, o)
+	if err != nil {
+		return Start{}, err
+	}
+	defer in.Close()
+	var text bytes.Buffer // as it is written, since the scanner removes the punctuation of arrays
+	dialect := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: MaxRecordBytes(src)}
+	_, err = reader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
+	if err == nil || err == io.EOF {
+		_, err = io.CopyN(&text, in, 1)
+	}
+	if _, broken := errors.AsType[*reader.BrokenJSON](err); err == nil || err == io.EOF || broken {
+		return Start{Text: text.Bytes(), Whole: err == io.EOF}, nil
+	}
+	return Start{}, format.ScanFailure(err, f.GetPath())
+}
+
+// openLines opens a whole file as text of an unknown dialect.
+func openLines(ctx context.Context, src *pb.Source, f *pb.Fragment, o Options) (io.ReadCloser, error) {
+	return NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
 }
 
 // WholeLines returns a text of unknown dialect up to its last \n. Without one, it returns the text

@@ -31,7 +31,7 @@ type epoch struct {
 	ctx context.Context
 	a   *processor.Attempt
 
-	made    gathered // rows, or what is to be kept of them; results where nothing is
+	made    gathered // rows or partials; the results, if the stream has no state
 	results sinks.Results
 	high    map[string]clock.Micros // the highest time in each fragment
 
@@ -265,7 +265,7 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 
 // input is what the first step reads.
 func (e *epoch) input(pieces []sources.Piece) processor.Input {
-	in := e.description()
+	in := e.text
 	for _, p := range pieces {
 		var own []*pb.Column
 		for _, name := range p.Columns {

@@ -21,7 +21,7 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// keeper processes an input that never ends.
+// keeper processes a stream.
 type keeper struct {
 	place
 	plan *pb.StreamStep
@@ -29,26 +29,27 @@ type keeper struct {
 	left string // the name of the checkpoint that it left last
 
 	buffer  *sources.Buffer
+	text    processor.Input // describes the input to the steps, without parts
 	dialect *reader.Dialect
-	halt    <-chan struct{}    // closed when the job is to end where it is
+	halt    <-chan struct{}    // closed when the job is to stop
 	stop    context.CancelFunc // ends the reading
 	done    chan struct{}      // closed when that has ended
 
 	rows, partial, merge []chain.Link
-	kept                 *kept // nil where results need no more than their records
+	kept                 *kept // nil if the stream has no state
 	sink                 sinks.Sink
 	clock                *clock.Clock
 	pace                 pace.Pace
-	delay                time.Duration // how old records are at least
-	worked               bool          // some have passed the steps
-	broken               int           // how many have not
+	delay                time.Duration // the minimum age of records
+	worked               bool          // a record has passed the steps
+	broken               int           // how many records have failed
 
 	until   time.Time     // when its lease is over
-	said    time.Time     // when it last said how it is
+	said    time.Time     // when it last set its status
 	came    int64         // records since then
 	rate    float64       // records a second
 	age     time.Duration // of the oldest record of the last epoch
-	waiting sinks.Results // for the next checkpoint, where the sink wants many at a time
+	waiting sinks.Results // for the next checkpoint, if the sink gathers results
 
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
@@ -56,13 +57,13 @@ type keeper struct {
 
 	ends         []end  // since an epoch
 	since, saved uint64 // which epoch that is, and that of the last checkpoint
-	ahead        *mark  // of the results, which what is kept is behind of; nil for none
+	ahead        *mark  // the sink's, if the state must catch up with it; otherwise nil
 	resumable    bool   // a later job continues when the input has ended
-	first        bool   // nobody has kept the job before
-	old          *place // of the job whose place this one takes, where it has kept other things
+	first        bool   // this is the job's first lease
+	old          *place // of the replaced job, if its state can't be reused
 }
 
-// delayedBytes is how much waits until it is old enough, for a job that wants it so.
+// delayedBytes is the size of the buffer for a job with a delay.
 const delayedBytes = 64 << 20
 
 func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
@@ -92,18 +93,10 @@ func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
 	}
 }
 
-// description describes the input to the steps, without its parts.
-func (k *keeper) description() processor.Input {
-	plan, src := k.job.GetPlan(), k.job.GetSpec().GetSource()
-	return processor.Input{
-		Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
-		RecordStart: src.GetRecordStart(), MaxRecordBytes: source.MaxRecordBytes(src),
-	}
-}
-
 // read begins to read the input.
 func (k *keeper) read(input sources.Source) (err error) {
-	if k.dialect, err = format.DialectOf(k.description()); err != nil {
+	k.text = source.NewReader(k.job.GetSpec().GetSource(), k.job.GetPlan(), source.Options{}).Input(nil)
+	if k.dialect, err = format.DialectOf(k.text); err != nil {
 		return err
 	}
 	text := sources.Text{Dialect: *k.dialect}
@@ -139,7 +132,8 @@ func (k *keeper) close() error {
 	return errors.Join(errs...)
 }
 
-// hurrying is an attempt that ends soon once it has set a record aside, unless that makes a file.
+// hurrying returns an attempt that ends soon after it has set a record aside, unless that would make
+// an extra file.
 func (k *keeper) hurrying(a *processor.Attempt) *processor.Attempt {
 	hurried := *a
 	hurried.Skip = func(bad *processor.BadRecord) error {
@@ -151,13 +145,13 @@ func (k *keeper) hurrying(a *processor.Attempt) *processor.Attempt {
 	return &hurried
 }
 
-// gathers says whether results wait for the next checkpoint.
+// gathers reports whether results wait for the next checkpoint.
 func (k *keeper) gathers() bool {
 	g, is := k.sink.(sinks.Gatherer)
 	return is && g.Gathers()
 }
 
-// follow processes what comes until the lease is over, or the input has ended.
+// follow processes records until the lease is over or the input has ended.
 func (k *keeper) follow(ctx context.Context, a *processor.Attempt) (ended bool, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -184,7 +178,7 @@ func (k *keeper) follow(ctx context.Context, a *processor.Attempt) (ended bool, 
 			return false, err
 		case ended && size == 0:
 			return true, k.finish(ctx, a)
-		case !now.Before(k.until) && (went || !ready): // also where always more waits
+		case !now.Before(k.until) && (went || !ready): // even if more records wait
 			return false, nil
 		case ready:
 			if err := k.epoch(ctx, a, now); err != nil {
@@ -211,7 +205,7 @@ func (k *keeper) follow(ctx context.Context, a *processor.Attempt) (ended bool, 
 	return true, nil
 }
 
-// lose tells of records that nobody gets.
+// lose reports the records that the source has missed or dropped.
 func (k *keeper) lose(a *processor.Attempt) (err error) {
 	lost := k.buffer.Lost()
 	if lost.Missed > 0 {
@@ -255,7 +249,7 @@ func (k *keeper) tick() {
 	})
 }
 
-// epoch processes what waits.
+// epoch processes the waiting records.
 func (k *keeper) epoch(ctx context.Context, a *processor.Attempt, began time.Time) error {
 	pieces := k.buffer.Take(k.pace.Most(), began.Add(-k.delay), nil)
 	if len(pieces) == 0 {
@@ -360,10 +354,10 @@ func (k *keeper) tellAll(ctx context.Context, a *processor.Attempt) error {
 	return k.commit(ctx, &e.results)
 }
 
-// fileBytes is how much gathers for a file at most.
+// fileBytes is the size at which gathered results become a file.
 const fileBytes = 128 << 20
 
-// commit brings results to the sink, or has them wait.
+// commit writes results to the sink, or gathers them.
 func (k *keeper) commit(ctx context.Context, results *sinks.Results) error {
 	if k.gathers() {
 		for _, batch := range results.Records {
@@ -389,7 +383,7 @@ func (k *keeper) bring(ctx context.Context, results *sinks.Results) error {
 	return k.sink.Commit(ctx, results, mark)
 }
 
-// flush brings what waits.
+// flush writes the gathered results.
 func (k *keeper) flush(ctx context.Context) error {
 	defer k.waiting.Release()
 	if k.waiting.Empty() {

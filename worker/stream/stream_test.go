@@ -222,7 +222,7 @@ func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow
 		if s.GetSql() == nil {
 			return nil, fmt.Errorf("no step %v", s)
 		}
-		return engine.Step(s.GetSql()), nil
+		return engine.Step(s.GetSql(), nil), nil
 	}
 	return func() processor.Step { return stream.New(plan.GetStages()[0].GetSteps()[0].GetStream(), job, deps) }
 }

@@ -1,6 +1,6 @@
-// Package clock tells how far time is in an input that never ends: from the times of its
-// records, and of the wall clock where nothing comes any more. Which windows end by that,
-// and what becomes of late records, is decided elsewhere. It reads no clock of its own.
+// Package clock computes a stream's watermark from the records' times, or from the wall clock if no
+// records come. Package stream decides which windows close, and what happens to late records. The
+// current time is an argument.
 package clock
 
 import "time"
@@ -21,22 +21,19 @@ func At(t time.Time) Micros { return Micros(t.UnixMicro()) }
 // Add returns the time d later.
 func (m Micros) Add(d time.Duration) Micros { return m + Micros(d.Microseconds()) }
 
-// Fragment is what is known of a file, a partition or a pipe. Its fields are written
-// down by their names.
+// Fragment is the time of a file, a partition or a pipe. Checkpoints store its fields by name.
 type Fragment struct {
 	// High is the highest time in it; Never before the first.
 	High Micros
-	// Quiet is since when there was nothing more to read in it; 0 while there is, or
-	// nobody knows.
+	// Quiet is the time since which it has had nothing to read; 0 if it has, or if that is unknown.
 	Quiet Micros
 }
 
-// Clock is how far time is. Its fields are written down by their names; Late and Idle are
-// its owner's.
+// Clock holds the watermark. Checkpoints store its fields by name, except Late and Idle.
 type Clock struct {
 	// Late is how far behind the highest time records may be that still count.
 	Late time.Duration `json:"-"`
-	// Idle is how long a fragment may have nothing to read until nobody waits for it.
+	// Idle is how long a fragment may have nothing to read before the watermark ignores it.
 	Idle time.Duration `json:"-"`
 	// Fragments by name.
 	Fragments map[string]*Fragment
@@ -76,9 +73,8 @@ func (c *Clock) fragment(name string) *Fragment {
 	return f
 }
 
-// Watermark returns the mark at a moment: the least of what the fragments have reached
-// that are not idle. Where all are, it is the wall clock that says which windows are over;
-// but time does not go on by that, for older records may yet come.
+// Watermark returns the watermark: the time of the slowest fragment that is not idle. If all are idle,
+// it follows the wall clock, but Mark stays, because older records may still come.
 func (c *Clock) Watermark(now Micros) (mark Micros, idle bool) {
 	slowest, low := c.Holds(now)
 	switch {
@@ -90,8 +86,7 @@ func (c *Clock) Watermark(now Micros) (mark Micros, idle bool) {
 	return c.Mark, false
 }
 
-// Holds returns the fragment for which the mark waits, and the highest time in it; empty
-// where all are idle.
+// Holds returns the slowest fragment that is not idle, and its latest time; "" if all are idle.
 func (c *Clock) Holds(now Micros) (fragment string, high Micros) {
 	for name, f := range c.Fragments {
 		if f.Quiet != 0 && now >= f.Quiet.Add(c.Idle) {

@@ -25,7 +25,7 @@ type Files struct {
 	Roots  *roots.Roots
 	To     *pb.FileSink
 	Format pb.Format
-	// Job names who writes.
+	// Job identifies the writer.
 	Job string
 
 	scratch string // the folder for this writer's unfinished files
@@ -43,7 +43,7 @@ type note struct {
 // maxNoteBytes limits what is read of a note, which other jobs' programs could have replaced.
 const maxNoteBytes = 256 << 20
 
-// Gathers says that results wait for a checkpoint.
+// Gathers reports that results wait for a checkpoint.
 func (f *Files) Gathers() bool { return true }
 
 // hidden returns a path in the job's hidden folder, which stays for a job that replaces it.

@@ -33,7 +33,7 @@ type Kafka struct {
 	To *pb.Kafka
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// Job names who writes.
+	// Job identifies the writer.
 	Job string
 
 	// clients take turns: a broker is not done with a transaction for a while after it was
@@ -45,8 +45,8 @@ type Kafka struct {
 	rejects
 }
 
-// Begin ends what others have begun who write for the job, and then looks for the last mark:
-// in this order, since theirs might still be committed before.
+// Begin aborts the transactions of the job's earlier writers, and only then reads the last mark, since
+// one of theirs could still commit.
 func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
 	if err := k.readLimit(ctx); err != nil {
 		return nil, err
@@ -169,7 +169,7 @@ func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 	return messages, nil
 }
 
-// key is the column of keys; nil where there is none.
+// key returns the column of keys; nil if there is none.
 func (k *Kafka) key(batch arrow.RecordBatch) (arrow.Array, error) {
 	if k.To.GetKey() == "" {
 		return nil, nil

@@ -150,8 +150,7 @@ func appendEscaped(text, value []byte) []byte {
 	return text
 }
 
-// readable writes nested values as JSON, and bytes as hexadecimal digits: what others have in
-// their place PostgreSQL can't read.
+// readable converts nested values to JSON and bytes to hexadecimal digits, which PostgreSQL can read.
 func readable(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	fields, columns := slices.Clone(batch.Schema().Fields()), slices.Clone(batch.Columns())
 	for k, column := range columns {
@@ -182,7 +181,7 @@ func readable(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
 	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
 }
 
-// asJSON gives the values of a column, each by itself.
+// asJSON returns each value of a column as JSON.
 func asJSON(column arrow.Array) (values []string, err error) {
 	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
 	defer batch.Release()

@@ -1,5 +1,5 @@
-// Package sinks brings the results of an input that never ends to where they are wanted,
-// epoch by epoch. When that is done, and what the results are, is decided elsewhere.
+// Package sinks writes a stream's results, epoch by epoch. Package stream decides what the results
+// are, and when they are written.
 package sinks
 
 import (
@@ -15,12 +15,11 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Results are those of an epoch: records, or text as a program wrote it.
+// Results are an epoch's records, or the text that a program wrote.
 type Results struct {
 	Records []arrow.RecordBatch
 	Text    []byte
-	// Ended is the start of the window of time that has ended with these results, which are
-	// all that it gives; the zero time for others.
+	// Ended is the start of the window that these results close and complete; zero for other results.
 	Ended time.Time
 }
 
@@ -32,7 +31,7 @@ func (r *Results) Release() {
 	r.Records = nil
 }
 
-// Count is how many records there are; of text, lines.
+// Count returns the number of records or lines.
 func (r *Results) Count() (records int64) {
 	for _, batch := range r.Records {
 		records += batch.NumRows()
@@ -40,7 +39,7 @@ func (r *Results) Count() (records int64) {
 	return records + int64(bytes.Count(r.Text, []byte{'\n'}))
 }
 
-// Size is about how many bytes there are.
+// Size estimates the size in bytes.
 func (r *Results) Size() (bytes int64) {
 	for _, batch := range r.Records {
 		for _, column := range batch.Columns() {
@@ -53,33 +52,31 @@ func (r *Results) Size() (bytes int64) {
 // Empty reports whether there are no results.
 func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
 
-// Sink takes results. What was committed is there for good, and once: with it lies a mark
-// that says how far the input was processed.
+// Sink takes results. It commits them durably and once, together with a mark of how far the input
+// was processed.
 //
 // A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
 // follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
 type Sink interface {
-	// Begin takes over from all who had the sink before, and returns the last mark; nil
-	// where there is none.
+	// Begin fences all earlier writers, and returns the last mark; nil if there is none.
 	Begin(ctx context.Context) (mark []byte, err error)
-	// Last returns the last mark, and leaves the sink to who has it.
+	// Last returns the last mark, without fencing the current writer.
 	Last(ctx context.Context) (mark []byte, err error)
-	// Commit brings results and mark at once, or neither.
+	// Commit writes the results and the mark atomically.
 	Commit(ctx context.Context, results *Results, mark []byte) error
-	// Close lets go of the sink.
+	// Close frees the connections.
 	Close() error
 }
 
-// Gatherer is a sink for which results gather up to the next checkpoint, as far as there is
-// room: each Commit makes a file.
+// Gatherer is a sink whose results wait for the next checkpoint, because each Commit makes a file.
 type Gatherer interface{ Gathers() bool }
 
-// Rememberer is a sink that can't keep a mark. What it remembers lies in the checkpoint. It
-// gets the results of each window by themselves, also where there are none.
+// Rememberer is a sink that can't store a mark, and keeps its state in the checkpoint. It gets the
+// results of each window separately, even if there are none.
 type Rememberer interface {
 	Remember() ([]byte, error)
 	Recall(what []byte) error
-	// Retry brings what was not taken before, if it is time for that.
+	// Retry resends results that were not accepted, if they are due.
 	Retry(ctx context.Context) error
 }
 

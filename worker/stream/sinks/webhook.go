@@ -22,39 +22,38 @@ import (
 	"github.com/millrace/millrace/worker/stream/network"
 )
 
-// Webhook tells somebody of alerts, when they begin and when they are over. What was not
-// taken is sent again with the next window or after a while, for as long as it is true.
+// Webhook sends a request when an alert begins and when it ends. A failed request is repeated as long
+// as it is still true.
 type Webhook struct {
 	To *pb.Webhook
 	// Network holds the allowed addresses.
 	Network *network.Rules
 	// Name of the job, and its identifier.
 	Name, Job string
-	// Print takes requests in the place of whoever is to be told; nil to send them.
+	// Print gets the requests in place of the server; nil to send them.
 	Print io.Writer
-	// Log says what was not taken.
+	// Log gets the requests that failed.
 	Log *slog.Logger
 
 	alerts map[string]*alert
 	now    time.Time // of the last window
-	failed time.Time // when something was not taken; zero where all was
+	failed time.Time // of the last failed request; zero if there is none
 	client http.Client
 	rejects
 }
 
-// alert is one that is there, or whose end is not told. Its fields are written down by their
-// names.
+// alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
 type alert struct {
-	Key   json.RawMessage // the columns that tell it apart
+	Key   json.RawMessage // the columns that identify it
 	Row   json.RawMessage // the last one
 	Since time.Time
-	Told  time.Time // when that was last taken; zero for never
-	Times int       // how often it was told
-	Due   bool      // it was there for long enough, though nobody may have answered
+	Told  time.Time // when the server last accepted it; zero if never
+	Times int       // how often the server accepted it
+	Due   bool      // it has lasted long enough to be sent
 	Over  bool
 }
 
-// request is what is sent.
+// request is the body of a request.
 type request struct {
 	Status string          `json:"status"`
 	Alert  string          `json:"alert"`
@@ -69,14 +68,14 @@ const (
 	resolved = "resolved"
 )
 
-// sendWithin is how long a request may take, and retryAfter how long what was not taken waits
-// where no window ends.
+// sendWithin is the timeout of a request. A failed one is resent after retryAfter, or when a window
+// closes.
 const (
 	sendWithin = 5 * time.Second
 	retryAfter = 10 * time.Second
 )
 
-// Begin knows nothing that is not in the checkpoint.
+// Begin prepares the client. All state comes from the checkpoint.
 func (w *Webhook) Begin(ctx context.Context) ([]byte, error) {
 	if w.alerts == nil {
 		w.alerts = map[string]*alert{}
@@ -99,13 +98,13 @@ func (w *Webhook) Last(context.Context) ([]byte, error) {
 	return nil, w.Network.Check(net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port)))
 }
 
-// Remember gives the alerts that there are.
+// Remember returns the current alerts.
 func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }
 
-// Recall takes them up again.
+// Recall restores them.
 func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.alerts) }
 
-// Commit takes the rows that there are now. Those that were there before and are not are over.
+// Commit takes the current rows. An alert whose row is gone has ended.
 func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
 	now := r.Ended
 	if now.IsZero() {
@@ -134,7 +133,7 @@ func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
 	return w.tell(ctx, now)
 }
 
-// Retry sends again what was not taken.
+// Retry repeats failed requests.
 func (w *Webhook) Retry(ctx context.Context) error {
 	if w.failed.IsZero() || time.Since(w.failed) < retryAfter {
 		return nil
@@ -142,13 +141,13 @@ func (w *Webhook) Retry(ctx context.Context) error {
 	return w.tell(ctx, w.now)
 }
 
-// refusal is an answer that takes no alert.
+// refusal is an answer with an error status.
 type refusal struct{ status string }
 
 func (r refusal) Error() string { return "the webhook answers " + r.status }
 
-// tell sends what is due. Somebody who does not answer holds up nothing, and an alert that is
-// refused no other.
+// tell sends the requests that are due. A server that doesn't answer doesn't block the stream, and a
+// refused alert doesn't block the others.
 func (w *Webhook) tell(ctx context.Context, now time.Time) error {
 	w.failed = time.Time{}
 	untold := map[string][]string{}
@@ -185,7 +184,7 @@ func (w *Webhook) tellOne(ctx context.Context, a *alert, untold []string, now ti
 	return nil
 }
 
-// untold are the states of an alert that somebody is to be told now.
+// untold returns the states to send now.
 func (a *alert) untold(now time.Time, to *pb.Webhook) []string {
 	repeat := to.GetRepeat().AsDuration()
 	switch {
@@ -266,7 +265,7 @@ func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
 	return rows, nil
 }
 
-// Close has nothing to let go of.
+// Close closes the idle connections.
 func (w *Webhook) Close() error {
 	w.client.CloseIdleConnections()
 	return nil

@@ -19,11 +19,11 @@ type Piece struct {
 	Fragment, Name string
 	// From and To are the positions of the first record, and behind the last.
 	From, To int64
-	// Columns are the names of the fragment's own, where those are others than the input's.
+	// Columns are the fragment's column names, if they differ from the input's.
 	Columns []string
 	// Text of the records, each ended by a newline.
 	Text []byte
-	// Ends are where its messages end, where positions are no bytes of the text.
+	// Ends are the ends of its messages, if positions don't count bytes.
 	Ends []End
 	// Came is when the first of them was produced, as far as that is known.
 	Came time.Time
@@ -79,14 +79,13 @@ type Positions map[string]int64
 
 // Source is an input that never ends.
 type Source interface {
-	// Sample waits for the first record, and gives the start of the input as a file would
-	// have it, and that file's name, if it has any. Nothing is lost by that.
+	// Sample waits for the first record, and returns the start of the input and its file's name, if
+	// any. Run still delivers these records.
 	Sample(ctx context.Context) (text []byte, name string, err error)
-	// Since returns where that begins which was produced after a moment, as far as that is
-	// known.
+	// Since returns the positions of the first records after a time, as far as they are known.
 	Since(ctx context.Context, at time.Time) (Positions, error)
-	// Run gives what comes, from positions on, until ctx ends or the input has. A fragment
-	// without a position is read from its start.
+	// Run delivers records from the positions on, until ctx or the input ends. A fragment without a
+	// position is read from its start.
 	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
 }
 
@@ -95,20 +94,20 @@ const maxBuffer = 8 << 20
 
 // Buffer holds the records that are read and not yet processed.
 type Buffer struct {
-	// Most is how many bytes wait until the source does, too.
+	// Most is how many bytes may wait before the source blocks.
 	Most int64
 
 	lock      sync.Mutex
 	pieces    []Piece
 	bytes     int64
-	fragments map[string]time.Time // that there are: since when there is nothing more to read, zero while there is
+	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
 	lost      Lost
 	listed    map[string]bool // the keys of the files that exist
 	forgotten []string        // fragments whose positions the source may drop
-	starved   bool            // nothing that waits is wanted: there is room for a piece more
+	starved   bool            // no waiting piece is wanted, so one more may be added
 	ended     bool
 	err       error
-	news      chan struct{} // there is something, or an end
+	news      chan struct{} // a piece was added, or the input has ended
 	room      chan struct{} // something was taken
 
 	fingerprints map[string]Fingerprint
@@ -184,7 +183,7 @@ func (b *Buffer) Rest(fragment string) {
 type Lost struct {
 	// Missed is how many were gone before they were read.
 	Missed int64
-	// Bad are those that are longer than allowed: the start of each.
+	// Bad are the starts of the records that are too long.
 	Bad []*processor.BadRecord
 }
 

@@ -12,7 +12,7 @@ type part struct {
 	partial string
 	// combine is an expression over columns of parts, this one's written %s.
 	combine string
-	// wire is the type in which a HUGEINT crosses; found by its type when empty.
+	// wire is the type that carries a HUGEINT; the default one if empty.
 	wire string
 }
 
@@ -155,8 +155,8 @@ func sumWire(kind string) string {
 // extremeBy gives min or max for the aggregates that return the value at the extreme of another.
 var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "min", "arg_max": "max", "argmax": "max", "max_by": "max"}
 
-// takeExtremeBy carries the value and what it goes with. DuckDB leaves out rows
-// in which either is NULL; of equals it keeps the first, and so does the merge.
+// takeExtremeBy carries the value and its key. DuckDB ignores rows in which either is NULL. Of
+// equal keys it keeps the first, and so does the merge.
 func (p *parts) takeExtremeBy(a *aggregate, extreme string) {
 	seen := fmt.Sprintf("(%s) IS NOT NULL", a.args[0])
 	filter := fmt.Sprintf(" FILTER (WHERE %s)", seen)

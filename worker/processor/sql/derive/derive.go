@@ -1,19 +1,13 @@
-// Package derive turns a user's query over the table `input` into the queries
-// that give the same answer batch by batch: a partial query for each
-// micro-batch, a query that combines neighbouring partials into one, and a
-// merge query over what is left. It decides which queries may be split, by an
-// allow-list of parse trees; everything else is answered in one batch, with the
-// reason told. DuckDB parses and prints the SQL; nothing here runs over the
-// user's data, reads files, or decides how the input is cut.
+// Package derive splits a query over the table `input` into a partial query for each batch, a
+// query that combines neighbouring partials, and a final merge. It splits only the parse trees on
+// its allow-list; every other query runs as one batch, with a reason. DuckDB parses and prints the
+// SQL. Nothing here reads data or decides how the input is cut.
 //
-// The merge gives the columns, types and values that DuckDB gives over the whole
-// input. Three things depend on the cut, as in DuckDB on its threads: the last
-// digits of sums of floats (and of what is made of such sums), which of several
-// equal rows arg_min, arg_max, any_value, DISTINCT (0.0 and -0.0) or a LIMIT
-// without a total order takes (the first in source order, while the parts are
-// read in that order), and whether a sum of HUGEINT or DECIMAL(38) that leaves
-// its type on the way fails. An average may differ from DuckDB's in its last
-// digit, however the input is cut. Clocks are read once, while planning.
+// The merge has the columns, types and values that DuckDB returns for the whole input. As with
+// DuckDB's threads, three things depend on the cut: the last digits of sums of floats, the choice
+// among equal rows (the first in source order), and whether an intermediate sum of HUGEINT or
+// DECIMAL(38) overflows. An average may differ from DuckDB's in its last digit. Clocks are read
+// once, during planning.
 package derive
 
 import (
@@ -107,9 +101,9 @@ type Derivation struct {
 
 // Refusal is the error for a query that is wrong in itself, so that a retry can't help.
 type Refusal struct {
-	// Message is what was wrong.
+	// Message is DuckDB's own, or advice.
 	Message string
-	// Position is the byte of the query where it was found, -1 if unknown.
+	// Position is the fault's offset in the query, in bytes; -1 if unknown.
 	Position int
 }
 

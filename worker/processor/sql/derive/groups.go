@@ -19,14 +19,14 @@ type grouping struct {
 	// their canonical text.
 	keys  []node
 	keyed map[string]int
-	all   bool // GROUP BY ALL says so
+	all   bool // the keys come from GROUP BY ALL
 	// aggregates are its aggregates, each once, found by canonical text.
 	aggregates []*aggregate
 	found      map[string]int
 	// distinct is the aggregate whose argument's distinct values are carried.
 	distinct *aggregate
 	parts    *parts
-	// keyTypes and distinctType are what is carried beside the parts.
+	// keyTypes and distinctType are the types of the keys and of the distinct values.
 	keyTypes     []string
 	distinctType string
 }

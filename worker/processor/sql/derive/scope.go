@@ -8,8 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// scope is what the names in a SELECT mean: columns of its FROM, or items of
-// its own list.
+// scope resolves the names in a SELECT: to columns of its FROM, or to items of its select list.
 type scope struct {
 	// base are the columns of the FROM, in lower case.
 	base map[string]bool
@@ -41,8 +40,7 @@ func newScope(n node, base []*pb.Column) *scope {
 	return s
 }
 
-// plainName is the name of a reference to one column by its name alone; empty
-// for everything else.
+// plainName returns the name of an unqualified column reference, in lower case; "" for other nodes.
 func plainName(n node) string {
 	if parts := names(n); class(n) == "COLUMN_REF" && len(parts) == 1 {
 		return strings.ToLower(parts[0])
@@ -50,7 +48,7 @@ func plainName(n node) string {
 	return ""
 }
 
-// itemNamed is the item that a plain name means when it means no column.
+// itemNamed returns the item with an alias; nil if there is none.
 func (s *scope) itemNamed(name string) (node, error) {
 	i, ok := s.aliases[name]
 	switch {
@@ -62,13 +60,11 @@ func (s *scope) itemNamed(name string) (node, error) {
 	return s.items[i], nil
 }
 
-// resolve is a copy of e in which names of items are replaced by what they
-// stand for, and names of columns are written without their table. A column
-// comes before an item of the same name.
+// resolve returns a copy of e in which aliases are replaced by their items, and columns have no table
+// name. A column hides an alias of the same name.
 func (s *scope) resolve(e node) (node, error) { return s.resolveBelow(e, len(s.items)) }
 
-// resolveBelow is resolve among the first items only: an item knows those
-// before itself.
+// resolveBelow is resolve with only the first items, since an item sees only earlier ones.
 func (s *scope) resolveBelow(e node, depth int) (node, error) {
 	if depth < 0 {
 		return nil, unsplittable("its column aliases refer to each other")

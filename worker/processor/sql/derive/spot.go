@@ -7,8 +7,7 @@ import (
 	"strings"
 )
 
-// spot is the SELECT that is split: the one that reads input, or the highest
-// around it over whose rows input can be cut.
+// spot is the SELECT that is split: the outermost one whose FROM treats each row of input separately.
 type spot struct {
 	// target is the SELECT's node, and replace puts another in its place.
 	target  node
@@ -17,7 +16,7 @@ type spot struct {
 	outside []any
 	// absorbed are the WITH queries that went into the target.
 	absorbed map[string]bool
-	// root says that the target is the whole query.
+	// root means that the target is the whole query.
 	root bool
 }
 
@@ -78,8 +77,8 @@ func (s *spot) settle(t *tree, way path, i int) {
 	}
 }
 
-// innermostSelect is the last SELECT on a way; -1 if it doesn't read what the
-// way leads to in its FROM.
+// innermostSelect returns the index of the last SELECT on a path; -1 unless the path goes on into its
+// FROM.
 func innermostSelect(way path) int {
 	for i := len(way.nodes) - 1; i >= 0; i-- {
 		if kind(way.nodes[i]) == "SELECT_NODE" {
@@ -92,8 +91,7 @@ func innermostSelect(way path) int {
 	return -1
 }
 
-// checkRelation sees to it that the rows of the FROM below the i-th node are
-// made of each row of the last node by itself.
+// checkRelation checks that the FROM of node i treats each row of the path's last node separately.
 func checkRelation(way path, i int) error {
 	for j := i + 1; j < len(way.nodes); j++ {
 		n := way.nodes[j]
@@ -114,7 +112,7 @@ func checkRelation(way path, i int) error {
 	return nil
 }
 
-// checkJoin sees to it that each row on that side makes its rows by itself.
+// checkJoin checks that a join treats each row of one side separately.
 func checkJoin(n node, side string) error {
 	if !slices.Contains([]string{"REGULAR", "CROSS", "NATURAL"}, text(n, "ref_type")) {
 		return unsplittable("a join that looks at the order of the rows needs all records at once")
@@ -134,8 +132,7 @@ func checkJoin(n node, side string) error {
 	return unsplittable("a join that keeps rows of the other side needs all records at once")
 }
 
-// climb goes from a SELECT that only filters and projects to the SELECT that
-// reads it, when that reads nothing else of input.
+// climb returns the path to the place that reads a SELECT, if that SELECT only filters and projects.
 func (d *deriver) climb(root node, way path, i int, s *spot) (path, bool) {
 	if !d.rowwise(way.nodes[i]) || len(list(way.nodes[i], "modifiers")) > 0 || i < 2 {
 		return path{}, false
@@ -166,7 +163,7 @@ func climbWith(root, entry node, s *spot) (path, bool) {
 	return readers[0], true
 }
 
-// needed are the WITH queries outside of the target that it reads, in order.
+// needed returns the outer WITH queries that the target reads, in order.
 func (s *spot) needed(root node) []any {
 	entries := map[string]node{}
 	var order []string
@@ -202,12 +199,12 @@ func (s *spot) needed(root node) []any {
 	return out
 }
 
-// sameNode says whether both are one object, not merely alike.
+// sameNode reports whether a and b are the same object.
 func sameNode(a, b node) bool {
 	return reflect.ValueOf(a).Pointer() == reflect.ValueOf(b).Pointer()
 }
 
-// alone is a copy of the target as a query of its own.
+// alone returns a copy of the target as a query of its own.
 func (s *spot) alone() node {
 	n := copyOf(s.target)
 	ctes := child(n, "cte_map")

@@ -16,8 +16,7 @@ import (
 // it. Numbers stay json.Number, since some need all 64 bits.
 type node = map[string]any
 
-// tree is a whole query: one statement, or others before it that make types for
-// it.
+// tree is a whole query. Statements that create types may precede its SELECT.
 type tree struct {
 	document node
 }
@@ -35,11 +34,10 @@ func (t *tree) setRoot(n node) { t.last()["node"] = n }
 // copy is a deep copy.
 func (t *tree) copy() *tree { return &tree{document: copyOf(t.document)} }
 
-// errNoTree is for a statement that DuckDB gives no tree of.
+// errNoTree is the refusal for a statement that DuckDB can't serialize.
 var errNoTree = refuse("only a SELECT statement can be run: to write its result to files, use --output")
 
-// parse gives the tree of SELECT statements, mostly one. Everything else is
-// refused.
+// parse returns the tree of one or several SELECT statements. It refuses other statements.
 func parse(ctx context.Context, q Querier, query string) (*tree, error) {
 	if strings.IndexByte(query, 0) >= 0 {
 		return nil, refuse("the query holds a NUL byte")
@@ -58,7 +56,7 @@ func parse(ctx context.Context, q Querier, query string) (*tree, error) {
 		return nil, err
 	}
 	switch {
-	case text(document, "error_type") == "not implemented": // as DuckDB says of PIVOT and the like
+	case text(document, "error_type") == "not implemented": // PIVOT, and statements other than SELECT
 		return nil, errNoTree
 	case document["error"] == true:
 		return nil, &Refusal{Message: "Parser Error: " + text(document, "error_message"), Position: number(document["position"])}
@@ -92,7 +90,7 @@ func keepDouble(n node) (node, bool) {
 	return cast, true
 }
 
-// number is a whole number in a tree; -1 where there is none.
+// number returns an integer of a tree; -1 if v is none.
 func number(v any) int {
 	n, err := strconv.Atoi(fmt.Sprint(v))
 	if err != nil {

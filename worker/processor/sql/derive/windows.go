@@ -9,69 +9,56 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Groups tells of a query whose answer has a row for each group of records, made of
-// that group's records alone: so it can be answered group by group, as long as records
-// come.
+// Groups describes a query that has one row for each group, computed from that group's records
+// alone. A stream can answer it group by group.
 type Groups struct {
-	// Keys is how many columns of a partial, the first ones, tell the groups
-	// (PartialMerge).
+	// Keys is how many of a partial's first columns identify its group.
 	Keys int
-	// Window is the key that rises with the time of the records; nil where none does.
+	// Window is the key that rises with the records' time; nil if there is none.
 	Window *Window
 }
 
 // Window is a key like time_bucket(INTERVAL '10 s', ts). Times are in microseconds since
 // 1970.
 type Window struct {
-	// Time is when a record was, and In the start of the window that it is in: expressions
-	// over the columns of `batch`.
+	// Time is the time of a record, and In the start of its window: expressions over `batch`.
 	Time, In string
-	// Start is the start of a partial's window: an expression over its columns
-	// (PartialMerge).
+	// Start is the start of a partial's window: an expression over the partial's columns.
 	Start string
-	// Of is a query for the start of the window that a time is in, which is its parameter.
+	// Of is a query for the start of the window that its parameter is in.
 	Of string
 }
 
-// groups tells the groups of a query over input; nil where its answer needs more than
-// one of them for a row, or other things stand in the way.
+// groups returns the groups of a query over input; nil if a row may depend on several groups.
 func (d *deriver) groups(ctx context.Context, t *tree) (*Groups, error) {
 	s, err := d.findSpot(t)
 	if err != nil || !s.root || !d.grouped(s.target) {
-		return nil, nothingToTell(ctx, err)
+		return nil, ctx.Err()
 	}
 	n := s.target
 	limits, err := readModifiers(n)
 	if err != nil || limits.limit >= 0 || limits.offset >= 0 || limits.distinct ||
 		n["sample"] != nil || n["qualify"] != nil || contains(n, isClass("WINDOW")) || len(list(n, "group_sets")) > 1 {
-		return nil, nothingToTell(ctx, err)
+		return nil, ctx.Err()
 	}
 	base, err := d.fromColumns(ctx, s)
 	if err != nil {
-		return nil, nothingToTell(ctx, err)
+		return nil, ctx.Err()
 	}
 	g := &grouping{deriver: d, scope: newScope(n, base), spot: s, keyed: map[string]int{}}
 	if err := g.findKeys(); err != nil {
-		return nil, nothingToTell(ctx, err)
+		return nil, ctx.Err()
 	}
-	told := &Groups{Keys: len(g.keys)}
+	groups := &Groups{Keys: len(g.keys)}
 	for i, key := range g.keys {
-		if told.Window, err = g.window(ctx, key, keyName(i)); told.Window != nil || err != nil {
+		if groups.Window, err = g.window(ctx, key, keyName(i)); groups.Window != nil || err != nil {
 			break
 		}
 	}
-	return told, err
+	return groups, err
 }
 
-// nothingToTell is an error that is more than that a query was not understood.
-func nothingToTell(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return err
-	}
-	return nil
-}
-
-// instant is a type of times: what makes microseconds of a value, and a value of them.
+// instant has the expressions that convert a type of times to microseconds and back.
 type instant struct{ micros, value string }
 
 var instants = map[string]instant{
@@ -83,8 +70,8 @@ var instants = map[string]instant{
 	"DATE":                     {"epoch_us(CAST(%s AS TIMESTAMP))", "CAST(make_timestamp(%s) AS DATE)"},
 }
 
-// window tells of a key that is the start of a window of time, by which its column is
-// called in partials; nil for all others.
+// window describes a key that is the start of a time window; nil for other keys. Name is the key's
+// column in a partial.
 func (g *grouping) window(ctx context.Context, key node, name string) (*Window, error) {
 	at := timeOf(key)
 	if at < 0 {
@@ -92,7 +79,7 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	}
 	kinds, err := g.typesOf(ctx, []any{nodes(key, "children")[at], key})
 	if err != nil {
-		return nil, nothingToTell(ctx, err)
+		return nil, ctx.Err()
 	}
 	if key = g.ofInput(key); key == nil {
 		return nil, nil
@@ -116,8 +103,8 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 	}, nil
 }
 
-// ofInput is an expression over the columns of the FROM as one over those of the input; nil
-// where a name may mean something else there.
+// ofInput rewrites an expression over the FROM as one over the input; nil if a name may mean something
+// else there.
 func (g *grouping) ofInput(e node) node {
 	from := []any{g.spot.target["from_table"], g.spot.target["cte_map"], g.spot.outside}
 	input, same := "", true
@@ -149,8 +136,8 @@ func (g *grouping) ofInput(e node) node {
 	return e
 }
 
-// timeOf is which argument of a function is the time, of one that gives the start of its
-// window; -1 for all else.
+// timeOf returns the index of the time among the arguments of time_bucket or date_trunc; -1 for other
+// expressions.
 func timeOf(n node) int {
 	if class(n) != "FUNCTION" {
 		return -1

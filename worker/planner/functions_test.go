@@ -3,18 +3,8 @@ package planner
 import (
 	"testing"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor/function"
 )
-
-// One batch is none that was cut.
-func TestOneBatchIsNotCut(t *testing.T) {
-	for size, want := range map[int64]string{1: "not cut", 2: "cut into 2 batches"} {
-		if got := cutWords(&pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: size}); got != want {
-			t.Errorf("%d: %q, want %q", size, got, want)
-		}
-	}
-}
 
 func functions(t *testing.T) *function.Registry {
 	t.Helper()

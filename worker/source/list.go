@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// maxFragments is how many files a source may have.
-const maxFragments = 1_000_000
+// MaxFragments is how many files a source may have.
+const MaxFragments = 1_000_000
 
 // List returns the fragments of a source, in the order of its entries. The files of a folder,
 // with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
@@ -88,8 +88,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if len(w.links) > 0 && o.Note != nil {
 		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", len(w.links), w.links[0]))
 	}
-	if len(list) > maxFragments {
-		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), maxFragments)
+	if len(list) > MaxFragments {
+		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), MaxFragments)
 	}
 	err = o.each(ctx, len(list), func(i int) error {
 		path := list[i].Path

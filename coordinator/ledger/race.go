@@ -66,16 +66,13 @@ func (l *Ledger) racing() (jobs []*job) {
 	return jobs
 }
 
-// cancelSuperseded ends the silent original attempts of split batches when their slots are needed:
-// no slot is free, or their worker must run empty for another batch.
+// cancelSuperseded ends the silent original attempts of split batches when their slots are
+// needed: no slot is free, or a batch waits for their whole worker.
 func (l *Ledger) cancelSuperseded(j *job) {
-	k := j.work
-	for i := 0; i < len(k.duplicates); i++ {
-		x := k.duplicates[i]
+	for _, x := range slices.Clone(j.work.duplicates) {
 		needed := l.fleet.Free == 0 || l.loads[x.worker].reservedBy != nil
 		if needed && l.now.Sub(x.progressAt) > 2*l.cfg.Stuck {
 			l.end(x, superseded, "the batch was split, and its parts need the slot")
-			i--
 		}
 	}
 }

@@ -25,25 +25,26 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// WorkerState is what a worker is good for now.
+// WorkerState says whether a worker can get leases.
 type WorkerState int32
 
 const (
 	// Unknown.
 	WorkerState_WORKER_STATE_UNSPECIFIED WorkerState = 0
-	// It takes leases.
+	// The worker takes leases.
 	WorkerState_WORKER_STATE_READY WorkerState = 1
-	// It gets no new leases, since an operator said so.
+	// An operator has stopped new leases for the worker.
 	WorkerState_WORKER_STATE_CORDONED WorkerState = 2
-	// It finishes what it runs, and leaves.
+	// The worker finishes its running leases, and then exits.
 	WorkerState_WORKER_STATE_DRAINING WorkerState = 3
-	// It failed everything that it got, and is tried with one batch at a time.
+	// The worker failed several batches in a row while others succeeded. After a backoff, it gets one
+	// trial batch at a time.
 	WorkerState_WORKER_STATE_QUARANTINED WorkerState = 4
-	// One of session and gossip doubts that it lives: it gets no new leases.
+	// The session or gossip suspects that the worker is dead. It gets no new leases.
 	WorkerState_WORKER_STATE_SUSPECTED WorkerState = 5
-	// It has no session; its leases wait for it.
+	// The worker has no session. It keeps its leases if it reconnects in time.
 	WorkerState_WORKER_STATE_AWAY WorkerState = 6
-	// Gossip knows it, but it has never attached here.
+	// Gossip knows the worker, but it has never attached to this coordinator.
 	WorkerState_WORKER_STATE_UNATTACHED WorkerState = 7
 )
 
@@ -98,17 +99,17 @@ func (WorkerState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{0}
 }
 
-// SessionOpinion is what the session says of a worker's life.
+// SessionOpinion is a worker's liveness according to its session.
 type SessionOpinion int32
 
 const (
-	// There was none.
+	// The worker has had no session.
 	SessionOpinion_SESSION_OPINION_UNSPECIFIED SessionOpinion = 0
-	// Heard within the time of a lease.
+	// The worker sent a message within the lease duration.
 	SessionOpinion_SESSION_OPINION_ALIVE SessionOpinion = 1
-	// Attached, and silent for longer.
+	// The worker is attached, but has been silent for longer than the lease duration.
 	SessionOpinion_SESSION_OPINION_SILENT SessionOpinion = 2
-	// It broke.
+	// The session broke.
 	SessionOpinion_SESSION_OPINION_BROKEN SessionOpinion = 3
 )
 
@@ -155,19 +156,19 @@ func (SessionOpinion) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{1}
 }
 
-// GossipOpinion is what gossip says of a worker's life.
+// GossipOpinion is a worker's liveness according to gossip.
 type GossipOpinion int32
 
 const (
-	// Gossip does not know it.
+	// Gossip doesn't know the worker.
 	GossipOpinion_GOSSIP_OPINION_UNSPECIFIED GossipOpinion = 0
-	// It answers.
+	// The worker answers probes.
 	GossipOpinion_GOSSIP_OPINION_ALIVE GossipOpinion = 1
-	// It did not answer somebody, and may yet.
+	// The worker missed a probe, and can still refute the suspicion.
 	GossipOpinion_GOSSIP_OPINION_SUSPECT GossipOpinion = 2
-	// It does not answer anybody.
+	// The worker didn't refute a suspicion in time.
 	GossipOpinion_GOSSIP_OPINION_DEAD GossipOpinion = 3
-	// It said that it leaves.
+	// The worker left gracefully.
 	GossipOpinion_GOSSIP_OPINION_LEFT GossipOpinion = 4
 )
 
@@ -216,46 +217,46 @@ func (GossipOpinion) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_fleet_service_proto_rawDescGZIP(), []int{2}
 }
 
-// Worker is how a worker is.
+// Worker is the status of one worker.
 type Worker struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The worker's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What it is good for now.
+	// Whether the worker can get leases.
 	State WorkerState `protobuf:"varint,2,opt,name=state,proto3,enum=millrace.v1.WorkerState" json:"state,omitempty"`
-	// Why it is in that state, where there is more to say.
+	// The reason for the state; may be empty.
 	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	// What its session says of its life.
+	// Liveness according to the session.
 	SessionOpinion SessionOpinion `protobuf:"varint,4,opt,name=session_opinion,json=sessionOpinion,proto3,enum=millrace.v1.SessionOpinion" json:"session_opinion,omitempty"`
-	// What gossip says of it.
+	// Liveness according to gossip.
 	GossipOpinion GossipOpinion `protobuf:"varint,5,opt,name=gossip_opinion,json=gossipOpinion,proto3,enum=millrace.v1.GossipOpinion" json:"gossip_opinion,omitempty"`
-	// Batches that it can run at once.
+	// The number of batches that the worker can run at once.
 	Slots uint32 `protobuf:"varint,6,opt,name=slots,proto3" json:"slots,omitempty"`
-	// Leases that it runs.
+	// The number of running leases.
 	Running uint32 `protobuf:"varint,7,opt,name=running,proto3" json:"running,omitempty"`
-	// Leases that wait for a slot of it.
+	// The number of leases that wait for a slot on the worker.
 	Waiting uint32 `protobuf:"varint,8,opt,name=waiting,proto3" json:"waiting,omitempty"`
 	// Memory for batches, in bytes.
 	MemoryBytes int64 `protobuf:"varint,9,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
-	// Its labels.
+	// The labels by which jobs select workers.
 	Labels map[string]string `protobuf:"bytes,11,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Where it is.
+	// The worker's location, such as a rack.
 	Zone string `protobuf:"bytes,12,opt,name=zone,proto3" json:"zone,omitempty"`
-	// The version of its program.
+	// The version of the worker's binary.
 	Version string `protobuf:"bytes,13,opt,name=version,proto3" json:"version,omitempty"`
-	// What it can run.
+	// The processors that the worker can run: see Attach.processors.
 	Processors []string `protobuf:"bytes,14,rep,name=processors,proto3" json:"processors,omitempty"`
-	// The folders whose files it serves.
+	// The folders that jobs may use on the worker.
 	DataRoots []string `protobuf:"bytes,10,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`
-	// The number of its process.
+	// Identifies the worker's process; it increases with each restart.
 	Incarnation uint64 `protobuf:"varint,17,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// When its session began.
+	// The start of the worker's session.
 	Attached *timestamppb.Timestamp `protobuf:"bytes,18,opt,name=attached,proto3" json:"attached,omitempty"`
-	// When it was last heard.
+	// The time of the worker's last message.
 	Heard *timestamppb.Timestamp `protobuf:"bytes,19,opt,name=heard,proto3" json:"heard,omitempty"`
-	// Batches that it has done since it attached first.
+	// Batches finished since the worker first attached.
 	Done int64 `protobuf:"varint,20,opt,name=done,proto3" json:"done,omitempty"`
-	// Attempts that it has failed since then.
+	// Attempts failed since the worker first attached.
 	Failed        int64 `protobuf:"varint,21,opt,name=failed,proto3" json:"failed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -464,11 +465,11 @@ func (*ListWorkersRequest) Descriptor() ([]byte, []int) {
 // ListWorkersResponse answers ListWorkers.
 type ListWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The workers, by name.
+	// The workers, sorted by name.
 	Workers []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
-	// How many slots the fleet should have for all jobs to be done in time.
+	// The slots that the fleet needs to finish all jobs by their finish_by, for autoscaling.
 	WantedSlots uint32 `protobuf:"varint,2,opt,name=wanted_slots,json=wantedSlots,proto3" json:"wanted_slots,omitempty"`
-	// How many workers that is, if they are as those that are attached.
+	// wanted_slots as a number of workers, assuming the size of the attached ones.
 	WantedWorkers uint32 `protobuf:"varint,3,opt,name=wanted_workers,json=wantedWorkers,proto3" json:"wanted_workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -525,13 +526,13 @@ func (x *ListWorkersResponse) GetWantedWorkers() uint32 {
 	return 0
 }
 
-// WorkerSelector says which workers are meant: those named, and those that
-// carry all of the labels. An empty one means none.
+// WorkerSelector selects the named workers, plus the workers that have all the labels. An empty
+// selector selects none.
 type WorkerSelector struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// By name; one that is not known is an error.
+	// Worker names. An unknown name is an error.
 	Names []string `protobuf:"bytes,1,rep,name=names,proto3" json:"names,omitempty"`
-	// By labels, together.
+	// Labels that must all match.
 	Labels        map[string]string `protobuf:"bytes,2,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -581,12 +582,12 @@ func (x *WorkerSelector) GetLabels() map[string]string {
 	return nil
 }
 
-// DrainWorkersRequest says who leaves, and how soon.
+// DrainWorkersRequest selects workers and sets their grace period.
 type DrainWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who.
+	// The workers to drain.
 	Workers *WorkerSelector `protobuf:"bytes,1,opt,name=workers,proto3" json:"workers,omitempty"`
-	// How long running leases may take; 30 s when absent.
+	// The grace period for running leases. Default: 30s.
 	Within        *durationpb.Duration `protobuf:"bytes,2,opt,name=within,proto3" json:"within,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -639,7 +640,7 @@ func (x *DrainWorkersRequest) GetWithin() *durationpb.Duration {
 // DrainWorkersResponse answers DrainWorkers.
 type DrainWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Those that were meant, as they are now.
+	// The selected workers, in their new state.
 	Workers       []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -682,10 +683,10 @@ func (x *DrainWorkersResponse) GetWorkers() []*Worker {
 	return nil
 }
 
-// CordonWorkersRequest says who gets no new leases.
+// CordonWorkersRequest selects workers.
 type CordonWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who.
+	// The workers to cordon.
 	Workers       *WorkerSelector `protobuf:"bytes,1,opt,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -731,7 +732,7 @@ func (x *CordonWorkersRequest) GetWorkers() *WorkerSelector {
 // CordonWorkersResponse answers CordonWorkers.
 type CordonWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Those that were meant, as they are now.
+	// The selected workers, in their new state.
 	Workers       []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -774,10 +775,10 @@ func (x *CordonWorkersResponse) GetWorkers() []*Worker {
 	return nil
 }
 
-// UncordonWorkersRequest says who gets leases again.
+// UncordonWorkersRequest selects workers.
 type UncordonWorkersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Who.
+	// The workers to uncordon.
 	Workers       *WorkerSelector `protobuf:"bytes,1,opt,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -823,7 +824,7 @@ func (x *UncordonWorkersRequest) GetWorkers() *WorkerSelector {
 // UncordonWorkersResponse answers UncordonWorkers.
 type UncordonWorkersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Those that were meant, as they are now.
+	// The selected workers, in their new state.
 	Workers       []*Worker `protobuf:"bytes,1,rep,name=workers,proto3" json:"workers,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -906,9 +907,9 @@ func (*DrainCoordinatorRequest) Descriptor() ([]byte, []int) {
 // DrainCoordinatorResponse answers DrainCoordinator.
 type DrainCoordinatorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The address of the coordinator that ends.
+	// The address of the leader that stops.
 	Ends string `protobuf:"bytes,1,opt,name=ends,proto3" json:"ends,omitempty"`
-	// The address of one that stands by.
+	// The address of a standby.
 	Next          string `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -35,21 +35,19 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// FleetService is how operators look at the workers, and empty them.
+// FleetService lets operators inspect and drain workers and coordinators, and ban names.
 type FleetServiceClient interface {
-	// ListWorkers tells of all workers that the coordinator or gossip knows, by
-	// name.
+	// ListWorkers returns all workers that the coordinator or gossip knows.
 	ListWorkers(ctx context.Context, in *ListWorkersRequest, opts ...grpc.CallOption) (*ListWorkersResponse, error)
-	// DrainWorkers has workers finish what they run, return what waits, and
-	// leave.
+	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(ctx context.Context, in *DrainWorkersRequest, opts ...grpc.CallOption) (*DrainWorkersResponse, error)
-	// CordonWorkers gives workers no new leases until they are uncordoned, a
-	// worker of the same name that is started later too.
+	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
+	// to a later worker with the same name.
 	CordonWorkers(ctx context.Context, in *CordonWorkersRequest, opts ...grpc.CallOption) (*CordonWorkersResponse, error)
-	// UncordonWorkers ends that.
+	// UncordonWorkers lets cordoned workers get leases again.
 	UncordonWorkers(ctx context.Context, in *UncordonWorkersRequest, opts ...grpc.CallOption) (*UncordonWorkersResponse, error)
-	// DrainCoordinator has the coordinator that leads end, and another one take over, with
-	// all jobs. FAILED_PRECONDITION: none stands by.
+	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
+	// there is no standby.
 	DrainCoordinator(ctx context.Context, in *DrainCoordinatorRequest, opts ...grpc.CallOption) (*DrainCoordinatorResponse, error)
 	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
 	// other calls, it works on a standby and while the store fails.
@@ -154,21 +152,19 @@ func (c *fleetServiceClient) ListBans(ctx context.Context, in *ListBansRequest, 
 // All implementations must embed UnimplementedFleetServiceServer
 // for forward compatibility.
 //
-// FleetService is how operators look at the workers, and empty them.
+// FleetService lets operators inspect and drain workers and coordinators, and ban names.
 type FleetServiceServer interface {
-	// ListWorkers tells of all workers that the coordinator or gossip knows, by
-	// name.
+	// ListWorkers returns all workers that the coordinator or gossip knows.
 	ListWorkers(context.Context, *ListWorkersRequest) (*ListWorkersResponse, error)
-	// DrainWorkers has workers finish what they run, return what waits, and
-	// leave.
+	// DrainWorkers makes workers finish their running leases, return their waiting ones, and exit.
 	DrainWorkers(context.Context, *DrainWorkersRequest) (*DrainWorkersResponse, error)
-	// CordonWorkers gives workers no new leases until they are uncordoned, a
-	// worker of the same name that is started later too.
+	// CordonWorkers stops new leases for workers until they are uncordoned. The cordon also applies
+	// to a later worker with the same name.
 	CordonWorkers(context.Context, *CordonWorkersRequest) (*CordonWorkersResponse, error)
-	// UncordonWorkers ends that.
+	// UncordonWorkers lets cordoned workers get leases again.
 	UncordonWorkers(context.Context, *UncordonWorkersRequest) (*UncordonWorkersResponse, error)
-	// DrainCoordinator has the coordinator that leads end, and another one take over, with
-	// all jobs. FAILED_PRECONDITION: none stands by.
+	// DrainCoordinator stops the leader, and a standby takes over all jobs. FAILED_PRECONDITION:
+	// there is no standby.
 	DrainCoordinator(context.Context, *DrainCoordinatorRequest) (*DrainCoordinatorResponse, error)
 	// DescribeCoordinator returns the state of the coordinator that is called. Unlike
 	// other calls, it works on a standby and while the store fails.

@@ -27,9 +27,9 @@ const (
 // RenewCertificateRequest asks for a certificate.
 type RenewCertificateRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// A signing request (PKCS #10, in DER) with a key of ECDSA or Ed25519. Its
-	// common name counts where the caller has a token for workers, which choose
-	// their names; everybody else keeps the name that they have.
+	// A signing request (PKCS #10, in DER) with an ECDSA or Ed25519 key. Its common name is used only
+	// if the caller has a worker token, because workers choose their own names. Other callers keep
+	// their name.
 	SigningRequest []byte `protobuf:"bytes,1,opt,name=signing_request,json=signingRequest,proto3" json:"signing_request,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -72,15 +72,14 @@ func (x *RenewCertificateRequest) GetSigningRequest() []byte {
 	return nil
 }
 
-// RenewCertificateResponse has all that a member of the fleet keeps in files.
+// RenewCertificateResponse has the credentials and addresses that a fleet member stores.
 type RenewCertificateResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The certificate, in DER.
 	Certificate []byte `protobuf:"bytes,1,opt,name=certificate,proto3" json:"certificate,omitempty"`
-	// The authorities that the fleet trusts, in PEM.
+	// The certificate authorities that the fleet trusts, in PEM.
 	Authorities []byte `protobuf:"bytes,2,opt,name=authorities,proto3" json:"authorities,omitempty"`
-	// The keys of the fleet's gossip, one a line, for workers; empty where gossip
-	// is plain.
+	// For workers: the gossip keys, one per line. Empty if gossip is unencrypted.
 	GossipKeys []byte `protobuf:"bytes,3,opt,name=gossip_keys,json=gossipKeys,proto3" json:"gossip_keys,omitempty"`
 	// The coordinators' addresses for clients, HOST:PORT.
 	Coordinators  []string `protobuf:"bytes,4,rep,name=coordinators,proto3" json:"coordinators,omitempty"`

@@ -31,8 +31,8 @@ const (
 //
 // IdentityService issues tokens and certificates.
 type IdentityServiceClient interface {
-	// RenewCertificate signs a certificate for a new key. It permits what the
-	// caller's does, and what a token promises, whatever the request says.
+	// RenewCertificate signs a certificate for a new key. Its permissions come from the caller's
+	// certificate or token, never from the request.
 	RenewCertificate(ctx context.Context, in *RenewCertificateRequest, opts ...grpc.CallOption) (*RenewCertificateResponse, error)
 	// CreateToken signs a token for a person or for workers. Only operators may
 	// call it.
@@ -73,8 +73,8 @@ func (c *identityServiceClient) CreateToken(ctx context.Context, in *CreateToken
 //
 // IdentityService issues tokens and certificates.
 type IdentityServiceServer interface {
-	// RenewCertificate signs a certificate for a new key. It permits what the
-	// caller's does, and what a token promises, whatever the request says.
+	// RenewCertificate signs a certificate for a new key. Its permissions come from the caller's
+	// certificate or token, never from the request.
 	RenewCertificate(context.Context, *RenewCertificateRequest) (*RenewCertificateResponse, error)
 	// CreateToken signs a token for a person or for workers. Only operators may
 	// call it.

@@ -25,8 +25,8 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// JobState is where a job is in its life; a later state has a higher number. A job that
-// starts again with wider column types returns to PLANNING.
+// JobState is a job's phase; a later phase has a higher number. A job that restarts with wider
+// column types returns to PLANNING.
 type JobState int32
 
 const (
@@ -36,9 +36,9 @@ const (
 	JobState_JOB_STATE_PLANNING JobState = 1
 	// Batches run.
 	JobState_JOB_STATE_RUNNING JobState = 2
-	// The sink's files are being moved in place.
+	// The output files are being moved into the sink's folder.
 	JobState_JOB_STATE_COMMITTING JobState = 3
-	// Everything is done.
+	// The job succeeded.
 	JobState_JOB_STATE_DONE JobState = 4
 	// The job failed.
 	JobState_JOB_STATE_FAILED JobState = 5
@@ -95,42 +95,41 @@ func (JobState) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_job_service_proto_rawDescGZIP(), []int{0}
 }
 
-// Job is how a job is.
+// Job is the status of one job.
 type Job struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The name from its spec.
+	// The name from the job's spec.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Where it is in its life.
+	// The job's phase.
 	State JobState `protobuf:"varint,3,opt,name=state,proto3,enum=millrace.v1.JobState" json:"state,omitempty"`
-	// No new leases until it is resumed.
+	// The job gets no new leases until it is resumed.
 	Paused bool `protobuf:"varint,4,opt,name=paused,proto3" json:"paused,omitempty"`
-	// What went wrong, in state FAILED; in state DONE, why the records that it had set
-	// aside could not be tried again, if they were.
+	// In state FAILED, the cause. In state DONE, the cause of a failed retry of the job's dead
+	// letters, if there was one.
 	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
-	// The class of what went wrong.
+	// The class of the failure.
 	FailureClass OutcomeClass `protobuf:"varint,6,opt,name=failure_class,json=failureClass,proto3,enum=millrace.v1.OutcomeClass" json:"failure_class,omitempty"`
 	// The progress.
 	Stats *JobStats `protobuf:"bytes,7,opt,name=stats,proto3" json:"stats,omitempty"`
-	// When it was submitted.
+	// The time of submission.
 	Submitted *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=submitted,proto3" json:"submitted,omitempty"`
-	// When it ended.
+	// The time at which the job ended.
 	Ended *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=ended,proto3" json:"ended,omitempty"`
-	// Why its stages are cut as they are, and what else there is to say.
+	// Notes for the user, such as why a stage is split as it is.
 	Notes []string `protobuf:"bytes,10,rep,name=notes,proto3" json:"notes,omitempty"`
-	// Who submitted it: the name of the client's certificate, or what the client
-	// said where there is no TLS.
+	// The submitter: the name in the client's certificate, or SubmitJobRequest.user without TLS.
 	User string `protobuf:"bytes,11,opt,name=user,proto3" json:"user,omitempty"`
-	// Its result is kept, and can be read again.
+	// The result is kept, and can be read repeatedly.
 	Kept bool `protobuf:"varint,12,opt,name=kept,proto3" json:"kept,omitempty"`
-	// When it is forgotten, and its result with it, once it has ended.
+	// When the ended job and its result are deleted.
 	Expires *timestamppb.Timestamp `protobuf:"bytes,13,opt,name=expires,proto3" json:"expires,omitempty"`
-	// Bytes of its result that are kept, in state DONE.
+	// The size of the kept result, in state DONE.
 	ResultBytes int64 `protobuf:"varint,14,opt,name=result_bytes,json=resultBytes,proto3" json:"result_bytes,omitempty"`
-	// Its client has not uploaded all of its files, and started it, yet.
+	// The job waits for its uploads and for StartJob.
 	Uploading bool `protobuf:"varint,15,opt,name=uploading,proto3" json:"uploading,omitempty"`
-	// When it should be done, if its client said so.
+	// SubmitJobRequest.finish_by, if the client set it.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,16,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
 	// The job has ended, and RetryJob can continue it.
 	Retriable     bool `protobuf:"varint,17,opt,name=retriable,proto3" json:"retriable,omitempty"`
@@ -295,37 +294,36 @@ type JobStats struct {
 	BatchesDone int64 `protobuf:"varint,1,opt,name=batches_done,json=batchesDone,proto3" json:"batches_done,omitempty"`
 	// Batches leased now.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
-	// Positions done in the source stage.
+	// Positions done in the source stage. A position is a byte, row or record: see Unit.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
 	// Positions in the source.
 	PositionsTotal int64 `protobuf:"varint,4,opt,name=positions_total,json=positionsTotal,proto3" json:"positions_total,omitempty"`
 	// Sum over winning attempts of the source stage (input) and of the last
 	// stage (output).
 	Counters *Counters `protobuf:"bytes,5,opt,name=counters,proto3" json:"counters,omitempty"`
-	// Failed attempts that were tried again.
+	// Failed attempts that were retried.
 	Retries int64 `protobuf:"varint,6,opt,name=retries,proto3" json:"retries,omitempty"`
-	// Finished attempts whose work was thrown away.
+	// Finished attempts whose work was discarded.
 	Wasted int64 `protobuf:"varint,7,opt,name=wasted,proto3" json:"wasted,omitempty"`
 	// Mean size of a batch of the source stage, in records.
 	BatchRecords float64 `protobuf:"fixed64,8,opt,name=batch_records,json=batchRecords,proto3" json:"batch_records,omitempty"`
 	// Mean time of a batch of the source stage.
 	BatchTime *durationpb.Duration `protobuf:"bytes,9,opt,name=batch_time,json=batchTime,proto3" json:"batch_time,omitempty"`
-	// Records a second of one batch: batch_records / batch_time.
+	// The throughput of one batch: batch_records / batch_time.
 	RecordsPerSecond float64 `protobuf:"fixed64,10,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
-	// How often a batch comes out: elapsed / batches.
+	// The mean interval between finished batches: elapsed / batches.
 	DelayTime *durationpb.Duration `protobuf:"bytes,11,opt,name=delay_time,json=delayTime,proto3" json:"delay_time,omitempty"`
 	// The whole job's time so far.
 	Elapsed *durationpb.Duration `protobuf:"bytes,12,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
-	// When it will be done, by the speed so far; absent while unknown.
+	// The estimated time left, from the speed so far; absent while unknown.
 	Remaining *durationpb.Duration `protobuf:"bytes,13,opt,name=remaining,proto3" json:"remaining,omitempty"`
 	// The first bad records that were skipped, at most 20.
 	Skipped []*BadRecord `protobuf:"bytes,14,rep,name=skipped,proto3" json:"skipped,omitempty"`
 	// Merges done.
 	Merges int64 `protobuf:"varint,15,opt,name=merges,proto3" json:"merges,omitempty"`
-	// What slots spent their time on.
+	// How the job used its slots.
 	SlotTime *SlotTime `protobuf:"bytes,16,opt,name=slot_time,json=slotTime,proto3" json:"slot_time,omitempty"`
-	// What a job that follows its input says of itself: how old its results are, and what
-	// windows wait for.
+	// A stream's status line: how far its results lag, and why its windows wait.
 	Status        string `protobuf:"bytes,17,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -480,21 +478,20 @@ func (x *JobStats) GetStatus() string {
 	return ""
 }
 
-// SlotTime is what the slots of workers spent their time on, for one job: two slots
-// for a second are two seconds.
+// SlotTime divides a job's slot time by use. Two slots for one second count as two seconds.
 type SlotTime struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attempts that count.
+	// Winning attempts.
 	Useful *durationpb.Duration `protobuf:"bytes,1,opt,name=useful,proto3" json:"useful,omitempty"`
-	// Failed attempts, of batches that were tried again as they were.
+	// Failed attempts whose batches were retried unchanged.
 	Retried *durationpb.Duration `protobuf:"bytes,2,opt,name=retried,proto3" json:"retried,omitempty"`
-	// Failed attempts, of batches that were cut in two, and the search for where.
+	// Failed attempts whose batches were halved, and the search for the cuts.
 	Bisected *durationpb.Duration `protobuf:"bytes,3,opt,name=bisected,proto3" json:"bisected,omitempty"`
-	// Attempts that another one at the same batch has overtaken.
+	// Attempts that lost to another attempt of the same batch, in speculative execution.
 	Raced *durationpb.Duration `protobuf:"bytes,4,opt,name=raced,proto3" json:"raced,omitempty"`
-	// Other attempts whose work was thrown away.
+	// Other attempts whose work was discarded.
 	Refused *durationpb.Duration `protobuf:"bytes,5,opt,name=refused,proto3" json:"refused,omitempty"`
-	// Slots of the fleet that had nothing to do while the job ran.
+	// Idle slots of the fleet while the job ran.
 	Idle          *durationpb.Duration `protobuf:"bytes,6,opt,name=idle,proto3" json:"idle,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -577,29 +574,27 @@ type SubmitJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
 	Spec *JobSpec `protobuf:"bytes,1,opt,name=spec,proto3" json:"spec,omitempty"`
-	// The client's own key, so that submitting again makes no second job; at
-	// most 200 bytes, none when empty.
+	// An optional idempotency key, at most 200 bytes. A repeated key creates no second job.
 	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
 	// Make the plan and stop.
 	PlanOnly bool `protobuf:"varint,3,opt,name=plan_only,json=planOnly,proto3" json:"plan_only,omitempty"`
-	// How long the job and its result are kept once it has ended; the
-	// coordinator's own time when absent. With 0 the result is not kept: it can
-	// be read once, while the job runs, and goes as it is read.
+	// How long the job and its result are kept after the job ends. Default: the coordinator's
+	// setting. With 0, the result can be read only once, while the job runs, and is deleted as it is
+	// read.
 	KeepFor *durationpb.Duration `protobuf:"bytes,4,opt,name=keep_for,json=keepFor,proto3" json:"keep_for,omitempty"`
-	// Who submits, at most 63 bytes: counts where there is no TLS. With TLS it is
-	// the name in the client's certificate.
+	// The submitter's name, at most 63 bytes. With TLS, the name in the client's certificate is used
+	// instead.
 	User string `protobuf:"bytes,5,opt,name=user,proto3" json:"user,omitempty"`
-	// Files that workers see only through the coordinator; at most 100,000. The job
-	// waits until its client has sent them all with UploadFile, and called StartJob,
-	// and fails when nothing of them comes for 10 minutes. Where any of them is input,
-	// the source is those that are, in their order.
+	// Files that the client sends to the workers through the coordinator; at most 100,000. The job
+	// waits until the client has sent them all with UploadFile and called StartJob. It fails if no
+	// data arrives for 10 minutes. If any uploads are inputs, they form the source, in this order.
 	Uploads []*Upload `protobuf:"bytes,6,rep,name=uploads,proto3" json:"uploads,omitempty"`
-	// The identifier of a job whose place this one takes; both never end. The new one reads what
-	// the old one has read, without results, and goes on where that is then, which is cancelled.
-	// One that has ended can be replaced as long as it is kept.
+	// The ID of a stream that this stream replaces. The new job rereads the old job's input without
+	// writing results, and continues from the old job's position. The old job is cancelled. An ended
+	// stream can be replaced as long as it is kept.
 	Replaces string `protobuf:"bytes,7,opt,name=replaces,proto3" json:"replaces,omitempty"`
-	// When the job should be done: as many workers are wanted as that takes (ListWorkers). It
-	// does not end then. Within 10 minutes when absent.
+	// The target time of completion, from which ListWorkers computes wanted_workers. The job keeps
+	// running after this time. Default: within 10 minutes.
 	FinishBy *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=finish_by,json=finishBy,proto3" json:"finish_by,omitempty"`
 	// With keep_for 0: the client can discard the rows that it has read, for example because
 	// they go to a temporary file. The job may then start again with wider column types after
@@ -707,7 +702,7 @@ type SubmitJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	// The key was known: this is the job that has it.
+	// The key was already used, and `job` is the existing job.
 	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -757,12 +752,12 @@ func (x *SubmitJobResponse) GetExisted() bool {
 	return false
 }
 
-// UploadFileRequest is a part of a file.
+// UploadFileRequest is a chunk of a file.
 type UploadFileRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's identifier; in the first message.
+	// The job's ID; in the first message.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Which of the job's uploads it is, counted from 0; in the first message.
+	// The file's index in SubmitJobRequest.uploads, from 0; in the first message.
 	Upload uint32 `protobuf:"varint,2,opt,name=upload,proto3" json:"upload,omitempty"`
 	// Bytes, at most 1 MiB.
 	Data          []byte `protobuf:"bytes,3,opt,name=data,proto3" json:"data,omitempty"`
@@ -821,7 +816,7 @@ func (x *UploadFileRequest) GetData() []byte {
 	return nil
 }
 
-// UploadFileResponse says that the file is there.
+// UploadFileResponse confirms that the file is stored.
 type UploadFileResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -861,7 +856,7 @@ func (*UploadFileResponse) Descriptor() ([]byte, []int) {
 // StartJobRequest names a job.
 type StartJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -953,7 +948,7 @@ func (x *StartJobResponse) GetJob() *Job {
 // GetJobRequest names a job.
 type GetJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1045,7 +1040,7 @@ func (x *GetJobResponse) GetJob() *Job {
 // ListJobsRequest asks for jobs.
 type ListJobsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// How many at most; 100 when 0, at most 1,000.
+	// The most jobs to return, up to 1,000. Default: 100.
 	Limit uint32 `protobuf:"varint,1,opt,name=limit,proto3" json:"limit,omitempty"`
 	// Only jobs that have not ended.
 	Live bool `protobuf:"varint,2,opt,name=live,proto3" json:"live,omitempty"`
@@ -1164,7 +1159,7 @@ func (x *ListJobsResponse) GetJobs() []*Job {
 // WatchJobRequest names a job.
 type WatchJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1207,7 +1202,7 @@ func (x *WatchJobRequest) GetId() string {
 	return ""
 }
 
-// WatchJobResponse is a job as it is now.
+// WatchJobResponse is a job's current status.
 type WatchJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job.
@@ -1256,9 +1251,9 @@ func (x *WatchJobResponse) GetJob() *Job {
 // CancelJobRequest names a job.
 type CancelJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Why, for people.
+	// The reason, for display.
 	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1357,7 +1352,7 @@ func (x *CancelJobResponse) GetJob() *Job {
 // PauseJobRequest names a job.
 type PauseJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1449,7 +1444,7 @@ func (x *PauseJobResponse) GetJob() *Job {
 // ResumeJobRequest names a job.
 type ResumeJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1541,9 +1536,9 @@ func (x *ResumeJobResponse) GetJob() *Job {
 // ExplainJobRequest names a job.
 type ExplainJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Tell the batches that run, too.
+	// Also return the running batches.
 	Running       bool `protobuf:"varint,2,opt,name=running,proto3" json:"running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1600,11 +1595,11 @@ type ExplainJobResponse struct {
 	Plan *Plan `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
 	// How many fragments the plan has.
 	Fragments int64 `protobuf:"varint,2,opt,name=fragments,proto3" json:"fragments,omitempty"`
-	// Why what waits is waiting, a sentence each.
+	// The reasons why work waits, one sentence each.
 	Waiting []string `protobuf:"bytes,3,rep,name=waiting,proto3" json:"waiting,omitempty"`
-	// How the source is being cut, a sentence each.
+	// How the source is cut into batches, one sentence each.
 	Cutting []string `protobuf:"bytes,4,rep,name=cutting,proto3" json:"cutting,omitempty"`
-	// Batches that workers have, the oldest first, at most 1,000.
+	// The leased batches, oldest first; at most 1,000.
 	Running       []*RunningBatch `protobuf:"bytes,5,rep,name=running,proto3" json:"running,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1675,32 +1670,32 @@ func (x *ExplainJobResponse) GetRunning() []*RunningBatch {
 	return nil
 }
 
-// RunningBatch is a batch that a worker has.
+// RunningBatch is a batch that is leased to a worker.
 type RunningBatch struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its number in the job.
+	// The batch's number in the job.
 	Batch uint32 `protobuf:"varint,1,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The number of the attempt, from 1.
 	Attempt uint32 `protobuf:"varint,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The worker's name.
 	Worker string `protobuf:"bytes,3,opt,name=worker,proto3" json:"worker,omitempty"`
-	// What it does.
+	// The lease's kind.
 	Kind LeaseKind `protobuf:"varint,4,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
 	// The name of the stage.
 	Stage string `protobuf:"bytes,5,opt,name=stage,proto3" json:"stage,omitempty"`
-	// The first file that it reads of the source, if it does, and from where to where.
+	// The batch's first source file and its range there, if the batch reads the source.
 	Place *Place `protobuf:"bytes,6,opt,name=place,proto3" json:"place,omitempty"`
-	// How many files it reads.
+	// The number of files that the batch reads.
 	Files int32 `protobuf:"varint,7,opt,name=files,proto3" json:"files,omitempty"`
-	// It waits for a slot of its worker.
+	// The batch waits for a slot on its worker.
 	Waiting bool `protobuf:"varint,8,opt,name=waiting,proto3" json:"waiting,omitempty"`
-	// Since when its worker has it.
+	// How long the worker has held the batch.
 	Age *durationpb.Duration `protobuf:"bytes,9,opt,name=age,proto3" json:"age,omitempty"`
-	// How long such a batch usually takes there; absent while nobody knows.
+	// How long such a batch usually takes on this worker; absent while unknown.
 	Usual *durationpb.Duration `protobuf:"bytes,10,opt,name=usual,proto3" json:"usual,omitempty"`
-	// About how long it will go on.
+	// The estimated time left.
 	Left *durationpb.Duration `protobuf:"bytes,11,opt,name=left,proto3" json:"left,omitempty"`
-	// Records that it has read.
+	// Records read so far.
 	Records       int64 `protobuf:"varint,12,opt,name=records,proto3" json:"records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1823,10 +1818,9 @@ func (x *RunningBatch) GetRecords() int64 {
 // ReadResultRequest names a job.
 type ReadResultRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Leave out so many outputs at the beginning: a reader whose connection broke
-	// goes on behind those that it has.
+	// The number of outputs to skip. A reader uses it to resume after a broken connection.
 	SkipOutputs   uint64 `protobuf:"varint,2,opt,name=skip_outputs,json=skipOutputs,proto3" json:"skip_outputs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1876,10 +1870,10 @@ func (x *ReadResultRequest) GetSkipOutputs() uint64 {
 	return 0
 }
 
-// ReadResultResponse is a part of a result.
+// ReadResultResponse is a chunk of a result.
 type ReadResultResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What the bytes are; in the first message.
+	// The result's format and columns; in the first message.
 	Header *ResultHeader `protobuf:"bytes,1,opt,name=header,proto3" json:"header,omitempty"`
 	// Bytes of the result, at most 1 MiB.
 	Data []byte `protobuf:"bytes,2,opt,name=data,proto3" json:"data,omitempty"`
@@ -1940,12 +1934,12 @@ func (x *ReadResultResponse) GetBeginsOutput() bool {
 	return false
 }
 
-// ResultHeader tells what a result is made of.
+// ResultHeader describes a result.
 type ResultHeader struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The format.
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The columns, where they are known.
+	// The columns, if known.
 	Columns []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
 	// The job has started again with wider column types. If this changes when a reader
 	// resumes, the reader must discard its rows: see SubmitJobRequest.rereads.
@@ -2008,7 +2002,7 @@ func (x *ResultHeader) GetRestarted() bool {
 // RemoveJobRequest names a job.
 type RemoveJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2091,7 +2085,7 @@ func (*RemoveJobResponse) Descriptor() ([]byte, []int) {
 // ReadDeadLettersRequest names a job.
 type ReadDeadLettersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2134,7 +2128,7 @@ func (x *ReadDeadLettersRequest) GetId() string {
 	return ""
 }
 
-// ReadDeadLettersResponse is some of the records that a job has set aside.
+// ReadDeadLettersResponse is a page of a job's dead letters.
 type ReadDeadLettersResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The records.
@@ -2183,7 +2177,7 @@ func (x *ReadDeadLettersResponse) GetLetters() []*DeadLetter {
 // DropDeadLettersRequest names a job.
 type DropDeadLettersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2266,7 +2260,7 @@ func (*DropDeadLettersResponse) Descriptor() ([]byte, []int) {
 // RetryJobRequest names a job.
 type RetryJobRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2312,13 +2306,13 @@ func (x *RetryJobRequest) GetId() string {
 // RetryJobResponse answers RetryJob.
 type RetryJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job, with the records that are tried again no longer among its bad ones.
+	// The job. The retried records no longer count as bad.
 	Job *Job `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
-	// The folder that gets what becomes of the records, for a job that writes files:
-	// those that it wrote stay as they are.
+	// For a job that writes files: the folder that gets the results of the retried records. The
+	// earlier output files stay unchanged.
 	Folder string `protobuf:"bytes,2,opt,name=folder,proto3" json:"folder,omitempty"`
-	// How many set-aside records of a job that was done are tried again. It is 0, and
-	// folder is empty, for a job that had failed or was cancelled.
+	// The number of dead letters that are retried. For a failed or cancelled job it is 0, and
+	// `folder` is empty.
 	Records       int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2375,15 +2369,15 @@ func (x *RetryJobResponse) GetRecords() int64 {
 	return 0
 }
 
-// GetBatchRequest names a batch. With the job alone it is the one that ended the job,
-// or, while that runs, the one that has failed.
+// GetBatchRequest selects a batch. With only `id`, it selects the batch that made the job fail, or
+// a failed batch of a running job.
 type GetBatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The job's identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Positions of the source, as a DeadLetter has them.
+	// Positions in the source, as in DeadLetter.range.
 	Range *Range `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
-	// Or positions of one file, as messages have them.
+	// Alternatively, positions in one file, as error messages show them.
 	Place         *Place `protobuf:"bytes,3,opt,name=place,proto3" json:"place,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2443,9 +2437,9 @@ func (x *GetBatchRequest) GetPlace() *Place {
 // ReadLogsRequest names a job.
 type ReadLogsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The identifier.
+	// The job's ID.
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// Go on until the job has ended.
+	// Keep streaming until the job ends.
 	Follow        bool `protobuf:"varint,2,opt,name=follow,proto3" json:"follow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2495,12 +2489,12 @@ func (x *ReadLogsRequest) GetFollow() bool {
 	return false
 }
 
-// ReadLogsResponse is a part of what programs have said.
+// ReadLogsResponse is a page of a job's log.
 type ReadLogsResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The part.
+	// The page.
 	Page *LogPage `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
-	// Its name: who asks again, since his connection broke, knows it by that.
+	// The page's unique name. A client that reconnects uses it to skip duplicates.
 	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2550,10 +2544,10 @@ func (x *ReadLogsResponse) GetName() string {
 	return ""
 }
 
-// LogPage is what programs of one job have said at one worker in some time.
+// LogPage is the standard error of one job's programs on one worker, over an interval.
 type LogPage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// In the order in which it was said.
+	// The entries, in time order.
 	Entries       []*LogEntry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2596,10 +2590,10 @@ func (x *LogPage) GetEntries() []*LogEntry {
 	return nil
 }
 
-// LogEntry is what the program of one batch has said.
+// LogEntry is standard error output of one attempt.
 type LogEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// When it began to.
+	// The time of the first line.
 	Time *timestamppb.Timestamp `protobuf:"bytes,1,opt,name=time,proto3" json:"time,omitempty"`
 	// The worker's name.
 	Worker string `protobuf:"bytes,2,opt,name=worker,proto3" json:"worker,omitempty"`
@@ -2609,7 +2603,7 @@ type LogEntry struct {
 	Batch uint64 `protobuf:"varint,4,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The number of the attempt, from 1.
 	Attempt uint32 `protobuf:"varint,5,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	// What it wrote: whole lines, but for the last one of a program that did not end it.
+	// Whole lines. A program's last line may lack its newline.
 	Text          []byte `protobuf:"bytes,6,opt,name=text,proto3" json:"text,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2687,10 +2681,10 @@ func (x *LogEntry) GetText() []byte {
 	return nil
 }
 
-// Place is a part of a file.
+// Place is a range of positions in a file.
 type Place struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The file; it may be left out where there is only one.
+	// The file; optional if the source has only one.
 	File string `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
 	// The first position.
 	From int64 `protobuf:"varint,2,opt,name=from,proto3" json:"from,omitempty"`
@@ -2754,9 +2748,9 @@ func (x *Place) GetTo() int64 {
 // GetBatchResponse is a batch.
 type GetBatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What its lease shares with others.
+	// The context that the stage's leases share.
 	Context *JobContext `protobuf:"bytes,1,opt,name=context,proto3" json:"context,omitempty"`
-	// The lease; nobody has granted it, and no outcome of it counts.
+	// The batch as a lease. The lease was never granted, so no outcome for it is accepted.
 	Lease         *Lease `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

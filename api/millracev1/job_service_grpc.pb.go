@@ -44,54 +44,54 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// JobService is how programs submit jobs and follow them.
+// JobService lets clients submit, watch and control jobs, and read their results.
 type JobServiceClient interface {
-	// SubmitJob adds a job. Submitting the same key again answers with the job
-	// that has it: INVALID_ARGUMENT when the job differs.
+	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
+	// belongs to a different job.
 	SubmitJob(ctx context.Context, in *SubmitJobRequest, opts ...grpc.CallOption) (*SubmitJobResponse, error)
-	// UploadFile takes a file that a job was submitted with. It is there when the call
-	// has ended well; one that was there already need not be sent whole.
+	// UploadFile receives one file of SubmitJobRequest.uploads. The file is stored when the call
+	// succeeds. If it was already stored, the call may succeed before all bytes are sent.
 	UploadFile(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[UploadFileRequest, UploadFileResponse], error)
-	// StartJob says that all files of a job are uploaded. No worker begins with it
-	// before.
+	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(ctx context.Context, in *StartJobRequest, opts ...grpc.CallOption) (*StartJobResponse, error)
-	// GetJob tells how a job is.
+	// GetJob returns a job's status.
 	GetJob(ctx context.Context, in *GetJobRequest, opts ...grpc.CallOption) (*GetJobResponse, error)
-	// ListJobs tells of all jobs, newest first.
+	// ListJobs returns jobs, newest first.
 	ListJobs(ctx context.Context, in *ListJobsRequest, opts ...grpc.CallOption) (*ListJobsResponse, error)
-	// WatchJob tells how a job is, now and whenever that changes, at most ten
-	// times a second; the stream ends when the job has ended.
+	// WatchJob streams a job's status: now, and after each change, at most ten times a second. The
+	// stream ends when the job ends.
 	WatchJob(ctx context.Context, in *WatchJobRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[WatchJobResponse], error)
-	// CancelJob ends a job; nothing of its sink is committed.
+	// CancelJob ends a job without committing its output.
 	CancelJob(ctx context.Context, in *CancelJobRequest, opts ...grpc.CallOption) (*CancelJobResponse, error)
 	// PauseJob stops new leases; running ones finish.
 	PauseJob(ctx context.Context, in *PauseJobRequest, opts ...grpc.CallOption) (*PauseJobResponse, error)
-	// ResumeJob ends a pause.
+	// ResumeJob continues a paused job.
 	ResumeJob(ctx context.Context, in *ResumeJobRequest, opts ...grpc.CallOption) (*ResumeJobResponse, error)
-	// ExplainJob tells the plan, and why what waits is waiting.
+	// ExplainJob returns a job's plan, and the reasons why its work waits.
 	ExplainJob(ctx context.Context, in *ExplainJobRequest, opts ...grpc.CallOption) (*ExplainJobResponse, error)
-	// ReadResult streams the result of a job without a file sink, in source
-	// order. It fails when the job fails. A result that is kept is read once the
-	// job is done, as often as wanted; also by Arrow Flight, with the job's
-	// identifier for a ticket. One that is not kept is read as it becomes known, and
-	// once.
+	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
+	// job fails.
+	//
+	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
+	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
+	// once, while the job produces it.
 	ReadResult(ctx context.Context, in *ReadResultRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadResultResponse], error)
-	// RemoveJob forgets a job that has ended, and its result with it.
+	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(ctx context.Context, in *RemoveJobRequest, opts ...grpc.CallOption) (*RemoveJobResponse, error)
-	// ReadDeadLetters streams the records that a job has set aside, in the order in
-	// which that happened. They are kept as long as the job.
+	// ReadDeadLetters streams a job's dead letters, in the order in which they were set aside. They
+	// are kept as long as the job.
 	ReadDeadLetters(ctx context.Context, in *ReadDeadLettersRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadDeadLettersResponse], error)
-	// DropDeadLetters forgets them.
+	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(ctx context.Context, in *DropDeadLettersRequest, opts ...grpc.CallOption) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
 	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
 	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
 	RetryJob(ctx context.Context, in *RetryJobRequest, opts ...grpc.CallOption) (*RetryJobResponse, error)
-	// ReadLogs streams what the programs of a job have written to their standard error, about
-	// in the order in which they did. It is kept as long as the job.
+	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
+	// as long as the job.
 	ReadLogs(ctx context.Context, in *ReadLogsRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadLogsResponse], error)
-	// GetBatch gives a batch of a job as a worker gets it, so that it can be run alone
-	// elsewhere. It changes nothing.
+	// GetBatch returns a batch as a worker receives it, so that the client can replay it. The call
+	// has no effect on the job.
 	GetBatch(ctx context.Context, in *GetBatchRequest, opts ...grpc.CallOption) (*GetBatchResponse, error)
 }
 
@@ -316,54 +316,54 @@ func (c *jobServiceClient) GetBatch(ctx context.Context, in *GetBatchRequest, op
 // All implementations must embed UnimplementedJobServiceServer
 // for forward compatibility.
 //
-// JobService is how programs submit jobs and follow them.
+// JobService lets clients submit, watch and control jobs, and read their results.
 type JobServiceServer interface {
-	// SubmitJob adds a job. Submitting the same key again answers with the job
-	// that has it: INVALID_ARGUMENT when the job differs.
+	// SubmitJob adds a job. A repeated key returns the existing job. INVALID_ARGUMENT: the key
+	// belongs to a different job.
 	SubmitJob(context.Context, *SubmitJobRequest) (*SubmitJobResponse, error)
-	// UploadFile takes a file that a job was submitted with. It is there when the call
-	// has ended well; one that was there already need not be sent whole.
+	// UploadFile receives one file of SubmitJobRequest.uploads. The file is stored when the call
+	// succeeds. If it was already stored, the call may succeed before all bytes are sent.
 	UploadFile(grpc.ClientStreamingServer[UploadFileRequest, UploadFileResponse]) error
-	// StartJob says that all files of a job are uploaded. No worker begins with it
-	// before.
+	// StartJob confirms that all files of a job are uploaded. A job with uploads waits for this call.
 	StartJob(context.Context, *StartJobRequest) (*StartJobResponse, error)
-	// GetJob tells how a job is.
+	// GetJob returns a job's status.
 	GetJob(context.Context, *GetJobRequest) (*GetJobResponse, error)
-	// ListJobs tells of all jobs, newest first.
+	// ListJobs returns jobs, newest first.
 	ListJobs(context.Context, *ListJobsRequest) (*ListJobsResponse, error)
-	// WatchJob tells how a job is, now and whenever that changes, at most ten
-	// times a second; the stream ends when the job has ended.
+	// WatchJob streams a job's status: now, and after each change, at most ten times a second. The
+	// stream ends when the job ends.
 	WatchJob(*WatchJobRequest, grpc.ServerStreamingServer[WatchJobResponse]) error
-	// CancelJob ends a job; nothing of its sink is committed.
+	// CancelJob ends a job without committing its output.
 	CancelJob(context.Context, *CancelJobRequest) (*CancelJobResponse, error)
 	// PauseJob stops new leases; running ones finish.
 	PauseJob(context.Context, *PauseJobRequest) (*PauseJobResponse, error)
-	// ResumeJob ends a pause.
+	// ResumeJob continues a paused job.
 	ResumeJob(context.Context, *ResumeJobRequest) (*ResumeJobResponse, error)
-	// ExplainJob tells the plan, and why what waits is waiting.
+	// ExplainJob returns a job's plan, and the reasons why its work waits.
 	ExplainJob(context.Context, *ExplainJobRequest) (*ExplainJobResponse, error)
-	// ReadResult streams the result of a job without a file sink, in source
-	// order. It fails when the job fails. A result that is kept is read once the
-	// job is done, as often as wanted; also by Arrow Flight, with the job's
-	// identifier for a ticket. One that is not kept is read as it becomes known, and
-	// once.
+	// ReadResult streams the result of a job without a file sink, in source order. It fails if the
+	// job fails.
+	//
+	// A kept result (see SubmitJobRequest.keep_for) can be read any number of times after the job is
+	// done. Arrow Flight serves it too, with the job's ID as the ticket. Any other result can be read
+	// once, while the job produces it.
 	ReadResult(*ReadResultRequest, grpc.ServerStreamingServer[ReadResultResponse]) error
-	// RemoveJob forgets a job that has ended, and its result with it.
+	// RemoveJob deletes a job that has ended, and its result.
 	RemoveJob(context.Context, *RemoveJobRequest) (*RemoveJobResponse, error)
-	// ReadDeadLetters streams the records that a job has set aside, in the order in
-	// which that happened. They are kept as long as the job.
+	// ReadDeadLetters streams a job's dead letters, in the order in which they were set aside. They
+	// are kept as long as the job.
 	ReadDeadLetters(*ReadDeadLettersRequest, grpc.ServerStreamingServer[ReadDeadLettersResponse]) error
-	// DropDeadLetters forgets them.
+	// DropDeadLetters deletes a job's dead letters.
 	DropDeadLetters(context.Context, *DropDeadLettersRequest) (*DropDeadLettersResponse, error)
 	// RetryJob continues a job that has ended. Finished batches stay finished; failed,
 	// set-aside and unfinished ones run. If the retry of a job that was done fails, the job
 	// keeps its earlier result. FAILED_PRECONDITION: the job is not retriable.
 	RetryJob(context.Context, *RetryJobRequest) (*RetryJobResponse, error)
-	// ReadLogs streams what the programs of a job have written to their standard error, about
-	// in the order in which they did. It is kept as long as the job.
+	// ReadLogs streams the standard error of a job's programs, roughly in time order. Logs are kept
+	// as long as the job.
 	ReadLogs(*ReadLogsRequest, grpc.ServerStreamingServer[ReadLogsResponse]) error
-	// GetBatch gives a batch of a job as a worker gets it, so that it can be run alone
-	// elsewhere. It changes nothing.
+	// GetBatch returns a batch as a worker receives it, so that the client can replay it. The call
+	// has no effect on the job.
 	GetBatch(context.Context, *GetBatchRequest) (*GetBatchResponse, error)
 	mustEmbedUnimplementedJobServiceServer()
 }

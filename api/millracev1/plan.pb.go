@@ -23,7 +23,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// Unit is what a fragment's positions count.
+// Unit is the unit of a fragment's positions.
 type Unit int32
 
 const (
@@ -80,7 +80,7 @@ func (Unit) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{0}
 }
 
-// StageInput is what a stage reads.
+// StageInput is the input of a stage.
 type StageInput int32
 
 const (
@@ -88,7 +88,7 @@ const (
 	StageInput_STAGE_INPUT_UNSPECIFIED StageInput = 0
 	// The source's fragments.
 	StageInput_STAGE_INPUT_SOURCE StageInput = 1
-	// All outputs of the stage before, in source order, in one batch.
+	// All outputs of the previous stage, in source order, in one batch.
 	StageInput_STAGE_INPUT_COLLECT StageInput = 2
 )
 
@@ -133,7 +133,7 @@ func (StageInput) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{1}
 }
 
-// OutputKind is what outputs are.
+// OutputKind is the content type of a stage's outputs.
 type OutputKind int32
 
 const (
@@ -145,7 +145,7 @@ const (
 	OutputKind_OUTPUT_KIND_ARROW OutputKind = 2
 	// Records of key and value, sorted by key.
 	OutputKind_OUTPUT_KIND_SORTED OutputKind = 3
-	// An OutputFile for each file that was written aside for the sink.
+	// An OutputFile for each staged file.
 	OutputKind_OUTPUT_KIND_FILES OutputKind = 4
 )
 
@@ -194,7 +194,7 @@ func (OutputKind) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
-// CutRule is the rule of a cut.
+// CutRule decides the size of batches.
 type CutRule int32
 
 const (
@@ -206,9 +206,9 @@ const (
 	CutRule_CUT_RULE_ONE CutRule = 2
 	// A number of batches.
 	CutRule_CUT_RULE_BATCHES CutRule = 3
-	// Records a batch; the fragments' cuts hold the boundaries.
+	// A number of records per batch. Fragment.cuts has the boundaries.
 	CutRule_CUT_RULE_RECORDS CutRule = 4
-	// Bytes a batch.
+	// A number of bytes per batch.
 	CutRule_CUT_RULE_BYTES CutRule = 5
 )
 
@@ -259,16 +259,16 @@ func (CutRule) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
-// CommitPhase is a part of a commit.
+// CommitPhase is a phase of a commit.
 type CommitPhase int32
 
 const (
 	// List.
 	CommitPhase_COMMIT_PHASE_UNSPECIFIED CommitPhase = 0
-	// See that every file which is to be placed is there, and list what will be
-	// placed and removed: the output is one CommitList.
+	// Check that all staged files exist, and list the files to move and to remove. The output is one
+	// CommitList.
 	CommitPhase_COMMIT_PHASE_LIST CommitPhase = 1
-	// Do what is listed, mark success, and remove what lies aside.
+	// Apply the list, write the success marker, and remove the staging folder.
 	CommitPhase_COMMIT_PHASE_PLACE CommitPhase = 2
 )
 
@@ -313,7 +313,7 @@ func (CommitPhase) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
-// FunctionPhase is a part of what a function with keys does.
+// FunctionPhase is a map-reduce phase of a keyed function.
 type FunctionPhase int32
 
 const (
@@ -370,40 +370,38 @@ func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
-// Plan is what a job will do: which fragments there are, and which stages run
-// over them. A worker makes it in the job's planning lease.
+// Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
+// job's planning lease.
 type Plan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The pieces of the source, in source order; at most 1,000,000.
 	Fragments []*Fragment `protobuf:"bytes,1,rep,name=fragments,proto3" json:"fragments,omitempty"`
-	// The stages, in order; a stage reads the source or the stage before.
+	// The stages, in order. Each reads the source or the previous stage.
 	Stages []*StagePlan `protobuf:"bytes,2,rep,name=stages,proto3" json:"stages,omitempty"`
 	// The format of the fragments.
 	Format Format `protobuf:"varint,3,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// The dialect, when the format is CSV: every field set.
+	// The CSV dialect, with every field set.
 	Csv *Csv `protobuf:"bytes,4,opt,name=csv,proto3" json:"csv,omitempty"`
-	// The columns of the input, where the format has any.
+	// The input's columns, if the format has any.
 	Columns []*Column `protobuf:"bytes,5,rep,name=columns,proto3" json:"columns,omitempty"`
-	// The columns of the result, where they are known.
+	// The result's columns, if known.
 	ResultColumns []*Column `protobuf:"bytes,6,rep,name=result_columns,json=resultColumns,proto3" json:"result_columns,omitempty"`
 	// The format of the result as it reaches the sink.
 	ResultFormat Format `protobuf:"varint,7,opt,name=result_format,json=resultFormat,proto3,enum=millrace.v1.Format" json:"result_format,omitempty"`
-	// What its maker wants said to the user, a sentence each.
+	// The planner's notes for the user, one sentence each.
 	Notes []string `protobuf:"bytes,8,rep,name=notes,proto3" json:"notes,omitempty"`
-	// What the marker says that its maker left where files are written aside for the
-	// sink; empty where there is none. A worker that does not see it there shares no
-	// file system with the others, and writes nothing.
+	// The content of a marker file that the planner left in the sink's staging folder; empty if there
+	// is none. A worker that can't see the marker doesn't share the planner's file system, and
+	// refuses to write.
 	SinkMarker string `protobuf:"bytes,9,opt,name=sink_marker,json=sinkMarker,proto3" json:"sink_marker,omitempty"`
-	// The JSON files are not an object a line: each is read whole.
+	// The files are JSON documents instead of JSON lines. Each file is read whole.
 	Documents bool `protobuf:"varint,10,opt,name=documents,proto3" json:"documents,omitempty"`
-	// The columns of CSV files that have others than `columns`, or others in
-	// their places, where files are united by name.
+	// With union_by_name: the CSV headers that differ from `columns` in names or order.
 	Headers []*Header `protobuf:"bytes,11,rep,name=headers,proto3" json:"headers,omitempty"`
-	// The longest folder that all files of the source lie in, where output files
-	// are named after them: what is called `{dir}` in their names is below it.
+	// The deepest folder that contains all source files, if output files are named after them.
+	// `{dir}` in an output name is relative to it.
 	InputFolder string `protobuf:"bytes,12,opt,name=input_folder,json=inputFolder,proto3" json:"input_folder,omitempty"`
-	// The Parquet files differ in their columns or types: each is read in those of
-	// the plan.
+	// The Parquet files differ in their columns or types. Each is converted to `columns`.
 	Mixed bool `protobuf:"varint,13,opt,name=mixed,proto3" json:"mixed,omitempty"`
 	// The encoding of the files' text, as the job names it.
 	Encoding string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
@@ -549,7 +547,7 @@ func (x *Plan) GetPassedOn() []string {
 	return nil
 }
 
-// Header is the names of a file's columns, in their order.
+// Header is the column names of a file, in order.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The names.
@@ -600,12 +598,12 @@ type Column struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The type as DuckDB spells it; VARCHAR where nobody needed to know.
+	// The DuckDB type; VARCHAR if the job doesn't need the type.
 	Type string `protobuf:"bytes,2,opt,name=type,proto3" json:"type,omitempty"`
-	// The name of the JSON field, if that can't be the column's: it is empty, or differs
-	// from another only in case.
+	// The JSON field's name, if it can't be the column's name because it is empty or differs from
+	// another only in case.
 	Member *string `protobuf:"bytes,3,opt,name=member,proto3,oneof" json:"member,omitempty"`
-	// How the column's dates or times are written, as for strptime; ISO 8601 if absent.
+	// The strptime format of the column's dates or times. Default: ISO 8601.
 	TimeFormat *string `protobuf:"bytes,4,opt,name=time_format,json=timeFormat,proto3,oneof" json:"time_format,omitempty"`
 	// The type comes from a sample of the text, not from the job.
 	Guessed bool `protobuf:"varint,5,opt,name=guessed,proto3" json:"guessed,omitempty"`
@@ -711,20 +709,19 @@ type Fragment struct {
 	Unit Unit `protobuf:"varint,4,opt,name=unit,proto3,enum=millrace.v1.Unit" json:"unit,omitempty"`
 	// How many positions there are; at least 1 (an empty file counts 1).
 	Extent int64 `protobuf:"varint,5,opt,name=extent,proto3" json:"extent,omitempty"`
-	// The fragment must be one split.
+	// The fragment must be read as one split.
 	Whole bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
-	// The only inner positions where the fragment may be cut, rising; empty: it
-	// may be cut anywhere.
+	// The only inner positions at which the fragment may be cut, ascending. If empty, it may be cut
+	// anywhere.
 	Cuts []int64 `protobuf:"varint,7,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
 	// How the file is compressed.
 	Compression Compression `protobuf:"varint,8,opt,name=compression,proto3,enum=millrace.v1.Compression" json:"compression,omitempty"`
-	// Its records, where they are known; -1 otherwise.
+	// The number of records; -1 if unknown.
 	Records int64 `protobuf:"varint,9,opt,name=records,proto3" json:"records,omitempty"`
-	// The path as its user gave it, or a pattern's match below that; the column
-	// `filename` has it.
+	// The path as the user wrote it, with patterns expanded. It is the value of the column
+	// `filename`.
 	Name string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
-	// Which of the plan's headers the file has, counted from 1; 0 when it has the
-	// plan's columns.
+	// The file's index in Plan.headers, from 1; 0 if the file has the plan's columns.
 	Header        uint32 `protobuf:"varint,11,opt,name=header,proto3" json:"header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -840,24 +837,24 @@ func (x *Fragment) GetHeader() uint32 {
 // Upload is a file that goes from the job's client to the coordinator's store.
 type Upload struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The file's absolute path where its client is; at most 4,096 bytes.
+	// The file's absolute path on the client; at most 4,096 bytes.
 	Path string `protobuf:"bytes,1,opt,name=path,proto3" json:"path,omitempty"`
 	// The file's size in bytes.
 	SizeBytes int64 `protobuf:"varint,2,opt,name=size_bytes,json=sizeBytes,proto3" json:"size_bytes,omitempty"`
 	// The file's modification time, in nanoseconds since 1970.
 	ModifiedUnixNanos int64 `protobuf:"varint,3,opt,name=modified_unix_nanos,json=modifiedUnixNanos,proto3" json:"modified_unix_nanos,omitempty"`
-	// The path as its user gave it, or a pattern's match below that. For a file that
-	// programs need, where it is to lie in the folder that they run in.
+	// The path as the user wrote it, with patterns expanded. For a program's file, the path relative
+	// to the program's working directory.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// The file is the same as that of an upload before, counted from 1, and goes
-	// once; 0 when it isn't.
+	// The index, from 1, of an earlier upload of the same file; otherwise 0. The content is sent only
+	// once.
 	SameAs uint32 `protobuf:"varint,5,opt,name=same_as,json=sameAs,proto3" json:"same_as,omitempty"`
-	// It is no input: programs need it.
+	// The file is for the job's programs, and is not an input.
 	Program bool `protobuf:"varint,6,opt,name=program,proto3" json:"program,omitempty"`
 	// The SHA-256 of the content. The coordinator checks it when the file arrives, and
 	// a worker when it copies the file. It may be absent, as for large inputs.
 	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
-	// The file is no input, but one of the job's tables.
+	// The file is one of the job's tables, and is not an input.
 	Table         bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -949,34 +946,33 @@ func (x *Upload) GetTable() bool {
 	return false
 }
 
-// StagePlan is one stage as it runs.
+// StagePlan is one stage of the plan. It may fuse several stages of the job.
 type StagePlan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The name of the last of the user's stages that it does.
+	// The name of the last job stage that this stage includes.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The steps, each reading the output of the one before, in one lease.
+	// The steps. They run in one lease, and each reads the previous step's output.
 	Steps []*Step `protobuf:"bytes,2,rep,name=steps,proto3" json:"steps,omitempty"`
-	// What the stage reads.
+	// The stage's input.
 	Input StageInput `protobuf:"varint,3,opt,name=input,proto3,enum=millrace.v1.StageInput" json:"input,omitempty"`
-	// How its input is cut.
+	// How the input is cut into batches.
 	Cut *Cut `protobuf:"bytes,4,opt,name=cut,proto3" json:"cut,omitempty"`
-	// Merges neighbouring outputs of this stage into one output of the same
-	// kind; when absent they can be concatenated.
+	// The combiner, which merges adjacent outputs of this stage into one of the same kind. Without
+	// it, outputs can be concatenated.
 	Combine *Step `protobuf:"bytes,5,opt,name=combine,proto3" json:"combine,omitempty"`
 	// Processors that a worker needs: "sql", "command:PROGRAM" (a Python function's
 	// interpreter too), "function:NAME", and the plan's version, such as "plan:2".
 	Requires []string `protobuf:"bytes,6,rep,name=requires,proto3" json:"requires,omitempty"`
-	// How its outputs are kept.
+	// The kind of the stage's outputs.
 	Output OutputKind `protobuf:"varint,7,opt,name=output,proto3,enum=millrace.v1.OutputKind" json:"output,omitempty"`
-	// Why it is one batch, or why it is split so: a sentence for people.
+	// A sentence for the user: why the stage is one batch, or why it is split this way.
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
-	// The format of the bytes that it reads, where what it reads is bytes.
+	// The input's format, if the input is bytes.
 	InputFormat Format `protobuf:"varint,9,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
-	// The outputs are needed only until they have this many records together, in
-	// source order: what of the source lies behind is not read then. Without it
-	// all of the source is read. Only the first stage may have it.
+	// Stop reading the source when the first outputs, in source order, have this many records in
+	// total. Only the first stage may have it.
 	PrefixLimit *int64 `protobuf:"varint,10,opt,name=prefix_limit,json=prefixLimit,proto3,oneof" json:"prefix_limit,omitempty"`
-	// It only moves what the stages before wrote to where others look for it.
+	// The stage is part of the commit: it only moves staged files into the sink's folder.
 	Commits       bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1094,17 +1090,17 @@ type Cut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The rule.
 	Rule CutRule `protobuf:"varint,1,opt,name=rule,proto3,enum=millrace.v1.CutRule" json:"rule,omitempty"`
-	// The batches, records or bytes that a fixed rule asks for.
+	// The number of batches, records or bytes, for the rules that need one.
 	Size int64 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
 	// The most files that one batch of whole files may hold; no limit when 0.
 	MaxFiles uint32 `protobuf:"varint,3,opt,name=max_files,json=maxFiles,proto3" json:"max_files,omitempty"`
-	// Files are never cut, though they could be.
+	// Never split a file, even if its format allows it.
 	WholeFiles bool `protobuf:"varint,4,opt,name=whole_files,json=wholeFiles,proto3" json:"whole_files,omitempty"`
-	// What the steps make of a batch depends on where it begins and ends: one that fails
-	// is tried again as it is.
+	// The output depends on the batch boundaries. A failed batch keeps its range, unless the job may
+	// set bad records aside.
 	Seen bool `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
-	// Each batch begins when the one before is done, and gets its output, which nobody
-	// else needs. The last is the one that says so.
+	// Batches run one after another, and each output is only the input of the next batch.
+	// Outcome.last ends the stage.
 	Serial        bool `protobuf:"varint,6,opt,name=serial,proto3" json:"serial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1351,12 +1347,12 @@ type Step_Python struct {
 }
 
 type Step_Commit struct {
-	// A part of the commit of files.
+	// A phase of the commit of output files.
 	Commit *CommitStep `protobuf:"bytes,6,opt,name=commit,proto3,oneof"`
 }
 
 type Step_Stream struct {
-	// Follows an input that never ends.
+	// Runs a stream.
 	Stream *StreamStep `protobuf:"bytes,7,opt,name=stream,proto3,oneof"`
 }
 
@@ -1388,32 +1384,32 @@ func (*Step_Unite) isStep_Processor() {}
 
 func (*Step_Read) isStep_Processor() {}
 
-// StreamStep follows an input that never ends, epoch by epoch: it makes rows of what has
-// come, keeps of them what results to come need, and brings results to the sink. Its
-// output is a checkpoint: what it keeps, and where it is in the input.
+// StreamStep processes an unbounded input in epochs. Each epoch converts new records to rows,
+// updates the state, and writes results to the sink. The step's output is a checkpoint: the state
+// and the input position.
 type StreamStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// They make rows of an epoch's records; results, where nothing is kept. Where there is a
-	// window the last columns of rows are their time, and its start.
+	// The steps that convert an epoch's records to rows. In a stateless stream, the rows are the
+	// results. With a window, the last two columns are the event time and the window's start.
 	Rows []*Step `protobuf:"bytes,1,rep,name=rows,proto3" json:"rows,omitempty"`
-	// They make of rows what is kept; rows are, where there are none.
+	// The steps that aggregate rows into state. Without them, the rows are the state.
 	Partial []*Step `protobuf:"bytes,2,rep,name=partial,proto3" json:"partial,omitempty"`
-	// It makes one of several that are kept of a group; none where that can't be done.
+	// The step that merges a group's state rows into one; absent if they can't be merged.
 	Combine *Step `protobuf:"bytes,3,opt,name=combine,proto3" json:"combine,omitempty"`
-	// They make results of what was kept of some groups.
+	// The steps that compute results from the state of some groups.
 	Merge []*Step `protobuf:"bytes,4,rep,name=merge,proto3" json:"merge,omitempty"`
-	// The columns of what is kept; none where nothing is.
+	// The columns of the state; empty in a stateless stream.
 	Kept []*Column `protobuf:"bytes,5,rep,name=kept,proto3" json:"kept,omitempty"`
-	// How many of them, the first ones, tell the groups.
+	// The number of leading columns in `kept` that form the group key.
 	Keys uint32 `protobuf:"varint,6,opt,name=keys,proto3" json:"keys,omitempty"`
-	// The window of time that is among the keys.
+	// The time window in the group key, if any.
 	Window *Window `protobuf:"bytes,7,opt,name=window,proto3" json:"window,omitempty"`
-	// Groups are told whenever they have changed, and not once, at the end of their window
-	// or of the input.
+	// Emit a group each time it changes. Otherwise it is emitted once, when its window closes or the
+	// input ends.
 	Changes bool `protobuf:"varint,8,opt,name=changes,proto3" json:"changes,omitempty"`
-	// The position at which each fragment begins, in place of its start.
+	// The starting position of each fragment that isn't read from its beginning.
 	Start map[string]int64 `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
-	// The time before which windows are left out, in microseconds since 1970; none when absent.
+	// If set, skip windows before this time, in microseconds since 1970.
 	Since         *int64 `protobuf:"varint,10,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1519,13 +1515,12 @@ func (x *StreamStep) GetSince() int64 {
 	return 0
 }
 
-// Window is a key of groups that rises with the time of the records. Times are in
-// microseconds since 1970.
+// Window is a group key that increases with event time. Times are in microseconds since 1970.
 type Window struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// An expression over what is kept: the start of its window.
+	// An SQL expression that returns the window start of a state row.
 	Start string `protobuf:"bytes,1,opt,name=start,proto3" json:"start,omitempty"`
-	// A query with a time as its parameter: the start of the window that it is in.
+	// A query that takes a time as its parameter, and returns the start of that time's window.
 	Of            string `protobuf:"bytes,2,opt,name=of,proto3" json:"of,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1575,11 +1570,11 @@ func (x *Window) GetOf() string {
 	return ""
 }
 
-// CommitStep is a part of the commit of a sink's files. Both can be done again
-// after they were interrupted at any point.
+// CommitStep is one phase of the commit of output files. Each phase can safely run again after an
+// interruption at any point.
 type CommitStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The part.
+	// The phase.
 	Phase         CommitPhase `protobuf:"varint,1,opt,name=phase,proto3,enum=millrace.v1.CommitPhase" json:"phase,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1622,17 +1617,17 @@ func (x *CommitStep) GetPhase() CommitPhase {
 	return CommitPhase_COMMIT_PHASE_UNSPECIFIED
 }
 
-// OutputFile is a file that an attempt has written aside.
+// OutputFile is a staged file: an attempt has written it, and the commit moves it into place.
 type OutputFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name aside.
+	// The file's name in the staging folder.
 	Aside string `protobuf:"bytes,1,opt,name=aside,proto3" json:"aside,omitempty"`
-	// The name that it gets in the folder, where that follows from the input's;
-	// empty for the next part.
+	// The final name, if it derives from the input's name. If empty, the file becomes the next
+	// numbered part.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// Its size in bytes.
+	// The file's size.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// The worker that wrote it, for people.
+	// The worker that wrote the file, for messages.
 	Worker        string `protobuf:"bytes,4,opt,name=worker,proto3" json:"worker,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1696,12 +1691,12 @@ func (x *OutputFile) GetWorker() string {
 	return ""
 }
 
-// CommitList is what a commit does.
+// CommitList lists the changes that a commit makes.
 type CommitList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The files to be placed, each with its name.
+	// The files to move into place, each with its final name.
 	Files []*OutputFile `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// Names in the folder that are removed, in this order; they need not be UTF-8.
+	// The names to remove from the folder, in this order. They need not be UTF-8.
 	Remove        [][]byte `protobuf:"bytes,2,rep,name=remove,proto3" json:"remove,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1758,16 +1753,15 @@ type SqlStep struct {
 	Query string `protobuf:"bytes,1,opt,name=query,proto3" json:"query,omitempty"`
 	// The columns of the table `batch`.
 	Columns []*Column `protobuf:"bytes,2,rep,name=columns,proto3" json:"columns,omitempty"`
-	// The columns of the query's answer; none where they depend on the data.
+	// The columns of the query's result; empty if they depend on the data.
 	Result []*Column `protobuf:"bytes,3,rep,name=result,proto3" json:"result,omitempty"`
-	// Statements that run before the query, over the same table: they make types
-	// and views that it needs.
+	// Statements that run before the query, over the same table. They create the types and views that
+	// the query needs.
 	Before []string `protobuf:"bytes,4,rep,name=before,proto3" json:"before,omitempty"`
-	// The columns of JSON objects that the query reads with all members in them; an
-	// empty name stands for the objects themselves. A member that has no place in
-	// the columns is a bad record then.
+	// The JSON columns of which the query reads all fields; an empty name means the record itself. In
+	// these, a field that the schema lacks makes the record bad.
 	Members []string `protobuf:"bytes,5,rep,name=members,proto3" json:"members,omitempty"`
-	// Tables that the query reads beside `batch`.
+	// The tables that the query reads in addition to `batch`.
 	Tables        []*Table `protobuf:"bytes,6,rep,name=tables,proto3" json:"tables,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1863,7 +1857,7 @@ type Table struct {
 	Csv *Csv `protobuf:"bytes,6,opt,name=csv,proto3" json:"csv,omitempty"`
 	// JSON values may span lines, or be the elements of an array.
 	Documents bool `protobuf:"varint,7,opt,name=documents,proto3" json:"documents,omitempty"`
-	// The table's columns: those of the file, and those that its folders are named after.
+	// The table's columns: the file's own, and the Hive partition columns.
 	Columns []*Column `protobuf:"bytes,8,rep,name=columns,proto3" json:"columns,omitempty"`
 	// The file's own columns.
 	FileColumns   []*Column `protobuf:"bytes,9,rep,name=file_columns,json=fileColumns,proto3" json:"file_columns,omitempty"`
@@ -1969,7 +1963,7 @@ type CommandStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The program and its arguments.
 	Argv []string `protobuf:"bytes,1,rep,name=argv,proto3" json:"argv,omitempty"`
-	// How it is run; every format is set.
+	// How to run the program. Every format is set.
 	Options       *CommandOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2019,12 +2013,12 @@ func (x *CommandStep) GetOptions() *CommandOptions {
 	return nil
 }
 
-// FunctionStep calls a function of the worker's binary.
+// FunctionStep calls a Go function in the worker's binary.
 type FunctionStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Its name.
+	// The function's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// What is asked of it.
+	// The phase to run.
 	Phase         FunctionPhase `protobuf:"varint,2,opt,name=phase,proto3,enum=millrace.v1.FunctionPhase" json:"phase,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2079,7 +2073,7 @@ type PythonStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The function, as FILE.py:FUNCTION.
 	Function string `protobuf:"bytes,1,opt,name=function,proto3" json:"function,omitempty"`
-	// How it is run; the module's text is there.
+	// How to run the function, including the module's source code.
 	Options *PythonOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
 	// The declared columns, against which the results are checked. Without them, a
 	// UniteStep follows a function that is called for each record.
@@ -2255,7 +2249,7 @@ type EncodeStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The format.
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
-	// Begin with the names of the columns, in CSV.
+	// Begin CSV with a header line.
 	Header        bool `protobuf:"varint,2,opt,name=header,proto3" json:"header,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

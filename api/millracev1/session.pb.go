@@ -24,7 +24,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// OutcomeClass is how an attempt ended, and with it what may be done next.
+// OutcomeClass is how an attempt ended. It decides whether and where the batch is retried.
 type OutcomeClass int32
 
 const (
@@ -32,37 +32,33 @@ const (
 	OutcomeClass_OUTCOME_CLASS_UNSPECIFIED OutcomeClass = 0
 	// All records are in the output.
 	OutcomeClass_OUTCOME_CLASS_DONE OutcomeClass = 1
-	// Done but for records that were skipped and counted.
+	// Done, except for bad records, which were skipped and counted.
 	OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS OutcomeClass = 2
 	// Failed; another attempt may succeed.
 	OutcomeClass_OUTCOME_CLASS_RETRYABLE OutcomeClass = 3
-	// Failed; another attempt would fail alike.
+	// Failed; a retry would fail in the same way.
 	OutcomeClass_OUTCOME_CLASS_FATAL OutcomeClass = 4
-	// Killed for using too much memory. A smaller batch is tried, as often as it
-	// takes.
+	// Killed for using too much memory. The batch is retried, and halved if possible.
 	OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY OutcomeClass = 5
 	// Killed for running too long.
 	OutcomeClass_OUTCOME_CLASS_KILLED_TIME OutcomeClass = 6
 	// Died by a signal that Millrace did not send.
 	OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL OutcomeClass = 7
-	// A file or a folder is not there, or is not what was planned, as this worker
-	// sees it. Another one may see it; spends no attempt while there is one that
-	// was not asked.
+	// On this worker, a file or folder is missing or differs from the plan. Another worker is tried,
+	// which costs no retry. The job fails when no worker is left.
 	OutcomeClass_OUTCOME_CLASS_INPUT_GONE OutcomeClass = 8
-	// Given back without having started, or at a drain; spends no attempt.
+	// Returned before it started, during a drain, or after the worker repaired its temporary folder.
+	// It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_RETURNED OutcomeClass = 9
-	// Ended because the coordinator revoked it; spends no attempt.
+	// Revoked by the coordinator. It costs no retry.
 	OutcomeClass_OUTCOME_CLASS_CANCELLED OutcomeClass = 10
-	// This worker's disk has no room. Another one's may; spends no attempt while
-	// there is one that was not asked.
+	// This worker's disk is full. It costs no retry while there is another worker to try.
 	OutcomeClass_OUTCOME_CLASS_NO_ROOM OutcomeClass = 11
-	// This worker can run no batch of this stage of this job: a program is not
-	// installed here, or may not be run, or the output folder is not the one that
-	// was planned. Others are asked, and this one no more before its process was
-	// started again; spends no attempt, and the job fails when nobody is left.
+	// This worker can't run this stage of this job: a program is missing or not allowed, or the
+	// output folder is not the planned one. The worker is excluded from the stage until it restarts.
+	// It costs no retry. The job fails when no worker is left.
 	OutcomeClass_OUTCOME_CLASS_UNABLE OutcomeClass = 12
-	// A record can't be processed, by whoever tries. The batch is halved until it is
-	// found.
+	// A record fails on any worker. The batch is halved until the record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
 )
 
@@ -129,7 +125,7 @@ func (OutcomeClass) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_session_proto_rawDescGZIP(), []int{0}
 }
 
-// LeaseKind is what a lease asks for.
+// LeaseKind is the kind of work in a lease.
 type LeaseKind int32
 
 const (
@@ -139,12 +135,12 @@ const (
 	LeaseKind_LEASE_KIND_PLAN LeaseKind = 1
 	// Run a stage's steps over splits of the source or outputs.
 	LeaseKind_LEASE_KIND_PROCESS LeaseKind = 2
-	// Merge neighbouring outputs of a stage into one.
+	// Merge adjacent outputs of a stage into one.
 	LeaseKind_LEASE_KIND_MERGE LeaseKind = 3
-	// Find where the batch may be cut, so that what broke it is found: around the record
-	// that the failure names, or else in the middle.
+	// Find where to cut a failed batch, to isolate the bad record: around the record that the failure
+	// names, or else in the middle.
 	LeaseKind_LEASE_KIND_HALVE LeaseKind = 5
-	// Put the batch's records among the dead letters. No step sees them.
+	// Write the batch's records as dead letters, without running any step.
 	LeaseKind_LEASE_KIND_SET_ASIDE LeaseKind = 6
 )
 
@@ -195,19 +191,19 @@ func (LeaseKind) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_session_proto_rawDescGZIP(), []int{1}
 }
 
-// SessionRequest is what a worker says. Fields are independent; what gathered
-// since the last message goes out in one.
+// SessionRequest is a message from the worker. Its fields are independent, so one message can carry
+// everything that has accumulated since the previous one.
 type SessionRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The first message of a session, and only that.
+	// Set only in the first message of a session.
 	Attach *Attach `protobuf:"bytes,1,opt,name=attach,proto3" json:"attach,omitempty"`
-	// More leases that the worker is ready to take.
+	// Credit for more leases.
 	Credit *Credit `protobuf:"bytes,2,opt,name=credit,proto3" json:"credit,omitempty"`
-	// What became of leases, until each is acknowledged.
+	// Outcomes of leases. The worker repeats each in later sessions until it is acknowledged.
 	Outcomes []*Outcome `protobuf:"bytes,3,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// The worker lives.
+	// A heartbeat.
 	Heartbeat *Heartbeat `protobuf:"bytes,4,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
-	// The worker leaves: no new leases, please.
+	// The worker is draining, and takes no new leases.
 	Drain         bool `protobuf:"varint,5,opt,name=drain,proto3" json:"drain,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -278,41 +274,39 @@ func (x *SessionRequest) GetDrain() bool {
 	return false
 }
 
-// Attach introduces a worker, with what it still holds.
+// Attach introduces a worker, and lists the leases that it still holds.
 type Attach struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The worker's name, unique in the fleet; at most 63 bytes.
 	Worker string `protobuf:"bytes,1,opt,name=worker,proto3" json:"worker,omitempty"`
-	// Rises with every session of this worker: a later one of the same process wins.
+	// Increases with each session. A later session of the same process replaces an earlier one.
 	Session uint64 `protobuf:"varint,2,opt,name=session,proto3" json:"session,omitempty"`
-	// The number of its process: it rises when the worker is started again. Two
-	// processes of one name are told apart by it.
+	// Increases with each restart of the worker. It distinguishes processes with the same name.
 	Incarnation uint64 `protobuf:"varint,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	// The number of the protocol that it speaks. A coordinator takes its own
-	// number and the one before, and refuses others.
+	// The worker's protocol version. A coordinator accepts its own version and the previous one.
 	Protocol uint32 `protobuf:"varint,4,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// The version of its program.
+	// The version of the worker's binary.
 	Version string `protobuf:"bytes,5,opt,name=version,proto3" json:"version,omitempty"`
-	// Batches that it can run at once; 1 to 4,096.
+	// The number of batches that the worker can run at once; 1 to 4,096.
 	Slots uint32 `protobuf:"varint,6,opt,name=slots,proto3" json:"slots,omitempty"`
 	// Memory for batches, in bytes.
 	MemoryBytes int64 `protobuf:"varint,7,opt,name=memory_bytes,json=memoryBytes,proto3" json:"memory_bytes,omitempty"`
-	// Its labels.
+	// The labels by which jobs select workers.
 	Labels map[string]string `protobuf:"bytes,8,rep,name=labels,proto3" json:"labels,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// What it can run: "sql", "command:PROGRAM", "command:*" for every program,
-	// "function:NAME".
+	// The processors that the worker can run: "sql", "command:PROGRAM", "command:*" for every
+	// program, "function:NAME".
 	Processors []string `protobuf:"bytes,9,rep,name=processors,proto3" json:"processors,omitempty"`
-	// Where it is, for people: a rack, a building; at most 63 bytes.
+	// The worker's location, such as a rack, for display; at most 63 bytes.
 	Zone string `protobuf:"bytes,10,opt,name=zone,proto3" json:"zone,omitempty"`
-	// The folders whose files it serves; at most 64. One that is "/" serves all.
+	// The folders that jobs may use on the worker; at most 64. "/" allows all files.
 	DataRoots []string `protobuf:"bytes,11,rep,name=data_roots,json=dataRoots,proto3" json:"data_roots,omitempty"`
-	// Leases that it holds, running or waiting.
+	// The worker's inventory: its running and waiting leases.
 	Leases []*HeldLease `protobuf:"bytes,12,rep,name=leases,proto3" json:"leases,omitempty"`
-	// Outcomes that nobody has acknowledged, unless they follow in messages of their
-	// own: their leases are among those above then.
+	// Unacknowledged outcomes. The worker may instead list their leases in `leases`, and send the
+	// outcomes in later messages.
 	Outcomes []*Outcome `protobuf:"bytes,13,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
-	// Jobs that it keeps anything of; ended_jobs names those of them that ended
-	// while it was away.
+	// The jobs for which the worker has state. SessionResponse.ended_jobs then names the ones that
+	// ended while the worker was disconnected.
 	Jobs []uint64 `protobuf:"varint,14,rep,packed,name=jobs,proto3" json:"jobs,omitempty"`
 	// The worker sends a LeaseProof with its calls of StoreService. A coordinator with
 	// TLS refuses older workers, which don't.
@@ -465,18 +459,18 @@ func (x *Attach) GetReadsPrivateStore() bool {
 	return false
 }
 
-// Fence names a lease, unique over all logs and terms. A stale one can neither
-// renew nor report for another.
+// Fence is a fencing token: it identifies a lease uniquely across all logs and terms. A stale fence
+// can't renew or report for another lease.
 type Fence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The random name of the log of the coordinator that granted it.
+	// The random ID of the granting coordinator's log.
 	Log uint64 `protobuf:"fixed64,1,opt,name=log,proto3" json:"log,omitempty"`
 	// The leader's term.
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// The lease's number in its term, from 1.
 	Lease uint64 `protobuf:"varint,3,opt,name=lease,proto3" json:"lease,omitempty"`
-	// How many facts of the log the lease rests on: it is void if they were lost with
-	// their coordinator.
+	// The number of logged facts that the lease depends on. The lease is void if a failover loses any
+	// of them.
 	Basis uint64 `protobuf:"varint,4,opt,name=basis,proto3" json:"basis,omitempty"`
 	// With TLS, an HMAC over the fields above, the lease's kind and range, and the names
 	// of the worker and its certificate. The worker returns it unchanged. It is set in
@@ -551,14 +545,14 @@ func (x *Fence) GetSeal() []byte {
 	return nil
 }
 
-// Range is where a batch is: positions of one stage of one epoch of a job.
+// Range locates a batch: a range of positions in one stage of one epoch of a job.
 type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
 	// The epoch; a bounded job has only 0.
 	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
-	// The stage: 0 is planning, n the nth of the plan.
+	// The stage: 0 is planning, and n is the plan's nth stage.
 	Stage uint32 `protobuf:"varint,3,opt,name=stage,proto3" json:"stage,omitempty"`
 	// The first position, counted over all fragments.
 	From int64 `protobuf:"varint,4,opt,name=from,proto3" json:"from,omitempty"`
@@ -638,13 +632,13 @@ type HeldLease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
-	// What it asked for.
+	// The lease's kind.
 	Kind LeaseKind `protobuf:"varint,2,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
-	// What it is about.
+	// The batch's range.
 	Range *Range `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// Slots that it takes.
+	// The number of slots that the lease uses.
 	Slots uint32 `protobuf:"varint,4,opt,name=slots,proto3" json:"slots,omitempty"`
-	// Whether its processor has started.
+	// The lease's processor has started.
 	Started       bool `protobuf:"varint,5,opt,name=started,proto3" json:"started,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -715,13 +709,13 @@ func (x *HeldLease) GetStarted() bool {
 	return false
 }
 
-// Credit adds to what the coordinator may grant.
+// Credit is flow control: the coordinator grants only as many leases as the worker asks for.
 type Credit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Leases.
+	// The number of additional leases.
 	Leases uint32 `protobuf:"varint,1,opt,name=leases,proto3" json:"leases,omitempty"`
-	// How short a lease must be to wait for a slot: what is fetched ahead of need
-	// can't run elsewhere. None may wait when absent.
+	// The longest expected duration of a prefetched lease. Such a lease waits for a slot, and can't
+	// run elsewhere meanwhile. If absent, no lease is prefetched.
 	Ahead         *durationpb.Duration `protobuf:"bytes,2,opt,name=ahead,proto3" json:"ahead,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -771,13 +765,12 @@ func (x *Credit) GetAhead() *durationpb.Duration {
 	return nil
 }
 
-// Heartbeat says that a worker lives, and how far its leases are. It renews
-// all leases of the session.
+// Heartbeat renews all leases of the session, and reports their progress.
 type Heartbeat struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Rises with every heartbeat of a session; its answer repeats it.
+	// Increases with each heartbeat of a session. The answer repeats it.
 	Sequence uint64 `protobuf:"varint,1,opt,name=sequence,proto3" json:"sequence,omitempty"`
-	// Leases in progress; none in a heartbeat that comes early, to measure the way.
+	// The progress of running leases. Empty in an extra heartbeat that only measures the round trip.
 	Progress      []*Progress `protobuf:"bytes,2,rep,name=progress,proto3" json:"progress,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -827,7 +820,7 @@ func (x *Heartbeat) GetProgress() []*Progress {
 	return nil
 }
 
-// Progress is how far a lease is.
+// Progress is the progress of one lease.
 type Progress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease.
@@ -836,7 +829,7 @@ type Progress struct {
 	Records int64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`
 	// Bytes read so far.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// What the processor last said of itself; at most 400 bytes.
+	// The processor's latest status line; at most 400 bytes.
 	Status        string `protobuf:"bytes,4,opt,name=status,proto3" json:"status,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -900,34 +893,34 @@ func (x *Progress) GetStatus() string {
 	return ""
 }
 
-// Outcome is what became of one attempt. It counts if what it is about is still
-// wanted, whichever coordinator granted the lease.
+// Outcome is the report of one attempt. The coordinator accepts it if its range is still needed,
+// even if an earlier leader granted the lease.
 type Outcome struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
-	// What it asked for.
+	// The lease's kind.
 	Kind LeaseKind `protobuf:"varint,2,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
-	// What it is about.
+	// The batch's range.
 	Range *Range `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
-	// How it ended.
+	// How the attempt ended.
 	Class OutcomeClass `protobuf:"varint,4,opt,name=class,proto3,enum=millrace.v1.OutcomeClass" json:"class,omitempty"`
-	// The output, where there is one.
+	// The output, if any.
 	Output *Output `protobuf:"bytes,5,opt,name=output,proto3" json:"output,omitempty"`
-	// What it counted.
+	// The attempt's counters.
 	Counters *Counters `protobuf:"bytes,6,opt,name=counters,proto3" json:"counters,omitempty"`
-	// What went wrong, for people; at most 16 KiB.
+	// The error, for display; at most 16 KiB.
 	Failure *Failure `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
 	// How long the processor ran.
 	Elapsed *durationpb.Duration `protobuf:"bytes,8,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
 	// The plan, for a planning lease.
 	Plan *Plan `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
-	// For a lease of kind HALVE, the positions to cut the batch at: at most 2,
-	// rising; none if the batch is one record.
+	// For a lease of kind HALVE: at most 2 ascending positions at which to cut the batch. Empty if
+	// the batch is one record.
 	Cuts []int64 `protobuf:"varint,10,rep,packed,name=cuts,proto3" json:"cuts,omitempty"`
-	// The records that were set aside: frames with a DeadLetter each.
+	// The dead letters, as frames with one DeadLetter each.
 	Letters *Output `protobuf:"bytes,11,opt,name=letters,proto3" json:"letters,omitempty"`
-	// Of a serial stage: the input has ended, and no batch follows.
+	// In a serial stage: the input has ended, and this batch is the last.
 	Last bool `protobuf:"varint,12,opt,name=last,proto3" json:"last,omitempty"`
 	// The attempt failed, probably because a disk is full. For operators only: the
 	// class decides what happens to the batch.
@@ -1057,16 +1050,16 @@ func (x *Outcome) GetDiskFull() bool {
 	return false
 }
 
-// Failure says what went wrong.
+// Failure describes an error.
 type Failure struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One sentence: what, where, and what to do.
+	// One sentence with the error, its location and a remedy.
 	Message string `protobuf:"bytes,1,opt,name=message,proto3" json:"message,omitempty"`
-	// The exit status of a command; -1 where there is none.
+	// The command's exit status; -1 if there is none.
 	ExitStatus int32 `protobuf:"varint,2,opt,name=exit_status,json=exitStatus,proto3" json:"exit_status,omitempty"`
 	// The signal that ended a command, by name.
 	Signal string `protobuf:"bytes,3,opt,name=signal,proto3" json:"signal,omitempty"`
-	// The end of what it wrote to standard error, or a stack; at most 8 KiB.
+	// The tail of standard error, or a stack trace; at most 8 KiB.
 	Detail string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
 	// The first bad records, at most 20.
 	BadRecords []*BadRecord `protobuf:"bytes,5,rep,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
@@ -1236,12 +1229,11 @@ type BadRecord struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The file.
 	File string `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// Where the record starts in the file, in bytes (rows in Parquet); -1
-	// where unknown.
+	// The record's offset in the file, in bytes (rows in Parquet); -1 if unknown.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The start of the record; at most 200 bytes.
 	Record string `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
-	// Why.
+	// Why the record is bad.
 	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1305,29 +1297,26 @@ func (x *BadRecord) GetReason() string {
 	return ""
 }
 
-// DeadLetter is a record that was set aside, with all that is known of it.
+// DeadLetter is a record that a job has set aside, with its origin and its error.
 type DeadLetter struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The file; empty where there is none.
+	// The file; empty if the source has none.
 	File string `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
-	// Where the record starts in the file: in bytes, or in rows or records where it is
-	// counted so; -1 where unknown.
+	// The record's offset in the file, in the file's Unit; -1 if unknown.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
-	// The record as its file has it; a row as JSON. At most 1 MiB: the start of a longer
-	// one.
+	// The record's original bytes, or a row as JSON; truncated to 1 MiB.
 	Record []byte `protobuf:"bytes,3,opt,name=record,proto3" json:"record,omitempty"`
-	// The record has so many bytes.
+	// The record's full size.
 	RecordBytes int64 `protobuf:"varint,4,opt,name=record_bytes,json=recordBytes,proto3" json:"record_bytes,omitempty"`
-	// Why it could not be read, or what it did to the stage.
+	// The parse error, or the failure that the record caused in the stage.
 	Failure *Failure `protobuf:"bytes,5,opt,name=failure,proto3" json:"failure,omitempty"`
-	// How many attempts it has broken; 0 for one that could not be read.
+	// The number of attempts that failed on the record; 0 if it could not be parsed.
 	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
-	// The batch that it broke, or was read in: where that is, its number, and which
-	// attempt at it was the last.
+	// The range of the batch that contained the record.
 	Range *Range `protobuf:"bytes,7,opt,name=range,proto3" json:"range,omitempty"`
-	// See range.
+	// The batch's number in the job.
 	Batch uint32 `protobuf:"varint,8,opt,name=batch,proto3" json:"batch,omitempty"`
-	// See range.
+	// The number of the batch's last attempt.
 	Attempt       uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1426,8 +1415,7 @@ func (x *DeadLetter) GetAttempt() uint32 {
 	return 0
 }
 
-// Counters is what an attempt counted. A job's are the sum over its winning
-// attempts.
+// Counters are the totals of one attempt. A job's counters are the sum over its winning attempts.
 type Counters struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Records read from the input.
@@ -1518,25 +1506,26 @@ func (x *Counters) GetCustom() map[string]int64 {
 	return nil
 }
 
-// Output is what attempts have left: that of one batch, or of several, one after
-// the other in source order. Each is a run of frames: a length of four bytes, the
-// highest first, and so many bytes; one of length 0 ends it. A frame of records is
-// a message of Arrow Flight (FlightData), one of bytes a piece of them.
+// Output is the output of one batch, or of several batches concatenated in source order.
+//
+// A batch's output is a sequence of frames. A frame is a 4-byte big-endian length and that many
+// bytes; an empty frame ends the sequence. For records, each frame is an Arrow Flight message
+// (FlightData). For bytes, each frame is a chunk.
 type Output struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// What it is.
+	// The content type.
 	Kind OutputKind `protobuf:"varint,1,opt,name=kind,proto3,enum=millrace.v1.OutputKind" json:"kind,omitempty"`
-	// The bytes that processors wrote.
+	// The number of bytes that the processors wrote.
 	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	// Its records.
+	// The number of records.
 	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
-	// How many batches' outputs it is.
+	// The number of batches whose outputs are included.
 	Count int64 `protobuf:"varint,4,opt,name=count,proto3" json:"count,omitempty"`
-	// The object of the store that holds it; empty when data does.
+	// The store object that holds the frames; empty if they are in `data`.
 	Object string `protobuf:"bytes,5,opt,name=object,proto3" json:"object,omitempty"`
 	// The object's size in bytes.
 	ObjectBytes int64 `protobuf:"varint,6,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
-	// The frames themselves, where they are at most 64 KiB for a batch.
+	// The frames, inline, if they take at most 64 KiB per batch.
 	Data          []byte `protobuf:"bytes,7,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1621,7 +1610,7 @@ func (x *Output) GetData() []byte {
 	return nil
 }
 
-// SessionResponse is what the coordinator says.
+// SessionResponse is a message from the coordinator.
 type SessionResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The answer to attach.
@@ -1630,18 +1619,18 @@ type SessionResponse struct {
 	Jobs []*JobContext `protobuf:"bytes,2,rep,name=jobs,proto3" json:"jobs,omitempty"`
 	// New leases.
 	Grants []*Lease `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
-	// Outcomes that are durably taken, or refused: both are forgotten then.
+	// Outcomes that were durably accepted, or refused. The worker then forgets them.
 	Acks []*OutcomeAck `protobuf:"bytes,4,rep,name=acks,proto3" json:"acks,omitempty"`
 	// Leases that must stop.
 	Revokes []*Revoke `protobuf:"bytes,5,rep,name=revokes,proto3" json:"revokes,omitempty"`
-	// The answer to a heartbeat: its sequence.
+	// The sequence number of the heartbeat that this message answers.
 	Heartbeat uint64 `protobuf:"varint,6,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
-	// Finish what runs, return what waits, and leave.
+	// The worker must finish its running leases, return its waiting ones, and exit.
 	Drain bool `protobuf:"varint,7,opt,name=drain,proto3" json:"drain,omitempty"`
-	// With drain: running leases may take so long, and are returned then; the
-	// worker's own time when absent.
+	// With `drain`: the grace period, after which running leases are returned. Default: the worker's
+	// setting.
 	DrainWithin *durationpb.Duration `protobuf:"bytes,8,opt,name=drain_within,json=drainWithin,proto3" json:"drain_within,omitempty"`
-	// Jobs that are over: everything of theirs can be deleted.
+	// Jobs that have ended for good. The worker can delete all their state.
 	EndedJobs []uint64 `protobuf:"varint,9,rep,packed,name=ended_jobs,json=endedJobs,proto3" json:"ended_jobs,omitempty"`
 	// Jobs that have ended, but may be retried. The worker frees their programs and uploads,
 	// and keeps their contexts and uncommitted output files until ended_jobs names them.
@@ -1764,22 +1753,23 @@ type Attached struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The leader's term.
 	Term uint64 `protobuf:"varint,1,opt,name=term,proto3" json:"term,omitempty"`
-	// How long a lease lasts from the sending of what won or renewed it.
+	// The lease duration, counted from when the worker sent the message that won or renewed the
+	// lease.
 	Lease *durationpb.Duration `protobuf:"bytes,2,opt,name=lease,proto3" json:"lease,omitempty"`
-	// How often to send a heartbeat.
+	// The heartbeat interval.
 	Heartbeat *durationpb.Duration `protobuf:"bytes,3,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
-	// The leases of the inventory that go on.
+	// The leases of the inventory that continue.
 	Keep []*Fence `protobuf:"bytes,4,rep,name=keep,proto3" json:"keep,omitempty"`
 	// The leases of the inventory that must stop.
 	Drop []*Fence `protobuf:"bytes,5,rep,name=drop,proto3" json:"drop,omitempty"`
-	// The version of the coordinator's program.
+	// The version of the coordinator's binary.
 	Version string `protobuf:"bytes,6,opt,name=version,proto3" json:"version,omitempty"`
-	// The number of the protocol that it speaks.
+	// The coordinator's protocol version.
 	Protocol uint32 `protobuf:"varint,7,opt,name=protocol,proto3" json:"protocol,omitempty"`
-	// Where the store is, as the coordinator opens it. A worker that finds the
-	// probe there uses it, any other one StoreService.
+	// The store's address, as the coordinator opens it. A worker that finds store_probe there uses
+	// the store directly. Other workers use StoreService.
 	Store string `protobuf:"bytes,8,opt,name=store,proto3" json:"store,omitempty"`
-	// An object that was made to be found; its content is its name.
+	// The name of an object for testing access to the store. Its content is its name.
 	StoreProbe string `protobuf:"bytes,9,opt,name=store_probe,json=storeProbe,proto3" json:"store_probe,omitempty"`
 	// Workers must use StoreService. A worker that can read the probe says so in a new
 	// attach, and is refused.
@@ -1888,10 +1878,10 @@ func (x *Attached) GetStorePrivate() bool {
 	return false
 }
 
-// JobContext is what all leases of one stage share.
+// JobContext is the data that all leases of one stage share.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The SHA-256 of the rest but for the trace, in hex; leases name it.
+	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the context by it.
 	Digest string `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,2,opt,name=job,proto3" json:"job,omitempty"`
@@ -1899,24 +1889,24 @@ type JobContext struct {
 	Spec *JobSpec `protobuf:"bytes,3,opt,name=spec,proto3" json:"spec,omitempty"`
 	// The stage, absent in a planning lease.
 	Stage *StagePlan `protobuf:"bytes,4,opt,name=stage,proto3" json:"stage,omitempty"`
-	// The plan without its fragments and stages; in a planning lease that of the job whose place
-	// this one takes, if there is one.
+	// The plan without its fragments and stages. In a planning lease, the plan of the stream that
+	// this job replaces, if any.
 	Plan *Plan `protobuf:"bytes,5,opt,name=plan,proto3" json:"plan,omitempty"`
-	// The job's identifier, for people and the environment of commands.
+	// The job's ID, for messages and for the environment of commands.
 	JobId string `protobuf:"bytes,6,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
-	// Nothing will be run: the plan is to be told. It is made of a sample, and leaves
-	// nothing behind.
+	// The plan is only for display, and won't run. The planner uses a sample, and leaves no files
+	// behind.
 	PlanOnly bool `protobuf:"varint,7,opt,name=plan_only,json=planOnly,proto3" json:"plan_only,omitempty"`
-	// The files that its client has uploaded, which lie in the store.
+	// The files that the client has uploaded to the store.
 	Uploads []*Upload `protobuf:"bytes,8,rep,name=uploads,proto3" json:"uploads,omitempty"`
-	// How often the records were tried again that the job had set aside. Nothing that a
-	// worker keeps of the job is good for another time.
+	// How often the job was retried or restarted. A worker's state for the job is valid for only one
+	// value of this number.
 	Retry uint32 `protobuf:"varint,9,opt,name=retry,proto3" json:"retry,omitempty"`
-	// The identifier under which the results of a job that never ends are written: that of
-	// the first job whose place this one has taken. The job's own when empty.
+	// The ID under which a stream writes its results: the ID of the first job in its chain of
+	// replacements. If empty, the job's own ID.
 	Writer string `protobuf:"bytes,10,opt,name=writer,proto3" json:"writer,omitempty"`
-	// The span that those of leases belong to, as the header `traceparent` of W3C's Trace
-	// Context names it; empty where nobody traces the job, or a later coordinator leads.
+	// The parent span of the leases' spans, as a W3C `traceparent` header. Empty if the job isn't
+	// traced, and after a failover.
 	Trace string `protobuf:"bytes,11,opt,name=trace,proto3" json:"trace,omitempty"`
 	// In the planning lease of a job that has started again: the types to use in place of
 	// the guessed ones. They come from another worker.
@@ -2042,11 +2032,11 @@ func (x *JobContext) GetWidenings() []*Widening {
 // Lease is the right to run one attempt of one batch until a deadline.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The lease.
+	// The lease's identity.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
-	// What it asks for.
+	// The kind of work.
 	Kind LeaseKind `protobuf:"varint,2,opt,name=kind,proto3,enum=millrace.v1.LeaseKind" json:"kind,omitempty"`
-	// What it is about.
+	// The batch's range.
 	Range *Range `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
 	// The context's digest.
 	Context string `protobuf:"bytes,4,opt,name=context,proto3" json:"context,omitempty"`
@@ -2054,25 +2044,25 @@ type Lease struct {
 	Splits []*Split `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
 	// The batch's input from outputs, in source order.
 	Inputs []*Output `protobuf:"bytes,6,rep,name=inputs,proto3" json:"inputs,omitempty"`
-	// The batch's number in its job, for people.
+	// The batch's number in its job, for messages.
 	Batch uint32 `protobuf:"varint,7,opt,name=batch,proto3" json:"batch,omitempty"`
 	// The attempt at this batch, from 1.
 	Attempt uint32 `protobuf:"varint,8,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The attempt is killed after this time; no limit when absent.
 	Timeout *durationpb.Duration `protobuf:"bytes,9,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Slots that it takes: it may use so many threads, and their memory.
+	// The number of slots. The attempt may use that many threads, and the memory of those slots.
 	Slots uint32 `protobuf:"varint,10,opt,name=slots,proto3" json:"slots,omitempty"`
-	// Records that the job may still set aside.
+	// The number of records that the job may still set aside.
 	MaySkip uint64 `protobuf:"varint,11,opt,name=may_skip,json=maySkip,proto3" json:"may_skip,omitempty"`
-	// For the kinds HALVE and SET_ASIDE: what the last attempt that the batch broke has
-	// said, and how many it has broken.
+	// For the kinds HALVE and SET_ASIDE: the failure of the last attempt that failed on the batch's
+	// data.
 	Failure *Failure `protobuf:"bytes,12,opt,name=failure,proto3" json:"failure,omitempty"`
-	// See failure.
+	// With `failure`: the number of such attempts.
 	Failed uint32 `protobuf:"varint,13,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Which attempt that was.
+	// With `failure`: the number of the attempt that reported it.
 	FailedAttempt uint32 `protobuf:"varint,14,opt,name=failed_attempt,json=failedAttempt,proto3" json:"failed_attempt,omitempty"`
-	// The job can start again. A value that needs a wider type is then no bad record: the
-	// attempt reads to the end of its batch, and fails with Failure.widenings.
+	// The job can restart with wider types. A value that needs a wider type is then not a bad record:
+	// the attempt reads to the end of its batch, and fails with Failure.widenings.
 	MayRestart    bool `protobuf:"varint,15,opt,name=may_restart,json=mayRestart,proto3" json:"may_restart,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2291,8 +2281,8 @@ type OutcomeAck struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
-	// Why the outcome changed nothing: its output can be deleted. Empty when it is
-	// taken.
+	// Why the outcome was refused; empty if it was accepted. The worker can delete the output of a
+	// refused outcome.
 	Refused       string `protobuf:"bytes,2,opt,name=refused,proto3" json:"refused,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2347,9 +2337,9 @@ type Revoke struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lease.
 	Fence *Fence `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
-	// Only when it has not started; the worker answers with an outcome.
+	// Revoke the lease only if it hasn't started. The worker answers with an outcome.
 	IfWaiting bool `protobuf:"varint,2,opt,name=if_waiting,json=ifWaiting,proto3" json:"if_waiting,omitempty"`
-	// Why.
+	// The reason for the revocation.
 	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -28,7 +28,7 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// WorkerService is how workers take part. Clients have no use for it.
+// WorkerService connects workers to the coordinator. Clients don't need it.
 type WorkerServiceClient interface {
 	// Session carries everything between one worker and the coordinator, from
 	// attach to drain. The worker's first message must be an attach.
@@ -60,7 +60,7 @@ type WorkerService_SessionClient = grpc.BidiStreamingClient[SessionRequest, Sess
 // All implementations must embed UnimplementedWorkerServiceServer
 // for forward compatibility.
 //
-// WorkerService is how workers take part. Clients have no use for it.
+// WorkerService connects workers to the coordinator. Clients don't need it.
 type WorkerServiceServer interface {
 	// Session carries everything between one worker and the coordinator, from
 	// attach to drain. The worker's first message must be an attach.

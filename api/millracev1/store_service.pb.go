@@ -98,7 +98,7 @@ func (x *LeaseProof) GetRange() *Range {
 	return nil
 }
 
-// CreateObjectRequest is a part of an object.
+// CreateObjectRequest is a chunk of an object.
 type CreateObjectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name; in the first message.
@@ -162,7 +162,7 @@ func (x *CreateObjectRequest) GetLease() *LeaseProof {
 	return nil
 }
 
-// CreateObjectResponse says that the object is made.
+// CreateObjectResponse confirms that the object exists.
 type CreateObjectResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -199,14 +199,14 @@ func (*CreateObjectResponse) Descriptor() ([]byte, []int) {
 	return file_millrace_v1_store_service_proto_rawDescGZIP(), []int{2}
 }
 
-// ReadObjectRequest names a part of an object.
+// ReadObjectRequest names a byte range of an object.
 type ReadObjectRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The first byte.
+	// The offset of the first byte.
 	Offset int64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
-	// How many bytes; all that follow when absent.
+	// The number of bytes. Default: the rest of the object.
 	Length *int64 `protobuf:"varint,3,opt,name=length,proto3,oneof" json:"length,omitempty"`
 	// The caller's lease. Clients need none.
 	Lease         *LeaseProof `protobuf:"bytes,4,opt,name=lease,proto3" json:"lease,omitempty"`
@@ -272,10 +272,10 @@ func (x *ReadObjectRequest) GetLease() *LeaseProof {
 	return nil
 }
 
-// ReadObjectResponse is a piece of it, at most 1 MiB.
+// ReadObjectResponse is a chunk of the range.
 type ReadObjectResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Bytes.
+	// Bytes, at most 1 MiB.
 	Data          []byte `protobuf:"bytes,1,opt,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -373,7 +373,7 @@ func (x *DeleteObjectRequest) GetLease() *LeaseProof {
 	return nil
 }
 
-// DeleteObjectResponse says that it is gone.
+// DeleteObjectResponse confirms the deletion.
 type DeleteObjectResponse struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields

@@ -30,16 +30,15 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// StoreService gives workers the coordinator's store, on a connection of its own.
-// It serves only the objects of jobs, and uploads are read-only. With TLS, a worker
-// reaches only the objects that its LeaseProof covers.
+// StoreService gives workers access to the coordinator's store, on a separate connection. It serves
+// only the objects of jobs, and uploads are read-only. With TLS, a worker reaches only the objects
+// that its LeaseProof covers.
 type StoreServiceClient interface {
-	// CreateObject makes an object, whole or not at all. ALREADY_EXISTS: there is one
-	// by that name.
+	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[CreateObjectRequest, CreateObjectResponse], error)
-	// ReadObject reads a part of an object.
+	// ReadObject reads a byte range of an object.
 	ReadObject(ctx context.Context, in *ReadObjectRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[ReadObjectResponse], error)
-	// DeleteObject removes an object that nobody needs.
+	// DeleteObject deletes an object that is no longer needed.
 	DeleteObject(ctx context.Context, in *DeleteObjectRequest, opts ...grpc.CallOption) (*DeleteObjectResponse, error)
 }
 
@@ -97,16 +96,15 @@ func (c *storeServiceClient) DeleteObject(ctx context.Context, in *DeleteObjectR
 // All implementations must embed UnimplementedStoreServiceServer
 // for forward compatibility.
 //
-// StoreService gives workers the coordinator's store, on a connection of its own.
-// It serves only the objects of jobs, and uploads are read-only. With TLS, a worker
-// reaches only the objects that its LeaseProof covers.
+// StoreService gives workers access to the coordinator's store, on a separate connection. It serves
+// only the objects of jobs, and uploads are read-only. With TLS, a worker reaches only the objects
+// that its LeaseProof covers.
 type StoreServiceServer interface {
-	// CreateObject makes an object, whole or not at all. ALREADY_EXISTS: there is one
-	// by that name.
+	// CreateObject creates an object atomically. ALREADY_EXISTS: the name is taken.
 	CreateObject(grpc.ClientStreamingServer[CreateObjectRequest, CreateObjectResponse]) error
-	// ReadObject reads a part of an object.
+	// ReadObject reads a byte range of an object.
 	ReadObject(*ReadObjectRequest, grpc.ServerStreamingServer[ReadObjectResponse]) error
-	// DeleteObject removes an object that nobody needs.
+	// DeleteObject deletes an object that is no longer needed.
 	DeleteObject(context.Context, *DeleteObjectRequest) (*DeleteObjectResponse, error)
 	mustEmbedUnimplementedStoreServiceServer()
 }

@@ -1,6 +1,5 @@
-// Package joblog keeps what the programs of jobs say on their standard error. It decides
-// how that gets into the store: gathered for a while, since each object costs something,
-// and not without end.
+// Package joblog writes the standard error of jobs' programs to the store. It buffers the text,
+// because each object has a cost, and it limits the size of each job's log.
 package joblog
 
 import (
@@ -24,38 +23,36 @@ import (
 )
 
 const (
-	// maxWaiting is how much waits at most until it is put into the store, in bytes.
+	// maxWaiting is the size at which a job's buffer is flushed, in bytes.
 	maxWaiting = 256 << 10
-	// maxKept is how much is kept of a job's programs by one worker, in bytes.
+	// maxKept is the size at which a job's log on one worker is truncated, in bytes.
 	maxKept = 64 << 20
-	// soonest is how long something waits at least, and patience into how many parts the
-	// time is divided in which a job's programs have spoken: the longer that is, the
-	// longer everything waits, so that there are few objects.
+	// The flush delay is the age of the job's log divided by patience, and at least soonest. The
+	// delay grows so that long jobs write few objects.
 	soonest, patience = time.Second, 20
-	// maxWriting is how much is on its way into the store at most, in bytes.
+	// maxWriting is the most bytes in flight to the store. Further pages are dropped.
 	maxWriting = 16 << 20
-	// writeWithin is how long it may take to write an object, and closeWithin the same for
-	// the last ones.
+	// writeWithin is the timeout of one write, and closeWithin the timeout of Close.
 	writeWithin, closeWithin = 30 * time.Second, 2 * time.Second
 )
 
-// Book has what programs say. It is safe for use by several goroutines, and a nil one keeps
-// nothing.
+// Book collects the logs of a worker's jobs. It is safe for concurrent use. A nil Book discards
+// everything.
 type Book struct {
 	worker string
 	store  store.Store
 	log    *slog.Logger
 
-	ctx  context.Context // of all writing
+	ctx  context.Context // for all writes
 	stop context.CancelFunc
 
 	mu      sync.Mutex
-	jobs    map[uint64]*chapter // nil when it is closed
-	bytes   int                 // on their way into the store
+	jobs    map[uint64]*chapter // nil after Close
+	bytes   int                 // in flight to the store
 	writing sync.WaitGroup
 }
 
-// chapter is what the programs of one job say.
+// chapter is the log of one job.
 type chapter struct {
 	job     uint64
 	lease   *pb.LeaseProof // the latest; it authorizes the writes
@@ -66,14 +63,14 @@ type chapter struct {
 	due     *time.Timer
 }
 
-// New makes a book of a worker, which lies in a store.
+// New returns a worker's Book, which writes to a store.
 func New(worker string, in store.Store, log *slog.Logger) *Book {
 	b := &Book{worker: worker, store: in, log: log, jobs: make(map[uint64]*chapter)}
 	b.ctx, b.stop = context.WithCancel(context.Background())
 	return b
 }
 
-// Note keeps text that a program of a batch has written: whole lines.
+// Note logs text from a batch's program. The text must be whole lines.
 func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
 	if b == nil {
 		return
@@ -105,7 +102,7 @@ func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt ui
 	}
 }
 
-// add adds text to the last entry, if that is of the same attempt.
+// add buffers text. It extends the last entry if that belongs to the same attempt.
 func (c *chapter) add(e *pb.LogEntry, text []byte) {
 	c.size += len(text)
 	entries := c.waiting.GetEntries()
@@ -119,7 +116,7 @@ func (c *chapter) add(e *pb.LogEntry, text []byte) {
 	c.waiting.Entries = append(entries, e)
 }
 
-// End keeps what is left of a job that is over, and forgets the job.
+// End flushes the log of a job that has ended, and forgets the job.
 func (b *Book) End(job uint64) {
 	if b == nil {
 		return
@@ -130,7 +127,7 @@ func (b *Book) End(job uint64) {
 	delete(b.jobs, job)
 }
 
-// Close keeps what is left of all jobs, if that can be done soon. Nothing is kept afterwards.
+// Close flushes all logs, and waits up to closeWithin for the writes. Later text is discarded.
 func (b *Book) Close() {
 	if b == nil {
 		return
@@ -153,7 +150,8 @@ func (b *Book) flush(job uint64) {
 	}
 }
 
-// write puts into the store what waits, beside those who go on speaking. The caller holds mu.
+// write flushes a job's buffer in the background, so that programs don't block. The caller holds
+// mu.
 func (b *Book) write(c *chapter) {
 	if c.due != nil {
 		c.due.Stop()
@@ -167,7 +165,7 @@ func (b *Book) write(c *chapter) {
 	if err == nil && b.bytes+len(page) > maxWriting {
 		err = errors.New("the store is too slow")
 	}
-	if err != nil { // or a stage's name is no UTF-8
+	if err != nil { // Marshal fails if a stage's name is not UTF-8
 		b.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 		return
 	}

@@ -12,8 +12,8 @@ import (
 	"time"
 )
 
-// rawFile is a file that is only read at offsets. os.File prepares each one
-// for the network poller, which takes as long as reading a tiny file.
+// rawFile is a file descriptor for reads at offsets. It avoids os.File, whose setup for the network
+// poller takes as long as reading a tiny file.
 type rawFile struct {
 	fd   int
 	path string
@@ -32,9 +32,9 @@ func openFile(path string) (File, error) {
 	}
 }
 
-// ReadAt fills p from an offset, unless the file ends before.
+// ReadAt implements io.ReaderAt.
 func (f *rawFile) ReadAt(p []byte, at int64) (int, error) {
-	const most = 1 << 30 // what one call reads everywhere
+	const most = 1 << 30 // a size that one pread accepts on every system
 	n := 0
 	for n < len(p) {
 		m, err := syscall.Pread(f.fd, p[n:min(len(p), n+most)], at+int64(n))
@@ -51,7 +51,7 @@ func (f *rawFile) ReadAt(p []byte, at int64) (int, error) {
 	return n, nil
 }
 
-// Stat tells the file's size and time, and that is all.
+// Stat returns the file's size, type and modification time.
 func (f *rawFile) Stat() (os.FileInfo, error) {
 	s := &rawInfo{path: f.path}
 	for {
@@ -75,25 +75,25 @@ func (f *rawFile) Close() error {
 	return syscall.Close(fd)
 }
 
-// rawInfo is what the system says of an open file.
+// rawInfo is the fs.FileInfo of a rawFile.
 type rawInfo struct {
 	path string
 	stat syscall.Stat_t
 }
 
-// Name is the last part of its path.
+// Name returns the base name.
 func (i *rawInfo) Name() string { return filepath.Base(i.path) }
 
 // Size is in bytes.
 func (i *rawInfo) Size() int64 { return i.stat.Size }
 
-// IsDir says that it is a folder.
+// IsDir reports whether the file is a folder.
 func (i *rawInfo) IsDir() bool { return i.Mode().IsDir() }
 
-// Sys is what the system said.
+// Sys returns the *syscall.Stat_t.
 func (i *rawInfo) Sys() any { return &i.stat }
 
-// Mode says whether it is a folder or a file; nobody asks for more.
+// Mode has only the folder bit; callers need no other.
 func (i *rawInfo) Mode() fs.FileMode {
 	if i.stat.Mode&syscall.S_IFMT == syscall.S_IFDIR {
 		return fs.ModeDir
@@ -101,5 +101,5 @@ func (i *rawInfo) Mode() fs.FileMode {
 	return 0
 }
 
-// ModTime is when the file was changed last.
+// ModTime returns the modification time.
 func (i *rawInfo) ModTime() time.Time { return time.Unix(i.stat.Mtim.Unix()) }

@@ -22,7 +22,7 @@ func (r *Roots) Open(path string) (*os.File, error) {
 	return reach(r, path, func(dir *os.Root, name string) (*os.File, error) { return open(dir.OpenFile, name, os.O_RDONLY) })
 }
 
-// File is a file that is read at offsets. *os.File is one.
+// File is a file for reads at offsets. *os.File implements it.
 type File interface {
 	io.ReaderAt
 	io.Closer
@@ -57,8 +57,8 @@ func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string
 	return file, nil
 }
 
-// reach does something at a path: as it is written, if that has no link or only
-// some that stay below its root, and else where its links lead.
+// reach calls do on a path within its root. It first tries the path as written, which works unless
+// a link leaves that root. Then it resolves the links, which may lead to another root.
 func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (T, error) {
 	if at, ok := r.lexically(path); ok {
 		if done, err := do(at.dir, at.rel); err == nil {
@@ -74,7 +74,7 @@ func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (
 	return done, named(err, path)
 }
 
-// plain is an error for what is neither a file nor a folder.
+// plain returns an error unless info describes a regular file or a folder.
 func plain(info fs.FileInfo, name string) error {
 	if info == nil || info.Mode().IsRegular() || info.IsDir() {
 		return nil
@@ -82,7 +82,7 @@ func plain(info fs.FileInfo, name string) error {
 	return &fs.PathError{Op: "open", Path: name, Err: errors.New("it is neither a file nor a folder")}
 }
 
-// Stat tells of a file or folder, following links.
+// Stat describes a file or folder. It follows links.
 func (r *Roots) Stat(path string) (fs.FileInfo, error) {
 	if err := r.Check(path); err != nil {
 		return nil, err
@@ -93,7 +93,7 @@ func (r *Roots) Stat(path string) (fs.FileInfo, error) {
 	return reach(r, path, (*os.Root).Stat)
 }
 
-// Lstat tells of a path itself, be it a link.
+// Lstat is like Stat, but doesn't follow a final link.
 func (r *Roots) Lstat(path string) (fs.FileInfo, error) {
 	if err := r.Check(path); err != nil {
 		return nil, err

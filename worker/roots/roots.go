@@ -1,12 +1,10 @@
-// Package roots is the only door to users' files: it decides which paths a
-// worker may read and write, and opens them so that neither `..` nor a symbolic
-// link leads out of its folders, not even one that is swapped meanwhile. What
-// is read, and where results go, is decided elsewhere.
+// Package roots confines a worker's access to users' files to its data roots. Neither `..` nor a
+// symbolic link can escape the roots, even if the link is swapped concurrently. The package doesn't
+// decide which files a job reads or writes.
 //
-// A path is looked at as the system would follow it: a link may lead anywhere
-// below any of the folders, and nowhere else. Who opens files by path (an SQL
-// engine) gets a path without links; between the check and that opening there
-// is a moment which only that engine's own list of allowed paths guards.
+// Paths are resolved as the system resolves them, and a link may lead into any root. Code that
+// opens files by path, such as the SQL engine, gets a path without links. Only that engine's own
+// allowlist guards the gap between the check and the open.
 package roots
 
 import (
@@ -21,11 +19,10 @@ import (
 	"syscall"
 )
 
-// Roots are the folders whose files a worker serves. Nil ones are for a process
-// that works for its own user: they serve all that it can reach, and relative
-// paths too.
+// Roots is the set of folders that jobs may use. A nil Roots allows every path, including relative
+// ones; it is for a process that runs only its own user's jobs.
 type Roots struct {
-	all     bool // the folder "/" is among them, and is writable
+	all     bool // "/" is a writable root
 	folders []folder
 }
 
@@ -40,13 +37,13 @@ type folder struct {
 // readOnlySuffix follows the path of a root that jobs may only read.
 const readOnlySuffix = ":ro"
 
-// Outside is the error of a path that is not served.
+// Outside is the error for a path that the roots don't allow.
 type Outside struct {
 	// Path is the path as it was given.
 	Path string
-	// Reason says what is wrong with it, where that isn't simply its place.
+	// Reason explains the refusal. If it is empty, the path is simply outside the roots.
 	Reason string
-	// Folders are those that are served.
+	// Folders lists the roots.
 	Folders []string
 }
 
@@ -62,8 +59,8 @@ func (o *Outside) Error() string {
 	return fmt.Sprintf("%s %s (--data-root %s)", o.Path, reason, strings.Join(o.Folders, ", "))
 }
 
-// Open takes the folders, each an absolute or relative path of a folder that is
-// there, followed by ":ro" if it is read-only. None at all serves nothing.
+// Open opens existing folders as roots. A path may be relative, and ends in ":ro" if the root is
+// read-only. With no folders, every path is refused.
 func Open(folders []string) (*Roots, error) {
 	r := &Roots{}
 	var faults []error
@@ -137,7 +134,7 @@ func openFolder(given string) (folder, error) {
 	return folder{path, real, dir, readOnly}, err
 }
 
-// Close lets go of the folders.
+// Close closes the roots.
 func (r *Roots) Close() error {
 	if r == nil {
 		return nil
@@ -149,7 +146,7 @@ func (r *Roots) Close() error {
 	return errors.Join(faults...)
 }
 
-// Folders are the folders as they were given, made absolute; "/" alone for nil.
+// Folders returns the roots as given, made absolute. For nil Roots it returns "/".
 func (r *Roots) Folders() []string {
 	if r == nil {
 		return []string{"/"}
@@ -174,11 +171,10 @@ func (r *Roots) ReadOnly() (names []string) {
 	return names
 }
 
-// Plain says that every path that passes Check may be opened as it is.
+// Plain reports whether every path that passes Check may be opened directly.
 func (r *Roots) Plain() bool { return r == nil || r.all }
 
-// Check refuses paths that mean nothing to a worker that works for others:
-// relative ones, and those with `..`.
+// Check refuses relative paths and paths with `..`, unless r is nil.
 func (r *Roots) Check(path string) error {
 	switch {
 	case r == nil:
@@ -191,7 +187,7 @@ func (r *Roots) Check(path string) error {
 	return nil
 }
 
-// Real is the path of a file or folder with its links resolved.
+// Real returns the path of a file or folder with its links resolved.
 func (r *Roots) Real(path string) (string, error) {
 	if err := r.Check(path); err != nil {
 		return "", err
@@ -222,7 +218,7 @@ func realPath(path string) (string, error) {
 	return filepath.Abs(real)
 }
 
-// place is where a path leads: below one of the folders.
+// place is a path relative to one of the roots.
 type place struct {
 	*folder
 	rel string
@@ -230,8 +226,8 @@ type place struct {
 
 func (p place) path() string { return filepath.Join(p.real, p.rel) }
 
-// find follows a path's links, its last part's too, as far as it is there. What
-// it finds has none left; one that comes into being later does not lead out.
+// find resolves all links in the existing part of a path, including a final link. If a link appears
+// in the result later, os.Root keeps it from escaping.
 func (r *Roots) find(path string) (place, error) {
 	if err := r.Check(path); err != nil {
 		return place{}, err
@@ -241,7 +237,7 @@ func (r *Roots) find(path string) (place, error) {
 	for missing(err) && there != "/" {
 		if info, failed := os.Lstat(there); failed == nil && info.Mode()&fs.ModeSymlink != 0 {
 			return place{}, r.outside(path, "passes through a link that leads to nothing, or out of the folders that this worker serves")
-		} else if failed != nil { // else somebody has made it meanwhile
+		} else if failed != nil { // otherwise the path was just created: try it again
 			there, rest = filepath.Dir(there), filepath.Join(filepath.Base(there), rest)
 		}
 		real, err = filepath.EvalSymlinks(there)
@@ -252,13 +248,13 @@ func (r *Roots) find(path string) (place, error) {
 	if _, served := r.lexically(path); !served || err == nil {
 		return place{}, r.outside(path, "")
 	}
-	if _, failed := os.Stat(there); errors.Is(failed, syscall.ELOOP) { // of which EvalSymlinks has a word of its own
+	if _, failed := os.Stat(there); errors.Is(failed, syscall.ELOOP) { // EvalSymlinks doesn't return ELOOP
 		return place{}, r.outside(path, "passes through a link that leads to itself")
 	}
 	return place{}, named(err, path)
 }
 
-// findEntry is find for what is done to a path itself, be it a link.
+// findEntry is like find, but doesn't follow a final link.
 func findEntry(path string, find func(string) (place, error)) (place, error) {
 	path = filepath.Clean(path)
 	at, err := find(filepath.Dir(path))
@@ -273,7 +269,7 @@ func findEntry(path string, find func(string) (place, error)) (place, error) {
 	return at, nil
 }
 
-// below finds the folder that holds a real path. It prefers a writable one.
+// below finds the root that contains a resolved path. It prefers a writable root.
 func (r *Roots) below(real string) (at place, found bool) {
 	for i := range r.folders {
 		f := &r.folders[i]
@@ -284,7 +280,7 @@ func (r *Roots) below(real string) (at place, found bool) {
 	return at, found
 }
 
-// lexically finds the folder that holds a path as it is written.
+// lexically finds the root that contains a path, without resolving links.
 func (r *Roots) lexically(path string) (place, bool) {
 	path = filepath.Clean(path)
 	for i := range r.folders {
@@ -305,7 +301,7 @@ func inside(root, path string) (string, bool) {
 	return strings.CutPrefix(path, strings.TrimSuffix(root, "/")+"/")
 }
 
-// missing says that a path, or something on the way there, is not there.
+// missing reports whether err means that a path or one of its parents doesn't exist.
 func missing(err error) bool {
 	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR)
 }
@@ -314,7 +310,7 @@ func (r *Roots) outside(path, reason string) error {
 	return &Outside{Path: path, Reason: reason, Folders: r.Folders()}
 }
 
-// named tells an error of the path as it was given.
+// named replaces the path in an error with the path that the caller gave.
 func named(err error, path string) error {
 	var at *fs.PathError
 	if errors.As(err, &at) {

@@ -23,7 +23,7 @@ func (r *Roots) findWritable(path string) (place, error) {
 	return at, err
 }
 
-// Create opens a file for writing, made anew or emptied.
+// Create creates or truncates a file, and opens it for writing.
 func (r *Roots) Create(path string) (*os.File, error) {
 	return r.openWritable(path, os.O_CREATE|os.O_TRUNC|os.O_WRONLY)
 }
@@ -57,10 +57,10 @@ func (r *Roots) WriteFile(path string, data []byte) error {
 	return err
 }
 
-// Mkdir makes a folder in one that is there.
+// Mkdir creates a folder. Its parent must exist.
 func (r *Roots) Mkdir(path string) error { return r.make(path, os.Mkdir, (*os.Root).Mkdir) }
 
-// MkdirAll makes a folder, and those around it that are missing.
+// MkdirAll creates a folder and its missing parents.
 func (r *Roots) MkdirAll(path string) error {
 	return r.make(path, os.MkdirAll, (*os.Root).MkdirAll)
 }
@@ -80,7 +80,7 @@ func (r *Roots) make(path string, plainly func(string, os.FileMode) error, below
 	return named(below(at.dir, at.rel, mode), path)
 }
 
-// Rename gives a file or folder another name, in place of what has that.
+// Rename renames a file or folder within one root, and replaces an existing target.
 func (r *Roots) Rename(from, to string) error {
 	for _, path := range []string{from, to} {
 		if err := r.Check(path); err != nil {
@@ -107,7 +107,7 @@ func (r *Roots) Rename(from, to string) error {
 // Remove removes a file, a link or an empty folder.
 func (r *Roots) Remove(path string) error { return r.remove(path, os.Remove, (*os.Root).Remove) }
 
-// RemoveAll removes a path and, if it is a folder, all that it holds.
+// RemoveAll removes a path recursively.
 func (r *Roots) RemoveAll(path string) error {
 	return r.remove(path, os.RemoveAll, (*os.Root).RemoveAll)
 }

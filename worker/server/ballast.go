@@ -2,18 +2,17 @@ package server
 
 import "os"
 
-// The ballast is as large as maxBallast, in bytes, or as this part of what
-// batches may use, so that it never eats up the process's memory limit.
+// The ballast has at most maxBallast bytes, and at most 1/ballastShare of the memory for batches,
+// so that it stays well below the process's memory limit.
 const (
 	maxBallast   = 64 << 20
 	ballastShare = 16
 )
 
-// ballast is memory that nobody ever touches, so that it takes none: it only
-// moves the goal of the garbage collector. What a worker of many small batches
-// holds is little against what it throws away, and without this it would collect
-// garbage many times a second. It is nil when an operator has set the goal
-// (GOGC).
+// ballast returns an allocation that raises the garbage collector's heap goal. It is never touched,
+// so it uses no physical memory. With many small batches, the live heap is tiny compared with the
+// garbage, and the collector would otherwise run many times a second. The ballast is nil if the
+// operator has set GOGC.
 func (c *Config) ballast() []byte {
 	if os.Getenv("GOGC") != "" {
 		return nil

@@ -13,25 +13,24 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// What a worker needs at the least, and how long what it says of itself may be.
+// Limits of the configuration, in bytes.
 const (
-	// minMemory is what no batch could do without, in bytes.
+	// minMemory is the least memory in which a batch can run.
 	minMemory = 16 << 20
-	// minTemp is what no query that needs temporary files could do without, in bytes.
+	// minTemp is the least disk space with which a query can spill.
 	minTemp = 1 << 20
-	// maxZone is how long the zone may be, in bytes.
+	// maxZone is the longest zone name.
 	maxZone = 63
 )
 
-// check tells all that is wrong with what was given.
+// check returns all errors in the configuration.
 func (c Config) check() error {
 	limits := agent.Config{Name: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, TempBytes: c.TempBytes, DrainWithin: c.DrainWithin}
 	return errors.Join(c.checkJoin(), c.checkGossip(), c.checkName(), c.checkLabels(), limits.Check(), c.checkRoom(),
 		c.Watch.Check(c.TLS.Set(), c.Insecure))
 }
 
-// checkJoin looks at the addresses of members: without one of them a worker is
-// alone for ever.
+// checkJoin checks the seed addresses. Without one, the worker could never find the fleet.
 func (c Config) checkJoin() error {
 	if len(c.Join) == 0 {
 		return errors.New("a worker needs --join HOST:PORT, the gossip address of a coordinator or another member of the fleet")
@@ -62,11 +61,11 @@ func (c Config) checkName() error {
 	return nil
 }
 
-// unfit says whether a letter may not be part of a worker's name: names go into
-// file names, addresses and logs.
+// unfit reports whether a character is forbidden in a worker's name. Names appear in file names,
+// addresses and logs.
 func unfit(r rune) bool { return r == '/' || unicode.IsSpace(r) || !unicode.IsPrint(r) }
 
-// checkLabels looks at what a coordinator would refuse.
+// checkLabels rejects the labels and zones that a coordinator would refuse.
 func (c Config) checkLabels() error {
 	var faults []error
 	if len(c.Labels) > api.MaxLabels {
@@ -83,7 +82,7 @@ func (c Config) checkLabels() error {
 	return errors.Join(faults...)
 }
 
-// checkRoom looks whether there is room for any batch at all.
+// checkRoom checks that the memory and disk limits allow at least one batch.
 func (c Config) checkRoom() error {
 	var faults []error
 	if c.MemoryBytes > 0 && c.MemoryBytes < minMemory {

@@ -18,84 +18,82 @@ import (
 	"github.com/millrace/millrace/worker/processor/function"
 )
 
-// Config is what a worker's process is made with.
+// Config configures a worker process.
 type Config struct {
-	// Name is the worker's name, unique in the fleet, of 1 to 63 bytes; the
-	// host's name and a few random letters when empty.
+	// Name is the worker's name: 1 to 63 bytes, unique in the fleet. Default: the host name and a
+	// random suffix.
 	Name string
-	// Join has addresses of members of the fleet, each HOST:PORT. When it is empty, the
-	// addresses in Token are used.
+	// Join lists gossip addresses of fleet members, as HOST:PORT. Default: the addresses in Token.
 	Join []string
-	// Gossip is where it gossips, HOST:PORT, and nothing else reaches it; when empty port
-	// 7403 or a free port of the address from which it reaches Join, or of Advertise where that is
-	// the machine's own, or else of all addresses. A coordinator whose session with it
-	// breaks looks there whether it lives.
+	// Gossip is the HOST:PORT to bind for gossip. A coordinator also probes it when the worker's
+	// session breaks.
+	//
+	// The default port is 7403, or else a free one. The default host is the local address that
+	// reaches Join. With Advertise, it is that address if it belongs to this machine, and otherwise
+	// all interfaces.
 	Gossip string
-	// Advertise is where others are told to reach it, HOST or HOST:PORT; the address from
-	// which it reaches Join when empty.
+	// Advertise is the address that other members use, as HOST or HOST:PORT. Default: the local
+	// address that reaches Join.
 	Advertise string
-	// GossipKeyFile holds the keys of the fleet's gossip; plain when empty.
+	// GossipKeyFile holds the fleet's gossip keys. Without it, gossip is unencrypted.
 	GossipKeyFile string
 	// GossipProfile is lan, wan or local; chosen from the address when empty.
 	GossipProfile string
-	// TLS are the files of its certificate; plain when empty.
+	// TLS names the certificate files. Without them, connections are unencrypted.
 	TLS identity.Files
-	// Token is exchanged for a certificate of its own, which is renewed by itself and
-	// lies in the user's state folder, with the keys of gossip. It takes the place of TLS.
-	// Once there is a certificate, the token may be over.
+	// Token replaces TLS: the worker exchanges it for a certificate, which it renews automatically.
+	// The certificate and the gossip keys are stored in the user's state folder. After the
+	// exchange, the token may expire.
 	Token string
-	// Insecure allows to be reached from elsewhere without TLS or a gossip key.
+	// Insecure allows access from other machines without TLS or a gossip key.
 	Insecure bool
-	// Watch is where others watch the process.
+	// Watch has the telemetry addresses.
 	Watch telemetry.Addresses
-	// Slots is how many batches run at once; as many as there are cores when 0.
+	// Slots is how many batches run at once. Default: the number of cores.
 	Slots int
-	// MemoryBytes is what all slots together may use for batches.
+	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
-	// TempDir is where the worker makes its folder for temporary files. What dead workers
-	// left there is removed.
+	// TempDir is the parent of the worker's temporary folder. The folders of dead workers in it are
+	// removed.
 	TempDir string
-	// TempBytes is how much queries may write there; agent.DefaultTempBytes when 0.
+	// TempBytes limits the temporary files of queries. Default: agent.DefaultTempBytes.
 	TempBytes int64
-	// DataRoots are the folders whose files it reads and writes for jobs. A folder
-	// followed by ":ro" is read-only.
+	// DataRoots are the folders that jobs may read and write. A folder followed by ":ro" is
+	// read-only.
 	DataRoots []string
 	// AllowConnect lists the addresses that streams may connect to; see network.Parse.
 	AllowConnect []string
-	// AllowCommands are the programs that jobs may run, as they write them;
-	// "*" allows all.
+	// AllowCommands lists the programs that jobs may run, spelled as in the job. "*" allows all.
 	AllowCommands []string
-	// Programs says what those may see and use. The files of its certificate and its
-	// gossip key are kept from them. With TLS or a token, the sandbox defaults to box.On.
+	// Programs configures the sandbox of those programs. The worker's private key and gossip keys
+	// are hidden from them. With TLS or a token, the sandbox defaults to box.On.
 	Programs box.Config
-	// Labels say which jobs it may run.
+	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
-	// Zone says where it is, for people and for the choice among equals.
+	// Zone is the worker's location, such as a rack, for display.
 	Zone string
-	// Version is its program's.
+	// Version is the version of the binary.
 	Version string
-	// DrainWithin is how long a drain that names no time waits for running
-	// batches; session.DefaultDrain when 0.
+	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
-	// Functions are the binary's own; none when nil.
+	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
-	// OpenStore opens a store by its address; the coordinator passes all outputs on when
-	// nil.
+	// OpenStore opens a store by its address. If it is nil, all store access goes through the
+	// coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Resolve finds the addresses of the hosts in Join; the system's resolver when
-	// nil.
+	// Resolve resolves the hosts in Join. Default: the system's resolver.
 	Resolve gossip.Resolver
-	// Logger takes a line for each transition; slog's default when nil.
+	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 
 	spareGossip string // replaces the default of Gossip if another worker has that port
 }
 
-// withDefaults fills in what was left out, but for addresses.
+// withDefaults fills in all defaults except addresses.
 func (c Config) withDefaults() Config {
 	c.Name = cmp.Or(c.Name, inventedName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
-	if c.TLS.Set() { // a token has set it by now
+	if c.TLS.Set() { // enrol has already set TLS if there is a token
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
 	}
 	if c.Logger == nil {
@@ -104,11 +102,11 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// inventedName is the host's name and a few letters, so that many workers of one
-// machine have names without anybody thinking of them.
+// inventedName returns the host name with a random suffix, so that several workers on one machine
+// get distinct names.
 func inventedName() string { return hostName() + "-" + strings.ToLower(rand.Text()[:5]) }
 
-// hostName is the first part of the host's name, which may be cut.
+// hostName returns the first label of the host name, truncated to 40 bytes.
 func hostName() string {
 	host, err := os.Hostname()
 	if err != nil {

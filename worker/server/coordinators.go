@@ -21,31 +21,30 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// Connecting.
+// Connection settings.
 const (
-	// firstPause and longestPause are how long an address that refused is left alone:
-	// short, so that a coordinator that starts again is found at once.
+	// firstPause and longestPause bound the backoff after a failed dial. They are short, so that a
+	// restarted coordinator is found quickly.
 	firstPause, longestPause = 50 * time.Millisecond, time.Second
-	// connectWithin is how long a connection may take.
+	// connectWithin is the dial timeout.
 	connectWithin = 3 * time.Second
-	// probeAfter a silence the connection is probed, and given up when the answer takes
-	// longer than probeAnswer.
+	// probeAfter is the idle time before a keepalive ping, and probeAnswer is the ping's timeout.
 	probeAfter, probeAnswer = 10 * time.Second, 5 * time.Second
-	// windowBytes is what a stream may send before the other side has read it.
+	// windowBytes is the HTTP/2 flow-control window.
 	windowBytes = 4 << 20
 )
 
-// coordinators are those that gossip knows.
+// coordinators tracks the coordinators that gossip knows.
 type coordinators struct {
 	log     *slog.Logger
 	options []grpc.DialOption
 
 	mu      sync.Mutex
 	members map[process]gossip.Member
-	term    uint64 // the latest in which one leads
+	term    uint64 // the latest term with a known leader
 }
 
-// process is what a member is known by.
+// process identifies a gossip member.
 type process struct {
 	name        string
 	incarnation uint64
@@ -65,11 +64,11 @@ func newCoordinators(creds credentials.TransportCredentials, log *slog.Logger) *
 	}}
 }
 
-// scheme is that of the only address that a worker dials.
+// scheme is the gRPC resolver scheme for the list of coordinators.
 const scheme = "millrace"
 
-// dial makes a connection to the first coordinator that answers: the one at an address, if
-// that is given, then those that gossip knows, the leader in front.
+// dial connects to the first coordinator that answers. It tries address first, if given, and then
+// the known coordinators.
 func (c *coordinators) dial(address string) (agent.Conn, error) {
 	addresses := c.known()
 	if address != "" {
@@ -87,7 +86,7 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 	return grpc.NewClient(scheme+":///coordinators", append(slices.Clone(c.options), grpc.WithResolvers(r))...)
 }
 
-// observe takes what gossip says of a member, and says whether it is a new leader.
+// observe records a gossip update, and reports whether the member is a new leader.
 func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	if m.Role != gossip.Coordinator {
 		return false
@@ -109,8 +108,8 @@ func (c *coordinators) observe(m gossip.Member) (leads bool) {
 	return leads
 }
 
-// known is where coordinators are reached: who leads in the latest term first. Gossip alone
-// is no reason not to try one that it holds for dead; it comes last.
+// known returns the coordinators' addresses, with the latest leader first. Coordinators that gossip
+// considers dead come last: gossip may be wrong.
 func (c *coordinators) known() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

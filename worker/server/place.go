@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// place says where a worker gossips that was not told, and fails when strangers would
-// reach it there. What it was told is in order (see check).
+// place fills in the default gossip address. It fails if that address would be open to other
+// machines without protection. The configuration must have passed check.
 func (c Config) place(ctx context.Context) (Config, error) {
 	told := c.Gossip != "" || c.Advertise != ""
 	if c.Gossip == "" {
@@ -47,9 +47,9 @@ func defaultPort(host string) string {
 	return gossipPort
 }
 
-// host is where a worker gossips that was not told: the address from which it
-// reaches the others. Where those shall reach it at an address that is not this
-// machine's, somebody in between passes on what comes, to whichever of its own.
+// host returns the default host to bind for gossip: the local address that reaches the fleet, or
+// the advertised address. If the advertised address belongs to another machine, such as a NAT
+// gateway, traffic may arrive on any interface, so host returns "".
 func (c Config) host(ctx context.Context) (string, error) {
 	if c.Advertise == "" {
 		return gossip.AdvertisedHost(ctx, "", ":0", c.Join)
@@ -61,14 +61,14 @@ func (c Config) host(ctx context.Context) (string, error) {
 	return "", nil
 }
 
-// warnExposed logs what is open to strangers, as it was said to be meant.
+// warnExposed logs the unprotected access that --insecure has allowed.
 func (c Config) warnExposed() {
 	if open := identity.Exposure(identity.Worker, c.TLS.Set(), c.GossipKeyFile != "", c.Gossip); open != "" {
 		c.Logger.Warn(open+", as --insecure says", "worker", c.Name)
 	}
 }
 
-// resolves says whether an address of any member to join is known.
+// resolves reports whether any host in Join resolves.
 func (c Config) resolves(ctx context.Context) bool {
 	for _, member := range c.Join {
 		if found, err := c.Resolve.Resolve(ctx, gossip.HostOf(member)); err == nil && len(found) > 0 {

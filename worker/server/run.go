@@ -11,20 +11,19 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// Stopping, and complaining.
 const (
-	// leaveWithin is how long gossip may take to hear that it left.
+	// leaveWithin is the timeout for announcing through gossip that the worker leaves.
 	leaveWithin = time.Second
-	// lonelyAfter is how often a worker says that it finds no coordinator.
+	// lonelyAfter is the interval of lookOut.
 	lonelyAfter = 10 * time.Second
 )
 
-// errLeft is the cause of what Run stops when the agent has ended.
+// errLeft is the cause of a stop without any other error.
 var errLeft = errors.New("the worker has left")
 
-// Run takes part until the worker has drained, until a coordinator has refused it for
-// good, which is the error then, or until ctx ends, which stops everything at once, and
-// whose cause is the error then. It is called once.
+// Run runs the worker, and may be called once. It returns nil after a drain, and an error if a
+// coordinator refuses the worker for good. If ctx ends, Run stops everything at once and returns
+// the context's cause.
 func (s *Server) Run(parent context.Context) error {
 	defer runtime.KeepAlive(s.config.ballast())
 	ctx, stop := context.WithCancelCause(parent)
@@ -47,25 +46,25 @@ func (s *Server) Run(parent context.Context) error {
 	err := s.agent.Run(ctx)
 	faults := []error{besidesStop(err)}
 	if errors.Is(err, context.Canceled) {
-		faults = append(faults, context.Cause(parent)) // nil when gossip ended, which says why
+		faults = append(faults, context.Cause(parent)) // nil if gossip ended; its error is added below
 	}
 	s.config.Logger.Info("worker stops", "worker", s.config.Name, "cause", cmp.Or(errors.Join(faults...), errLeft))
-	if err := s.gossip.Leave(leaveWithin); err != nil { // they will miss it
+	if err := s.gossip.Leave(leaveWithin); err != nil { // the failure detector will notice instead
 		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 	}
 	stopHelping()
 	return errors.Join(append(faults, besidesStop(<-gossiped), <-watched, s.roots.Close(), s.own.release())...)
 }
 
-// follow tells the agent of a new leader, beside gossip, which must not wait.
+// follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
 func (s *Server) follow(m gossip.Member) {
 	if s.coordinators.observe(m) {
 		go s.agent.Follow(m.Term)
 	}
 }
 
-// lookOut says now and then that there is no coordinator, and renews the worker's
-// certificate while there is one.
+// lookOut periodically warns if no coordinator is known, and otherwise renews the worker's
+// certificate when that is due.
 func (s *Server) lookOut(ctx context.Context) {
 	ticker := time.NewTicker(lonelyAfter)
 	defer ticker.Stop()
@@ -84,7 +83,7 @@ func (s *Server) lookOut(ctx context.Context) {
 	}
 }
 
-// besidesStop is what there is in an error but that somebody was told to stop.
+// besidesStop removes context.Canceled from an error, which may be a joined one.
 func besidesStop(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error

@@ -1,7 +1,6 @@
-// Package server is a worker as a process: it gossips, finds the coordinator that leads by
-// that, and runs the worker's agent over connections to it. Where it gossips, whom it
-// trusts, and when it leaves is decided here; what it runs is not. Nobody needs to reach
-// a worker, but gossip, and who looks whether it lives.
+// Package server is the worker process: it joins gossip, finds the leader through it, and runs the
+// worker's agent. It decides addresses, credentials and shutdown, but not which batches run. The
+// worker dials the coordinator; it needs inbound access only for gossip and health checks.
 package server
 
 import (
@@ -27,7 +26,7 @@ type Server struct {
 	config       Config
 	incarnation  uint64
 	keeper       *identity.Keeper // nil without TLS
-	own          *own             // nil where the certificate is not its own to renew
+	own          *own             // nil without a token
 	roots        *roots.Roots
 	network      *network.Rules
 	coordinators *coordinators
@@ -36,8 +35,8 @@ type Server struct {
 	watched      *telemetry.Server
 }
 
-// New binds the worker's port, so that its address is known. Nothing runs yet. An error
-// of the code api.Invalid names all that is wrong with the configuration.
+// New binds the worker's ports, so that its address is known before Run. An error with the code
+// api.Invalid lists all errors in the configuration.
 func New(ctx context.Context, config Config) (*Server, error) {
 	config, own, err := config.enrol()
 	config = config.withDefaults()
@@ -62,7 +61,7 @@ func New(ctx context.Context, config Config) (*Server, error) {
 	return s, nil
 }
 
-// open opens what the configuration names: data roots and certificates.
+// open opens the data roots and certificates, and parses the network rules.
 func (s *Server) open() (err error) {
 	var faults []error
 	if s.roots, err = roots.Open(s.config.DataRoots); err != nil {
@@ -86,7 +85,7 @@ func (s *Server) open() (err error) {
 	return errors.Join(faults...)
 }
 
-// secrets are the files by which it is known to others, as absolute paths.
+// secrets returns the absolute paths of the private key and the gossip keys.
 func (s *Server) secrets() []string {
 	var files []string
 	for _, file := range []string{s.config.TLS.Key, s.config.GossipKeyFile} {
@@ -97,7 +96,7 @@ func (s *Server) secrets() []string {
 	return files
 }
 
-// join makes it a member of the fleet.
+// join starts gossip. If that fails on the default port, it tries a free one.
 func (s *Server) join(ctx context.Context) (err error) {
 	c := &s.config
 	s.gossip, err = gossip.Start(ctx, gossip.Config{
@@ -112,7 +111,7 @@ func (s *Server) join(ctx context.Context) (err error) {
 	return err
 }
 
-// hire makes the agent, with the ways to its coordinator, and for others to watch it.
+// hire creates the agent, its coordinator dialer and the telemetry server.
 func (s *Server) hire() (err error) {
 	c := &s.config
 	if s.watched, err = telemetry.Listen(c.Watch, s.keeper, c.Logger); err != nil {
@@ -130,7 +129,7 @@ func (s *Server) hire() (err error) {
 	return err
 }
 
-// release gives back what New had taken when it failed.
+// release frees the resources of a failed New.
 func (s *Server) release() error {
 	err := errors.Join(s.roots.Close(), s.own.release())
 	if s.watched != nil {
@@ -142,7 +141,7 @@ func (s *Server) release() error {
 	return err
 }
 
-// credentials are how it shows itself to coordinators, and knows them.
+// credentials returns the transport credentials for connections to coordinators.
 func (s *Server) credentials() credentials.TransportCredentials {
 	if s.keeper == nil {
 		return insecure.NewCredentials()
@@ -153,12 +152,12 @@ func (s *Server) credentials() credentials.TransportCredentials {
 // Name is the worker's name.
 func (s *Server) Name() string { return s.config.Name }
 
-// GossipAddr is where it gossips, as it tells others: HOST:PORT.
+// GossipAddr is the advertised gossip address, as HOST:PORT.
 func (s *Server) GossipAddr() string { return s.gossip.Addr() }
 
-// Watched is where others watch it.
+// Watched returns the telemetry server.
 func (s *Server) Watched() *telemetry.Server { return s.watched }
 
-// Drain asks the worker to leave: running batches may finish within the time given (the
-// configured one when 0), waiting ones go back. Run returns then.
+// Drain stops the worker gracefully, and Run then returns. Waiting batches go back to the
+// coordinator. Running ones get the grace period within; 0 means Config.DrainWithin.
 func (s *Server) Drain(within time.Duration) { s.agent.Drain(within) }

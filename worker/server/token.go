@@ -14,14 +14,13 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 )
 
-// ownPrefix begins the names of folders with a worker's own certificate, which end
-// with the worker's.
+// ownPrefix and the worker's name form the name of its certificate folder.
 const ownPrefix = "worker-"
 
-// own is the certificate of a worker that came by token.
+// own is the certificate that a worker obtains with a token.
 type own struct {
 	*identity.Own
-	lock *os.File // held as long as the worker lives: two of one name would be one
+	lock *os.File // held while the worker runs, so that two workers never share an identity
 }
 
 // release lets another worker of the same name start.
@@ -32,8 +31,8 @@ func (o *own) release() error {
 	return o.lock.Close()
 }
 
-// enrol has a worker with a token use a certificate of its own, and the name that it
-// had with that before.
+// enrol configures a worker that has a token to use its own certificate. After a restart, the
+// worker reuses the certificate and its name.
 func (c Config) enrol() (Config, *own, error) {
 	if c.Token == "" {
 		return c, nil, nil
@@ -62,7 +61,7 @@ func (c Config) enrol() (Config, *own, error) {
 	c.Name = strings.TrimPrefix(filepath.Base(dir), ownPrefix)
 	cert, err := identity.OpenOwn(dir, token)
 	if err != nil {
-		_, _ = os.Remove(lock.Name()), os.Remove(dir) // which stays if there is more in it
+		_, _ = os.Remove(lock.Name()), os.Remove(dir) // a folder with other files stays
 		return c, nil, errors.Join(fmt.Errorf("--token: %w", err), lock.Close())
 	}
 	c.TLS = cert.Files()
@@ -72,8 +71,8 @@ func (c Config) enrol() (Config, *own, error) {
 	return c, &own{cert, lock}, nil
 }
 
-// home finds the folder of the worker's certificate, and locks it: that of its name,
-// or else the first of this host that no other worker uses.
+// home finds and locks the worker's certificate folder. A worker without a name takes the first
+// unlocked folder of this host, or a new one.
 func (c Config) home(state string) (dir string, lock *os.File, err error) {
 	if c.Name != "" {
 		if err := c.checkName(); err != nil {
@@ -97,7 +96,7 @@ func (c Config) home(state string) (dir string, lock *os.File, err error) {
 	return "", nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
 }
 
-// lockFolder makes a folder if need be, and locks it until the file is closed.
+// lockFolder creates a folder if necessary, and locks it until the returned file is closed.
 func lockFolder(dir string) (*os.File, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
@@ -112,7 +111,7 @@ func lockFolder(dir string) (*os.File, error) {
 	return f, nil
 }
 
-// dial makes a connection to a coordinator, with a certificate that is good.
+// dial connects to a coordinator, after renewing the certificate if that is due.
 func (s *Server) dial(address string) (agent.Conn, error) {
 	if err := s.refresh(context.Background()); err != nil {
 		return nil, err

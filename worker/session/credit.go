@@ -2,28 +2,26 @@ package session
 
 import "time"
 
-// credit is what the coordinator may still spend, and how much that should be.
+// credit is the worker's flow control: how many leases the coordinator may still grant.
 //
-// No slot should idle for a round trip, so some leases wait here; but what waits here
-// can't run elsewhere. So only leases wait that take less than twentyTrips: longer
-// ones lose little by the way. And so many wait as end during two round trips: the
-// number doubles with each one while slots starve, and shrinks while they don't, down to
-// one for each.
+// The worker prefetches leases, so that no slot idles for a round trip. A prefetched lease can't
+// run elsewhere, so only leases shorter than twentyTrips round trips are prefetched; longer ones
+// lose little to latency. The target depth is the number of leases that end in two round trips. It
+// can double with each measurement while slots starve. Otherwise it decays to one lease per slot.
 //
-// The acknowledgement of an outcome waits for the log to be written, and says nothing
-// of the way. A heartbeat is answered at once, behind the same messages as grants: it
-// measures how long a round trip takes, and how many leases end meanwhile. Where short
-// leases run, one is always under way.
+// Heartbeats measure the round trip, and how many leases end during it: they are answered at once,
+// on the same path as grants. Acknowledgements are unsuitable, because they wait for the log. While
+// short leases run, one heartbeat is always in flight.
 type credit struct {
-	unspent int           // granted to the coordinator
-	depth   int           // leases that should wait; 0 before the first measure
-	trip    time.Duration // a round trip
+	unspent int           // leases that the coordinator may still grant
+	depth   int           // leases to prefetch; 0 before the first measurement
+	trip    time.Duration // the round-trip time
 	count   uint64        // leases that have ended
-	short   bool          // one of them since the last heartbeat was short enough to have waited
-	starved bool          // a slot had nothing to do since the last measure
+	short   bool          // a lease short enough to prefetch has ended since the last heartbeat
+	starved bool          // a slot was idle since the last measurement
 }
 
-// twentyTrips is how many round trips a lease that waits may take.
+// twentyTrips is the longest duration of a prefetched lease, in round trips.
 const twentyTrips = 20
 
 func (c *credit) ahead() time.Duration { return twentyTrips * c.trip }
@@ -33,8 +31,8 @@ func (c *credit) ended(took time.Duration) {
 	c.short = c.short || took <= c.ahead()
 }
 
-// measure takes a round trip, and how many leases have ended during it. A moment of
-// silence is no reason to hoard leases, nor a lull to start over.
+// measure updates the depth from one round trip and the leases that ended during it. Both estimates
+// are damped, so that one stall doesn't hoard leases and one lull doesn't reset the depth.
 func (c *credit) measure(trip time.Duration, ended uint64, slots int) {
 	trip = max(trip, time.Microsecond)
 	if c.trip > 0 {
@@ -48,7 +46,7 @@ func (c *credit) measure(trip time.Duration, ended uint64, slots int) {
 	c.depth, c.starved = min(max(wanted, slots), maxAhead), false
 }
 
-// topUp grants what is wanted and not yet promised.
+// topUp sends enough credit to fill the slots and the prefetch depth.
 func (m *Machine) topUp() {
 	if m.drain.on || m.link.phase != attached && m.message.Attach == nil || m.leases.full() {
 		return

@@ -2,16 +2,16 @@ package session
 
 import "time"
 
-// drain is how the worker leaves.
+// drain is the state of a graceful shutdown.
 type drain struct {
 	on       bool
-	killed   bool   // what still ran at the deadline has been killed
-	deadline Time   // when that is
-	beat     uint64 // the heartbeat whose answer shows that no grant is on its way
+	killed   bool   // the leases that still ran at the deadline were killed
+	deadline Time   // the end of the grace period
+	beat     uint64 // the heartbeat whose answer proves that no grant is in flight
 }
 
-// startDrain gives back what waits and lets what runs finish. Asked again, it can only
-// become shorter.
+// startDrain returns the waiting leases and lets the running ones finish. A second call can only
+// shorten the grace period.
 func (m *Machine) startDrain(within time.Duration) {
 	if within == 0 {
 		within = m.config.Drain
@@ -34,8 +34,8 @@ func (m *Machine) startDrain(within time.Duration) {
 	}
 }
 
-// leaveAfterBeat has a heartbeat sent with the news of the drain. Leases that were
-// granted before the coordinator heard it arrive before the answer.
+// leaveAfterBeat schedules a heartbeat along with the drain notice. Leases that the coordinator
+// granted before it saw the notice arrive before the heartbeat's answer.
 func (m *Machine) leaveAfterBeat() {
 	m.link.nextBeat = m.now
 	m.drain.beat = m.link.sequence + 1
@@ -53,9 +53,9 @@ func (m *Machine) expireDrain() {
 	}
 }
 
-// hasDrained says whether the worker can leave: nothing is held any more, everything
-// has been acknowledged, and the coordinator, if there is one, knows of the drain. Or
-// that takes too long.
+// hasDrained reports whether the worker can exit: all outcomes are acknowledged, and the
+// coordinator, if connected, has seen the drain. LeaveAfter past the deadline, the worker exits
+// regardless.
 func (m *Machine) hasDrained() bool {
 	d, l := &m.drain, &m.link
 	known := l.phase < attaching || l.phase == attached && l.answered >= d.beat

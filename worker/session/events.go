@@ -2,64 +2,60 @@ package session
 
 import "time"
 
-// Event is something that happened: Step takes the types below, by value.
+// Event is an input of Step: one of the types below, by value.
 type Event interface{ event() }
 
-// Opened says that the link which Connect asked for stands; nothing has been sent on
-// it.
+// Opened reports that the link requested by Connect is open. Nothing has been sent on it yet.
 type Opened struct{ Session Number }
 
-// Broken says that a link could not be made, or broke.
+// Broken reports that a link failed to open, or broke.
 type Broken struct {
 	Session Number
 	Why     Break
 }
 
-// Break is why a link broke, and with it what is done next.
+// Break is the reason why a link broke. It decides whether and when the worker reconnects.
 type Break uint8
 
 const (
-	// Lost is a link that may be made anew after a pause.
+	// Lost is a transient failure. The worker reconnects after a backoff.
 	Lost Break = iota
-	// Elsewhere is one whose coordinator has named another that leads: that one is
-	// asked at once.
+	// Elsewhere is a redirect to the leader. The worker reconnects at once.
 	Elsewhere
-	// Refused is one whose coordinator does not want the worker, but may once another
-	// one of the same name is gone, for instance.
+	// Refused is a refusal that may pass, for example when another worker with the same name exits.
 	Refused
-	// RefusedForGood is one whose coordinator never will.
+	// RefusedForGood is a permanent refusal.
 	RefusedForGood
 )
 
-// Led says that a coordinator is known to lead in a term. Where that is later than the
-// last session's, it is asked at once.
+// Led reports that a term has a leader. If the term is later than the last session's, the worker
+// reconnects at once.
 type Led struct{ Term uint64 }
 
-// Received says that the coordinator said something.
+// Received carries a message from the coordinator.
 type Received struct {
 	Session  Number
 	Response Response
 }
 
-// Finished says that a lease which Start began has ended, killed ones included. Every
-// Start is followed by exactly one.
+// Finished reports that a started lease has ended or was killed. Exactly one follows each Start.
 type Finished struct {
 	Fence Fence
-	// Result is what to report; it is not nil. That of a killed lease says so, unless
-	// it was done before.
+	// Result is the report for the coordinator; never nil. For a killed lease it reports the kill,
+	// unless the lease finished first.
 	Result any
-	// Bytes is what Result takes in memory.
+	// Bytes is the size of Result in memory.
 	Bytes int64
 }
 
-// DrainAsked says that the worker shall leave, by a signal for instance.
+// DrainAsked reports a local request to drain, such as a signal.
 type DrainAsked struct {
-	// Within is how long running leases may still take; the configured time when 0. A
-	// later event may shorten it.
+	// Within is the grace period for running leases; 0 means Config.Drain. A later event may
+	// shorten it.
 	Within time.Duration
 }
 
-// Ticked says that time has passed: the first step, and each WakeAt's answer.
+// Ticked reports that time has passed. It is the first event, and the answer to each WakeAt.
 type Ticked struct{}
 
 func (Opened) event()     {}
@@ -70,56 +66,52 @@ func (Finished) event()   {}
 func (DrainAsked) event() {}
 func (Ticked) event()     {}
 
-// Effect is something to be done by the shell, in the order given: one of the types
-// below, by value.
+// Effect is an order for the shell: one of the types below, by value. The shell executes effects in
+// order.
 type Effect interface{ effect() }
 
-// Connect asks for a new link, and ends any earlier one: nothing of that is heard any
-// more, and what has not yet been written to it is forgotten. It is answered by Opened
-// or Broken with its number.
+// Connect opens a new link. It closes any earlier link, and drops that link's unsent and unread
+// messages. The shell answers with Opened or Broken for the same number.
 type Connect struct{ Session Number }
 
-// Send asks to send a message. What waits while another is being written should go
-// out as one (Message.Merge).
+// Send sends a message. The shell should merge messages that queue up during a write
+// (Message.Merge).
 type Send struct {
 	Session Number
 	Message Message
 }
 
-// SendHeartbeat asks to send a heartbeat. It must not wait behind any Send.
+// SendHeartbeat sends a heartbeat. It must not queue behind any Send.
 type SendHeartbeat struct {
 	Session  Number
 	Sequence uint64
-	// Progress says that the progress of what runs goes with it.
+	// Progress asks to include the progress of the running leases.
 	Progress bool
 }
 
-// Start asks to begin a lease. It is answered by Finished.
+// Start runs a lease. The shell answers with Finished.
 type Start struct{ Lease Lease }
 
-// Kill asks to end a running lease with all its processes. It is answered by
-// Finished, like an end of its own. It may name a lease that has just ended, whose
-// Finished is on its way: then there is nothing to do.
+// Kill ends a running lease and all its processes. The shell answers with the usual Finished. If
+// that Finished is already in flight, Kill does nothing.
 type Kill struct {
 	Fence Fence
-	// Leaving says that a drain's time is over: the lease is given back. Otherwise the
-	// coordinator wants it no more.
+	// Leaving means that the drain's grace period is over, and the lease is returned. Otherwise the
+	// coordinator has revoked it.
 	Leaving bool
 }
 
-// Discard asks to delete the output of an outcome, if it has any: the coordinator has
-// refused it.
+// Discard deletes the output, if any, of an outcome that the coordinator refused.
 type Discard struct{ Outcome Outcome }
 
-// Leave says that the drain is over: close the link and end.
+// Leave closes the link and ends the worker, after a drain.
 type Leave struct{}
 
-// GiveUp says that the coordinator does not want the worker: close the link, stop what
-// runs, and end.
+// GiveUp closes the link, stops the running leases and ends the worker, because the coordinator
+// refuses it.
 type GiveUp struct{}
 
-// WakeAt says when to call Step with Ticked if nothing else has happened. It replaces
-// the WakeAt before.
+// WakeAt sets the timer for the next Ticked. It replaces the previous WakeAt.
 type WakeAt struct{ At Time }
 
 func (Connect) effect()       {}

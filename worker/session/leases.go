@@ -6,54 +6,53 @@ import (
 	"slices"
 )
 
-// leases is all that is held: what waits, what runs, and what came of the rest until a
-// coordinator has acknowledged it.
+// leases holds the waiting leases, the running leases and the unacknowledged outcomes.
 type leases struct {
 	held     map[Fence]*entry
-	waiting  []*entry // in the order of their grants
+	waiting  []*entry // in grant order
 	running  int
-	taken    int   // slots of what runs
-	finished int   // outcomes that nobody has acknowledged
-	kept     int64 // bytes that these take
+	taken    int   // slots in use
+	finished int   // unacknowledged outcomes
+	kept     int64 // their size in bytes
 }
 
-// entry is a lease that is held, or its outcome.
+// entry is a held lease, and later its outcome.
 type entry struct {
 	lease   Lease
 	phase   phase
 	killed  bool
-	began   Time    // when it was started
-	outcome Outcome // once it is finished
+	began   Time    // the start time
+	outcome Outcome // set in phase finished
 }
 
-// phase is where a lease is in its life on the worker.
+// phase is the state of a lease on the worker.
 type phase uint8
 
 const (
 	waiting  phase = iota // for a slot
-	running               // killed or not
-	finished              // with an outcome that nobody has acknowledged
+	running               // also after a Kill, until Finished
+	finished              // the outcome is unacknowledged
 )
 
-// outcomeBytes is what an outcome takes beside its result.
+// outcomeBytes is the memory overhead of an outcome, excluding its result.
 const outcomeBytes = 256
 
 func (e *entry) bytes() int64 { return e.outcome.Bytes + outcomeBytes }
 
-// all returns everything in the order of the grants.
+// all returns all entries in grant order.
 func (l *leases) all() []*entry {
 	return slices.SortedFunc(maps.Values(l.held), func(a, b *entry) int { return a.lease.Fence.compare(b.lease.Fence) })
 }
 
-// full says whether outcomes have piled up since nobody acknowledges them: then nothing
-// new is begun, since each takes memory.
+// full reports whether unacknowledged outcomes have reached their memory limit. The worker then
+// applies backpressure: it starts no lease and sends no credit.
 func (l *leases) full() bool { return l.kept >= maxKept }
 
-// granted takes a new lease. One that comes during a drain goes back at once.
+// granted queues a new lease. During a drain, it returns the lease at once.
 func (m *Machine) granted(lease Lease) {
 	m.credit.unspent--
 	if m.leases.held[lease.Fence] != nil {
-		return // said twice: it is held already
+		return // a duplicate grant
 	}
 	lease.Slots = min(max(lease.Slots, 1), m.config.Slots)
 	e := &entry{lease: lease}
@@ -64,8 +63,8 @@ func (m *Machine) granted(lease Lease) {
 	}
 }
 
-// startWaiting fills free slots in the order of the grants: nothing overtakes a lease
-// that needs more of them than are free.
+// startWaiting fills free slots in grant order. A lease that needs more slots than are free blocks
+// the leases behind it.
 func (m *Machine) startWaiting() {
 	l := &m.leases
 	for len(l.waiting) > 0 && l.taken+l.waiting[0].lease.Slots <= m.config.Slots && !l.full() {
@@ -80,7 +79,7 @@ func (m *Machine) startWaiting() {
 	m.credit.starved = m.credit.starved || l.taken < m.config.Slots
 }
 
-// finished takes the end of a running lease.
+// finished frees the slots of a lease that has ended, and reports its outcome.
 func (m *Machine) finished(f Finished) {
 	e := m.leases.held[f.Fence]
 	if e == nil || e.phase != running {
@@ -98,8 +97,8 @@ func (m *Machine) giveBack(e *entry) {
 	m.report(e, nil, 0)
 }
 
-// report keeps an outcome until it is acknowledged, and sends it if the link allows;
-// otherwise the next attach does.
+// report keeps an outcome until it is acknowledged. The outcome is sent now if the worker is
+// attached, and otherwise after the next attach.
 func (m *Machine) report(e *entry, result any, bytes int64) {
 	e.phase, e.outcome = finished, Outcome{e.lease, result, bytes}
 	m.leases.finished++
@@ -111,8 +110,7 @@ func (m *Machine) report(e *entry, result any, bytes int64) {
 
 func (m *Machine) tell(e *entry) { m.message.Outcomes = append(m.message.Outcomes, e.outcome) }
 
-// acknowledged forgets an outcome. One that was refused has an output that nobody
-// needs.
+// acknowledged forgets an outcome, and discards its output if it was refused.
 func (m *Machine) acknowledged(a Ack) {
 	e := m.leases.held[a.Fence]
 	if e == nil || e.phase != finished {
@@ -126,7 +124,7 @@ func (m *Machine) acknowledged(a Ack) {
 	}
 }
 
-// revoked ends a lease. An outcome that has crossed the revocation stands.
+// revoked ends a lease. If the lease has already finished, its outcome is kept.
 func (m *Machine) revoked(r Revoke) {
 	e := m.leases.held[r.Fence]
 	switch {

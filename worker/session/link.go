@@ -2,47 +2,47 @@ package session
 
 import "time"
 
-// linkPhase is how far a link is; later ones have higher numbers.
+// linkPhase is the state of a link. Later phases have higher numbers.
 type linkPhase uint8
 
 const (
-	apart      linkPhase = iota // waits for the time of the next try
+	apart      linkPhase = iota // waits for the backoff to end
 	connecting                  // waits for Opened
 	attaching                   // waits for the answer to the attach
-	attached                    // may report
+	attached                    // may send outcomes
 )
 
-// link is the way to the coordinator, and how long leases last.
+// link is the state of the connection to the coordinator, and of lease renewal.
 type link struct {
 	phase        linkPhase
 	number       Number
-	next         Time // when to try again, or to give up a link that is not attached
-	tries        int  // links that failed since one worked
-	hurried      bool // the last one was made at once, since a coordinator had named another
-	refusedSince Time // when it was first refused since it was last attached; 0 for never
-	unwanted     bool // the coordinator does not want the worker
+	next         Time // the end of the backoff, or the deadline for attaching
+	tries        int  // consecutive failed links
+	hurried      bool // the last link followed a redirect, without backoff
+	refusedSince Time // the first refusal since the worker was last attached; 0 if none
+	unwanted     bool // the refusal is final
 
-	term      uint64        // of the coordinator that was attached to last
-	lease     time.Duration // 0 until first attached
-	renewed   Time          // when what renewed the leases last was sent
-	heard     Time          // when the coordinator last said something
+	term      uint64        // the term of the last attached session
+	lease     time.Duration // the lease duration; 0 until first attached
+	renewed   Time          // when the last answered heartbeat or attach was sent
+	heard     Time          // when the last message arrived
 	heartbeat time.Duration
 	nextBeat  Time
 	sequence  uint64 // of the last heartbeat
-	answered  uint64 // of the last that was answered
-	beats     []beat // not answered, in order; the attach is the first
+	answered  uint64 // of the last answered heartbeat
+	beats     []beat // unanswered, in order; the attach counts as the first
 }
 
-// beat is a heartbeat on its way.
+// beat is a heartbeat in flight.
 type beat struct {
 	sequence uint64
 	sent     Time
-	ended    uint64 // leases that had ended by then
+	ended    uint64 // credit.count when it was sent
 }
 
-// silentAt is when the link is given up, since nothing was heard for too long, or since
-// the coordinator has not answered what it should have, whatever else it says. That is
-// well before the leases end, so that a new link can still confirm them.
+// silentAt is the time at which the link is dropped, because the coordinator is silent or leaves
+// heartbeats unanswered. It is well before the leases expire, so that a new link can still confirm
+// them.
 func (l *link) silentAt() Time {
 	patience := l.lease * 3 / 4
 	return min(l.heard.Add(min(missedHeartbeats*l.heartbeat, patience)), l.renewed.Add(patience))
@@ -61,8 +61,8 @@ func (m *Machine) expireLink() {
 	}
 }
 
-// lost gives up the link; the next try comes after a wait that doubles, fully jittered
-// so that workers which lost their coordinator together do not come back together.
+// lost drops the link and schedules a reconnect. The exponential backoff has full jitter, so that
+// workers that lose their coordinator together don't reconnect together.
 func (m *Machine) lost() {
 	l := &m.link
 	l.phase, l.beats = apart, l.beats[:0]
@@ -81,9 +81,9 @@ func scramble(x uint64) uint64 {
 	return x ^ x>>31
 }
 
-// broken gives up the link for a reason. Where another coordinator was named it is
-// asked at once, unless two name each other. The worker is given up when it is refused
-// for good, or for longer than another one of its name could still hold leases.
+// broken drops the link. A redirect is followed at once, but not twice in a row, because two
+// coordinators may name each other. The worker gives up if the refusal is permanent, or lasts
+// longer than the leases of another worker with its name could.
 func (m *Machine) broken(e Broken) {
 	l := &m.link
 	if e.Session != l.number || l.phase == apart {
@@ -103,7 +103,7 @@ func (m *Machine) broken(e Broken) {
 	}
 }
 
-// led leaves a coordinator that has been deposed, and may be too still to say so.
+// led leaves a deposed coordinator, which may be too unresponsive to send a redirect.
 func (m *Machine) led(term uint64) {
 	if l := &m.link; term > l.term && (l.phase == apart || l.phase == attached) {
 		m.lost()
@@ -119,7 +119,7 @@ func (m *Machine) connect() {
 	m.do(Connect{l.number})
 }
 
-// opened sends the inventory.
+// opened sends the attach, with the inventory of held leases.
 func (m *Machine) opened(n Number) {
 	l := &m.link
 	if n != l.number || l.phase != connecting {
@@ -161,8 +161,8 @@ func (m *Machine) received(e Received) {
 	}
 }
 
-// confirmed begins a session: what the coordinator keeps goes on, and the rest ends.
-// What has finished is reported in any case: it may count.
+// confirmed begins a session. The leases that the coordinator keeps continue, and the others end.
+// All outcomes are sent, because the coordinator may still accept them.
 func (m *Machine) confirmed(a *Attached) {
 	l := &m.link
 	l.phase, l.term, l.refusedSince, l.hurried = attached, a.Term, 0, false
@@ -184,8 +184,8 @@ func (m *Machine) confirmed(a *Attached) {
 	}
 }
 
-// beat sends a heartbeat when one is due, and to measure the way while short leases
-// run.
+// beat sends a heartbeat when one is due. While short leases run, it sends extra ones to measure
+// the round trip.
 func (m *Machine) beat() {
 	l, c := &m.link, &m.credit
 	due := m.now >= l.nextBeat
@@ -201,8 +201,8 @@ func (m *Machine) beat() {
 	m.do(SendHeartbeat{l.number, l.sequence, due})
 }
 
-// beatAnswered renews all leases, from when the heartbeat was sent: the coordinator
-// heard it later, so its own deadline is later, too.
+// beatAnswered renews all leases, counting from when the heartbeat was sent. The coordinator counts
+// from its arrival, so the worker's deadline always comes first.
 func (m *Machine) beatAnswered(sequence uint64) {
 	l := &m.link
 	n := 0
@@ -217,8 +217,8 @@ func (m *Machine) beatAnswered(sequence uint64) {
 	l.beats = append(l.beats[:0], l.beats[n:]...)
 }
 
-// nextOfLink is the next deadline that expireLink or beat acts upon; any other would
-// have the shell wake the machine for nothing, again and again.
+// nextOfLink is the next deadline of expireLink or beat. A deadline that neither acts on would make
+// the shell wake the machine in a busy loop.
 func (m *Machine) nextOfLink() Time {
 	if l := &m.link; l.phase == attached {
 		return min(l.silentAt(), l.nextBeat)

@@ -11,15 +11,14 @@ type Machine struct {
 	link   link
 	drain  drain
 
-	message   Message // what this step says to the coordinator
+	message   Message // this step's message to the coordinator
 	effects   []Effect
 	announced Time // the last WakeAt
-	woken     bool // whether there was one
+	woken     bool // that WakeAt is still pending
 	left      bool
 }
 
-// New makes a machine. It panics when the configuration is not valid (see
-// Config.Check).
+// New returns a machine. It panics if Config.Check fails.
 func New(config Config) *Machine {
 	if err := config.Check(); err != nil {
 		panic("session: " + err.Error())
@@ -32,17 +31,16 @@ func New(config Config) *Machine {
 	return m
 }
 
-// Step takes an event that happened at a time, with a random seed that may decide what
-// is left to chance, and returns what is to be done. Time never runs backwards: an
-// earlier one counts as the latest known. The effects may be kept; later steps do not
-// touch them.
+// Step handles an event at a time and returns the effects. The seed supplies all randomness. Time
+// never runs backwards: an earlier time is treated as the latest one seen. The caller may keep the
+// effects; later steps don't modify them.
 func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	if m.left {
 		return nil
 	}
 	m.now, m.seed = max(m.now, at), seed
 	m.message, m.effects = Message{}, nil
-	m.expireLink() // a lease past its deadline is never live, whatever the event
+	m.expireLink() // first, so that no event sees an expired lease as live
 	m.expireDrain()
 	m.take(e)
 	m.startWaiting()
@@ -82,14 +80,14 @@ func (m *Machine) take(e Event) {
 	case DrainAsked:
 		m.startDrain(e.Within)
 	case Ticked:
-		m.woken = false // if it came early, it is asked for once more
+		m.woken = false // if the tick came early, announce repeats the WakeAt
 	}
 }
 
 // Session is the number of the latest link.
 func (m *Machine) Session() Number { return m.link.number }
 
-// Attached tells whether a coordinator has answered the latest attach.
+// Attached reports whether a coordinator has answered the latest attach.
 func (m *Machine) Attached() bool { return m.link.phase == attached }
 
 // Running is how many leases run.
@@ -98,7 +96,7 @@ func (m *Machine) Running() int { return m.leases.running }
 // Waiting is how many leases wait for a slot.
 func (m *Machine) Waiting() int { return len(m.leases.waiting) }
 
-// Unacknowledged is how many outcomes nobody has answered.
+// Unacknowledged is how many outcomes wait for an acknowledgement.
 func (m *Machine) Unacknowledged() int { return m.leases.finished }
 
 // Unspent is how many leases the coordinator may still grant.
@@ -111,10 +109,10 @@ func (m *Machine) do(e Effect) {
 	m.effects = append(m.effects, e)
 }
 
-// fewEffects is how many most steps have at most.
+// fewEffects is enough capacity for most steps.
 const fewEffects = 3
 
-// flush sends what this step has to say, as one message.
+// flush sends this step's message, unless it is empty.
 func (m *Machine) flush() {
 	said := &m.message
 	if said.Attach != nil || said.Credit > 0 || len(said.Outcomes) > 0 || said.Drain {
@@ -122,7 +120,7 @@ func (m *Machine) flush() {
 	}
 }
 
-// announce says when the next deadline is, if that has changed.
+// announce emits a WakeAt if the next deadline has changed.
 func (m *Machine) announce() {
 	next := min(m.nextOfLink(), m.nextOfDrain())
 	if next == never || m.woken && next == m.announced {
@@ -132,5 +130,5 @@ func (m *Machine) announce() {
 	m.do(WakeAt{next})
 }
 
-// never is a deadline that nobody waits for.
+// never means no deadline.
 const never = Time(1<<63 - 1)

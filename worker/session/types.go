@@ -22,17 +22,17 @@ func (t Time) Sub(u Time) time.Duration { return time.Duration(t - u) }
 // Number numbers a worker's sessions; each attach has a higher one.
 type Number uint64
 
-// Fence names a lease, unique over all logs and terms.
+// Fence identifies a lease uniquely across all logs and terms.
 type Fence struct {
-	// Log is the name of the log of the coordinator that granted it.
+	// Log is the ID of the granting coordinator's log.
 	Log uint64
-	// Term is the leader's.
+	// Term is the leader's term.
 	Term uint64
-	// Lease is its number in the term.
+	// Lease is the lease's number in the term.
 	Lease uint64
 }
 
-// compare has the leases of one log in the order of their grants.
+// compare sorts the leases of one log in grant order.
 func (f Fence) compare(g Fence) int {
 	return cmp.Or(cmp.Compare(f.Log, g.Log), cmp.Compare(f.Term, g.Term), cmp.Compare(f.Lease, g.Lease))
 }
@@ -40,54 +40,52 @@ func (f Fence) compare(g Fence) int {
 // Lease is the right to run one attempt of one batch.
 type Lease struct {
 	Fence Fence
-	// Slots is how many it takes; at least 1, and at most all.
+	// Slots is the number of slots that the lease uses, from 1 to Config.Slots.
 	Slots int
-	// Work is what is to be done, for the shell alone.
+	// Work describes the batch. Only the shell reads it.
 	Work any
 }
 
-// Outcome is what became of a lease.
+// Outcome is the report of a lease that has ended.
 type Outcome struct {
 	Lease Lease
-	// Result is what Finished said, for the shell alone; nil for a lease that is given
-	// back without having started.
+	// Result comes from Finished, and only the shell reads it. It is nil for a lease that is
+	// returned before it started.
 	Result any
-	// Bytes is what Result takes in memory.
+	// Bytes is the size of Result in memory.
 	Bytes int64
 }
 
 // Held is a lease in the inventory.
 type Held struct {
 	Lease Lease
-	// Started tells a lease that runs, or whose outcome follows, from one that waits for
-	// a slot.
+	// Started is true for a running or finished lease, and false for one that waits for a slot.
 	Started bool
 }
 
-// Attach is the inventory that begins a session. Outcomes that nobody has acknowledged
-// are told once it is answered.
+// Attach begins a session with the inventory of held leases. Unacknowledged outcomes are sent after
+// its answer.
 type Attach struct {
 	Session Number
 	Leases  []Held
 }
 
-// Message is what goes to the coordinator. Its parts are independent.
+// Message is a message to the coordinator. Its fields are independent.
 type Message struct {
 	// Attach is set in the first message of a session, and only there.
 	Attach *Attach
-	// Credit is how many leases more the coordinator may grant.
+	// Credit is the number of additional leases that the coordinator may grant.
 	Credit int
-	// Ahead, with Credit, is how short a lease must be to wait for a slot here; none
-	// may when it is 0.
+	// Ahead, set with Credit, is the longest expected duration of a prefetched lease. With 0, no
+	// lease is prefetched.
 	Ahead time.Duration
-	// Outcomes are new ones.
+	// Outcomes are the outcomes not yet sent in this session.
 	Outcomes []Outcome
-	// Drain says that the worker leaves.
+	// Drain announces that the worker is draining.
 	Drain bool
 }
 
-// Merge adds what a later message of the same session says, so that what gathers
-// while one is being written goes out together.
+// Merge adds a later message of the same session, so that queued messages go out as one.
 func (m *Message) Merge(next Message) {
 	if next.Attach != nil {
 		m.Attach = next.Attach
@@ -101,20 +99,21 @@ func (m *Message) Merge(next Message) {
 
 // Attached answers an attach.
 type Attached struct {
-	// Term is the leader's.
+	// Term is the leader's term.
 	Term uint64
-	// Lease is how long a lease lasts from the sending of what won or renewed it.
+	// Lease is the lease duration, counted from when the worker sent the message that won or
+	// renewed the lease.
 	Lease time.Duration
-	// Heartbeat is how often to send one.
+	// Heartbeat is the heartbeat interval.
 	Heartbeat time.Duration
-	// Keep are the leases of the inventory that go on; all others must stop.
+	// Keep lists the leases of the inventory that continue. All others must stop.
 	Keep []Fence
 }
 
 // Ack answers an outcome.
 type Ack struct {
 	Fence Fence
-	// Refused says that the outcome changed nothing.
+	// Refused means that the coordinator ignored the outcome.
 	Refused bool
 }
 
@@ -125,17 +124,15 @@ type Revoke struct {
 	IfWaiting bool
 }
 
-// Response is what the coordinator says. Its parts are independent, and are acted
-// upon in the order of the fields.
+// Response is a message from the coordinator. Its fields are independent, and are handled in order.
 type Response struct {
 	Attached *Attached
 	Grants   []Lease
 	Acks     []Ack
 	Revokes  []Revoke
-	// Heartbeat is the sequence of the last heartbeat that it heard; 0 for none.
+	// Heartbeat is the sequence number of the last heartbeat received; 0 for none.
 	Heartbeat uint64
 	Drain     bool
-	// DrainWithin is, with Drain, how long running leases may still take; the worker's
-	// own time when 0.
+	// DrainWithin, set with Drain, is the grace period for running leases; 0 means Config.Drain.
 	DrainWithin time.Duration
 }

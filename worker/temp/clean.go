@@ -10,18 +10,17 @@ import (
 	"syscall"
 )
 
-// lockName is the file in every folder that its worker holds locked. It is made
-// first and removed last.
+// lockName is the file that a worker keeps locked in its folder. It is created first and removed
+// last.
 const lockName = "lock"
 
-// lock says that a folder is in use: to other workers by a file in it, to programs
-// that clean up temporary folders by the folder itself.
+// lock marks a folder as in use. Other workers check the lock file, and the system's cleanup tools
+// check the lock on the folder itself.
 type lock struct{ file, folder *os.File }
 
 func (l lock) release() error { return errors.Join(l.file.Close(), l.folder.Close()) }
 
-// takeLock locks a folder. Some file systems have no locks on folders, which is
-// no harm.
+// takeLock locks a folder. On file systems that can't lock folders, the lock file is enough.
 func takeLock(dir string) (l lock, err error) {
 	if l.file, err = os.OpenFile(filepath.Join(dir, lockName), os.O_CREATE|os.O_RDWR, 0o600); err != nil {
 		return l, err
@@ -42,12 +41,12 @@ func tryLock(f *os.File) error {
 	return syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
 }
 
-// cleaner removes the folders of workers that are gone: those with a lock that
-// nobody holds. They can be large, so it is done beside everything else.
+// cleaner removes the folders of dead workers, which it recognizes by their free lock. It runs in
+// the background, because the folders can be large.
 type cleaner struct {
 	quit    chan struct{}
 	done    chan struct{}
-	removed bool // something was; to be read once done is closed
+	removed bool // a dead worker's folder was found; read only after done is closed
 }
 
 func startCleaner(parent string) *cleaner {
@@ -64,8 +63,8 @@ func startCleaner(parent string) *cleaner {
 	return c
 }
 
-// wait waits until the cleaning is over, and says whether that was still to come
-// and has removed anything. It is cut short, and says yes, when ctx ends.
+// wait waits for the cleaner, and reports whether it was still running and removed something. If
+// ctx ends first, wait returns true.
 func (c *cleaner) wait(ctx context.Context) bool {
 	select {
 	case <-c.done:
@@ -80,7 +79,7 @@ func (c *cleaner) wait(ctx context.Context) bool {
 	}
 }
 
-// stop ends the cleaning, in the middle of a folder if need be.
+// stop ends the cleaning, possibly in the middle of a folder.
 func (c *cleaner) stop() {
 	close(c.quit)
 	<-c.done
@@ -89,7 +88,7 @@ func (c *cleaner) stop() {
 func (c *cleaner) consider(dir string) {
 	lock, err := os.OpenFile(filepath.Join(dir, lockName), os.O_RDWR, 0)
 	if err != nil {
-		return // not ours, or just being made
+		return // not a worker's folder, or still being created
 	}
 	defer lock.Close()
 	if tryLock(lock) != nil {
@@ -101,7 +100,8 @@ func (c *cleaner) consider(dir string) {
 	}
 }
 
-// remove removes a folder, its lock last: what is left of one is found again.
+// remove removes a folder. The lock file goes last, so that a later cleaner finds a partly removed
+// folder.
 func (c *cleaner) remove(dir string) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {

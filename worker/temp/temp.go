@@ -1,6 +1,5 @@
-// Package temp gives a worker a folder for what its batches can't keep in memory,
-// and removes what crashed workers left in theirs. How much may lie there is bound
-// by those who write it.
+// Package temp gives a worker a folder for temporary files, and removes the folders of crashed
+// workers. It doesn't limit the folder's size; the writers do.
 package temp
 
 import (
@@ -17,22 +16,21 @@ import (
 	"unicode/utf8"
 )
 
-// prefix begins the name of every worker's folder, and says which ones may be
-// cleaned up after a crash.
+// prefix begins the name of every worker's folder. The cleaner removes only such folders.
 const prefix = "millrace-worker-"
 
-// Folder is one worker's. It is safe for use by several goroutines.
+// Folder is one worker's temporary folder. It is safe for concurrent use.
 type Folder struct {
 	path  string
 	clean *cleaner
 
 	mu   sync.Mutex
 	lock lock
-	made int // how often it was made
+	made int // how often the folder was created
 }
 
-// Open makes a new folder under parent, which is made when absent. Those that
-// crashed workers left there are removed meanwhile.
+// Open creates a new folder under parent, and creates parent if necessary. It removes the folders
+// of crashed workers in the background.
 func Open(parent string) (*Folder, error) {
 	if !utf8.ValidString(parent) {
 		return nil, fmt.Errorf("the folder for temporary files, %q, has a name that is not UTF-8: choose another", parent)
@@ -42,7 +40,7 @@ func Open(parent string) (*Folder, error) {
 	}
 	clean := startCleaner(parent)
 	path, lock, err := makeFolder(parent, "")
-	if IsFull(err) { // of what is being removed, perhaps
+	if IsFull(err) { // the cleaner may free some space
 		<-clean.done
 		path, lock, err = makeFolder(parent, "")
 	}
@@ -53,16 +51,16 @@ func Open(parent string) (*Folder, error) {
 	return &Folder{path: path, clean: clean, lock: lock, made: 1}, nil
 }
 
-// Path is where the folder is.
+// Path returns the folder's path.
 func (f *Folder) Path() string { return f.path }
 
-// maxCounted is how many files Bytes looks at.
+// maxCounted is the most files that Bytes counts.
 const maxCounted = 100_000
 
-// Bytes is how much lies in the folder: in its first files, if there are very many.
+// Bytes returns the total size of the folder's first maxCounted files.
 func (f *Folder) Bytes() (sum int64) {
 	counted := 0
-	filepath.WalkDir(f.path, func(_ string, entry fs.DirEntry, err error) error { //nolint:errcheck // files go while they are counted
+	filepath.WalkDir(f.path, func(_ string, entry fs.DirEntry, err error) error { //nolint:errcheck // files may vanish during the walk
 		if err != nil || entry.IsDir() {
 			return nil
 		}
@@ -77,8 +75,7 @@ func (f *Folder) Bytes() (sum int64) {
 	return sum
 }
 
-// Close removes the folder and all it holds. What crashed workers left, and is still
-// there, stays.
+// Close stops the cleaner, even if it hasn't finished, and removes the folder.
 func (f *Folder) Close() error {
 	f.clean.stop()
 	f.mu.Lock()
@@ -86,7 +83,7 @@ func (f *Folder) Close() error {
 	return errors.Join(os.RemoveAll(f.path), f.lock.release())
 }
 
-// IsFull says whether an error is that a disk is full, or its user's part of it.
+// IsFull reports whether err means a full disk or an exceeded quota.
 func IsFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
@@ -97,17 +94,18 @@ func (f *Folder) Full() bool {
 	return syscall.Statfs(f.path, &s) == nil && (s.Blocks > 0 && s.Bavail == 0 || s.Files > 0 && s.Ffree == 0)
 }
 
-// Made is how often the folder was made, which Excuse wants to know.
+// Made returns how often the folder was created. An attempt reads it at its start, for Excuse.
 func (f *Folder) Made() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.made
 }
 
-// Excuse says why an attempt is not to blame for its error, if it is not: since the
-// folder was made for the nth time somebody removed it, and it is made again then; or
-// the disk is full of what dead workers left, which is removed then, or ctx has
-// ended. The error is of making the folder.
+// Excuse returns a reason if an attempt's error is not the attempt's fault, and otherwise "". n is
+// the value of Made at the attempt's start.
+//
+// If the folder was removed since then, Excuse recreates it, and returns an error if that fails. If
+// the disk is full while the cleaner runs, Excuse waits for the cleaner or for ctx.
 func (f *Folder) Excuse(ctx context.Context, err error, n int) (string, error) {
 	switch mended, fault := f.mend(n); {
 	case fault != nil:
@@ -120,13 +118,13 @@ func (f *Folder) Excuse(ctx context.Context, err error, n int) (string, error) {
 	return "", nil
 }
 
-// mend makes the folder anew if somebody removed it since it was made for the nth
-// time, as those do who tidy up.
+// mend reports whether the folder was removed since its nth creation, for example by a cleanup
+// tool. It recreates the folder if necessary.
 func (f *Folder) mend(n int) (bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.made != n {
-		return true, nil // another one has found it
+		return true, nil // another attempt has already recreated it
 	}
 	if _, err := os.Lstat(f.path); !errors.Is(err, os.ErrNotExist) {
 		return false, nil
@@ -140,15 +138,14 @@ func (f *Folder) mend(n int) (bool, error) {
 		return false, err
 	}
 	slog.Warn("the folder for temporary files was removed; recreating it", "folder", f.path)
-	f.lock.release() //nolint:errcheck // of files that are gone
+	f.lock.release() //nolint:errcheck // the locked files are gone
 	f.lock = held
 	f.made++
 	return true, nil
 }
 
-// makeFolder makes a folder and locks it: path, or a new one under parent when that
-// is empty. It gets its name only then: others that clean up at the same time would
-// take it for one that was left.
+// makeFolder creates and locks a folder at path, or under parent if path is empty. The folder gets
+// its final name only once it is locked, so that another worker's cleaner can't remove it.
 func makeFolder(parent, path string) (string, lock, error) {
 	made, err := os.MkdirTemp(parent, "new-"+prefix)
 	if err != nil {

@@ -13,11 +13,11 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// File is an open file. What follows on what was read before comes from one stream,
-// everything else by its range.
+// File is an open upload. Sequential reads share one stream from the store, and other reads use
+// range requests.
 type File struct {
 	upload *pb.Upload
-	seen   *os.File // the store's own; nil where that can't be seen
+	seen   *os.File // the store's file, if it is on a local file system; otherwise nil
 
 	store  store.Store
 	object string
@@ -25,11 +25,11 @@ type File struct {
 	cancel context.CancelFunc
 
 	mu     sync.Mutex
-	next   int64         // behind what was read last
-	stream io.ReadCloser // from there on; nil while nobody has read on
+	next   int64         // the offset after the last read
+	stream io.ReadCloser // positioned at next; nil until a sequential read
 }
 
-// ReadAt fills p from an offset, unless the file ends before.
+// ReadAt implements io.ReaderAt.
 func (f *File) ReadAt(p []byte, at int64) (int, error) {
 	if f.seen != nil {
 		return f.seen.ReadAt(p, at)
@@ -46,7 +46,7 @@ func (f *File) ReadAt(p []byte, at int64) (int, error) {
 }
 
 func (f *File) read(p []byte, at int64) (int, error) {
-	if !f.mu.TryLock() { // several read in different places
+	if !f.mu.TryLock() { // a concurrent read is in progress
 		return f.piece(p, at)
 	}
 	defer f.mu.Unlock()
@@ -70,7 +70,7 @@ func (f *File) read(p []byte, at int64) (int, error) {
 	return n, err
 }
 
-// piece reads a range alone.
+// piece reads with a separate range request.
 func (f *File) piece(p []byte, at int64) (int, error) {
 	part, err := f.store.Read(f.ctx, f.object, at, int64(len(p)))
 	if err != nil {
@@ -99,22 +99,22 @@ func (f *File) Close() error {
 	return nil
 }
 
-// Stat tells of the file as it was where its client is.
+// Stat describes the original file on the client.
 func (f *File) Stat() (os.FileInfo, error) { return Info{f.upload}, nil }
 
-// Info is what a client says of a file.
+// Info is the fs.FileInfo of an upload, as the client reported it.
 type Info struct{ *pb.Upload }
 
-// Name is the last part of its path.
+// Name returns the base name.
 func (i Info) Name() string { return filepath.Base(i.GetPath()) }
 
 // Size is in bytes.
 func (i Info) Size() int64 { return i.GetSizeBytes() }
 
-// Mode is that of a file.
+// Mode is that of a regular file.
 func (i Info) Mode() fs.FileMode { return 0 }
 
-// ModTime is when the file was changed last.
+// ModTime returns the modification time.
 func (i Info) ModTime() time.Time { return time.Unix(0, i.GetModifiedUnixNanos()) }
 
 // IsDir is false.

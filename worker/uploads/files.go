@@ -18,21 +18,21 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Files is the files of a job for one who works on it, in several goroutines. Nil has
-// none.
+// Files is one attempt's handle on a job's uploads. It is safe for concurrent use. A nil Files has
+// no uploads.
 type Files struct {
 	*job
 	source  []*pb.Upload // the job's inputs, or one table
 	uploads *Uploads
-	ctx     context.Context // of the work
-	seen    string          // where the store's own files lie; empty where they can't be seen
+	ctx     context.Context // the attempt's
+	seen    string          // the store's folder with the uploads; empty if it isn't visible locally
 
 	mu    sync.Mutex
 	held  []*copied
-	names []string // where files lie, each with its path where its client is
+	names []string // pairs of a local path and the client's path, for Name
 }
 
-// Inputs are the files that are the job's source, in its order.
+// Inputs returns the uploads that form the job's source, in order.
 func (f *Files) Inputs() []*pb.Upload {
 	if f == nil {
 		return nil
@@ -52,10 +52,10 @@ func (f *Files) Table(path string) *Files {
 	return &Files{job: f.job, source: f.files[i : i+1], uploads: f.uploads, ctx: f.ctx, seen: f.seen}
 }
 
-// HasPrograms says whether any of them are there for programs.
+// HasPrograms reports whether any upload is for the job's programs.
 func (f *Files) HasPrograms() bool { return f != nil && f.programs }
 
-// Open opens an input by the path that it has where its client is.
+// Open opens an input by its path on the client.
 func (f *Files) Open(path string) (*File, error) {
 	i, there := f.at[path]
 	if !there {
@@ -71,7 +71,7 @@ func (f *Files) Open(path string) (*File, error) {
 	return opened, nil
 }
 
-// object is where a file lies in the store.
+// object returns the name of file i in the store.
 func (f *Files) object(i int) string { return output.UploadName(f.number, f.original(i)) }
 
 // original is the index of the upload that carries the content of file i.
@@ -82,7 +82,8 @@ func (f *Files) original(i int) int {
 	return i
 }
 
-// Path is where an input lies until f is closed, for who opens it by itself.
+// Path returns a local path of an input, for code that opens files itself. It copies the file if
+// necessary. The path is valid until Close.
 func (f *Files) Path(path string) (string, error) {
 	i, there := f.at[path]
 	if !there {
@@ -102,7 +103,7 @@ func (f *Files) Path(path string) (string, error) {
 	return at, nil
 }
 
-// Name has a failure call files by the names that their client knows.
+// Name replaces the local paths in a failure with the client's paths.
 func (f *Files) Name(failure *pb.Failure) {
 	if f != nil && failure != nil {
 		f.mu.Lock()
@@ -112,7 +113,7 @@ func (f *Files) Name(failure *pb.Failure) {
 	}
 }
 
-// Folder is the one that Path leads to; empty where there are no inputs.
+// Folder returns the folder of the paths that Path returns; empty if there are no inputs.
 func (f *Files) Folder() string {
 	if len(f.Inputs()) == 0 {
 		return ""
@@ -120,8 +121,8 @@ func (f *Files) Folder() string {
 	return cmp.Or(f.seen, f.folder)
 }
 
-// Programs is the folder in which programs run that need files of their client's, with
-// these in it; empty when there are none.
+// Programs copies the programs' uploads into their working directory, and returns it. The result is
+// empty if there are no such uploads.
 func (f *Files) Programs() (string, error) {
 	if !f.HasPrograms() {
 		return "", nil
@@ -144,14 +145,14 @@ func (f *Files) Programs() (string, error) {
 	return folder, nil
 }
 
-// Close lets copies go that were made for f.
+// Close releases the copies that f holds, so that they can be evicted.
 func (f *Files) Close() {
 	if f != nil {
-		f.uploads.letGo(f.held) // nobody holds any more
+		f.uploads.letGo(f.held) // no lock: all other calls on f have returned
 	}
 }
 
-// copy sees to it that a copy of a file lies at a path.
+// copy ensures that path has a copy of file i.
 func (f *Files) copy(i int, path string) error {
 	c, err := f.uploads.hold(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
@@ -169,7 +170,7 @@ func (f *Files) copy(i int, path string) error {
 	if err := os.MkdirAll(f.folder, 0o700); err != nil {
 		return err
 	}
-	in, err := os.OpenRoot(f.folder) // programs write there, and no link of theirs may lead out
+	in, err := os.OpenRoot(f.folder) // programs write here, and their links must not escape
 	if err != nil {
 		return err
 	}
@@ -184,14 +185,14 @@ func (f *Files) copy(i int, path string) error {
 	return f.fetch(i, in, name)
 }
 
-// copied is a copy of a file, or the room for one.
+// copied is a local copy of a file, or the space reserved for one.
 type copied struct {
 	job     *job
 	path    string
 	size    int64
-	program bool          // it may be running, and stays until its job ends
+	program bool          // may be running, so it isn't evicted before its job ends
 	users   int           // guarded by Uploads
-	turn    chan struct{} // holds one while somebody looks for it, and makes it
+	turn    chan struct{} // a cancellable mutex for checking and fetching the copy
 }
 
 // fetch copies upload i to a file. The file gets its name once its hash is verified.
@@ -223,8 +224,8 @@ func (f *Files) fetch(i int, in *os.Root, name string) error {
 	return errors.Join(err, in.Remove(part))
 }
 
-// executable lets a file be run. A program that was being started while it was written
-// has it open until it runs itself, and until then the system refuses to run the file.
+// executable makes a file executable, and waits for forks in progress. A child forked while the
+// file was written holds it open until its exec, and running the file would fail with ETXTBSY.
 func executable(in *os.Root, name string) error {
 	syscall.ForkLock.RLock()
 	defer syscall.ForkLock.RUnlock()

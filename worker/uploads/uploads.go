@@ -1,7 +1,7 @@
-// Package uploads is a worker's way to the files that the clients of jobs have
-// uploaded. They lie in the store: text is read there by ranges, and who opens files by
-// their paths gets a copy, or the store's own file where the worker sees it. Which files
-// a job has is said by the job, and how long they are kept by the ledger.
+// Package uploads gives a worker access to the files that clients have uploaded to the store. Text
+// is read from the store by range. Code that needs a path gets the store's own file if it is
+// visible locally, and otherwise a cached copy. The job lists the uploads, and the ledger decides
+// how long the store keeps them.
 package uploads
 
 import (
@@ -18,42 +18,41 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Uploads is what a worker has of them. It is safe for use by several goroutines.
+// Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
 type Uploads struct {
 	store  store.Store
-	folder string // where copies lie, each job's in a folder of its own
-	most   int64  // bytes of them
+	folder string // holds the copies, in one subfolder per job
+	most   int64  // the limit for all copies, in bytes
 
 	mu     sync.Mutex
 	jobs   map[uint64]*job
-	copies map[string]*copied // by their paths
-	bytes  int64              // of copies
+	copies map[string]*copied // by local path
+	bytes  int64              // the size of all copies
 }
 
-// job is the files of a job.
+// job holds the uploads of one job.
 type job struct {
 	number   uint64
 	folder   string
 	files    []*pb.Upload
 	inputs   []*pb.Upload
 	programs bool           // some files are for programs
-	at       map[string]int // in files, by the paths of those that are inputs
+	at       map[string]int // index into files by client path, for inputs and tables
 }
 
-// New returns what reads uploaded files from a store. At most so many bytes of them are
-// copied to a folder.
+// New returns an Uploads that reads from a store, and keeps up to most bytes of copies in folder.
 func New(from store.Store, folder string, most int64) *Uploads {
-	if real, err := filepath.EvalSymlinks(folder); err == nil { // SQL engines look at where links lead
+	if real, err := filepath.EvalSymlinks(folder); err == nil { // the SQL engine checks resolved paths
 		folder = real
 	}
-	if whole, err := filepath.Abs(folder); err == nil { // programs run elsewhere
+	if whole, err := filepath.Abs(folder); err == nil { // programs have another working directory
 		folder = whole
 	}
 	return &Uploads{store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{}}
 }
 
-// Of returns the files of a job for one who works until ctx ends, and closes them then;
-// nil when it has none.
+// Of returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
+// The caller must close the result.
 func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 	if u == nil || len(of.GetUploads()) == 0 {
 		return nil
@@ -68,8 +67,8 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 	return &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
 }
 
-// seen is the folder of the store in which the files of a job lie, without links; empty
-// where this machine does not see it.
+// seen returns the resolved path of the store's folder with a job's uploads; empty if that folder
+// isn't visible on this machine.
 func (u *Uploads) seen(number uint64) string {
 	folder, ok := u.store.(interface{ Path(name string) string })
 	if !ok {
@@ -106,7 +105,7 @@ func newJob(of *pb.JobContext, folder string) *job {
 // IsInput reports whether an upload belongs to the job's source.
 func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
 
-// End removes the copies of a job's files. Nobody may have them open.
+// End removes the copies of a job's files. They must not be in use.
 func (u *Uploads) End(number uint64) error {
 	if u == nil {
 		return nil
@@ -132,7 +131,8 @@ func (u *Uploads) drop(c *copied) {
 	u.bytes -= c.size
 }
 
-// hold finds a copy, or makes room for one. It stays until it is let go.
+// hold pins a copy until letGo. For a new copy it reserves space, and evicts unused copies if
+// necessary.
 func (u *Uploads) hold(j *job, path string, size int64, program bool) (*copied, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
@@ -161,7 +161,7 @@ func (u *Uploads) hold(j *job, path string, size int64, program bool) (*copied, 
 	return c, nil
 }
 
-// letGo lets copies go that were held.
+// letGo unpins copies.
 func (u *Uploads) letGo(held []*copied) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

@@ -3,8 +3,10 @@
 package duckdb
 
 import (
+	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -77,7 +79,12 @@ func (s *Stream) start(records processor.Records) {
 func (s *Stream) produce(ctx context.Context, records processor.Records) {
 	defer close(s.batches)
 	defer recovered(&s.err)
+	var first *arrow.Schema
 	for batch, err := range records {
+		if err == nil {
+			first = cmp.Or(first, batch.Schema())
+			err = checkTypes(first, batch)
+		}
 		if err != nil {
 			s.err = err
 			return
@@ -91,6 +98,31 @@ func (s *Stream) produce(ctx context.Context, records processor.Records) {
 			return
 		}
 	}
+}
+
+// checkTypes refuses rows whose types differ from the first batch's. DuckDB would misread their memory.
+func checkTypes(first *arrow.Schema, batch arrow.RecordBatch) error {
+	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameLayout) {
+		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
+	}
+	return nil
+}
+
+// sameLayout compares the types of two fields. It ignores names, metadata, the names of time zones
+// and whether NULL is allowed.
+func sameLayout(a, b arrow.Field) bool {
+	if x, ok := a.Type.(*arrow.TimestampType); ok && x.TimeZone != "" {
+		y, ok := b.Type.(*arrow.TimestampType)
+		return ok && y.TimeZone != "" && x.Unit == y.Unit
+	}
+	x, nested := a.Type.(arrow.NestedType)
+	if !nested || a.Type.ID() != b.Type.ID() {
+		return arrow.TypeEqual(a.Type, b.Type)
+	}
+	if list, ok := a.Type.(*arrow.FixedSizeListType); ok && list.Len() != b.Type.(*arrow.FixedSizeListType).Len() {
+		return false
+	}
+	return slices.EqualFunc(x.Fields(), b.Type.(arrow.NestedType).Fields(), sameLayout)
 }
 
 // Schema of the records; nil when there are none.

@@ -199,6 +199,26 @@ func TestStreamWithoutRows(t *testing.T) {
 	}
 }
 
+// The bits of a DOUBLE must not be read as a BIGINT.
+func TestStreamRefusesOtherTypes(t *testing.T) {
+	column := func(typ arrow.DataType, values string) arrow.RecordBatch {
+		batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: typ}}, nil), strings.NewReader(values))
+		if err != nil {
+			t.Fatal(err)
+		}
+		return batch
+	}
+	whole, fraction := arrow.PrimitiveTypes.Int64, arrow.PrimitiveTypes.Float64
+	for _, records := range []processor.Records{
+		batches(column(whole, `[{"n":1}]`), column(fraction, `[{"n":0.5}]`)),
+		batches(column(arrow.ListOf(whole), `[{"n":[1]}]`), column(arrow.ListOf(fraction), `[{"n":[0.5]}]`)),
+	} {
+		if rows, err := streamedRows(t, open(t), records, "FROM millrace_stream()"); err == nil || !strings.Contains(err.Error(), "changes its columns") {
+			t.Errorf("got %v, %v", rows, err)
+		}
+	}
+}
+
 func batches(all ...arrow.RecordBatch) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		for _, batch := range all {

@@ -12,12 +12,12 @@ import (
 // releases the result.
 func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 	defer recoverMalformed(&err)
-	b = withNulls(b)
-	if err := array.ValidateRecordFull(b); err != nil {
-		b.Release()
-		return nil, err
+	columns := make([]arrow.Array, b.NumCols())
+	for i, column := range b.Columns() {
+		columns[i] = array.MakeFromData(withNulls(column.Data()))
 	}
-	return b, nil
+	b = array.NewRecordBatch(b.Schema(), columns, b.NumRows())
+	return b, array.ValidateRecordFull(b)
 }
 
 // CheckBounds returns an error if reading a worker's records would leave their buffers.
@@ -25,7 +25,7 @@ func Checked(b arrow.RecordBatch) (_ arrow.RecordBatch, err error) {
 func CheckBounds(b arrow.RecordBatch) (err error) {
 	defer recoverMalformed(&err)
 	for _, column := range b.Columns() {
-		d := nullsIn(column.Data())
+		d := withNulls(column.Data())
 		if d.DataType().ID() == arrow.STRING {
 			d = array.NewData(arrow.BinaryTypes.Binary, d.Len(), d.Buffers(), nil, d.NullN(), d.Offset())
 		}
@@ -38,15 +38,7 @@ func CheckBounds(b arrow.RecordBatch) (err error) {
 
 // withNulls gives columns of the type Null an empty buffer. Arrow's reader leaves it out, but
 // Arrow's validation needs it.
-func withNulls(b arrow.RecordBatch) arrow.RecordBatch {
-	columns := make([]arrow.Array, b.NumCols())
-	for i, column := range b.Columns() {
-		columns[i] = array.MakeFromData(nullsIn(column.Data()))
-	}
-	return array.NewRecordBatch(b.Schema(), columns, b.NumRows())
-}
-
-func nullsIn(d arrow.ArrayData) arrow.ArrayData {
+func withNulls(d arrow.ArrayData) arrow.ArrayData {
 	if d.DataType().ID() == arrow.NULL {
 		return array.NewData(d.DataType(), d.Len(), []*memory.Buffer{nil}, nil, d.NullN(), d.Offset())
 	}
@@ -55,7 +47,7 @@ func nullsIn(d arrow.ArrayData) arrow.ArrayData {
 	}
 	children := make([]arrow.ArrayData, len(d.Children()))
 	for i, child := range d.Children() {
-		children[i] = nullsIn(child)
+		children[i] = withNulls(child)
 	}
 	return array.NewData(d.DataType(), d.Len(), d.Buffers(), children, d.NullN(), d.Offset())
 }

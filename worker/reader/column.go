@@ -24,7 +24,7 @@ const (
 	kindInteger
 	kindDecimal // also HUGEINT
 	kindFloat
-	kindTime // dates, times of day and timestamps
+	kindTime     // dates, times of day and timestamps
 	kindFallback // parsed by Options.Fallback
 	kindStruct
 	kindList

@@ -611,7 +611,10 @@ type Column struct {
 	Whole bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
 	// The guessed CSV column had no value in the sample, and a query depends on its
 	// type. It is VARCHAR, but a number doesn't fit it.
-	Empty         bool `protobuf:"varint,7,opt,name=empty,proto3" json:"empty,omitempty"`
+	Empty bool `protobuf:"varint,7,opt,name=empty,proto3" json:"empty,omitempty"`
+	// The column is DOUBLE, but some files have it in a type with more digits. A whole
+	// number that may be rounded is an error.
+	Rounds        bool `protobuf:"varint,8,opt,name=rounds,proto3" json:"rounds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -691,6 +694,13 @@ func (x *Column) GetWhole() bool {
 func (x *Column) GetEmpty() bool {
 	if x != nil {
 		return x.Empty
+	}
+	return false
+}
+
+func (x *Column) GetRounds() bool {
+	if x != nil {
+		return x.Rounds
 	}
 	return false
 }
@@ -2323,7 +2333,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOnJ\x04\b\x0e\x10\x0fR\asampled\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
-	"\x05names\x18\x01 \x03(\tR\x05names\"\xd4\x01\n" +
+	"\x05names\x18\x01 \x03(\tR\x05names\"\xec\x01\n" +
 	"\x06Column\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04type\x18\x02 \x01(\tR\x04type\x12\x1b\n" +
@@ -2332,7 +2342,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"timeFormat\x88\x01\x01\x12\x18\n" +
 	"\aguessed\x18\x05 \x01(\bR\aguessed\x12\x14\n" +
 	"\x05whole\x18\x06 \x01(\bR\x05whole\x12\x14\n" +
-	"\x05empty\x18\a \x01(\bR\x05emptyB\t\n" +
+	"\x05empty\x18\a \x01(\bR\x05empty\x12\x16\n" +
+	"\x06rounds\x18\b \x01(\bR\x06roundsB\t\n" +
 	"\a_memberB\x0e\n" +
 	"\f_time_format\"\xe9\x02\n" +
 	"\bFragment\x12\x12\n" +

@@ -77,6 +77,17 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 		"a,n,f,b,x,y\n1.0,,16777217.0,,1.0,\n1.5,x,0.5,new,2.5,3\n", "united files that differ", "1.parquet", "2.parquet")
 }
 
+func TestUnitedFilesRoundNoInteger(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.txt": "x\n"})
+	for file, value := range map[string]string{"large.parquet": "-9007199254740993", "exact.parquet": "9007199254740991", "half.parquet": "0.5::DOUBLE"} {
+		w.want(w.run("", "run", "--sql", "SELECT "+value+" AS n, 1 AS k FROM input", "a.txt", "-o", file), 0, "")
+	}
+	w.want(w.run("", "run", "--sql", "SELECT n FROM input", "exact.parquet", "half.parquet"), 0, "n\n9007199254740991.0\n0.5\n")
+	w.want(w.run("", "run", "--sql", "SELECT min(n) FROM input", "large.parquet", "half.parquet"), 1, "", `"n" is BIGINT, but the job reads it as DOUBLE`, "-9007199254740993")
+	w.want(w.run("", "run", "--sql", "SELECT sum(k) AS k FROM input", "large.parquet", "half.parquet"), 0, "k\n2\n")
+}
+
 func TestTextOptionsReachTheReader(t *testing.T) {
 	needSQL(t)
 	w := place(t, map[string]string{"de.csv": "a||b||c\n1.234,5||NA||x\n2,5||3\n", "fasta.csv": ">a\nAC\nGT\n>b\nTT\n"})

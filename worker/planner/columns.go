@@ -59,8 +59,12 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	}
 	// DuckDB would round the integers and decimals of other files to FLOAT.
 	for _, c := range slices.Concat(tables...) {
-		if united := format.Find(p.plan.GetColumns(), c.GetName()); united.GetType() == "FLOAT" && c.GetType() != "FLOAT" && c.GetType() != sql.NoType {
+		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
+		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType {
 			united.Type = "DOUBLE"
+		}
+		if united.GetType() == "DOUBLE" && (strings.HasSuffix(own, "BIGINT") || strings.HasPrefix(own, "DECIMAL")) {
+			united.Rounds = true
 		}
 	}
 	return err

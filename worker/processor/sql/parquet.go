@@ -73,6 +73,9 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 		} else {
 			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
+		if format.Find(in.Columns, c.GetName()).GetRounds() {
+			value = unrounded(value)
+		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
 	options, where := "hive_partitioning = false", ""
@@ -83,6 +86,14 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)
 	}
 	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where)
+}
+
+// unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
+// been rounded. DuckDB casts while it reads, so a DOUBLE of that size fails too.
+func unrounded(column string) string {
+	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
+		"query these files in separate jobs, or rewrite them with one type"
+	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) THEN error(%s) ELSE %[1]s END", column, duckdb.QuoteString(message))
 }
 
 // fromPath reports whether a column is filename or a folder's column, which the files don't hold.

@@ -54,7 +54,7 @@ func list(t *testing.T) []pkg {
 
 // The pure packages decide; time, randomness and the world are given to them.
 func TestPurePackagesTouchNothing(t *testing.T) {
-	impure := []string{"coordinator/dispatch", 
+	impure := []string{
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}

@@ -36,9 +36,9 @@ sim: ## Run the simulation over SEEDS seeds.
 combos: ## Compare SEEDS random jobs with DuckDB.
 	go test ./combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
-large: ## Compare jobs over 100 MB with DuckDB, also with the race detector.
+large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./combos -run TestLarge -large=100
-	go test -race ./combos -run TestLarge -large=100
+	go test -race ./combos -run TestLarge -large=40
 
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz

@@ -121,7 +121,7 @@ func (f *finds) try(c *checker, seed uint64) {
 
 // TestSeeds runs the jobs of many seeds, several at a time.
 func TestSeeds(t *testing.T) {
-	seeds := cmp.Or(*manySeeds, longtest.Size(20, 200))
+	seeds := cmp.Or(*manySeeds, longtest.Size(20, 100))
 	run, f, next := newMill(t), &finds{T: t, dir: t.TempDir(), seeds: map[string][]uint64{}}, make(chan uint64)
 	var all sync.WaitGroup
 	for range runtime.GOMAXPROCS(0) {

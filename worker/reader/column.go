@@ -75,7 +75,7 @@ func (s spares) take(size int) []byte {
 	case buffer := <-s.free:
 		return buffer[:0]
 	default:
-		return make([]byte, 0, max(size+size/8, 8)&^7)
+		return make([]byte, 0, max(size+size/8, 16)) // a decimal needs 16
 	}
 }
 

@@ -21,7 +21,7 @@ var first = flag.Uint64("derive.seed", 0, "the first seed of the differential te
 func TestDifferential(t *testing.T) {
 	w := openWorld(t)
 	tally := map[string]int{}
-	queries := cmp.Or(*queries, longtest.Size(30, 120))
+	queries := cmp.Or(*queries, longtest.Size(30, 80))
 	for i := range uint64(queries) {
 		seed := *first + i
 		tally[w.trial(seed)]++

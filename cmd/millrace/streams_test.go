@@ -18,7 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/worker/stream/servers"
+	"github.com/millrace/millrace/scripts/testservers"
 )
 
 var (
@@ -52,7 +52,7 @@ func numbers(ctx context.Context, t *testing.T, broker string) int {
 }
 
 // strike does something bad for a while, and mends it.
-func (c *cluster) strike(r *rand.Rand, kafka, postgres *servers.Server, fresh int) string {
+func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fresh int) string {
 	pause := time.Duration(r.IntN(2000)) * time.Millisecond
 	wait := func() { <-time.After(pause) }
 	names := make([]string, 0, len(c.members))
@@ -100,8 +100,8 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *servers.Server, fresh in
 func TestStreamsAreExact(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)
-	kafka := serve(t, servers.Kafka)
-	postgres := serve(t, servers.Postgres)
+	kafka := serve(t, testservers.Kafka)
+	postgres := serve(t, testservers.Postgres)
 	c := w.newCluster(0)
 	for _, name := range []string{"w1", "w2", "w3"} {
 		c.start(name, "--slots", "4")
@@ -179,10 +179,10 @@ func TestStreamsAreExact(t *testing.T) {
 }
 
 // serve starts a server for a test, which skips without it.
-func serve(t *testing.T, start func() (*servers.Server, error)) *servers.Server {
+func serve(t *testing.T, start func() (*testservers.Server, error)) *testservers.Server {
 	t.Helper()
 	s, err := start()
-	if errors.Is(err, servers.ErrMissing) {
+	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	if err != nil {

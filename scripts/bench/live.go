@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/worker/stream/servers"
+	"github.com/millrace/millrace/scripts/testservers"
 )
 
 // flow is a load on a topic, and what is made of it.
@@ -45,7 +45,7 @@ const (
 
 // live measures how old results are of messages that come through Kafka.
 func (b *bench) live() error {
-	broker, err := servers.Kafka()
+	broker, err := testservers.Kafka()
 	if err != nil {
 		return err
 	}

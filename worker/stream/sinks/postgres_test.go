@@ -13,15 +13,15 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/scripts/testservers"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/stream/servers"
 )
 
 var errStarting = errors.New("starting up")
 
 func TestPostgres(t *testing.T) {
-	server, err := servers.Postgres()
-	if errors.Is(err, servers.ErrMissing) {
+	server, err := testservers.Postgres()
+	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	if err != nil {

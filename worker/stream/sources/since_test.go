@@ -13,8 +13,8 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/scripts/testservers"
 	"github.com/millrace/millrace/worker/reader"
-	"github.com/millrace/millrace/worker/stream/servers"
 )
 
 // What is there when a job begins now is left out, and a file that comes later is not.
@@ -71,8 +71,8 @@ func TestBackfill(t *testing.T) {
 // Messages that are gone end a job, or are counted.
 func TestKafkaGap(t *testing.T) {
 	longtest.Skip(t)
-	broker, err := servers.Kafka()
-	if errors.Is(err, servers.ErrMissing) {
+	broker, err := testservers.Kafka()
+	if errors.Is(err, testservers.ErrMissing) {
 		t.Skipf("SKIPPED: %v", err)
 	}
 	if err != nil {

@@ -1,6 +1,6 @@
 //go:build unix
 
-package servers
+package testservers
 
 import (
 	"os"
@@ -10,8 +10,7 @@ import (
 	"syscall"
 )
 
-// asPostgres has a program run as the user of that name where it would be root's, which
-// PostgreSQL refuses.
+// asPostgres makes root run a command as the user postgres, because PostgreSQL refuses to run as root.
 func asPostgres(cmd *exec.Cmd, folder string) {
 	known, err := user.Lookup("postgres")
 	if os.Getuid() != 0 || err != nil {

@@ -1,6 +1,6 @@
-// Package servers starts a Kafka and a PostgreSQL on loopback, for tests and benchmarks:
-// real ones, which can be killed and started again.
-package servers
+// Package testservers starts real Kafka and PostgreSQL servers on loopback, for tests and benchmarks. They
+// can be killed and restarted.
+package testservers
 
 import (
 	"errors"
@@ -15,26 +15,25 @@ import (
 	"github.com/millrace/millrace/store/storetest"
 )
 
-// ErrMissing says that a server's program is not installed. scripts/servers installs Kafka.
+// ErrMissing means that a server's program is not installed. scripts/servers installs Kafka.
 var ErrMissing = errors.New("it is not installed")
 
 // Server is a running process with a folder of its own.
 type Server struct {
-	// Address that it listens at, as host:port.
+	// Address is the server's host:port.
 	Address string
 
 	folder  string
 	command func() *exec.Cmd
 	process *exec.Cmd
-	ended   chan struct{} // closed when the process is
+	ended   chan struct{} // closed when the process has exited
 }
 
-// startWithin is how long a server may take to listen: one that was killed looks through all that
-// it has first.
+// startWithin is how long a server may take to listen. After a kill it first recovers its data.
 const startWithin = 5 * time.Minute
 
-// Start starts the server, again where it was killed: with what it had. One that ends at once is
-// started once more: processes of the one before may live a moment longer.
+// Start starts the server, or restarts it with its data. It retries if the process exits, because children
+// of the previous process may still be running.
 func (s *Server) Start() error {
 	if err := s.launch(); err != nil {
 		return err
@@ -92,11 +91,10 @@ func (s *Server) Kill() error {
 	return err
 }
 
-// Close kills the server, and removes all that it had.
+// Close kills the server and removes its data.
 func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.folder)) }
 
-// Kafka starts a broker without a topic. Topics have four partitions unless they are made
-// otherwise.
+// Kafka starts a broker without topics. New topics have four partitions by default.
 func Kafka() (*Server, error) {
 	cache, err := os.UserCacheDir()
 	if err != nil {

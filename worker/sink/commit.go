@@ -14,19 +14,18 @@ import (
 	"github.com/millrace/millrace/worker/roots"
 )
 
-// commit is a step that does a part of the commit.
+// commit is the step for one phase of the commit.
 type commit struct {
 	folder *Folder
 	phase  pb.CommitPhase
 }
 
-// NewCommit makes the step that does a part of the commit of a job's files.
+// NewCommit makes the step for one phase of the commit of a job's files.
 func NewCommit(r *roots.Roots, job *pb.JobContext, step *pb.CommitStep) processor.Step {
 	return &commit{In(r, job), step.GetPhase()}
 }
 
-// Run does the part: it lists what is to be done with the files that it reads of, or
-// does what is listed.
+// Run either turns the winners' outputs into a commit list, or carries out that list.
 func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
 	if c.phase == pb.CommitPhase_COMMIT_PHASE_PLACE {
 		list := &pb.CommitList{}
@@ -75,7 +74,7 @@ func each(ctx context.Context, parts []processor.Part, read func(io.Reader) erro
 	return nil
 }
 
-// decode adds the files of outputs.
+// decode appends the files that outputs describe.
 func decode(from io.Reader, files []*pb.OutputFile) ([]*pb.OutputFile, error) {
 	for frames := output.NewReader(from); ; {
 		frame, err := frames.Next(nil)
@@ -85,7 +84,7 @@ func decode(from io.Reader, files []*pb.OutputFile) ([]*pb.OutputFile, error) {
 		if err != nil {
 			return nil, err
 		}
-		if frame == nil { // the end of one
+		if frame == nil { // the end of an output
 			continue
 		}
 		file := &pb.OutputFile{}

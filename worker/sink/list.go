@@ -11,14 +11,14 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// List says what the commit of the winners' files will do, given in source order. Each
-// of them must be there as it was written, as this worker sees it.
+// List plans the commit of the winners' files, which are in source order. This worker must see each file
+// as it was written.
 func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
-	aside, err := f.find()
+	staging, err := f.find()
 	if err != nil {
 		return nil, err
 	}
-	if err := f.checkFiles(ctx, aside, files); err != nil {
+	if err := f.checkFiles(ctx, staging, files); err != nil {
 		return nil, err
 	}
 	names, err := f.names(files)
@@ -26,7 +26,7 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 		return nil, err
 	}
 	list := &pb.CommitList{Files: files}
-	if f.appears(aside) {
+	if f.appears(staging) {
 		return list, f.checkAbsent()
 	}
 	if err := f.Check(); err != nil {
@@ -36,15 +36,15 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 	if err != nil {
 		return nil, fmt.Errorf("list the output folder: %w", err)
 	}
-	for _, name := range append([]string{SuccessMark}, others...) { // what is said first is no longer so
+	for _, name := range append([]string{SuccessMark}, others...) { // the old success mark goes first
 		list.Remove = append(list.Remove, []byte(name))
 	}
 	return list, nil
 }
 
-// checkFiles sees that every file lies aside, in its size.
-func (f *Folder) checkFiles(ctx context.Context, aside string, files []*pb.OutputFile) error {
-	entries, err := f.roots.ReadDir(aside)
+// checkFiles checks that every file is staged and has its size.
+func (f *Folder) checkFiles(ctx context.Context, staging string, files []*pb.OutputFile) error {
+	entries, err := f.roots.ReadDir(staging)
 	if err != nil {
 		return fmt.Errorf("list the output folder: %w", err)
 	}
@@ -73,16 +73,16 @@ func (f *Folder) checkFiles(ctx context.Context, aside string, files []*pb.Outpu
 	return nil
 }
 
-// checkAbsent fails when somebody has made the folder that is to appear as a whole.
+// checkAbsent fails if another process has created the folder that the commit wants to create.
 func (f *Folder) checkAbsent() error {
 	if _, err := f.roots.Lstat(f.path); err != nil {
-		return nil // whatever else is wrong shows when it is made
+		return nil // other errors show when the folder is created
 	}
 	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
 }
 
-// names gives each file that has no name yet that of the next part. It returns all
-// names, as true, with the folders around them, as false.
+// names numbers the files, unless they are named after their inputs. It returns a map with true for each
+// file, and false for each parent folder.
 func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
@@ -105,8 +105,7 @@ func (f *Folder) partName(i, n int) string {
 	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
 }
 
-// others are what lies below a part of the folder, and is no file of the result and
-// no folder around one.
+// others lists the entries below a subfolder that are neither result files nor their parents.
 func (f *Folder) others(names map[string]bool, below string) ([]string, error) {
 	entries, err := f.roots.ReadDir(filepath.Join(f.path, below))
 	if err != nil {

@@ -9,16 +9,14 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// maxNameBytes is how long the name of a file or a folder may be on the file
-// systems that there are.
+// maxNameBytes is the longest file name that common file systems accept.
 const maxNameBytes = 255
 
-// NameAfter fails when the inputs can't each have an output file named after it
-// as the job asks for. It gives the folder that all of them lie in, for the plan:
-// by that and its input an attempt knows the name of its file.
+// NameAfter checks that the job's pattern gives each input a valid name of its own. It returns the inputs'
+// common folder, which attempts need to derive the names.
 func (f *Folder) NameAfter(inputs []*pb.Fragment) (string, error) {
 	f.inputs = commonFolder(inputs)
-	of := make(map[string]int, len(inputs)) // the input that has a name
+	of := make(map[string]int, len(inputs)) // the index of the input for each name
 	for i, input := range inputs {
 		name := f.nameOf(input)
 		if err := checkName(name, input.GetPath()); err != nil {
@@ -41,7 +39,7 @@ func (f *Folder) NameAfter(inputs []*pb.Fragment) (string, error) {
 	return f.inputs, nil
 }
 
-// commonFolder is the longest folder that all inputs lie in, or below.
+// commonFolder returns the deepest folder that holds all inputs.
 func commonFolder(inputs []*pb.Fragment) string {
 	common := ""
 	for i, input := range inputs {
@@ -56,28 +54,27 @@ func commonFolder(inputs []*pb.Fragment) string {
 	return common
 }
 
-// within says whether a path is that of a folder, or below it.
+// within reports whether a path is a folder or lies below it.
 func within(path, folder string) bool {
 	rest, ok := strings.CutPrefix(path, strings.TrimSuffix(folder, "/"))
 	return ok && (rest == "" || rest[0] == '/')
 }
 
-// nameOf is what the output file of an input is called, below the folder.
+// nameOf returns the path of an input's output file, relative to the output folder.
 func (f *Folder) nameOf(input *pb.Fragment) string {
 	folder, file := filepath.Split(input.GetPath())
 	below := strings.TrimPrefix(folder, strings.TrimSuffix(f.inputs, "/"))
 	return api.OutputName(f.pattern, strings.Trim(below, "/"), file)
 }
 
-// checkName refuses names that lead out of the folder, that are Millrace's own,
-// or that no file can have.
+// checkName refuses names that leave the folder, are reserved, or are too long.
 func checkName(name, input string) error {
 	first, _, _ := strings.Cut(name, "/")
 	why := ""
 	switch {
 	case name == ".", !filepath.IsLocal(name):
 		why = "is not below the output folder"
-	case first == SuccessMark, strings.HasPrefix(first, asidePrefix):
+	case first == SuccessMark, strings.HasPrefix(first, stagingPrefix):
 		why = "is a name that Millrace reserves"
 	}
 	for part := range strings.SplitSeq(name, "/") {

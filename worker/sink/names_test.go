@@ -59,7 +59,7 @@ func TestEachInputHasItsFile(t *testing.T) {
 	if o, err := w.Finish(); o.GetCount() != 1 || err != nil {
 		t.Fatalf("it left %v, %v", o, err)
 	}
-	if err := f.Place(t.Context(), listed(t, f, w.said)); err != nil {
+	if err := f.Place(t.Context(), listed(t, f, w.info)); err != nil {
 		t.Fatal(err)
 	}
 	if got := tree(t, f.path); got != `_SUCCESS={"job":"j","files":["a.txt"]} a.txt= ` {
@@ -86,7 +86,7 @@ func TestNamesOfCompressedFiles(t *testing.T) {
 		if _, err := w.Finish(); err != nil {
 			t.Fatal(err)
 		}
-		if err := f.Place(t.Context(), listed(t, f, w.said)); err != nil {
+		if err := f.Place(t.Context(), listed(t, f, w.info)); err != nil {
 			t.Fatal(err)
 		}
 		file, err := os.Open(f.path + "/a.gz")

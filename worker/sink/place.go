@@ -16,67 +16,65 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Place does what is listed: it moves the files in place, marks success, and removes
-// what lies aside. It may be done again after it stopped at any point, and at the same
-// time as by somebody else.
+// Place carries out a commit list: it moves the files into place, marks success, and removes the staging
+// folder. It may be repeated after a stop at any point, and may run on several workers at once.
 func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
 	if err := f.verify(list); err != nil {
 		return err
 	}
-	aside, err := f.find()
+	staging, err := f.find()
 	if err == nil {
-		err = f.follow(ctx, aside, list)
+		err = f.apply(ctx, staging, list)
 	}
-	if err != nil && !f.said(f.path, list) { // else another one was faster
+	if err != nil && !f.succeeded(f.path, list) { // otherwise another worker has finished the commit
 		if len(list.GetRemove()) > 0 {
 			err = fmt.Errorf("%w; the folder's previous files are still in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
 		}
 		return err
 	}
-	if err := errors.Join(f.close(), f.Discard()); err != nil { // it harms nobody, and goes with the job
+	if err := errors.Join(f.close(), f.Discard()); err != nil { // the job's end removes the rest
 		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
 	}
 	return nil
 }
 
-// follow does what is listed, but for the last. What is not where it was is where it is
-// to be, by an earlier try or by a twin.
-func (f *Folder) follow(ctx context.Context, aside string, list *pb.CommitList) error {
-	if err := f.clear(ctx, aside, list); err != nil {
+// apply does everything but the cleanup. A missing file counts as moved by an earlier or concurrent try.
+func (f *Folder) apply(ctx context.Context, staging string, list *pb.CommitList) error {
+	if err := f.clear(ctx, staging, list); err != nil {
 		return fmt.Errorf("clear the output folder: %w", err)
 	}
-	fresh := filepath.Join(aside, freshName)
+	fresh := filepath.Join(staging, freshName)
 	to := f.path
-	if _, err := f.roots.Lstat(fresh); err == nil && f.appears(aside) {
+	if _, err := f.roots.Lstat(fresh); err == nil && f.appears(staging) {
 		to = fresh
 	}
-	if err := f.arrange(ctx, aside, to, list); err != nil {
+	if err := f.arrange(ctx, staging, to, list); err != nil {
 		return fmt.Errorf("put the output files in place: %w", err)
 	}
-	if err := f.mark(ctx, aside, to, list); err != nil {
+	if err := f.mark(ctx, staging, to, list); err != nil {
 		return err
 	}
 	if to == fresh {
 		if err := f.checkAbsent(); err != nil {
 			return err
 		}
-		if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(aside))); err != nil {
+		if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(staging))); err != nil {
 			return fmt.Errorf("move the output folder into place: %w", err)
 		}
 	}
 	return nil
 }
 
-// close ends the commit once all files are in their places.
+// close ends the commit once all files are in place.
 func (f *Folder) close() error {
-	inside, beside := f.asides()
+	inside, beside := f.stagingPaths()
 	return errors.Join(missingIsNil(f.roots.Rename(inside, inside+closedSuffix)), missingIsNil(f.roots.Rename(beside, beside+closedSuffix)))
 }
 
-// clear takes away what was in the folder. With its end nobody can take any more away:
-// not what is put there now.
-func (f *Folder) clear(ctx context.Context, aside string, list *pb.CommitList) error {
-	removed := filepath.Join(aside, removedName)
+// clear moves the previous output away. Then it renames the destination, so that a late worker can't move
+// new files there.
+func (f *Folder) clear(ctx context.Context, staging string, list *pb.CommitList) error {
+	removed := filepath.Join(staging, removedName)
 	for i, name := range list.GetRemove() {
 		err := f.roots.Rename(filepath.Join(f.path, string(name)), filepath.Join(removed, removedAs(i, string(name))))
 		if err = errors.Join(missingIsNil(err), ctx.Err()); err != nil {
@@ -86,8 +84,7 @@ func (f *Folder) clear(ctx context.Context, aside string, list *pb.CommitList) e
 	return missingIsNil(f.roots.Rename(removed, removed+closedSuffix))
 }
 
-// removedAs is the name of what was in the folder while it lies aside: not its path, as no
-// folder may be made there.
+// removedAs returns a flat name for a previous file, because a commit may not create folders there.
 func removedAs(i int, name string) string {
 	flat := strings.ReplaceAll(name, "/", "-")
 	const fits = 200 // bytes, of the 255 that a name may have
@@ -101,17 +98,17 @@ func missingIsNil(err error) error {
 	return err
 }
 
-// arrange puts the files in their places, and the folders around them.
-func (f *Folder) arrange(ctx context.Context, aside, to string, list *pb.CommitList) error {
+// arrange moves the files into place.
+func (f *Folder) arrange(ctx context.Context, staging, to string, list *pb.CommitList) error {
 	made := map[string]bool{".": true}
 	for _, file := range list.GetFiles() {
 		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // an honest list has removed the link
 			return f.forged(file.GetName())
 		}
-		if err := f.around(file.GetName(), aside, to, made); err != nil {
+		if err := f.makeParents(file.GetName(), staging, to, made); err != nil {
 			return err
 		}
-		err := f.roots.Rename(filepath.Join(aside, file.GetAside()), filepath.Join(to, file.GetName()))
+		err := f.roots.Rename(filepath.Join(staging, file.GetAside()), filepath.Join(to, file.GetName()))
 		if err = errors.Join(missingIsNil(err), ctx.Err()); err != nil {
 			return err
 		}
@@ -119,18 +116,18 @@ func (f *Folder) arrange(ctx context.Context, aside, to string, list *pb.CommitL
 	return nil
 }
 
-// around makes the folders around a file that were not made yet: aside, and then moved,
-// so that nobody who wakes up late makes any.
-func (f *Folder) around(name, aside, to string, made map[string]bool) error {
+// makeParents creates a file's parent folders. Each is made in the staging folder and then moved, so that
+// a late worker creates none.
+func (f *Folder) makeParents(name, staging, to string, made map[string]bool) error {
 	folder := filepath.Dir(name)
 	if made[folder] {
 		return nil
 	}
 	made[folder] = true
-	if err := f.around(folder, aside, to, made); err != nil {
+	if err := f.makeParents(folder, staging, to, made); err != nil {
 		return err
 	}
-	empty := filepath.Join(aside, "folder-"+strconv.Itoa(len(made)))
+	empty := filepath.Join(staging, "folder-"+strconv.Itoa(len(made)))
 	err := f.roots.Mkdir(empty)
 	if err == nil || errors.Is(err, fs.ErrExist) {
 		err = f.roots.Rename(empty, filepath.Join(to, folder))
@@ -141,15 +138,15 @@ func (f *Folder) around(name, aside, to string, made map[string]bool) error {
 	return missingIsNil(err)
 }
 
-// mark marks success, once every file is in its place.
-func (f *Folder) mark(ctx context.Context, aside, to string, list *pb.CommitList) error {
-	if f.said(to, list) {
+// mark writes the success mark, once every file is in place.
+func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitList) error {
+	if f.succeeded(to, list) {
 		return nil
 	}
 	if err := f.checkPlaced(ctx, to, list); err != nil {
 		return err
 	}
-	path := filepath.Join(aside, SuccessMark+rand.Text())
+	path := filepath.Join(staging, SuccessMark+rand.Text())
 	file, err := f.roots.Create(path)
 	if err == nil {
 		_, err = file.Write(f.success(list))
@@ -164,7 +161,7 @@ func (f *Folder) mark(ctx context.Context, aside, to string, list *pb.CommitList
 	return nil
 }
 
-// checkPlaced sees that every file is in its place, and its name on the disk.
+// checkPlaced checks that every file is in place, and syncs its folder.
 func (f *Folder) checkPlaced(ctx context.Context, to string, list *pb.CommitList) error {
 	folders := map[string]bool{}
 	for _, file := range list.GetFiles() {
@@ -185,7 +182,7 @@ func (f *Folder) checkPlaced(ctx context.Context, to string, list *pb.CommitList
 	return nil
 }
 
-// sync sees the names in a folder onto the disk.
+// sync makes a folder's entries durable.
 func (f *Folder) sync(folder string) error {
 	dir, err := f.roots.Open(folder)
 	if err != nil {
@@ -194,24 +191,24 @@ func (f *Folder) sync(folder string) error {
 	return errors.Join(dir.Sync(), dir.Close())
 }
 
-// success is what the mark of success says: no two jobs' are alike.
+// success returns the content of the success mark, which is unique to the job.
 func (f *Folder) success(list *pb.CommitList) []byte {
-	said := struct {
+	content := struct {
 		Job   string   `json:"job"`
 		Files []string `json:"files"`
 	}{f.job, make([]string, len(list.GetFiles()))}
 	for i, file := range list.GetFiles() {
-		said.Files[i] = file.GetName()
+		content.Files[i] = file.GetName()
 	}
-	text, err := json.MarshalIndent(said, "", " ")
+	text, err := json.MarshalIndent(content, "", " ")
 	if err != nil {
-		panic(err) // it is strings alone
+		panic(err) // strings always encode
 	}
 	return append(text, '\n')
 }
 
-// said says whether success is marked in a folder, and of this job.
-func (f *Folder) said(folder string, list *pb.CommitList) bool {
+// succeeded reports whether a folder has this job's success mark.
+func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
 	text, err := f.roots.ReadFile(filepath.Join(folder, SuccessMark))
 	return err == nil && string(text) == string(f.success(list))
 }

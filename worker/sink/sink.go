@@ -1,17 +1,16 @@
-// Package sink puts the results of a job into files of a folder so that no reader
-// of the folder ever sees half a file, or one of an attempt that lost. Attempts write
-// aside, under their fence. Then a commit in two steps, each as good when it is done
-// again, lists what it will do, and moves the winners in place. Which attempts won is
-// decided by the ledger, and how results are encoded by the step before.
+// Package sink writes a job's result into a folder, where readers never see half a file, or a file of an
+// attempt that lost. Attempts write into a hidden staging folder. The commit then has two idempotent
+// steps: it lists its changes, and it moves the winners' files into place. The ledger decides which
+// attempts win.
 //
-// Files lie aside in a hidden folder, which who plans the job makes: beside the
-// sink's when that isn't there yet, so that it appears by one rename, or else inside of
-// it. A marker tells every worker that it sees the same one. All that a commit does
-// moves something out of that folder or into it. With its end the folder is gone, and
-// nobody who comes late, or wakes up, can do anything any more.
+// The planner creates the staging folder. It lies inside the output folder, or beside it if that doesn't
+// exist yet and can appear by one rename. A marker proves that all workers see the same folder. Every
+// change of a commit moves something into or out of the staging folder. The commit ends by removing that,
+// so a late worker can change nothing.
 package sink
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -26,14 +25,13 @@ import (
 )
 
 const (
-	// asidePrefix begins the name of the folder aside; readers of data folders pass
-	// over such names.
-	asidePrefix = "_millrace-"
-	// SuccessMark is the file that says that everything is in place, and what.
+	// stagingPrefix begins the staging folder's name. Readers of data folders skip such names.
+	stagingPrefix = "_millrace-"
+	// SuccessMark is the file that lists the output files once all are in place.
 	SuccessMark = "_SUCCESS"
 )
 
-// files are those that a worker may reach: [roots.Roots]. Tests stop at any change.
+// files is the part of [roots.Roots] that a Folder uses. Tests wrap it to stop at any change.
 type files interface {
 	CheckWritable(path string) error
 	Real(path string) (string, error)
@@ -49,23 +47,22 @@ type files interface {
 	RemoveAll(path string) error
 }
 
-// Folder is the sink of one job.
+// Folder is the output folder of one job.
 type Folder struct {
 	roots     files
 	path      string
 	overwrite bool
-	job       string // its identifier, and which retry it is
+	job       string // the job's ID and its retry number
 	extension string
-	marker    string // what the marker says
-	pattern   string // by which files are named after their inputs; empty for numbers
-	inputs    string // the folder that all inputs lie in, where files are named after them
+	marker    string // see Mark
+	pattern   string // names files after their inputs; empty for numbered files
+	inputs    string // the common folder of all inputs, if there is a pattern
 }
 
-// In is the sink that a job asks for, below a worker's roots. Nothing is touched
-// yet.
+// In returns a job's output folder, below a worker's roots. It touches no file.
 func In(r *roots.Roots, job *pb.JobContext) *Folder {
 	files, name := job.GetSpec().GetSink().GetFiles(), job.GetJobId()
-	if n := job.GetRetry(); n > 0 { // its end must not touch what lies aside of the next one
+	if n := job.GetRetry(); n > 0 { // a retry's cleanup must not touch the next retry's files
 		name = fmt.Sprintf("%s-retry-%d", name, n)
 	}
 	return &Folder{
@@ -73,31 +70,19 @@ func In(r *roots.Roots, job *pb.JobContext) *Folder {
 		path:      files.GetFolder(),
 		overwrite: files.GetOverwrite(),
 		job:       name,
-		extension: extension(job.GetPlan().GetResultFormat()),
+		extension: cmp.Or(extensions[job.GetPlan().GetResultFormat()], ".txt"),
 		marker:    job.GetPlan().GetSinkMarker(),
 		pattern:   files.GetName(),
 		inputs:    job.GetPlan().GetInputFolder(),
 	}
 }
 
-func extension(format pb.Format) string {
-	switch format {
-	case pb.Format_FORMAT_CSV:
-		return ".csv"
-	case pb.Format_FORMAT_JSON:
-		return ".jsonl"
-	case pb.Format_FORMAT_PARQUET:
-		return ".parquet"
-	case pb.Format_FORMAT_ARROW:
-		return ".arrows"
-	}
-	return ".txt"
+var extensions = map[pb.Format]string{
+	pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".jsonl", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrows",
 }
 
-// Check fails when the folder may not be written to: it is a file, or it holds
-// something and overwriting was not asked for. What another job left there that
-// was killed counts too: it may still run. What this one left does not: it is
-// planned again.
+// Check fails if the folder is a file, or if it has entries and the job doesn't overwrite. Another job's
+// staging folder counts as an entry, because that job may still run. The job's own doesn't.
 func (f *Folder) Check() error {
 	info, err := f.roots.Stat(f.path)
 	switch {
@@ -118,7 +103,7 @@ func (f *Folder) Check() error {
 	for _, entry := range entries {
 		if !strings.HasPrefix(entry.Name()+".", f.hidden()+".") {
 			held := entry.Name()
-			if strings.HasPrefix(held, asidePrefix) && !strings.HasSuffix(held, beforeSuffix) {
+			if strings.HasPrefix(held, stagingPrefix) && !strings.HasSuffix(held, beforeSuffix) {
 				held += ", the files of a job that still runs or can be retried"
 			}
 			return processor.Fatal("the output folder %s is not empty (it holds %s): choose another, or replace its files with the job's sink.files.overwrite",
@@ -128,8 +113,8 @@ func (f *Folder) Check() error {
 	return nil
 }
 
-// unusable is the failure of the folder: one that another worker may not meet
-// where this one does not serve the folder.
+// unusable describes an error of the folder. Another worker may retry if the folder is outside this
+// worker's roots.
 func (f *Folder) unusable(what string, err error) error {
 	var outside *roots.Outside
 	switch {
@@ -139,15 +124,13 @@ func (f *Folder) unusable(what string, err error) error {
 	case errors.Is(err, syscall.ENOSPC):
 		return fmt.Errorf("the output folder: %w", err)
 	}
-	var at *fs.PathError
-	if errors.As(err, &at) {
+	if at, is := errors.AsType[*fs.PathError](err); is {
 		err = at.Err
 	}
 	return processor.Fatal("the output folder %s %s: %v", f.path, what, err)
 }
 
-// CheckInputs fails when the folder would be overwritten with input files in
-// it.
+// CheckInputs fails if overwriting the folder would remove an input file.
 func (f *Folder) CheckInputs(fragments []*pb.Fragment) error {
 	if !f.overwrite {
 		return nil

@@ -172,7 +172,7 @@ func TestACommitIsGivenUp(t *testing.T) {
 		}
 		there := tree(w.T, w.around)
 		for _, old := range worlds[w.kind].old {
-			if died && !w.f.said(w.f.path, w.list) && !strings.Contains(there, "="+old+" ") {
+			if died && !w.f.succeeded(w.f.path, w.list) && !strings.Contains(there, "="+old+" ") {
 				w.Errorf("given up at change %d: %s is lost; there are %s", at, old, there)
 			}
 		}
@@ -241,5 +241,5 @@ func TestACommitWakesUpLate(t *testing.T) {
 func visible(t *testing.T, path string) string {
 	t.Helper()
 	names := strings.Fields(tree(t, path))
-	return strings.Join(slices.DeleteFunc(names, func(name string) bool { return strings.Contains(name, asidePrefix) }), " ")
+	return strings.Join(slices.DeleteFunc(names, func(name string) bool { return strings.Contains(name, stagingPrefix) }), " ")
 }

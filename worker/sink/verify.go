@@ -13,8 +13,8 @@ import (
 // only the output folder, and may remove other files only if the job overwrites.
 func (f *Folder) verify(list *pb.CommitList) error {
 	for i, file := range list.GetFiles() {
-		if aside := file.GetAside(); !isBelow(aside) || aside != filepath.Base(aside) {
-			return f.forged(aside)
+		if staged := file.GetAside(); !isBelow(staged) || staged != filepath.Base(staged) {
+			return f.forged(staged)
 		}
 		name := file.GetName()
 		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && name != f.partName(i, len(list.GetFiles())) {

@@ -22,29 +22,28 @@ import (
 
 const writeBuffer = 1 << 20
 
-// Writer takes the output of one attempt. It is a processor.Output for bytes; its
-// file is made with the first of them.
+// Writer is the processor.Output of one attempt. It creates its file at the first byte.
 type Writer struct {
 	folder *Folder
-	path   string // where it writes, aside
-	said   *pb.OutputFile
+	path   string // in the staging folder
+	info   *pb.OutputFile
 	file   *os.File
 	buffer *bufio.Writer
-	to     io.WriteCloser // the buffer, or what compresses for it
+	to     io.WriteCloser // the buffer, or a compressor in front of it
 }
 
-// Begin begins the output of one attempt at splits of the source, if this worker
-// sees the folder that was planned. The attempt's name is no other one's.
+// Begin starts an attempt's output, if this worker sees the planned folder. The attempt's name must be
+// unique.
 func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, error) {
-	said := &pb.OutputFile{Aside: attempt + f.extension, Worker: worker}
+	info := &pb.OutputFile{Aside: attempt + f.extension, Worker: worker}
 	if f.pattern != "" {
 		if len(splits) != 1 {
 			return nil, processor.Fatal("a batch of %d inputs can't have a file that is named after one: the coordinator is older than this worker", len(splits))
 		}
-		said.Name = f.nameOf(splits[0].GetSource())
+		info.Name = f.nameOf(splits[0].GetSource())
 	}
-	aside, err := f.find()
-	return &Writer{folder: f, path: filepath.Join(aside, said.GetAside()), said: said}, err
+	staging, err := f.find()
+	return &Writer{folder: f, path: filepath.Join(staging, info.GetAside()), info: info}, err
 }
 
 // Write takes encoded bytes.
@@ -58,12 +57,12 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return w.to.Write(p)
 }
 
-// WriteRecords is refused: what reaches a folder is encoded.
+// WriteRecords fails, because an earlier step must encode the records.
 func (w *Writer) WriteRecords(arrow.RecordBatch) error {
 	return processor.Fatal("records reached a file sink without an encoding")
 }
 
-// open makes the file for what begins so.
+// open creates the file, given its first bytes.
 func (w *Writer) open(start []byte) error {
 	if w.file != nil {
 		return nil
@@ -73,7 +72,7 @@ func (w *Writer) open(start []byte) error {
 		return fmt.Errorf("make an output file: %w", err)
 	}
 	w.file, w.buffer = file, bufio.NewWriterSize(file, writeBuffer)
-	w.to, err = Compressed(w.buffer, w.said.GetName(), start)
+	w.to, err = Compressed(w.buffer, w.info.GetName(), start)
 	return err
 }
 
@@ -91,14 +90,14 @@ func Compressed(to io.Writer, path string, start []byte) (io.WriteCloser, error)
 	return plain{to}, nil
 }
 
-// plain is a writer that needs no end.
+// plain is a writer whose Close does nothing.
 type plain struct{ io.Writer }
 
 // Close has nothing to write.
 func (plain) Close() error { return nil }
 
-// Finish ends the file and sees it onto the disk. The output, an OutputFile, is nil
-// when nothing was written, unless each input has its file.
+// Finish closes and syncs the file, and returns an OutputFile as the output. That is nil if nothing was
+// written, unless each input gets a file.
 func (w *Writer) Finish() (*pb.Output, error) {
 	if w.file == nil && w.folder.pattern == "" {
 		return nil, nil
@@ -107,24 +106,24 @@ func (w *Writer) Finish() (*pb.Output, error) {
 		return nil, err
 	}
 	err := errors.Join(w.to.Close(), w.buffer.Flush(), w.file.Sync())
-	if info, failed := w.file.Stat(); failed == nil {
-		w.said.Bytes = info.Size()
+	if stat, failed := w.file.Stat(); failed == nil {
+		w.info.Bytes = stat.Size()
 	}
 	if err = errors.Join(err, w.file.Close()); err != nil {
 		w.Abandon()
 		return nil, fmt.Errorf("write %s: %w", w.path, err)
 	}
-	said, err := proto.Marshal(w.said)
+	frame, err := proto.Marshal(w.info)
 	return &pb.Output{
-		Kind: pb.OutputKind_OUTPUT_KIND_FILES, Bytes: w.said.GetBytes(), Count: 1, Data: output.Append(output.Append(nil, said)),
+		Kind: pb.OutputKind_OUTPUT_KIND_FILES, Bytes: w.info.GetBytes(), Count: 1, Data: output.Append(output.Append(nil, frame)),
 	}, err
 }
 
-// Abandon removes what was written.
+// Abandon removes the file.
 func (w *Writer) Abandon() {
 	if w.file != nil {
 		w.file.Close()
-		w.folder.roots.RemoveAll(w.path) // what stays goes with the folder aside
+		w.folder.roots.RemoveAll(w.path) // otherwise it goes with the staging folder
 		w.file = nil
 	}
 }

@@ -14,25 +14,23 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/clock"
-	"github.com/millrace/millrace/worker/stream/sinks"
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// place is where a keeper is. It is written as JSON, by the names of its fields.
-type place struct {
-	// Name is another at each checkpoint.
+// progress is how far a stream has come. Checkpoints and marks store its fields by name, as JSON.
+type progress struct {
+	// Name is unique to a checkpoint.
 	Name string
-	// Job is the first that has kept what is kept, and Plan what it did to that.
+	// Job is the job that began the state, and Plan identifies the steps that build it.
 	Job, Plan string
 	// Spec identifies the source, stages and sink of the job that last owned the sink.
 	Spec string `json:",omitempty"`
 	// Window identifies the length and origin of the windows.
 	Window string `json:",omitempty"`
-	// Inherited identifies the replaced job's mark that this place already includes.
+	// Inherited identifies the replaced job's mark that is already included.
 	Inherited string `json:",omitempty"`
-	// Epoch counts the epochs up to here.
+	// Epoch counts the epochs so far.
 	Epoch uint64
 	// Positions of the next records.
 	Positions sources.Positions
@@ -42,24 +40,24 @@ type place struct {
 	Fingerprints map[string]sources.Fingerprint `json:",omitempty"`
 	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
 	Clock *clock.Clock `json:",omitempty"`
-	// Ended is what the starts of windows that are over are below.
+	// Ended is a time: the windows that start before it are closed.
 	Ended clock.Micros
-	// Since is before which windows are left out.
+	// Since is the time before which windows are left out.
 	Since clock.Micros
-	// Over says that the input has ended, and all is told.
+	// Over means that the input has ended, and all results are written.
 	Over bool `json:",omitempty"`
-	// Alone says that the job whose place this one takes has nothing more to tell.
+	// Alone means that the replaced job writes no more results.
 	Alone bool `json:",omitempty"`
-	// Sink is what a sink remembers that keeps no mark.
+	// Sink holds a webhook's alerts.
 	Sink json.RawMessage `json:",omitempty"`
 }
 
-// behind takes the last mark in the sink. Results up to there are told, and what is kept is
-// to catch up.
-func (k *keeper) behind(ctx context.Context, data []byte) error {
+// adopt continues after the sink's last mark. The results up to the mark are written, so the state must
+// catch up silently.
+func (k *keeper) adopt(ctx context.Context, data []byte) error {
 	if len(data) == 0 {
-		if k.old != nil { // whose sink keeps no marks
-			return k.succeed(ctx, &mark{place: *k.old})
+		if k.old != nil { // its sink keeps no marks
+			return k.inherit(ctx, &mark{progress: *k.old})
 		}
 		return nil
 	}
@@ -70,10 +68,10 @@ func (k *keeper) behind(ctx context.Context, data []byte) error {
 	m.Alone = m.Alone && m.By == k.job.GetJobId()
 	switch {
 	case m.Job != k.Job:
-		return k.succeed(ctx, m)
+		return k.inherit(ctx, m)
 	case m.Epoch <= k.Epoch:
-	case k.kept == nil || m.Over: // nothing of what lies between is needed
-		k.place = m.place
+	case k.kept == nil || m.Over: // there is no state to rebuild
+		k.progress = m.progress
 	case m.After > k.Epoch:
 		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, k.Epoch)
 	default:
@@ -82,63 +80,57 @@ func (k *keeper) behind(ctx context.Context, data []byte) error {
 	return nil
 }
 
-// patience is how long it may take until what was read once can be read again.
+// patience is how long a replay waits for records that were read before.
 const patience = time.Minute
 
-// catchUp reads again what lies between a checkpoint and the last results, and tells
-// nothing of it. The rest is left to the next lease when this one is over, unless all of it
-// is wanted.
-func (k *keeper) catchUp(ctx context.Context, a *processor.Attempt) error {
-	if k.ahead == nil {
+// catchUp replays the input between the checkpoint and the sink's mark, without writing results. If the
+// lease ends first, the next lease continues.
+func (l *lease) catchUp() error {
+	if l.ahead == nil {
 		return nil
 	}
-	for _, e := range append(k.ahead.Ends, end{k.ahead.Epoch, k.ahead.Positions, k.ahead.Ended}) {
-		if e.Epoch <= k.Epoch {
+	for _, e := range append(l.ahead.Ends, end{l.ahead.Epoch, l.ahead.Positions, l.ahead.Ended}) {
+		if e.Epoch <= l.Epoch {
 			continue
 		}
-		if there, err := k.readAgain(ctx, a, e.Positions); err != nil || !there {
+		if there, err := l.replay(e.Positions); err != nil || !there {
 			return err
 		}
-		if e.Ended > k.Ended {
-			if err := k.kept.drop(ctx, int64(e.Ended)); err != nil {
+		if e.Ended > l.Ended {
+			if err := l.kept.drop(l.ctx, int64(e.Ended)); err != nil {
 				return err
 			}
-			k.Ended = e.Ended
+			l.Ended = e.Ended
 		}
-		k.Epoch = e.Epoch
+		l.Epoch = e.Epoch
 	}
-	k.place, k.ends, k.since = k.ahead.place, k.ahead.Ends, k.ahead.After
-	k.ahead = nil
+	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
+	l.ahead = nil
 	return nil
 }
 
-// readAgain keeps what follows from the records up to some positions, and says whether it is
-// there before the lease is over.
-func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sources.Positions) (there bool, err error) {
+// replay adds the records up to some positions to the state. It reports whether it has reached them before
+// the lease is over.
+func (l *lease) replay(until sources.Positions) (there bool, err error) {
 	late := time.NewTimer(patience)
 	defer late.Stop()
 	for {
-		_, _, ended, err := k.buffer.Waiting()
+		_, _, ended, err := l.buffer.Waiting()
 		if err != nil {
 			return false, err
 		}
-		pieces := k.buffer.Take(k.pace.Most(), time.Now(), until)
+		pieces := l.buffer.Take(l.pace.Most(), time.Now(), until)
 		if len(pieces) > 0 {
-			e := k.begin(ctx, a)
-			err := e.process(pieces)
+			e := l.newEpoch()
+			err := e.consume(pieces)
 			if err == nil {
-				err = k.kept.add(ctx, e.made.Records)
+				err = l.kept.add(l.ctx, e.made.Records)
 			}
-			for fragment, high := range e.high {
-				k.clock.See(fragment, high)
-			}
-			e.release()
-			if err != nil {
+			if e.made.Release(); err != nil {
 				return false, err
 			}
 			e.count()
-			k.pass(pieces)
-			if !k.prepares() && !time.Now().Before(k.until) {
+			if !l.prepares() && !time.Now().Before(l.until) {
 				return false, nil
 			}
 			late.Reset(patience)
@@ -146,7 +138,7 @@ func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sour
 		}
 		missing := sources.Positions{}
 		for fragment, at := range until {
-			if k.Positions[fragment] < at {
+			if l.Positions[fragment] < at {
 				missing[fragment] = at
 			}
 		}
@@ -157,66 +149,50 @@ func (k *keeper) readAgain(ctx context.Context, a *processor.Attempt, until sour
 			late.Reset(0)
 		}
 		select {
-		case <-k.buffer.News():
+		case <-l.buffer.News():
 		case <-late.C:
 			for name, at := range missing {
-				if !k.skips(name) {
-					return false, fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, k.Positions[name], at)
+				if !l.skips(name) {
+					return false, fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, l.Positions[name], at)
 				}
-				k.Positions[name] = at
+				l.Positions[name] = at
 			}
 			late.Reset(patience)
-		case <-ctx.Done():
-			return false, context.Cause(ctx)
+		case <-l.ctx.Done():
+			return false, context.Cause(l.ctx)
 		}
 	}
 }
 
-// skips says whether a fragment is gone, as files are that were packed since, and need not be
-// read again: a job that takes the place of another makes do with what there is.
+// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
+// A job that replaces another always may.
 func (k *keeper) skips(fragment string) bool {
 	rests, known := k.buffer.Fragments()[fragment]
 	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
 }
 
-// checkpoint is a place with what is kept there: a line of JSON, and records behind it.
+// checkpoint is a line of JSON with the progress, followed by the state as an Arrow stream.
 type checkpoint struct {
-	head *place // nil at the start of a stream
+	head *progress
 	rest *bufio.Reader
-	from io.Closer
 }
 
-// readCheckpoint reads the place of a checkpoint, which is the input of a lease, and leaves
-// the rest for later.
-func readCheckpoint(ctx context.Context, in processor.Input) (*checkpoint, error) {
-	if len(in.Parts) == 0 {
-		return &checkpoint{}, nil
-	}
-	from, err := in.Parts[0].Open(ctx)
-	if err != nil {
-		return nil, err
-	}
-	c := &checkpoint{rest: bufio.NewReader(from), from: from, head: &place{}}
+// readCheckpoint reads only the head, because a waiting keeper already has the state.
+func readCheckpoint(from io.Reader) (*checkpoint, error) {
+	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
 	line, err := c.rest.ReadBytes('\n')
 	if err == nil {
 		err = json.Unmarshal(line, c.head)
 	}
 	if err != nil {
-		c.close()
 		return nil, fmt.Errorf("read a checkpoint: %w", err)
 	}
 	return c, nil
 }
 
-func (c *checkpoint) close() {
-	if c.from != nil {
-		c.from.Close()
-	}
-}
-
-// load makes a keeper one that is at a checkpoint.
+// load restores a checkpoint, which may be nil.
 func (k *keeper) load(ctx context.Context, from *checkpoint) error {
-	if from.head == nil {
+	if from == nil {
 		return nil
 	}
 	k.missing = from.head.Missing
@@ -229,10 +205,11 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		k.Sink, k.old = from.head.Sink, from.head
 		return nil
 	}
-	k.place = *from.head
+	k.progress = *from.head
 	k.Alone = k.Alone && !k.first
 	if k.Clock != nil {
-		k.takeClock()
+		k.Clock.Late, k.Clock.Idle = k.clock.Late, k.clock.Idle
+		k.clock = k.Clock
 	}
 	if k.kept == nil {
 		return nil
@@ -251,13 +228,6 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 		}
 	}
 	return reader.Err()
-}
-
-// takeClock goes on with the clock of a place, and with one's own patience.
-func (k *keeper) takeClock() {
-	late, idle := k.clock.Late, k.clock.Idle
-	k.clock = k.Clock
-	k.clock.Late, k.clock.Idle = late, idle
 }
 
 // forgetAfter is how long the position of a deleted file is kept. The file may come back, as
@@ -283,25 +253,24 @@ func (k *keeper) forgetDeleted(now time.Time) {
 	k.missing = missing
 }
 
-// save writes a checkpoint, which the next lease gets.
+// save writes a checkpoint for the next lease.
 func (k *keeper) save(ctx context.Context, to io.Writer) error {
 	err := k.flush(ctx)
-	if r, is := k.sink.(sinks.Rememberer); is && err == nil {
-		k.Sink, err = r.Remember()
+	if k.webhook != nil && err == nil {
+		k.Sink, err = k.webhook.Remember()
 	}
 	if err != nil {
 		return err
 	}
 	k.forgetDeleted(time.Now())
 	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
-	line, err := json.Marshal(&k.place)
+	line, err := json.Marshal(&k.progress)
 	if err != nil {
 		return err
 	}
 	if _, err := to.Write(append(line, '\n')); err != nil {
 		return err
 	}
-	k.left = k.Name
 	k.ends = endsAfter(k.ends, k.saved) // the previous checkpoint may still be needed
 	k.since, k.saved = k.saved, k.Epoch
 	if k.kept == nil {

@@ -25,24 +25,27 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// epoch is the records that are processed together, with their results.
+// epoch is the records that are processed together.
 type epoch struct {
-	*keeper
-	ctx context.Context
-	a   *processor.Attempt
-
-	made    gathered // rows or partials; the results, if the stream has no state
-	results sinks.Results
-	high    map[string]clock.Micros // the highest time in each fragment
+	*lease
+	made sinks.Results           // rows or partials; the results, if the stream has no state
+	high map[string]clock.Micros // the highest time in each fragment
 
 	records, bytes, late int64
 }
 
-func (e *epoch) release() {
-	release(e.made.Records)
-	if e.kept != nil {
-		release(e.results.Records)
+func (l *lease) newEpoch() *epoch { return &epoch{lease: l, high: map[string]clock.Micros{}} }
+
+// consume processes pieces, and advances the positions and the clock.
+func (e *epoch) consume(pieces []sources.Piece) error {
+	if err := e.process(pieces); err != nil {
+		return err
 	}
+	e.pass(pieces)
+	for fragment, high := range e.high {
+		e.clock.See(fragment, high)
+	}
+	return nil
 }
 
 // count reports the records that were read.
@@ -53,31 +56,14 @@ func (e *epoch) count() {
 	}
 }
 
-// gathered collects the output of steps.
-type gathered struct{ sinks.Results }
-
-// Write takes bytes.
-func (g *gathered) Write(p []byte) (int, error) {
-	g.Text = append(g.Text, p...)
-	return len(p), nil
-}
-
-// WriteRecords takes records.
-func (g *gathered) WriteRecords(batch arrow.RecordBatch) error {
-	batch.Retain()
-	g.Records = append(g.Records, batch)
-	return nil
-}
-
 // process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
 // aside.
 func (e *epoch) process(pieces []sources.Piece) error {
-	part := &epoch{keeper: e.keeper, ctx: e.ctx, high: map[string]clock.Micros{}}
 	attempt := *e.a
+	part := (&lease{keeper: e.keeper, ctx: e.ctx, a: &attempt}).newEpoch()
 	attempt.Read = func(records, bytes int64) { part.records, part.bytes = part.records+records, part.bytes+bytes }
 	var bad []*processor.BadRecord
 	attempt.Skip = func(record *processor.BadRecord) error { bad = append(bad, record); return nil }
-	part.a = &attempt
 	err := part.run(pieces)
 	if err == nil {
 		e.add(part)
@@ -87,7 +73,7 @@ func (e *epoch) process(pieces []sources.Piece) error {
 		}
 		return err
 	}
-	release(part.made.Records)
+	part.made.Release()
 	failure, isData := breaks(err, e.a.Number > 1 || e.job.GetSpec().GetSource().GetStdin())
 	if !isData || !e.a.MaySkip || e.ctx.Err() != nil || !e.worked && e.broken == allAlike || len(pieces) == 1 && len(pieces[0].Text) == 0 {
 		return err
@@ -110,23 +96,20 @@ const allAlike = 20
 
 // add takes over the output of a part.
 func (e *epoch) add(part *epoch) {
-	e.made.Records, e.made.Text = append(e.made.Records, part.made.Records...), append(e.made.Text, part.made.Text...)
+	e.made.Take(&part.made)
 	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
 	for fragment, high := range part.high {
 		if known, ok := e.high[fragment]; !ok || high > known {
 			e.high[fragment] = high
 		}
 	}
-	if e.kept == nil {
-		e.results = e.made.Results
-	}
 }
 
 // breaks reports whether a record may have caused an error. If this is a retry, or none can follow,
 // that includes crashes.
 func breaks(err error, again bool) (*processor.Failure, bool) {
-	var failure *processor.Failure
-	if !errors.As(err, &failure) {
+	failure, is := errors.AsType[*processor.Failure](err)
+	if !is {
 		return nil, false
 	}
 	switch failure.Class {
@@ -163,48 +146,40 @@ func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []so
 }
 
 // run runs the steps over pieces.
-func (e *epoch) run(pieces []sources.Piece) error {
-	rows := &gathered{}
-	defer func() { release(rows.Records) }()
-	switch {
-	case e.plan.GetWindow() != nil:
-		if err := e.timed(pieces, rows); err != nil {
-			return err
-		}
-	case len(e.partial) == 0:
-		return chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
-	default:
-		if err := chain.Run(e.ctx, e.a, e.rows, e.input(pieces), rows); err != nil {
-			return err
-		}
+func (e *epoch) run(pieces []sources.Piece) (err error) {
+	if e.plan.GetWindow() != nil {
+		err = e.timed(pieces)
+	} else {
+		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
 	}
-	if len(e.partial) == 0 {
-		e.made.Records, rows.Records = rows.Records, nil
-		return nil
+	if err != nil || len(e.partial) == 0 {
+		return err
 	}
+	rows := e.made
+	defer rows.Release()
+	e.made = sinks.Results{}
 	return e.through(e.partial, records(rows.Records), &e.made)
 }
 
 // timed makes the rows of each fragment and drops the late ones. Each fragment has its own
 // watermark, so the steps run once per fragment, unless one run's rows can be divided exactly.
-func (e *epoch) timed(pieces []sources.Piece, rows *gathered) error {
+func (e *epoch) timed(pieces []sources.Piece) error {
 	fragments, attempt := byFragment(pieces), *e.a
 	// The last step adds the time. Without another step, no record makes more than one row.
 	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
-		if divided, err := e.timedTogether(fragments, rows); divided || err != nil {
+		if divided, err := e.timedTogether(fragments); divided || err != nil {
 			return err
 		}
 		// That run has counted the records and set the bad ones aside.
 		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
 	}
 	for _, pieces := range fragments {
-		var made gathered
+		var made sinks.Results
 		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
-			release(made.Records)
+			made.Release()
 			return err
 		}
-		timely, err := e.timely(&pieces[0], made.Records)
-		if rows.Records = append(rows.Records, timely...); err != nil {
+		if err := e.addTimely(&pieces[0], made.Records); err != nil {
 			return err
 		}
 	}
@@ -213,7 +188,7 @@ func (e *epoch) timed(pieces []sources.Piece, rows *gathered) error {
 
 // timedTogether runs the steps once and divides the rows by the fragments' record counts. It
 // returns false and adds no rows if a record made no row.
-func (e *epoch) timedTogether(fragments [][]sources.Piece, rows *gathered) (divided bool, err error) {
+func (e *epoch) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
 	counts, total := make([]int64, len(fragments)), int64(0)
 	for i, pieces := range fragments {
 		for _, p := range pieces {
@@ -222,16 +197,15 @@ func (e *epoch) timedTogether(fragments [][]sources.Piece, rows *gathered) (divi
 		}
 		total += counts[i]
 	}
-	var made gathered
-	defer func() { release(made.Records) }()
-	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || rowsOf(made.Records) != total {
+	var made sinks.Results
+	defer made.Release()
+	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || made.Count() != total {
 		return false, err
 	}
 	for i, pieces := range fragments {
 		var own []arrow.RecordBatch
 		own, made.Records = split(made.Records, counts[i])
-		timely, err := e.timely(&pieces[0], own)
-		if rows.Records = append(rows.Records, timely...); err != nil {
+		if err := e.addTimely(&pieces[0], own); err != nil {
 			return false, err
 		}
 	}
@@ -263,7 +237,7 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 	return first, nil
 }
 
-// input is what the first step reads.
+// input describes pieces to the first step.
 func (e *epoch) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
@@ -284,19 +258,20 @@ func (e *epoch) input(pieces []sources.Piece) processor.Input {
 }
 
 // through runs steps over records.
-func (e *epoch) through(links []chain.Link, batches processor.Records, to processor.Output) error {
-	quiet := *e.a
-	quiet.Read = func(int64, int64) {} // it is no input
+func (l *lease) through(links []chain.Link, batches processor.Records, to processor.Output) error {
+	quiet := *l.a
+	quiet.Read = func(int64, int64) {} // these records are not the job's input
 	in := processor.Input{
-		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: e.dialect.MaxRecord,
+		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: l.dialect.MaxRecord,
 		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
 	}
-	return chain.Run(e.ctx, &quiet, links, in, to)
+	return chain.Run(l.ctx, &quiet, links, in, to)
 }
 
-// timely notes the latest time among rows, and drops those whose window has closed. Their last two
-// columns are the time and the window's start.
-func (e *epoch) timely(of *sources.Piece, batches []arrow.RecordBatch) (left []arrow.RecordBatch, err error) {
+// addTimely takes over the rows whose window is open, and notes their highest time. The last two columns
+// are the time and the window's start.
+func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
+	var left []arrow.RecordBatch
 	ahead := clock.At(time.Now().Add(clock.Ahead))
 	high, known := e.high[of.Fragment]
 	if !known {
@@ -335,8 +310,8 @@ func (e *epoch) timely(of *sources.Piece, batches []arrow.RecordBatch) (left []a
 		}
 		batch.Release()
 	}
-	e.high[of.Fragment] = high
-	return left, err
+	e.high[of.Fragment], e.made.Records = high, append(e.made.Records, left...)
+	return err
 }
 
 // setLate sets a late row aside, if the job asks for that.
@@ -352,115 +327,106 @@ func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Mi
 	return e.a.Skip(format.NewBadRecord(of.Name, of.From, format.RowText(record, 0), why))
 }
 
-// keep adds the epoch's rows to the state, and makes the results of the groups that are due.
-func (e *epoch) keep(now time.Time) error {
-	if err := e.kept.add(e.ctx, e.made.Records); err != nil {
+// keep adds an epoch's rows to the state, and makes the results of the groups that are due.
+func (l *lease) keep(rows []arrow.RecordBatch, now time.Time) error {
+	if err := l.kept.add(l.ctx, rows); err != nil {
 		return err
 	}
-	if err := e.kept.settle(e.ctx); err != nil {
+	if err := l.kept.settle(l.ctx); err != nil {
 		return err
 	}
-	if e.plan.GetChanges() {
-		if err := e.tell(e.kept.changed(e.ctx)); err != nil {
+	if l.plan.GetChanges() {
+		if err := l.finalize(l.kept.changed(l.ctx)); err != nil {
 			return err
 		}
 	}
-	if e.plan.GetWindow() != nil {
-		return e.end(now)
+	if l.plan.GetWindow() != nil {
+		return l.end(now)
 	}
 	return nil
 }
 
 // end closes the windows that the watermark has passed.
-func (e *epoch) end(now time.Time) error {
-	mark, idle := e.clock.Watermark(clock.At(now))
-	if mark <= e.Ended || mark == clock.Never {
+func (l *lease) end(now time.Time) error {
+	mark, idle := l.clock.Watermark(clock.At(now))
+	if mark <= l.Ended || mark == clock.Never {
 		return nil
 	}
-	start, err := e.kept.window(e.ctx, int64(mark))
-	if err != nil || clock.Micros(start) <= e.Ended {
+	start, err := l.kept.window(l.ctx, int64(mark))
+	if err != nil || clock.Micros(start) <= l.Ended {
 		return err
 	}
-	if _, each := e.sink.(sinks.Rememberer); !each || e.plan.GetChanges() {
-		return e.endBefore(start, idle)
+	if l.webhook == nil || l.plan.GetChanges() {
+		return l.endBefore(start, idle)
 	}
-	return e.endEach(start, idle)
+	return l.endEach(start, idle)
 }
 
 // endEach closes the windows that start before a time, and commits each separately. It also commits
 // the last window of each run of empty ones, so that the sink sees rows disappear.
-func (e *epoch) endEach(start int64, idle bool) error {
+func (l *lease) endEach(start int64, idle bool) error {
 	for {
-		at, found, err := e.kept.start(e.ctx, "min", start)
+		at, found, err := l.kept.start(l.ctx, "min", start)
 		if err != nil || !found && idle {
 			return err
 		} else if !found {
-			return e.endEmpty(start)
+			return l.endEmpty(start)
 		}
-		if err := e.endEmpty(at); err != nil {
+		if err := l.endEmpty(at); err != nil {
 			return err
 		}
-		if err := e.endBefore(at+1, true); err != nil {
+		if err := l.endBefore(at+1, true); err != nil {
 			return err
 		}
-		if err := e.tellWindow(at); err != nil {
+		if err := l.commitWindow(at); err != nil {
 			return err
 		}
 	}
 }
 
 // endEmpty closes the empty windows before a window's start.
-func (e *epoch) endEmpty(before int64) error {
-	last, err := e.kept.window(e.ctx, before-1)
-	if err != nil || e.Ended == clock.Never || clock.Micros(last) < e.Ended {
+func (l *lease) endEmpty(before int64) error {
+	last, err := l.kept.window(l.ctx, before-1)
+	if err != nil || l.Ended == clock.Never || clock.Micros(last) < l.Ended {
 		return err
 	}
-	if err := e.endBefore(before, false); err != nil {
+	if err := l.endBefore(before, false); err != nil {
 		return err
 	}
-	return e.tellWindow(last)
+	return l.commitWindow(last)
 }
 
-// tellWindow commits the results of a closed window.
-func (e *epoch) tellWindow(start int64) error {
-	e.results.Ended = time.UnixMicro(start).UTC()
-	if err := e.commit(e.ctx, &e.results); err != nil {
-		return err
-	}
-	e.a.Told(e.results.Count(), e.results.Size())
-	e.results.Release()
-	e.results = sinks.Results{}
-	return nil
+// commitWindow commits the results of a closed window.
+func (l *lease) commitWindow(start int64) error {
+	l.results.Ended = time.UnixMicro(start).UTC()
+	return l.commit()
 }
 
 // endBefore closes the windows that start before a time, and makes their results. If the input is
 // idle, it closes none after the last one with records.
-func (e *epoch) endBefore(start int64, idle bool) error {
-	last, found, err := e.kept.start(e.ctx, "max", start)
+func (l *lease) endBefore(start int64, idle bool) error {
+	last, found, err := l.kept.start(l.ctx, "max", start)
 	if err != nil || idle && !found {
 		return err
 	}
 	if idle {
 		start = last + 1
 	}
-	e.Ended = clock.Micros(start)
-	e.Epoch++
-	e.ends, e.moved = append(e.ends, end{e.Epoch, e.moved, e.Ended}), sources.Positions{}
+	l.Ended = clock.Micros(start)
+	l.Epoch++
+	l.ends, l.moved = append(l.ends, end{l.Epoch, l.moved, l.Ended}), sources.Positions{}
 	if !found {
 		return nil
 	}
-	if !e.plan.GetChanges() {
-		if err := e.tell(e.kept.windows(e.ctx, start)); err != nil {
+	if !l.plan.GetChanges() {
+		if err := l.finalize(l.kept.windows(l.ctx, start)); err != nil {
 			return err
 		}
 	}
-	return e.kept.drop(e.ctx, start)
+	return l.kept.drop(l.ctx, start)
 }
 
-// tell makes results from the state of some groups.
-func (e *epoch) tell(of processor.Records) error {
-	to := gathered{e.results}
-	err := e.through(e.merge, of, &to)
-	e.results = to.Results
-	return err
+// finalize turns the state of some groups into results.
+func (l *lease) finalize(groups processor.Records) error {
+	return l.through(l.merge, groups, &l.results)
 }

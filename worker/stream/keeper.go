@@ -3,11 +3,12 @@ package stream
 import (
 	"context"
 	"errors"
+	"io"
 	"maps"
 	"math"
 	"time"
 
-	"github.com/apache/arrow-go/v18/arrow"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
@@ -21,12 +22,11 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// keeper processes a stream.
+// keeper holds a stream's input, state and sink, from one lease to the next.
 type keeper struct {
-	place
+	progress
 	plan *pb.StreamStep
 	job  *pb.JobContext
-	left string // the name of the checkpoint that it left last
 
 	buffer  *sources.Buffer
 	text    processor.Input // describes the input to the steps, without parts
@@ -38,59 +38,60 @@ type keeper struct {
 	rows, partial, merge []chain.Link
 	kept                 *kept // nil if the stream has no state
 	sink                 sinks.Sink
+	webhook              *sinks.Webhook // the sink, if it is one
 	clock                *clock.Clock
 	pace                 pace.Pace
 	delay                time.Duration // the minimum age of records
 	worked               bool          // a record has passed the steps
 	broken               int           // how many records have failed
 
-	until   time.Time     // when its lease is over
-	said    time.Time     // when it last set its status
-	came    int64         // records since then
-	rate    float64       // records a second
-	age     time.Duration // of the oldest record of the last epoch
-	waiting sinks.Results // for the next checkpoint, if the sink gathers results
+	statusAt time.Time     // when it last set its status
+	came     int64         // records since then
+	rate     float64       // records a second
+	age      time.Duration // of the oldest record of the last epoch
+	waiting  sinks.Results // for the next checkpoint, if the sink gathers results
 
 	marks   markEncoder
 	moved   sources.Positions // of the fragments that were read since the last end
-	missing map[string]int64  // see place.Missing
+	missing map[string]int64  // see progress.Missing
 
-	ends         []end  // since an epoch
-	since, saved uint64 // which epoch that is, and that of the last checkpoint
-	ahead        *mark  // the sink's, if the state must catch up with it; otherwise nil
-	resumable    bool   // a later job continues when the input has ended
-	first        bool   // this is the job's first lease
-	old          *place // of the replaced job, if its state can't be reused
+	ends         []end     // after the epoch `since`
+	since, saved uint64    // the epochs of the last two checkpoints
+	ahead        *mark     // the sink's, if the state must catch up with it; otherwise nil
+	resumable    bool      // a later job continues when the input has ended
+	first        bool      // this is the job's first lease
+	old          *progress // of the replaced job, if its state can't be reused
 }
 
 // delayedBytes is the size of the buffer for a job with a delay.
 const delayedBytes = 64 << 20
 
 func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
-	said := job.GetSpec().GetFollow()
-	or := func(given interface{ AsDuration() time.Duration }, is bool, otherwise time.Duration) time.Duration {
-		if is {
-			return given.AsDuration()
-		}
+	follow := job.GetSpec().GetFollow()
+	k := &keeper{
+		progress: progress{
+			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}),
+			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
+		},
+		plan: plan, job: job, buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
+		clock: clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
+		pace:  pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
+	}
+	maps.Copy(k.Positions, plan.GetStart())
+	if plan.Since != nil {
+		k.Since = clock.Micros(plan.GetSince())
+	}
+	if k.delay > 0 {
+		k.buffer.Most = delayedBytes
+	}
+	return k
+}
+
+func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Duration {
+	if given == nil {
 		return otherwise
 	}
-	since := clock.Never
-	if plan.Since != nil {
-		since = clock.Micros(plan.GetSince())
-	}
-	positions := sources.Positions{}
-	maps.Copy(positions, plan.GetStart())
-	buffer, delay := sources.NewBuffer(), job.GetSpec().GetDelay().AsDuration()
-	if delay > 0 {
-		buffer.Most = delayedBytes
-	}
-	return &keeper{
-		delay: delay, moved: sources.Positions{},
-		place: place{Job: job.GetJobId(), Plan: planned(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}), Positions: positions, Ended: clock.Never, Since: since},
-		plan:  plan, job: job, buffer: buffer,
-		clock: clock.New(or(said.GetLate(), said.Late != nil, DefaultLate), or(said.GetIdle(), said.Idle != nil, DefaultIdle)),
-		pace:  pace.Pace{Ceiling: or(said.GetLatency(), said.Latency != nil, DefaultLatency)},
-	}
+	return given.AsDuration()
 }
 
 // read begins to read the input.
@@ -105,7 +106,7 @@ func (k *keeper) read(input sources.Source) (err error) {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	k.stop, k.done = stop, make(chan struct{})
-	from := k.Positions.Clone() // which change from now on
+	from := maps.Clone(k.Positions)
 	go func() {
 		defer close(k.done)
 		k.buffer.End(input.Run(ctx, text, from, k.buffer))
@@ -114,14 +115,11 @@ func (k *keeper) read(input sources.Source) (err error) {
 }
 
 func (k *keeper) close() error {
-	var errs []error
 	if k.stop != nil {
 		k.stop()
 		<-k.done
 	}
-	for _, links := range [][]chain.Link{k.rows, k.partial, k.merge} {
-		errs = append(errs, chain.Close(links))
-	}
+	errs := []error{chain.Close(k.rows), chain.Close(k.partial), chain.Close(k.merge)}
 	k.waiting.Release()
 	if k.kept != nil {
 		errs = append(errs, k.kept.close())
@@ -132,95 +130,117 @@ func (k *keeper) close() error {
 	return errors.Join(errs...)
 }
 
-// hurrying returns an attempt that ends soon after it has set a record aside, unless that would make
+// lease is a keeper's work from one checkpoint to the next.
+type lease struct {
+	*keeper
+	ctx     context.Context
+	a       *processor.Attempt
+	until   time.Time
+	results sinks.Results // not yet committed
+}
+
+// newLease returns a lease that ends soon after it has set a record aside, unless that would make
 // an extra file.
-func (k *keeper) hurrying(a *processor.Attempt) *processor.Attempt {
-	hurried := *a
-	hurried.Skip = func(bad *processor.BadRecord) error {
-		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(k.until) {
-			k.until = soon
+func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
+	l := &lease{keeper: k, ctx: ctx, a: new(*a), until: time.Now().Add(length)}
+	l.a.Skip = func(bad *processor.BadRecord) error {
+		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
+			l.until = soon
 		}
 		return a.Skip(bad)
 	}
-	return &hurried
+	if r, is := k.sink.(sinks.Rejecter); is {
+		r.OnReject(l.a.Skip)
+	}
+	return l
 }
 
-// gathers reports whether results wait for the next checkpoint.
+// run works until the next checkpoint is due, and writes that.
+func (l *lease) run(out io.Writer) (ended bool, err error) {
+	defer l.results.Release()
+	err = l.catchUp()
+	if err == nil && l.ahead == nil && !l.prepares() {
+		if err = l.takeOver(); err == nil {
+			ended, err = l.follow()
+		}
+	}
+	if err != nil {
+		return false, err
+	}
+	return ended, l.save(l.ctx, out)
+}
+
+// gathers reports whether results wait for the next checkpoint, because each commit makes a file.
 func (k *keeper) gathers() bool {
-	g, is := k.sink.(sinks.Gatherer)
-	return is && g.Gathers()
+	_, is := k.sink.(*sinks.Files)
+	return is
 }
 
 // follow processes records until the lease is over or the input has ended.
-func (k *keeper) follow(ctx context.Context, a *processor.Attempt) (ended bool, err error) {
+func (l *lease) follow() (ended bool, err error) {
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	for went := false; !k.Over; {
+	for went := false; !l.Over; {
 		select {
-		case <-k.halt:
+		case <-l.halt:
 			return true, nil
 		default:
 		}
-		if err := k.lose(a); err != nil {
+		if err := l.reportLost(); err != nil {
 			return false, err
 		}
-		size, since, ended, err := k.buffer.Waiting()
+		size, since, ended, err := l.buffer.Waiting()
 		now := time.Now()
-		if now.Sub(k.said) >= sayEvery {
-			k.measure(now)
-			k.said = now
-			a.Status(k.status(size, since, now))
+		if now.Sub(l.statusAt) >= statusEvery {
+			l.measure(now)
+			l.statusAt = now
+			l.a.Status(l.status(size, since, now))
 		}
-		due := since.Add(k.delay + k.pace.Interval())
-		ready := size > 0 && (ended && k.delay == 0 || size >= k.pace.Most() && !now.Before(since.Add(k.delay)) || !now.Before(due))
+		due := since.Add(l.delay + l.pace.Interval())
+		ready := size > 0 && (ended && l.delay == 0 || size >= l.pace.Most() && !now.Before(since.Add(l.delay)) || !now.Before(due))
 		switch {
 		case err != nil:
 			return false, err
 		case ended && size == 0:
-			return true, k.finish(ctx, a)
-		case !now.Before(k.until) && (went || !ready): // even if more records wait
+			return true, l.finish()
+		case !now.Before(l.until) && (went || !ready): // even if more records wait
 			return false, nil
 		case ready:
-			if err := k.epoch(ctx, a, now); err != nil {
+			if err := l.nextEpoch(now); err != nil {
 				return false, err
 			}
 			went = true
 			continue
 		}
 		if size == 0 {
-			if err := k.idle(ctx, a, now); err != nil {
+			if err := l.idle(now); err != nil {
 				return false, err
 			}
-			due = now.Add(max(k.pace.Ceiling/2, 10*time.Millisecond))
+			due = now.Add(max(l.pace.Ceiling/2, 10*time.Millisecond))
 		}
-		timer.Reset(min(due.Sub(now), k.until.Sub(now)))
+		timer.Reset(min(due.Sub(now), l.until.Sub(now)))
 		select {
 		case <-timer.C:
-		case <-k.buffer.News():
-		case <-k.halt:
-		case <-ctx.Done():
-			return false, context.Cause(ctx)
+		case <-l.buffer.News():
+		case <-l.halt:
+		case <-l.ctx.Done():
+			return false, context.Cause(l.ctx)
 		}
 	}
 	return true, nil
 }
 
-// lose reports the records that the source has missed or dropped.
-func (k *keeper) lose(a *processor.Attempt) (err error) {
-	lost := k.buffer.Lost()
+// reportLost reports the records that the source has missed or dropped.
+func (l *lease) reportLost() (err error) {
+	lost := l.buffer.Lost()
 	if lost.Missed > 0 {
-		a.Count("missed", lost.Missed)
+		l.a.Count("missed", lost.Missed)
 	}
 	for _, bad := range lost.Bad {
-		a.Read(1, int64(len(bad.Record)))
-		err = errors.Join(err, a.Skip(bad))
+		l.a.Read(1, int64(len(bad.Record)))
+		err = errors.Join(err, l.a.Skip(bad))
 	}
 	return err
-}
-
-// begin begins an epoch.
-func (k *keeper) begin(ctx context.Context, a *processor.Attempt) *epoch {
-	return &epoch{keeper: k, ctx: ctx, a: a, high: map[string]clock.Micros{}}
 }
 
 // pass notes that pieces are processed.
@@ -249,133 +269,118 @@ func (k *keeper) tick() {
 	})
 }
 
-// epoch processes the waiting records.
-func (k *keeper) epoch(ctx context.Context, a *processor.Attempt, began time.Time) error {
-	pieces := k.buffer.Take(k.pace.Most(), began.Add(-k.delay), nil)
+// nextEpoch processes the waiting records, and commits their results.
+func (l *lease) nextEpoch(began time.Time) error {
+	pieces := l.buffer.Take(l.pace.Most(), began.Add(-l.delay), nil)
 	if len(pieces) == 0 {
 		return nil
 	}
-	e := k.begin(ctx, a)
-	defer e.release()
-	if err := e.process(pieces); err != nil {
+	e := l.newEpoch()
+	defer e.made.Release()
+	if err := e.consume(pieces); err != nil {
 		return err
 	}
-	k.Epoch++
-	k.pass(pieces)
-	for fragment, high := range e.high {
-		k.clock.See(fragment, high)
+	l.Epoch++
+	l.tick()
+	if l.kept == nil {
+		l.results, e.made = e.made, sinks.Results{}
+	} else if err := l.keep(e.made.Records, began); err != nil {
+		return err
 	}
-	k.tick()
-	if k.kept != nil {
-		if err := e.keep(began); err != nil {
-			return err
-		}
-	}
-	if err := k.commit(ctx, &e.results); err != nil {
+	if err := l.commit(); err != nil {
 		return err
 	}
 	e.count()
-	a.Told(e.results.Count(), e.results.Size())
-	done := time.Now()
-	came := pieces[0].Came.Add(k.delay)
-	k.age = done.Sub(came)
-	k.came += e.records
-	k.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: began.Sub(came), Took: done.Sub(began), Age: done.Sub(came)})
+	done, came := time.Now(), pieces[0].Came.Add(l.delay)
+	l.age, l.came = done.Sub(came), l.came+e.records
+	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: began.Sub(came), Took: done.Sub(began), Age: l.age})
 	return nil
 }
 
-// idle ends windows by the wall clock while nothing comes.
-func (k *keeper) idle(ctx context.Context, a *processor.Attempt, now time.Time) error {
-	if r, is := k.sink.(sinks.Rememberer); is {
-		if err := r.Retry(ctx); err != nil {
+// idle retries alerts and closes windows by the wall clock, while no records come.
+func (l *lease) idle(now time.Time) error {
+	if l.webhook != nil {
+		if err := l.webhook.Retry(l.ctx); err != nil {
 			return err
 		}
 	}
-	if k.kept == nil || k.kept.rows == 0 || k.plan.GetWindow() == nil || !k.buffer.Started() {
+	if l.kept == nil || l.kept.rows == 0 || l.plan.GetWindow() == nil || !l.buffer.Started() {
 		return nil
 	}
-	k.tick()
-	return k.closeWindows(ctx, a, now)
+	l.tick()
+	return l.closeWindows(now)
 }
 
 // closeWindows commits the results of the windows that are over.
-func (k *keeper) closeWindows(ctx context.Context, a *processor.Attempt, now time.Time) error {
-	e := k.begin(ctx, a)
-	defer e.release()
-	if err := e.end(now); err != nil {
+func (l *lease) closeWindows(now time.Time) error {
+	if err := l.end(now); err != nil {
 		return err
 	}
-	a.Told(e.results.Count(), e.results.Size())
-	return k.commit(ctx, &e.results)
+	return l.commit()
 }
 
 // finish commits the remaining results when the input has ended. If a later job continues,
 // the input only counts as idle: windows that are open by the wall clock stay open.
-func (k *keeper) finish(ctx context.Context, a *processor.Attempt) error {
-	windowed := k.plan.GetWindow() != nil
-	if windowed && k.resumable {
-		clear(k.clock.Fragments)
-		return k.closeWindows(ctx, a, time.Now())
+func (l *lease) finish() error {
+	windowed := l.plan.GetWindow() != nil
+	if windowed && l.resumable {
+		clear(l.clock.Fragments)
+		return l.closeWindows(time.Now())
 	}
-	if k.kept == nil || k.plan.GetChanges() {
+	if l.kept == nil || l.plan.GetChanges() {
 		return nil
 	}
-	k.Over = true
-	if k.kept.rows == 0 && k.job.GetWriter() != "" { // no record came after the replaced job
+	l.Over = true
+	if l.kept.rows == 0 && l.job.GetWriter() != "" { // no record came after the replaced job
 		return nil
 	}
 	if !windowed {
-		return k.tellAll(ctx, a)
+		return l.commitAll()
 	}
-	if _, each := k.sink.(sinks.Rememberer); each {
-		e := k.begin(ctx, a)
-		defer e.release()
-		return e.endEach(math.MaxInt64, true)
+	if l.webhook != nil {
+		return l.endEach(math.MaxInt64, true)
 	}
-	last, found, err := k.kept.start(ctx, "max", math.MaxInt64)
+	last, found, err := l.kept.start(l.ctx, "max", math.MaxInt64)
 	if err != nil {
 		return err
 	}
 	if found { // A job that replaces this one must not write these windows again.
-		k.Ended = clock.Micros(last + 1)
+		l.Ended = clock.Micros(last + 1)
 	}
-	return k.tellAll(ctx, a)
+	return l.commitAll()
 }
 
-// tellAll commits the results of all kept groups.
-func (k *keeper) tellAll(ctx context.Context, a *processor.Attempt) error {
-	e := k.begin(ctx, a)
-	defer e.release()
-	if err := e.tell(k.kept.all(ctx)); err != nil {
+// commitAll commits the results of all kept groups.
+func (l *lease) commitAll() error {
+	if err := l.finalize(l.kept.all(l.ctx)); err != nil {
 		return err
 	}
-	k.Epoch++
-	a.Told(e.results.Count(), e.results.Size())
-	return k.commit(ctx, &e.results)
+	l.Epoch++
+	return l.commit()
 }
 
 // fileBytes is the size at which gathered results become a file.
 const fileBytes = 128 << 20
 
-// commit writes results to the sink, or gathers them.
-func (k *keeper) commit(ctx context.Context, results *sinks.Results) error {
-	if k.gathers() {
-		for _, batch := range results.Records {
-			batch.Retain()
+// commit writes the results to the sink, or gathers them. A webhook also gets empty windows.
+func (l *lease) commit() (err error) {
+	defer l.results.Release()
+	count, size := l.results.Count(), l.results.Size()
+	switch {
+	case l.gathers():
+		if l.waiting.Take(&l.results); l.waiting.Size() >= fileBytes {
+			err = l.flush(l.ctx)
 		}
-		k.waiting.Records, k.waiting.Text = append(k.waiting.Records, results.Records...), append(k.waiting.Text, results.Text...)
-		if k.waiting.Size() < fileBytes {
-			return nil
-		}
-		return k.flush(ctx)
+	case !l.results.Empty() || !l.results.Ended.IsZero():
+		err = l.write(l.ctx, &l.results)
 	}
-	if _, remembers := k.sink.(sinks.Rememberer); results.Empty() && !(remembers && !results.Ended.IsZero()) {
-		return nil
+	if err == nil {
+		l.a.Told(count, size)
 	}
-	return k.bring(ctx, results)
+	return err
 }
 
-func (k *keeper) bring(ctx context.Context, results *sinks.Results) error {
+func (k *keeper) write(ctx context.Context, results *sinks.Results) error {
 	mark, err := k.marked()
 	if err != nil {
 		return err
@@ -389,13 +394,5 @@ func (k *keeper) flush(ctx context.Context) error {
 	if k.waiting.Empty() {
 		return nil
 	}
-	err := k.bring(ctx, &k.waiting)
-	k.waiting.Text = nil
-	return err
-}
-
-func release(batches []arrow.RecordBatch) {
-	for _, batch := range batches {
-		batch.Release()
-	}
+	return k.write(ctx, &k.waiting)
 }

@@ -23,8 +23,8 @@ import (
 type kept struct {
 	db      *duckdb.DB
 	plan    *pb.StreamStep
-	rows    int64 // that the table has
-	settled int64 // that it had when it was made anew
+	rows    int64 // in the table
+	settled int64 // rows when the table was last replaced
 }
 
 // newKept opens a DuckDB instance for the table.
@@ -67,7 +67,9 @@ func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
 	} else {
 		err = k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE fresh ("+duckdb.ColumnList(k.plan.GetKept())+"); INSERT INTO fresh "+from+"; INSERT INTO kept FROM fresh")
 	}
-	k.rows += rowsOf(batches)
+	for _, batch := range batches {
+		k.rows += batch.NumRows()
+	}
 	return err
 }
 
@@ -89,11 +91,11 @@ func (k *kept) settle(ctx context.Context) error {
 	if combine == "" || k.rows < 2*k.settled+few {
 		return nil
 	}
-	return k.anew(ctx, combine)
+	return k.replace(ctx, combine)
 }
 
-// anew replaces the table by the answer of a query that reads it as `batch`.
-func (k *kept) anew(ctx context.Context, query string) error {
+// replace swaps the table for the answer of a query that reads it as `batch`.
+func (k *kept) replace(ctx context.Context, query string) error {
 	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TEMP TABLE next AS "+query+
 		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
 	if err != nil {
@@ -126,7 +128,7 @@ func (k *kept) windows(ctx context.Context, before int64) processor.Records {
 
 // drop removes the windows that start before a time.
 func (k *kept) drop(ctx context.Context, before int64) error {
-	return k.anew(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
+	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
 }
 
 // all streams the whole table.
@@ -176,13 +178,6 @@ func (k *kept) write(ctx context.Context, to io.Writer) error {
 		}
 	}
 	return w.Close()
-}
-
-func rowsOf(batches []arrow.RecordBatch) (n int64) {
-	for _, b := range batches {
-		n += b.NumRows()
-	}
-	return n
 }
 
 // window returns the start of the window that a time is in, both in microseconds.

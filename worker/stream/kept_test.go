@@ -59,7 +59,7 @@ func TestAForgedCheckpointIsAnError(t *testing.T) {
 		t.Fatal(err)
 	}
 	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1) // a string's offset
-	if err := k.load(t.Context(), &checkpoint{head: &place{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
+	if err := k.load(t.Context(), &checkpoint{head: &progress{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
 		t.Error("the checkpoint was loaded")
 	}
 }

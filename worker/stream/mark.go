@@ -21,7 +21,7 @@ type end struct {
 
 // mark is the progress that a sink commits together with the results.
 type mark struct {
-	place
+	progress
 	// By is the job that wrote the results.
 	By string
 	// Ends lists all ends after the epoch After.
@@ -31,7 +31,7 @@ type mark struct {
 
 // marked encodes the mark for the next commit.
 func (k *keeper) marked() ([]byte, error) {
-	m := mark{place: k.place, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
+	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
 	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Sink = "", nil, nil, nil, nil
 	return k.marks.encode(m)
 }
@@ -63,7 +63,7 @@ func (e *markEncoder) encode(m mark) ([]byte, error) {
 		*e = markEncoder{}
 		return whole, err
 	}
-	*e = markEncoder{base: whole, epoch: m.Epoch, positions: m.Positions.Clone()}
+	*e = markEncoder{base: whole, epoch: m.Epoch, positions: maps.Clone(m.Positions)}
 	head, err := e.head(m)
 	return sinks.JoinMark(head, e.base), err
 }

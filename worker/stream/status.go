@@ -9,34 +9,34 @@ import (
 	"github.com/millrace/millrace/worker/stream/clock"
 )
 
-// sayEvery is how often a keeper says how it is.
-const sayEvery = time.Second
+// statusEvery is how often a keeper updates its status.
+const statusEvery = time.Second
 
-// lately is how long a rate that has changed takes to be told as it is, about.
-const lately = 5 * time.Second
+// rateWindow is roughly the time over which the rate is averaged.
+const rateWindow = 5 * time.Second
 
-// ceilings are those of which the price is told beside the one that a job has.
+// ceilings are the latency targets whose cost the status shows, beside the job's own.
 var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
 
-// measure finds how many records have come a second lately, for people.
+// measure updates the rate of records per second.
 func (k *keeper) measure(now time.Time) {
-	took := now.Sub(k.said).Seconds()
+	took := now.Sub(k.statusAt).Seconds()
 	came := float64(k.came) / took
 	if k.rate == 0 {
 		k.rate = came
 	}
-	k.rate += (1 - math.Exp(-took/lately.Seconds())) * (came - k.rate)
+	k.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - k.rate)
 	k.came = 0
 }
 
-// status says how old results are and what that costs, what waits, and what windows wait for.
+// status describes the latency, its cost, the backlog, and the fragment that holds windows open.
 func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 	if k.age == 0 {
 		return "no record has come yet"
 	}
-	said := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
+	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
 	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second {
-		said = append(said, fmt.Sprintf("%.0f MB wait, %s behind", float64(waiting)/1e6, behind.Round(time.Second)))
+		parts = append(parts, fmt.Sprintf("%.0f MB wait, %s behind", float64(waiting)/1e6, behind.Round(time.Second)))
 	}
 	var prices []string
 	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
@@ -51,16 +51,16 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 			prices = append(prices, fmt.Sprintf("%s %.2f", ceiling, cores))
 		}
 	}
-	said = append(said, strings.Join(prices, ", "))
+	parts = append(parts, strings.Join(prices, ", "))
 	if k.plan.GetWindow() == nil || k.kept.rows == 0 {
-		return strings.Join(said, "; ")
+		return strings.Join(parts, "; ")
 	}
 	if fragment, high := k.clock.Holds(clock.At(now)); fragment != "" {
 		at := "no time yet"
 		if high != clock.Never {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
 		}
-		said = append(said, fmt.Sprintf("windows wait for %s, which is at %s", fragment, at))
+		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", fragment, at))
 	}
-	return strings.Join(said, "; ")
+	return strings.Join(parts, "; ")
 }

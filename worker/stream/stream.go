@@ -1,11 +1,9 @@
-// Package stream follows an input that never ends: a keeper processes what has come, epoch
-// by epoch, keeps what results to come need, and brings the results to their sink. The
-// steps are those of a job that ends; a query's partials are combined as they are there,
-// whatever the cut, so that the answers are the same.
+// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds
+// the state of open groups, and commits results to a sink. It runs the steps of a finite job, so the
+// answers are the same.
 //
-// How far time is, is told by package clock, how long records gather by package pace.
-// Which worker keeps a stream, and what follows if it dies, is decided by the ledger: a
-// lease lasts from one checkpoint to the next.
+// Package clock computes the watermark, and package pace the length of an epoch. The ledger decides which
+// worker runs a stream: a lease lasts from one checkpoint to the next.
 package stream
 
 import (
@@ -23,57 +21,55 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// Defaults of what a job may say.
+// Defaults for a job's `follow` settings.
 const (
 	DefaultLatency = 200 * time.Millisecond
 	DefaultLate    = time.Second
 	DefaultIdle    = 5 * time.Second
 )
 
-// Instances is how many instances of the SQL engine the steps of a stream use in turns.
+// Instances is how many instances of the SQL engine a stream's steps share.
 const Instances = 4
 
 const (
-	// checkpointEvery is how long a lease lasts.
+	// checkpointEvery is the default length of a lease.
 	checkpointEvery = 20 * time.Second
-	// halvings is how often that is halved at most, each time that a lease has failed: where
-	// something breaks every few seconds, there is to be a checkpoint between.
+	// halvings is how many failures in a row each halve the lease, so that a stream that fails every few
+	// seconds still reaches a checkpoint.
 	halvings = 5
-	// asideWithin is how long a lease lasts at most once it has set a record aside: nobody is
-	// told of that before.
+	// asideWithin limits a lease once it has set a record aside, because only its end reports that.
 	asideWithin = 2 * time.Second
-	// letGo is how long a keeper waits for its next lease, before it lets go of all.
+	// letGo is how long a keeper waits for its next lease before it is closed.
 	letGo = 10 * time.Second
 )
 
-// Deps are what a keeper needs of its worker.
+// Deps are what a stream needs from its worker.
 type Deps struct {
-	// Make makes the steps that are run over each epoch.
+	// Make makes a step that runs in each epoch.
 	Make func(*pb.Step) (processor.Step, error)
 	// Source opens the input.
 	Source func() (sources.Source, error)
-	// Sink opens the place of the results.
+	// Sink opens the destination of the results.
 	Sink func() (sinks.Sink, error)
-	// Every is how long a lease lasts; 20 seconds when 0.
+	// Every is the length of a lease; 0 means checkpointEvery.
 	Every time.Duration
-	// Stop is closed when the job is to end where it is; nil for never.
+	// Stop is closed to end the job early; it may be nil.
 	Stop <-chan struct{}
-	// Resumable says that a later job continues when the input has ended.
+	// Resumable means that a later job continues when the input has ended.
 	Resumable bool
-	// TempDir is where what is kept goes that does not fit into memory; it stays there when
-	// empty.
+	// TempDir is where state spills; empty to keep it in memory.
 	TempDir string
 }
 
-// step is the stage that a keeper is.
+// step runs a stream's leases, and holds the keeper between them.
 type step struct {
 	plan *pb.StreamStep
 	job  *pb.JobContext
 	deps Deps
 
 	lock   sync.Mutex
-	keeper *keeper     // that waits for its next lease; nil for none
-	leave  *time.Timer // until it lets go
+	keeper *keeper     // waits for its next lease; may be nil
+	leave  *time.Timer // closes the keeper
 }
 
 // New makes the step that follows the input of a job.
@@ -81,75 +77,67 @@ func New(plan *pb.StreamStep, job *pb.JobContext, deps Deps) processor.Step {
 	return &step{plan: plan, job: job, deps: deps}
 }
 
-// Run follows the input until the next checkpoint is due, from the last one on.
-func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	from, err := readCheckpoint(ctx, in)
+// Run follows the input from the checkpoint in `in` until the next checkpoint is due.
+func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+	k, err := s.resume(ctx, a, in)
 	if err != nil {
 		return err
 	}
-	defer from.close()
-	k := s.take()
-	if k != nil && (from.head == nil || k.left != from.head.Name) { // another has kept it meanwhile
-		err, k = k.close(), nil
-	}
-	if err == nil && k == nil {
-		k, err = s.begin(ctx, a, from)
-	}
+	waits := false
+	defer func() { // also after a panic
+		if !waits {
+			err = errors.Join(err, k.close())
+		}
+	}()
+	length := cmp.Or(s.deps.Every, checkpointEvery) >> min(a.Number-1, halvings)
+	ended, err := newLease(ctx, k, a, length).run(out)
 	if err != nil {
-		return err
-	}
-	k.until = time.Now().Add(cmp.Or(s.deps.Every, checkpointEvery) >> min(a.Number-1, halvings))
-	ended, err := k.lease(ctx, k.hurrying(a), out)
-	if err != nil {
-		return s.final(ctx, errors.Join(err, k.close()))
+		return s.final(ctx, err)
 	}
 	if ended {
 		a.Last()
+	} else if waits = !k.prepares(); waits {
+		s.put(k)
 	}
-	if ended || k.prepares() {
-		return k.close()
-	}
-	s.put(k)
 	return nil
 }
 
-// lease goes on until the next checkpoint, and writes that.
-func (k *keeper) lease(ctx context.Context, a *processor.Attempt, out processor.Output) (ended bool, err error) {
-	panics := true
-	defer func() {
-		if panics {
-			k.close() //nolint:errcheck // nobody has it any more
+// resume returns a keeper at the lease's checkpoint. It reuses the waiting keeper unless another
+// worker has run the stream meanwhile.
+func (s *step) resume(ctx context.Context, a *processor.Attempt, in processor.Input) (*keeper, error) {
+	var from *checkpoint
+	if len(in.Parts) > 0 {
+		file, err := in.Parts[0].Open(ctx)
+		if err != nil {
+			return nil, err
 		}
-	}()
-	if r, is := k.sink.(sinks.Rejecter); is {
-		r.OnReject(a.Skip)
-	}
-	err = k.catchUp(ctx, a)
-	if err == nil && k.ahead == nil && !k.prepares() {
-		if err = k.relieve(ctx, a); err == nil {
-			ended, err = k.follow(ctx, a)
+		defer file.Close()
+		if from, err = readCheckpoint(file); err != nil {
+			return nil, err
 		}
 	}
-	if err == nil {
-		err = k.save(ctx, out)
+	if k := s.take(); k != nil && from != nil && k.Name == from.head.Name {
+		return k, nil
+	} else if k != nil {
+		if err := k.close(); err != nil {
+			return nil, err
+		}
 	}
-	panics = false
-	return ended, err
+	return s.begin(ctx, a, from)
 }
 
-// final makes an error the last one of a job whose input nobody can read again.
+// final makes an error fatal if the input is standard input, which a retry can't read again.
 func (s *step) final(ctx context.Context, err error) error {
-	var known *processor.Failure
-	switch {
-	case ctx.Err() != nil || !s.job.GetSpec().GetSource().GetStdin():
+	if ctx.Err() != nil || !s.job.GetSpec().GetSource().GetStdin() {
 		return err
-	case errors.As(err, &known):
+	}
+	if known, is := errors.AsType[*processor.Failure](err); is {
 		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: known.Detail}
 	}
 	return processor.Fatal("%v", err)
 }
 
-// take gives the keeper that waits, if there is one.
+// take returns the waiting keeper, or nil.
 func (s *step) take() *keeper {
 	s.lock.Lock()
 	defer s.lock.Unlock()
@@ -161,15 +149,15 @@ func (s *step) take() *keeper {
 	return k
 }
 
-// put has a keeper wait for its next lease, for a while.
+// put lets a keeper wait for its next lease.
 func (s *step) put(k *keeper) {
 	s.lock.Lock()
 	defer s.lock.Unlock()
 	s.keeper = k
-	s.leave = time.AfterFunc(letGo, func() { s.Close() }) //nolint:errcheck // nobody is left to be told
+	s.leave = time.AfterFunc(letGo, func() { s.Close() }) //nolint:errcheck // there is no lease to report to
 }
 
-// Close lets go of what waits for a lease.
+// Close closes the waiting keeper.
 func (s *step) Close() error {
 	if k := s.take(); k != nil {
 		return k.close()
@@ -177,7 +165,7 @@ func (s *step) Close() error {
 	return nil
 }
 
-// begin makes a keeper that goes on from a checkpoint.
+// begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
 func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
 	k := newKeeper(s.plan, s.job)
 	k.halt, k.resumable, k.first = s.deps.Stop, s.deps.Resumable, a.Position == 0
@@ -206,18 +194,18 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if k.sink, err = s.deps.Sink(); err != nil {
 		return nil, err
 	}
-	if r, is := k.sink.(sinks.Rememberer); is && len(k.Sink) > 0 {
-		if err = r.Recall(k.Sink); err != nil {
+	if k.webhook, _ = k.sink.(*sinks.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+		if err = k.webhook.Recall(k.Sink); err != nil {
 			return nil, err
 		}
 	}
-	takeOver := k.sink.Begin
+	lastMark := k.sink.Begin
 	if k.prepares() {
-		takeOver = k.sink.Last
+		lastMark = k.sink.Last
 	}
-	last, err := takeOver(ctx)
+	last, err := lastMark(ctx)
 	if err == nil {
-		err = k.behind(ctx, last)
+		err = k.adopt(ctx, last)
 	}
 	if err != nil {
 		return nil, err
@@ -226,8 +214,5 @@ func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint
 	if err != nil {
 		return nil, err
 	}
-	if err = k.read(input); err != nil {
-		return nil, err
-	}
-	return k, nil
+	return k, k.read(input)
 }

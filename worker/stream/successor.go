@@ -8,20 +8,18 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/clock"
 )
 
-// A job that takes the place of another has a first lease in which it only prepares: it goes on
-// with the other's checkpoint, or reads the input again up to there. Then the ledger ends the
-// other job, and the next lease takes over its sink, with what that one has told meanwhile.
+// A job that replaces another only prepares in its first lease: it loads the old job's checkpoint,
+// or replays the input up to there. Then the ledger ends the old job. The next lease takes over the
+// sink, and catches up with the results that the old job has written meanwhile.
 
-// prepares says that a job takes the place of another, which goes on until this one is as far.
+// prepares reports whether the replaced job is still running.
 func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
 
-// planned tells apart what is kept by different jobs: those that make the same of the same
-// records can go on with each other's.
-func planned(plan *pb.StreamStep) string {
+// stateDigest is equal for plans that build the same state, which they can therefore share.
+func stateDigest(plan *pb.StreamStep) string {
 	return digest(&pb.StreamStep{
 		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
 	})
@@ -39,26 +37,26 @@ func (k *keeper) specDigest() string {
 func digest(m proto.Message) string {
 	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
-		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // which was decoded here
+		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // it was decoded in this process
 	}
 	return fmt.Sprintf("%x", sha256.Sum256(text))
 }
 
-// succeed takes the place of another job, whose mark this is. What is kept is made anew of the
-// input up to there, but for windows of which that one has told.
-func (k *keeper) succeed(ctx context.Context, m *mark) error {
+// inherit continues after the replaced job's mark. The state is rebuilt from the input up to the mark,
+// without the windows that are already written.
+func (k *keeper) inherit(ctx context.Context, m *mark) error {
 	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
 	if k.Alone || k.Inherited == inherited {
 		return nil
 	}
-	for fragment, at := range k.Positions { // which may leave out what was not told yet
-		if told, known := m.Positions[fragment]; !known {
+	for fragment, at := range k.Positions { // --since must not skip records whose results are missing
+		if written, known := m.Positions[fragment]; !known {
 			delete(k.Positions, fragment)
-		} else if k.first && told < at {
-			k.Positions[fragment] = told
+		} else if k.first && written < at {
+			k.Positions[fragment] = written
 		}
 	}
-	next := k.place
+	next := k.progress
 	next.Inherited = inherited
 	to := end{m.Epoch, m.Positions, clock.Never}
 	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
@@ -74,25 +72,25 @@ func (k *keeper) succeed(ctx context.Context, m *mark) error {
 		k.Since = max(k.Since, to.Ended)
 	}
 	next.Epoch, next.Positions, next.Ended = m.Epoch, m.Positions, to.Ended
-	if k.kept == nil || m.Over { // nothing of what was is needed
-		k.place = next
+	if k.kept == nil || m.Over { // there is no state to rebuild
+		k.progress = next
 		return nil
 	}
-	k.ahead = &mark{place: next, Ends: []end{to}, After: k.Epoch}
+	k.ahead = &mark{progress: next, Ends: []end{to}, After: k.Epoch}
 	return nil
 }
 
-// relieve takes over from the replaced job. If the query or the sink has changed, all groups
-// that change are written again, because the sink may hold other results for them.
-func (k *keeper) relieve(ctx context.Context, a *processor.Attempt) error {
-	before := k.Spec
-	k.Spec = k.specDigest()
-	if k.Alone || k.job.GetWriter() == "" {
+// takeOver takes over from the replaced job. If the query or the sink has changed, all groups that change
+// are written again, because the sink may hold other results for them.
+func (l *lease) takeOver() error {
+	before := l.Spec
+	l.Spec = l.specDigest()
+	if l.Alone || l.job.GetWriter() == "" {
 		return nil
 	}
-	k.Alone = true
-	if !k.plan.GetChanges() || k.Spec == before {
+	l.Alone = true
+	if !l.plan.GetChanges() || l.Spec == before {
 		return nil
 	}
-	return k.tellAll(ctx, a)
+	return l.commitAll()
 }

@@ -5,8 +5,8 @@ package clock
 
 import "time"
 
-// Ahead is how far ahead of the wall clock a record's time may be, and still move time: a
-// machine whose clock runs fast must not make all others late.
+// Ahead is how far in the future a record's time may be and still move the watermark. One machine with a
+// fast clock must not make the records of all others late.
 const Ahead = 10 * time.Second
 
 // Never is before every time.
@@ -15,7 +15,7 @@ const Never = Micros(-1 << 63)
 // Micros is a time in microseconds since 1970.
 type Micros int64
 
-// At returns a moment of the wall clock as that.
+// At converts a time.
 func At(t time.Time) Micros { return Micros(t.UnixMicro()) }
 
 // Add returns the time d later.
@@ -37,8 +37,7 @@ type Clock struct {
 	Idle time.Duration `json:"-"`
 	// Fragments by name.
 	Fragments map[string]*Fragment
-	// Mark is the time up to which no more records are expected: the watermark. It never
-	// falls.
+	// Mark is the watermark: no records are expected before it. It never falls.
 	Mark Micros
 }
 
@@ -47,8 +46,7 @@ func New(late, idle time.Duration) *Clock {
 	return &Clock{Late: late, Idle: idle, Fragments: map[string]*Fragment{}, Mark: Never}
 }
 
-// Expect notes a fragment that has something to read, or may have. Time waits for it until
-// that is read, or the fragment rests.
+// Expect notes that a fragment may have records to read. The watermark waits for it.
 func (c *Clock) Expect(fragment string) { c.fragment(fragment).Quiet = 0 }
 
 // See notes the highest time among records of a fragment; Never if none has one.
@@ -57,7 +55,7 @@ func (c *Clock) See(fragment string, high Micros) {
 	f.High, f.Quiet = max(f.High, high), 0
 }
 
-// Rest notes that there is nothing more to read in a fragment, since a moment.
+// Rest notes since when a fragment has had nothing to read.
 func (c *Clock) Rest(fragment string, since Micros) {
 	if f := c.fragment(fragment); f.Quiet == 0 {
 		f.Quiet = since

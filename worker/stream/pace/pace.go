@@ -1,11 +1,9 @@
-// Package pace decides how long records of an input that never ends gather until they are
-// processed together. An epoch of n records takes about a + b·n: so the longest interval
-// that keeps a ceiling for the age of results is the cheapest. It reads no clock.
+// Package pace decides how long a stream's records gather before they are processed together. An epoch of
+// n records takes about a + b·n, so the longest interval that meets the latency target is the cheapest.
+// The package reads no clock.
 //
-// That an interval is found from a linear model of the time that batches take is from T.
-// Das et al., Adaptive Stream Processing using Dynamic Batch Sizing, SoCC 2014; that it is
-// found for a ceiling, and corrected at once where that is broken, is as in D. Crankshaw
-// et al., Clipper, NSDI 2017.
+// The linear model is from T. Das et al., Adaptive Stream Processing using Dynamic Batch Sizing, SoCC
+// 2014. Backing off at once after a missed target is from D. Crankshaw et al., Clipper, NSDI 2017.
 package pace
 
 import (
@@ -14,58 +12,50 @@ import (
 )
 
 const (
-	// forget is how much a new epoch weighs in the model, against all before; one that lasts
-	// weighs more, so that slow first ones are forgotten soon.
+	// forget is the least weight of a new epoch. Long epochs weigh more, so a slow start fades soon.
 	forget = 0.05
-	// remember is for how many seconds an epoch counts that took longer than the model says:
-	// those that end windows are few, and are to keep the ceiling, too.
+	// remember is for how many seconds an unusually slow epoch counts. Epochs that close windows are rare, but
+	// must meet the target too.
 	remember = 30
-	// probe is how many epochs there are for one that gathers for half as long: what an epoch
-	// costs by itself shows where they differ.
+	// One in probe epochs gathers for half as long. The difference reveals an epoch's fixed cost.
 	probe = 4
-	// busy is which part of the time may be spent on processing.
+	// busy is the share of the time that processing may take.
 	busy = 0.8
-	// cheap is how much of a core may go into what each epoch costs by itself: to wait
-	// for longer saves next to nothing.
+	// cheap is the share of a core below which fixed costs don't justify a longer interval.
 	cheap = 0.05
-	// dear is how much of a core may go into that where the ceiling can't be kept at all: more
-	// would make results no younger.
+	// dear is the share of a core that fixed costs may take if the target can't be met.
 	dear = 0.5
-	// aim is which part of the ceiling is made use of: the rest is for what differs from the
-	// model, and for the way to who reads the results.
+	// aim is the share of the target that is used. The rest covers model errors and delivery.
 	aim = 0.75
-	// aside is which part of the ceiling is kept at most for epochs that take longer: no interval
-	// makes up for a server that was away.
+	// aside is the largest share of the target that is reserved for slow epochs.
 	aside = 0.25
-	// step is by which part the interval changes at most, but where the ceiling is broken.
+	// step limits the interval's relative change, unless the target was missed.
 	step = 0.1
 )
 
-// Pace is what is known of the epochs so far, and the interval that follows. Its zero
-// value with a Ceiling is ready.
+// Pace models the cost of epochs, and chooses the interval. Only Ceiling needs to be set.
 type Pace struct {
-	// Ceiling is how old a record may be when its results are there.
+	// Ceiling is the latency target.
 	Ceiling time.Duration
 
 	epochs               int
 	weight, n, w, nn, nw float64 // sums over epochs, of records and seconds
 	rate                 float64 // records a second
-	spread               float64 // how much longer than the model says epochs take, in seconds
+	spread               float64 // how far slow epochs exceed the model, in seconds
 	interval             float64 // in seconds; 0 before the first epoch
 	speed                float64 // bytes a second, of large epochs
 }
 
-// Bytes of an epoch, of which nothing is known yet, and which it has at most.
+// The size limits of the first epoch and of later ones, in bytes.
 const (
 	firstBytes = 1 << 20
 	maxBytes   = 4 << 20
 )
 
-// within is how long an epoch takes at most when more waits than can be done at once.
+// within is how long an epoch may take while there is a backlog.
 const within = time.Second
 
-// Most returns how many bytes an epoch may have: so that results go on to come while what has
-// waited is processed.
+// Most returns how many bytes an epoch may have, so that results keep coming during a backlog.
 func (p *Pace) Most() int64 {
 	if p.speed == 0 {
 		return firstBytes
@@ -73,15 +63,15 @@ func (p *Pace) Most() int64 {
 	return max(firstBytes, min(maxBytes, int64(p.speed*within.Seconds()/2)))
 }
 
-// Epoch is what one was like.
+// Epoch holds the measurements of one epoch.
 type Epoch struct {
-	// Records and Bytes that it had, and Gathered in how much time they came.
+	// Records and Bytes are its size, and Gathered is how long its first record waited.
 	Records  int64
 	Bytes    int64
 	Gathered time.Duration
-	// Took is how long it took to process them, until the results were there.
+	// Took is the time for processing and committing.
 	Took time.Duration
-	// Age of the oldest record then.
+	// Age is the latency of the oldest record.
 	Age time.Duration
 }
 
@@ -114,8 +104,8 @@ func (p *Pace) Learn(e Epoch) {
 	p.adjust(e.Age)
 }
 
-// Model returns what an epoch costs by itself, and each record, in seconds: by least
-// squares over the epochs, the last ones first.
+// Model returns the seconds per epoch and per record. It fits them by least squares, and recent epochs
+// weigh more.
 func (p *Pace) Model() (epoch, record float64) {
 	if p.weight == 0 {
 		return 0, 0
@@ -128,13 +118,13 @@ func (p *Pace) Model() (epoch, record float64) {
 	return max(meanW-record*mean, 0), record
 }
 
-// adjust finds the next interval, after an epoch whose oldest record had an age.
+// adjust chooses the next interval, given the latency of the last epoch.
 func (p *Pace) adjust(age time.Duration) {
 	a, b := p.Model()
 	load := b * p.rate // of one core
 	longest := (aim*p.Ceiling.Seconds() - p.spread - a) / (1 + load)
 	shortest := a / max(busy-load, 0.01)
-	if longest < shortest { // the less it can be kept, the less is spent on it
+	if longest < shortest { // the further off the target is, the less is spent on it
 		shortest = max(shortest, min(shortest*shortest/max(longest, 1e-9), a/dear))
 	}
 	want := max(shortest, min(longest, a/cheap), 0)
@@ -148,7 +138,7 @@ func (p *Pace) adjust(age time.Duration) {
 	}
 }
 
-// Interval returns how long records may gather, from the first one on.
+// Interval returns how long the first record of an epoch waits for others.
 func (p *Pace) Interval() time.Duration {
 	interval := p.interval
 	if p.epochs%probe == probe-1 {
@@ -157,8 +147,8 @@ func (p *Pace) Interval() time.Duration {
 	return time.Duration(interval * float64(time.Second))
 }
 
-// Cost returns how many cores it takes to keep a ceiling while so many records come a
-// second, and whether one can.
+// Cost returns how many cores a latency target takes at a rate of records per second, and whether it can
+// be met.
 func (p *Pace) Cost(ceiling time.Duration, rate float64) (cores float64, held bool) {
 	a, b := p.Model()
 	load := b * rate

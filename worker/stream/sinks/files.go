@@ -43,9 +43,6 @@ type note struct {
 // maxNoteBytes limits what is read of a note, which other jobs' programs could have replaced.
 const maxNoteBytes = 256 << 20
 
-// Gathers reports that results wait for a checkpoint.
-func (f *Files) Gathers() bool { return true }
-
 // hidden returns a path in the job's hidden folder, which stays for a job that replaces it.
 func (f *Files) hidden(name string) string {
 	return filepath.Join(f.To.GetFolder(), "_progress-"+f.Job, name)
@@ -116,7 +113,7 @@ func (f *Files) place(name string) error {
 // Commit writes a file.
 func (f *Files) Commit(_ context.Context, r *Results, mark []byte) error {
 	n := f.last + 1
-	name := fmt.Sprintf("part-%s-%08d%s", f.Job, n, f.extension())
+	name := fmt.Sprintf("part-%s-%08d%s", f.Job, n, extensions[f.Format])
 	content := bytes.NewBuffer(r.Text) // results are text or records
 	if err := encode(content, f.Format, true, r.Records...); err != nil {
 		return err
@@ -162,10 +159,8 @@ func (f *Files) sync(path string) error {
 	return cmp.Or(folder.Sync(), folder.Close())
 }
 
-func (f *Files) extension() string {
-	return map[pb.Format]string{
-		pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".json", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrow",
-	}[f.Format]
+var extensions = map[pb.Format]string{
+	pb.Format_FORMAT_CSV: ".csv", pb.Format_FORMAT_JSON: ".json", pb.Format_FORMAT_PARQUET: ".parquet", pb.Format_FORMAT_ARROW: ".arrow",
 }
 
 // Close removes the scratch folder.

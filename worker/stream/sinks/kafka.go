@@ -14,6 +14,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kgo"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/kafka"
 	"github.com/millrace/millrace/worker/stream/network"
@@ -36,8 +37,7 @@ type Kafka struct {
 	// Job identifies the writer.
 	Job string
 
-	// clients take turns: a broker is not done with a transaction for a while after it was
-	// committed, and would have the next one of the same client wait for that.
+	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
 	clients [2]*kgo.Client
 	turn    int
 	limit   int    // bytes in a batch for the topic
@@ -139,7 +139,7 @@ func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
 	return nil
 }
 
-// messages are the rows as JSON, or the lines of text.
+// messages returns one message for each line of text, or for each row as JSON.
 func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 	topic := k.To.GetTopics()[0]
 	for line := range bytes.Lines(r.Text) {
@@ -149,16 +149,16 @@ func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 		if batch.NumRows() == 0 {
 			continue
 		}
-		key, err := k.key(batch)
-		if err != nil {
-			return nil, err
-		}
-		var text bytes.Buffer
-		if err := encode(&text, pb.Format_FORMAT_JSON, false, batch); err != nil {
-			return nil, err
+		var key arrow.Array
+		if name := k.To.GetKey(); name != "" {
+			at := batch.Schema().FieldIndices(name)
+			if len(at) == 0 {
+				return nil, processor.Fatal("the results have no column %q to use as the message key", name)
+			}
+			key = batch.Column(at[0])
 		}
 		row := 0
-		for line := range bytes.Lines(text.Bytes()) {
+		for line := range bytes.Lines(format.JSONLines(batch)) {
 			message := &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")}
 			if key != nil && !key.IsNull(row) {
 				message.Key = []byte(key.ValueStr(row))
@@ -167,18 +167,6 @@ func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
 		}
 	}
 	return messages, nil
-}
-
-// key returns the column of keys; nil if there is none.
-func (k *Kafka) key(batch arrow.RecordBatch) (arrow.Array, error) {
-	if k.To.GetKey() == "" {
-		return nil, nil
-	}
-	at := batch.Schema().FieldIndices(k.To.GetKey())
-	if len(at) == 0 {
-		return nil, processor.Fatal("the results have no column %q to use as the message key", k.To.GetKey())
-	}
-	return batch.Column(at[0]), nil
 }
 
 // Close ends the connection.

@@ -6,6 +6,7 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -23,12 +24,12 @@ type Postgres struct {
 	To *pb.PostgresSink
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// Job names who writes.
+	// Job identifies the writer.
 	Job string
 
 	conn   *pgx.Conn
 	owner  string // the job's only permitted writer
-	made   bool   // the table is there
+	made   bool   // the table exists
 	proven bool   // the database has accepted a row or a commit of this job
 	base   []byte // of the mark in the database
 	rejects
@@ -42,11 +43,11 @@ func (p *Postgres) connect(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers know no prepared statements
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec // poolers don't support prepared statements
 	if p.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
-		return told("connect to PostgreSQL", err)
+		return postgresError("connect to PostgreSQL", err)
 	}
-	// Else a server waits for hours for a machine that has gone, and others for what that had locked.
+	// Without keepalives, the locks of a worker whose machine has died would stay for hours.
 	_, _ = p.conn.Exec(ctx, "SELECT set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)")
 	return nil
 }
@@ -66,58 +67,57 @@ func (p *Postgres) readMark(ctx context.Context) ([]byte, error) {
 	var head, base string
 	err := p.conn.QueryRow(ctx, `SELECT mark, coalesce((SELECT mark FROM millrace_progress WHERE job = $2), '')
 		FROM millrace_progress WHERE job = $1`, p.Job, p.Job+baseSuffix).Scan(&head, &base)
-	var of *pgconn.PgError
-	if errors.Is(err, pgx.ErrNoRows) || errors.As(err, &of) && of.Code == "42P01" { // there is no such table yet
+	if errors.Is(err, pgx.ErrNoRows) || hasCode(err, "42P01") { // the table doesn't exist yet
 		return nil, nil
 	}
 	if err != nil {
-		return nil, told("read the sink's progress", err)
+		return nil, postgresError("read the sink's progress", err)
 	}
 	p.base, p.proven = []byte(base), head != ""
 	return JoinMark([]byte(head), p.base), nil
 }
 
-// Begin makes this the one that writes for the job, and returns the last mark.
+// Begin fences the job's earlier writers, and returns the last mark.
 func (p *Postgres) Begin(ctx context.Context) ([]byte, error) {
 	if err := p.connect(ctx); err != nil {
 		return nil, err
 	}
 	const table = `CREATE TABLE IF NOT EXISTS millrace_progress (job text PRIMARY KEY, owner text NOT NULL, mark text NOT NULL, at timestamptz NOT NULL)`
-	if _, err := p.conn.Exec(ctx, table); err != nil && !isTwice(err) {
-		return nil, told("make the table millrace_progress", err)
+	if _, err := p.conn.Exec(ctx, table); err != nil && !hasCode(err, "23505", "42P07") { // another job may create it at the same time
+		return nil, postgresError("make the table millrace_progress", err)
 	}
 	p.owner = rand.Text()
 	_, err := p.conn.Exec(ctx, `INSERT INTO millrace_progress VALUES ($1, $2, '', now())
 		ON CONFLICT (job) DO UPDATE SET owner = excluded.owner`, p.Job, p.owner)
 	if err != nil {
-		return nil, told("begin to write to PostgreSQL", err)
+		return nil, postgresError("begin to write to PostgreSQL", err)
 	}
 	return p.readMark(ctx)
 }
 
-// isTwice says that two have made the same at the same time.
-func isTwice(err error) bool {
-	var of *pgconn.PgError
-	return errors.As(err, &of) && (of.Code == "23505" || of.Code == "42P07")
+// hasCode reports whether an error has one of the SQLSTATE codes.
+func hasCode(err error, codes ...string) bool {
+	of, is := errors.AsType[*pgconn.PgError](err)
+	return is && slices.Contains(codes, of.Code)
 }
 
-// told is an error of the database: one that time will not mend is the job's last.
-func told(what string, err error) error {
+// fatalClasses are the SQLSTATE classes that a retry can't fix: unsupported features, bad data,
+// constraints, logins, unknown databases and schemas, syntax, and limits.
+var fatalClasses = []string{"0A", "22", "23", "28", "3D", "3F", "42", "54"}
+
+// postgresError describes an error on one line, and makes it fatal if a retry can't help.
+func postgresError(what string, err error) error {
 	if failure, is := errors.AsType[*processor.Failure](err); is {
 		return failure
 	}
-	var of *pgconn.PgError
-	if errors.As(err, &of) {
-		switch errorClass(of) {
-		case "0A", "22", "23", "28", "3D", "3F", "42", "54": // what it can't do, data, constraints, logins, databases, schemas, what is written wrong, and limits
-			detail := ""
-			if of.Detail != "" {
-				detail = " (" + of.Detail + ")"
-			}
-			return processor.Fatal("%s: %s%s", what, of.Message, detail)
-		}
+	of, is := errors.AsType[*pgconn.PgError](err)
+	switch {
+	case !is || !slices.Contains(fatalClasses, errorClass(of)):
+		return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(err.Error()), " "))
+	case of.Detail != "":
+		return processor.Fatal("%s: %s (%s)", what, of.Message, of.Detail)
 	}
-	return fmt.Errorf("%s: %s", what, strings.Join(strings.Fields(err.Error()), " ")) // which may have several lines
+	return processor.Fatal("%s: %s", what, of.Message)
 }
 
 // errorClass returns the first two characters of the SQLSTATE.
@@ -131,43 +131,48 @@ func (p *Postgres) Commit(ctx context.Context, r *Results, mark []byte) error {
 	// A deferred constraint would fail the commit, when the row can't be set aside any more.
 	tx, err := p.conn.BeginTx(ctx, pgx.TxOptions{BeginQuery: "BEGIN; SET CONSTRAINTS ALL IMMEDIATE"})
 	if err != nil {
-		return told("write to PostgreSQL", err)
+		return postgresError("write to PostgreSQL", err)
 	}
-	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // it is over, or the connection is
+	defer tx.Rollback(context.WithoutCancel(ctx)) //nolint:errcheck // the transaction or the connection has ended
 	head, base := SplitMark(mark)
 	owned, err := tx.Exec(ctx, `UPDATE millrace_progress SET mark = $3, at = now() WHERE job = $1 AND owner = $2`, p.Job, p.owner, string(head))
 	switch {
 	case err != nil:
-		return told("write to PostgreSQL", err)
+		return postgresError("write to PostgreSQL", err)
 	case owned.RowsAffected() == 0:
 		return errors.New("another worker has taken over this job's writes to PostgreSQL")
 	}
 	if !bytes.Equal(base, p.base) {
 		const upsert = `INSERT INTO millrace_progress VALUES ($1, '', $2, now()) ON CONFLICT (job) DO UPDATE SET mark = excluded.mark, at = now()`
 		if _, err := tx.Exec(ctx, upsert, p.Job+baseSuffix, string(base)); err != nil {
-			return told("write to PostgreSQL", err)
+			return postgresError("write to PostgreSQL", err)
 		}
 	}
 	if err := p.write(ctx, tx, r.Records); err != nil {
-		return told("write to the table "+p.To.GetTable(), err)
+		return postgresError("write to the table "+p.To.GetTable(), err)
 	}
 	if err := tx.Commit(ctx); err != nil {
-		return told("write to PostgreSQL", err)
+		return postgresError("write to PostgreSQL", err)
 	}
 	p.base, p.proven = base, true
 	return nil
 }
 
-// merge puts rows in the place of those that have the same key, the last of each, and in the
-// order of their keys: others who do so don't wait for each other then.
-func (p *Postgres) merge(table, from string, columns []string) string {
-	keys, set := make([]string, len(p.To.GetKey())), []string{}
-	for i, name := range p.To.GetKey() {
-		keys[i] = pgx.Identifier{name}.Sanitize()
+// keys returns the quoted names of the key columns.
+func (p *Postgres) keys() (quoted []string) {
+	for _, name := range p.To.GetKey() {
+		quoted = append(quoted, pgx.Identifier{name}.Sanitize())
 	}
+	return quoted
+}
+
+// merge returns the statement that upserts the last row of each key. It sorts by key, so that concurrent
+// jobs don't deadlock.
+func (p *Postgres) merge(table, from string, columns []string) string {
+	keys, set := p.keys(), []string{}
 	key, list := strings.Join(keys, ", "), strings.Join(columns, ", ")
 	for _, c := range columns {
-		if !strings.Contains(", "+key+", ", ", "+c+", ") {
+		if !slices.Contains(keys, c) {
 			set = append(set, c+" = excluded."+c)
 		}
 	}
@@ -178,28 +183,24 @@ func (p *Postgres) merge(table, from string, columns []string) string {
 	return fmt.Sprintf("INSERT INTO %[1]s (%[2]s) SELECT DISTINCT ON (%[3]s) %[2]s FROM %[4]s ORDER BY %[3]s, ctid DESC ON CONFLICT (%[3]s) DO %[5]s", table, list, key, from, do)
 }
 
-// definition makes the table where it is absent.
+// definition returns the statement that creates the table if it is missing.
 func (p *Postgres) definition(table string, schema *arrow.Schema) string {
 	var columns []string
 	for _, f := range schema.Fields() {
 		columns = append(columns, pgx.Identifier{f.Name}.Sanitize()+" "+typeOf(f.Type))
 	}
-	if len(p.To.GetKey()) > 0 {
-		var keys []string
-		for _, name := range p.To.GetKey() {
-			keys = append(keys, pgx.Identifier{name}.Sanitize())
-		}
+	if keys := p.keys(); len(keys) > 0 {
 		unique := "UNIQUE NULLS NOT DISTINCT" // a group may be NULL
 		major, _, _ := strings.Cut(p.conn.PgConn().ParameterStatus("server_version"), ".")
 		if version, _ := strconv.Atoi(major); 0 < version && version < 15 {
-			unique = "PRIMARY KEY" // which knew no such thing
+			unique = "PRIMARY KEY" // these versions lack NULLS NOT DISTINCT
 		}
 		columns = append(columns, unique+" ("+strings.Join(keys, ", ")+")")
 	}
 	return fmt.Sprintf("CREATE TABLE IF NOT EXISTS %s (%s)", table, strings.Join(columns, ", "))
 }
 
-// typeOf is what PostgreSQL calls a type.
+// typeOf returns PostgreSQL's name for a type.
 func typeOf(t arrow.DataType) string {
 	switch t.ID() {
 	case arrow.BOOL:

@@ -10,11 +10,9 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
-	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 )
 
@@ -58,9 +56,7 @@ func (p *Postgres) write(ctx context.Context, tx pgx.Tx, batches []arrow.RecordB
 	}
 	c.copySQL = fmt.Sprintf("COPY %s (%s) FROM STDIN WITH (ENCODING 'UTF8')", into, list)
 	for _, batch := range batches {
-		if err := c.encode(batch); err != nil {
-			return err
-		}
+		c.encode(batch)
 	}
 	return c.insert(ctx, 0, len(c.offsets)-1)
 }
@@ -110,12 +106,11 @@ func (c *copier) rowAsJSON(row int) []byte {
 
 // encode appends a batch in COPY's text format, where no value can look like the end marker
 // `\.`. The CSV format can't escape that marker. The binary format needs the table's exact types.
-func (c *copier) encode(batch arrow.RecordBatch) error {
-	batch, err := readable(batch)
-	if err != nil {
-		return err
+func (c *copier) encode(batch arrow.RecordBatch) {
+	special := make([][][]byte, batch.NumCols())
+	for i, column := range batch.Columns() {
+		special[i] = converted(column)
 	}
-	defer batch.Release()
 	valueOf := format.ValueTexts(batch)
 	var value []byte
 	for row := range int(batch.NumRows()) {
@@ -124,7 +119,9 @@ func (c *copier) encode(batch arrow.RecordBatch) error {
 				c.text = append(c.text, '\t')
 			}
 			var null bool
-			if value, null = valueOf(value[:0], row, column); null {
+			if special[column] != nil && !batch.Column(column).IsNull(row) {
+				c.text = appendEscaped(c.text, special[column][row])
+			} else if value, null = valueOf(value[:0], row, column); null {
 				c.text = append(c.text, `\N`...)
 			} else {
 				c.text = appendEscaped(c.text, value)
@@ -133,7 +130,6 @@ func (c *copier) encode(batch arrow.RecordBatch) error {
 		c.text = append(c.text, '\n')
 		c.offsets = append(c.offsets, len(c.text))
 	}
-	return nil
 }
 
 // copyEscapes maps a special byte to the letter that follows its backslash.
@@ -150,45 +146,20 @@ func appendEscaped(text, value []byte) []byte {
 	return text
 }
 
-// readable converts nested values to JSON and bytes to hexadecimal digits, which PostgreSQL can read.
-func readable(batch arrow.RecordBatch) (arrow.RecordBatch, error) {
-	fields, columns := slices.Clone(batch.Schema().Fields()), slices.Clone(batch.Columns())
-	for k, column := range columns {
-		var value func(row int) string
-		switch typeOf(column.DataType()) {
-		case "bytea":
-			value = func(row int) string { return fmt.Sprintf(`\x%x`, column.(interface{ Value(int) []byte }).Value(row)) }
-		case "jsonb":
-			texts, err := asJSON(column)
-			if err != nil {
-				return nil, err
-			}
-			value = func(row int) string { return texts[row] }
-		default:
-			continue
-		}
-		text := array.NewStringBuilder(memory.DefaultAllocator)
+// converted returns nested values as JSON, and bytes as hexadecimal digits. It returns nil for other
+// columns, whose usual text PostgreSQL can read.
+func converted(column arrow.Array) (values [][]byte) {
+	switch typeOf(column.DataType()) {
+	case "bytea":
 		for row := range column.Len() {
-			if column.IsNull(row) {
-				text.AppendNull()
-			} else {
-				text.Append(value(row))
-			}
+			values = append(values, fmt.Appendf(nil, `\x%x`, column.(interface{ Value(int) []byte }).Value(row)))
 		}
-		fields[k].Type, columns[k] = arrow.BinaryTypes.String, text.NewArray()
-		defer columns[k].Release()
+	case "jsonb":
+		batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
+		defer batch.Release()
+		for line := range bytes.Lines(format.JSONLines(batch)) {
+			values = append(values, bytes.TrimSuffix(bytes.TrimPrefix(line, []byte(`{"v":`)), []byte("}\n")))
+		}
 	}
-	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows()), nil
-}
-
-// asJSON returns each value of a column as JSON.
-func asJSON(column arrow.Array) (values []string, err error) {
-	batch := array.NewRecordBatch(arrow.NewSchema([]arrow.Field{{Name: "v", Type: column.DataType()}}, nil), []arrow.Array{column}, int64(column.Len()))
-	defer batch.Release()
-	var text bytes.Buffer
-	err = encode(&text, pb.Format_FORMAT_JSON, false, batch)
-	for row := range strings.Lines(text.String()) {
-		values = append(values, strings.TrimSuffix(strings.TrimPrefix(row, `{"v":`), "}\n"))
-	}
-	return values, err
+	return values
 }

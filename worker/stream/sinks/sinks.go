@@ -23,12 +23,31 @@ type Results struct {
 	Ended time.Time
 }
 
-// Release lets go of the records.
+// Write appends text. With WriteRecords, it makes Results the output of a step.
+func (r *Results) Write(p []byte) (int, error) {
+	r.Text = append(r.Text, p...)
+	return len(p), nil
+}
+
+// WriteRecords appends and retains a batch.
+func (r *Results) WriteRecords(batch arrow.RecordBatch) error {
+	batch.Retain()
+	r.Records = append(r.Records, batch)
+	return nil
+}
+
+// Take moves other results to the end of r.
+func (r *Results) Take(other *Results) {
+	r.Records, r.Text = append(r.Records, other.Records...), append(r.Text, other.Text...)
+	*other = Results{}
+}
+
+// Release frees the records and empties r.
 func (r *Results) Release() {
 	for _, batch := range r.Records {
 		batch.Release()
 	}
-	r.Records = nil
+	*r = Results{}
 }
 
 // Count returns the number of records or lines.
@@ -66,18 +85,6 @@ type Sink interface {
 	Commit(ctx context.Context, results *Results, mark []byte) error
 	// Close frees the connections.
 	Close() error
-}
-
-// Gatherer is a sink whose results wait for the next checkpoint, because each Commit makes a file.
-type Gatherer interface{ Gathers() bool }
-
-// Rememberer is a sink that can't store a mark, and keeps its state in the checkpoint. It gets the
-// results of each window separately, even if there are none.
-type Rememberer interface {
-	Remember() ([]byte, error)
-	Recall(what []byte) error
-	// Retry resends results that were not accepted, if they are due.
-	Retry(ctx context.Context) error
 }
 
 // MaxHeadBytes limits a mark's head, so that it fits into one Kafka message.

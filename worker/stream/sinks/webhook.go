@@ -18,12 +18,14 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/stream/network"
 )
 
-// Webhook sends a request when an alert begins and when it ends. A failed request is repeated as long
-// as it is still true.
+// Webhook sends a request when an alert begins and when it ends, and retries failed requests. It can't
+// store a mark, so its alerts are in the checkpoint. It gets each window's results separately, even if
+// there are none.
 type Webhook struct {
 	To *pb.Webhook
 	// Network holds the allowed addresses.
@@ -120,7 +122,7 @@ func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
 			a = &alert{Key: json.RawMessage(key), Since: now}
 			w.alerts[key] = a
 		}
-		if a.Over = false; !a.Due || !a.Told.IsZero() { // else the same is sent again
+		if a.Over = false; !a.Due || !a.Told.IsZero() { // a retry must send the same row
 			a.Row = row
 		}
 	}
@@ -130,7 +132,7 @@ func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
 		}
 	}
 	w.now = now
-	return w.tell(ctx, now)
+	return w.sendDue(ctx, now)
 }
 
 // Retry repeats failed requests.
@@ -138,7 +140,7 @@ func (w *Webhook) Retry(ctx context.Context) error {
 	if w.failed.IsZero() || time.Since(w.failed) < retryAfter {
 		return nil
 	}
-	return w.tell(ctx, w.now)
+	return w.sendDue(ctx, w.now)
 }
 
 // refusal is an answer with an error status.
@@ -146,16 +148,16 @@ type refusal struct{ status string }
 
 func (r refusal) Error() string { return "the webhook answers " + r.status }
 
-// tell sends the requests that are due. A server that doesn't answer doesn't block the stream, and a
+// sendDue sends the requests that are due. A server that doesn't answer doesn't block the stream, and a
 // refused alert doesn't block the others.
-func (w *Webhook) tell(ctx context.Context, now time.Time) error {
+func (w *Webhook) sendDue(ctx context.Context, now time.Time) error {
 	w.failed = time.Time{}
-	untold := map[string][]string{}
+	unsent := map[string][]string{}
 	for key, a := range w.alerts {
-		untold[key] = a.untold(now, w.To)
+		unsent[key] = a.unsent(now, w.To)
 	}
 	for _, key := range slices.Sorted(maps.Keys(w.alerts)) {
-		err := w.tellOne(ctx, w.alerts[key], untold[key], now)
+		err := w.sendAlert(ctx, w.alerts[key], unsent[key], now)
 		if _, wrong := errors.AsType[*processor.Failure](err); wrong || ctx.Err() != nil {
 			return err
 		}
@@ -174,8 +176,8 @@ func (w *Webhook) tell(ctx context.Context, now time.Time) error {
 	return nil
 }
 
-func (w *Webhook) tellOne(ctx context.Context, a *alert, untold []string, now time.Time) error {
-	for _, status := range untold {
+func (w *Webhook) sendAlert(ctx context.Context, a *alert, unsent []string, now time.Time) error {
+	for _, status := range unsent {
 		if err := w.send(ctx, a, status); err != nil {
 			return err
 		}
@@ -184,8 +186,8 @@ func (w *Webhook) tellOne(ctx context.Context, a *alert, untold []string, now ti
 	return nil
 }
 
-// untold returns the states to send now.
-func (a *alert) untold(now time.Time, to *pb.Webhook) []string {
+// unsent returns the states to send now.
+func (a *alert) unsent(now time.Time, to *pb.Webhook) []string {
 	repeat := to.GetRepeat().AsDuration()
 	switch {
 	case !a.Told.IsZero() && a.Over:
@@ -202,8 +204,7 @@ func (a *alert) untold(now time.Time, to *pb.Webhook) []string {
 }
 
 func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
-	said := request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row}
-	body, err := json.Marshal(said)
+	body, err := json.Marshal(request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row})
 	if err != nil {
 		return err
 	}
@@ -216,7 +217,7 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 		return processor.Fatal("sink.webhook.url: %v", err)
 	}
 	post.Header.Set("Content-Type", "application/json")
-	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %s %d %d %s", w.Job, a.Key, a.Since.UnixNano(), a.Times, said.Status)))[:32])
+	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %s %d %d %s", w.Job, a.Key, a.Since.UnixNano(), a.Times, status)))[:32])
 	answer, err := w.client.Do(post)
 	if of, is := errors.AsType[*url.Error](err); is {
 		return of.Err // the address may be a secret
@@ -235,15 +236,14 @@ func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
 	return nil
 }
 
-// rows are the rows as JSON, by their keys.
+// rows returns the rows as JSON, by their keys.
 func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
 	rows := map[string]json.RawMessage{}
-	var text bytes.Buffer
-	text.Write(r.Text)
-	if err := encode(&text, pb.Format_FORMAT_JSON, false, r.Records...); err != nil {
-		return nil, err
+	text := slices.Clip(r.Text)
+	for _, batch := range r.Records {
+		text = append(text, format.JSONLines(batch)...)
 	}
-	for line := range bytes.Lines(text.Bytes()) {
+	for line := range bytes.Lines(text) {
 		var columns map[string]json.RawMessage
 		if err := json.Unmarshal(line, &columns); err != nil {
 			return nil, processor.Fatal("an alert is a row with columns, and the last stage writes text")

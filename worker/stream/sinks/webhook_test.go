@@ -120,7 +120,7 @@ func TestSomeAlertsAreRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	server.Close()
-	if err := w.tell(t.Context(), w.now); err != nil {
+	if err := w.sendDue(t.Context(), w.now); err != nil {
 		t.Fatal(err)
 	}
 	if said := log.String(); !slices.Equal(told, []string{`{"service":"c"}`}) || len(*rejected) != 1 || !strings.Contains(said, "302") || strings.Contains(said, "secret") {

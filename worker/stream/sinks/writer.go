@@ -21,7 +21,7 @@ type Writer struct {
 // Begin returns the last mark.
 func (w *Writer) Begin(context.Context) ([]byte, error) { return w.mark, nil }
 
-// Last returns it, too.
+// Last returns the last mark.
 func (w *Writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
 
 // Commit writes the results. A closed pipe ends the job.

@@ -5,27 +5,24 @@ import (
 	"time"
 )
 
-// Backfill is what there was, and then what comes: files, and a topic behind them.
+// Backfill reads a finite source, and then a live one: files, and then a topic.
 type Backfill struct {
-	// Past ends.
-	Past Source
-	// Live begins then.
-	Live Source
+	Past, Live Source
 }
 
-// filled is a fragment without records. Its position is 1 once the past is over, so that who
-// goes on later reads no files that came meanwhile.
+// filled is a fragment without records. Its position is 1 once Past has ended, so that a restart reads no
+// files that came later.
 const filled = "backfill"
 
-// Sample gives the start of the past.
+// Sample returns the start of Past.
 func (b *Backfill) Sample(ctx context.Context) ([]byte, string, error) { return b.Past.Sample(ctx) }
 
-// Since tells where the live part begins.
+// Since applies only to Live.
 func (b *Backfill) Since(ctx context.Context, at time.Time) (Positions, error) {
 	return b.Live.Since(ctx, at)
 }
 
-// Run gives one behind the other.
+// Run reads Past, unless that has ended before, and then Live.
 func (b *Backfill) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	if from[filled] == 0 {
 		if err := b.Past.Run(ctx, text, from, to); err != nil {

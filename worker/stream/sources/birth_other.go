@@ -4,5 +4,5 @@ package sources
 
 import "os"
 
-// birth is when a file was made, which nobody is asked here.
+// birth returns 0: a file's creation time is only read on Linux.
 func birth(*os.File) int64 { return 0 }

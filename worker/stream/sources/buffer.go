@@ -14,10 +14,9 @@ import (
 
 // Piece is consecutive records of one fragment.
 type Piece struct {
-	// Fragment is a file, a partition or a pipe, by a name that it keeps when it is
-	// renamed; Name is how people call it.
+	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is for messages.
 	Fragment, Name string
-	// From and To are the positions of the first record, and behind the last.
+	// From is the position of the first record, and To the position after the last.
 	From, To int64
 	// Columns are the fragment's column names, if they differ from the input's.
 	Columns []string
@@ -31,9 +30,9 @@ type Piece struct {
 
 // End is the end of a message, which may have several lines.
 type End struct {
-	// Bytes that it has in the text, with its last newline.
+	// Bytes is the message's length in the text, with its last newline.
 	Bytes int
-	// Position behind it.
+	// Position is that of the next message.
 	Position int64
 }
 
@@ -202,7 +201,7 @@ func (b *Buffer) SetAside(bad *processor.BadRecord) {
 	signal(b.news)
 }
 
-// Lost returns what was lost since it was last asked.
+// Lost returns the losses since the last call.
 func (b *Buffer) Lost() (lost Lost) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
@@ -307,6 +306,3 @@ func (b *Buffer) Started() bool {
 	defer b.lock.Unlock()
 	return len(b.fragments) > 0
 }
-
-// Clone returns a copy.
-func (p Positions) Clone() Positions { return maps.Clone(p) }

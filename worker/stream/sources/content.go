@@ -12,18 +12,18 @@ import (
 	"github.com/millrace/millrace/worker/source"
 )
 
-// errNoText says that a file does not grow, or that nobody can read it.
+// errNoText means that a file can't be followed.
 var errNoText = errors.New("it is compressed or binary")
 
-// content is a file, or what is in it where it is compressed and all files end.
+// content reads a file, and decompresses it if the input is finite.
 type content struct {
 	*os.File
-	unpack   func() (io.ReadCloser, error) // nil for a file as it is
+	unpack   func() (io.ReadCloser, error) // nil if the file is not compressed
 	unpacked io.ReadCloser
-	at       int64 // of that
+	at       int64 // the position in unpacked
 }
 
-// size is up to where a file that was listed can be read: of a compressed one nobody knows.
+// size returns how far a listed file can be read. For a compressed file that is unknown.
 func (c *content) size(listed *pb.Fragment) int64 {
 	if c.unpack != nil {
 		return math.MaxInt64
@@ -42,7 +42,7 @@ func (c *content) read(from, n int64) ([]byte, error) {
 		return text[:got], err
 	}
 	if c.unpacked == nil || from < c.at {
-		c.repack()
+		c.closeUnpacked()
 		var err error
 		if c.unpacked, err = c.unpack(); err != nil {
 			return nil, err
@@ -58,7 +58,7 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	return text[:got], err
 }
 
-func (c *content) repack() {
+func (c *content) closeUnpacked() {
 	if c.unpacked != nil {
 		c.unpacked.Close()
 		c.unpacked, c.at = nil, 0
@@ -67,12 +67,11 @@ func (c *content) repack() {
 
 // Close closes the file.
 func (c *content) Close() error {
-	c.repack()
+	c.closeUnpacked()
 	return c.File.Close()
 }
 
-// open opens a file and says which it is. There is none where it was renamed or removed,
-// or has no whole record yet.
+// open opens a file and returns its key. It returns nil if the file is gone, or has no whole line yet.
 func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
 	file, err := f.Roots.Open(of.GetPath())
 	if errors.Is(err, os.ErrNotExist) {
@@ -100,8 +99,8 @@ func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
 	return opened, key, nil
 }
 
-// identify says what a file is: when it was made, where it lies on its disk, and how it begins.
-// It is empty until the file has a whole record, unless all files end.
+// identify returns a file's key, which is made of its inode and its first line. The key is empty until the
+// file has a whole line, unless the input is finite.
 func identify(file *os.File, ends bool) (key string, start []byte, err error) {
 	info, err := file.Stat()
 	if err != nil {

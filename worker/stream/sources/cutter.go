@@ -2,6 +2,7 @@ package sources
 
 import (
 	"bytes"
+	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -23,15 +24,24 @@ type Text struct {
 	Columns []string
 }
 
-// cutter cuts text that comes in pieces after its last whole record. It starts at a record, or
-// at position 0, where it drops the head.
+// cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,
+// or at position 0, where it drops the preamble and the header.
 type cutter struct {
-	text Text
-	at   int64  // position of rest
-	rest []byte // what has come of the next record
-	name string // of the fragment, for people
-	to   *Buffer
-	long *processor.BadRecord // the record that is being dropped because it is too long
+	text     Text
+	id, name string   // see Piece.Fragment
+	columns  []string // see Piece.Columns
+	at       int64    // position of rest
+	rest     []byte   // the start of the next record
+	to       *Buffer
+	long     *processor.BadRecord // the record that is being dropped because it is too long
+}
+
+// put passes on the records that add or last has just returned.
+func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
+	if len(records) == 0 {
+		return nil
+	}
+	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now()})
 }
 
 // add takes more text, and returns the whole records that there are now, and their position.

@@ -20,29 +20,26 @@ import (
 )
 
 const (
-	// partitionsEvery is how often new partitions are looked for, and positions told to a
-	// group.
+	// partitionsEvery is how often new partitions are looked for, and offsets are committed.
 	partitionsEvery = 10 * time.Second
-	// fetchWait is how long a broker waits for records: none is held back for it.
+	// fetchWait is how long a broker waits if it has no messages.
 	fetchWait = 500 * time.Millisecond
-	// fetchBytes is how much is fetched of a partition at a time: what is compressed may be
-	// many times as much in memory.
+	// fetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
 	fetchBytes = 128 << 10
-	// pieceBytes is from how many bytes on a piece is whole.
+	// pieceBytes is the size at which a piece is full.
 	pieceBytes = 1 << 20
 )
 
-// Kafka is topics of Kafka. Which partition is read from where is our own affair: a group is
-// only told of it.
+// Kafka follows topics. Positions come from checkpoints; a consumer group only gets a copy.
 type Kafka struct {
 	Of *pb.Kafka
 	// Network holds the allowed addresses.
 	Network *network.Rules
-	// JSON says that messages are JSON: a newline in one is a space.
+	// JSON means that messages are JSON, so newlines in them become spaces.
 	JSON bool
-	// SkipGaps says to go on where messages are gone that were to be read next.
+	// SkipGaps continues after unread messages were deleted.
 	SkipGaps bool
-	// Ends says that the input ends with the messages that there are.
+	// Ends means that the input ends with the existing messages.
 	Ends bool
 }
 
@@ -80,7 +77,7 @@ func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
 	return text, "", context.Cause(ctx)
 }
 
-// await waits for the topics to be there, for a while: somebody may be about to make them.
+// await waits a while for the topics to exist, since a producer may be about to create them.
 func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
 	const patience = 5 * time.Second
 	for late := time.Now().Add(patience); ; {
@@ -116,7 +113,7 @@ func (k *Kafka) append(text, value []byte, newline byte) []byte {
 	return append(text, newline)
 }
 
-// failed is an error among what was fetched that time does not mend by itself.
+// failed returns the first fetch error that doesn't come from the context.
 func failed(fetches kgo.Fetches) error {
 	for _, e := range fetches.Errors() {
 		if !errors.Is(e.Err, context.DeadlineExceeded) && !errors.Is(e.Err, context.Canceled) {
@@ -126,7 +123,7 @@ func failed(fetches kgo.Fetches) error {
 	return nil
 }
 
-// Run follows the topics, those of their partitions included that come later.
+// Run follows the topics, including partitions that are added later.
 func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
 	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
 		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
@@ -164,13 +161,13 @@ type consumer struct {
 	admin  *kadm.Client
 	from   Positions
 	to     *Buffer
-	at     Positions // of the next message to be read, in each partition that is
-	ends   Positions // of the partitions that there were at first
+	at     Positions // of the next message in each partition that is being read
+	ends   Positions // of the partitions at the start
 
 	newline byte // ends each message
 }
 
-// ended says whether all is read that there was at first.
+// ended reports whether the messages that existed at the start are read.
 func (r *consumer) ended() bool {
 	for name, end := range r.ends {
 		if r.at[name] < end {
@@ -180,7 +177,7 @@ func (r *consumer) ended() bool {
 	return true
 }
 
-// Since returns the first messages of each partition after a moment.
+// Since returns the offset of each partition's first message after a time.
 func (k *Kafka) Since(ctx context.Context, at time.Time) (Positions, error) {
 	client, err := kafka.Connect(ctx, k.Network, k.Of)
 	if err != nil {
@@ -203,7 +200,7 @@ func (k *Kafka) unlisted(err error) error {
 	return fmt.Errorf("list the partitions of %s: %w", strings.Join(k.Of.GetTopics(), ", "), err)
 }
 
-// look begins with partitions that are new, and tells the group how far the others are.
+// look starts reading new partitions, and commits the offsets of the others to the group.
 func (r *consumer) look(ctx context.Context) error {
 	starts, err := r.admin.ListStartOffsets(ctx, r.Of.GetTopics()...)
 	if err == nil {
@@ -220,12 +217,12 @@ func (r *consumer) look(ctx context.Context) error {
 		r.ends = Positions{}
 		ends.Each(func(o kadm.ListedOffset) { r.ends[partition(o.Topic, o.Partition)] = o.Offset })
 	}
-	added, told := map[string]map[int32]kgo.Offset{}, kadm.Offsets{}
+	added, offsets := map[string]map[int32]kgo.Offset{}, kadm.Offsets{}
 	var gone error
 	starts.Each(func(o kadm.ListedOffset) {
 		name := partition(o.Topic, o.Partition)
 		if at, known := r.at[name]; known {
-			told.AddOffset(o.Topic, o.Partition, at, -1)
+			offsets.AddOffset(o.Topic, o.Partition, at, -1)
 			return
 		}
 		at, known := r.from[name]
@@ -236,9 +233,7 @@ func (r *consumer) look(ctx context.Context) error {
 					"on_gap: skip (--on-gap), or restart from the remaining messages with millrace update", at, o.Offset, name)
 			}
 		}
-		if at < o.Offset {
-			at = o.Offset
-		}
+		at = max(at, o.Offset)
 		if added[o.Topic] == nil {
 			added[o.Topic] = map[int32]kgo.Offset{}
 		}
@@ -252,13 +247,13 @@ func (r *consumer) look(ctx context.Context) error {
 		return gone
 	}
 	r.client.AddConsumePartitions(added)
-	if r.Of.GetGroup() != "" && len(told) > 0 {
-		_, err = r.admin.CommitOffsets(ctx, r.Of.GetGroup(), told)
+	if r.Of.GetGroup() != "" && len(offsets) > 0 {
+		_, err = r.admin.CommitOffsets(ctx, r.Of.GetGroup(), offsets)
 	}
 	return err
 }
 
-// take passes messages on.
+// take delivers the fetched messages.
 func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
 	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
 		if err != nil || len(p.Records) == 0 {

@@ -9,14 +9,14 @@ import (
 	"github.com/millrace/millrace/worker/source"
 )
 
-// pipeName is the fragment that a pipe is, by the name that standard input has in queries.
+// pipeName is standard input's name as a fragment, and in queries.
 const pipeName = "/dev/stdin"
 
 // Pipe is an input that can be read once: standard input.
 type Pipe struct {
 	chunks chan chunk
-	head   []byte // what Sample has read
-	ended  error  // what ended it while that was read
+	head   []byte // the text that Sample has read
+	ended  error  // the error or io.EOF that Sample has met
 }
 
 type chunk struct {
@@ -24,7 +24,7 @@ type chunk struct {
 	err  error
 }
 
-// NewPipe begins to read. That ends with the input, or with the process.
+// NewPipe starts reading. The reader stops only with the input or the process.
 func NewPipe(from io.Reader) *Pipe {
 	p := &Pipe{chunks: make(chan chunk)}
 	go func() {
@@ -41,14 +41,12 @@ func NewPipe(from io.Reader) *Pipe {
 }
 
 const (
-	// sampled is how much of an input is looked at to know its columns, in bytes, and
-	// sampleFor how long more of it is waited for once there is a record.
+	// sampled is the size of a sample in bytes. sampleFor is how long it grows after the first line.
 	sampled   = 1 << 20
 	sampleFor = 100 * time.Millisecond
 )
 
-// Sample waits for a record behind a first line, which may be a header, for a moment; one
-// line will do then.
+// Sample waits briefly for more than one line, because the first may be a header.
 func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 	var enough <-chan time.Time
 	for p.ended == nil && len(p.head) < sampled {
@@ -64,31 +62,23 @@ func (p *Pipe) Sample(ctx context.Context) ([]byte, string, error) {
 			enough = time.After(sampleFor)
 		}
 	}
-	if p.ended != nil && p.ended != io.EOF {
-		return nil, "", p.ended
-	}
 	if p.ended == io.EOF {
 		return slices.Clone(p.head), "", nil
 	}
-	return whole(p.head), "", nil
+	return whole(p.head), "", p.ended
 }
 
-// Since knows no place: nothing of a pipe can be left out.
+// Since returns no positions: a pipe is always read whole.
 func (p *Pipe) Since(context.Context, time.Time) (Positions, error) { return nil, nil }
 
 // whole returns a copy of a text's whole lines.
 func whole(text []byte) []byte { return slices.Clone(source.WholeLines(text)) }
 
-// Run gives what is read. It can be called once, for nobody can read it again.
+// Run delivers the pipe's records. It can be called only once.
 func (p *Pipe) Run(ctx context.Context, text Text, _ Positions, to *Buffer) error {
 	to.Expect(pipeName)
-	c := &cutter{text: text, name: pipeName, to: to}
-	put := func(records []byte, from int64) error {
-		if len(records) == 0 {
-			return nil
-		}
-		return to.Put(ctx, Piece{Fragment: pipeName, Name: pipeName, From: from, To: c.at, Text: records, Came: time.Now()})
-	}
+	c := &cutter{text: text, id: pipeName, name: pipeName, to: to}
+	put := func(records []byte, from int64) error { return c.put(ctx, records, from) }
 	next := chunk{p.head, p.ended}
 	for p.head = nil; ; {
 		switch err := put(c.add(next.text)); {

@@ -4,5 +4,5 @@ package sources
 
 import "os"
 
-// place is a file's name, where nothing tells more.
+// place identifies a file by its name, since there are no inodes.
 func place(info os.FileInfo, _ int64) string { return info.Name() }

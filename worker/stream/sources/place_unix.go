@@ -8,8 +8,8 @@ import (
 	"syscall"
 )
 
-// place is where a file lies on its disk: the same under every name. Another may take it once
-// the file is gone, and was made at another time; disks have other numbers after a while.
+// place identifies a file under any name, by its inode. It adds the creation time if that is known,
+// because inodes are reused and device numbers change.
 func place(info os.FileInfo, birth int64) string {
 	s, ok := info.Sys().(*syscall.Stat_t)
 	if !ok {

@@ -3,6 +3,7 @@ package sources
 import (
 	"context"
 	"errors"
+	"maps"
 	"os"
 	"strings"
 	"testing"
@@ -53,7 +54,7 @@ func TestBackfill(t *testing.T) {
 	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
 	for _, want := range []string{"a b live", "live"} {
 		buffer := NewBuffer()
-		if err := b.Run(t.Context(), text, at.Clone(), buffer); err != nil {
+		if err := b.Run(t.Context(), text, maps.Clone(at), buffer); err != nil {
 			t.Fatal(err)
 		}
 		got := ""

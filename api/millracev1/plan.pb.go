@@ -609,7 +609,7 @@ type Column struct {
 	Guessed bool `protobuf:"varint,5,opt,name=guessed,proto3" json:"guessed,omitempty"`
 	// The column holds whole JSON values, not one of their fields.
 	Whole bool `protobuf:"varint,6,opt,name=whole,proto3" json:"whole,omitempty"`
-	// The guessed CSV column had no value in the sample, and a query depends on its
+	// The guessed column had no value in the sample, and a query depends on its
 	// type. It is VARCHAR, but a number doesn't fit it.
 	Empty bool `protobuf:"varint,7,opt,name=empty,proto3" json:"empty,omitempty"`
 	// The column is DOUBLE, but some files have it in a type with more digits. A whole

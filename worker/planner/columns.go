@@ -107,6 +107,9 @@ func (p *planner) readJSON(ctx context.Context) error {
 		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
 	}
 	p.plan.Columns = guessedColumns(columns)
+	for _, c := range p.plan.GetColumns() { // Only streams need Empty: see checksMembers for other jobs.
+		c.Empty = c.GetEmpty() && p.spec.GetFollow() != nil
+	}
 	return nil
 }
 

@@ -98,7 +98,7 @@ func (b *builder) checksMembers() bool {
 }
 
 // findMembers finds the JSON objects of which a checked query reads all fields. It also lets empty
-// CSV columns that the query ignores have any value, since a stream converts them all the same.
+// columns that the query ignores have any value, since a stream converts them all the same.
 func (b *builder) findMembers(ctx context.Context, query string) error {
 	if !b.checksMembers() && !(b.flow.source && slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)) {
 		return nil

@@ -164,7 +164,7 @@ func (b *builder) reset() {
 func (b *builder) appendValue(text []byte) bool {
 	switch b.kind {
 	case kindText, kindJSON:
-		if !utf8.Valid(text) || b.column.Empty && b.wider(text) != "" {
+		if !utf8.Valid(text) || b.column.Empty && b.options.Format != JSON && b.wider(text) != "" {
 			return false
 		}
 		b.data = append(b.data, text...)

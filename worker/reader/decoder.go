@@ -40,8 +40,8 @@ type Column struct {
 	// Guessed means that the type comes from a sample. Values that would lose information in it,
 	// such as numbers with leading zeros or integers that a DOUBLE would round, then don't fit.
 	Guessed bool
-	// Empty means that a CSV column is VARCHAR only because the sample had no value. A number
-	// then doesn't fit, since it would be compared as text.
+	// Empty means that a column is VARCHAR only because the sample had no value. A number then doesn't fit,
+	// since it would be compared as text.
 	Empty bool
 	// Closed makes a record bad if a JSON object in this column has a field that its STRUCT lacks.
 	Closed bool

@@ -170,7 +170,7 @@ func (s *jsonShape) column(c Column) Column {
 	if c.Source == Record && s.kinds == 0 {
 		c.Type = "JSON"
 	}
-	c.TimeFormat, c.Guessed = t.format, true
+	c.TimeFormat, c.Guessed, c.Empty = t.format, true, c.Source == Field && s.kinds == 0
 	if t.zoned {
 		c.TimeFormat = InUTC
 	}

@@ -80,6 +80,8 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	case n.column.Guessed && n.kind == kindText && (n.options.Closed || n.column.Closed || n.typ != "VARCHAR"):
 		// As strings, numbers would compare and print differently.
 		s.misfit(n, text, "JSON")
+	case n.column.Empty && n.wider(text) != "":
+		s.misfit(n, text, n.wider(text))
 	case n.appendValue(text), n.appendFallback(text, false):
 		return end
 	default:

@@ -35,6 +35,7 @@ type runs struct {
 	checkpoint  []byte
 	jobs        int
 	late, aside int64
+	reason      string // of the last record that was set aside
 }
 
 // next runs one job and returns its results, sorted, as in "a=1 b=2".
@@ -54,7 +55,7 @@ func (r *runs) next(query string, from sources.Source) string {
 	for lease := int64(0); !ended; lease++ {
 		a, out := attempt(lease, 1), &bytesOf{}
 		a.Last, a.Count = func() { ended = true }, func(_ string, n int64) { r.late += n }
-		a.MaySkip, a.Skip = true, func(*processor.BadRecord) error { r.aside++; return nil }
+		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error { r.aside, r.reason = r.aside+1, bad.Reason; return nil }
 		if err := step.Run(r.t.Context(), a, checkpointOf(r.checkpoint), out); err != nil {
 			r.t.Fatal(err)
 		}
@@ -161,6 +162,27 @@ func TestBadRecordsAreSetAsideOnce(t *testing.T) {
 			t.Errorf("got %q and %d bad records, want a=2 and 2", got, r.aside)
 		}
 	})
+}
+
+func TestANumberInAFieldThatWasNull(t *testing.T) {
+	const sample = `{"key":"a","v":null}` + "\n"
+	const text = sample + `{"key":"b","v":9}` + "\n" + `{"key":"c","v":"7"}` + "\n"
+	for _, c := range []struct {
+		query, want string
+		bad         int64
+	}{
+		{"SELECT key, 1 AS n FROM input WHERE v > '10'", "c=1", 1},
+		{"SELECT key, 1 AS n, v FROM input", "a=1 b=1 c=1", 0},
+		{"SELECT key, 1 AS n FROM input", "a=1 b=1 c=1", 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			r := &runs{t: t, follow: &pb.Follow{}}
+			got := r.next(c.query, &script{log{sample: []byte(sample)}, []map[string]string{{"f": text}}})
+			if got != c.want || r.aside != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
+				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.aside, r.reason, c.want, c.bad)
+			}
+		})
+	}
 }
 
 // A stage makes as many rows as it reads records, but all from one fragment. The other

@@ -119,7 +119,7 @@ func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) 
 	for _, t := range step.GetTables() {
 		uploaded := func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == t.GetPath() }
 		if err := a.config.Roots.Check(t.GetPath()); err != nil && !slices.ContainsFunc(job.GetUploads(), uploaded) {
-			return nil, processor.Unable("the table %s: %v", t.GetName(), err)
+			return nil, processor.Unable("the table %s: %v", t.GetName(), err).OfTable()
 		}
 	}
 	return engine.Step(step, func(ctx context.Context) *uploads.Files { return a.runner.Uploads.Of(ctx, job) }), nil

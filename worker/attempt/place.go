@@ -1,10 +1,12 @@
 package attempt
 
 import (
+	"errors"
 	"fmt"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/temp"
 )
 
@@ -15,7 +17,8 @@ const inputMark = " (input: "
 // on it.
 func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits())
-	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || strings.HasPrefix(f.GetMessage(), "the table ") {
+	cause, known := errors.AsType[*processor.Failure](err)
+	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
 		return f
 	}
 	for _, split := range lease.GetSplits() {

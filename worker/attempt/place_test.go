@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor"
 )
 
 func TestFailuresTellTheirInput(t *testing.T) {
@@ -21,7 +22,7 @@ func TestFailuresTellTheirInput(t *testing.T) {
 		{"it failed", nil, "it failed"},
 		{"it failed", []*pb.Split{whole}, "it failed (input: /a.csv)"},
 		{"/a.csv: it failed", []*pb.Split{whole}, "/a.csv: it failed"},
-		{"the table t (/t.csv): it failed", []*pb.Split{whole}, "the table t (/t.csv): it failed"},
+		{"the table is too long", []*pb.Split{whole}, "the table is too long (input: /a.csv)"},
 		{"it failed\n\nLINE 1: x\n        ^", []*pb.Split{whole}, "it failed (input: /a.csv)\n\nLINE 1: x\n        ^"},
 		{"it failed", []*pb.Split{split("/a.csv", 5, 9, 10, pb.Unit_UNIT_BYTES)}, "it failed (input: /a.csv, bytes 5 to 9)"},
 		{"it failed", []*pb.Split{split("/a.parquet", 0, 9, 10, pb.Unit_UNIT_ROWS)}, "it failed (input: /a.parquet, rows 0 to 9)"},
@@ -32,6 +33,10 @@ func TestFailuresTellTheirInput(t *testing.T) {
 		if got.GetMessage() != c.want {
 			t.Errorf("got %q, want %q", got.GetMessage(), c.want)
 		}
+	}
+	table := processor.Fatal("the table t (/t.csv): it failed").OfTable()
+	if got := placed(table.Detail, fmt.Errorf("step: %w", table), &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "the table t (/t.csv): it failed" {
+		t.Errorf("got %q", got.GetMessage())
 	}
 	full := fmt.Errorf("write: %w", syscall.ENOSPC)
 	if got := placed(&pb.Failure{Message: "full"}, full, &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "full" {

@@ -17,16 +17,13 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 )
 
-// importSchema is the schema of the result, as Arrow has it.
+// importSchema returns the result's Arrow schema.
 func (r *Result) importSchema() (*arrow.Schema, error) {
 	columns := int(bindings.ColumnCount(&r.result))
 	if columns == 0 {
 		return nil, errors.New("DuckDB returned no schema for the result")
 	}
-	types := unsafe.Slice((*unsafe.Pointer)(C.calloc(C.size_t(columns), C.size_t(unsafe.Sizeof(uintptr(0))))), columns)
-	defer C.free(unsafe.Pointer(unsafe.SliceData(types)))
-	names := unsafe.Slice((**C.char)(C.calloc(C.size_t(columns), C.size_t(unsafe.Sizeof(uintptr(0))))), columns)
-	defer C.free(unsafe.Pointer(unsafe.SliceData(names)))
+	types, names := make([]unsafe.Pointer, columns), make([]*C.char, columns)
 	for i := range columns {
 		logical := bindings.ColumnLogicalType(&r.result, bindings.IdxT(i))
 		defer bindings.DestroyLogicalType(&logical)
@@ -51,7 +48,7 @@ func (r *Result) importSchema() (*arrow.Schema, error) {
 	return arrow.NewSchema(fields, nil), nil
 }
 
-// importChunk turns a chunk into a batch of its own; the caller releases it.
+// importChunk converts a chunk to a batch, which the caller releases.
 func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error) {
 	var out cdata.CArrowArray
 	failure := C.duckdb_data_chunk_to_arrow(r.options.Ptr, chunk.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)))
@@ -65,8 +62,8 @@ func (r *Result) importChunk(chunk bindings.DataChunk) (arrow.RecordBatch, error
 	return batch, nil
 }
 
-// takeError is the error that one of DuckDB's functions returned, if any. These
-// functions give exceptions as JSON.
+// takeError converts and frees the error data of a DuckDB function; nil if it has succeeded. Exceptions
+// arrive as JSON.
 func takeError(data unsafe.Pointer) error {
 	failure := bindings.ErrorData{Ptr: data}
 	defer bindings.DestroyErrorData(&failure)

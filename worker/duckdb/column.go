@@ -18,19 +18,17 @@ import (
 	"github.com/millrace/millrace/worker/format"
 )
 
-// column is a column of a stream as DuckDB reads it. Each is converted alone: of
-// the columns that duckdb_data_chunk_from_arrow makes at once, only the first
-// keeps the memory that all of them point into.
+// column is a column of a stream as DuckDB reads it. Columns are converted one by one, because
+// duckdb_data_chunk_from_arrow lets only the first vector own the memory of all.
 type column struct {
 	name      string
 	conn      bindings.Connection
 	alone     arrow.DataType // a struct of this column, in its plain type
-	converted unsafe.Pointer // the same in DuckDB's words
+	converted unsafe.Pointer // DuckDB's form of that struct's schema
 	duck      bindings.LogicalType
 }
 
-// newColumns readies the columns of records; close each of them, also after an
-// error. The error names the column that DuckDB can't read.
+// newColumns prepares the columns of a schema. The caller closes them, also after an error.
 func newColumns(conn bindings.Connection, schema *arrow.Schema) ([]*column, error) {
 	columns := make([]*column, 0, schema.NumFields())
 	for i, name := range format.Distinct(schema) {
@@ -62,8 +60,8 @@ func (c *column) learn(field arrow.Field) (err error) {
 	return c.convert(none, func(v bindings.Vector) { c.duck = bindings.VectorGetColumnType(v) })
 }
 
-// convert gives values, of the plain type, to use as a vector that shares their
-// memory and keeps it for as long as it lives itself, or others that refer to it.
+// convert calls use with a vector that shares the memory of some plain values. The memory lives as long
+// as the vector, or one that refers to it.
 func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	data := array.NewData(c.alone, values.Len(), []*memory.Buffer{nil}, []arrow.ArrayData{values.Data()}, 0, 0)
 	defer data.Release()
@@ -71,7 +69,7 @@ func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
 	defer batch.Release()
 	var out cdata.CArrowArray
 	cdata.ExportArrowArray(batch, &out, nil)
-	defer cdata.ReleaseCArrowArray(&out) // where DuckDB has not taken it
+	defer cdata.ReleaseCArrowArray(&out) // unless DuckDB has taken it
 	var chunk bindings.DataChunk
 	failure := C.duckdb_data_chunk_from_arrow(c.conn.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)), c.converted, &chunk.Ptr)
 	if err := takeError(failure); err != nil {
@@ -103,8 +101,8 @@ func (c *column) close() {
 	bindings.DestroyLogicalType(&c.duck)
 }
 
-// recovered turns a panic into an error: one of malformed records must not end
-// the process, and could not be caught behind a callback from C.
+// recovered turns a panic into an error. Malformed records must not end the process, and a panic
+// can't cross a callback from C.
 func recovered(err *error) {
 	if p := recover(); p != nil {
 		*err = fmt.Errorf("malformed records: %v", p)

@@ -18,12 +18,11 @@ import (
 // Built reports whether this build has SQL.
 const Built = true
 
-// DB is an instance of DuckDB in memory, with one connection. It runs one query
-// at a time.
+// DB is an instance of DuckDB in memory, with one connection. It runs one query at a time.
 type DB struct {
 	db   bindings.Database
 	conn bindings.Connection
-	// threads that it was given; 0 before it is locked
+	// threads is 0 before Lock.
 	threads int
 
 	lock     sync.Mutex // held while a query runs
@@ -31,7 +30,7 @@ type DB struct {
 	prepared map[string]*statement // by query; never nil
 }
 
-// statement is a query that is prepared.
+// statement is a prepared query.
 type statement struct {
 	bindings.PreparedStatement
 	kept  bool // it is in DB.prepared
@@ -79,7 +78,7 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// Lock applies the options for good. Afterwards the instance reads only the allowed folders, and
+// Lock applies the options. Afterwards the instance reads only the allowed folders, and
 // no setting can be changed.
 func (d *DB) Lock(ctx context.Context, o Options) error {
 	d.threads = max(o.Threads, 1)
@@ -141,7 +140,7 @@ func (d *DB) Exec(ctx context.Context, statements string) error {
 // Rows returns all rows of a small query as text. The arguments are bound as VARCHAR. NULL is the
 // empty string, and other types are spelled as in Arrow.
 func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
-	result, err := d.query(ctx, query, args, false)
+	result, err := d.query(ctx, query, args, len(args) > 0) // queries with arguments are few, and recur
 	if err != nil {
 		return nil, err
 	}

@@ -1,14 +1,13 @@
-// Package duckdb is a thin layer over the DuckDB library that is linked into
-// the worker: locked-down instances, queries that stream Arrow record batches
-// and can be cancelled, and Arrow streams as tables. Its callers decide
-// which queries run, and what they may see.
+// Package duckdb is a thin layer over the DuckDB library: locked instances, queries that stream Arrow
+// batches and can be cancelled, and Arrow streams as tables. Its callers decide which queries run, and
+// what they may see.
 //
-// The library needs cgo. A build without it has the same functions, which all
-// return ErrNotBuilt.
+// The library needs cgo. In a build without it, the functions return ErrNotBuilt.
 package duckdb
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -17,7 +16,7 @@ import (
 // ErrNotBuilt is the error of every function in a build without cgo.
 var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
 
-// Options say what an instance may use and see.
+// Options limit what an instance may use and read.
 type Options struct {
 	// Threads that a query may use, with the caller's; 1 if 0.
 	Threads int
@@ -33,14 +32,13 @@ type Options struct {
 	AllowedFolders []string
 }
 
-// Kind tells errors apart by what the caller can do about them.
+// Kind classifies errors by what the caller can do about them.
 type Kind int
 
 const (
 	// KindQuery is a fault of the query itself: it can't be parsed or bound.
 	KindQuery Kind = iota
-	// KindData is a failure on the data that the query met: a conversion, an
-	// overflow, a malformed file.
+	// KindData is a fault of the data, such as a failed conversion, an overflow or a malformed file.
 	KindData
 	// KindMemory means that the instance's memory did not suffice.
 	KindMemory
@@ -83,19 +81,21 @@ func QuoteName(name string) string {
 }
 
 // NameList returns the names of columns for a SELECT.
-func NameList(columns []*pb.Column) string {
-	list := make([]string, len(columns))
-	for i, column := range columns {
-		list[i] = QuoteName(column.Name)
-	}
-	return strings.Join(list, ", ")
-}
+func NameList(columns []*pb.Column) string { return list(columns, "%[1]s") }
 
 // ColumnList returns the definitions of columns for a CREATE TABLE.
-func ColumnList(columns []*pb.Column) string {
-	list := make([]string, len(columns))
-	for i, column := range columns {
-		list[i] = QuoteName(column.Name) + " " + column.Type
+func ColumnList(columns []*pb.Column) string { return list(columns, "%s %s") }
+
+// SelectNulls returns a query for one row of NULLs with these columns.
+func SelectNulls(columns []*pb.Column) string {
+	return "SELECT " + list(columns, "CAST(NULL AS %[2]s) AS %[1]s")
+}
+
+// list formats the quoted name and the type of each column.
+func list(columns []*pb.Column, layout string) string {
+	items := make([]string, len(columns))
+	for i, c := range columns {
+		items[i] = fmt.Sprintf(layout, QuoteName(c.GetName()), c.GetType())
 	}
-	return strings.Join(list, ", ")
+	return strings.Join(items, ", ")
 }

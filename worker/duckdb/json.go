@@ -9,11 +9,11 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// jsonType is how Arrow tells DuckDB that texts are JSON.
+// jsonType is the Arrow metadata by which DuckDB recognizes JSON text.
 var jsonType = arrow.NewMetadata([]string{"ARROW:extension:name", "ARROW:extension:metadata"}, []string{"arrow.json", ""})
 
-// typed marks the fields, at any depth, whose texts are JSON, or whose decimals are whole
-// numbers: DuckDB's Arrow doesn't tell them from others. It releases the logical type.
+// typed marks the fields, at any depth, of type JSON or HUGEINT. DuckDB exports them as plain strings
+// and decimals. It releases the logical type.
 func typed(f arrow.Field, of bindings.LogicalType) arrow.Field {
 	defer bindings.DestroyLogicalType(&of)
 	switch t := f.Type.(type) {

@@ -12,12 +12,9 @@ import "C"
 
 import "sync"
 
-// ownPages is from which size on an allocation of C gets pages of its own, in
-// bytes: below the size of DuckDB's blocks.
+// ownPages is the size in bytes from which a C allocation gets its own pages. DuckDB's blocks are larger.
 const ownPages = 128 << 10
 
-// returnMemory makes glibc give each block that DuckDB frees back to the system.
-// Left alone it learns from the first ones that such blocks are common, and
-// keeps them in heaps with holes: a sort that spills then takes twice the memory
-// that DuckDB counts.
+// returnMemory makes glibc return each block that DuckDB frees to the system. By default glibc keeps
+// such blocks in fragmented heaps, and a sort that spills takes twice the memory that DuckDB counts.
 var returnMemory = sync.OnceFunc(func() { C.millrace_return_memory(ownPages) })

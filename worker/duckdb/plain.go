@@ -19,7 +19,7 @@ import (
 // maxDecimalDigits is the precision of DuckDB's widest decimals.
 const maxDecimalDigits = 38
 
-// plainType is the type that plain gives to values of a type.
+// plainType returns the type to which plain converts values.
 func plainType(t arrow.DataType) arrow.DataType {
 	switch t := t.(type) {
 	case *arrow.DictionaryType:
@@ -47,7 +47,11 @@ func plainType(t arrow.DataType) arrow.DataType {
 	case *arrow.StructType:
 		return arrow.StructOf(plainFields(t)...)
 	case *arrow.SparseUnionType:
-		return arrow.SparseUnionOf(plainFields(t), unionCodes(t.NumFields()))
+		codes := make([]arrow.UnionTypeCode, t.NumFields())
+		for i := range codes {
+			codes[i] = arrow.UnionTypeCode(i) // DuckDB takes a code for the index of its field
+		}
+		return arrow.SparseUnionOf(plainFields(t), codes)
 	case arrow.ExtensionType:
 		if _, nested := t.StorageType().(arrow.NestedType); nested {
 			return plainType(t.StorageType())
@@ -72,21 +76,9 @@ func plainFields(t arrow.NestedType) []arrow.Field {
 	return fields
 }
 
-// unionCodes are the type codes of a union as DuckDB understands them: each is
-// the number of its field.
-func unionCodes(fields int) []arrow.UnionTypeCode {
-	codes := make([]arrow.UnionTypeCode, fields)
-	for i := range codes {
-		codes[i] = arrow.UnionTypeCode(i)
-	}
-	return codes
-}
-
-// plain is values in a form that DuckDB reads rightly; release it. Numbers and
-// text are as they were. Of nested values DuckDB loses the offsets that slices
-// have; a dictionary it would convert anew for each vector; and views and some
-// numbers and intervals it reads wrongly or not at all. What is copied is as long
-// as the values, however much lies around them.
+// plain converts values to a form that DuckDB reads correctly. The caller releases the result.
+// DuckDB ignores the offsets of nested slices, converts a dictionary again for each vector, and
+// misreads views and some numbers and intervals. Only the values of a slice are copied.
 func plain(a arrow.Array) (arrow.Array, error) {
 	t := plainType(a.DataType())
 	switch a := a.(type) {
@@ -132,7 +124,7 @@ func cast(a arrow.Array, t arrow.DataType) (arrow.Array, error) {
 	return compute.CastArray(context.Background(), a, compute.SafeCastOptions(t))
 }
 
-// plainDayTimes is intervals in the one type that DuckDB reads rightly.
+// plainDayTimes converts intervals to the only type that DuckDB reads correctly.
 func plainDayTimes(a *array.DayTimeInterval) arrow.Array {
 	b := array.NewMonthDayNanoIntervalBuilder(memory.DefaultAllocator)
 	defer b.Release()
@@ -146,7 +138,7 @@ func plainDayTimes(a *array.DayTimeInterval) arrow.Array {
 	return b.NewArray()
 }
 
-// pick is the plain values at indices.
+// pick returns the plain values at some indices.
 func pick(values, indices arrow.Array) (arrow.Array, error) {
 	values, err := plain(values)
 	if err != nil {
@@ -157,15 +149,15 @@ func pick(values, indices arrow.Array) (arrow.Array, error) {
 }
 
 func pickAt(values arrow.Array, at []int64) (arrow.Array, error) {
-	data := array.NewData(arrow.PrimitiveTypes.Int64, len(at),
-		[]*memory.Buffer{nil, memory.NewBufferBytes(arrow.Int64Traits.CastToBytes(at))}, nil, 0, 0)
-	defer data.Release()
-	indices := array.NewInt64Data(data)
+	b := array.NewInt64Builder(memory.DefaultAllocator)
+	defer b.Release()
+	b.AppendValues(at, nil)
+	indices := b.NewArray()
 	defer indices.Release()
 	return pick(values, indices)
 }
 
-// plainLists is lists of any kind with their elements one behind the other.
+// plainLists converts lists of any kind to lists with consecutive elements.
 func plainLists(a array.ListLike) (arrow.Array, error) {
 	if a.Len() == 0 {
 		return array.MakeArrayOfNull(memory.DefaultAllocator, plainType(a.DataType()), 0), nil
@@ -191,10 +183,10 @@ func plainLists(a array.ListLike) (arrow.Array, error) {
 	return nest(a, arrow.Int32Traits.CastToBytes(offsets), elements)
 }
 
-// errLongLists are the lists of one vector, whose elements an int32 can't count.
+// errLongLists means that an int32 can't count the elements of one vector's lists.
 var errLongLists = errors.New("the lists of 2048 rows have more than 2^31 elements")
 
-// plainViews copies the elements of lists that may lie anywhere.
+// plainViews copies the elements of list views, which may be in any order.
 func plainViews(a array.ListLike) (arrow.Array, error) {
 	var at []int64
 	offsets := make([]int32, a.Len()+1)
@@ -225,8 +217,8 @@ func children(n int, child func(int) arrow.Array) []arrow.Array {
 	return all
 }
 
-// nest is a's values over the children given, which are made plain. Second is
-// the buffer behind the validity bitmap; nil where the type has none.
+// nest rebuilds a nested array over plain copies of some children. Second is the buffer after the
+// validity bitmap; nil if the type has none.
 func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, error) {
 	parts := make([]arrow.ArrayData, len(children))
 	for i, child := range children {
@@ -246,7 +238,7 @@ func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, e
 	return array.MakeFromData(data), nil
 }
 
-// validity is the validity bitmap of a, from its first value on; nil without nulls.
+// validity returns a's validity bitmap without an offset; nil if a has no NULL.
 func validity(a arrow.Array) *memory.Buffer {
 	if a.NullN() == 0 {
 		return nil

@@ -4,17 +4,20 @@ package duckdb
 
 import bindings "github.com/duckdb/duckdb-go-bindings"
 
-// profiled are the figures that DuckDB keeps of each operator of a query.
+// profiled makes DuckDB record the names of the operators of each query.
 const profiled = `{"OPERATOR_NAME": "true"}`
 
-// joinsRanges says whether there is a join by inequalities below an operator: DuckDB can't run
-// the plan of one twice, and its instance is of no use once that was tried.
+// joinsRanges reports whether a plan has an inequality join. Running such a plan twice breaks the
+// instance.
 func joinsRanges(info bindings.ProfilingInfo) bool {
 	if info.Ptr == nil {
 		return false
 	}
-	if figure(info, "OPERATOR_NAME") == "IE_JOIN" {
-		return true
+	if name := bindings.ProfilingInfoGetValue(info, "OPERATOR_NAME"); name.Ptr != nil {
+		defer bindings.DestroyValue(&name)
+		if bindings.GetVarchar(name) == "IE_JOIN" {
+			return true
+		}
 	}
 	for i := range bindings.ProfilingInfoGetChildCount(info) {
 		if joinsRanges(bindings.ProfilingInfoGetChild(info, i)) {
@@ -22,14 +25,4 @@ func joinsRanges(info bindings.ProfilingInfo) bool {
 		}
 	}
 	return false
-}
-
-// figure is one figure of an operator, as text.
-func figure(info bindings.ProfilingInfo, name string) string {
-	value := bindings.ProfilingInfoGetValue(info, name)
-	if value.Ptr == nil {
-		return ""
-	}
-	defer bindings.DestroyValue(&value)
-	return bindings.GetVarchar(value)
 }

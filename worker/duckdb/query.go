@@ -18,7 +18,7 @@ type Result struct {
 	db        *DB
 	ctx       context.Context
 	release   func()     // stops listening to ctx
-	statement *statement // nil where it could not be prepared
+	statement *statement // nil if it could not be prepared
 	result    bindings.Result
 	options   bindings.ArrowOptions
 	schema    *arrow.Schema
@@ -36,13 +36,13 @@ func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
 	return d.query(ctx, query, nil, true)
 }
 
-func (d *DB) query(ctx context.Context, query string, args []string, again bool) (*Result, error) {
+func (d *DB) query(ctx context.Context, query string, args []string, keep bool) (*Result, error) {
 	if ctx.Err() != nil { // a short query would end before the interrupt reaches it
 		return nil, context.Cause(ctx)
 	}
 	d.lock.Lock()
 	r := &Result{db: d, ctx: ctx, release: d.interruptOn(ctx)}
-	if err := r.start(query, args, again); err != nil {
+	if err := r.start(query, args, keep); err != nil {
 		r.Close()
 		return nil, orCancelled(ctx, err)
 	}
@@ -50,8 +50,8 @@ func (d *DB) query(ctx context.Context, query string, args []string, again bool)
 }
 
 // start prepares and starts the query, and learns its schema.
-func (r *Result) start(query string, args []string, again bool) error {
-	statement, err := r.db.prepare(query, again || len(args) > 0) // queries with arguments are few, and recur
+func (r *Result) start(query string, args []string, keep bool) error {
+	statement, err := r.db.prepare(query, keep)
 	if err != nil {
 		return err
 	}
@@ -95,7 +95,7 @@ func (d *DB) prepare(query string, keep bool) (*statement, error) {
 	return s, nil
 }
 
-// Schema of the answer.
+// Schema returns the schema of the answer.
 func (r *Result) Schema() *arrow.Schema { return r.schema }
 
 // Records streams the answer. It can be ranged over once.
@@ -152,9 +152,6 @@ const interruptAgain = 5 * time.Millisecond
 
 // interruptOn interrupts the connection's query when ctx ends, until release is called.
 func (d *DB) interruptOn(ctx context.Context) (release func()) {
-	if ctx.Done() == nil {
-		return func() {}
-	}
 	released, done := make(chan struct{}), make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
 		defer close(done)

@@ -44,7 +44,7 @@ func (p *planner) typeColumns(ctx context.Context) (err error) {
 
 // uniteShapes finds DuckDB's types for the columns of Parquet or Arrow files.
 func (p *planner) uniteShapes(ctx context.Context) error {
-	engine, err := p.engine(ctx)
+	err := p.openSQL(ctx)
 	if err != nil {
 		return err
 	}
@@ -55,7 +55,7 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	if p.sniffed.Format == pb.Format_FORMAT_PARQUET {
 		p.plan.Columns, err = p.describeParquet(ctx)
 	} else if p.sniffed.Mixed {
-		p.plan.Columns, err = engine.Unite(ctx, tables)
+		p.plan.Columns, err = p.queries.Unite(ctx, tables)
 	}
 	// DuckDB would round the integers and decimals of other files to FLOAT.
 	for _, c := range slices.Concat(tables...) {
@@ -140,11 +140,11 @@ func (p *planner) retype(ctx context.Context) error {
 			}
 		}
 	}
-	said, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
-	if f := p.plan.GetFormat(); len(said) > 0 && f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
+	declared, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
+	if f := p.plan.GetFormat(); len(declared) > 0 && f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
 		return processor.Fatal("source.types is for CSV and JSON, and the input is %s", api.ShortName(f))
 	}
-	for _, c := range said {
+	for _, c := range declared {
 		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return strings.EqualFold(known.GetName(), c.GetName()) })
 		folder := func(f *pb.Fragment) bool {
 			return strings.Contains(strings.ToLower("/"+f.GetPath()), strings.ToLower("/"+c.GetName()+"="))

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -25,21 +26,23 @@ func (b *builder) cut() *pb.Cut {
 	return cut
 }
 
-// settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size.
+// settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size. It
+// explains a cut that the job has not asked for.
 func (b *builder) settleCut() {
-	first := b.stages[0]
-	cut := first.GetCut()
+	first, fragments := b.stages[0], b.plan.GetFragments()
+	cut, reason := first.GetCut(), ""
 	cut.Seen = b.visible || b.whole
-	if b.spec.GetSink().GetFiles().GetName() != "" {
+	switch ofFiles := len(fragments) == 0 || fragments[0].GetPath() != ""; {
+	case b.spec.GetSink().GetFiles().GetName() != "":
 		cut.WholeFiles, cut.MaxFiles = true, 1
+		reason = "one file per batch, because outputs are named after inputs"
+	case b.visible && cut.GetRule() == pb.CutRule_CUT_RULE_LATE && ofFiles:
+		cut.WholeFiles, cut.MaxFiles = true, cmp.Or(cut.GetMaxFiles(), 1)
+		reason = "whole files, because the stage's result depends on batch boundaries"
+	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !f.GetWhole() }):
+		reason = "files like these are read whole, so there may be fewer batches"
 	}
-	if b.visible && cut.GetRule() == pb.CutRule_CUT_RULE_LATE && ofFiles(b.plan.GetFragments()) {
-		cut.WholeFiles = true
-		if cut.GetMaxFiles() == 0 {
-			cut.MaxFiles = 1
-		}
-	}
-	first.Reason = join(b.cutReason(cut), first.GetReason())
+	first.Reason = join(reason, first.GetReason())
 }
 
 // smallSource is the largest source that is always one batch, in bytes or positions.
@@ -50,23 +53,6 @@ func (b *builder) isSmall() bool {
 	fragments := b.plan.GetFragments()
 	return b.flow.source && b.current == nil && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource &&
 		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
-}
-
-func ofFiles(fragments []*pb.Fragment) bool {
-	return len(fragments) == 0 || fragments[0].GetPath() != ""
-}
-
-// cutReason explains a cut that the job has not asked for; "" for other cuts.
-func (b *builder) cutReason(cut *pb.Cut) string {
-	switch {
-	case b.spec.GetSink().GetFiles().GetName() != "":
-		return "one file per batch, because outputs are named after inputs"
-	case cut.GetWholeFiles():
-		return "whole files, because the stage's result depends on batch boundaries"
-	case cut.GetSize() > 1 && !slices.ContainsFunc(b.plan.GetFragments(), func(f *pb.Fragment) bool { return !f.GetWhole() }):
-		return "files like these are read whole, so there may be fewer batches"
-	}
-	return ""
 }
 
 // total returns the size of a source's files, in bytes.

@@ -44,7 +44,7 @@ func (b *builder) explainRefusal(ctx context.Context, query string, err error) e
 }
 
 // explainHeader names the option that may be wrong if a CSV column is missing; "" if none is suspect.
-func (p *planner) explainHeader(s started) string {
+func (p *planner) explainHeader(s fileStart) string {
 	csv, name := p.plan.GetCsv(), p.nameOf(s.fragment)
 	switch given := p.spec.GetSource().GetCsv(); {
 	case !csv.GetHeader() && (given == nil || given.Header == nil):
@@ -54,7 +54,7 @@ func (p *planner) explainHeader(s started) string {
 	case csv.GetSkip() > given.GetSkip():
 		return fmt.Sprintf("The header of %s was found after %s. If it is elsewhere, use --csv-skip.", name, plural(int64(csv.GetSkip()), "line"))
 	}
-	if _, bad := p.decode([]started{s}, &pb.Column{Name: "filename"}); bad.reason != nil {
+	if _, bad := p.decode([]fileStart{s}, &pb.Column{Name: "filename"}); bad.reason != nil {
 		return fmt.Sprintf("The header doesn't fit %s: %v. If the header is further down, use --csv-skip.", bad.place, bad.reason)
 	}
 	return ""
@@ -62,7 +62,7 @@ func (p *planner) explainHeader(s started) string {
 
 // explainText names a value that makes text of a column which the query names, and which has
 // mostly numbers or times; "" if there is none.
-func (p *planner) explainText(query string, starts []started) string {
+func (p *planner) explainText(query string, starts []fileStart) string {
 	for _, c := range p.plan.GetColumns() {
 		named, err := regexp.Compile(`(?i)(^|\W)` + regexp.QuoteMeta(c.GetName()) + `(\W|$)`)
 		if err != nil || c.GetType() != "VARCHAR" && c.GetType() != "JSON" || !c.GetGuessed() || !named.MatchString(query) {
@@ -99,7 +99,7 @@ type flaws struct {
 
 // decode reads a column from the starts of files. It returns the number of its values, without
 // NULLs, and the flaws.
-func (p *planner) decode(starts []started, column *pb.Column) (values int, bad flaws) {
+func (p *planner) decode(starts []fileStart, column *pb.Column) (values int, bad flaws) {
 	in := p.reader().Input(nil)
 	dialect, err := format.DialectOf(in)
 	decoder, failed := format.Request{Columns: []*pb.Column{column}}.Decoder(in)

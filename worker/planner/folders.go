@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -77,7 +78,8 @@ func (p *planner) addFolders() {
 func (p *planner) leaveOut(ctx context.Context, condition string) error {
 	fragments := p.plan.GetFragments()
 	rows := make([]string, len(fragments))
-	names := []string{"place", "filename"}
+	const index = `"file/index"` // no folder has a slash in its name
+	names := []string{index, "filename"}
 	for _, c := range p.folders {
 		names = append(names, duckdb.QuoteName(c.GetName()))
 	}
@@ -88,20 +90,15 @@ func (p *planner) leaveOut(ctx context.Context, condition string) error {
 		}
 		rows[i] = "(" + strings.Join(values, ", ") + ")"
 	}
-	kept, err := p.queries.Rows(ctx, fmt.Sprintf("SELECT CAST(place AS VARCHAR) FROM (VALUES %s) files(%s) WHERE %s",
-		strings.Join(rows, ", "), strings.Join(names, ", "), condition))
+	kept, err := p.queries.Rows(ctx, fmt.Sprintf("SELECT %s FROM (VALUES %s) files(%s) WHERE %s ORDER BY 1",
+		index, strings.Join(rows, ", "), strings.Join(names, ", "), condition))
 	if err != nil || len(kept) == len(fragments) {
 		return ctx.Err() // if the condition fails on a value, all files stay
 	}
-	wanted := map[string]bool{}
-	for _, row := range kept {
-		wanted[row[0]] = true
-	}
-	left := make([]*pb.Fragment, 0, len(kept)+1)
-	for i, f := range fragments {
-		if wanted[fmt.Sprint(i)] || len(kept) == 0 && i == 0 {
-			left = append(left, f)
-		}
+	left := slices.Repeat(fragments[:1], max(len(kept), 1))
+	for i, row := range kept {
+		at, _ := strconv.Atoi(row[0])
+		left[i] = fragments[at]
 	}
 	p.plan.Fragments = left
 	p.plan.Notes = append(p.plan.Notes, fmt.Sprintf("%d of %d files can't match, and are not read", len(fragments)-len(left), len(fragments)))

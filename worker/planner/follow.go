@@ -3,7 +3,6 @@ package planner
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"io"
 	"os"
@@ -31,7 +30,7 @@ const (
 	windowColumn = "__window"
 )
 
-// follow plans a stream: it plans a job over the first records, and makes its steps those of a keeper.
+// follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
 func (p *planner) follow(ctx context.Context) (err error) {
 	switch files := p.spec.GetSink().GetFiles(); {
 	case p.deps.Begin == nil:
@@ -50,20 +49,16 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	defer func() {
-		os.RemoveAll(filepath.Dir(start.Path))
-		if known, ok := errors.AsType[*processor.Failure](failure(err)); ok { // it must not name the temporary file
-			known.Detail.Message = strings.ReplaceAll(known.Detail.GetMessage(), start.Path, start.Name)
-			err = known
-		}
-	}()
+	defer os.RemoveAll(filepath.Dir(start.Path))
+	rename := strings.NewReplacer(start.Path, start.Name).Replace // messages must not name the temporary file
+	defer func() { err = reword(failure(err), rename) }()
 	p.spec = proto.CloneOf(p.spec)
 	p.spec.Source = &pb.Source{
 		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
 		RecordStart: of.GetRecordStart(),
 	}
 	note := p.source.Note
-	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(strings.ReplaceAll(sentence, start.Path, start.Name)) }}
+	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
 	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
 		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
 	}
@@ -84,7 +79,7 @@ func (p *planner) follow(ctx context.Context) (err error) {
 	if err != nil {
 		return err
 	}
-	stage := b.keeper()
+	stage := b.streamStage()
 	stage.Steps[0].GetStream().Start = start.Positions
 	if !start.Since.IsZero() {
 		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
@@ -110,10 +105,10 @@ func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
 	return want, err
 }
 
-func lastOf(stages []*pb.Stage) *pb.Stage { return stages[len(stages)-1] }
+func lastOf[T any](list []T) T { return list[len(list)-1] }
 
-// keeper returns the one stage that has the steps of all stages.
-func (b *builder) keeper() *pb.StagePlan {
+// streamStage returns the one stage that has the steps of all stages.
+func (b *builder) streamStage() *pb.StagePlan {
 	first, rest := b.stages[0], b.stages[1:]
 	step := &pb.StreamStep{Rows: first.GetSteps()}
 	stage := &pb.StagePlan{
@@ -137,9 +132,7 @@ func (b *builder) keeper() *pb.StagePlan {
 			step.Merge = append(step.Merge, s.GetSteps()...)
 		}
 		for _, name := range s.GetRequires() {
-			if !slices.Contains(stage.Requires, name) {
-				stage.Requires = append(stage.Requires, name)
-			}
+			require(stage, name)
 		}
 	}
 	return stage
@@ -242,5 +235,5 @@ func (b *builder) addTime(w *derive.Window) {
 		steps[n-1].GetSql().Query, steps[n-1].GetSql().Result = query, timed
 		return
 	}
-	b.addSQL(&pb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed})
+	b.addSQL(&pb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed}, b.flow)
 }

@@ -56,10 +56,7 @@ func (p *pins) add(r *roots.Roots, path string) (string, error) {
 
 // restorePaths makes a failure name the user's files in place of the links.
 func (p *pins) restorePaths(err error) error {
-	if f, ok := errors.AsType[*processor.Failure](err); ok {
-		f.Detail.Message = strings.ReplaceAll(f.Detail.GetMessage(), p.folder, "")
-	}
-	return err
+	return reword(err, func(message string) string { return strings.ReplaceAll(message, p.folder, "") })
 }
 
 func (p *pins) close() {

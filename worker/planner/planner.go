@@ -10,6 +10,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/function"
 	"github.com/millrace/millrace/worker/processor/sql"
@@ -20,18 +21,10 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// Functions are the functions of the worker's binary.
-type Functions interface {
-	// Lookup finds a function by its name.
-	Lookup(name string) (function.Info, bool)
-	// Names are the names of all functions, sorted.
-	Names() []string
-}
-
 // Deps is what planning needs of its worker.
 type Deps struct {
 	// Functions of the worker's binary; none when nil.
-	Functions Functions
+	Functions *function.Registry
 	// Threads that listing and indexing may use; all cores when 0.
 	Threads int
 	// Queries opens the SQL engine; sql.OpenPlanner if nil.
@@ -122,38 +115,49 @@ func (p *planner) close() {
 	}
 }
 
-// engine returns the SQL engine, which knows the job's tables. It opens that on first use.
-func (p *planner) engine(ctx context.Context) (*sql.Planner, error) {
-	if p.queries == nil {
-		opened, err := p.deps.Queries()
-		if err != nil {
-			return nil, processor.Fatal("the job needs SQL, but %v", err)
-		}
-		if err := opened.SetTimeZone(cmp.Or(p.spec.GetTimeZone(), "UTC")); err != nil {
-			return nil, errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
-		}
-		p.queries = opened
-		if err := p.describeTables(ctx); err != nil {
-			return nil, err
+// openSQL opens p.queries on first use, and gives it the job's tables.
+func (p *planner) openSQL(ctx context.Context) error {
+	if p.queries != nil {
+		return nil
+	}
+	opened, err := p.deps.Queries()
+	if err != nil {
+		return processor.Fatal("the job needs SQL, but %v", err)
+	}
+	// The next job gets this instance, so the statement is not interrupted.
+	if err := opened.Exec(context.WithoutCancel(ctx), "SET TimeZone = "+duckdb.QuoteString(cmp.Or(p.spec.GetTimeZone(), "UTC"))); err != nil {
+		return errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
+	}
+	p.queries = opened
+	for _, t := range p.tables {
+		if err := failure(p.describeTable(ctx, t)); err != nil {
+			return reword(err, func(message string) string { return "the table " + t.GetName() + ": " + message })
 		}
 	}
-	return p.queries, nil
+	return nil
 }
 
 // failure converts a source's problem to a failure.
 func failure(err error) error {
-	var known *processor.Failure
-	if errors.As(err, &known) {
+	if known, ok := errors.AsType[*processor.Failure](err); ok {
 		return known
 	}
-	var problem *source.Problem
-	switch {
-	case !errors.As(err, &problem):
+	switch problem, ok := errors.AsType[*source.Problem](err); {
+	case !ok:
 		return err
 	case problem.Elsewhere():
 		return processor.InputGone("%v", problem)
+	default:
+		return processor.Fatal("%v", problem)
 	}
-	return processor.Fatal("%v", problem)
+}
+
+// reword changes the message of a failure. It leaves other errors unchanged.
+func reword(err error, change func(message string) string) error {
+	if f, ok := errors.AsType[*processor.Failure](err); ok {
+		f.Detail.Message = change(f.Detail.GetMessage())
+	}
+	return err
 }
 
 // make makes the plan. The cheap checks come first. The spec has passed api.Check.

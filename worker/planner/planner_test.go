@@ -129,6 +129,16 @@ func TestSmallSources(t *testing.T) {
 	}
 }
 
+// The query that selects files has a column for their index, which must not hide a folder's.
+func TestFoldersOfAnyName(t *testing.T) {
+	t.Chdir(t.TempDir())
+	unpack(t, "-- place=1/a.csv --\nn\n1\n-- place=2/a.csv --\nn\n2\n")
+	got := planText(t, "source: {files: ['*/a.csv']}\nstages: [{sql: FROM input WHERE place = 1}]\n")
+	if !strings.Contains(got, "place=1/a.csv") || strings.Contains(got, "place=2/a.csv") {
+		t.Errorf("the wrong files are read:\n%s", got)
+	}
+}
+
 // show writes a plan for people.
 func show(p *pb.Plan) string {
 	var b strings.Builder

@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"strings"
@@ -25,7 +26,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	case !asItIs:
 		err = b.table(ctx, nil)
 	case b.flow.source && (len(b.plan.GetHeaders()) > 0 || b.spec.GetSource().GetCsv().GetSkip() > 0):
-		err = b.rewritten(ctx)
+		err = b.rewriteCSV(ctx)
 	}
 	if err != nil {
 		return err
@@ -38,15 +39,13 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	if err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
 	}
-	b.open()
-	b.visible = b.visible || !b.lone // else the source is cut for others
-	b.flow = flow{format: options.GetOutputFormat(), columns: columns}
 	step := &pb.CommandStep{Argv: argv, Options: options}
 	program := command.Program(step)
 	if b.deps.Uploads.HasPrograms() {
-		program = command.Any // which may be one of them, or run them
+		program = command.Any // the program may be an upload, or run one
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program)
+	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	b.visible = b.visible || !b.lone // a lone stage doesn't see how the source is cut
 	return nil
 }
 
@@ -58,35 +57,27 @@ func argvOf(s *pb.Stage) ([]string, error) {
 	return api.SplitCommand(s.GetCommand())
 }
 
-// rewritten makes CSV of CSV whose files differ, or have lines that are to be skipped:
-// the values as they are written, and a header where there was one.
-func (b *builder) rewritten(ctx context.Context) error {
+// rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
+// their text.
+func (b *builder) rewriteCSV(ctx context.Context) error {
 	err := b.table(ctx, func(*pb.Column) string { return "VARCHAR" })
 	if err == nil {
-		b.flow = flow{format: pb.Format_FORMAT_CSV}
-		b.add(encode(b.flow.format, b.plan.GetCsv().GetHeader()), "")
+		b.encode(flow{format: pb.Format_FORMAT_CSV}, b.plan.GetCsv().GetHeader())
 	}
 	return err
 }
 
-// commandOptions are the options with every format set. A warm program speaks
-// Arrow both ways.
-func commandOptions(given *pb.CommandOptions, format pb.Format) *pb.CommandOptions {
+// commandOptions returns the options with both formats set. A warm program reads and writes Arrow.
+func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOptions {
+	if input == pb.Format_FORMAT_PARQUET || input == pb.Format_FORMAT_ARROW {
+		input = pb.Format_FORMAT_CSV
+	}
 	o := &pb.CommandOptions{
-		InputFormat: given.GetInputFormat(), OutputFormat: given.GetOutputFormat(),
+		InputFormat: cmp.Or(given.GetInputFormat(), input), OutputFormat: cmp.Or(given.GetOutputFormat(), pb.Format_FORMAT_LINES),
 		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(), Env: given.GetEnv(),
 	}
 	if o.GetWarm() {
 		o.InputFormat, o.OutputFormat = pb.Format_FORMAT_ARROW, pb.Format_FORMAT_ARROW
-	}
-	if o.GetInputFormat() == pb.Format_FORMAT_UNSPECIFIED {
-		o.InputFormat = format
-		if format == pb.Format_FORMAT_PARQUET || format == pb.Format_FORMAT_ARROW {
-			o.InputFormat = pb.Format_FORMAT_CSV
-		}
-	}
-	if o.GetOutputFormat() == pb.Format_FORMAT_UNSPECIFIED {
-		o.OutputFormat = pb.Format_FORMAT_LINES
 	}
 	return o
 }
@@ -104,19 +95,19 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	if err != nil {
 		return err
 	}
-	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
-	step.Columns, b.whole = columns, b.whole || !b.flow.python && !b.lone
-	if b.flow.ununited() && b.nextReadsJSON() {
-		step.Json, b.flow.format = true, pb.Format_FORMAT_JSON
+	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
+	b.open() // which decides b.lone
+	step.Columns, b.whole = columns, b.whole || !out.python && !b.lone
+	if out.ununited() && b.nextReadsJSON() {
+		step.Json, out.format = true, pb.Format_FORMAT_JSON
 	}
-	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)))
-	if !python.Converts(step.GetColumns()) {
-		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns})
+	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)), out)
+	if !python.Converts(columns) {
+		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
 	}
-	if b.flow.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
-		b.flow.format = pb.Format_FORMAT_JSON
-		b.add(encode(b.flow.format, false), "")
+	if out.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+		out.format = pb.Format_FORMAT_JSON
+		b.encode(out, false)
 	}
 	return nil
 }
@@ -139,27 +130,24 @@ func (f flow) ununited() bool {
 // unite gives undeclared results of a Python function one schema in each batch of the current stage.
 func (b *builder) unite() {
 	if b.flow.ununited() {
-		b.flow.python = false
-		b.add(&pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}}, "")
+		b.add(&pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}}, "", records(nil))
 	}
 }
 
-// declared are the columns that a stage declares, as in CREATE TABLE; none when it
-// declares none.
+// declared returns the columns that a stage declares; nil if there are none.
 func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*pb.Column, error) {
 	return b.declaring(ctx, "stage "+b.name+": its columns", s.GetColumns())
 }
 
-// declaring are the columns of a text as in CREATE TABLE; none when it is empty.
+// declaring parses column definitions as in CREATE TABLE. What names the setting in errors.
 func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Column, error) {
 	if text == "" {
 		return nil, nil
 	}
-	engine, err := p.engine(ctx)
-	if err != nil {
+	if err := p.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	found, err := derive.Derive(ctx, engine, "SELECT unnest(CAST(NULL AS STRUCT("+text+"))) FROM input", derive.Table{Columns: format.LineColumns()})
+	found, err := derive.Derive(ctx, p.queries, "SELECT unnest(CAST(NULL AS STRUCT("+text+"))) FROM input", derive.Table{Columns: format.LineColumns()})
 	if err != nil {
 		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", with SQL keywords in double quotes: %v", what, err)
 	}
@@ -181,54 +169,38 @@ func (p *planner) function(name string) (function.Info, error) {
 	return function.Info{}, processor.Fatal("there is no function %q: this binary has %s", name, strings.Join(known, ", "))
 }
 
-// addFunction adds a function, and where it emits values under keys a stage
-// that merges them.
+// addFunction adds a Go function. A keyed function also gets a stage that merges its values.
 func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	info, err := b.function(s.GetFunction())
 	if err != nil {
 		return err
 	}
-	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON || b.flow.source && !b.plainText() {
+	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON || b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
 		if err := b.table(ctx, info.Wants); err != nil {
 			return err
 		}
 	}
 	result := flow{format: pb.Format_FORMAT_LINES}
 	if len(info.Columns) > 0 {
-		result = flow{format: pb.Format_FORMAT_ARROW, columns: info.Columns}
+		result = records(info.Columns)
 	}
-	b.open()
+	b.open() // which decides b.lone
 	b.whole = b.whole || info.Batches && !b.lone
+	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
-		b.flow = result
-		b.addPhase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP)
+		b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
 		return nil
 	}
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, sorted: true}
-	mapping := b.addPhase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP)
-	reason := ""
+	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
 	if !b.lone {
 		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
 		mapping.Combine = phase(s, pb.FunctionPhase_FUNCTION_PHASE_COMBINE)
-		b.end()
-		reason = "one batch: the sorted outputs are merged"
-		b.open()
+		b.collect("one batch: the sorted outputs are merged")
 	}
-	b.flow = result
-	explain(b.addPhase(s, pb.FunctionPhase_FUNCTION_PHASE_REDUCE), reason)
+	b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
 	return nil
-}
-
-// plainText says that the source's text is records that may be read as they are
-// written, one after the other.
-func (b *builder) plainText() bool {
-	return !b.plan.GetDocuments() && len(b.plan.GetHeaders()) == 0
 }
 
 func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {
 	return &pb.Step{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
-}
-
-func (b *builder) addPhase(s *pb.Stage, p pb.FunctionPhase) *pb.StagePlan {
-	return b.add(phase(s, p), "function:"+s.GetFunction())
 }

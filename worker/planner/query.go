@@ -20,7 +20,7 @@ import (
 // addQuery adds the stages of a query.
 func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.flow.source && b.sniffed.Packed == nil {
-		if _, err := b.engine(ctx); err != nil {
+		if err := b.openSQL(ctx); err != nil {
 			return err
 		}
 		if b.deps.Warm != nil && total(b.plan.GetFragments()) > warmBytes {
@@ -174,36 +174,34 @@ func (b *builder) read(columns []*pb.Column) {
 	if b.checksMembers() {
 		step.Members = append(format.NamesOf(columns), "")
 	}
-	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns}
-	b.add(&pb.Step{Processor: &pb.Step_Read{Read: step}}, "")
+	b.add(&pb.Step{Processor: &pb.Step_Read{Read: step}}, "", records(columns))
 }
 
 // selectAll adds a query that converts the flow to records of these columns.
 func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
-	if _, err := b.engine(ctx); err != nil {
+	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
 	if err := b.findMembers(ctx, sql.Table); err != nil {
 		return err
 	}
-	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: columns}
-	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns})
+	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, records(columns))
 	return nil
 }
 
 // derive derives a query over the flow.
 func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation, error) {
-	engine, err := b.engine(ctx)
-	if err != nil {
+	if err := b.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil, Others: b.others()}
+	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil}
+	for _, t := range b.tables {
+		table.Others = append(table.Others, strings.ToLower(t.GetName()))
+	}
 	if b.flow.source {
 		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")
 	}
-	return b.deps.Derived.Derive(ctx, engine, query, table)
+	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }
 
 // virtual returns the source's columns that a query may name, though `*` leaves them out. Only
@@ -216,16 +214,14 @@ func (p *planner) virtual() []*pb.Column {
 }
 
 func (b *builder) queryError(s *pb.Stage, err error) error {
-	var refused *derive.Refusal
-	if errors.As(err, &refused) {
+	if refused, ok := errors.AsType[*derive.Refusal](err); ok {
 		hint := ""
 		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
 			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
 		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}
-	var known *processor.Failure
-	if errors.As(err, &known) && len(b.spec.GetStages()) > 1 {
+	if known, ok := errors.AsType[*processor.Failure](err); ok && len(b.spec.GetStages()) > 1 {
 		return processor.Fatal("stage %s: %s", b.name, known.Error())
 	}
 	return err
@@ -233,42 +229,34 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 
 // answer adds a query over a table of these columns. Its result is adapted for the next query, or for
 // other readers.
-func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) error {
+func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) (err error) {
 	step := &pb.SqlStep{Columns: columns, Before: d.Before}
-	out := flow{format: pb.Format_FORMAT_ARROW}
-	b.open()
-	b.unite()
+	step.Query, step.Result = derive.Show(query, d.ResultColumns)
+	seen := step.Result
 	if b.next.GetSql() != "" && len(d.ResultColumns) > 0 {
-		carrying, seen, wire, err := derive.Carry(query, d.ResultColumns)
-		if err != nil {
+		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
 		}
-		step.Query, step.Result = carrying, wire
-		out.columns = seen
-	} else {
-		step.Query, step.Result = derive.Show(query, d.ResultColumns)
-		out.columns = step.Result
 	}
-	b.flow = out
-	explain(b.addSQL(step), reason)
+	b.unite()
+	explain(b.addSQL(step, records(seen)), reason)
 	return nil
 }
 
-func (b *builder) addSQL(step *pb.SqlStep) *pb.StagePlan {
+// addSQL adds a query with the tables that it names.
+func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 	for _, t := range b.tables {
 		if strings.Contains(strings.ToLower(step.GetQuery()), strings.ToLower(t.GetName())) { // a false match does no harm
 			step.Tables = append(step.Tables, t)
 		}
 	}
 	step.Members, b.members = b.members, nil
-	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql")
+	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
 }
 
 // addSplit adds a stage of partials and one that merges them.
 func (b *builder) addSplit(d *derive.Derivation) error {
-	b.open()
-	b.flow = flow{format: pb.Format_FORMAT_ARROW, columns: d.PartialColumns}
-	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns})
+	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
 	explain(stage, d.Reason)
 	stage.PrefixLimit = d.PrefixLimit
 	if d.Combine != "" {

@@ -10,8 +10,8 @@ import (
 
 // sink adds the steps that convert and commit the results, and settles the source's cut.
 func (b *builder) sink(ctx context.Context) error {
-	files, stages := b.spec.GetSink().GetFiles(), b.spec.GetStages()
-	if stages[len(stages)-1].GetPython() != "" { // it returns records, not text
+	files := b.spec.GetSink().GetFiles()
+	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
 		if err := b.table(ctx, nil); err != nil {
 			return err
 		}
@@ -29,21 +29,22 @@ func (b *builder) sink(ctx context.Context) error {
 	}
 	// The client can't write the header of columns that are unknown until the job runs.
 	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
-	if whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want; files.GetSingle() || files == nil && whole {
-		b.collectResults()
+	whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want
+	if (files.GetSingle() || files == nil && whole) && !b.lone {
+		b.end()
+		b.name = lastOf(b.stages).GetName()
+		explain(b.open(), "one batch: the results become one file")
 	}
-	if err := b.checkNamed(files); err != nil {
-		return err
+	if files.GetName() != "" && (len(b.stages) > 1 || b.lone) {
+		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
+			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
 	}
 	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
 	if !asItIs {
-		unknown := len(b.flow.columns) == 0 // so that the client can't name them
-		b.flow = flow{format: want}
-		b.add(encode(want, files != nil || unknown), "")
+		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // a client writes the header of known columns
 	}
-	last := b.stages[len(b.stages)-1]
-	if files != nil {
+	if last := lastOf(b.stages); files != nil {
 		last.Output = pb.OutputKind_OUTPUT_KIND_FILES
 		b.stages = append(b.stages,
 			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
@@ -65,32 +66,10 @@ func commit(phase pb.CommitPhase, output pb.OutputKind, reason string) *pb.Stage
 	}
 }
 
-// encode returns the step that writes records in a format. Only a file needs a header: a client writes
-// its own.
-func encode(format pb.Format, header bool) *pb.Step {
-	return &pb.Step{Processor: &pb.Step_Encode{Encode: &pb.EncodeStep{
-		Format: format, Header: header && format == pb.Format_FORMAT_CSV,
-	}}}
-}
-
-// collectResults makes one file of all results.
-func (b *builder) collectResults() {
-	if b.lone {
-		return
-	}
-	b.end()
-	b.name = b.stages[len(b.stages)-1].GetName()
-	explain(b.open(), "one batch: the results become one file")
-}
-
-// checkNamed refuses to name output files after their inputs if a stage combines the inputs.
-func (b *builder) checkNamed(files *pb.FileSink) error {
-	last := b.stages[len(b.stages)-1]
-	if files.GetName() == "" || len(b.stages) == 1 && !b.lone {
-		return nil
-	}
-	return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
-		"each file separately, or leave out the job's sink.files.name", b.name, last.GetReason())
+// encode adds the step that writes records in a format.
+func (b *builder) encode(out flow, header bool) {
+	step := &pb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
+	b.add(&pb.Step{Processor: &pb.Step_Encode{Encode: step}}, "", out)
 }
 
 // resultFormat returns the format that the job asks for, or else the last stage's. Records that become

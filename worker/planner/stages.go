@@ -12,15 +12,20 @@ import (
 // flow describes the output of the steps so far.
 type flow struct {
 	format pb.Format
-	// columns of the records, where they are known.
+	// columns of the records; nil if they are unknown.
 	columns []*pb.Column
 	// source means that no step has read the source yet.
 	source bool
 	// sorted means that the records are a function's keyed values.
 	sorted bool
-	// python means that a Python function returned them for records. Without columns,
-	// they are bytes until a UniteStep converts them.
+	// python means that the records are results of a Python function that is called per record.
+	// Without columns, they are bytes until a UniteStep converts them.
 	python bool
+}
+
+// records returns the flow of Arrow records.
+func records(columns []*pb.Column) flow {
+	return flow{format: pb.Format_FORMAT_ARROW, columns: columns}
 }
 
 // isText reports whether the flow is lines, CSV or JSON.
@@ -33,7 +38,7 @@ func (f flow) isProgramTable() bool {
 	return !f.source && f.isText() && f.format != pb.Format_FORMAT_LINES
 }
 
-// builder makes stages of steps.
+// builder turns the user's stages into the plan's stages and steps.
 type builder struct {
 	*planner
 	stages []*pb.StagePlan
@@ -55,34 +60,31 @@ type builder struct {
 }
 
 // build adds the steps of all the user's stages.
-func (p *planner) build(ctx context.Context) (*builder, error) {
-	b := &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
+func (p *planner) build(ctx context.Context) (b *builder, err error) {
+	b = &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
 	stages := b.spec.GetStages()
 	for i, s := range stages {
 		if b.name, b.next = cmp.Or(s.GetName(), strconv.Itoa(i+1)), nil; i+1 < len(stages) {
 			b.next = stages[i+1]
 		}
-		if err := b.addStage(ctx, s); err != nil {
+		if s.GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
+			b.collect("one batch: all outputs of the previous stage are collected")
+		}
+		switch {
+		case s.GetSql() != "":
+			err = b.addQuery(ctx, s)
+		case s.GetCommand() != "":
+			err = b.addCommand(ctx, s)
+		case s.GetPython() != "":
+			err = b.addPython(ctx, s)
+		default:
+			err = b.addFunction(ctx, s)
+		}
+		if err != nil {
 			return nil, err
 		}
 	}
 	return b, nil
-}
-
-func (b *builder) addStage(ctx context.Context, s *pb.Stage) error {
-	if s.GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
-		b.collect("one batch: all outputs of the previous stage are collected")
-	}
-	switch {
-	case s.GetSql() != "":
-		return b.addQuery(ctx, s)
-	case s.GetCommand() != "":
-		return b.addCommand(ctx, s)
-	case s.GetPython() != "":
-		return b.addPython(ctx, s)
-	default:
-		return b.addFunction(ctx, s)
-	}
 }
 
 // open returns the stage that takes the next step.
@@ -102,15 +104,20 @@ func (b *builder) open() *pb.StagePlan {
 	return b.current
 }
 
-// add appends a step to the current stage.
-func (b *builder) add(step *pb.Step, requires string) *pb.StagePlan {
+// add appends a step to the current stage. Out describes the step's output.
+func (b *builder) add(step *pb.Step, requires string, out flow) *pb.StagePlan {
 	stage := b.open()
 	stage.Steps = append(stage.Steps, step)
-	stage.Output = b.flow.kind()
-	if requires != "" && !slices.Contains(stage.GetRequires(), requires) {
-		stage.Requires = append(stage.Requires, requires)
-	}
+	b.flow, stage.Output = out, out.kind()
+	require(stage, requires)
 	return stage
+}
+
+// require adds a processor to those that a worker needs for a stage.
+func require(stage *pb.StagePlan, name string) {
+	if name != "" && !slices.Contains(stage.GetRequires(), name) {
+		stage.Requires = append(stage.Requires, name)
+	}
 }
 
 // end ends the current stage: the next step reads all of its outputs at once.

@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"maps"
 	"slices"
 	"strings"
@@ -55,29 +54,8 @@ func (p *planner) findTable(name, given string) (*pb.Table, error) {
 	return &pb.Table{Name: name, Path: path, ModifiedUnixNanos: new(info.ModTime().UnixNano())}, nil
 }
 
-// others returns the tables' names in lower case.
-func (p *planner) others() []string {
-	names := make([]string, len(p.tables))
-	for i, t := range p.tables {
-		names[i] = strings.ToLower(t.GetName())
-	}
-	return names
-}
-
-// describeTables detects the tables' formats and columns, and gives them to the SQL engine.
-func (p *planner) describeTables(ctx context.Context) error {
-	for _, t := range p.tables {
-		if err := failure(p.describeTable(ctx, t)); err != nil {
-			if known, ok := errors.AsType[*processor.Failure](err); ok {
-				known.Detail.Message = "the table " + t.GetName() + ": " + known.Detail.GetMessage()
-			}
-			return err
-		}
-	}
-	return nil
-}
-
-// describeTable plans a table's file like a source.
+// describeTable detects the format and the columns of a table like those of a source, and gives them
+// to the SQL engine.
 func (p *planner) describeTable(ctx context.Context, t *pb.Table) (err error) {
 	file := &planner{
 		spec: &pb.JobSpec{Source: &pb.Source{Files: []string{t.GetPath()}}}, plan: &pb.Plan{}, queries: p.queries,

@@ -30,16 +30,16 @@ const (
 	shownBytes = 60
 )
 
-// started is the start of a fragment's text.
-type started struct {
+// fileStart is the start of a fragment's text.
+type fileStart struct {
 	fragment int
 	source.Start
 }
 
-func (s started) sample() reader.Sample { return reader.Sample{Text: s.Text, Whole: s.Whole} }
+func (s fileStart) sample() reader.Sample { return reader.Sample{Text: s.Text, Whole: s.Whole} }
 
 // starts reads the sample: the starts of some files, in their order. Blank ones are left out.
-func (p *planner) starts(ctx context.Context) ([]started, error) {
+func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 	fragments := p.plan.GetFragments()
 	most := sampleFiles
 	if total(fragments) <= sampleBytes {
@@ -51,7 +51,7 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 	if p.plan.GetDocuments() {
 		read = source.ReadDocuments
 	}
-	var starts []started
+	var starts []fileStart
 	for _, i := range slices.Sorted(slices.Values(picked)) {
 		start, err := read(ctx, p.spec.GetSource(), fragments[i], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
 		if err != nil {
@@ -59,7 +59,7 @@ func (p *planner) starts(ctx context.Context) ([]started, error) {
 		}
 		p.seen = p.seen && start.Whole
 		if len(bytes.TrimSpace(start.Text)) > 0 {
-			starts = append(starts, started{i, start})
+			starts = append(starts, fileStart{i, start})
 		}
 	}
 	return starts, nil
@@ -77,7 +77,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 	}
 	if len(starts) == 0 {
 		d := given.Dialect
-		d.Header = total(p.plan.GetFragments()) > 0 // the search for it passes over empty lines
+		d.Header = total(p.plan.GetFragments()) > 0 // the search for a header skips empty lines
 		p.plan.Csv = p.csvOf(d)
 		p.emptyTable()
 		return nil
@@ -141,7 +141,7 @@ func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
 type csvFiles struct {
 	*planner
 	given  reader.Given
-	starts []started
+	starts []fileStart
 	table  *reader.Table
 }
 
@@ -160,7 +160,7 @@ func (f *csvFiles) checkQuotes() error {
 	given := f.given
 	given.Delimiter, given.HasDelimiter = f.table.Delimiter, true
 	quotedBy := func(quote byte) int {
-		return slices.IndexFunc(f.starts, func(s started) bool {
+		return slices.IndexFunc(f.starts, func(s fileStart) bool {
 			if bytes.IndexByte(s.Text, quote) < 0 {
 				return false
 			}
@@ -206,7 +206,7 @@ func (f *csvFiles) unite(ctx context.Context) error {
 	byLine := map[string]uint32{}  // of the headers, by their files' first lines
 	first, sampled := -1, f.starts
 	for i, fragment := range f.plan.GetFragments() {
-		s, line := started{fragment: i}, f.headerLine(i)
+		s, line := fileStart{fragment: i}, f.headerLine(i)
 		if len(sampled) > 0 && sampled[0].fragment == i {
 			s, sampled = sampled[0], sampled[1:]
 		} else if fragment.Header = byLine[line]; fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
@@ -221,14 +221,12 @@ func (f *csvFiles) unite(ctx context.Context) error {
 		}
 		key := strings.Join(names, "\x00")
 		isNew := numbers[key] == 0
-		if isNew && first >= 0 {
-			if err := f.checkUnion(first, headers[0].GetNames(), s, names); err != nil {
+		if isNew {
+			if first < 0 {
+				first = i
+			} else if err := f.checkUnion(first, headers[0].GetNames(), s, names); err != nil {
 				return err
 			}
-		} else if isNew {
-			first = i
-		}
-		if isNew {
 			headers = append(headers, &pb.Header{Names: names})
 			numbers[key] = uint32(len(headers))
 		}
@@ -239,19 +237,14 @@ func (f *csvFiles) unite(ctx context.Context) error {
 			byLine[line] = fragment.Header
 		}
 	}
-	f.numberHeaders(headers)
-	return nil
-}
-
-// numberHeaders puts the headers into the plan, unless all files have the same.
-func (f *csvFiles) numberHeaders(headers []*pb.Header) {
 	if len(headers) > 1 {
 		f.plan.Headers = headers
-		return
+		return nil
 	}
 	for _, fragment := range f.plan.GetFragments() {
 		fragment.Header = 0
 	}
+	return nil
 }
 
 // headerLine returns a file's header if that is its first line, which is known without another
@@ -266,7 +259,7 @@ func (f *csvFiles) headerLine(fragment int) string {
 
 // names returns the column names of a file, and reads as much of its start as that takes. Names
 // that SQL can't have are replaced: programs can still read such a file.
-func (f *csvFiles) names(ctx context.Context, s *started) (names []string, err error) {
+func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err error) {
 	names, ok := f.table.Names(s.sample())
 	for size := int64(sampleBytes / sampleFiles); !ok; size *= 4 {
 		if size/4 > f.table.MaxRecord+sampleBytes {
@@ -293,9 +286,9 @@ func (f *csvFiles) names(ctx context.Context, s *started) (names []string, err e
 }
 
 // checkUnion checks a file whose columns differ from those of the first file.
-func (f *csvFiles) checkUnion(first int, known []string, s started, names []string) error {
+func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []string) error {
 	leader := f.starts[f.table.Leader].fragment
-	for _, other := range []started{s, f.starts[0]} { // either may be the one in another dialect
+	for _, other := range []fileStart{s, f.starts[0]} { // either may be the one in another dialect
 		own := reader.DetectCSV([]reader.Sample{other.sample()}, f.given)
 		if what := f.difference(own, other); what != "" && other.fragment != leader {
 			return f.conflict(other.fragment, leader, "is written differently from %s: %s, or read them in separate jobs", what)
@@ -309,7 +302,7 @@ func (f *csvFiles) checkUnion(first int, known []string, s started, names []stri
 }
 
 // difference describes how a file's own dialect differs from the table's; "" if it doesn't.
-func (f *csvFiles) difference(own *reader.Table, s started) string {
+func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 	ownNames, _ := own.Names(s.sample())
 	names, _ := f.table.Names(s.sample())
 	switch t := f.table; {
@@ -324,7 +317,7 @@ func (f *csvFiles) difference(own *reader.Table, s started) string {
 	return ""
 }
 
-// noteSkipped tells the user which lines detection has taken for no records.
+// noteSkipped tells the user about a detected preamble and detected comments.
 func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {

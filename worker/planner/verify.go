@@ -121,9 +121,9 @@ func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
 	}
 	switch real, err := deps.Roots.Real(given); {
 	case err != nil:
-		return processor.InputGone("the table %s: %v", t.GetName(), err)
+		return processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
 	case real != t.GetPath():
-		return processor.InputGone("the table %s was planned as %s, but %s leads to %s: run the job again", t.GetName(), t.GetPath(), given, real)
+		return processor.InputGone("the table %s was planned as %s, but %s leads to %s: run the job again", t.GetName(), t.GetPath(), given, real).OfTable()
 	}
 	return nil
 }

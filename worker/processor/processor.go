@@ -213,6 +213,14 @@ type Failure struct {
 	Class pb.OutcomeClass
 	// Detail is what people are told.
 	Detail *pb.Failure
+	// InTable means that the fault is in a table, and not in the batch's input.
+	InTable bool
+}
+
+// OfTable sets InTable, and returns the failure.
+func (f *Failure) OfTable() *Failure {
+	f.InTable = true
+	return f
 }
 
 // Error is the failure's message.

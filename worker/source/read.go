@@ -168,7 +168,7 @@ func OpenTable(t *pb.Table, o Options) (processor.Input, *pb.Fragment, error) {
 		err = fmt.Errorf("%s has changed since it was planned: run the job again to read it as it is now", t.GetPath())
 	}
 	if err != nil {
-		return processor.Input{}, nil, processor.InputGone("the table %s: %v", t.GetName(), err)
+		return processor.Input{}, nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
 	}
 	f := fileFragment(t.GetPath(), t.GetPath(), info)
 	f.Compression = t.GetCompression()

@@ -24,7 +24,7 @@ type Engine struct {
 	idle   []*instance // the one used last at the end
 	inUse  int
 	most   int // in use at one time
-	steps  int // that are not closed yet
+	steps  int // that are open
 	rest   *time.Timer
 }
 
@@ -50,7 +50,7 @@ func (e *Engine) Planner() (*Planner, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Planner{db: db, engine: e}, nil
+	return &Planner{DB: db, engine: e}, nil
 }
 
 // Step returns the step for a query over the table `batch`. Its Run may be called from several
@@ -62,10 +62,8 @@ func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.
 	if e.rest != nil {
 		e.rest.Stop()
 	}
-	return &query{
-		sql: exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult()), before: step.GetBefore(),
-		columns: step.GetColumns(), members: step.GetMembers(), tables: step.GetTables(), uploads: uploaded, engine: e,
-	}
+	text := exported(strings.TrimRight(step.GetQuery(), "; \t\r\n"), step.GetResult())
+	return &query{step: step, sql: text, uploads: uploaded, engine: e}
 }
 
 // Close frees what the engine keeps. No planner and no step may be open.
@@ -188,7 +186,7 @@ func (e *Engine) closeStep() error {
 // restAfter is how long instances are kept without a step.
 const restAfter = 5 * time.Second
 
-// sleep closes what is idle, unless there are steps again.
+// sleep closes the idle instances, unless a step has opened since.
 func (e *Engine) sleep() {
 	e.lock.Lock()
 	defer e.lock.Unlock()

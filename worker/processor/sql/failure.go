@@ -14,10 +14,7 @@ import (
 
 // failure gives an error its class.
 func (r *run) failure(ctx context.Context, err error) error {
-	if err == nil {
-		return nil
-	}
-	if _, ok := errors.AsType[*processor.Failure](err); ok {
+	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
 		return err
 	}
 	if _, ok := errors.AsType[writeError](err); ok {
@@ -40,10 +37,9 @@ func (r *run) failure(ctx context.Context, err error) error {
 	case duckdb.KindData:
 		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", message)
 	case duckdb.KindIO:
-		if strings.Contains(message, syscall.ENOSPC.Error()) || strings.Contains(message, "No space left") {
+		if strings.Contains(strings.ToLower(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
 		}
-	case duckdb.KindInterrupt, duckdb.KindInternal:
 	}
 	return err
 }

@@ -32,7 +32,7 @@ func TestAPipeInPlaceOfAFile(t *testing.T) {
 func TestATablesPathIsNoPattern(t *testing.T) {
 	dir, err := filepath.EvalSymlinks(t.TempDir())
 	p := openPlanner(t)
-	err = errors.Join(err, p.db.Exec(t.Context(), "COPY (SELECT 1 AS a) TO '"+dir+"/to[k].parquet'; COPY (SELECT 2 AS a) TO '"+dir+"/tok.parquet'"))
+	err = errors.Join(err, p.DB.Exec(t.Context(), "COPY (SELECT 1 AS a) TO '"+dir+"/to[k].parquet'; COPY (SELECT 2 AS a) TO '"+dir+"/tok.parquet'"))
 	if err != nil {
 		t.Fatal(err)
 	}

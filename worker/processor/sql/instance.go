@@ -49,9 +49,9 @@ type instance struct {
 	dirty  bool
 	tables map[string]fileVersion // that are loaded, by name
 
-	sort   string        // of `batch`: VIEW, TABLE, or empty if there is none
-	view   string        // the query by which `batch` reads a stream; empty if it reads none
-	schema *arrow.Schema // of that stream
+	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
+	view    string        // the query by which `batch` reads a stream; empty if it reads none
+	schema  *arrow.Schema // of that stream
 }
 
 // serves reports whether the instance can run a batch. It must hold no trace of another job.
@@ -76,12 +76,12 @@ func (i *instance) define(ctx context.Context, query string) error {
 	return err
 }
 
-func (i *instance) create(ctx context.Context, sort, definition string) error {
-	statement := fmt.Sprintf("CREATE OR REPLACE TEMP %s batch %s", sort, definition)
-	if i.sort != sort && i.sort != "" {
-		statement = fmt.Sprintf("DROP %s IF EXISTS batch; %s", i.sort, statement)
+func (i *instance) create(ctx context.Context, object, definition string) error {
+	statement := fmt.Sprintf("CREATE OR REPLACE TEMP %s batch %s", object, definition)
+	if i.batchIs != object && i.batchIs != "" {
+		statement = fmt.Sprintf("DROP %s IF EXISTS batch; %s", i.batchIs, statement)
 	}
-	i.sort, i.view = sort, ""
+	i.batchIs, i.view = object, ""
 	i.db.Forget()
 	return i.db.Exec(ctx, statement)
 }

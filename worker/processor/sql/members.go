@@ -29,13 +29,13 @@ func (p *Planner) Members(ctx context.Context, query string, columns []*pb.Colum
 		}
 	}
 	uninterrupted := context.WithoutCancel(ctx) // the next job gets this instance
-	err := p.db.Exec(uninterrupted, fmt.Sprintf(`SET disabled_optimizers = 'statistics_propagation,filter_pushdown'; BEGIN; CREATE TEMP TABLE batch (%s, %s INTEGER); CREATE TEMP VIEW input AS FROM batch`,
+	err := p.Exec(uninterrupted, fmt.Sprintf(`SET disabled_optimizers = 'statistics_propagation,filter_pushdown'; BEGIN; CREATE TEMP TABLE batch (%s, %s INTEGER); CREATE TEMP VIEW input AS FROM batch`,
 		duckdb.ColumnList(columns), duckdb.QuoteName(more)))
 	if err != nil {
 		return nil, err
 	}
-	read, failed := readBy(ctx, p.db, query)
-	if err := p.db.Exec(uninterrupted, "ROLLBACK; RESET disabled_optimizers"); err != nil {
+	read, failed := readBy(ctx, p.DB, query)
+	if err := p.Exec(uninterrupted, "ROLLBACK; RESET disabled_optimizers"); err != nil {
 		return nil, err
 	}
 	if failed != nil {

@@ -39,7 +39,7 @@ func TestMembers(t *testing.T) {
 	if _, err := p.Members(t.Context(), "SELECT * FROM input", columns("Filename BIGINT")); err != nil {
 		t.Errorf("a member called filename: %v", err)
 	}
-	if err := p.db.Exec(t.Context(), "CREATE TEMP VIEW batch AS SELECT 1"); err != nil {
+	if err := p.DB.Exec(t.Context(), "CREATE TEMP VIEW batch AS SELECT 1"); err != nil {
 		t.Errorf("the planner leaves something behind: %v", err)
 	}
 }

@@ -8,51 +8,23 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Table is the query for a batch's records as they are. The records of its answer know
-// their places.
+// Table is the query that returns a batch unchanged. The batches of its answer are processor.Placed.
 const Table = "SELECT * FROM batch"
 
-// withPlaces adds places to the next records of the query Table, which keeps their order.
-func (r *run) withPlaces(batch arrow.RecordBatch) arrow.RecordBatch {
-	if len(r.in.Parts) > 0 && r.in.Parts[0].Open != nil {
-		return placedText{batch, r.places.take(batch.NumRows())}
-	}
-	return placedRows{batch, r.in.Parts, r.written}
-}
-
-// placedRows are rows of Parquet files.
-type placedRows struct {
-	arrow.RecordBatch
-	parts []processor.Part
-	from  int64 // the number of rows before these
-}
-
-// Place returns a row's file and its number there.
-func (p placedRows) Place(row int) (file string, offset int64) {
-	left := p.from + int64(row)
-	for _, part := range p.parts {
-		if left < part.ToRow-part.FromRow {
-			return part.Name, part.FromRow + left
-		}
-		left -= part.ToRow - part.FromRow
-	}
-	return "", -1
-}
-
-// placedText are records of a text.
-type placedText struct {
+// placedBatch is a batch of the answer, with the places of its records in the input.
+type placedBatch struct {
 	arrow.RecordBatch
 	spans []span
 }
 
-// span is some rows of a batch of the text reader.
+// span is some rows of a text reader's batch, or of a Parquet file.
 type span struct {
 	batch    processor.Placed
 	from, to int
 }
 
-// Place returns a record's file and its offset in bytes.
-func (p placedText) Place(row int) (file string, offset int64) {
+// Place returns a record's file and its offset there: in bytes for text, and in rows for Parquet.
+func (p placedBatch) Place(row int) (file string, offset int64) {
 	for _, s := range p.spans {
 		if row < s.to-s.from {
 			return s.batch.Place(s.from + row)
@@ -66,6 +38,13 @@ func (p placedText) Place(row int) (file string, offset int64) {
 type placeQueue struct {
 	lock  sync.Mutex
 	spans []span
+}
+
+// addRows queues the places of the rows of Parquet files.
+func (q *placeQueue) addRows(parts []processor.Part) {
+	for _, p := range parts {
+		q.spans = append(q.spans, span{fileRows{file: p.Name, first: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
+	}
 }
 
 // note passes on the records of the text reader, and queues their places.

@@ -10,10 +10,10 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Planner answers the questions of planning with one DuckDB instance, for one goroutine at a time. Its
-// refusals are failures of class FATAL.
+// Planner is an unlocked DuckDB instance for planning, for one goroutine at a time. Its own methods
+// return failures of class FATAL.
 type Planner struct {
-	db     *duckdb.DB
+	*duckdb.DB
 	engine *Engine  // that takes the instance over; nil for none
 	drops  []string // the statements that remove its tables
 }
@@ -21,26 +21,16 @@ type Planner struct {
 // OpenPlanner starts a planner with an instance of its own.
 func OpenPlanner() (*Planner, error) {
 	db, err := duckdb.Open()
-	return &Planner{db: db}, err
+	return &Planner{DB: db}, err
 }
 
 // Close ends the planner.
 func (p *Planner) Close() error {
-	if p.engine == nil || len(p.drops) > 0 && p.db.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
-		return p.db.Close()
+	if p.engine == nil || len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
+		return p.DB.Close()
 	}
-	p.engine.keepSpare(func() (*duckdb.DB, error) { return p.db, nil })
+	p.engine.keepSpare(func() (*duckdb.DB, error) { return p.DB, nil })
 	return nil
-}
-
-// SetTimeZone sets the zone in which queries read and show times.
-func (p *Planner) SetTimeZone(name string) error {
-	return p.db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name))
-}
-
-// Rows returns the rows of a trusted query as text.
-func (p *Planner) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
-	return p.db.Rows(ctx, query, args...)
 }
 
 // NoType is the type of a column without a value.
@@ -51,14 +41,12 @@ const NoType = `"NULL"`
 func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Column, error) {
 	selects, valued := make([]string, len(tables)), map[string]bool{}
 	for i, columns := range tables {
-		list := make([]string, len(columns))
-		for k, c := range columns {
-			list[k] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), duckdb.QuoteName(c.GetName()))
+		selects[i] = duckdb.SelectNulls(columns)
+		for _, c := range columns {
 			valued[strings.ToLower(c.GetName())] = valued[strings.ToLower(c.GetName())] || c.GetType() != NoType
 		}
-		selects[i] = "SELECT " + strings.Join(list, ", ")
 	}
-	columns, err := p.db.Describe(ctx, strings.Join(selects, " UNION ALL BY NAME "))
+	columns, err := p.Describe(ctx, strings.Join(selects, " UNION ALL BY NAME "))
 	for _, c := range columns {
 		if !valued[strings.ToLower(c.GetName())] {
 			c.Type = "VARCHAR"
@@ -73,12 +61,12 @@ func (p *Planner) Unite(ctx context.Context, tables [][]*pb.Column) ([]*pb.Colum
 // DescribeParquet returns the columns of the first Parquet file, or those of all files if byName is
 // set.
 func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bool) ([]*pb.Column, error) {
-	columns, err := p.db.Describe(ctx, fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
+	columns, err := p.Describe(ctx, fmt.Sprintf("FROM read_parquet(%s, union_by_name = %t, hive_partitioning = false)", pathList(paths), byName))
 	if err != nil {
 		return nil, processor.Fatal("%s: %v", paths[0], err)
 	}
 	for _, c := range columns {
-		if _, err := p.db.Rows(ctx, "SELECT CAST(NULL AS "+c.GetType()+")"); err != nil {
+		if _, err := p.Rows(ctx, "SELECT CAST(NULL AS "+c.GetType()+")"); err != nil {
 			c.Type = "VARCHAR" // SQL can't spell the type, as for a STRUCT with an unnamed field
 		}
 	}

@@ -1,6 +1,7 @@
 package sql
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"regexp"
@@ -22,9 +23,14 @@ import (
 func (r *run) parts(ctx context.Context) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *pb.Column) bool { return !fromPath(r.in, c) })
+		var first *arrow.Schema
 		for _, part := range r.in.Parts {
 			row := part.Offset
 			for batch, err := range part.Records(ctx) {
+				if err == nil {
+					first = cmp.Or(first, batch.Schema())
+					err = checkNames(first, batch)
+				}
 				if err != nil {
 					yield(nil, err)
 					return
@@ -40,6 +46,33 @@ func (r *run) parts(ctx context.Context) processor.Records {
 			r.a.Read(0, part.Bytes)
 		}
 	}
+}
+
+// checkNames refuses rows whose names differ from the first batch's. A stream matches columns by their
+// position, and compares only their types.
+func checkNames(first *arrow.Schema, batch arrow.RecordBatch) error {
+	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameNames) {
+		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
+	}
+	return nil
+}
+
+// sameNames compares the names of two fields and of the STRUCT fields in them, in any case.
+func sameNames(a, b arrow.Field) bool {
+	return strings.EqualFold(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
+}
+
+// structFields returns the fields of the outermost STRUCTs in a type.
+func structFields(t arrow.DataType) []arrow.Field {
+	switch t := t.(type) {
+	case *arrow.StructType:
+		return t.Fields()
+	case *arrow.MapType:
+		return append(structFields(t.KeyType()), structFields(t.ItemType())...)
+	case arrow.ListLikeType:
+		return structFields(t.Elem())
+	}
+	return nil
 }
 
 // fileRows are consecutive rows of a file.
@@ -85,7 +118,7 @@ func (r *run) records(ctx context.Context) error {
 	return r.overStream(ctx, stream, newView(columns, stream.Schema()))
 }
 
-// overStream runs the query over a stream, and closes that.
+// overStream runs the query over a stream, and closes the stream.
 func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) error {
 	err := r.with(ctx, kind{stream: v.sql()}, func(i *instance) error { return r.stream(ctx, i, v, stream) })
 	stream.Close()
@@ -107,12 +140,14 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 		}
 		i.view, i.schema = from, stream.Schema()
 	}
-	once, err := r.q.readsOnce(i)
-	if err != nil {
-		return err
-	}
-	if once {
-		return r.query(ctx, i)
+	// Statements that run first may read the batch too, and a recursive query reads it repeatedly.
+	if len(r.q.step.GetBefore()) == 0 && !strings.Contains(strings.ToLower(r.q.sql), "recursive") {
+		switch reads, err := i.db.Reads(r.q.sql); {
+		case err != nil:
+			return err
+		case reads < 2:
+			return r.query(ctx, i)
+		}
 	}
 	return r.overTable(ctx, i, "AS "+r.narrow(ctx, i, v).sql())
 }
@@ -131,16 +166,6 @@ func exported(query string, result []*pb.Column) string {
 		return query
 	}
 	return fmt.Sprintf("SELECT * REPLACE (%s) FROM (%s\n)", strings.Join(texts, ", "), query)
-}
-
-// readsOnce reports whether the query reads its batch at most once. Statements that run first may read
-// it too, and a recursive query reads it repeatedly.
-func (q *query) readsOnce(i *instance) (bool, error) {
-	if len(q.before) > 0 || strings.Contains(strings.ToLower(q.sql), "recursive") {
-		return false, nil
-	}
-	reads, err := i.db.Reads(q.sql)
-	return reads < 2, err
 }
 
 // columnsOf returns the columns of a query's records. Only HUGEINT, which Arrow lacks, has a type.

@@ -91,3 +91,22 @@ func TestInstanceServesManyStreams(t *testing.T) {
 		wantRows(t, out.rows, err, fmt.Sprint(i*(i+1)/2))
 	}
 }
+
+// Columns are matched by position, so swapped names would swap their values.
+func TestPartsWithOtherNames(t *testing.T) {
+	const first = "SELECT 1 AS a, 2 AS b, [{'x': 1, 'y': 2}] AS s"
+	for second, refused := range map[string]bool{
+		"SELECT 2 AS b, 1 AS a, [{'x': 1, 'y': 2}] AS s":             true,
+		"SELECT 1 AS a, 2 AS b, [{'y': 2, 'x': 1}] AS s":             true,
+		"SELECT 1 AS A, 2 AS b, [{'X': 1, 'y': 2}] AS s":             false,
+		"SELECT 2 AS b, 1 AS a, [{'x': 1, 'y': 2}] AS s WHERE false": false,
+	} {
+		in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{queryPart(t, first), queryPart(t, second)}}
+		rows, err := runQuery(t, newAttempt(t), "SELECT max(a), max(s[1].x) FROM batch", in)
+		if !refused {
+			wantRows(t, rows, err, "1|1")
+		} else if err == nil || !strings.Contains(err.Error(), "changes its columns") {
+			t.Errorf("%s: got %v, %v", second, rows, err)
+		}
+	}
+}

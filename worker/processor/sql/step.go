@@ -33,23 +33,23 @@ type Options struct {
 
 // query is a stage's query.
 type query struct {
-	sql     string
-	before  []string                             // statements that run first
-	columns []*pb.Column                         // of the table `batch`
-	members []string                             // see SqlStep
-	tables  []*pb.Table                          // beside the batch
+	step    *pb.SqlStep
+	sql     string                               // the step's query, adapted for Arrow
 	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
 }
 
 // Run runs the query over one batch.
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	r := &run{q: q, a: a, in: in, out: out, columns: q.columns}
+	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns()}
 	if in.Format == pb.Format_FORMAT_LINES {
 		in.Columns = format.LineColumns()
 	}
 	if len(r.columns) == 0 {
 		r.columns = in.Columns
+	}
+	if q.sql == Table && in.Format == pb.Format_FORMAT_PARQUET {
+		r.places.addRows(in.Parts)
 	}
 	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
 }
@@ -65,8 +65,7 @@ type run struct {
 	out     processor.Output
 	columns []*pb.Column
 	request *format.Request // how the text was read; nil for other input
-	places  placeQueue      // of the text's records that the query Table has not yet written
-	written int64           // rows that went to out
+	places  placeQueue      // of the records that the query Table has not yet written
 }
 
 // batch runs the query in the way that suits the input's format.
@@ -87,7 +86,7 @@ func (r *run) batch(ctx context.Context) error {
 // statements that run before it, gets a placeholder column.
 func (r *run) empty(ctx context.Context) error {
 	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
-	if len(r.columns) == 0 && len(r.q.before) == 0 {
+	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
 		return nil
 	}
 	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
@@ -105,7 +104,7 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 	if err := r.query(ctx, i); err != nil {
 		return err
 	}
-	i.sort = ""
+	i.batchIs = ""
 	return i.db.Exec(ctx, "DROP TABLE batch")
 }
 
@@ -113,10 +112,10 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 // closed, so that the next batch starts clean.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
 	var uploaded *uploads.Files
-	if len(r.q.tables) > 0 && r.q.uploads != nil {
+	if len(r.q.step.GetTables()) > 0 && r.q.uploads != nil {
 		uploaded = r.q.uploads(ctx)
 	}
-	for _, t := range r.q.tables {
+	for _, t := range r.q.step.GetTables() {
 		if t.GetFormat() == pb.Format_FORMAT_PARQUET {
 			k.folders = append(k.folders, r.q.engine.folders(uploaded.Table(t.GetPath()).Folder())...)
 		}
@@ -125,7 +124,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	if err != nil {
 		return err
 	}
-	for _, t := range r.q.tables {
+	for _, t := range r.q.step.GetTables() {
 		if err == nil {
 			err = r.load(ctx, i, t, uploaded.Table(t.GetPath()))
 		}
@@ -143,8 +142,8 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 
 // query runs the query and writes its answer. An empty batch goes first, for the columns.
 func (r *run) query(ctx context.Context, i *instance) error {
-	i.dirty = i.dirty || len(r.q.before) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
-	for _, statement := range r.q.before {
+	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
+	for _, statement := range r.q.step.GetBefore() {
 		if err := i.db.Exec(ctx, statement); err != nil {
 			return err
 		}
@@ -171,14 +170,12 @@ func (r *run) query(ctx context.Context, i *instance) error {
 }
 
 func (r *run) write(batch arrow.RecordBatch) error {
-	out := batch
-	if r.q.sql == Table {
-		out = r.withPlaces(batch)
+	if r.q.sql == Table { // which keeps the order of the records
+		batch = placedBatch{batch, r.places.take(batch.NumRows())}
 	}
-	if err := r.out.WriteRecords(out); err != nil {
+	if err := r.out.WriteRecords(batch); err != nil {
 		return writeError{err}
 	}
-	r.written += batch.NumRows()
 	return nil
 }
 

@@ -23,11 +23,11 @@ const TableAdvice = "flags such as --types and --max-bad apply only to the input
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
-// fileVersion tells the contents of a file apart.
+// fileVersion identifies the content of a file.
 type fileVersion struct{ modified, size int64 }
 
-// load reads the tables that an instance lacks, and a stream's tables that have changed. If a
-// changed table can't be read, the instance keeps the old one.
+// load reads a table that the instance lacks, or a stream's table that has changed. If a changed table
+// can't be read, the instance keeps the old one.
 func (r *run) load(ctx context.Context, i *instance, t *pb.Table, uploaded *uploads.Files) error {
 	defer uploaded.Close()
 	before, loaded := i.tables[t.GetName()]
@@ -49,7 +49,7 @@ func (r *run) load(ctx context.Context, i *instance, t *pb.Table, uploaded *uplo
 		if known, ok := errors.AsType[*processor.Failure](err); ok {
 			class = known.Class
 		}
-		return processor.Fail(class, "the table %s (%s): %v", t.GetName(), t.GetPath(), err)
+		return processor.Fail(class, "the table %s (%s): %v", t.GetName(), t.GetPath(), err).OfTable()
 	case r.a.Log != nil:
 		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because %s can't be read now: %v\n", t.GetName(), t.GetPath(), err))
 	}
@@ -124,7 +124,7 @@ func emptyTable(t *pb.Table) string { return createTable(t, "("+duckdb.ColumnLis
 
 // Know gives a planner a table's columns, without its rows.
 func (p *Planner) Know(ctx context.Context, t *pb.Table) error {
-	if err := p.db.Exec(ctx, emptyTable(t)); err != nil {
+	if err := p.Exec(ctx, emptyTable(t)); err != nil {
 		return processor.Fatal("%v", err)
 	}
 	p.drops = append(p.drops, "DROP TABLE "+duckdb.QuoteName(t.GetName()))

@@ -16,7 +16,7 @@ import (
 // text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
 func (r *run) text(ctx context.Context) error {
 	request := format.Request{
-		Columns: r.columns, Members: r.q.members, TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read,
+		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read,
 	}
 	r.request = &request
 	decoder, err := request.Decoder(r.in)
@@ -47,7 +47,7 @@ func (r *run) text(ctx context.Context) error {
 // narrow returns a view of text in which the columns that the query ignores are NULL. They then
 // take no time, and their values make no record bad.
 func (r *run) narrow(ctx context.Context, i *instance, v view) view {
-	if r.in.Parts[0].Open == nil || len(r.q.before) > 0 {
+	if r.in.Parts[0].Open == nil || len(r.q.step.GetBefore()) > 0 {
 		return v
 	}
 	read, err := readBy(ctx, i.db, r.q.sql)

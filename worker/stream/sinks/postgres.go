@@ -37,7 +37,7 @@ type Postgres struct {
 
 func (p *Postgres) connect(ctx context.Context) error {
 	if strings.HasSuffix("."+strings.ReplaceAll(p.To.GetTable(), "\x00", ""), ".millrace_progress") {
-		return processor.Fatal("the table millrace_progress holds the progress of all jobs: choose another sink.postgres.table")
+		return processor.Fatal("the table millrace_progress holds the progress of all jobs: choose another sink.postgres.table").OfTable()
 	}
 	config, err := postgresConfig(p.Network, p.To.GetUrl())
 	if err != nil {

@@ -5,35 +5,32 @@ import (
 	"strings"
 )
 
-// part is a column of a partial, for aggregates.
+// part is a column of a partial that holds the state of aggregates.
 type part struct {
-	name string
-	// partial is an expression over the input.
-	partial string
-	// combine is an expression over columns of parts, this one's written %s.
-	combine string
-	// wire is the type that carries a HUGEINT; the default one if empty.
-	wire string
+	name    string // quoted
+	partial string // an expression over the input
+	combine string // an expression over the partials, with %s for this column
+	wire    string // the type that carries a HUGEINT; the default one if empty
+	typ     string // of partial
 }
 
-// aggregate is one aggregate of the query, taken apart.
+// aggregate is a call of an aggregate function in the query.
 type aggregate struct {
-	node node
-	// args and filter are SQL; kinds are the arguments' types.
-	args   []string
-	kinds  []string
-	filter string
-	// kind is the type of its value.
-	kind string
-	// final is an expression over the combined parts.
-	final string
+	node    node
+	name    string   // in lower case
+	args    []string // in SQL
+	filter  string   // its condition in SQL; empty if there is none
+	argType string   // of the first argument
+	typ     string   // of its value
+	final   string   // its value, as an expression over the combined parts
 }
-
-func (a *aggregate) name() string { return strings.ToLower(text(a.node, "function_name")) }
 
 // call returns the SQL for a function of some arguments, with the aggregate's filter.
 func (a *aggregate) call(function, args string) string {
-	return fmt.Sprintf("%s(%s)%s", function, args, a.filter)
+	if a.filter == "" {
+		return fmt.Sprintf("%s(%s)", function, args)
+	}
+	return fmt.Sprintf("%s(%s) FILTER (WHERE %s)", function, args, a.filter)
 }
 
 // combinable are the aggregates that also combine their own results.
@@ -82,33 +79,16 @@ type parts struct {
 // add returns the name of the column for a partial expression.
 func (p *parts) add(partial, combine, wire string) string {
 	key := partial + "\x00" + combine
-	if have := p.seen[key]; have != nil {
-		return quote(have.name)
+	if p.seen[key] == nil {
+		p.seen[key] = &part{name: quote(fmt.Sprintf("__p%d", len(p.list))), partial: partial, combine: combine, wire: wire}
+		p.list = append(p.list, p.seen[key])
 	}
-	name := fmt.Sprintf("__p%d", len(p.list))
-	made := &part{name: name, partial: partial, combine: combine, wire: wire}
-	p.list, p.seen[key] = append(p.list, made), made
-	return quote(name)
-}
-
-// checkAggregate returns why an aggregate can't be split; nil if it may be.
-func checkAggregate(n node) error {
-	name := strings.ToLower(text(n, "function_name"))
-	switch {
-	case len(nodes(child(n, "order_bys"), "orders")) > 0:
-		return unsplittable(name + " depends on the order of all records")
-	case n["export_state"] == true:
-		return unsplittable("the state of an aggregate can't be carried from batch to batch")
-	case text(n, "schema") != "" && text(n, "schema") != "main", text(n, "catalog") != "":
-		return unsplittable("it names an aggregate by its schema")
-	}
-	return nil
+	return p.seen[key].name
 }
 
 // takeApart adds the partial columns of an aggregate, and sets its final expression.
 func (p *parts) takeApart(a *aggregate) error {
-	name := a.name()
-	one := len(a.args) == 1
+	name, one := a.name, len(a.args) == 1
 	switch {
 	case name == "count_star" || name == "count" && len(a.args) == 0:
 		a.final = p.countOf(a, "*")
@@ -118,7 +98,7 @@ func (p *parts) takeApart(a *aggregate) error {
 		// Over no rows it is NULL, as a sum is.
 		a.final = p.add(a.call(name, a.args[0]), "sum(%s)", "DECIMAL(38,0)")
 	case name == "sum" && one:
-		a.final = p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(a.kinds[0]))
+		a.final = p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(a.argType))
 	case one && (name == "fsum" || name == "kahan_sum" || name == "sumkahan"):
 		a.final = p.add(a.call("fsum", a.args[0]), "fsum(%s)", "")
 	case name == "favg" && one:
@@ -158,13 +138,11 @@ var extremeBy = map[string]string{"arg_min": "min", "argmin": "min", "min_by": "
 // takeExtremeBy carries the value and its key. DuckDB ignores rows in which either is NULL. Of
 // equal keys it keeps the first, and so does the merge.
 func (p *parts) takeExtremeBy(a *aggregate, extreme string) {
-	seen := fmt.Sprintf("(%s) IS NOT NULL", a.args[0])
-	filter := fmt.Sprintf(" FILTER (WHERE %s)", seen)
+	valued := aggregate{filter: fmt.Sprintf("(%s) IS NOT NULL", a.args[0])}
 	if a.filter != "" {
-		inner := strings.TrimSuffix(strings.TrimPrefix(a.filter, " FILTER (WHERE "), ")")
-		filter = fmt.Sprintf(" FILTER (WHERE (%s) AND (%s))", inner, seen)
+		valued.filter = fmt.Sprintf("(%s) AND (%s)", a.filter, valued.filter)
 	}
-	by := p.add(fmt.Sprintf("%s(%s)%s", extreme, a.args[1], filter), extreme+"(%s)", "")
+	by := p.add(valued.call(extreme, a.args[1]), extreme+"(%s)", "")
 	a.final = p.add(a.call("arg_"+extreme, strings.Join(a.args, ", ")), fmt.Sprintf("arg_%s(%%s, %s)", extreme, by), "")
 }
 
@@ -179,7 +157,7 @@ func (p *parts) takeMoments(a *aggregate) {
 			"n := a.n + b.n, "+
 			"m := a.m + (b.m - a.m) * b.n / (a.n + b.n), "+
 			"s := a.s + b.s + (b.m - a.m) * (b.m - a.m) * a.n * b.n / (a.n + b.n)))", "")
-	formula := moments[a.name()]
+	formula := moments[a.name]
 	value := fmt.Sprintf(formula.value, column)
 	a.final = fmt.Sprintf("CASE WHEN %[1]s.n > 0 THEN CASE WHEN isfinite(%[2]s) OR (%[2]s) IS NULL THEN %[2]s"+
 		" ELSE CAST(error('%[3]s is out of range!') AS DOUBLE) END END", column, value, formula.name)
@@ -188,7 +166,7 @@ func (p *parts) takeMoments(a *aggregate) {
 // takeAverage carries the exact sum and count. Their quotient may differ from DuckDB's in the last
 // digit, since DuckDB divides in the machine's long floats.
 func (p *parts) takeAverage(a *aggregate) error {
-	kind := a.kinds[0]
+	kind := a.argType
 	sum, count := p.add(a.call("sum", a.args[0]), "sum(%s)", sumWire(kind)), p.countOf(a, a.args[0])
 	var width, scale int
 	switch n, _ := fmt.Sscanf(kind, "DECIMAL(%d,%d)", &width, &scale); {

@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"slices"
 
@@ -8,15 +9,15 @@ import (
 )
 
 // split derives a query over input. It returns an unsplittable if the query must run as one batch.
-func (d *deriver) split(ctx context.Context, t *tree, inputs int, result []*pb.Column) (*Derivation, error) {
+func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb.Column) (*Derivation, error) {
 	if inputs > 1 {
 		return nil, unsplittable("the query reads input more than once")
 	}
-	s, err := d.findSpot(t)
+	s, err := d.findSpot(root)
 	if err != nil {
 		return nil, err
 	}
-	if s.root && d.rowwise(s.target) && len(list(s.target, "modifiers")) == 0 {
+	if s.root && d.rowwise(s.target) {
 		return &Derivation{Kind: Direct, Reason: "rows are filtered and projected: each batch is processed independently, in source order"}, nil
 	}
 	if names := d.perBatch(); len(names) > 0 {
@@ -24,7 +25,7 @@ func (d *deriver) split(ctx context.Context, t *tree, inputs int, result []*pb.C
 	}
 	columns := result
 	if !s.root {
-		if columns, err = d.describe(ctx, statement(s.alone()), d.columns); err != nil {
+		if columns, err = d.describe(ctx, s.alone(), d.columns); err != nil {
 			return nil, unsplittable("its SELECT over input can't stand alone")
 		}
 	}
@@ -39,13 +40,21 @@ func (d *deriver) split(ctx context.Context, t *tree, inputs int, result []*pb.C
 	if err != nil {
 		return nil, err
 	}
-	s.replace(parts.merge)
-	s.forget(t.root())
-	if parts.Merge, err = d.mergeQuery(ctx, t, parts.PartialColumns, result); err == nil && parts.Combine != "" {
+	s.forget(root)
+	if parts.Merge, err = d.mergeQuery(ctx, root, parts.PartialColumns, result); err == nil && parts.Combine != "" {
 		err = d.verify(ctx, parts.Combine, parts.PartialColumns, parts.PartialColumns)
 	}
 	parts.Kind = PartialMerge
-	return &parts.Derivation, err
+	return parts, err
+}
+
+// parseMerge parses a merge. A query is unsplittable if DuckDB can't parse its merge.
+func (d *deriver) parseMerge(ctx context.Context, merge string) (node, error) {
+	n, err := parseOne(ctx, d.q, merge)
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), error(unsplittable("its merge can't be written: "+err.Error())))
+	}
+	return n, nil
 }
 
 // verify checks that a derived query has the wanted types.
@@ -61,12 +70,12 @@ func (d *deriver) verify(ctx context.Context, query string, over, want []*pb.Col
 }
 
 // mergeQuery prints the merge, with casts to the result's names and types where they differ.
-func (d *deriver) mergeQuery(ctx context.Context, t *tree, over, result []*pb.Column) (string, error) {
-	query, err := printOne(ctx, d.q, t)
+func (d *deriver) mergeQuery(ctx context.Context, root node, over, result []*pb.Column) (string, error) {
+	query, err := printOne(ctx, d.q, root)
 	if err != nil {
 		return "", err
 	}
-	got, err := d.describe(ctx, t, over)
+	got, err := d.describe(ctx, root, over)
 	switch {
 	case err != nil:
 		return "", unsplittable("its merge does not bind: " + err.Error())

@@ -17,8 +17,7 @@ var tableFunctions = []string{
 	"range", "generate_series", "unnest", "json_each", "json_tree", "repeat", "repeat_row",
 }
 
-// otherFunctions depend on more than their arguments and the clock, or have an
-// effect.
+// otherFunctions have an effect, or depend on more than their arguments and the clock.
 var otherFunctions = []string{
 	"write_log", "nextval", "currval", "current_setting", "getvariable", "getenv",
 	"json_execute_serialized_sql", "json_serialize_plan",
@@ -37,38 +36,39 @@ var systemViews = strings.Fields(`
 	pg_sequence pg_sequences pg_settings pg_tables pg_tablespace pg_type pg_views`)
 
 // check refuses what a query may not do, and counts how often it reads input and batch.
-func check(v any, others []string) (inputs, batches int, err error) {
-	defined := cteNames(v)
-	for _, name := range others {
-		defined[name]++
-	}
+func check(queries []any, others []string) (inputs, batches int, err error) {
+	defined := cteNames(queries, others...)
 	for _, name := range []string{wholeInput, microBatch} {
 		if defined[name] > 0 {
 			return 0, 0, refuse("the name %q is reserved for the input: give the WITH query another name", name)
 		}
 	}
-	err = walkUntilError(v, func(n node) error {
-		inputs += count(isTable(n) && tableName(n) == wholeInput)
-		batches += count(isTable(n) && tableName(n) == microBatch)
-		return checkNode(n, defined)
-	})
-	return inputs, batches, err
+	reads := map[string]int{}
+	for n := range objects(queries) {
+		if isData(n) {
+			reads[tableName(n)]++
+		}
+	}
+	return reads[wholeInput], reads[microBatch], checkNodes(queries, defined)
 }
 
-func count(b bool) int {
-	if b {
-		return 1
+// checkNodes refuses what a query may not read or call. Defined are its WITH queries and tables.
+func checkNodes(queries []any, defined map[string]int) error {
+	for n := range objects(queries) {
+		if err := checkNode(n, defined); err != nil {
+			return err
+		}
 	}
-	return 0
+	return nil
 }
 
 func checkNode(n node, defined map[string]int) error {
-	function := strings.ToLower(text(n, "function_name"))
+	function := functionName(n)
 	switch {
 	case isTable(n):
 		return checkTable(n, defined)
 	case kind(n) == "TABLE_FUNCTION":
-		if name := strings.ToLower(text(child(n, "function"), "function_name")); !slices.Contains(tableFunctions, name) {
+		if name := functionName(child(n, "function")); !slices.Contains(tableFunctions, name) {
 			return at(n, "the table function %s is not allowed: give input files as arguments and write FROM input; add other files with --table NAME=FILE", name)
 		}
 	case kind(n) == "SHOW_REF" && n["query"] == nil:
@@ -104,14 +104,16 @@ func at(n node, format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: number(n["query_location"])}
 }
 
-// cteNames counts the names that WITH defines, in lower case.
-func cteNames(v any) map[string]int {
+// cteNames counts the names that WITH defines, in lower case, and those of some tables.
+func cteNames(v any, tables ...string) map[string]int {
 	names := map[string]int{}
-	walk(v, func(n node) bool {
-		for _, e := range nodes(child(n, "cte_map"), "map") {
-			names[strings.ToLower(text(e, "key"))]++
+	for _, name := range tables {
+		names[name]++
+	}
+	for n := range objects(v) {
+		for _, e := range withQueries(n) {
+			names[lower(e, "key")]++
 		}
-		return true
-	})
+	}
 	return names
 }

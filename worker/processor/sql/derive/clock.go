@@ -6,10 +6,11 @@ import (
 	"maps"
 	"slices"
 	"strings"
+
+	"github.com/millrace/millrace/worker/format"
 )
 
-// clocks are functions of the time at which a query starts, by the expression
-// that they stand for.
+// clocks maps the functions that read the time to the expression that they stand for.
 var clocks = map[string]string{
 	"now": "now()", "current_timestamp": "now()", "get_current_timestamp": "now()",
 	"transaction_timestamp": "now()", "today": "current_date", "current_date": "current_date",
@@ -17,73 +18,57 @@ var clocks = map[string]string{
 	"localtime": "localtime", "localtimestamp": "localtimestamp",
 }
 
-// isClock says whether n asks for the time. Names of columns are not told
-// apart here from the names that SQL has for functions without parentheses.
+// isClock reports whether n may read the time. A name without parentheses may also be a column.
 func isClock(n node) bool { return clockName(n) != "" }
 
+// clockName returns the name of a clock in lower case; "" for other nodes.
 func clockName(n node) string {
-	name := ""
-	switch class(n) {
-	case "FUNCTION":
-		if len(list(n, "children")) == 0 {
-			name = text(n, "function_name")
-		}
-	case "COLUMN_REF":
-		if parts := names(n); len(parts) == 1 && !strings.HasPrefix(strings.ToLower(parts[0]), "get_") {
-			name = parts[0]
-		}
+	name := plainName(n)
+	if class(n) == "FUNCTION" && len(list(n, "children")) == 0 {
+		name = functionName(n)
 	}
-	if name = strings.ToLower(name); clocks[name] == "" {
+	if clocks[name] == "" || class(n) == "COLUMN_REF" && strings.HasPrefix(name, "get_") {
 		return ""
 	}
 	return name
 }
 
-// freeze puts the time of planning in place of every clock, so that all
-// batches see the same time. A name that is taken by a column stays.
-func freeze(ctx context.Context, q Querier, t *tree, taken map[string]bool) error {
-	isFree := func(n node) bool {
-		name := clockName(n)
-		return name != "" && (class(n) == "FUNCTION" || !taken[name])
+// freeze replaces each clock by the time of planning, so that all batches see the same time. A
+// column or an alias hides a clock of the same name.
+func (d *deriver) freeze(ctx context.Context, queries []any) error {
+	taken := format.NamesOf(d.columns)
+	var items []node
+	for n := range objects(queries) {
+		taken = append(taken, elements[string](n, "column_name_alias")...)
+		if alias := text(n, "alias"); alias != "" {
+			taken = append(taken, alias)
+		}
+		items = append(items, nodes(n, "select_list")...)
 	}
-	if !anywhere(t.document, isFree) {
+	isFree := func(n node) bool { return isClock(n) && (class(n) == "FUNCTION" || !hasName(taken, clockName(n))) }
+	if !anywhere(queries, isFree) {
 		return nil
 	}
-	if err := keepNames(ctx, q, t.document, isFree); err != nil {
-		return err
-	}
-	constants, err := readClocks(ctx, q)
+	// Items keep the names that they have with their clocks.
+	unnamed := slices.DeleteFunc(items, func(item node) bool { return text(item, "alias") != "" || !anywhere(item, isFree) })
+	texts, err := printExpressions(ctx, d.q, unnamed)
 	if err != nil {
 		return err
 	}
-	rewriteNode(t.document, func(n node) (node, bool) {
-		if !isFree(n) {
-			return n, false
-		}
-		c := copyOf(constants[clocks[clockName(n)]])
-		c["alias"] = n["alias"]
-		return c, true
-	})
-	return nil
-}
-
-// keepNames gives the columns of each SELECT that hold a clock the names that
-// they would have had.
-func keepNames(ctx context.Context, q Querier, root node, isFree func(node) bool) error {
-	var unnamed []node
-	walk(root, func(n node) bool {
-		for _, item := range nodes(n, "select_list") {
-			if text(item, "alias") == "" && anywhere(item, isFree) {
-				unnamed = append(unnamed, item)
-			}
-		}
-		return true
-	})
-	texts, err := printExpressions(ctx, q, unnamed)
 	for i, name := range texts {
 		unnamed[i]["alias"] = strings.TrimPrefix(name, "main.")
 	}
-	return err
+	constants, err := readClocks(ctx, d.q)
+	if err != nil {
+		return err
+	}
+	rewrite(queries, func(n node) (node, bool) {
+		if !isFree(n) {
+			return n, false
+		}
+		return aliased(copyOf(constants[clocks[clockName(n)]]), n["alias"]), true
+	})
+	return nil
 }
 
 // readClocks reads all clocks at once, as constants.
@@ -101,12 +86,12 @@ func readClocks(ctx context.Context, q Querier) (map[string]node, error) {
 	for i := range expressions {
 		casts = append(casts, fmt.Sprintf("CAST(%s AS %s)", quoteText(rows[0][2*i+1]), rows[0][2*i]))
 	}
-	t, err := parse(ctx, q, "SELECT "+strings.Join(casts, ", "))
+	query, err := parseOne(ctx, q, "SELECT "+strings.Join(casts, ", "))
 	if err != nil {
 		return nil, err
 	}
 	constants := make(map[string]node, len(expressions))
-	for i, n := range nodes(t.root(), "select_list") {
+	for i, n := range nodes(query, "select_list") {
 		constants[expressions[i]] = n
 	}
 	return constants, nil

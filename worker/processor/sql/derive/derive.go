@@ -23,10 +23,10 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Querier runs queries in DuckDB. Arguments are bound as VARCHAR parameters. Values return as text,
-// and NULL as the empty string.
+// Querier runs queries in DuckDB. Its methods are those of duckdb.DB.
 type Querier interface {
 	Rows(ctx context.Context, query string, args ...string) ([][]string, error)
+	Describe(ctx context.Context, query string) ([]*pb.Column, error)
 }
 
 // Kind is how a query is answered.
@@ -114,19 +114,13 @@ func refuse(format string, args ...any) error {
 	return &Refusal{Message: fmt.Sprintf(format, args...), Position: -1}
 }
 
-// shown adds the query's line and a caret to the message.
-func (r *Refusal) shown(query string) *Refusal {
-	if r.Position < 0 || r.Position > len(query) {
-		return r
-	}
+// show adds the query's line and a caret to the message.
+func (r *Refusal) show(query string) {
 	start := strings.LastIndexByte(query[:r.Position], '\n') + 1
 	line, _, _ := strings.Cut(query[start:], "\n")
 	head := fmt.Sprintf("LINE %d: ", strings.Count(query[:start], "\n")+1)
 	caret := strings.Repeat(" ", len(head)+utf8.RuneCountInString(query[start:r.Position])) + "^"
-	return &Refusal{
-		Message:  fmt.Sprintf("%s\n\n%s%s\n%s", r.Message, head, strings.ReplaceAll(line, "\t", " "), caret),
-		Position: r.Position,
-	}
+	r.Message += fmt.Sprintf("\n\n%s%s\n%s", head, strings.ReplaceAll(line, "\t", " "), caret)
 }
 
 // deriver holds the state of one derivation.
@@ -137,7 +131,7 @@ type deriver struct {
 	columns []*pb.Column // the input's, and then the virtual ones
 	natures natures
 	empties map[string]node // tables without rows, by the query that makes them
-	renamed bool            // the answer's names differ from those that the tree gives
+
 }
 
 // Derive splits a user's query over input or batch into stages. It returns a *Refusal for a query that
@@ -146,17 +140,20 @@ func Derive(ctx context.Context, q Querier, query string, in Table) (*Derivation
 	d := &deriver{q: q, in: in, empties: map[string]node{}}
 	out, err := d.derive(ctx, query)
 	if r, ok := errors.AsType[*Refusal](err); ok {
-		return nil, r.shown(query)
+		if r.Position >= 0 && r.Position <= len(query) {
+			r.show(query)
+		}
+		return nil, r
 	}
 	return out, err
 }
 
 func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error) {
-	t, types, err := d.read(ctx, query)
+	queries, types, err := d.read(ctx, query)
 	if err != nil {
 		return nil, err
 	}
-	inputs, batches, err := check(t.document, d.in.Others)
+	inputs, batches, err := check(queries, d.in.Others)
 	switch {
 	case err != nil:
 		return nil, err
@@ -167,7 +164,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	case batches > 0 && len(types) > 0:
 		return nil, refuse("each batch would have different columns: write the values of the PIVOT, as in ON k IN ('a', 'b'), or let it read input (all records)")
 	}
-	if err := checkSize(t.document); err != nil {
+	if err := checkSize(queries); err != nil {
 		return nil, err
 	}
 	if len(d.in.Columns) == 0 && batches > 0 {
@@ -175,25 +172,25 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	} else if len(d.in.Columns) == 0 {
 		return asWritten(query, nil, "the columns are known only when the previous stage has ended (`columns` declares them)"), nil
 	}
-	if err := d.reach(ctx, t); err != nil {
+	if err := d.reach(ctx, queries); err != nil {
 		return nil, err
 	}
-	if d.natures, err = lookUp(ctx, d.q, t.document); err != nil {
+	if d.natures, err = lookUp(ctx, d.q, queries); err != nil {
 		return nil, err
 	}
-	readsClock := anywhere(t.document, isClock)
-	if err := freeze(ctx, d.q, t, d.taken(t.document)); err != nil {
+	readsClock := anywhere(queries, isClock)
+	if err := d.freeze(ctx, queries); err != nil {
 		return nil, err
 	}
-	condition, err := d.fileCondition(ctx, t.document)
+	condition, err := d.fileCondition(ctx, queries)
 	if err != nil {
 		return nil, err
 	}
 	var out *Derivation
 	if len(types) > 0 {
-		out, err = d.pivot(ctx, t, types)
+		out, err = d.pivot(ctx, queries, types)
 	} else {
-		out, err = d.stages(ctx, query, t, inputs)
+		out, err = d.stages(ctx, query, queries[0].(node), inputs)
 	}
 	if err != nil {
 		return nil, err
@@ -204,29 +201,32 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 }
 
 // stages derives a query of one statement.
-func (d *deriver) stages(ctx context.Context, query string, t *tree, inputs int) (*Derivation, error) {
+func (d *deriver) stages(ctx context.Context, query string, root node, inputs int) (*Derivation, error) {
 	written, wrong := d.bind(ctx, query)
-	result, err := d.describe(ctx, t, d.columns)
+	result, err := d.describe(ctx, root, d.columns)
 	switch known := wrong == nil && inputs > 0 && len(d.virtual) == 0 && ctx.Err() == nil; {
 	case known && (err != nil || !sameTypes(result, written)):
 		return asWritten(query, written, "the query can't be rewritten to run in parallel"), nil
 	case err != nil:
 		return nil, cmp.Or(wrong, err)
 	}
-	d.nameAsWritten(result, written)
+	renamed := d.nameAsWritten(result, written)
 	var groups *Groups
 	if d.in.Endless && inputs == 1 {
-		if groups, err = d.groups(ctx, t.copy()); err != nil {
+		if groups, err = d.groups(ctx, root); err != nil {
 			return nil, err
 		}
 	}
-	whole, err := d.whole(ctx, t.copy(), result)
+	whole, err := printOne(ctx, d.q, overBatch(copyOf(root)))
 	if err != nil {
 		return nil, err
 	}
+	if renamed {
+		whole = cast(whole, result, result)
+	}
 	out := &Derivation{Kind: Direct, Reason: eachBatch}
 	if inputs > 0 {
-		out, err = d.split(ctx, t, inputs, result)
+		out, err = d.split(ctx, root, inputs, result)
 	}
 	if why, ok := errors.AsType[unsplittable](err); ok {
 		out = &Derivation{Kind: One, Reason: "one batch: " + string(why)}
@@ -247,22 +247,6 @@ func asWritten(query string, result []*pb.Column, reason string) *Derivation {
 // inputView lets a query read its one batch as input.
 const inputView = "CREATE OR REPLACE TEMP VIEW input AS FROM batch"
 
-// taken returns the names that mean a column of the input or of the query, in lower case.
-func (d *deriver) taken(v any) map[string]bool {
-	taken := map[string]bool{}
-	for _, c := range d.columns {
-		taken[strings.ToLower(c.GetName())] = true
-	}
-	walk(v, func(n node) bool {
-		taken[strings.ToLower(text(n, "alias"))] = true
-		for _, v := range list(n, "column_name_alias") {
-			taken[strings.ToLower(fmt.Sprint(v))] = true
-		}
-		return true
-	})
-	return taken
-}
-
 // perBatch returns the functions whose values differ from batch to batch.
 func (d *deriver) perBatch() []string {
 	var names []string
@@ -272,14 +256,4 @@ func (d *deriver) perBatch() []string {
 		}
 	}
 	return names
-}
-
-// whole returns the user's query over batch.
-func (d *deriver) whole(ctx context.Context, t *tree, result []*pb.Column) (string, error) {
-	overBatch(t.root())
-	query, err := printOne(ctx, d.q, t)
-	if err != nil || !d.renamed {
-		return query, err
-	}
-	return cast(query, result, result), nil
 }

@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -8,91 +9,62 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
 )
 
 // describe returns the columns of a query's answer, if input and batch have the columns over.
-func (d *deriver) describe(ctx context.Context, t *tree, over []*pb.Column) ([]*pb.Column, error) {
-	empty, err := d.empty(ctx, over)
+func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) (_ []*pb.Column, err error) {
+	empty := emptyTable(over)
+	if d.empties[empty] == nil {
+		if d.empties[empty], err = parseOne(ctx, d.q, empty); err != nil {
+			return nil, fmt.Errorf("a table of the input's columns: %w", err)
+		}
+	}
+	query, err := printOne(ctx, d.q, rewriteNode(copyOf(root), func(n node) (node, bool) {
+		if !isData(n) {
+			return n, false
+		}
+		table := subqueryRef(d.empties[empty], alias(n))
+		table["column_name_alias"] = n["column_name_alias"]
+		return table, true
+	}))
 	if err != nil {
 		return nil, err
 	}
-	t = t.copy()
-	replaceTables(t.root(), func(n node) node {
-		r := subqueryRef(copyOf(empty), alias(n))
-		r["column_name_alias"] = n["column_name_alias"]
-		return r
-	})
-	query, err := printOne(ctx, d.q, t)
-	if err != nil {
-		return nil, err
-	}
-	rows, err := d.q.Rows(ctx, "DESCRIBE ("+query+")")
+	columns, err := d.q.Describe(ctx, "("+query+")")
 	if err != nil {
 		return nil, refusal(err)
 	}
-	return columnsIn(rows), nil
+	return columns, nil
 }
 
 // describeText is describe for a query's text.
 func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Column) ([]*pb.Column, error) {
-	t, err := parse(ctx, d.q, query)
+	root, err := parseOne(ctx, d.q, query)
 	if err != nil {
 		return nil, err
 	}
-	return d.describe(ctx, t, over)
+	return d.describe(ctx, root, over)
 }
 
-// empty returns a SELECT of these columns without rows.
-func (d *deriver) empty(ctx context.Context, columns []*pb.Column) (node, error) {
-	query := emptyTable(columns)
-	if n := d.empties[query]; n != nil {
-		return n, nil
-	}
-	t, err := parse(ctx, d.q, query)
-	if err != nil {
-		return nil, fmt.Errorf("a table of the input's columns: %w", err)
-	}
-	d.empties[query] = t.root()
-	return t.root(), nil
-}
+func emptyTable(columns []*pb.Column) string { return duckdb.SelectNulls(columns) + " WHERE false" }
 
-func emptyTable(columns []*pb.Column) string {
-	items := make([]string, len(columns))
-	for i, c := range columns {
-		items[i] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), quote(c.GetName()))
-	}
-	return "SELECT " + strings.Join(items, ", ") + " WHERE false"
-}
-
-// replaceTables replaces each use of input or batch.
-func replaceTables(root node, with func(n node) node) {
-	rewriteNode(root, func(n node) (node, bool) {
-		if isTable(n) && isData(n) {
-			return with(n), true
-		}
-		return n, false
-	})
-}
-
+// isData reports whether n is the table input or batch.
 func isData(n node) bool {
-	name := tableName(n)
-	return isTable(n) && (name == wholeInput || name == microBatch)
+	return isTable(n) && (tableName(n) == wholeInput || tableName(n) == microBatch)
 }
 
 // alias returns the name by which a query refers to a table.
-func alias(n node) string {
-	if a := text(n, "alias"); a != "" {
-		return a
-	}
-	return text(n, "table_name")
-}
+func alias(n node) string { return cmp.Or(text(n, "alias"), text(n, "table_name")) }
 
-// overBatch makes a query read batch in place of input.
-func overBatch(root node) {
-	replaceTables(root, func(n node) node {
-		n["alias"], n["table_name"] = alias(n), microBatch
-		return n
-	})
+// overBatch makes a query read batch in place of input, and returns it.
+func overBatch(root node) node {
+	for n := range objects(root) {
+		if isData(n) {
+			n["alias"], n["table_name"] = alias(n), microBatch
+		}
+	}
+	return root
 }
 
 // refusal turns DuckDB's error about a query into a *Refusal, unless the context has ended.
@@ -101,60 +73,52 @@ func refusal(err error) error {
 		return err
 	}
 	message, _, _ := strings.Cut(err.Error(), "\n\nLINE ")
-	return &Refusal{Message: strings.TrimSpace(message), Position: -1}
+	return refuse("%s", strings.TrimSpace(message))
 }
 
 // bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
 // includes the virtual columns.
 func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) {
-	before := fmt.Sprintf("DESCRIBE WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n", emptyTable(d.columns))
-	rows, err := d.q.Rows(ctx, before+strings.TrimRight(query, "; \t\r\n")+"\n)")
+	before := fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n", emptyTable(d.columns))
+	columns, err := d.q.Describe(ctx, before+strings.TrimRight(query, "; \t\r\n")+"\n)")
 	if err != nil && ctx.Err() == nil {
-		return nil, &Refusal{Message: moved(err.Error(), strings.Count(before, "\n")), Position: -1}
+		return nil, refuse("%s", moved(err.Error(), strings.Count(before, "\n")))
 	}
-	return columnsIn(rows), err
-}
-
-// columnsIn converts the rows of a DESCRIBE.
-func columnsIn(rows [][]string) []*pb.Column {
-	columns := make([]*pb.Column, len(rows))
-	for i, r := range rows {
-		columns[i] = &pb.Column{Name: r[0], Type: r[1]}
-	}
-	return columns
+	return columns, err
 }
 
 // moved corrects the line number in DuckDB's message about a query that had some lines above it.
 func moved(message string, lines int) string {
-	said, place, found := strings.Cut(message, "\nLINE ")
-	line, rest, _ := strings.Cut(place, ":")
+	before, after, found := strings.Cut(message, "\nLINE ")
+	line, rest, _ := strings.Cut(after, ":")
 	n, err := strconv.Atoi(line)
 	if !found || err != nil {
 		return message
 	}
 	now := strconv.Itoa(n - lines)
 	quoted, caret, _ := strings.Cut(rest, "\n")
-	return said + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
+	return before + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
 }
 
 // nameAsWritten gives columns the names that the query's text gives them. The tree prints lambdas and
-// subqueries differently.
-func (d *deriver) nameAsWritten(columns, written []*pb.Column) {
+// subqueries differently. It reports whether a name has changed.
+func (d *deriver) nameAsWritten(columns, written []*pb.Column) (renamed bool) {
 	written = d.unstarred(columns, written)
 	if len(columns) != len(written) {
-		return // the tree's names will do
+		return false // the tree's names will do
 	}
 	seen, names := map[string]bool{}, map[string]string{}
 	for i, c := range columns {
 		name := c.GetName()
-		if !seen[strings.ToLower(name)] && !hasColumn(d.virtual, name) {
-			names[name] = written[i].GetName() // DuckDB numbers those that come again
+		if !seen[strings.ToLower(name)] && !d.isVirtual(name) {
+			names[name] = written[i].GetName() // DuckDB numbers repeated names
 		}
 		seen[strings.ToLower(name)] = true
 		if now, ok := names[name]; ok {
-			c.Name, d.renamed = now, d.renamed || now != name
+			c.Name, renamed = now, renamed || now != name
 		}
 	}
+	return renamed
 }
 
 // unstarred removes the virtual columns that `*` has added to written.
@@ -162,18 +126,10 @@ func (d *deriver) unstarred(columns, written []*pb.Column) []*pb.Column {
 	var out []*pb.Column
 	for _, c := range written {
 		next := len(out)
-		added := next == len(columns) || !hasColumn(d.virtual, columns[next].GetName())
-		if !added || !hasColumn(d.virtual, strings.TrimRight(c.GetName(), "_0123456789")) {
+		added := next == len(columns) || !d.isVirtual(columns[next].GetName())
+		if !added || !d.isVirtual(strings.TrimRight(c.GetName(), "_0123456789")) {
 			out = append(out, c)
 		}
 	}
 	return out
-}
-
-// cantWrite makes a query unsplittable whose merge DuckDB can't parse.
-func cantWrite(ctx context.Context, err error) error {
-	if ctx.Err() != nil {
-		return ctx.Err()
-	}
-	return unsplittable("its merge can't be written: " + err.Error())
 }

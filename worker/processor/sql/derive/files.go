@@ -2,53 +2,37 @@ package derive
 
 import (
 	"context"
-	"slices"
 	"strings"
 )
 
-// fileCondition is what a query that reads input once asks of the columns that
-// have one value in all records of a file. Records for which it isn't true can
-// be left out without changing the answer.
-func (d *deriver) fileCondition(ctx context.Context, root node) (string, error) {
-	way := find(root, func(n node) bool { return isTable(n) && isData(n) })
-	if len(way) != 1 || len(d.in.PerFile) == 0 {
+// fileCondition returns the query's condition on the PerFile columns; "" if there is none. Records
+// for which it isn't true don't affect the answer.
+func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, error) {
+	tables := find(queries, isData)
+	if len(tables) != 1 || len(d.in.PerFile) == 0 {
 		return "", nil
 	}
-	i := innermostSelect(way[0])
-	if i < 0 || way[0].nodes[i]["sample"] != nil || checkRelation(way[0], i) != nil {
-		return "", nil
-	}
-	table := way[0].nodes[len(way[0].nodes)-1]
-	if len(list(table, "column_name_alias")) > 0 {
+	table := tables[0].node
+	at, err := selectOver(tables[0])
+	if err != nil || at.node["sample"] != nil || len(list(table, "column_name_alias")) > 0 {
 		return "", nil
 	}
 	var found []node
-	for _, e := range conjuncts(child(way[0].nodes[i], "where_clause")) {
-		if e := d.ofFile(copyOf(e), alias(table)); e != nil {
+	walk(at.node["where_clause"], func(e node) bool {
+		if kind(e) == "CONJUNCTION_AND" {
+			return true
+		}
+		if e = d.ofFile(copyOf(e), alias(table)); e != nil {
 			found = append(found, e)
 		}
-	}
+		return false
+	})
 	texts, err := printExpressions(ctx, d.q, found)
 	return strings.Join(texts, " AND "), err
 }
 
-// conjuncts are the parts of a condition that must all be true.
-func conjuncts(e node) []node {
-	switch {
-	case e == nil:
-		return nil
-	case kind(e) != "CONJUNCTION_AND":
-		return []node{e}
-	}
-	var all []node
-	for _, c := range nodes(e, "children") {
-		all = append(all, conjuncts(c)...)
-	}
-	return all
-}
-
-// ofFile is a condition with the names of columns alone; nil if it depends on
-// more than columns that have one value a file.
+// ofFile removes the table names from a condition. It returns nil unless the condition depends on the
+// PerFile columns, and on nothing else.
 func (d *deriver) ofFile(e node, table string) node {
 	named, other := false, false
 	e = rewriteNode(e, func(n node) (node, bool) {
@@ -59,7 +43,7 @@ func (d *deriver) ofFile(e node, table string) node {
 				parts = parts[1:]
 			}
 			named = true
-			other = other || len(parts) != 1 || !slices.ContainsFunc(d.in.PerFile, func(c string) bool { return strings.EqualFold(c, parts[0]) })
+			other = other || len(parts) != 1 || !hasName(d.in.PerFile, parts[0])
 			return column(parts...), true
 		case "FUNCTION":
 			other = other || d.natures.of(n) != plain

@@ -7,25 +7,24 @@ import (
 	"strings"
 )
 
-// nature is what there is to know about a function before it is split.
+// nature is a function's effect on how a query can be split.
 type nature int
 
 const (
 	// plain functions give the same value for the same arguments.
 	plain nature = iota
-	// folding functions are aggregates.
-	folding
+	// aggregating functions make one value of many rows.
+	aggregating
 	// volatile functions may give another value each time.
 	volatile
 	// opaque functions hide aggregates or clocks.
 	opaque
 )
 
-// known are functions whose nature need not be looked up. Looking one up costs
-// as much as planning a whole query does.
+// known are the natures of common functions. Looking up another costs as much as planning a query.
 var known = map[string]nature{
-	"count_star": folding, "count": folding, "sum": folding, "avg": folding, "mean": folding,
-	"min": folding, "max": folding, "count_if": folding, "median": folding,
+	"count_star": aggregating, "count": aggregating, "sum": aggregating, "avg": aggregating, "mean": aggregating,
+	"min": aggregating, "max": aggregating, "count_if": aggregating, "median": aggregating,
 	"lower": plain, "upper": plain, "length": plain, "substring": plain, "substr": plain,
 	"trim": plain, "replace": plain, "concat": plain, "regexp_matches": plain, "regexp_extract": plain,
 	"starts_with": plain, "date_trunc": plain, "date_part": plain, "strftime": plain, "strptime": plain,
@@ -36,46 +35,34 @@ var known = map[string]nature{
 	"random": volatile, "uuid": volatile, "gen_random_uuid": volatile,
 }
 
-// natures tells functions apart, by their names in lower case.
+// natures are those of the functions in a query, by their names in lower case.
 type natures map[string]nature
 
-func (k natures) of(n node) nature {
-	return k[strings.ToLower(text(n, "function_name"))]
-}
+func (k natures) of(n node) nature { return k[functionName(n)] }
 
-func (k natures) isFolding(n node) bool {
-	return class(n) == "FUNCTION" && k.of(n) == folding
-}
+func (k natures) isAggregate(n node) bool { return class(n) == "FUNCTION" && k.of(n) == aggregating }
 
-func (k natures) isOpaque(n node) bool {
-	return class(n) == "FUNCTION" && k.of(n) == opaque
-}
+func (k natures) isOpaque(n node) bool { return class(n) == "FUNCTION" && k.of(n) == opaque }
 
-// functionNames are the names of the functions that v calls, in lower case.
-func functionNames(v any) []string {
-	var names []string
-	walk(v, func(n node) bool {
-		if class(n) == "FUNCTION" && n["is_operator"] != true {
-			names = append(names, strings.ToLower(text(n, "function_name")))
-		}
-		return true
-	})
-	slices.Sort(names)
-	return slices.Compact(names)
-}
+// functionName returns the name of a call, in lower case.
+func functionName(n node) string { return lower(n, "function_name") }
 
 // lookUp finds the nature of every function that is called in a tree. Within names the
 // macros whose definitions led here.
 func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, error) {
 	found := natures{}
 	var unknown []string
-	if anywhere(v, isAgeOfToday) {
-		found["age"] = opaque
+	for n := range objects(v) {
+		if class(n) == "FUNCTION" && n["is_operator"] != true {
+			name := functionName(n)
+			found[name] = max(found[name], known[name])
+			if name == "age" && len(list(n, "children")) == 1 { // the age up to now
+				found[name] = opaque
+			}
+		}
 	}
-	for _, name := range functionNames(v) {
-		if k, ok := known[name]; ok {
-			found[name] = k
-		} else if found[name] == plain {
+	for name, k := range found {
+		if _, ok := known[name]; !ok && k == plain {
 			unknown = append(unknown, name)
 		}
 	}
@@ -84,61 +71,35 @@ func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, e
 	}
 	rows, err := q.Rows(ctx, `SELECT lower(function_name), string_agg(DISTINCT function_type),
 		coalesce(string_agg(DISTINCT stability), ''), coalesce(any_value(macro_definition), '')
-		FROM duckdb_functions() WHERE lower(function_name) IN (`+places(len(unknown))+`) GROUP BY 1 ORDER BY 1`, unknown...)
+		FROM duckdb_functions() WHERE lower(function_name) IN (`+repeated("CAST(? AS VARCHAR)", len(unknown))+`) GROUP BY 1 ORDER BY 1`, unknown...)
 	if err != nil {
 		return nil, fmt.Errorf("look up functions: %w", err)
 	}
 	for _, r := range rows {
-		name, macro := r[0], r[3]
-		if slices.Contains(within, name) { // the macro calls a built-in function of its own name
-			macro = ""
-		}
-		if found[name], err = natureOf(ctx, q, r[1], r[2], macro, append(within, name)); err != nil {
-			return nil, err
+		switch name, types, stability, macro := r[0], r[1], r[2], r[3]; {
+		case strings.Contains(types, "aggregate"):
+			found[name] = aggregating
+		case strings.Contains(stability, "VOLATILE"):
+			found[name] = volatile
+		case slices.Contains(within, name): // the macro calls a built-in function of its own name
+		case strings.Contains(types, "macro") && macro != "":
+			if found[name], err = macroNature(ctx, q, macro, append(within, name)); err != nil {
+				return nil, err
+			}
 		}
 	}
 	return found, nil
 }
 
-// isAgeOfToday says whether n is an age up to now.
-func isAgeOfToday(n node) bool {
-	return class(n) == "FUNCTION" && strings.EqualFold(text(n, "function_name"), "age") && len(list(n, "children")) == 1
-}
-
-func places(n int) string {
-	return strings.TrimSuffix(strings.Repeat("CAST(? AS VARCHAR), ", n), ", ")
-}
-
-func natureOf(ctx context.Context, q Querier, types, stability, macro string, within []string) (nature, error) {
-	switch {
-	case strings.Contains(types, "aggregate"):
-		return folding, nil
-	case strings.Contains(stability, "VOLATILE"):
-		return volatile, nil
-	case strings.Contains(types, "macro") && macro != "":
-		return macroNature(ctx, q, macro, within)
-	default:
-		return plain, nil
-	}
-}
-
-// macroNature is opaque where a macro does more than compute on its arguments.
+// macroNature returns opaque if a macro does more than compute on its arguments.
 func macroNature(ctx context.Context, q Querier, definition string, within []string) (nature, error) {
-	t, err := parse(ctx, q, "SELECT "+definition)
+	body, err := parse(ctx, q, "SELECT "+definition)
 	if err != nil {
-		return opaque, context.Cause(ctx) // what can't be read is not split
+		return opaque, context.Cause(ctx) // a macro that can't be parsed is not split
 	}
-	inner, err := lookUp(ctx, q, t.root(), within...)
-	if err != nil {
+	inner, err := lookUp(ctx, q, body, within...)
+	if err != nil || anywhere(body, func(n node) bool { return isClock(n) || inner.of(n) != plain }) {
 		return opaque, err
-	}
-	if anywhere(t.root(), isClock) {
-		return opaque, nil
-	}
-	for _, k := range inner {
-		if k != plain {
-			return opaque, nil
-		}
 	}
 	return plain, nil
 }

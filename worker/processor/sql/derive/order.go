@@ -1,84 +1,46 @@
 package derive
 
-import "strings"
-
 // modifiers rewrites DISTINCT, ORDER BY and LIMIT of a SELECT that aggregates.
-func (g *grouping) modifiers() ([]any, error) {
-	out := []any{}
-	for _, m := range nodes(g.spot.target, "modifiers") {
-		m = copyOf(m)
-		if kind(m) == "ORDER_MODIFIER" {
-			var orders []any
-			for _, o := range nodes(m, "orders") {
-				e, err := g.order(child(o, "expression"))
-				if err != nil {
-					return nil, err
-				}
-				o["expression"] = e
-				orders = append(orders, o)
-			}
-			m["orders"] = orders
+func (g *grouping) modifiers() any {
+	modifiers := copyValue(g.spot.target["modifiers"])
+	walk(modifiers, func(m node) bool {
+		for _, o := range nodes(m, "orders") {
+			o["expression"] = g.order(child(o, "expression"))
 		}
-		out = append(out, m)
-	}
-	return out, nil
+		return false
+	})
+	return modifiers
 }
 
-// order rewrites one term of ORDER BY: an item by its number or name or its
-// very expression, or an expression over keys and aggregates.
-func (g *grouping) order(e node) (node, error) {
+// order rewrites a term of ORDER BY. A term that means an item becomes the item's number, and any
+// other an expression over the keys and aggregates.
+func (g *grouping) order(e node) node {
 	switch class(e) {
 	case "STAR", "CONSTANT":
-		return e, nil
+		return e
 	case "COLLATE":
-		inner, err := g.nestedOrder(child(e, "child"))
-		e["child"] = inner
-		return e, err
+		e["child"] = g.nestedOrder(child(e, "child"))
+		return e
 	}
-	if name := plainName(e); name != "" {
-		if item, err := g.itemNamed(name); err != nil {
-			return nil, err
-		} else if item != nil {
-			return integer(g.aliases[name] + 1), nil
+	if i := g.itemNamed(plainName(e)); i >= 0 {
+		return integer(i + 1)
+	}
+	e = g.resolve(e)
+	same := canonical(e)
+	for i := range g.items {
+		if canonical(g.item(i)) == same {
+			return integer(i + 1)
 		}
 	}
-	return g.orderExpression(e)
+	return g.overGroups(e)
 }
 
-func (g *grouping) orderExpression(e node) (node, error) {
-	resolved, err := g.resolve(e)
-	if err != nil {
-		return nil, err
-	}
-	same := canonical(resolved)
-	for i, item := range g.items {
-		r, err := g.resolveBelow(item, i)
-		if err != nil {
-			return nil, err
-		}
-		if canonical(r) == same {
-			return integer(i + 1), nil
-		}
-	}
-	return g.overGroups(resolved)
-}
-
-// nestedOrder rewrites what is not the top of a term: a name there means a
-// column first, so the two must not differ.
-func (g *grouping) nestedOrder(e node) (node, error) {
+// nestedOrder rewrites the operand of a COLLATE. A name there means a column first, so an item of
+// that name must be the column.
+func (g *grouping) nestedOrder(e node) node {
 	name := plainName(e)
-	item, err := g.itemNamed(name)
-	if err != nil {
-		return nil, err
+	if i := g.itemNamed(name); i >= 0 && g.base[name] && canonical(g.resolve(g.items[i])) != canonical(column(name)) {
+		g.fail(unsplittable("its ORDER BY means one of several columns named " + name))
 	}
-	if item != nil && g.base[name] {
-		if r, err := g.resolve(item); err != nil || canonical(r) != canonical(column(strings.ToLower(name))) {
-			return nil, unsplittable("its ORDER BY means one of several columns named " + name)
-		}
-	}
-	resolved, err := g.resolve(e)
-	if err != nil {
-		return nil, err
-	}
-	return g.overGroups(resolved)
+	return g.overGroups(g.resolve(e))
 }

@@ -14,11 +14,11 @@ import (
 func PassedOn(ctx context.Context, q Querier, queries, columns []string) ([]string, error) {
 	used := usedNames{}
 	for _, query := range slices.Backward(queries) {
-		t, err := parse(ctx, q, query)
+		parsed, err := parse(ctx, q, query)
 		if _, refused := errors.AsType[*Refusal](err); refused { // a PIVOT has no tree
 			return nil, nil
 		}
-		if err != nil || len(list(t.document, "statements")) > 1 || !used.addQuery(t.root()) {
+		if err != nil || len(parsed) > 1 || !used.addQuery(parsed[0].(node)) {
 			return nil, err
 		}
 	}
@@ -57,14 +57,10 @@ func (u usedNames) addQuery(root node) bool {
 	if anywhere(root, readsUnnamed) {
 		return false
 	}
-	walk(root, func(n node) bool {
+	for n := range objects(root) {
 		u.add(names(n)...)
-		for _, name := range list(n, "using_columns") {
-			column, _ := name.(string)
-			u.add(column)
-		}
-		return true
-	})
+		u.add(elements[string](n, "using_columns")...)
+	}
 	u.addCopied(copied)
 	return !anywhere(root, func(n node) bool { return isTable(n) && readsRow(alias(n), root, copied) })
 }
@@ -95,7 +91,7 @@ func readsRow(table string, root node, copied []node) bool {
 
 // isPlainStar reports whether a select item is `*`, with at most an EXCLUDE list.
 func isPlainStar(n node) bool {
-	return class(n) == "STAR" && n["columns"] != true && n["expr"] == nil && len(list(n, "replace_list"))+len(list(n, "rename_list")) == 0
+	return class(n) == "STAR" && n["columns"] != true && plainStar(n)
 }
 
 // readsItemsByPosition reports whether a SELECT has DISTINCT, GROUP BY ALL, or a number as a key.

@@ -12,23 +12,20 @@ import (
 // asEnum precedes the query for the values in a statement that creates a type.
 const asEnum = " AS ENUM ("
 
-// read parses a query. For a PIVOT without a list of values, the tree has several statements, since
-// DuckDB first creates types for the values. Types are the beginnings of those statements.
-func (d *deriver) read(ctx context.Context, query string) (t *tree, types []string, err error) {
-	t, err = parse(ctx, d.q, query)
+// read parses a query. A PIVOT without a list of values has several queries, since DuckDB first
+// creates types for the values. Types are the beginnings of those CREATE statements.
+func (d *deriver) read(ctx context.Context, query string) (queries []any, types []string, err error) {
+	queries, err = parse(ctx, d.q, query)
 	if errors.Is(err, errNoTree) {
 		return d.readPivot(ctx, query)
 	}
-	if err != nil {
-		return nil, nil, err
+	if len(queries) > 1 {
+		err = refuse("%d statements, but only one SELECT is allowed: remove all but one", len(queries))
 	}
-	if n := len(list(t.document, "statements")); n > 1 {
-		return nil, nil, refuse("%d statements, but only one SELECT is allowed: remove all but one", n)
-	}
-	return t, nil, nil
+	return queries, nil, err
 }
 
-func (d *deriver) readPivot(ctx context.Context, query string) (t *tree, types []string, err error) {
+func (d *deriver) readPivot(ctx context.Context, query string) (queries []any, types []string, err error) {
 	table := " (" + duckdb.ColumnList(distinctNames(slices.Concat(d.in.Columns, d.in.Virtual))) + ")"
 	statements, failed := duckdb.Statements(ctx, "CREATE TEMP TABLE input"+table+"; CREATE TEMP TABLE batch"+table, query)
 	if len(statements) == 0 {
@@ -42,35 +39,34 @@ func (d *deriver) readPivot(ctx context.Context, query string) (t *tree, types [
 			types, statements[i] = append(types, head+asEnum), strings.TrimSuffix(values, ")")
 		}
 	}
-	if t, err = parse(ctx, d.q, strings.Join(statements, ";\n")); err != nil {
+	if queries, err = parse(ctx, d.q, strings.Join(statements, ";\n")); err != nil {
 		return nil, nil, err
 	}
-	if _, _, err := check(t.document, d.in.Others); err != nil {
-		return nil, nil, refuse("%v", err) // its place is one in DuckDB's text
+	if _, _, err := check(queries, d.in.Others); err != nil {
+		return nil, nil, refuse("%v", err) // without its position, which is in DuckDB's text
 	}
-	// Without values there may be no columns; there will be.
+	// The tables here are empty, so the PIVOT may have no columns yet.
 	if failed != nil && !strings.Contains(failed.Error(), "SELECT list is empty") {
 		return nil, nil, refusal(failed)
 	}
-	return t, types, nil
+	return queries, types, nil
 }
 
 // pivot derives a query of several statements. Its columns depend on the data, so it can't be split.
-func (d *deriver) pivot(ctx context.Context, t *tree, types []string) (*Derivation, error) {
-	overBatch(t.document)
-	trees := make([]*tree, 0, len(types)+1)
-	for _, s := range nodes(t.document, "statements") {
-		trees = append(trees, statement(child(s, "node")))
+func (d *deriver) pivot(ctx context.Context, queries []any, types []string) (*Derivation, error) {
+	var roots []node
+	for _, query := range queries {
+		roots = append(roots, overBatch(query.(node)))
 	}
-	queries, err := printed(ctx, d.q, trees...)
+	texts, err := printAll(ctx, d.q, roots...)
 	if err != nil {
 		return nil, err
 	}
 	for i, head := range types {
-		types[i] = head + queries[i] + ")"
+		types[i] = head + texts[i] + ")"
 	}
 	return &Derivation{
-		Kind: One, Before: types, Whole: queries[len(types)],
+		Kind: One, Before: types, Whole: texts[len(types)],
 		Reason: "one batch: the columns of a PIVOT depend on all records",
 	}, nil
 }

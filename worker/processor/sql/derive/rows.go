@@ -11,12 +11,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// split is a SELECT as a partial, a combine, and the tree of the merge that replaces it.
-type split struct {
-	Derivation
-	merge node
-}
-
 // checkSelect returns why a SELECT needs all records at once, apart from aggregates and modifiers;
 // nil if it doesn't.
 func (d *deriver) checkSelect(n node) error {
@@ -31,21 +25,23 @@ func (d *deriver) checkSelect(n node) error {
 	return nil
 }
 
-// rowwise reports whether a SELECT treats each row by itself, apart from its modifiers.
-func (d *deriver) rowwise(n node) bool { return !d.grouped(n) && d.checkSelect(n) == nil }
+// rowwise reports whether a SELECT only filters and projects.
+func (d *deriver) rowwise(n node) bool {
+	return !d.grouped(n) && d.checkSelect(n) == nil && len(list(n, "modifiers")) == 0
+}
 
 // grouped reports whether a SELECT aggregates.
 func (d *deriver) grouped(n node) bool {
 	return len(list(n, "group_expressions")) > 0 || len(list(n, "group_sets")) > 0 ||
 		text(n, "aggregate_handling") != "STANDARD_HANDLING" || n["having"] != nil ||
-		contains(n["select_list"], d.natures.isFolding) || contains(n["modifiers"], d.natures.isFolding)
+		contains(n["select_list"], d.natures.isAggregate) || contains(n["modifiers"], d.natures.isAggregate)
 }
 
 // modifiers are the DISTINCT, ORDER BY, LIMIT and OFFSET of a SELECT.
 type modifiers struct {
 	distinct bool
 	orders   []node
-	// limit and offset are -1 where there is none.
+	// limit and offset are -1 if the SELECT has none.
 	limit, offset int64
 }
 
@@ -93,10 +89,7 @@ func constant(v any) (int64, error) {
 
 // first returns how many rows of each batch are enough; -1 for all.
 func (m modifiers) first() int64 {
-	if m.limit < 0 || m.distinct {
-		return -1
-	}
-	if m.limit > math.MaxInt64-max(m.offset, 0) {
+	if m.limit < 0 || m.distinct || m.limit > math.MaxInt64-max(m.offset, 0) {
 		return -1
 	}
 	return m.limit + max(m.offset, 0)
@@ -116,9 +109,9 @@ func tail(orders []string, limit, offset int64) (sql string) {
 	return sql
 }
 
-// splitRows splits a SELECT that filters and projects, and maybe removes
-// duplicates, sorts or limits.
-func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) (*split, error) {
+// splitRows splits a SELECT that filters and projects, and maybe removes duplicates, sorts or
+// limits. It replaces the target by the merge.
+func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) (*Derivation, error) {
 	m, err := readModifiers(s.target)
 	if err != nil {
 		return nil, err
@@ -128,24 +121,23 @@ func (d *deriver) splitRows(ctx context.Context, s *spot, columns []*pb.Column) 
 	if contains(rows["select_list"], isClass("COLLATE")) { // it is a part of the type, which Arrow lacks
 		return nil, unsplittable("a collation can't be carried from batch to batch")
 	}
-	orders, extra, err := d.rowOrders(rows, m, columns)
+	orders, extra, err := rowOrders(rows, m, columns)
 	if err != nil {
 		return nil, err
 	}
 	rows["select_list"] = append(list(rows, "select_list"), extra...)
-	inner, err := d.describe(ctx, statement(rows), d.columns)
+	inner, err := d.describe(ctx, rows, d.columns)
 	if err != nil {
 		return nil, unsplittable("its SELECT over input can't stand alone")
 	}
-	overBatch(rows)
-	query, err := printOne(ctx, d.q, statement(rows))
+	query, err := printOne(ctx, d.q, overBatch(rows))
 	if err != nil {
 		return nil, err
 	}
 	for i, c := range inner {
 		c.Name = rowName(i, len(columns))
 	}
-	return d.rowQueries(ctx, query, inner, columns, m, orders)
+	return d.rowQueries(ctx, s, query, inner, columns, m, orders)
 }
 
 // rowName names column i of a partial. The first n are the answer's, and the others are sort keys.
@@ -156,7 +148,7 @@ func rowName(i, n int) string {
 	return fmt.Sprintf("__o%d", i-n)
 }
 
-func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns []*pb.Column, m modifiers, orders []string) (*split, error) {
+func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, columns []*pb.Column, m modifiers, orders []string) (*Derivation, error) {
 	wire, err := wired(inner)
 	if err != nil {
 		return nil, unsplittable(err.Error())
@@ -169,9 +161,12 @@ func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns [
 			results[i] = fmt.Sprintf("%s AS %s", quote(c.GetName()), quote(columns[i].GetName()))
 		}
 	}
-	distinct := []string{"", "DISTINCT "}[count(m.distinct)]
+	distinct := ""
+	if m.distinct {
+		distinct = "DISTINCT "
+	}
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
-	out := &split{Derivation: Derivation{PartialColumns: wire, Reason: rowReason(m)}}
+	out := &Derivation{PartialColumns: wire, Reason: rowReason(m)}
 	made := fmt.Sprintf("SELECT %s* FROM (%s) AS made(%s)", distinct, query, strings.Join(all, ", "))
 	top := ""
 	if first := m.first(); first >= 0 {
@@ -187,13 +182,9 @@ func (d *deriver) rowQueries(ctx context.Context, query string, inner, columns [
 	if top != "" || m.distinct {
 		out.Combine = fmt.Sprintf("SELECT %s FROM (SELECT * FROM (%s)%s)", castList(inner, wire), restored, top)
 	}
-	t, err := parse(ctx, d.q, fmt.Sprintf("SELECT %s FROM (%s)%s",
-		strings.Join(results, ", "), restored, tail(orders, m.limit, m.offset)))
-	if err != nil {
-		return nil, cantWrite(ctx, err)
-	}
-	out.merge = t.root()
-	return out, nil
+	merge, err := d.parseMerge(ctx, fmt.Sprintf("SELECT %s FROM (%s)%s", strings.Join(results, ", "), restored, tail(orders, m.limit, m.offset)))
+	overwrite(s.target, merge)
+	return out, err
 }
 
 func rowReason(m modifiers) string {
@@ -213,7 +204,7 @@ func rowReason(m modifiers) string {
 
 // rowOrders returns the terms of ORDER BY over a partial's columns, and the expressions that the
 // partial must add for them.
-func (d *deriver) rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []string, extra []any, err error) {
+func rowOrders(rows node, m modifiers, columns []*pb.Column) (orders []string, extra []any, err error) {
 	for _, o := range m.orders {
 		e := child(o, "expression")
 		collation := ""
@@ -238,9 +229,7 @@ func (d *deriver) rowOrders(rows node, m modifiers, columns []*pb.Column) (order
 	return orders, extra, nil
 }
 
-func isUnnest(n node) bool {
-	return class(n) == "FUNCTION" && strings.EqualFold(text(n, "function_name"), "unnest")
-}
+func isUnnest(n node) bool { return class(n) == "FUNCTION" && functionName(n) == "unnest" }
 
 func direction(o node) string {
 	s := map[string]string{"ASCENDING": " ASC", "DESCENDING": " DESC"}[kind(o)]

@@ -10,14 +10,16 @@ import (
 
 // scope resolves the names in a SELECT: to columns of its FROM, or to items of its select list.
 type scope struct {
-	// base are the columns of the FROM, in lower case.
+	// base has the column names of the FROM, in lower case.
 	base map[string]bool
 	// table is the name of the FROM's only table; empty when it has several.
 	table string
-	// items is the SELECT's list, and aliases are the names given by AS, in
-	// lower case; -1 for a name that several have.
+	// items is the select list. Aliases has their indexes by lower-case alias; -1 for a repeated one.
 	items   []node
 	aliases map[string]int
+	// failed is the first reason why the SELECT can't be split. Rewriting goes on after it, but its
+	// result is void.
+	failed error
 }
 
 func newScope(n node, base []*pb.Column) *scope {
@@ -29,7 +31,7 @@ func newScope(n node, base []*pb.Column) *scope {
 		s.table = strings.ToLower(alias(from))
 	}
 	for i, item := range s.items {
-		name := strings.ToLower(text(item, "alias"))
+		name := lower(item, "alias")
 		if _, twice := s.aliases[name]; twice {
 			i = -1
 		}
@@ -48,103 +50,62 @@ func plainName(n node) string {
 	return ""
 }
 
-// itemNamed returns the item with an alias; nil if there is none.
-func (s *scope) itemNamed(name string) (node, error) {
+func (s *scope) fail(reason unsplittable) { s.failed = cmp.Or(s.failed, error(reason)) }
+
+// itemNamed returns the index of the item with an alias; -1 if there is none.
+func (s *scope) itemNamed(name string) int {
 	i, ok := s.aliases[name]
-	switch {
-	case !ok || name == "":
-		return nil, nil
-	case i < 0:
-		return nil, unsplittable("several of its columns are named " + name)
+	if !ok {
+		return -1
 	}
-	return s.items[i], nil
+	if i < 0 {
+		s.fail(unsplittable("several of its columns are named " + name))
+	}
+	return i
 }
 
 // resolve returns a copy of e in which aliases are replaced by their items, and columns have no table
 // name. A column hides an alias of the same name.
-func (s *scope) resolve(e node) (node, error) { return s.resolveBelow(e, len(s.items)) }
+func (s *scope) resolve(e node) node { return s.expand(copyOf(e), len(s.items), nil) }
 
-// resolveBelow is resolve with only the first items, since an item sees only earlier ones.
-func (s *scope) resolveBelow(e node, depth int) (node, error) {
-	if depth < 0 {
-		return nil, unsplittable("its column aliases refer to each other")
-	}
-	r := resolver{scope: s, depth: depth}
-	out := r.expand(copyOf(e))
-	return out, r.err
-}
+// item resolves an item of the select list, which sees only the earlier ones.
+func (s *scope) item(i int) node { return s.expand(copyOf(s.items[i]), i, nil) }
 
-type resolver struct {
-	*scope
-	depth  int
-	hidden []string // names that are a lambda's own
-	err    error
-}
-
-func (r *resolver) expand(e node) node {
+// expand resolves e in place. Visible is how many items it sees, and hidden are the parameters of the
+// lambdas around it.
+func (s *scope) expand(e node, visible int, hidden []string) node {
 	return rewriteNode(e, func(n node) (node, bool) {
 		switch class(n) {
 		case "SUBQUERY":
-			n["child"] = r.expandChild(n["child"])
-			return n, true
+			if operand := child(n, "child"); operand != nil {
+				n["child"] = s.expand(operand, visible, hidden)
+			}
 		case "LAMBDA":
-			return r.lambda(n), true
+			inner := slices.Clone(hidden)
+			for parameter := range objects(n["lhs"]) {
+				inner = append(inner, plainName(parameter))
+			}
+			n["expr"] = s.expand(child(n, "expr"), visible, inner)
 		case "COLUMN_REF":
-			return r.reference(n), true
+			n = s.reference(n, visible, hidden)
+		default:
+			return n, false
 		}
-		return n, false
+		return n, true
 	})
 }
 
-func (r *resolver) expandChild(v any) any {
-	if n, ok := v.(node); ok {
-		return r.expand(n)
-	}
-	return v
-}
-
-func (r *resolver) lambda(n node) node {
-	was := r.hidden
-	walk(n["lhs"], func(p node) bool {
-		r.hidden = append(slices.Clone(r.hidden), plainName(p))
-		return true
-	})
-	n["expr"] = r.expandChild(n["expr"])
-	r.hidden = was
-	return n
-}
-
-func (r *resolver) reference(n node) node {
+// reference resolves a column reference. It drops the table's name where that changes nothing.
+func (s *scope) reference(n node, visible int, hidden []string) node {
 	parts := names(n)
-	name := plainName(n)
-	switch {
-	case slices.Contains(r.hidden, strings.ToLower(parts[0])):
-		return n
-	case name == "":
-		return r.unqualified(n, parts)
-	case r.base[name]:
-		return n
+	switch first := strings.ToLower(parts[0]); {
+	case slices.Contains(hidden, first) || s.base[first]:
+	case len(parts) == 1:
+		if i := s.itemNamed(first); i >= 0 && i < visible {
+			return aliased(s.item(i), n["alias"])
+		}
+	case first == s.table && s.base[strings.ToLower(parts[1])]:
+		return aliased(column(parts[1:]...), n["alias"])
 	}
-	item, err := r.itemNamed(name)
-	if err != nil || item == nil || r.aliases[name] >= r.depth {
-		r.err = cmp.Or(r.err, err)
-		return n
-	}
-	out, err := r.resolveBelow(item, r.aliases[name])
-	if err != nil {
-		r.err = cmp.Or(r.err, err)
-		return n
-	}
-	out["alias"] = n["alias"]
-	return out
-}
-
-// unqualified drops the table from a column's name where that changes nothing.
-func (s *scope) unqualified(n node, parts []string) node {
-	if s.table == "" || strings.ToLower(parts[0]) != s.table || s.base[s.table] || !s.base[strings.ToLower(parts[1])] {
-		return n
-	}
-	c := column(parts[1:]...)
-	c["alias"] = n["alias"]
-	return c
+	return n
 }

@@ -1,7 +1,5 @@
 package derive
 
-import "strings"
-
 const (
 	// maxGrowth is how many parse tree nodes a query may gain when its aliases are expanded,
 	// beyond four times its own size.
@@ -13,10 +11,10 @@ const (
 // checkSize refuses common queries that grow exponentially during planning, such as a chain
 // of aliases that each use the previous one twice. The expansion can't be interrupted.
 // Sizes are floats, which don't wrap around.
-func checkSize(document node) error {
+func checkSize(queries []any) error {
 	written := 0.0
-	walk(document, func(node) bool { written++; return true })
-	if expandedSize(document, nil) > 4*written+maxGrowth || expandedReads(document, map[string]float64{}) > maxReads {
+	walk(queries, func(node) bool { written++; return true })
+	if expandedSize(queries, nil) > 4*written+maxGrowth || expandedReads(queries, map[string]float64{}) > maxReads {
 		return refuse("the query is too large to plan: its aliases, WITH queries or nested expressions repeat each other too often; split it into several stages")
 	}
 	return nil
@@ -31,7 +29,7 @@ func expandedSize(v any, aliases map[string]float64) (sum float64) {
 		}
 		for _, item := range nodes(n, "select_list") {
 			own := expandedSize(item, scope)
-			if name := strings.ToLower(text(item, "alias")); name != "" {
+			if name := lower(item, "alias"); name != "" {
 				scope[name] = own
 			}
 			size += own
@@ -41,7 +39,7 @@ func expandedSize(v any, aliases map[string]float64) (sum float64) {
 				size += expandedSize(v, scope)
 			}
 		}
-		if class(n) == "BETWEEN" || strings.EqualFold(text(n, "function_name"), "nullif") { // DuckDB copies the operand
+		if class(n) == "BETWEEN" || functionName(n) == "nullif" { // DuckDB copies the operand
 			size *= 2
 		}
 		sum += size
@@ -56,8 +54,8 @@ func expandedReads(v any, with map[string]float64) (sum float64) {
 		if isTable(n) {
 			sum += max(1, with[tableName(n)])
 		}
-		for _, entry := range nodes(child(n, "cte_map"), "map") {
-			with[strings.ToLower(text(entry, "key"))] = expandedReads(entry, with)
+		for _, entry := range withQueries(n) {
+			with[lower(entry, "key")] = expandedReads(entry, with)
 		}
 		for key, v := range n {
 			if key != "cte_map" {

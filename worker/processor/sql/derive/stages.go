@@ -1,8 +1,10 @@
 package derive
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -10,123 +12,87 @@ import (
 
 const distinctName = "__d"
 
-// takeAllApart finds the types of keys and arguments, and the partial columns of each aggregate.
+// takeAllApart finds the SQL, the types and the partial columns of each aggregate.
 func (g *grouping) takeAllApart(ctx context.Context) error {
-	if err := g.printAggregates(ctx); err != nil {
-		return err
-	}
-	if err := g.argumentTypes(ctx); err != nil {
-		return err
-	}
+	var calls, args, filters []node
 	for _, a := range g.aggregates {
-		if a.node["distinct"] == true {
-			if err := g.takeDistinct(a); err != nil {
-				return err
-			}
-			continue
+		calls, args = append(calls, a.node), append(args, nodes(a.node, "children")...)
+		if filter := child(a.node, "filter"); filter != nil {
+			filters = append(filters, filter)
 		}
-		if err := g.parts.takeApart(a); err != nil {
+	}
+	texts, err := printExpressions(ctx, g.q, slices.Concat(args, filters))
+	if err != nil {
+		return err
+	}
+	types, err := g.typesOf(ctx, slices.Concat(g.keys, args))
+	if err != nil {
+		return err
+	}
+	results, err := g.typesOf(ctx, calls)
+	if err != nil {
+		return err
+	}
+	argTexts, argTypes, filterTexts := texts[:len(args)], types[len(g.keys):], texts[len(args):]
+	for i, a := range g.aggregates {
+		a.typ = results[i].GetType()
+		if n := len(list(a.node, "children")); n > 0 {
+			a.args, a.argType = argTexts[:n], argTypes[0].GetType()
+			argTexts, argTypes = argTexts[n:], argTypes[n:]
+		}
+		if child(a.node, "filter") != nil {
+			a.filter, filterTexts = filterTexts[0], filterTexts[1:]
+		}
+		if a.node["distinct"] == true {
+			err = g.takeDistinct(a, i)
+		} else {
+			err = g.parts.takeApart(a)
+		}
+		if err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// printAggregates writes arguments and filters as SQL.
-func (g *grouping) printAggregates(ctx context.Context) error {
-	var all []node
-	for _, a := range g.aggregates {
-		all = append(all, nodes(a.node, "children")...)
-		if f := child(a.node, "filter"); f != nil {
-			all = append(all, f)
-		}
-	}
-	texts, err := printExpressions(ctx, g.q, all)
-	if err != nil {
-		return err
-	}
-	for _, a := range g.aggregates {
-		n := len(nodes(a.node, "children"))
-		a.args, texts = texts[:n], texts[n:]
-		if child(a.node, "filter") != nil {
-			a.filter, texts = " FILTER (WHERE "+texts[0]+")", texts[1:]
-		}
-	}
-	return nil
-}
-
-// argumentTypes describes keys, arguments and the aggregates themselves.
-func (g *grouping) argumentTypes(ctx context.Context) error {
-	var loose []any
-	for _, k := range g.keys {
-		loose = append(loose, copyOf(k))
-	}
-	var folded []any
-	for _, a := range g.aggregates {
-		for _, arg := range nodes(a.node, "children") {
-			loose = append(loose, copyOf(arg))
-		}
-		folded = append(folded, copyOf(a.node))
-	}
-	types, err := g.typesOf(ctx, loose)
-	if err != nil {
-		return err
-	}
-	values, err := g.typesOf(ctx, folded)
-	if err != nil {
-		return err
-	}
-	g.keyTypes, types = types[:len(g.keys)], types[len(g.keys):]
-	for i, a := range g.aggregates {
-		a.kinds, types = types[:len(a.args)], types[len(a.args):]
-		a.kind = values[i]
-	}
-	return nil
-}
-
-// typesOf returns the types of expressions over the FROM.
-func (g *grouping) typesOf(ctx context.Context, items []any) ([]string, error) {
+// typesOf describes expressions over the FROM.
+func (g *grouping) typesOf(ctx context.Context, items []node) ([]*pb.Column, error) {
 	if len(items) == 0 {
 		return nil, nil
 	}
-	n := g.source()
-	n["select_list"] = items
-	columns, err := g.describe(ctx, statement(n), g.columns)
+	columns, err := g.describe(ctx, g.selecting(items), g.columns)
 	if err != nil {
 		return nil, unsplittable("its aggregates do not bind alone: " + err.Error())
 	}
-	types := make([]string, len(columns))
-	for i, c := range columns {
-		types[i] = c.GetType()
-	}
-	return types, nil
+	return columns, nil
 }
 
-// source returns the SELECT with only its FROM and WHERE.
-func (g *grouping) source() node {
+// selecting returns a SELECT of some items with the target's FROM and WHERE.
+func (g *grouping) selecting(items []node) node {
 	alone := g.spot.alone()
-	n := selectNode(nil, child(alone, "from_table"))
+	n := selectNode(listOf(items), child(alone, "from_table"))
 	n["cte_map"], n["where_clause"] = alone["cte_map"], alone["where_clause"]
 	return n
 }
 
 // takeDistinct makes the partials carry the argument's distinct values. The aggregate runs over them
 // in the merge.
-func (g *grouping) takeDistinct(a *aggregate) error {
+func (g *grouping) takeDistinct(a *aggregate, index int) error {
 	switch first := g.distinct; {
-	case !distinctable[a.name()] || len(a.args) != 1:
-		return unsplittable(a.name() + " of distinct values needs all records at once")
+	case !distinctable[a.name] || len(a.args) != 1:
+		return unsplittable(a.name + " of distinct values needs all records at once")
 	case a.filter != "":
 		return unsplittable("a filtered aggregate of distinct values needs all records at once")
 	case first != nil && first.args[0] != a.args[0]:
 		return unsplittable("distinct values of several expressions need all records at once")
 	}
-	g.distinct, g.distinctType = a, a.kinds[0]
+	g.distinct, a.final = a, fmt.Sprintf("__v%d", index)
+	g.distincts = append(g.distincts, fmt.Sprintf("%s(DISTINCT %s) AS %s", a.name, quote(distinctName), a.final))
 	return nil
 }
 
-// queries writes partial, combine and merge.
-func (g *grouping) queries(ctx context.Context, top node) (*split, error) {
+// queries writes the partial and the combine, and replaces the target by the merge.
+func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	partial, err := g.partial(ctx)
 	if err != nil {
 		return nil, err
@@ -140,53 +106,47 @@ func (g *grouping) queries(ctx context.Context, top node) (*split, error) {
 		return nil, unsplittable(err.Error())
 	}
 	for i, p := range g.parts.list {
-		if at := len(made) - len(g.parts.list) + i; p.wire != "" && made[at].GetType() == "HUGEINT" {
+		at := len(made) - len(g.parts.list) + i
+		if p.typ = made[at].GetType(); p.wire != "" && p.typ == "HUGEINT" {
 			wire[at].Type = p.wire
 		}
 	}
-	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
-	merge, err := g.merge(ctx, top, restored, made)
-	return &split{merge: merge, Derivation: Derivation{
-		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
-		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, made, true)),
-		PartialColumns: wire, Reason: g.reason(),
-	}}, err
-}
-
-func (g *grouping) reason() string {
-	if g.distinct != nil {
-		return "distinct values and partial aggregates of each batch, merged once"
+	var keys []string
+	for i := range g.keys {
+		keys = append(keys, quote(keyName(i)))
 	}
-	return "partial aggregates of each batch, merged once"
+	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
+	merged, err := g.parseMerge(ctx, g.finalValues(keys, g.combined(restored, keys, g.distincts)))
+	top["from_table"] = subqueryRef(merged, "merged")
+	overwrite(g.spot.target, top)
+	reason := "partial aggregates of each batch, merged once"
+	if g.distinct != nil {
+		keys, reason = append(keys, quote(distinctName)), "distinct values and "+reason
+	}
+	return &Derivation{
+		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
+		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)),
+		PartialColumns: wire, Reason: reason,
+	}, err
 }
-
-// groupedBy returns how many columns a partial groups by.
-func (g *grouping) groupedBy() int { return len(g.keys) + count(g.distinct != nil) }
 
 // partial returns the query over a batch, before its columns are cast for Arrow.
 func (g *grouping) partial(ctx context.Context) (string, error) {
-	var items []any
+	var keys []node
 	for i, k := range g.keys {
-		k = copyOf(k)
-		k["alias"] = keyName(i)
-		items = append(items, k)
+		keys = append(keys, aliased(copyOf(k), keyName(i)))
 	}
 	if g.distinct != nil {
-		d := copyOf(nodes(g.distinct.node, "children")[0])
-		d["alias"] = distinctName
-		items = append(items, d)
+		keys = append(keys, aliased(copyOf(nodes(g.distinct.node, "children")[0]), distinctName))
 	}
 	const marker = "__parts"
-	n := g.source()
-	n["select_list"] = append(items, column(marker))
-	overBatch(n)
-	query, err := printOne(ctx, g.q, statement(n))
+	query, err := printOne(ctx, g.q, overBatch(g.selecting(append(keys, column(marker)))))
 	if err != nil {
 		return "", err
 	}
 	var exprs []string
 	for _, p := range g.parts.list {
-		exprs = append(exprs, fmt.Sprintf("%s AS %s", p.partial, quote(p.name)))
+		exprs = append(exprs, p.partial+" AS "+p.name)
 	}
 	if len(exprs) == 0 {
 		exprs = append(exprs, "count(*) AS __n")
@@ -195,11 +155,11 @@ func (g *grouping) partial(ctx context.Context) (string, error) {
 	if !found || strings.Contains(rest, marker) {
 		return "", unsplittable("it uses the name " + marker)
 	}
-	return head + strings.Join(exprs, ", ") + rest + g.groupBy(g.groupedBy()), nil
+	return head + strings.Join(exprs, ", ") + rest + groupBy(len(keys)), nil
 }
 
 // groupBy groups by the first n columns, by their numbers.
-func (g *grouping) groupBy(n int) string {
+func groupBy(n int) string {
 	if n == 0 {
 		return ""
 	}
@@ -210,59 +170,24 @@ func (g *grouping) groupBy(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combined returns a query that makes one partial of several. Unless the result is combined again, it
-// aggregates the distinct values.
-func (g *grouping) combined(restored string, made []*pb.Column, again bool) string {
-	var items []string
-	for i := range g.keys {
-		items = append(items, quote(keyName(i)))
-	}
-	keys := len(g.keys)
-	if g.distinct != nil && again {
-		items, keys = append(items, quote(distinctName)), keys+1
-	}
-	for i, p := range g.parts.list {
-		kind := made[len(made)-len(g.parts.list)+i].GetType()
-		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", fmt.Sprintf(p.combine, quote(p.name)), kind, quote(p.name)))
+// combined returns a query that groups partials by some keys. It selects the keys, the combined parts,
+// and more aggregates.
+func (g *grouping) combined(partials string, keys, more []string) string {
+	items := slices.Clone(keys)
+	for _, p := range g.parts.list {
+		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", fmt.Sprintf(p.combine, p.name), p.typ, p.name))
 	}
 	if len(g.parts.list) == 0 {
 		items = append(items, "CAST(coalesce(sum(__n), 0) AS BIGINT) AS __n")
 	}
-	if !again {
-		items = append(items, g.distinctValues()...)
-	}
-	return "SELECT " + strings.Join(items, ", ") + " FROM " + restored + g.groupBy(keys)
+	return "SELECT " + strings.Join(append(items, more...), ", ") + " FROM " + partials + groupBy(len(keys))
 }
 
-// distinctValues returns the aggregates over the distinct values.
-func (g *grouping) distinctValues() []string {
-	var items []string
+// finalValues returns a query for the keys and the values of the aggregates.
+func (g *grouping) finalValues(keys []string, combined string) string {
+	items := slices.Clone(keys)
 	for i, a := range g.aggregates {
-		if a.node["distinct"] == true {
-			items = append(items, fmt.Sprintf("%s(DISTINCT %s) AS __v%d", a.name(), quote(distinctName), i))
-			a.final = fmt.Sprintf("__v%d", i)
-		}
+		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", a.final, a.typ, quote(aggregateName(i))))
 	}
-	return items
-}
-
-// merge gives top a FROM with the final values of the keys and aggregates.
-func (g *grouping) merge(ctx context.Context, top node, restored string, made []*pb.Column) (node, error) {
-	from := "(" + g.combined(restored, made, false) + ")"
-	var items []string
-	for i := range g.keys {
-		items = append(items, quote(keyName(i)))
-	}
-	for i, a := range g.aggregates {
-		items = append(items, fmt.Sprintf("CAST(%s AS %s) AS %s", a.final, a.kind, quote(aggregateName(i))))
-	}
-	if len(items) == 0 {
-		items = append(items, "__n")
-	}
-	t, err := parse(ctx, g.q, "SELECT "+strings.Join(items, ", ")+" FROM "+from)
-	if err != nil {
-		return nil, cantWrite(ctx, err)
-	}
-	top["from_table"] = subqueryRef(t.root(), "merged")
-	return top, nil
+	return fmt.Sprintf("SELECT %s FROM (%s)", cmp.Or(strings.Join(items, ", "), "__n"), combined)
 }

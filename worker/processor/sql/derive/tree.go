@@ -1,50 +1,33 @@
 package derive
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 
 	"github.com/millrace/millrace/worker/duckdb"
 )
 
-// node is a part of DuckDB's parse tree: an object as json_serialize_sql writes
-// it. Numbers stay json.Number, since some need all 64 bits.
+// node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay
+// json.Number, since some need all 64 bits.
 type node = map[string]any
-
-// tree is a whole query. Statements that create types may precede its SELECT.
-type tree struct {
-	document node
-}
-
-func (t *tree) last() node {
-	statements := nodes(t.document, "statements")
-	return statements[len(statements)-1]
-}
-
-// root is the query node of the last statement.
-func (t *tree) root() node { return child(t.last(), "node") }
-
-func (t *tree) setRoot(n node) { t.last()["node"] = n }
-
-// copy is a deep copy.
-func (t *tree) copy() *tree { return &tree{document: copyOf(t.document)} }
 
 // errNoTree is the refusal for a statement that DuckDB can't serialize.
 var errNoTree = refuse("only a SELECT statement can be run: to write its result to files, use --output")
 
-// parse returns the tree of one or several SELECT statements. It refuses other statements.
-func parse(ctx context.Context, q Querier, query string) (*tree, error) {
+// parse returns the query nodes of one or several SELECT statements. It refuses other statements.
+func parse(ctx context.Context, q Querier, query string) ([]any, error) {
 	if strings.IndexByte(query, 0) >= 0 {
 		return nil, refuse("the query holds a NUL byte")
 	}
 	document, err := serialize(ctx, q, query)
 	if err == nil && text(document, "error_type") == "serialization" {
-		// A cast to an ENUM has a tree in DuckDB's newer form alone.
+		// A cast to an ENUM has a tree only in DuckDB's newer format.
 		const form = "SET storage_compatibility_version = "
 		if _, err = q.Rows(ctx, form+"'v1.5.0'"); err == nil {
 			document, err = serialize(ctx, q, query)
@@ -63,17 +46,30 @@ func parse(ctx context.Context, q Querier, query string) (*tree, error) {
 	case len(list(document, "statements")) == 0:
 		return nil, refuse("the query is empty: write a SELECT over input or batch")
 	}
-	rewriteNode(document, keepDouble)
-	return &tree{document: document}, nil
+	var queries []any
+	for _, statement := range nodes(document, "statements") {
+		queries = append(queries, rewrite(statement["node"], keepDouble))
+	}
+	return queries, nil
 }
 
-func serialize(ctx context.Context, q Querier, query string) (node, error) {
+// parseOne parses a SELECT that this package has written.
+func parseOne(ctx context.Context, q Querier, query string) (node, error) {
+	queries, err := parse(ctx, q, query)
+	if err != nil {
+		return nil, err
+	}
+	return queries[0].(node), nil
+}
+
+func serialize(ctx context.Context, q Querier, query string) (document node, err error) {
 	rows, err := q.Rows(ctx, "SELECT json_serialize_sql(CAST(? AS VARCHAR))", query)
 	if err != nil {
 		return nil, refusal(err)
 	}
-	document, err := decode(rows[0][0])
-	if err != nil {
+	decoder := json.NewDecoder(strings.NewReader(rows[0][0]))
+	decoder.UseNumber()
+	if err := decoder.Decode(&document); err != nil {
 		return nil, fmt.Errorf("read the parse tree: %w", err)
 	}
 	return document, nil
@@ -99,43 +95,35 @@ func number(v any) int {
 	return n
 }
 
-func decode(document string) (node, error) {
-	d := json.NewDecoder(strings.NewReader(document))
-	d.UseNumber()
-	var n node
-	return n, d.Decode(&n)
-}
-
-func encode(v any) string {
-	var b bytes.Buffer
-	e := json.NewEncoder(&b)
-	e.SetEscapeHTML(false)
-	if err := e.Encode(v); err != nil {
+func encode(n node) string {
+	document, err := json.Marshal(n)
+	if err != nil {
 		panic(fmt.Sprintf("a parse tree holds what JSON can't: %v", err))
 	}
-	return strings.TrimSuffix(b.String(), "\n")
+	return string(document)
 }
 
-// printed turns trees back into SQL, all in one query.
-func printed(ctx context.Context, q Querier, trees ...*tree) ([]string, error) {
-	if len(trees) == 0 {
+// printAll turns query nodes back into SQL, with one call of DuckDB.
+func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error) {
+	if len(queries) == 0 {
 		return nil, nil
 	}
-	calls := make([]string, len(trees))
-	documents := make([]string, len(trees))
-	for i, t := range trees {
-		calls[i] = "json_deserialize_sql(CAST(? AS JSON))"
-		documents[i] = encode(t.document)
+	documents := make([]string, len(queries))
+	for i, query := range queries {
+		documents[i] = encode(node{"error": false, "statements": []any{node{"node": query, "named_param_map": []any{}}}})
 	}
-	rows, err := q.Rows(ctx, "SELECT "+strings.Join(calls, ", "), documents...)
+	rows, err := q.Rows(ctx, "SELECT "+repeated("json_deserialize_sql(CAST(? AS JSON))", len(queries)), documents...)
 	if err != nil {
 		return nil, fmt.Errorf("print the query: %w", err)
 	}
 	return rows[0], nil
 }
 
-func printOne(ctx context.Context, q Querier, t *tree) (string, error) {
-	texts, err := printed(ctx, q, t)
+// repeated returns a SQL list of n equal items.
+func repeated(item string, n int) string { return strings.Join(slices.Repeat([]string{item}, n), ", ") }
+
+func printOne(ctx context.Context, q Querier, query node) (string, error) {
+	texts, err := printAll(ctx, q, query)
 	if err != nil {
 		return "", err
 	}
@@ -144,26 +132,19 @@ func printOne(ctx context.Context, q Querier, t *tree) (string, error) {
 
 // printExpressions turns expressions into SQL.
 func printExpressions(ctx context.Context, q Querier, expressions []node) ([]string, error) {
-	trees := make([]*tree, len(expressions))
+	queries := make([]node, len(expressions))
 	for i, e := range expressions {
 		bare := copyOf(e)
 		if class(bare) != "LAMBDA" {
 			bare["alias"] = ""
 		}
-		trees[i] = statement(selectNode([]any{bare}, node{"type": "EMPTY", "alias": "", "sample": nil}))
+		queries[i] = selectNode([]any{bare}, node{"type": "EMPTY", "alias": "", "sample": nil})
 	}
-	texts, err := printed(ctx, q, trees...)
+	texts, err := printAll(ctx, q, queries...)
 	for i := range texts {
 		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
 	}
 	return texts, err
-}
-
-func statement(query node) *tree {
-	return &tree{document: node{
-		"error":      false,
-		"statements": []any{node{"node": query, "named_param_map": []any{}}},
-	}}
 }
 
 func selectNode(items []any, from node) node {
@@ -176,14 +157,25 @@ func selectNode(items []any, from node) node {
 }
 
 func column(names ...string) node {
-	parts := make([]any, len(names))
-	for i, n := range names {
-		parts[i] = n
-	}
-	return node{"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": parts}
+	return node{"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": listOf(names)}
 }
 
-// star is `*`.
+// aliased gives an expression an alias, and returns it.
+func aliased(e node, alias any) node {
+	e["alias"] = alias
+	return e
+}
+
+// listOf converts a slice to a list of a tree.
+func listOf[T any](items []T) []any {
+	out := make([]any, len(items))
+	for i, item := range items {
+		out[i] = item
+	}
+	return out
+}
+
+// star returns the expression `*`.
 func star() node {
 	return node{
 		"class": "STAR", "type": "STAR", "alias": "", "relation_name": "", "exclude_list": []any{},
@@ -218,16 +210,17 @@ func list(n node, key string) []any {
 	return l
 }
 
-// nodes are the objects of a list.
-func nodes(n node, key string) []node {
-	var out []node
+// elements returns the elements of a list that have the type T.
+func elements[T any](n node, key string) (out []T) {
 	for _, v := range list(n, key) {
-		if c, ok := v.(node); ok {
-			out = append(out, c)
+		if e, ok := v.(T); ok {
+			out = append(out, e)
 		}
 	}
 	return out
 }
+
+func nodes(n node, key string) []node { return elements[node](n, key) }
 
 func text(n node, key string) string {
 	s, _ := n[key].(string)
@@ -238,20 +231,28 @@ func class(n node) string { return text(n, "class") }
 
 func kind(n node) string { return text(n, "type") }
 
-// names are a column reference's parts.
-func names(ref node) []string {
-	var out []string
-	for _, v := range list(ref, "column_names") {
-		s, _ := v.(string)
-		out = append(out, s)
-	}
-	return out
+// names returns the parts of a column reference.
+func names(ref node) []string { return elements[string](ref, "column_names") }
+
+// lower returns a name in lower case.
+func lower(n node, key string) string { return strings.ToLower(text(n, key)) }
+
+// withQueries returns the entries of a query's WITH clause.
+func withQueries(n node) []node { return nodes(child(n, "cte_map"), "map") }
+
+// prependWith puts copies of WITH queries before those of a query, and returns the query.
+func prependWith(query node, entries []node) node {
+	query["cte_map"] = node{"map": append(copyValue(listOf(entries)).([]any), list(child(query, "cte_map"), "map")...)}
+	return query
 }
 
-func copyOf(n node) node {
-	c, _ := copyValue(n).(node)
-	return c
+// overwrite replaces an object in its tree.
+func overwrite(n, with node) {
+	clear(n)
+	maps.Copy(n, with)
 }
+
+func copyOf(n node) node { return copyValue(n).(node) }
 
 func copyValue(v any) any {
 	switch v := v.(type) {
@@ -274,11 +275,11 @@ func copyValue(v any) any {
 
 var quote, quoteText = duckdb.QuoteName, duckdb.QuoteString
 
-// expression is the tree of an expression.
+// expression parses an expression.
 func expression(ctx context.Context, q Querier, sql string) (node, error) {
-	t, err := parse(ctx, q, "SELECT "+sql)
+	query, err := parseOne(ctx, q, "SELECT "+sql)
 	if err != nil {
 		return nil, err
 	}
-	return nodes(t.root(), "select_list")[0], nil
+	return nodes(query, "select_list")[0], nil
 }

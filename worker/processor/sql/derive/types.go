@@ -89,7 +89,7 @@ func Show(query string, columns []*pb.Column) (showing string, shown []*pb.Colum
 	return cast(query, columns, shown), shown
 }
 
-// distinctNames numbers the columns whose names come again, as DuckDB does.
+// distinctNames numbers repeated column names, as DuckDB does.
 func distinctNames(columns []*pb.Column) (distinct []*pb.Column) {
 	for i, name := range reader.Distinct(format.NamesOf(columns)) {
 		distinct = append(distinct, &pb.Column{Name: name, Type: columns[i].GetType()})

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // enumStatement matches the statements that run before a PIVOT. The group is the query inside.
@@ -27,26 +28,19 @@ func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 		}
 	}
 	for _, query := range queries {
-		if err := verifySelect(ctx, q, query, tables); err != nil {
+		parsed, err := parse(ctx, q, query)
+		if err != nil {
+			return err
+		}
+		if len(parsed) > 1 {
+			return refuse("a query has several statements")
+		}
+		// Unlike a user's query, a derived one may define `input`.
+		if err := checkNodes(parsed, cteNames(parsed, tables...)); err != nil {
 			return err
 		}
 	}
 	return nil
-}
-
-func verifySelect(ctx context.Context, q Querier, query string, tables []string) error {
-	t, err := parse(ctx, q, query)
-	if err != nil {
-		return err
-	}
-	if len(list(t.document, "statements")) > 1 {
-		return refuse("a query has several statements")
-	}
-	defined := cteNames(t.document) // unlike a user's query, a derived one may define `input`
-	for _, name := range tables {
-		defined[name]++
-	}
-	return walkUntilError(t.document, func(n node) error { return checkNode(n, defined) })
 }
 
 var (
@@ -59,12 +53,7 @@ var (
 // IsTypeName reports whether a text is safe to put into SQL as a type: it can't end the
 // expression or statement around it.
 func IsTypeName(name string) bool {
-	bare, depth := quotedText.ReplaceAllString(name, " "), 0
-	for _, c := range bare {
-		depth += count(c == '(') - count(c == ')')
-		if depth < 0 || depth == 0 && c == ',' {
-			return false
-		}
-	}
-	return depth == 0 && typeText.MatchString(bare)
+	bare := quotedText.ReplaceAllString(name, " ")
+	types, balanced := reader.SplitTypes(bare)
+	return balanced && len(types) == 1 && typeText.MatchString(bare)
 }

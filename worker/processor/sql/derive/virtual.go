@@ -14,9 +14,9 @@ import (
 
 // reach appends the virtual columns that a query names to its tables. It then rewrites the tree, so
 // that `*` and similar forms leave them out.
-func (d *deriver) reach(ctx context.Context, t *tree) error {
+func (d *deriver) reach(ctx context.Context, t any) error {
 	for _, c := range d.in.Virtual {
-		if !hasColumn(d.in.Columns, c.GetName()) && anywhere(t.document, func(n node) bool {
+		if !hasColumn(d.in.Columns, c.GetName()) && anywhere(t, func(n node) bool {
 			return len(tablesOf(n)) > 0 && mentions(n, c.GetName())
 		}) {
 			d.virtual = append(d.virtual, c)
@@ -27,13 +27,20 @@ func (d *deriver) reach(ctx context.Context, t *tree) error {
 }
 
 // hideAll applies hide to a whole tree.
-func (d *deriver) hideAll(ctx context.Context, t *tree) error {
-	return walkUntilError(t.document, func(n node) error { return d.hide(ctx, t, n) })
+func (d *deriver) hideAll(ctx context.Context, t any) error {
+	for n := range objects(t) {
+		if err := d.hide(ctx, t, n); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func hasColumn(columns []*pb.Column, name string) bool {
 	return slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), name) })
 }
+
+func (d *deriver) isVirtual(name string) bool { return hasColumn(d.virtual, name) }
 
 // tablesOf returns the places where a SELECT, PIVOT or JOIN reads input or batch directly.
 func tablesOf(n node) []node {
@@ -49,7 +56,7 @@ func tablesOf(n node) []node {
 // tablesIn returns the places where a FROM reads input or batch directly.
 func tablesIn(from node) []node {
 	switch {
-	case isTable(from) && isData(from):
+	case isData(from):
 		return []node{from}
 	case kind(from) == "JOIN":
 		return slices.Concat(tablesIn(child(from, "left")), tablesIn(child(from, "right")))
@@ -62,22 +69,20 @@ func tablesIn(from node) []node {
 func mentions(v any, name string) bool {
 	natural := anywhere(v, isNatural)
 	return anywhere(v, func(n node) bool {
-		return hasName(n, "column_names", name) || hasName(n, "using_columns", name) || hasName(n, "groups", name) ||
-			natural && (hasName(n, "column_name_alias", name) || strings.EqualFold(text(n, "alias"), name))
+		has := func(key string) bool { return hasName(elements[string](n, key), name) }
+		return has("column_names") || has("using_columns") || has("groups") ||
+			natural && (has("column_name_alias") || strings.EqualFold(text(n, "alias"), name))
 	})
 }
 
 func isNatural(n node) bool { return text(n, "ref_type") == "NATURAL" }
 
-func hasName(n node, key, name string) bool {
-	return slices.ContainsFunc(list(n, key), func(v any) bool {
-		s, _ := v.(string)
-		return strings.EqualFold(s, name)
-	})
+func hasName(names []string, name string) bool {
+	return slices.ContainsFunc(names, func(s string) bool { return strings.EqualFold(s, name) })
 }
 
 // hide keeps the virtual columns out of what n derives from all columns of its tables.
-func (d *deriver) hide(ctx context.Context, t *tree, n node) error {
+func (d *deriver) hide(ctx context.Context, t any, n node) error {
 	tables := tablesOf(n)
 	switch {
 	case len(tables) == 0 || len(d.virtual) == 0:
@@ -90,7 +95,7 @@ func (d *deriver) hide(ctx context.Context, t *tree, n node) error {
 		return d.joinUsing(ctx, t, n)
 	case kind(n) == "SELECT_NODE":
 		for _, table := range tables {
-			if slices.ContainsFunc(d.virtual, func(c *pb.Column) bool { return hasName(table, "column_name_alias", c.GetName()) }) {
+			if slices.ContainsFunc(elements[string](table, "column_name_alias"), d.isVirtual) {
 				d.enclose(table, nil) // another column has the name
 			} else if err := d.leaveOut(ctx, t, n, table); err != nil {
 				return err
@@ -114,17 +119,16 @@ func (d *deriver) enclose(from node, parts any) {
 		outer["alias"], outer["column_name_alias"] = alias(from), from["column_name_alias"]
 		inner["alias"], inner["column_name_alias"] = "", []any{}
 	}
-	clear(from)
-	maps.Copy(from, outer)
+	overwrite(from, outer)
 }
 
 // expressions are the parts of a SELECT that hold expressions over its FROM.
 var expressions = []string{"select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers"}
 
 // leaveOut rewrites the expressions of a SELECT so that they omit the virtual columns of one table.
-func (d *deriver) leaveOut(ctx context.Context, t *tree, n, table node) error {
+func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 	for _, item := range nodes(n, "select_list") {
-		if text(item, "alias") == "" && hasColumn(d.virtual, plainName(item)) {
+		if text(item, "alias") == "" && d.isVirtual(plainName(item)) {
 			item["alias"] = names(item)[0] // DuckDB names them as the query does
 		}
 	}
@@ -141,13 +145,13 @@ func (d *deriver) leaveOut(ctx context.Context, t *tree, n, table node) error {
 }
 
 // writeRows replaces a table's name, used as a value, by a struct of the table's own columns.
-func (d *deriver) writeRows(ctx context.Context, t *tree, n, table node) error {
+func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
 	isRow := func(e node) bool { return strings.EqualFold(plainName(e), alias(table)) }
 	if !slices.ContainsFunc(expressions, func(key string) bool { return anywhere(n[key], isRow) }) {
 		return nil
 	}
 	columns, err := d.columnsOf(ctx, t, child(n, "from_table"))
-	if err != nil || hasColumn(columns, alias(table)) || hasColumn(d.virtual, alias(table)) {
+	if err != nil || hasColumn(columns, alias(table)) || d.isVirtual(alias(table)) {
 		return err
 	}
 	fields := make([]string, len(d.in.Columns))
@@ -168,9 +172,7 @@ func (d *deriver) writeRows(ctx context.Context, t *tree, n, table node) error {
 			if !isRow(e) {
 				return e, false
 			}
-			r := copyOf(row)
-			r["alias"] = e["alias"]
-			return r, true
+			return aliased(copyOf(row), e["alias"]), true
 		})
 	}
 	return nil
@@ -189,13 +191,13 @@ func (d *deriver) exclude(ctx context.Context, star node, table string) error {
 		if !slices.ContainsFunc(d.virtual, func(c *pb.Column) bool { return matches(pattern, c.GetName()) }) {
 			return nil
 		}
-		// Its pattern is asked of the names that are left.
+		// A lambda matches the pattern against the names that an inner star leaves.
 		e, err := expression(ctx, d.q, "COLUMNS(lambda name: regexp_matches(name, "+quoteText(pattern)+"))")
 		if err != nil {
 			return err
 		}
 		star["expr"] = e["expr"]
-		return nil // the star in it comes next
+		return nil // the walk visits that star next
 	}
 	if relation := text(star, "relation_name"); star["expr"] != nil || relation != "" && !strings.EqualFold(relation, table) {
 		return nil
@@ -216,8 +218,8 @@ func matches(pattern, name string) bool {
 
 // joinUsing rewrites a NATURAL JOIN as a join with USING. It matches the columns of `*` on the left
 // with any on the right.
-func (d *deriver) joinUsing(ctx context.Context, t *tree, join node) error {
-	join["ref_type"] = "CROSS" // while the tree around it is looked at
+func (d *deriver) joinUsing(ctx context.Context, t any, join node) error {
+	join["ref_type"] = "CROSS" // so that describing its sides doesn't rewrite it again
 	left, err := d.columnsOf(ctx, t, child(join, "left"))
 	if err != nil {
 		return err
@@ -243,17 +245,14 @@ func (d *deriver) joinUsing(ctx context.Context, t *tree, join node) error {
 }
 
 // columnsOf returns the columns of `*` over a FROM.
-func (d *deriver) columnsOf(ctx context.Context, t *tree, from node) ([]*pb.Column, error) {
-	all := selectNode([]any{star()}, copyOf(from))
-	walk(t.document, func(n node) bool {
-		if ctes := child(n, "cte_map"); ctes != nil {
-			child(all, "cte_map")["map"] = append(list(child(all, "cte_map"), "map"), copyList(list(ctes, "map"))...)
-		}
-		return true
-	})
-	alone := statement(all)
-	if err := d.hideAll(ctx, alone); err != nil {
+func (d *deriver) columnsOf(ctx context.Context, t any, from node) ([]*pb.Column, error) {
+	var with []node
+	for n := range objects(t) {
+		with = append(with, withQueries(n)...)
+	}
+	all := prependWith(selectNode([]any{star()}, copyOf(from)), with)
+	if err := d.hideAll(ctx, all); err != nil {
 		return nil, err
 	}
-	return d.describe(ctx, alone, d.columns)
+	return d.describe(ctx, all, d.columns)
 }

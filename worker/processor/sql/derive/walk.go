@@ -1,6 +1,7 @@
 package derive
 
 import (
+	"iter"
 	"maps"
 	"slices"
 	"strings"
@@ -24,15 +25,15 @@ func walk(v any, visit func(n node) bool) {
 	}
 }
 
-// walkUntilError visits v and all below it, until visit fails.
-func walkUntilError(v any, visit func(n node) error) (err error) {
-	walk(v, func(n node) bool {
-		if err == nil {
-			err = visit(n)
-		}
-		return err == nil
-	})
-	return err
+// objects yields v and all objects below it, in the order of walk.
+func objects(v any) iter.Seq[node] {
+	return func(yield func(node) bool) {
+		more := true
+		walk(v, func(n node) bool {
+			more = more && yield(n)
+			return more
+		})
+	}
 }
 
 // walkHere is walk without subqueries.
@@ -71,13 +72,7 @@ func rewrite(v any, replace func(n node) (node, bool)) any {
 	}
 }
 
-func rewriteNode(n node, replace func(n node) (node, bool)) node {
-	if n == nil {
-		return nil
-	}
-	out, _ := rewrite(n, replace).(node)
-	return out
-}
+func rewriteNode(n node, replace func(n node) (node, bool)) node { return rewrite(n, replace).(node) }
 
 // contains reports whether an object in v satisfies is, outside of subqueries.
 func contains(v any, is func(n node) bool) bool {
@@ -91,12 +86,12 @@ func contains(v any, is func(n node) bool) bool {
 
 // anywhere reports whether an object in v satisfies is, also in subqueries.
 func anywhere(v any, is func(n node) bool) bool {
-	found := false
-	walk(v, func(n node) bool {
-		found = found || is(n)
-		return !found
-	})
-	return found
+	for n := range objects(v) {
+		if is(n) {
+			return true
+		}
+	}
+	return false
 }
 
 func isClass(name string) func(node) bool {
@@ -105,47 +100,44 @@ func isClass(name string) func(node) bool {
 
 func isTable(n node) bool { return kind(n) == "BASE_TABLE" }
 
-func tableName(n node) string { return strings.ToLower(text(n, "table_name")) }
+func tableName(n node) string { return lower(n, "table_name") }
 
-// path is the way from the root to a node: the objects passed, the node last,
-// and for each the key under which its parent holds it (directly or in lists).
-type path struct {
-	nodes []node
-	keys  []string
+// place is an object with its position in a tree.
+type place struct {
+	node   node
+	parent *place // nil for the root
+	key    string // under which the parent holds the object, directly or in a list
 }
 
-// find returns the paths to all objects that satisfy is, in a fixed order.
-func find(root node, is func(n node) bool) []path {
-	var found []path
-	var at path
-	var visit func(v any, key string)
-	visit = func(v any, key string) {
-		switch v := v.(type) {
-		case []any:
-			for _, e := range v {
-				visit(e, key)
+// within reports whether the object or one of its ancestors is of a kind.
+func (p *place) within(of string) bool {
+	return p != nil && (kind(p.node) == of || p.parent.within(of))
+}
+
+// find returns the places of all objects in v that satisfy is, in the order of walk.
+func find(v any, is func(n node) bool) (found []*place) {
+	var visit func(v any, parent *place, key string)
+	visit = func(v any, parent *place, key string) {
+		walk(v, func(n node) bool {
+			at := &place{n, parent, key}
+			if is(n) {
+				found = append(found, at)
 			}
-		case node:
-			at.nodes, at.keys = append(at.nodes, v), append(at.keys, key)
-			if is(v) {
-				found = append(found, path{nodes: slices.Clone(at.nodes), keys: slices.Clone(at.keys)})
+			for _, k := range slices.Sorted(maps.Keys(n)) {
+				visit(n[k], at, k)
 			}
-			for _, k := range slices.Sorted(maps.Keys(v)) {
-				visit(v[k], k)
-			}
-			at.nodes, at.keys = at.nodes[:len(at.nodes)-1], at.keys[:len(at.keys)-1]
-		}
+			return false
+		})
 	}
-	visit(root, "")
+	visit(v, nil, "")
 	return found
 }
 
 // canonical returns a text that is the same for expressions that DuckDB treats as equal. It ignores
 // positions, the outer alias and the case of names.
 func canonical(e node) string {
-	c := copyOf(e)
-	c["alias"] = ""
-	walk(c, func(n node) bool {
+	c := aliased(copyOf(e), "")
+	for n := range objects(c) {
 		delete(n, "query_location")
 		switch class(n) {
 		case "COLUMN_REF":
@@ -153,12 +145,11 @@ func canonical(e node) string {
 				list(n, "column_names")[i] = strings.ToLower(part)
 			}
 		case "FUNCTION":
-			n["function_name"] = strings.ToLower(text(n, "function_name"))
+			n["function_name"] = functionName(n)
 			if text(n, "schema") == "main" {
 				n["schema"] = ""
 			}
 		}
-		return true
-	})
+	}
 	return encode(c)
 }

@@ -5,8 +5,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // Groups describes a query that has one row for each group, computed from that group's records
@@ -30,8 +28,8 @@ type Window struct {
 }
 
 // groups returns the groups of a query over input; nil if a row may depend on several groups.
-func (d *deriver) groups(ctx context.Context, t *tree) (*Groups, error) {
-	s, err := d.findSpot(t)
+func (d *deriver) groups(ctx context.Context, root node) (*Groups, error) {
+	s, err := d.findSpot(root)
 	if err != nil || !s.root || !d.grouped(s.target) {
 		return nil, ctx.Err()
 	}
@@ -41,12 +39,11 @@ func (d *deriver) groups(ctx context.Context, t *tree) (*Groups, error) {
 		n["sample"] != nil || n["qualify"] != nil || contains(n, isClass("WINDOW")) || len(list(n, "group_sets")) > 1 {
 		return nil, ctx.Err()
 	}
-	base, err := d.fromColumns(ctx, s)
+	g, err := d.newGrouping(ctx, s)
 	if err != nil {
 		return nil, ctx.Err()
 	}
-	g := &grouping{deriver: d, scope: newScope(n, base), spot: s, keyed: map[string]int{}}
-	if err := g.findKeys(); err != nil {
+	if g.findKeys(); g.failed != nil {
 		return nil, ctx.Err()
 	}
 	groups := &Groups{Keys: len(g.keys)}
@@ -73,26 +70,25 @@ var instants = map[string]instant{
 // window describes a key that is the start of a time window; nil for other keys. Name is the key's
 // column in a partial.
 func (g *grouping) window(ctx context.Context, key node, name string) (*Window, error) {
-	at := timeOf(key)
-	if at < 0 {
+	if !isBucket(key) {
 		return nil, nil
 	}
-	kinds, err := g.typesOf(ctx, []any{nodes(key, "children")[at], key})
+	types, err := g.typesOf(ctx, []node{nodes(key, "children")[timeArgument], key})
 	if err != nil {
 		return nil, ctx.Err()
 	}
 	if key = g.ofInput(key); key == nil {
 		return nil, nil
 	}
-	time := nodes(key, "children")[at]
+	time := nodes(key, "children")[timeArgument]
 	over := copyOf(key)
-	list(over, "children")[at] = column("at")
+	list(over, "children")[timeArgument] = column("at")
 	texts, err := printExpressions(ctx, g.q, []node{time, over, key})
 	if err != nil {
 		return nil, err
 	}
-	from, known := instants[kinds[0]]
-	to, also := instants[kinds[1]]
+	from, known := instants[types[0].GetType()]
+	to, also := instants[types[1].GetType()]
 	if !known || !also {
 		return nil, nil
 	}
@@ -106,15 +102,17 @@ func (g *grouping) window(ctx context.Context, key node, name string) (*Window, 
 // ofInput rewrites an expression over the FROM as one over the input; nil if a name may mean something
 // else there.
 func (g *grouping) ofInput(e node) node {
-	from := []any{g.spot.target["from_table"], g.spot.target["cte_map"], g.spot.outside}
+	from := []any{g.spot.target["from_table"], g.spot.target["cte_map"], listOf(g.spot.outside)}
 	input, same := "", true
-	walk(from, func(n node) bool {
+	var aliases []string // as in SELECT ts + INTERVAL '1 hour' AS ts
+	for n := range objects(from) {
 		if isData(n) {
 			input = strings.ToLower(alias(n))
+		} else if !isTable(n) {
+			aliases = append(aliases, text(n, "alias"))
 		}
 		same = same && len(list(n, "column_name_alias")) == 0
-		return true
-	})
+	}
 	e = rewriteNode(copyOf(e), func(n node) (node, bool) {
 		if class(n) != "COLUMN_REF" {
 			return n, false
@@ -123,11 +121,7 @@ func (g *grouping) ofInput(e node) node {
 		if len(parts) > 1 && strings.ToLower(parts[0]) == input {
 			parts = parts[1:]
 		}
-		same = same && slices.ContainsFunc(g.columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), parts[0]) })
-		walk(from, func(n node) bool { // as in SELECT ts + INTERVAL '1 hour' AS ts
-			same = same && (!strings.EqualFold(text(n, "alias"), parts[0]) || isTable(n))
-			return true
-		})
+		same = same && hasColumn(g.columns, parts[0]) && !hasName(aliases, parts[0])
 		return column(parts...), true
 	})
 	if !same {
@@ -136,17 +130,15 @@ func (g *grouping) ofInput(e node) node {
 	return e
 }
 
-// timeOf returns the index of the time among the arguments of time_bucket or date_trunc; -1 for other
-// expressions.
-func timeOf(n node) int {
-	if class(n) != "FUNCTION" {
-		return -1
-	}
-	at := map[string]int{"time_bucket": 1, "date_trunc": 1, "datetrunc": 1}[strings.ToLower(text(n, "function_name"))]
+// timeArgument is the index of the time among the arguments of time_bucket and date_trunc.
+const timeArgument = 1
+
+// isBucket reports whether n calls time_bucket or date_trunc, and only its time reads a column.
+func isBucket(n node) bool {
 	for i, argument := range nodes(n, "children") {
-		if at == 0 || contains(argument, isClass("COLUMN_REF")) != (i == at) {
-			return -1
+		if contains(argument, isClass("COLUMN_REF")) != (i == timeArgument) {
+			return false
 		}
 	}
-	return at
+	return class(n) == "FUNCTION" && slices.Contains([]string{"time_bucket", "date_trunc", "datetrunc"}, functionName(n))
 }

@@ -18,27 +18,26 @@ import (
 	"github.com/millrace/millrace/store/remote"
 )
 
-// access is the worker's way to the coordinator's store: by itself, where it sees the
-// same one, and else through the coordinator. It is a store.Store.
+// access is the worker's store.Store. It uses the coordinator's store directly if the worker can
+// open it, and otherwise goes through the coordinator.
 type access struct {
-	direct atomic.Pointer[store.Store] // nil while it goes through the coordinator
+	direct atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote *remote.Client
 
-	// The agent's goroutine alone uses these.
-	conn   Conn                   // of remote, apart from the session's, so that renewals never wait
-	opened map[string]store.Store // by address
-	probe  string                 // what was looked for last
-	again  *time.Timer            // until it is looked for again
+	// Only the agent's goroutine uses these.
+	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
+	opened     map[string]store.Store // by address
+	probe      string                 // the current coordinator's probe
+	stopSearch context.CancelFunc     // ends the retries of findStore
 }
 
 func newAccess(temp string) *access {
-	return &access{remote: remote.New(temp), opened: map[string]store.Store{}}
+	return &access{remote: remote.New(temp), opened: map[string]store.Store{}, stopSearch: func() {}}
 }
 
-// reach finds the way to the store of the coordinator that has taken the worker. Until its
-// probe is found here, which is no proof for another coordinator's, everything goes through
-// the coordinator.
-func (a *Agent) reach(coordinator string, r *pb.Attached) {
+// connectStore connects to the store of a coordinator that has accepted the worker. All calls go through the
+// coordinator until findStore has found that coordinator's probe.
+func (a *Agent) connectStore(coordinator string, r *pb.Attached) {
 	if a.access == nil {
 		return
 	}
@@ -50,7 +49,7 @@ func (a *Agent) reach(coordinator string, r *pb.Attached) {
 	s := a.access
 	s.remote.Use(conn)
 	if s.conn != nil {
-		s.conn.Close() // what it says of calls that end they say themselves, and are made again
+		s.conn.Close() // calls in progress fail and are retried
 	}
 	s.conn = conn
 	if s.probe == r.GetStoreProbe() && s.direct.Load() != nil {
@@ -58,45 +57,52 @@ func (a *Agent) reach(coordinator string, r *pb.Attached) {
 	}
 	s.probe = r.GetStoreProbe()
 	s.direct.Store(nil)
+	s.stopSearch()
 	if a.config.OpenStore != nil && r.GetStore() != "" && !r.GetStorePrivate() {
-		go a.look(r.GetStore(), s.probe, s.opened[r.GetStore()], slog.LevelInfo)
+		var search context.Context
+		search, s.stopSearch = context.WithCancel(a.ctx)
+		go a.findStore(search, r.GetStore(), s.probe, s.opened[r.GetStore()])
 	}
 }
 
-// look looks for the coordinator's store here. Nobody waits for it at the end: on a file
-// system that hangs it never does.
-func (a *Agent) look(address, probe string, opened store.Store, tells slog.Level) {
-	err := visible(address, probe)
-	if err == nil && tells == slog.LevelInfo && a.serves(address) {
-		a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
-	}
-	if err == nil && opened == nil {
-		opened, err = a.config.OpenStore(a.ctx, address)
-	}
-	if err == nil {
-		err = find(a.ctx, opened, probe)
-	}
-	if err == nil {
-		err = try(a.ctx, opened, probe+"-"+a.config.Name)
-	}
-	a.knock(func() {
-		if opened != nil {
-			a.access.opened[address] = opened
+// findStore tries once a minute to use the coordinator's store directly, until search ends. The
+// agent doesn't wait for it at exit, because a file system may hang.
+func (a *Agent) findStore(search context.Context, address, probe string, opened store.Store) {
+	for level := slog.LevelInfo; ; level = slog.LevelDebug {
+		err := checkFolder(address, probe)
+		if err == nil && level == slog.LevelInfo && a.inDataRoot(address) {
+			a.log.Warn("the coordinator's store is in a data folder, where every job can read the results of other jobs: move it", "store", address)
 		}
-		if err != nil {
-			a.log.Log(a.ctx, tells, "outputs go through the coordinator", "store", address, "reason", err)
-			if a.access.again != nil {
-				a.access.again.Stop()
+		if err == nil && opened == nil {
+			if opened, err = a.config.OpenStore(a.ctx, address); opened != nil {
+				a.post(func() { a.access.opened[address] = opened })
 			}
-			a.access.again = time.AfterFunc(lookAgain, func() { a.lookAgain(address, probe) })
-		} else if a.access.probe == probe {
+		}
+		if err == nil {
+			err = checkProbe(a.ctx, opened, probe)
+		}
+		if err == nil {
+			err = checkWritable(a.ctx, opened, probe+"-"+a.config.Name)
+		}
+		if err == nil {
+			break
+		}
+		a.log.Log(a.ctx, level, "outputs go through the coordinator", "store", address, "reason", err)
+		select {
+		case <-time.After(time.Minute):
+		case <-search.Done():
+			return
+		}
+	}
+	a.post(func() {
+		if a.access.probe == probe {
 			a.access.direct.Store(&opened)
 		}
 	})
 }
 
-// serves says whether jobs can read a store as files.
-func (a *Agent) serves(address string) bool {
+// inDataRoot reports whether jobs can read a store as files.
+func (a *Agent) inDataRoot(address string) bool {
 	if a.config.Roots == nil || strings.Contains(address, "://") {
 		return false
 	}
@@ -104,32 +110,16 @@ func (a *Agent) serves(address string) bool {
 	return err == nil
 }
 
-// lookAgain is after how long a store is looked for again.
-const lookAgain = time.Minute
-
-// lookAgain looks for a store that was not to be used, if it still is the coordinator's.
-func (a *Agent) lookAgain(address, probe string) {
-	if a.ctx.Err() != nil {
-		return
-	}
-	a.knock(func() {
-		if s := a.access; s.probe == probe && s.direct.Load() == nil {
-			go a.look(address, probe, s.opened[address], slog.LevelDebug)
-		}
-	})
-}
-
-// try says whether one may write to a store: many may only read.
-func try(ctx context.Context, in store.Store, name string) error {
+// checkWritable creates and deletes an object. Many workers may only read the store.
+func checkWritable(ctx context.Context, in store.Store, name string) error {
 	if err := in.Create(ctx, name, strings.NewReader(name)); err != nil && !errors.Is(err, store.ErrExists) {
 		return err
 	}
 	return in.Delete(ctx, name)
 }
 
-// visible refuses a folder that is not here, or is another one: to open a store there
-// would write into it.
-func visible(address, probe string) error {
+// checkFolder refuses a store folder that lacks the probe, because opening it would write into it.
+func checkFolder(address, probe string) error {
 	switch {
 	case strings.Contains(address, "://"):
 		return nil
@@ -140,11 +130,11 @@ func visible(address, probe string) error {
 	return err
 }
 
-// maxProbe is how long a probe may be, in bytes.
+// maxProbe limits the size of a probe, in bytes.
 const maxProbe = 1 << 10
 
-// find says whether a store has a probe: an object whose content is its name.
-func find(ctx context.Context, in store.Store, probe string) error {
+// checkProbe checks that a store has a probe: an object whose content is its name.
+func checkProbe(ctx context.Context, in store.Store, probe string) error {
 	object, err := in.Read(ctx, probe, 0, maxProbe)
 	if err != nil {
 		return err
@@ -157,16 +147,16 @@ func find(ctx context.Context, in store.Store, probe string) error {
 	return err
 }
 
-func (s *access) now() store.Store {
+func (s *access) current() store.Store {
 	if direct := s.direct.Load(); direct != nil {
 		return *direct
 	}
 	return s.remote
 }
 
-// Path is where an object lies as a file; empty where the store is no folder that is seen.
+// Path returns an object's file; empty unless the store is a local folder.
 func (s *access) Path(name string) string {
-	if folder, ok := s.now().(*store.Folder); ok {
+	if folder, ok := s.current().(*store.Folder); ok {
 		return folder.Path(name)
 	}
 	return ""
@@ -174,23 +164,23 @@ func (s *access) Path(name string) string {
 
 // Create makes an object.
 func (s *access) Create(ctx context.Context, name string, content io.Reader) error {
-	return s.now().Create(ctx, name, content)
+	return s.current().Create(ctx, name, content)
 }
 
 // Read returns a part of an object.
 func (s *access) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
-	return s.now().Read(ctx, name, offset, length)
+	return s.current().Read(ctx, name, offset, length)
 }
 
-// List returns objects, where the store is seen.
+// List lists objects. It needs direct access.
 func (s *access) List(ctx context.Context, prefix, after string) iter.Seq2[store.Object, error] {
-	return s.now().List(ctx, prefix, after)
+	return s.current().List(ctx, prefix, after)
 }
 
 // Delete removes an object.
-func (s *access) Delete(ctx context.Context, name string) error { return s.now().Delete(ctx, name) }
+func (s *access) Delete(ctx context.Context, name string) error { return s.current().Delete(ctx, name) }
 
-// Close lets go of every way; nil has none.
+// Close closes all stores and the connection. The receiver may be nil.
 func (s *access) Close() error {
 	if s == nil {
 		return nil

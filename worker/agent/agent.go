@@ -26,8 +26,7 @@ import (
 // inboxSize limits the work that waits for the agent's goroutine. Senders block when it is full.
 const inboxSize = 4096
 
-// Agent is a worker. Everything but the channels and the configuration belongs to the
-// goroutine of Run.
+// Agent is a worker. The goroutine of Run owns all fields except the channels and the configuration.
 type Agent struct {
 	config  Config
 	log     *slog.Logger
@@ -35,44 +34,43 @@ type Agent struct {
 	started time.Time // the machine's time counts from here
 
 	inbox   chan func()     // work for the agent's goroutine
-	over    chan struct{}   // closed when the inbox is no longer read
+	closing chan struct{}   // closed when the inbox is no longer read
 	ctx     context.Context // ends with Run
 	wake    *time.Timer
-	workers sync.WaitGroup // all that is waited for at the end
+	workers sync.WaitGroup // the goroutines that close waits for
 	leave   bool
-	fault   error // why the worker gave up; nil when it just left
+	fault   error // why the worker gave up; nil after a drain
 
-	temp   *temp.Folder
-	access *access // nil if the configuration has the store
-	store  store.Store
-	runner *attempt.Runner
-	engine *sql.Engine
-	// derived are queries that were planned lately.
-	derived derive.Memo
-	box     *box.Box // the sandbox for programs; nil if they run as the worker's user
+	temp    *temp.Folder
+	access  *access // nil if the configuration has the store
+	store   store.Store
+	runner  *attempt.Runner
+	engine  *sql.Engine
+	derived derive.Memo // recently planned queries
+	box     *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
-	link     *link                     // nil before the first
-	lost     lost                      // the session before
+	link     *link                     // nil before the first connection
+	lost     lost                      // why the last session ended
 	contexts map[string]*pb.JobContext // by digest
 	running  map[session.Fence]*running
 	slots    chan *running // to the goroutines that run attempts
-	ending   []*ended      // jobs that are over
+	ending   []*ended      // ended jobs that are not cleaned up yet
 
 	totals   totals
 	busy     atomic.Int64 // slots that run an attempt
-	trouble  trouble
+	failures failureLog
 	private  privateStore
 	verified sync.Map // the *source.Scope of each verified context, by digest
 }
 
-// running is an attempt under way.
+// running is an attempt in progress.
 type running struct {
 	lease  *pb.Lease
 	job    *pb.JobContext
 	live   attempt.Live
 	ctx    context.Context
 	cancel context.CancelCauseFunc
-	after  []*ended // that it waits for
+	after  []*ended // cleanups that the attempt waits for
 }
 
 // New makes a worker and its temporary folder, and removes the folders of crashed workers. Nothing
@@ -95,7 +93,7 @@ func New(config Config) (*Agent, error) {
 		machine: session.New(session.Config{
 			Slots: config.Slots, Session: session.Number(config.Incarnation), Drain: config.DrainWithin,
 		}),
-		started: time.Now(), inbox: make(chan func(), inboxSize), over: make(chan struct{}),
+		started: time.Now(), inbox: make(chan func(), inboxSize), closing: make(chan struct{}),
 		temp: folder, store: config.Store, contexts: map[string]*pb.JobContext{},
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
 		totals: newTotals(),
@@ -104,24 +102,24 @@ func New(config Config) (*Agent, error) {
 		a.access = newAccess(folder.Path())
 		a.store = a.access
 	}
-	if err := a.confine(); err != nil {
+	if err := a.openSandbox(); err != nil {
 		return nil, errors.Join(err, folder.Close())
 	}
-	a.equip()
+	a.makeRunner()
 	return a, nil
 }
 
-// Drain asks the worker to leave: running batches may finish within the time given (the
-// default when 0), waiting ones go back.
+// Drain asks the worker to leave. Running batches get the grace period within (0 means the default), and
+// waiting ones go back to the coordinator.
 func (a *Agent) Drain(within time.Duration) {
 	a.log.Info("worker drains")
-	a.knock(func() { a.step(session.DrainAsked{Within: within}) })
+	a.post(func() { a.step(session.DrainAsked{Within: within}) })
 }
 
 // Follow announces the leader of a term. The worker leaves an earlier leader, which may not know that
 // it was deposed.
 func (a *Agent) Follow(term uint64) {
-	a.knock(func() { a.step(session.Led{Term: term}) })
+	a.post(func() { a.step(session.Led{Term: term}) })
 }
 
 // Run works until the worker has drained, the coordinator has refused it for good, or ctx ends. It
@@ -129,9 +127,8 @@ func (a *Agent) Follow(term uint64) {
 func (a *Agent) Run(parent context.Context) error {
 	ctx, cancel := context.WithCancel(parent)
 	a.ctx = ctx
-	defer close(a.over)
-	defer context.AfterFunc(ctx, func() { a.knock(func() { a.leave = true }) })()
-	a.wake = time.AfterFunc(0, func() { a.knock(func() { a.step(session.Ticked{}) }) })
+	defer context.AfterFunc(ctx, func() { a.post(func() { a.leave = true }) })()
+	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
 	defer a.wake.Stop()
 	for range a.config.Slots {
 		go a.runSlot()
@@ -149,32 +146,23 @@ func (a *Agent) Run(parent context.Context) error {
 
 // close stops the running attempts, and waits for them.
 func (a *Agent) close() error {
+	close(a.closing)
 	for _, r := range a.running {
 		r.cancel(attempt.ErrDrained)
 	}
-	a.runner.Logs.Close() // as long as there is a way to the store
+	a.runner.Logs.Close() // while the store is still connected
 	a.disconnect()
 	close(a.slots)
-	done := make(chan struct{})
-	go func() { a.workers.Wait(); close(done) }()
-	for {
-		select {
-		case <-a.inbox: // attempts still report their outcomes
-		case <-done:
-			a.endRest()
-			return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
-		}
-	}
+	a.workers.Wait()
+	a.endRest()
+	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 
-// post sends work to the agent's goroutine. Only goroutines that close waits for may call it.
-func (a *Agent) post(do func()) { a.inbox <- do }
-
-// knock is post for other goroutines.
-func (a *Agent) knock(do func()) {
+// post sends work to the agent's goroutine. The work is dropped if the agent is closing.
+func (a *Agent) post(do func()) {
 	select {
 	case a.inbox <- do:
-	case <-a.over:
+	case <-a.closing:
 	}
 }
 
@@ -203,7 +191,7 @@ func (a *Agent) do(effect session.Effect) {
 	case session.Leave:
 		a.leave = true
 	case session.GiveUp:
-		a.leave, a.fault = true, a.lost.why
+		a.leave, a.fault = true, a.lost.err
 	case session.WakeAt:
 		a.wake.Reset(max(0, e.At.Sub(session.Time(time.Since(a.started)))))
 	default:

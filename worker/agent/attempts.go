@@ -32,7 +32,7 @@ func (a *Agent) kill(e session.Kill) {
 	}
 }
 
-// runSlot runs attempts, one after the other.
+// runSlot runs attempts, one at a time. Reusing the goroutine keeps its grown stack.
 func (a *Agent) runSlot() {
 	for r := range a.slots {
 		a.attempt(r)
@@ -43,7 +43,7 @@ func (a *Agent) runSlot() {
 func (a *Agent) attempt(r *running) {
 	defer r.cancel(nil)
 	r.awaitEnds(r.ctx)
-	ctx, stop := timed(r.ctx, r.lease)
+	ctx, stop := withTimeout(r.ctx, r.lease)
 	defer stop()
 	ctx, traced := a.trace(ctx, r)
 	a.busy.Add(1)
@@ -60,33 +60,30 @@ func (a *Agent) attempt(r *running) {
 	})
 }
 
-// timed applies a lease's timeout to a context.
-func timed(ctx context.Context, lease *pb.Lease) (context.Context, context.CancelFunc) {
+// withTimeout applies a lease's timeout to a context.
+func withTimeout(ctx context.Context, lease *pb.Lease) (context.Context, context.CancelFunc) {
 	if limit := lease.GetTimeout().AsDuration(); limit > 0 {
 		return context.WithTimeoutCause(ctx, limit, attempt.ErrTimeout)
 	}
 	return ctx, func() {}
 }
 
-// discardWithin is how long it may take to delete an output.
+// discardWithin is the timeout for deleting an output.
 const discardWithin = time.Minute
 
 // discard deletes the outputs of a refused outcome. If that fails, they are deleted with their job.
 func (a *Agent) discard(o session.Outcome) {
-	result, _ := o.Result.(*pb.Outcome) // there is none for a lease that was given back
-	for _, left := range []*pb.Output{result.GetOutput(), result.GetLetters()} {
-		if left.GetObject() != "" {
-			a.remove(o.Lease.Work.(*running).lease, left.GetObject())
+	result, _ := o.Result.(*pb.Outcome) // nil for a returned lease
+	for _, object := range []string{result.GetOutput().GetObject(), result.GetLetters().GetObject()} {
+		if object == "" {
+			continue
 		}
+		a.workers.Go(func() {
+			ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.Proof(o.Lease.Work.(*running).lease)), discardWithin)
+			defer cancel()
+			if err := a.store.Delete(ctx, object); err != nil {
+				a.log.Debug("an unused output could not be deleted", "object", object, "error", err)
+			}
+		})
 	}
-}
-
-func (a *Agent) remove(lease *pb.Lease, object string) {
-	a.workers.Go(func() {
-		ctx, cancel := context.WithTimeout(remote.WithLease(a.ctx, a.runner.Proof(lease)), discardWithin)
-		defer cancel()
-		if err := a.store.Delete(ctx, object); err != nil {
-			a.log.Debug("an output that nobody needs could not be removed", "object", object, "error", err)
-		}
-	})
 }

@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/worker/stream/network"
 )
 
-// DefaultTempBytes bounds temporary files when Config says nothing.
+// DefaultTempBytes is the default of Config.TempBytes.
 const DefaultTempBytes = 64 << 30
 
 // Conn is a connection to a coordinator.
@@ -27,66 +27,57 @@ type Conn interface {
 	Close() error
 }
 
-// Config is what a worker is made with.
+// Config configures a worker.
 type Config struct {
 	// Name is the worker's name, unique in the fleet.
 	Name string
 	// Slots is how many batches run at once, 1 to session.MaxSlots.
 	Slots int
-	// MemoryBytes is what all slots together may use for batches.
+	// MemoryBytes limits the memory of all running batches together.
 	MemoryBytes int64
-	// TempDir is where the worker makes its folder for temporary files.
+	// TempDir is the parent of the worker's temporary folder.
 	TempDir string
-	// TempBytes is how much queries may write there that don't fit in memory;
-	// DefaultTempBytes when 0.
+	// TempBytes limits the temporary files of queries. Default: DefaultTempBytes.
 	TempBytes int64
-	// Labels say which jobs it may run.
+	// Labels are matched against the labels that jobs require.
 	Labels map[string]string
-	// Zone says where it is, for people.
+	// Zone is the worker's location, for display.
 	Zone string
-	// Version is its program's.
+	// Version is the version of the binary.
 	Version string
-	// Incarnation is the number of its process, which is higher at every start; the
-	// time of New when 0.
+	// Incarnation numbers the process, and is higher at every start. Default: the time of New.
 	Incarnation uint64
-	// Console is where jobs that never end read their standard input and write results
-	// that have no other place; nil where there is none.
+	// Console is the standard input and output for streams; may be nil.
 	Console *Console
-	// Roots are the folders whose files it serves. When nil it works for its own user,
-	// who may read everything, by relative paths too.
+	// Roots are the folders that jobs may use. Nil allows all paths, for the user's own jobs.
 	Roots *roots.Roots
 	// Network holds the addresses that streams may connect to; nil allows all.
 	Network *network.Rules
 	// AllowCommands are the programs that jobs may run.
 	AllowCommands command.Allowed
-	// Programs says what those may see and use, but for data roots and temporary files;
-	// as much as the worker's user when nil.
+	// Programs configures their sandbox. If it is nil, they run with all rights of the worker's user.
 	Programs *box.Config
-	// DrainWithin is how long a drain that names no time waits for running batches;
-	// session.DefaultDrain when 0.
+	// DrainWithin is the default grace period of a drain; 0 means session.DefaultDrain.
 	DrainWithin time.Duration
-	// Functions are the binary's own; none when nil.
+	// Functions are the Go functions in the binary; may be nil.
 	Functions *function.Registry
-	// WarmSQL says that a query is expected: its engine starts at once.
+	// WarmSQL starts the SQL engine at once, because a query is expected.
 	WarmSQL bool
-	// Alone says that there is no other worker and that the coordinator ends with this
-	// one, so that all jobs do: what they left aside in their sinks is removed at the
-	// end.
+	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
+	// then removes uncommitted output files when it exits.
 	Alone bool
-	// Dial makes a new connection to the coordinator at an address, or to the one that
-	// leads as far as is known where that is empty. It does not wait for an answer.
+	// Dial connects to the coordinator at an address, or to the last known leader if the address is empty. It
+	// doesn't wait for an answer.
 	Dial func(address string) (Conn, error)
-	// Store is the coordinator's store, where the coordinator is in this process.
-	// Otherwise it is looked for when one is attached to.
+	// Store is the store of a coordinator in this process. If it is nil, each attach finds the store.
 	Store store.Store
-	// OpenStore opens a store by the address that the coordinator has for it; the
-	// coordinator passes everything on when nil.
+	// OpenStore opens a store by its address. If it is nil, store access goes through the coordinator.
 	OpenStore func(ctx context.Context, address string) (store.Store, error)
-	// Logger takes a line for each transition; slog's default when nil.
+	// Logger gets a line for each state change. Default: slog.Default.
 	Logger *slog.Logger
 }
 
-// Check returns all that is wrong with the worker's name and its limits.
+// Check returns all errors in the worker's name and limits.
 func (c Config) Check() error {
 	var faults []error
 	if c.Name == "" || len(c.Name) > 63 {

@@ -41,9 +41,9 @@ func fence(f *pb.Fence) session.Fence {
 	return session.Fence{Log: f.GetLog(), Term: f.GetTerm(), Lease: f.GetLease()}
 }
 
-// send adds a message of the machine's to what goes out.
+// send queues a message of the machine.
 func (a *Agent) send(m session.Message) {
-	a.link.say(func(request *pb.SessionRequest) {
+	a.link.queue(func(request *pb.SessionRequest) {
 		if m.Attach != nil {
 			request.Attach = a.encodeAttach(m.Attach)
 		}
@@ -66,9 +66,9 @@ func (a *Agent) heartbeat(e session.SendHeartbeat) {
 			beat.Progress = append(beat.Progress, r.live.Progress(r.lease.GetFence()))
 		}
 	}
-	a.link.say(func(request *pb.SessionRequest) {
+	a.link.queue(func(request *pb.SessionRequest) {
 		if !e.Progress {
-			beat.Progress = request.GetHeartbeat().GetProgress() // of one that was not written yet
+			beat.Progress = request.GetHeartbeat().GetProgress() // keep the progress of an unsent heartbeat
 		}
 		request.Heartbeat = beat
 	})
@@ -91,11 +91,11 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 	}
 }
 
-// encodeOutcome is an outcome as it is reported, with what its lease was about, since it
-// may reach a coordinator that did not grant it.
+// encodeOutcome returns an outcome's report. The report describes the lease, because it may reach a
+// coordinator that did not grant it.
 func encodeOutcome(o session.Outcome) *pb.Outcome {
-	if told, ok := o.Result.(*pb.Outcome); ok {
-		return told
+	if result, ok := o.Result.(*pb.Outcome); ok {
+		return result
 	}
 	lease := o.Lease.Work.(*running).lease
 	return &pb.Outcome{
@@ -103,7 +103,7 @@ func encodeOutcome(o session.Outcome) *pb.Outcome {
 	}
 }
 
-// mapped converts every item of a list; nothing gives nil.
+// mapped converts every item of a list. An empty list gives nil.
 func mapped[From, To any](list []From, convert func(From) To) []To {
 	if len(list) == 0 {
 		return nil

@@ -17,21 +17,21 @@ import (
 	"github.com/millrace/millrace/worker/stream/sources"
 )
 
-// Console is the standard input and output of the process that a job is run in.
+// Console is the standard input and output of the process that runs a job.
 type Console struct {
 	Input   *sources.Pipe
 	Results *sinks.Writer
-	// Stop is closed when a job that never ends is to end where it is; nil for never.
+	// Stop is closed to end a stream at its current position; may be nil.
 	Stop <-chan struct{}
-	// Resumable says that a later run continues where this one ends.
+	// Resumable means that a later run continues where this one ends.
 	Resumable bool
 }
 
-// follow makes the step that follows the input of a job.
+// follow makes the step that runs a stream.
 func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 	options := a.sqlOptions()
 	options.Idle = stream.Instances
-	engine := sql.NewEngine(options) // which has nothing to close once its steps are
+	engine := sql.NewEngine(options) // closing its steps frees everything
 	console := cmp.Or(a.config.Console, &Console{})
 	return stream.New(step, job, stream.Deps{
 		Stop: console.Stop, Resumable: console.Resumable,
@@ -40,14 +40,14 @@ func (a *Agent) follow(job *pb.JobContext, step *pb.StreamStep) processor.Step {
 			if step.GetSql() != nil {
 				return a.query(engine, job, step.GetSql())
 			}
-			return a.make(job, step)
+			return a.makeStep(job, step)
 		},
 		Source: func() (sources.Source, error) { return a.input(job.GetSpec()) },
 		Sink:   func() (sinks.Sink, error) { return a.results(job) },
 	})
 }
 
-// input is the input of a job that never ends.
+// input returns a stream's source.
 func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 	s, ends := of.GetSource(), of.GetFollow().GetUntil() != ""
 	switch {
@@ -74,7 +74,7 @@ func (a *Agent) input(of *pb.JobSpec) (sources.Source, error) {
 	return nil, processor.Fatal("records and ranges can't be followed: remove `follow`")
 }
 
-// results is where they go.
+// results returns a stream's sink.
 func (a *Agent) results(job *pb.JobContext) (sinks.Sink, error) {
 	c, writer := a.config.Console, cmp.Or(job.GetWriter(), job.GetJobId())
 	switch to := job.GetSpec().GetSink(); {
@@ -97,10 +97,10 @@ func (a *Agent) results(job *pb.JobContext) (sinks.Sink, error) {
 	return c.Results, nil
 }
 
-// silentFor is how long an input may have no record until somebody is told.
+// silentFor is how long the worker waits for a stream's first record before it warns.
 const silentFor = 2 * time.Second
 
-// beginning finds how an endless input begins, and puts its first records into a file.
+// beginning finds a stream's start positions, and writes a sample of its first records to a file.
 func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginning, error) {
 	b := &planner.Beginning{}
 	input, err := a.input(of)
@@ -111,7 +111,7 @@ func (a *Agent) beginning(ctx context.Context, of *pb.JobSpec) (*planner.Beginni
 		if b.Since, err = api.ParseSince(since, time.Now()); err == nil {
 			b.Positions, err = input.Since(ctx, b.Since)
 		}
-		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // it says where the topics begin
+		if len(of.GetSource().GetFiles()) > 0 && of.GetSource().GetKafka() != nil { // in a backfill, since applies only to the topics
 			b.Since = time.Time{}
 		}
 	}

@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"io"
@@ -17,33 +18,32 @@ import (
 	"github.com/millrace/millrace/worker/session"
 )
 
-// link is one session's stream, over a connection of its own. What gathers while a message
-// is being written goes out in the next one; a heartbeat waits for no more than that.
+// link is one session's stream, over its own connection. Messages that queue up during a write are
+// merged and sent together, so a heartbeat waits for one write at most.
 type link struct {
 	number session.Number
 	cancel context.CancelFunc
 	wake   chan struct{}
-	fresh  bool // something was said since the last flush; the agent's goroutine's
+	dirty  bool // queue was called since the last flush; owned by the agent's goroutine
 
-	mu   sync.Mutex
-	said *pb.SessionRequest // and not written yet
+	mu     sync.Mutex
+	unsent *pb.SessionRequest
 }
 
-// maxResponse bounds a message of the coordinator's, in bytes. It is not 4 MiB, gRPC's own,
-// since a lease may name all files of a source.
+// maxResponse limits a message from the coordinator, in bytes. A lease may list all files of a source.
 const maxResponse = 1 << 30
 
-// connect opens a stream for a session, in place of the one before.
+// connect opens a stream for a session, and closes the previous one.
 func (a *Agent) connect(number session.Number) {
 	a.disconnect()
 	ctx, cancel := context.WithCancel(a.ctx)
-	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), said: &pb.SessionRequest{}}
+	l := &link{number: number, cancel: cancel, wake: make(chan struct{}, 1), unsent: &pb.SessionRequest{}}
 	a.link = l
-	leader := a.lost.leader()
+	leader := cmp.Or(a.lost.err, &api.Error{}).Leader
 	a.workers.Go(func() {
 		err := a.serve(ctx, l, leader)
 		cancel()
-		a.post(func() { a.broke(l, err) })
+		a.post(func() { a.broken(l, err) })
 	})
 }
 
@@ -73,28 +73,26 @@ func (a *Agent) serve(ctx context.Context, l *link, leader string) error {
 			err = a.checkPrivate(ctx, response.GetAttached())
 		}
 		if err == nil {
-			a.post(func() { a.heard(l, stream, response) })
+			a.post(func() { a.received(l, stream, response) })
 		}
 	}
 	l.cancel()
 	wrote := <-written
 	if errors.Is(err, io.EOF) {
-		err = wrote // whose own error says only that the stream has ended
+		err = wrote // EOF only means that the stream has ended
 	}
 	return err
 }
 
-type messages = grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
-
-// write sends what gathers, until the link ends.
-func (l *link) write(ctx context.Context, to messages) error {
+// write sends the queued messages until the link ends.
+func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) error {
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-l.wake:
 		}
-		runtime.Gosched() // others may be about to add to it: what is sent is on its way at once
+		runtime.Gosched() // let other goroutines add to the message first
 		for next := l.take(); next != nil; next = l.take() {
 			if err := to.Send(next); err != nil {
 				l.cancel()
@@ -104,49 +102,49 @@ func (l *link) write(ctx context.Context, to messages) error {
 	}
 }
 
-// pieceBytes is about how long a message gets that has several outcomes: heartbeats wait
-// for one, and the coordinator's limit is api.MaxMessageBytes.
+// pieceBytes is the approximate size limit for the outcomes in one message. It bounds the delay of a
+// heartbeat, and is well below api.MaxMessageBytes.
 const pieceBytes = 1 << 20
 
-// take takes the next message, nil when there is nothing to say.
+// take removes and returns the next message; nil if nothing is queued.
 func (l *link) take() *pb.SessionRequest {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	said := l.said
-	if said.Attach == nil && said.Credit == nil && said.Heartbeat == nil && !said.Drain && len(said.Outcomes) == 0 {
+	next := l.unsent
+	if next.Attach == nil && next.Credit == nil && next.Heartbeat == nil && !next.Drain && len(next.Outcomes) == 0 {
 		return nil
 	}
-	l.said = &pb.SessionRequest{}
+	l.unsent = &pb.SessionRequest{}
 	n, bytes := 0, 0
-	for ; n < len(said.Outcomes) && bytes < pieceBytes; n++ {
-		bytes += proto.Size(said.Outcomes[n])
+	for ; n < len(next.Outcomes) && bytes < pieceBytes; n++ {
+		bytes += proto.Size(next.Outcomes[n])
 	}
-	said.Outcomes, l.said.Outcomes = said.Outcomes[:n], said.Outcomes[n:]
-	return said
+	next.Outcomes, l.unsent.Outcomes = next.Outcomes[:n], next.Outcomes[n:]
+	return next
 }
 
-// say adds to what goes out, with the next flush.
-func (l *link) say(add func(*pb.SessionRequest)) {
+// queue adds to the message that the next flush sends.
+func (l *link) queue(add func(*pb.SessionRequest)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	add(l.said)
-	l.fresh = true
+	add(l.unsent)
+	l.dirty = true
 }
 
-// flush has what gathered written.
+// flush wakes the writer if something was queued.
 func (l *link) flush() {
-	if l == nil || !l.fresh {
+	if l == nil || !l.dirty {
 		return
 	}
-	l.fresh = false
+	l.dirty = false
 	select {
 	case l.wake <- struct{}{}:
 	default:
 	}
 }
 
-// heard takes what the coordinator says.
-func (a *Agent) heard(l *link, from messages, r *pb.SessionResponse) {
+// received handles a message from the coordinator.
+func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse) {
 	if l != a.link {
 		return
 	}
@@ -167,8 +165,8 @@ func (a *Agent) heard(l *link, from messages, r *pb.SessionResponse) {
 	a.endJobs()
 }
 
-// attached notes that a coordinator has taken the worker.
-func (a *Agent) attached(from messages, r *pb.Attached) {
+// attached handles the coordinator's answer to an attach.
+func (a *Agent) attached(from grpc.ClientStream, r *pb.Attached) {
 	a.lost = lost{}
 	at := ""
 	if p, ok := peer.FromContext(from.Context()); ok {
@@ -177,60 +175,45 @@ func (a *Agent) attached(from messages, r *pb.Attached) {
 	a.log.Info("attached", "session", uint64(a.machine.Session()), "term", r.GetTerm(), "lease", r.GetLease().AsDuration(),
 		"heartbeat", r.GetHeartbeat().AsDuration(), "kept", len(r.GetKeep()), "dropped", len(r.GetDrop()),
 		"coordinator", at, "coordinator_version", r.GetVersion())
-	a.reach(at, r)
+	a.connectStore(at, r)
 }
 
-// lost is why the last session ended, and what was logged last of such; the zero value
-// since one is attached.
+// lost describes the end of the last session. An attach resets it.
 type lost struct {
-	why    *api.Error
-	said   string
-	saidAt time.Time
+	err      *api.Error
+	logged   string // the last message that was logged
+	loggedAt time.Time
 }
 
-// leader is the coordinator that was named, if any was.
-func (l lost) leader() string {
-	if l.why == nil {
-		return ""
-	}
-	return l.why.Leader
-}
-
-// repeatAfter is how often it is said again that sessions break for one and the same
-// reason.
+// repeatAfter is the least time between two log lines about the same problem.
 const repeatAfter = 30 * time.Second
 
-// broke takes the end of a session, unless the worker has given it up itself.
-func (a *Agent) broke(l *link, err error) {
+// broken handles the end of a session, unless the worker has already replaced it.
+func (a *Agent) broken(l *link, err error) {
 	if l != a.link {
 		return
 	}
 	if err == nil {
 		err = api.Errorf(api.Unavailable, "the coordinator has ended the session")
 	}
-	a.lost.why = api.AsError(err)
-	why := whyBroken(a.lost.why)
-	if message := a.lost.why.Message; why != session.Elsewhere && (message != a.lost.said || time.Since(a.lost.saidAt) >= repeatAfter) {
-		a.lost.said, a.lost.saidAt = message, time.Now()
-		a.logLost(l, why)
+	a.lost.err = api.AsError(err)
+	why, message := whyBroken(a.lost.err), a.lost.err.Message
+	if why != session.Elsewhere && (message != a.lost.logged || time.Since(a.lost.loggedAt) >= repeatAfter) {
+		a.lost.logged, a.lost.loggedAt = message, time.Now()
+		switch log := a.log.With("session", uint64(l.number), "error", message); why {
+		case session.Refused:
+			log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)
+		case session.RefusedForGood:
+			log.Warn("the coordinator refuses the worker; exiting")
+		default:
+			log.Info("no session")
+		}
 	}
 	a.step(session.Broken{Session: l.number, Why: why})
 }
 
-func (a *Agent) logLost(l *link, why session.Break) {
-	log := a.log.With("session", uint64(l.number), "error", a.lost.why.Message)
-	switch why {
-	case session.Refused:
-		log.Warn("the coordinator refuses the worker; retrying for a limited time", "for", session.GiveUpAfter)
-	case session.RefusedForGood:
-		log.Warn("the coordinator refuses the worker; exiting")
-	default:
-		log.Info("no session")
-	}
-}
-
-// whyBroken is what the end of a session means. Another worker of its name may go; a worker
-// of another kind, or with a certificate for something else, does not change by waiting.
+// whyBroken classifies the error that ended a session. A name conflict may pass when the other worker exits.
+// An incompatible worker or a wrong certificate is permanent.
 func whyBroken(err *api.Error) session.Break {
 	switch {
 	case err.Code == api.NotLeader && err.Leader != "":

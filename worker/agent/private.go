@@ -40,7 +40,7 @@ func (a *Agent) checkPrivate(ctx context.Context, r *pb.Attached) error {
 		defer done()
 		if a.canRead(r.GetStore(), r.GetStoreProbe()) {
 			a.private.readable.Store(true)
-			a.knock(a.disconnect)
+			a.post(a.disconnect)
 		}
 	}()
 	if before == nil { // a failover does not wait
@@ -67,5 +67,5 @@ func (a *Agent) canRead(address, probe string) bool {
 		return false
 	}
 	defer bucket.Close()
-	return find(a.ctx, bucket, probe) == nil
+	return checkProbe(a.ctx, bucket, probe) == nil
 }

@@ -24,10 +24,9 @@ import (
 	"github.com/millrace/millrace/worker/temp"
 )
 
-// Replay runs one batch alone, as a worker would that is made with config, and has take
-// look at its outcome and its output before that is gone. Nothing is written where others
-// look for it: config.Store is only read, and what would become a file of a sink is output.
-// With a letter the batch is the record that it holds.
+// Replay runs one batch as a worker with this config would, and passes the outcome and the output to take. It
+// only reads config.Store, and it returns the content of a sink's files as output. If letter is set, the
+// batch is that dead letter's record.
 func Replay(ctx context.Context, config Config, batch *pb.GetBatchResponse, letter *pb.DeadLetter, take func(*pb.Outcome, []processor.Part) error) error {
 	config = config.withDefaults()
 	if err := config.Check(); err != nil {
@@ -41,8 +40,8 @@ func Replay(ctx context.Context, config Config, batch *pb.GetBatchResponse, lett
 	if err != nil {
 		return errors.Join(err, folder.Close())
 	}
-	a := &Agent{config: config, log: config.Logger, temp: folder, store: &borrowed{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
-	a.equip()
+	a := &Agent{config: config, log: config.Logger, temp: folder, store: &overlay{store.NewSpill(config.MemoryBytes/8, own), config.Store}}
+	a.makeRunner()
 	a.runner.Verify = a.verify // a worker's plan is about to run on the client's machine
 	err = a.replay(ctx, proto.CloneOf(batch), letter, take)
 	return errors.Join(err, a.runner.Close(), a.engine.Close(), a.store.Close(), folder.Close())
@@ -58,7 +57,7 @@ func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *
 	if job.GetStage().GetOutput() == pb.OutputKind_OUTPUT_KIND_FILES {
 		job.Stage.Output = pb.OutputKind_OUTPUT_KIND_BYTES
 	}
-	limited, stop := timed(ctx, lease)
+	limited, stop := withTimeout(ctx, lease)
 	defer stop()
 	outcome := a.runner.Run(limited, lease, job, &attempt.Live{})
 	var parts []processor.Part
@@ -68,14 +67,14 @@ func (a *Agent) replay(ctx context.Context, batch *pb.GetBatchResponse, letter *
 	return take(outcome, parts)
 }
 
-// borrowed is a store of one's own in front of another one, which is only read.
-type borrowed struct {
+// overlay is a private store on top of a read-only one.
+type overlay struct {
 	store.Store
 	from store.Store
 }
 
-// Read returns a part of an object, wherever it is.
-func (b *borrowed) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+// Read reads from the first store that has the object.
+func (b *overlay) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	object, err := b.Store.Read(ctx, name, offset, length)
 	if errors.Is(err, store.ErrMissing) {
 		return b.from.Read(ctx, name, offset, length)
@@ -83,8 +82,8 @@ func (b *borrowed) Read(ctx context.Context, name string, offset, length int64) 
 	return object, err
 }
 
-// readLetter has a lease read the record that a letter holds: from its file where that is
-// here, as it was, and else from the letter.
+// readLetter points a lease at a dead letter's record: in the original file if that is here and unchanged,
+// and otherwise in a file made from the letter.
 func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Lease, letter *pb.DeadLetter) error {
 	lease.Batch, lease.Attempt, lease.MaySkip = letter.GetBatch(), max(letter.GetAttempt(), 1), 0
 	i := slices.IndexFunc(lease.GetSplits(), func(s *pb.Split) bool { return s.GetSource().GetPath() == letter.GetFile() })
@@ -92,7 +91,7 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 		return fmt.Errorf("the record comes from %s, which its batch did not read", letter.GetFile())
 	}
 	source := lease.GetSplits()[i].GetSource()
-	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isHere(source)) {
+	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isUnchanged(source)) {
 		return nil
 	}
 	switch as := job.GetPlan().GetFormat(); {
@@ -105,11 +104,11 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	if err != nil {
 		return err
 	}
-	return a.bring(ctx, job, lease, source, fileOf(job.GetPlan(), dialect, source, letter))
+	return a.substitute(ctx, job, lease, source, fileOf(job.GetPlan(), dialect, source, letter))
 }
 
-// isHere says whether a file is on this machine as it was when it was planned.
-func isHere(f *pb.Fragment) bool {
+// isUnchanged reports whether a file is on this machine, and unchanged since planning.
+func isUnchanged(f *pb.Fragment) bool {
 	info, err := os.Stat(f.GetPath())
 	return err == nil && info.Size() == f.GetSizeBytes() && info.ModTime().UnixNano() == f.GetModifiedUnixNanos()
 }
@@ -118,8 +117,8 @@ func isUploaded(job *pb.JobContext, f *pb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == f.GetPath() })
 }
 
-// fileOf is a file with the record of a letter alone. One at the start of a file that names
-// its columns has them already.
+// fileOf returns a file with only the letter's record. It adds a CSV header, unless the record is at the
+// start of its file and so includes one.
 func fileOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.DeadLetter) []byte {
 	var head []byte
 	if plan.GetFormat() == pb.Format_FORMAT_CSV && plan.GetCsv().GetHeader() && letter.GetOffset() != 0 {
@@ -132,11 +131,10 @@ func fileOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.D
 	return slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte{dialect.Newline()})
 }
 
-// bring has a lease read a text in place of its file, by the file's own name: as one that
-// the job's client has uploaded.
-func (a *Agent) bring(ctx context.Context, job *pb.JobContext, lease *pb.Lease, f *pb.Fragment, text []byte) error {
+// substitute makes a lease read text in place of its file. The text becomes an upload with the file's path.
+func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Lease, f *pb.Fragment, text []byte) error {
 	size := int64(len(text))
-	job.Uploads = append(job.GetUploads(), &pb.Upload{ // of two of a name the last one counts
+	job.Uploads = append(job.GetUploads(), &pb.Upload{ // the last upload of a path wins
 		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
@@ -144,6 +142,6 @@ func (a *Agent) bring(ctx context.Context, job *pb.JobContext, lease *pb.Lease, 
 	if csv := job.GetPlan().GetCsv(); csv != nil {
 		csv.Skip = nil
 	}
-	job.GetSpec().GetSource().Encoding = "" // it was read before
+	job.GetSpec().GetSource().Encoding = "" // the text is already decoded
 	return a.store.Create(ctx, output.UploadName(job.GetJob(), len(job.GetUploads())-1), bytes.NewReader(text))
 }

@@ -22,8 +22,8 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// equip makes the SQL engine and the runner of attempts.
-func (a *Agent) equip() {
+// makeRunner makes the SQL engine and the runner of attempts.
+func (a *Agent) makeRunner() {
 	c := &a.config
 	a.engine = sql.NewEngine(a.sqlOptions())
 	if c.WarmSQL {
@@ -31,7 +31,7 @@ func (a *Agent) equip() {
 	}
 	a.runner = attempt.NewRunner(attempt.Config{
 		Worker: c.Name, Slots: c.Slots, MemoryBytes: c.MemoryBytes, Store: a.store, Temp: a.temp,
-		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.make,
+		Roots: c.Roots, Uploads: uploads.New(a.store, a.temp.Path(), c.TempBytes), Plan: a.plan, Steps: a.makeStep,
 	})
 	if !c.Alone { // a lone worker makes its own plans, and no client asks for its logs
 		a.runner.Verify = a.verify
@@ -39,8 +39,8 @@ func (a *Agent) equip() {
 	}
 }
 
-// confine opens the sandbox for programs, if the worker runs any.
-func (a *Agent) confine() (err error) {
+// openSandbox opens the sandbox for programs, if the worker runs any.
+func (a *Agent) openSandbox() (err error) {
 	if a.config.Programs == nil || len(a.config.AllowCommands) == 0 {
 		return nil
 	}
@@ -74,8 +74,8 @@ func (a *Agent) processors() []string {
 	return list
 }
 
-// make makes the processor that a step of a plan names.
-func (a *Agent) make(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+// makeStep makes the processor for a step of a plan.
+func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *pb.Step_Sql:
 		return a.query(a.engine, job, p.Sql)

@@ -12,13 +12,12 @@ import (
 	"github.com/millrace/millrace/telemetry"
 )
 
-// How many leases of a job have spans, however many it has.
+// Limits on the spans of one job.
 const (
-	// tracedBits is how many binary digits the number of a traced batch has, without the
-	// zeros at its end: all of the first 1,024 batches, every second one up to 2,048, every
-	// fourth up to 4,096, and so on: some 6,000 of a million.
+	// tracedBits limits the significant bits of a traced batch's number. The first 1,024 batches are traced,
+	// every second one up to 2,048, and so on: about 6,000 of a million.
 	tracedBits = 10
-	// tracedAttempts is how many attempts at one batch are traced.
+	// tracedAttempts is how many attempts of one batch are traced.
 	tracedAttempts = 5
 )
 
@@ -27,7 +26,7 @@ func isTraced(lease *pb.Lease) bool {
 	return bits.Len32(n)-bits.TrailingZeros32(n) <= tracedBits && lease.GetAttempt() <= tracedAttempts
 }
 
-// trace begins the span of a lease, where its job has one. What it returns ends it.
+// trace starts a lease's span if its job is traced. The returned function ends the span.
 func (a *Agent) trace(ctx context.Context, r *running) (context.Context, func(*pb.Outcome)) {
 	if r.job.GetTrace() == "" || !isTraced(r.lease) {
 		return ctx, func(*pb.Outcome) {}

@@ -49,7 +49,7 @@ var (
 // Planner makes a job's plan from its spec, its ID and its uploads.
 type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error)
 
-// Config is what a Runner needs.
+// Config configures a Runner.
 type Config struct {
 	// Worker is the worker's name.
 	Worker string
@@ -64,14 +64,14 @@ type Config struct {
 	// Roots are the folders whose files jobs may read and write; all when nil.
 	Roots *roots.Roots
 	// Logs keeps the programs' messages. It may be nil.
-	Logs *joblog.Book
+	Logs *joblog.Writer
 	// Uploads reads the files that clients have uploaded; there are none when nil.
 	Uploads *uploads.Uploads
 	// Verify refuses a lease whose plan does not match its job; nil trusts every plan.
 	Verify func(context.Context, *pb.Lease, *pb.JobContext) error
 	// Plan makes plans.
 	Plan Planner
-	// Steps makes the step that a stage of a job asks for.
+	// Steps makes the processor for a step of a job's plan.
 	Steps func(job *pb.JobContext, step *pb.Step) (processor.Step, error)
 }
 
@@ -90,9 +90,8 @@ func NewRunner(config Config) *Runner {
 // Close closes the steps of all jobs. No attempt may be running.
 func (r *Runner) Close() error { return r.stages.close(func(uint64) bool { return true }) }
 
-// EndJob closes the steps of a job that has ended, and removes its uncommitted output files. No
-// attempt of the job may be running. Contexts are all that the worker had for it, since each retry has
-// its own files.
+// EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
+// running. It needs all contexts of the job, because each retry has its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	err := r.stages.close(func(job uint64) bool { return job == number })
 	r.starts.Forget(number)
@@ -102,7 +101,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	for _, c := range contexts {
 		if c.GetSpec().GetSink().GetFiles() != nil && !discarded[c.GetRetry()] {
 			discarded[c.GetRetry()] = true
-			err = errors.Join(err, r.folder(c).Discard())
+			err = errors.Join(err, sink.In(r.Roots, c).Discard())
 		}
 	}
 	return err
@@ -110,7 +109,7 @@ func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 
 // Run runs one attempt, and shows its progress in live. A panic becomes a failure.
 func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, live *Live) *pb.Outcome {
-	started, made := time.Now(), r.Temp.Made()
+	started, generation := time.Now(), r.Temp.Generation()
 	outcome := &pb.Outcome{
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
@@ -126,9 +125,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		exchange.Drop(ctx, r.Store, outcome.GetOutput())
 		exchange.Drop(ctx, r.Store, outcome.GetLetters())
 		outcome.Output, outcome.Letters, outcome.Counters, outcome.Plan, outcome.Cuts, outcome.Last = nil, nil, nil, nil, nil, false
-		class, failure := r.classify(ctx, r.blameless(ctx, err, made), lease, job)
+		class, failure := r.classify(ctx, r.checkTemp(ctx, err, generation), lease, job)
 		files.Name(failure)
-		outcome.Class, outcome.Failure = class, api.ClipFailure(placed(failure, err, lease))
+		outcome.Class, outcome.Failure = class, api.ClipFailure(withInput(failure, err, lease))
 		return outcome
 	}
 	outcome.Counters = live.counters(outcome.GetCounters())
@@ -143,12 +142,11 @@ func (r *Runner) Proof(lease *pb.Lease) *pb.LeaseProof {
 	return &pb.LeaseProof{Worker: r.Worker, Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange()}
 }
 
-// blameless returns an attempt's error, or the class RETURNED if the worker's temporary folder caused
-// it.
-func (r *Runner) blameless(ctx context.Context, err error, made int) error {
-	excuse, fault := r.Temp.Excuse(ctx, err, made)
-	if excuse != "" {
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", excuse)
+// checkTemp returns an attempt's error, or the class RETURNED if the temporary folder caused it.
+func (r *Runner) checkTemp(ctx context.Context, err error, generation int) error {
+	reason, fault := r.Temp.Recover(ctx, err, generation)
+	if reason != "" {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETURNED, "%s", reason)
 	}
 	return errors.Join(err, fault)
 }
@@ -207,8 +205,6 @@ func checkPlan(plan *pb.Plan) error {
 	return nil
 }
 
-func (r *Runner) folder(job *pb.JobContext) *sink.Folder { return sink.In(r.Roots, job) }
-
 // process runs the steps of a stage over the lease's input.
 func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
 	links, err := r.steps(job, lease.GetKind())
@@ -223,7 +219,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	counted := &tap{Output: out}
 	links, last := counted.insert(links)
 	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
-	defer r.lendTempDir(attempt)()
+	defer r.lazyTempDir(attempt)()
 	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
 	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
 	attempt.Skip = func(bad *processor.BadRecord) error {
@@ -231,7 +227,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 			return nil // the rest of the batch may need still wider types
 		}
 		atOnce := job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
-		if err := live.skip(format.Told(bad), lease.GetMaySkip(), atOnce); err != nil {
+		if err := live.skip(format.ReportOf(bad), lease.GetMaySkip(), atOnce); err != nil {
 			return err
 		}
 		return letters.skipped(bad)
@@ -257,7 +253,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	}
 	outcome.Counters = &pb.Counters{RecordsOut: records, BytesOut: outcome.GetOutput().GetBytes()}
 	if job.GetStage().GetCut().GetSerial() {
-		outcome.Counters = &pb.Counters{RecordsOut: live.told.Load(), BytesOut: live.size.Load()}
+		outcome.Counters = &pb.Counters{RecordsOut: live.sinkRecords.Load(), BytesOut: live.sinkBytes.Load()}
 	}
 	return ctx.Err()
 }
@@ -267,28 +263,28 @@ func (r *Runner) output(ctx context.Context, lease *pb.Lease, job *pb.JobContext
 	if kind := job.GetStage().GetOutput(); kind != pb.OutputKind_OUTPUT_KIND_FILES {
 		return exchange.Create(ctx, r.Store, name, kind), nil
 	}
-	return r.folder(job).Begin(r.Worker, path.Base(name), lease.GetSplits())
+	return sink.In(r.Roots, job).Begin(r.Worker, path.Base(name), lease.GetSplits())
 }
 
 func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live) *processor.Attempt {
 	cut := job.GetStage().GetCut()
 	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
 	return &processor.Attempt{
-		JobID: job.GetJobId(), Job: job.GetJob(), Stage: job.GetStage().GetName(),
+		JobID: job.GetJobId(), Stage: job.GetStage().GetName(),
 		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
-		Read: live.read, Told: live.tell, Status: live.setStatus, Count: live.count,
+		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Log: func(text []byte) {
-			r.Logs.Note(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
+			r.Logs.Append(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
 		},
 	}
 }
 
-// lendTempDir gives an attempt a temporary folder. It is made on first use, because that takes
-// longer than a small batch.
-func (r *Runner) lendTempDir(a *processor.Attempt) (remove func()) {
+// lazyTempDir gives an attempt a temporary folder. It is made on first use, because that takes longer than a
+// small batch.
+func (r *Runner) lazyTempDir(a *processor.Attempt) (remove func()) {
 	var path string
 	a.TempDir = sync.OnceValues(func() (_ string, err error) {
 		path, err = os.MkdirTemp(r.Temp.Path(), "temp-")
@@ -338,6 +334,7 @@ func collectedFormat(lease *pb.Lease, job *pb.JobContext) pb.Format {
 
 // classify returns the class and the failure for an attempt's error.
 func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *pb.JobContext) (pb.OutcomeClass, *pb.Failure) {
+	failure, classified := errors.AsType[*processor.Failure](err)
 	switch cause := context.Cause(ctx); {
 	case errors.Is(cause, ErrTimeout):
 		what, whose := "the batch", "that the job allows"
@@ -349,42 +346,27 @@ func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *
 		}
 		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 			"%s ran longer than the %s %s", what, lease.GetTimeout().AsDuration().Round(time.Millisecond), whose)
-		return f.Class, withEvidence(f.Detail, err)
+		if classified { // keep the last messages of a killed program
+			f.Detail.Detail = failure.Detail.GetDetail()
+		}
+		return f.Class, f.Detail
 	case errors.Is(cause, ErrDrained):
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
 	case cause != nil:
 		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
-	}
-	var failure *processor.Failure
-	if errors.As(err, &failure) {
-		if failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED { // without a cancellation, it would be leased again for ever
-			return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
-		}
+	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // it would be leased again for ever
+		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
+	case classified:
 		return failure.Class, failure.Detail
+	case temp.IsFull(err):
+		if at, ok := errors.AsType[*fs.PathError](err); ok {
+			err = fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
+		}
+		return pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, &pb.Failure{Message: fmt.Sprintf("worker %s found a disk full: %v", r.Worker, err), ExitStatus: -1}
 	}
-	class, message := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, err.Error()
+	message := err.Error()
 	if name := job.GetStage().GetName(); name != "" {
 		message = "stage " + name + ": " + message
 	}
-	if temp.IsFull(err) {
-		class, message = pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM, fmt.Sprintf("worker %s found a disk full: %v", r.Worker, diskError(err))
-	}
-	return class, &pb.Failure{Message: message, ExitStatus: -1}
-}
-
-// withEvidence keeps the last messages of a killed program.
-func withEvidence(f *pb.Failure, err error) *pb.Failure {
-	var said *processor.Failure
-	if errors.As(err, &said) {
-		f.Detail = said.Detail.GetDetail()
-	}
-	return f
-}
-
-func diskError(err error) error {
-	var at *fs.PathError
-	if errors.As(err, &at) {
-		return fmt.Errorf("writing in %s: %w", filepath.Dir(at.Path), at.Err)
-	}
-	return err
+	return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, &pb.Failure{Message: message, ExitStatus: -1}
 }

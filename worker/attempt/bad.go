@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// halve finds where a failed batch can be cut. If it can't be, the outcome names its record.
+// halve finds where a failed batch can be split. If it can't be split, the outcome names its record.
 func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, outcome *pb.Outcome) error {
 	var bad *pb.BadRecord
 	if named := lease.GetFailure().GetBadRecords(); len(named) > 0 {
@@ -32,10 +32,10 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 		return nil
 	}
 	outcome.Failure = proto.CloneOf(lease.GetFailure())
-	if bad.GetFile() != "" && ofFiles(job) {
+	if bad.GetFile() != "" && filePerInput(job) {
 		return nil // the failure already names a record in the file
 	}
-	outcome.Failure.Message, outcome.Failure.BadRecords = unplaced(lease.GetFailure().GetMessage()), nil
+	outcome.Failure.Message, outcome.Failure.BadRecords = withoutInput(lease.GetFailure().GetMessage()), nil
 	return reader.Each(ctx, lease.GetSplits(), api.MaxBadRecordBytes, func(record source.Record) error {
 		if len(outcome.Failure.BadRecords) < api.MaxBadRecords {
 			outcome.Failure.BadRecords = append(outcome.Failure.BadRecords, badRecord(record, lease.GetFailure()))
@@ -44,42 +44,41 @@ func (r *Runner) halve(ctx context.Context, lease *pb.Lease, job *pb.JobContext,
 	})
 }
 
-// ofFiles reports whether each input file has its own output file, and so can't be cut.
-func ofFiles(job *pb.JobContext) bool { return job.GetSpec().GetSink().GetFiles().GetName() != "" }
+// filePerInput reports whether each input file has its own output file, and so can't be split.
+func filePerInput(job *pb.JobContext) bool { return job.GetSpec().GetSink().GetFiles().GetName() != "" }
 
 // records returns a reader for the units of a batch that can be set aside.
 func (r *Runner) records(job *pb.JobContext, files *uploads.Files) *source.Reader {
-	if ofFiles(job) {
+	if filePerInput(job) {
 		return r.reader(job, files).OfFiles()
 	}
 	return r.reader(job, files)
 }
 
-// setAside makes dead letters of the records of a batch that breaks its stage.
+// setAside turns the records of a failed batch into dead letters.
 func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
 	failure := lease.GetFailure()
-	said := proto.CloneOf(failure)
-	if said != nil {
-		said.BadRecords = nil // the letter has it
+	cause := proto.CloneOf(failure)
+	if cause != nil {
+		cause.BadRecords = nil // the letter holds the record
 	}
-	letters, n := r.letters(ctx, lease), 0
+	letters := r.letters(ctx, lease)
+	defer letters.abandon()
 	err := r.records(job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
-		n++
 		live.read(1, record.Size)
 		if err := live.skip(badRecord(record, failure), lease.GetMaySkip(), false); err != nil {
 			return err
 		}
 		return letters.add(&pb.DeadLetter{
-			File: record.File, Offset: record.Offset, Record: record.Start, RecordBytes: record.Size, Failure: said, Attempts: lease.GetFailed(),
+			File: record.File, Offset: record.Offset, Record: record.Start, RecordBytes: record.Size, Failure: cause, Attempts: lease.GetFailed(),
 			Attempt: lease.GetFailedAttempt(),
 		})
 	})
-	if err == nil && n == 0 { // no record is to blame
-		err = &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
-	}
 	if err != nil {
-		letters.abandon()
 		return err
+	}
+	if letters.n == 0 { // no record caused the failure
+		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: failure}
 	}
 	outcome.Letters, err = letters.finish()
 	return err
@@ -87,7 +86,7 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 
 // badRecord describes a record that breaks its stage, with the stage's reason.
 func badRecord(record source.Record, failure *pb.Failure) *pb.BadRecord {
-	reason, _, _ := strings.Cut(unplaced(failure.GetMessage()), "\n")
+	reason, _, _ := strings.Cut(withoutInput(failure.GetMessage()), "\n")
 	for _, known := range failure.GetBadRecords() {
 		if known.GetOffset() < 0 || known.GetFile() == record.File && known.GetOffset() == record.Offset {
 			reason = known.GetReason()

@@ -13,34 +13,34 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// maxLetter is how much is kept of a record that is set aside, in bytes.
+// maxLetter limits the record in a dead letter, in bytes.
 const maxLetter = 1 << 20
 
-// letters are the records that an attempt sets aside, each in a frame of its own.
+// letters writes an attempt's dead letters, one per frame.
 type letters struct {
-	mu  sync.Mutex
-	out *exchange.Writer
-	n   int64
-	of  *pb.Lease
+	mu    sync.Mutex
+	out   *exchange.Writer
+	n     int64
+	lease *pb.Lease
 }
 
 func (r *Runner) letters(ctx context.Context, lease *pb.Lease) *letters {
 	name := output.Name(output.Letters(lease.GetRange()), lease.GetFence())
-	return &letters{out: exchange.Create(ctx, r.Store, name, pb.OutputKind_OUTPUT_KIND_BYTES), of: lease}
+	return &letters{out: exchange.Create(ctx, r.Store, name, pb.OutputKind_OUTPUT_KIND_BYTES), lease: lease}
 }
 
-// skipped takes a record that a step has left out.
+// skipped adds a record that a step has skipped.
 func (l *letters) skipped(bad *processor.BadRecord) error {
-	told := format.Told(bad)
+	clipped := format.ReportOf(bad)
 	return l.add(&pb.DeadLetter{
-		File: told.GetFile(), Offset: bad.Offset, Record: bad.Record, RecordBytes: int64(len(bad.Record)),
-		Failure: &pb.Failure{Message: told.GetReason(), ExitStatus: -1}, Attempt: l.of.GetAttempt(),
+		File: clipped.GetFile(), Offset: bad.Offset, Record: bad.Record, RecordBytes: int64(len(bad.Record)),
+		Failure: &pb.Failure{Message: clipped.GetReason(), ExitStatus: -1}, Attempt: l.lease.GetAttempt(),
 	})
 }
 
 func (l *letters) add(letter *pb.DeadLetter) error {
 	letter.Record = letter.Record[:min(len(letter.Record), maxLetter)]
-	letter.Range, letter.Batch = l.of.GetRange(), l.of.GetBatch()
+	letter.Range, letter.Batch = l.lease.GetRange(), l.lease.GetBatch()
 	frame, err := proto.Marshal(letter)
 	if err != nil {
 		return err
@@ -51,7 +51,7 @@ func (l *letters) add(letter *pb.DeadLetter) error {
 	return l.out.WriteFrame(frame)
 }
 
-// finish gives what was set aside: nil for nothing.
+// finish returns the output with the dead letters; nil if there are none.
 func (l *letters) finish() (*pb.Output, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -62,7 +62,7 @@ func (l *letters) finish() (*pb.Output, error) {
 	return made, err
 }
 
-// abandon forgets them all, since their attempt has failed.
+// abandon discards the dead letters of a failed attempt.
 func (l *letters) abandon() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

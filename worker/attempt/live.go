@@ -14,8 +14,8 @@ import (
 
 // Live is the progress of a running attempt. Its zero value is ready.
 type Live struct {
-	records, bytes atomic.Int64
-	told, size     atomic.Int64 // results that went elsewhere than to the output
+	records, bytes         atomic.Int64
+	sinkRecords, sinkBytes atomic.Int64 // results that a stream delivered to its sink
 
 	mu     sync.Mutex
 	status string
@@ -24,7 +24,7 @@ type Live struct {
 	nbad   int64
 }
 
-// Progress returns how far the attempt is.
+// Progress returns the attempt's progress.
 func (l *Live) Progress(fence *pb.Fence) *pb.Progress {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -36,9 +36,9 @@ func (l *Live) read(records, bytes int64) {
 	l.bytes.Add(bytes)
 }
 
-func (l *Live) tell(records, bytes int64) {
-	l.told.Add(records)
-	l.size.Add(bytes)
+func (l *Live) delivered(records, bytes int64) {
+	l.sinkRecords.Add(records)
+	l.sinkBytes.Add(bytes)
 }
 
 func (l *Live) setStatus(text string) {
@@ -61,7 +61,7 @@ func (l *Live) count(name string, delta int64) {
 	l.custom[name] += delta
 }
 
-// skip notes a bad record. Unless atOnce is set, it fails only after some more than limit, so that the
+// skip counts a bad record. Unless atOnce is set, it collects api.MaxBadRecords before it fails, so that the
 // user sees several at a time.
 func (l *Live) skip(bad *pb.BadRecord, limit uint64, atOnce bool) error {
 	l.mu.Lock()
@@ -87,17 +87,13 @@ func (l *Live) tooManySkipped(limit uint64) error {
 }
 
 func (l *Live) failure(limit uint64) error {
-	first := l.bad[0]
-	f := processor.Fatal("a bad record%s: %s; %s", format.Where(first.GetFile(), first.GetOffset()), first.GetReason(), counted(l.nbad, limit))
+	first, hint := l.bad[0], "--max-bad N sets up to N bad records aside and finishes the rest"
+	if limit > 0 {
+		hint = fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", l.nbad, limit)
+	}
+	f := processor.Fatal("a bad record%s: %s; %s", format.Where(first.GetFile(), first.GetOffset()), first.GetReason(), hint)
 	f.Detail.BadRecords = l.bad
 	return f
-}
-
-func counted(n int64, limit uint64) string {
-	if limit == 0 {
-		return "--max-bad N sets up to N bad records aside and finishes the rest"
-	}
-	return fmt.Sprintf("%d are bad so far, and --max-bad allows only %d more", n, limit)
 }
 
 // skipped describes the skipped records; nil if there are none.
@@ -110,7 +106,7 @@ func (l *Live) skipped() *pb.Failure {
 	return &pb.Failure{Message: fmt.Sprintf("%d bad records were skipped", l.nbad), ExitStatus: -1, BadRecords: l.bad}
 }
 
-// counters completes what the attempt counted.
+// counters adds the input and custom counters to c, which may be nil.
 func (l *Live) counters(c *pb.Counters) *pb.Counters {
 	if c == nil {
 		c = &pb.Counters{}

@@ -13,9 +13,9 @@ import (
 // inputMark precedes the input's name at the end of a failure's first line.
 const inputMark = " (input: "
 
-// placed adds the attempt's input to a failure's message, unless the message has it or doesn't depend
-// on it.
-func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
+// withInput adds the attempt's input to a failure's message, unless the message already names the input or
+// doesn't depend on it.
+func withInput(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 	where := inputOf(lease.GetSplits())
 	cause, known := errors.AsType[*processor.Failure](err)
 	if f == nil || where == "" || len(f.GetBadRecords()) > 0 && f.GetBadRecords()[0].GetFile() != "" || temp.IsFull(err) || known && cause.InTable {
@@ -26,22 +26,16 @@ func placed(f *pb.Failure, err error, lease *pb.Lease) *pb.Failure {
 			return f
 		}
 	}
-	line, rest, more := strings.Cut(f.GetMessage(), "\n") // a query and a mark in it may follow
-	f.Message = line + inputMark + where + ")"
-	if more {
-		f.Message += "\n" + rest
-	}
+	line, _, _ := strings.Cut(f.Message, "\n") // an excerpt of the query may follow
+	f.Message = line + inputMark + where + ")" + f.Message[len(line):]
 	return f
 }
 
-// unplaced reverses placed.
-func unplaced(message string) string {
-	line, rest, more := strings.Cut(message, "\n")
-	line, _, _ = strings.Cut(line, inputMark)
-	if more {
-		line += "\n" + rest
-	}
-	return line
+// withoutInput reverses withInput.
+func withoutInput(message string) string {
+	line, _, _ := strings.Cut(message, "\n")
+	before, _, _ := strings.Cut(line, inputMark)
+	return before + message[len(line):]
 }
 
 // inputOf names the input of a batch.
@@ -70,7 +64,7 @@ func splitName(s *pb.Split) string {
 		return span
 	case s.GetFrom() == 0 && s.GetTo() >= source.GetExtent():
 		return source.GetPath()
-	case source.GetWhole() && unit == "bytes": // they may be counted otherwise
+	case source.GetWhole() && unit == "bytes": // the offsets may not be those of the file
 		return "a part of " + source.GetPath()
 	}
 	return source.GetPath() + ", " + span

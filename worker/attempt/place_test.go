@@ -29,20 +29,20 @@ func TestFailuresTellTheirInput(t *testing.T) {
 		{"it failed", []*pb.Split{split("", 2, 4, 10, pb.Unit_UNIT_RECORDS)}, "it failed (input: records 2 to 4)"},
 		{"it failed", []*pb.Split{whole, split("/b.csv", 0, 1, 1, 0)}, "it failed (input: 2 files, from /a.csv to /b.csv)"},
 	} {
-		got := placed(&pb.Failure{Message: c.message}, nil, &pb.Lease{Splits: c.splits})
+		got := withInput(&pb.Failure{Message: c.message}, nil, &pb.Lease{Splits: c.splits})
 		if got.GetMessage() != c.want {
 			t.Errorf("got %q, want %q", got.GetMessage(), c.want)
 		}
 	}
 	table := processor.Fatal("the table t (/t.csv): it failed").OfTable()
-	if got := placed(table.Detail, fmt.Errorf("step: %w", table), &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "the table t (/t.csv): it failed" {
+	if got := withInput(table.Detail, fmt.Errorf("step: %w", table), &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "the table t (/t.csv): it failed" {
 		t.Errorf("got %q", got.GetMessage())
 	}
 	full := fmt.Errorf("write: %w", syscall.ENOSPC)
-	if got := placed(&pb.Failure{Message: "full"}, full, &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "full" {
+	if got := withInput(&pb.Failure{Message: "full"}, full, &pb.Lease{Splits: []*pb.Split{whole}}); got.GetMessage() != "full" {
 		t.Errorf("got %q", got.GetMessage())
 	}
-	if placed(nil, nil, &pb.Lease{Splits: []*pb.Split{whole}}) != nil {
+	if withInput(nil, nil, &pb.Lease{Splits: []*pb.Split{whole}}) != nil {
 		t.Error("a failure was made of none")
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/worker/processor/chain"
 )
 
-// writer is where the last step of a stage writes.
+// writer is the output of a stage's last step.
 type writer interface {
 	processor.Output
 	Finish() (*pb.Output, error)
@@ -42,7 +42,7 @@ func (t *tap) WriteRecords(batch arrow.RecordBatch) error {
 	return t.Output.WriteRecords(batch)
 }
 
-// total returns the records so far. A line without its end counts.
+// total returns the number of records so far, including an unterminated line.
 func (t *tap) total() int64 {
 	if t.midLine {
 		return t.records.Load() + 1

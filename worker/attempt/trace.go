@@ -12,29 +12,20 @@ import (
 	"github.com/millrace/millrace/worker/processor/chain"
 )
 
-// run runs the steps of a stage. Where the lease has a span, reading and processing get one
-// each: they overlap, since a step processes what is read while more is read.
+// run runs the steps of a stage. In a traced lease, reading and processing get overlapping spans.
+// The read span ends at the last read.
 func run(ctx context.Context, a *processor.Attempt, links []chain.Link, in processor.Input, out processor.Output) error {
-	defer traceReading(ctx, a)()
+	if _, reading := telemetry.StartChildSpan(ctx, "read"); reading.IsRecording() {
+		var last atomic.Pointer[time.Time]
+		last.Store(new(time.Now()))
+		count := a.Read
+		a.Read = func(records, bytes int64) {
+			count(records, bytes)
+			last.Store(new(time.Now()))
+		}
+		defer func() { reading.End(trace.WithTimestamp(*last.Load())) }()
+	}
 	ctx, span := telemetry.StartChildSpan(ctx, "process")
 	defer span.End()
 	return chain.Run(ctx, a, links, in, out)
-}
-
-// traceReading begins a span that ends where the attempt has read its last record. What it
-// returns is called once nothing more is read.
-func traceReading(ctx context.Context, a *processor.Attempt) (over func()) {
-	_, span := telemetry.StartChildSpan(ctx, "read")
-	if !span.IsRecording() {
-		return func() {}
-	}
-	var last atomic.Pointer[time.Time]
-	count, now := a.Read, time.Now()
-	last.Store(&now)
-	a.Read = func(records, bytes int64) {
-		count(records, bytes)
-		now := time.Now()
-		last.Store(&now)
-	}
-	return func() { span.End(trace.WithTimestamp(*last.Load())) }
 }

@@ -15,11 +15,11 @@ type restart struct {
 
 	mu    sync.Mutex
 	types source.Widenings
-	first *processor.BadRecord // that needs a wider type
+	first *processor.BadRecord // the first record that needs a wider type
 }
 
-// take notes the types that a bad record needs. It reports whether the job will start again: the
-// record then doesn't count as bad, since the second run decides about it.
+// take records the types that a bad record needs, and reports whether the job will restart. The record then
+// doesn't count as bad, because the second run checks it again.
 func (w *restart) take(bad *processor.BadRecord) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()

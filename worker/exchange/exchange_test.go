@@ -92,7 +92,7 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 		{[]string{"a\x00b\r\n", "no end"}, false},
 		{[]string{strings.Repeat("x", maxInline-8)}, false},
 		{[]string{strings.Repeat("x", maxInline-7)}, true},
-		{[]string{"a", strings.Repeat("y", gathered-5)}, true}, // the buffer is just full
+		{[]string{"a", strings.Repeat("y", bufferBytes-5)}, true}, // the buffer is just full
 		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
 	} {
 		s := store.NewMemory()
@@ -109,7 +109,7 @@ func TestBytesComeBackAsWritten(t *testing.T) {
 
 // Whoever writes frames gets them back as they were, in the outcome and in an object.
 func TestFramesComeBackAsWritten(t *testing.T) {
-	for _, size := range []int{1, 300, gathered, 3 * gathered} {
+	for _, size := range []int{1, 300, bufferBytes, 3 * bufferBytes} {
 		s := store.NewMemory()
 		w := Create(t.Context(), s, "frames", pb.OutputKind_OUTPUT_KIND_BYTES)
 		frames := [][]byte{[]byte("first"), bytes.Repeat([]byte("x"), size), []byte("last")}

@@ -11,13 +11,13 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// The fields of FlightData (arrow.flight.protocol) that a frame of records has.
+// The fields of FlightData (arrow.flight.protocol) in a frame of records.
 const (
 	headerField = 2
 	bodyField   = 1000
 )
 
-// messages writes what an Arrow writer makes, each message in a frame of its own.
+// messages is an ipc.PayloadWriter that writes each Arrow message as one frame.
 type messages struct {
 	w     *Writer
 	began bool
@@ -30,12 +30,12 @@ func (m *messages) Start() error { return nil }
 func (m *messages) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
-	var body length
-	if err := payload.SerializeBody(&body); err != nil {
+	body := 0
+	if err := payload.SerializeBody(writeFunc(func(p []byte) error { body += len(p); return nil })); err != nil {
 		return err
 	}
-	head := m.head(metadata.Bytes(), int(body))
-	size := len(head) - lengthBytes + int(body)
+	head := m.head(metadata.Bytes(), body)
+	size := len(head) - lengthBytes + body
 	if size > output.MaxFrame {
 		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", size, output.MaxFrame)
 	}
@@ -43,12 +43,11 @@ func (m *messages) WritePayload(payload ipc.Payload) error {
 	if err := m.w.put(head); err != nil {
 		return err
 	}
-	return payload.SerializeBody(putter{m.w})
+	return payload.SerializeBody(writeFunc(m.w.put))
 }
 
-// head is what stands before the body, from the length of the frame on. Padding
-// behind the metadata, which says how long it is, puts the body where its reader can
-// use it in place.
+// head returns the start of a frame, up to the body. It pads the metadata, so that the body is aligned and
+// can be read in place.
 func (m *messages) head(metadata []byte, body int) []byte {
 	const aligned = 8
 	head := make([]byte, lengthBytes, lengthBytes+len(metadata)+4*aligned)
@@ -68,21 +67,13 @@ func (m *messages) head(metadata []byte, body int) []byte {
 	return protowire.AppendVarint(protowire.AppendTag(head, bodyField, protowire.BytesType), uint64(body))
 }
 
-// Close has nothing to write: the output's end is that of the stream.
+// Close has nothing to write, because the output's end marks the stream's end.
 func (m *messages) Close() error { return nil }
 
-// length counts what is written.
-type length int
+// writeFunc is a function as an io.Writer.
+type writeFunc func([]byte) error
 
-func (l *length) Write(p []byte) (int, error) {
-	*l += length(len(p))
-	return len(p), nil
-}
-
-// putter adds what is written to a frame.
-type putter struct{ w *Writer }
-
-func (p putter) Write(b []byte) (int, error) { return len(b), p.w.put(b) }
+func (f writeFunc) Write(p []byte) (int, error) { return len(p), f(p) }
 
 // message returns the next Arrow message of an output, in newly allocated memory.
 func (f *frames) message() (metadata, body []byte, err error) {
@@ -94,31 +85,19 @@ func (f *frames) message() (metadata, body []byte, err error) {
 	if _, err := io.ReadFull(f, frame); err != nil {
 		return nil, nil, f.failed(err)
 	}
-	metadata, body, ok := parse(frame)
-	if !ok {
-		return nil, nil, f.damaged("a frame is no message")
-	}
-	return metadata, body, nil
-}
-
-// parse finds the parts of a message in its frame.
-func parse(frame []byte) (metadata, body []byte, ok bool) {
 	for len(frame) > 0 {
-		field, kind, tag := protowire.ConsumeTag(frame)
-		if tag < 0 || kind != protowire.BytesType {
-			return nil, nil, false
+		field, kind, size := protowire.ConsumeField(frame)
+		if size < 0 || kind != protowire.BytesType {
+			return nil, nil, f.damaged("a frame is no message")
 		}
-		value, size := protowire.ConsumeBytes(frame[tag:])
-		if size < 0 {
-			return nil, nil, false
-		}
-		switch field {
+		_, _, tag := protowire.ConsumeTag(frame)
+		switch value, _ := protowire.ConsumeBytes(frame[tag:]); field {
 		case headerField:
 			metadata = value
 		case bodyField:
 			body = value
 		}
-		frame = frame[tag+size:]
+		frame = frame[size:]
 	}
-	return metadata, body, true
+	return metadata, body, nil
 }

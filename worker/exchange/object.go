@@ -10,14 +10,14 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// object is an object of the store while it is written.
+// object is a store object that is being written.
 type object struct {
 	pipe *io.PipeWriter
 	size int64
 	made chan error // the result of the store's Create
 }
 
-// errAbandoned keeps the store from making an object of half an output.
+// errAbandoned keeps the store from creating an incomplete object.
 var errAbandoned = errors.New("the output was abandoned")
 
 func create(ctx context.Context, in store.Store, name string) *object {
@@ -40,7 +40,7 @@ func (o *object) Write(p []byte) (int, error) {
 	return o.pipe.Write(p)
 }
 
-// finish waits for the store. The end is io.EOF, or the reason to make no object.
+// finish ends the content and waits for the store. With an end other than io.EOF, no object is created.
 func (o *object) finish(end error) error {
 	o.pipe.CloseWithError(end)
 	return <-o.made
@@ -51,5 +51,5 @@ type content struct{ io.Reader }
 
 // WriteTo copies in larger pieces than io.Copy does.
 func (c content) WriteTo(to io.Writer) (int64, error) {
-	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, gathered))
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, bufferBytes))
 }

@@ -12,18 +12,18 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// pack is the outputs of many batches, one after the other: a few MiB at most, since
-// only small ones are packed. It is in memory while its parts are read.
+// pack is the concatenated outputs of many small batches, a few MiB at most. It is held in memory while its
+// parts are read.
 type pack struct {
 	*pb.Output
 	open opener
 
 	mu     sync.Mutex
-	each   [][]byte // the outputs; nil while none is read
-	unread int      // of them
+	each   [][]byte // the outputs; nil unless loaded
+	unread int      // outputs that were not opened yet
 }
 
-// packed are the parts of a pack.
+// packed returns the parts of a pack.
 func packed(o *pb.Output, from opener) []processor.Part {
 	p := &pack{Output: o, open: from}
 	parts := make([]processor.Part, o.GetCount())
@@ -33,7 +33,7 @@ func packed(o *pb.Output, from opener) []processor.Part {
 	return parts
 }
 
-// part opens one of the outputs. With the last of them the pack is let go.
+// part opens one output. Opening the last one frees the pack.
 func (p *pack) part(ctx context.Context, i int) (io.ReadCloser, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -50,7 +50,7 @@ func (p *pack) part(ctx context.Context, i int) (io.ReadCloser, error) {
 	return io.NopCloser(bytes.NewReader(data)), nil
 }
 
-// load reads the pack, and finds where its outputs are.
+// load reads the pack, and splits it into its outputs.
 func (p *pack) load(ctx context.Context) error {
 	from, err := p.open(ctx)
 	if err != nil {

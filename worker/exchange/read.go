@@ -17,12 +17,11 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// readBuffer is how many bytes of an object gather that are read bit by bit. Many
-// may be read at once.
+// readBuffer is the buffer size for one object. It is small, because many are read at once.
 const readBuffer = 64 << 10
 
-// Parts are outputs as a step reads them: a part for what each batch has left. Of
-// files that were written aside each output is one, with all of its frames.
+// Parts returns outputs as a step's input, with one part per batch. An output that lists files is one part,
+// with its framing.
 func Parts(from store.Store, outputs []*pb.Output) []processor.Part {
 	var parts []processor.Part
 	for _, o := range outputs {
@@ -41,7 +40,7 @@ func Parts(from store.Store, outputs []*pb.Output) []processor.Part {
 
 type opener = func(context.Context) (io.ReadCloser, error)
 
-// open opens the frames of an output, wherever they are.
+// open opens an output, inline or in the store.
 func open(ctx context.Context, from store.Store, o *pb.Output) (io.ReadCloser, error) {
 	if o.GetObject() == "" {
 		return io.NopCloser(bytes.NewReader(o.GetData())), nil
@@ -56,27 +55,20 @@ func open(ctx context.Context, from store.Store, o *pb.Output) (io.ReadCloser, e
 	}{bufio.NewReaderSize(object, int(min(readBuffer, o.GetObjectBytes()))), object}, nil
 }
 
-// part is the output of one batch.
+// part returns the output of one batch.
 func part(o *pb.Output, size int64, open opener) processor.Part {
 	p := processor.Part{Bytes: size, Whole: true}
-	begin := func(ctx context.Context) (*frames, error) {
+	if o.GetKind() != pb.OutputKind_OUTPUT_KIND_BYTES {
+		p.Records = func(ctx context.Context) processor.Records { return records(ctx, o, open) }
+		return p
+	}
+	p.Open = func(ctx context.Context) (io.ReadCloser, error) {
 		from, err := open(ctx)
 		if err != nil {
 			return nil, err
 		}
-		return &frames{Reader: output.NewReader(from), Closer: from, of: o}, nil
+		return text{&frames{Reader: output.NewReader(from), Closer: from, of: o}}, nil
 	}
-	if o.GetKind() == pb.OutputKind_OUTPUT_KIND_BYTES {
-		p.Open = func(ctx context.Context) (io.ReadCloser, error) {
-			from, err := begin(ctx)
-			if err != nil {
-				return nil, err
-			}
-			return text{from}, nil
-		}
-		return p
-	}
-	p.Records = func(ctx context.Context) processor.Records { return records(ctx, begin) }
 	return p
 }
 
@@ -84,12 +76,12 @@ func part(o *pb.Output, size int64, open opener) processor.Part {
 type frames struct {
 	*output.Reader
 	io.Closer
-	of    *pb.Output // that it is, or is a part of
+	of    *pb.Output // the output, or the pack that contains it
 	ended bool
 }
 
-// next goes to the next frame, and returns how long it is. It is io.EOF at the
-// output's end, behind which there is nothing.
+// next moves to the next frame, and returns its length. At the output's end, it checks that nothing follows
+// and returns io.EOF.
 func (f *frames) next() (int64, error) {
 	if f.ended {
 		return 0, io.EOF
@@ -111,7 +103,7 @@ func (f *frames) next() (int64, error) {
 	return 0, io.EOF
 }
 
-// failed is an error of reading the output.
+// failed wraps a read error.
 func (f *frames) failed(err error) error {
 	if f.of.GetObject() == "" {
 		return fmt.Errorf("read an output: %w", err)
@@ -126,7 +118,7 @@ func (f *frames) damaged(how string) error {
 // text reads an output of bytes.
 type text struct{ *frames }
 
-// Read reads on.
+// Read reads across frames.
 func (t text) Read(p []byte) (int, error) {
 	for {
 		n, err := t.frames.Read(p)
@@ -143,14 +135,15 @@ func (t text) Read(p []byte) (int, error) {
 }
 
 // records reads an output of records.
-func records(ctx context.Context, begin func(context.Context) (*frames, error)) processor.Records {
+func records(ctx context.Context, o *pb.Output, open opener) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		from, err := begin(ctx)
+		opened, err := open(ctx)
 		if err != nil {
 			yield(nil, err)
 			return
 		}
-		defer from.Close()
+		defer opened.Close()
+		from := &frames{Reader: output.NewReader(opened), of: o}
 		reader, err := format.ReadArrowMessages(from.message)
 		if err != nil {
 			yield(nil, err)
@@ -172,7 +165,7 @@ func records(ctx context.Context, begin func(context.Context) (*frames, error)) 
 		case err != nil:
 			yield(nil, err)
 		case none:
-			yield(processor.None(reader.Schema()), nil) // the columns are known
+			yield(processor.None(reader.Schema()), nil) // an empty batch carries the schema
 		}
 	}
 }

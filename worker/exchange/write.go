@@ -1,7 +1,6 @@
-// Package exchange brings the outputs of batches to the steps that read them. An
-// output is a run of frames (store/output): little of them rides in the outcome of
-// the attempt that made it, and more is an object of the store. Who reads an output,
-// and for how long it is needed, is decided by the ledger.
+// Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of
+// frames (store/output), inline in the attempt's outcome if it is small, and otherwise an object in the
+// store. The ledger decides which step reads an output, and how long it is kept.
 package exchange
 
 import (
@@ -22,44 +21,42 @@ import (
 )
 
 const (
-	// maxInline is how many bytes of frames ride in an outcome.
+	// maxInline limits an inline output, in bytes.
 	maxInline = 64 << 10
-	// gathered is how many bytes of frames gather before they are written; a frame
-	// of bytes has no more.
-	gathered = 256 << 10
-	// lengthBytes is how long the length of a frame is.
+	// bufferBytes is the size of the write buffer, and so of the largest frame of bytes.
+	bufferBytes = 256 << 10
+	// lengthBytes is the size of a frame's length prefix.
 	lengthBytes = 4
 )
 
-// Writer takes the output of one attempt. It is a processor.Output. What doesn't
-// ride in the outcome is written to the store as it comes.
+// Writer writes the output of one attempt, and streams it to the store once it is too large to be inline. It
+// is a processor.Output.
 type Writer struct {
 	ctx    context.Context
 	store  store.Store
 	name   string
 	output *pb.Output
-	buffer []byte // frames that are not in the object; the last of bytes is open
+	buffer []byte // frames not yet in the object; a frame of bytes lacks its length until seal
 	object *object
-	stream *ipc.Writer // of records
-	framed bool        // whoever writes says where frames end
+	stream *ipc.Writer // nil unless the output has records
+	framed bool        // the caller uses WriteFrame
 }
 
-// Create begins an output, which becomes the object of that name if it is large.
-// Until Finish has returned it can be abandoned.
+// Create starts an output. A large output becomes the object with the given name.
 func Create(ctx context.Context, in store.Store, name string, kind pb.OutputKind) *Writer {
 	return &Writer{ctx: ctx, store: in, name: name, output: &pb.Output{Kind: kind, Count: 1}}
 }
 
-// Write takes bytes as a program wrote them.
+// Write writes a program's bytes.
 func (w *Writer) Write(p []byte) (int, error) {
 	for rest := p; len(rest) > 0; {
 		if len(w.buffer) == 0 {
 			w.buffer = append(w.buffer, make([]byte, lengthBytes)...)
 		}
-		n := min(len(rest), gathered-len(w.buffer))
+		n := min(len(rest), bufferBytes-len(w.buffer))
 		w.buffer = append(w.buffer, rest[:n]...)
 		w.output.Bytes += int64(n)
-		if rest = rest[n:]; len(w.buffer) == gathered {
+		if rest = rest[n:]; len(w.buffer) == bufferBytes {
 			w.seal()
 			if err := w.flush(); err != nil {
 				return len(p) - len(rest), err
@@ -69,41 +66,41 @@ func (w *Writer) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// seal ends the frame of bytes that is the buffer.
+// seal sets the length of the frame of bytes in the buffer.
 func (w *Writer) seal() {
 	if len(w.buffer) > 0 {
 		binary.BigEndian.PutUint32(w.buffer, uint32(len(w.buffer)-lengthBytes))
 	}
 }
 
-// WriteRecords takes records.
+// WriteRecords writes records.
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.stream == nil {
 		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(batch.Schema()))
 	}
 	if batch.NumRows() == 0 {
-		return nil // the schema says all
+		return nil // only the schema is written
 	}
 	return w.stream.Write(batch)
 }
 
-// WriteFrame takes a frame of its own. Who begins so writes nothing else.
+// WriteFrame writes p as one frame. It can't be mixed with the other write methods.
 func (w *Writer) WriteFrame(p []byte) error {
 	w.framed = true
 	return w.put(output.Append(nil, p))
 }
 
-// put adds a piece of a frame that has its length.
+// put writes bytes that are already framed.
 func (w *Writer) put(p []byte) error {
 	w.output.Bytes += int64(len(p))
-	if len(w.buffer)+len(p) <= gathered {
+	if len(w.buffer)+len(p) <= bufferBytes {
 		w.buffer = append(w.buffer, p...)
 		return nil
 	}
 	if err := w.flush(); err != nil {
 		return err
 	}
-	if len(p) < gathered {
+	if len(p) < bufferBytes {
 		w.buffer = append(w.buffer, p...)
 		return nil
 	}
@@ -111,7 +108,7 @@ func (w *Writer) put(p []byte) error {
 	return err
 }
 
-// flush writes what has gathered to the object.
+// flush writes the buffer to the object.
 func (w *Writer) flush() error {
 	if w.object == nil {
 		w.object = create(w.ctx, w.store, w.name)
@@ -121,7 +118,7 @@ func (w *Writer) flush() error {
 	return err
 }
 
-// Finish ends the output. It is nil when nothing was written.
+// Finish completes the output. It returns nil if nothing was written.
 func (w *Writer) Finish() (*pb.Output, error) {
 	if err := w.end(); err != nil {
 		w.Abandon()
@@ -146,7 +143,7 @@ func (w *Writer) end() error {
 	}
 	w.buffer = output.Append(w.buffer)
 	if w.object == nil && len(w.buffer) <= maxInline {
-		w.output.Data = bytes.Clone(w.buffer) // the rest of the buffer is not kept
+		w.output.Data = bytes.Clone(w.buffer) // don't keep the buffer's spare capacity
 		return nil
 	}
 	if err := w.flush(); err != nil {
@@ -155,26 +152,25 @@ func (w *Writer) end() error {
 	o := w.object
 	w.object = nil
 	if err := o.finish(io.EOF); err != nil {
-		Drop(w.ctx, w.store, &pb.Output{Object: w.name}) // it may have been made all the same
+		Drop(w.ctx, w.store, &pb.Output{Object: w.name}) // the object may exist despite the error
 		return fmt.Errorf("write an output: %w", err)
 	}
 	w.output.Object, w.output.ObjectBytes = w.name, o.size
 	return nil
 }
 
-// Abandon gives up what was written, unless Finish has returned: nothing stays.
+// Abandon discards the output. After Finish it does nothing.
 func (w *Writer) Abandon() {
 	if w.object != nil {
-		w.object.finish(errAbandoned) //nolint:errcheck // it is the one that was given
+		w.object.finish(errAbandoned) //nolint:errcheck // it returns errAbandoned
 		w.object = nil
 	}
 }
 
-// dropWithin is how long it may take to delete an output.
+// dropWithin is the timeout for deleting an output.
 const dropWithin = 10 * time.Second
 
-// Drop deletes an output that nobody needs, as far as that can be done: what stays goes
-// with its job.
+// Drop deletes an unused output. If that fails, the output is deleted with its job.
 func Drop(ctx context.Context, from store.Store, o *pb.Output) {
 	if o.GetObject() == "" {
 		return

@@ -108,7 +108,7 @@ func partRecords(ctx context.Context, in processor.Input, part processor.Part, s
 // fatal is the Skip that allows no bad record.
 func fatal(bad *processor.BadRecord) error {
 	f := processor.Fatal("a bad record%s: %s", Where(bad.File, bad.Offset), bad.Reason)
-	f.Detail.BadRecords = []*pb.BadRecord{Told(bad)}
+	f.Detail.BadRecords = []*pb.BadRecord{ReportOf(bad)}
 	return f
 }
 
@@ -117,8 +117,8 @@ func NewBadRecord(file string, offset int64, record []byte, reason string) *proc
 	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
 }
 
-// Told converts a bad record for a message, with only the start of its text.
-func Told(bad *processor.BadRecord) *pb.BadRecord {
+// ReportOf converts a bad record for a message, with only the start of its text.
+func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
 	return api.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, api.MaxBadRecordBytes), Reason: bad.Reason})
 }
 

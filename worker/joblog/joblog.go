@@ -27,18 +27,18 @@ const (
 	maxWaiting = 256 << 10
 	// maxKept is the size at which a job's log on one worker is truncated, in bytes.
 	maxKept = 64 << 20
-	// The flush delay is the age of the job's log divided by patience, and at least soonest. The
+	// The flush delay is the age of the job's log divided by ageShare, and at least soonest. The
 	// delay grows so that long jobs write few objects.
-	soonest, patience = time.Second, 20
+	soonest, ageShare = time.Second, 20
 	// maxWriting is the most bytes in flight to the store. Further pages are dropped.
 	maxWriting = 16 << 20
 	// writeWithin is the timeout of one write, and closeWithin the timeout of Close.
 	writeWithin, closeWithin = 30 * time.Second, 2 * time.Second
 )
 
-// Book collects the logs of a worker's jobs. It is safe for concurrent use. A nil Book discards
+// Writer collects the logs of a worker's jobs. It is safe for concurrent use. A nil Writer discards
 // everything.
-type Book struct {
+type Writer struct {
 	worker string
 	store  store.Store
 	log    *slog.Logger
@@ -47,13 +47,13 @@ type Book struct {
 	stop context.CancelFunc
 
 	mu      sync.Mutex
-	jobs    map[uint64]*chapter // nil after Close
-	bytes   int                 // in flight to the store
+	jobs    map[uint64]*jobLog // nil after Close
+	bytes   int                // in flight to the store
 	writing sync.WaitGroup
 }
 
-// chapter is the log of one job.
-type chapter struct {
+// jobLog is the log of one job.
+type jobLog struct {
 	job     uint64
 	lease   *pb.LeaseProof // the latest; it authorizes the writes
 	began   time.Time
@@ -63,28 +63,28 @@ type chapter struct {
 	due     *time.Timer
 }
 
-// New returns a worker's Book, which writes to a store.
-func New(worker string, in store.Store, log *slog.Logger) *Book {
-	b := &Book{worker: worker, store: in, log: log, jobs: make(map[uint64]*chapter)}
-	b.ctx, b.stop = context.WithCancel(context.Background())
-	return b
+// New returns a worker's Writer, which writes to a store.
+func New(worker string, in store.Store, log *slog.Logger) *Writer {
+	w := &Writer{worker: worker, store: in, log: log, jobs: make(map[uint64]*jobLog)}
+	w.ctx, w.stop = context.WithCancel(context.Background())
+	return w
 }
 
-// Note logs text from a batch's program. The text must be whole lines.
-func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
-	if b == nil {
+// Append logs text from a batch's program. The text must be whole lines.
+func (w *Writer) Append(lease *pb.LeaseProof, stage string, batch uint64, attempt uint32, text []byte) {
+	if w == nil {
 		return
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
+	w.mu.Lock()
+	defer w.mu.Unlock()
 	job := lease.GetRange().GetJob()
-	c := b.jobs[job]
-	if b.jobs == nil {
+	c := w.jobs[job]
+	if w.jobs == nil {
 		return
 	}
 	if c == nil {
-		c = &chapter{job: job, began: time.Now(), waiting: &pb.LogPage{}}
-		b.jobs[job] = c
+		c = &jobLog{job: job, began: time.Now(), waiting: &pb.LogPage{}}
+		w.jobs[job] = c
 	}
 	c.lease = lease
 	if c.kept > maxKept {
@@ -93,17 +93,21 @@ func (b *Book) Note(lease *pb.LeaseProof, stage string, batch uint64, attempt ui
 	if c.kept += len(text); c.kept > maxKept {
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
 	}
-	c.add(&pb.LogEntry{Time: timestamppb.Now(), Worker: b.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
+	c.add(&pb.LogEntry{Time: timestamppb.Now(), Worker: w.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
 	switch {
 	case c.size > maxWaiting:
-		b.write(c)
+		w.write(c)
 	case c.due == nil:
-		c.due = time.AfterFunc(max(soonest, time.Since(c.began)/patience), func() { b.flush(job) })
+		c.due = time.AfterFunc(max(soonest, time.Since(c.began)/ageShare), func() {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			w.write(c)
+		})
 	}
 }
 
 // add buffers text. It extends the last entry if that belongs to the same attempt.
-func (c *chapter) add(e *pb.LogEntry, text []byte) {
+func (c *jobLog) add(e *pb.LogEntry, text []byte) {
 	c.size += len(text)
 	entries := c.waiting.GetEntries()
 	if n := len(entries); n > 0 {
@@ -117,42 +121,36 @@ func (c *chapter) add(e *pb.LogEntry, text []byte) {
 }
 
 // End flushes the log of a job that has ended, and forgets the job.
-func (b *Book) End(job uint64) {
-	if b == nil {
+func (w *Writer) End(job uint64) {
+	if w == nil {
 		return
 	}
-	b.flush(job)
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	delete(b.jobs, job)
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if c := w.jobs[job]; c != nil {
+		w.write(c)
+		delete(w.jobs, job)
+	}
 }
 
 // Close flushes all logs, and waits up to closeWithin for the writes. Later text is discarded.
-func (b *Book) Close() {
-	if b == nil {
+func (w *Writer) Close() {
+	if w == nil {
 		return
 	}
-	b.mu.Lock()
-	for _, c := range b.jobs {
-		b.write(c)
+	w.mu.Lock()
+	for _, c := range w.jobs {
+		w.write(c)
 	}
-	b.jobs = nil
-	b.mu.Unlock()
-	defer time.AfterFunc(closeWithin, b.stop).Stop()
-	b.writing.Wait()
-}
-
-func (b *Book) flush(job uint64) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if c := b.jobs[job]; c != nil {
-		b.write(c)
-	}
+	w.jobs = nil
+	w.mu.Unlock()
+	defer time.AfterFunc(closeWithin, w.stop).Stop()
+	w.writing.Wait()
 }
 
 // write flushes a job's buffer in the background, so that programs don't block. The caller holds
 // mu.
-func (b *Book) write(c *chapter) {
+func (w *Writer) write(c *jobLog) {
 	if c.due != nil {
 		c.due.Stop()
 		c.due = nil
@@ -162,26 +160,26 @@ func (b *Book) write(c *chapter) {
 	}
 	page, err := proto.Marshal(c.waiting)
 	c.waiting, c.size = &pb.LogPage{}, 0
-	if err == nil && b.bytes+len(page) > maxWriting {
+	if err == nil && w.bytes+len(page) > maxWriting {
 		err = errors.New("the store is too slow")
 	}
 	if err != nil { // Marshal fails if a stage's name is not UTF-8
-		b.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 		return
 	}
 	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
-	b.bytes += len(page)
-	ctx := remote.WithLease(b.ctx, c.lease)
-	b.writing.Go(func() {
+	w.bytes += len(page)
+	ctx := remote.WithLease(w.ctx, c.lease)
+	w.writing.Go(func() {
 		defer func() {
-			b.mu.Lock()
-			defer b.mu.Unlock()
-			b.bytes -= len(page)
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			w.bytes -= len(page)
 		}()
 		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
-		if err := b.store.Create(ctx, name, bytes.NewReader(page)); err != nil {
-			b.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+		if err := w.store.Create(ctx, name, bytes.NewReader(page)); err != nil {
+			w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
 		}
 	})
 }

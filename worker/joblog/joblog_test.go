@@ -46,10 +46,10 @@ func TestWhatProgramsSay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		in := store.NewMemory()
 		b := New("w1", in, slog.New(slog.DiscardHandler))
-		b.Note(leaseOf(1), "1", 7, 1, []byte("one\n"))
-		b.Note(leaseOf(1), "1", 7, 1, []byte("two\n"))
-		b.Note(leaseOf(1), "1", 8, 2, []byte("three\n"))
-		b.Note(leaseOf(2), "1", 1, 1, []byte("other\n"))
+		b.Append(leaseOf(1), "1", 7, 1, []byte("one\n"))
+		b.Append(leaseOf(1), "1", 7, 1, []byte("two\n"))
+		b.Append(leaseOf(1), "1", 8, 2, []byte("three\n"))
+		b.Append(leaseOf(2), "1", 1, 1, []byte("other\n"))
 		<-time.After(soonest + 1)
 		synctest.Wait()
 		if text, _ := said(t, in, 1); text != "w1 1/7#1: one\ntwo\nw1 1/8#2: three\n" {
@@ -57,7 +57,7 @@ func TestWhatProgramsSay(t *testing.T) {
 		}
 		const hour = 3600
 		for range hour {
-			b.Note(leaseOf(1), "1", 9, 1, []byte("again\n"))
+			b.Append(leaseOf(1), "1", 9, 1, []byte("again\n"))
 			<-time.After(time.Second)
 		}
 		b.End(1)
@@ -69,7 +69,7 @@ func TestWhatProgramsSay(t *testing.T) {
 		if text, _ := said(t, in, 2); !strings.HasSuffix(text, "other\n") {
 			t.Errorf("job 2 has %q", text)
 		}
-		b.Note(leaseOf(1), "1", 9, 1, []byte("too late\n"))
+		b.Append(leaseOf(1), "1", 9, 1, []byte("too late\n"))
 	})
 }
 
@@ -79,7 +79,7 @@ func TestWhoSpeaksTooMuch(t *testing.T) {
 	b := New("w1", in, slog.New(slog.DiscardHandler))
 	line := []byte(strings.Repeat("x", 1<<20-1) + "\n")
 	for range 80 {
-		b.Note(leaseOf(1), "1", 1, 1, line)
+		b.Append(leaseOf(1), "1", 1, 1, line)
 	}
 	b.Close()
 	if text, _ := said(t, in, 1); len(text) > maxKept+maxWaiting || !strings.Contains(text, "log truncated") {

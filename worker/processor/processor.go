@@ -1,7 +1,5 @@
-// Package processor defines what a step of a stage is to the worker that runs
-// it: where its records come from, where its results go, and how it fails. The
-// processors themselves (sql, command, function) are packages below; which of
-// them runs, and over what, is decided elsewhere.
+// Package processor defines a step of a stage: its input, its output and its failures. The subpackages (sql,
+// command, function) implement steps. The plan decides which steps run, and over which input.
 package processor
 
 import (
@@ -19,140 +17,118 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Step is one processor, made ready for one stage. Run is called once for each
-// attempt at a batch; several attempts may run at once, each with its own
-// Attempt, unless the step says otherwise.
+// Step is one processor, prepared for one stage. Run is called once per attempt. Attempts may run
+// concurrently, unless the step documents otherwise.
 type Step interface {
-	// Run reads all of in and writes its results to out. It returns when
-	// everything that it started has ended. A failure that has a class is a
-	// *Failure; any other error is one that may be tried again.
+	// Run reads all of in, and writes its results to out. It returns when everything that it started has
+	// ended. An error other than a *Failure is retryable.
 	Run(ctx context.Context, a *Attempt, in Input, out Output) error
-	// Close frees what the step kept between batches.
+	// Close frees the resources that the step keeps between batches.
 	Close() error
 }
 
-// Records is a stream of Arrow record batches, all of one schema. A batch is
-// valid until the next is asked for; who keeps it longer retains it. The stream
-// ends after its first error.
+// Records is a stream of Arrow record batches with one schema. A batch is valid until the next one is
+// requested, unless the reader retains it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]
 
-// Placed are records that know where each of them lies in its file: offset is -1 where
-// that is unknown. To ask costs as much as to read what lies before.
+// Placed is a record batch that can locate its rows in their file. The offset is -1 if it is unknown. A call
+// costs as much as reading the rows before.
 type Placed interface {
 	Place(row int) (file string, offset int64)
 }
 
-// Input is what a step reads: parts of one format, in source order.
+// Input is a step's input: parts of one format, in source order.
 type Input struct {
 	// Format of every part: LINES, CSV, JSON (text, by Part.Open), PARQUET (by
 	// Part.Path) or ARROW (by Part.Records). Never unspecified.
 	Format pb.Format
-	// Csv is the dialect when Format is CSV: every field is set, or it is nil for
-	// what a program wrote. Parts come without their header line whatever it says.
-	// For JSON it says how dates and times are written.
+	// Csv is the complete CSV dialect; nil for a program's output. For JSON it has the date formats.
 	Csv *pb.Csv
-	// Columns of the records, where they are known. Types are DuckDB's names.
+	// Columns of the records, if known, with DuckDB's type names.
 	Columns []*pb.Column
-	// Documents says that JSON text may be anything that DuckDB reads, and not an
-	// object a line: each part is a whole file.
+	// Documents means that each part is a whole JSON file in any layout that DuckDB reads.
 	Documents bool
 	// RecordStart matches the first line of each record of LINES; empty if each line is one.
 	RecordStart string
-	// Mixed says that Parquet files differ in their columns or types: each is to
-	// be read in those of Columns, and as NULL where it has none.
+	// Mixed means that the Parquet files have different schemas. Each file is cast to Columns, with NULL for
+	// its missing columns.
 	Mixed bool
 	// MaxRecordBytes is the longest record allowed; never 0.
 	MaxRecordBytes int64
-	// Folder is the one that Part.Path leads to; empty for those that the worker serves.
+	// Folder contains the files of Part.Path; empty if they are in the data roots.
 	Folder string
 	// Parts of the batch.
 	Parts []Part
 }
 
-// Part is a run of records of one input: a split of a file, an output of an
-// earlier stage, or what the step before writes in the same lease. It is read
-// once.
+// Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the
+// previous step. It is read once.
 type Part struct {
-	// Name is the file's path, for messages; empty where there is none.
+	// Name is the file's path, for messages; empty if there is no file.
 	Name string
-	// Given is the path as its user gave it: what the column `filename` has.
+	// Given is the path as the user wrote it, for the column `filename`.
 	Given string
-	// Offset is where the part's first record lies in the file, in the unit of
-	// its fragment.
+	// Offset is the position of the part's first record in the file, in its fragment's unit.
 	Offset int64
-	// Bytes is about how many bytes of input the part has; for progress.
+	// Bytes is the part's approximate size, for progress.
 	Bytes int64
-	// Whole says that the part is all of its file.
+	// Whole means that the part is its whole file.
 	Whole bool
 
-	// File opens the whole file of which the part is one, for who reads it by
-	// itself, if the worker serves it. Nil where there is no file.
+	// File opens the part's whole file in the data roots; nil if there is no file.
 	File func() (*os.File, error)
-	// Path is where the file lies for who opens it by itself, and may have to be fetched
-	// to; nil where that is Name.
+	// Path returns a local path of the file, and fetches the file if necessary; nil if that is Name.
 	Path func() (string, error)
-	// Check is for who opens the file by its path: called afterwards, it fails
-	// with INPUT_GONE where the file is not what was planned.
+	// Check returns INPUT_GONE if the file has changed since planning. Call it after reading by path.
 	Check func() error
 
-	// Open streams the part's text: whole records only, decompressed, each
-	// ended by a newline but for the last one, without the header line of CSV
-	// and without a byte order mark. Nil when the part is not text. A Read into
-	// a large buffer is one read from the file.
+	// Open streams the part's text; nil if it isn't text. The text is decompressed, and has no CSV header or
+	// byte order mark. It has whole records, of which only the last may lack its newline. A Read into a large
+	// buffer is one read from the file.
 	Open func(ctx context.Context) (io.ReadCloser, error)
-	// All is Open with what precedes the first record: a byte order mark, a preamble, a
-	// header. It is nil unless the part is all of its file.
+	// All is like Open, but includes the byte order mark, preamble and header; nil unless Whole.
 	All func(ctx context.Context) (io.ReadCloser, error)
-	// Plain says that the file is here and has the same bytes that All gives.
+	// Plain means that the file is local, and has the same bytes that All returns.
 	Plain bool
 	// Compressed means that Open decompresses the file.
 	Compressed bool
-	// Columns of this part, where they are not the input's.
+	// Columns of this part, if they differ from the input's.
 	Columns []*pb.Column
-	// Records streams the part as Arrow records. It is set for ARROW, and for
-	// PARQUET (for those who don't read the file themselves); nil for text.
+	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
-	// FromRow and ToRow name rows [FromRow, ToRow) of a Parquet file, for
-	// processors with a reader of their own.
+	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file.
 	FromRow, ToRow int64
 }
 
-// None is no record, with the columns that there would be.
+// None returns an empty batch with a schema.
 func None(schema *arrow.Schema) arrow.RecordBatch {
 	builder := array.NewRecordBuilder(memory.DefaultAllocator, schema)
 	defer builder.Release()
 	return builder.NewRecordBatch()
 }
 
-// Output takes what a step makes. A step uses one of its methods, throughout. One
-// that makes records writes at least one batch, if only an empty one: that tells the
-// columns to all who come after.
+// Output receives a step's results. A step uses only one of the methods. A step that writes records writes at
+// least one batch, possibly empty, so that later steps learn the columns.
 type Output interface {
-	// Write takes bytes as a program wrote them.
+	// Write receives a program's bytes.
 	io.Writer
-	// WriteRecords takes records. Whoever reads them may retain them for longer:
-	// their memory is never used again by who wrote them.
+	// WriteRecords receives records. Readers may retain them, so the step must not reuse their memory.
 	WriteRecords(batch arrow.RecordBatch) error
 }
 
-// ErrEnough is returned by an Output whose reader has succeeded without the rest, as after a
-// LIMIT. A step that returns it has not failed.
+// ErrEnough is returned by an Output whose reader needs no more, as after a LIMIT. It is not a failure.
 var ErrEnough = errors.New("the next step needs no more input")
 
-// Attempt is what a step knows about the attempt that it runs. Its functions
-// may be called from several goroutines.
+// Attempt describes the running attempt to a step. Its functions are safe for concurrent use.
 type Attempt struct {
-	// JobID is the job's identifier, for people and environments.
+	// JobID is the job's identifier, as users see it.
 	JobID string
-	// Job is the job's number.
-	Job uint64
 	// Stage is the stage's name.
 	Stage string
-	// Batch is the batch's number in its job, Number the attempt at it from 1.
+	// Batch is the batch's number in its job. Number counts the batch's attempts from 1.
 	Batch  uint64
 	Number uint32
-	// Position is the first position that the batch covers, EndPosition the one
-	// after its last.
+	// The batch covers the positions [Position, EndPosition).
 	Position, EndPosition int64
 	// Threads that the step may use, at least 1.
 	Threads int
@@ -160,58 +136,53 @@ type Attempt struct {
 	MemoryBytes int64
 	// TimeZone of the job; UTC when empty.
 	TimeZone string
-	// TempDir makes, when it is first called, a folder of this attempt's own. It
-	// is removed afterwards.
+	// TempDir returns the attempt's temporary folder, and creates it on the first call.
 	TempDir func() (string, error)
 
-	// Programs is the folder that programs are to run in, with files in it that the job's
-	// client has uploaded for them; empty, or nil, for the worker's own.
+	// Programs returns the working directory with the programs' uploads. If it is nil or returns "", programs
+	// run in the worker's directory.
 	Programs func() (folder string, err error)
 
 	// Read counts input: records and bytes read since the last call.
 	Read func(records, bytes int64)
-	// Status tells, in a few words, what the step is doing.
+	// Status sets a short description of the step's current activity.
 	Status func(text string)
-	// Log keeps text for people, whole lines; nil where nobody does.
+	// Log appends whole lines to the job's log; may be nil.
 	Log func(text []byte)
-	// Count adds to a counter of the processor's own.
+	// Count adds to a custom counter.
 	Count func(name string, delta int64)
-	// Told counts results that went elsewhere than to the output: records and bytes since the
-	// last call.
-	Told func(records, bytes int64)
-	// Last tells that the input of a serial stage has ended: no batch follows.
+	// Delivered counts the records and bytes that a stream has sent to its sink since the last call.
+	Delivered func(records, bytes int64)
+	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
-	// Divisible says that the batch can be cut around a record, because the stage treats
-	// records independently.
+	// Divisible means that the stage treats records independently, so the batch can be split.
 	Divisible bool
-	// MaySkip says that the job allows to leave bad records out.
+	// MaySkip means that the job may skip bad records.
 	MaySkip bool
-	// Skip reports a bad record. It returns nil when the job allows to leave
-	// it out, and otherwise the error that Run must return: a *Failure of
-	// class FATAL that names the bad records so far.
+	// Skip reports a bad record. It returns nil if the job may skip the record. Otherwise it returns a FATAL
+	// *Failure that lists the bad records, and Run must return that.
 	Skip func(bad *BadRecord) error
 }
 
-// BadRecord is a record that can't be read, or that a step can do nothing with.
+// BadRecord is a record that can't be read or processed.
 type BadRecord struct {
-	// File that it lies in; empty where there is none.
+	// File contains the record; empty if there is no file.
 	File string
-	// Offset is where it starts in the file, in bytes, or in rows where those are
-	// counted; -1 where that is unknown.
+	// Offset is the record's position in the file, in bytes or rows; -1 if it is unknown.
 	Offset int64
-	// Record is all of it, as the file has it; a row as JSON.
+	// Record is the whole record as in the file, or a row as JSON.
 	Record []byte
-	// Reason is what is wrong with it.
+	// Reason explains why the record is bad.
 	Reason string
 	// Cause is the text reader's error, such as reader.Misfits; nil if a step found the record bad.
 	Cause error
 }
 
-// Failure is an error with a class: what may be done next about it.
+// Failure is an error with a class. The class decides whether and where the batch is retried.
 type Failure struct {
 	// Class is how the attempt ended.
 	Class pb.OutcomeClass
-	// Detail is what people are told.
+	// Detail is the report for the user.
 	Detail *pb.Failure
 	// InTable means that the fault is in a table, and not in the batch's input.
 	InTable bool
@@ -231,19 +202,18 @@ func Fail(class pb.OutcomeClass, format string, args ...any) *Failure {
 	return &Failure{Class: class, Detail: &pb.Failure{Message: fmt.Sprintf(format, args...), ExitStatus: -1}}
 }
 
-// Fatal is a failure that another attempt would meet again.
+// Fatal returns a failure that a retry would repeat.
 func Fatal(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_FATAL, format, args...)
 }
 
-// Unable is a failure of a worker that can run no batch of the stage: it lacks a
-// program, or the output folder. Another worker may have it.
+// Unable returns the failure of a worker that can't run the stage, for example because it lacks a program or
+// the output folder. Another worker may succeed.
 func Unable(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_UNABLE, format, args...)
 }
 
-// InputGone is a failure of an input that is not there or is not what was
-// planned. Another worker may have it.
+// InputGone returns the failure for a missing or changed input. Another worker may have the input.
 func InputGone(format string, args ...any) *Failure {
 	return Fail(pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE, format, args...)
 }

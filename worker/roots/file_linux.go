@@ -7,7 +7,6 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"syscall"
 	"time"
 )
@@ -53,11 +52,11 @@ func (f *rawFile) ReadAt(p []byte, at int64) (int, error) {
 
 // Stat returns the file's size, type and modification time.
 func (f *rawFile) Stat() (os.FileInfo, error) {
-	s := &rawInfo{path: f.path}
+	var s syscall.Stat_t
 	for {
-		err := syscall.Fstat(f.fd, &s.stat)
+		err := syscall.Fstat(f.fd, &s)
 		if err == nil {
-			return s, nil
+			return &Info{Path: f.path, Bytes: s.Size, Modified: time.Unix(s.Mtim.Unix()), Folder: s.Mode&syscall.S_IFMT == syscall.S_IFDIR}, nil
 		}
 		if !errors.Is(err, syscall.EINTR) {
 			return nil, &fs.PathError{Op: "stat", Path: f.path, Err: err}
@@ -74,32 +73,3 @@ func (f *rawFile) Close() error {
 	}
 	return syscall.Close(fd)
 }
-
-// rawInfo is the fs.FileInfo of a rawFile.
-type rawInfo struct {
-	path string
-	stat syscall.Stat_t
-}
-
-// Name returns the base name.
-func (i *rawInfo) Name() string { return filepath.Base(i.path) }
-
-// Size is in bytes.
-func (i *rawInfo) Size() int64 { return i.stat.Size }
-
-// IsDir reports whether the file is a folder.
-func (i *rawInfo) IsDir() bool { return i.Mode().IsDir() }
-
-// Sys returns the *syscall.Stat_t.
-func (i *rawInfo) Sys() any { return &i.stat }
-
-// Mode has only the folder bit; callers need no other.
-func (i *rawInfo) Mode() fs.FileMode {
-	if i.stat.Mode&syscall.S_IFMT == syscall.S_IFDIR {
-		return fs.ModeDir
-	}
-	return 0
-}
-
-// ModTime returns the modification time.
-func (i *rawInfo) ModTime() time.Time { return time.Unix(i.stat.Mtim.Unix()) }

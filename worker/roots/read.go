@@ -6,9 +6,11 @@ import (
 	"io"
 	"io/fs"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"syscall"
+	"time"
 )
 
 // Open opens a file or folder for reading.
@@ -27,6 +29,37 @@ type File interface {
 	io.ReaderAt
 	io.Closer
 	Stat() (os.FileInfo, error)
+}
+
+// Info is the fs.FileInfo of a File that is not an *os.File.
+type Info struct {
+	Path     string
+	Bytes    int64
+	Modified time.Time
+	Folder   bool
+}
+
+// Name returns the base name.
+func (i *Info) Name() string { return filepath.Base(i.Path) }
+
+// Size is in bytes.
+func (i *Info) Size() int64 { return i.Bytes }
+
+// ModTime returns the modification time.
+func (i *Info) ModTime() time.Time { return i.Modified }
+
+// IsDir reports whether the file is a folder.
+func (i *Info) IsDir() bool { return i.Folder }
+
+// Sys returns nil.
+func (i *Info) Sys() any { return nil }
+
+// Mode has only the folder bit; callers need no other.
+func (i *Info) Mode() fs.FileMode {
+	if i.Folder {
+		return fs.ModeDir
+	}
+	return 0
 }
 
 // OpenAt opens a file for reads at offsets. It is faster than Open for many tiny files.
@@ -50,7 +83,7 @@ func open(openFile func(string, int, fs.FileMode) (*os.File, error), name string
 		return nil, err
 	}
 	info, err := file.Stat()
-	if err = cmp.Or(err, plain(info, name)); err != nil {
+	if err = cmp.Or(err, checkType(info, name)); err != nil {
 		file.Close()
 		return nil, err
 	}
@@ -74,8 +107,8 @@ func reach[T any](r *Roots, path string, do func(*os.Root, string) (T, error)) (
 	return done, named(err, path)
 }
 
-// plain returns an error unless info describes a regular file or a folder.
-func plain(info fs.FileInfo, name string) error {
+// checkType returns an error unless info describes a regular file or a folder.
+func checkType(info fs.FileInfo, name string) error {
 	if info == nil || info.Mode().IsRegular() || info.IsDir() {
 		return nil
 	}

@@ -49,10 +49,7 @@ type Outside struct {
 
 // Error names the path and the folders.
 func (o *Outside) Error() string {
-	reason := o.Reason
-	if reason == "" {
-		reason = "lies outside of the folders that this worker serves"
-	}
+	reason := cmp.Or(o.Reason, "lies outside of the folders that this worker serves")
 	if len(o.Folders) == 0 {
 		return o.Path + " can't be used: this worker serves no files (start it with --data-root)"
 	}
@@ -200,7 +197,7 @@ func (r *Roots) Real(path string) (string, error) {
 		return "", err
 	}
 	info, err := at.dir.Stat(at.rel)
-	if err = cmp.Or(err, plain(info, path)); err != nil {
+	if err = cmp.Or(err, checkType(info, path)); err != nil {
 		return "", named(err, path)
 	}
 	return at.path(), nil
@@ -212,7 +209,7 @@ func realPath(path string) (string, error) {
 		return "", err
 	}
 	info, err := os.Stat(real)
-	if err = cmp.Or(err, plain(info, path)); err != nil {
+	if err = cmp.Or(err, checkType(info, path)); err != nil {
 		return "", err
 	}
 	return filepath.Abs(real)
@@ -259,8 +256,7 @@ func findEntry(path string, find func(string) (place, error)) (place, error) {
 	path = filepath.Clean(path)
 	at, err := find(filepath.Dir(path))
 	if err != nil {
-		var out *Outside
-		if errors.As(err, &out) {
+		if out, ok := errors.AsType[*Outside](err); ok {
 			out.Path = path
 		}
 		return place{}, err
@@ -312,12 +308,10 @@ func (r *Roots) outside(path, reason string) error {
 
 // named replaces the path in an error with the path that the caller gave.
 func named(err error, path string) error {
-	var at *fs.PathError
-	if errors.As(err, &at) {
+	if at, ok := errors.AsType[*fs.PathError](err); ok {
 		return &fs.PathError{Op: at.Op, Path: path, Err: at.Err}
 	}
-	var link *os.LinkError
-	if errors.As(err, &link) {
+	if link, ok := errors.AsType[*os.LinkError](err); ok {
 		return &fs.PathError{Op: link.Op, Path: path, Err: link.Err}
 	}
 	return err

@@ -44,19 +44,6 @@ func (r *Roots) openWritable(path string, flags int) (*os.File, error) {
 	return file, named(err, path)
 }
 
-// WriteFile writes a small file as a whole.
-func (r *Roots) WriteFile(path string, data []byte) error {
-	file, err := r.Create(path)
-	if err != nil {
-		return err
-	}
-	_, err = file.Write(data)
-	if closed := file.Close(); err == nil {
-		err = closed
-	}
-	return err
-}
-
 // Mkdir creates a folder. Its parent must exist.
 func (r *Roots) Mkdir(path string) error { return r.make(path, os.Mkdir, (*os.Root).Mkdir) }
 
@@ -65,13 +52,13 @@ func (r *Roots) MkdirAll(path string) error {
 	return r.make(path, os.MkdirAll, (*os.Root).MkdirAll)
 }
 
-func (r *Roots) make(path string, plainly func(string, os.FileMode) error, below func(*os.Root, string, os.FileMode) error) error {
+func (r *Roots) make(path string, direct func(string, os.FileMode) error, below func(*os.Root, string, os.FileMode) error) error {
 	const mode = 0o755
 	if err := r.Check(path); err != nil {
 		return err
 	}
 	if r.Plain() {
-		return plainly(path, mode)
+		return direct(path, mode)
 	}
 	at, err := r.findWritable(path)
 	if err != nil {
@@ -112,12 +99,12 @@ func (r *Roots) RemoveAll(path string) error {
 	return r.remove(path, os.RemoveAll, (*os.Root).RemoveAll)
 }
 
-func (r *Roots) remove(path string, plainly func(string) error, below func(*os.Root, string) error) error {
+func (r *Roots) remove(path string, direct func(string) error, below func(*os.Root, string) error) error {
 	if err := r.Check(path); err != nil {
 		return err
 	}
 	if r.Plain() {
-		return plainly(path)
+		return direct(path)
 	}
 	at, err := findEntry(path, r.findWritable)
 	if err != nil {

@@ -57,3 +57,13 @@ func TestRootsThatJobsCouldReplaceAreRefused(t *testing.T) {
 		r.Close()
 	}
 }
+
+// WriteFile writes a file through Create.
+func (r *Roots) WriteFile(path string, data []byte) error {
+	file, err := r.Create(path)
+	if err != nil {
+		return err
+	}
+	_, err = file.Write(data)
+	return errors.Join(err, file.Close())
+}

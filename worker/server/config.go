@@ -91,7 +91,7 @@ type Config struct {
 
 // withDefaults fills in all defaults except addresses.
 func (c Config) withDefaults() Config {
-	c.Name = cmp.Or(c.Name, inventedName())
+	c.Name = cmp.Or(c.Name, randomName())
 	c.Slots = cmp.Or(c.Slots, runtime.GOMAXPROCS(0))
 	if c.TLS.Set() { // enrol has already set TLS if there is a token
 		c.Programs.Sandbox = cmp.Or(c.Programs.Sandbox, box.On)
@@ -102,9 +102,9 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// inventedName returns the host name with a random suffix, so that several workers on one machine
+// randomName returns the host name with a random suffix, so that several workers on one machine
 // get distinct names.
-func inventedName() string { return hostName() + "-" + strings.ToLower(rand.Text()[:5]) }
+func randomName() string { return hostName() + "-" + strings.ToLower(rand.Text()[:5]) }
 
 // hostName returns the first label of the host name, truncated to 40 bytes.
 func hostName() string {

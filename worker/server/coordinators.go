@@ -64,9 +64,6 @@ func newCoordinators(creds credentials.TransportCredentials, log *slog.Logger) *
 	}}
 }
 
-// scheme is the gRPC resolver scheme for the list of coordinators.
-const scheme = "millrace"
-
 // dial connects to the first coordinator that answers. It tries address first, if given, and then
 // the known coordinators.
 func (c *coordinators) dial(address string) (agent.Conn, error) {
@@ -81,9 +78,9 @@ func (c *coordinators) dial(address string) (agent.Conn, error) {
 	for _, address := range addresses {
 		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
 	}
-	r := manual.NewBuilderWithScheme(scheme)
+	r := manual.NewBuilderWithScheme("millrace")
 	r.InitialState(state)
-	return grpc.NewClient(scheme+":///coordinators", append(slices.Clone(c.options), grpc.WithResolvers(r))...)
+	return grpc.NewClient(r.Scheme()+":///coordinators", append(slices.Clone(c.options), grpc.WithResolvers(r))...)
 }
 
 // observe records a gossip update, and reports whether the member is a new leader.

@@ -14,38 +14,32 @@ import (
 // place fills in the default gossip address. It fails if that address would be open to other
 // machines without protection. The configuration must have passed check.
 func (c Config) place(ctx context.Context) (Config, error) {
-	told := c.Gossip != "" || c.Advertise != ""
+	explicit := c.Gossip != "" || c.Advertise != ""
 	if c.Gossip == "" {
 		host, err := c.host(ctx)
 		if err != nil {
 			return c, fmt.Errorf("find the address to advertise: %w", err)
 		}
-		port := defaultPort(host)
-		if _, told, err := net.SplitHostPort(c.Advertise); err == nil {
-			port = told
+		port := gossipPort
+		if identity.IsLocal(net.JoinHostPort(host, port)) { // loopback has no firewall, so any free port will do
+			port = "0"
+		}
+		if _, advertised, err := net.SplitHostPort(c.Advertise); err == nil {
+			port = advertised
 		} else if port != "0" {
 			c.spareGossip = net.JoinHostPort(host, "0")
 		}
 		c.Gossip = net.JoinHostPort(host, port)
 	}
 	err := identity.CheckExposure(identity.Worker, c.TLS.Set(), c.GossipKeyFile != "", c.Insecure, c.Gossip)
-	if err != nil && !told && !c.resolves(ctx) {
+	if err != nil && !explicit && !c.resolves(ctx) {
 		err = fmt.Errorf("no --join address resolves (%s), so the worker guessed its own address; correct the name, or set --gossip; with the guessed address: %w", strings.Join(c.Join, ", "), err)
 	}
 	return c, err
 }
 
-// gossipPort is the port on which a worker gossips by default, so that a firewall can
-// name it.
+// gossipPort is the default gossip port. It is fixed, so that a firewall rule can name it.
 const gossipPort = "7403"
-
-// defaultPort is gossipPort, or 0 for any free port on loopback, where no firewall is.
-func defaultPort(host string) string {
-	if identity.IsLocal(net.JoinHostPort(host, gossipPort)) {
-		return "0"
-	}
-	return gossipPort
-}
 
 // host returns the default host to bind for gossip: the local address that reaches the fleet, or
 // the advertised address. If the advertised address belongs to another machine, such as a NAT
@@ -54,9 +48,9 @@ func (c Config) host(ctx context.Context) (string, error) {
 	if c.Advertise == "" {
 		return gossip.AdvertisedHost(ctx, "", ":0", c.Join)
 	}
-	told, err := netip.ParseAddr(gossip.HostOf(c.Advertise))
-	if err == nil && (told.IsLoopback() || gossip.IsOwn(told)) {
-		return told.String(), nil
+	ip, err := netip.ParseAddr(gossip.HostOf(c.Advertise))
+	if err == nil && (ip.IsLoopback() || gossip.IsOwn(ip)) {
+		return ip.String(), nil
 	}
 	return "", nil
 }

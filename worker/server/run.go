@@ -14,8 +14,8 @@ import (
 const (
 	// leaveWithin is the timeout for announcing through gossip that the worker leaves.
 	leaveWithin = time.Second
-	// lonelyAfter is the interval of lookOut.
-	lonelyAfter = 10 * time.Second
+	// maintainEvery is the interval of maintain.
+	maintainEvery = 10 * time.Second
 )
 
 // errLeft is the cause of a stop without any other error.
@@ -28,23 +28,23 @@ func (s *Server) Run(parent context.Context) error {
 	defer runtime.KeepAlive(s.config.ballast())
 	ctx, stop := context.WithCancelCause(parent)
 	defer stop(nil)
-	helping, stopHelping := context.WithCancel(context.WithoutCancel(ctx))
-	defer stopHelping()
+	background, stopBackground := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopBackground()
 	gossiped := make(chan error, 1)
 	go func() {
-		err := s.gossip.Run(helping)
+		err := s.gossip.Run(background)
 		stop(fmt.Errorf("gossip has ended: %w", cmp.Or(err, errLeft)))
 		gossiped <- err
 	}()
 	watched := make(chan error, 1)
-	go func() { watched <- s.watched.Run(helping, s.agent.Metrics()...) }()
-	go s.lookOut(helping)
+	go func() { watched <- s.watched.Run(background, s.agent.Metrics()...) }()
+	go s.maintain(background)
 	s.gossip.Watch(s.follow)
 	s.config.Logger.Info("worker starts", "worker", s.config.Name, "incarnation", s.incarnation, "gossip", s.GossipAddr(),
 		"slots", s.config.Slots, "tls", s.keeper != nil, "version", s.config.Version)
 	s.config.warnExposed()
 	err := s.agent.Run(ctx)
-	faults := []error{besidesStop(err)}
+	faults := []error{withoutCanceled(err)}
 	if errors.Is(err, context.Canceled) {
 		faults = append(faults, context.Cause(parent)) // nil if gossip ended; its error is added below
 	}
@@ -52,8 +52,8 @@ func (s *Server) Run(parent context.Context) error {
 	if err := s.gossip.Leave(leaveWithin); err != nil { // the failure detector will notice instead
 		s.config.Logger.Info("the worker could not announce that it is leaving", "worker", s.config.Name, "error", err)
 	}
-	stopHelping()
-	return errors.Join(append(faults, besidesStop(<-gossiped), <-watched, s.roots.Close(), s.own.release())...)
+	stopBackground()
+	return errors.Join(append(faults, withoutCanceled(<-gossiped), <-watched, s.roots.Close(), s.own.release())...)
 }
 
 // follow notifies the agent of a new leader. It uses a goroutine, because gossip must not block.
@@ -63,10 +63,10 @@ func (s *Server) follow(m gossip.Member) {
 	}
 }
 
-// lookOut periodically warns if no coordinator is known, and otherwise renews the worker's
+// maintain periodically warns if no coordinator is known, and otherwise renews the worker's
 // certificate when that is due.
-func (s *Server) lookOut(ctx context.Context) {
-	ticker := time.NewTicker(lonelyAfter)
+func (s *Server) maintain(ctx context.Context) {
+	ticker := time.NewTicker(maintainEvery)
 	defer ticker.Stop()
 	for {
 		select {
@@ -83,12 +83,12 @@ func (s *Server) lookOut(ctx context.Context) {
 	}
 }
 
-// besidesStop removes context.Canceled from an error, which may be a joined one.
-func besidesStop(err error) error {
+// withoutCanceled removes context.Canceled from an error, which may be a joined one.
+func withoutCanceled(err error) error {
 	if joined, ok := err.(interface{ Unwrap() []error }); ok {
 		var left []error
 		for _, e := range joined.Unwrap() {
-			left = append(left, besidesStop(e))
+			left = append(left, withoutCanceled(e))
 		}
 		return errors.Join(left...)
 	}

@@ -9,7 +9,6 @@ import (
 	"path/filepath"
 	"time"
 
-	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/api"
@@ -53,7 +52,7 @@ func New(ctx context.Context, config Config) (*Server, error) {
 	}
 	err = s.join(ctx)
 	if err == nil {
-		err = s.hire()
+		err = s.makeAgent()
 	}
 	if err != nil {
 		return nil, errors.Join(err, s.release())
@@ -62,18 +61,12 @@ func New(ctx context.Context, config Config) (*Server, error) {
 }
 
 // open opens the data roots and certificates, and parses the network rules.
-func (s *Server) open() (err error) {
-	var faults []error
-	if s.roots, err = roots.Open(s.config.DataRoots); err != nil {
-		faults = append(faults, err)
-	}
-	if s.network, err = network.Parse(s.config.AllowConnect); err != nil {
-		faults = append(faults, err)
-	}
+func (s *Server) open() error {
+	var rootsErr, networkErr, tlsErr error
+	s.roots, rootsErr = roots.Open(s.config.DataRoots)
+	s.network, networkErr = network.Parse(s.config.AllowConnect)
 	if s.config.TLS.Set() {
-		if s.keeper, err = identity.Open(s.config.TLS); err != nil {
-			faults = append(faults, err)
-		} else {
+		if s.keeper, tlsErr = identity.Open(s.config.TLS); tlsErr == nil {
 			s.keeper.LogTo(s.config.Logger)
 		}
 	}
@@ -82,7 +75,7 @@ func (s *Server) open() (err error) {
 			s.config.Logger.Warn("a private file of the worker is in a data folder, where every job can read it: move it", "file", path)
 		}
 	}
-	return errors.Join(faults...)
+	return errors.Join(rootsErr, networkErr, tlsErr)
 }
 
 // secrets returns the absolute paths of the private key and the gossip keys.
@@ -111,13 +104,17 @@ func (s *Server) join(ctx context.Context) (err error) {
 	return err
 }
 
-// hire creates the agent, its coordinator dialer and the telemetry server.
-func (s *Server) hire() (err error) {
+// makeAgent creates the agent, its coordinator dialer and the telemetry server.
+func (s *Server) makeAgent() (err error) {
 	c := &s.config
 	if s.watched, err = telemetry.Listen(c.Watch, s.keeper, c.Logger); err != nil {
 		return err
 	}
-	s.coordinators = newCoordinators(s.credentials(), c.Logger)
+	credentials := insecure.NewCredentials()
+	if s.keeper != nil {
+		credentials = s.keeper.ClientCredentials(identity.Coordinator)
+	}
+	s.coordinators = newCoordinators(credentials, c.Logger)
 	programs := c.Programs
 	programs.Secrets = append(programs.Secrets, s.secrets()...)
 	s.agent, err = agent.New(agent.Config{
@@ -139,14 +136,6 @@ func (s *Server) release() error {
 		err = errors.Join(err, s.gossip.Leave(0))
 	}
 	return err
-}
-
-// credentials returns the transport credentials for connections to coordinators.
-func (s *Server) credentials() credentials.TransportCredentials {
-	if s.keeper == nil {
-		return insecure.NewCredentials()
-	}
-	return s.keeper.ClientCredentials(identity.Coordinator)
 }
 
 // Name is the worker's name.

@@ -427,8 +427,8 @@ func TestAnOpenWorkerSaysSo(t *testing.T) {
 }
 
 func TestNamesAreInvented(t *testing.T) {
-	a, b := inventedName(), inventedName()
-	if a == b || len(a) > maxZone || strings.ContainsFunc(a, unfit) {
+	a, b := randomName(), randomName()
+	if a == b || len(a) > maxZone || strings.ContainsFunc(a, forbiddenInName) {
 		t.Errorf("names are %q and %q", a, b)
 	}
 }

@@ -54,7 +54,7 @@ func (c Config) enrol() (Config, *own, error) {
 	if err != nil {
 		return c, nil, fmt.Errorf("there is no place for the worker's certificate: %w", err)
 	}
-	dir, lock, err := c.home(state)
+	dir, lock, err := c.lockCertFolder(state)
 	if err != nil {
 		return c, nil, err
 	}
@@ -71,9 +71,9 @@ func (c Config) enrol() (Config, *own, error) {
 	return c, &own{cert, lock}, nil
 }
 
-// home finds and locks the worker's certificate folder. A worker without a name takes the first
+// lockCertFolder finds and locks the worker's certificate folder. A worker without a name takes the first
 // unlocked folder of this host, or a new one.
-func (c Config) home(state string) (dir string, lock *os.File, err error) {
+func (c Config) lockCertFolder(state string) (dir string, lock *os.File, err error) {
 	if c.Name != "" {
 		if err := c.checkName(); err != nil {
 			return "", nil, err
@@ -88,7 +88,7 @@ func (c Config) home(state string) (dir string, lock *os.File, err error) {
 	if err != nil {
 		return "", nil, err
 	}
-	for _, dir := range append(before, filepath.Join(state, ownPrefix+inventedName())) {
+	for _, dir := range append(before, filepath.Join(state, ownPrefix+randomName())) {
 		if lock, err = lockFolder(dir); err == nil {
 			return dir, lock, nil
 		}

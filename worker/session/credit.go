@@ -5,7 +5,7 @@ import "time"
 // credit is the worker's flow control: how many leases the coordinator may still grant.
 //
 // The worker prefetches leases, so that no slot idles for a round trip. A prefetched lease can't
-// run elsewhere, so only leases shorter than twentyTrips round trips are prefetched; longer ones
+// run elsewhere, so only leases shorter than prefetchTrips round trips are prefetched; longer ones
 // lose little to latency. The target depth is the number of leases that end in two round trips. It
 // can double with each measurement while slots starve. Otherwise it decays to one lease per slot.
 //
@@ -21,10 +21,10 @@ type credit struct {
 	starved bool          // a slot was idle since the last measurement
 }
 
-// twentyTrips is the longest duration of a prefetched lease, in round trips.
-const twentyTrips = 20
+// prefetchTrips is the longest duration of a prefetched lease, in round trips.
+const prefetchTrips = 20
 
-func (c *credit) ahead() time.Duration { return twentyTrips * c.trip }
+func (c *credit) ahead() time.Duration { return prefetchTrips * c.trip }
 
 func (c *credit) ended(took time.Duration) {
 	c.count++

@@ -74,8 +74,7 @@ type Effect interface{ effect() }
 // messages. The shell answers with Opened or Broken for the same number.
 type Connect struct{ Session Number }
 
-// Send sends a message. The shell should merge messages that queue up during a write
-// (Message.Merge).
+// Send sends a message. The shell should merge messages that queue up during a write.
 type Send struct {
 	Session Number
 	Message Message

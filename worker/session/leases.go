@@ -104,11 +104,9 @@ func (m *Machine) report(e *entry, result any, bytes int64) {
 	m.leases.finished++
 	m.leases.kept += e.bytes()
 	if m.link.phase == attached {
-		m.tell(e)
+		m.message.Outcomes = append(m.message.Outcomes, e.outcome)
 	}
 }
-
-func (m *Machine) tell(e *entry) { m.message.Outcomes = append(m.message.Outcomes, e.outcome) }
 
 // acknowledged forgets an outcome, and discards its output if it was refused.
 func (m *Machine) acknowledged(a Ack) {

@@ -6,10 +6,10 @@ import "time"
 type linkPhase uint8
 
 const (
-	apart      linkPhase = iota // waits for the backoff to end
-	connecting                  // waits for Opened
-	attaching                   // waits for the answer to the attach
-	attached                    // may send outcomes
+	disconnected linkPhase = iota // waits for the backoff to end
+	connecting                    // waits for Opened
+	attaching                     // waits for the answer to the attach
+	attached                      // may send outcomes
 )
 
 // link is the state of the connection to the coordinator, and of lease renewal.
@@ -18,9 +18,9 @@ type link struct {
 	number       Number
 	next         Time // the end of the backoff, or the deadline for attaching
 	tries        int  // consecutive failed links
-	hurried      bool // the last link followed a redirect, without backoff
+	redirected   bool // the last link followed a redirect, without backoff
 	refusedSince Time // the first refusal since the worker was last attached; 0 if none
-	unwanted     bool // the refusal is final
+	givenUp      bool // the refusal is final
 
 	term      uint64        // the term of the last attached session
 	lease     time.Duration // the lease duration; 0 until first attached
@@ -44,8 +44,8 @@ type beat struct {
 // heartbeats unanswered. It is well before the leases expire, so that a new link can still confirm
 // them.
 func (l *link) silentAt() Time {
-	patience := l.lease * 3 / 4
-	return min(l.heard.Add(min(missedHeartbeats*l.heartbeat, patience)), l.renewed.Add(patience))
+	limit := l.lease * 3 / 4
+	return min(l.heard.Add(min(missedHeartbeats*l.heartbeat, limit)), l.renewed.Add(limit))
 }
 
 func (m *Machine) expireLink() {
@@ -56,7 +56,7 @@ func (m *Machine) expireLink() {
 	case (l.phase == connecting || l.phase == attaching) && m.now >= l.next:
 		m.lost()
 	}
-	if l.phase == apart && m.now >= l.next {
+	if l.phase == disconnected && m.now >= l.next {
 		m.connect()
 	}
 }
@@ -65,7 +65,7 @@ func (m *Machine) expireLink() {
 // workers that lose their coordinator together don't reconnect together.
 func (m *Machine) lost() {
 	l := &m.link
-	l.phase, l.beats = apart, l.beats[:0]
+	l.phase, l.beats = disconnected, l.beats[:0]
 	m.credit.unspent = 0
 	m.message = Message{}
 	longest := min(longestPause, firstPause<<min(l.tries, 16))
@@ -86,26 +86,26 @@ func scramble(x uint64) uint64 {
 // longer than the leases of another worker with its name could.
 func (m *Machine) broken(e Broken) {
 	l := &m.link
-	if e.Session != l.number || l.phase == apart {
+	if e.Session != l.number || l.phase == disconnected {
 		return
 	}
 	m.lost()
-	l.hurried = e.Why == Elsewhere && !l.hurried
+	l.redirected = e.Why == Elsewhere && !l.redirected
 	switch {
-	case l.hurried:
+	case l.redirected:
 		m.connect()
 	case e.Why == Refused && l.refusedSince == 0:
 		l.refusedSince = m.now
 	case e.Why == Refused:
-		l.unwanted = m.now.Sub(l.refusedSince) >= max(l.lease, GiveUpAfter)
+		l.givenUp = m.now.Sub(l.refusedSince) >= max(l.lease, GiveUpAfter)
 	case e.Why == RefusedForGood:
-		l.unwanted = true
+		l.givenUp = true
 	}
 }
 
 // led leaves a deposed coordinator, which may be too unresponsive to send a redirect.
 func (m *Machine) led(term uint64) {
-	if l := &m.link; term > l.term && (l.phase == apart || l.phase == attached) {
+	if l := &m.link; term > l.term && (l.phase == disconnected || l.phase == attached) {
 		m.lost()
 		m.connect()
 	}
@@ -165,7 +165,7 @@ func (m *Machine) received(e Received) {
 // All outcomes are sent, because the coordinator may still accept them.
 func (m *Machine) confirmed(a *Attached) {
 	l := &m.link
-	l.phase, l.term, l.refusedSince, l.hurried = attached, a.Term, 0, false
+	l.phase, l.term, l.refusedSince, l.redirected = attached, a.Term, 0, false
 	l.lease, l.heartbeat = a.Lease, max(min(a.Heartbeat, a.Lease/3), time.Millisecond)
 	l.nextBeat = m.now.Add(l.heartbeat)
 	keep := make(map[Fence]bool, len(a.Keep))
@@ -174,7 +174,7 @@ func (m *Machine) confirmed(a *Attached) {
 	}
 	for _, e := range m.leases.all() {
 		if e.phase == finished {
-			m.tell(e)
+			m.message.Outcomes = append(m.message.Outcomes, e.outcome)
 		} else if !keep[e.lease.Fence] {
 			m.revoked(Revoke{Fence: e.lease.Fence})
 		}

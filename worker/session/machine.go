@@ -47,22 +47,17 @@ func (m *Machine) Step(at Time, seed uint64, e Event) []Effect {
 	m.topUp()
 	m.flush()
 	m.beat()
-	if m.left = m.isOver(); !m.left {
+	switch {
+	case m.link.givenUp:
+		m.left = true
+		m.do(GiveUp{})
+	case m.hasDrained():
+		m.left = true
+		m.do(Leave{})
+	default:
 		m.announce()
 	}
 	return m.effects
-}
-
-func (m *Machine) isOver() bool {
-	switch {
-	case m.link.unwanted:
-		m.do(GiveUp{})
-	case m.hasDrained():
-		m.do(Leave{})
-	default:
-		return false
-	}
-	return true
 }
 
 func (m *Machine) take(e Event) {
@@ -114,9 +109,8 @@ const fewEffects = 3
 
 // flush sends this step's message, unless it is empty.
 func (m *Machine) flush() {
-	said := &m.message
-	if said.Attach != nil || said.Credit > 0 || len(said.Outcomes) > 0 || said.Drain {
-		m.do(Send{m.link.number, *said})
+	if next := &m.message; next.Attach != nil || next.Credit > 0 || len(next.Outcomes) > 0 || next.Drain {
+		m.do(Send{m.link.number, *next})
 	}
 }
 

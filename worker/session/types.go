@@ -85,18 +85,6 @@ type Message struct {
 	Drain bool
 }
 
-// Merge adds a later message of the same session, so that queued messages go out as one.
-func (m *Message) Merge(next Message) {
-	if next.Attach != nil {
-		m.Attach = next.Attach
-	}
-	if next.Credit > 0 {
-		m.Credit, m.Ahead = m.Credit+next.Credit, next.Ahead
-	}
-	m.Outcomes = append(m.Outcomes, next.Outcomes...)
-	m.Drain = m.Drain || next.Drain
-}
-
 // Attached answers an attach.
 type Attached struct {
 	// Term is the leader's term.

@@ -1,22 +1,10 @@
 package session
 
 import (
-	"slices"
 	"strings"
 	"testing"
 	"time"
 )
-
-// TestMerge: what gathers is said once, and nothing of it is lost.
-func TestMerge(t *testing.T) {
-	first, second := Outcome{Bytes: 1}, Outcome{Bytes: 2}
-	m := Message{Attach: &Attach{Session: 7}, Credit: 2, Ahead: time.Minute, Outcomes: []Outcome{first}}
-	m.Merge(Message{Credit: 1, Ahead: time.Second, Outcomes: []Outcome{second}})
-	m.Merge(Message{Drain: true})
-	if m.Attach == nil || m.Credit != 3 || m.Ahead != time.Second || !m.Drain || !slices.Equal(m.Outcomes, []Outcome{first, second}) {
-		t.Errorf("merged: %+v", m)
-	}
-}
 
 // TestCheckTellsAll: an operator corrects a configuration once.
 func TestCheckTellsAll(t *testing.T) {

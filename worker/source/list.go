@@ -45,7 +45,7 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error
 	case o.uploaded():
 		var list []*pb.Fragment
 		for _, file := range o.Uploads.Inputs() {
-			list = append(list, fileFragment(file.GetPath(), file.GetName(), uploads.Info{Upload: file}))
+			list = append(list, fileFragment(file.GetPath(), file.GetName(), uploads.Info(file)))
 		}
 		return list, nil
 	case len(src.GetFiles()) == 0:

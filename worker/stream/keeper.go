@@ -375,7 +375,7 @@ func (l *lease) commit() (err error) {
 		err = l.write(l.ctx, &l.results)
 	}
 	if err == nil {
-		l.a.Told(count, size)
+		l.a.Delivered(count, size)
 	}
 	return err
 }

@@ -24,9 +24,9 @@ type Folder struct {
 	path  string
 	clean *cleaner
 
-	mu   sync.Mutex
-	lock lock
-	made int // how often the folder was created
+	mu         sync.Mutex
+	lock       lock
+	generation int // how often the folder was created
 }
 
 // Open creates a new folder under parent, and creates parent if necessary. It removes the folders
@@ -48,7 +48,7 @@ func Open(parent string) (*Folder, error) {
 		clean.stop()
 		return nil, fmt.Errorf("make a folder for temporary files in %s: %w", parent, err)
 	}
-	return &Folder{path: path, clean: clean, lock: lock, made: 1}, nil
+	return &Folder{path: path, clean: clean, lock: lock, generation: 1}, nil
 }
 
 // Path returns the folder's path.
@@ -94,23 +94,23 @@ func (f *Folder) Full() bool {
 	return syscall.Statfs(f.path, &s) == nil && (s.Blocks > 0 && s.Bavail == 0 || s.Files > 0 && s.Ffree == 0)
 }
 
-// Made returns how often the folder was created. An attempt reads it at its start, for Excuse.
-func (f *Folder) Made() int {
+// Generation returns how often the folder was created. An attempt reads it at its start, for Recover.
+func (f *Folder) Generation() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.made
+	return f.generation
 }
 
-// Excuse returns a reason if an attempt's error is not the attempt's fault, and otherwise "". n is
-// the value of Made at the attempt's start.
+// Recover handles an attempt's error. It returns a reason if the folder caused the error, and
+// otherwise "". n is the Generation at the attempt's start.
 //
-// If the folder was removed since then, Excuse recreates it, and returns an error if that fails. If
-// the disk is full while the cleaner runs, Excuse waits for the cleaner or for ctx.
-func (f *Folder) Excuse(ctx context.Context, err error, n int) (string, error) {
-	switch mended, fault := f.mend(n); {
+// If the folder was removed since then, Recover recreates it, and returns an error if that fails. If
+// the disk is full while the cleaner runs, Recover waits for the cleaner or for ctx.
+func (f *Folder) Recover(ctx context.Context, err error, n int) (string, error) {
+	switch removed, fault := f.recreate(n); {
 	case fault != nil:
 		return "", fmt.Errorf("the folder for temporary files was removed, and can't be made again: %w", fault)
-	case mended:
+	case removed:
 		return "the folder for temporary files was removed", nil
 	case IsFull(err) && f.clean.wait(ctx):
 		return "the temporary files of dead workers had to be removed first", nil
@@ -118,12 +118,12 @@ func (f *Folder) Excuse(ctx context.Context, err error, n int) (string, error) {
 	return "", nil
 }
 
-// mend reports whether the folder was removed since its nth creation, for example by a cleanup
-// tool. It recreates the folder if necessary.
-func (f *Folder) mend(n int) (bool, error) {
+// recreate creates the folder again if it is missing, for example after a cleanup tool ran. It reports
+// whether the folder was removed since generation n.
+func (f *Folder) recreate(n int) (bool, error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	if f.made != n {
+	if f.generation != n {
 		return true, nil // another attempt has already recreated it
 	}
 	if _, err := os.Lstat(f.path); !errors.Is(err, os.ErrNotExist) {
@@ -140,7 +140,7 @@ func (f *Folder) mend(n int) (bool, error) {
 	slog.Warn("the folder for temporary files was removed; recreating it", "folder", f.path)
 	f.lock.release() //nolint:errcheck // the locked files are gone
 	f.lock = held
-	f.made++
+	f.generation++
 	return true, nil
 }
 

@@ -32,15 +32,15 @@ func there(path string) bool {
 // else's to clean up.
 func TestTheFolderIsRemoved(t *testing.T) {
 	f := open(t, t.TempDir())
-	made := f.Made()
-	if mended, err := f.mend(made); mended || err != nil {
-		t.Fatalf("mend = %v, %v; nothing was amiss", mended, err)
+	made := f.Generation()
+	if removed, err := f.recreate(made); removed || err != nil {
+		t.Fatalf("recreate = %v, %v; nothing was amiss", removed, err)
 	}
 	if err := os.RemoveAll(filepath.Dir(f.Path())); err != nil {
 		t.Fatal(err)
 	}
 	for range 2 { // two attempts failed by it
-		if said, err := f.Excuse(t.Context(), errors.New("no file"), made); !strings.Contains(said, "removed") || err != nil {
+		if said, err := f.Recover(t.Context(), errors.New("no file"), made); !strings.Contains(said, "removed") || err != nil {
 			t.Fatalf("it says %q, %v", said, err)
 		}
 	}
@@ -74,7 +74,7 @@ func TestADiskThatDeadWorkersFill(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := open(t, t.TempDir())
 		excuse := func(ctx context.Context, err error) string {
-			said, fault := f.Excuse(ctx, err, f.Made())
+			said, fault := f.Recover(ctx, err, f.Generation())
 			if fault != nil {
 				t.Error(fault)
 			}

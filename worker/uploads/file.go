@@ -5,19 +5,19 @@ import (
 	"io"
 	"io/fs"
 	"os"
-	"path/filepath"
 	"sync"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/worker/roots"
 )
 
 // File is an open upload. Sequential reads share one stream from the store, and other reads use
 // range requests.
 type File struct {
 	upload *pb.Upload
-	seen   *os.File // the store's file, if it is on a local file system; otherwise nil
+	local  *os.File // the store's file, if it is on a local file system; otherwise nil
 
 	store  store.Store
 	object string
@@ -31,8 +31,8 @@ type File struct {
 
 // ReadAt implements io.ReaderAt.
 func (f *File) ReadAt(p []byte, at int64) (int, error) {
-	if f.seen != nil {
-		return f.seen.ReadAt(p, at)
+	if f.local != nil {
+		return f.local.ReadAt(p, at)
 	}
 	wanted := min(int64(len(p)), f.upload.GetSizeBytes()-at)
 	if wanted <= 0 {
@@ -47,14 +47,14 @@ func (f *File) ReadAt(p []byte, at int64) (int, error) {
 
 func (f *File) read(p []byte, at int64) (int, error) {
 	if !f.mu.TryLock() { // a concurrent read is in progress
-		return f.piece(p, at)
+		return f.readRange(p, at)
 	}
 	defer f.mu.Unlock()
 	follows := at == f.next
 	f.next = at + int64(len(p))
 	if !follows {
 		f.stop()
-		return f.piece(p, at)
+		return f.readRange(p, at)
 	}
 	if f.stream == nil {
 		var err error
@@ -70,8 +70,8 @@ func (f *File) read(p []byte, at int64) (int, error) {
 	return n, err
 }
 
-// piece reads with a separate range request.
-func (f *File) piece(p []byte, at int64) (int, error) {
+// readRange reads with a separate range request.
+func (f *File) readRange(p []byte, at int64) (int, error) {
 	part, err := f.store.Read(f.ctx, f.object, at, int64(len(p)))
 	if err != nil {
 		return 0, err
@@ -89,8 +89,8 @@ func (f *File) stop() {
 
 // Close closes the file.
 func (f *File) Close() error {
-	if f.seen != nil {
-		return f.seen.Close()
+	if f.local != nil {
+		return f.local.Close()
 	}
 	f.cancel()
 	f.mu.Lock()
@@ -100,25 +100,9 @@ func (f *File) Close() error {
 }
 
 // Stat describes the original file on the client.
-func (f *File) Stat() (os.FileInfo, error) { return Info{f.upload}, nil }
+func (f *File) Stat() (os.FileInfo, error) { return Info(f.upload), nil }
 
-// Info is the fs.FileInfo of an upload, as the client reported it.
-type Info struct{ *pb.Upload }
-
-// Name returns the base name.
-func (i Info) Name() string { return filepath.Base(i.GetPath()) }
-
-// Size is in bytes.
-func (i Info) Size() int64 { return i.GetSizeBytes() }
-
-// Mode is that of a regular file.
-func (i Info) Mode() fs.FileMode { return 0 }
-
-// ModTime returns the modification time.
-func (i Info) ModTime() time.Time { return time.Unix(0, i.GetModifiedUnixNanos()) }
-
-// IsDir is false.
-func (i Info) IsDir() bool { return false }
-
-// Sys is the upload.
-func (i Info) Sys() any { return i.Upload }
+// Info describes an upload as the client reported it.
+func Info(u *pb.Upload) fs.FileInfo {
+	return &roots.Info{Path: u.GetPath(), Bytes: u.GetSizeBytes(), Modified: time.Unix(0, u.GetModifiedUnixNanos())}
+}

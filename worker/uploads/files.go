@@ -64,7 +64,7 @@ func (f *Files) Open(path string) (*File, error) {
 	opened := &File{store: f.uploads.store, object: f.object(i), upload: f.files[i]}
 	if f.seen != "" {
 		var err error
-		opened.seen, err = os.Open(filepath.Join(f.seen, filepath.Base(opened.object)))
+		opened.local, err = os.Open(filepath.Join(f.seen, filepath.Base(opened.object)))
 		return opened, err
 	}
 	opened.ctx, opened.cancel = context.WithCancel(f.ctx)
@@ -148,13 +148,13 @@ func (f *Files) Programs() (string, error) {
 // Close releases the copies that f holds, so that they can be evicted.
 func (f *Files) Close() {
 	if f != nil {
-		f.uploads.letGo(f.held) // no lock: all other calls on f have returned
+		f.uploads.unpin(f.held) // no lock: all other calls on f have returned
 	}
 }
 
 // copy ensures that path has a copy of file i.
 func (f *Files) copy(i int, path string) error {
-	c, err := f.uploads.hold(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
+	c, err := f.uploads.pin(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
 	if err != nil {
 		return err
 	}

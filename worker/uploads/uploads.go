@@ -131,9 +131,9 @@ func (u *Uploads) drop(c *copied) {
 	u.bytes -= c.size
 }
 
-// hold pins a copy until letGo. For a new copy it reserves space, and evicts unused copies if
+// pin keeps a copy until unpin. For a new copy it reserves space, and evicts unused copies if
 // necessary.
-func (u *Uploads) hold(j *job, path string, size int64, program bool) (*copied, error) {
+func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, error) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	if c := u.copies[path]; c != nil {
@@ -161,8 +161,8 @@ func (u *Uploads) hold(j *job, path string, size int64, program bool) (*copied, 
 	return c, nil
 }
 
-// letGo unpins copies.
-func (u *Uploads) letGo(held []*copied) {
+// unpin allows the eviction of copies.
+func (u *Uploads) unpin(held []*copied) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 	for _, c := range held {

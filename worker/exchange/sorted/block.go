@@ -17,7 +17,7 @@ type block[V any] struct {
 	offsets  []int32
 	data     []byte
 	values   []V
-	batch    arrow.RecordBatch // what the rest may share memory with
+	batch    arrow.RecordBatch // the other fields may share its memory
 }
 
 func newBlock[V any](batch arrow.RecordBatch, codec Codec[V]) (*block[V], error) {
@@ -45,7 +45,7 @@ func newBlock[V any](batch arrow.RecordBatch, codec Codec[V]) (*block[V], error)
 
 func (b *block[V]) key(i int) []byte { return b.data[b.offsets[i]:b.offsets[i+1]] }
 
-// place is a key of a block.
+// place is one row of a block.
 type place[V any] struct {
 	block *block[V]
 	row   int
@@ -75,10 +75,10 @@ func (s segment[V]) upTo(p place[V]) int {
 	return s.from + sort.Search(s.to-s.from, func(i int) bool { return p.less(place[V]{s.block, s.from + i}) })
 }
 
-// stream reads one input of a merge ahead.
+// stream reads ahead in one input of a merge.
 type stream[V any] struct {
 	blocks  chan *block[V] // closed at the end
-	current segment[V]     // what is left of the block at hand
+	current segment[V]     // the unmerged rows of the current block
 }
 
 // read decodes an input's batches until its end.
@@ -104,7 +104,7 @@ func (s *stream[V]) read(ctx context.Context, input processor.Records, codec Cod
 	return nil
 }
 
-// fill makes sure that there are rows at hand. It returns false at the end.
+// fill loads the next block if the current one is used up. It returns false at the end.
 func (s *stream[V]) fill(ctx context.Context) (bool, error) {
 	if s.current.from < s.current.to {
 		return true, nil

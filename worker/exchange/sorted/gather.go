@@ -8,39 +8,35 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Gather combines values under their keys. It uses about the memory that its
-// options allow, whatever the number of keys, and the disk beyond that. One
-// goroutine uses it.
+// Gather combines values by key, and spills to disk at its memory limit. It is owned by one goroutine.
 type Gather[V any] struct {
 	options Options[V]
 	table   *table[V]
-	limit   int   // bytes that the table may take
-	runs    []run // what was spilled, in the order of the source
-	err     error // the first failure to spill; nothing is gathered after it
+	limit   int   // the table's memory limit, in bytes
+	runs    []run // spilled runs, in source order
+	err     error // the first spill error; later values are dropped
 }
 
 // minLimit is the least memory that a table gets, in bytes.
 const minLimit = 1 << 20
 
-// NewGather begins to gather. Close it.
+// NewGather returns an empty Gather. The caller must close it.
 func NewGather[V any](o Options[V]) *Gather[V] {
-	g := &Gather[V]{table: newTable(o)}
+	g := &Gather[V]{}
 	g.Begin(o)
 	return g
 }
 
-// Begin begins anew after a Close, with the memory that there is.
+// Begin prepares a closed Gather for reuse. It keeps the table's memory if that fits the limit.
 func (g *Gather[V]) Begin(o Options[V]) {
-	// Half of the memory: the rest is for the copies while the table grows, and
-	// for what the collector has not found yet.
+	// The other half is for copies while the table grows, and for garbage.
 	g.options, g.limit, g.err = o, max(int(o.MemoryBytes/2), minLimit), nil
 	if g.table == nil || g.table.bytes() > g.limit {
 		g.table = newTable(o)
 	}
 }
 
-// Add gathers a value. It keeps nothing of key's memory. A failure is told by
-// Err; values are dropped after it.
+// Add combines a value with its key's. It copies the key. Err reports a failure.
 func (g *Gather[V]) Add(key string, value V) {
 	if !g.table.add(key, value) {
 		g.addSlowly(key, value)
@@ -58,7 +54,7 @@ func (g *Gather[V]) addSlowly(key string, value V) {
 	g.table.add(key, value)
 }
 
-// Err is the first failure.
+// Err returns the first error.
 func (g *Gather[V]) Err() error { return g.err }
 
 // spill writes the table to the disk as a sorted run, and empties it.
@@ -75,7 +71,7 @@ func (g *Gather[V]) spill() {
 
 // drain sorts the table and writes it.
 func (g *Gather[V]) drain(o Options[V], out func(arrow.RecordBatch) error) error {
-	t, w := g.table, newWriter(o, out)
+	t, write := g.table, o.writer(out)
 	t.sort()
 	for from := 0; from < len(t.entries); {
 		left := t.entries[from:]
@@ -87,7 +83,7 @@ func (g *Gather[V]) drain(o Options[V], out func(arrow.RecordBatch) error) error
 			r.data = t.appendKey(r.data, &left[i])
 			r.seal(left[i].value)
 		}
-		if err := w.write(r); err != nil {
+		if err := write(r); err != nil {
 			return err
 		}
 		from += len(r.values)
@@ -95,8 +91,7 @@ func (g *Gather[V]) drain(o Options[V], out func(arrow.RecordBatch) error) error
 	return nil
 }
 
-// Finish writes everything that was gathered, sorted by key. Only Close may
-// follow.
+// Finish writes all values, sorted by key. Only Close may follow.
 func (g *Gather[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) error) error {
 	if g.err != nil {
 		return g.err
@@ -115,7 +110,7 @@ func (g *Gather[V]) Finish(ctx context.Context, out func(arrow.RecordBatch) erro
 	return Merge(ctx, inputs, g.options, out)
 }
 
-// Close removes what was spilled.
+// Close removes the spilled runs.
 func (g *Gather[V]) Close() {
 	for _, r := range g.runs {
 		r.remove()

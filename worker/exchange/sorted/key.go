@@ -8,7 +8,7 @@ import (
 	"unsafe"
 )
 
-// Key is what values can be gathered under. Strings sort by their bytes.
+// Key is the constraint for key types. Strings sort by their bytes.
 type Key interface {
 	~string | ~int | ~int8 | ~int16 | ~int32 | ~int64 |
 		~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
@@ -17,8 +17,7 @@ type Key interface {
 // IntKeyBytes is the length of an integer's encoding.
 const IntKeyBytes = 8
 
-// PutInt encodes a signed integer so that the encodings' bytes sort as the
-// integers do.
+// PutInt encodes a signed integer so that the encodings sort in numeric order.
 func PutInt(to *[IntKeyBytes]byte, key int64) {
 	binary.BigEndian.PutUint64(to[:], uint64(key)^(1<<63))
 }
@@ -32,11 +31,10 @@ func PutUint(to *[IntKeyBytes]byte, key uint64) { binary.BigEndian.PutUint64(to[
 // Uint decodes what PutUint encoded.
 func Uint(key []byte) uint64 { return binary.BigEndian.Uint64(key) }
 
-// prefixBytes is how much of a key is compared as one number.
+// prefixBytes is the length of the key prefix that is compared as one number.
 const prefixBytes = 8
 
-// prefixOf is a key's first 8 bytes as a number that sorts as they do. A short
-// key is filled up with zeros; where prefixes are equal, lengths may differ.
+// prefixOf returns a key's first 8 bytes as a big-endian number. A short key is padded with zeros.
 func prefixOf(key string) uint64 {
 	n, p := len(key), unsafe.StringData(key)
 	switch {
@@ -53,8 +51,7 @@ func prefixOf(key string) uint64 {
 	return uint64(b[0])<<56 | uint64(b[n>>1])<<(56-8*uint(n>>1)) | uint64(b[n-1])<<(64-8*uint(n))
 }
 
-// Seeds of the hash are drawn for each process, so that nobody can make keys
-// that collide.
+// The hash seeds are random for each process, so that an attacker can't make keys collide.
 var (
 	longSeed  = maphash.MakeSeed()
 	shortSeed = [2]uint64{maphash.Bytes(longSeed, nil) | 1, maphash.Bytes(maphash.MakeSeed(), nil)}
@@ -72,10 +69,10 @@ func hashOf(prefix uint64, key string) uint32 {
 // compareRest compares two keys whose prefixes are equal.
 func compareRest(a, b []byte) int {
 	if len(a) <= prefixBytes || len(b) <= prefixBytes {
-		return len(a) - len(b) // the one is the other's beginning
+		return len(a) - len(b) // one key is a prefix of the other
 	}
 	return bytes.Compare(a[prefixBytes:], b[prefixBytes:])
 }
 
-// text is bytes as a string that shares their memory.
+// text converts bytes to a string without copying.
 func text(b []byte) string { return unsafe.String(unsafe.SliceData(b), len(b)) }

@@ -2,10 +2,9 @@ package sorted
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"runtime/debug"
-	"sync"
+	"slices"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
@@ -13,54 +12,53 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// minShare is how many rows a thread should have, for it to be worth a thread.
+// minShare is the least number of rows per thread.
 const minShare = 4 << 10
 
-// Panic is a panic in a goroutine of a merge: most likely in the caller's own
-// combine or codec.
+// Panic is a panic in a goroutine of a merge, most likely in the caller's Combine or Codec.
 type Panic struct {
-	// Value is what was panicked with, Stack where.
+	// Value is the argument of panic.
 	Value any
 	Stack []byte
 }
 
-// Error tells what was panicked with.
+// Error returns the panic's value as text.
 func (p *Panic) Error() string { return fmt.Sprintf("panic: %v", p.Value) }
 
-// protect turns a panic into an error.
-func protect(f func() error) (err error) {
-	defer func() {
-		if v := recover(); v != nil {
-			err = &Panic{Value: v, Stack: debug.Stack()}
-		}
-	}()
-	return f()
+// protect returns a function that calls f, and turns a panic into an error.
+func protect(f func() error) func() error {
+	return func() (err error) {
+		defer func() {
+			if v := recover(); v != nil {
+				err = &Panic{Value: v, Stack: debug.Stack()}
+			}
+		}()
+		return f()
+	}
 }
 
-// Merge merges sorted streams, in the order of the source, into one that is
-// sorted by key and holds each key once. Rows wait in memory only until their
-// keys have been passed by every input.
+// Merge merges sorted streams, given in source order, into one stream with each key once. A row stays in
+// memory only until every input has passed its key.
 func Merge[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	if len(inputs) > maxFanIn {
 		return cascade(ctx, inputs, o, out)
 	}
 	group, ctx := errgroup.WithContext(ctx)
-	m := &merger[V]{options: o, done: make(chan [][]*rows[V], 1)}
+	m := &merger[V]{options: o, done: make(chan []*rows[V], 1)}
 	for _, input := range inputs {
 		s := &stream[V]{blocks: make(chan *block[V])}
 		m.streams = append(m.streams, s)
-		group.Go(func() error { return protect(func() error { return s.read(ctx, input, o.Codec) }) })
+		group.Go(protect(func() error { return s.read(ctx, input, o.Codec) }))
 	}
-	group.Go(func() error { return protect(func() error { return m.merge(ctx) }) })
-	group.Go(func() error { return protect(func() error { return m.write(newWriter(o, out)) }) })
+	group.Go(protect(func() error { return m.merge(ctx) }))
+	group.Go(protect(func() error { return m.write(o.writer(out)) }))
 	return group.Wait()
 }
 
-// cascade merges groups of neighbours to the disk first.
+// cascade first merges groups of adjacent inputs to disk.
 func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V], out func(arrow.RecordBatch) error) error {
 	var merged []processor.Records
-	for from := 0; from < len(inputs); from += maxFanIn {
-		group := inputs[from:min(from+maxFanIn, len(inputs))]
+	for group := range slices.Chunk(inputs, maxFanIn) {
 		r, err := writeRun(o.TempDir, func(out func(arrow.RecordBatch) error) error {
 			return Merge(ctx, group, o.sortedForm(), out)
 		})
@@ -73,13 +71,12 @@ func cascade[V any](ctx context.Context, inputs []processor.Records, o Options[V
 	return Merge(ctx, merged, o, out)
 }
 
-// merger merges in rounds. A round takes of each input's block at hand the rows
-// up to the least of the blocks' last keys: no input can bring anything for
-// those any more. Its keys are shared out over the threads by range.
+// merger merges in rounds. A round takes the rows up to the smallest last key of the current blocks, because
+// later blocks have only greater keys. Each thread merges one key range.
 type merger[V any] struct {
 	options Options[V]
 	streams []*stream[V]
-	done    chan [][]*rows[V] // each round's rows, in order
+	done    chan []*rows[V] // each round's rows, in order
 }
 
 func (m *merger[V]) merge(ctx context.Context) error {
@@ -100,7 +97,7 @@ func (m *merger[V]) merge(ctx context.Context) error {
 	}
 }
 
-// fill sees that every stream has rows at hand, and drops those at their end.
+// fill loads a block for every stream that needs one, and drops the streams that have ended.
 func (m *merger[V]) fill(ctx context.Context) error {
 	left := m.streams[:0]
 	for _, s := range m.streams {
@@ -117,22 +114,19 @@ func (m *merger[V]) fill(ctx context.Context) error {
 	return nil
 }
 
-// round merges what can be merged.
-func (m *merger[V]) round() ([][]*rows[V], error) {
-	segments := m.take()
-	shares := m.share(segments)
-	results, faults := make([][]*rows[V], len(shares)), make([]error, len(shares))
-	var threads sync.WaitGroup
+// round merges the rows of one round, and returns them in order.
+func (m *merger[V]) round() ([]*rows[V], error) {
+	shares := m.share(m.take())
+	results := make([][]*rows[V], len(shares))
+	var threads errgroup.Group
 	for i, share := range shares {
-		threads.Go(func() {
-			faults[i] = protect(func() error {
-				results[i] = newTree(share).merge(m.options)
-				return nil
-			})
-		})
+		threads.Go(protect(func() error {
+			results[i] = newTree(share).merge(m.options)
+			return nil
+		}))
 	}
-	threads.Wait()
-	return results, errors.Join(faults...)
+	err := threads.Wait()
+	return slices.Concat(results...), err
 }
 
 // take takes the rows of a round from the streams.
@@ -152,7 +146,7 @@ func (m *merger[V]) take() []segment[V] {
 	return segments
 }
 
-// share splits segments by ranges of keys, taken from the longest one.
+// share splits segments into key ranges. The boundaries come from the longest segment.
 func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
 	total, longest := 0, segments[0]
 	for _, s := range segments {
@@ -176,14 +170,12 @@ func (m *merger[V]) share(segments []segment[V]) [][]segment[V] {
 	return shares
 }
 
-// write writes the rounds' rows as they come.
-func (m *merger[V]) write(w *writer[V]) error {
-	for parts := range m.done {
-		for _, part := range parts {
-			for _, r := range part {
-				if err := w.write(r); err != nil {
-					return err
-				}
+// write writes the rows of each round.
+func (m *merger[V]) write(write func(*rows[V]) error) error {
+	for round := range m.done {
+		for _, r := range round {
+			if err := write(r); err != nil {
+				return err
 			}
 		}
 	}

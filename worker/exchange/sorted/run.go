@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"errors"
 	"fmt"
+	"io"
 	"os"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -12,23 +13,21 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// fileBuffer is how much of a run is written or read at once, in bytes.
+// fileBuffer is the buffer size for a run, in bytes.
 const fileBuffer = 256 << 10
 
-// run is a sorted stream in a file of its own.
-type run struct {
-	path string
-}
+// run is the path of a file with a sorted stream.
+type run string
 
-// writeRun makes a run of what fill writes.
+// writeRun writes the batches of fill to a new run.
 func writeRun(temp func() (string, error), fill func(out func(arrow.RecordBatch) error) error) (run, error) {
 	dir, err := temp()
 	if err != nil {
-		return run{}, fmt.Errorf("spill to disk: %w", err)
+		return "", fmt.Errorf("spill to disk: %w", err)
 	}
 	file, err := os.CreateTemp(dir, "run-")
 	if err != nil {
-		return run{}, fmt.Errorf("spill to disk: %w", err)
+		return "", fmt.Errorf("spill to disk: %w", err)
 	}
 	buffer := bufio.NewWriterSize(file, fileBuffer)
 	var stream *ipc.Writer
@@ -42,40 +41,39 @@ func writeRun(temp func() (string, error), fill func(out func(arrow.RecordBatch)
 		err = errors.Join(err, stream.Close())
 	}
 	if err = errors.Join(err, buffer.Flush(), file.Close()); err != nil {
-		return run{}, errors.Join(fmt.Errorf("spill to disk: %w", err), os.Remove(file.Name()))
+		return "", errors.Join(fmt.Errorf("spill to disk: %w", err), os.Remove(file.Name()))
 	}
-	return run{path: file.Name()}, nil
+	return run(file.Name()), nil
 }
 
 // records reads the run.
 func (r run) records() processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
-		file, err := os.Open(r.path)
-		if err != nil {
-			yield(nil, fmt.Errorf("read spilled data: %w", err))
-			return
-		}
-		defer file.Close()
-		buffer := bufio.NewReaderSize(file, fileBuffer)
-		if _, err := buffer.Peek(1); err != nil {
-			return // an empty run
-		}
-		stream, err := ipc.NewReader(buffer)
-		if err != nil {
-			yield(nil, fmt.Errorf("read spilled data: %w", err))
-			return
-		}
-		defer stream.Release()
-		for stream.Next() {
-			if !yield(stream.RecordBatch(), nil) {
-				return
-			}
-		}
-		if err := stream.Err(); err != nil {
+		if err := r.read(yield); err != nil {
 			yield(nil, fmt.Errorf("read spilled data: %w", err))
 		}
 	}
 }
 
-// remove deletes the run. What is left over goes with its folder.
-func (r run) remove() { _ = os.Remove(r.path) }
+func (r run) read(yield func(arrow.RecordBatch, error) bool) error {
+	file, err := os.Open(string(r))
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	buffer := bufio.NewReaderSize(file, fileBuffer)
+	if _, err := buffer.Peek(1); err == io.EOF {
+		return nil // an empty run
+	}
+	stream, err := ipc.NewReader(buffer)
+	if err != nil {
+		return err
+	}
+	defer stream.Release()
+	for stream.Next() && yield(stream.RecordBatch(), nil) {
+	}
+	return stream.Err()
+}
+
+// remove deletes the run. If that fails, it is removed with its folder.
+func (r run) remove() { _ = os.Remove(string(r)) }

@@ -6,16 +6,14 @@ import (
 	"slices"
 )
 
-// smallBucket is how many entries are sorted by comparing them.
+// smallBucket is the largest bucket that is sorted by comparison.
 const smallBucket = 48
 
-// sort puts the entries in the order of their keys. The table can't be added to
-// until it is reset.
+// sort sorts the entries by key. The table must be reset before the next add.
 func (t *table[V]) sort() { t.radix(t.entries, 56) }
 
-// radix sorts entries whose prefixes agree above a byte, by that byte and those
-// below: in place, each entry swapped to where its bucket has room (McIlroy,
-// Bostic and McIlroy, Engineering Radix Sort, 1993).
+// radix sorts entries whose prefixes are equal above the byte at shift. It is an in-place American flag sort
+// (McIlroy, Bostic and McIlroy, Engineering Radix Sort, 1993).
 func (t *table[V]) radix(entries []entry[V], shift int) {
 	if len(entries) <= smallBucket || shift < 0 {
 		slices.SortFunc(entries, t.compare)
@@ -62,7 +60,7 @@ func (t *table[V]) compare(a, b entry[V]) int {
 	case a.prefix != b.prefix:
 		return cmp.Compare(a.prefix, b.prefix)
 	case a.size <= prefixBytes || b.size <= prefixBytes:
-		return cmp.Compare(a.size, b.size) // the one is the other's beginning
+		return cmp.Compare(a.size, b.size) // one key is a prefix of the other
 	}
 	return bytes.Compare(t.arena[a.rest:][:a.size-prefixBytes], t.arena[b.rest:][:b.size-prefixBytes])
 }

@@ -6,24 +6,23 @@ import (
 )
 
 const (
-	// firstSlots and firstEntries are where an empty table begins.
+	// firstSlots and firstEntries are the sizes of a new table.
 	firstSlots   = 1 << 10
 	firstEntries = 1 << 9
 	// slotBytes is the size of a slot.
 	slotBytes = 8
 )
 
-// table holds one value for each key. A key of up to 8 bytes lies in its entry,
-// a longer one's rest in the arena, so that a key that is there already costs
-// no allocation and, mostly, two cache lines.
+// table is a hash table with one value per key. An entry holds its key's first 8 bytes, and the arena holds
+// the rest. Updating a key allocates nothing, and usually touches two cache lines.
 type table[V any] struct {
-	// slots are a hash in the upper half, and the entry's index plus one in the
-	// lower; zero is free. Their number is a power of two.
+	// A slot has a hash in its upper half, and the entry's index plus one in its lower half; 0 is free. The
+	// number of slots is a power of two.
 	slots   []uint64
 	mask    uint32
 	entries []entry[V]
-	arena   []byte // the rests of keys longer than a prefix
-	weight  int    // what values hold elsewhere, in bytes
+	arena   []byte // the bytes of keys after their prefix
+	weight  int    // bytes that the values reference
 
 	combine func(a, b V) V
 	weigh   func(V) int
@@ -32,7 +31,7 @@ type table[V any] struct {
 // entry is a key and its value.
 type entry[V any] struct {
 	prefix uint64
-	rest   uint32 // where the key's rest lies in the arena
+	rest   uint32 // the offset in the arena
 	size   uint32 // the key's length
 	value  V
 }
@@ -45,8 +44,7 @@ func newTable[V any](o Options[V]) *table[V] {
 	}
 }
 
-// add combines a value with the one that its key has. It returns false, and
-// does nothing, when there is no room for a key that is new.
+// add combines a value with its key's. It returns false if the key is new and the table is full.
 func (t *table[V]) add(key string, value V) bool {
 	prefix := prefixOf(key)
 	hash := hashOf(prefix, key)
@@ -99,15 +97,14 @@ func (t *table[V]) insert(i, hash uint32, prefix uint64, key string, value V) bo
 	return true
 }
 
-// bytes is what the table takes.
+// bytes returns the table's memory use.
 func (t *table[V]) bytes() int {
 	return len(t.slots)*slotBytes + cap(t.entries)*entryBytes[V]() + cap(t.arena) + t.weight
 }
 
 func entryBytes[V any]() int { return int(unsafe.Sizeof(entry[V]{})) }
 
-// grow makes room for one more key of this length, as long as table and copies
-// together stay under limit. It returns false when they would not.
+// grow makes room for one more key of the given length. It returns false if that exceeds limit.
 func (t *table[V]) grow(key, limit int) bool {
 	entries, arena, slots := cap(t.entries), cap(t.arena), len(t.slots)
 	if len(t.entries) == entries {
@@ -127,7 +124,7 @@ func (t *table[V]) grow(key, limit int) bool {
 	return true
 }
 
-// larger doubles what is small, and adds half to what is not.
+// larger doubles a small capacity, and grows a large one by half.
 func larger(n int) int {
 	if n < 1<<20 {
 		return n * 2

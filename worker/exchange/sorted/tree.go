@@ -5,8 +5,7 @@ import (
 	"math"
 )
 
-// tree merges segments by a tournament that remembers its losers: one path of
-// comparisons for each row (Knuth, The Art of Computer Programming 3, 5.4.1).
+// tree is a loser tree that merges segments (Knuth, The Art of Computer Programming 3, 5.4.1).
 type tree[V any] struct {
 	segments []segment[V]
 	heads    []uint64 // the prefix of each segment's first row
@@ -34,8 +33,7 @@ func newTree[V any](segments []segment[V]) *tree[V] {
 	return t
 }
 
-// head notes the prefix of a segment's first row; that of an empty segment is
-// behind all others.
+// head caches the prefix of a segment's first row. An empty segment sorts last.
 func (t *tree[V]) head(i int) {
 	s := &t.segments[i]
 	if s.from < s.to {
@@ -52,8 +50,7 @@ func (t *tree[V]) less(a, b int32) bool {
 	return t.lessRest(a, b)
 }
 
-// lessRest decides between rows of one prefix. Of equal keys the earlier
-// segment's comes first.
+// lessRest compares rows with equal prefixes. For equal keys, the earlier segment comes first.
 func (t *tree[V]) lessRest(a, b int32) bool {
 	x, y := &t.segments[a], &t.segments[b]
 	switch {
@@ -68,7 +65,7 @@ func (t *tree[V]) lessRest(a, b int32) bool {
 	return a < b
 }
 
-// advance takes the winner's first row away, and finds the next winner.
+// advance removes the winner's first row, and finds the next winner.
 func (t *tree[V]) advance() {
 	w := t.losers[0]
 	t.segments[w].from++
@@ -81,7 +78,7 @@ func (t *tree[V]) advance() {
 	t.losers[0] = w
 }
 
-// fresh makes room for what is left in the segments.
+// fresh allocates a batch for the remaining rows.
 func (t *tree[V]) fresh(o Options[V]) *rows[V] {
 	count, keyBytes := 0, 0
 	for _, s := range t.segments {
@@ -116,7 +113,7 @@ func (t *tree[V]) merge(o Options[V]) []*rows[V] {
 	}
 }
 
-// same says whether the winner has this key.
+// same reports whether the winner has the given key.
 func (t *tree[V]) same(prefix uint64, key []byte) bool {
 	w := t.losers[0]
 	if t.heads[w] != prefix {

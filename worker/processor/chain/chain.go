@@ -20,11 +20,10 @@ type Link struct {
 	Step processor.Step
 	// Format of the bytes that the step writes, if it writes bytes.
 	Format pb.Format
-	// Encodes says that the step only writes the records of the one before in
-	// another form.
+	// Encodes means that the step only converts the previous step's records to another format.
 	Encodes bool
-	// stops says that the step ends when the next one has enough. This holds for a program, and
-	// for steps that pass its output on. Other steps finish their batch.
+	// stops means that the step ends when the next one has enough. This holds for a program, and for steps
+	// that pass its output on. Other steps finish their batch.
 	stops bool
 }
 
@@ -68,7 +67,7 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	}()
 	rest, err := pipe.input(links[0].Format, in.MaxRecordBytes)
 	if err == nil {
-		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // still of that file
+		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // the records still come from that file
 			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
 		}
 		later := *a
@@ -77,7 +76,7 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 	}
 	if err != nil {
 		cancel(err)
-		pipe.quit = errUnwanted
+		pipe.quit = errNextFailed
 	} else if links[0].stops {
 		pipe.quit = processor.ErrEnough
 	}
@@ -90,7 +89,7 @@ func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.I
 
 // follows reports whether a step's error only comes from the failure of a later step.
 func follows(err, later error) bool {
-	return errors.Is(err, errUnwanted) || later != nil && (errors.Is(err, later) || errors.Is(err, context.Canceled))
+	return errors.Is(err, errNextFailed) || later != nil && (errors.Is(err, later) || errors.Is(err, context.Canceled))
 }
 
 // Caught turns a panic into a failure.
@@ -105,8 +104,8 @@ func Caught(f func() error) (err error) {
 	return f()
 }
 
-// errUnwanted tells a step that the next one has failed.
-var errUnwanted = errors.New("the next step has failed")
+// errNextFailed stops a step whose successor has failed.
+var errNextFailed = errors.New("the next step has failed")
 
 // item is one write to a pipe: bytes or a batch.
 type item struct {
@@ -172,7 +171,7 @@ func (p *pipe) input(format pb.Format, maxRecord int64) (processor.Input, error)
 	in := processor.Input{Format: format, MaxRecordBytes: maxRecord}
 	switch wrote := p.receive(); {
 	case !wrote && p.err != nil:
-		return in, errUnwanted
+		return in, errNextFailed
 	case p.current.batch != nil:
 		in.Format, in.Parts = pb.Format_FORMAT_ARROW, []processor.Part{{Records: p.records}}
 	case wrote:

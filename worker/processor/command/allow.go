@@ -12,18 +12,16 @@ import (
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
-// Any, as the name of a program, allows every one.
+// Any is the name that allows every program.
 const Any = "*"
 
-// Allowed are the programs that jobs may run: as jobs write them, so that a bare
-// name is one that the worker finds on its own PATH, and not a path. None when
-// it is empty.
+// Allowed lists the programs that jobs may run, spelled as in the job: a bare name allows only the program on
+// the worker's PATH. Package box decides what an allowed program may access.
 //
 // What a program that is allowed may see and use is decided in package box.
 type Allowed []string
 
-// Program is what a step runs, as its job writes it: the first word of its
-// command line, or the shell where that reads the line.
+// Program returns the program of a step, as its job spells it: the first argument, or the shell.
 func Program(step *pb.CommandStep) string {
 	if step.GetOptions().GetShell() {
 		return "/bin/sh"
@@ -34,7 +32,7 @@ func Program(step *pb.CommandStep) string {
 	return step.GetArgv()[0]
 }
 
-// Processors are what a worker with these programs says that it can run.
+// Processors returns the processor names that the worker announces for these programs.
 func (a Allowed) Processors() []string {
 	if slices.Contains(a, Any) {
 		return []string{"command:" + Any}
@@ -47,14 +45,13 @@ func (a Allowed) Processors() []string {
 	return slices.Compact(names)
 }
 
-// Check refuses a step whose program may not be run, or which sets variables beside those
-// that are allowed: with most, programs can be made to run others. Another worker may
-// allow it. Brought says that the job has programs of its own.
-func (a Allowed) Check(step *pb.CommandStep, brought bool, in *box.Box) error {
+// Check refuses a step whose program isn't allowed. It also refuses uploaded programs, and variables that
+// aren't allowed, because many variables make a program run another one.
+func (a Allowed) Check(step *pb.CommandStep, uploaded bool, in *box.Box) error {
 	if slices.Contains(a, Any) {
 		return nil
 	}
-	if brought {
+	if uploaded {
 		return processor.Unable("the job brings files for its programs, and this worker allows only some programs of its own: %s (--allow-command '*' allows all)",
 			cmp.Or(strings.Join(a, ", "), "none"))
 	}

@@ -41,10 +41,10 @@ func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, t
 	return errors.Join(stream.Close(), buffer.Flush())
 }
 
-// errNoStream is an output that ends before its first byte.
+// errNoStream means that the output is empty.
 var errNoStream = errors.New("there is no Arrow stream")
 
-// outputError is a failure to pass records on. The program is not at fault.
+// outputError is an error of the processor.Output, and not the program's fault.
 type outputError struct{ error }
 
 // Unwrap returns the failure.

@@ -178,11 +178,11 @@ func TestWhoChangesIsLookedAtAgain(t *testing.T) {
 		{"Z", "4194304", "0", "0", false}, {"S", "2129984", "0", "0", false},
 	} {
 		write(test.state, test.flags, test.envStart, test.envEnd)
-		if changing(stat) != test.want {
-			t.Errorf("%+v: changing = %t", test, !test.want)
+		if wasInExec(stat) != test.want {
+			t.Errorf("%+v: wasInExec = %t", test, !test.want)
 		}
 	}
-	if changing("/proc/0/stat") {
+	if wasInExec("/proc/0/stat") {
 		t.Error("no process is changing")
 	}
 }

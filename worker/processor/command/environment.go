@@ -1,9 +1,13 @@
 package command
 
 import (
+	"crypto/rand"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
+	"sync/atomic"
 
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/command/box"
@@ -11,6 +15,14 @@ import (
 
 // markName is the environment variable that marks all processes that a program starts.
 const markName = "MILLRACE_RUN"
+
+var (
+	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of this process's marks
+	programs   atomic.Uint64
+)
+
+// newMark returns the mark for one program.
+func newMark() string { return workerMark() + "." + strconv.FormatUint(programs.Add(1), 10) }
 
 // inherited returns the part of the worker's environment that programs get, and the job's variables.
 func inherited(b *box.Box, more map[string]string) []string {

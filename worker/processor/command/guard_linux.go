@@ -1,19 +1,14 @@
 package command
 
 import (
-	"crypto/rand"
 	"os"
-	"strconv"
 	"sync"
-	"sync/atomic"
 	"syscall"
 )
 
-// The guard outlives the worker, and kills what a dead worker's programs are
-// still doing. It is one shell for all programs of this process, that waits for
-// the end of a pipe which only this process holds: that comes with its end,
-// however it ended. Everything that a program starts carries the mark in its
-// environment, so the guard finds also what has left the process group.
+// guardScript kills the programs of a dead worker. The guard is one shell per worker process. It reads a pipe
+// that only the worker holds, so it sees the worker's end whatever the cause. It finds processes by their
+// mark, even if they have left their process group.
 const guardScript = `
 read -r end && exit 0
 quiet=0 sweeps=0
@@ -28,16 +23,7 @@ while [ $quiet -lt 3 ] && [ $sweeps -lt 100 ]; do
 done
 `
 
-// workerMark begins the marks of this process's programs; nobody can guess it.
-var (
-	workerMark = sync.OnceValue(func() string { return rand.Text() })
-	programs   atomic.Uint64
-)
-
-// newMark marks one program and all that it starts.
-func newMark() string { return workerMark() + "." + strconv.FormatUint(programs.Add(1), 10) }
-
-// guard is the process's one guard, as long as there are steps that hold it.
+// guard is the process's guard. It runs while any step holds it.
 var guard struct {
 	mu      sync.Mutex
 	holders int
@@ -45,9 +31,7 @@ var guard struct {
 	pipe    *os.File
 }
 
-// holdGuard sees that there is a guard until release is called. Where there is
-// no shell there is none, and a worker that is killed leaves its programs to
-// themselves.
+// holdGuard keeps the guard running until release is called. Without /bin/sh there is no guard.
 func holdGuard() (release func()) {
 	guard.mu.Lock()
 	defer guard.mu.Unlock()
@@ -66,7 +50,7 @@ func startGuard() {
 	argv := []string{"sh", "-c", guardScript, "millrace-guard", markName + "=" + workerMark() + "."}
 	guard.process, err = os.StartProcess("/bin/sh", argv, &os.ProcAttr{
 		Dir: "/", Env: []string{"PATH=/usr/sbin:/usr/bin:/sbin:/bin"}, Files: []*os.File{theirs, nil, nil},
-		Sys: &syscall.SysProcAttr{Setsid: true}, // a signal to our group spares it
+		Sys: &syscall.SysProcAttr{Setsid: true}, // survives a signal to the worker's group
 	})
 	if err != nil {
 		ours.Close()

@@ -9,24 +9,26 @@ import (
 	"syscall"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
 const (
-	// lastWords is how long a pipe may stay open after the program and its children were killed.
+	// pipeGrace is how long a pipe may stay open after the program and its children were killed.
 	// Only a process that has escaped can still hold it.
-	lastWords = time.Second
-	// After that, reads wait for lastLook, and take at most leftBytes: more than a pipe holds.
-	lastLook  = 10 * time.Millisecond
-	leftBytes = 2 << 20
+	pipeGrace = time.Second
+	// After that, reads wait for lastReadWait, and take at most leftBytes: more than a pipe holds.
+	lastReadWait = 10 * time.Millisecond
+	leftBytes    = 2 << 20
 	// copyBytes is how much is read at once. A read or write of largeBytes enlarges the pipe.
 	copyBytes, largeBytes = 128 << 10, 64 << 10
 	// A sandbox whose program was killed exits with bySignal plus the signal's number.
 	bySignal, lastSignal = 128, 64
 )
 
-// process is a running program: the leader of a process group of its own.
+// process is a running program. It leads its own process group.
 type process struct {
 	pid    int
 	handle *os.Process
@@ -39,7 +41,7 @@ type process struct {
 	lacksMemory, lacksProcesses bool
 
 	stdin, stderr *os.File // our ends; stdin is nil when it is a file
-	stdout        *outlet
+	stdout        *stdoutPipe
 	reported      chan struct{}
 
 	mu     sync.Mutex
@@ -47,18 +49,18 @@ type process struct {
 	killed bool // by us
 }
 
-// outlet is a program's standard output. A slow reader still gets what the pipe holds at the deadline.
-type outlet struct {
+// stdoutPipe is a program's standard output. A slow reader still gets what the pipe holds at the deadline.
+type stdoutPipe struct {
 	*os.File
 	ended bool
-	left  int // how much is read at most once the deadline is over
+	left  int // the most bytes to read after the deadline
 }
 
 // Read reads from the pipe.
-func (o *outlet) Read(p []byte) (int, error) {
+func (o *stdoutPipe) Read(p []byte) (int, error) {
 	n, err := o.File.Read(p)
 	if errors.Is(err, os.ErrDeadlineExceeded) && o.left > 0 {
-		_ = o.SetReadDeadline(time.Now().Add(lastLook))
+		_ = o.SetReadDeadline(time.Now().Add(lastReadWait))
 		n, err = o.File.Read(p)
 		o.left -= n
 	}
@@ -70,7 +72,7 @@ func (o *outlet) Read(p []byte) (int, error) {
 // the file, or a pipe if that is nil. The process takes over the cell.
 func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.File, r *report) (*process, error) {
 	defer command.Close()
-	p := &process{report: r, cell: cell, stdout: &outlet{left: leftBytes}, reported: make(chan struct{})}
+	p := &process{report: r, cell: cell, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
 	var theirs [3]*os.File
 	var errs [3]error
 	if theirs[0] = file; file == nil {
@@ -152,30 +154,38 @@ func (p *process) kill() {
 	defer p.mu.Unlock()
 	if !p.reaped {
 		p.killed = true
-		killGroup(p.pid)
+		p.killGroup()
 	}
+}
+
+func (p *process) killGroup() { _ = syscall.Kill(-p.pid, syscall.SIGKILL) }
+
+// failure returns a failure whose detail is the end of the program's standard error.
+func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
+	f := processor.Fail(class, format, args...)
+	f.Detail.Detail = p.report.end()
+	return f
 }
 
 // died reports whether the program failed by itself.
 func (p *process) died() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	signal, _ := p.signal()
-	return !p.state.Success() && !(p.killed && signal == "SIGKILL")
+	return !p.state.Success() && !(p.killed && p.signal() == syscall.SIGKILL)
 }
 
 // wait waits for the program's end, and kills what it left behind.
 func (p *process) wait() {
 	awaitExit(p)
 	p.mu.Lock()
-	killGroup(p.pid) // before another process can get the number
+	p.killGroup() // before the PID can be reused
 	p.reaped = true
 	if p.state == nil {
 		p.state, _ = p.handle.Wait()
 	}
 	p.mu.Unlock()
 	killMarked(p.mark, p.pid)
-	deadline := time.Now().Add(lastWords)
+	deadline := time.Now().Add(pipeGrace)
 	_ = p.stdout.SetReadDeadline(deadline)
 	_ = p.stderr.SetReadDeadline(deadline)
 	if p.stdin != nil {
@@ -183,11 +193,11 @@ func (p *process) wait() {
 	}
 }
 
-// finish ends the reports, closes the pipes and removes what the program has left.
+// finish waits for the end of standard error, closes the pipes and removes the program's files.
 func (p *process) finish() {
 	<-p.reported
 	p.close()
-	p.lacksMemory, p.lacksProcesses = p.cell.Lacked()
+	p.lacksMemory, p.lacksProcesses = p.cell.LimitsReached()
 	if err := p.cell.Close(); err != nil {
 		slog.Warn("cleaning up after a program failed", "error", err)
 	}
@@ -201,14 +211,14 @@ func (p *process) close() {
 	}
 }
 
-// signal names the signal that ended the program.
-func (p *process) signal() (string, bool) {
+// signal returns the signal that ended the program; 0 if there is none.
+func (p *process) signal() syscall.Signal {
 	status, ok := p.state.Sys().(syscall.WaitStatus)
 	switch {
 	case ok && status.Signaled():
-		return signalName(status.Signal()), true
+		return status.Signal()
 	case p.cell.Sandboxed() && status.ExitStatus() > bySignal && status.ExitStatus() <= bySignal+lastSignal:
-		return signalName(syscall.Signal(status.ExitStatus() - bySignal)), true
+		return syscall.Signal(status.ExitStatus() - bySignal)
 	}
-	return "", false
+	return 0
 }

@@ -15,13 +15,13 @@ import (
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
-// widePipe is how much a pipe holds that much goes through, in bytes.
+// widePipe is the size of an enlarged pipe, in bytes.
 const widePipe = 1 << 20
 
-// attributes start a program in a process group of its own, within its cell. One that is
-// locked up gets no terminal either, into which it could write commands.
+// attributes starts a program in its own process group, within its cell. A sandboxed program also gets its
+// own session, so that it can't inject commands into the worker's terminal.
 func attributes(cell *box.Cell) *syscall.SysProcAttr {
-	if cell != nil { // no file that the worker was started with, or a library has opened
+	if cell != nil { // don't leak files that the worker inherited or a library opened
 		_ = unix.CloseRange(3, math.MaxUint32, unix.CLOSE_RANGE_CLOEXEC)
 	}
 	sys := &syscall.SysProcAttr{Setpgid: !cell.Sandboxed(), Setsid: cell.Sandboxed()}
@@ -31,8 +31,6 @@ func attributes(cell *box.Cell) *syscall.SysProcAttr {
 	return sys
 }
 
-func killGroup(pid int) { _ = syscall.Kill(-pid, syscall.SIGKILL) }
-
 // widen makes a pipe larger, if the system allows.
 func widen(pipe *os.File) {
 	if conn, err := pipe.SyscallConn(); err == nil {
@@ -40,8 +38,7 @@ func widen(pipe *os.File) {
 	}
 }
 
-// awaitExit waits until a child has ended, and leaves it to be waited for: its
-// number stays its own until then.
+// awaitExit waits for a child's exit without reaping it, so that its PID can't be reused yet.
 func awaitExit(p *process) {
 	for {
 		err := unix.Waitid(unix.P_PID, p.pid, nil, unix.WEXITED|unix.WNOWAIT, nil)
@@ -51,22 +48,13 @@ func awaitExit(p *process) {
 	}
 }
 
-func signalName(s syscall.Signal) string {
-	if name := unix.SignalName(s); name != "" {
-		return name
-	}
-	return "signal " + strconv.Itoa(int(s))
-}
-
-// maxSweeps bounds how often processes are looked for, and sweepPause is the
-// time between: what is killed takes a moment to go.
+// maxSweeps limits the searches for marked processes. sweepPause gives killed processes time to exit.
 const (
 	maxSweeps  = 100
 	sweepPause = time.Millisecond
 )
 
-// killMarked kills what a program started and took out of its process group. It
-// looks among processes that are younger than the program.
+// killMarked kills the program's descendants that have left its process group.
 func killMarked(mark string, program int) {
 	want := []byte(markName + "=" + mark + "\x00")
 	for range maxSweeps {
@@ -81,7 +69,7 @@ func killMarked(mark string, program int) {
 	}
 }
 
-// lastPID is the number of the newest process or thread; 0 when unknown.
+// lastPID returns the PID of the newest process or thread; 0 if it is unknown.
 func lastPID() int {
 	text, err := os.ReadFile("/proc/loadavg")
 	if err != nil {
@@ -92,8 +80,8 @@ func lastPID() int {
 	return pid
 }
 
-// younger lists numbers that processes started since may have: all there are
-// when that is shorter than trying each.
+// younger lists the PIDs that may belong to processes started after program. It lists /proc if the range is
+// large or has wrapped around.
 func younger(program, last int) []int {
 	const few = 256
 	if last > program && last-program <= few {
@@ -119,17 +107,16 @@ func younger(program, last int) []int {
 	return pids
 }
 
-// killEach kills those that have the mark in their environment. It says whether
-// it has to be done again: for those that they started meanwhile, and for
-// processes that were becoming another program at that moment, and showed nothing.
+// killEach kills the processes that have the mark in their environment. It reports whether another sweep is
+// needed: a killed process may have forked, and a process in exec shows no environment.
 func killEach(pids []int, mark []byte) (again bool) {
 	for _, pid := range pids {
 		proc := filepath.Join("/proc", strconv.Itoa(pid))
 		env, err := os.ReadFile(filepath.Join(proc, "environ"))
 		switch {
 		case err != nil && !errors.Is(err, unix.ESRCH):
-		case len(env) == 0: // or it is on its way out, and waits for all of its sandbox
-			again = changing(filepath.Join(proc, "stat")) || again
+		case len(env) == 0: // in exec, or exiting and waiting for its sandbox
+			again = wasInExec(filepath.Join(proc, "stat")) || again
 		case bytes.Contains(env, mark):
 			again = syscall.Kill(pid, syscall.SIGKILL) == nil || again
 		}
@@ -137,7 +124,7 @@ func killEach(pids []int, mark []byte) (again bool) {
 	return again
 }
 
-// Fields of a process's stat that come after its name, as proc(5) counts them.
+// Fields of /proc/PID/stat, numbered as in proc(5).
 const (
 	statState    = 3
 	statFlags    = 9
@@ -145,13 +132,12 @@ const (
 	statEnvEnd   = 51
 )
 
-// kernelThread is the flag of what is no process of anybody's.
+// kernelThread is the flag PF_KTHREAD.
 const kernelThread = 0x00200000
 
-// changing says whether the process with this stat, which has shown nothing, was
-// between two programs: it lives, and its environment is not yet in place, or is
-// there by now.
-func changing(stat string) bool {
+// wasInExec reports whether a process showed no environment because it was in exec: it is alive, and its
+// environment is not set up yet, or is not empty any more.
+func wasInExec(stat string) bool {
 	text, err := os.ReadFile(stat)
 	_, rest, named := bytes.Cut(text[bytes.LastIndexByte(text, ')')+1:], []byte{' '})
 	fields := bytes.Fields(rest)

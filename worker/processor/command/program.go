@@ -1,16 +1,18 @@
 package command
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
+
+	"golang.org/x/sys/unix"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
@@ -56,18 +58,6 @@ func shorten(text string) string {
 		return text
 	}
 	return strings.ToValidUTF8(text[:shown], "") + "…"
-}
-
-// lookUp finds a program's executable. If this worker lacks it, another may have it.
-func lookUp(argv []string) (string, error) {
-	if len(argv) == 0 {
-		return "", processor.Fatal("the command is empty")
-	}
-	path, err := exec.LookPath(argv[0])
-	if err != nil {
-		return "", lookUpFailure(argv[0], err)
-	}
-	return path, nil
 }
 
 // Run runs the program over one batch. It returns after the program and its children have ended.
@@ -130,9 +120,7 @@ func (p *program) take(proc *process, out processor.Output) error {
 
 // stopped returns the cause of a context's end, with the end of the program's standard error.
 func (p *program) stopped(ctx context.Context, proc *process) error {
-	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name)
-	f.Detail.Detail = proc.report.end()
-	return errors.Join(context.Cause(ctx), f)
+	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
 }
 
 // exitFailure returns the failure that a process ended with; nil for success.
@@ -142,15 +130,13 @@ func (p *program) exitFailure(proc *process) error {
 		return nil
 	}
 	if proc.lacksMemory {
-		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
+		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
 			"%s was killed: it needs more memory than one slot has (raise --max-memory, or lower --slots)", p.name)
-		f.Detail.Detail = proc.report.end()
-		return f
 	}
-	if signal, ok := proc.signal(); ok {
-		f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL,
-			"%s was killed by %s", p.name, signal)
-		f.Detail.Signal, f.Detail.Detail = signal, proc.report.end()
+	if signal := proc.signal(); signal != 0 {
+		name := cmp.Or(unix.SignalName(signal), fmt.Sprintf("signal %d", signal))
+		f := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "%s was killed by %s", p.name, name)
+		f.Detail.Signal = name
 		return f
 	}
 	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
@@ -163,15 +149,15 @@ func (p *program) exitFailure(proc *process) error {
 	if proc.lacksProcesses {
 		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
 	}
-	f := processor.Fail(class, "%s exited with status %d%s%s", p.name, code, hint, lastLine(proc.report.end()))
-	f.Detail.ExitStatus, f.Detail.Detail = int32(code), proc.report.end()
+	f := proc.failure(class, "%s exited with status %d%s%s", p.name, code, hint, lastLine(proc.report.end()))
+	f.Detail.ExitStatus = int32(code)
 	return f
 }
 
 // shellStatuses are a shell's statuses for a program that it can't start. Another worker may have it.
 var shellStatuses = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
 
-// lastLine quotes the end of what a program wrote to its standard error.
+// lastLine quotes the last line of a program's standard error.
 func lastLine(text string) string {
 	text = strings.TrimSpace(text)
 	if text == "" {
@@ -188,10 +174,9 @@ func (p *program) Close() error {
 	return nil
 }
 
-// start starts a process. Its standard input is file, or a pipe when that is
-// nil.
+// start starts a process. Its standard input is file, or a pipe if that is nil.
 func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
-	path, folder, err := p.place(a)
+	path, folder, err := p.locate(a)
 	if err != nil {
 		return nil, err
 	}
@@ -213,21 +198,16 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 	return proc, nil
 }
 
-// place returns the program's executable, and the folder that it runs in: empty for the worker's.
-func (p *program) place(a *processor.Attempt) (path, folder string, err error) {
+// locate returns the program's executable and its working directory; empty for the worker's.
+func (p *program) locate(a *processor.Attempt) (path, folder string, err error) {
 	if a.Programs != nil {
-		folder, err = a.Programs()
+		if folder, err = a.Programs(); err != nil {
+			return "", "", err
+		}
 	}
-	if err == nil && folder != "" && isRelative(p.argv) {
+	if folder != "" && len(p.argv) > 0 && strings.Contains(p.argv[0], "/") && !filepath.IsAbs(p.argv[0]) {
 		return filepath.Join(folder, p.argv[0]), folder, nil
 	}
-	if err == nil {
-		path, err = p.find()
-	}
+	path, err = p.find()
 	return path, folder, err
-}
-
-// isRelative reports whether a program is named by a relative path.
-func isRelative(argv []string) bool {
-	return len(argv) > 0 && strings.Contains(argv[0], "/") && !filepath.IsAbs(argv[0])
 }

@@ -40,7 +40,7 @@ type late struct {
 
 func (l *late) Write(p []byte) (int, error) {
 	if !l.waited {
-		<-time.After(lastWords + lastWords/4)
+		<-time.After(pipeGrace + pipeGrace/4)
 		l.waited = true
 	}
 	return l.sink.Write(p)

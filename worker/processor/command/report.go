@@ -31,7 +31,7 @@ type report struct {
 	buffer  []byte
 }
 
-// begin forgets what was written, for another attempt of a warm program.
+// begin starts the report for a warm program's next attempt.
 func (r *report) begin(a *processor.Attempt) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -65,7 +65,7 @@ func (r *report) follow(pipe *os.File) {
 	}
 }
 
-// catchUp takes what a pipe holds at this moment.
+// catchUp reads the text that is in the pipe now.
 func (r *report) catchUp(pipe *os.File) {
 	if conn, err := pipe.SyscallConn(); err == nil {
 		_ = conn.Control(func(fd uintptr) { r.drain(int(fd)) })

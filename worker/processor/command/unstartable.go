@@ -15,19 +15,26 @@ import (
 // carriageReturn explains why a script with Windows line ends does not start.
 const carriageReturn = "its #! line ends in a carriage return: convert the script to Unix line ends (dos2unix)"
 
-// lookUpFailure explains why a program was not found. Another worker may have it.
-func lookUpFailure(name string, err error) error {
-	switch {
-	case strings.Contains(name, "="):
-		return processor.Unable("%q is not a program: set variables with --env, or add --shell", name)
-	case errors.Is(err, exec.ErrNotFound):
-		return processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path, such as ./%[1]s", name)
-	case errors.Is(err, fs.ErrNotExist):
-		return processor.Unable("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
-	case errors.Is(err, fs.ErrPermission):
-		return processor.Unable("the program %q can't be run: permission denied; make it executable with chmod +x", name)
+// lookUp finds a program's executable. If this worker lacks it, another may have it.
+func lookUp(argv []string) (string, error) {
+	if len(argv) == 0 {
+		return "", processor.Fatal("the command is empty")
 	}
-	return processor.Unable("the program %q can't be run: %v", name, err)
+	name := argv[0]
+	path, err := exec.LookPath(name)
+	switch {
+	case err == nil:
+		return path, nil
+	case strings.Contains(name, "="):
+		return "", processor.Unable("%q is not a program: set variables with --env, or add --shell", name)
+	case errors.Is(err, exec.ErrNotFound):
+		return "", processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path, such as ./%[1]s", name)
+	case errors.Is(err, fs.ErrNotExist):
+		return "", processor.Unable("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
+	case errors.Is(err, fs.ErrPermission):
+		return "", processor.Unable("the program %q can't be run: permission denied; make it executable with chmod +x", name)
+	}
+	return "", processor.Unable("the program %q can't be run: %v", name, err)
 }
 
 // startFailure explains why a program did not start. It does not read the program's file,

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/worker/processor/command/box"
 )
 
-// farewell is how long a warm program may take to end once its input has.
-const farewell = 2 * time.Second
+// exitGrace is how long a warm program may take to exit after its input is closed.
+const exitGrace = 2 * time.Second
 
 // Talk is the protocol with a warm program for one batch. Its methods are called once each,
 // concurrently.
@@ -38,32 +38,30 @@ func (s Survived) Unwrap() error { return s.Failure }
 // Talker starts the Talk for a batch.
 type Talker func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) Talk
 
-// warm runs programs that are kept for many batches. A program serves one batch
-// at a time; there are as many as batches run at once.
+// warm keeps programs running across batches. There is one process per concurrent batch.
 type warm struct {
 	*program
 	talk Talker
 	mu   sync.Mutex
-	idle []*kept
+	idle []*warmProcess
 }
 
-// NewWarm makes the step that keeps programs for many batches, confined by the box. Messages call
-// the program by the name.
+// NewWarm makes a step that runs warm programs in the box. name is the program's name in messages.
 func NewWarm(step *pb.CommandStep, name string, in *box.Box, talk Talker) processor.Step {
 	p := newProgram(step, in)
 	p.name = name
 	return &warm{program: p, talk: talk}
 }
 
-// kept is a warm program.
-type kept struct {
+// warmProcess is a running warm program.
+type warmProcess struct {
 	*process
 	fresh  bool          // no batch was sent to it yet
 	out    *bufio.Reader // of its standard output
 	exited chan struct{}
 }
 
-// Run has a warm program answer one batch. After a failure the program is ended, unless it Survived.
+// Run sends one batch to a warm program. A failure kills the program, unless the error is Survived.
 func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	k, err := w.borrow(a, in)
 	if err != nil {
@@ -76,7 +74,7 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 		err = context.Cause(ctx)
 	}
 	if survived := errors.As(err, new(Survived)); err != nil && (killed || !survived) {
-		return w.bury(ctx, k, err)
+		return w.discard(ctx, k, err)
 	}
 	k.report.catchUp(k.stderr)
 	err = k.detailed(err)
@@ -86,17 +84,16 @@ func (w *warm) Run(ctx context.Context, a *processor.Attempt, in processor.Input
 	return err
 }
 
-// detailed adds to a failure what the program has written to its standard error.
-func (k *kept) detailed(err error) error {
-	var failure *processor.Failure
-	if errors.As(err, &failure) && failure.Detail.GetDetail() == "" {
+// detailed adds the end of the program's standard error to a failure.
+func (k *warmProcess) detailed(err error) error {
+	if failure, ok := errors.AsType[*processor.Failure](err); ok && failure.Detail.GetDetail() == "" {
 		failure.Detail.Detail = k.report.end()
 	}
 	return err
 }
 
 // borrow takes an idle program, or starts one.
-func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*kept, error) {
+func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*warmProcess, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for len(w.idle) > 0 {
@@ -110,7 +107,7 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*kept, error) {
 		}
 		k.report.catchUp(k.stderr)
 		k.report.begin(a)
-		k.cell.Give(a.MemoryBytes)
+		k.cell.SetMemory(a.MemoryBytes)
 		return k, nil
 	}
 	proc, err := w.start(a, in, nil)
@@ -119,14 +116,14 @@ func (w *warm) borrow(a *processor.Attempt, in processor.Input) (*kept, error) {
 	}
 	widen(proc.stdin)
 	widen(proc.stdout.File)
-	k := &kept{process: proc, fresh: true, exited: make(chan struct{})}
+	k := &warmProcess{process: proc, fresh: true, exited: make(chan struct{})}
 	k.out = bufio.NewReaderSize(proc.stdout, copyBytes)
 	go func() { defer close(k.exited); proc.wait() }()
 	return k, nil
 }
 
 // answer sends a batch and takes its answer at the same time.
-func (w *warm) answer(ctx context.Context, k *kept, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func (w *warm) answer(ctx context.Context, k *warmProcess, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	talk, first := w.talk(ctx, a, in, out), k.fresh
 	k.fresh = false
 	sent := make(chan error, 1)
@@ -140,28 +137,28 @@ func (w *warm) answer(ctx context.Context, k *kept, a *processor.Attempt, in pro
 	err := chain.Caught(func() error { return talk.Receive(k.out) })
 	var survived Survived
 	if err != nil && !errors.As(err, &survived) {
-		k.letEnd()
+		k.awaitOwnExit()
 		k.kill()
 	}
-	if failed := ignoreClosed(<-sent); failed != nil { // which has killed the program
+	if failed := ignoreClosed(<-sent); failed != nil { // the send error has killed the program
 		return errors.Join(failed, cmp.Or(survived.Failure, err))
 	}
 	return err
 }
 
-// letEnd waits for a program that has closed its output, to learn its own exit status.
-func (k *kept) letEnd() {
+// awaitOwnExit waits for a program that has closed its output, to learn its own exit status.
+func (k *warmProcess) awaitOwnExit() {
 	if !k.stdout.ended {
 		return
 	}
 	select {
 	case <-k.exited:
-	case <-time.After(lastWords):
+	case <-time.After(pipeGrace):
 	}
 }
 
-// bury ends a program after a failure, and returns its exit status if that explains more.
-func (w *warm) bury(ctx context.Context, k *kept, err error) error {
+// discard kills a program after a failure, and returns its exit status if that explains more.
+func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 	k.kill()
 	<-k.exited
 	k.finish()
@@ -169,7 +166,7 @@ func (w *warm) bury(ctx context.Context, k *kept, err error) error {
 		return w.stopped(ctx, k.process)
 	}
 	if k.died() {
-		err = cmp.Or(w.exitFailure(k.process), err) // whatever its status means, it has not answered
+		err = cmp.Or(w.exitFailure(k.process), err) // even an accepted status is a failure without an answer
 	}
 	return k.detailed(err)
 }
@@ -180,7 +177,7 @@ func (w *warm) Close() error {
 	defer w.mu.Unlock()
 	for _, k := range w.idle {
 		k.stdin.Close()
-		defer time.AfterFunc(farewell, k.kill).Stop()
+		defer time.AfterFunc(exitGrace, k.kill).Stop()
 	}
 	for _, k := range w.idle {
 		<-k.exited

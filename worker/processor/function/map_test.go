@@ -205,7 +205,7 @@ func TestBadJSON(t *testing.T) {
 	if out.text.String() != "1 0 - false 0\n" || len(a.bad) != 6 || a.bad[0].Offset != 10 || a.bad[2].Reason != "invalid UTF-8" {
 		t.Errorf("got %q, bad %v", out.text.String(), a.bad)
 	}
-	if _, err := proto.Marshal(format.Told(a.bad[2])); err != nil {
+	if _, err := proto.Marshal(format.ReportOf(a.bad[2])); err != nil {
 		t.Errorf("a bad record can't be told: %v", err)
 	}
 }

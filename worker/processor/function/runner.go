@@ -91,7 +91,7 @@ func (e *env) bad(reason string) *processor.BadRecord {
 func (e *env) fault(how string, v any, stack []byte) error {
 	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(e.place()), v)
 	if f.Detail.Detail = string(stack); e.each {
-		f.Detail.BadRecords = []*pb.BadRecord{format.Told(e.bad(fmt.Sprint(v)))}
+		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(fmt.Sprint(v)))}
 	}
 	return f
 }

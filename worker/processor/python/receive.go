@@ -145,7 +145,7 @@ func (a *answer) report(isBad bool) error {
 		return a.attempt.Skip(bad)
 	}
 	f := processor.Fail(class, "%s failed%s: %s", a.called, format.Where(file, offset), e.Message)
-	f.Detail.BadRecords = []*pb.BadRecord{format.Told(bad)}
+	f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(bad)}
 	if !e.Stays {
 		return f
 	}

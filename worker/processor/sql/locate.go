@@ -73,7 +73,7 @@ func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatc
 	if file, offset := batch.(processor.Placed).Place(int(from)); failure != nil && offset >= 0 {
 		reason, _, _ := strings.Cut(failure.Error(), "\n")
 		bad := &processor.BadRecord{File: file, Offset: offset, Record: format.RowText(batch, int(from)), Reason: reason}
-		s.found, failure.Detail.BadRecords = failure, []*pb.BadRecord{format.Told(bad)}
+		s.found, failure.Detail.BadRecords = failure, []*pb.BadRecord{format.ReportOf(bad)}
 	}
 	return err
 }

@@ -1,11 +1,8 @@
-// Package box decides what the programs of jobs may see and use on a worker that
-// works for others: which variables of its environment, which files, and how much
-// memory. Bubblewrap and the system's control groups see to it, where they are to be
-// had. Which programs run at all is decided elsewhere.
+// Package box confines the programs of jobs on a shared worker: their environment, files and memory. It uses
+// bubblewrap and control groups where they are available. It doesn't decide which programs may run.
 //
-// A program sees the system's folders, and those that its operator names, without being
-// able to write there; the data folders as the worker does; a /tmp of its own; what its
-// job has brought; and its own processes. What isn't on this list isn't there.
+// A program can read the system's folders and those that the operator names. It can use the data
+// roots like the worker, and has its job's uploads and its own /tmp. It sees only its own processes.
 package box
 
 import (
@@ -22,27 +19,25 @@ import (
 	"time"
 )
 
-// What a worker does about the sandbox.
+// The sandbox modes.
 const (
-	Auto = "auto" // it uses one where that works, and says so where it doesn't
-	On   = "on"   // it doesn't start without
-	Off  = "off"  // its programs see what its user does
+	Auto = "auto" // use a sandbox if possible, and otherwise warn
+	On   = "on"   // fail to start without a sandbox
+	Off  = "off"  // programs have all rights of the worker's user
 )
 
-// Sandboxes are the words for that.
+// Sandboxes lists the modes.
 var Sandboxes = []string{Auto, On, Off}
 
-// Config says what programs may see and use.
+// Config configures a Box.
 type Config struct {
 	// Sandbox is Auto, On or Off; Auto when empty.
 	Sandbox string
-	// Env are the variables that programs get of the worker's environment beside
-	// harmless ones, and that jobs may set.
+	// Env lists additional variables that programs inherit from the worker, and that jobs may set.
 	Env Names
-	// Read are folders and files, devices among them, that programs see beside the
-	// system's.
+	// Read lists additional folders, files and devices that programs may read.
 	Read []string
-	// Secrets are files that no program may see, wherever they lie.
+	// Secrets are files that are hidden from programs, even inside a visible folder.
 	Secrets []string
 	// Roots are the data folders.
 	Roots []string
@@ -50,23 +45,22 @@ type Config struct {
 	ReadOnly []string
 	// Temp is the worker's folder for temporary files.
 	Temp string
-	// Logger is told, once, what is not to be had.
+	// Logger gets a warning for each unavailable protection.
 	Logger *slog.Logger
 }
 
-// Box is where a worker's programs run. Nil is for a worker that works for its own user:
-// programs see and use what that user does.
+// Box confines a worker's programs. A nil Box confines nothing; it is for the user's own jobs.
 type Box struct {
 	Config
-	bwrap  string   // the program that makes sandboxes; empty without
+	bwrap  string   // the path of bubblewrap; empty without a sandbox
 	seen   []string // the folders that programs see
-	system []string // bwrap's arguments for them, and for data roots
-	data   []string
+	system []string // bwrap's arguments for namespaces and system folders
+	data   []string // bwrap's arguments for data roots, Read and Secrets
 	groups groups
 }
 
-// Open finds out what there is to hold programs. It fails where there must be a sandbox
-// and is none, or where something that programs are to see isn't there.
+// Open detects the available protections. It fails if a required sandbox is unavailable, or if a path in Read
+// is missing.
 func Open(config Config) (*Box, error) {
 	b := &Box{Config: config}
 	for _, path := range b.Read {
@@ -94,10 +88,10 @@ func Open(config Config) (*Box, error) {
 	return b, nil
 }
 
-// patience is how long it may take to try the sandbox.
-const patience = 10 * time.Second
+// tryWithin is the timeout for testing the sandbox.
+const tryWithin = 10 * time.Second
 
-// openSandbox looks for bubblewrap, and whether it works here.
+// openSandbox finds bubblewrap, and tests it.
 func (b *Box) openSandbox() (err error) {
 	if b.Sandbox == Off {
 		return nil
@@ -130,21 +124,21 @@ func (b *Box) try() error {
 	}
 	defer cell.Close()
 	command, err := cell.Command("/bin/sh", "", []string{"sh", "-c", ":"}, nil)
-	if err == nil {
-		defer command.Close()
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
-		defer cancel()
-		try := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
-		try.ExtraFiles = command.More
-		var out []byte
-		if out, err = try.CombinedOutput(); err != nil {
-			err = fmt.Errorf("%w: %s", err, bytes.TrimSpace(out))
-		}
+	if err != nil {
+		return err
 	}
-	return err
+	defer command.Close()
+	ctx, cancel := context.WithTimeout(context.Background(), tryWithin)
+	defer cancel()
+	try := exec.CommandContext(ctx, command.Path, command.Argv[1:]...)
+	try.ExtraFiles = command.More
+	if out, err := try.CombinedOutput(); err != nil {
+		return fmt.Errorf("%w: %s", err, bytes.TrimSpace(out))
+	}
+	return nil
 }
 
-// sees says whether programs see a path.
+// sees reports whether programs can see a path.
 func (b *Box) sees(path string) bool {
 	return slices.ContainsFunc(b.seen, func(folder string) bool { return inside(folder, path) })
 }
@@ -153,9 +147,8 @@ func inside(folder, path string) bool {
 	return folder == path || strings.HasPrefix(path, strings.TrimSuffix(folder, "/")+"/")
 }
 
-// bothWays are a path and, where that is another one, the path to which its links lead;
-// none for no path.
-func bothWays(path string) []string {
+// withResolved returns a path, made absolute, and its resolved form if that differs.
+func withResolved(path string) []string {
 	if path == "" {
 		return nil
 	}
@@ -169,7 +162,7 @@ func bothWays(path string) []string {
 	return []string{path}
 }
 
-// removeAll removes a program's folder, also where it has locked itself out of some of it.
+// removeAll removes a program's folder, even if the program has removed permissions in it.
 func removeAll(folder string) error {
 	if err := os.RemoveAll(folder); err == nil {
 		return nil

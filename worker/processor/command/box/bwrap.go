@@ -8,30 +8,30 @@ import (
 	"strings"
 )
 
-// systemFolders are what programs need to run. Those of /run and /var are not among them:
-// they have the sockets and the data of others. The name servers are an exception.
+// systemFolders are the folders that programs need. /run and /var are excluded, except for the DNS settings,
+// because they hold the sockets and data of other services.
 var systemFolders = []string{
 	"/usr", "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/libx32", "/opt", "/nix", "/snap", "/etc", "/sys", "/run/systemd/resolve",
 }
 
-// shared are folders that are not hidden for a secret that lies in them.
+// shared lists folders that stay visible even if they contain a secret.
 var shared = []string{"/etc/ssl", "/etc/pki"}
 
-// settings is where those of workers are usually kept, and secrets beside them.
+// settings is the usual folder for a worker's settings and secrets.
 const settings = "/etc/millrace"
 
-// arrange makes the arguments for what all programs see.
+// arrange builds the arguments that all programs share.
 func (b *Box) arrange() {
 	bind := map[string]string{} // bwrap's option for each root
 	for _, root := range b.Roots {
-		for _, path := range bothWays(root) {
+		for _, path := range withResolved(root) {
 			bind[path] = "--bind-try"
 			if slices.Contains(b.ReadOnly, root) {
 				bind[path] = "--ro-bind-try"
 			}
 		}
 	}
-	roots := slices.Sorted(maps.Keys(bind)) // what lies in another one comes after it
+	roots := slices.Sorted(maps.Keys(bind)) // parents come before their subfolders
 	b.seen = slices.Concat(systemFolders, roots)
 	b.system = []string{"--die-with-parent", "--unshare-pid", "--unshare-ipc"}
 	root := os.Geteuid() == 0
@@ -47,7 +47,7 @@ func (b *Box) arrange() {
 	if _, err := os.Stat("/proc/keys"); err == nil { // lists the names of the worker's keys
 		b.system = append(b.system, "--ro-bind", "/dev/null", "/proc/keys")
 	}
-	if root { // whose are the switches of the machine
+	if root { // root could otherwise change kernel settings
 		b.system = append(b.system, readable([]string{"/proc/sys", "/proc/sysrq-trigger"})...)
 	}
 	for _, root := range roots {
@@ -57,18 +57,18 @@ func (b *Box) arrange() {
 	}
 	var more []string
 	for _, path := range b.Read {
-		more = append(more, bothWays(path)...)
+		more = append(more, withResolved(path)...)
 	}
 	b.data = append(b.data, readable(more)...)
 	b.seen = append(b.seen, more...)
 	for _, secret := range slices.Concat(b.Secrets, []string{settings, b.Temp}) {
-		for _, path := range bothWays(secret) {
+		for _, path := range withResolved(secret) {
 			b.data = append(b.data, b.hide(path)...)
 		}
 	}
 }
 
-// readable shows what there is of some folders and files.
+// readable returns the arguments that mount the existing paths read-only.
 func readable(paths []string) (arguments []string) {
 	for _, path := range paths {
 		info, err := os.Lstat(path)
@@ -87,8 +87,8 @@ func readable(paths []string) (arguments []string) {
 	return arguments
 }
 
-// hide covers a folder, or a file and all that lies beside it: a new key has another name at
-// first. Where programs need what lies there, it is the file alone.
+// hide returns the arguments that hide a folder, or a file with its whole folder, because a renewed key is
+// first written under another name. If programs need that folder, only the file is hidden.
 func (b *Box) hide(path string) []string {
 	info, err := os.Stat(path)
 	if err != nil || !b.sees(path) {
@@ -108,11 +108,11 @@ func (b *Box) hide(path string) []string {
 	return nil
 }
 
-// arguments are those of bwrap for one program.
+// arguments returns bwrap's arguments for one program.
 func (b *Box) arguments(c *Cell, folder string) []string {
 	home := []string{"--bind", c.own, c.home}
 	all := slices.Concat(b.system, home, b.data)
-	if c.home == c.own { // which may have been hidden with the others'
+	if c.home == c.own { // mount it last, because the worker's temporary folder may be hidden
 		all = slices.Concat(b.system, b.data, home)
 	}
 	if folder != "" {

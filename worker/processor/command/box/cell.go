@@ -8,16 +8,15 @@ import (
 	"strings"
 )
 
-// Cell is where one program runs, with all that it starts. Nil holds nothing.
+// Cell confines one program and its descendants. A nil Cell confines nothing.
 type Cell struct {
 	box   *Box
-	own   string // a folder for what it writes
-	home  string // where the program sees that
-	group *group // nil where there are none
+	own   string // the program's private folder
+	home  string // that folder's path in the sandbox
+	group *group // nil without control groups
 }
 
-// Cell makes the place for a program that may use so much memory, in bytes; 0 doesn't
-// bound it.
+// Cell makes a cell with a memory limit, in bytes; 0 means no limit.
 func (b *Box) Cell(memory int64) (*Cell, error) {
 	if b == nil {
 		return nil, nil
@@ -36,7 +35,7 @@ func (b *Box) Cell(memory int64) (*Cell, error) {
 	return c, nil
 }
 
-// Home is the program's own folder, as the program sees it; empty when it has none.
+// Home returns the program's private folder, as the program sees it; empty if it has none.
 func (c *Cell) Home() string {
 	if c == nil {
 		return ""
@@ -44,11 +43,11 @@ func (c *Cell) Home() string {
 	return c.home
 }
 
-// Sandboxed says whether the program sees only what it is to see. It is a process of its
-// sandbox then, whose exit status is 128 and the signal where one has killed the program.
+// Sandboxed reports whether the program runs under bubblewrap. If a signal kills such a program, the exit
+// status is 128 plus the signal's number.
 func (c *Cell) Sandboxed() bool { return c != nil && c.box.bwrap != "" }
 
-// Command is what to start for a program.
+// Command is a program, ready to start.
 type Command struct {
 	Path      string
 	Argv, Env []string
@@ -77,8 +76,7 @@ func (c *Command) pipe(data []byte) error {
 	return nil
 }
 
-// Command is what to start for a program, given as its file, the folder that its job has
-// brought (empty for none), its command line and its environment.
+// Command prepares the executable at path to run in the cell. folder has the job's uploads, if any.
 func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error) {
 	for _, text := range slices.Concat(argv, env, []string{path, folder}) {
 		if strings.ContainsRune(text, 0) { // bwrap would read the rest as its own arguments
@@ -88,7 +86,7 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 	if !c.Sandboxed() {
 		return &Command{Path: path, Argv: argv, Env: env}, nil
 	}
-	ways := bothWays(path)
+	ways := withResolved(path)
 	for _, at := range ways {
 		if !c.box.sees(at) && (folder == "" || !inside(folder, at)) {
 			return nil, fmt.Errorf("%s is outside the folders that programs can read on this worker (--allow-read adds folders)", at)
@@ -98,7 +96,7 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 	if err != nil {
 		return nil, err
 	}
-	own, arguments := surround(env)
+	own, arguments := splitEnv(env)
 	line := slices.Concat([]string{"bwrap", "--args", "3", "--seccomp", "4"}, c.box.arguments(c, folder), []string{"--", ways[0]}, argv[1:])
 	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
 	if err := errors.Join(command.pipe(arguments), command.pipe(filter)); err != nil {
@@ -108,10 +106,10 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 	return command, nil
 }
 
-// surround parts an environment into what bwrap itself gets, so that it can be found, and a
-// text from which it reads the program's. A job's LD_PRELOAD would be obeyed by bwrap before
-// there is a sandbox, and arguments can be seen by everybody.
-func surround(env []string) (own []string, text []byte) {
+// splitEnv returns bwrap's own environment, which has only the variables that mark the process, and arguments
+// that set the program's. bwrap would obey a job's LD_PRELOAD before the sandbox exists. The arguments go
+// through a pipe, because all users can read a command line.
+func splitEnv(env []string) (own []string, text []byte) {
 	for _, entry := range env {
 		name, value, _ := strings.Cut(entry, "=")
 		if strings.HasPrefix(name, "MILLRACE_") {
@@ -122,14 +120,14 @@ func surround(env []string) (own []string, text []byte) {
 	return own, text
 }
 
-// Give sets how much memory the program may use from now on, in bytes.
-func (c *Cell) Give(memory int64) {
+// SetMemory changes the memory limit, in bytes.
+func (c *Cell) SetMemory(memory int64) {
 	if c != nil {
-		_ = c.group.give(memory) // else it is as much as before
+		_ = c.group.setMemory(memory) // on failure, the old limit stays
 	}
 }
 
-// Group is the control group that the program is to start in; nil where there is none.
+// Group returns the control group for the program; nil if there is none.
 func (c *Cell) Group() *os.File {
 	if c == nil || c.group == nil {
 		return nil
@@ -137,16 +135,15 @@ func (c *Cell) Group() *os.File {
 	return c.group.dir
 }
 
-// Lacked says what the program had too little of: memory, for which it was killed, or
-// processes, of which it got no more.
-func (c *Cell) Lacked() (memory, processes bool) {
+// LimitsReached reports whether the program was killed for its memory use, or was refused a process.
+func (c *Cell) LimitsReached() (memory, processes bool) {
 	if c == nil || c.group == nil {
 		return false, false
 	}
 	return c.group.count("memory.events", "oom_kill") > 0, c.group.count("pids.events", "max") > 0
 }
 
-// Close removes what the program has left. Nothing of it may be running.
+// Close removes the program's files and control group. The program must have ended.
 func (c *Cell) Close() error {
 	if c == nil {
 		return nil

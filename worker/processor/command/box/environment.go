@@ -6,11 +6,10 @@ import (
 	"strings"
 )
 
-// Names are names of environment variables: NAME, all that begin alike as NAME*, or * for
-// every one.
+// Names lists environment variables. NAME* matches a prefix, and * matches every name.
 type Names []string
 
-// has says whether a name is among them.
+// has reports whether a name matches.
 func (n Names) has(name string) bool {
 	return slices.ContainsFunc(n, func(allowed string) bool {
 		start, many := strings.CutSuffix(allowed, "*")
@@ -18,28 +17,25 @@ func (n Names) has(name string) bool {
 	})
 }
 
-// Variables that tell programs where they are and how to write, and have them run
-// nothing. What is not on these lists may be a secret, or have a harmless program run
-// another one.
+// The default allowlists. Any other variable may hold a secret, or make a program run another one.
 var (
-	// harmless ones may be set by everybody.
+	// harmless variables are inherited, and every job may set them.
 	harmless = Names{"LANG", "LC_*", "TZ"}
-	// inherited ones come from the worker besides.
+	// inherited variables come only from the worker.
 	inherited = Names{"PATH", "LANGUAGE", "TERM", "USER", "LOGNAME", "SSL_CERT_FILE", "SSL_CERT_DIR"}
 )
 
-// MaySet says whether jobs may set a variable where they may run only some programs. That
-// everything is passed on doesn't allow it: the name must be told.
+// MaySet reports whether a job may set a variable on a worker that restricts programs. A bare * in Env
+// doesn't allow that.
 func (b *Box) MaySet(name string) bool {
 	if b == nil || harmless.has(name) {
 		return true
 	}
-	told := slices.DeleteFunc(slices.Clone(b.Env), func(allowed string) bool { return allowed == "*" })
-	return told.has(name)
+	named := slices.DeleteFunc(slices.Clone(b.Env), func(allowed string) bool { return allowed == "*" })
+	return named.has(name)
 }
 
-// Environ is what programs get of the worker's environment. HOME and TMPDIR are not in it:
-// each program has its own.
+// Environ returns the variables that programs inherit. Each program gets its own HOME and TMPDIR.
 func (b *Box) Environ() []string {
 	env := os.Environ()
 	if b == nil {

@@ -16,8 +16,8 @@ import (
 // MaxProcesses is how many processes and threads a program may have at once.
 const MaxProcesses = 1024
 
-// groups is the worker's part of the system's control groups (version 2), by its path.
-// Each program has one of its own in there. Empty where programs are not bounded.
+// groups is the path of the worker's control group (version 2), which has a subgroup for each program. It is
+// empty if programs have no limits.
 type groups string
 
 // openGroups finds the control group that the worker is in.
@@ -34,8 +34,8 @@ func openGroups() (groups, error) {
 	return "", errors.New("the system has no control groups of version 2")
 }
 
-// divide makes a group ready to be divided among programs. No process may be in one that
-// is: the worker moves into one below.
+// divide prepares a group for subgroups. Such a group can't contain processes, so the worker moves into its
+// own subgroup.
 func divide(path string, worker int) (groups, error) {
 	controllers, err := os.ReadFile(filepath.Join(path, "cgroup.controllers"))
 	if err != nil {
@@ -53,7 +53,7 @@ func divide(path string, worker int) (groups, error) {
 	if err = write(below, "cgroup.procs", pid); err == nil {
 		err = write(path, "cgroup.subtree_control", "+memory +pids")
 	}
-	if err != nil { // others are in there, too
+	if err != nil { // the group contains other processes
 		_ = write(path, "cgroup.procs", pid)
 		_ = syscall.Rmdir(below)
 		return "", err
@@ -69,7 +69,7 @@ func write(group, name, text string) error {
 type group struct {
 	path   string
 	dir    *os.File
-	memory int64 // bytes that it may use; 0 for all there are
+	memory int64 // the limit in bytes; 0 for none
 }
 
 // make makes a program's group.
@@ -82,8 +82,8 @@ func (g groups) make(memory int64) (*group, error) {
 		return nil, fmt.Errorf("make a control group for a program: %w", err)
 	}
 	made := &group{path: path}
-	_ = write(path, "memory.swap.max", "0") // not there without swap
-	err = errors.Join(write(path, "memory.oom.group", "1"), write(path, "pids.max", strconv.Itoa(MaxProcesses)), made.give(memory))
+	_ = write(path, "memory.swap.max", "0") // the file is missing without swap
+	err = errors.Join(write(path, "memory.oom.group", "1"), write(path, "pids.max", strconv.Itoa(MaxProcesses)), made.setMemory(memory))
 	if err == nil {
 		made.dir, err = os.Open(path)
 	}
@@ -93,8 +93,8 @@ func (g groups) make(memory int64) (*group, error) {
 	return made, nil
 }
 
-// give sets how much memory the program may use.
-func (g *group) give(memory int64) error {
+// setMemory sets the memory limit.
+func (g *group) setMemory(memory int64) error {
 	if g == nil || g.memory == memory {
 		return nil
 	}
@@ -102,7 +102,7 @@ func (g *group) give(memory int64) error {
 	return write(g.path, "memory.max", strconv.FormatInt(memory, 10))
 }
 
-// count reads a counter of what has happened in the group.
+// count reads an event counter of the group.
 func (g *group) count(file, event string) int {
 	text, _ := os.ReadFile(filepath.Join(g.path, file))
 	for line := range strings.Lines(string(text)) {
@@ -114,14 +114,13 @@ func (g *group) count(file, event string) int {
 	return 0
 }
 
-// A group can be removed once all in it have gone, which takes a moment: it is tried so
-// often, with a pause between.
+// Removing a group is retried, because its processes take a moment to exit.
 const (
 	maxTries = 200
 	pause    = time.Millisecond
 )
 
-// close ends what is still in the group, and removes it.
+// close kills the processes in the group, and removes it.
 func (g *group) close() (err error) {
 	if g == nil {
 		return nil

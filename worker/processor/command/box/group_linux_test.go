@@ -47,7 +47,7 @@ func TestGroups(t *testing.T) {
 	if read(t, at, "memory.max") != "67108864" || read(t, at, "memory.oom.group") != "1" || read(t, at, "pids.max") != "1024" || cell.Group().Name() != at {
 		t.Error("it bounds nothing")
 	}
-	if cell.Give(128 << 20); read(t, at, "memory.max") != "134217728" {
+	if cell.SetMemory(128 << 20); read(t, at, "memory.max") != "134217728" {
 		t.Error("a larger batch gets no more memory")
 	}
 	for _, c := range []struct {
@@ -63,7 +63,7 @@ func TestGroups(t *testing.T) {
 		if err := write(at, "pids.events", c.pids); err != nil {
 			t.Fatal(err)
 		}
-		if killed, bounded := cell.Lacked(); killed != c.killed || bounded != c.bounded {
+		if killed, bounded := cell.LimitsReached(); killed != c.killed || bounded != c.bounded {
 			t.Errorf("%+v: %t, %t", c, killed, bounded)
 		}
 	}

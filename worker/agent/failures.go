@@ -13,8 +13,8 @@ import (
 // maxLoggedFailure is how many bytes of a failure's message go into the log.
 const maxLoggedFailure = 1_000
 
-// trouble holds what the worker logs about its own failures.
-type trouble struct {
+// failureLog holds what the worker logs about its own failures.
+type failureLog struct {
 	mu         sync.Mutex
 	last       string    // the message of the last failure
 	fullLogged time.Time // when a full disk was last logged
@@ -31,7 +31,7 @@ func (a *Agent) noteFailure(o *pb.Outcome) {
 		return
 	}
 	o.DiskFull = o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM || mentionsFullDisk(o.GetFailure()) || a.temp.Full()
-	t := &a.trouble
+	t := &a.failures
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.last = api.Clip(o.GetFailure().GetMessage(), maxLoggedFailure)
@@ -53,7 +53,7 @@ func (a *Agent) logWarning(warning string) {
 	if warning == "" {
 		return
 	}
-	a.trouble.mu.Lock()
-	defer a.trouble.mu.Unlock()
-	a.log.Warn(warning, "last_failure", a.trouble.last)
+	a.failures.mu.Lock()
+	defer a.failures.mu.Unlock()
+	a.log.Warn(warning, "last_failure", a.failures.last)
 }

@@ -22,7 +22,7 @@ import (
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 20 when 0, or 200 in make long")
+	manySeeds = flag.Int("seeds", 0, "how many seeds; 20 when 0, or 100 in make long")
 	again     = flag.String("job", "", "the folder of a job that failed, to be run again")
 	asItIs    = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
 	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")

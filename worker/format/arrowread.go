@@ -26,29 +26,33 @@ var errArrowSize = errors.New("the Arrow data declares an impossible size, or a 
 // ReadArrowStream reads an untrusted Arrow IPC stream, and nothing after its end. Pass its
 // records through Checked or CheckBounds.
 func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
-	return ipc.NewReaderFromMessageReader(arrowMessages{from, &arrowChecker{}}, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+	var c arrowChecker
+	return arrowMessages(func() (*ipc.Message, error) {
+		header, err := c.readHeader(from)
+		if err != nil {
+			return nil, err
+		}
+		body, err := readDeclared(from, ipc.NewMessage(header, memory.NewBufferBytes(nil)).BodyLen(), maxArrowBody)
+		if err != nil {
+			return nil, err
+		}
+		return ipc.NewMessage(header, memory.NewBufferBytes(body)), nil
+	}).reader()
 }
 
 // ReadArrowMessages is ReadArrowStream for messages in another framing. next returns io.EOF
 // after the last message.
 func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reader, error) {
-	return ipc.NewReaderFromMessageReader(framedMessages{arrowMessages{checker: &arrowChecker{}}, next}, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
-}
-
-type framedMessages struct {
-	arrowMessages
-	next func() (header, body []byte, err error)
-}
-
-// Message reads and checks the next message.
-func (m framedMessages) Message() (_ *ipc.Message, err error) {
-	defer recoverMalformed(&err)
-	header, body, err := m.next()
-	if err != nil {
-		return nil, err
-	}
-	m.checker.checkMessage(header)
-	return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
+	var c arrowChecker
+	return arrowMessages(func() (_ *ipc.Message, err error) {
+		defer recoverMalformed(&err)
+		header, body, err := next()
+		if err != nil {
+			return nil, err
+		}
+		c.checkMessage(header)
+		return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
+	}).reader()
 }
 
 // ReadArrowFile is ReadArrowStream for Arrow's file format. It also returns the number of rows in
@@ -85,24 +89,15 @@ func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err
 	return r, rows, err
 }
 
-// arrowMessages gives an Arrow reader the checked messages of a stream.
-type arrowMessages struct {
-	from    io.Reader
-	checker *arrowChecker
+// arrowMessages returns the next checked message of a stream; io.EOF at the end.
+type arrowMessages func() (*ipc.Message, error)
+
+func (next arrowMessages) reader() (*ipc.Reader, error) {
+	return ipc.NewReaderFromMessageReader(next, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
 }
 
-// Message reads the next message; io.EOF at the end.
-func (m arrowMessages) Message() (*ipc.Message, error) {
-	header, err := m.checker.readHeader(m.from)
-	if err != nil {
-		return nil, err
-	}
-	body, err := readDeclared(m.from, ipc.NewMessage(header, memory.NewBufferBytes(nil)).BodyLen(), maxArrowBody)
-	if err != nil {
-		return nil, err
-	}
-	return ipc.NewMessage(header, memory.NewBufferBytes(body)), nil
-}
+// Message reads the next message.
+func (next arrowMessages) Message() (*ipc.Message, error) { return next() }
 
 // Retain does nothing: the garbage collector frees messages.
 func (arrowMessages) Retain() {}

@@ -77,7 +77,7 @@ type column struct {
 	values arrow.Array
 	text   appender
 	nulls  bool
-	// quotes says that values may need quotes in CSV.
+	// quotes means that values may need quotes in CSV.
 	quotes bool
 }
 

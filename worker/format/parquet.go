@@ -204,7 +204,7 @@ func (e *parquetEncoder) Close() error {
 	return errors.Join(err, failed)
 }
 
-// parquetHas says that a type can be written to Parquet.
+// parquetHas reports whether a type can be written to Parquet.
 func parquetHas(t arrow.DataType) bool {
 	switch t := t.(type) {
 	case *arrow.MonthIntervalType, *arrow.DayTimeIntervalType, *arrow.MonthDayNanoIntervalType, *arrow.DurationType,
@@ -223,8 +223,7 @@ func parquetHas(t arrow.DataType) bool {
 	return true
 }
 
-// withLists is a type with lists in place of arrays of a fixed size: of these the writer takes no
-// NULL.
+// withLists replaces the fixed-size arrays in a type with lists. The writer can't write a NULL array.
 func withLists(t arrow.DataType) arrow.DataType {
 	switch t := t.(type) {
 	case *arrow.FixedSizeListType:
@@ -243,7 +242,7 @@ func withLists(t arrow.DataType) arrow.DataType {
 	return t
 }
 
-// textColumn is a column as text.
+// textColumn converts a column to text.
 func textColumn(col arrow.Array) arrow.Array {
 	b := array.NewStringBuilder(memory.DefaultAllocator)
 	defer b.Release()

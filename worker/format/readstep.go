@@ -20,15 +20,13 @@ func NewReadStep(step *pb.ReadStep) processor.Step { return readStep{step} }
 // Run converts a batch.
 func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	r := Request{Columns: s.GetColumns(), Members: s.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read}
-	if s.GetProgram() {
-		in.Columns = s.GetColumns()
-		r.Skip = func(bad *processor.BadRecord) error {
-			bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
-			return a.Skip(bad)
-		}
-	}
 	if !s.GetProgram() {
 		return r.Copy(ctx, in, out)
+	}
+	in.Columns = s.GetColumns()
+	r.Skip = func(bad *processor.BadRecord) error {
+		bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
+		return a.Skip(bad)
 	}
 	if len(in.Parts) == 0 {
 		return r.Copy(ctx, in, out)
@@ -44,7 +42,7 @@ func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.In
 // Close has nothing to free.
 func (readStep) Close() error { return nil }
 
-// Copy writes an empty record batch, which tells the columns, and then the input's records.
+// Copy writes an empty record batch, which carries the schema, and then the input's records.
 func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Output) error {
 	decoder, err := r.Decoder(in)
 	if err == nil {
@@ -78,8 +76,8 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 		if err != nil {
 			return err
 		}
-		if text.Columns = inOrderOf(names, in.Columns); text.Columns != nil {
-			start = start[size:]
+		if names != nil && slices.Equal(sortedKeys(names), sortedKeys(NamesOf(in.Columns))) {
+			text.Fields, start = names, start[size:]
 		} else {
 			start = bytes.TrimPrefix(start, []byte(reader.BOM))
 		}
@@ -91,19 +89,13 @@ func (r Request) copyOutput(ctx context.Context, in processor.Input, part proces
 	return r.Copy(ctx, in, out)
 }
 
-// inOrderOf returns the columns in the order of their names; nil if these are not their names.
-func inOrderOf(names []string, columns []*pb.Column) (ordered []*pb.Column) {
-	if len(names) != len(columns) {
-		return nil
-	}
+// sortedKeys returns names in lower case, and sorted.
+func sortedKeys(names []string) (keys []string) {
 	for _, name := range names {
-		c := Find(columns, name)
-		if c == nil || slices.Contains(ordered, c) {
-			return nil
-		}
-		ordered = append(ordered, c)
+		keys = append(keys, reader.Lower(name))
 	}
-	return ordered
+	slices.Sort(keys)
+	return keys
 }
 
 // firstRecord reads a program's CSV until its first record is complete. It returns the text that

@@ -70,7 +70,7 @@ func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input
 }
 
 // InputRecords is PlacedRecords, but counts the records too. For an input without any it gives an
-// empty batch, which tells the columns.
+// empty batch, which carries the schema.
 func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		none, columns := true, in.Columns

@@ -40,7 +40,7 @@ type Request struct {
 	Count func(records, bytes int64)
 }
 
-// Decoder returns a decoder for the request, which tells the schema and whether it is exact.
+// Decoder returns a decoder for the request, which knows the schema and whether it is exact.
 func (r Request) Decoder(in processor.Input) (*reader.Decoder, error) {
 	options, err := r.options(in)
 	return reader.NewDecoder(options), err
@@ -104,10 +104,7 @@ func Find(columns []*pb.Column, name string) *pb.Column {
 
 // file describes a part to the reader.
 func (r Request) file(part processor.Part) *reader.File {
-	file := &reader.File{Name: part.Name}
-	if part.Columns != nil {
-		file.Fields = NamesOf(part.Columns)
-	}
+	file := &reader.File{Name: part.Name, Fields: part.Fields}
 	if !strings.Contains(part.Name, "=") && Find(r.Columns, "filename") == nil {
 		return file
 	}

@@ -162,14 +162,15 @@ func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start i
 	if text, err = part.Open(ctx); err != nil {
 		return nil, 0, err
 	}
-	if s, ok := text.(interface{ Start() int64 }); ok {
-		return text, s.Start(), nil
+	if t, ok := text.(Text); ok {
+		return text, t.Start, nil
 	}
 	return text, part.Offset, nil
 }
 
-// ReadCloser reads from one thing, and closes another.
-type ReadCloser struct {
+// Text is the opened text of a part, with its offset for Open.
+type Text struct {
 	io.Reader
 	io.Closer
+	Start int64
 }

@@ -6,6 +6,8 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/extensions"
+
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // typeNames are DuckDB's names of the plain types.
@@ -25,7 +27,10 @@ var typeNames = map[arrow.Type]string{
 func TypeName(t arrow.DataType) string {
 	switch t := t.(type) {
 	case *arrow.TimestampType:
-		return timestampName(t)
+		if t.TimeZone != "" {
+			return reader.TimestampTZ
+		}
+		return "TIMESTAMP" + map[arrow.TimeUnit]string{arrow.Second: "_S", arrow.Millisecond: "_MS", arrow.Nanosecond: "_NS"}[t.Unit]
 	case *arrow.Time64Type:
 		if t.Unit == arrow.Nanosecond {
 			return "TIME_NS"
@@ -61,27 +66,10 @@ func TypeName(t arrow.DataType) string {
 	return strings.ToUpper(t.Name())
 }
 
-func timestampName(t *arrow.TimestampType) string {
-	switch {
-	case t.TimeZone != "":
-		return "TIMESTAMP WITH TIME ZONE"
-	case t.Unit == arrow.Second:
-		return "TIMESTAMP_S"
-	case t.Unit == arrow.Millisecond:
-		return "TIMESTAMP_MS"
-	case t.Unit == arrow.Nanosecond:
-		return "TIMESTAMP_NS"
-	}
-	return "TIMESTAMP"
-}
-
 func fieldList(fields []arrow.Field) string {
-	var b strings.Builder
+	parts := make([]string, len(fields))
 	for i, f := range fields {
-		if i > 0 {
-			b.WriteString(", ")
-		}
-		b.WriteString(`"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + TypeName(f.Type))
+		parts[i] = `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + TypeName(f.Type)
 	}
-	return "(" + b.String() + ")"
+	return "(" + strings.Join(parts, ", ") + ")"
 }

@@ -111,7 +111,7 @@ func (p *planner) decode(starts []fileStart, column *pb.Column) (values int, bad
 		if n := p.plan.GetFragments()[s.fragment].GetHeader(); n > 0 {
 			file.Fields = p.plan.GetHeaders()[n-1].GetNames()
 		}
-		for block := dialect.Records(s.sample()); len(block.Text) > 0; {
+		for block := dialect.Records(s.Sample); len(block.Text) > 0; {
 			block = decoder.Add(block, file)
 			batch := decoder.Take()
 			values += batch.Column(0).Len() - batch.Column(0).NullN()

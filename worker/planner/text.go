@@ -33,10 +33,8 @@ const (
 // fileStart is the start of a fragment's text.
 type fileStart struct {
 	fragment int
-	source.Start
+	reader.Sample
 }
-
-func (s fileStart) sample() reader.Sample { return reader.Sample{Text: s.Text, Whole: s.Whole} }
 
 // starts reads the sample: the starts of some files, in their order. Blank ones are left out.
 func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
@@ -84,7 +82,7 @@ func (p *planner) readCSV(ctx context.Context) error {
 	}
 	samples := make([]reader.Sample, len(starts))
 	for i, s := range starts {
-		samples[i] = s.sample()
+		samples[i] = s.Sample
 	}
 	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
 	p.plan.Csv = p.csvOf(files.table.Dialect)
@@ -164,7 +162,7 @@ func (f *csvFiles) checkQuotes() error {
 			if bytes.IndexByte(s.Text, quote) < 0 {
 				return false
 			}
-			own := reader.DetectCSV([]reader.Sample{s.sample()}, given)
+			own := reader.DetectCSV([]reader.Sample{s.Sample}, given)
 			return own.Quoted && own.Quote == quote
 		})
 	}
@@ -189,7 +187,7 @@ func (f *csvFiles) checkNoHeader() error {
 	for i, line := range f.sniffed.FirstLines {
 		start := reader.Sample{Text: []byte(line), Whole: true}
 		if len(sampled) > 0 && sampled[0].fragment == i {
-			start, sampled = sampled[0].sample(), sampled[1:]
+			start, sampled = sampled[0].Sample, sampled[1:]
 		}
 		if i != leader && f.table.StartsWithHeader(start) {
 			return f.conflict(i, leader, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
@@ -231,7 +229,7 @@ func (f *csvFiles) unite(ctx context.Context) error {
 			numbers[key] = uint32(len(headers))
 		}
 		if isNew || inSample {
-			f.table.Add(s.sample(), names)
+			f.table.Add(s.Sample, names)
 		}
 		if fragment.Header = numbers[key]; line != "" {
 			byLine[line] = fragment.Header
@@ -260,15 +258,15 @@ func (f *csvFiles) headerLine(fragment int) string {
 // names returns the column names of a file, and reads as much of its start as that takes. Names
 // that SQL can't have are replaced: programs can still read such a file.
 func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err error) {
-	names, ok := f.table.Names(s.sample())
+	names, ok := f.table.Names(s.Sample)
 	for size := int64(sampleBytes / sampleFiles); !ok; size *= 4 {
 		if size/4 > f.table.MaxRecord+sampleBytes {
 			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", f.nameOf(s.fragment))
 		}
-		if s.Start, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source); err != nil {
+		if s.Sample, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source); err != nil {
 			return nil, err
 		}
-		names, ok = f.table.Names(s.sample())
+		names, ok = f.table.Names(s.Sample)
 	}
 	for i, name := range names {
 		switch {
@@ -289,7 +287,7 @@ func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err
 func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []string) error {
 	leader := f.starts[f.table.Leader].fragment
 	for _, other := range []fileStart{s, f.starts[0]} { // either may be the one in another dialect
-		own := reader.DetectCSV([]reader.Sample{other.sample()}, f.given)
+		own := reader.DetectCSV([]reader.Sample{other.Sample}, f.given)
 		if what := f.difference(own, other); what != "" && other.fragment != leader {
 			return f.conflict(other.fragment, leader, "is written differently from %s: %s, or read them in separate jobs", what)
 		}
@@ -303,8 +301,8 @@ func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []st
 
 // difference describes how a file's own dialect differs from the table's; "" if it doesn't.
 func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
-	ownNames, _ := own.Names(s.sample())
-	names, _ := f.table.Names(s.sample())
+	ownNames, _ := own.Names(s.Sample)
+	names, _ := f.table.Names(s.Sample)
 	switch t := f.table; {
 	case slices.Equal(names, ownNames):
 	case own.CarriageReturn != t.CarriageReturn:

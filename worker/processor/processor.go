@@ -92,8 +92,8 @@ type Part struct {
 	Plain bool
 	// Compressed means that Open decompresses the file.
 	Compressed bool
-	// Columns of this part, if they differ from the input's.
-	Columns []*pb.Column
+	// Fields are the names in the header of this part's CSV file; nil if they are the input's Columns.
+	Fields []string
 	// Records streams the part as Arrow records. It is set for ARROW and PARQUET, and nil for text.
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file.

@@ -123,31 +123,28 @@ func (b *builder) nest() {
 		b.children = append(b.children, newBuilder(name, typ, b.column, b.options))
 		return b.children[len(b.children)-1].field
 	}
-	if element, _, ok := cutList(b.typ); ok {
-		b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", element))
-		return
-	}
-	outer, arguments := cutArguments(b.typ)
-	if outer == "MAP" {
-		child("entries", "STRUCT(key "+arguments[0]+", value "+arguments[1]+")")
+	switch n := ParseNested(b.typ); n.Kind {
+	case "LIST":
+		b.kind, b.field.Type = kindList, arrow.ListOfField(child("l", n.Types[0]))
+	case "MAP":
+		child("entries", "STRUCT(key "+n.Types[0]+", value "+n.Types[1]+")")
 		entries := b.children[0]
 		entries.children[0].field.Nullable = false
 		t := arrow.MapOfFields(entries.children[0].field, entries.children[1].field)
 		b.kind, b.field.Type, entries.field.Type = kindMap, t, t.Elem()
-		return
+	default:
+		fields := make([]arrow.Field, len(n.Types))
+		for i, t := range n.Types {
+			fields[i] = child(n.Name(i), t)
+		}
+		b.kind, b.field.Type = kindStruct, arrow.StructOf(fields...)
 	}
-	fields := make([]arrow.Field, len(arguments))
-	for i, argument := range arguments {
-		fields[i] = child(CutName(argument))
-	}
-	b.kind, b.field.Type = kindStruct, arrow.StructOf(fields...)
 }
 
 // exact reports whether the builder's values need no cast to have their type.
 func (b *builder) exact() bool {
-	_, size, _ := cutList(b.typ)
 	inexact := func(child *builder) bool { return !child.exact() }
-	return (b.kind != kindText || b.typ == "VARCHAR") && size == "" && !slices.ContainsFunc(b.children, inexact)
+	return (b.kind != kindText || b.typ == "VARCHAR") && ParseNested(b.typ).Size == "" && !slices.ContainsFunc(b.children, inexact)
 }
 
 // reset starts a new batch, with room for one that is as large as the last.

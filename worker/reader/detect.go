@@ -8,7 +8,7 @@ import (
 	"slices"
 )
 
-// Sample is the start of a CSV file. It ends at the end of a line.
+// Sample is the start of a file's text. For CSV, it ends at the end of a line.
 type Sample struct {
 	Text []byte
 	// Whole means that Text is all of the file.
@@ -255,7 +255,7 @@ func (d *detector) needsCloserLook(t *trial) bool {
 // table completes the dialect of the best trial.
 func (d *detector) table(best *trial) *Table {
 	leader := best.layouts[0]
-	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, leader: leader, width: leader.width, rules: leader.rules(), places: map[string]int{}}
+	t := &Table{Dialect: best.Dialect, Quoted: best.quoted > 0, leader: leader, width: leader.width, places: map[string]int{}}
 	t.Header, _ = leader.header(leader.body())
 	t.Skip += leader.skip()
 	if !t.Header && d.NullPadding {

@@ -2,7 +2,6 @@ package reader
 
 import (
 	"bytes"
-	"cmp"
 	"slices"
 	"strconv"
 	"strings"
@@ -155,7 +154,7 @@ func (l *layout) lookOf(text string) look {
 }
 
 // The formats that are tried in CSV.
-var csvDates, csvTimestamps = dateFormats("-/. "), timestampFormats("-/. ")
+var csvDates, csvTimestamps = usualFormats("DATE", "-/. "), usualFormats("TIMESTAMP", "-/. ")
 
 // rules returns the rules for the types of columns.
 func (l *layout) rules() *guessRules {
@@ -170,12 +169,12 @@ func (l *layout) rules() *guessRules {
 		}
 		l.types.formats = append(l.types.formats, usual...)
 	}
-	zoned := ""
+	timestamp := "TIMESTAMP"
 	if strings.Contains(strings.ToLower(l.TimestampFormat), "%z") {
-		zoned = TimestampTZ
+		timestamp = TimestampTZ
 	}
 	add("DATE", l.DateFormat, csvDates)
-	add(cmp.Or(zoned, "TIMESTAMP"), l.TimestampFormat, csvTimestamps)
+	add(timestamp, l.TimestampFormat, csvTimestamps)
 	return l.types
 }
 

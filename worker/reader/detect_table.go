@@ -24,7 +24,6 @@ type Table struct {
 	leader  *layout
 	typed   map[int][]string // the leader's first values in its columns that aren't text
 	width   int              // of a file without a header
-	rules   *guessRules
 	names   []string
 	guesses []guess        // one for each name
 	places  map[string]int // of the names, in lower case
@@ -81,7 +80,7 @@ func (t *Table) Add(s Sample, names []string) {
 		if !known {
 			place = len(t.names)
 			t.places[Lower(name)] = place
-			t.names, t.guesses = append(t.names, name), append(t.guesses, guess{rules: t.rules})
+			t.names, t.guesses = append(t.names, name), append(t.guesses, guess{rules: t.leader.rules()})
 		}
 		places[i] = place
 	}

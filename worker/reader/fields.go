@@ -52,7 +52,7 @@ func (d *Dialect) scanCSV(text []byte, last bool, field func(raw []byte, quoted 
 			line = at + len(TrimLineEnd(text[at:size]))
 		}
 		end, next := d.fieldEnd(text[:max(line, at)], at)
-		if stray := closing; stray >= 0 && !isSpaces(text[at:end]) {
+		if stray := closing; stray >= 0 && at < end && len(bytes.TrimLeft(text[at:end], " ")) > 0 {
 			if closing = -1; !d.Lenient {
 				flaw = ErrStrayQuote
 			} else if at >= searched {
@@ -165,15 +165,6 @@ func (d *Dialect) lenientEnd(line []byte, from int) (closing, end, next int) {
 func (d *Dialect) startsField(text []byte) bool {
 	c := text[len(text)-1]
 	return c == d.Newline() || strings.HasSuffix(asString(text), d.Delimiter) || d.Delimiter == Whitespace && (c == ' ' || c == '\t')
-}
-
-func isSpaces(text []byte) bool {
-	for _, c := range text {
-		if c != ' ' {
-			return false
-		}
-	}
-	return true
 }
 
 // unescape appends the value of the text between two quotes.

@@ -2,6 +2,7 @@ package reader
 
 import (
 	"bytes"
+	"cmp"
 	"math"
 	"math/bits"
 	"slices"
@@ -44,20 +45,14 @@ type guessRules struct {
 }
 
 // timeRules are the rules for JSON's strings.
-var timeRules = guessRules{never: asBoolean | asNumber, formats: slices.Concat(dateFormats("-"), timestampFormats("-"))}
+var timeRules = guessRules{never: asBoolean | asNumber, formats: slices.Concat(usualFormats("DATE", "-"), usualFormats("TIMESTAMP", "-"))}
 
-// dateFormats returns the formats that DuckDB tries for dates, in its order.
-func dateFormats(separators string) []timeFormat {
-	return withSeparators("DATE", separators, "%y-%m-%d", "%d-%m-%y", "%d-%m-%Y", "%m-%d-%y", "%m-%d-%Y")
-}
-
-// timestampFormats returns the formats that DuckDB tries for timestamps, in its order.
-func timestampFormats(separators string) []timeFormat {
-	return withSeparators("TIMESTAMP", separators,
-		"%y-%m-%d %H:%M:%S", "%d-%m-%y %H:%M:%S", "%d-%m-%Y %H:%M:%S", "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p")
-}
-
-func withSeparators(typ, separators string, formats ...string) (all []timeFormat) {
+// usualFormats returns the formats that DuckDB tries for DATE or TIMESTAMP, in its order.
+func usualFormats(typ, separators string) (all []timeFormat) {
+	formats := []string{"%y-%m-%d", "%d-%m-%y", "%d-%m-%Y", "%m-%d-%y", "%m-%d-%Y"}
+	if typ == "TIMESTAMP" {
+		formats = []string{"%y-%m-%d %H:%M:%S", "%d-%m-%y %H:%M:%S", "%d-%m-%Y %H:%M:%S", "%m-%d-%y %I:%M:%S %p", "%m-%d-%Y %I:%M:%S %p"}
+	}
 	for _, separator := range separators {
 		for _, format := range formats {
 			if separator == '-' || !strings.HasPrefix(format, "%y") { // 31/12/24 is not in 2031
@@ -68,10 +63,9 @@ func withSeparators(typ, separators string, formats ...string) (all []timeFormat
 	return all
 }
 
-// guess finds the type of a column from its values. Each value fits the result. The zero value
-// chooses among dates, times and VARCHAR only.
+// guess finds the type of a column from its values. Each value fits the result.
 type guess struct {
-	rules    *guessRules // timeRules if nil
+	rules    *guessRules // may be nil until a value is added
 	ruledOut typeSet
 	seen     bool // a value was added
 	fraction bool // a number was not written as an integer
@@ -81,9 +75,6 @@ type guess struct {
 func (g *guess) add(value []byte) {
 	if g.seen = true; g.isText() {
 		return
-	}
-	if g.rules == nil {
-		g.rules = &timeRules
 	}
 	left := g.rules.all() &^ g.ruledOut
 	var fits typeSet
@@ -110,9 +101,7 @@ func (r *guessRules) all() typeSet { return (asFirstFormat<<len(r.formats) - 1) 
 
 // merge adds the values of another guess with the same rules.
 func (g *guess) merge(other guess) {
-	if g.rules == nil {
-		g.rules = other.rules
-	}
+	g.rules = cmp.Or(g.rules, other.rules)
 	g.ruledOut, g.seen, g.fraction = g.ruledOut|other.ruledOut, g.seen || other.seen, g.fraction || other.fraction
 }
 

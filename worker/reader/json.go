@@ -7,8 +7,7 @@ import (
 )
 
 var (
-	// ErrNotObject is a JSON record that has no fields, in a text whose columns are fields.
-	ErrNotObject = errors.New("it is not a JSON object")
+	errNotObject = errors.New("it is not a JSON object")
 	errTooLarge  = errors.New("it is too large for its columns' types: read it with the type JSON")
 )
 
@@ -147,7 +146,7 @@ func (d *Decoder) addJSONRow(at int, offset int64) (end int) {
 	case first == 'n':
 		return s.pad(s.fields, row, end)
 	default:
-		return s.fail(ErrNotObject)
+		return s.fail(errNotObject)
 	}
 	return end
 }

@@ -79,6 +79,7 @@ func (s *jsonShape) addString(text []byte) {
 	s.kinds |= isString
 	s.notUUID = s.notUUID || !isUUID(text)
 	if !s.times.isText() && mayBeTime(text) {
+		s.times.rules = &timeRules
 		s.times.add(text)
 	} else {
 		s.times.ruledOut = math.MaxUint64

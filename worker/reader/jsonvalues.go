@@ -7,7 +7,6 @@ import (
 	"math/bits"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // jsonNode appends JSON values to a builder.
@@ -35,8 +34,7 @@ func newJSONNode(b, root *builder, key string) *jsonNode {
 		n.fields = newJSONObject(fields, nil, b.column.Closed)
 		n.fields.column = b.column
 	case kindList:
-		_, size, _ := cutList(b.typ)
-		n.size, _ = strconv.Atoi(size)
+		n.size, _ = strconv.Atoi(ParseNested(b.typ).Size)
 		n.element = newJSONNode(b.children[0], root, "")
 	case kindMap:
 		n.element = newJSONNode(b.children[0].children[1], root, "")
@@ -236,21 +234,18 @@ func (s *jsonState) misfit(n *jsonNode, value []byte, wider string) {
 
 // typeWith returns the builder's type, with another type for one of its parts.
 func (b *builder) typeWith(part *builder, typ string) string {
+	children := b.children
 	switch {
 	case b == part:
 		return typ
-	case b.kind == kindList:
-		_, size, _ := cutList(b.typ)
-		return b.children[0].typeWith(part, typ) + "[" + size + "]"
+	case children == nil:
+		return b.typ
 	case b.kind == kindMap:
-		entry := b.children[0].children
-		return "MAP(" + entry[0].typ + ", " + entry[1].typeWith(part, typ) + ")"
-	case b.kind == kindStruct:
-		_, fields := cutArguments(b.typ)
-		for i, child := range b.children {
-			fields[i] = strings.TrimSuffix(fields[i], child.typ) + child.typeWith(part, typ)
-		}
-		return "STRUCT(" + strings.Join(fields, ", ") + ")"
+		children = children[0].children
 	}
-	return b.typ
+	n := ParseNested(b.typ)
+	for i, child := range children {
+		n.Types[i] = child.typeWith(part, typ)
+	}
+	return n.String()
 }

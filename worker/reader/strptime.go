@@ -66,7 +66,7 @@ func (f *formatted) read(format string, all bool) {
 			if i++; strings.HasPrefix(format[i:], "-") { // without padding, which is optional anyway
 				i++
 			}
-			if i == len(format) || !f.readDatePart(format[i]) && !f.readTimePart(format[i]) {
+			if i == len(format) || !f.readPart(format[i]) {
 				f.unknown, f.failed = format[start:min(i+1, len(format))], true
 			}
 		default:
@@ -75,8 +75,8 @@ func (f *formatted) read(format string, all bool) {
 	}
 }
 
-// readDatePart reads the text for a specifier. It returns false if that is not one for dates.
-func (f *formatted) readDatePart(specifier byte) bool {
+// readPart reads the text for a specifier. It returns false if the specifier is unknown.
+func (f *formatted) readPart(specifier byte) bool {
 	switch specifier {
 	case 'Y':
 		f.year = f.number(4, 4, 9999)
@@ -98,15 +98,6 @@ func (f *formatted) readDatePart(specifier byte) bool {
 		f.read("%x %X", false)
 	case '%':
 		f.expect('%')
-	default:
-		return false
-	}
-	return true
-}
-
-// readTimePart reads the text for a specifier. It returns false if that is not one for times.
-func (f *formatted) readTimePart(specifier byte) bool {
-	switch specifier {
 	case 'H':
 		f.hour = f.number(1, 2, 23)
 	case 'I':

@@ -41,24 +41,22 @@ func TypeOf(name string) arrow.DataType {
 	if t, ok := arrowTypes[name]; ok {
 		return t
 	}
-	if element, size, ok := cutList(name); ok {
-		if n, err := strconv.ParseInt(size, 10, 32); err == nil && n > 0 {
-			return arrow.FixedSizeListOfField(int32(n), arrow.Field{Type: TypeOf(element), Nullable: true})
+	switch n := ParseNested(name); {
+	case n.Kind == "LIST":
+		if size, err := strconv.ParseInt(n.Size, 10, 32); err == nil && size > 0 {
+			return arrow.FixedSizeListOfField(int32(size), arrow.Field{Type: TypeOf(n.Types[0]), Nullable: true})
 		}
-		return arrow.ListOfField(arrow.Field{Name: "l", Type: TypeOf(element), Nullable: true})
-	}
-	switch outer, parts := cutArguments(name); {
-	case outer == "STRUCT":
-		fields := make([]arrow.Field, len(parts))
-		for i, part := range parts {
-			field, t := CutName(part)
-			fields[i] = arrow.Field{Name: field, Type: TypeOf(t), Nullable: true}
+		return arrow.ListOfField(arrow.Field{Name: "l", Type: TypeOf(n.Types[0]), Nullable: true})
+	case n.Kind == "STRUCT":
+		fields := make([]arrow.Field, len(n.Types))
+		for i, t := range n.Types {
+			fields[i] = arrow.Field{Name: n.Name(i), Type: TypeOf(t), Nullable: true}
 		}
 		return arrow.StructOf(fields...)
-	case outer == "GEOMETRY": // with a coordinate system
-		return arrowTypes[outer]
-	case outer == "MAP" && len(parts) == 2:
-		return arrow.MapOf(TypeOf(parts[0]), TypeOf(parts[1]))
+	case n.Kind == "MAP" && len(n.Types) == 2:
+		return arrow.MapOf(TypeOf(n.Types[0]), TypeOf(n.Types[1]))
+	case strings.HasPrefix(name, "GEOMETRY("): // with a coordinate system
+		return arrowTypes["GEOMETRY"]
 	}
 	var precision, scale int32
 	if n, _ := fmt.Sscanf(name, "DECIMAL(%d,%d)", &precision, &scale); n == 2 && 0 <= scale && scale <= precision && 1 <= precision && precision <= 38 {
@@ -67,22 +65,53 @@ func TypeOf(name string) arrow.DataType {
 	return arrow.BinaryTypes.String
 }
 
-// cutList splits a type such as BIGINT[3] or BIGINT[].
-func cutList(name string) (element, size string, ok bool) {
-	open := strings.LastIndexByte(name, '[')
-	if open <= 0 || !strings.HasSuffix(name, "]") {
-		return "", "", false
-	}
-	return name[:open], name[open+1 : len(name)-1], true
+// Nested is the name of a nested type, split into its parts.
+type Nested struct {
+	// Kind is LIST, MAP or STRUCT. It is empty for other types and for malformed names.
+	Kind string
+	// Size is the text between a list's brackets.
+	Size string
+	// Labels have the text before each of the Types: in a STRUCT, a field's name and a space.
+	Labels, Types []string
 }
 
-// cutArguments splits a type such as MAP(VARCHAR, BIGINT). It returns nothing for a malformed one.
-func cutArguments(name string) (outer string, arguments []string) {
-	outer, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
-	if arguments, ok := SplitTypes(inner); ok {
-		return outer, arguments
+// ParseNested splits a type such as BIGINT[3], MAP(VARCHAR, DATE) or STRUCT(a BIGINT).
+func ParseNested(name string) Nested {
+	if open := strings.LastIndexByte(name, '['); open > 0 && strings.HasSuffix(name, "]") {
+		return Nested{"LIST", name[open+1 : len(name)-1], []string{""}, []string{name[:open]}}
 	}
-	return "", nil
+	kind, inner, _ := strings.Cut(strings.TrimSuffix(name, ")"), "(")
+	types, ok := SplitTypes(inner)
+	if !ok || kind != "MAP" && kind != "STRUCT" {
+		return Nested{}
+	}
+	labels := make([]string, len(types))
+	for i, part := range types {
+		if kind == "STRUCT" {
+			_, t := CutName(part)
+			types[i] = strings.TrimSpace(t)
+			labels[i] = strings.TrimSuffix(part, types[i])
+		}
+	}
+	return Nested{Kind: kind, Labels: labels, Types: types}
+}
+
+// Name returns the name of a STRUCT's field, without quotes.
+func (n Nested) Name(field int) string {
+	name, _ := CutName(n.Labels[field])
+	return name
+}
+
+// String joins the parts again.
+func (n Nested) String() string {
+	parts := make([]string, len(n.Types))
+	for i, t := range n.Types {
+		parts[i] = n.Labels[i] + t
+	}
+	if n.Kind == "LIST" {
+		return parts[0] + "[" + n.Size + "]"
+	}
+	return n.Kind + "(" + strings.Join(parts, ", ") + ")"
 }
 
 // SplitTypes splits a list of types, or of names with types, at the commas outside quotes and

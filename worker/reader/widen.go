@@ -3,7 +3,6 @@ package reader
 import (
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // longDecimal holds fractions beside integers that are too long for a DOUBLE.
@@ -36,37 +35,16 @@ func Widen(a, b string) string {
 			return t
 		}
 	}
-	return widenNested(a, b)
-}
-
-// widenNested widens two lists, maps or structs of the same shape, part by part.
-func widenNested(a, b string) string {
-	if element, size, ok := cutList(a); ok {
-		other, otherSize, _ := cutList(b)
-		if t := Widen(element, other); t != "" && size == otherSize {
-			return t + "[" + size + "]"
-		}
+	x, y := ParseNested(a), ParseNested(b)
+	if x.Kind == "" || x.Kind != y.Kind || x.Size != y.Size || !slices.Equal(x.Labels, y.Labels) {
 		return ""
 	}
-	outer, parts := cutArguments(a)
-	otherOuter, others := cutArguments(b)
-	if outer != "STRUCT" && outer != "MAP" || outer != otherOuter || len(parts) != len(others) {
-		return ""
-	}
-	for i, part := range parts {
-		label := "" // a field's name, as a has it
-		if outer == "STRUCT" {
-			_, t := CutName(part)
-			label = strings.TrimSuffix(part, strings.TrimSpace(t))
-		}
-		other, same := strings.CutPrefix(others[i], label)
-		t := Widen(part[len(label):], other)
-		if !same || t == "" {
+	for i := range x.Types {
+		if x.Types[i] = Widen(x.Types[i], y.Types[i]); x.Types[i] == "" {
 			return ""
 		}
-		parts[i] = label + t
 	}
-	return outer + "(" + strings.Join(parts, ", ") + ")"
+	return x.String()
 }
 
 // isRoundedInteger reports whether a numeral is an integer that a DOUBLE would change. Programs

@@ -14,6 +14,7 @@ func TestWiden(t *testing.T) {
 		{"DATE", "DOUBLE", ""},
 		{"BIGINT[]", "DOUBLE[]", "DOUBLE[]"},
 		{"BIGINT[]", "DOUBLE", ""},
+		{"VARCHAR[]", "DOUBLE", ""},
 		{"BIGINT[2]", "DOUBLE[3]", ""},
 		{"MAP(VARCHAR, BIGINT)", "MAP(VARCHAR, DOUBLE)", "MAP(VARCHAR, DOUBLE)"},
 		{`STRUCT(a DOUBLE, "b, c" DATE[])`, `STRUCT(a BIGINT, "b, c" TIMESTAMP[])`, `STRUCT(a DOUBLE, "b, c" TIMESTAMP[])`},

@@ -10,21 +10,19 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// Record is one of a source's, as its file has it; a row as JSON.
+// Record is a record of a source, as its file has it. A row of Parquet or Arrow is JSON.
 type Record struct {
-	// File that it lies in; empty for records that the job itself has.
+	// File is the path of the record's file; empty for the job's own records.
 	File string
-	// Offset is where it lies: in bytes of the file (decompressed), or in rows or records
-	// where these are counted.
+	// Offset is the record's place in the decompressed file: in bytes, rows or inline records.
 	Offset int64
-	// Start is its first bytes, without what ends its line. It is valid until the next.
+	// Start is the record's first bytes, without its line end. It is valid until the next record.
 	Start []byte
-	// Size is how many bytes it has in all.
+	// Size is the length of the whole record, in bytes.
 	Size int64
 }
 
-// Each gives the records of splits one by one, of each at most so many bytes. It ends
-// with the first error that f returns.
+// Each calls f for each record of the splits, until f fails. Most limits Record.Start, in bytes.
 func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(Record) error) error {
 	for i, part := range r.Parts(splits) {
 		undivided, err := r.undivided(ctx, splits[i])
@@ -44,7 +42,7 @@ func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(
 	return nil
 }
 
-// eachRow gives rows as JSON.
+// eachRow is Each for Parquet and Arrow.
 func eachRow(ctx context.Context, part processor.Part, most int, f func(Record) error) error {
 	at := part.Offset
 	for batch, err := range part.Records(ctx) {
@@ -62,7 +60,7 @@ func eachRow(ctx context.Context, part processor.Part, most int, f func(Record) 
 	return nil
 }
 
-// eachText gives the records of a split's text.
+// eachText is Each for text.
 func (r *Reader) eachText(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
 	in, start, err := format.Open(ctx, r.part(s))
 	if err != nil {
@@ -107,20 +105,20 @@ func (r *Reader) trimLineEnd(record []byte) []byte {
 	return record
 }
 
-// OfFiles is a reader for whom each file is one record, whatever is in it.
+// OfFiles returns a reader that treats each file as one record.
 func (r *Reader) OfFiles() *Reader {
 	whole := *r
 	whole.files = true
 	return &whole
 }
 
-// undivided says that a file is taken for one record: so it is meant, or only who reads
-// the format knows where records end, or it is none of lines.
+// undivided reports whether a file counts as one record. That holds after OfFiles, for JSON
+// documents, and for binary files that are read as lines.
 func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
-	if r.files || r.documents {
+	if r.files || r.input.Documents {
 		return true, nil
 	}
-	if r.format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {
+	if r.input.Format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {
 		return false, nil
 	}
 	in, err := r.withHead(s)(ctx)
@@ -132,14 +130,14 @@ func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
 	return bytes.IndexByte(start, 0) >= 0, err
 }
 
-// binaryStart is how much of a file is looked at for a byte that no text has, as git does.
+// binaryStart is how many bytes are searched for a NUL to recognize a binary file, as in git.
 const binaryStart = 8000
 
-// eachFile gives a file as one record: its text where it has one, and else its bytes.
+// eachFile is Each for a file that is one record.
 func (r *Reader) eachFile(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
 	var in io.ReadCloser
 	var err error
-	if isText(r.format) {
+	if isText(r.input.Format) {
 		in, err = r.withHead(s)(ctx)
 	} else {
 		in, err = openCompressed(s.GetSource(), r.options)

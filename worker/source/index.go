@@ -16,7 +16,7 @@ func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) e
 		case f.GetWhole():
 		case f.GetUnit() != pb.Unit_UNIT_BYTES:
 			every(f, n)
-		case isText(r.format):
+		case isText(r.input.Format):
 			return r.indexText(ctx, f, n)
 		}
 		return nil

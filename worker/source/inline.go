@@ -5,68 +5,35 @@ import (
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/reader"
+	"github.com/millrace/millrace/worker/format"
 )
 
-// inlineReader writes the records of a job, or the integers of its range, as
-// lines.
-type inlineReader struct {
-	next, to int64
-	line     func(b []byte, i int64) []byte
-	buf      []byte
-	pending  []byte
-}
-
-func (r *Reader) openInline(s *pb.Split) *inlineReader {
-	in := &inlineReader{to: s.GetTo()}
+// openInline opens a split of a job's own records, or of the integers of its range, as lines.
+func (r *Reader) openInline(s *pb.Split) io.ReadCloser {
+	records := r.source.GetRecords()
+	at, to := int64(0), min(s.GetTo(), int64(len(records)))
+	line := func(b []byte, i int64) []byte { return append(b, records[i]...) }
 	if g := r.source.GetRange(); g != nil {
-		in.to = min(in.to, g.GetTo()-g.GetFrom())
-		in.line = func(b []byte, i int64) []byte { return strconv.AppendInt(b, g.GetFrom()+i, 10) }
-	} else {
-		records := r.source.GetRecords()
-		in.to = min(in.to, int64(len(records)))
-		in.line = func(b []byte, i int64) []byte { return append(b, records[i]...) }
+		to = min(s.GetTo(), g.GetTo()-g.GetFrom())
+		line = func(b []byte, i int64) []byte { return strconv.AppendInt(b, g.GetFrom()+i, 10) }
 	}
-	if !r.raw {
-		in.passHead(r.dialect)
-	}
-	in.next = max(in.next, s.GetFrom())
-	return in
-}
-
-// passHead skips the preamble and the header of CSV.
-func (in *inlineReader) passHead(d *reader.Dialect) {
-	if d.Skip == 0 && !d.Header {
-		return
-	}
-	var head []byte
-	for size := -1; size < 0 && in.next < in.to; in.next++ {
-		head = append(in.line(head, in.next), '\n')
-		size, _ = d.Head(head, false)
-	}
-}
-
-// Start is unknown: the records lie in no file.
-func (in *inlineReader) Start() int64 { return -1 }
-
-// Read reads on.
-func (in *inlineReader) Read(p []byte) (int, error) {
-	const enough = 32 << 10
-	if len(in.pending) == 0 {
-		in.buf = in.buf[:0]
-		for in.next < in.to && len(in.buf) < enough {
-			in.buf = append(in.line(in.buf, in.next), '\n')
-			in.next++
+	var text []byte
+	if d := r.dialect; !r.raw && (d.Skip > 0 || d.Header) { // skip the preamble and the header of CSV
+		for size := -1; size < 0 && at < to; at++ {
+			text = append(line(text, at), '\n')
+			size, _ = d.Head(text, false)
 		}
-		in.pending = in.buf
 	}
-	if len(in.pending) == 0 {
-		return 0, io.EOF
+	at = max(at, s.GetFrom())
+	next := func() ([]byte, error) {
+		if at >= to {
+			return nil, io.EOF
+		}
+		const pieceBytes = 32 << 10
+		for text = text[:0]; at < to && len(text) < pieceBytes; at++ {
+			text = append(line(text, at), '\n')
+		}
+		return text, nil
 	}
-	n := copy(p, in.pending)
-	in.pending = in.pending[n:]
-	return n, nil
+	return format.Text{Reader: &pieces{next: next}, Closer: io.NopCloser(nil), Start: -1}
 }
-
-// Close ends the reading.
-func (in *inlineReader) Close() error { return nil }

@@ -1,24 +1,25 @@
 package source
 
 import (
+	"bytes"
 	"cmp"
 	"context"
-	"errors"
 	"io"
 	"math"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 )
 
-// numbered says that the positions of a file are the numbers of its records: into what
-// is compressed, in another encoding or a stream, there is no other way than from its
-// start. It has as many as bytes, and the last stands for all records that follow.
+// numbered reports whether a file's positions are record numbers. That holds for files that can only
+// be read from their start: compressed files, other encodings than UTF-8, and Arrow streams. Such a
+// file has as many positions as bytes, and the last one stands for all further records.
 func (r *Reader) numbered(f *pb.Fragment) bool {
 	return f.GetUnit() <= pb.Unit_UNIT_BYTES &&
-		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.format == pb.Format_FORMAT_ARROW || encoded(r.source))
+		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.input.Format == pb.Format_FORMAT_ARROW || encoded(r.source))
 }
 
-// span is the numbers of the records that a split of such a file has.
+// span returns the record numbers of a split of a numbered file.
 func span(s *pb.Split) (from, to int64) {
 	if s.GetTo() >= s.GetSource().GetExtent() {
 		return s.GetFrom(), math.MaxInt64
@@ -26,44 +27,60 @@ func span(s *pb.Split) (from, to int64) {
 	return s.GetFrom(), s.GetTo()
 }
 
-// piece reads some of the records of a stream.
-type piece struct {
-	*streamReader
-	records *recordReader
-	left    int64  // records
-	pending []byte // taken from records, and not yet returned
-}
-
-func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
-	stream, err := r.openStream(s.GetSource())
+// openNumbered opens the text of a split of a numbered file.
+func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser, err error) {
+	f := s.GetSource()
+	content, err := openCompressed(f, r.options)
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			content.Close()
+		}
+	}()
+	in, err := Decoded(content, r.source)
+	if err != nil {
+		return nil, err
+	}
+	start, head, err := r.readHead(f, in, make([]byte, 4<<10))
+	if err != nil {
+		return nil, err
+	}
+	in = io.MultiReader(bytes.NewReader(start[head:]), in)
 	from, to := span(s)
-	if err != nil || from == 0 && to == math.MaxInt64 {
-		return stream, err
+	if from == 0 && to == math.MaxInt64 {
+		return format.Text{Reader: in, Closer: content, Start: int64(head)}, nil
 	}
-	p := &piece{streamReader: stream, records: newRecordReader(r.dialect, cancellable{ctx, stream}), left: to - from}
-	size, err := p.records.skip(from)
+	records := newRecordReader(r.dialect, cancellable{ctx, in})
+	skipped, err := records.skip(from)
 	if err != nil && err != io.EOF {
-		return nil, errors.Join(err, p.Close())
+		return nil, err
 	}
-	p.start += size
-	return p, nil
+	next := func() ([]byte, error) {
+		if from == to {
+			return nil, cmp.Or(verify(content.file, f), io.EOF)
+		}
+		text, n, err := records.take(to - from)
+		from += n
+		return text, err
+	}
+	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped}, nil
 }
 
-// Read returns the next bytes. At the end it checks that the file is unchanged.
-func (p *piece) Read(b []byte) (n int, err error) {
-	for len(p.pending) == 0 {
-		if p.left == 0 {
-			return 0, cmp.Or(verify(p.file, p.fragment), io.EOF)
-		}
-		var records int64
-		if p.pending, records, err = p.records.take(p.left); err != nil {
-			return 0, err
-		}
-		p.left -= records
+// pieces reads the texts that next returns, until it returns an error and no text.
+type pieces struct {
+	next    func() ([]byte, error)
+	pending []byte
+}
+
+func (p *pieces) Read(b []byte) (n int, err error) {
+	for len(p.pending) == 0 && err == nil {
+		p.pending, err = p.next()
 	}
 	n = copy(b, p.pending)
 	p.pending = p.pending[n:]
-	return n, nil
+	return n, err
 }
 
 // cancellable is a reader that fails when its context ends.

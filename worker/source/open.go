@@ -2,6 +2,7 @@ package source
 
 import (
 	"bufio"
+	"cmp"
 	"compress/bzip2"
 	"context"
 	"errors"
@@ -13,11 +14,12 @@ import (
 	"github.com/klauspost/compress/zstd"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// openChecked opens a fragment's file, if it is still what was planned.
+// openChecked opens a fragment's file, if it is unchanged since planning.
 func openChecked(f *pb.Fragment, o Options) (File, error) {
 	file, err := o.open(f.GetPath())
 	if err != nil {
@@ -31,23 +33,18 @@ func openChecked(f *pb.Fragment, o Options) (File, error) {
 }
 
 func openError(f *pb.Fragment, err error) error {
-	cause := err
-	var pe *fs.PathError
-	if errors.As(err, &pe) {
-		cause = pe.Err
-	}
 	switch {
 	case isOutside(err):
 		return processor.InputGone("%v", err)
 	case errors.Is(err, fs.ErrNotExist):
 		return gone(f, "is no longer there")
 	case errors.Is(err, fs.ErrPermission):
-		return processor.Fatal("%s: can't be read: %v", f.GetPath(), cause)
+		return processor.Fatal("%v", unreadable(f.GetPath(), err))
 	}
 	return err
 }
 
-// verify compares a file with what it was when it was listed.
+// verify fails if the size or the time of a file has changed since it was listed.
 func verify(file File, f *pb.Fragment) error {
 	info, err := file.Stat()
 	if err != nil {
@@ -63,23 +60,23 @@ func gone(f *pb.Fragment, text string) error {
 	return processor.InputGone("%s %s: run the job again to read it as it is now", f.GetPath(), text)
 }
 
-// decompressor is a decompressed stream that knows how far it came.
+// decompressor reads the content of a file, and turns decompression errors into failures.
 type decompressor struct {
 	fragment *pb.Fragment
 	file     File
 	in       io.Reader
-	release  func()
-	offset   int64
+	release  func() // returns the decoder to its pool
+	offset   int64  // of the next byte of content
 }
 
-// openCompressed opens a compressed file as a stream of what is in it.
+// openCompressed opens the content of a file. A plain file is read as it is.
 func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
 	file, err := openChecked(f, o)
 	if err != nil {
 		return nil, err
 	}
-	d := &decompressor{fragment: f, file: file, release: func() {}}
-	raw := io.NewSectionReader(file, 0, f.GetSizeBytes())
+	raw := section(file, f.GetSizeBytes())
+	d := &decompressor{fragment: f, file: file, in: raw, release: func() {}}
 	switch f.GetCompression() {
 	case pb.Compression_COMPRESSION_GZIP:
 		err = d.gzip(raw)
@@ -87,18 +84,16 @@ func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
 		err = d.zstd(raw)
 	case pb.Compression_COMPRESSION_BZIP2:
 		d.in = bzip2.NewReader(bufio.NewReaderSize(raw, 64<<10))
-	default:
-		d.in = raw
 	}
 	if err != nil && err != io.EOF {
-		err = d.failed(err) // which looks at the file
+		err = d.failed(err) // before Close, because it checks the file
 		d.Close()
 		return nil, err
 	}
 	return d, nil
 }
 
-// Unpack opens what is in a compressed file, which begins so; nil where it is none.
+// Unpack opens the content of a file if its first bytes show a compression. Otherwise it returns nil.
 func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 	c := compressionOf(start)
 	if c == pb.Compression_COMPRESSION_NONE {
@@ -111,11 +106,14 @@ func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 
 var (
 	gzips = sync.Pool{New: func() any { return new(gzip.Reader) }}
-	zstds = sync.Pool{New: func() any { return nil }}
+	zstds sync.Pool
 	reads = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, 64<<10) }}
 )
 
 func (d *decompressor) gzip(raw io.Reader) error {
+	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
+		return nil
+	}
 	z, b := gzips.Get().(*gzip.Reader), reads.Get().(*bufio.Reader)
 	b.Reset(raw)
 	d.release = func() {
@@ -124,19 +122,11 @@ func (d *decompressor) gzip(raw io.Reader) error {
 		reads.Put(b)
 	}
 	d.in = z
-	err := z.Reset(b)
-	if err == io.EOF && d.fragment.GetSizeBytes() == 0 {
-		d.in = eof{}
-	} else if err == io.EOF {
-		err = io.ErrUnexpectedEOF
+	if err := z.Reset(b); err != io.EOF {
+		return err
 	}
-	return err
+	return io.ErrUnexpectedEOF
 }
-
-type eof struct{}
-
-// Read is at the end.
-func (eof) Read([]byte) (int, error) { return 0, io.EOF }
 
 func (d *decompressor) zstd(raw io.Reader) error {
 	z, _ := zstds.Get().(*zstd.Decoder)
@@ -155,14 +145,12 @@ func (d *decompressor) zstd(raw io.Reader) error {
 	return z.Reset(raw)
 }
 
-// Read reads on. Its end is where the file proved to be unchanged.
+// Read returns the next bytes. At the end it checks that the file is unchanged.
 func (d *decompressor) Read(p []byte) (int, error) {
 	n, err := d.in.Read(p)
 	d.offset += int64(n)
 	if err == io.EOF {
-		if changed := verify(d.file, d.fragment); changed != nil {
-			err = changed
-		}
+		err = cmp.Or(verify(d.file, d.fragment), err)
 	} else if err != nil {
 		err = d.failed(err)
 	}
@@ -184,22 +172,14 @@ func (d *decompressor) failed(err error) error {
 	if d.offset == 0 {
 		hint = "; if the file is not compressed, rename it or use --compression none"
 	}
-	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), compressionName(d.fragment.GetCompression()), what, d.offset, err, hint)
-}
-
-func compressionName(c pb.Compression) string {
-	switch c {
-	case pb.Compression_COMPRESSION_GZIP:
-		return "gzip"
-	case pb.Compression_COMPRESSION_ZSTD:
-		return "zstd"
-	case pb.Compression_COMPRESSION_BZIP2:
-		return "bzip2"
+	kind := "plain"
+	if c := d.fragment.GetCompression(); c > pb.Compression_COMPRESSION_NONE {
+		kind = api.ShortName(c)
 	}
-	return "plain"
+	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.offset, err, hint)
 }
 
-// Close ends the reading.
+// Close closes the file.
 func (d *decompressor) Close() error {
 	d.release()
 	d.release = func() {}

@@ -1,11 +1,11 @@
 package source
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
 	"os"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
@@ -15,42 +15,31 @@ import (
 
 // Reader reads the splits of one job's source.
 type Reader struct {
-	format  pb.Format
-	mixed   bool // see processor.Input
-	csv     *pb.Csv
+	input   processor.Input // without its parts
 	dialect *reader.Dialect
 	invalid error // why there is no dialect
-	columns []*pb.Column
 	headers []*pb.Header
-	// documents are JSON files that are not an object a line
-	documents bool
-	files     bool // see OfFiles
-	raw       bool // text begins with its first byte, whatever that is
-	source    *pb.Source
-	max       int64
-	options   Options
+	files   bool // see OfFiles
+	raw     bool // opened text includes the byte order mark, the preamble and the header
+	source  *pb.Source
+	options Options
 }
 
 // NewReader returns a reader for a source. It ignores the plan's fragments and stages.
 func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
-	r := &Reader{
-		format: plan.GetFormat(), mixed: plan.GetMixed(), csv: plan.GetCsv(), columns: plan.GetColumns(),
-		headers: plan.GetHeaders(), documents: plan.GetDocuments(),
-		source: src, max: MaxRecordBytes(src), options: o,
-	}
-	if r.format == pb.Format_FORMAT_UNSPECIFIED {
-		r.format = pb.Format_FORMAT_LINES
-	}
-	r.dialect, r.invalid = format.DialectOf(r.Input(nil))
+	r := &Reader{headers: plan.GetHeaders(), source: src, options: o, input: processor.Input{
+		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
+		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
+	}}
+	r.dialect, r.invalid = format.DialectOf(r.input)
 	return r
 }
 
 // Input returns the input of a step that reads the splits.
 func (r *Reader) Input(splits []*pb.Split) processor.Input {
-	return processor.Input{
-		Format: r.format, Csv: r.csv, Columns: r.columns, Documents: r.documents, Mixed: r.mixed,
-		RecordStart: r.source.GetRecordStart(), MaxRecordBytes: r.max, Parts: r.Parts(splits), Folder: r.options.Uploads.Folder(),
-	}
+	in := r.input
+	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
+	return in
 }
 
 // Parts returns one part for each split, without opening any. A file that has changed since planning
@@ -58,10 +47,10 @@ func (r *Reader) Input(splits []*pb.Split) processor.Input {
 // class FATAL.
 func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
 	parts := make([]processor.Part, len(splits))
-	same := &layout{columns: r.columns, several: len(splits) > 1}
+	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
 	for i, s := range splits {
 		parts[i] = r.part(s)
-		if !isText(r.format) {
+		if !isText(r.input.Format) {
 			parts[i].Records = func(ctx context.Context) processor.Records { return r.records(ctx, s, same) }
 		}
 	}
@@ -82,15 +71,18 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 		}
 	}
 	switch {
-	case r.format == pb.Format_FORMAT_PARQUET:
+	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
-	case r.format == pb.Format_FORMAT_ARROW: // has records only
+	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
-		p.Columns, p.Compressed = r.columnsOf(f), f.GetCompression() > pb.Compression_COMPRESSION_NONE
+		p.Compressed = f.GetCompression() > pb.Compression_COMPRESSION_NONE
+		if n := int(f.GetHeader()); n > 0 && n <= len(r.headers) {
+			p.Fields = r.headers[n-1].GetNames()
+		}
 		if p.Whole {
 			p.All = r.withHead(s)
-			p.Plain = p.Check != nil && f.GetCompression() <= pb.Compression_COMPRESSION_NONE && !encoded(r.source) && !r.options.uploaded()
+			p.Plain = p.Check != nil && !p.Compressed && !encoded(r.source) && !r.options.uploaded()
 		}
 	}
 	return p
@@ -116,24 +108,6 @@ func check(f *pb.Fragment, o Options) error {
 		return err
 	}
 	return file.Close()
-}
-
-// columnsOf returns the columns of a CSV file with a header of its own; nil for other files.
-func (r *Reader) columnsOf(f *pb.Fragment) []*pb.Column {
-	if f.GetHeader() == 0 || int(f.GetHeader()) > len(r.headers) {
-		return nil
-	}
-	var own []*pb.Column
-	for _, name := range r.headers[f.GetHeader()-1].GetNames() {
-		column := &pb.Column{Name: name, Type: "VARCHAR"}
-		for _, c := range r.columns {
-			if strings.EqualFold(c.GetName(), name) {
-				column = c
-			}
-		}
-		own = append(own, column)
-	}
-	return own
 }
 
 // withHead opens a split's text with all that precedes the first record.

@@ -374,17 +374,15 @@ func TestHeadsOfFiles(t *testing.T) {
 	}
 }
 
-// A file with a header of its own has its columns, in the types of the source's.
-func TestColumnsOfFiles(t *testing.T) {
+// A file with a header of its own keeps its names. As in DuckDB, é and É are different columns.
+func TestFieldsOfFiles(t *testing.T) {
+	names := []string{"é", "ID", "É"}
 	plan := &pb.Plan{
-		Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "id", Type: "BIGINT"}, {Name: "name", Type: "VARCHAR"}, {Name: "more", Type: "DATE"}},
-		Headers: []*pb.Header{{Names: []string{"more", "ID"}}},
+		Format: pb.Format_FORMAT_CSV, Columns: []*pb.Column{{Name: "id"}, {Name: "É"}, {Name: "é"}},
+		Headers: []*pb.Header{{Names: names}},
 	}
 	parts := NewReader(&pb.Source{}, plan, Options{}).Parts(wholes([]*pb.Fragment{{Extent: 1}, {Extent: 1, Header: 1}}))
-	if parts[0].Columns != nil {
-		t.Errorf("the source's columns again: %v", parts[0].Columns)
-	}
-	if own := parts[1].Columns; len(own) != 2 || own[0].GetType() != "DATE" || own[1].GetName() != "id" || own[1].GetType() != "BIGINT" {
-		t.Errorf("got %v", own)
+	if parts[0].Fields != nil || !slices.Equal(parts[1].Fields, names) {
+		t.Errorf("got %q and %q", parts[0].Fields, parts[1].Fields)
 	}
 }

@@ -24,9 +24,9 @@ import (
 // rowsPerBatch is the size of a record batch that is read from Parquet.
 const rowsPerBatch = 8 << 10
 
-// records reads the rows of a split in a layout. It checks before and after that the file is
+// records reads the rows of a split in a common schema. It checks before and after that the file is
 // unchanged.
-func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) processor.Records {
+func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) processor.Records {
 	return func(yield func(arrow.RecordBatch, error) bool) {
 		f := s.GetSource()
 		in, err := openChecked(f, r.options)
@@ -48,7 +48,7 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) process
 					b = b.NewSlice(first, end)
 					defer b.Release()
 				}
-				if b, invalid = same.lay(ctx, b); invalid != nil {
+				if b, invalid = same.convert(ctx, b); invalid != nil {
 					return false
 				}
 				defer b.Release()
@@ -61,7 +61,7 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) process
 			return
 		}
 		if err = cmp.Or(err, invalid); err != nil {
-			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formatName(r.format), err)
+			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formatName(r.input.Format), err)
 		}
 		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
 			yield(nil, err)
@@ -72,7 +72,7 @@ func (r *Reader) records(ctx context.Context, s *pb.Split, same *layout) process
 // rows yields the record batches that may overlap a split, each with the number of its first row.
 func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
 	switch {
-	case r.format == pb.Format_FORMAT_PARQUET:
+	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		return parquetRows(ctx, in, s, yield)
 	case s.GetSource().GetUnit() == pb.Unit_UNIT_ROWS:
 		return arrowRows(in, s, yield)

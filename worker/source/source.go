@@ -89,7 +89,7 @@ type Problem struct {
 	Kind ProblemKind
 }
 
-// ProblemKind tells the problems apart that depend on the worker.
+// ProblemKind distinguishes the problems that depend on the worker.
 type ProblemKind int
 
 // The kinds of problems.

@@ -12,22 +12,13 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// Start is the start of a file's text as it is written: decompressed, in UTF-8,
-// without a byte order mark, and with its header line.
-type Start struct {
-	// Text is whole lines, unless the file has no more.
-	Text []byte
-	// Whole means that Text is all of the file.
-	Whole bool
-}
-
-// ReadStart reads about the first n bytes of a fragment's text, up to a line end. It reads more
-// if that is one line, because a header says little about the records. The dialect is not yet
-// known, so the text may end inside a quoted value.
-func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end: decompressed, in
+// UTF-8, and without a byte order mark. It reads more if that is one line, because a header says
+// little about the records. The dialect is not yet known, so the text may end inside a quoted value.
+func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
-		return Start{}, err
+		return reader.Sample{}, err
 	}
 	defer in.Close()
 	buf := make([]byte, 0, max(n, 1<<10)+1)
@@ -36,16 +27,16 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 		buf = buf[:len(buf)+m]
 		switch {
 		case err == io.EOF || err == io.ErrUnexpectedEOF:
-			return Start{Text: buf, Whole: true}, nil
+			return reader.Sample{Text: buf, Whole: true}, nil
 		case err != nil:
-			return Start{}, err
+			return reader.Sample{}, err
 		}
 		lines := WholeLines(buf)
 		if several := len(WholeLines(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
-			return Start{Text: lines}, nil
+			return reader.Sample{Text: lines}, nil
 		}
 		if int64(len(buf)) > MaxRecordBytes(src) {
-			return Start{}, tooLong(f, 0, MaxRecordBytes(src))
+			return reader.Sample{}, tooLong(f, 0, MaxRecordBytes(src))
 		}
 		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
 	}
@@ -53,10 +44,10 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 
 // ReadDocuments is ReadStart for JSON documents. The text has at least one whole record, if the
 // file has one, and may end inside the next.
-func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (Start, error) {
+func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
 	in, err := openLines(ctx, src, f, o)
 	if err != nil {
-		return Start{}, err
+		return reader.Sample{}, err
 	}
 	defer in.Close()
 	var text bytes.Buffer // as it is written, since the scanner removes the punctuation of arrays
@@ -66,9 +57,9 @@ func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64,
 		_, err = io.CopyN(&text, in, 1)
 	}
 	if _, broken := errors.AsType[*reader.BrokenJSON](err); err == nil || err == io.EOF || broken {
-		return Start{Text: text.Bytes(), Whole: err == io.EOF}, nil
+		return reader.Sample{Text: text.Bytes(), Whole: err == io.EOF}, nil
 	}
-	return Start{}, format.ScanFailure(err, f.GetPath())
+	return reader.Sample{}, format.ScanFailure(err, f.GetPath())
 }
 
 // openLines opens a whole file as text of an unknown dialect.

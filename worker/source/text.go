@@ -21,13 +21,12 @@ var heads = sync.Pool{New: func() any { return new([headSize]byte) }}
 
 var bom = []byte(reader.BOM)
 
-// isUTF16 knows UTF-16 by the mark at its start.
+// isUTF16 reports whether a text begins with the byte order mark of UTF-16.
 func isUTF16(b []byte) bool {
 	return len(b) >= 2 && (b[0] == 0xff && b[1] == 0xfe || b[0] == 0xfe && b[1] == 0xff)
 }
 
-// isBareUTF16 knows Latin text in UTF-16 without a mark: every other byte is
-// zero.
+// isBareUTF16 recognizes Latin text in UTF-16 without a byte order mark: every other byte is zero.
 func isBareUTF16(b []byte) bool {
 	const least, most = 8, 64
 	b = b[:min(len(b)&^1, most)]
@@ -70,8 +69,8 @@ func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []b
 		if head, _ = r.dialect.Head(text, last); head >= 0 {
 			return text, head, nil
 		}
-		if int64(len(text))/2 > r.max {
-			return nil, 0, tooLong(f, 0, r.max)
+		if int64(len(text))/2 > r.dialect.MaxRecord {
+			return nil, 0, tooLong(f, 0, r.dialect.MaxRecord)
 		}
 	}
 }
@@ -83,7 +82,6 @@ type textReader struct {
 	fragment *pb.Fragment
 	file     File
 
-	start  int64 // of the first record
 	at     int64 // the next byte to return
 	to     int64 // the split's end, until the last record's end is known; then that
 	exact  bool  // to is the last record's end
@@ -94,7 +92,7 @@ type textReader struct {
 	head   []byte          // the file's first bytes, if they were read
 }
 
-func (r *Reader) openText(ctx context.Context, s *pb.Split) (*textReader, error) {
+func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 	f := s.GetSource()
 	file, err := openChecked(f, r.options)
 	if err != nil {
@@ -105,7 +103,7 @@ func (r *Reader) openText(ctx context.Context, s *pb.Split) (*textReader, error)
 		t.Close()
 		return nil, err
 	}
-	return t, nil
+	return format.Text{Reader: t, Closer: t, Start: t.at}, nil
 }
 
 // seek moves to the first record that starts at from or after it.
@@ -119,8 +117,8 @@ func (t *textReader) seek(from int64) (err error) {
 		}
 		t.head, t.known = text, int64(head)
 	}
-	t.start, err = t.recordAt(from)
-	t.at, t.known, t.exact = t.start, t.start, t.to == size
+	t.at, err = t.recordAt(from)
+	t.known, t.exact = t.at, t.to == size
 	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // then Start needs no help
 	return err
 }
@@ -138,9 +136,6 @@ func (t *textReader) recordAt(cut int64) (int64, error) {
 	r.options.Starts.add(r.options.Job, t.fragment, cut, start)
 	return start, nil
 }
-
-// Start returns the place of the first record in the file.
-func (t *textReader) Start() int64 { return t.start }
 
 // ReadAt fills p from the file, or fails.
 func (t *textReader) ReadAt(p []byte, at int64) (int, error) {
@@ -201,34 +196,3 @@ func (t *textReader) Close() error {
 	t.buffer, t.head = nil, nil
 	return t.file.Close()
 }
-
-// streamReader reads all records of a file that is compressed or not UTF-8.
-type streamReader struct {
-	*decompressor
-	text  io.Reader // in UTF-8
-	start int64
-}
-
-func (r *Reader) openStream(f *pb.Fragment) (*streamReader, error) {
-	d, err := openCompressed(f, r.options)
-	if err != nil {
-		return nil, err
-	}
-	var text []byte
-	var head int
-	in, err := Decoded(d, r.source)
-	if err == nil {
-		text, head, err = r.readHead(f, in, make([]byte, 4<<10))
-	}
-	if err != nil {
-		d.Close()
-		return nil, err
-	}
-	return &streamReader{d, io.MultiReader(bytes.NewReader(text[head:]), in), int64(head)}, nil
-}
-
-// Start returns the place of the first record in the decompressed text.
-func (s *streamReader) Start() int64 { return s.start }
-
-// Read returns the next bytes.
-func (s *streamReader) Read(p []byte) (int, error) { return s.text.Read(p) }

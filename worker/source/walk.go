@@ -114,19 +114,13 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 
 // byFolder orders paths as a walk meets them.
 func byFolder(a, b string) int {
-	for i := range min(len(a), len(b)) {
-		if a[i] == b[i] {
-			continue
-		}
-		switch {
-		case a[i] == '/':
-			return -1
-		case b[i] == '/':
-			return 1
-		}
-		return int(a[i]) - int(b[i])
+	i := 0
+	for i < min(len(a), len(b)) && a[i] == b[i] {
+		i++
 	}
-	return len(a) - len(b)
+	x, _, _ := strings.Cut(a[i:], "/")
+	y, _, _ := strings.Cut(b[i:], "/")
+	return cmp.Or(strings.Compare(x, y), len(a)-len(b))
 }
 
 // braces expands the alternatives of a pattern if any of them has a slash. Doublestar matches the

@@ -241,13 +241,8 @@ func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordB
 func (e *epoch) input(pieces []sources.Piece) processor.Input {
 	in := e.text
 	for _, p := range pieces {
-		var own []*pb.Column
-		for _, name := range p.Columns {
-			own = append(own, &pb.Column{Name: name})
-		}
 		in.Parts = append(in.Parts, processor.Part{
-			Columns: own,
-			Name:    p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)),
+			Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns,
 			Open: func(context.Context) (io.ReadCloser, error) {
 				text, err := source.Decoded(bytes.NewReader(p.Text), e.job.GetSpec().GetSource())
 				return io.NopCloser(text), err

@@ -68,7 +68,7 @@ func openRows(ctx context.Context, part processor.Part, all *shape) (io.ReadClos
 		text.Close()
 		return nil, fmt.Errorf("unite the results of a Python function: %w", err)
 	}
-	return format.ReadCloser{Reader: rows, Closer: text}, nil
+	return format.Text{Reader: rows, Closer: text, Start: -1}, nil
 }
 
 // columns returns the columns for rows of this shape.

@@ -253,7 +253,7 @@ func TestBadRandom(t *testing.T) {
 // Files with other headers are matched by name.
 func TestFilesThatDiffer(t *testing.T) {
 	a, b, c := textPart("a", 0, "1,x\n?,y\n"), textPart("b", 0, "z,2\n"), textPart("c", 0, "3\n4,4\n")
-	a.Columns, b.Columns, c.Columns = columns("n BIGINT", "s VARCHAR"), columns("S VARCHAR", "n BIGINT"), columns("n BIGINT")
+	a.Fields, b.Fields, c.Fields = []string{"n", "s"}, []string{"S", "n"}, []string{"n"}
 	at := newAttempt(t)
 	at.allowed = 2
 	rows, err := runQuery(t, at, "SELECT n, s FROM batch", csvInput(columns("n BIGINT", "s VARCHAR"), a, b, c))

@@ -59,15 +59,14 @@ func withMore(path, typ string) (_ string, paths []string) {
 	if !strings.Contains(typ, "STRUCT(") {
 		return typ, nil
 	}
-	inner, isStruct := strings.CutPrefix(typ, "STRUCT(")
-	if !isStruct || !strings.HasSuffix(typ, ")") { // a list or a map is read whole
+	n := reader.ParseNested(typ)
+	if n.Kind != "STRUCT" { // a list or a map is read whole
 		return typ, []string{path}
 	}
-	fields, _ := reader.SplitTypes(inner[:len(inner)-1])
-	for i, field := range fields {
-		name, typ := reader.CutName(field)
-		typ, below := withMore(path+"."+name, strings.TrimSpace(typ))
-		fields[i], paths = duckdb.QuoteName(name)+" "+typ, append(paths, below...)
+	fields := make([]string, len(n.Types))
+	for i, typ := range n.Types {
+		typ, below := withMore(path+"."+n.Name(i), typ)
+		fields[i], paths = duckdb.QuoteName(n.Name(i))+" "+typ, append(paths, below...)
 	}
 	return fmt.Sprintf("STRUCT(%s, %s INTEGER)", strings.Join(fields, ", "), duckdb.QuoteName(more)), append(paths, path, path+"."+more)
 }

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -104,12 +105,10 @@ func readHeader(ctx context.Context, t *pb.Table, in processor.Input) error {
 	}
 	defer text.Close()
 	start, err := io.ReadAll(io.LimitReader(text, tableHeadBytes))
-	names, _ := (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
-	for _, name := range names {
-		file.Columns = append(file.Columns, &pb.Column{Name: name})
-	}
+	file.Fields, _ = (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
 	for _, c := range t.GetColumns() {
-		if err == nil && format.Find(in.Columns, c.GetName()) != nil && format.Find(file.Columns, c.GetName()) == nil {
+		same := func(name string) bool { return reader.Lower(name) == reader.Lower(c.GetName()) }
+		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !slices.ContainsFunc(file.Fields, same) {
 			err = fmt.Errorf("its header no longer has the column %q", c.GetName())
 		}
 	}

@@ -28,23 +28,14 @@ var textTypes = map[string]bool{
 // mapType replaces each type in t that is no list, struct or map. A struct's field without a name
 // keeps none, so no cast can spell such a type.
 func mapType(t string, change func(string) string) string {
-	t = strings.TrimSpace(t)
-	if open := strings.LastIndexByte(t, '['); strings.HasSuffix(t, "]") {
-		return mapType(t[:open], change) + t[open:]
-	}
-	outer, inner, _ := strings.Cut(strings.TrimSuffix(t, ")"), "(")
-	if outer != "STRUCT" && outer != "MAP" {
+	n := reader.ParseNested(t)
+	if n.Kind == "" {
 		return change(t)
 	}
-	parts, _ := reader.SplitTypes(inner)
-	for i, part := range parts {
-		of := part
-		if outer == "STRUCT" {
-			_, of = reader.CutName(part)
-		}
-		parts[i] = strings.TrimSpace(strings.TrimSpace(strings.TrimSuffix(part, of)) + " " + mapType(of, change))
+	for i, part := range n.Types {
+		n.Types[i] = mapType(part, change)
 	}
-	return outer + "(" + strings.Join(parts, ", ") + ")"
+	return n.String()
 }
 
 // wired returns columns in types that Arrow carries unchanged from one query to another.

@@ -17,6 +17,12 @@ const Protocol uint32 = 1
 // it plans. It changes when older workers would misread a plan, and so keeps them off its job.
 const PlanVersion = "plan:2"
 
+// ListProcessor is listed among the processors of a worker that can read a plan's file list.
+const ListProcessor = "plan:list"
+
+// MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
+const MaxInlineFiles = 1_000
+
 // Workers returns all workers that the coordinator or gossip knows, sorted by name.
 func (c *Client) Workers(ctx context.Context) ([]*pb.Worker, error) {
 	response, err := c.Fleet(ctx)

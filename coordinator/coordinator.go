@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/raw"
+	"github.com/millrace/millrace/store/filelist"
 	"github.com/millrace/millrace/store/remote"
 )
 
@@ -44,6 +45,7 @@ type Coordinator struct {
 	queuedCalls *admission.Budget // calls that wait for the owner
 	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
 
+	lists  *filelist.Reader
 	probe  string        // the object by which workers recognize the store
 	probes chan struct{} // a semaphore for probes of workers' addresses
 	dial   dialer
@@ -61,6 +63,7 @@ func New(config Config) (*Coordinator, error) {
 		inbox:       make(chan inboxItem, config.Inbox),
 		ended:       make(chan struct{}),
 		probes:      make(chan struct{}, maxProbes),
+		lists:       filelist.NewReader(config.Store),
 		dial:        (&net.Dialer{}).DialContext,
 		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, config.MaxMessage),
 		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 )
 
-// fragmentsKept is the size of the largest plan whose decoded fragments are cached. Larger plans
-// mostly have small files, which one lease reads once.
+// fragmentsKept is the size of the largest plan whose decoded fragments are cached. Only older
+// workers make larger inline plans.
 const fragmentsKept = 4_096
 
 // job is what the leader keeps of a job besides the ledger: its streams, and a cache for messages.
@@ -108,8 +108,12 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
 		c.Plan = wire.Shared(old.Plan.Payload)
 	}
+	if stage <= 1 {
+		c.FileList = wire.FileList(sj.Plan)
+	}
 	if stage == 0 {
 		c.Widenings = wire.Widenings(sj.Widenings)
+		c.MayListFiles = sj.Plan == nil || sj.Plan.List != nil // a retry must be comparable with the first plan
 	} else {
 		if j.plan == nil {
 			j.plan, j.shared = sj.Plan, wire.Shared(sj.Plan.Payload)
@@ -138,8 +142,12 @@ func digest(c *pb.JobContext) string {
 	return hex.EncodeToString(sum[:])
 }
 
-// Fragment returns a fragment of the job's plan, without its cuts.
+// Fragment returns a fragment of the job's plan, without its cuts. It is nil if the plan has a file
+// list.
 func (j *job) Fragment(i int) *pb.Fragment {
+	if j.plan.List != nil {
+		return nil
+	}
 	if len(j.plan.Fragments) > fragmentsKept {
 		return wire.Fragment(j.plan.Fragments[i].Payload)
 	}

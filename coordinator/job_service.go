@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/identity"
 )
@@ -187,8 +188,11 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	view, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
-	return &pb.GetJobResponse{Job: view}, err
+	view, err := ask(ctx, l, func(answer func(func() *pb.Job, error)) { answer(l.namedView(id)) })
+	if err != nil {
+		return nil, err
+	}
+	return &pb.GetJobResponse{Job: view()}, nil
 }
 
 // ListJobs lists jobs, newest first.
@@ -285,7 +289,9 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, l, func(answer func(*pb.ExplainJobResponse, error)) {
+	var list *pb.FileList
+	var running []why.Lease
+	explained, err := ask(ctx, l, func(answer func(*pb.ExplainJobResponse, error)) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
 			answer(nil, l.unknown(id))
@@ -293,10 +299,16 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 		}
 		explained := wire.Explained(v, l.ledger.Explain(id))
 		if r.GetRunning() {
-			explained.Running = wire.Running(v.Plan, l.ledger.Leases(id, maxRunning, l.now))
+			running = l.ledger.Leases(id, maxRunning, l.now)
+			explained.Running = wire.Running(v.Plan, running)
 		}
+		list = wire.FileList(v.Plan)
 		answer(explained, nil)
 	})
+	if err == nil && list != nil {
+		s.c.nameFiles(ctx, explained, list, running)
+	}
+	return explained, err
 }
 
 // ReadResult streams the result of a job without a file sink.

@@ -57,7 +57,8 @@ func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) 
 		owner := plan.JobID(output.JobOf(object))
 		covered = running && (owner == batch.Job || owner != 0 && owner == job.Settings.Replaces && job.Checkpoint() == nil)
 	case remote.Create: // the last page of logs comes after the job's end
-		covered = running && own || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
+		list := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
+		covered = running && (own || list) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))
 	case remote.Delete:
 		covered = own && !state.Holds(batch, object) && !state.HoldsLetters(batch.Job, object)
 	}

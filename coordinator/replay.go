@@ -3,14 +3,15 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"iter"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/store/filelist"
 )
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.
@@ -19,8 +20,10 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	if err != nil {
 		return nil, err
 	}
+	var files sourceFiles
 	size, err := ask(ctx, l, func(answer func(int, error)) {
 		if sj := l.ledger.State().Job(id); sj != nil {
+			files = l.sourceFiles(sj)
 			answer(2*len(sj.Spec)+batchBytes, nil) // the spec is held decoded and encoded
 			return
 		}
@@ -29,17 +32,32 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	if err == nil {
 		err = admission.Reserve(ctx, size)
 	}
+	wanted := r.GetRange()
+	if err == nil && r.GetPlace() != nil {
+		wanted, err = files.locate(ctx, r.GetPlace())
+	}
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, l, func(answer func(*pb.GetBatchResponse, error)) {
+	batch, err := ask(ctx, l, func(answer func(*pb.GetBatchResponse, error)) {
 		sj := l.ledger.State().Job(id)
 		if sj == nil {
 			answer(nil, l.unknown(id))
 			return
 		}
-		answer((&replay{l, sj, l.names.name(id)}).batch(r))
+		files = l.sourceFiles(sj)
+		answer((&replay{l, sj, l.names.name(id)}).batch(wanted))
 	})
+	if lease := batch.GetLease(); err == nil && lacksSplits(lease) {
+		lease.Splits, err = files.splits(ctx, lease.GetRange())
+	}
+	return batch, err
+}
+
+// lacksSplits reports whether a lease reads the source, and doesn't have its fragments yet.
+func lacksSplits(lease *pb.Lease) bool {
+	splits := lease.GetSplits()
+	return lease.GetRange().GetStage() == 1 && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
 // batchBytes estimates the memory for a batch of maxReplayed files, without its job's spec.
@@ -52,8 +70,9 @@ type replay struct {
 	name string
 }
 
-func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
-	lease, splits, err := r.find(of)
+// batch returns the batch of a range of the source, or the failed batch if wanted is nil.
+func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
+	lease, splits, err := r.find(wanted)
 	if err != nil {
 		return nil, err
 	}
@@ -72,19 +91,22 @@ func (r *replay) batch(of *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	return &pb.GetBatchResponse{Context: shared, Lease: message}, nil
 }
 
-// find returns a batch's lease. It also returns the splits if the plan no longer has them.
-func (r *replay) find(of *pb.GetBatchRequest) (*plan.Lease, []*pb.Split, error) {
+// find returns a batch's lease. It also returns the splits if the job's fault has all of them.
+func (r *replay) find(wanted *pb.Range) (*plan.Lease, []*pb.Split, error) {
+	from, to := plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
 	switch {
-	case of.GetRange() == nil && of.GetPlace() == nil:
+	case wanted == nil:
 		return r.failed()
 	case r.job.Plan == nil:
-		return nil, nil, api.Errorf(api.Conflict, "job %s has no plan, and so no batches", r.name)
-	case of.GetPlace() != nil:
-		lease, err := r.at(of.GetPlace())
-		return lease, nil, err
+		return nil, nil, noPlan(r.name)
+	case from < 0 || from >= to:
+		return nil, nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
 	}
-	lease, err := r.source(plan.Position(of.GetRange().GetFrom()), plan.Position(of.GetRange().GetTo()))
-	return lease, nil, err
+	return r.lease(plan.Range{Job: r.job.ID, Stage: 1, From: from, To: to}), nil, nil
+}
+
+func noPlan(job string) error {
+	return api.Errorf(api.Conflict, "job %s has no plan, and so no batches", job)
 }
 
 // failed returns a running job's failing batch, or the batch that ended the job.
@@ -109,12 +131,8 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 		size += plan.Position(in.To - in.From)
 	}
 	lease := r.lease(f.Range)
-	if size < f.Range.To-f.Range.From {
-		whole, err := r.source(f.Range.From, f.Range.To)
-		if err != nil {
-			return nil, nil, err
-		}
-		lease, splits = whole, nil
+	if size < f.Range.To-f.Range.From || r.job.Plan.List != nil {
+		splits = nil
 	}
 	lease.Kind, lease.Batch, lease.Attempt = f.Kind, f.Batch, f.Attempt
 	return lease, splits, nil
@@ -133,49 +151,91 @@ func (r *replay) lease(at plan.Range) *plan.Lease {
 // maxReplayed is the most files in a batch that a user selects.
 const maxReplayed = 10_000
 
-// source returns a lease for a range of the source.
-func (r *replay) source(from, to plan.Position) (*plan.Lease, error) {
-	layout := cut.New(r.job.Plan.Fragments, plan.Cut{})
-	if from < 0 || from >= to {
-		return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
+// sourceFiles are the fragments of a job. Its methods may read the store, so they run outside the
+// owner.
+type sourceFiles struct {
+	lists *filelist.Reader
+	job   string
+	plan  *plan.Plan
+	count int // the plan's original number of fragments
+}
+
+func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
+	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.Fragments}
+}
+
+// all yields the fragments that are still known. An error ends the sequence.
+func (s sourceFiles) all(ctx context.Context) iter.Seq2[*pb.Fragment, error] {
+	if list := wire.FileList(s.plan); list != nil {
+		return s.lists.From(ctx, list, 0)
 	}
-	if to > layout.Total() {
-		return nil, r.beyond()
+	return func(yield func(*pb.Fragment, error) bool) {
+		for _, f := range s.plan.Fragments {
+			if !yield(wire.Fragment(f.Payload), nil) {
+				return
+			}
+		}
 	}
-	lease := r.lease(plan.Range{Job: r.job.ID, Stage: 1, From: from, To: to})
-	if lease.Splits = layout.Splits(from, to); len(lease.Splits) > maxReplayed {
-		return nil, api.Errorf(api.Invalid, "these are %d files; at most %d are replayed in one go: name fewer", len(lease.Splits), maxReplayed)
+}
+
+// splits returns the splits of a range of the source.
+func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Split, _ error) {
+	i, start := uint32(0), int64(0)
+	for f, err := range s.all(ctx) {
+		if err != nil {
+			return nil, s.unreadable(err)
+		}
+		end := start + f.GetExtent()
+		if end > at.GetFrom() {
+			splits = append(splits, &pb.Split{Fragment: i, From: max(at.GetFrom()-start, 0), To: min(at.GetTo(), end) - start, Source: f})
+		}
+		if len(splits) > maxReplayed {
+			return nil, api.Errorf(api.Invalid, "at most %d files are replayed in one go: name fewer", maxReplayed)
+		}
+		if end >= at.GetTo() {
+			return splits, nil
+		}
+		i, start = i+1, end
 	}
-	return lease, nil
+	return nil, s.beyond()
+}
+
+// locate returns the range of a part of one file. Without an end, it runs to the end of the file.
+func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error) {
+	if s.plan == nil {
+		return nil, noPlan(s.job)
+	}
+	start := int64(0)
+	for f, err := range s.all(ctx) {
+		if err != nil {
+			return nil, s.unreadable(err)
+		}
+		if file := p.GetFile(); file != "" && file != f.GetPath() && file != f.GetName() {
+			start += f.GetExtent()
+			continue
+		}
+		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.GetExtent())
+		switch {
+		case p.GetFile() == "" && s.count > 1:
+			return nil, api.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", s.job, s.count, from, to)
+		case from < 0 || from >= to || to > f.GetExtent():
+			return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.GetExtent())
+		case f.GetWhole() && to-from < f.GetExtent():
+			return nil, api.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
+		}
+		return &pb.Range{From: start + from, To: start + to}, nil
+	}
+	return nil, s.beyond()
 }
 
 // beyond returns the error for a file that is not in the plan.
-func (r *replay) beyond() error {
-	if kept := len(r.job.Plan.Fragments); kept < r.job.Fragments {
-		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", r.job.Fragments, r.name, kept)
+func (s sourceFiles) beyond() error {
+	if kept := s.plan.Count(); kept < s.count {
+		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
 	}
-	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", r.name, r.name)
+	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", s.job, s.job)
 }
 
-// at returns a lease for part of one file. Without an end, it runs to the end of the file.
-func (r *replay) at(p *pb.Place) (*plan.Lease, error) {
-	start := plan.Position(0)
-	for i := range r.job.Plan.Fragments {
-		f := &r.job.Plan.Fragments[i]
-		if !wire.IsFile(f.Payload, p.GetFile()) {
-			start += plan.Position(f.Extent)
-			continue
-		}
-		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.Extent)
-		switch {
-		case p.GetFile() == "" && r.job.Fragments > 1:
-			return nil, api.Errorf(api.Invalid, "job %s reads %d files: name one, as in FILE:%d-%d", r.name, r.job.Fragments, from, to)
-		case from < 0 || from >= to || to > f.Extent:
-			return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d: the file goes from 0 to %d", from, to, f.Extent)
-		case f.Whole && to-from < f.Extent:
-			return nil, api.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
-		}
-		return r.source(start+plan.Position(from), start+plan.Position(to))
-	}
-	return nil, r.beyond()
+func (s sourceFiles) unreadable(err error) error {
+	return api.Errorf(api.Conflict, "job %s can't be replayed: %v", s.job, err)
 }

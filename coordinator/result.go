@@ -79,6 +79,7 @@ type part struct {
 
 // found is the next piece of a result.
 type found struct {
+	failed func() *pb.Job   // the view of a failed or cancelled job, which has no result
 	header *pb.ResultHeader // only in the first piece
 	kind   plan.OutputKind
 	once   bool
@@ -104,6 +105,9 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to result
 		answer(r.find())
 	})
 	for err == nil {
+		if next.failed != nil {
+			return endError(next.failed())
+		}
 		if err = r.pass(ctx, next); err != nil {
 			return r.orRestarted(ctx, err)
 		} else if next.last {
@@ -166,8 +170,8 @@ func (r *reading) find() (found, error) {
 		return found{}, l.unknown(r.id)
 	}
 	if sj.Phase == state.PhaseFailed || sj.Phase == state.PhaseCancelled {
-		view, err := l.view(r.id)
-		return found{}, errors.Join(err, endError(view))
+		view, err := l.namedView(r.id)
+		return found{failed: view}, err
 	}
 	if r.restarted() {
 		return found{}, api.Restarted(l.names.name(r.id))

@@ -4,12 +4,12 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"sync"
 	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -20,11 +20,10 @@ import (
 // job's last one are sent at once.
 const watchEvery = 100 * time.Millisecond
 
-// update is an encoded WatchJobResponse. All watchers of a job share its bytes.
+// update is a WatchJobResponse. The first watcher encodes it, and all watchers share its bytes.
 type update struct {
-	data []byte
-	last bool // the job has ended
-	err  error
+	encode func() ([]byte, error)
+	last   bool // the job has ended
 }
 
 // watchers are the WatchJob streams of one job. They belong to the owner.
@@ -69,11 +68,12 @@ func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStr
 // send returns when the update is written to the connection. So a client that doesn't read holds
 // one update, and a slow client skips to the newest.
 func (u update) send(ctx context.Context, stream grpc.ServerStream) error {
-	if u.err != nil {
-		return u.err
+	data, err := u.encode()
+	if err != nil {
+		return err
 	}
 	written := make(chan struct{})
-	if err := stream.SendMsg(&raw.Tracked{Data: u.data, Written: func() { close(written) }}); err != nil {
+	if err := stream.SendMsg(&raw.Tracked{Data: data, Written: func() { close(written) }}); err != nil {
 		return err
 	}
 	select {
@@ -91,14 +91,14 @@ func (w *watchers) add(stream chan update, now plan.Time) {
 	w.streams[stream] = struct{}{}
 }
 
-// update encodes the current view of a job.
+// update returns the current view of a job.
 func (l *leader) update(id plan.JobID) update {
-	view, err := l.view(id)
+	view, err := l.namedView(id)
 	if err != nil {
-		return update{err: err}
+		return update{encode: func() ([]byte, error) { return nil, err }}
 	}
-	data, err := proto.Marshal(&pb.WatchJobResponse{Job: view})
-	return update{data, api.Ended(view.GetState()), err}
+	encode := func() ([]byte, error) { return proto.Marshal(&pb.WatchJobResponse{Job: view()}) }
+	return update{sync.OnceValues(encode), l.ledger.State().Job(id).Phase.Over()}
 }
 
 // publishSoon publishes a job that has changed, at most once in watchEvery.

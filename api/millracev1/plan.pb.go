@@ -374,7 +374,7 @@ func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
 // job's planning lease.
 type Plan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The pieces of the source, in source order; at most 1,000,000.
+	// The pieces of the source, in source order; at most 1,000,000. Empty if file_list has them.
 	Fragments []*Fragment `protobuf:"bytes,1,rep,name=fragments,proto3" json:"fragments,omitempty"`
 	// The stages, in order. Each reads the source or the previous stage.
 	Stages []*StagePlan `protobuf:"bytes,2,rep,name=stages,proto3" json:"stages,omitempty"`
@@ -407,7 +407,10 @@ type Plan struct {
 	Encoding string `protobuf:"bytes,15,opt,name=encoding,proto3" json:"encoding,omitempty"`
 	// The columns with guessed types that the job's queries only copy to the result. A
 	// restart may read them as VARCHAR.
-	PassedOn      []string `protobuf:"bytes,20,rep,name=passed_on,json=passedOn,proto3" json:"passed_on,omitempty"`
+	PassedOn []string `protobuf:"bytes,20,rep,name=passed_on,json=passedOn,proto3" json:"passed_on,omitempty"`
+	// The fragments of a plan with more than 1,000, if JobContext.may_list_files allows it. It is set
+	// only in the planner's outcome.
+	FileList      *FileList `protobuf:"bytes,21,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -547,6 +550,107 @@ func (x *Plan) GetPassedOn() []string {
 	return nil
 }
 
+func (x *Plan) GetFileList() *FileList {
+	if x != nil {
+		return x.FileList
+	}
+	return nil
+}
+
+// FileList names the store object that holds a plan's fragments. The planning worker writes it, and
+// it is deleted when its job is forgotten. The Go package store/filelist defines its content.
+type FileList struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The object's name.
+	Object string `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
+	// The object's size in bytes.
+	ObjectBytes int64 `protobuf:"varint,2,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
+	// The SHA-256 of the object's index, which has the hashes of all other parts.
+	Sha256 []byte `protobuf:"bytes,3,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	// The number of fragments.
+	Files int64 `protobuf:"varint,4,opt,name=files,proto3" json:"files,omitempty"`
+	// The unit of the fragments' positions. It is set only in a plan.
+	Unit Unit `protobuf:"varint,5,opt,name=unit,proto3,enum=millrace.v1.Unit" json:"unit,omitempty"`
+	// The data for cutting batches, as varints; it is set only in a plan. Each fragment has its
+	// extent, its size in bytes, twice its number of cuts plus 1 if it is whole, and each cut's
+	// distance from the previous one.
+	Layout        []byte `protobuf:"bytes,6,opt,name=layout,proto3" json:"layout,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileList) Reset() {
+	*x = FileList{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileList) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileList) ProtoMessage() {}
+
+func (x *FileList) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileList.ProtoReflect.Descriptor instead.
+func (*FileList) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *FileList) GetObject() string {
+	if x != nil {
+		return x.Object
+	}
+	return ""
+}
+
+func (x *FileList) GetObjectBytes() int64 {
+	if x != nil {
+		return x.ObjectBytes
+	}
+	return 0
+}
+
+func (x *FileList) GetSha256() []byte {
+	if x != nil {
+		return x.Sha256
+	}
+	return nil
+}
+
+func (x *FileList) GetFiles() int64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *FileList) GetUnit() Unit {
+	if x != nil {
+		return x.Unit
+	}
+	return Unit_UNIT_UNSPECIFIED
+}
+
+func (x *FileList) GetLayout() []byte {
+	if x != nil {
+		return x.Layout
+	}
+	return nil
+}
+
 // Header is the column names of a file, in order.
 type Header struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -558,7 +662,7 @@ type Header struct {
 
 func (x *Header) Reset() {
 	*x = Header{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_v1_plan_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +674,7 @@ func (x *Header) String() string {
 func (*Header) ProtoMessage() {}
 
 func (x *Header) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[1]
+	mi := &file_millrace_v1_plan_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +687,7 @@ func (x *Header) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Header.ProtoReflect.Descriptor instead.
 func (*Header) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Header) GetNames() []string {
@@ -621,7 +725,7 @@ type Column struct {
 
 func (x *Column) Reset() {
 	*x = Column{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_v1_plan_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -633,7 +737,7 @@ func (x *Column) String() string {
 func (*Column) ProtoMessage() {}
 
 func (x *Column) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[2]
+	mi := &file_millrace_v1_plan_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -646,7 +750,7 @@ func (x *Column) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Column.ProtoReflect.Descriptor instead.
 func (*Column) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Column) GetName() string {
@@ -739,7 +843,7 @@ type Fragment struct {
 
 func (x *Fragment) Reset() {
 	*x = Fragment{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_v1_plan_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -751,7 +855,7 @@ func (x *Fragment) String() string {
 func (*Fragment) ProtoMessage() {}
 
 func (x *Fragment) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[3]
+	mi := &file_millrace_v1_plan_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -764,7 +868,7 @@ func (x *Fragment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fragment.ProtoReflect.Descriptor instead.
 func (*Fragment) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Fragment) GetPath() string {
@@ -872,7 +976,7 @@ type Upload struct {
 
 func (x *Upload) Reset() {
 	*x = Upload{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_v1_plan_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -884,7 +988,7 @@ func (x *Upload) String() string {
 func (*Upload) ProtoMessage() {}
 
 func (x *Upload) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[4]
+	mi := &file_millrace_v1_plan_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -897,7 +1001,7 @@ func (x *Upload) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Upload.ProtoReflect.Descriptor instead.
 func (*Upload) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Upload) GetPath() string {
@@ -990,7 +1094,7 @@ type StagePlan struct {
 
 func (x *StagePlan) Reset() {
 	*x = StagePlan{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_v1_plan_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1106,7 @@ func (x *StagePlan) String() string {
 func (*StagePlan) ProtoMessage() {}
 
 func (x *StagePlan) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[5]
+	mi := &file_millrace_v1_plan_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1119,7 @@ func (x *StagePlan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StagePlan.ProtoReflect.Descriptor instead.
 func (*StagePlan) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StagePlan) GetName() string {
@@ -1118,7 +1222,7 @@ type Cut struct {
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1130,7 +1234,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[6]
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1143,7 +1247,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{6}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -1211,7 +1315,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1223,7 +1327,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1236,7 +1340,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -1427,7 +1531,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1439,7 +1543,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1452,7 +1556,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -1538,7 +1642,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1550,7 +1654,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1563,7 +1667,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Window) GetStart() string {
@@ -1592,7 +1696,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1604,7 +1708,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1617,7 +1721,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -1645,7 +1749,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1657,7 +1761,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1670,7 +1774,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -1714,7 +1818,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1726,7 +1830,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1739,7 +1843,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -1779,7 +1883,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1791,7 +1895,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1804,7 +1908,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -1877,7 +1981,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1889,7 +1993,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1902,7 +2006,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Table) GetName() string {
@@ -1981,7 +2085,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2097,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2110,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2036,7 +2140,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2048,7 +2152,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2061,7 +2165,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2096,7 +2200,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2108,7 +2212,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2121,7 +2225,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -2161,7 +2265,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2173,7 +2277,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2186,7 +2290,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -2205,7 +2309,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2217,7 +2321,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2230,7 +2334,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -2267,7 +2371,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2279,7 +2383,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2292,7 +2396,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -2313,7 +2417,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xe6\x04\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\x9a\x05\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -2331,7 +2435,15 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\finput_folder\x18\f \x01(\tR\vinputFolder\x12\x14\n" +
 	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
-	"\tpassed_on\x18\x14 \x03(\tR\bpassedOnJ\x04\b\x0e\x10\x0fR\asampled\"\x1e\n" +
+	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\x122\n" +
+	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileListJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
+	"\bFileList\x12\x16\n" +
+	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
+	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\x12\x14\n" +
+	"\x05files\x18\x04 \x01(\x03R\x05files\x12%\n" +
+	"\x04unit\x18\x05 \x01(\x0e2\x11.millrace.v1.UnitR\x04unit\x12\x16\n" +
+	"\x06layout\x18\x06 \x01(\fR\x06layout\"\x1e\n" +
 	"\x06Header\x12\x14\n" +
 	"\x05names\x18\x01 \x03(\tR\x05names\"\xec\x01\n" +
 	"\x06Column\x12\x12\n" +
@@ -2524,7 +2636,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(StageInput)(0),        // 1: millrace.v1.StageInput
@@ -2533,88 +2645,91 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(CommitPhase)(0),       // 4: millrace.v1.CommitPhase
 	(FunctionPhase)(0),     // 5: millrace.v1.FunctionPhase
 	(*Plan)(nil),           // 6: millrace.v1.Plan
-	(*Header)(nil),         // 7: millrace.v1.Header
-	(*Column)(nil),         // 8: millrace.v1.Column
-	(*Fragment)(nil),       // 9: millrace.v1.Fragment
-	(*Upload)(nil),         // 10: millrace.v1.Upload
-	(*StagePlan)(nil),      // 11: millrace.v1.StagePlan
-	(*Cut)(nil),            // 12: millrace.v1.Cut
-	(*Step)(nil),           // 13: millrace.v1.Step
-	(*StreamStep)(nil),     // 14: millrace.v1.StreamStep
-	(*Window)(nil),         // 15: millrace.v1.Window
-	(*CommitStep)(nil),     // 16: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 17: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 18: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 19: millrace.v1.SqlStep
-	(*Table)(nil),          // 20: millrace.v1.Table
-	(*CommandStep)(nil),    // 21: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 22: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 23: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 24: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 25: millrace.v1.ReadStep
-	(*EncodeStep)(nil),     // 26: millrace.v1.EncodeStep
-	nil,                    // 27: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 28: millrace.v1.Format
-	(*Csv)(nil),            // 29: millrace.v1.Csv
-	(Compression)(0),       // 30: millrace.v1.Compression
-	(*CommandOptions)(nil), // 31: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 32: millrace.v1.PythonOptions
+	(*FileList)(nil),       // 7: millrace.v1.FileList
+	(*Header)(nil),         // 8: millrace.v1.Header
+	(*Column)(nil),         // 9: millrace.v1.Column
+	(*Fragment)(nil),       // 10: millrace.v1.Fragment
+	(*Upload)(nil),         // 11: millrace.v1.Upload
+	(*StagePlan)(nil),      // 12: millrace.v1.StagePlan
+	(*Cut)(nil),            // 13: millrace.v1.Cut
+	(*Step)(nil),           // 14: millrace.v1.Step
+	(*StreamStep)(nil),     // 15: millrace.v1.StreamStep
+	(*Window)(nil),         // 16: millrace.v1.Window
+	(*CommitStep)(nil),     // 17: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 18: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 19: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 20: millrace.v1.SqlStep
+	(*Table)(nil),          // 21: millrace.v1.Table
+	(*CommandStep)(nil),    // 22: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 23: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 24: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 25: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 26: millrace.v1.ReadStep
+	(*EncodeStep)(nil),     // 27: millrace.v1.EncodeStep
+	nil,                    // 28: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 29: millrace.v1.Format
+	(*Csv)(nil),            // 30: millrace.v1.Csv
+	(Compression)(0),       // 31: millrace.v1.Compression
+	(*CommandOptions)(nil), // 32: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 33: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
-	9,  // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
-	11, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	28, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	29, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
-	8,  // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
-	8,  // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	28, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
-	7,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
-	0,  // 8: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	30, // 9: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	13, // 10: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
-	1,  // 11: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	12, // 12: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	13, // 13: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
-	2,  // 14: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	28, // 15: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	3,  // 16: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	19, // 17: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	21, // 18: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	22, // 19: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	26, // 20: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	23, // 21: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	16, // 22: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	14, // 23: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	24, // 24: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	25, // 25: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	13, // 26: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	13, // 27: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	13, // 28: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	13, // 29: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	8,  // 30: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	15, // 31: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	27, // 32: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	4,  // 33: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	17, // 34: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	8,  // 35: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	8,  // 36: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	20, // 37: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	28, // 38: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	30, // 39: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	29, // 40: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	8,  // 41: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	8,  // 42: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	31, // 43: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	5,  // 44: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	32, // 45: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	8,  // 46: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	8,  // 47: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	28, // 48: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	49, // [49:49] is the sub-list for method output_type
-	49, // [49:49] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	10, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
+	12, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
+	29, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	30, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	9,  // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
+	9,  // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
+	29, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	8,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
+	7,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
+	0,  // 9: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
+	0,  // 10: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
+	31, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	14, // 12: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	1,  // 13: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
+	13, // 14: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	14, // 15: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	2,  // 16: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
+	29, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	3,  // 18: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	20, // 19: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	22, // 20: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	23, // 21: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	27, // 22: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	24, // 23: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	17, // 24: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	15, // 25: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	25, // 26: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	26, // 27: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	14, // 28: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	14, // 29: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	14, // 30: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	14, // 31: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	9,  // 32: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	16, // 33: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	28, // 34: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	4,  // 35: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	18, // 36: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	9,  // 37: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	9,  // 38: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	21, // 39: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	29, // 40: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	31, // 41: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	30, // 42: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	9,  // 43: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	9,  // 44: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	32, // 45: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	5,  // 46: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	33, // 47: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	9,  // 48: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	9,  // 49: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	29, // 50: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	51, // [51:51] is the sub-list for method output_type
+	51, // [51:51] is the sub-list for method input_type
+	51, // [51:51] is the sub-list for extension type_name
+	51, // [51:51] is the sub-list for extension extendee
+	0,  // [0:51] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -2623,9 +2738,9 @@ func file_millrace_v1_plan_proto_init() {
 		return
 	}
 	file_millrace_v1_job_proto_init()
-	file_millrace_v1_plan_proto_msgTypes[2].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[5].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[7].OneofWrappers = []any{
+	file_millrace_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[6].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[8].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -2636,15 +2751,15 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Unite)(nil),
 		(*Step_Read)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[8].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[14].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[9].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   22,
+			NumMessages:   23,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

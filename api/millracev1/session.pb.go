@@ -1910,7 +1910,12 @@ type JobContext struct {
 	Trace string `protobuf:"bytes,11,opt,name=trace,proto3" json:"trace,omitempty"`
 	// In the planning lease of a job that has started again: the types to use in place of
 	// the guessed ones. They come from another worker.
-	Widenings     []*Widening `protobuf:"bytes,12,rep,name=widenings,proto3" json:"widenings,omitempty"`
+	Widenings []*Widening `protobuf:"bytes,12,rep,name=widenings,proto3" json:"widenings,omitempty"`
+	// The job's fragments, if they are in the store. In a planning lease, the job retries its dead
+	// letters, and the new plan must leave out files that this list lacks.
+	FileList *FileList `protobuf:"bytes,13,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
+	// In a planning lease: the plan may have a file list.
+	MayListFiles  bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2029,6 +2034,20 @@ func (x *JobContext) GetWidenings() []*Widening {
 	return nil
 }
 
+func (x *JobContext) GetFileList() *FileList {
+	if x != nil {
+		return x.FileList
+	}
+	return nil
+}
+
+func (x *JobContext) GetMayListFiles() bool {
+	if x != nil {
+		return x.MayListFiles
+	}
+	return false
+}
+
 // Lease is the right to run one attempt of one batch until a deadline.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2040,7 +2059,8 @@ type Lease struct {
 	Range *Range `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
 	// The context's digest.
 	Context string `protobuf:"bytes,4,opt,name=context,proto3" json:"context,omitempty"`
-	// The batch's input from the source.
+	// The batch's input from the source. With JobContext.file_list, a grant has only the first and
+	// the last split, without `source`. The fragments between them are read whole.
 	Splits []*Split `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
 	// The batch's input from outputs, in source order.
 	Inputs []*Output `protobuf:"bytes,6,rep,name=inputs,proto3" json:"inputs,omitempty"`
@@ -2552,7 +2572,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\x91\x03\n" +
+	" \x01(\bR\fstorePrivate\"\xeb\x03\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2567,7 +2587,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06writer\x18\n" +
 	" \x01(\tR\x06writer\x12\x14\n" +
 	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
-	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\"\xa0\x04\n" +
+	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x122\n" +
+	"\tfile_list\x18\r \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12$\n" +
+	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\"\xa0\x04\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2673,7 +2695,8 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*JobSpec)(nil),             // 29: millrace.v1.JobSpec
 	(*StagePlan)(nil),           // 30: millrace.v1.StagePlan
 	(*Upload)(nil),              // 31: millrace.v1.Upload
-	(*Fragment)(nil),            // 32: millrace.v1.Fragment
+	(*FileList)(nil),            // 32: millrace.v1.FileList
+	(*Fragment)(nil),            // 33: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
@@ -2720,23 +2743,24 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	27, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
 	31, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
 	12, // 43: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	4,  // 44: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 45: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 46: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	21, // 47: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	16, // 48: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	26, // 49: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	11, // 50: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	32, // 51: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	4,  // 52: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	4,  // 53: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 54: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	17, // 55: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	55, // [55:56] is the sub-list for method output_type
-	54, // [54:55] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	32, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	4,  // 45: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 46: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	5,  // 47: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	21, // 48: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	16, // 49: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	26, // 50: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	11, // 51: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	33, // 52: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	4,  // 53: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	4,  // 54: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 55: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	17, // 56: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	56, // [56:57] is the sub-list for method output_type
+	55, // [55:56] is the sub-list for method input_type
+	55, // [55:55] is the sub-list for extension type_name
+	55, // [55:55] is the sub-list for extension extendee
+	0,  // [0:55] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }

@@ -349,11 +349,17 @@ func (t *task) purpose() plan.Kind {
 // maxInputs limits the splits of a failed batch that are kept for replay.
 const maxInputs = 100
 
-// sourceInputs returns the first splits that a batch reads from the source.
+// sourceInputs returns the splits of a batch for state.Fault.Inputs.
 func (t *task) sourceInputs() (inputs []state.Input) {
 	k := t.work
 	if k.stage != 1 || t.kind == plan.KindMerge {
 		return nil
+	}
+	if k.job.Plan.List != nil {
+		for _, s := range k.job.Layout().Ends(t.from, t.to) {
+			inputs = append(inputs, state.Input{Index: s.Fragment, From: s.From, To: s.To})
+		}
+		return inputs
 	}
 	splits := k.job.Layout().Splits(t.from, t.to)
 	for _, s := range splits[:min(len(splits), maxInputs)] {

@@ -257,6 +257,8 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 		if before != nil {
 			d.Inputs = append(d.Inputs, *before)
 		}
+	case k.stage == 1 && j.Plan.List != nil:
+		d.Splits = j.Layout().Ends(t.from, t.to)
 	case k.stage == 1:
 		d.Splits = j.Layout().Splits(t.from, t.to)
 	case k.stage > 1:

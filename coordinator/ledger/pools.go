@@ -51,6 +51,9 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
+	if p := k.job.Plan; p != nil && p.List != nil && k.stage <= 1 {
+		processors = append(slices.Clip(processors), plan.ListProcessor)
+	}
 	key := fmt.Sprintf("%q%q", labels, processors)
 	p := l.pools[key]
 	if p == nil {

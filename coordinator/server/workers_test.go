@@ -126,16 +126,25 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 	noError(t, session.Send(&pb.SessionRequest{Attach: &pb.Attach{
 		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*"},
 	}}))
-	lease := nextLease(t, session, doneWith(nextLease(t, session), &pb.Plan{
-		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}},
-		Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}},
-	}, nil))
+	lease := nextLease(t, session)
 	try := func(who string, may bool, name string, ops ...remote.Op) {
 		t.Helper()
 		for _, op := range ops {
 			permitted(t, identity.Role(who), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[who], op, name), may)
 		}
 	}
+	list := output.FileListName(lease.Range, lease.Fence)
+	try("thief", false, list, remote.Create, remote.Read)
+	try("honest", true, list, remote.Create)
+	try("honest", false, list, remote.Delete)
+	try("honest", false, list+"0", remote.Create)
+
+	lease = nextLease(t, session, doneWith(lease, &pb.Plan{
+		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: 2}},
+		Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}},
+	}, nil))
+	try("honest", true, list, remote.Read)
+	try("honest", false, output.FileListName(lease.Range, lease.Fence), remote.Create) // only a planner writes one
 	own := output.Name(lease.Range, lease.Fence)
 	try("thief", false, own, remote.Create, remote.Read, remote.Delete)
 	try("honest", true, own, remote.Create, remote.Read, remote.Delete, remote.Create)

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// maxShown is how many fragments of a plan are shown.
-const maxShown = 100
+// MaxShown is how many fragments of a plan are shown.
+const MaxShown = 100
 
 // Explained returns a job's plan, the reasons why it waits, and its batch sizes.
 func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
@@ -32,12 +32,12 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 	return m
 }
 
-// Running describes a job's leased batches.
+// Running describes a job's leased batches. It leaves out the names of files in a file list.
 func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
-			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: pb.LeaseKind(x.Kind), Files: int32(len(x.Splits)),
+			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: pb.LeaseKind(x.Kind),
 			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.Records,
 		}
 		if x.Usual > 0 {
@@ -46,9 +46,12 @@ func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 		if x.Range.Stage > 0 {
 			m.Stage = stageShown(p, p.Stages[x.Range.Stage-1].Name)
 		}
-		if len(x.Splits) > 0 {
-			first := x.Splits[0]
-			m.Place = &pb.Place{File: Fragment(p.Fragments[first.Fragment].Payload).GetName(), From: first.From, To: first.To}
+		if len(x.Ends) > 0 {
+			first, last := x.Ends[0], x.Ends[len(x.Ends)-1]
+			m.Files, m.Place = int32(last.Fragment-first.Fragment+1), &pb.Place{From: first.From, To: first.To}
+			if p.List == nil {
+				m.Place.File = Fragment(p.Fragments[first.Fragment].Payload).GetName()
+			}
 		}
 		list[i] = m
 	}
@@ -77,10 +80,10 @@ func sentence(clause string) string {
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
-// shown returns a plan with its first maxShown fragments.
+// shown returns a plan with its first MaxShown inline fragments.
 func shown(p *plan.Plan) *pb.Plan {
 	m := Shared(p.Payload)
-	for _, f := range p.Fragments[:min(len(p.Fragments), maxShown)] {
+	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
 		m.Fragments = append(m.Fragments, Fragment(f.Payload))
 	}
 	for _, s := range p.Stages {

@@ -10,7 +10,7 @@ import (
 )
 
 // Fragments returns fragments by their index in the plan, without their cuts. Many messages share
-// them, so they must not be changed.
+// them, so they must not be changed. A fragment in a file list is nil.
 type Fragments interface{ Fragment(i int) *pb.Fragment }
 
 // leaseBox holds the usual parts of a lease message in one allocation.

@@ -7,7 +7,6 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/raw"
 )
 
 // Plan converts a worker's plan. It modifies the message, so don't use that afterwards. It rejects
@@ -18,6 +17,7 @@ func Plan(m *pb.Plan) (*plan.Plan, error) {
 	}
 	p := &plan.Plan{
 		Fragments: make([]plan.Fragment, len(m.GetFragments())),
+		List:      fileList(m.GetFileList()),
 		Stages:    make([]plan.Stage, len(m.GetStages())),
 	}
 	for i, f := range m.GetFragments() {
@@ -26,7 +26,7 @@ func Plan(m *pb.Plan) (*plan.Plan, error) {
 	for i, s := range m.GetStages() {
 		p.Stages[i] = stage(s)
 	}
-	m.Fragments, m.Stages = nil, nil
+	m.Fragments, m.FileList, m.Stages = nil, nil, nil
 	p.Payload = marshal(m)
 	return p, nil
 }
@@ -83,20 +83,6 @@ func mergeable(s *pb.StagePlan) bool { return s.GetCombine() != nil }
 // Fragment decodes a fragment that Plan encoded. It has no cuts.
 func Fragment(b []byte) *pb.Fragment { return unmarshal[pb.Fragment](b) }
 
-// Fields that name a fragment's file.
-const (
-	pathField  = 1  // Fragment.path
-	givenField = 10 // Fragment.name
-)
-
-// IsFile reports whether an encoded fragment belongs to a file, by its path or by the user's name
-// for it. An empty name matches every fragment.
-func IsFile(fragment []byte, file string) bool {
-	path, _ := raw.Field(fragment, pathField)
-	given, _ := raw.Field(fragment, givenField)
-	return file == "" || string(path) == file || string(given) == file
-}
-
 // Stage decodes a stage that Plan encoded.
 func Stage(b []byte) *pb.StagePlan { return unmarshal[pb.StagePlan](b) }
 
@@ -106,6 +92,9 @@ func Shared(b []byte) *pb.Plan { return unmarshal[pb.Plan](b) }
 // checkEnums rejects a plan with an unknown enum value, which the conversion could turn into
 // another value.
 func checkEnums(p *pb.Plan) error {
+	if unit := p.GetFileList().GetUnit(); pb.Unit_name[int32(unit)] == "" {
+		return fmt.Errorf("the files have a unit of number %d: the worker that planned them is newer than its coordinator", unit)
+	}
 	for _, f := range p.GetFragments() {
 		if pb.Unit_name[int32(f.GetUnit())] == "" {
 			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.GetPath(), f.GetUnit())

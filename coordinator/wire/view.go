@@ -25,8 +25,8 @@ const maxUnable = 5
 // maxSkipped is how many skipped records a job shows.
 const maxSkipped = 20
 
-// maxInputs is how many inputs of a failed batch are listed.
-const maxInputs = 3
+// MaxInputs is how many inputs of a failed batch are listed.
+const MaxInputs = 3
 
 // Job converts the ledger's view of a job for clients.
 func Job(v why.Job, id string) *pb.Job {
@@ -83,14 +83,17 @@ func failure(v *state.Fault) *pb.Failure {
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
 	if len(v.Detail) == 0 && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // a worker's detail already names the input
-		f.Message += " (input: " + ranges(v.Inputs) + ")"
+		f.Message += " (input: " + ranges(v) + ")"
 	}
 	return f
 }
 
-// ranges formats the parts of the source that a batch read.
-func ranges(list []state.Input) string {
-	list = list[:min(len(list), maxInputs)]
+// ranges formats the parts of the source that a failed batch read.
+func ranges(v *state.Fault) string {
+	if ends := ListedInput(v); len(ends) > 0 {
+		return numbered(ends)
+	}
+	list := v.Inputs[:min(len(v.Inputs), MaxInputs)]
 	parts := make([]string, len(list))
 	for i, in := range list {
 		f := Fragment(in.Fragment)

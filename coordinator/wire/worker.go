@@ -123,6 +123,9 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 	if o.GetPlan() == nil || out.Kind != plan.KindPlan {
 		return out
 	}
+	if list, own := o.GetPlan().GetFileList(), output.FileListName(o.GetRange(), o.GetFence()); list != nil && list.GetObject() != own {
+		return failed(out, plan.ClassFatal, fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", api.Clip(list.GetObject(), maxReason), own))
+	}
 	if out.Plan, err = Plan(o.GetPlan()); err != nil {
 		return failed(out, plan.ClassFatal, err)
 	}

@@ -32,6 +32,7 @@ var measurements = []measurement{
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
 	{"crowd", "small jobs of one client while ten others do what they can against the coordinator, against the same alone (wanted: at most 2 times as long)", (*bench).crowd},
 	{"watchers", "2,000 clients follow a job, each over its own TLS connection, with --max-memory 1GiB (wanted: all served, at most 100 kB each)", (*bench).watchers},
+	{"files", "a query over 1,000,000 files, nearly all empty; -size scales their number (wanted: the coordinator takes at most 200 MB)", (*bench).files},
 	{"scaling", "two worker processes of one slot against one, CPU-bound (wanted: 1.8 times the speed, on two free cores)", (*bench).scaling},
 	{"faults", "2,000 tasks of 20 ms on three workers, of which one is killed or stopped, or the coordinator (wanted: all whole, no gap over 2 s)", (*bench).faults},
 	{"failover", "the same, and a stand-by takes over from a leader that is killed (wanted: whole, none twice, no gap over 2 s)", (*bench).failover},

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path"
 	"strconv"
 	"strings"
 	"time"
@@ -69,6 +70,11 @@ func Name(r *pb.Range, f *pb.Fence) string {
 	log := hex.EncodeToString(binary.BigEndian.AppendUint64(nil, f.GetLog()))
 	return StagePrefix(r.GetJob(), int(r.GetEpoch()), int(r.GetStage())) +
 		log + "-" + strconv.FormatUint(f.GetTerm(), 10) + "-" + strconv.FormatUint(f.GetLease(), 10)
+}
+
+// FileListName returns the name of the file list that a planning lease may write.
+func FileListName(r *pb.Range, f *pb.Fence) string {
+	return JobPrefix(r.GetJob()) + "files/" + path.Base(Name(r, f))
 }
 
 // MaxFrame is the maximum length of a frame, in bytes.

@@ -21,6 +21,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/filelist"
 	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/store/remote"
 	"github.com/millrace/millrace/telemetry"
@@ -80,11 +81,12 @@ type Runner struct {
 	Config
 	stages stages
 	starts source.Starts
+	lists  *filelist.Reader
 }
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
-	return &Runner{Config: config, stages: stages{open: map[stageKey][]chain.Link{}}}
+	return &Runner{Config: config, stages: stages{open: map[stageKey][]chain.Link{}}, lists: filelist.NewReader(config.Store)}
 }
 
 // Close closes the steps of all jobs. No attempt may be running.
@@ -116,7 +118,10 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 	ctx = remote.WithLease(ctx, r.Proof(lease))
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
-	err := chain.Caught(func() error { return r.dispatch(ctx, lease, job, files, live, outcome) })
+	lease, err := r.withFiles(ctx, lease, job)
+	if err == nil {
+		err = chain.Caught(func() error { return r.dispatch(ctx, lease, job, files, live, outcome) })
+	}
 	if err == nil {
 		err = live.tooManySkipped(lease.GetMaySkip())
 	}
@@ -165,7 +170,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	}
 	switch lease.GetKind() {
 	case pb.LeaseKind_LEASE_KIND_PLAN:
-		outcome.Plan, err = r.plan(ctx, job, files)
+		outcome.Plan, err = r.plan(ctx, lease, job, files)
 	case pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_MERGE:
 		err = r.process(ctx, lease, job, files, live, outcome)
 	case pb.LeaseKind_LEASE_KIND_HALVE:
@@ -178,8 +183,11 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	return err
 }
 
-func (r *Runner) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
+func (r *Runner) plan(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
 	plan, err := r.Plan(ctx, job, files)
+	if err == nil {
+		err = r.storeFiles(ctx, lease, job, plan)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -200,7 +208,7 @@ func checkPlan(plan *pb.Plan) error {
 	}
 	if len(encoded) > maxPlan {
 		return processor.Fatal("the plan is too large, with %d bytes for %d files (at most %d bytes): "+
-			"give the files in several jobs, or join small ones", len(encoded), len(plan.GetFragments()), maxPlan)
+			"give the files in several jobs, or join small ones", len(encoded), max(len(plan.GetFragments()), int(plan.GetFileList().GetFiles())), maxPlan)
 	}
 	return nil
 }

@@ -94,8 +94,8 @@ func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) 
 func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position {
 	f := y.at(from)
 	last := min(y.starts[f+1], end)
-	if from != y.starts[f] || last != y.starts[f+1] || !y.whole(f) && last-from > want {
-		if y.whole(f) {
+	if from != y.starts[f] || last != y.starts[f+1] || !y.whole[f] && last-from > want {
+		if y.whole[f] {
 			return last
 		}
 		return y.inside(f, from, last, want)
@@ -103,7 +103,7 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 	if y.cut.MaxFiles > 0 {
 		maxFiles = min(maxFiles, int(y.cut.MaxFiles))
 	}
-	for n := 1; n < maxFiles && f+1 < len(y.fragments); n++ {
+	for n := 1; n < maxFiles && f+1 < y.count(); n++ {
 		f++
 		if next := y.starts[f+1]; next > end || next-from > want {
 			break
@@ -124,7 +124,7 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 
 // cutNear returns a fragment's last allowed cut at or before want, or else its first one after.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
-	cuts := y.fragments[f].Cuts
+	cuts := y.cutsOf(f)
 	if len(cuts) == 0 {
 		return min(max(want, from+1), last)
 	}

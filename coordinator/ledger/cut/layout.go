@@ -10,45 +10,63 @@ import (
 )
 
 // Layout maps a source's fragments to one line of positions, and holds the cuts of a fixed rule. It
-// depends only on the plan.
+// depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
 type Layout struct {
-	fragments []plan.Fragment
-	cut       plan.Cut
-	starts    []plan.Position // of each fragment, and the end of the last
-	bytes     int64           // of all fragments; 0 if they have no size
-	unit      plan.Unit
+	cut      plan.Cut
+	starts   []plan.Position // of each fragment, and the end of the last
+	whole    []bool          // the fragment must be one split
+	cuts     []int64         // of all fragments, each relative to its fragment
+	firstCut []int32         // each fragment's index in cuts, and the end of the last
+	bytes    int64           // of all fragments; 0 if they have no size
+	unit     plan.Unit
 	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
 	// joins the previous batch. The slice is nil if batches are cut late.
 	pieces []int32
 	stride int64 // positions per piece, if the rule fixes that
 }
 
-// New lays out fragments, to be cut by a rule.
-func New(fragments []plan.Fragment, cut plan.Cut) *Layout {
-	y := &Layout{fragments: fragments, cut: cut, starts: make([]plan.Position, len(fragments)+1), unit: plan.UnitBytes}
-	for i := range fragments {
-		y.starts[i+1] = y.starts[i] + plan.Position(fragments[i].Extent)
-		y.bytes += fragments[i].SizeBytes
+// BytesPerFragment is the memory that a Layout takes for a fragment without cuts.
+const BytesPerFragment = 17
+
+// New lays out the fragments of a checked plan, to be cut by its first stage's rule.
+func New(p *plan.Plan) *Layout {
+	n := p.Count()
+	y := &Layout{
+		cut: p.Stages[0].Cut, unit: plan.UnitBytes,
+		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
-	if len(fragments) > 0 && fragments[0].Unit != plan.UnitUnspecified {
-		y.unit = fragments[0].Unit
+	for i, f := range p.All() {
+		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
+		y.whole[i] = y.cut.WholeFiles || f.Whole || f.Unindexed > 0 && len(f.Cuts) == 0
+		y.cuts = append(y.cuts, f.Cuts...)
+		y.firstCut[i+1] = int32(len(y.cuts))
+		y.bytes += f.SizeBytes
+		if i == 0 && f.Unit != plan.UnitUnspecified {
+			y.unit = f.Unit
+		}
 	}
-	y.fix()
+	y.fix(p)
 	return y
 }
+
+func (y *Layout) count() int { return len(y.whole) }
+
+func (y *Layout) extent(f int) int64 { return int64(y.starts[f+1] - y.starts[f]) }
+
+func (y *Layout) cutsOf(f int) []int64 { return y.cuts[y.firstCut[f]:y.firstCut[f+1]] }
 
 // Total returns how many positions there are.
 func (y *Layout) Total() plan.Position { return y.starts[len(y.starts)-1] }
 
 // at returns the fragment that a position lies in.
 func (y *Layout) at(p plan.Position) int {
-	return sort.Search(len(y.fragments), func(i int) bool { return y.starts[i+1] > p })
+	return sort.Search(y.count(), func(i int) bool { return y.starts[i+1] > p })
 }
 
-// whole reports whether a fragment must be one split.
-func (y *Layout) whole(f int) bool {
-	fr := &y.fragments[f]
-	return y.cut.WholeFiles || fr.Whole || fr.Unindexed > 0 && len(fr.Cuts) == 0
+// split returns a fragment's part of [from, to).
+func (y *Layout) split(f int, from, to plan.Position) plan.Split {
+	start := y.starts[f]
+	return plan.Split{Fragment: f, From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
 }
 
 // Splits returns the splits of [from, to).
@@ -60,10 +78,14 @@ func (y *Layout) Splits(from, to plan.Position) []plan.Split {
 	}
 	out := make([]plan.Split, 0, last-f+1)
 	for ; f <= last; f++ {
-		start := y.starts[f]
-		out = append(out, plan.Split{Fragment: f, From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)})
+		out = append(out, y.split(f, from, to))
 	}
 	return out
+}
+
+// Ends returns the first and the last split of [from, to), or its only one.
+func (y *Layout) Ends(from, to plan.Position) []plan.Split {
+	return slices.Compact([]plan.Split{y.split(y.at(from), from, to), y.split(y.at(to-1), from, to)})
 }
 
 // Start returns the first position at or after p where a batch may start.
@@ -75,12 +97,12 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 		return y.Next(p - 1)
 	}
 	f := y.at(p)
-	fr, offset := &y.fragments[f], int64(p-y.starts[f])
-	switch i := sort.Search(len(fr.Cuts), func(i int) bool { return fr.Cuts[i] >= offset }); {
-	case offset == 0 || len(fr.Cuts) == 0 && !y.whole(f):
+	cuts, offset := y.cutsOf(f), int64(p-y.starts[f])
+	switch i := sort.Search(len(cuts), func(i int) bool { return cuts[i] >= offset }); {
+	case offset == 0 || len(cuts) == 0 && !y.whole[f]:
 		return p
-	case i < len(fr.Cuts) && !y.whole(f):
-		return y.starts[f] + plan.Position(fr.Cuts[i])
+	case i < len(cuts) && !y.whole[f]:
+		return y.starts[f] + plan.Position(cuts[i])
 	}
 	return y.starts[f+1]
 }
@@ -106,54 +128,54 @@ func (y *Layout) Next(p plan.Position) plan.Position {
 	if y.pieces[f] > 1 {
 		return y.starts[f] + plan.Position(y.piece(f, int64(p-y.starts[f])))
 	}
-	for f++; f < len(y.fragments) && y.pieces[f] == 0; f++ {
+	for f++; f < y.count() && y.pieces[f] == 0; f++ {
 	}
 	return y.starts[f]
 }
 
 // piece returns the end of the fragment's piece that contains an offset.
 func (y *Layout) piece(f int, offset int64) int64 {
-	fr := &y.fragments[f]
+	cuts, extent := y.cutsOf(f), y.extent(f)
 	k := int64(y.pieces[f])
-	switch n := int64(len(fr.Cuts)) + 1; {
+	switch n := int64(len(cuts)) + 1; {
 	case y.stride > 0 && n == 1:
-		return min((offset/y.stride+1)*y.stride, fr.Extent)
+		return min((offset/y.stride+1)*y.stride, extent)
 	case n == 1:
-		j := mulDiv(offset, k, fr.Extent) + 1
-		for mulDiv(j, fr.Extent, k) <= offset {
+		j := mulDiv(offset, k, extent) + 1
+		for mulDiv(j, extent, k) <= offset {
 			j++
 		}
-		return mulDiv(j, fr.Extent, k)
+		return mulDiv(j, extent, k)
 	default:
-		i := int64(sort.Search(len(fr.Cuts), func(i int) bool { return fr.Cuts[i] > offset }))
+		i := int64(sort.Search(len(cuts), func(i int) bool { return cuts[i] > offset }))
 		for j := mulDiv(i, k, n) + 1; j < k; j++ {
-			if at := fr.Cuts[mulDiv(j, n, k)-1]; at > offset {
+			if at := cuts[mulDiv(j, n, k)-1]; at > offset {
 				return at
 			}
 		}
-		return fr.Extent
+		return extent
 	}
 }
 
 // most returns the largest number of pieces that a fragment allows.
 func (y *Layout) most(f int) int64 {
-	fr := &y.fragments[f]
+	cuts := y.cutsOf(f)
 	switch {
-	case y.whole(f):
+	case y.whole[f]:
 		return 1
-	case len(fr.Cuts) > 0:
-		return int64(len(fr.Cuts)) + 1
+	case len(cuts) > 0:
+		return int64(len(cuts)) + 1
 	}
-	return min(fr.Extent, 1<<31-1)
+	return min(y.extent(f), 1<<31-1)
 }
 
 // fix computes the pieces of a fixed rule.
-func (y *Layout) fix() {
+func (y *Layout) fix(p *plan.Plan) {
 	if y.cut.Rule == plan.CutUnspecified || y.cut.Rule == plan.CutLate {
 		return
 	}
-	y.pieces = make([]int32, len(y.fragments))
-	n := int64(len(y.fragments))
+	y.pieces = make([]int32, y.count())
+	n := int64(y.count())
 	switch {
 	case n == 0:
 	case y.cut.Rule == plan.CutOne:
@@ -161,7 +183,7 @@ func (y *Layout) fix() {
 	case y.cut.Rule == plan.CutRecords:
 		y.fixRecords()
 	case y.cut.Rule == plan.CutBytes:
-		y.fixBytes()
+		y.fixBytes(p)
 	case y.cut.Size < n:
 		y.fixGroups()
 	default:
@@ -176,27 +198,24 @@ func (y *Layout) fixRecords() {
 		y.stride = max(y.cut.Size, 1)
 	}
 	for f := range y.pieces {
-		fr := &y.fragments[f]
+		cuts, extent := y.cutsOf(f), y.extent(f)
 		switch {
-		case y.whole(f):
+		case y.whole[f]:
 			y.pieces[f] = 1
-		case len(fr.Cuts) > 0 || y.stride == 0:
-			y.pieces[f] = int32(len(fr.Cuts) + 1)
+		case len(cuts) > 0 || y.stride == 0:
+			y.pieces[f] = int32(len(cuts) + 1)
 		default:
-			y.pieces[f] = int32(min((fr.Extent-1)/y.stride+1, 1<<31-1))
+			y.pieces[f] = int32(min((extent-1)/y.stride+1, 1<<31-1))
 		}
 	}
 }
 
 // fixBytes cuts large fragments in equal pieces and packs small ones.
-func (y *Layout) fixBytes() {
+func (y *Layout) fixBytes(p *plan.Plan) {
 	size := max(y.cut.Size, 1)
 	var packed, files int64
-	for f := range y.pieces {
-		bytes := y.fragments[f].SizeBytes
-		if bytes == 0 {
-			bytes = y.fragments[f].Extent
-		}
+	for f, fragment := range p.All() {
+		bytes := cmp.Or(fragment.SizeBytes, fragment.Extent)
 		switch {
 		case bytes > size:
 			y.pieces[f] = int32(min((bytes-1)/size+1, y.most(f)))
@@ -243,14 +262,14 @@ func (y *Layout) fixPieces() {
 	}
 	// Fragments with the fewest cuts for their size come first, so that the others can take the
 	// rest.
-	density := func(f int) float64 { return float64(y.most(f)) / float64(y.fragments[f].Extent) }
+	density := func(f int) float64 { return float64(y.most(f)) / float64(y.extent(f)) }
 	slices.SortStableFunc(order, func(a, b int) int { return cmp.Compare(density(a), density(b)) })
 	extent := int64(y.Total())
 	for i, f := range order {
-		share := (mulDiv(left, 2*min(y.fragments[f].Extent, 1<<61), extent) + 1) / 2
+		share := (mulDiv(left, 2*min(y.extent(f), 1<<61), extent) + 1) / 2
 		share = max(1, min(share, y.most(f), left-int64(len(order)-i-1)))
 		y.pieces[f] = int32(share)
 		left -= share
-		extent -= y.fragments[f].Extent
+		extent -= y.extent(f)
 	}
 }

@@ -81,7 +81,7 @@ func TestFixedCuts(t *testing.T) {
 			}
 		}
 		rule := plan.Cut{Rule: plan.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
-		y := New(fragments, rule)
+		y := New(&plan.Plan{Fragments: fragments, Stages: []plan.Stage{{Cut: rule}}})
 		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
 		at, batches := plan.Position(0), 0
 		for at < y.Total() {
@@ -89,7 +89,11 @@ func TestFixedCuts(t *testing.T) {
 			if end <= at || end > y.Total() {
 				t.Fatalf("seed %d: a batch from %d to %d of %d", seed, at, end, y.Total())
 			}
-			checkSplits(t, seed, fragments, y.Splits(at, end))
+			splits, ends := y.Splits(at, end), y.Ends(at, end)
+			checkSplits(t, seed, fragments, splits)
+			if len(ends) != min(len(splits), 2) || ends[0] != splits[0] || ends[len(ends)-1] != splits[len(splits)-1] {
+				t.Fatalf("seed %d: the ends of %v are %v", seed, splits, ends)
+			}
 			at, batches = end, batches+1
 		}
 		if from := y.Start(plan.Position(rng.Int64N(int64(y.Total())))); from < y.Total() {

@@ -20,12 +20,13 @@ const (
 	maxPositions = 1 << 60
 	maxStages    = 66 // a job's stages, and the two that commit files
 	maxBatches   = 10_000_000
+	sumBytes     = 32 // of a list's hash
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
 func (p *Plan) Check() error {
 	var faults []error
-	if n := len(p.Fragments); n > maxFragments {
+	if n := p.Count(); n > maxFragments {
 		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, maxFragments))
 	}
 	if n := len(p.Stages); n < 1 || n > maxStages {
@@ -36,8 +37,12 @@ func (p *Plan) Check() error {
 
 func (p *Plan) checkFragments() error {
 	var total int64
-	for i := range p.Fragments {
-		f := &p.Fragments[i]
+	var count, cuts int
+	for i, f := range p.All() {
+		count, cuts = i+1, cuts+len(f.Cuts)
+		if p.List != nil && cuts > maxBatches {
+			return fmt.Errorf("the fragments have more than %d cuts", maxBatches)
+		}
 		if f.Extent < 1 || f.Extent > maxPositions-total || f.SizeBytes < 0 || f.SizeBytes > maxPositions {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
 				i, f.Extent, f.SizeBytes)
@@ -50,6 +55,9 @@ func (p *Plan) checkFragments() error {
 			}
 			last = at
 		}
+	}
+	if p.List != nil && (count != p.List.Files || len(p.Fragments) > 0 || len(p.List.Sum) != sumBytes) {
+		return fmt.Errorf("its list of %d files is malformed", p.List.Files)
 	}
 	return nil
 }

@@ -33,7 +33,7 @@ type Lease struct {
 	Fence Fence
 	Kind  Kind
 	Range Range
-	// Splits of the source, in source order.
+	// Splits of the source, in source order. If the plan has a List, only the first and the last.
 	Splits []Split
 	// Inputs are outputs of the previous stage, or of the same stage for a merge, in source order.
 	Inputs []Output

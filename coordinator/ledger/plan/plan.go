@@ -67,7 +67,9 @@ type Label struct{ Key, Value string }
 
 // Plan is what a job will do.
 type Plan struct {
+	// Fragments are the pieces of the source. A large plan has a List in their place.
 	Fragments []Fragment
+	List      *FileList
 	Stages    []Stage
 	// Payload is the rest of the plan, which the ledger doesn't interpret.
 	Payload []byte

@@ -187,12 +187,12 @@ func (j *Job) planned(p *plan.Plan) error {
 	}
 	if j.Before != nil { // a retry of dead letters keeps the fragments
 		again := *p
-		again.Fragments = j.Plan.Fragments
+		again.Fragments, again.List = j.Plan.Fragments, j.Plan.List
 		j.Plan = &again
 		return nil
 	}
-	j.Plan, j.Fragments = p, len(p.Fragments)
-	j.layout = cut.New(j.Plan.Fragments, p.Stages[0].Cut)
+	j.Plan, j.Fragments = p, p.Count()
+	j.layout = cut.New(p)
 	for i := range p.Stages {
 		g := &Stage{Width: 1, HandedOut: 1}
 		if p.Stages[i].Input != plan.InputCollect {
@@ -254,12 +254,22 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 		return
 	}
 	j.Uploads = nil
-	if j.Plan != nil && len(j.Plan.Fragments) > keptFragments {
-		kept := *j.Plan
-		kept.Fragments = slices.Clone(kept.Fragments[:keptFragments])
-		j.Plan = &kept
+	if j.Plan != nil {
+		j.Plan = forDisplay(*j.Plan)
 	}
 }
 
-// keptFragments is how many fragments of an ended job's plan are kept for display.
+// forDisplay returns a plan without the bulk that only cutting needs.
+func forDisplay(p plan.Plan) *plan.Plan {
+	if len(p.Fragments) > keptFragments {
+		p.Fragments = slices.Clone(p.Fragments[:keptFragments])
+	}
+	if p.List != nil {
+		list := *p.List
+		list.Layout, p.List = nil, &list
+	}
+	return &p
+}
+
+// keptFragments is how many inline fragments of an ended job's plan are kept for display.
 const keptFragments = 100

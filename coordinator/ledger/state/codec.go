@@ -98,7 +98,7 @@ func Restore(snapshot []byte) (*State, error) {
 	for _, j := range s.Jobs {
 		s.jobs[j.ID] = j
 		if j.Plan != nil && !j.Phase.Over() {
-			j.layout = cut.New(j.Plan.Fragments, j.Plan.Stages[0].Cut)
+			j.layout = cut.New(j.Plan)
 		}
 	}
 	for _, k := range s.Keys {

@@ -61,7 +61,7 @@ func (j *Job) reopen(f *JobReopened) error {
 	if j.Retriable() {
 		j.undoSetAside(f.Spec)
 	}
-	j.layout = cut.New(j.Plan.Fragments, j.Plan.Stages[0].Cut)
+	j.layout = cut.New(j.Plan)
 	return nil
 }
 
@@ -115,8 +115,11 @@ func (j *Job) restore() {
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
 // SamePlan reports whether a new plan has the job's source. It removes files from p that were added
-// since.
+// since. For a file list, the planner has done that.
 func (j *Job) SamePlan(p *plan.Plan) bool {
+	if list := j.Plan.List; list != nil {
+		return p.List != nil && bytes.Equal(p.List.Sum, list.Sum) && len(p.Stages) == len(j.Plan.Stages)
+	}
 	had := j.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f plan.Fragment) bool {
 		if len(had) == 0 || f.Extent != had[0].Extent || !bytes.Equal(f.Payload, had[0].Payload) {

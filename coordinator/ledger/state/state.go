@@ -131,13 +131,15 @@ type Fault struct {
 	Kind           plan.Kind
 	Range          plan.Range
 	Batch, Attempt uint32
-	// Inputs are the first splits that the lease read from the source.
+	// Inputs are the first splits that the lease read from the source. If the plan has a file list,
+	// they are the first and the last.
 	Inputs []Input
 }
 
-// Input is a range of a fragment, with the fragment's payload.
+// Input is a range of a fragment.
 type Input struct {
-	Fragment []byte
+	Fragment []byte // the payload of an inline fragment
+	Index    int    // of a fragment in the file list
 	From, To int64
 }
 
@@ -223,7 +225,7 @@ func (s *State) HasCordoned(w plan.WorkerID) bool {
 	return found
 }
 
-// fragmentBytes is about how much memory a fragment takes.
+// fragmentBytes is about how much memory an inline fragment takes.
 const fragmentBytes = 256
 
 // Planned is about how much memory the job's plan takes, in bytes.
@@ -231,7 +233,11 @@ func (j *Job) Planned() int64 {
 	if j.Plan == nil {
 		return 0
 	}
-	return int64(len(j.Plan.Payload) + len(j.Plan.Fragments)*fragmentBytes)
+	n := len(j.Plan.Payload) + len(j.Plan.Fragments)*fragmentBytes
+	if list := j.Plan.List; list != nil && list.Layout != nil {
+		n += len(list.Layout) + list.Files*cut.BytesPerFragment
+	}
+	return int64(n)
 }
 
 // Layout maps the source to positions. It is nil before planning and after the job's end.
@@ -296,10 +302,13 @@ func (j *Job) Keeps() (result, letters bool) {
 	return j.Resumable || j.Phase == PhaseDone && j.ResultStage() > 0 || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// Objects yields the outputs in the store that a job still needs: its result, its dead letters, and
-// the inputs of its unfinished stages.
+// Objects yields the objects in the store that a job still needs: its file list, its result, its
+// dead letters, and the inputs of its unfinished stages.
 func (j *Job) Objects() iter.Seq[plan.Output] {
 	return func(yield func(plan.Output) bool) {
+		if p := j.Plan; p != nil && p.List != nil && p.List.Layout != nil && !yield(plan.Output{Object: p.List.Object, Length: p.List.Length}) {
+			return
+		}
 		for _, x := range j.Letters.Done.List {
 			if x.Value.Object != "" && !yield(x.Value) {
 				return

@@ -21,7 +21,7 @@ type Lease struct {
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range
-	Splits         []plan.Split // its input from the source
+	Ends           []plan.Split // the first and last split of its input from the source
 	Batch, Attempt uint32
 	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
 	// unknown. Left is the estimated remaining time.

@@ -1,0 +1,72 @@
+package coordinator
+
+import (
+	"context"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	"github.com/millrace/millrace/coordinator/wire"
+)
+
+// The ledger knows the files of a large plan only by their numbers. The functions here read their
+// names from the store, for display. They run outside the owner, and leave a name out if that fails.
+
+// namesWithin is the timeout for reading the names in one message.
+const namesWithin = 5 * time.Second
+
+// namedView returns a function that yields the current view of a job. That function names the input
+// of a failed batch, so it must run outside the owner.
+func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
+	view, err := l.view(id)
+	if err != nil {
+		return nil, err
+	}
+	sj := l.ledger.State().Job(id)
+	fault, ends := sj.Fault, wire.ListedInput(sj.Fault)
+	if view.GetFailure() == nil || len(ends) == 0 || len(fault.Detail) > 0 { // a worker's detail names the input
+		return func() *pb.Job { return view }, nil
+	}
+	list := wire.FileList(sj.Plan)
+	return func() *pb.Job {
+		ctx, cancel := context.WithTimeout(l.ctx, namesWithin)
+		defer cancel()
+		var splits []*pb.Split
+		for split, err := range l.c.lists.Splits(ctx, list, ends) {
+			if err != nil {
+				return view
+			}
+			if splits = append(splits, split); len(splits) == wire.MaxInputs {
+				break
+			}
+		}
+		view.Failure = wire.NamedFailure(*fault, splits)
+		return view
+	}, nil
+}
+
+// nameFiles adds a list's first fragments to an explained plan, and the names of the files that its
+// running batches start in.
+func (c *Coordinator) nameFiles(ctx context.Context, explained *pb.ExplainJobResponse, list *pb.FileList, running []why.Lease) {
+	ctx, cancel := context.WithTimeout(ctx, namesWithin)
+	defer cancel()
+	for f, err := range c.lists.From(ctx, list, 0) {
+		if err != nil || len(explained.Plan.Fragments) == wire.MaxShown {
+			break
+		}
+		explained.Plan.Fragments = append(explained.Plan.Fragments, f)
+	}
+	for i, lease := range running {
+		if len(lease.Ends) == 0 {
+			continue
+		}
+		for f, err := range c.lists.From(ctx, list, int64(lease.Ends[0].Fragment)) {
+			if err != nil {
+				return
+			}
+			explained.Running[i].Place.File = f.GetName()
+			break
+		}
+	}
+}

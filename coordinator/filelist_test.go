@@ -1,0 +1,164 @@
+package coordinator
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/filelist"
+	"github.com/millrace/millrace/store/output"
+)
+
+// attachListing attaches a worker that reads file lists.
+func (w *world) attachListing(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
+	f := w.dial()
+	f.introduce(&pb.Attach{
+		Protocol: api.Protocol, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*", api.ListProcessor}, Outcomes: outcomes,
+	})
+	return f
+}
+
+// planListed answers a planning lease with a list of 1,500 files of 10 bytes, in three batches.
+func (f *fakeWorker) planListed(change ...func(*pb.FileList)) (object string) {
+	f.Helper()
+	f.credit(1)
+	l := f.grant()
+	if !f.contexts[l.GetContext()].GetMayListFiles() {
+		f.Fatal("the planner may not list its files")
+	}
+	var files []*pb.Fragment
+	for i := range 1500 {
+		files = append(files, &pb.Fragment{Path: fmt.Sprint("/in/", i), Name: fmt.Sprint(i), Unit: pb.Unit_UNIT_BYTES, Extent: 10})
+	}
+	list, err := filelist.Write(f.ctx, f.store, output.FileListName(l.GetRange(), l.GetFence()), files)
+	f.must(err)
+	for _, c := range change {
+		c(list)
+	}
+	o := outcome(l, "")
+	o.Plan = planOf(3)
+	o.Plan.Fragments, o.Plan.FileList = nil, list
+	f.report(o)
+	f.ack()
+	return list.GetObject()
+}
+
+func endsOf(l *pb.Lease) (text string) {
+	for _, s := range l.GetSplits() {
+		text += fmt.Sprintf("[%d %s %d-%d]", s.GetFragment(), s.GetSource().GetPath(), s.GetFrom(), s.GetTo())
+	}
+	return text
+}
+
+func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		w := newWorld(t, net, lasting(s, one))
+		job, err := w.client.Submit(w.ctx, spec(), "")
+		w.must(err)
+		f := w.attachListing("w1", 1)
+		object := f.planListed()
+		f.credit(2)
+		leases := f.grants(2)
+		f.done(leases[0], "a")
+		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
+			t.Errorf("running: %v, %v", running, err)
+		}
+		w.kill()
+		w.close()
+
+		w = newWorld(t, net, lasting(s, one))
+		defer w.close()
+		f = w.attachListing("w1", 2, outcome(leases[1], "b"))
+		f.ack()
+		f.credit(1)
+		last := f.grant()
+		if list := f.contexts[last.GetContext()].GetFileList(); endsOf(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
+			t.Errorf("the last batch reads %s of %v", endsOf(last), list)
+		}
+		f.done(last, "c")
+		if got := w.read(job.GetId()); got != "abc" {
+			t.Errorf("the result is %q", got)
+		}
+		explained, err := w.client.Explain(w.ctx, job.GetId())
+		if shown := explained.GetPlan().GetFragments(); explained.GetFragments() != 1500 || len(shown) != 100 || shown[99].GetPath() != "/in/99" {
+			t.Errorf("explained: %v, %v", explained, err)
+		}
+		for want, request := range map[string]*pb.GetBatchRequest{
+			"[1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
+			"[511 /in/511 5-10][512 /in/512 0-3]": {Id: job.GetId(), Range: &pb.Range{From: 5115, To: 5123}},
+		} {
+			if batch, err := w.client.Batch(w.ctx, request); endsOf(batch.GetLease()) != want {
+				t.Errorf("%v is replayed as %s, %v", request, endsOf(batch.GetLease()), err)
+			}
+		}
+		w.must(w.client.Remove(w.ctx, job.GetId()))
+		synctest.Wait()
+		if left := w.objects(); len(left) > 0 {
+			t.Errorf("the removed job has left %v", left)
+		}
+	})
+}
+
+func TestAnOlderWorkerGetsNoListedBatch(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		job := w.submit("")
+		f := w.attachListing("new", 1)
+		f.planListed()
+		w.attach("old", 1).credit(3)
+		pass(time.Second)
+		if running, err := w.client.Running(w.ctx, job.GetId()); err != nil || len(running) > 0 {
+			t.Errorf("running: %v, %v", running, err)
+		}
+	})
+}
+
+func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		job := w.submit("")
+		w.attachListing("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
+		if got := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
+			t.Errorf("it fails with %q", got)
+		}
+	})
+}
+
+// The coordinator names a failed batch's files if no worker has. Without the list, it numbers them.
+func TestAFailureNamesListedFiles(t *testing.T) {
+	for damaged, want := range map[bool]string{
+		false: "(input: /in/500, bytes 0 to 10; /in/501, bytes 0 to 10; /in/502, bytes 0 to 10)",
+		true:  "(input: files 501 to 1000 of the job)",
+	} {
+		inWorld(t, Config{}, func(w *world) {
+			job, err := w.client.Submit(w.ctx, spec(), "")
+			w.must(err)
+			f := w.attachListing("w1", 1)
+			if object := f.planListed(); damaged {
+				w.must(w.store.Delete(w.ctx, object))
+			}
+			f.credit(2)
+			o := outcome(f.grants(2)[1], "")
+			o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+			f.report(o)
+			watched := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED)
+			got, err := w.client.Get(w.ctx, job.GetId())
+			w.must(err)
+			messages := []string{watched.GetFailure().GetMessage(), got.GetFailure().GetMessage(), fmt.Sprint((<-w.readAll(job.GetId())).err)}
+			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
+				t.Errorf("%q, want %q", messages, want)
+			}
+			batch, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: job.GetId()})
+			if splits := batch.GetLease().GetSplits(); damaged {
+				w.refused("a replay without the list", err, api.Conflict)
+			} else if len(splits) != 500 || splits[499].GetSource().GetPath() != "/in/999" {
+				t.Errorf("the replay has %d splits, %v", len(splits), err)
+			}
+		})
+	}
+}

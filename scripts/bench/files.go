@@ -1,0 +1,68 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+const (
+	manyFiles      = 1_000_000
+	filesPerFolder = 1_000
+)
+
+// files runs a query over many empty files on a fleet, and measures the coordinator's peak memory.
+func (b *bench) files() error {
+	folders := max(int(b.size*manyFiles/filesPerFolder), 1)
+	input, err := b.emptyFiles(folders)
+	if err != nil {
+		return err
+	}
+	f, err := b.newFleet()
+	if err != nil {
+		return err
+	}
+	defer f.stop()
+	if err := f.add("w1"); err != nil {
+		return err
+	}
+	idle, start := peakOf(f.head.Process.Pid), time.Now()
+	cmd := f.client("submit", "--wait", "--quiet", "--output-format", "csv", "--sql", "SELECT count(*) AS n FROM input", input)
+	out, err := cmd.CombinedOutput()
+	if want := fmt.Sprintf("n\n%d\n", folders); err != nil || !strings.HasSuffix(string(out), want) {
+		return fmt.Errorf("the answer is %q, not %q (error: %v)", out, want, err)
+	}
+	fmt.Printf("%d files in %.0f s; the coordinator's peak is %.0f MiB (%.0f MiB before the job)\n",
+		folders*filesPerFolder, time.Since(start).Seconds(), peakOf(f.head.Process.Pid), idle)
+	return nil
+}
+
+// emptyFiles makes folders of filesPerFolder files, unless an earlier run has. The last file of
+// each folder has one line, so that the answer shows a missing batch. The others are hard links to
+// one empty file, which are much faster to create.
+func (b *bench) emptyFiles(folders int) (string, error) {
+	root := filepath.Join(b.folder, fmt.Sprintf("files-%d", folders))
+	for i := range folders {
+		name := func(n int) string { return filepath.Join(root, fmt.Sprintf("%04d/%04d.txt", i, n)) }
+		last := name(filesPerFolder - 1)
+		if _, err := os.Stat(last); err == nil {
+			continue
+		}
+		if err := errors.Join(os.MkdirAll(filepath.Dir(last), 0o755), os.WriteFile(name(0), nil, 0o644)); err != nil {
+			return "", err
+		}
+		for n := 1; n < filesPerFolder-1; n++ {
+			if err := os.Link(name(0), name(n)); err != nil && !errors.Is(err, fs.ErrExist) {
+				return "", err
+			}
+		}
+		if err := os.WriteFile(last, []byte("line\n"), 0o644); err != nil {
+			return "", err
+		}
+	}
+	return root, nil
+}

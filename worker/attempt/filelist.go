@@ -1,0 +1,75 @@
+package attempt
+
+import (
+	"context"
+	"errors"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store/filelist"
+	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/worker/processor"
+)
+
+// storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.
+func (r *Runner) storeFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext, plan *pb.Plan) (err error) {
+	if job.GetFileList() != nil {
+		if plan.Fragments, err = r.onlyListed(ctx, job.GetFileList(), plan.GetFragments()); err != nil {
+			return listError(err)
+		}
+	}
+	if !job.GetMayListFiles() || len(plan.GetFragments()) <= api.MaxInlineFiles {
+		return nil
+	}
+	plan.FileList, err = filelist.Write(ctx, r.Store, output.FileListName(lease.GetRange(), lease.GetFence()), plan.GetFragments())
+	plan.Fragments = nil
+	return err
+}
+
+// onlyListed leaves out the files that were added since a list was made. If no listed file has
+// changed, the result has the list's hash. The coordinator checks that.
+func (r *Runner) onlyListed(ctx context.Context, list *pb.FileList, found []*pb.Fragment) (kept []*pb.Fragment, _ error) {
+	for listed, err := range r.lists.From(ctx, list, 0) {
+		if err != nil {
+			return nil, err
+		}
+		for len(found) > 0 && found[0].GetPath() != listed.GetPath() {
+			found = found[1:]
+		}
+		if len(found) == 0 {
+			break
+		}
+		kept, found = append(kept, found[0]), found[1:]
+	}
+	return kept, nil
+}
+
+// withFiles returns a lease with all its splits and their fragments. It reads them from the job's
+// file list if the lease has only its first and last split.
+func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, error) {
+	ends := lease.GetSplits()
+	if job.GetFileList() == nil || len(ends) == 0 || ends[0].GetSource() != nil {
+		return lease, nil
+	}
+	full := proto.CloneOf(lease)
+	full.Splits = nil
+	var splits []*pb.Split
+	for split, err := range r.lists.Splits(ctx, job.GetFileList(), ends) {
+		if err != nil {
+			return full, listError(err)
+		}
+		splits = append(splits, split)
+	}
+	full.Splits = splits
+	return full, nil
+}
+
+// listError makes a damaged list fatal. Other errors of the store are retried.
+func listError(err error) error {
+	if errors.Is(err, filelist.ErrDamaged) {
+		return processor.Fatal("%v; submit the job again", err)
+	}
+	return err
+}

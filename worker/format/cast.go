@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
@@ -31,6 +32,9 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 	case *arrow.MonthDayNanoIntervalType:
 		if c, ok := col.(*array.FixedSizeBinary); ok && c.DataType().(*arrow.FixedSizeBinaryType).ByteWidth == parquetInterval {
 			return intervals(c), nil
+		}
+		if c, ok := col.(*array.Duration); ok {
+			return durations(c), nil
 		}
 	case *arrow.ListType, *arrow.MapType:
 		if fixed, ok := col.(*array.FixedSizeList); ok && to.ID() == arrow.LIST {
@@ -79,6 +83,22 @@ func intervals(c *array.FixedSizeBinary) arrow.Array {
 		}
 		part := func(n int) uint32 { return binary.LittleEndian.Uint32(c.Value(i)[4*n:]) }
 		b.Append(arrow.MonthDayNanoInterval{Months: int32(part(0)), Days: int32(part(1)), Nanoseconds: int64(part(2)) * 1e6})
+	}
+	return b.NewArray()
+}
+
+// durations converts durations to intervals of days and nanoseconds.
+func durations(c *array.Duration) arrow.Array {
+	b := array.NewMonthDayNanoIntervalBuilder(memory.DefaultAllocator)
+	defer b.Release()
+	tick := int64(c.DataType().(*arrow.DurationType).Unit.Multiplier())
+	day := int64(24*time.Hour) / tick
+	for i, ticks := range c.DurationValues() {
+		if c.IsNull(i) {
+			b.AppendNull()
+		} else {
+			b.Append(arrow.MonthDayNanoInterval{Days: int32(int64(ticks) / day), Nanoseconds: int64(ticks) % day * tick})
+		}
 	}
 	return b.NewArray()
 }

@@ -1,6 +1,7 @@
 package python
 
 import (
+	"fmt"
 	"os/exec"
 	"strings"
 	"testing"
@@ -8,6 +9,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // needs skips a test where Python lacks a module.
@@ -87,4 +89,22 @@ func TestDeclaredColumnsOfBatchesAreChecked(t *testing.T) {
 	f.gives(lines(`{"s": [5], "n": pa.array([7], pa.int32())}`), `{"n":7,"s":"5"}`+"\n")
 	f.fails(lines(`{"s": ["a", "b"], "n": [1, 9.99]}`), fatal, `the column "n" has "9.99", which doesn't fit the type INTEGER`)
 	f.fails(lines(`{"s": ["a"], "m": [1]}`), fatal, `returned a table with the columns s, m, but the stage declares the column "n"`)
+}
+
+func TestDeclaredColumnsOfBatchesKeepValues(t *testing.T) {
+	needs(t, "pyarrow")
+	declared := func(typ string) *call {
+		return moduleStep(t, "import pyarrow as pa\ndef parse(t): return eval(t['line'][0].as_py())", &pb.PythonStep{
+			Options: &pb.PythonOptions{Batches: true}, Columns: []*pb.Column{{Name: "v", Type: typ}},
+		})
+	}
+	declared("INTERVAL").gives(lines(`pa.table({"v": pa.array([90_000, None], pa.duration("s"))})`), `{"v":"1 day 01:00:00"}`+"\n"+`{"v":null}`+"\n")
+	declared("JSON").gives(lines(`pa.table([["[1]"]], pa.schema([pa.field("v", pa.string(), metadata=`+jsonMetadata()+`)]))`), `{"v":[1]}`+"\n")
+	declared("INTEGER").gives(lines(`pa.Table.from_pylist([])`), "")
+	declared("INTEGER").fails(lines(`pa.table({"v": [float("inf")]})`), fatal, "NaN or infinity")
+}
+
+// jsonMetadata returns the Python dict that marks a field as JSON.
+func jsonMetadata() string {
+	return fmt.Sprintf("{%q: %q}", reader.JSONText.Keys()[0], reader.JSONText.Values()[0])
 }

@@ -101,6 +101,9 @@ type declaredTables struct {
 
 // WriteRecords writes the declared columns of a table, in their types.
 func (d declaredTables) WriteRecords(table arrow.RecordBatch) error {
+	if table.NumRows() == 0 { // pyarrow makes a table without columns from an empty list
+		return nil
+	}
 	schema := d.reader.Schema()
 	columns := make([]arrow.Array, schema.NumFields())
 	for i, field := range schema.Fields() {
@@ -110,7 +113,7 @@ func (d declaredTables) WriteRecords(table arrow.RecordBatch) error {
 				d.called, strings.Join(format.Distinct(table.Schema()), ", "), field.Name)
 		}
 		var err error
-		if columns[i], err = d.column(table.Column(at), d.columns[i], field); err != nil {
+		if columns[i], err = d.column(table.Column(at), table.Schema().Field(at), d.columns[i], field); err != nil {
 			return processor.Fatal("in a result of %s: %v", d.called, err)
 		}
 	}
@@ -119,13 +122,15 @@ func (d declaredTables) WriteRecords(table arrow.RecordBatch) error {
 
 // column converts values to a declared type. Values of another type take the way of a record's
 // results, through JSON, so the same values fit.
-func (d declaredTables) column(values arrow.Array, column *pb.Column, to arrow.Field) (arrow.Array, error) {
-	if format.TypeName(values.DataType()) == format.TypeName(to.Type) && !to.Metadata.Equal(reader.JSONText) {
+func (d declaredTables) column(values arrow.Array, from arrow.Field, column *pb.Column, to arrow.Field) (arrow.Array, error) {
+	has, wants := format.TypeName(from.Type), format.TypeName(to.Type)
+	if (has == wants || strings.ReplaceAll(has, "FLOAT", "DOUBLE") == wants) && !to.Metadata.Equal(reader.JSONText) {
 		if same, err := format.Cast(d.ctx, values, to.Type); err == nil {
 			return same, nil
 		}
 	}
-	schema := arrow.NewSchema([]arrow.Field{{Name: to.Name, Type: values.DataType()}}, nil)
+	from.Name = to.Name
+	schema := arrow.NewSchema([]arrow.Field{from}, nil)
 	rest := reader.Block{Text: format.JSONLines(array.NewRecordBatch(schema, []arrow.Array{values}, int64(values.Len())))}
 	request, in := readAs([]*pb.Column{column}, d.attempt.TimeZone)
 	decoder, err := request.Decoder(in)
@@ -140,5 +145,9 @@ func (d declaredTables) column(values arrow.Array, column *pb.Column, to arrow.F
 	if err != nil {
 		return nil, err
 	}
-	return array.Concatenate(pieces, memory.DefaultAllocator)
+	all, err := array.Concatenate(pieces, memory.DefaultAllocator)
+	if err == nil && arrow.IsFloating(from.Type.ID()) && all.NullN() > values.NullN() { // JSON has null for them
+		err = fmt.Errorf("the column %q has NaN or infinity, which doesn't fit the type %s", to.Name, column.GetType())
+	}
+	return all, err
 }

@@ -125,5 +125,5 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 	case left == 0:
 		return api.Errorf(api.Conflict, "all records that job %s had set aside were tried again, and are in its result", name)
 	}
-	return api.Errorf(api.Conflict, "job %s set aside only unreadable records (%d), which a retry can't fix: save them with millrace dead export, and correct them", name, left)
+	return api.Errorf(api.Conflict, "job %s set aside only records that are unreadable or marked as bad (%d), which a retry doesn't run: save them with millrace dead export, and correct them", name, left)
 }

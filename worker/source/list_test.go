@@ -133,6 +133,15 @@ func TestListFollowsLinks(t *testing.T) {
 			t.Errorf("%s: got %v, %v", entry, got, err)
 		}
 	}
+	if err := os.Symlink("nowhere", "other/broken"); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := listed(t, "other/**/*.csv"); err != nil || len(got) != 1 {
+		t.Errorf("beside a broken link that doesn't match: got %v, %v", got, err)
+	}
+	if got, err := listed(t, "other/*"); err == nil {
+		t.Errorf("a broken link that matches is no error: got %v", got)
+	}
 }
 
 func TestListDeepAndMany(t *testing.T) {

@@ -74,7 +74,7 @@ func (w *walker) match(path string, parts []string, up *trail) error {
 	switch info, err := w.roots.Stat(path); {
 	case matched && isOutside(err):
 		w.links = append(w.links, unreadable(path, err))
-	case matched && errors.Is(err, syscall.ELOOP), literal && missing(err):
+	case matched && errors.Is(err, syscall.ELOOP), (literal || matched && len(parts) > 0) && missing(err):
 	case err != nil:
 		return unreadable(path, err)
 	case info.Mode().IsRegular() && len(parts) == 0:

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
+	"time"
 )
 
 // Data is what a job reads: files of records with the same columns.
@@ -105,6 +106,9 @@ func (d *Data) enlarge(r *rand.Rand, format string) {
 	if at < 0 || len(file.Rows) == 0 || r.IntN(25) > 0 {
 		return
 	}
+	if slices.ContainsFunc(d.Columns, func(c Column) bool { return c.Kind == "loose" }) {
+		return // the record would end the sample, and a later word among numbers is a bad record
+	}
 	file.Rows[r.IntN(len(file.Rows))][at] = text(strings.Repeat("long ", hugeBytes/5))
 }
 
@@ -139,4 +143,23 @@ func (d *Data) records() int {
 		n += len(f.Rows)
 	}
 	return n
+}
+
+// clarifyDates changes the first value of each column so that dates in a format other than ISO's
+// have one reading: 01/02/2026 has two, and a text like an ISO date has none.
+func (d *Data) clarifyDates() {
+	for at, c := range d.Columns {
+		for _, file := range d.Files {
+			i := slices.IndexFunc(file.Rows, func(row []value) bool { return row[at] != nil })
+			if i < 0 {
+				continue
+			}
+			if v := *file.Rows[i][at]; c.Kind == "d" || c.Kind == "t" {
+				file.Rows[i][at] = text(v[:len("2006-01-")] + "28" + v[len(isoDates):])
+			} else if _, err := time.Parse(isoDates, v); err == nil {
+				file.Rows[i][at] = text(v + "?")
+			}
+			break
+		}
+	}
 }

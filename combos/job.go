@@ -71,6 +71,9 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 		files = min(files, 64) // of more, some have no say in the order of columns
 	}
 	j.Data = newData(r, j.Dialect.Format, files, most)
+	if j.Dialect.Dates != isoDates {
+		j.Data.clarifyDates()
+	}
 	if len(j.Data.Columns) == 1 {
 		j.Dialect.Sparse = false // DuckDB takes {} and {"a":1} for maps
 	}

@@ -48,9 +48,15 @@ func DetectCSV(samples []Sample, given Given) *Table {
 		}
 	}
 	// The leader goes first: a file with a single line is weak evidence.
-	leader := max(slices.IndexFunc(samples, func(s Sample) bool {
-		return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()}) > d.Skip
-	}), 0)
+	firstWith := func(lines int) int {
+		return slices.IndexFunc(samples, func(s Sample) bool {
+			return bytes.Count(bytes.TrimSpace(s.Text), []byte{d.Newline()})+1 >= d.Skip+lines
+		})
+	}
+	leader := firstWith(2)
+	if leader < 0 {
+		leader = max(firstWith(1), 0)
+	}
 	d.samples[0], d.samples[leader] = samples[leader], samples[0]
 	var best *trial
 	for _, delimiter := range d.delimiters() {

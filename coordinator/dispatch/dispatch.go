@@ -53,8 +53,8 @@ type batch struct {
 	promised []ledger.Order
 }
 
-// New returns the dispatcher of a term that began with so many durable facts. Without a log,
-// every fact counts as durable at once.
+// New returns the dispatcher of a term. Durable is the number of facts at its start. Without a
+// log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
 	return &Dispatcher{
 		ledger: l, log: log, shell: shell, durable: durable,

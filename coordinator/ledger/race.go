@@ -157,18 +157,18 @@ func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	if t.kind != plan.KindProcess {
 		return 0
 	}
-	left, anew := l.timeLeft(x), t.estimate(w)
-	if anew == 0 { // only the workers' relative speeds are known
+	left, fromStart := l.timeLeft(x), t.estimate(w)
+	if fromStart == 0 { // only the workers' relative speeds are known
 		left = l.now.Sub(x.granted)
-		anew = time.Duration(float64(left) * max(x.worker.Speed, 0.01) / w.Speed)
+		fromStart = time.Duration(float64(left) * max(x.worker.Speed, 0.01) / w.Speed)
 	}
-	if l.tooLarge(t, w, anew) {
-		anew /= time.Duration(1 + l.fleet.Free) // each free slot runs a part
+	if l.tooLarge(t, w, fromStart) {
+		fromStart /= time.Duration(1 + l.fleet.Free) // each free slot runs a part
 	}
-	if left < raceEvery || float64(left) < l.cfg.Race*float64(anew) || l.fit(t, w).Kind != why.Nothing {
+	if left < raceEvery || float64(left) < l.cfg.Race*float64(fromStart) || l.fit(t, w).Kind != why.Nothing {
 		return 0
 	}
-	return left - anew
+	return left - fromStart
 }
 
 // tooLarge reports whether a batch would be cut into several at the speed that is now known.

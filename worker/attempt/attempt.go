@@ -362,7 +362,7 @@ func (r *Runner) classify(ctx context.Context, err error, lease *pb.Lease, job *
 		return pb.OutcomeClass_OUTCOME_CLASS_RETURNED, nil
 	case cause != nil:
 		return pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, nil
-	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // it would be leased again for ever
+	case classified && failure.Class == pb.OutcomeClass_OUTCOME_CLASS_CANCELLED: // it would be leased again forever
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, failure.Detail
 	case classified:
 		return failure.Class, failure.Detail

@@ -80,7 +80,7 @@ func (d *decoder) job(data []byte) *pb.JobSpec {
 	return spec
 }
 
-// check adds the faults that Check finds, except those that a decoding fault has caused.
+// check adds the faults that Check finds. It skips a fault that only follows from a decoding fault.
 func (d *decoder) check(spec *pb.JobSpec) {
 	if slices.Contains(d.undecoded, "") {
 		return

@@ -165,7 +165,7 @@ func (s *Server) serve(ctx context.Context, at net.Listener, keeper *identity.Ke
 	return nil
 }
 
-// metricsHandler serves the given metrics and those that every process has.
+// metricsHandler serves the given metrics and the standard metrics of a process.
 func (s *Server) metricsHandler(given []prometheus.Collector) http.Handler {
 	registry := prometheus.NewRegistry()
 	registry.MustRegister(given...)

@@ -266,8 +266,8 @@ func (l *Ledger) countEnded(j *state.Job, n int) {
 	}
 }
 
-// prune forgets ended jobs when there are more than KeepJobs. It takes the oldest jobs of the user
-// who has the most, so that one user can't push out another's results.
+// prune forgets ended jobs when there are more than KeepJobs. The user with the most ended jobs
+// loses the oldest first, so that one user can't push out another user's results.
 func (l *Ledger) prune() {
 	if l.prunable <= l.cfg.KeepJobs {
 		return

@@ -122,8 +122,8 @@ func (l *Ledger) unreserve(j *job) {
 	}
 }
 
-// reservedForOthers reports whether a reservation bars a batch from a worker. Batches of a higher
-// priority and those that need a whole worker pass.
+// reservedForOthers reports whether a reservation bars a batch from a worker. A batch is not barred
+// if it has a higher priority or needs a whole worker.
 func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
 	h := l.loads[w]
 	if h == nil || h.reservedBy == nil || t.wantsAll() {
@@ -149,7 +149,7 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	return l.addTask(k, next.from, next.to), false
 }
 
-// grant leases a batch to a worker. Every lease starts here, except those that adopt takes over.
+// grant leases a batch to a worker. Every new lease starts here; adopt takes over existing leases.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.lastLease++
 	k, slots := t.work, 1

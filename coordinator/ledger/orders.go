@@ -11,8 +11,8 @@ type Order any
 
 // Orders for workers. Each applies only to the session that it names.
 type (
-	// Attached answers an attach. Keep lists the worker's leases that continue, and Drop those that
-	// must stop. Acknowledgements and grants follow.
+	// Attached answers an attach. Keep lists the worker's leases that continue, and Drop lists the
+	// leases that must stop. Acknowledgements and grants follow.
 	Attached struct {
 		Worker           plan.WorkerID
 		Session          plan.SessionID

@@ -73,7 +73,7 @@ func start(t *testing.T, job, where string) worker {
 
 const prizes = 100
 
-// win competes with another process for the same objects, and prints those that it created. It
+// win competes with another process for the same objects, and prints the names that it won. It
 // starts when it reads a byte.
 func win(ctx context.Context, s store.Store) error {
 	fmt.Println("ready")

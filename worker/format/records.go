@@ -136,7 +136,7 @@ func JSONLines(batch arrow.RecordBatch) (lines []byte) {
 	return lines
 }
 
-// Excerpt returns the start of a record as valid UTF-8, in at most so many bytes.
+// Excerpt returns the start of a record as valid UTF-8. Most limits its length, in bytes.
 func Excerpt(record []byte, most int) string {
 	record = bytes.TrimRight(record[:min(len(record), most)], "\r\n")
 	text := strings.ToValidUTF8(string(record), "\ufffd")

@@ -128,8 +128,8 @@ func guessedColumns(columns []reader.Column) []*pb.Column {
 	return list
 }
 
-// retype replaces detected types by those that the job declares, or else by those of the job that it
-// replaces.
+// retype replaces detected types with the job's declared types. A column without one takes its
+// type from the job that this job replaces.
 func (p *planner) retype(ctx context.Context) error {
 	if p.before.GetFormat() == p.plan.GetFormat() {
 		for _, c := range p.plan.Columns {

@@ -113,7 +113,7 @@ func (b *builder) add(step *pb.Step, requires string, out flow) *pb.StagePlan {
 	return stage
 }
 
-// require adds a processor to those that a worker needs for a stage.
+// require adds a processor to a stage's requirements.
 func require(stage *pb.StagePlan, name string) {
 	if name != "" && !slices.Contains(stage.GetRequires(), name) {
 		stage.Requires = append(stage.Requires, name)

@@ -18,8 +18,8 @@ import (
 // alone, so it can't be all of a large input.
 const rescanBytes = 1 << 30
 
-// refineGuesses prepares the guessed columns for values that don't fit: it finds those that a
-// restart may read as text, and gives a job that has started again its wider types.
+// refineGuesses prepares the guessed columns for values that don't fit: it finds the columns that
+// a restart may read as text, and gives a job that has started again its wider types.
 func (p *planner) refineGuesses(ctx context.Context) (err error) {
 	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *pb.Column) bool { return !c.GetGuessed() })
 	var queries []string // of the leading SQL stages

@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/worker/roots"
 )
 
-// walker finds the files below a folder, or those that a pattern matches.
+// walker finds the files below a folder, or the files that a pattern matches.
 type walker struct {
 	ctx   context.Context
 	roots *roots.Roots

@@ -104,8 +104,8 @@ type Job struct {
 	Retries   int64     // attempts that failed, and were or will be tried again
 	Skips     [][]byte  // workers' reports on the first unreadable records
 	Breaks    [][]byte  // reports on the first records that failed a stage
-	// Letters holds the dead letters, numbered by position. Broken are those that failed a stage,
-	// and Gone those that were retried since.
+	// Letters holds the dead letters, numbered by position. Broken marks the letters that failed a
+	// stage. Gone marks the letters that were retried since.
 	Letters      Stage
 	Broken, Gone cut.Set
 	// Before is set while dead letters are being retried.

@@ -7,8 +7,8 @@
 //     the next number that it wants to write, and is deposed.
 //   - A machine writes nothing more until it knows who wrote its last entry. After a lost
 //     answer or "it exists", it reads the entry and compares the bytes.
-//   - Entries that a snapshot covers are deleted, except those that begin terms. A leader that
-//     was paused for long must find the entry that deposed it.
+//   - Entries that a snapshot covers are deleted, but each term's first entry stays. A leader
+//     that was paused for long must find the entry that deposed it.
 //   - A paused candidate may begin its term in the place of a deleted entry. So it then looks
 //     for the newest snapshot. If that is past its entry, it follows. If that has another
 //     history than its replica, it leads from the snapshot.

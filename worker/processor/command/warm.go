@@ -171,7 +171,7 @@ func (w *warm) discard(ctx context.Context, k *warmProcess, err error) error {
 	return k.detailed(err)
 }
 
-// Close ends the input of the programs, and kills those that don't exit in time.
+// Close ends the input of the programs, and kills a program that doesn't exit in time.
 func (w *warm) Close() error {
 	w.mu.Lock()
 	defer w.mu.Unlock()

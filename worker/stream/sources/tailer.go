@@ -159,7 +159,7 @@ func keyOf(id string) string {
 	return key
 }
 
-// idOf returns the fragment of a file that was truncated so many times.
+// idOf returns the fragment of a file. Emptied is how often the file was truncated.
 func idOf(key string, emptied int) string {
 	if emptied == 0 {
 		return key

@@ -1,7 +1,7 @@
 // Package box confines the programs of jobs on a shared worker: their environment, files and memory. It uses
 // bubblewrap and control groups where they are available. It doesn't decide which programs may run.
 //
-// A program can read the system's folders and those that the operator names. It can use the data
+// A program can read the system's folders and the operator's extra paths. It can use the data
 // roots like the worker, and has its job's uploads and its own /tmp. It sees only its own processes.
 package box
 

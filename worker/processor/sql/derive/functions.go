@@ -35,7 +35,7 @@ var known = map[string]nature{
 	"random": volatile, "uuid": volatile, "gen_random_uuid": volatile,
 }
 
-// natures are those of the functions in a query, by their names in lower case.
+// natures maps the lower-case name of each function in a query to its nature.
 type natures map[string]nature
 
 func (k natures) of(n node) nature { return k[functionName(n)] }

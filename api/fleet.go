@@ -20,6 +20,10 @@ const PlanVersion = "plan:2"
 // ListProcessor is listed among the processors of a worker that can read a plan's file list.
 const ListProcessor = "plan:list"
 
+// GraphProcessor is listed among the processors of a worker that can run a stage with its own reads,
+// scan or partitions.
+const GraphProcessor = "plan:graph"
+
 // MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.
 const MaxInlineFiles = 1_000
 

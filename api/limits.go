@@ -26,6 +26,7 @@ const (
 	MaxLabels            = 64
 	MaxLabelBytes        = 63
 	MaxBatches           = 10_000_000
+	MaxPartitions        = 1 << 16
 	MaxRetries           = 100
 	MinPriority          = -1000
 	MaxPriority          = 1000
@@ -123,6 +124,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.FileSink.folder":           {1, MaxPathBytes, 0},
 		"millrace.v1.FileSink.name":             {0, maxFileNameBytes, 0},
 		"millrace.v1.Batching.batches":          {0, MaxBatches, 0},
+		"millrace.v1.Batching.partitions":       {0, MaxPartitions, 0},
 		"millrace.v1.Batching.records":          {0, inf, 0},
 		"millrace.v1.Limits.deadline":           {1, inf, 0},
 		"millrace.v1.Limits.batch_timeout":      {1, inf, 0},

@@ -1738,7 +1738,9 @@ type Batching struct {
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// The most whole files per batch. Default: 1 for programs and `FROM batch`, otherwise as many
 	// as fit.
-	Files         uint32 `protobuf:"varint,4,opt,name=files,proto3" json:"files,omitempty"`
+	Files uint32 `protobuf:"varint,4,opt,name=files,proto3" json:"files,omitempty"`
+	// Spread queries over this many partitions, also if the data is small or on one machine. Default: by size.
+	Partitions    uint32 `protobuf:"varint,5,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1797,6 +1799,13 @@ func (x *Batching) GetBytes() int64 {
 func (x *Batching) GetFiles() uint32 {
 	if x != nil {
 		return x.Files
+	}
+	return 0
+}
+
+func (x *Batching) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
 	}
 	return 0
 }
@@ -2049,12 +2058,15 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\toverwrite\x18\x02 \x01(\bR\toverwrite\x12\x16\n" +
 	"\x06single\x18\x03 \x01(\bR\x06single\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12/\n" +
-	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\"j\n" +
+	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\"\x8a\x01\n" +
 	"\bBatching\x12\x18\n" +
 	"\abatches\x18\x01 \x01(\x04R\abatches\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x03R\x05bytes\x12\x14\n" +
-	"\x05files\x18\x04 \x01(\rR\x05files\"\x8e\x02\n" +
+	"\x05files\x18\x04 \x01(\rR\x05files\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x05 \x01(\rR\n" +
+	"partitions\"\x8e\x02\n" +
 	"\x06Limits\x12'\n" +
 	"\x0fmax_concurrency\x18\x01 \x01(\rR\x0emaxConcurrency\x125\n" +
 	"\bdeadline\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12>\n" +

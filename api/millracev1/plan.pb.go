@@ -80,6 +80,69 @@ func (Unit) EnumDescriptor() ([]byte, []int) {
 	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{0}
 }
 
+// ReadMode decides which records of earlier stages a batch reads.
+type ReadMode int32
+
+const (
+	// All.
+	ReadMode_READ_MODE_UNSPECIFIED ReadMode = 0
+	// Every batch reads all records: a broadcast, or a collect if there is one batch.
+	ReadMode_READ_MODE_ALL ReadMode = 1
+	// Each output goes to one batch, in order. The coordinator selects them.
+	ReadMode_READ_MODE_FORWARD ReadMode = 2
+	// The outputs are keyed by partition number. A batch reads the partitions in its range.
+	ReadMode_READ_MODE_HASH ReadMode = 3
+	// The outputs are keyed by sort key. Each partition is a range of keys, and all have about the
+	// same size. Equal keys are in one partition. Every batch computes the same bounds from the
+	// outputs' indexes.
+	ReadMode_READ_MODE_RANGE ReadMode = 4
+)
+
+// Enum value maps for ReadMode.
+var (
+	ReadMode_name = map[int32]string{
+		0: "READ_MODE_UNSPECIFIED",
+		1: "READ_MODE_ALL",
+		2: "READ_MODE_FORWARD",
+		3: "READ_MODE_HASH",
+		4: "READ_MODE_RANGE",
+	}
+	ReadMode_value = map[string]int32{
+		"READ_MODE_UNSPECIFIED": 0,
+		"READ_MODE_ALL":         1,
+		"READ_MODE_FORWARD":     2,
+		"READ_MODE_HASH":        3,
+		"READ_MODE_RANGE":       4,
+	}
+)
+
+func (x ReadMode) Enum() *ReadMode {
+	p := new(ReadMode)
+	*p = x
+	return p
+}
+
+func (x ReadMode) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ReadMode) Descriptor() protoreflect.EnumDescriptor {
+	return file_millrace_v1_plan_proto_enumTypes[1].Descriptor()
+}
+
+func (ReadMode) Type() protoreflect.EnumType {
+	return &file_millrace_v1_plan_proto_enumTypes[1]
+}
+
+func (x ReadMode) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ReadMode.Descriptor instead.
+func (ReadMode) EnumDescriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{1}
+}
+
 // StageInput is the input of a stage.
 type StageInput int32
 
@@ -88,8 +151,10 @@ const (
 	StageInput_STAGE_INPUT_UNSPECIFIED StageInput = 0
 	// The source's fragments.
 	StageInput_STAGE_INPUT_SOURCE StageInput = 1
-	// All outputs of the previous stage, in source order, in one batch.
+	// Outputs of earlier stages, in source order, in one batch.
 	StageInput_STAGE_INPUT_COLLECT StageInput = 2
+	// Outputs of earlier stages, divided into StagePlan.partitions.
+	StageInput_STAGE_INPUT_PARTITIONS StageInput = 3
 )
 
 // Enum value maps for StageInput.
@@ -98,11 +163,13 @@ var (
 		0: "STAGE_INPUT_UNSPECIFIED",
 		1: "STAGE_INPUT_SOURCE",
 		2: "STAGE_INPUT_COLLECT",
+		3: "STAGE_INPUT_PARTITIONS",
 	}
 	StageInput_value = map[string]int32{
 		"STAGE_INPUT_UNSPECIFIED": 0,
 		"STAGE_INPUT_SOURCE":      1,
 		"STAGE_INPUT_COLLECT":     2,
+		"STAGE_INPUT_PARTITIONS":  3,
 	}
 )
 
@@ -117,11 +184,11 @@ func (x StageInput) String() string {
 }
 
 func (StageInput) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[1].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[2].Descriptor()
 }
 
 func (StageInput) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[1]
+	return &file_millrace_v1_plan_proto_enumTypes[2]
 }
 
 func (x StageInput) Number() protoreflect.EnumNumber {
@@ -130,7 +197,7 @@ func (x StageInput) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use StageInput.Descriptor instead.
 func (StageInput) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{1}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{2}
 }
 
 // OutputKind is the content type of a stage's outputs.
@@ -147,6 +214,9 @@ const (
 	OutputKind_OUTPUT_KIND_SORTED OutputKind = 3
 	// An OutputFile for each staged file.
 	OutputKind_OUTPUT_KIND_FILES OutputKind = 4
+	// Records for an exchange, ascending by their last column, and an index. That column is a
+	// partition number (UINTEGER) or a sort key (BLOB), and is never NULL. Readers don't see it.
+	OutputKind_OUTPUT_KIND_KEYED OutputKind = 5
 )
 
 // Enum value maps for OutputKind.
@@ -157,6 +227,7 @@ var (
 		2: "OUTPUT_KIND_ARROW",
 		3: "OUTPUT_KIND_SORTED",
 		4: "OUTPUT_KIND_FILES",
+		5: "OUTPUT_KIND_KEYED",
 	}
 	OutputKind_value = map[string]int32{
 		"OUTPUT_KIND_UNSPECIFIED": 0,
@@ -164,6 +235,7 @@ var (
 		"OUTPUT_KIND_ARROW":       2,
 		"OUTPUT_KIND_SORTED":      3,
 		"OUTPUT_KIND_FILES":       4,
+		"OUTPUT_KIND_KEYED":       5,
 	}
 )
 
@@ -178,11 +250,11 @@ func (x OutputKind) String() string {
 }
 
 func (OutputKind) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[2].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[3].Descriptor()
 }
 
 func (OutputKind) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[2]
+	return &file_millrace_v1_plan_proto_enumTypes[3]
 }
 
 func (x OutputKind) Number() protoreflect.EnumNumber {
@@ -191,7 +263,7 @@ func (x OutputKind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use OutputKind.Descriptor instead.
 func (OutputKind) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{2}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{3}
 }
 
 // CutRule decides the size of batches.
@@ -243,11 +315,11 @@ func (x CutRule) String() string {
 }
 
 func (CutRule) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[3].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[4].Descriptor()
 }
 
 func (CutRule) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[3]
+	return &file_millrace_v1_plan_proto_enumTypes[4]
 }
 
 func (x CutRule) Number() protoreflect.EnumNumber {
@@ -256,7 +328,7 @@ func (x CutRule) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CutRule.Descriptor instead.
 func (CutRule) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{3}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
 }
 
 // CommitPhase is a phase of a commit.
@@ -297,11 +369,11 @@ func (x CommitPhase) String() string {
 }
 
 func (CommitPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[4].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[5].Descriptor()
 }
 
 func (CommitPhase) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[4]
+	return &file_millrace_v1_plan_proto_enumTypes[5]
 }
 
 func (x CommitPhase) Number() protoreflect.EnumNumber {
@@ -310,7 +382,7 @@ func (x CommitPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use CommitPhase.Descriptor instead.
 func (CommitPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{4}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
 }
 
 // FunctionPhase is a map-reduce phase of a keyed function.
@@ -354,11 +426,11 @@ func (x FunctionPhase) String() string {
 }
 
 func (FunctionPhase) Descriptor() protoreflect.EnumDescriptor {
-	return file_millrace_v1_plan_proto_enumTypes[5].Descriptor()
+	return file_millrace_v1_plan_proto_enumTypes[6].Descriptor()
 }
 
 func (FunctionPhase) Type() protoreflect.EnumType {
-	return &file_millrace_v1_plan_proto_enumTypes[5]
+	return &file_millrace_v1_plan_proto_enumTypes[6]
 }
 
 func (x FunctionPhase) Number() protoreflect.EnumNumber {
@@ -367,16 +439,17 @@ func (x FunctionPhase) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use FunctionPhase.Descriptor instead.
 func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{5}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{6}
 }
 
 // Plan lists a job's input fragments and the stages that run over them. A worker makes it in the
 // job's planning lease.
 type Plan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The pieces of the source, in source order; at most 1,000,000. Empty if file_list has them.
+	// The pieces of the source in source order, and then those of the tables that stages split; at
+	// most 1,000,000. Empty if file_list has them.
 	Fragments []*Fragment `protobuf:"bytes,1,rep,name=fragments,proto3" json:"fragments,omitempty"`
-	// The stages, in order. Each reads the source or the previous stage.
+	// The stages. They run one after another, and read fragments or the outputs of earlier stages.
 	Stages []*StagePlan `protobuf:"bytes,2,rep,name=stages,proto3" json:"stages,omitempty"`
 	// The format of the fragments.
 	Format Format `protobuf:"varint,3,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
@@ -1087,7 +1160,18 @@ type StagePlan struct {
 	// total. Only the first stage may have it.
 	PrefixLimit *int64 `protobuf:"varint,10,opt,name=prefix_limit,json=prefixLimit,proto3,oneof" json:"prefix_limit,omitempty"`
 	// The stage is part of the commit: it only moves staged files into the sink's folder.
-	Commits       bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
+	Commits bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
+	// The outputs of earlier stages that this stage reads. If it reads no fragments, the first is the
+	// input of its first step; without any, that is all outputs of the previous stage.
+	Reads []*Read `protobuf:"bytes,12,rep,name=reads,proto3" json:"reads,omitempty"`
+	// The fragments of a stage that reads some. If absent, it reads all fragments of the plan.
+	Scan *Scan `protobuf:"bytes,13,opt,name=scan,proto3" json:"scan,omitempty"`
+	// The number of positions of a stage that reads partitions; 1 to 65,536. A batch reads a range of
+	// them.
+	Partitions uint32 `protobuf:"varint,14,opt,name=partitions,proto3" json:"partitions,omitempty"`
+	// The stage is one batch without an output. If its outcome has a plan, the stages of that plan
+	// replace all later stages. Its JobContext.plan has all stages so far.
+	Replans       bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1199,6 +1283,171 @@ func (x *StagePlan) GetCommits() bool {
 	return false
 }
 
+func (x *StagePlan) GetReads() []*Read {
+	if x != nil {
+		return x.Reads
+	}
+	return nil
+}
+
+func (x *StagePlan) GetScan() *Scan {
+	if x != nil {
+		return x.Scan
+	}
+	return nil
+}
+
+func (x *StagePlan) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
+}
+
+func (x *StagePlan) GetReplans() bool {
+	if x != nil {
+		return x.Replans
+	}
+	return false
+}
+
+// Scan is the fragments of one table, which a stage splits into batches.
+type Scan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The index of the first fragment in the plan.
+	First uint32 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// The number of fragments.
+	Count uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	// The table, without its fragments; absent for the job's source.
+	Table         *Table `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Scan) Reset() {
+	*x = Scan{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Scan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Scan) ProtoMessage() {}
+
+func (x *Scan) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Scan.ProtoReflect.Descriptor instead.
+func (*Scan) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Scan) GetFirst() uint32 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *Scan) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *Scan) GetTable() *Table {
+	if x != nil {
+		return x.Table
+	}
+	return nil
+}
+
+// Read is an edge of the plan's graph: a stage reads the outputs of earlier stages.
+type Read struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The earlier stages, from 1. Their outputs are concatenated in this order.
+	Stages []uint32 `protobuf:"varint,1,rep,packed,name=stages,proto3" json:"stages,omitempty"`
+	// The part of the outputs that each batch gets.
+	Mode ReadMode `protobuf:"varint,2,opt,name=mode,proto3,enum=millrace.v1.ReadMode" json:"mode,omitempty"`
+	// The name under which queries see the records; empty for the input of the first step.
+	Table string `protobuf:"bytes,3,opt,name=table,proto3" json:"table,omitempty"`
+	// The key of a hash or range exchange, for display.
+	Key           string `protobuf:"bytes,4,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Read) Reset() {
+	*x = Read{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Read) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Read) ProtoMessage() {}
+
+func (x *Read) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Read.ProtoReflect.Descriptor instead.
+func (*Read) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Read) GetStages() []uint32 {
+	if x != nil {
+		return x.Stages
+	}
+	return nil
+}
+
+func (x *Read) GetMode() ReadMode {
+	if x != nil {
+		return x.Mode
+	}
+	return ReadMode_READ_MODE_UNSPECIFIED
+}
+
+func (x *Read) GetTable() string {
+	if x != nil {
+		return x.Table
+	}
+	return ""
+}
+
+func (x *Read) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
 // Cut is how a stage's input is cut into batches.
 type Cut struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1215,14 +1464,17 @@ type Cut struct {
 	Seen bool `protobuf:"varint,5,opt,name=seen,proto3" json:"seen,omitempty"`
 	// Batches run one after another, and each output is only the input of the next batch.
 	// Outcome.last ends the stage.
-	Serial        bool `protobuf:"varint,6,opt,name=serial,proto3" json:"serial,omitempty"`
+	Serial bool `protobuf:"varint,6,opt,name=serial,proto3" json:"serial,omitempty"`
+	// Each batch repeats work, such as building a join's hash table. It should therefore have at least
+	// this many bytes, unless slots would then stay idle.
+	LeastBytes    int64 `protobuf:"varint,7,opt,name=least_bytes,json=leastBytes,proto3" json:"least_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Cut) Reset() {
 	*x = Cut{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1234,7 +1486,7 @@ func (x *Cut) String() string {
 func (*Cut) ProtoMessage() {}
 
 func (x *Cut) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[7]
+	mi := &file_millrace_v1_plan_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1247,7 +1499,7 @@ func (x *Cut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cut.ProtoReflect.Descriptor instead.
 func (*Cut) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Cut) GetRule() CutRule {
@@ -1292,6 +1544,13 @@ func (x *Cut) GetSerial() bool {
 	return false
 }
 
+func (x *Cut) GetLeastBytes() int64 {
+	if x != nil {
+		return x.LeastBytes
+	}
+	return 0
+}
+
 // Step is one processor of a stage, ready to run.
 type Step struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1315,7 +1574,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1327,7 +1586,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[8]
+	mi := &file_millrace_v1_plan_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1340,7 +1599,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Step) GetProcessor() isStep_Processor {
@@ -1531,7 +1790,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1543,7 +1802,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[9]
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1556,7 +1815,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -1642,7 +1901,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1654,7 +1913,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[10]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1667,7 +1926,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Window) GetStart() string {
@@ -1696,7 +1955,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1967,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1980,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -1749,7 +2008,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1761,7 +2020,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1774,7 +2033,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -1818,7 +2077,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1830,7 +2089,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1843,7 +2102,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -1883,7 +2142,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1895,7 +2154,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1908,7 +2167,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -1953,7 +2212,7 @@ func (x *SqlStep) GetTables() []*Table {
 	return nil
 }
 
-// Table is a file that queries read whole.
+// Table is a table that queries read by name.
 type Table struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The table's name in queries.
@@ -1974,14 +2233,19 @@ type Table struct {
 	// The table's columns: the file's own, and the Hive partition columns.
 	Columns []*Column `protobuf:"bytes,8,rep,name=columns,proto3" json:"columns,omitempty"`
 	// The file's own columns.
-	FileColumns   []*Column `protobuf:"bytes,9,rep,name=file_columns,json=fileColumns,proto3" json:"file_columns,omitempty"`
+	FileColumns []*Column `protobuf:"bytes,9,rep,name=file_columns,json=fileColumns,proto3" json:"file_columns,omitempty"`
+	// The table's files and their format, as for a source, without stages. It replaces the fields 2
+	// to 7 and 9, which only older workers set.
+	Files *Plan `protobuf:"bytes,10,opt,name=files,proto3" json:"files,omitempty"`
+	// The records come from the Read of this name, and not from files. They are cast to `columns`.
+	OfStages      bool `protobuf:"varint,11,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1993,7 +2257,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2006,7 +2270,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Table) GetName() string {
@@ -2072,6 +2336,20 @@ func (x *Table) GetFileColumns() []*Column {
 	return nil
 }
 
+func (x *Table) GetFiles() *Plan {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
+
+func (x *Table) GetOfStages() bool {
+	if x != nil {
+		return x.OfStages
+	}
+	return false
+}
+
 // CommandStep runs a program.
 type CommandStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2085,7 +2363,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2097,7 +2375,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2110,7 +2388,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2140,7 +2418,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2152,7 +2430,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2165,7 +2443,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2200,7 +2478,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2212,7 +2490,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2225,7 +2503,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -2265,7 +2543,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2277,7 +2555,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2290,7 +2568,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -2309,7 +2587,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2321,7 +2599,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2334,7 +2612,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -2371,7 +2649,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2661,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2674,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -2481,7 +2759,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\asame_as\x18\x05 \x01(\rR\x06sameAs\x12\x18\n" +
 	"\aprogram\x18\x06 \x01(\bR\aprogram\x12\x16\n" +
 	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
-	"\x05table\x18\b \x01(\bR\x05table\"\xb8\x03\n" +
+	"\x05table\x18\b \x01(\bR\x05table\"\xc2\x04\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +
@@ -2494,8 +2772,23 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\finput_format\x18\t \x01(\x0e2\x13.millrace.v1.FormatR\vinputFormat\x12&\n" +
 	"\fprefix_limit\x18\n" +
 	" \x01(\x03H\x00R\vprefixLimit\x88\x01\x01\x12\x18\n" +
-	"\acommits\x18\v \x01(\bR\acommitsB\x0f\n" +
-	"\r_prefix_limit\"\xad\x01\n" +
+	"\acommits\x18\v \x01(\bR\acommits\x12'\n" +
+	"\x05reads\x18\f \x03(\v2\x11.millrace.v1.ReadR\x05reads\x12%\n" +
+	"\x04scan\x18\r \x01(\v2\x11.millrace.v1.ScanR\x04scan\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\x0e \x01(\rR\n" +
+	"partitions\x12\x18\n" +
+	"\areplans\x18\x0f \x01(\bR\areplansB\x0f\n" +
+	"\r_prefix_limit\"\\\n" +
+	"\x04Scan\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\rR\x05first\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\rR\x05count\x12(\n" +
+	"\x05table\x18\x03 \x01(\v2\x12.millrace.v1.TableR\x05table\"q\n" +
+	"\x04Read\x12\x16\n" +
+	"\x06stages\x18\x01 \x03(\rR\x06stages\x12)\n" +
+	"\x04mode\x18\x02 \x01(\x0e2\x15.millrace.v1.ReadModeR\x04mode\x12\x14\n" +
+	"\x05table\x18\x03 \x01(\tR\x05table\x12\x10\n" +
+	"\x03key\x18\x04 \x01(\tR\x03key\"\xce\x01\n" +
 	"\x03Cut\x12(\n" +
 	"\x04rule\x18\x01 \x01(\x0e2\x14.millrace.v1.CutRuleR\x04rule\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12\x1b\n" +
@@ -2503,7 +2796,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\vwhole_files\x18\x04 \x01(\bR\n" +
 	"wholeFiles\x12\x12\n" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
-	"\x06serial\x18\x06 \x01(\bR\x06serial\"\xd5\x03\n" +
+	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
+	"\vleast_bytes\x18\a \x01(\x03R\n" +
+	"leastBytes\"\xd5\x03\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -2555,7 +2850,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06result\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\x06result\x12\x16\n" +
 	"\x06before\x18\x04 \x03(\tR\x06before\x12\x18\n" +
 	"\amembers\x18\x05 \x03(\tR\amembers\x12*\n" +
-	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\x8e\x03\n" +
+	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\xd4\x03\n" +
 	"\x05Table\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x123\n" +
@@ -2565,7 +2860,10 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x03csv\x18\x06 \x01(\v2\x10.millrace.v1.CsvR\x03csv\x12\x1c\n" +
 	"\tdocuments\x18\a \x01(\bR\tdocuments\x12-\n" +
 	"\acolumns\x18\b \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x126\n" +
-	"\ffile_columns\x18\t \x03(\v2\x13.millrace.v1.ColumnR\vfileColumnsB\x16\n" +
+	"\ffile_columns\x18\t \x03(\v2\x13.millrace.v1.ColumnR\vfileColumns\x12'\n" +
+	"\x05files\x18\n" +
+	" \x01(\v2\x11.millrace.v1.PlanR\x05files\x12\x1b\n" +
+	"\tof_stages\x18\v \x01(\bR\bofStagesB\x16\n" +
 	"\x14_modified_unix_nanos\"X\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
@@ -2593,19 +2891,27 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
 	"UNIT_BYTES\x10\x01\x12\r\n" +
 	"\tUNIT_ROWS\x10\x02\x12\x10\n" +
-	"\fUNIT_RECORDS\x10\x03*Z\n" +
+	"\fUNIT_RECORDS\x10\x03*x\n" +
+	"\bReadMode\x12\x19\n" +
+	"\x15READ_MODE_UNSPECIFIED\x10\x00\x12\x11\n" +
+	"\rREAD_MODE_ALL\x10\x01\x12\x15\n" +
+	"\x11READ_MODE_FORWARD\x10\x02\x12\x12\n" +
+	"\x0eREAD_MODE_HASH\x10\x03\x12\x13\n" +
+	"\x0fREAD_MODE_RANGE\x10\x04*v\n" +
 	"\n" +
 	"StageInput\x12\x1b\n" +
 	"\x17STAGE_INPUT_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12STAGE_INPUT_SOURCE\x10\x01\x12\x17\n" +
-	"\x13STAGE_INPUT_COLLECT\x10\x02*\x86\x01\n" +
+	"\x13STAGE_INPUT_COLLECT\x10\x02\x12\x1a\n" +
+	"\x16STAGE_INPUT_PARTITIONS\x10\x03*\x9d\x01\n" +
 	"\n" +
 	"OutputKind\x12\x1b\n" +
 	"\x17OUTPUT_KIND_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11OUTPUT_KIND_BYTES\x10\x01\x12\x15\n" +
 	"\x11OUTPUT_KIND_ARROW\x10\x02\x12\x16\n" +
 	"\x12OUTPUT_KIND_SORTED\x10\x03\x12\x15\n" +
-	"\x11OUTPUT_KIND_FILES\x10\x04*\x88\x01\n" +
+	"\x11OUTPUT_KIND_FILES\x10\x04\x12\x15\n" +
+	"\x11OUTPUT_KIND_KEYED\x10\x05*\x88\x01\n" +
 	"\aCutRule\x12\x18\n" +
 	"\x14CUT_RULE_UNSPECIFIED\x10\x00\x12\x11\n" +
 	"\rCUT_RULE_LATE\x10\x01\x12\x10\n" +
@@ -2635,101 +2941,109 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 	return file_millrace_v1_plan_proto_rawDescData
 }
 
-var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
-	(StageInput)(0),        // 1: millrace.v1.StageInput
-	(OutputKind)(0),        // 2: millrace.v1.OutputKind
-	(CutRule)(0),           // 3: millrace.v1.CutRule
-	(CommitPhase)(0),       // 4: millrace.v1.CommitPhase
-	(FunctionPhase)(0),     // 5: millrace.v1.FunctionPhase
-	(*Plan)(nil),           // 6: millrace.v1.Plan
-	(*FileList)(nil),       // 7: millrace.v1.FileList
-	(*Header)(nil),         // 8: millrace.v1.Header
-	(*Column)(nil),         // 9: millrace.v1.Column
-	(*Fragment)(nil),       // 10: millrace.v1.Fragment
-	(*Upload)(nil),         // 11: millrace.v1.Upload
-	(*StagePlan)(nil),      // 12: millrace.v1.StagePlan
-	(*Cut)(nil),            // 13: millrace.v1.Cut
-	(*Step)(nil),           // 14: millrace.v1.Step
-	(*StreamStep)(nil),     // 15: millrace.v1.StreamStep
-	(*Window)(nil),         // 16: millrace.v1.Window
-	(*CommitStep)(nil),     // 17: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 18: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 19: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 20: millrace.v1.SqlStep
-	(*Table)(nil),          // 21: millrace.v1.Table
-	(*CommandStep)(nil),    // 22: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 23: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 24: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 25: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 26: millrace.v1.ReadStep
-	(*EncodeStep)(nil),     // 27: millrace.v1.EncodeStep
-	nil,                    // 28: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 29: millrace.v1.Format
-	(*Csv)(nil),            // 30: millrace.v1.Csv
-	(Compression)(0),       // 31: millrace.v1.Compression
-	(*CommandOptions)(nil), // 32: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 33: millrace.v1.PythonOptions
+	(ReadMode)(0),          // 1: millrace.v1.ReadMode
+	(StageInput)(0),        // 2: millrace.v1.StageInput
+	(OutputKind)(0),        // 3: millrace.v1.OutputKind
+	(CutRule)(0),           // 4: millrace.v1.CutRule
+	(CommitPhase)(0),       // 5: millrace.v1.CommitPhase
+	(FunctionPhase)(0),     // 6: millrace.v1.FunctionPhase
+	(*Plan)(nil),           // 7: millrace.v1.Plan
+	(*FileList)(nil),       // 8: millrace.v1.FileList
+	(*Header)(nil),         // 9: millrace.v1.Header
+	(*Column)(nil),         // 10: millrace.v1.Column
+	(*Fragment)(nil),       // 11: millrace.v1.Fragment
+	(*Upload)(nil),         // 12: millrace.v1.Upload
+	(*StagePlan)(nil),      // 13: millrace.v1.StagePlan
+	(*Scan)(nil),           // 14: millrace.v1.Scan
+	(*Read)(nil),           // 15: millrace.v1.Read
+	(*Cut)(nil),            // 16: millrace.v1.Cut
+	(*Step)(nil),           // 17: millrace.v1.Step
+	(*StreamStep)(nil),     // 18: millrace.v1.StreamStep
+	(*Window)(nil),         // 19: millrace.v1.Window
+	(*CommitStep)(nil),     // 20: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 21: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 22: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 23: millrace.v1.SqlStep
+	(*Table)(nil),          // 24: millrace.v1.Table
+	(*CommandStep)(nil),    // 25: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 26: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 27: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 28: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 29: millrace.v1.ReadStep
+	(*EncodeStep)(nil),     // 30: millrace.v1.EncodeStep
+	nil,                    // 31: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 32: millrace.v1.Format
+	(*Csv)(nil),            // 33: millrace.v1.Csv
+	(Compression)(0),       // 34: millrace.v1.Compression
+	(*CommandOptions)(nil), // 35: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 36: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
-	10, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
-	12, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	29, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	30, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
-	9,  // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
-	9,  // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	29, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
-	8,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
-	7,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
+	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
+	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
+	32, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	33, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
+	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
+	32, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
+	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
 	0,  // 9: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 10: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	31, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	14, // 12: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
-	1,  // 13: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	13, // 14: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	14, // 15: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
-	2,  // 16: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	29, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	3,  // 18: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	20, // 19: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	22, // 20: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	23, // 21: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	27, // 22: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	24, // 23: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	17, // 24: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	15, // 25: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	25, // 26: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	26, // 27: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	14, // 28: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	14, // 29: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	14, // 30: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	14, // 31: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	9,  // 32: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	16, // 33: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	28, // 34: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	4,  // 35: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	18, // 36: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	9,  // 37: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	9,  // 38: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	21, // 39: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	29, // 40: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	31, // 41: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	30, // 42: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	9,  // 43: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	9,  // 44: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	32, // 45: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	5,  // 46: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	33, // 47: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	9,  // 48: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	9,  // 49: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	29, // 50: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	51, // [51:51] is the sub-list for method output_type
-	51, // [51:51] is the sub-list for method input_type
-	51, // [51:51] is the sub-list for extension type_name
-	51, // [51:51] is the sub-list for extension extendee
-	0,  // [0:51] is the sub-list for field type_name
+	34, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	17, // 12: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	2,  // 13: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
+	16, // 14: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	17, // 15: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	3,  // 16: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
+	32, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	15, // 18: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	14, // 19: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	24, // 20: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	1,  // 21: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
+	4,  // 22: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	23, // 23: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	25, // 24: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	26, // 25: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	30, // 26: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	27, // 27: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	20, // 28: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	18, // 29: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	28, // 30: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	29, // 31: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	17, // 32: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 33: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 34: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 35: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 36: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	19, // 37: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	31, // 38: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 39: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	21, // 40: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 41: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 42: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	24, // 43: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	32, // 44: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	34, // 45: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	33, // 46: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 47: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 48: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 49: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	35, // 50: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 51: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	36, // 52: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 53: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 54: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	32, // 55: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	56, // [56:56] is the sub-list for method output_type
+	56, // [56:56] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -2740,7 +3054,7 @@ func file_millrace_v1_plan_proto_init() {
 	file_millrace_v1_job_proto_init()
 	file_millrace_v1_plan_proto_msgTypes[3].OneofWrappers = []any{}
 	file_millrace_v1_plan_proto_msgTypes[6].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[8].OneofWrappers = []any{
+	file_millrace_v1_plan_proto_msgTypes[10].OneofWrappers = []any{
 		(*Step_Sql)(nil),
 		(*Step_Command)(nil),
 		(*Step_Function)(nil),
@@ -2751,15 +3065,15 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Unite)(nil),
 		(*Step_Read)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[9].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[15].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   23,
+			NumEnums:      7,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

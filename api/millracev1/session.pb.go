@@ -913,7 +913,7 @@ type Outcome struct {
 	Failure *Failure `protobuf:"bytes,7,opt,name=failure,proto3" json:"failure,omitempty"`
 	// How long the processor ran.
 	Elapsed *durationpb.Duration `protobuf:"bytes,8,opt,name=elapsed,proto3" json:"elapsed,omitempty"`
-	// The plan, for a planning lease.
+	// The plan, for a planning lease. For a stage that replans, only the stages that follow it.
 	Plan *Plan `protobuf:"bytes,9,opt,name=plan,proto3" json:"plan,omitempty"`
 	// For a lease of kind HALVE: at most 2 ascending positions at which to cut the batch. Empty if
 	// the batch is one record.
@@ -2083,7 +2083,11 @@ type Lease struct {
 	FailedAttempt uint32 `protobuf:"varint,14,opt,name=failed_attempt,json=failedAttempt,proto3" json:"failed_attempt,omitempty"`
 	// The job can restart with wider types. A value that needs a wider type is then not a bad record:
 	// the attempt reads to the end of its batch, and fails with Failure.widenings.
-	MayRestart    bool `protobuf:"varint,15,opt,name=may_restart,json=mayRestart,proto3" json:"may_restart,omitempty"`
+	MayRestart bool `protobuf:"varint,15,opt,name=may_restart,json=mayRestart,proto3" json:"may_restart,omitempty"`
+	// The outputs of each Read that names a table, in the order of StagePlan.reads.
+	Tables []*Outputs `protobuf:"bytes,16,rep,name=tables,proto3" json:"tables,omitempty"`
+	// For planning and replanning: the slots of the workers that may run the job now.
+	FleetSlots    uint32 `protobuf:"varint,17,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2223,6 +2227,66 @@ func (x *Lease) GetMayRestart() bool {
 	return false
 }
 
+func (x *Lease) GetTables() []*Outputs {
+	if x != nil {
+		return x.Tables
+	}
+	return nil
+}
+
+func (x *Lease) GetFleetSlots() uint32 {
+	if x != nil {
+		return x.FleetSlots
+	}
+	return 0
+}
+
+// Outputs is a list of outputs, in source order.
+type Outputs struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The outputs.
+	Outputs       []*Output `protobuf:"bytes,1,rep,name=outputs,proto3" json:"outputs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Outputs) Reset() {
+	*x = Outputs{}
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Outputs) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Outputs) ProtoMessage() {}
+
+func (x *Outputs) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
+func (*Outputs) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *Outputs) GetOutputs() []*Output {
+	if x != nil {
+		return x.Outputs
+	}
+	return nil
+}
+
 // Split is a half-open range of one fragment.
 type Split struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2240,7 +2304,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2252,7 +2316,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2265,7 +2329,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2310,7 +2374,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2322,7 +2386,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2335,7 +2399,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2367,7 +2431,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2379,7 +2443,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2392,7 +2456,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2589,7 +2653,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
 	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x122\n" +
 	"\tfile_list\x18\r \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12$\n" +
-	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\"\xa0\x04\n" +
+	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\"\xef\x04\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2607,7 +2671,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06failed\x18\r \x01(\rR\x06failed\x12%\n" +
 	"\x0efailed_attempt\x18\x0e \x01(\rR\rfailedAttempt\x12\x1f\n" +
 	"\vmay_restart\x18\x0f \x01(\bR\n" +
-	"mayRestart\"v\n" +
+	"mayRestart\x12,\n" +
+	"\x06tables\x18\x10 \x03(\v2\x14.millrace.v1.OutputsR\x06tables\x12\x1f\n" +
+	"\vfleet_slots\x18\x11 \x01(\rR\n" +
+	"fleetSlots\"8\n" +
+	"\aOutputs\x12-\n" +
+	"\aoutputs\x18\x01 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"v\n" +
 	"\x05Split\x12\x1a\n" +
 	"\bfragment\x18\x01 \x01(\rR\bfragment\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x03R\x04from\x12\x0e\n" +
@@ -2661,7 +2730,7 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
@@ -2684,32 +2753,33 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*Attached)(nil),            // 18: millrace.v1.Attached
 	(*JobContext)(nil),          // 19: millrace.v1.JobContext
 	(*Lease)(nil),               // 20: millrace.v1.Lease
-	(*Split)(nil),               // 21: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 22: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 23: millrace.v1.Revoke
-	nil,                         // 24: millrace.v1.Attach.LabelsEntry
-	nil,                         // 25: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 26: google.protobuf.Duration
-	(*Plan)(nil),                // 27: millrace.v1.Plan
-	(OutputKind)(0),             // 28: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 29: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 30: millrace.v1.StagePlan
-	(*Upload)(nil),              // 31: millrace.v1.Upload
-	(*FileList)(nil),            // 32: millrace.v1.FileList
-	(*Fragment)(nil),            // 33: millrace.v1.Fragment
+	(*Outputs)(nil),             // 21: millrace.v1.Outputs
+	(*Split)(nil),               // 22: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 23: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 24: millrace.v1.Revoke
+	nil,                         // 25: millrace.v1.Attach.LabelsEntry
+	nil,                         // 26: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 27: google.protobuf.Duration
+	(*Plan)(nil),                // 28: millrace.v1.Plan
+	(OutputKind)(0),             // 29: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 30: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 31: millrace.v1.StagePlan
+	(*Upload)(nil),              // 32: millrace.v1.Upload
+	(*FileList)(nil),            // 33: millrace.v1.FileList
+	(*Fragment)(nil),            // 34: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
 	7,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
 	10, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	8,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	24, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	25, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	6,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	10, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	4,  // 7: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 8: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	5,  // 9: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	26, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	27, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 11: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	4,  // 12: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
 	4,  // 13: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
@@ -2719,48 +2789,50 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	16, // 17: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
 	15, // 18: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
 	11, // 19: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	26, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	27, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	27, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	28, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
 	16, // 22: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
 	13, // 23: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
 	12, // 24: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
 	11, // 25: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
 	5,  // 26: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	25, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	28, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	26, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	29, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
 	18, // 29: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
 	19, // 30: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
 	20, // 31: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	22, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	23, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	26, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	26, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	26, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	23, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	24, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	27, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	27, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	27, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
 	4,  // 37: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
 	4,  // 38: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	29, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	30, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	27, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	31, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	30, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	31, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	28, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	32, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
 	12, // 43: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	32, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	33, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
 	4,  // 45: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
 	1,  // 46: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
 	5,  // 47: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	21, // 48: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	22, // 48: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
 	16, // 49: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	26, // 50: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	27, // 50: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
 	11, // 51: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	33, // 52: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	4,  // 53: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	4,  // 54: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 55: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	17, // 56: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	56, // [56:57] is the sub-list for method output_type
-	55, // [55:56] is the sub-list for method input_type
-	55, // [55:55] is the sub-list for extension type_name
-	55, // [55:55] is the sub-list for extension extendee
-	0,  // [0:55] is the sub-list for field type_name
+	21, // 52: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	16, // 53: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	34, // 54: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	4,  // 55: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	4,  // 56: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 57: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	17, // 58: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	58, // [58:59] is the sub-list for method output_type
+	57, // [57:58] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -2776,7 +2848,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   24,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -172,6 +172,8 @@ func (f *jobFlags) sink() {
 func (f *jobFlags) cut() {
 	f.count("batches", "split the input into this many batches", 64,
 		func(s *pb.JobSpec, v uint64) { batch(s).Batches = v })
+	f.count("partitions", "spread joins, groups and sorts over this many partitions (default: by size)", 32,
+		func(s *pb.JobSpec, v uint64) { batch(s).Partitions = uint32(v) })
 	f.count("batch-records", "put this many records in each batch", 64,
 		func(s *pb.JobSpec, v uint64) { batch(s).Records = v })
 	f.bytes("batch-bytes", "put about this much data in each batch",

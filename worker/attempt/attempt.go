@@ -229,6 +229,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
 	defer r.lazyTempDir(attempt)()
 	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
+	attempt.FleetSlots, attempt.Replan = int(lease.GetFleetSlots()), func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
 	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
 	attempt.Skip = func(bad *processor.BadRecord) error {
 		if wider.take(bad) {

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strconv"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -102,6 +103,33 @@ func (b *builder) open() *pb.StagePlan {
 	}
 	b.current.Name = b.name
 	return b.current
+}
+
+// begin appends a stage that names its own inputs. It takes the next step, and in is that step's input.
+func (b *builder) begin(stage *pb.StagePlan, in flow) {
+	stage.Name, stage.InputFormat = b.name, in.format
+	require(stage, api.GraphProcessor)
+	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
+	b.lone = stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+}
+
+// defaultPartitions is the number of partitions of an exchange. The coordinator joins neighbours into
+// batches by their measured size, so a large number costs nothing.
+const defaultPartitions = 1 << 14
+
+// partitions returns the number of partitions of the job's exchanges.
+func (b *builder) partitions() uint32 {
+	return cmp.Or(b.spec.GetBatch().GetPartitions(), defaultPartitions)
+}
+
+// partitioned returns a stage without steps that reads partitions. If the job sets their number, each
+// is one batch.
+func (b *builder) partitioned(reads ...*pb.Read) *pb.StagePlan {
+	cut := &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}
+	if n := b.spec.GetBatch().GetPartitions(); n > 0 {
+		cut.Rule, cut.Size = pb.CutRule_CUT_RULE_BATCHES, int64(n)
+	}
+	return &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: b.partitions(), Cut: cut, Reads: reads}
 }
 
 // add appends a step to the current stage. Out describes the step's output.

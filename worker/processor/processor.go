@@ -155,6 +155,10 @@ type Attempt struct {
 	Delivered func(records, bytes int64)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
+	// Replan replaces the stages after this one. Only a stage that replans may call it.
+	Replan func(stages []*pb.StagePlan)
+	// FleetSlots is the number of slots that may run the job, in a stage that replans.
+	FleetSlots int
 	// Divisible means that the stage treats records independently, so the batch can be split.
 	Divisible bool
 	// MaySkip means that the job may skip bad records.

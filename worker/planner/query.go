@@ -246,8 +246,12 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 // addSQL adds a query with the tables that it names.
 func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 	for _, t := range b.tables {
-		if strings.Contains(strings.ToLower(step.GetQuery()), strings.ToLower(t.GetName())) { // a false match does no harm
-			step.Tables = append(step.Tables, t)
+		if !mentions(step.GetQuery(), t.GetName()) && !mentions(strings.Join(step.GetBefore(), " "), t.GetName()) {
+			continue
+		}
+		step.Tables = append(step.Tables, t)
+		if t.GetOfStages() {
+			b.broadcast(t.GetName())
 		}
 	}
 	step.Members, b.members = b.members, nil

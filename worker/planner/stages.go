@@ -57,12 +57,15 @@ type builder struct {
 	// next is the user's stage after the one being added; nil at the end.
 	next *pb.Stage
 	name string
+	// stored has the tables that are outputs of stages, by lower-case name.
+	stored map[string]stored
 	followed
 }
 
 // build adds the steps of all the user's stages.
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	b = &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
+	b.stored = map[string]stored{}
 	stages := b.spec.GetStages()
 	for i, s := range stages {
 		if b.name, b.next = cmp.Or(s.GetName(), strconv.Itoa(i+1)), nil; i+1 < len(stages) {

@@ -109,6 +109,9 @@ func asksFor(s *pb.Stage, step proto.Message) bool {
 }
 
 func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
+	if t.GetOfStages() { // it has only outputs of the job itself
+		return nil
+	}
 	given, named := spec.GetTables()[t.GetName()]
 	if !named {
 		return Forged("it reads a table %q", t.GetName())

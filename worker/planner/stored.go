@@ -1,0 +1,50 @@
+package planner
+
+import (
+	"context"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// stored is a table whose records are the outputs of earlier stages.
+type stored struct {
+	// stages are the stages' numbers, from 1.
+	stages []uint32
+	// bytes is the estimated size of the outputs.
+	bytes int64
+}
+
+// store makes the outputs of stages a table that later queries can name. The name must be new. The
+// columns have their true types, and the outputs have the types of derive.Carry.
+func (b *builder) store(ctx context.Context, name string, columns []*pb.Column, s stored) error {
+	if err := b.openSQL(ctx); err != nil {
+		return err
+	}
+	t := &pb.Table{Name: name, Columns: columns, OfStages: true}
+	b.tables = append(b.tables, t)
+	b.stored[strings.ToLower(name)] = s
+	return b.queries.Know(ctx, t)
+}
+
+// mentions reports whether a query has a name as a whole word. A false match only costs time.
+func mentions(query, name string) bool {
+	return regexp.MustCompile(`(?i)(^|\W)` + regexp.QuoteMeta(name) + `($|\W)`).MatchString(query)
+}
+
+// broadcast lets every batch of the current stage read all of a stored table, unless the stage has
+// its own Read of that name.
+func (b *builder) broadcast(name string) {
+	stage, s := b.open(), b.stored[strings.ToLower(name)]
+	if slices.ContainsFunc(stage.GetReads(), func(r *pb.Read) bool { return strings.EqualFold(r.GetTable(), name) }) {
+		return
+	}
+	if len(stage.GetReads()) == 0 && stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT { // the first Read is the input
+		stage.Reads = []*pb.Read{{Stages: []uint32{uint32(len(b.stages) - 1)}, Mode: pb.ReadMode_READ_MODE_ALL}}
+	}
+	stage.Reads = append(stage.Reads, &pb.Read{Stages: slices.Clone(s.stages), Mode: pb.ReadMode_READ_MODE_ALL, Table: name})
+	require(stage, api.GraphProcessor)
+}

@@ -12,6 +12,7 @@ import (
 	"os"
 	"path"
 	"path/filepath"
+	"slices"
 	"sync"
 	"time"
 
@@ -86,16 +87,16 @@ type Runner struct {
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
-	return &Runner{Config: config, stages: stages{open: map[stageKey][]chain.Link{}}, lists: filelist.NewReader(config.Store)}
+	return &Runner{Config: config, stages: stages{open: map[stageKey]*stage{}}, lists: filelist.NewReader(config.Store)}
 }
 
 // Close closes the steps of all jobs. No attempt may be running.
-func (r *Runner) Close() error { return r.stages.close(func(uint64) bool { return true }) }
+func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bool { return true }) }
 
 // EndJob closes an ended job's steps, and removes its uncommitted output files. No attempt of the job may be
 // running. It needs all contexts of the job, because each retry has its own files.
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
-	err := r.stages.close(func(job uint64) bool { return job == number })
+	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
 	r.starts.Forget(number)
 	r.Logs.End(number)
 	err = errors.Join(err, r.Uploads.End(number))
@@ -215,20 +216,24 @@ func checkPlan(plan *pb.Plan) error {
 
 // process runs the steps of a stage over the lease's input.
 func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files, live *Live, outcome *pb.Outcome) error {
-	links, err := r.steps(job, lease.GetKind())
+	stage, err := r.stage(lease, job)
 	if err != nil {
 		return err
 	}
-
+	defer r.stages.release(stage)
+	reads, err := r.reads(ctx, lease, job, &stage.outputs)
+	if err != nil {
+		return err
+	}
 	out, err := r.output(ctx, lease, job)
 	if err != nil {
 		return err
 	}
 	counted := &tap{Output: out}
-	links, last := counted.insert(links)
+	links, last := counted.insert(stage.links)
 	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
 	defer r.lazyTempDir(attempt)()
-	attempt.Programs, attempt.Last = files.Programs, func() { outcome.Last = true }
+	attempt.Reads, attempt.Programs, attempt.Last = reads, files.Programs, func() { outcome.Last = true }
 	attempt.FleetSlots, attempt.Replan = int(lease.GetFleetSlots()), func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
 	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
 	attempt.Skip = func(bad *processor.BadRecord) error {
@@ -241,7 +246,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		}
 		return letters.skipped(bad)
 	}
-	err = run(ctx, attempt, links, r.input(lease, job, files), last)
+	err = run(ctx, attempt, links, r.input(lease, job, files, reads), last)
 	if err = cmp.Or(wider.failure(), err); err != nil {
 		out.Abandon()
 		letters.abandon()
@@ -253,7 +258,9 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 		out.Abandon()
 		return err
 	}
-	if outcome.Output, err = out.Finish(); err != nil {
+	if job.GetStage().GetReplans() {
+		out.Abandon()
+	} else if outcome.Output, err = out.Finish(); err != nil {
 		return err
 	}
 	records := counted.total()
@@ -283,7 +290,8 @@ func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live) *proce
 		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
 		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
 		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
-		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
+		OnlyBatch: onlyBatch(lease, job.GetStage()),
+		Read:      live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
 		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
 		Log: func(text []byte) {
 			r.Logs.Append(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
@@ -318,13 +326,16 @@ func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader
 }
 
 // input returns the input of a lease's first step.
-func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files) processor.Input {
+func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files, reads []processor.Read) processor.Input {
 	in := r.reader(job, files).Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}
 	in.Format, in.Csv, in.Columns, in.Documents = collectedFormat(lease, job), nil, nil, false
-	in.Parts, in.RecordStart = exchange.Parts(r.Store, lease.GetInputs()), ""
+	in.Parts, in.RecordStart = nil, ""
+	if i := slices.IndexFunc(reads, func(read processor.Read) bool { return read.Table == "" }); i >= 0 {
+		in.Parts = reads[i].Parts
+	}
 	return in
 }
 

@@ -2,9 +2,11 @@ package attempt
 
 import (
 	"errors"
+	"log/slog"
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/exchange"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
 )
@@ -12,7 +14,7 @@ import (
 // stages keeps the steps of stages between batches, since some are expensive to make.
 type stages struct {
 	mu   sync.Mutex
-	open map[stageKey][]chain.Link
+	open map[stageKey]*stage
 }
 
 // stageKey names the steps of a stage, or those that merge its outputs.
@@ -22,36 +24,76 @@ type stageKey struct {
 	merge  bool
 }
 
-// steps finds or makes the steps that a lease runs.
-func (r *Runner) steps(job *pb.JobContext, kind pb.LeaseKind) ([]chain.Link, error) {
-	s, stage, key := &r.stages, job.GetStage(), stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
+// stage is the state that the batches of a stage share.
+type stage struct {
+	links   []chain.Link
+	outputs exchange.Reader
+	number  uint32 // in the plan
+	users   int    // running attempts
+}
+
+// stage finds or makes the steps that a lease runs. The caller releases the result. A stage of a graph closes
+// the job's other stages, because a graph may have many, and each may hold tables and indexes.
+func (r *Runner) stage(lease *pb.Lease, job *pb.JobContext) (*stage, error) {
+	number := lease.GetRange().GetStage()
+	found, err := r.acquire(job, lease.GetKind(), number)
+	if err == nil && len(job.GetStage().GetReads()) > 0 {
+		ended := func(key stageKey, s *stage) bool {
+			return key.job == job.GetJob() && s.number != number && s.users == 0
+		}
+		if err := r.stages.close(ended); err != nil {
+			slog.Warn("an earlier stage could not be closed", "job", job.GetJobId(), "error", err)
+		}
+	}
+	return found, err
+}
+
+func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (*stage, error) {
+	s, key := &r.stages, stageKey{job.GetJob(), job.GetDigest(), kind == pb.LeaseKind_LEASE_KIND_MERGE}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if links, ok := s.open[key]; ok {
-		return links, nil
+	if s.open[key] == nil {
+		links, err := r.links(job, key.merge)
+		if err != nil {
+			return nil, err
+		}
+		s.open[key] = &stage{links: links}
 	}
+	found := s.open[key]
+	found.number, found.users = number, found.users+1
+	return found, nil
+}
+
+func (s *stages) release(used *stage) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	used.users--
+}
+
+// links makes the steps of a stage, or the step that merges its outputs.
+func (r *Runner) links(job *pb.JobContext, merge bool) ([]chain.Link, error) {
+	stage := job.GetStage()
 	steps := stage.GetSteps()
-	if key.merge && stage.GetCombine() == nil {
+	if merge && (stage.GetCombine() == nil || stage.GetOutput() == pb.OutputKind_OUTPUT_KIND_KEYED) {
 		return nil, processor.Fatal("stage %s has nothing to merge its outputs with", stage.GetName())
-	} else if key.merge {
+	} else if merge {
 		steps = []*pb.Step{stage.GetCombine()}
 	}
 	links, err := chain.New(steps, func(step *pb.Step) (processor.Step, error) { return r.Steps(job, step) })
 	if err != nil {
 		return nil, errors.Join(err, chain.Close(links))
 	}
-	s.open[key] = links
 	return links, nil
 }
 
-// close closes the stages of the jobs that have ended.
-func (s *stages) close(ended func(job uint64) bool) (err error) {
+// close closes the stages that have ended.
+func (s *stages) close(ended func(stageKey, *stage) bool) (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	for key, links := range s.open {
-		if ended(key.job) {
+	for key, open := range s.open {
+		if ended(key, open) {
 			delete(s.open, key)
-			err = errors.Join(err, chain.Close(links))
+			err = errors.Join(err, chain.Close(open.links))
 		}
 	}
 	return err

@@ -6,9 +6,11 @@ import (
 	"io"
 
 	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/worker/processor"
 )
 
 // The fields of FlightData (arrow.flight.protocol) in a frame of records.
@@ -30,6 +32,10 @@ func (m *messages) Start() error { return nil }
 func (m *messages) WritePayload(payload ipc.Payload) error {
 	metadata := payload.Meta()
 	defer metadata.Release()
+	put, err := m.destination(metadata)
+	if err != nil {
+		return err
+	}
 	body := 0
 	if err := payload.SerializeBody(writeFunc(func(p []byte) error { body += len(p); return nil })); err != nil {
 		return err
@@ -40,10 +46,32 @@ func (m *messages) WritePayload(payload ipc.Payload) error {
 		return fmt.Errorf("a batch of records has %d bytes: at most %d can be passed on", size, output.MaxFrame)
 	}
 	binary.BigEndian.PutUint32(head, uint32(size))
-	if err := m.w.put(head); err != nil {
+	if err := put(head); err != nil {
 		return err
 	}
-	return payload.SerializeBody(writeFunc(m.w.put))
+	return payload.SerializeBody(writeFunc(put))
+}
+
+// destination returns the function that writes a message. A keyed output's index gets a copy of the messages
+// before the first records, because readers begin in the middle.
+func (m *messages) destination(metadata *memory.Buffer) (func([]byte) error, error) {
+	x := m.w.index
+	if x == nil {
+		return m.w.put, nil
+	}
+	message := ipc.NewMessage(metadata, memory.NewBufferBytes(nil))
+	defer message.Release()
+	switch {
+	case message.Type() == ipc.MessageRecordBatch:
+		x.began = true
+		return m.w.put, nil
+	case x.began:
+		return nil, processor.Fatal("the stage's output can't be exchanged: the dictionary of a column changes; cast the column to VARCHAR")
+	}
+	return func(p []byte) error {
+		x.head = append(x.head, p...)
+		return m.w.put(p)
+	}, nil
 }
 
 // head returns the start of a frame, up to the body. It pads the metadata, so that the body is aligned and

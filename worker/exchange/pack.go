@@ -28,7 +28,7 @@ func packed(o *pb.Output, from opener) []processor.Part {
 	p := &pack{Output: o, open: from}
 	parts := make([]processor.Part, o.GetCount())
 	for i := range parts {
-		parts[i] = part(o, o.GetBytes()/o.GetCount(), func(ctx context.Context) (io.ReadCloser, error) { return p.part(ctx, i) })
+		parts[i] = part(o, func(ctx context.Context) (io.ReadCloser, error) { return p.part(ctx, i) })
 	}
 	return parts
 }
@@ -57,24 +57,27 @@ func (p *pack) load(ctx context.Context) error {
 		return err
 	}
 	defer from.Close()
-	f := frames{of: p.Output}
 	data, err := io.ReadAll(from)
 	if err != nil {
-		return f.failed(err)
+		return (&frames{of: p.Output}).failed(err)
 	}
+	p.each, err = splitPack(p.Output, data)
+	return err
+}
+
+// splitPack returns the outputs in a pack's data.
+func splitPack(p *pb.Output, data []byte) (each [][]byte, _ error) {
 	all := bytes.NewReader(data)
-	f.Reader = output.NewReader(all)
-	each := make([][]byte, 0, p.GetCount())
+	f := frames{Reader: output.NewReader(all), of: p}
 	for begin := 0; ; {
 		n, err := f.Frame()
 		switch end := len(data) - all.Len(); {
 		case errors.Is(err, io.EOF) && len(each) == int(p.GetCount()):
-			p.each = each
-			return nil
+			return each, nil
 		case errors.Is(err, io.EOF):
-			return f.damaged("outputs are missing")
+			return nil, f.damaged("outputs are missing")
 		case err != nil:
-			return f.failed(err)
+			return nil, f.failed(err)
 		case n == 0:
 			each = append(each, data[begin:end])
 			begin = end

@@ -21,19 +21,26 @@ import (
 const readBuffer = 64 << 10
 
 // Parts returns outputs as a step's input, with one part per batch. An output that lists files is one part,
-// with its framing.
+// with its framing. Neighbouring keyed outputs are one part too. Each part can be read repeatedly.
 func Parts(from store.Store, outputs []*pb.Output) []processor.Part {
 	var parts []processor.Part
-	for _, o := range outputs {
+	for len(outputs) > 0 {
+		o, n := outputs[0], 1
 		open := func(ctx context.Context) (io.ReadCloser, error) { return open(ctx, from, o) }
 		switch {
+		case isKeyed(o):
+			for n < len(outputs) && isKeyed(outputs[n]) {
+				n++
+			}
+			parts = append(parts, keyedPart(from, outputs[:n]))
 		case o.GetKind() == pb.OutputKind_OUTPUT_KIND_FILES:
 			parts = append(parts, processor.Part{Open: open})
 		case o.GetCount() > 1:
 			parts = append(parts, packed(o, open)...)
 		default:
-			parts = append(parts, part(o, o.GetBytes(), open))
+			parts = append(parts, part(o, open))
 		}
+		outputs = outputs[n:]
 	}
 	return parts
 }
@@ -56,8 +63,9 @@ func open(ctx context.Context, from store.Store, o *pb.Output) (io.ReadCloser, e
 }
 
 // part returns the output of one batch.
-func part(o *pb.Output, size int64, open opener) processor.Part {
-	p := processor.Part{Bytes: size, Whole: true}
+func part(o *pb.Output, open opener) processor.Part {
+	batches := max(o.GetCount(), 1)
+	p := processor.Part{Bytes: o.GetBytes() / batches, Rows: o.GetRecords() / batches, Whole: true}
 	if o.GetKind() != pb.OutputKind_OUTPUT_KIND_BYTES {
 		p.Records = func(ctx context.Context) processor.Records { return records(ctx, o, open) }
 		return p

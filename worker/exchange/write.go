@@ -1,6 +1,7 @@
 // Package exchange carries the outputs of batches to the steps that read them. An output is a sequence of
 // frames (store/output), inline in the attempt's outcome if it is small, and otherwise an object in the
-// store. The ledger decides which step reads an output, and how long it is kept.
+// store. A keyed output ends with an index, through which a batch reads only its partitions. The ledger
+// decides which step reads an output, and how long it is kept.
 package exchange
 
 import (
@@ -18,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/worker/processor"
 )
 
 const (
@@ -39,16 +41,24 @@ type Writer struct {
 	buffer []byte // frames not yet in the object; a frame of bytes lacks its length until seal
 	object *object
 	stream *ipc.Writer // nil unless the output has records
+	index  *indexer    // nil unless the output is keyed
 	framed bool        // the caller uses WriteFrame
 }
 
 // Create starts an output. A large output becomes the object with the given name.
 func Create(ctx context.Context, in store.Store, name string, kind pb.OutputKind) *Writer {
-	return &Writer{ctx: ctx, store: in, name: name, output: &pb.Output{Kind: kind, Count: 1}}
+	w := &Writer{ctx: ctx, store: in, name: name, output: &pb.Output{Kind: kind, Count: 1}}
+	if isKeyed(w.output) {
+		w.index = &indexer{}
+	}
+	return w
 }
 
 // Write writes a program's bytes.
 func (w *Writer) Write(p []byte) (int, error) {
+	if w.index != nil {
+		return 0, processor.Fatal("the stage's output can't be exchanged: it is text, and not records")
+	}
 	for rest := p; len(rest) > 0; {
 		if len(w.buffer) == 0 {
 			w.buffer = append(w.buffer, make([]byte, lengthBytes)...)
@@ -77,6 +87,9 @@ func (w *Writer) seal() {
 func (w *Writer) WriteRecords(batch arrow.RecordBatch) error {
 	if w.stream == nil {
 		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(batch.Schema()))
+	}
+	if w.index != nil {
+		return w.writeKeyed(batch)
 	}
 	if batch.NumRows() == 0 {
 		return nil // only the schema is written
@@ -132,7 +145,7 @@ func (w *Writer) Finish() (*pb.Output, error) {
 
 func (w *Writer) end() error {
 	if w.stream != nil {
-		if err := w.stream.Close(); err != nil {
+		if err := w.endRecords(); err != nil {
 			return fmt.Errorf("end an output: %w", err)
 		}
 	} else if !w.framed {
@@ -157,6 +170,18 @@ func (w *Writer) end() error {
 	}
 	w.output.Object, w.output.ObjectBytes = w.name, o.size
 	return nil
+}
+
+// endRecords writes the schema if no records have done so, and a keyed output's index.
+func (w *Writer) endRecords() error {
+	if err := w.stream.Close(); err != nil || w.index == nil {
+		return err
+	}
+	index, err := w.index.encode()
+	if err != nil {
+		return err
+	}
+	return w.put(output.Append(nil, index))
 }
 
 // Abandon discards the output. After Finish it does nothing.

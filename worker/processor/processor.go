@@ -62,7 +62,7 @@ type Input struct {
 }
 
 // Part is a sequence of records: a split of a file, an output of an earlier stage, or the output of the
-// previous step. It is read once.
+// previous step. Only the last of these can't be read again.
 type Part struct {
 	// Name is the file's path, for messages; empty if there is no file.
 	Name string
@@ -72,6 +72,8 @@ type Part struct {
 	Offset int64
 	// Bytes is the part's approximate size, for progress.
 	Bytes int64
+	// Rows is the approximate number of records in outputs of an earlier stage; otherwise 0.
+	Rows int64
 	// Whole means that the part is its whole file.
 	Whole bool
 
@@ -98,6 +100,18 @@ type Part struct {
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file.
 	FromRow, ToRow int64
+}
+
+// Read is a batch's share of the outputs of earlier stages.
+type Read struct {
+	// Table is the name under which queries see the records; empty for the input of the first step.
+	Table string
+	// Bytes and Records are the totals of the outputs that the lease lists, before any partition is selected.
+	Bytes, Records int64
+	// Broadcast identifies the records if every batch of the stage reads the same ones; otherwise it is empty.
+	Broadcast string
+	// Parts have the batch's records.
+	Parts []Part
 }
 
 // None returns an empty batch with a schema.
@@ -155,6 +169,10 @@ type Attempt struct {
 	Delivered func(records, bytes int64)
 	// Last reports that the input of a serial stage has ended, so no batch follows.
 	Last func()
+	// Reads are the outputs of earlier stages, in the order of StagePlan.reads.
+	Reads []Read
+	// OnlyBatch means that the stage has no other batch, so that nothing is worth keeping for one.
+	OnlyBatch bool
 	// Replan replaces the stages after this one. Only a stage that replans may call it.
 	Replan func(stages []*pb.StagePlan)
 	// FleetSlots is the number of slots that may run the job, in a stage that replans.

@@ -1,0 +1,49 @@
+package attempt
+
+import (
+	"context"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/exchange"
+	"github.com/millrace/millrace/worker/processor"
+)
+
+// reads opens the outputs that a lease lists, in the order of the stage's reads. A merge reads only its
+// inputs, and so does a stage that names no reads.
+func (r *Runner) reads(ctx context.Context, lease *pb.Lease, job *pb.JobContext, from *exchange.Reader) ([]processor.Read, error) {
+	stage, tables := job.GetStage(), lease.GetTables()
+	reads := stage.GetReads()
+	if lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE || len(reads) == 0 {
+		return []processor.Read{exchange.Whole(r.Store, lease.GetInputs())}, nil
+	}
+	share := exchange.Share{From: lease.GetRange().GetFrom(), To: lease.GetRange().GetTo(), Partitions: int64(stage.GetPartitions())}
+	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
+		share = exchange.Share{To: 1, Partitions: 1}
+	}
+	opened := make([]processor.Read, len(reads))
+	for i, read := range reads {
+		outputs := lease.GetInputs()
+		if read.GetTable() != "" {
+			if len(tables) == 0 {
+				return nil, processor.Fatal("the coordinator sent a lease without the table %s: it is older than this worker", read.GetTable())
+			}
+			outputs, tables = tables[0].GetOutputs(), tables[1:]
+		}
+		var err error
+		if opened[i], err = from.Open(ctx, r.Store, read, outputs, share); err != nil {
+			return nil, err
+		}
+	}
+	return opened, nil
+}
+
+// onlyBatch reports whether a lease is certain to be its stage's only batch.
+func onlyBatch(lease *pb.Lease, stage *pb.StagePlan) bool {
+	switch {
+	case lease.GetKind() == pb.LeaseKind_LEASE_KIND_MERGE, stage.GetCut().GetSerial():
+		return false
+	case stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS:
+		return lease.GetRange().GetTo()-lease.GetRange().GetFrom() == int64(stage.GetPartitions())
+	}
+	return stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT || stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+}

@@ -19,8 +19,8 @@ func (a *app) explainCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "explain ID", Short: "Show a job's plan and why it is waiting",
 		Long: `Show a job's stages and queries, how its input is split into batches, and why it
-is waiting. To see a plan without running the job, use millrace run --explain or
-millrace submit --explain.`,
+is waiting. A plan with tables or exchanges is drawn as a tree. To see a plan
+without running a job, use millrace run --explain or millrace submit --explain.`,
 		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
 		Args:    exactlyOne(whichJob),
 	}
@@ -103,10 +103,19 @@ func unsaid(notes []string, plan *pb.Plan) []string {
 
 func writePlan(to io.Writer, told *pb.ExplainJobResponse) {
 	plan := told.GetPlan()
-	fmt.Fprintf(to, "source: %s\n", sourceLine(plan, told.GetFragments()))
-	writeColumns(to, plan.GetColumns())
+	writeSource(to, plan, told.GetFragments())
+	chain := isChain(plan)
+	if !chain {
+		writeTree(to, plan)
+	}
 	for i, stage := range plan.GetStages() {
-		writeStage(to, i, stage)
+		fmt.Fprintf(to, "stage %d%s:", i+1, called(stage.GetName()))
+		if chain {
+			writeLink(to, stage)
+		} else {
+			writeReads(to, stage)
+		}
+		writeSteps(to, stage)
 	}
 	fmt.Fprintf(to, "result: %s\n", orElse(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
@@ -119,24 +128,26 @@ func orElse(text, otherwise string) string {
 	return text
 }
 
-// sourceLine says how much there is, of what.
-func sourceLine(plan *pb.Plan, fragments int64) string {
-	if len(plan.GetFragments()) > 0 && plan.GetFragments()[0].GetPath() == "" {
-		return "inline records"
+// writeSource describes the job's source, if a stage reads it. The fragments of tables follow the source's.
+func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
+	read := len(plan.GetStages()) == 0
+	for _, stage := range plan.GetStages() {
+		if scan := stage.GetScan(); scan.GetTable() != nil {
+			fragments = min(fragments, int64(scan.GetFirst()))
+		} else if scans(stage) {
+			read = true
+		}
 	}
-	var bytes int64
-	for _, fragment := range plan.GetFragments() {
-		bytes += fragment.GetSizeBytes()
+	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
+	switch {
+	case !read:
+		return
+	case len(shown) > 0 && shown[0].GetPath() == "":
+		fmt.Fprintln(to, "source: inline records")
+	default:
+		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
 	}
-	atLeast := ""
-	if fragments > int64(len(plan.GetFragments())) {
-		atLeast = "at least "
-	}
-	line := fmt.Sprintf("%s, %s%s, %s", count(fragments, "file", "files"), atLeast, size(bytes), api.ShortName(plan.GetFormat()))
-	if csv := plan.GetCsv(); csv != nil {
-		line += fmt.Sprintf(" (delimiter %q, quote %q, header %t)", csv.GetDelimiter(), csv.GetQuote(), csv.GetHeader())
-	}
-	return line
+	writeColumns(to, plan.GetColumns())
 }
 
 // maxColumns is how many columns are told.
@@ -156,15 +167,35 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 	fmt.Fprintf(to, "  columns: %s\n", strings.Join(names, ", "))
 }
 
-func writeStage(to io.Writer, i int, stage *pb.StagePlan) {
+// writeLink completes the heading of a stage in a chain with its input and its reason.
+func writeLink(to io.Writer, stage *pb.StagePlan) {
 	input := "reads the source, " + cutLine(stage.GetCut())
 	if stage.GetInput() == pb.StageInput_STAGE_INPUT_COLLECT {
 		input = "collects all outputs of the previous stage in one batch"
 	}
-	fmt.Fprintf(to, "stage %d%s: %s\n", i+1, called(stage.GetName()), input)
+	fmt.Fprintf(to, " %s\n", input)
 	if stage.GetReason() != "" {
 		fmt.Fprintf(to, "  why: %s\n", plain(stage.GetReason()))
 	}
+}
+
+// writeReads completes the heading of a stage in a tree with the names that its queries have for their inputs.
+func writeReads(to io.Writer, stage *pb.StagePlan) {
+	var names []string
+	if table := stage.GetScan().GetTable(); table != nil {
+		names = append(names, "batch is a part of table "+plain(table.GetName()))
+	}
+	for _, read := range stage.GetReads() {
+		var numbers []string
+		for _, n := range read.GetStages() {
+			numbers = append(numbers, fmt.Sprint(n))
+		}
+		names = append(names, orElse(plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+	}
+	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
+}
+
+func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	for _, step := range stage.GetSteps() {
 		writeStep(to, "step", step)
 	}

@@ -32,8 +32,10 @@ func TestNamesOfOthersArePlain(t *testing.T) {
 		Columns: []*pb.Column{{Name: evil, Type: evil}},
 		Stages: []*pb.StagePlan{{
 			Name: evil, Reason: evil, Requires: []string{evil},
+			Scan:  &pb.Scan{Table: &pb.Table{Name: evil}},
+			Reads: []*pb.Read{{Stages: []uint32{0, 1, 9}, Mode: pb.ReadMode_READ_MODE_HASH, Key: evil, Table: evil}},
 			Steps: []*pb.Step{
-				{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: evil}}},
+				{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: evil, Tables: []*pb.Table{{Name: evil, Path: evil}}}}},
 				{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"echo", evil}}}},
 				{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: evil}}},
 			},

@@ -13,7 +13,7 @@ import (
 // The life of an object in the store. Objects are created once and never changed.
 //
 //	object                    created by              deleted
-//	jobs/N/0-S/… output       a worker, or pack       when stage S+1 is done, or the job ends
+//	jobs/N/0-S/… output       a worker, or pack       when its last reader is done, or the job ends
 //	  of the last stage       a worker, or pack       when the job is forgotten; with --keep 0, once read
 //	  of a stream             a worker, or pack       when the next checkpoint is durable
 //	jobs/N/0-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten

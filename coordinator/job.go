@@ -41,8 +41,9 @@ type decoded struct {
 	plan      *plan.Plan // nil before planning
 	shared    *pb.Plan   // the plan without fragments and stages
 	fragments []*pb.Fragment
-	contexts  map[int]*pb.JobContext // by stage
-	warned    map[warning]bool       // the warnings that were logged
+	stage     int
+	latest    *pb.JobContext   // the context of that stage
+	warned    map[warning]bool // the warnings that were logged
 }
 
 // find returns a job that the ledger knows. It asks the ledger, because l.jobs keeps a forgotten
@@ -94,11 +95,11 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if j.basis != sj.Basis { // the job has started again, and gets another plan
 		j.decoded = decoded{basis: sj.Basis}
 	}
-	if known := j.contexts[stage]; known != nil {
-		return known
+	if j.latest != nil && j.stage == stage {
+		return j.latest
 	}
 	if j.spec == nil {
-		j.spec, j.contexts = wire.Spec(sj.Spec), make(map[int]*pb.JobContext)
+		j.spec = wire.Spec(sj.Spec)
 	}
 	j.learnUploads(sj)
 	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
@@ -108,7 +109,7 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
 		c.Plan = wire.Shared(old.Plan.Payload)
 	}
-	if stage <= 1 {
+	if stage == 0 || sj.StagePlan(stage).Scans() {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
@@ -120,9 +121,12 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 		}
 		c.Plan, c.Stage = j.shared, wire.Stage(sj.StagePlan(stage).Payload)
 	}
+	if c.GetStage().GetReplans() {
+		c.Plan = wire.WithStages(sj.Plan)
+	}
 	c.Digest = digest(c)
 	c.Trace = j.trace.name
-	j.contexts[stage] = c
+	j.stage, j.latest = stage, c
 	return c
 }
 

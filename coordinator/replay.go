@@ -48,16 +48,17 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 		files = l.sourceFiles(sj)
 		answer((&replay{l, sj, l.names.name(id)}).batch(wanted))
 	})
-	if lease := batch.GetLease(); err == nil && lacksSplits(lease) {
+	if lease := batch.GetLease(); err == nil && files.lacksSplits(lease) {
 		lease.Splits, err = files.splits(ctx, lease.GetRange())
 	}
 	return batch, err
 }
 
-// lacksSplits reports whether a lease reads the source, and doesn't have its fragments yet.
-func lacksSplits(lease *pb.Lease) bool {
-	splits := lease.GetSplits()
-	return lease.GetRange().GetStage() == 1 && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE && (len(splits) == 0 || splits[0].GetSource() == nil)
+// lacksSplits reports whether a lease reads fragments, and doesn't have them yet.
+func (s sourceFiles) lacksSplits(lease *pb.Lease) bool {
+	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
+	scans := stage > 0 && s.plan.Stages[stage-1].Scans() && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
+	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
 // batchBytes estimates the memory for a batch of maxReplayed files, without its job's spec.
@@ -70,7 +71,7 @@ type replay struct {
 	name string
 }
 
-// batch returns the batch of a range of the source, or the failed batch if wanted is nil.
+// batch returns the batch of a range of a scanning stage, or the failed batch if wanted is nil.
 func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
 	lease, splits, err := r.find(wanted)
 	if err != nil {
@@ -93,7 +94,7 @@ func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
 
 // find returns a batch's lease. It also returns the splits if the job's fault has all of them.
 func (r *replay) find(wanted *pb.Range) (*plan.Lease, []*pb.Split, error) {
-	from, to := plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
+	stage, from, to := max(int(wanted.GetStage()), 1), plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
 	switch {
 	case wanted == nil:
 		return r.failed()
@@ -101,8 +102,12 @@ func (r *replay) find(wanted *pb.Range) (*plan.Lease, []*pb.Split, error) {
 		return nil, nil, noPlan(r.name)
 	case from < 0 || from >= to:
 		return nil, nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
+	case stage > len(r.job.Plan.Stages) || !r.job.StagePlan(stage).Scans():
+		return nil, nil, api.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
+	case len(r.job.StagePlan(stage).Reads) > 0:
+		return nil, nil, api.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
 	}
-	return r.lease(plan.Range{Job: r.job.ID, Stage: 1, From: from, To: to}), nil, nil
+	return r.lease(plan.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil, nil
 }
 
 func noPlan(job string) error {
@@ -122,12 +127,14 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 		return nil, nil, api.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
 	case f.Range.Stage == 0:
 		return nil, nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
-	case f.Range.Stage > 1 || f.Kind == plan.KindMerge:
-		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.job.Plan.Stages[max(f.Range.Stage-2, 0)].Name)
+	case f.Range.Stage > len(r.job.Plan.Stages):
+		return nil, nil, api.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
+	case f.Kind == plan.KindMerge || len(r.job.Plan.Reads(f.Range.Stage)) > 0:
+		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
 	}
 	splits, size := make([]*pb.Split, len(f.Inputs)), plan.Position(0)
 	for i, in := range f.Inputs {
-		splits[i] = &pb.Split{Fragment: uint32(i), From: in.From, To: in.To, Source: wire.Fragment(in.Fragment)}
+		splits[i] = &pb.Split{Fragment: uint32(f.Inputs[0].Index + i), From: in.From, To: in.To, Source: wire.Fragment(in.Fragment)}
 		size += plan.Position(in.To - in.From)
 	}
 	lease := r.lease(f.Range)
@@ -136,6 +143,17 @@ func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
 	}
 	lease.Kind, lease.Batch, lease.Attempt = f.Kind, f.Batch, f.Attempt
 	return lease, splits, nil
+}
+
+// stageRead returns the name of the first stage whose outputs a failed batch read.
+func (r *replay) stageRead(f *state.Fault) string {
+	stage := f.Range.Stage
+	if f.Kind != plan.KindMerge {
+		if first := r.job.Plan.Reads(stage)[0].Stages; len(first) > 0 {
+			stage = first[0]
+		}
+	}
+	return r.job.StagePlan(stage).Name
 }
 
 // lease makes up a lease for a range. It is never granted.
@@ -164,13 +182,21 @@ func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
 	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.Fragments}
 }
 
-// all yields the fragments that are still known. An error ends the sequence.
-func (s sourceFiles) all(ctx context.Context) iter.Seq2[*pb.Fragment, error] {
+// scanOf returns the fragments of a scanning stage, including the ones that are no longer known.
+func (s sourceFiles) scanOf(stage int) plan.Scan {
+	if scan := s.plan.Stages[stage-1].Scan; scan != nil {
+		return *scan
+	}
+	return plan.Scan{Count: s.count}
+}
+
+// from yields the fragments that are still known, starting at an index. An error ends the sequence.
+func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*pb.Fragment, error] {
 	if list := wire.FileList(s.plan); list != nil {
-		return s.lists.From(ctx, list, 0)
+		return s.lists.From(ctx, list, int64(first))
 	}
 	return func(yield func(*pb.Fragment, error) bool) {
-		for _, f := range s.plan.Fragments {
+		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
 			if !yield(wire.Fragment(f.Payload), nil) {
 				return
 			}
@@ -178,10 +204,14 @@ func (s sourceFiles) all(ctx context.Context) iter.Seq2[*pb.Fragment, error] {
 	}
 }
 
-// splits returns the splits of a range of the source.
+// splits returns the splits of a range of a scanning stage.
 func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Split, _ error) {
-	i, start := uint32(0), int64(0)
-	for f, err := range s.all(ctx) {
+	scan := s.scanOf(int(at.GetStage()))
+	i, start := uint32(scan.First), int64(0)
+	for f, err := range s.from(ctx, scan.First) {
+		if int(i) == scan.First+scan.Count {
+			break
+		}
 		if err != nil {
 			return nil, s.unreadable(err)
 		}
@@ -200,18 +230,19 @@ func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Spl
 	return nil, s.beyond()
 }
 
-// locate returns the range of a part of one file. Without an end, it runs to the end of the file.
+// locate returns the range of a part of one file, in the first stage that scans it. Without an end,
+// it runs to the end of the file.
 func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error) {
 	if s.plan == nil {
 		return nil, noPlan(s.job)
 	}
-	start := int64(0)
-	for f, err := range s.all(ctx) {
+	starts := []int64{0} // of each fragment so far
+	for f, err := range s.from(ctx, 0) {
 		if err != nil {
 			return nil, s.unreadable(err)
 		}
 		if file := p.GetFile(); file != "" && file != f.GetPath() && file != f.GetName() {
-			start += f.GetExtent()
+			starts = append(starts, starts[len(starts)-1]+f.GetExtent())
 			continue
 		}
 		from, to := p.GetFrom(), cmp.Or(p.GetTo(), f.GetExtent())
@@ -223,7 +254,14 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 		case f.GetWhole() && to-from < f.GetExtent():
 			return nil, api.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
 		}
-		return &pb.Range{From: start + from, To: start + to}, nil
+		index := len(starts) - 1
+		for i := range s.plan.Stages {
+			if scan := s.scanOf(i + 1); s.plan.Stages[i].Scans() && scan.First <= index && index < scan.First+scan.Count {
+				start := starts[index] - starts[scan.First]
+				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
+			}
+		}
+		break
 	}
 	return nil, s.beyond()
 }

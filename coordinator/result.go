@@ -180,7 +180,7 @@ func (r *reading) find() (found, error) {
 	if g == nil || !done && !sj.Settings.Once {
 		return found{}, nil
 	}
-	if sj.MayRestart() && !sj.Settings.Rereads { // the header's types may still change
+	if sj.MayReplan() || sj.MayRestart() && !sj.Settings.Rereads { // the last stage or the header's types may still change
 		return found{}, nil
 	}
 	if err := r.open(sj); err != nil {

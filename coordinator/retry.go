@@ -75,7 +75,10 @@ func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) 
 		case a.Code == ledger.AnswerOK, a.Code == ledger.AnswerRunning:
 			response.Job, err = l.view(id)
 			if sj.Before != nil {
-				response.Folder, response.Records = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder(), sj.Before.Stages[1].AsideSum.RecordsSkipped
+				response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
+				for _, g := range sj.Before.Stages {
+					response.Records += g.AsideSum.RecordsSkipped
+				}
 			}
 		default:
 			err = l.refusal(a, "")

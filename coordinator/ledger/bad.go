@@ -18,8 +18,8 @@ import (
 // Running alone shows whether this batch or a neighbour crashes the worker.
 const aloneAfter = 2
 
-// ofSource reports whether the task processes records of the source.
-func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.stage == 1 }
+// ofSource reports whether the task processes records of fragments.
+func (t *task) ofSource() bool { return t.kind == plan.KindProcess && t.work.scans() }
 
 // wantsAll reports whether the batch needs a whole worker.
 func (t *task) wantsAll() bool { return t.alone && t.kind == plan.KindProcess }
@@ -38,6 +38,12 @@ func (t *task) divisible() bool {
 	}
 	c := &t.work.plan.Cut
 	return !c.Whole() && (!c.Seen || t.work.job.allowsBad())
+}
+
+// hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
+func (t *task) hasHalves() bool {
+	k := t.work
+	return k.partitioned() && t.to-t.from > 1 && !k.plan.Cut.Whole() && !k.plan.Cut.Seen
 }
 
 // allowsBad reports whether the job may set records aside.
@@ -196,19 +202,27 @@ func (j *job) badRecords() (n int64) {
 
 // maxBad is how many bad records the job may have, once the given positions and records are done
 // too. A percentage refers to all records. Until all are read, it applies to twice the estimated
-// total, and is capped at manyBad or half of the records read, whichever is more.
+// total, and is capped at manyBad or half of the records read, whichever is more. Each scan
+// counts by its weight.
 func (j *job) maxBad(positions plan.Position, records int64) uint64 {
 	if j.Settings.MaxBad.Share == 0 || j.Plan == nil {
 		return j.Settings.MaxBad.Records
 	}
-	g := j.Stages[1]
-	positions += g.Done.Size
-	all := float64(g.Sum.RecordsIn + records)
+	all := float64(records)
+	var read, unread float64
+	for _, g := range j.Scans() {
+		done := g.Done.Size
+		if g == j.work.durable {
+			done = min(done+positions, g.Width)
+		}
+		each := float64(max(g.Weight, 1)) / float64(max(g.Width, 1))
+		all, read, unread = all+float64(g.Sum.RecordsIn), read+each*float64(done), unread+each*float64(g.Width-done)
+	}
 	switch {
-	case positions == 0:
+	case read == 0:
 		return manyBad
-	case positions < g.Width:
-		return min(j.Settings.MaxBad.Of(2*all*float64(g.Width)/float64(positions)), max(manyBad, uint64(all/2)))
+	case unread > 0:
+		return min(j.Settings.MaxBad.Of(2*all*(read+unread)/read), max(manyBad, uint64(all/2)))
 	}
 	return j.Settings.MaxBad.Of(all)
 }

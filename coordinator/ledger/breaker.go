@@ -33,14 +33,14 @@ func (b *breaker) add(from, to plan.Position, mark string) {
 	b.failed.Put(from, to, struct{}{})
 }
 
-// noSuccess reports whether no batch has succeeded since the job's start or its last retry.
-func (k *work) noSuccess() bool { return k.durable.Batches == k.job.EarlierBatches }
+// noSuccess reports whether no batch of the stage has succeeded since the job's start or its last retry.
+func (k *work) noSuccess() bool { return k.durable.Batches == k.durable.EarlierBatches }
 
 // countsForBreaker reports whether a failure of the task can indicate an outage. Dead letters
 // that are retried are expected to fail with the same error.
 func (t *task) countsForBreaker() bool {
 	k, j := t.work, t.work.job
-	retriesLetters := j.Before != nil || k.noSuccess() && j.EarlierBatches > 0 && j.allowsBad()
+	retriesLetters := j.Before != nil || k.noSuccess() && k.durable.EarlierBatches > 0 && j.allowsBad()
 	switch {
 	case !t.ofSource() || retriesLetters || k.breaker.disabled:
 		return false

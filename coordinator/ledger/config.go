@@ -27,7 +27,7 @@ type Config struct {
 	// one.
 	RecallAfter time.Duration
 	// LoneBytes is the input size from which the only batch of a stage takes all free slots of its
-	// worker.
+	// worker. A smaller exchange is one batch, which takes them too.
 	LoneBytes int64
 	// MaxLost is how often in a row a batch may be lost with its worker without spending an
 	// attempt.
@@ -93,7 +93,7 @@ func DefaultConfig() Config {
 		},
 		Sizes: cut.Sizes{
 			Target: time.Second, Least: 40 * time.Millisecond,
-			First: 8 << 20, Min: 256 << 10, Max: 64 << 20,
+			First: 8 << 20, Min: 256 << 10, Max: 64 << 20, Exchange: 128 << 20,
 			FirstRecords: 10_000, MinRecords: 1, MaxRecords: 8_000_000, MaxFiles: 2048,
 		},
 		Grace: 10 * time.Second, StandStill: 200 * time.Millisecond,
@@ -127,7 +127,7 @@ func (c Config) Check() error {
 	check(s.Min > 0 && s.Min <= s.First && s.First <= s.Max, "Min, First and Max are %d, %d and %d bytes: they must be positive and rise", s.Min, s.First, s.Max)
 	check(s.MinRecords > 0 && s.MinRecords <= s.FirstRecords && s.FirstRecords <= s.MaxRecords,
 		"MinRecords, FirstRecords and MaxRecords are %d, %d and %d: they must be positive and rise", s.MinRecords, s.FirstRecords, s.MaxRecords)
-	check(s.MaxFiles > 0, "MaxFiles is %d: it must be positive", s.MaxFiles)
+	check(s.MaxFiles > 0 && s.Exchange > 0, "MaxFiles and Exchange are %d and %d: they must be positive", s.MaxFiles, s.Exchange)
 	check(c.Grace >= 0 && c.StandStill >= 0, "Grace and StandStill are %v and %v: they must not be negative", c.Grace, c.StandStill)
 	check(c.BackoffMin > 0 && c.BackoffMin <= c.BackoffMax, "BackoffMin is %v: it must be positive, and at most BackoffMax (%v)", c.BackoffMin, c.BackoffMax)
 	check(c.Stuck > 0 && c.StuckPart > 0, "Stuck and StuckPart are %v and %v: they must be positive", c.Stuck, c.StuckPart)

@@ -121,14 +121,14 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 	}
 	if next := l.next(k); next != nil {
 		reasons = append(reasons, l.explainWorkers(next)...)
-	} else if k.inline > l.cfg.MaxInline {
+	} else if k.unpacked {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
 	} else if k.free.Size+plan.Position(len(k.ready)) > 0 && k.withheld == 0 && !k.isSerial() {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
 	} else if leased > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
 	}
-	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && k.job.Plan.Stages[n].Input == plan.InputCollect {
+	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !k.job.Plan.Stages[n].Scans() {
 		reasons = append(reasons, why.Reason{Kind: why.Later, Name: k.job.Plan.Stages[n].Name, N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons

@@ -147,6 +147,8 @@ func (l *Ledger) decide(t *task, class plan.Class, spends bool) {
 		l.failJobBy(t, spentReason(t)+", and the job has used up its retry budget")
 	case t.usedUp():
 		l.abandon(t)
+	case class == plan.ClassKilledMemory && t.hasHalves():
+		l.split(t, []int64{int64(t.from+t.to) / 2})
 	case row.halves && l.shouldHalve(t):
 		l.changeKind(t, plan.KindHalve)
 	default:
@@ -261,6 +263,7 @@ const leastCommits, leastPlacings = 4, 20
 // up to two attempts of its own, because its inherited failures may be another part's fault.
 func (l *Ledger) exhausted(t *task) bool {
 	row, most := &failures[t.lastErr.class], t.work.job.attempts()
+	own := max(most, t.inherited+min(most, 2))
 	switch {
 	case t.work.job.placing():
 		return t.spent >= max(most, leastPlacings)
@@ -268,12 +271,14 @@ func (l *Ledger) exhausted(t *task) bool {
 		return t.spent >= max(most, leastCommits)
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return t.spent >= timedPlans
+	case t.work.partitioned():
+		return t.spent >= own
 	case !t.ofSource():
 		return t.spent >= most
 	case t.work.isSerial() && t.work.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return row.certain || row.free && t.lost >= lostStreams
 	}
-	return row.certain || row.free && t.lost > l.cfg.MaxLost || t.spent >= max(most, t.inherited+min(most, 2))
+	return row.certain || row.free && t.lost > l.cfg.MaxLost || t.spent >= own
 }
 
 // overBudget reports whether the job has exceeded its retry budget.
@@ -352,18 +357,18 @@ const maxInputs = 100
 // sourceInputs returns the splits of a batch for state.Fault.Inputs.
 func (t *task) sourceInputs() (inputs []state.Input) {
 	k := t.work
-	if k.stage != 1 || t.kind == plan.KindMerge {
+	if !k.scans() {
 		return nil
 	}
 	if k.job.Plan.List != nil {
-		for _, s := range k.job.Layout().Ends(t.from, t.to) {
+		for _, s := range k.layout.Ends(t.from, t.to) {
 			inputs = append(inputs, state.Input{Index: s.Fragment, From: s.From, To: s.To})
 		}
 		return inputs
 	}
-	splits := k.job.Layout().Splits(t.from, t.to)
+	splits := k.layout.Splits(t.from, t.to)
 	for _, s := range splits[:min(len(splits), maxInputs)] {
-		inputs = append(inputs, state.Input{Fragment: k.job.Plan.Fragments[s.Fragment].Payload, From: s.From, To: s.To})
+		inputs = append(inputs, state.Input{Fragment: k.job.Plan.Fragments[s.Fragment].Payload, Index: s.Fragment, From: s.From, To: s.To})
 	}
 	return inputs
 }

@@ -65,10 +65,11 @@ func (l *Ledger) count(f state.Fact) {
 		if f.Kind == plan.KindMerge || f.Range.Stage == 0 {
 			return
 		}
-		if !l.state.Job(f.Range.Job).StagePlan(f.Range.Stage).Commits {
+		s := l.state.Job(f.Range.Job).StagePlan(f.Range.Stage)
+		if !s.Commits {
 			t.Done++
 		}
-		if f.Range.Stage == 1 {
+		if s.Scans() {
 			t.Records += f.Counters.RecordsIn
 			t.Bytes += f.Counters.BytesIn
 		}

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	"cmp"
 	"slices"
 	"time"
 
@@ -29,7 +30,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 		return why.Reason{Kind: why.Paused}
 	case j.full():
 		return why.Reason{Kind: why.Limit, N: j.leases}
-	case l.now < due && j.work.stage == 1:
+	case l.now < due && j.work.scans():
 		return why.Reason{Kind: why.Delay, For: due.Sub(l.now)}
 	}
 	if k := j.work; l.breakerBlocks(k) {
@@ -137,7 +138,7 @@ func (list *exclusions) add(x exclusion) {
 
 // uncut returns the stage's first free range, and whether it may be leased.
 func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
-	if k.inline > l.cfg.MaxInline {
+	if k.unpacked || k.tooManyInputs {
 		return 0, 0, false
 	}
 	i := 0
@@ -153,7 +154,8 @@ func (l *Ledger) uncut(k *work) (from, to plan.Position, ok bool) {
 
 // leasable reports whether the position of a ready batch allows leasing it now.
 func (l *Ledger) leasable(t *task) bool {
-	return t.from >= t.work.withheld && t.from <= l.readable(t.work)
+	k := t.work
+	return t.from >= k.withheld && t.from <= l.readable(k) && !k.tooManyInputs
 }
 
 // isSerial reports whether each batch of the stage needs the previous batch's output.
@@ -180,21 +182,22 @@ func (l *Ledger) readable(k *work) plan.Position {
 // cutFor sizes a batch for a worker at the start of a free range. It doesn't add the task.
 func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task {
 	t := task{work: k, kind: k.kind, from: from, to: to}
-	if k.stage != 1 || k.plan.Input == plan.InputCollect {
+	if !k.scans() && !k.partitioned() {
 		return t
 	}
-	y, slots := k.job.Layout(), l.slotsFor(k)
-	most := k.durable.Most
-	if most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
-		most = max(most, k.durable.Largest)
+	ask := cut.Ask{Left: k.free.Size, Slots: l.slotsFor(k), Speed: k.pace.of(w), Most: k.durable.Most, Shared: k.input.Shared}
+	if ask.Most > 0 { // if a larger batch succeeded, one record needed the memory, not the size
+		ask.Most = max(ask.Most, k.durable.Largest)
+	}
+	if k.partitioned() {
+		t.to = k.input.End(from, to, &l.cfg.Sizes, l.cfg.LoneBytes, ask)
+		return t
 	}
 	if limit := k.plan.PrefixLimit; limit != nil {
-		probe := y.Probe(&l.cfg.Sizes, *limit, k.durable.Front, slots)
-		if most == 0 || probe < most {
-			most = probe
-		}
+		probe := k.layout.Probe(&l.cfg.Sizes, *limit, k.durable.Front, ask.Slots)
+		ask.Most = min(cmp.Or(ask.Most, probe), probe)
 	}
-	t.to = y.End(from, to, &l.cfg.Sizes, cut.Ask{Left: k.free.Size, Slots: slots, Speed: k.pace.of(w), Most: most})
+	t.to = k.layout.End(from, to, &l.cfg.Sizes, ask)
 	return t
 }
 

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"math"
 	"slices"
 	"strings"
 	"time"
@@ -153,7 +154,7 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.lastLease++
 	k, slots := t.work, 1
-	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && l.bytesOf(t) >= l.cfg.LoneBytes {
+	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && (k.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes) {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
 			slots = min(slots, u.quota-u.slots)
@@ -189,13 +190,10 @@ func (t *task) lone() bool {
 // bytesOf is the size of a batch's input.
 func (l *Ledger) bytesOf(t *task) int64 {
 	k := t.work
-	switch {
-	case k.stage == 1 && k.plan.Input != plan.InputCollect:
-		return k.job.Layout().SizeOf(t.from, t.to)
-	case k.stage > 1:
-		return k.job.Stages[k.stage-1].Bytes
+	if k.scans() {
+		return k.layout.SizeOf(t.from, t.to)
 	}
-	return 0
+	return k.input.Shared + k.input.Divided/int64(k.durable.Width)*int64(t.to-t.from)
 }
 
 // assign creates a lease, and charges it to its worker, job and user.
@@ -244,11 +242,15 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 			d.Reason = spentReason(t)
 		}
 	}
+	if k.plan == nil || k.plan.Replans {
+		d.FleetSlots = min(l.slotsFor(k), cmp.Or(j.user.quota, math.MaxInt))
+	}
 	switch {
 	case k.kind == plan.KindMerge:
 		for i := k.durable.Done.After(t.from); i < len(k.durable.Done.List) && k.durable.Done.List[i].From < t.to; i++ {
 			d.Inputs = appendOutput(d.Inputs, k.durable.Done.List[i].Value)
 		}
+		return d
 	case k.isSerial():
 		before := j.Checkpoint()
 		if old := l.state.Job(j.Settings.Replaces); before == nil && old != nil {
@@ -257,13 +259,16 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 		if before != nil {
 			d.Inputs = append(d.Inputs, *before)
 		}
-	case k.stage == 1 && j.Plan.List != nil:
-		d.Splits = j.Layout().Ends(t.from, t.to)
-	case k.stage == 1:
-		d.Splits = j.Layout().Splits(t.from, t.to)
-	case k.stage > 1:
-		for _, s := range j.Stages[k.stage-1].Done.List {
-			d.Inputs = appendOutput(d.Inputs, s.Value)
+	case k.scans() && j.Plan.List != nil:
+		d.Splits = k.layout.Ends(t.from, t.to)
+	case k.scans():
+		d.Splits = k.layout.Splits(t.from, t.to)
+	}
+	for _, r := range k.reads {
+		if r.Table {
+			d.Tables = append(d.Tables, t.inputs(r))
+		} else {
+			d.Inputs = t.inputs(r)
 		}
 	}
 	return d

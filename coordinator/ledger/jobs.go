@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"cmp"
+	"fmt"
 	"slices"
 	"time"
 
@@ -48,7 +49,10 @@ type work struct {
 	pool       *pool
 	durable    *state.Stage
 	plan       *plan.Stage // nil for planning
-	free       cut.Set     // positions that are not cut yet
+	layout     *cut.Layout // of a scanning stage
+	reads      []plan.Read
+	input      cut.Exchange // the sizes of the reads
+	free       cut.Set      // positions that are not cut yet
 	tasks      cut.Spans[*task]
 	duplicates []*lease // leases whose ranges other tasks also process
 	raced      cut.Set  // ranges that have had speculative execution, which happens once
@@ -56,16 +60,17 @@ type work struct {
 
 	// withheld is the position up to which the previous leader may have granted leases. It is 0
 	// once that leader's workers have reported.
-	withheld plan.Position
-	excluded exclusions             // workers that can't run the stage
-	basis    uint64                 // the number of facts that its leases depend on
-	packing  map[plan.Position]bool // the starts of piles that are being packed
-	inline   int                    // input bytes that are not in an object yet
-	pace     pace
-	breaker  breaker
-	parked   bool       // a task is or was parked
-	suspects bool       // a task may be a suspect
-	recent   [2]success // of two different workers, the latest first
+	withheld      plan.Position
+	excluded      exclusions          // workers that can't run the stage
+	basis         uint64              // the number of facts that its leases depend on
+	packing       map[plan.Range]bool // the starts of piles that are being packed
+	unpacked      bool                // its inputs are too large for a lease until they are packed
+	tooManyInputs bool                // it reads more than maxOutputs
+	pace          pace
+	breaker       breaker
+	parked        bool       // a task is or was parked
+	suspects      bool       // a task may be a suspect
+	recent        [2]success // of two different workers, the latest first
 }
 
 // success is the time at which a worker finished a batch.
@@ -139,8 +144,8 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 	l.beginWork(j)
 	if k := j.work; len(l.awaited) > 0 {
 		k.withheld = k.durable.HandedOut
-		if k.stage == 1 {
-			k.withheld = j.Layout().Start(k.withheld)
+		if k.scans() {
+			k.withheld = k.layout.Start(k.withheld)
 		}
 	}
 	if d := sj.Settings.Delay; d > 0 {
@@ -165,14 +170,20 @@ func (l *Ledger) beginWork(j *job) {
 	stage, g := j.Current()
 	k := &work{job: j, stage: stage, kind: plan.KindProcess, durable: g, plan: j.StagePlan(stage), basis: l.state.Facts}
 	k.pace.guess(float64(g.Done.Size), g.Elapsed)
-	l.packInputs(k)
 	merges := l.mergeRanges(k)
 	switch {
 	case stage == 0:
 		k.kind = plan.KindPlan
 	case len(merges) > 0:
 		k.stage, k.kind, k.durable, k.plan = stage-1, plan.KindMerge, j.Stages[stage-1], j.StagePlan(stage-1)
+		k.reads = j.Plan.Reads(stage) // only to pack them
+	default:
+		l.measureInputs(k)
 	}
+	if k.scans() {
+		k.layout = cut.New(j.Plan, k.plan)
+	}
+	l.packInputs(k)
 	k.pool = l.acquirePool(k)
 	if j.work != nil {
 		l.endWork(j)
@@ -207,7 +218,7 @@ func (l *Ledger) endWork(j *job) {
 // mergeRanges returns the ranges of a stage's inputs that should be merged first. Inputs are
 // merged only if they are many, and large in total.
 func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
-	if k.stage < 2 || k.durable.Done.Size > 0 {
+	if k.stage < 2 || !k.job.Plan.Collects(k.stage) {
 		return nil
 	}
 	before := k.job.Stages[k.stage-1]
@@ -326,6 +337,11 @@ func (l *Ledger) jobDue(id plan.JobID) {
 	}
 	if d := j.Settings.Deadline; d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
 		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
+		return
+	}
+	if k := j.work; k.tooManyInputs {
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", k.plan.Name, maxOutputs)
+		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}
 	l.checkStageExcluded(j.work)

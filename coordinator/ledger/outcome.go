@@ -91,6 +91,9 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 		l.end(x, reported, "")
 		took = l.cost(x, o)
 	}
+	if o.Kind != plan.KindPlan && (o.Kind != plan.KindProcess || !k.plan.Replans) {
+		o.Plan = nil
+	}
 	if reason := j.whyFatal(o); reason != "" {
 		fault := state.Fault{Class: plan.ClassFatal, Reason: reason, Detail: o.Failure}
 		if x != nil {
@@ -120,7 +123,10 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 		Letters: o.Letters, Last: o.Last && k.isSerial(),
 	}
 	if k.isSerial() {
-		l.dropOutputs(k.durable, o.Range.From)
+		l.dropOutputs(k.durable.Done.List, 0, o.Range.From)
+	}
+	if k.kind == plan.KindMerge && j.MayRestart() { // dropReleased won't know these names
+		l.dropOutputs(k.durable.Done.List, o.Range.From, o.Range.To)
 	}
 	if g := k.durable; l.now.Sub(j.timeLogged) >= time.Second || g.Done.Size+o.Range.To-o.Range.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
 		f.Time = l.takeSlotTime(j)
@@ -180,6 +186,11 @@ func (j *job) whyFatal(o *plan.Outcome) string {
 			return "the input has changed since the records were set aside"
 		}
 	}
+	if o.Kind == plan.KindProcess && o.Plan != nil {
+		if err := j.CheckTail(o.Range.Stage, o.Plan); err != nil {
+			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.work.plan.Name, err)
+		}
+	}
 	if o.Kind == plan.KindHalve && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
@@ -207,9 +218,7 @@ func (l *Ledger) advance(j *job, k *work, at plan.Position) {
 	l.notifyJob(j.ID)
 	g := k.durable
 	l.pack(k, at)
-	if k.stage > 1 && k.kind != plan.KindMerge && g.Complete() && j.Before == nil && !j.Retriable() {
-		l.promise(DropStage{j.ID, k.stage - 1})
-	}
+	l.dropReleased(j)
 	switch {
 	case j.Phase.Over():
 		l.closeJob(j)

@@ -238,6 +238,10 @@ func (p *play) configure(a args) {
 			c.InlineBytes = int(a.num(name))
 		case "lone":
 			c.LoneBytes = a.num(name)
+		case "exchange":
+			c.Sizes.Exchange = a.num(name)
+		case "carry":
+			c.MaxInline = int(a.num(name))
 		case "alone":
 			c.LoneWorker = true
 		case "quota":
@@ -446,7 +450,7 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 		}
 		o.Counters.BytesOut = o.Output.Bytes
 	}
-	if a.verb == "plan" {
+	if a.verb == "plan" || a.named["stages"] != "" {
 		o.Plan, o.Counters = makePlan(a), plan.Counters{}
 	}
 	o.Last = a.has("last")
@@ -461,57 +465,4 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 		o.Cuts = append(o.Cuts, at)
 	}
 	return o
-}
-
-// makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? marks an end that an
-// older planner has not indexed, and stages=late, one,
-// batches:N, records:N, bytes:N, collect; a stage ends in + when its outputs may be
-// merged, in ! when it commits files, and in ^N when the first N records of its
-// outputs are enough; in > when it is serial.
-func makePlan(a args) *plan.Plan {
-	made := &plan.Plan{}
-	for _, word := range a.list("fragments") {
-		known, unindexed := strings.CutSuffix(word, "?")
-		parts := strings.Split(known, ":")
-		size, whole := strings.CutSuffix(parts[0], "w")
-		size, records := strings.CutSuffix(size, "r")
-		extent, _ := strconv.ParseInt(size, 10, 64)
-		f := plan.Fragment{Unit: plan.UnitBytes, Extent: extent, SizeBytes: extent, Whole: whole, Payload: []byte(word)}
-		if records {
-			f.Unit = plan.UnitRecords
-		}
-		for _, c := range parts[1:] {
-			at, _ := strconv.ParseInt(c, 10, 64)
-			f.Cuts = append(f.Cuts, at)
-		}
-		if unindexed {
-			f.Unindexed = extent - slices.Max(append(f.Cuts, 0))
-		}
-		made.Fragments = append(made.Fragments, f)
-	}
-	for i, word := range a.list("stages") {
-		name, merge := strings.CutSuffix(word, "+")
-		name, serial := strings.CutSuffix(name, ">")
-		name, commits := strings.CutSuffix(name, "!")
-		name, prefix, limited := strings.Cut(name, "^")
-		rule, size, _ := strings.Cut(name, ":")
-		n, _ := strconv.ParseInt(size, 10, 64)
-		s := plan.Stage{
-			Name: fmt.Sprintf("s%d", i+1), Input: plan.InputSource, Output: plan.OutputBytes, Mergeable: merge, Commits: commits, Requires: a.list("requires"),
-			Cut: plan.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial},
-		}
-		if rule == "collect" {
-			s.Input = plan.InputCollect
-		}
-		if limited {
-			n, _ := strconv.ParseInt(prefix, 10, 64)
-			s.PrefixLimit = &n
-		}
-		made.Stages = append(made.Stages, s)
-	}
-	return made
-}
-
-var rules = map[string]plan.CutRule{
-	"late": plan.CutLate, "one": plan.CutOne, "batches": plan.CutBatches, "records": plan.CutRecords, "bytes": plan.CutBytes,
 }

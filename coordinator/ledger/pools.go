@@ -51,7 +51,7 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
-	if p := k.job.Plan; p != nil && p.List != nil && k.stage <= 1 {
+	if p := k.job.Plan; p != nil && p.List != nil && (k.plan == nil || k.plan.Scans()) {
 		processors = append(slices.Clip(processors), plan.ListProcessor)
 	}
 	key := fmt.Sprintf("%q%q", labels, processors)

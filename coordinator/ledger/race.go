@@ -226,11 +226,12 @@ func (l *Ledger) estimatePace(x *lease) {
 
 // stuckAfter is how long a batch may run without progress: a multiple of its slow duration, and at
 // least Stuck. Parts of a stuck batch get less time, except in the last attempt at a single record.
-// It is 0 while the duration is unknown.
+// It is 0 while the duration is unknown. It is also 0 for partitions, because one frequent key can
+// make a batch take any time.
 func (l *Ledger) stuckAfter(t *task) time.Duration {
 	usual := t.slowDuration()
 	switch last := t.spent+1 >= t.work.job.attempts(); {
-	case t.kind != plan.KindProcess, usual == 0 && !t.alone: // a batch with a whole worker blocks others, so it gets a limit
+	case t.kind != plan.KindProcess, t.work.partitioned(), usual == 0 && !t.alone: // a batch with a whole worker blocks others, so it gets a limit
 		return 0
 	case t.timedOut && !(t.indivisible && last):
 		return max(stuckTimes*usual, l.cfg.StuckPart)

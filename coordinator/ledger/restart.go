@@ -14,8 +14,10 @@ func (l *Ledger) restart(x *lease, o *plan.Outcome) {
 	l.end(x, reported, "")
 	j.time.Refused += l.cost(x, o)
 	l.cancelRange(k, 0, endOfInput, "the job starts again with wider types")
-	l.dropOutputs(k.durable, endOfInput) // by name: the new run uses the same store folder
-	l.dropOutputs(&j.Letters, endOfInput)
+	for _, g := range j.Stages {
+		l.dropOutputs(g.Done.List, 0, endOfInput) // by name: the new run uses the same store folders
+	}
+	l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
 	l.record(&state.JobRestarted{Job: j.ID, Widenings: o.Widenings, Time: l.takeSlotTime(j), Numbered: j.batches})
 	j.lettersPacked, j.sent = 0, 0
 	l.beginWork(j)

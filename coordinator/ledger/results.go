@@ -21,31 +21,15 @@ func (l *Ledger) pack(k *work, at plan.Position) {
 
 // packOne packs a pile if it has at least the given size.
 func (l *Ledger) packOne(k *work, stage int, x *cut.Span[plan.Output], least int) {
-	if x.Value.Object != "" || len(x.Value.Data) < max(least, 1) || k.packing[x.From] {
+	start := plan.Range{Stage: stage, From: x.From}
+	if x.Value.Object != "" || len(x.Value.Data) < max(least, 1) || k.packing[start] {
 		return
 	}
 	if k.packing == nil {
-		k.packing = map[plan.Position]bool{}
+		k.packing = map[plan.Range]bool{}
 	}
-	k.packing[x.From] = true
+	k.packing[start] = true
 	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
-}
-
-// packInputs packs a stage's inline inputs if they are too large for a lease.
-func (l *Ledger) packInputs(k *work) {
-	if k.stage < 2 {
-		return
-	}
-	list := k.job.Stages[k.stage-1].Done.List
-	k.inline = 0
-	for i := range list {
-		k.inline += len(list[i].Value.Data)
-	}
-	for i := range list {
-		if k.inline > l.cfg.MaxInline {
-			l.packOne(k, k.stage-1, &list[i], 1)
-		}
-	}
 }
 
 // packRest packs the outputs that an ended job keeps.
@@ -97,7 +81,9 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 	}
 	l.record(&state.RangePacked{Range: e.Range, Object: e.Object})
 	if live := l.jobs[j.ID]; live != nil {
-		l.packInputs(live.work)
+		if live.work.unpacked {
+			l.packInputs(live.work)
+		}
 		l.requeue(live)
 	}
 }
@@ -119,7 +105,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 		return
 	}
 	if len(j.Letters.Done.List) > 0 {
-		l.dropOutputs(&j.Letters, j.Letters.Width)
+		l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
 		for i := range j.ResultStage() { // these outputs were kept for a retry
 			if j.Phase == state.PhaseDone && j.Retriable() {
 				l.promise(DropStage{j.ID, i})
@@ -130,11 +116,11 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 	l.answer(e.Request, AnswerOK, e.Job)
 }
 
-// dropOutputs deletes a stage's objects up to a position, once this step's facts are durable.
-func (l *Ledger) dropOutputs(g *state.Stage, to plan.Position) {
+// dropOutputs deletes the objects between two positions, once this step's facts are durable.
+func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 	var objects []string
-	for i := 0; i < len(g.Done.List) && g.Done.List[i].To <= to; i++ {
-		if object := g.Done.List[i].Value.Object; object != "" {
+	for i := 0; i < len(list) && list[i].To <= to; i++ {
+		if object := list[i].Value.Object; object != "" && list[i].From >= from {
 			objects = append(objects, object)
 		}
 	}
@@ -157,7 +143,7 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 	if j == nil || !j.Settings.Once || j.Result() == nil || e.To <= j.Read || e.To > j.Result().Front {
 		return
 	}
-	l.dropOutputs(j.Result(), e.To)
+	l.dropOutputs(j.Result().Done.List, 0, e.To)
 	l.record(&state.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}})
 	if live := l.jobs[j.ID]; live != nil {
 		l.requeue(live)

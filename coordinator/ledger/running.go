@@ -23,7 +23,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: l.waits(x), Read: x.read,
 		}
 		if t.ofSource() {
-			list[i].Ends = t.work.job.Layout().Ends(t.from, t.to)
+			list[i].Ends = t.work.layout.Ends(t.from, t.to)
 		}
 	}
 	return list

@@ -75,12 +75,17 @@ func (p *play) sayGrant(o ledger.Grant) string {
 	}
 	if n := len(x.Splits); n > 1 {
 		s += fmt.Sprintf(" of files %d to %d", x.Splits[0].Fragment, x.Splits[n-1].Fragment)
+	} else if n == 1 && x.Range.Stage > 1 {
+		s += fmt.Sprintf(" of file %d", x.Splits[0].Fragment)
 	}
 	if len(x.Inputs) > 0 {
-		s += " of"
-		for _, in := range x.Inputs {
-			s += " " + in.Object + string(in.Data)
-		}
+		s += " of" + outputs(x.Inputs)
+	}
+	for _, table := range x.Tables {
+		s += ", table" + outputs(table)
+	}
+	if x.Kind == plan.KindProcess && x.FleetSlots > 0 {
+		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
 	}
 	if x.MaySkip > 0 {
 		s += fmt.Sprintf(", may skip %d", x.MaySkip)
@@ -96,6 +101,13 @@ func (p *play) sayGrant(o ledger.Grant) string {
 	}
 	if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)
+	}
+	return s
+}
+
+func outputs(list []plan.Output) (s string) {
+	for _, o := range list {
+		s += " " + o.Object + string(o.Data)
 	}
 	return s
 }

@@ -55,17 +55,31 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 	return slots
 }
 
-// wants returns how many slots a stage needs to finish within a time, or within least if that is
+// secondsLeft estimates the slot time that the job still needs, or 0 while it is unknown.
+func (k *work) secondsLeft() float64 {
+	done, total := k.job.Progress()
+	var spent time.Duration
+	for n, g := range k.job.Stages {
+		if s := k.job.StagePlan(n); s.Scans() || s.Partitioned() {
+			spent += g.Elapsed
+		}
+	}
+	switch g := k.durable; {
+	case spent > 0 && done > 0:
+		return float64(total-done) / (float64(done) / spent.Seconds())
+	case k.pace.mean > 0:
+		return float64(g.Width-g.Done.Size) / k.pace.mean
+	}
+	return 0
+}
+
+// wants returns how many slots a job needs to finish within a time, or within least if that is
 // longer. It is at least 1, and exactly 1 while the pace is unknown.
 func (k *work) wants(within, least time.Duration) float64 {
-	rate, g := k.pace.mean, k.durable // positions per slot and second
-	if g.Elapsed > 0 {
-		rate = float64(g.Done.Size) / g.Elapsed.Seconds()
-	}
-	if k.stage != 1 || k.isSerial() || rate == 0 {
+	if k.plan == nil || k.isSerial() {
 		return 1
 	}
-	left := float64(g.Width-g.Done.Size) / rate
+	left := k.secondsLeft()
 	if within < least { // new workers would come too late, and the present ones are still needed
 		return max(left/least.Seconds(), min(left, float64(k.job.leases)), 1)
 	}

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -98,7 +100,10 @@ func cut[T any](c *cutter, list []T, size func(T) int) (first, rest []T) {
 func ackSize(a *pb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
 
 func contextSize(j *pb.JobContext) int {
-	n := 4 * fixedBytes
+	n := 4*fixedBytes + proto.Size(j.GetStage())
+	for _, s := range j.GetPlan().GetStages() {
+		n += proto.Size(s)
+	}
 	for _, r := range j.GetSpec().GetSource().GetRecords() {
 		n += len(r)
 	}
@@ -109,9 +114,16 @@ func contextSize(j *pb.JobContext) int {
 }
 
 func leaseSize(l *pb.Lease) int {
-	n := leaseBytes + splitBytes*len(l.Splits)
-	for _, in := range l.Inputs {
-		n += outputBytes + len(in.Data)
+	n := leaseBytes + splitBytes*len(l.Splits) + outputsSize(l.Inputs)
+	for _, table := range l.Tables {
+		n += outputsSize(table.GetOutputs())
+	}
+	return n
+}
+
+func outputsSize(list []*pb.Output) (n int) {
+	for _, o := range list {
+		n += outputBytes + len(o.Data)
 	}
 	return n
 }

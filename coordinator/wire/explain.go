@@ -82,12 +82,9 @@ func sentence(clause string) string {
 
 // shown returns a plan with its first MaxShown inline fragments.
 func shown(p *plan.Plan) *pb.Plan {
-	m := Shared(p.Payload)
+	m := WithStages(p)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
 		m.Fragments = append(m.Fragments, Fragment(f.Payload))
-	}
-	for _, s := range p.Stages {
-		m.Stages = append(m.Stages, Stage(s.Payload))
 	}
 	return m
 }
@@ -98,6 +95,11 @@ func cutting(v why.Job) []string {
 		return nil
 	}
 	parts := []string{rule(v.Plan.Stages[0].Cut)}
+	for n := range v.Scans() {
+		if said := rule(v.StagePlan(n).Cut); said != parts[0] && len(parts) < MaxShown {
+			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, said))
+		}
+	}
 	if s := v.Stats; s.BatchTime > 0 {
 		parts = append(parts, fmt.Sprintf("So far, the average source batch has %.0f records and takes %s.",
 			s.BatchRecords, roughly(s.BatchTime)))

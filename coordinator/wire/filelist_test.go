@@ -49,7 +49,7 @@ func TestAListIsCutLikeInlineFragments(t *testing.T) {
 		if err := listed.Check(); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
-		if got, want := cut.New(listed), cut.New(inline); !reflect.DeepEqual(got, want) {
+		if got, want := cut.New(listed, &listed.Stages[0]), cut.New(inline, &inline.Stages[0]); !reflect.DeepEqual(got, want) {
 			t.Fatalf("seed %d: %+v, want %+v", seed, got, want)
 		}
 	}
@@ -83,7 +83,7 @@ func TestPlansInTheLog(t *testing.T) {
 			t.Fatal(err)
 		}
 		f, err := state.Decode(data)
-		if err != nil || !reflect.DeepEqual(cut.New(f.(*state.RangeDone).Plan), cut.New(inline)) {
+		if err != nil || !reflect.DeepEqual(cut.New(f.(*state.RangeDone).Plan, &inline.Stages[0]), cut.New(inline, &inline.Stages[0])) {
 			t.Errorf("the fact is read as %+v, %v", f, err)
 		}
 		var older struct {

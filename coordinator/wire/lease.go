@@ -32,7 +32,7 @@ func Lease(l *plan.Lease, context string, fragments Fragments) *pb.Lease {
 	m.Kind = pb.LeaseKind(l.Kind)
 	m.Context = context
 	m.Batch, m.Attempt = l.Batch, l.Attempt
-	m.Slots = uint32(l.Slots)
+	m.Slots, m.FleetSlots = uint32(l.Slots), uint32(l.FleetSlots)
 	m.MaySkip, m.MayRestart = l.MaySkip, l.MayRestart
 	if l.Kind == plan.KindHalve || l.Kind == plan.KindSetAside {
 		m.Failed, m.FailedAttempt, m.Failure = l.Failed, l.FailedAttempt, &pb.Failure{Message: l.Reason, ExitStatus: -1}
@@ -50,8 +50,9 @@ func Lease(l *plan.Lease, context string, fragments Fragments) *pb.Lease {
 	} else {
 		m.Splits = splits(l.Splits, fragments)
 	}
-	for i := range l.Inputs {
-		m.Inputs = append(m.Inputs, input(&l.Inputs[i]))
+	m.Inputs = inputs(l.Inputs)
+	for _, table := range l.Tables {
+		m.Tables = append(m.Tables, &pb.Outputs{Outputs: inputs(table)})
 	}
 	return m
 }
@@ -73,12 +74,15 @@ func setSplit(p *pb.Split, s plan.Split, fragments Fragments) {
 	p.Source = fragments.Fragment(s.Fragment)
 }
 
-// input converts an output that a lease reads.
-func input(o *plan.Output) *pb.Output {
-	return &pb.Output{
-		Kind: pb.OutputKind(o.Kind), Bytes: o.Bytes, Records: o.Records, Count: o.Count,
-		Object: o.Object, ObjectBytes: o.Length, Data: o.Data,
+// inputs converts the outputs that a lease reads.
+func inputs(list []plan.Output) (ms []*pb.Output) {
+	for _, o := range list {
+		ms = append(ms, &pb.Output{
+			Kind: pb.OutputKind(o.Kind), Bytes: o.Bytes, Records: o.Records, Count: o.Count,
+			Object: o.Object, ObjectBytes: o.Length, Data: o.Data,
+		})
 	}
+	return ms
 }
 
 func setFence(m *pb.Fence, f plan.Fence) {

@@ -2,6 +2,7 @@ package wire
 
 import (
 	"fmt"
+	"slices"
 
 	"google.golang.org/protobuf/encoding/protowire"
 
@@ -66,7 +67,12 @@ func stage(s *pb.StagePlan) plan.Stage {
 			WholeFiles: s.GetCut().GetWholeFiles(),
 			Seen:       s.GetCut().GetSeen(),
 			Serial:     s.GetCut().GetSerial(),
+			LeastBytes: s.GetCut().GetLeastBytes(),
 		},
+		Scan:        scan(s.GetScan()),
+		Reads:       reads(s.GetReads()),
+		Partitions:  int(s.GetPartitions()),
+		Replans:     s.GetReplans(),
 		Requires:    s.GetRequires(),
 		Output:      plan.OutputKind(s.GetOutput()),
 		Mergeable:   mergeable(s),
@@ -74,6 +80,33 @@ func stage(s *pb.StagePlan) plan.Stage {
 		Commits:     s.GetCommits(),
 		Payload:     marshal(s),
 	}
+}
+
+// scan converts a stage's fragments, or nil.
+func scan(m *pb.Scan) *plan.Scan {
+	if m == nil {
+		return nil
+	}
+	s := &plan.Scan{First: int(m.GetFirst()), Count: int(m.GetCount())}
+	switch m.GetTable().GetFiles().GetFormat() {
+	case pb.Format_FORMAT_UNSPECIFIED:
+	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW:
+		s.Unit = plan.UnitRows
+	default:
+		s.Unit = plan.UnitBytes
+	}
+	return s
+}
+
+func reads(list []*pb.Read) (out []plan.Read) {
+	for _, m := range list {
+		r := plan.Read{Mode: plan.ReadMode(m.GetMode()), Table: m.GetTable() != ""}
+		for _, n := range m.GetStages() {
+			r.Stages = append(r.Stages, int(n))
+		}
+		out = append(out, r)
+	}
+	return out
 }
 
 // mergeable reports whether a stage has a combine step for neighbouring outputs. Merging other
@@ -89,6 +122,15 @@ func Stage(b []byte) *pb.StagePlan { return unmarshal[pb.StagePlan](b) }
 // Shared decodes the plan's payload, which has no fragments or stages.
 func Shared(b []byte) *pb.Plan { return unmarshal[pb.Plan](b) }
 
+// WithStages decodes the plan's payload and its stages.
+func WithStages(p *plan.Plan) *pb.Plan {
+	m := Shared(p.Payload)
+	for i := range p.Stages {
+		m.Stages = append(m.Stages, Stage(p.Stages[i].Payload))
+	}
+	return m
+}
+
 // checkEnums rejects a plan with an unknown enum value, which the conversion could turn into
 // another value.
 func checkEnums(p *pb.Plan) error {
@@ -100,8 +142,9 @@ func checkEnums(p *pb.Plan) error {
 			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.GetPath(), f.GetUnit())
 		}
 	}
+	unknownMode := func(r *pb.Read) bool { return pb.ReadMode_name[int32(r.GetMode())] == "" }
 	for _, s := range p.GetStages() {
-		if pb.StageInput_name[int32(s.GetInput())] == "" ||
+		if pb.StageInput_name[int32(s.GetInput())] == "" || slices.ContainsFunc(s.GetReads(), unknownMode) ||
 			pb.OutputKind_name[int32(s.GetOutput())] == "" ||
 			pb.CutRule_name[int32(s.GetCut().GetRule())] == "" {
 			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.GetName())

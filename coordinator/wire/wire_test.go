@@ -305,9 +305,9 @@ func FuzzSaid(f *testing.F) {
 	})
 }
 
-func TestABatchReportsOneOutputAndNoPlan(t *testing.T) {
+func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
 	o := Outcome(&pb.Outcome{
-		Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: goodPlan(),
+		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: goodPlan(),
 		Output: &pb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
 	})
 	if o.Plan != nil || o.Output.Count != 1 {

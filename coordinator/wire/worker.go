@@ -120,7 +120,7 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 			return failed(out, plan.ClassRetryable, err)
 		}
 	}
-	if o.GetPlan() == nil || out.Kind != plan.KindPlan {
+	if o.GetPlan() == nil || out.Kind != plan.KindPlan && out.Kind != plan.KindProcess {
 		return out
 	}
 	if list, own := o.GetPlan().GetFileList(), output.FileListName(o.GetRange(), o.GetFence()); list != nil && list.GetObject() != own {

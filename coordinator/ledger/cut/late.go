@@ -1,6 +1,7 @@
 package cut
 
 import (
+	"cmp"
 	"math"
 	"time"
 
@@ -17,6 +18,8 @@ type Sizes struct {
 	// FirstRecords, MinRecords and MaxRecords are the same for inline records
 	// and ranges, which have no size in bytes.
 	FirstRecords, MinRecords, MaxRecords int64
+	// Exchange is the largest batch of a partitioned stage, in bytes.
+	Exchange int64
 	// MaxFiles bounds the fragments in a batch.
 	MaxFiles int
 }
@@ -52,6 +55,8 @@ type Ask struct {
 	Speed float64
 	// Most caps the size, after a batch ran out of memory or while a LIMIT is probed; 0 is no cap.
 	Most plan.Position
+	// Shared is the bytes of other stages' outputs that each batch reads again.
+	Shared int64
 }
 
 // End returns the end of a batch at the start of the free range [from, end). The batch takes the
@@ -61,11 +66,22 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
 	}
-	want := a.wanted(y.bounds(s), s)
+	want := max(a.wanted(y.bounds(s), s), y.least(a))
 	if a.Most > 0 {
 		want = min(want, a.Most)
 	}
 	return y.late(from, end, max(want, 1), s.MaxFiles)
+}
+
+// recordBytes is the assumed size of a record of a source without bytes.
+const recordBytes = 8
+
+// least returns the size below which a batch is not worth the work that it repeats. It leaves a
+// batch for each slot.
+func (y *Layout) least(a Ask) plan.Position {
+	total, bytes := float64(y.Total()), float64(y.SizeOf(0, y.Total()))
+	least := float64(max(y.cut.LeastBytes, a.Shared, 0)) * total / cmp.Or(bytes, recordBytes*total)
+	return plan.Position(min(least, math.Ceil(total/float64(max(a.Slots, 1)))))
 }
 
 func (a Ask) wanted(b bounds, s *Sizes) plan.Position {

@@ -9,10 +9,11 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// Layout maps a source's fragments to one line of positions, and holds the cuts of a fixed rule. It
+// Layout maps a stage's fragments to one line of positions, and holds the cuts of a fixed rule. It
 // depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
 type Layout struct {
 	cut      plan.Cut
+	scan     plan.Scan
 	starts   []plan.Position // of each fragment, and the end of the last
 	whole    []bool          // the fragment must be one split
 	cuts     []int64         // of all fragments, each relative to its fragment
@@ -28,14 +29,15 @@ type Layout struct {
 // BytesPerFragment is the memory that a Layout takes for a fragment without cuts.
 const BytesPerFragment = 17
 
-// New lays out the fragments of a checked plan, to be cut by its first stage's rule.
-func New(p *plan.Plan) *Layout {
-	n := p.Count()
+// New lays out the fragments of a scanning stage of a checked plan.
+func New(p *plan.Plan, s *plan.Stage) *Layout {
+	scan := p.ScanOf(s)
+	n := scan.Count
 	y := &Layout{
-		cut: p.Stages[0].Cut, unit: plan.UnitBytes,
+		cut: s.Cut, scan: scan, unit: plan.UnitBytes,
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
-	for i, f := range p.All() {
+	for i, f := range p.In(scan) {
 		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
 		y.whole[i] = y.cut.WholeFiles || f.Whole || f.Unindexed > 0 && len(f.Cuts) == 0
 		y.cuts = append(y.cuts, f.Cuts...)
@@ -44,6 +46,9 @@ func New(p *plan.Plan) *Layout {
 		if i == 0 && f.Unit != plan.UnitUnspecified {
 			y.unit = f.Unit
 		}
+	}
+	if p.List != nil {
+		y.unit = cmp.Or(scan.Unit, y.unit)
 	}
 	y.fix(p)
 	return y
@@ -66,7 +71,7 @@ func (y *Layout) at(p plan.Position) int {
 // split returns a fragment's part of [from, to).
 func (y *Layout) split(f int, from, to plan.Position) plan.Split {
 	start := y.starts[f]
-	return plan.Split{Fragment: f, From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
+	return plan.Split{Fragment: y.scan.First + f, From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
 }
 
 // Splits returns the splits of [from, to).
@@ -214,7 +219,7 @@ func (y *Layout) fixRecords() {
 func (y *Layout) fixBytes(p *plan.Plan) {
 	size := max(y.cut.Size, 1)
 	var packed, files int64
-	for f, fragment := range p.All() {
+	for f, fragment := range p.In(y.scan) {
 		bytes := cmp.Or(fragment.SizeBytes, fragment.Extent)
 		switch {
 		case bytes > size:

@@ -1,6 +1,7 @@
 package plan
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 )
@@ -16,11 +17,13 @@ func Fair(own, all, n, most int64) bool {
 
 // Limits of a plan.
 const (
-	maxFragments = 1_000_000
-	maxPositions = 1 << 60
-	maxStages    = 66 // a job's stages, and the two that commit files
-	maxBatches   = 10_000_000
-	sumBytes     = 32 // of a list's hash
+	maxFragments  = 1_000_000
+	maxPositions  = 1 << 60
+	maxStages     = 999 // the next number is that of the dead letters
+	maxPartitions = 1 << 16
+	maxReplanned  = 32 << 20 // bytes of all stages, which a stage that replans gets in one message
+	maxBatches    = 10_000_000
+	sumBytes      = 32 // of a list's hash
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
@@ -29,10 +32,7 @@ func (p *Plan) Check() error {
 	if n := p.Count(); n > maxFragments {
 		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, maxFragments))
 	}
-	if n := len(p.Stages); n < 1 || n > maxStages {
-		faults = append(faults, fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, maxStages))
-	}
-	return errors.Join(append(faults, p.checkFragments(), p.checkStages())...)
+	return errors.Join(append(faults, p.checkFragments(), p.CheckStages())...)
 }
 
 func (p *Plan) checkFragments() error {
@@ -62,20 +62,62 @@ func (p *Plan) checkFragments() error {
 	return nil
 }
 
-func (p *Plan) checkStages() error {
+// CheckStages returns the first error in the plan's stages.
+func (p *Plan) CheckStages() error {
+	if n := len(p.Stages); n < 1 || n > maxStages {
+		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, maxStages)
+	}
+	bytes, replans := 0, false
 	for i := range p.Stages {
 		s := &p.Stages[i]
-		switch last := i == len(p.Stages)-1; {
-		case (s.Input == InputCollect) != (i > 0):
-			return fmt.Errorf("stage %d (%s) has input %d: the first stage reads the source, and each other one collects", i, s.Name, s.Input)
-		case s.PrefixLimit != nil && (i > 0 || *s.PrefixLimit < 0):
-			return fmt.Errorf("stage %d (%s) ends after a number of records: only the first stage can, and not after fewer than none", i, s.Name)
-		case s.Commits && !last && !p.Stages[i+1].Commits:
-			return fmt.Errorf("stage %d (%s) commits files, and stage %d does more with them", i, s.Name, i+1)
-		case s.Cut.Serial && (len(p.Stages) > 1 || s.Cut.Rule != CutRecords || s.Cut.Size != 1):
-			return fmt.Errorf("stage %d (%s) is serial: it is the only one, and each of its batches a position", i, s.Name)
-		case s.Cut.Size < 0 || s.Cut.Rule == CutBatches && (s.Cut.Size < 1 || s.Cut.Size > maxBatches):
-			return fmt.Errorf("stage %d (%s) is cut by size %d: 1 to %d batches are allowed", i, s.Name, s.Cut.Size, maxBatches)
+		if err := cmp.Or(p.checkStage(i+1, s), s.checkReads(i+1)); err != nil {
+			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
+		}
+		bytes, replans = bytes+len(s.Payload), replans || s.Replans
+	}
+	if replans && bytes > maxReplanned {
+		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplanned)
+	}
+	return nil
+}
+
+func (p *Plan) checkStage(n int, s *Stage) error {
+	switch scan := p.ScanOf(s); {
+	case n == 1 && !s.Scans():
+		return errors.New("reads no fragments: the first stage must")
+	case scan.First < 0 || scan.Count < 0 || scan.First > p.Count()-scan.Count:
+		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", scan.Count, scan.First, p.Count())
+	case s.Partitioned() && (s.Partitions < 1 || s.Partitions > maxPartitions):
+		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, maxPartitions)
+	case s.PrefixLimit != nil && (!s.Scans() || *s.PrefixLimit < 0):
+		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
+	case s.Replans && (s.Input != InputCollect || s.Commits):
+		return errors.New("replans: it must be one batch that collects outputs")
+	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
+		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
+	case s.Cut.Serial && (len(p.Stages) > 1 || s.Cut.Rule != CutRecords || s.Cut.Size != 1):
+		return errors.New("is serial: it must be the only stage, with one position per batch")
+	case s.Cut.Size < 0 || s.Cut.Rule == CutBatches && (s.Cut.Size < 1 || s.Cut.Size > maxBatches):
+		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.Size, maxBatches)
+	}
+	return nil
+}
+
+func (s *Stage) checkReads(n int) error {
+	edges := 0
+	for i, r := range s.Reads {
+		switch edges += max(len(r.Stages), 1); {
+		case edges > maxStages:
+			return fmt.Errorf("reads more than %d stages", maxStages)
+		case !r.Table && (i > 0 || s.Scans()):
+			return errors.New("has two inputs for its first step: its other reads must name tables")
+		case r.Divided() && s.Scans():
+			return errors.New("reads fragments: each of its batches must read all outputs of other stages")
+		}
+		for _, from := range r.Stages {
+			if from < 1 || from >= n {
+				return fmt.Errorf("reads stage %d: it can read only earlier stages", from)
+			}
 		}
 	}
 	return nil

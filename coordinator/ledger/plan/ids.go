@@ -40,8 +40,9 @@ type SessionID uint64
 // RequestID identifies a client's request to the shell. 0 means that no answer is wanted.
 type RequestID uint64
 
-// Position is a place in a stage's input. In the source, positions run through all fragments, each
-// as wide as its extent. Planning and collecting stages have the single position 0.
+// Position is a place in a stage's input. In a scanning stage, positions run through its fragments,
+// each as wide as its extent. In a partitioned stage they are partitions. Planning and collecting
+// stages have the single position 0.
 type Position int64
 
 // Fence identifies a lease across all logs and terms. A stale fence can't renew or report another

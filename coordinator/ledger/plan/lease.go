@@ -35,8 +35,12 @@ type Lease struct {
 	Range Range
 	// Splits of the source, in source order. If the plan has a List, only the first and the last.
 	Splits []Split
-	// Inputs are outputs of the previous stage, or of the same stage for a merge, in source order.
+	// Inputs are the outputs of the stage's unnamed read, or of the same stage for a merge, in source
+	// order. Tables has the outputs of each other read.
 	Inputs []Output
+	Tables [][]Output
+	// FleetSlots is set for planning and replanning: the slots that could run the job now.
+	FleetSlots int
 	// Batch numbers a job's batches, and Attempt a batch's leases. Both start at 1, and are meant
 	// for people.
 	Batch, Attempt uint32
@@ -150,7 +154,7 @@ type Outcome struct {
 	Widenings []byte
 	// Elapsed is how long the processor ran.
 	Elapsed Duration
-	// Plan is the result of a successful planning lease.
+	// Plan is the result of a successful planning lease, or the new later stages of a stage that replans.
 	Plan *Plan
 	// Cuts are the places to cut the batch at, for KindHalve; none if it is one record.
 	Cuts []int64

@@ -63,10 +63,14 @@ func (p *Plan) All() iter.Seq2[int, Fragment] {
 // storedPlan is a Plan with the default encoding.
 type storedPlan Plan
 
-// EncodeMsgpack wraps a plan with a list in an array. An older coordinator then refuses the log.
-// Otherwise it would ignore the list, and finish the job without any input.
+// EncodeMsgpack wraps a plan with a list in an array of one, and a graph in an array of two. An
+// older coordinator then refuses the log. Otherwise it would ignore the new fields, and run the job
+// with the wrong input.
 func (p *Plan) EncodeMsgpack(e *msgpack.Encoder) error {
-	if p.List != nil {
+	switch {
+	case p.isGraph():
+		return e.Encode([2]*storedPlan{nil, (*storedPlan)(p)})
+	case p.List != nil:
 		return e.Encode([1]*storedPlan{(*storedPlan)(p)})
 	}
 	return e.Encode((*storedPlan)(p))
@@ -74,8 +78,12 @@ func (p *Plan) EncodeMsgpack(e *msgpack.Encoder) error {
 
 // DecodeMsgpack implements [msgpack.CustomDecoder].
 func (p *Plan) DecodeMsgpack(d *msgpack.Decoder) error {
-	if code, err := d.PeekCode(); err == nil && code == msgpcode.FixedArrayLow|1 {
-		if _, err := d.DecodeArrayLen(); err != nil {
+	if code, err := d.PeekCode(); err == nil && (code == msgpcode.FixedArrayLow|1 || code == msgpcode.FixedArrayLow|2) {
+		n, err := d.DecodeArrayLen()
+		if n == 2 {
+			err = d.DecodeNil()
+		}
+		if err != nil {
 			return err
 		}
 	}

@@ -71,6 +71,8 @@ type Plan struct {
 	Fragments []Fragment
 	List      *FileList
 	Stages    []Stage
+	// Original is the planner's stages, once a stage has replaced the later ones.
+	Original []Stage
 	// Payload is the rest of the plan, which the ledger doesn't interpret.
 	Payload []byte
 }
@@ -112,22 +114,31 @@ type StageInput uint8
 // The inputs, numbered as in proto/.
 const (
 	InputUnspecified StageInput = iota // read as the source
-	InputSource                        // the source's fragments
-	InputCollect                       // all outputs of the previous stage, in one batch
+	InputSource                        // fragments
+	InputCollect                       // outputs of earlier stages, in one batch
+	InputPartitions                    // outputs of earlier stages, divided into partitions
 )
 
-// Stage is one stage as it runs. Only the first reads the source.
+// Stage is one stage as it runs. The first always reads fragments.
 type Stage struct {
 	Name  string
 	Input StageInput
 	Cut   Cut
+	// Scan is the fragments of a scanning stage; nil for all.
+	Scan *Scan
+	// Reads are the edges that the planner named. Plan.Reads adds the default.
+	Reads []Read
+	// Partitions is the number of positions for InputPartitions.
+	Partitions int
+	// Replans: the stage's outcome may replace all later stages.
+	Replans bool
 	// Requires are the processors that a worker needs.
 	Requires []string
 	Output   OutputKind
 	// Mergeable: neighbouring outputs may be merged into one by a merge lease.
 	Mergeable bool
-	// PrefixLimit ends the first stage once its outputs have this many records, in source order. If
-	// it is nil, the whole source is read.
+	// PrefixLimit ends a scanning stage once its outputs have this many records, in source order. If
+	// it is nil, all its fragments are read.
 	PrefixLimit *int64
 	// Commits: the stage is a step of moving the results into the output folder.
 	Commits bool
@@ -135,7 +146,7 @@ type Stage struct {
 	Payload []byte
 }
 
-// Cut is how the source is cut into batches.
+// Cut is how a stage's input is cut into batches.
 type Cut struct {
 	Rule CutRule
 	// Size is the batches, records or bytes that a fixed rule asks for.
@@ -148,6 +159,8 @@ type Cut struct {
 	Seen bool
 	// Serial: each batch starts when the previous one is done, and gets its output.
 	Serial bool
+	// LeastBytes is the least size of a batch that is cut late, unless slots would stay idle.
+	LeastBytes int64
 }
 
 // Whole reports whether batches must never be split, even after a failure.
@@ -175,4 +188,6 @@ const (
 	OutputBytes                    // bytes as a processor wrote them
 	OutputArrow                    // record batches
 	OutputSorted                   // record batches of key and value, sorted by key
+	OutputFiles                    // names of staged files
+	OutputKeyed                    // record batches for an exchange, with an index
 )

@@ -192,33 +192,9 @@ func (j *Job) planned(p *plan.Plan) error {
 		return nil
 	}
 	j.Plan, j.Fragments = p, p.Count()
-	j.layout = cut.New(p)
-	for i := range p.Stages {
-		g := &Stage{Width: 1, HandedOut: 1}
-		if p.Stages[i].Input != plan.InputCollect {
-			g.Width = j.layout.Total()
-			g.HandedOut = g.Width
-			if j.layout.SizeOf(0, g.Width) > smallSource {
-				g.HandedOut = g.Step()
-			}
-		}
-		if limit := p.Stages[i].PrefixLimit; limit != nil && *limit == 0 {
-			g.Width = 0
-		}
-		j.Stages = append(j.Stages, g)
-	}
-	if g := j.Result(); g != nil {
-		g.Apart = j.Settings.Once
-	}
+	j.addStages()
 	return nil
 }
-
-// A source larger than smallSource bytes is handed out in steps. A new leader can then lease the
-// rest at once, without waiting for the previous leader's workers.
-const (
-	smallSource = 1 << 30
-	steps       = 16
-)
 
 // Step is how many positions one HandedOut fact reaches ahead.
 func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
@@ -249,7 +225,6 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 			g.dropOutputs()
 		}
 	}
-	j.layout = nil
 	if again {
 		return
 	}

@@ -7,8 +7,6 @@ import (
 	"reflect"
 
 	"github.com/vmihailenco/msgpack/v5"
-
-	"github.com/millrace/millrace/coordinator/ledger/cut"
 )
 
 // kinds lists the facts by their numbers in the log. Add new ones at the end.
@@ -97,9 +95,6 @@ func Restore(snapshot []byte) (*State, error) {
 	}
 	for _, j := range s.Jobs {
 		s.jobs[j.ID] = j
-		if j.Plan != nil && !j.Phase.Over() {
-			j.layout = cut.New(j.Plan)
-		}
 	}
 	for _, k := range s.Keys {
 		if j := s.jobs[k.Job]; j != nil { // older versions didn't store the user

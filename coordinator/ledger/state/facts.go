@@ -67,7 +67,7 @@ type RangeDone struct {
 	Letters plan.Output
 	// Time is the job's slot time since it was last logged.
 	Time plan.SlotTime
-	// Plan is the result of a planning lease.
+	// Plan is the result of a planning lease, or the new later stages of a stage that replans.
 	Plan *plan.Plan
 	// Last: the stage ends with it.
 	Last bool

@@ -32,7 +32,7 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "it is no longer needed"
 	}
 	switch current, _ := j.Current(); {
-	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && r.Stage != 1:
+	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && !j.StagePlan(r.Stage).Scans():
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
 		return "it is no longer needed"
@@ -106,6 +106,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 		return err
 	}
 	r := f.Range
+	j.released = nil
 	if f.Kind == plan.KindMerge {
 		return g.merged(r, f.Output)
 	}
@@ -141,10 +142,14 @@ func (j *Job) rangeDone(f *RangeDone) error {
 		if err := j.planned(f.Plan); err != nil {
 			return err
 		}
+	} else if f.Plan != nil && j.StagePlan(r.Stage).Replans {
+		j.replan(r.Stage, f.Plan)
 	} else if limit := j.StagePlan(r.Stage).PrefixLimit; f.Last || limit != nil && g.Records >= *limit {
 		g.cutOff()
 	}
-	j.advance(f.At)
+	if g.Complete() {
+		j.advance(f.At)
+	}
 	return nil
 }
 
@@ -161,14 +166,10 @@ func (g *Stage) add(out plan.Output) (from plan.Position) {
 	return from
 }
 
-// advance drops the inputs of complete stages, and updates the job's phase.
+// advance follows the end of a stage. It drops unneeded outputs, and updates the job's phase.
 func (j *Job) advance(at plan.Time) {
 	current, g := j.Current()
-	for i := range current - 1 {
-		if !j.Retriable() {
-			j.Stages[i].dropOutputs()
-		}
-	}
+	j.release(current)
 	switch {
 	case g == nil || current > 0 && j.PlanOnly:
 		j.end(PhaseDone, at, nil)

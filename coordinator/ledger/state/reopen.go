@@ -22,20 +22,20 @@ type Before struct {
 }
 
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
-// outputs of all its stages.
+// outputs of its scanning stages.
 func (j *Job) Retriable() bool {
-	return j.Plan != nil && !j.Settings.Once && !j.PlanOnly && j.Stages[1].Aside.Size > 0
+	return !j.Settings.Once && !j.PlanOnly && slices.ContainsFunc(j.Stages, func(g *Stage) bool { return g.Aside.Size > 0 })
 }
 
 // CanReopen reports whether the job has ended and can be retried.
 func (j *Job) CanReopen() bool { return j.Resumable || j.Phase == PhaseDone && j.Retriable() }
 
-// SourceBatches is the number of finished batches of the first stage.
-func (j *Job) SourceBatches() int64 {
-	if j.Plan == nil {
-		return 0
+// SourceBatches is the number of finished batches of all scanning stages.
+func (j *Job) SourceBatches() (n int64) {
+	for _, g := range j.Scans() {
+		n += g.Batches
 	}
-	return j.Stages[1].Batches
+	return n
 }
 
 // reopen makes an ended job live again. A job without a finished batch is planned again.
@@ -52,8 +52,8 @@ func (j *Job) reopen(f *JobReopened) error {
 	}
 	j.Rested += f.At.Sub(j.Ended)
 	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, f.At, 0, nil, false
-	j.EarlierRetries, j.EarlierBatches = j.Retries, j.SourceBatches()
-	if j.EarlierBatches == 0 {
+	j.EarlierRetries = j.Retries
+	if j.SourceBatches() == 0 {
 		j.Replanned++
 		j.Phase, j.Plan, j.Fragments, j.Stages = PhasePlanning, nil, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
@@ -61,20 +61,31 @@ func (j *Job) reopen(f *JobReopened) error {
 	if j.Retriable() {
 		j.undoSetAside(f.Spec)
 	}
-	j.layout = cut.New(j.Plan)
+	for _, g := range j.Scans() {
+		g.EarlierBatches = g.Batches
+	}
 	return nil
 }
 
-// undoSetAside marks the set-aside ranges and all later stages as not done. With a new spec,
-// the job is also planned again.
+// undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
+// stages run again in full. With a new spec, the job is also planned again.
+//
+// A new spec names another output folder. With one scan, that folder gets only the results of the
+// retried records. With several scans it gets the whole result, because a join needs both sides.
 func (j *Job) undoSetAside(spec []byte) {
-	stages := j.Stages
-	for i := range stages[2:] {
-		stages[2+i] = &Stage{Width: 1, HandedOut: 1}
+	old, scans := j.Stages, 0
+	for range j.Scans() {
+		scans++
 	}
-	stages[1] = stages[1].undo(len(spec) > 0)
+	j.Plan, j.Stages = j.Plan.AsPlanned(), []*Stage{old[0]}
+	j.addStages()
+	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
+		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
+			j.Stages[n] = old[n].undo(len(spec) > 0 && (scans == 1 || s.Output == plan.OutputFiles))
+		}
+	}
 	if len(spec) > 0 {
-		j.Spec, stages[0] = spec, &Stage{Width: 1, HandedOut: 1}
+		j.Spec, j.Stages[0] = spec, &Stage{Width: 1, HandedOut: 1}
 	}
 	j.Breaks, j.Gone.List = nil, slices.Clone(j.Gone.List)
 	for _, x := range j.Broken.List {
@@ -114,11 +125,11 @@ func (j *Job) restore() {
 // Began is when a job was submitted, or last reopened.
 func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
-// SamePlan reports whether a new plan has the job's source. It removes files from p that were added
+// SamePlan reports whether a new plan has the job's source and stages. It removes files from p that were added
 // since. For a file list, the planner has done that.
 func (j *Job) SamePlan(p *plan.Plan) bool {
 	if list := j.Plan.List; list != nil {
-		return p.List != nil && bytes.Equal(p.List.Sum, list.Sum) && len(p.Stages) == len(j.Plan.Stages)
+		return p.List != nil && bytes.Equal(p.List.Sum, list.Sum) && j.Plan.SameGraph(p)
 	}
 	had := j.Plan.Fragments
 	p.Fragments = slices.DeleteFunc(p.Fragments, func(f plan.Fragment) bool {
@@ -128,7 +139,7 @@ func (j *Job) SamePlan(p *plan.Plan) bool {
 		had = had[1:]
 		return false
 	})
-	return len(had) == 0 && len(p.Stages) == len(j.Plan.Stages)
+	return len(had) == 0 && j.Plan.SameGraph(p)
 }
 
 // dropLetters forgets all dead letters. Their numbers are not reused, because a pile of them may

@@ -6,14 +6,16 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// MayRestart reports whether the job can start again with wider column types. It can do so
-// once, while it reads its source, and only if no client keeps rows of it.
+// MayRestart reports whether the job can start again with wider column types, now or in a later
+// stage. It can do so once, in a scanning stage, and only if no client keeps rows of it.
 func (j *Job) MayRestart() bool {
 	if !j.Settings.Restartable || len(j.Widenings) > 0 || j.Phase != PhaseRunning || j.Before != nil {
 		return false
 	}
-	streamed := j.Settings.Once && j.ResultStage() == 1 && j.Plan.Stages[0].Cut.Rule != plan.CutOne
-	return !j.Stages[1].Complete() && (!streamed || j.Settings.Rereads)
+	return j.anyUnfinished(func(stage int, s *plan.Stage) bool {
+		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.Rule != plan.CutOne
+		return s.Replans || s.Scans() && (!streamed || j.Settings.Rereads)
+	})
 }
 
 // restart replaces the job by a new one that has no plan and no outputs. The new job keeps the

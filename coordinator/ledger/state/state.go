@@ -89,8 +89,8 @@ type Job struct {
 	Widenings []byte    // the wider column types that it has started again with; empty before
 	Resumable bool      // it failed or was cancelled, and has kept what a retry needs
 	Numbered  uint32    // the highest batch number when it failed, was cancelled or started again
-	// EarlierRetries and EarlierBatches are Retries and SourceBatches at the last retry.
-	EarlierRetries, EarlierBatches int64
+	// EarlierRetries is Retries at the last retry.
+	EarlierRetries int64
 	// Rested is the total time between the job's ends and its retries.
 	Rested    plan.Duration
 	Basis     uint64 // the number of facts at the last retry or restart; leases with a lower basis are void
@@ -116,7 +116,7 @@ type Job struct {
 	Read        plan.Position
 	ReadOutputs int64
 
-	layout *cut.Layout
+	released []Release
 }
 
 // Fault is why a job failed or was cancelled.
@@ -139,14 +139,18 @@ type Fault struct {
 // Input is a range of a fragment.
 type Input struct {
 	Fragment []byte // the payload of an inline fragment
-	Index    int    // of a fragment in the file list
+	Index    int    // of the fragment in the plan
 	From, To int64
 }
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
 type Stage struct {
-	// Width is the number of positions: those of the source, or 1.
+	// Width is the number of positions: the extents of its fragments, its partitions, or 1.
 	Width plan.Position
+	// Weight is the stage's estimated part of the job's work, in bytes; 0 for a collecting stage.
+	Weight int64
+	// Dropped: the outputs were deleted after their last reader.
+	Dropped bool
 	// HandedOut is the position up to which any leader may have granted leases.
 	HandedOut plan.Position
 	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
@@ -173,7 +177,12 @@ type Stage struct {
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
+	// EarlierBatches is Batches at the job's last retry.
+	EarlierBatches int64
 }
+
+// Span is a done range with its output.
+type Span = cut.Span[plan.Output]
 
 // Failure is the history of a failed range.
 type Failure struct {
@@ -234,14 +243,14 @@ func (j *Job) Planned() int64 {
 		return 0
 	}
 	n := len(j.Plan.Payload) + len(j.Plan.Fragments)*fragmentBytes
+	for i := range j.Plan.Stages {
+		n += len(j.Plan.Stages[i].Payload)
+	}
 	if list := j.Plan.List; list != nil && list.Layout != nil {
 		n += len(list.Layout) + list.Files*cut.BytesPerFragment
 	}
 	return int64(n)
 }
-
-// Layout maps the source to positions. It is nil before planning and after the job's end.
-func (j *Job) Layout() *cut.Layout { return j.layout }
 
 // Current returns the first stage that is not complete and its index. The stage is nil if
 // all are complete.
@@ -263,7 +272,7 @@ func (j *Job) StagePlan(stage int) *plan.Stage {
 }
 
 // ResultStage returns the index of the stage whose outputs a client can read. It is 0 if the job
-// has no plan, or writes its results elsewhere.
+// has no plan, or writes its results elsewhere. It can change while MayReplan holds.
 func (j *Job) ResultStage() int {
 	if j.Plan == nil || j.PlanOnly {
 		return 0
@@ -317,7 +326,7 @@ func (j *Job) Objects() iter.Seq[plan.Output] {
 		for i, g := range j.Stages {
 			result := i == j.ResultStage()
 			dropped := j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil
-			if consumed := i+1 < len(j.Stages) && j.Stages[i+1].Complete(); dropped || consumed {
+			if dropped || g.Dropped {
 				continue
 			}
 			for _, x := range g.Done.List {

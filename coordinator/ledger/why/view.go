@@ -42,16 +42,16 @@ type Stats struct {
 	// Batches counts the finished batches of all stages, without planning, merges and commits.
 	// Running counts the active leases.
 	Batches, Running int64
-	// Done and Total positions of the source stage.
+	// Done and Total are the job's progress, as in state.Job.Progress.
 	Done, Total plan.Position
-	// Counters sums the winning attempts: the source stage's input, the last stage's output, and
+	// Counters sums the winning attempts: the scanning stages' input, the last stage's output, and
 	// the custom counters of all stages.
 	Counters plan.Counters
 	// Wasted counts the finished attempts that this leader has discarded.
 	Merges, Wasted int64
 	// Time is the job's slot time.
 	Time plan.SlotTime
-	// BatchRecords and BatchTime are means over the source stage's batches.
+	// BatchRecords and BatchTime are means over the scanning stages' batches.
 	BatchRecords float64
 	BatchTime    plan.Duration
 	// Elapsed is the time from submission to the end, without the pauses before retries.
@@ -80,17 +80,19 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		s.Counters.RecordsSkipped += g.Sum.RecordsSkipped
 		s.Counters.Custom = plan.AddCounts(s.Counters.Custom, g.Sum.Custom)
 	}
-	source, last := stages[0], written(j, stages)
-	c := &s.Counters
-	c.RecordsIn, c.BytesIn = source.Sum.RecordsIn, source.Sum.BytesIn
+	c, last := &s.Counters, written(j, stages)
 	c.RecordsOut, c.BytesOut = last.Sum.RecordsOut, last.Sum.BytesOut
-	if !j.Plan.Stages[0].Cut.Serial { // a stream's total is unknown
-		s.Done, s.Total = source.Done.Size, source.Width
-		s.Remaining = remaining(j, source, s.Elapsed)
+	for _, g := range j.Scans() {
+		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.RecordsIn, c.BytesIn+g.Sum.BytesIn
+		s.BatchTime += g.Elapsed
 	}
-	if source.Batches > 0 {
-		s.BatchRecords = float64(c.RecordsIn) / float64(source.Batches)
-		s.BatchTime = source.Elapsed / plan.Duration(source.Batches)
+	if !j.Plan.Stages[0].Cut.Serial { // a stream's total is unknown
+		s.Done, s.Total = j.Progress()
+		s.Remaining = remaining(j, &s)
+	}
+	if n := j.SourceBatches(); n > 0 {
+		s.BatchRecords = float64(c.RecordsIn) / float64(n)
+		s.BatchTime /= plan.Duration(n)
 	}
 	return s
 }
@@ -104,19 +106,21 @@ func written(j *state.Job, stages []*state.Stage) *state.Stage {
 	return stages[n]
 }
 
-// remaining estimates the source stage's remaining time from its speed so far.
-func remaining(j *state.Job, source *state.Stage, elapsed plan.Duration) plan.Duration {
+// remaining estimates the job's remaining time from its speed so far.
+func remaining(j *state.Job, s *Stats) plan.Duration {
 	switch {
 	case j.Phase.Over():
 		return 0
-	case source.Done.Size == 0:
+	case s.Done == 0:
 		return -1
 	}
-	left := float64(source.Width-source.Done.Size) / float64(source.Done.Size)
-	if limit := j.Plan.Stages[0].PrefixLimit; limit != nil && source.Records > 0 && source.Records < *limit {
-		left = min(left, float64(*limit-source.Records)/float64(source.Records))
+	left := float64(s.Total-s.Done) / float64(s.Done)
+	if n, g := j.Current(); n > 0 && g != nil {
+		if limit := j.StagePlan(n).PrefixLimit; limit != nil && g.Records > 0 && g.Records < *limit {
+			left = min(left, float64(*limit-g.Records)/float64(g.Records))
+		}
 	}
-	return plan.Duration(float64(elapsed) * left)
+	return plan.Duration(float64(s.Elapsed) * left)
 }
 
 // Worker is a view of a worker.

@@ -1,0 +1,46 @@
+package cut
+
+import "github.com/millrace/millrace/coordinator/ledger/plan"
+
+// Exchange is the input of a partitioned stage. Its records are assumed to be spread evenly.
+type Exchange struct {
+	Cut   plan.Cut
+	Width plan.Position
+	// Divided is the bytes that the batches divide. Shared is the bytes that each batch reads.
+	Divided, Shared int64
+}
+
+// End returns the end of a batch at the start of the free range [from, end). Less than small bytes
+// are one batch.
+func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) plan.Position {
+	width := int64(x.Width)
+	n := min(x.batches(s, small, int64(max(a.Slots, 1))), width)
+	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
+	end = min(end, plan.Position(next*width/n))
+	if a.Most > 0 && x.Cut.Rule <= plan.CutLate {
+		end = min(end, from+a.Most)
+	}
+	return end
+}
+
+// batches returns the number of batches. By size, it is a multiple of the slots, so that no slot is
+// idle in the last round.
+func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
+	switch {
+	case x.Cut.Rule == plan.CutBatches:
+		return x.Cut.Size
+	case x.Cut.Rule == plan.CutOne || x.Divided < small:
+		return 1
+	}
+	rounds := (x.Divided-1)/s.Exchange/slots + 1
+	if least := max(x.Cut.LeastBytes, x.Shared); least > 0 {
+		rounds = min(rounds, max(x.Divided/least/slots, 1))
+	}
+	return max(min(rounds*slots, x.Divided/s.Min), 1)
+}
+
+// Forwarded returns the position of a stage that gets an output. The output takes size of total
+// bytes, and follows before bytes.
+func Forwarded(before, size, total int64, width plan.Position) plan.Position {
+	return plan.Position(mulDiv(before+size/2, int64(width), total))
+}

@@ -1,0 +1,115 @@
+package plan
+
+import (
+	"iter"
+	"slices"
+)
+
+// Read is an edge of a plan's graph: a stage reads the outputs of earlier stages.
+type Read struct {
+	// Stages are numbered from 1. Their outputs are concatenated in this order.
+	Stages []int
+	Mode   ReadMode
+	// Table: the outputs go to Lease.Tables. Otherwise they go to Lease.Inputs.
+	Table bool
+}
+
+// ReadMode decides which records of earlier stages a batch reads.
+type ReadMode uint8
+
+// The modes, numbered as in proto/.
+const (
+	ReadUnspecified ReadMode = iota // the same as ReadAll
+	ReadAll                         // every batch reads all records
+	ReadForward                     // each output goes to one batch
+	ReadHash                        // the worker selects records by partition number
+	ReadRange                       // the worker selects records by sort key
+)
+
+// Divided reports whether each record goes to only one batch.
+func (r Read) Divided() bool { return r.Mode > ReadAll }
+
+// Scan is the fragments that a stage reads. The stage's positions start at 0 in the first one.
+type Scan struct {
+	First, Count int
+	// Unit is the unit of a table's fragments, which a file list doesn't record. It is unspecified
+	// for the job's source.
+	Unit Unit
+}
+
+// Scans reports whether the stage reads fragments. It is false for nil, the planning stage.
+func (s *Stage) Scans() bool { return s != nil && s.Input <= InputSource }
+
+// Partitioned reports whether the stage's positions are partitions. It is false for nil.
+func (s *Stage) Partitioned() bool { return s != nil && s.Input == InputPartitions }
+
+// ScanOf returns the fragments of a scanning stage.
+func (p *Plan) ScanOf(s *Stage) Scan {
+	if s.Scan != nil {
+		return *s.Scan
+	}
+	return Scan{Count: p.Count()}
+}
+
+// In yields the fragments of a scan as All does, but numbered from 0.
+func (p *Plan) In(scan Scan) iter.Seq2[int, Fragment] {
+	return func(yield func(int, Fragment) bool) {
+		for i, f := range p.All() {
+			if i -= scan.First; i >= scan.Count || i >= 0 && !yield(i, f) {
+				return
+			}
+		}
+	}
+}
+
+// Reads returns the reads of a stage, numbered from 1. A stage that names no input reads all
+// outputs of the previous stage.
+func (p *Plan) Reads(stage int) []Read {
+	if s := &p.Stages[stage-1]; s.Scans() || len(s.Reads) > 0 {
+		return s.Reads
+	}
+	return []Read{{Stages: []int{stage - 1}}}
+}
+
+// Collects reports whether a stage is one batch that reads only the previous stage.
+func (p *Plan) Collects(stage int) bool {
+	reads := p.Reads(stage)
+	return p.Stages[stage-1].Input == InputCollect && len(reads) == 1 && !reads[0].Table && slices.Equal(reads[0].Stages, []int{stage - 1})
+}
+
+// WithTail returns a plan in which tail replaces the stages after the first n.
+func (p *Plan) WithTail(n int, tail []Stage) *Plan {
+	q := *p
+	q.Stages = slices.Concat(p.Stages[:n], tail)
+	if q.Original == nil {
+		q.Original = p.Stages
+	}
+	return &q
+}
+
+// AsPlanned returns the plan as it was before any stage replaced its tail.
+func (p *Plan) AsPlanned() *Plan {
+	q := *p
+	if q.Original != nil {
+		q.Stages, q.Original = q.Original, nil
+	}
+	return &q
+}
+
+// SameGraph reports whether two plans have the same stages with the same inputs.
+func (p *Plan) SameGraph(q *Plan) bool {
+	sameRead := func(a, b Read) bool { return a.Mode == b.Mode && slices.Equal(a.Stages, b.Stages) }
+	return slices.EqualFunc(p.Stages, q.Stages, func(a, b Stage) bool {
+		return a.Scans() == b.Scans() && a.Partitions == b.Partitions && p.ScanOf(&a) == p.ScanOf(&b) && slices.EqualFunc(a.Reads, b.Reads, sameRead)
+	})
+}
+
+// isGraph reports whether the plan is more than one scan of all fragments and a chain of collects.
+func (p *Plan) isGraph() bool {
+	for i := range p.Stages {
+		if s := &p.Stages[i]; len(s.Reads) > 0 || s.Scan != nil || s.Replans || i > 0 && s.Input != InputCollect {
+			return true
+		}
+	}
+	return false
+}

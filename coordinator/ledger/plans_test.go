@@ -1,0 +1,92 @@
+package ledger_test
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? marks an end that an
+// older planner has not indexed, and stages=late, one,
+// batches:N, records:N, bytes:N, collect; a stage ends in + when its outputs may be
+// merged, in ! when it commits files, and in ^N when the first N records of its
+// outputs are enough; in > when it is serial. See graphOf for the rest.
+func makePlan(a args) *plan.Plan {
+	made := &plan.Plan{}
+	for _, word := range a.list("fragments") {
+		known, unindexed := strings.CutSuffix(word, "?")
+		parts := strings.Split(known, ":")
+		size, whole := strings.CutSuffix(parts[0], "w")
+		size, records := strings.CutSuffix(size, "r")
+		extent, _ := strconv.ParseInt(size, 10, 64)
+		f := plan.Fragment{Unit: plan.UnitBytes, Extent: extent, SizeBytes: extent, Whole: whole, Payload: []byte(word)}
+		if records {
+			f.Unit = plan.UnitRecords
+		}
+		for _, c := range parts[1:] {
+			at, _ := strconv.ParseInt(c, 10, 64)
+			f.Cuts = append(f.Cuts, at)
+		}
+		if unindexed {
+			f.Unindexed = extent - slices.Max(append(f.Cuts, 0))
+		}
+		made.Fragments = append(made.Fragments, f)
+	}
+	for i, word := range a.list("stages") {
+		var s plan.Stage
+		name, merge := strings.CutSuffix(graphOf(word, &s), "+")
+		name, serial := strings.CutSuffix(name, ">")
+		name, commits := strings.CutSuffix(name, "!")
+		name, prefix, limited := strings.Cut(name, "^")
+		rule, size, _ := strings.Cut(name, ":")
+		n, _ := strconv.ParseInt(size, 10, 64)
+		s.Name, s.Output, s.Mergeable, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), plan.OutputBytes, merge, commits, a.list("requires")
+		s.Cut = plan.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
+		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
+			s.Input = plan.InputCollect
+		}
+		if limited {
+			n, _ := strconv.ParseInt(prefix, 10, 64)
+			s.PrefixLimit = &n
+		}
+		made.Stages = append(made.Stages, s)
+	}
+	return made
+}
+
+// graphOf sets the inputs of a stage, and returns the rest of its word. @FIRST-COUNT is a scan, and
+// *N is N partitions. Each <MSTAGE[.STAGE…] is a read. M is a, f, h or r for its mode, in upper case
+// for a table.
+func graphOf(word string, s *plan.Stage) string {
+	parts := strings.Split(word, "<")
+	for _, part := range parts[1:] {
+		mode := strings.ToLower(part[:1])
+		r := plan.Read{Mode: plan.ReadMode(strings.Index(" afhr", mode)), Table: mode != part[:1]}
+		for from := range strings.SplitSeq(part[1:], ".") {
+			n, _ := strconv.Atoi(from)
+			r.Stages = append(r.Stages, n)
+		}
+		s.Reads = append(s.Reads, r)
+	}
+	s.Input = plan.InputSource
+	word, partitions, found := strings.Cut(parts[0], "*")
+	if found {
+		s.Input = plan.InputPartitions
+		s.Partitions, _ = strconv.Atoi(partitions)
+	}
+	word, scan, found := strings.Cut(word, "@")
+	if found {
+		first, count, _ := strings.Cut(scan, "-")
+		s.Scan = &plan.Scan{}
+		s.Scan.First, _ = strconv.Atoi(first)
+		s.Scan.Count, _ = strconv.Atoi(count)
+	}
+	return word
+}
+
+var rules = map[string]plan.CutRule{
+	"late": plan.CutLate, "one": plan.CutOne, "batches": plan.CutBatches, "records": plan.CutRecords, "bytes": plan.CutBytes,
+}

@@ -1,0 +1,120 @@
+package ledger
+
+import (
+	"iter"
+
+	"github.com/millrace/millrace/coordinator/ledger/cut"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+)
+
+// A stage reads the outputs of complete stages. Packing moves those outputs into objects, but their
+// order and sizes stay the same. So every leader gives a range the same inputs.
+
+// maxOutputs limits the outputs that a stage reads, so that a lease fits into a message.
+const maxOutputs = 500_000
+
+// maxOutputBytes caps a size that a worker reports, so that the sum of maxOutputs can't overflow.
+const maxOutputBytes = 1 << 40
+
+// scans reports whether the stage's batches read fragments.
+func (k *work) scans() bool { return k.kind == plan.KindProcess && k.plan.Scans() }
+
+// partitioned reports whether the stage's batches are ranges of partitions.
+func (k *work) partitioned() bool { return k.kind == plan.KindProcess && k.plan.Partitioned() }
+
+// outputs yields the ranges that have an output for a read, each with its stage.
+func (j *job) outputs(r plan.Read) iter.Seq2[int, *state.Span] {
+	return func(yield func(int, *state.Span) bool) {
+		for _, stage := range r.Stages {
+			list := j.Stages[stage].Done.List
+			for i := range list {
+				if !list[i].Value.None() && !yield(stage, &list[i]) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// measureInputs sums the outputs that a stage reads. If they are too many, the job fails in jobDue.
+func (l *Ledger) measureInputs(k *work) {
+	k.reads, k.input = k.job.Plan.Reads(k.stage), cut.Exchange{Cut: k.plan.Cut, Width: k.durable.Width}
+	count := 0
+	for _, r := range k.reads {
+		sum := &k.input.Shared
+		if r.Divided() {
+			sum = &k.input.Divided
+		}
+		for _, x := range k.job.outputs(r) {
+			if count++; count > maxOutputs {
+				k.reads, k.tooManyInputs = nil, true
+				l.schedule(l.now, jobDue{k.job.ID})
+				return
+			}
+			*sum += min(x.Value.Bytes, maxOutputBytes)
+		}
+	}
+}
+
+// sharedInlineDivisor lowers MaxInline for a stage with many batches, because each lease carries
+// the inline inputs again.
+const sharedInlineDivisor = 32
+
+// packInputs packs a stage's inline inputs if they are too large for a lease.
+func (l *Ledger) packInputs(k *work) {
+	inline, limit := 0, l.cfg.MaxInline
+	if k.scans() || k.partitioned() {
+		limit /= sharedInlineDivisor
+	}
+	for _, r := range k.reads {
+		for _, x := range k.job.outputs(r) {
+			inline += len(x.Value.Data)
+		}
+	}
+	if k.unpacked = inline > limit; !k.unpacked {
+		return
+	}
+	for _, r := range k.reads {
+		for stage, x := range k.job.outputs(r) {
+			l.packOne(k, stage, x, 1)
+		}
+	}
+}
+
+// inputs returns the outputs that a batch gets of a read.
+func (t *task) inputs(r plan.Read) (list []plan.Output) {
+	j := t.work.job
+	if r.Mode != plan.ReadForward {
+		for _, x := range j.outputs(r) {
+			list = append(list, x.Value)
+		}
+		return list
+	}
+	size := func(x *state.Span) int64 { return min(max(x.Value.Bytes, 1), maxOutputBytes) }
+	var before, total int64
+	for _, x := range j.outputs(r) {
+		total += size(x)
+	}
+	for _, x := range j.outputs(r) {
+		if at := cut.Forwarded(before, size(x), total, t.work.durable.Width); t.from <= at && at < t.to {
+			list = append(list, x.Value)
+		}
+		before += size(x)
+	}
+	return list
+}
+
+// dropReleased deletes the outputs that the job no longer needs after its latest finished batch. A
+// retry of dead letters deletes nothing, because the earlier result is in the same folders.
+func (l *Ledger) dropReleased(j *job) {
+	for _, r := range j.Released() {
+		switch {
+		case j.Before != nil:
+		case j.MayRestart(): // a late deletion of the folder would hit the next run's outputs
+			l.dropOutputs(r.Outputs, 0, endOfInput)
+		default:
+			l.promise(DropStage{j.ID, r.Stage})
+		}
+	}
+}

@@ -1,0 +1,192 @@
+package state
+
+import (
+	"cmp"
+	"fmt"
+	"iter"
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
+
+// A scan larger than smallSource bytes is handed out in steps. A new leader can then lease the
+// rest at once, without waiting for the previous leader's workers.
+const (
+	smallSource = 1 << 30
+	steps       = 16
+)
+
+// maxWeight keeps the sum of all weights from overflowing.
+const maxWeight = 1 << 52
+
+// addStages creates the stages of the plan that the job doesn't have yet.
+func (j *Job) addStages() {
+	var sums []fragmentSum
+	for n := len(j.Stages); n <= len(j.Plan.Stages); n++ {
+		s, g := j.StagePlan(n), &Stage{Width: 1, HandedOut: 1}
+		switch {
+		case s.Scans():
+			if sums == nil {
+				sums = fragmentSums(j.Plan)
+			}
+			g = newScan(sums, j.Plan.ScanOf(s))
+		case s.Partitioned():
+			width := plan.Position(s.Partitions)
+			g = &Stage{Width: width, HandedOut: width, Weight: j.exchangeWeight(n)}
+		}
+		if limit := s.PrefixLimit; limit != nil && *limit == 0 {
+			g.Width, g.Weight = 0, 0
+		}
+		j.Stages = append(j.Stages, g)
+	}
+	if g := j.Result(); g != nil {
+		g.Apart = j.Settings.Once
+	}
+}
+
+// fragmentSum is the size of the fragments before one.
+type fragmentSum struct{ positions, bytes int64 }
+
+func fragmentSums(p *plan.Plan) []fragmentSum {
+	sums := make([]fragmentSum, p.Count()+1)
+	for i, f := range p.All() {
+		bytes := min(f.SizeBytes, maxWeight)
+		if f.Unit <= plan.UnitBytes {
+			bytes = max(bytes, f.Extent)
+		}
+		sums[i+1] = fragmentSum{sums[i].positions + f.Extent, min(sums[i].bytes+bytes, 1<<62)}
+	}
+	return sums
+}
+
+func newScan(sums []fragmentSum, scan plan.Scan) *Stage {
+	from, to := sums[scan.First], sums[scan.First+scan.Count]
+	width, bytes := to.positions-from.positions, to.bytes-from.bytes
+	g := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
+	if bytes > smallSource {
+		g.HandedOut = g.Step()
+	}
+	return g
+}
+
+// exchangeWeight guesses that a partitioned stage is half as much work as the stages that it
+// divides. The real size is unknown until they are done.
+func (j *Job) exchangeWeight(stage int) int64 {
+	sum := int64(0)
+	for _, r := range j.Plan.Reads(stage) {
+		for _, n := range r.Stages {
+			if r.Divided() {
+				sum += j.Stages[n].Weight
+			}
+		}
+	}
+	return min(sum/2+1, maxWeight)
+}
+
+// Scans yields the stages that read fragments, with their numbers.
+func (j *Job) Scans() iter.Seq2[int, *Stage] {
+	return func(yield func(int, *Stage) bool) {
+		for n, g := range j.Stages {
+			if j.StagePlan(n).Scans() && !yield(n, g) {
+				return
+			}
+		}
+	}
+}
+
+// Progress returns how much of a planned job is done. The unit is the first stage's positions, or
+// Weight if a later stage has batches too.
+func (j *Job) Progress() (done, total plan.Position) {
+	for _, g := range j.Stages[1:] {
+		if total += plan.Position(g.Weight); g.Complete() {
+			done += plan.Position(g.Weight)
+		} else {
+			done += plan.Position(float64(g.Weight) * float64(g.Done.Size) / float64(g.Width))
+		}
+	}
+	if first := j.Stages[1]; total == plan.Position(first.Weight) {
+		return first.Done.Size, first.Width
+	}
+	return done, total
+}
+
+// MayReplan reports whether an unfinished stage may replace the end of the plan.
+func (j *Job) MayReplan() bool {
+	return j.anyUnfinished(func(_ int, s *plan.Stage) bool { return s.Replans })
+}
+
+// anyUnfinished reports whether an incomplete stage of the plan matches.
+func (j *Job) anyUnfinished(match func(stage int, s *plan.Stage) bool) bool {
+	for n := len(j.Stages) - 1; n > 0; n-- {
+		if !j.Stages[n].Complete() && match(n, j.StagePlan(n)) {
+			return true
+		}
+	}
+	return false
+}
+
+// CheckTail returns an error if the stages of tail can't follow a stage that replans.
+func (j *Job) CheckTail(stage int, tail *plan.Plan) error {
+	if tail.Count() > 0 || len(tail.Stages) == 0 {
+		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", tail.Count(), len(tail.Stages))
+	}
+	p := j.Plan.WithTail(stage, tail.Stages)
+	if err := p.CheckStages(); err != nil {
+		return err
+	}
+	for n := stage + 1; n <= len(p.Stages); n++ {
+		for _, r := range p.Reads(n) {
+			for _, from := range r.Stages {
+				if from < stage && j.Stages[from].Dropped {
+					return fmt.Errorf("stage %d (%s) reads stage %d, whose outputs were deleted after their last reader", n, p.Stages[n-1].Name, from)
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// replan replaces the stages after one.
+func (j *Job) replan(stage int, tail *plan.Plan) {
+	j.Plan, j.Stages = j.Plan.WithTail(stage, tail.Stages), slices.Clone(j.Stages[:stage+1])
+	j.addStages()
+}
+
+// Release is a stage whose outputs the job no longer needs.
+type Release struct {
+	Stage   int
+	Outputs []Span
+}
+
+// Released returns the stages whose outputs the job's latest RangeDone has dropped.
+func (j *Job) Released() []Release { return j.released }
+
+// release drops the outputs of the stages before current that no remaining stage reads. It keeps the
+// last stage, and the scans that a retry of dead letters may reuse.
+func (j *Job) release(current int) {
+	read := make([]bool, len(j.Stages))
+	for n := current; n < len(j.Stages); n++ {
+		for _, r := range j.Plan.Reads(n) {
+			for _, from := range r.Stages {
+				read[from] = true
+			}
+		}
+	}
+	retry := j.Retriable() || j.maySetAside()
+	for n := 1; n < min(current, len(j.Stages)-1); n++ {
+		if g := j.Stages[n]; !g.Dropped && !read[n] && !(retry && reusable(j.StagePlan(n))) {
+			j.released = append(j.released, Release{n, g.Done.List})
+			g.dropOutputs()
+			g.Dropped = true
+		}
+	}
+}
+
+// maySetAside reports whether a scan that is still to run can make the job Retriable.
+func (j *Job) maySetAside() bool {
+	scansLater := func(_ int, s *plan.Stage) bool { return s.Scans() || s.Replans }
+	return j.Settings.MaxBad != plan.Allowance{} && !j.Settings.Once && j.anyUnfinished(scansLater)
+}
+
+// reusable reports whether a stage's outputs depend only on its fragments.
+func reusable(s *plan.Stage) bool { return s.Scans() && len(s.Reads) == 0 }

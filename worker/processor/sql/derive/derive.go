@@ -96,7 +96,20 @@ type Derivation struct {
 	// Groups is set if the input is a stream, and each group's row depends only on its own records.
 	Groups *Groups
 
-	readsClock bool // the queries contain the time of planning
+	readsClock bool   // the queries contain the time of planning
+	tree       string // Whole without its casts, for Spread; empty if the query can't be rewritten
+	merging
+}
+
+// merging is what Spread needs to know about the merge of a PartialMerge.
+type merging struct {
+	// restored are the PartialColumns in their own types.
+	restored []*pb.Column
+	// byKeys means that the merge unites rows with equal keys.
+	byKeys bool
+	// sortKey has the terms of ORDER BY if the merge only sorts, and sortShown the user's names in them.
+	sortKey   []string
+	sortShown string
 }
 
 // Refusal is the error for a query that is wrong in itself, so that a retry can't help.
@@ -130,7 +143,9 @@ type deriver struct {
 	virtual []*pb.Column // that the query names
 	columns []*pb.Column // the input's, and then the virtual ones
 	natures natures
-	empties map[string]node // tables without rows, by the query that makes them
+	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
+	relations map[string]*Relation
+	empties   map[string]node // tables without rows, by the query that makes them
 
 }
 
@@ -221,6 +236,7 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 	if err != nil {
 		return nil, err
 	}
+	tree := whole
 	if renamed {
 		whole = cast(whole, result, result)
 	}
@@ -233,7 +249,7 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 	} else if err != nil {
 		return nil, err
 	}
-	out.Whole, out.ResultColumns, out.Groups = whole, result, groups
+	out.Whole, out.ResultColumns, out.Groups, out.tree = whole, result, groups, tree
 	return out, nil
 }
 

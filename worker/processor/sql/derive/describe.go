@@ -14,20 +14,23 @@ import (
 
 // describe returns the columns of a query's answer, if input and batch have the columns over.
 func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) (_ []*pb.Column, err error) {
-	empty := emptyTable(over)
-	if d.empties[empty] == nil {
-		if d.empties[empty], err = parseOne(ctx, d.q, empty); err != nil {
-			return nil, fmt.Errorf("a table of the input's columns: %w", err)
+	root = copyOf(root)
+	for _, table := range tablesBelow(root) {
+		columns := over
+		if r := d.relations[tableName(table)]; r != nil {
+			columns = r.Columns
+		} else if !isData(table) {
+			continue
 		}
+		empty := emptyTable(columns)
+		if d.empties[empty] == nil {
+			if d.empties[empty], err = parseOne(ctx, d.q, empty); err != nil {
+				return nil, fmt.Errorf("a table of the input's columns: %w", err)
+			}
+		}
+		replaceTable(table, d.empties[empty])
 	}
-	query, err := printOne(ctx, d.q, rewriteNode(copyOf(root), func(n node) (node, bool) {
-		if !isData(n) {
-			return n, false
-		}
-		table := subqueryRef(d.empties[empty], alias(n))
-		table["column_name_alias"] = n["column_name_alias"]
-		return table, true
-	}))
+	query, err := printOne(ctx, d.q, root)
 	if err != nil {
 		return nil, err
 	}

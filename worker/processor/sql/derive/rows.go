@@ -166,7 +166,10 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 		distinct = "DISTINCT "
 	}
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
-	out := &Derivation{PartialColumns: wire, Reason: rowReason(m)}
+	out := &Derivation{PartialColumns: wire, Reason: rowReason(m), merging: merging{restored: inner, byKeys: m.distinct}}
+	if !m.distinct && m.limit < 0 && m.offset <= 0 {
+		out.sortKey, out.sortShown = orders, shownOrder(orders, columns)
+	}
 	made := fmt.Sprintf("SELECT %s* FROM (%s) AS made(%s)", distinct, query, strings.Join(all, ", "))
 	top := ""
 	if first := m.first(); first >= 0 {
@@ -185,6 +188,18 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 	merge, err := d.parseMerge(ctx, fmt.Sprintf("SELECT %s FROM (%s)%s", strings.Join(results, ", "), restored, tail(orders, m.limit, m.offset)))
 	overwrite(s.target, merge)
 	return out, err
+}
+
+// shownOrder returns the terms of a merge's ORDER BY with the names of the answer's columns.
+func shownOrder(orders []string, columns []*pb.Column) string {
+	var names []string
+	for i, c := range columns {
+		names = append(names, quote(rowName(i, len(columns))), c.GetName())
+	}
+	for i := range orders {
+		names = append(names, quote(rowName(len(columns)+i, len(columns))), "an expression")
+	}
+	return strings.NewReplacer(names...).Replace(strings.Join(orders, ", "))
 }
 
 func rowReason(m modifiers) string {

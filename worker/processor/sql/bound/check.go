@@ -1,0 +1,199 @@
+package bound
+
+import (
+	"errors"
+	"slices"
+)
+
+// classes are disjoint sets of columns.
+type classes []columnID
+
+func newClasses(n int) classes {
+	c := make(classes, n)
+	for i := range c {
+		c[i] = columnID(i)
+	}
+	return c
+}
+
+func (c classes) find(id columnID) columnID {
+	for c[id] != id {
+		c[id] = c[c[id]]
+		id = c[id]
+	}
+	return id
+}
+
+func (c classes) join(a, b columnID) { c[c.find(a)] = c.find(b) }
+
+func (c classes) same(a, b columnID) bool { return c.find(a) == c.find(b) }
+
+// share is a divided input of an operator. Its columns are the hash key that decides each row's batch.
+// Without columns, a row may be in any batch.
+//
+// Rows without a share are complete in every batch. Rows with one share are each in exactly one batch.
+// With several shares, a batch lacks the combinations whose parts are in different batches. That is
+// right only if a later condition equates the keys, since it would remove these combinations anyway.
+type share []columnID
+
+// checker checks one Choice.
+type checker struct {
+	*Plan
+	choice Choice
+	// equal has, for each column of the hash key, the columns that are known to be equal in its type.
+	equal []classes
+}
+
+var errApart = errors.New("its join compares rows that have no key in common")
+
+// Check returns why the batches of a choice would not give the query's answer, or nil if they would.
+func (p *Plan) Check(choice Choice) error {
+	c := &checker{Plan: p, choice: choice}
+	for _, key := range choice.Types {
+		equal := newClasses(len(p.columns))
+		for id := range p.columns {
+			if p.keepsKey(&p.columns[id], p.typeOf(key)) {
+				equal.join(columnID(id), p.columns[id].from)
+			}
+		}
+		c.equal = append(c.equal, equal)
+	}
+	shares, err := c.shares(p.root)
+	if err == nil && len(shares) != 1 {
+		return errApart
+	}
+	return err
+}
+
+// shares returns the divided inputs of an operator's rows.
+func (c *checker) shares(o *operator) (shares []share, err error) {
+	children := make([][]share, len(o.children))
+	for i, child := range o.children {
+		if children[i], err = c.shares(child); err != nil {
+			return nil, err
+		}
+	}
+	switch {
+	case o.table >= 0:
+		return c.divided(o.table), nil
+	case o.rule == pairs:
+		shares = c.merge(slices.Concat(children...), o.equal)
+	case o.rule == keepsLeft:
+		shares, err = c.keepLeft(o, children[0], children[1])
+	default:
+		shares, err = c.keepAll(o, children)
+	}
+	switch {
+	case err != nil:
+		return nil, err
+	case len(shares) == 0 && o.volatile != "":
+		return nil, errors.New(o.volatile + " would give each batch other rows")
+	case len(shares) > 0 && slices.ContainsFunc(o.groups, func(group []columnID) bool { return len(shares) > 1 || !c.within(shares[0], group) }):
+		return nil, errors.New(groupers[o.name] + " needs all records at once")
+	}
+	return shares, nil
+}
+
+// groupers name the operators that have groups, for messages.
+var groupers = map[string]string{
+	Aggregate: "an aggregate", "WINDOW": "a window function", Distinct: "DISTINCT", Order: "ORDER BY", Limit: "LIMIT",
+	"SAMPLE": "a sample", "UNION": "UNION", "INTERSECT": "INTERSECT", "EXCEPT": "EXCEPT",
+}
+
+// divided returns the share of a table, unless the choice leaves it whole.
+func (c *checker) divided(table int) []share {
+	key, divided := c.choice.Tables[table]
+	if !divided {
+		return nil
+	}
+	s := share{}
+	for _, index := range key {
+		s = append(s, c.tables[table][index])
+	}
+	return []share{s}
+}
+
+// merge applies equalities that hold in all rows, and joins the shares whose keys are then equal.
+func (c *checker) merge(shares []share, equalities []equality) (merged []share) {
+	for _, e := range equalities {
+		for _, equal := range c.equal {
+			equal.join(e.left, e.right)
+		}
+	}
+	for _, s := range shares {
+		if !slices.ContainsFunc(merged, func(other share) bool {
+			return len(other) > 0 && c.each(s, func(i int) bool { return c.equal[i].same(s[i], other[i]) })
+		}) {
+			merged = append(merged, s)
+		}
+	}
+	return merged
+}
+
+// each reports whether a share has a key, and all of its columns satisfy a condition.
+func (c *checker) each(s share, holds func(i int) bool) bool {
+	for i := range s {
+		if !holds(i) {
+			return false
+		}
+	}
+	return len(s) > 0
+}
+
+// within reports whether rows that agree in a group of columns have the same key.
+func (c *checker) within(s share, group []columnID) bool {
+	return c.each(s, func(i int) bool {
+		return slices.ContainsFunc(group, func(id columnID) bool { return c.equal[i].same(id, s[i]) })
+	})
+}
+
+// meets reports whether a join's equalities match only rows of the same batch.
+func (c *checker) meets(left, right share, equalities []equality) bool {
+	return len(right) > 0 && c.each(left, func(i int) bool {
+		return slices.ContainsFunc(equalities, func(e equality) bool {
+			return c.equal[i].same(e.left, left[i]) && c.equal[i].same(e.right, right[i])
+		})
+	})
+}
+
+// keepLeft checks a join in which each left row needs all of its matches. A left side that is complete
+// in every batch would be in the answer once for each batch.
+func (c *checker) keepLeft(o *operator, left, right []share) ([]share, error) {
+	if len(right) == 0 {
+		return left, nil
+	}
+	equalities := o.equal
+	if o.mark >= 0 && c.columns[o.mark].read { // as in NOT IN, a NULL in any batch would change the mark
+		equalities = slices.DeleteFunc(slices.Clone(equalities), func(e equality) bool { return !e.nullSafe })
+	}
+	if o.children[0].name == "DELIM_GET" {
+		// These are the outer values of a correlated subquery. The rows for values of other batches
+		// are wrong, but the subquery's own join must then meet on this key, and drops them.
+		var key share
+		for i := range right[0] {
+			if at := slices.IndexFunc(equalities, func(e equality) bool { return c.equal[i].same(e.right, right[0][i]) }); at >= 0 {
+				key = append(key, equalities[at].left)
+			}
+		}
+		if len(key) == len(right[0]) {
+			left = []share{key}
+		}
+	}
+	if len(right) > 1 || !slices.ContainsFunc(left, func(s share) bool { return c.meets(s, right[0], equalities) }) {
+		return nil, errors.New("an outer join or a subquery needs all records of a table at once")
+	}
+	return left, nil
+}
+
+// keepAll checks a full join or a union. Their children must all be complete, or all be divided. A full
+// join makes keys NULL, so the rows have no key afterwards.
+func (c *checker) keepAll(o *operator, children [][]share) ([]share, error) {
+	all := slices.Concat(children...)
+	if len(all) == 0 {
+		return nil, nil
+	}
+	if slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 }) || o.rule == keepsBoth && !c.meets(all[0], all[1], o.equal) {
+		return nil, errors.New("a full join or a union needs all records of a table at once")
+	}
+	return []share{{}}, nil
+}

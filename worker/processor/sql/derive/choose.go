@@ -1,0 +1,151 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/millrace/millrace/worker/processor/sql/bound"
+)
+
+// top is the part of a SELECT that is left for a merge.
+type top int
+
+const (
+	noMerge     top = iota // the batches' answers are the answer
+	mergeRows              // DISTINCT, ORDER BY and LIMIT
+	mergeGroups            // these, and the aggregates
+)
+
+// way is a valid way to divide a SELECT.
+type way struct {
+	top    top
+	choice bound.Choice
+	cost   float64
+}
+
+// The cost of a way is the bytes that one slot handles.
+const (
+	// exchangeCost is the cost of sorting, writing and reading a byte in an exchange.
+	exchangeCost = 1
+	// A table of more than heavyBytes is likely to spill when every batch builds a hash table of it,
+	// and so costs heavyCost for each byte.
+	heavyBytes = 256 << 20
+	heavyCost  = 4
+	// worthwhile is the share of one batch's cost below which several batches are better.
+	worthwhile = 0.9
+)
+
+// bind returns the bound plan of a query, in which the tables have the numbers of tablesBelow.
+func (s *spreader) bind(ctx context.Context, query node) (*bound.Plan, error) {
+	query = copyOf(query)
+	for i, table := range tablesBelow(query) {
+		columns := s.relations[tableName(table)].Columns
+		values, names := make([]string, len(columns)), make([]any, len(columns))
+		for k, c := range columns {
+			values[k], names[k] = "CAST(NULL AS "+c.GetType()+")", c.GetName()
+		}
+		copy(names, list(table, "column_name_alias"))
+		standIn, err := parseOne(ctx, s.q, "FROM "+bound.StandIn(i, values))
+		if err != nil {
+			return nil, err
+		}
+		ref := child(standIn, "from_table")
+		ref["alias"], ref["column_name_alias"], ref["sample"] = alias(table), names, table["sample"]
+		overwrite(table, ref)
+	}
+	printed, err := printOne(ctx, s.q, query)
+	if err != nil {
+		return nil, err
+	}
+	rows, err := s.q.Rows(ctx, "SELECT json_serialize_plan(CAST(? AS VARCHAR), skip_null := true)", printed)
+	if err != nil {
+		return nil, refusal(err)
+	}
+	plan, err := bound.Read(rows[0][0], s.perBatch())
+	if err != nil {
+		return nil, unsplittable(err.Error())
+	}
+	return plan, nil
+}
+
+// ways returns the ways to divide a SELECT that are better than one batch, the cheapest first. The
+// error says why there are no more.
+func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
+	plan, err := s.bind(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	var tables []*Relation
+	var bytes []int64
+	for i, t := range tablesBelow(query) {
+		r := s.relations[tableName(t)]
+		tables, bytes = append(tables, r), append(bytes, r.sizeOf(plan.Used(i)))
+	}
+	cannot = unsplittable("each batch would repeat most of the work")
+	alone := s.cost(tables, bytes, bound.Choice{})
+	for t, part := range s.parts(query, plan) {
+		if part == nil {
+			continue
+		}
+		if err := part.Check(bound.Choice{Tables: map[int][]int{slices.Index(bytes, slices.Max(bytes)): nil}}); err != nil {
+			cannot = unsplittable(err.Error())
+		}
+		for _, c := range part.Choices(bytes) {
+			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || s.fleet.pick != nil {
+				ways = append(ways, way{top(t), c, cost})
+			}
+		}
+	}
+	slices.SortStableFunc(ways, func(a, b way) int { return cmp.Compare(a.cost, b.cost) })
+	if s.fleet.pick != nil && len(ways) > 0 {
+		ways = ways[s.fleet.pick(len(ways)):]
+	}
+	return ways, cannot
+}
+
+// parts returns, for each top, the part of a SELECT's plan that the batches run; nil if the SELECT lacks
+// that top. A merge may repeat or unite expressions, so none of them may be volatile.
+func (s *spreader) parts(query node, plan *bound.Plan) (parts [mergeGroups + 1]*bound.Plan) {
+	parts[noMerge] = plan
+	own := []any{query["select_list"], query["group_expressions"], query["having"], query["modifiers"]}
+	if modifiers := nodes(query, "modifiers"); len(modifiers) > 0 && !anywhere(query["modifiers"], s.isVolatile) {
+		parts[mergeRows] = plan.Below(modifierOperators[kind(modifiers[0])])
+	}
+	if s.grouped(query) && !anywhere(own, s.isVolatile) {
+		parts[mergeGroups] = plan.Below(bound.Aggregate)
+	}
+	return parts
+}
+
+var modifierOperators = map[string]string{"DISTINCT_MODIFIER": bound.Distinct, "ORDER_MODIFIER": bound.Order, "LIMIT_MODIFIER": bound.Limit}
+
+// sizeOf estimates the bytes in some of a table's columns.
+func (r *Relation) sizeOf(columns []int) int64 {
+	return int64(float64(r.Bytes)*float64(max(len(columns), 1))/float64(len(r.Columns))) + 1
+}
+
+// cost returns the cost of a choice. Bytes are the sizes of the columns that the query uses.
+func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
+	slots := float64(max(s.fleet.Slots, 2))
+	for i, r := range tables {
+		used := float64(bytes[i])
+		read := max(float64(r.Bytes), used)
+		if r.Columnar {
+			read = used
+		}
+		switch key, divided := c.Tables[i]; {
+		case divided && (len(key) == 0 || r.partial):
+			cost += read / slots
+		case divided:
+			cost += (read + exchangeCost*used) / slots
+		case used > heavyBytes:
+			cost += read + heavyCost*used
+		case r.Whole || len(c.Tables) == 0:
+			cost += read
+		default:
+			cost += (read+exchangeCost*used)/slots + used
+		}
+	}
+	return cost
+}

@@ -1,0 +1,90 @@
+package derive
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Relation is a table that the stages of a spread query read.
+type Relation struct {
+	// Name is its name in queries; `batch` for the query's input.
+	Name    string
+	Columns []*pb.Column
+	// Bytes estimates the size of its values, without compression.
+	Bytes int64
+	// Columnar means that a query reads only the columns that it needs.
+	Columnar bool
+	// Whole means that a stage can read all of it in every batch, beside its own input.
+	Whole bool
+	// Stages are the query's stages whose outputs it is. Earlier means that it is the output of
+	// stages before the query. Otherwise it is a table of files.
+	Stages  []*Stage
+	Earlier bool
+
+	// partial means that its only reader is the next stage, which may still choose its key.
+	partial bool
+	// unkeyed is its first stage without a key.
+	unkeyed Stage
+}
+
+func (r *Relation) isStored() bool { return r.Earlier || len(r.Stages) > 0 }
+
+// Fleet describes where a query runs.
+type Fleet struct {
+	// Slots is how many batches run at once.
+	Slots int
+	// Partitions is the number of partitions of each exchange.
+	Partitions uint32
+	// Large is the size in bytes from which a table is worth several batches.
+	Large int64
+	// Once means that each table of the job is scanned at most once, by a stage that reads no other
+	// stage. Its bad records are then counted once, also if they are retried.
+	Once bool
+	// Measured are the sizes in bytes of the first outputs that are measured. Later ones are assumed
+	// to be small.
+	Measured []int64
+	// Prefix starts the names of all new tables.
+	Prefix string
+
+	// pick overrides the choice among n valid ways, for tests.
+	pick func(n int) int
+}
+
+// Stage is one stage of a spread query.
+type Stage struct {
+	// Query reads Input as `batch`, and Tables by their names.
+	Query  string
+	Input  Read
+	Tables []Read
+	// One means that the stage is one batch.
+	One bool
+	// Reason explains in one sentence how the stage is divided.
+	Reason string
+	// Result are the columns of Query. Unless the stage is the last, Arrow carries their values unchanged.
+	Result []*pb.Column
+	// Keyed means that the last column is the key of an exchange, and that the rows ascend by it.
+	Keyed bool
+	// Combine and PrefixLimit are as in Derivation.
+	Combine     string
+	PrefixLimit *int64
+	// RepeatedBytes is the size of the tables that each batch reads whole.
+	RepeatedBytes int64
+	// Measure means that the later stages should be planned again if this one's output, together
+	// with that of earlier stages of the same table, is large.
+	Measure *Relation
+}
+
+// Read is the part of a table that each batch of a stage gets. FORWARD splits a table of the job.
+type Read struct {
+	*Relation
+	Mode pb.ReadMode
+	// Key lists the key columns of an exchange, for display.
+	Key string
+}
+
+// Short names for the modes of a Read.
+const (
+	all     = pb.ReadMode_READ_MODE_ALL
+	forward = pb.ReadMode_READ_MODE_FORWARD
+	hashed  = pb.ReadMode_READ_MODE_HASH
+	ranged  = pb.ReadMode_READ_MODE_RANGE
+)

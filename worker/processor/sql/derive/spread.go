@@ -1,0 +1,303 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// A query is spread from the inside out:
+//
+//  1. WITH queries are inlined. Subqueries that aggregate, limit or unite become stages of their own,
+//     and their results become tables (subqueries.go).
+//  2. The rest is one SELECT with joins, windows and correlated subqueries. Package bound lists the
+//     valid ways to divide its tables, and the cheapest is taken (choose.go).
+//  3. Its own aggregates, DISTINCT, ORDER BY and LIMIT become partials and a merge, as in Derive. The
+//     merge is a query over the partials, and is spread in turn.
+//  4. A table that is divided by a key gets a stage that filters it and adds the key (emit.go).
+
+// spreader holds the state of spreading one query.
+type spreader struct {
+	*deriver
+	fleet  Fleet
+	stages []*Stage
+	// divided has the tables that stand for a part of another table, until their stage is emitted.
+	divided map[string]division
+	names   int // that were made
+}
+
+// maxStages limits the stages of one query.
+const maxStages = 200
+
+// Spread divides a query into stages that run on many machines, with exchanges between them. The last
+// stage gives the answer, in ResultColumns. Tables are the input, named `batch`, and the other tables.
+// If the query can't be spread, there are no stages, and the reason says why.
+func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation, fleet Fleet) (stages []*Stage, reason string, err error) {
+	if of.tree == "" {
+		return nil, "", nil
+	}
+	spread := func(copies bool) ([]*Stage, error) {
+		d := &deriver{q: q, empties: map[string]node{}, relations: map[string]*Relation{}}
+		return (&spreader{deriver: d, fleet: fleet, divided: map[string]division{}}).whole(ctx, of, tables, copies)
+	}
+	if stages, err = spread(false); err == nil && fleet.Once && !scansOnce(stages) {
+		stages, err = spread(true)
+	}
+	_, refused := errors.AsType[*Refusal](err)
+	if _, cannot := errors.AsType[unsplittable](err); (cannot || refused) && ctx.Err() == nil {
+		return nil, "one batch: " + firstLine(err), nil
+	}
+	return stages, "", cmp.Or(err, ctx.Err())
+}
+
+// scansOnce reports whether stages meet the condition of Fleet.Once.
+func scansOnce(stages []*Stage) bool {
+	scanned := map[*Relation]bool{}
+	for _, stage := range stages {
+		if in := stage.Input.Relation; !in.isStored() {
+			if scanned[in] || slices.ContainsFunc(stage.Tables, func(r Read) bool { return r.isStored() }) {
+				return false
+			}
+			scanned[in] = true
+		}
+	}
+	return true
+}
+
+func firstLine(err error) string {
+	line, _, _ := strings.Cut(err.Error(), "\n")
+	return line
+}
+
+// whole plans a user's query. With copies, it first stores a copy of each table.
+func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation, copies bool) ([]*Stage, error) {
+	root, err := parseOne(ctx, s.q, of.tree)
+	if err != nil {
+		return nil, err
+	}
+	if s.natures, err = lookUp(ctx, s.q, root); err != nil {
+		return nil, err
+	}
+	if err := s.checkSpread(root); err != nil {
+		return nil, err
+	}
+	input := s.fleet.Prefix + "input"
+	for _, t := range tables {
+		s.relations[strings.ToLower(t.Name)] = t
+	}
+	s.relations[input] = s.relations[microBatch]
+	delete(s.relations, microBatch)
+	rename(root, microBatch, input)
+	if copies {
+		if err := s.copyAll(ctx, root); err != nil {
+			return nil, err
+		}
+	}
+	if err := s.inline(ctx, root, nil); err != nil {
+		return nil, err
+	}
+	last, err := s.plan(ctx, root)
+	if err != nil {
+		return nil, err
+	}
+	last.give(of.ResultColumns)
+	return append(s.stages, last), nil
+}
+
+// maxInlined limits the tables that a query reads when its WITH queries are inlined.
+const maxInlined = 300
+
+// checkSpread returns why a query must stay as it is written; nil if it can be spread.
+func (s *spreader) checkSpread(root node) error {
+	switch {
+	case anywhere(root, func(n node) bool { return kind(n) == "RECURSIVE_CTE_NODE" }):
+		return unsplittable("a recursive query needs all records at once")
+	case anywhere(root, func(n node) bool { return kind(n) == "SHOW_REF" }):
+		return unsplittable("SUMMARIZE needs all records at once")
+	case anywhere(root, isClass("COLLATE")):
+		return unsplittable("a collation can't be carried from batch to batch")
+	case anywhere(root, s.natures.isOpaque):
+		return unsplittable("it calls a function that hides an aggregate or a clock")
+	case expandedReads(root, map[string]float64{}) > maxInlined:
+		return unsplittable(fmt.Sprintf("it reads tables in more than %d places", maxInlined))
+	}
+	return nil
+}
+
+// plan adds the stages that a query needs first, and returns the stage that answers it. The query
+// has no WITH, and is consumed.
+func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
+	if !s.readsLarge(query) {
+		return s.oneBatch(ctx, query, "its tables are small")
+	}
+	query, err := s.asSelect(ctx, query)
+	if err == nil {
+		err = s.storeSubqueries(ctx, query)
+	}
+	for err == nil {
+		stage, cannot := s.divide(ctx, query)
+		if _, ok := errors.AsType[unsplittable](cannot); !ok {
+			return stage, cannot
+		}
+		subquery := s.largeSubquery(ctx, query)
+		if subquery == nil {
+			return s.oneBatch(ctx, query, firstLine(cannot))
+		}
+		err = s.store(ctx, subquery)
+	}
+	return nil, err
+}
+
+// divide plans a SELECT in the cheapest way that works. It leaves the query unchanged, and adds no
+// stages if it fails.
+func (s *spreader) divide(ctx context.Context, query node) (*Stage, error) {
+	if !s.readsLarge(query) {
+		return nil, unsplittable("its tables are small")
+	}
+	ways, cannot := s.ways(ctx, query)
+	before, failed := len(s.stages), map[top]bool{}
+	for _, w := range ways {
+		if failed[w.top] {
+			continue
+		}
+		stage, err := s.follow(ctx, copyOf(query), w)
+		if _, ok := errors.AsType[unsplittable](err); !ok {
+			return stage, err
+		}
+		s.stages, failed[w.top], cannot = s.stages[:before], true, err
+	}
+	return nil, cannot
+}
+
+// follow plans a SELECT in one way.
+func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error) {
+	columns, err := s.describe(ctx, query, nil)
+	if err != nil {
+		return nil, err
+	}
+	s.mark(query, w.choice)
+	if w.top == noMerge {
+		return s.emit(ctx, query, "")
+	}
+	split := s.splitRows
+	if w.top == mergeGroups {
+		if split, err = s.splitGroups, s.checkSelect(query); err != nil {
+			return nil, err
+		}
+	}
+	parts, err := split(ctx, &spot{target: query, root: true}, columns)
+	if err != nil {
+		return nil, err
+	}
+	partial, err := parseOne(ctx, s.q, parts.Partial)
+	if err != nil {
+		return nil, err
+	}
+	bytes := s.bytesOf(partial)
+	stage, err := s.emit(ctx, partial, parts.Reason)
+	if err != nil {
+		return nil, err
+	}
+	partials, err := s.add(parts.restored, stage)
+	if err != nil {
+		return nil, err
+	}
+	partials.Bytes, partials.partial = bytes, true
+	rename(query, microBatch, partials.Name)
+	last, err := s.merge(ctx, query, parts, partials)
+	if err == nil {
+		last.give(columns)
+	}
+	return last, err
+}
+
+// merge plans the query over a stage's partials.
+func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, partials *Relation) (*Stage, error) {
+	producer := partials.Stages[0]
+	switch {
+	case len(parts.sortKey) > 0:
+		s.sortBy(partials, parts.sortKey)
+		rename(query, partials.Name, s.standFor(division{Read: Read{partials, ranged, parts.sortShown}}))
+		return s.emit(ctx, query, "each batch sorts one range of the key")
+	case parts.byKeys:
+		stage, err := s.divide(ctx, query)
+		if _, ok := errors.AsType[unsplittable](err); !ok {
+			return stage, err
+		}
+		*producer = partials.unkeyed
+	}
+	stage, err := s.oneBatch(ctx, query, "the partial results are merged")
+	if err == nil && len(stage.Tables) == 0 {
+		producer.Combine, producer.PrefixLimit = parts.Combine, parts.PrefixLimit
+	}
+	return stage, err
+}
+
+// give renames and casts a stage's columns.
+func (stage *Stage) give(columns []*pb.Column) {
+	if !sameTypes(stage.Result, columns) || !sameNames(stage.Result, columns) {
+		stage.Query = cast(stage.Query, stage.Result, columns)
+	}
+	stage.Result = columns
+}
+
+// add appends stages to the plan, and returns the table of their outputs. The stages' columns must
+// be ready for Arrow.
+func (s *spreader) add(columns []*pb.Column, stages ...*Stage) (*Relation, error) {
+	if s.stages = append(s.stages, stages...); len(s.stages) >= maxStages {
+		return nil, unsplittable(fmt.Sprintf("it would need more than %d stages", maxStages))
+	}
+	r := &Relation{Name: s.newName(), Columns: columns, Whole: true, Stages: stages, unkeyed: *stages[0]}
+	s.relations[r.Name] = r
+	return r, nil
+}
+
+// carry is add for stages whose columns still have their own types.
+func (s *spreader) carry(columns []*pb.Column, stages ...*Stage) (*Relation, error) {
+	columns = distinctNames(columns)
+	wire, err := wired(columns)
+	if err != nil {
+		return nil, unsplittable(err.Error())
+	}
+	for _, stage := range stages {
+		stage.give(columns)
+		stage.give(wire)
+	}
+	return s.add(columns, stages...)
+}
+
+func (s *spreader) newName() string {
+	s.names++
+	return fmt.Sprint(s.fleet.Prefix, s.names)
+}
+
+// rename makes a query read another table under the same alias.
+func rename(query node, from, to string) {
+	for _, t := range tablesBelow(query) {
+		if tableName(t) == from {
+			t["alias"], t["table_name"] = alias(t), to
+		}
+	}
+}
+
+// tablesBelow returns the places where a query reads a table, in a fixed order.
+func tablesBelow(query node) []node {
+	return slices.DeleteFunc(slices.Collect(objects(query)), func(n node) bool { return !isTable(n) })
+}
+
+// bytesOf returns the size of all tables of a query.
+func (s *spreader) bytesOf(query node) (bytes int64) {
+	for _, t := range tablesBelow(query) {
+		if r := s.relations[tableName(t)]; r != nil {
+			bytes += r.Bytes
+		}
+	}
+	return bytes
+}
+
+func (s *spreader) readsLarge(query node) bool { return s.bytesOf(query) > s.fleet.Large }

@@ -1,0 +1,290 @@
+package derive
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func isQuery(n node) bool { return kind(n) == "SELECT_NODE" || kind(n) == "SET_OPERATION_NODE" }
+
+func isUnion(n node) bool { return strings.HasPrefix(text(n, "setop_type"), "UNION") }
+
+// subqueriesOf returns the queries directly inside a query, including the sides of a set operation.
+func subqueriesOf(query node) (found []node) {
+	walk(query, func(n node) bool {
+		inside := isQuery(n) && !sameNode(n, query)
+		if inside {
+			found = append(found, n)
+		}
+		return !inside
+	})
+	return found
+}
+
+func tableRef(name, alias string) node {
+	return node{
+		"type": "BASE_TABLE", "alias": alias, "sample": nil, "schema_name": "", "catalog_name": "", "table_name": name,
+		"column_name_alias": []any{}, "at_clause": nil,
+	}
+}
+
+// replaceTable puts a subquery in the place of a table, with the table's alias and sample.
+func replaceTable(table, query node) {
+	ref := subqueryRef(query, alias(table))
+	ref["column_name_alias"], ref["sample"] = table["column_name_alias"], table["sample"]
+	overwrite(table, ref)
+}
+
+// inline replaces the WITH queries in a query by subqueries. Outer are the entries in scope, by name.
+// An entry with several readers is stored first, unless it only filters, projects and joins.
+func (s *spreader) inline(ctx context.Context, query node, outer map[string]node) error {
+	scope := map[string]node{}
+	maps.Copy(scope, outer)
+	for len(withQueries(query)) > 0 {
+		entry := withQueries(query)[0]
+		query["cte_map"] = node{"map": listOf(withQueries(query)[1:])}
+		name, body := lower(entry, "key"), child(child(child(entry, "value"), "query"), "node")
+		readers := len(find(query, func(n node) bool { return isTable(n) && tableName(n) == name }))
+		if readers == 0 {
+			continue
+		}
+		if err := s.inline(ctx, body, scope); err != nil {
+			return err
+		}
+		if !s.standsAlone(ctx, body) {
+			return unsplittable("the WITH query " + name + " refers to the outer query")
+		}
+		costly := len(tablesBelow(body)) > 0 && anywhere(body, func(n node) bool { return isQuery(n) && !s.isPlain(n) })
+		if readers > 1 && (costly || anywhere(body, s.isVolatile)) {
+			if err := s.store(ctx, body); err != nil {
+				return err
+			}
+		}
+		scope[name] = child(entry, "value")
+	}
+	var err error
+	walk(query, func(n node) bool {
+		switch entry := scope[tableName(n)]; {
+		case err != nil:
+		case isQuery(n) && !sameNode(n, query):
+			err = s.inline(ctx, n, scope)
+		case isTable(n) && entry != nil:
+			own, given := list(n, "column_name_alias"), list(entry, "aliases")
+			n["column_name_alias"] = append(append([]any{}, own...), given[min(len(own), len(given)):]...)
+			replaceTable(n, copyOf(child(child(entry, "query"), "node")))
+		default:
+			return true
+		}
+		return false
+	})
+	return err
+}
+
+// standsAlone reports whether a subquery has no reference to the queries around it.
+func (s *spreader) standsAlone(ctx context.Context, query node) bool {
+	_, err := s.describe(ctx, query, nil)
+	return err == nil
+}
+
+func (s *spreader) isVolatile(n node) bool {
+	return class(n) == "FUNCTION" && s.natures.of(n) == volatile || n["sample"] != nil
+}
+
+// isPlain reports whether a query only filters, projects and joins.
+func (s *spreader) isPlain(query node) bool { return kind(query) == "SELECT_NODE" && s.rowwise(query) }
+
+// asSelect returns a set operation as a SELECT over it, which has its DISTINCT, ORDER BY and LIMIT.
+func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
+	if kind(query) == "SELECT_NODE" {
+		return query, nil
+	}
+	inner := copyOf(query)
+	outer := selectNode([]any{star()}, subqueryRef(inner, "united"))
+	outer["modifiers"], inner["modifiers"] = inner["modifiers"], []any{}
+	if isUnion(inner) && inner["setop_all"] != true {
+		distinct := node{"type": "DISTINCT_MODIFIER", "distinct_on_targets": []any{}}
+		inner["setop_all"], outer["modifiers"] = true, append([]any{distinct}, list(outer, "modifiers")...)
+	}
+	if !s.standsAlone(ctx, outer) {
+		return nil, unsplittable("the ORDER BY of its set operation is not understood")
+	}
+	return outer, nil
+}
+
+// storeSubqueries stores the subqueries that are better computed once, or whose rows could differ
+// from batch to batch. Windows, INTERSECT and EXCEPT over large tables stay, since the query around
+// them may have the same key.
+func (s *spreader) storeSubqueries(ctx context.Context, query node) error {
+	for _, sub := range subqueriesOf(query) {
+		reduces := s.reduces(sub) || isUnion(sub)
+		once := !s.readsLarge(sub) && (!s.isPlain(sub) || anywhere(sub, s.isVolatile))
+		do := s.storeSubqueries
+		if (reduces || once) && hasTables(sub) && s.standsAlone(ctx, sub) {
+			do = s.store
+		}
+		if err := do(ctx, sub); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// reduces reports whether a query aggregates, or has DISTINCT, ORDER BY or LIMIT.
+func (s *spreader) reduces(query node) bool {
+	return len(list(query, "modifiers")) > 0 || kind(query) == "SELECT_NODE" && s.grouped(query)
+}
+
+// hasTables reports whether a query reads a table, on both sides if it is a union. A stage needs an input.
+func hasTables(query node) bool {
+	if isUnion(query) {
+		return hasTables(child(query, "left")) && hasTables(child(query, "right"))
+	}
+	return len(tablesBelow(query)) > 0
+}
+
+// largeSubquery returns the outermost subquery over large tables that can become a stage, or nil.
+func (s *spreader) largeSubquery(ctx context.Context, query node) node {
+	for _, sub := range subqueriesOf(query) {
+		bare := isTable(child(sub, "from_table")) && s.isPlain(sub) && sub["where_clause"] == nil
+		if bare || !s.readsLarge(sub) {
+			continue
+		}
+		if hasTables(sub) && s.standsAlone(ctx, sub) {
+			return sub
+		}
+		if inner := s.largeSubquery(ctx, sub); inner != nil {
+			return inner
+		}
+	}
+	return nil
+}
+
+// store plans a subquery as stages, and replaces it by the table of their outputs.
+func (s *spreader) store(ctx context.Context, query node) error {
+	columns, err := s.describe(ctx, query, nil)
+	if err != nil {
+		return err
+	}
+	stages, bytes, err := s.branches(ctx, copyOf(query), columns)
+	if err != nil {
+		return err
+	}
+	r, err := s.carry(columns, stages...)
+	if err != nil {
+		return err
+	}
+	r.Bytes = bytes
+	if bytes > s.fleet.Large && anywhere(query, func(n node) bool { return isQuery(n) && s.reduces(n) }) {
+		r.Bytes = s.measure(r)
+	}
+	overwrite(query, selectNode([]any{star()}, tableRef(r.Name, "")))
+	return nil
+}
+
+// measure returns the measured size of a table; 0 if its stages have not run yet.
+func (s *spreader) measure(r *Relation) int64 {
+	earlier := 0
+	for _, stage := range s.stages {
+		if stage.Measure != nil {
+			earlier++
+		}
+	}
+	r.Stages[len(r.Stages)-1].Measure = r
+	if earlier < len(s.fleet.Measured) {
+		return s.fleet.Measured[earlier]
+	}
+	return 0
+}
+
+// branches plans a query as one last stage, or as one for each side of a UNION ALL. They give the
+// columns. It also returns a bound on the size of their outputs, which is 0 for a few rows.
+func (s *spreader) branches(ctx context.Context, query node, columns []*pb.Column) (stages []*Stage, bytes int64, err error) {
+	if !isUnion(query) || query["setop_all"] != true || s.reduces(query) || !hasTables(query) || !s.readsLarge(query) {
+		if !s.givesFewRows(query) {
+			bytes = s.bytesOf(query)
+		}
+		stage, err := s.plan(ctx, query)
+		if err != nil {
+			return nil, 0, err
+		}
+		stage.give(columns)
+		return []*Stage{stage}, bytes, nil
+	}
+	for _, side := range []node{child(query, "left"), child(query, "right")} {
+		own, err := s.describe(ctx, side, nil)
+		if err != nil {
+			return nil, 0, err
+		}
+		more, size, err := s.branches(ctx, side, own)
+		if err != nil {
+			return nil, 0, err
+		}
+		for _, stage := range more {
+			if text(query, "setop_type") == "UNION_BY_NAME" {
+				stage.giveByName(columns)
+			}
+			stage.give(columns)
+		}
+		stages, bytes = append(stages, more...), bytes+size
+	}
+	return stages, bytes, nil
+}
+
+// giveByName gives a stage some columns by their names. The columns that it lacks are NULL.
+func (stage *Stage) giveByName(columns []*pb.Column) {
+	items := make([]string, len(columns))
+	for i, c := range columns {
+		value := "NULL"
+		if hasColumn(stage.Result, c.GetName()) {
+			value = quote(c.GetName())
+		}
+		items[i] = fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), quote(c.GetName()))
+	}
+	stage.Query, stage.Result = fmt.Sprintf("SELECT %s FROM (%s)", strings.Join(items, ", "), stage.Query), columns
+}
+
+// fewRows is the largest LIMIT whose rows count as a small table.
+const fewRows = 10_000
+
+// givesFewRows reports whether a query has a small LIMIT, or aggregates all rows into one.
+func (s *spreader) givesFewRows(query node) bool {
+	if m, err := readModifiers(query); err == nil && m.limit >= 0 && m.limit <= fewRows {
+		return true
+	}
+	return kind(query) == "SELECT_NODE" && s.grouped(query) && len(list(query, "group_expressions")) == 0 &&
+		text(query, "aggregate_handling") == "STANDARD_HANDLING"
+}
+
+// copyAll replaces each table of files that a query reads by a stored copy. A copy has the columns
+// that the query may read, judging by their names.
+func (s *spreader) copyAll(ctx context.Context, query node) error {
+	refs := tablesBelow(query)
+	unnamed := anywhere(query, func(n node) bool {
+		isRow := func(t node) bool { return strings.EqualFold(alias(t), plainName(n)) }
+		return class(n) == "STAR" || class(n) == "POSITIONAL_REFERENCE" || isNatural(n) || kind(n) == "PIVOT" ||
+			isTable(n) && len(list(n, "column_name_alias")) > 0 || slices.ContainsFunc(refs, isRow)
+	})
+	for _, ref := range refs {
+		table := s.relations[tableName(ref)]
+		if table == nil || table.isStored() {
+			continue
+		}
+		var used []int
+		for i, c := range table.Columns {
+			if unnamed || mentions(query, c.GetName()) {
+				used = append(used, i)
+			}
+		}
+		stored, err := s.copyTable(ctx, table, used, "", nil)
+		if err != nil {
+			return err
+		}
+		s.relations[tableName(ref)] = stored
+	}
+	return nil
+}

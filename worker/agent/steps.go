@@ -118,7 +118,7 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
 		uploaded := func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == t.GetPath() }
-		if err := a.config.Roots.Check(t.GetPath()); err != nil && !slices.ContainsFunc(job.GetUploads(), uploaded) {
+		if err := a.config.Roots.Check(t.GetPath()); err != nil && !t.GetOfStages() && !slices.ContainsFunc(job.GetUploads(), uploaded) {
 			return nil, processor.Unable("the table %s: %v", t.GetName(), err).OfTable()
 		}
 	}

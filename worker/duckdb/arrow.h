@@ -18,9 +18,10 @@ extern void *duckdb_data_chunk_from_arrow(void *connection, struct ArrowArray *a
 extern void duckdb_destroy_arrow_converted_schema(void **schema);
 
 // The table function of streams: bind tells its columns, init learns which of
-// them a query wants, next fills a chunk.
+// them a query wants, next fills a chunk, drop frees the data of bind or init.
 void *millrace_stream_bind(void);
 void *millrace_stream_init(void);
 void *millrace_stream_next(void);
+void *millrace_stream_drop(void);
 
 #endif

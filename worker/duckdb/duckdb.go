@@ -16,6 +16,21 @@ import (
 // ErrNotBuilt is the error of every function in a build without cgo.
 var ErrNotBuilt = errors.New("this build has no SQL: build with cgo and a C++ compiler")
 
+// StreamFunction is the table function that returns the records of the stream that was attached last. A
+// query may read it once.
+const StreamFunction = "millrace_stream"
+
+// tableParameter makes StreamFunction return an attached table.
+const tableParameter = "of_table"
+
+// TableCall returns the SQL that scans an attached table.
+func TableCall(name string) string {
+	return fmt.Sprintf("%s(%s := %s)", StreamFunction, tableParameter, QuoteString(name))
+}
+
+// GuessedRows is how many rows DuckDB expects of a stream of unknown size.
+const GuessedRows = 1 << 20
+
 // Options limit what an instance may use and read.
 type Options struct {
 	// Threads that a query may use, with the caller's; 1 if 0.

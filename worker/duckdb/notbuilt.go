@@ -14,9 +14,6 @@ import (
 // Built reports whether this build has SQL.
 const Built = false
 
-// StreamFunction is the table function of streams; there is none.
-const StreamFunction = "millrace_stream"
-
 // DB has the methods of an instance. They are never called, because Open fails.
 type DB struct{ instance }
 
@@ -29,6 +26,7 @@ type instance interface {
 	Query(context.Context, string) (Result, error)
 	Again(context.Context, string) (Result, error)
 	Attach(*Stream) error
+	AttachTable(string, *Table) error
 	Forget()
 	Reads(string) (int, error)
 }
@@ -44,7 +42,16 @@ type Result interface {
 func Open() (*DB, error) { return nil, ErrNotBuilt }
 
 // Stream is a stream of records that a query can read.
-type Stream struct{}
+type Stream struct{ Rows int64 }
+
+// Table is records that queries may scan several times.
+type Table struct{}
+
+// NewTable returns a table that no query can read.
+func NewTable(int64, *Stream, func() (*Stream, error)) *Table { return &Table{} }
+
+// Close returns ErrNotBuilt.
+func (*Table) Close() error { return ErrNotBuilt }
 
 // NewStream returns ErrNotBuilt.
 func NewStream(context.Context, processor.Records) (*Stream, error) { return nil, ErrNotBuilt }

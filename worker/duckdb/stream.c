@@ -8,3 +8,5 @@ void *millrace_stream_bind(void) { return (void *)millraceStreamBind; }
 void *millrace_stream_init(void) { return (void *)millraceStreamInit; }
 
 void *millrace_stream_next(void) { return (void *)millraceStreamNext; }
+
+void *millrace_stream_drop(void) { return (void *)millraceStreamDrop; }

@@ -15,10 +15,6 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// StreamFunction is the table function that gives the records of the stream
-// that its instance was given last. A query may read it once.
-const StreamFunction = "millrace_stream"
-
 // vectorRows is how many rows DuckDB handles at a time.
 var vectorRows = int64(bindings.VectorSize())
 
@@ -31,6 +27,9 @@ var errReread = errors.New("a stream of records can be read once")
 // Stream is a stream of records for a query. DuckDB asks for them from threads of its own, so
 // a goroutine produces them: an iterator can't be pulled from a thread that called in from C.
 type Stream struct {
+	// Rows is the expected number of rows, for [DB.Attach]; GuessedRows if 0.
+	Rows int64
+
 	batches chan arrow.RecordBatch // nil until the producer runs
 	ctx     context.Context
 	cancel  context.CancelFunc
@@ -179,6 +178,10 @@ func (d *DB) Attach(s *Stream) error {
 	defer d.lock.Unlock()
 	if err := d.registerStreams(); err != nil {
 		return err
+	}
+	if rows := cmp.Or(s.Rows, GuessedRows); rows > 2*d.streams.rows || 2*rows < d.streams.rows {
+		d.streams.rows = rows
+		d.forget() // the prepared queries may have the wrong join order
 	}
 	columns, err := newColumns(d.conn, s.schema)
 	s.columns, d.streams.current = columns, s

@@ -7,6 +7,7 @@ package duckdb
 import "C"
 
 import (
+	"cmp"
 	"runtime/cgo"
 	"unsafe"
 
@@ -17,14 +18,36 @@ import (
 // streams is what an instance's table function of streams works on.
 type streams struct {
 	threads int
-	handle  *cgo.Handle // in C's memory; nil until the function is registered
+	handle  unsafe.Pointer // nil until the function is registered
 	current *Stream
-	binds   int // how often the function was bound
+	rows    int64 // that prepared queries expect of the current stream
+	binds   int   // how often the function was bound to the current stream
+	tables  map[string]*Table
 }
 
-// guessedRows is how many rows DuckDB is told to expect of a stream: enough to
-// plan for many, since nobody knows.
-const guessedRows = 1 << 20
+// newHandle returns a reference to a value that C may keep. millraceStreamDrop frees it.
+func newHandle(value any) unsafe.Pointer {
+	p := C.malloc(C.size_t(unsafe.Sizeof(cgo.Handle(0))))
+	*(*C.uintptr_t)(p) = C.uintptr_t(cgo.NewHandle(value))
+	return p
+}
+
+// valueOf returns the value of a handle; nil for a nil handle.
+func valueOf(handle unsafe.Pointer) any {
+	if handle == nil {
+		return nil
+	}
+	return (*cgo.Handle)(handle).Value()
+}
+
+//export millraceStreamDrop
+func millraceStreamDrop(handle unsafe.Pointer) {
+	if s, ok := valueOf(handle).(scan); ok {
+		s.end()
+	}
+	(*cgo.Handle)(handle).Delete()
+	C.free(handle)
+}
 
 // registerStreams makes the table function, once.
 func (d *DB) registerStreams() error {
@@ -32,12 +55,14 @@ func (d *DB) registerStreams() error {
 		return nil
 	}
 	d.streams.threads = max(d.threads, 1)
-	d.streams.handle = (*cgo.Handle)(C.malloc(C.size_t(unsafe.Sizeof(cgo.Handle(0)))))
-	*d.streams.handle = cgo.NewHandle(&d.streams)
+	d.streams.handle, d.streams.tables = newHandle(&d.streams), map[string]*Table{}
+	text := bindings.CreateLogicalType(bindings.TypeVarchar)
+	defer bindings.DestroyLogicalType(&text)
 	function := bindings.CreateTableFunction()
 	defer bindings.DestroyTableFunction(&function)
 	bindings.TableFunctionSetName(function, StreamFunction)
-	bindings.TableFunctionSetExtraInfo(function, unsafe.Pointer(d.streams.handle), nil)
+	bindings.TableFunctionAddNamedParameter(function, tableParameter, text)
+	bindings.TableFunctionSetExtraInfo(function, d.streams.handle, nil)
 	bindings.TableFunctionSetBind(function, C.millrace_stream_bind())
 	bindings.TableFunctionSetInit(function, C.millrace_stream_init())
 	bindings.TableFunctionSetFunction(function, C.millrace_stream_next())
@@ -51,30 +76,45 @@ func (d *DB) registerStreams() error {
 // free drops what C's side of the instance holds.
 func (s *streams) free() {
 	if s.handle != nil {
-		s.handle.Delete()
-		C.free(unsafe.Pointer(s.handle))
+		millraceStreamDrop(s.handle)
 		s.handle = nil
 	}
 }
 
 // streamsOf are the streams that a callback's extra info stands for.
-func streamsOf(extra unsafe.Pointer) *streams {
-	return (*cgo.Handle)(extra).Value().(*streams)
-}
+func streamsOf(extra unsafe.Pointer) *streams { return valueOf(extra).(*streams) }
 
 //export millraceStreamBind
 func millraceStreamBind(p unsafe.Pointer) {
 	info := bindings.BindInfo{Ptr: p}
 	s := streamsOf(bindings.BindGetExtraInfo(info))
-	s.binds++
-	if s.current == nil {
+	var columns []*column
+	rows := s.rows
+	if name := bindings.BindGetNamedParameter(info, tableParameter); name.Ptr != nil {
+		defer bindings.DestroyValue(&name)
+		if t := s.table(name); t != nil {
+			columns, rows = t.columns, cmp.Or(t.rows, GuessedRows)
+			bindings.BindSetBindData(info, newHandle(t), C.millrace_stream_drop())
+		}
+	} else if s.binds++; s.current != nil {
+		columns = s.current.columns
+	}
+	if len(columns) == 0 {
 		bindings.BindSetError(info, "no records are attached")
 		return
 	}
-	bindings.BindSetCardinality(info, guessedRows, false)
-	for _, column := range s.current.columns {
+	bindings.BindSetCardinality(info, bindings.IdxT(max(rows, 1)), false)
+	for _, column := range columns {
 		bindings.BindAddResultColumn(info, column.name, column.duck)
 	}
+}
+
+// table returns the attached table with a name; nil if there is none. A user's query can pass any value.
+func (s *streams) table(name bindings.Value) *Table {
+	if bindings.IsNullValue(name) {
+		return nil
+	}
+	return s.tables[bindings.GetVarchar(name)]
 }
 
 //export millraceStreamInit
@@ -86,7 +126,17 @@ func millraceStreamInit(p unsafe.Pointer) {
 	for i := range wanted {
 		wanted[i] = int(bindings.InitGetColumnIndex(info, bindings.IdxT(i)))
 	}
-	if err := s.current.begin(wanted); err != nil {
+	stream := s.current
+	if t, ok := valueOf(bindings.InitGetBindData(info)).(*Table); ok {
+		started, err := t.scan()
+		if err != nil {
+			bindings.InitSetError(info, err.Error())
+			return
+		}
+		bindings.InitSetInitData(info, newHandle(started), C.millrace_stream_drop())
+		stream = started.Stream
+	}
+	if err := stream.begin(wanted); err != nil {
 		bindings.InitSetError(info, err.Error())
 	}
 }
@@ -119,7 +169,11 @@ func (s *Stream) begin(columns []int) error {
 //export millraceStreamNext
 func millraceStreamNext(p, out unsafe.Pointer) {
 	info, chunk := bindings.FunctionInfo{Ptr: p}, bindings.DataChunk{Ptr: out}
-	if err := streamsOf(bindings.FunctionGetExtraInfo(info)).current.next(chunk); err != nil {
+	stream := streamsOf(bindings.FunctionGetExtraInfo(info)).current
+	if s, ok := valueOf(bindings.FunctionGetInitData(info)).(scan); ok {
+		stream = s.Stream
+	}
+	if err := stream.next(chunk); err != nil {
 		bindings.FunctionSetError(info, err.Error())
 	}
 }

@@ -110,6 +110,20 @@ func (e *Engine) keepSpare(spare spare) {
 	}
 }
 
+// use calls f with an instance. An instance that fails is closed, so that the next batch starts clean.
+func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*instance) error) error {
+	i, err := e.get(ctx, k, a)
+	if err != nil {
+		return err
+	}
+	if err = f(i); err != nil || i.unloadClosed() != nil {
+		i.close()
+		i = nil
+	}
+	e.put(i)
+	return err
+}
+
 // get returns an idle instance that serves the kind and the attempt, or a new one.
 func (e *Engine) get(ctx context.Context, k kind, a *processor.Attempt) (i *instance, err error) {
 	if i, err = e.take(k, a); i == nil && err == nil {
@@ -158,26 +172,23 @@ func (e *Engine) put(i *instance) {
 	}
 }
 
-// closeStep notes that a step is closed. After the last one, instances that have spilled are closed at
-// once. The others wait for the next job for restAfter.
+// closeStep notes that a step is closed, and frees its tables. After the last step, instances that have
+// spilled are closed at once. The others wait for the next job for restAfter.
 func (e *Engine) closeStep() error {
 	e.lock.Lock()
 	defer e.lock.Unlock()
-	if e.steps--; e.steps > 0 {
-		return nil
-	}
-	if e.opts.Idle > 0 { // a stream's own engine serves no other job
+	if e.steps--; e.steps == 0 && e.opts.Idle > 0 { // a stream's own engine serves no other job
 		return e.closeIdle()
 	}
 	var err error
 	e.idle = slices.DeleteFunc(e.idle, func(i *instance) bool {
-		spilled := i.spilled()
-		if spilled {
+		closes := e.steps == 0 && i.spilled() || i.unloadClosed() != nil
+		if closes {
 			err = errors.Join(err, i.close())
 		}
-		return spilled
+		return closes
 	})
-	if len(e.idle) > 0 {
+	if e.steps == 0 && len(e.idle) > 0 {
 		e.rest = time.AfterFunc(restAfter, e.sleep)
 	}
 	return err

@@ -47,11 +47,37 @@ type instance struct {
 	// dirty means that no other job may use the instance: its job has run statements of its own, or
 	// it can read that job's uploads.
 	dirty  bool
-	tables map[string]fileVersion // that are loaded, by name
+	tables map[string]loadedTable // by lowercase name
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
 	view    string        // the query by which `batch` reads a stream; empty if it reads none
 	schema  *arrow.Schema // of that stream
+}
+
+// loadedTable describes a table that an instance keeps between batches.
+type loadedTable struct {
+	version, columns string
+	user             *query // the last step that has read it
+}
+
+// unload drops a loaded table, if there is one.
+func (i *instance) unload(ctx context.Context, name string) error {
+	if _, loaded := i.tables[name]; !loaded {
+		return nil
+	}
+	delete(i.tables, name)
+	i.db.Forget()
+	return i.db.Exec(ctx, "DROP TABLE "+duckdb.QuoteName(name))
+}
+
+// unloadClosed drops the tables of closed steps.
+func (i *instance) unloadClosed() (err error) {
+	for name, t := range i.tables {
+		if t.user.closed.Load() {
+			err = errors.Join(err, i.unload(context.Background(), name))
+		}
+	}
+	return err
 }
 
 // serves reports whether the instance can run a batch. It must hold no trace of another job.
@@ -115,5 +141,5 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 		db.Close()
 		return nil, err
 	}
-	return &instance{db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders), tables: map[string]fileVersion{}}, nil
+	return &instance{db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders), tables: map[string]loadedTable{}}, nil
 }

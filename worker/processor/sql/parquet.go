@@ -18,7 +18,7 @@ func (r *run) parquet(ctx context.Context) error {
 	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
 		return r.records(ctx) // the files' column hides DuckDB's
 	}
-	query, err := parquetQuery(r.in, r.columns)
+	query, err := parquetQuery(r.in, r.columns, r.batchRows())
 	if err != nil {
 		return err
 	}
@@ -41,8 +41,8 @@ func (r *run) parquet(ctx context.Context) error {
 const rowNumber = "file_row_number"
 
 // parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
-// are read as one list.
-func parquetQuery(in processor.Input, columns []*pb.Column) (string, error) {
+// are read as one list. Unless rows is 0, DuckDB expects that many of an input whose files are split.
+func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	for i, part := range in.Parts {
 		path, err := part.Name, part.Check() // DuckDB would block on a pipe
@@ -53,14 +53,17 @@ func parquetQuery(in processor.Input, columns []*pb.Column) (string, error) {
 			return "", err
 		}
 		if paths = append(paths, path); !part.Whole || i+1 == len(in.Parts) || !in.Parts[i+1].Whole {
-			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths)), nil
+			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil
 		}
 	}
 	return strings.Join(selects, " UNION ALL "), nil
 }
 
+// filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
+const filterSelectivity = 0.2
+
 // selectFiles returns a query for whole files, or for one part of a file.
-func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string) string {
+func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
 	for _, c := range columns {
 		value := duckdb.QuoteName(c.GetName())
@@ -84,6 +87,10 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 	}
 	if !parts[0].Whole {
 		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)
+		if rows > 0 {
+			share := float64(parts[0].ToRow-parts[0].FromRow) / float64(max(estimatedRows(in), 1))
+			options += fmt.Sprintf(", explicit_cardinality = %.0f", share*float64(rows)/filterSelectivity)
+		}
 	}
 	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where)
 }

@@ -112,7 +112,7 @@ func TestParquetFilename(t *testing.T) {
 		writeParquet(t, filepath.Join(dir, name), fmt.Sprintf("SELECT %d AS n FROM range(3)", i))
 		parts = append(parts, parquetPart(t, filepath.Join(dir, name)))
 	}
-	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"))
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -135,7 +135,7 @@ func TestParquetInFolders(t *testing.T) {
 		parts = append(parts, parquetPart(t, path))
 		parts[len(parts)-1].Given = "in " + day
 	}
-	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"))
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"), 0)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -131,6 +131,7 @@ func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) err
 // stream attaches the stream as the table `batch` and runs the query. A stream can be read only
 // once, so it is stored first for a query that reads it more often.
 func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.Stream) error {
+	stream.Rows = r.batchRows()
 	if err := i.db.Attach(stream); err != nil {
 		return err
 	}
@@ -141,7 +142,7 @@ func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.St
 		i.view, i.schema = from, stream.Schema()
 	}
 	// Statements that run first may read the batch too, and a recursive query reads it repeatedly.
-	if len(r.q.step.GetBefore()) == 0 && !strings.Contains(strings.ToLower(r.q.sql), "recursive") {
+	if len(r.q.step.GetBefore()) == 0 && !r.q.recursive() {
 		switch reads, err := i.db.Reads(r.q.sql); {
 		case err != nil:
 			return err

@@ -7,6 +7,7 @@ import (
 	"cmp"
 	"context"
 	"strings"
+	"sync/atomic"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -37,7 +38,11 @@ type query struct {
 	sql     string                               // the step's query, adapted for Arrow
 	uploads func(context.Context) *uploads.Files // the job's; may be nil
 	engine  *Engine
+	closed  atomic.Bool
 }
+
+// recursive reports whether the query may scan a table once for each iteration.
+func (q *query) recursive() bool { return strings.Contains(strings.ToLower(q.sql), "recursive") }
 
 // Run runs the query over one batch.
 func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
@@ -54,8 +59,11 @@ func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Inpu
 	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
 }
 
-// Close frees the instances that the step kept.
-func (q *query) Close() error { return q.engine.closeStep() }
+// Close frees the instances and the tables that the step kept.
+func (q *query) Close() error {
+	q.closed.Store(true)
+	return q.engine.closeStep()
+}
 
 // run is one attempt at a batch.
 type run struct {
@@ -108,35 +116,24 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 	return i.db.Exec(ctx, "DROP TABLE batch")
 }
 
-// with calls use with an instance of a kind that has the query's tables. An instance that fails is
-// closed, so that the next batch starts clean.
+// with calls use with an instance of a kind that has the query's tables.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
-	var uploaded *uploads.Files
-	if len(r.q.step.GetTables()) > 0 && r.q.uploads != nil {
-		uploaded = r.q.uploads(ctx)
-	}
-	for _, t := range r.q.step.GetTables() {
-		if t.GetFormat() == pb.Format_FORMAT_PARQUET {
-			k.folders = append(k.folders, r.q.engine.folders(uploaded.Table(t.GetPath()).Folder())...)
-		}
-	}
-	i, err := r.q.engine.get(ctx, k, r.a)
-	if err != nil {
-		return err
-	}
-	for _, t := range r.q.step.GetTables() {
-		if err == nil {
-			err = r.load(ctx, i, t, uploaded.Table(t.GetPath()))
+	tables, err := r.openTables(ctx)
+	for _, t := range tables {
+		if t.in.Format == pb.Format_FORMAT_PARQUET {
+			k.folders = append(k.folders, r.q.engine.folders(t.in.Folder)...)
 		}
 	}
 	if err == nil {
-		err = use(i)
+		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error { return r.withTables(ctx, i, tables, use) })
 	}
-	if err != nil {
-		i.close()
-		i = nil
+	for _, t := range tables {
+		changed := t.check()
+		if failed := t.close(); err != nil && ctx.Err() == nil { // the query's error only repeats the stream's
+			err = cmp.Or(t.failure(failed), err)
+		}
+		err = cmp.Or(changed, err)
 	}
-	r.q.engine.put(i)
 	return err
 }
 

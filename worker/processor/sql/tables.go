@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -24,72 +25,226 @@ const TableAdvice = "flags such as --types and --max-bad apply only to the input
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
-// fileVersion identifies the content of a file.
-type fileVersion struct{ modified, size int64 }
+// table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
+// next batches, or a view that reads its records at each scan.
+type table struct {
+	*pb.Table
+	in      processor.Input
+	version string // identifies the records; empty if each batch has different ones
+	loads   bool
+	reloads bool  // it belongs to a stream, and its file may change
+	missing error // why a stream's table can't be opened now
 
-// load reads a table that the instance lacks, or a stream's table that has changed. If a changed table
-// can't be read, the instance keeps the old one.
-func (r *run) load(ctx context.Context, i *instance, t *pb.Table, uploaded *uploads.Files) error {
-	defer uploaded.Close()
-	before, loaded := i.tables[t.GetName()]
-	keep := loaded && t.ModifiedUnixNanos == nil // only a stream's tables have no time
-	in, file, err := source.OpenTable(t, source.Options{Roots: r.q.engine.opts.Roots, Uploads: uploaded})
-	now := fileVersion{file.GetModifiedUnixNanos(), file.GetSizeBytes()}
-	switch {
-	case err != nil && !keep:
-		return err
-	case err != nil, loaded && now == before:
+	uploaded *uploads.Files
+	streams  *duckdb.Table // nil unless its records are attached
+}
+
+// openTables finds the records of the query's tables. The caller closes them, also after an error.
+func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
+	for _, planned := range r.q.step.GetTables() {
+		t := &table{Table: planned}
+		if tables = append(tables, t); t.GetOfStages() {
+			err = r.openOutputs(t)
+		} else {
+			err = r.openFiles(ctx, t)
+		}
+		if err != nil {
+			return tables, err
+		}
+		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= r.a.MemoryBytes/2
+		t.loads = t.reloads || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+	}
+	return tables, nil
+}
+
+func (r *run) openOutputs(t *table) error {
+	at := slices.IndexFunc(r.a.Reads, func(read processor.Read) bool { return read.Table == t.GetName() })
+	if at < 0 {
+		return processor.Fatal("the plan is invalid: the stage doesn't read the table %s", t.GetName())
+	}
+	read := r.a.Reads[at]
+	if slices.ContainsFunc(read.Parts, func(p processor.Part) bool { return p.Records == nil }) {
+		return processor.Fatal("the table %s is text, and not records: declare the columns of the stage that writes it", t.GetName())
+	}
+	t.in, t.version = processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: read.Parts}, read.Broadcast
+	return nil
+}
+
+func (r *run) openFiles(ctx context.Context, t *table) error {
+	if r.q.uploads != nil {
+		t.uploaded = r.q.uploads(ctx).Table(t.GetPath())
+	}
+	in, file, err := source.OpenTable(t.Table, source.Options{Roots: r.q.engine.opts.Roots, Uploads: t.uploaded})
+	t.in, t.version = in, fmt.Sprint(file.GetModifiedUnixNanos(), file.GetSizeBytes())
+	if t.reloads = t.ModifiedUnixNanos == nil; t.reloads { // only a stream's tables have no time
+		t.missing, err = err, nil
+	}
+	return err
+}
+
+// close stops a table's streams, and returns the error that has ended one of them.
+func (t *table) close() error {
+	defer t.uploaded.Close()
+	return t.detach()
+}
+
+func (t *table) detach() (err error) {
+	if t.streams != nil {
+		err, t.streams = t.streams.Close(), nil
+	}
+	return err
+}
+
+// check fails if the Parquet files of a view have changed.
+func (t *table) check() error {
+	if t.loads || t.in.Format != pb.Format_FORMAT_PARQUET {
 		return nil
 	}
-	switch err := r.createTable(ctx, i, t, in); {
+	for _, part := range t.in.Parts {
+		if err := part.Check(); err != nil {
+			return t.failure(err)
+		}
+	}
+	return nil
+}
+
+// failure blames an error on a table's files. Errors in outputs stay as they are, since a retry may help.
+func (t *table) failure(err error) error {
+	if err == nil || t.GetOfStages() {
+		return err
+	}
+	class := pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	if known, ok := errors.AsType[*processor.Failure](err); ok {
+		class = known.Class
+	}
+	return processor.Fail(class, "the table %s (%s): %v", t.GetName(), t.GetPath(), err).OfTable()
+}
+
+// withTables calls use while the instance has the tables. Afterwards only the loaded ones remain.
+func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use func(*instance) error) error {
+	var drops []string
+	for _, t := range tables {
+		provide := r.load
+		if !t.loads {
+			provide, drops = r.defineView, append(drops, "DROP VIEW "+duckdb.QuoteName(t.GetName()))
+		} else if t.version == "" {
+			drops = append(drops, "DROP TABLE "+duckdb.QuoteName(t.GetName()))
+		}
+		if err := provide(ctx, i, t); err != nil {
+			return err
+		}
+	}
+	if err := use(i); err != nil || len(drops) == 0 {
+		return err
+	}
+	i.db.Forget()
+	return i.db.Exec(ctx, strings.Join(drops, "; "))
+}
+
+// defineView makes a table a view of its files or outputs.
+func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
+	if err := i.unload(ctx, reader.Lower(t.GetName())); err != nil {
+		return err
+	}
+	i.db.Forget()
+	return t.failure(r.create(ctx, i, t, "VIEW"))
+}
+
+// load reads a table that the instance lacks, or that has changed. If a stream's changed table can't be read,
+// the instance keeps the old one.
+func (r *run) load(ctx context.Context, i *instance, t *table) error {
+	name, now := reader.Lower(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
+	before, loaded := i.tables[name]
+	keep := loaded && t.reloads
+	switch {
+	case t.missing != nil && !keep:
+		return t.missing
+	case t.missing != nil:
+		return nil
+	case loaded && now.version == before.version && now.columns == before.columns:
+		i.tables[name] = now
+		return nil
+	}
+	err := r.create(ctx, i, t, "TABLE")
+	switch err = cmp.Or(t.detach(), err); {
 	case err == nil:
 	case ctx.Err() != nil:
 		return context.Cause(ctx)
 	case !keep:
-		class := pb.OutcomeClass_OUTCOME_CLASS_FATAL
-		if known, ok := errors.AsType[*processor.Failure](err); ok {
-			class = known.Class
-		}
-		return processor.Fail(class, "the table %s (%s): %v", t.GetName(), t.GetPath(), err).OfTable()
+		return t.failure(err)
 	case r.a.Log != nil:
 		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because %s can't be read now: %v\n", t.GetName(), t.GetPath(), err))
 	}
-	i.tables[t.GetName()] = now
+	if delete(i.tables, name); t.version != "" {
+		i.tables[name] = now
+	}
 	i.db.Forget() // a larger table may need another join order
 	return nil
 }
 
-// createTable reads a table's file into the instance.
-func (r *run) createTable(ctx context.Context, i *instance, t *pb.Table, in processor.Input) error {
-	if t.GetFormat() == pb.Format_FORMAT_PARQUET {
-		query, err := parquetQuery(in, t.GetColumns())
-		if err != nil {
-			return err
-		}
-		return i.db.Exec(ctx, createTable(t, "AS "+query))
-	}
-	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: func(bad *processor.BadRecord) error {
-		return fmt.Errorf("bad record at offset %d: %v; %s", bad.Offset, bad.Cause, TableAdvice)
-	}}
-	if t.ModifiedUnixNanos != nil { // like a stream's input, its tables may gain JSON fields
-		request.Members = append(format.NamesOf(t.GetColumns()), "")
-	} else if err := readHeader(ctx, t, in); err != nil {
-		return err
-	}
-	stream, err := duckdb.NewStream(ctx, format.Read(ctx, in, request))
+// create makes a TABLE or a VIEW of a table's records.
+func (r *run) create(ctx context.Context, i *instance, t *table, object string) error {
+	query, err := r.selectTable(ctx, i, t)
 	if err != nil {
 		return err
 	}
-	if stream.Schema() == nil {
-		return i.db.Exec(ctx, emptyTable(t))
+	return i.db.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP %s %s AS %s", object, duckdb.QuoteName(t.GetName()), query))
+}
+
+// selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
+func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
+	columns := t.GetColumns()
+	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 {
+		return parquetQuery(t.in, columns, 0)
 	}
-	if err = i.db.Attach(stream); err == nil {
-		err = i.db.Exec(ctx, createTable(t, "AS "+newView(t.GetColumns(), stream.Schema()).sql()))
+	open, err := r.tableStreams(ctx, t)
+	if err != nil {
+		return "", err
 	}
-	if stream.Close(); err != nil && !errors.Is(stream.Err(), context.Canceled) {
-		return cmp.Or(stream.Err(), err)
+	first, err := open()
+	switch {
+	case err != nil:
+		return "", err
+	case first.Schema() == nil && len(columns) == 0:
+		return "", processor.Fatal("the table %s has no records, so its columns are unknown: declare the columns of the stage that writes it", t.GetName())
+	case first.Schema() == nil:
+		return duckdb.SelectNulls(columns) + " WHERE false", nil
+	case len(columns) == 0:
+		columns = columnsOf(first.Schema())
 	}
-	return err
+	t.streams = duckdb.NewTable(estimatedRows(t.in), first, open)
+	return newView(columns, first.Schema()).selectFrom(duckdb.TableCall(t.GetName())), i.db.AttachTable(t.GetName(), t.streams)
+}
+
+// tableStreams returns a function that opens a stream of a table for one scan.
+func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Stream, error), error) {
+	if t.in.Format == pb.Format_FORMAT_ARROW || len(t.in.Parts) == 0 {
+		counts := t.version == "" // the batch's own records count as its input, once
+		return func() (*duckdb.Stream, error) {
+			a := *r.a
+			if !counts {
+				a.Read = func(int64, int64) {}
+			}
+			counts = false
+			return duckdb.NewStream(ctx, (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx))
+		}, nil
+	}
+	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: func(bad *processor.BadRecord) error {
+		return fmt.Errorf("bad record at offset %d: %v; %s", bad.Offset, bad.Cause, TableAdvice)
+	}}
+	if !t.reloads { // like a stream's input, its tables may gain JSON fields
+		request.Members = append(format.NamesOf(t.GetColumns()), "")
+	} else if err := readHeader(ctx, t.Table, t.in); err != nil {
+		return nil, err
+	}
+	decoder, err := request.Decoder(t.in)
+	return func() (*duckdb.Stream, error) {
+		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
+			projected := request
+			projected.Columns = pick(request.Columns, columns)
+			return format.Read(ctx, t.in, projected)
+		}), nil
+	}, err
 }
 
 // readHeader gives the part of a stream's CSV table the columns that its header has now.
@@ -115,17 +270,12 @@ func readHeader(ctx context.Context, t *pb.Table, in processor.Input) error {
 	return err
 }
 
-func createTable(t *pb.Table, definition string) string {
-	return "CREATE OR REPLACE TEMP TABLE " + duckdb.QuoteName(t.GetName()) + " " + definition
-}
-
-func emptyTable(t *pb.Table) string { return createTable(t, "("+duckdb.ColumnList(t.GetColumns())+")") }
-
 // Know gives a planner a table's columns, without its rows.
 func (p *Planner) Know(ctx context.Context, t *pb.Table) error {
-	if err := p.Exec(ctx, emptyTable(t)); err != nil {
+	name := duckdb.QuoteName(t.GetName())
+	if err := p.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s)", name, duckdb.ColumnList(t.GetColumns()))); err != nil {
 		return processor.Fatal("%v", err)
 	}
-	p.drops = append(p.drops, "DROP TABLE "+duckdb.QuoteName(t.GetName()))
+	p.drops = append(p.drops, "DROP TABLE "+name)
 	return nil
 }

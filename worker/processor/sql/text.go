@@ -30,10 +30,7 @@ func (r *run) text(ctx context.Context) error {
 		v.names[i] = fields[i].Name
 	}
 	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
-		request.Columns = make([]*pb.Column, len(columns))
-		for i, c := range columns {
-			request.Columns[i] = r.columns[c]
-		}
+		request.Columns = pick(r.columns, columns)
 		if r.q.sql == Table {
 			return r.places.note(format.Read(ctx, r.in, request))
 		}
@@ -42,6 +39,15 @@ func (r *run) text(ctx context.Context) error {
 		return format.Read(ctx, r.in, reusing)
 	})
 	return r.overStream(ctx, stream, v)
+}
+
+// pick returns the columns at some indexes.
+func pick(all []*pb.Column, indexes []int) []*pb.Column {
+	picked := make([]*pb.Column, len(indexes))
+	for i, at := range indexes {
+		picked[i] = all[at]
+	}
+	return picked
 }
 
 // narrow returns a view of text in which the columns that the query ignores are NULL. They then

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/worker/format"
 )
 
-// view is the table `batch` as a view of a stream.
+// view is a table as a view of a stream.
 type view struct {
 	columns []*pb.Column
 	names   []string      // of these columns in the stream; empty for one that is NULL
@@ -23,8 +23,11 @@ func newView(columns []*pb.Column, schema *arrow.Schema) view {
 	return view{columns, format.NamesOf(columns), schema}
 }
 
-// sql selects the columns from the stream. A cast to the type that a column has costs nothing.
-func (v view) sql() string {
+// sql selects the columns from the batch's stream.
+func (v view) sql() string { return v.selectFrom(duckdb.StreamFunction + "()") }
+
+// selectFrom selects the columns from a stream. A cast to the type that a column has costs nothing.
+func (v view) selectFrom(stream string) string {
 	list := make([]string, len(v.columns))
 	for i, c := range v.columns {
 		value := "NULL"
@@ -39,7 +42,7 @@ func (v view) sql() string {
 		}
 		list[i] = value + " AS " + duckdb.QuoteName(c.GetName())
 	}
-	return fmt.Sprintf("SELECT %s FROM %s()", strings.Join(list, ", "), duckdb.StreamFunction)
+	return fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), stream)
 }
 
 var textType = regexp.MustCompile(`^(|VARCHAR( .*)?|JSON|VARIANT)$`)

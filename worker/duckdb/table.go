@@ -1,0 +1,107 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"sync"
+)
+
+// Table is records that queries may scan several times. Each scan reads its own stream.
+type Table struct {
+	rows    int64
+	columns []*column // since it was attached; the scans share them
+
+	lock    sync.Mutex
+	open    func() (*Stream, error) // nil once the table is closed
+	first   *Stream                 // gives the schema, and serves the first scan
+	scans   map[*Stream]bool        // that are running
+	scanned bool                    // the first scan has begun
+	err     error
+}
+
+// NewTable returns a table of about the given number of rows. The first scan reads first, which must have a
+// schema. Later scans call open.
+func NewTable(rows int64, first *Stream, open func() (*Stream, error)) *Table {
+	return &Table{rows: rows, first: first, open: open, scans: map[*Stream]bool{}}
+}
+
+// AttachTable makes [TableCall] of a name return a table's records. Queries that were prepared for an earlier
+// table of that name fail.
+func (d *DB) AttachTable(name string, t *Table) (err error) {
+	d.lock.Lock()
+	defer d.lock.Unlock()
+	if err := d.registerStreams(); err != nil {
+		return err
+	}
+	d.streams.tables[name] = t
+	t.columns, err = newColumns(d.conn, t.first.schema)
+	return err
+}
+
+// scan is one reading of a table.
+type scan struct {
+	*Stream
+	table *Table
+}
+
+// scan starts a stream.
+func (t *Table) scan() (_ scan, err error) {
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	if t.open == nil {
+		return scan{}, errors.New("the table is closed")
+	}
+	s := t.first
+	if t.scanned {
+		if s, err = t.open(); err == nil && (s.schema == nil || !slices.EqualFunc(s.schema.Fields(), t.first.schema.Fields(), sameLayout)) {
+			s.Close()
+			err = errors.New("the table's columns have changed between two scans")
+		}
+	}
+	if err != nil {
+		t.err = cmp.Or(t.err, err)
+		return scan{}, err
+	}
+	s.columns, t.scans[s], t.scanned = t.columns, true, true
+	return scan{s, t}, nil
+}
+
+// end stops the scan, unless its table has done so.
+func (s scan) end() {
+	s.table.lock.Lock()
+	defer s.table.lock.Unlock()
+	if s.table.scans[s.Stream] {
+		s.table.stop(s.Stream)
+	}
+}
+
+func (t *Table) stop(s *Stream) {
+	delete(t.scans, s)
+	s.columns = nil
+	if s.Close(); t.err == nil && !errors.Is(s.err, context.Canceled) {
+		t.err = s.err
+	}
+}
+
+// Close stops all scans, and returns the first error of their records. Queries over the table must have
+// ended.
+func (t *Table) Close() error {
+	t.lock.Lock()
+	defer t.lock.Unlock()
+	if t.open == nil {
+		return t.err
+	}
+	for s := range t.scans {
+		t.stop(s)
+	}
+	t.first.Close()
+	for _, column := range t.columns {
+		column.close()
+	}
+	t.open, t.first, t.columns = nil, nil, nil
+	return t.err
+}

@@ -19,6 +19,8 @@ func (c *checker) rules(spec *pb.JobSpec) {
 	c.sink(spec.GetSink())
 	c.exclusive("keep one", batchSizeFields(spec.GetBatch())...)
 	c.namedOutputs(spec)
+	c.partitionedOutputs(spec)
+	c.sortedStages(spec)
 	c.urls(spec)
 	c.streaming(spec)
 	if limit := spec.GetLimits().GetMaxBad(); limit != "" {

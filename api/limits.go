@@ -40,6 +40,7 @@ const (
 	MaxTopics            = 1000
 	MaxOutputColumns     = 100
 	MaxTables            = 100
+	maxPartitionColumns  = 10
 	maxFileNameBytes     = 255
 	maxFunctionNameBytes = 100
 	maxFormatBytes       = 100 // of a date or time format
@@ -123,6 +124,7 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.FileSink.every":            {float64(time.Second), float64(10 * time.Minute), 0},
 		"millrace.v1.FileSink.folder":           {1, MaxPathBytes, 0},
 		"millrace.v1.FileSink.name":             {0, maxFileNameBytes, 0},
+		"millrace.v1.FileSink.partition_by":     {0, maxPartitionColumns, MaxKeyBytes},
 		"millrace.v1.Batching.batches":          {0, MaxBatches, 0},
 		"millrace.v1.Batching.partitions":       {0, MaxPartitions, 0},
 		"millrace.v1.Batching.records":          {0, inf, 0},

@@ -266,6 +266,9 @@ const (
 	Exchange_EXCHANGE_FORWARD Exchange = 1
 	// All outputs, in source order, in one batch.
 	Exchange_EXCHANGE_COLLECT Exchange = 2
+	// All outputs as lines, sorted by key. The key is the text before the first tab. Each batch is a
+	// range of keys.
+	Exchange_EXCHANGE_SORT Exchange = 3
 )
 
 // Enum value maps for Exchange.
@@ -274,11 +277,13 @@ var (
 		0: "EXCHANGE_UNSPECIFIED",
 		1: "EXCHANGE_FORWARD",
 		2: "EXCHANGE_COLLECT",
+		3: "EXCHANGE_SORT",
 	}
 	Exchange_value = map[string]int32{
 		"EXCHANGE_UNSPECIFIED": 0,
 		"EXCHANGE_FORWARD":     1,
 		"EXCHANGE_COLLECT":     2,
+		"EXCHANGE_SORT":        3,
 	}
 )
 
@@ -1110,7 +1115,8 @@ type Stage struct {
 	Processor isStage_Processor `protobuf_oneof:"processor"`
 	// The stage to read. Only the previous stage is allowed.
 	Reads string `protobuf:"bytes,5,opt,name=reads,proto3" json:"reads,omitempty"`
-	// With collect, the previous stage's whole output becomes one batch. Default: forward.
+	// With collect, the previous stage's whole output becomes one batch. With sort, its lines are
+	// sorted by the text before the first tab, and equal keys are in one batch. Default: forward.
 	Exchange Exchange `protobuf:"varint,6,opt,name=exchange,proto3,enum=millrace.v1.Exchange" json:"exchange,omitempty"`
 	// Options for `command`.
 	CommandOptions *CommandOptions `protobuf:"bytes,7,opt,name=command_options,json=commandOptions,proto3" json:"command_options,omitempty"`
@@ -1657,7 +1663,9 @@ type FileSink struct {
 	// Write one file per input file, with a name such as `{stem}.txt`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
 	// How often a stream finishes a file; 1s to 10m. Default: 1m.
-	Every         *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
+	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
+	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
+	PartitionBy   []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1723,6 +1731,13 @@ func (x *FileSink) GetName() string {
 func (x *FileSink) GetEvery() *durationpb.Duration {
 	if x != nil {
 		return x.Every
+	}
+	return nil
+}
+
+func (x *FileSink) GetPartitionBy() []string {
+	if x != nil {
+		return x.PartitionBy
 	}
 	return nil
 }
@@ -2052,13 +2067,14 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\fPostgresSink\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x14\n" +
 	"\x05table\x18\x02 \x01(\tR\x05table\x12\x10\n" +
-	"\x03key\x18\x03 \x03(\tR\x03key\"\x9d\x01\n" +
+	"\x03key\x18\x03 \x03(\tR\x03key\"\xc0\x01\n" +
 	"\bFileSink\x12\x16\n" +
 	"\x06folder\x18\x01 \x01(\tR\x06folder\x12\x1c\n" +
 	"\toverwrite\x18\x02 \x01(\bR\toverwrite\x12\x16\n" +
 	"\x06single\x18\x03 \x01(\bR\x06single\x12\x12\n" +
 	"\x04name\x18\x04 \x01(\tR\x04name\x12/\n" +
-	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\"\x8a\x01\n" +
+	"\x05every\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x05every\x12!\n" +
+	"\fpartition_by\x18\x06 \x03(\tR\vpartitionBy\"\x8a\x01\n" +
 	"\bBatching\x12\x18\n" +
 	"\abatches\x18\x01 \x01(\x04R\abatches\x12\x18\n" +
 	"\arecords\x18\x02 \x01(\x04R\arecords\x12\x14\n" +
@@ -2095,11 +2111,12 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\x10COMPRESSION_NONE\x10\x01\x12\x14\n" +
 	"\x10COMPRESSION_GZIP\x10\x02\x12\x14\n" +
 	"\x10COMPRESSION_ZSTD\x10\x03\x12\x15\n" +
-	"\x11COMPRESSION_BZIP2\x10\x04*P\n" +
+	"\x11COMPRESSION_BZIP2\x10\x04*c\n" +
 	"\bExchange\x12\x18\n" +
 	"\x14EXCHANGE_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10EXCHANGE_FORWARD\x10\x01\x12\x14\n" +
-	"\x10EXCHANGE_COLLECT\x10\x02B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
+	"\x10EXCHANGE_COLLECT\x10\x02\x12\x11\n" +
+	"\rEXCHANGE_SORT\x10\x03B8Z6github.com/millrace/millrace/api/millracev1;millracev1b\x06proto3"
 
 var (
 	file_millrace_v1_job_proto_rawDescOnce sync.Once

@@ -1567,6 +1567,7 @@ type Step struct {
 	//	*Step_Stream
 	//	*Step_Unite
 	//	*Step_Read
+	//	*Step_Pair
 	Processor     isStep_Processor `protobuf_oneof:"processor"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1690,6 +1691,15 @@ func (x *Step) GetRead() *ReadStep {
 	return nil
 }
 
+func (x *Step) GetPair() *PairStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Pair); ok {
+			return x.Pair
+		}
+	}
+	return nil
+}
+
 type isStep_Processor interface {
 	isStep_Processor()
 }
@@ -1739,6 +1749,11 @@ type Step_Read struct {
 	Read *ReadStep `protobuf:"bytes,9,opt,name=read,proto3,oneof"`
 }
 
+type Step_Pair struct {
+	// Converts between lines and records of key and value.
+	Pair *PairStep `protobuf:"bytes,10,opt,name=pair,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -1756,6 +1771,8 @@ func (*Step_Stream) isStep_Processor() {}
 func (*Step_Unite) isStep_Processor() {}
 
 func (*Step_Read) isStep_Processor() {}
+
+func (*Step_Pair) isStep_Processor() {}
 
 // StreamStep processes an unbounded input in epochs. Each epoch converts new records to rows,
 // updates the state, and writes results to the sink. The step's output is a checkpoint: the state
@@ -1995,8 +2012,8 @@ type OutputFile struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The file's name in the staging folder.
 	Aside string `protobuf:"bytes,1,opt,name=aside,proto3" json:"aside,omitempty"`
-	// The final name, if it derives from the input's name. If empty, the file becomes the next
-	// numbered part.
+	// The final name, if it derives from the input's name. Otherwise the file becomes the next
+	// numbered part, and this is its partition's folder, if any.
 	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
 	// The file's size.
 	Bytes int64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -2636,20 +2653,69 @@ func (x *ReadStep) GetMembers() []string {
 	return nil
 }
 
+// PairStep converts lines to records of two BLOB columns. `key` has the bytes before the first tab,
+// and `rest` has the other bytes, including the tab and the newline.
+type PairStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Convert such records back to lines.
+	Join          bool `protobuf:"varint,1,opt,name=join,proto3" json:"join,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PairStep) Reset() {
+	*x = PairStep{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PairStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PairStep) ProtoMessage() {}
+
+func (x *PairStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
+func (*PairStep) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *PairStep) GetJoin() bool {
+	if x != nil {
+		return x.Join
+	}
+	return false
+}
+
 // EncodeStep writes records in a format.
 type EncodeStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The format.
 	Format Format `protobuf:"varint,1,opt,name=format,proto3,enum=millrace.v1.Format" json:"format,omitempty"`
 	// Begin CSV with a header line.
-	Header        bool `protobuf:"varint,2,opt,name=header,proto3" json:"header,omitempty"`
+	Header bool `protobuf:"varint,2,opt,name=header,proto3" json:"header,omitempty"`
+	// Start a new file whenever the value of one of these columns changes, and leave the columns out.
+	PartitionBy   []string `protobuf:"bytes,3,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2661,7 +2727,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2674,7 +2740,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -2689,6 +2755,13 @@ func (x *EncodeStep) GetHeader() bool {
 		return x.Header
 	}
 	return false
+}
+
+func (x *EncodeStep) GetPartitionBy() []string {
+	if x != nil {
+		return x.PartitionBy
+	}
+	return nil
 }
 
 var File_millrace_v1_plan_proto protoreflect.FileDescriptor
@@ -2798,7 +2871,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\xd5\x03\n" +
+	"leastBytes\"\x82\x04\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -2808,7 +2881,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06commit\x18\x06 \x01(\v2\x17.millrace.v1.CommitStepH\x00R\x06commit\x121\n" +
 	"\x06stream\x18\a \x01(\v2\x17.millrace.v1.StreamStepH\x00R\x06stream\x12.\n" +
 	"\x05unite\x18\b \x01(\v2\x16.millrace.v1.UniteStepH\x00R\x05unite\x12+\n" +
-	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04readB\v\n" +
+	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04read\x12+\n" +
+	"\x04pair\x18\n" +
+	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pairB\v\n" +
 	"\tprocessor\"\xd3\x03\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
@@ -2881,11 +2956,14 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bReadStep\x12-\n" +
 	"\acolumns\x18\x01 \x03(\v2\x13.millrace.v1.ColumnR\acolumns\x12\x18\n" +
 	"\aprogram\x18\x02 \x01(\bR\aprogram\x12\x18\n" +
-	"\amembers\x18\x03 \x03(\tR\amembers\"Q\n" +
+	"\amembers\x18\x03 \x03(\tR\amembers\"\x1e\n" +
+	"\bPairStep\x12\x12\n" +
+	"\x04join\x18\x01 \x01(\bR\x04join\"t\n" +
 	"\n" +
 	"EncodeStep\x12+\n" +
 	"\x06format\x18\x01 \x01(\x0e2\x13.millrace.v1.FormatR\x06format\x12\x16\n" +
-	"\x06header\x18\x02 \x01(\bR\x06header*M\n" +
+	"\x06header\x18\x02 \x01(\bR\x06header\x12!\n" +
+	"\fpartition_by\x18\x03 \x03(\tR\vpartitionBy*M\n" +
 	"\x04Unit\x12\x14\n" +
 	"\x10UNIT_UNSPECIFIED\x10\x00\x12\x0e\n" +
 	"\n" +
@@ -2942,7 +3020,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -2974,33 +3052,34 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*PythonStep)(nil),     // 27: millrace.v1.PythonStep
 	(*UniteStep)(nil),      // 28: millrace.v1.UniteStep
 	(*ReadStep)(nil),       // 29: millrace.v1.ReadStep
-	(*EncodeStep)(nil),     // 30: millrace.v1.EncodeStep
-	nil,                    // 31: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 32: millrace.v1.Format
-	(*Csv)(nil),            // 33: millrace.v1.Csv
-	(Compression)(0),       // 34: millrace.v1.Compression
-	(*CommandOptions)(nil), // 35: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 36: millrace.v1.PythonOptions
+	(*PairStep)(nil),       // 30: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 31: millrace.v1.EncodeStep
+	nil,                    // 32: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 33: millrace.v1.Format
+	(*Csv)(nil),            // 34: millrace.v1.Csv
+	(Compression)(0),       // 35: millrace.v1.Compression
+	(*CommandOptions)(nil), // 36: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 37: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	32, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	33, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	33, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	34, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	32, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	33, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
 	0,  // 9: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 10: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	34, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	35, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	17, // 12: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 13: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	16, // 14: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	17, // 15: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 16: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	32, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	33, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	15, // 18: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	14, // 19: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
 	24, // 20: millrace.v1.Scan.table:type_name -> millrace.v1.Table
@@ -3009,41 +3088,42 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	23, // 23: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
 	25, // 24: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
 	26, // 25: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	30, // 26: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	31, // 26: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
 	27, // 27: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
 	20, // 28: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
 	18, // 29: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
 	28, // 30: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
 	29, // 31: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	17, // 32: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 33: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 34: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 35: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 36: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	19, // 37: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	31, // 38: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 39: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	21, // 40: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 41: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 42: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	24, // 43: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	32, // 44: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	34, // 45: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	33, // 46: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 47: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 48: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 49: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	35, // 50: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 51: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	36, // 52: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 53: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 54: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	32, // 55: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	56, // [56:56] is the sub-list for method output_type
-	56, // [56:56] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	30, // 32: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	17, // 33: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 34: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 35: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 36: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 37: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	19, // 38: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	32, // 39: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 40: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	21, // 41: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 42: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 43: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	24, // 44: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	33, // 45: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	35, // 46: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	34, // 47: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 48: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 49: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 50: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	36, // 51: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 52: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	37, // 53: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 54: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 55: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	33, // 56: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	57, // [57:57] is the sub-list for method output_type
+	57, // [57:57] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3064,6 +3144,7 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Stream)(nil),
 		(*Step_Unite)(nil),
 		(*Step_Read)(nil),
+		(*Step_Pair)(nil),
 	}
 	file_millrace_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
 	file_millrace_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
@@ -3073,7 +3154,7 @@ func file_millrace_v1_plan_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -258,8 +258,18 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 	case *pb.Step_Function:
 		phase := strings.ToLower(strings.TrimPrefix(p.Function.GetPhase().String(), "FUNCTION_PHASE_"))
 		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, plain(p.Function.GetName()), phase)
+	case *pb.Step_Pair:
+		if p.Pair.GetJoin() {
+			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
+		} else {
+			fmt.Fprintf(to, "  %s: split each line at its first tab\n", what)
+		}
 	case *pb.Step_Encode:
-		fmt.Fprintf(to, "  %s: write %s\n", what, api.ShortName(p.Encode.GetFormat()))
+		each := ""
+		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
+			each = ", one file for each " + plain(strings.Join(columns, ", "))
+		}
+		fmt.Fprintf(to, "  %s: write %s%s\n", what, api.ShortName(p.Encode.GetFormat()), each)
 	}
 }
 

@@ -20,7 +20,7 @@ type flagGroup struct {
 // runGroups are the flags of `run` by task, the most used first.
 var runGroups = []flagGroup{
 	{"Process the input", append(processorFlags, "table")},
-	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "single"}},
+	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
 	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", "timeout", "deadline", "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "quiet", "name", "help"}},

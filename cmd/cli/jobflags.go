@@ -2,6 +2,7 @@ package cli
 
 import (
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -27,8 +28,8 @@ func addJobFlags(cmd *cobra.Command) *jobFlags {
 	return f
 }
 
-// processorFlags make the job's one stage.
-var processorFlags = []string{"sql", "command", "python", "function"}
+// processorFlags make the job's stages.
+var processorFlags = []string{"sql", "command", "python", "function", "mapper", "reducer"}
 
 // spec says what the flags that were given say. Processors come first: other
 // flags say more of the stages that they make.
@@ -70,6 +71,7 @@ func (f *jobFlags) processors() {
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Python{Python: v}}} })
 	f.text("function", "", "name", "call a Go function that is compiled into this binary",
 		func(s *pb.JobSpec, v string) { s.Stages = []*pb.Stage{{Processor: &pb.Stage_Function{Function: v}}} })
+	f.mapReduce()
 	f.text("columns", "", "columns", "the output columns of the program or Python function, such as 'id BIGINT, name VARCHAR'",
 		func(s *pb.JobSpec, v string) {
 			writers := stagesOf(s, func(s *pb.Stage) bool { return isCommand(s) || isPython(s) })
@@ -167,6 +169,13 @@ func (f *jobFlags) sink() {
 		func(s *pb.JobSpec, v bool) { files(s).Single = v })
 	f.text("output-name", "", "pattern", "in the output folder, write one file per input file, named with {dir}, {name}, {stem} and {ext}",
 		func(s *pb.JobSpec, v string) { files(s).Name = v })
+	f.text("partition-by", "", "columns", "in the output folder, write one file per value of these columns, in folders such as country=AT/year=2026",
+		func(s *pb.JobSpec, v string) {
+			files(s).PartitionBy = nil
+			for column := range strings.SplitSeq(v, ",") {
+				files(s).PartitionBy = append(files(s).PartitionBy, strings.TrimSpace(column))
+			}
+		})
 }
 
 func (f *jobFlags) cut() {
@@ -214,7 +223,9 @@ func (f *jobFlags) command() {
 	format := pb.Format(0).Descriptor()
 	f.enum("command-format", "", "convert the program's input to this format", format,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) {
-			options(s, func(o *pb.CommandOptions) { o.InputFormat = pb.Format(v) })
+			for _, stage := range stagesOf(s, func(s *pb.Stage) bool { return isCommand(s) && !isReducer(s) }) {
+				optionsOf(stage).InputFormat = pb.Format(v)
+			}
 		}, "parquet")
 	f.enum("command-output", "", "the format of the program's output (default lines)", format,
 		func(s *pb.JobSpec, v protoreflect.EnumNumber) {
@@ -258,14 +269,18 @@ func isPython(s *pb.Stage) bool  { return s.GetPython() != "" }
 // options changes the options of every command in the job.
 func options(spec *pb.JobSpec, change func(*pb.CommandOptions)) {
 	for _, stage := range stagesOf(spec, isCommand) {
-		if stage.CommandOptions == nil {
-			stage.CommandOptions = &pb.CommandOptions{}
-		}
-		change(stage.CommandOptions)
+		change(optionsOf(stage))
 	}
 }
 
 // The parts of a job, made when they are not there.
+
+func optionsOf(stage *pb.Stage) *pb.CommandOptions {
+	if stage.CommandOptions == nil {
+		stage.CommandOptions = &pb.CommandOptions{}
+	}
+	return stage.CommandOptions
+}
 
 func source(spec *pb.JobSpec) *pb.Source {
 	if spec.Source == nil {

@@ -58,6 +58,8 @@ func (f *jobFlags) takeOutput(spec *pb.JobSpec) error {
 	case !f.anyChanged("output") || path != stdoutName && !namesFile(path):
 	case f.anyChanged("output-name"):
 		return usage("--output-name writes many files, so --output must be a folder, such as out/")
+	case len(to.GetPartitionBy()) > 0:
+		return usage("--partition-by writes many files, so --output must be a folder, such as out/")
 	case path == stdoutName:
 		spec.Sink = &pb.Sink{Format: spec.GetSink().GetFormat()}
 	case spec.GetFollow() != nil:

@@ -153,8 +153,8 @@ func (a *app) completeFunctions(cmd *cobra.Command) {
 // jobOf is the job of a command line: a job file's or a new one, with what flags
 // and paths say.
 func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
-	if flags.changed(processorFlags...) > 1 {
-		return nil, usage("use only one of --sql, --command, --python and --function; to chain stages, write a job file")
+	if flags.changed(processorFlags...) > max(flags.changed("mapper", "reducer"), 1) {
+		return nil, usage("use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file")
 	}
 	spec := &pb.JobSpec{}
 	if !flags.anyChanged(processorFlags...) && len(args) > 0 && isJobFile(args[0]) {

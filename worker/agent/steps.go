@@ -97,7 +97,12 @@ func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, err
 		return sink.NewCommit(a.config.Roots, job, p.Commit), nil
 	case *pb.Step_Read:
 		return format.NewReadStep(p.Read), nil
+	case *pb.Step_Pair:
+		return format.NewPairStep(p.Pair), nil
 	case *pb.Step_Encode:
+		if len(p.Encode.GetPartitionBy()) > 0 {
+			return sink.NewPartitionStep(p.Encode), nil
+		}
 		return format.NewEncodeStep(p.Encode), nil
 	case *pb.Step_Stream:
 		return a.follow(job, p.Stream), nil

@@ -263,6 +263,9 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	} else if outcome.Output, err = out.Finish(); err != nil {
 		return err
 	}
+	if err := exchange.Spill(ctx, r.Store, output.Name(lease.GetRange(), lease.GetFence()), outcome.GetOutput()); err != nil {
+		return err
+	}
 	records := counted.total()
 	if outcome.Output != nil {
 		outcome.Output.Records = records

@@ -125,14 +125,21 @@ func PlaceValue(part processor.Part, column string) (string, bool) {
 	}
 	for folder := range strings.SplitSeq(part.Name, "/") {
 		if name, value, found := strings.Cut(folder, "="); found && strings.EqualFold(name, column) {
+			null := IsNullFolder(value)
 			if text, err := url.PathUnescape(value); err == nil {
 				value = text
 			}
-			return value, !strings.EqualFold(value, "NULL") && value != "__HIVE_DEFAULT_PARTITION__"
+			return value, !null
 		}
 	}
 	return "", false
 }
+
+// NullFolder is the value in the name of a folder that stands for NULL.
+const NullFolder = "__HIVE_DEFAULT_PARTITION__"
+
+// IsNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
+func IsNullFolder(value string) bool { return value == NullFolder || strings.EqualFold(value, "NULL") }
 
 func inFolder(column string) func(processor.Part) bool {
 	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }

@@ -45,7 +45,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 		program = command.Any // the program may be an upload, or run one
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
-	b.visible = b.visible || !b.lone // a lone stage doesn't see how the source is cut
+	b.visible = b.visible || !b.lone && len(b.stages) == 1 // later stages don't see how the source is cut
 	return nil
 }
 
@@ -115,6 +115,9 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 // nextReadsJSON reports whether the results of a Python function go on as JSON lines: to a
 // program, to a Go function, or to the sink of a stream, which can't wait for all batches.
 func (b *builder) nextReadsJSON() bool {
+	if b.next.GetExchange() == pb.Exchange_EXCHANGE_SORT {
+		return false // a key needs tabs between the columns
+	}
 	if b.next.GetCommand() != "" {
 		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
 		return want == pb.Format_FORMAT_JSON || want == pb.Format_FORMAT_LINES

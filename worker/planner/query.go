@@ -233,7 +233,7 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 	step := &pb.SqlStep{Columns: columns, Before: d.Before}
 	step.Query, step.Result = derive.Show(query, d.ResultColumns)
 	seen := step.Result
-	if b.next.GetSql() != "" && len(d.ResultColumns) > 0 {
+	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
 		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {
 			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
 		}
@@ -262,7 +262,9 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 func (b *builder) addSplit(d *derive.Derivation) error {
 	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
 	explain(stage, d.Reason)
-	stage.PrefixLimit = d.PrefixLimit
+	if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE { // a stage over partitions can't end early
+		stage.PrefixLimit = d.PrefixLimit
+	}
 	if d.Combine != "" {
 		stage.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
 			Query: d.Combine, Columns: d.PartialColumns, Result: d.PartialColumns,

@@ -20,6 +20,9 @@ func (b *builder) sink(ctx context.Context) error {
 	if b.flow.format == pb.Format_FORMAT_PARQUET {
 		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
 	}
+	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
+		return err
+	}
 	// A program may write a CSV header for each batch, and a result with declared columns has it once.
 	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
 	if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers && len(b.flow.columns) > 0 {
@@ -43,6 +46,7 @@ func (b *builder) sink(ctx context.Context) error {
 	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
 	if !asItIs {
 		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // a client writes the header of known columns
+		lastOf(b.current.GetSteps()).GetEncode().PartitionBy = files.GetPartitionBy()
 	}
 	if last := lastOf(b.stages); files != nil {
 		last.Output = pb.OutputKind_OUTPUT_KIND_FILES

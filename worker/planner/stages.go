@@ -74,6 +74,11 @@ func (p *planner) build(ctx context.Context) (b *builder, err error) {
 		if s.GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
 			b.collect("one batch: all outputs of the previous stage are collected")
 		}
+		if s.GetExchange() == pb.Exchange_EXCHANGE_SORT {
+			if err := b.sortLines(ctx); err != nil {
+				return nil, err
+			}
+		}
 		switch {
 		case s.GetSql() != "":
 			err = b.addQuery(ctx, s)

@@ -21,6 +21,9 @@ func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitLi
 	if err := f.checkFiles(ctx, staging, files); err != nil {
 		return nil, err
 	}
+	if err := f.checkPartitions(staging, files); err != nil {
+		return nil, err
+	}
 	names, err := f.names(files)
 	if err != nil {
 		return nil, err
@@ -87,7 +90,7 @@ func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
 	names := make(map[string]bool, len(files))
 	for i, file := range files {
 		if f.pattern == "" {
-			file.Name = f.partName(i, len(files))
+			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
 		}
 		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
 			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())

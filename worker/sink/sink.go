@@ -49,14 +49,15 @@ type files interface {
 
 // Folder is the output folder of one job.
 type Folder struct {
-	roots     files
-	path      string
-	overwrite bool
-	job       string // the job's ID and its retry number
-	extension string
-	marker    string // see Mark
-	pattern   string // names files after their inputs; empty for numbered files
-	inputs    string // the common folder of all inputs, if there is a pattern
+	roots       files
+	path        string
+	overwrite   bool
+	job         string // the job's ID and its retry number
+	extension   string
+	marker      string   // see Mark
+	partitionBy []string // the columns that name subfolders
+	pattern     string   // names files after their inputs; empty for numbered files
+	inputs      string   // the common folder of all inputs, if there is a pattern
 }
 
 // In returns a job's output folder, below a worker's roots. It touches no file.
@@ -66,14 +67,15 @@ func In(r *roots.Roots, job *pb.JobContext) *Folder {
 		name = fmt.Sprintf("%s-retry-%d", name, n)
 	}
 	return &Folder{
-		roots:     r,
-		path:      files.GetFolder(),
-		overwrite: files.GetOverwrite(),
-		job:       name,
-		extension: cmp.Or(extensions[job.GetPlan().GetResultFormat()], ".txt"),
-		marker:    job.GetPlan().GetSinkMarker(),
-		pattern:   files.GetName(),
-		inputs:    job.GetPlan().GetInputFolder(),
+		roots:       r,
+		path:        files.GetFolder(),
+		overwrite:   files.GetOverwrite(),
+		job:         name,
+		extension:   cmp.Or(extensions[job.GetPlan().GetResultFormat()], ".txt"),
+		marker:      job.GetPlan().GetSinkMarker(),
+		pattern:     files.GetName(),
+		partitionBy: files.GetPartitionBy(),
+		inputs:      job.GetPlan().GetInputFolder(),
 	}
 }
 

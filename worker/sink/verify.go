@@ -17,7 +17,8 @@ func (f *Folder) verify(list *pb.CommitList) error {
 			return f.forged(staged)
 		}
 		name := file.GetName()
-		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && name != f.partName(i, len(list.GetFiles())) {
+		numbered := filepath.Base(name) == f.partName(i, len(list.GetFiles())) && f.isPartition(filepath.Dir(name))
+		if !isBelow(name) || checkName(name, "") != nil || f.pattern == "" && !numbered {
 			return f.forged(name)
 		}
 	}

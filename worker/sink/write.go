@@ -22,14 +22,17 @@ import (
 
 const writeBuffer = 1 << 20
 
-// Writer is the processor.Output of one attempt. It creates its file at the first byte.
+// Writer is the processor.Output of one attempt. It creates a file at the first byte, and has at most one
+// open.
 type Writer struct {
-	folder *Folder
-	path   string // in the staging folder
-	info   *pb.OutputFile
-	file   *os.File
-	buffer *bufio.Writer
-	to     io.WriteCloser // the buffer, or a compressor in front of it
+	folder  *Folder
+	staging string
+	attempt string
+	info    *pb.OutputFile // of the current file
+	file    *os.File       // nil unless the current file is open
+	buffer  *bufio.Writer
+	to      io.WriteCloser   // the buffer, or a compressor in front of it
+	files   []*pb.OutputFile // all that were created
 }
 
 // Begin starts an attempt's output, if this worker sees the planned folder. The attempt's name must be
@@ -43,7 +46,17 @@ func (f *Folder) Begin(worker, attempt string, splits []*pb.Split) (*Writer, err
 		info.Name = f.nameOf(splits[0].GetSource())
 	}
 	staging, err := f.find()
-	return &Writer{folder: f, path: filepath.Join(staging, info.GetAside()), info: info}, err
+	return &Writer{folder: f, staging: staging, attempt: attempt, info: info}, err
+}
+
+// beginPartition closes the current file. Further bytes go to a new file, which belongs in a subfolder.
+func (w *Writer) beginPartition(folder string) error {
+	if len(w.files) >= maxPartitions {
+		return w.folder.tooManyPartitions()
+	}
+	err := w.close()
+	w.info = &pb.OutputFile{Aside: fmt.Sprintf("%s.%d%s", w.attempt, len(w.files), w.folder.extension), Name: folder, Worker: w.info.GetWorker()}
+	return err
 }
 
 // Write takes encoded bytes.
@@ -67,13 +80,36 @@ func (w *Writer) open(start []byte) error {
 	if w.file != nil {
 		return nil
 	}
-	file, err := w.folder.roots.Create(w.path)
+	file, err := w.folder.roots.Create(filepath.Join(w.staging, w.info.GetAside()))
 	if err != nil {
 		return fmt.Errorf("make an output file: %w", err)
 	}
-	w.file, w.buffer = file, bufio.NewWriterSize(file, writeBuffer)
-	w.to, err = Compressed(w.buffer, w.info.GetName(), start)
+	w.file, w.files = file, append(w.files, w.info)
+	if w.buffer == nil {
+		w.buffer = bufio.NewWriterSize(nil, writeBuffer)
+	}
+	w.buffer.Reset(file)
+	if w.to = (plain{w.buffer}); w.folder.pattern != "" { // a partition's value may end in .gz too
+		w.to, err = Compressed(w.buffer, w.info.GetName(), start)
+	}
 	return err
+}
+
+// close syncs and closes the current file, if it is open.
+func (w *Writer) close() error {
+	if w.file == nil {
+		return nil
+	}
+	file := w.file
+	w.file = nil
+	err := errors.Join(w.to.Close(), w.buffer.Flush(), file.Sync())
+	if stat, failed := file.Stat(); failed == nil {
+		w.info.Bytes = stat.Size()
+	}
+	if err = errors.Join(err, file.Close()); err != nil {
+		return fmt.Errorf("write %s: %w", filepath.Join(w.staging, w.info.GetAside()), err)
+	}
+	return nil
 }
 
 // Compressed returns a writer that compresses as the extension of path says. If start, the first
@@ -96,34 +132,37 @@ type plain struct{ io.Writer }
 // Close has nothing to write.
 func (plain) Close() error { return nil }
 
-// Finish closes and syncs the file, and returns an OutputFile as the output. That is nil if nothing was
-// written, unless each input gets a file.
+// Finish closes the last file, and returns an inline output with an OutputFile for each file. That is nil if
+// nothing was written, unless each input gets a file.
 func (w *Writer) Finish() (*pb.Output, error) {
-	if w.file == nil && w.folder.pattern == "" {
-		return nil, nil
+	if w.folder.pattern != "" {
+		if err := w.open(nil); err != nil {
+			return nil, err
+		}
 	}
-	if err := w.open(nil); err != nil {
+	if err := w.close(); err != nil || len(w.files) == 0 {
+		w.Abandon()
 		return nil, err
 	}
-	err := errors.Join(w.to.Close(), w.buffer.Flush(), w.file.Sync())
-	if stat, failed := w.file.Stat(); failed == nil {
-		w.info.Bytes = stat.Size()
+	out := &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_FILES, Count: 1}
+	for _, file := range w.files {
+		frame, err := proto.Marshal(file)
+		if err != nil {
+			return nil, err
+		}
+		out.Bytes, out.Data = out.GetBytes()+file.GetBytes(), output.Append(out.GetData(), frame)
 	}
-	if err = errors.Join(err, w.file.Close()); err != nil {
-		w.Abandon()
-		return nil, fmt.Errorf("write %s: %w", w.path, err)
-	}
-	frame, err := proto.Marshal(w.info)
-	return &pb.Output{
-		Kind: pb.OutputKind_OUTPUT_KIND_FILES, Bytes: w.info.GetBytes(), Count: 1, Data: output.Append(output.Append(nil, frame)),
-	}, err
+	out.Data = output.Append(out.GetData())
+	return out, nil
 }
 
-// Abandon removes the file.
+// Abandon removes the files.
 func (w *Writer) Abandon() {
 	if w.file != nil {
 		w.file.Close()
-		w.folder.roots.RemoveAll(w.path) // otherwise it goes with the staging folder
-		w.file = nil
 	}
+	for _, file := range w.files {
+		w.folder.roots.RemoveAll(filepath.Join(w.staging, file.GetAside())) // otherwise it goes with the staging folder
+	}
+	w.file, w.files = nil, nil
 }

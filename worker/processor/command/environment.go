@@ -62,6 +62,9 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 	for name, value := range variables(a, in) {
 		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
 			env = append(env, name+"="+value)
+			if name == "MILLRACE_FILE" { // also under the names that Hadoop Streaming has for it
+				env = append(env, "mapreduce_map_input_file="+value, "map_input_file="+value)
+			}
 		}
 	}
 	return env

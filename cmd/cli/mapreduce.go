@@ -1,0 +1,39 @@
+package cli
+
+import (
+	"errors"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// mapReduce adds the flags for Hadoop Streaming's programs.
+func (f *jobFlags) mapReduce() {
+	flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes lines of key, tab and value (default cat)", shellCommand,
+		func(s *pb.JobSpec, v string) { mapReduceStages(s)[0].Processor = &pb.Stage_Command{Command: v} })
+	flag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", shellCommand,
+		func(s *pb.JobSpec, v string) { mapReduceStages(s)[1].Processor = &pb.Stage_Command{Command: v} })
+	noField := func(*pb.JobSpec) {} // the flags make whole stages, so no field is named after them
+	f.try["mapper"], f.try["reducer"] = noField, noField
+}
+
+func shellCommand(text string) (string, error) {
+	if strings.TrimSpace(text) == "" {
+		return "", errors.New("the command is empty")
+	}
+	return text, nil
+}
+
+// mapReduceStages returns a job's mapper and reducer. It creates them if necessary, and they then pass
+// all lines on.
+func mapReduceStages(spec *pb.JobSpec) []*pb.Stage {
+	stage := func(name string, exchange pb.Exchange) *pb.Stage {
+		return &pb.Stage{Name: name, Exchange: exchange, Processor: &pb.Stage_Command{Command: "cat"}, CommandOptions: &pb.CommandOptions{Shell: true}}
+	}
+	if len(spec.GetStages()) != 2 {
+		spec.Stages = []*pb.Stage{stage("mapper", pb.Exchange_EXCHANGE_UNSPECIFIED), stage("reducer", pb.Exchange_EXCHANGE_SORT)}
+	}
+	return spec.GetStages()
+}
+
+func isReducer(s *pb.Stage) bool { return s.GetExchange() == pb.Exchange_EXCHANGE_SORT }

@@ -173,7 +173,9 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	case pb.LeaseKind_LEASE_KIND_PLAN:
 		outcome.Plan, err = r.plan(ctx, lease, job, files)
 	case pb.LeaseKind_LEASE_KIND_PROCESS, pb.LeaseKind_LEASE_KIND_MERGE:
-		err = r.process(ctx, lease, job, files, live, outcome)
+		if err = r.process(ctx, lease, job, files, live, outcome); err == nil && outcome.GetPlan() != nil {
+			err = finishPlan(outcome.GetPlan())
+		}
 	case pb.LeaseKind_LEASE_KIND_HALVE:
 		err = r.halve(ctx, lease, job, files, outcome)
 	case pb.LeaseKind_LEASE_KIND_SET_ASIDE:
@@ -192,10 +194,17 @@ func (r *Runner) plan(ctx context.Context, lease *pb.Lease, job *pb.JobContext, 
 	if err != nil {
 		return nil, err
 	}
+	return plan, finishPlan(plan)
+}
+
+// finishPlan adds the plan's version to the requirements of its stages, and checks the plan.
+func finishPlan(plan *pb.Plan) error {
 	for _, stage := range plan.GetStages() {
-		stage.Requires = append(stage.Requires, api.PlanVersion)
+		if !slices.Contains(stage.GetRequires(), api.PlanVersion) {
+			stage.Requires = append(stage.Requires, api.PlanVersion)
+		}
 	}
-	return plan, checkPlan(plan)
+	return checkPlan(plan)
 }
 
 // maxPlan limits a plan, in bytes, so that it fits into a message of 64 MiB.

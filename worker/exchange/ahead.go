@@ -14,8 +14,8 @@ import (
 const (
 	// pieceBytes limits one read from the store.
 	pieceBytes = 2 << 20
-	// readsAhead is how many reads run at once, to hide a bucket's latency.
-	readsAhead = 8
+	// Up to readsAhead reads run at once, to hide a bucket's latency. No more begin once they have aheadBytes.
+	readsAhead, aheadBytes = 16, 12 << 20
 )
 
 // span is the bytes [from, to) of an output.
@@ -59,6 +59,7 @@ type ahead struct {
 	store   store.Store
 	spans   []span                   // not yet requested
 	pieces  []func() ([]byte, error) // each waits for its piece
+	waiting int64                    // the bytes of these pieces
 	current []byte
 	loading sync.WaitGroup
 }
@@ -69,16 +70,16 @@ func readAhead(ctx context.Context, from store.Store, spans []span) *ahead {
 	return a
 }
 
-// request starts to load pieces, until readsAhead are waiting.
+// request starts to load pieces, until enough are waiting.
 func (a *ahead) request() {
-	for len(a.pieces) < readsAhead && len(a.spans) > 0 {
+	for len(a.pieces) < readsAhead && a.waiting < aheadBytes && len(a.spans) > 0 {
 		s := a.spans[0]
 		s.to = min(s.to, s.from+pieceBytes)
 		if a.spans[0].from = s.to; s.to == a.spans[0].to {
 			a.spans = a.spans[1:]
 		}
 		piece := sync.OnceValues(func() ([]byte, error) { return s.load(a.ctx, a.store) })
-		a.pieces = append(a.pieces, piece)
+		a.pieces, a.waiting = append(a.pieces, piece), a.waiting+s.to-s.from
 		a.loading.Go(func() { _, _ = piece() })
 	}
 }
@@ -92,7 +93,7 @@ func (a *ahead) Read(p []byte) (_ int, err error) {
 		if a.current, err = a.pieces[0](); err != nil {
 			return 0, err
 		}
-		a.pieces[0], a.pieces = nil, a.pieces[1:]
+		a.pieces[0], a.pieces, a.waiting = nil, a.pieces[1:], a.waiting-int64(len(a.current))
 	}
 	n := copy(p, a.current)
 	a.current = a.current[n:]

@@ -98,7 +98,7 @@ func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode,
 func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*pb.Output) (packed []*pb.Output) {
 	for _, o := range outputs {
 		if n := len(packed) - 1; n >= 0 && o.GetObject() == "" && packed[n].GetObject() == "" && random.IntN(4) > 0 {
-			packed[n] = &pb.Output{Kind: keyed, Count: packed[n].GetCount() + 1, Data: slices.Concat(packed[n].GetData(), o.GetData())}
+			packed[n] = &pb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Data: slices.Concat(packed[n].GetData(), o.GetData())}
 		} else {
 			packed = append(packed, o)
 		}
@@ -108,7 +108,7 @@ func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*
 			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetData())); err != nil {
 				t.Fatal(err)
 			}
-			packed[i] = &pb.Output{Kind: keyed, Count: o.GetCount(), Object: name, ObjectBytes: int64(len(o.GetData()))}
+			packed[i] = &pb.Output{Kind: o.GetKind(), Count: o.GetCount(), Object: name, ObjectBytes: int64(len(o.GetData()))}
 		}
 	}
 	return packed
@@ -157,6 +157,42 @@ func TestSharesDivideTheRows(t *testing.T) {
 		got, err := readShare(t.Context(), &Reader{}, in, pb.ReadMode_READ_MODE_ALL, packNeighbours(t, in, random, outputs), Share{})
 		if len(left) > 0 || err != nil || !slices.Equal(got, valuesOf(all, func(row) bool { return true })) {
 			t.Fatalf("seed %d: %d rows are in no share, and a whole read has %d of %d: %v", seed, len(left), len(got), len(all), err)
+		}
+	}
+}
+
+// A table of plain outputs has their rows in order, and an error if an object is incomplete.
+func TestTablesReadAhead(t *testing.T) {
+	in := store.NewMemory()
+	var outputs []*pb.Output
+	var want []string
+	for i := range 4 * readsAhead {
+		w, value := Create(t.Context(), in, fmt.Sprint(i), ofRecords), fmt.Sprintf("%*d", []int{1, 1, maxInline}[i%3], i)
+		if err := w.WriteRecords(keyedBatch(byRange, row{value: value})); err != nil {
+			t.Fatal(err)
+		}
+		outputs, want = append(outputs, finish(t, w)), append(want, value)
+	}
+	read := func(outputs []*pb.Output) (got []string, _ error) {
+		table, err := new(Reader).Open(t.Context(), in, &pb.Read{Table: "t"}, outputs, Share{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for batch, err := range table.Parts[0].Records(t.Context()) {
+			if err != nil {
+				return nil, err
+			}
+			got = append(got, batch.Column(0).ValueStr(0))
+		}
+		return got, nil
+	}
+	if got, err := read(packNeighbours(t, in, rand.New(rand.NewPCG(1, 0)), outputs)); err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %d of %d rows, or others: %v", len(got), len(want), err)
+	}
+	for _, change := range []int64{1, -2} {
+		outputs[5].ObjectBytes += change
+		if _, err := read(outputs); !errors.Is(err, output.ErrDamaged) {
+			t.Errorf("got %v", err)
 		}
 	}
 }

@@ -12,6 +12,9 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
+// maxPackBytes limits a pack, which is read at once.
+const maxPackBytes = 256 << 20
+
 // pack is the concatenated outputs of many small batches, a few MiB at most. It is held in memory while its
 // parts are read.
 type pack struct {
@@ -57,18 +60,22 @@ func (p *pack) load(ctx context.Context) error {
 		return err
 	}
 	defer from.Close()
-	data, err := io.ReadAll(from)
-	if err != nil {
-		return (&frames{of: p.Output}).failed(err)
-	}
-	p.each, err = splitPack(p.Output, data)
+	p.each, err = readPack(p.Output, from)
 	return err
 }
 
-// splitPack returns the outputs in a pack's data.
-func splitPack(p *pb.Output, data []byte) (each [][]byte, _ error) {
+// readPack returns the outputs in a pack's content.
+func readPack(p *pb.Output, content io.Reader) (each [][]byte, _ error) {
+	f := frames{of: p}
+	data, err := io.ReadAll(io.LimitReader(content, maxPackBytes+1))
+	if err != nil {
+		return nil, f.failed(err)
+	}
+	if len(data) > maxPackBytes {
+		return nil, f.damaged("it is too large for a pack")
+	}
 	all := bytes.NewReader(data)
-	f := frames{Reader: output.NewReader(all), of: p}
+	f.Reader = output.NewReader(all)
 	for begin := 0; ; {
 		n, err := f.Frame()
 		switch end := len(data) - all.Len(); {

@@ -1,10 +1,12 @@
 package exchange
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"io"
 	"slices"
 	"sync"
 
@@ -21,8 +23,6 @@ const (
 	maxPartitions = 1 << 16
 	// tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
 	tailBytes = 64 << 10
-	// maxPackBytes limits a pack, which is read at once.
-	maxPackBytes = 64 << 20
 )
 
 // Share is a batch's part of an exchange: the partitions [From, To) of Partitions.
@@ -45,7 +45,9 @@ type catalog struct {
 // Open returns a batch's part of the outputs that its lease lists for a read.
 func (r *Reader) Open(ctx context.Context, from store.Store, read *pb.Read, outputs []*pb.Output, share Share) (processor.Read, error) {
 	opened := Whole(from, outputs)
-	opened.Table = read.GetTable()
+	if opened.Table = read.GetTable(); opened.Table != "" && len(outputs) > 0 && !slices.ContainsFunc(outputs, notArrow) {
+		opened.Parts = []processor.Part{joinedPart(from, outputs)}
+	}
 	var err error
 	switch mode := read.GetMode(); mode {
 	case pb.ReadMode_READ_MODE_HASH, pb.ReadMode_READ_MODE_RANGE:
@@ -82,6 +84,8 @@ func digest(outputs []*pb.Output) string {
 
 func isKeyed(o *pb.Output) bool { return o.GetKind() == pb.OutputKind_OUTPUT_KIND_KEYED }
 
+func notArrow(o *pb.Output) bool { return o.GetKind() != pb.OutputKind_OUTPUT_KIND_ARROW }
+
 // partition returns the records of a share as one part.
 func (r *Reader) partition(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, share Share) ([]processor.Part, error) {
 	switch {
@@ -99,8 +103,8 @@ func (r *Reader) partition(ctx context.Context, from store.Store, outputs []*pb.
 	keys := keyRange{bounds[share.From], bounds[share.To]}
 	segments, spans := keys.segments(outputs, indexes)
 	part := processor.Part{Whole: true, Records: func(ctx context.Context) processor.Records { return keys.records(ctx, from, segments, spans) }}
-	bytes, rows := totals(outputs)
-	part.Bytes, part.Rows = share.of(bytes), share.of(rows)
+	size, rows := totals(outputs)
+	part.Bytes, part.Rows = share.of(size), share.of(rows)
 	return []processor.Part{part}, nil
 }
 
@@ -199,15 +203,12 @@ func loadIndex(ctx context.Context, from store.Store, o *pb.Output) ([]index, er
 
 // loadPackIndexes reads the indexes of a pack's outputs.
 func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) (indexes []index, err error) {
-	f := frames{of: o}
-	if sizeOf(o) > maxPackBytes {
-		return nil, f.damaged("it is too large for a pack")
-	}
-	data, err := span{o, 0, sizeOf(o)}.load(ctx, from)
+	pack, err := open(ctx, from, o)
 	if err != nil {
 		return nil, err
 	}
-	each, err := splitPack(o, data)
+	defer pack.Close()
+	each, err := readPack(o, pack)
 	if err != nil {
 		return nil, err
 	}
@@ -215,7 +216,7 @@ func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) (index
 	for _, one := range each {
 		x, err := parseIndex(one, offset, offset+int64(len(one)))
 		if err != nil {
-			return nil, f.damaged(err.Error())
+			return nil, (&frames{of: o}).damaged(err.Error())
 		}
 		indexes, offset = append(indexes, x), offset+int64(len(one))
 	}
@@ -238,4 +239,50 @@ func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
 		}
 	}
 	return part
+}
+
+// joinedPart returns outputs of records as one part, which reads ahead over their objects.
+func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
+	part := processor.Part{Whole: true}
+	part.Bytes, part.Rows = totals(outputs)
+	part.Records = func(ctx context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			spans := make([]span, len(outputs))
+			for i, o := range outputs {
+				spans[i] = span{o, 0, sizeOf(o)}
+			}
+			all := readAhead(ctx, from, spans)
+			defer all.close()
+			for _, o := range outputs {
+				if !yieldOutput(ctx, o, io.LimitReader(all, sizeOf(o)), yield) {
+					return
+				}
+			}
+		}
+	}
+	return part
+}
+
+// yieldOutput reads the records of an output or a pack from its content. It reports whether to go on.
+func yieldOutput(ctx context.Context, o *pb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+	readers := []io.Reader{content}
+	if o.GetCount() > 1 {
+		each, err := readPack(o, content)
+		if err != nil {
+			yield(nil, err)
+			return false
+		}
+		readers = nil
+		for _, data := range each {
+			readers = append(readers, bytes.NewReader(data))
+		}
+	}
+	for _, one := range readers {
+		for batch, err := range records(ctx, o, func(context.Context) (io.ReadCloser, error) { return io.NopCloser(one), nil }) {
+			if !yield(batch, err) || err != nil {
+				return false
+			}
+		}
+	}
+	return true
 }

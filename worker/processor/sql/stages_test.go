@@ -97,6 +97,13 @@ func TestTablesOfStages(t *testing.T) {
 	}
 }
 
+func TestAQueryMayReadOnlyTables(t *testing.T) {
+	a := newAttempt(t)
+	a.Reads = []processor.Read{{Table: "a", Parts: (&sequence{to: 4}).parts()}}
+	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT sum(n) FROM a", Tables: []*pb.Table{{Name: "a", OfStages: true}}}, processor.Input{Format: pb.Format_FORMAT_ARROW})
+	wantRows(t, got, err, "6")
+}
+
 func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {
 	e := NewEngine(Options{})
 	defer e.Close()

@@ -91,14 +91,15 @@ func (r *run) batch(ctx context.Context) error {
 
 // empty runs the query over no records, since an aggregate has an answer even then. If the columns
 // are unknown, a query over a micro-batch has no answer. One over the whole input, which has
-// statements that run before it, gets a placeholder column.
+// statements that run before it, gets a placeholder column. So does one that reads only other tables.
 func (r *run) empty(ctx context.Context) error {
 	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
-	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 {
+	onlyTables := len(r.q.step.GetTables()) > 0 && !strings.Contains(strings.ToLower(r.q.sql), "batch")
+	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 && !onlyTables {
 		return nil
 	}
 	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
-	if err != nil && len(r.columns) == 0 {
+	if err != nil && len(r.columns) == 0 && !onlyTables {
 		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
 	}
 	return err

@@ -1,0 +1,121 @@
+package attempt
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor"
+)
+
+// keyedOutput runs a stage that writes one record for each partition number, with the value 10 times that.
+func (b *bench) keyedOutput(name string, partitions ...uint32) *pb.Output {
+	b.steps[name] = attemptFunc(func(_ context.Context, _ *processor.Attempt, _ processor.Input, out processor.Output) error {
+		number := arrow.PrimitiveTypes.Uint32
+		records := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: number}, {Name: "key", Type: number}}, nil))
+		for _, p := range partitions {
+			records.Field(0).(*array.Uint32Builder).Append(10 * p)
+			records.Field(1).(*array.Uint32Builder).Append(p)
+		}
+		return out.WriteRecords(records.NewRecordBatch())
+	})
+	c := job(function(name))
+	c.Stage.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+	return b.done(b.run(c))
+}
+
+// values lists all values of some parts.
+func values(ctx context.Context, parts []processor.Part) (list []string) {
+	for _, part := range parts {
+		for batch, err := range part.Records(ctx) {
+			if err != nil {
+				return append(list, err.Error())
+			}
+			for _, column := range batch.Columns() {
+				for row := range column.Len() {
+					list = append(list, column.ValueStr(row))
+				}
+			}
+		}
+	}
+	return list
+}
+
+func TestStepsGetTheirShareOfEachRead(t *testing.T) {
+	b := newBench(t)
+	x, y := b.keyedOutput("x", 0, 1, 2, 3), b.keyedOutput("y", 2, 3)
+	b.steps["show"] = attemptFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		fmt.Fprint(out, a.OnlyBatch, values(ctx, in.Parts))
+		for _, read := range a.Reads[1:] {
+			fmt.Fprint(out, " ", read.Table, values(ctx, read.Parts), read.Records, read.Broadcast != "")
+		}
+		return nil
+	})
+	c := job(function("show"))
+	c.Stage.Input, c.Stage.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, 4
+	c.Stage.Reads = []*pb.Read{{Mode: pb.ReadMode_READ_MODE_HASH}, {Mode: pb.ReadMode_READ_MODE_HASH, Table: "h"}, {Table: "all"}}
+	for share, want := range map[[2]int64]string{
+		{1, 3}: "false [10 20 20] h[20] 2 false all[0 10 20 30] 4 true",
+		{0, 4}: "true [0 10 20 30 20 30] h[20 30] 2 false all[0 10 20 30] 4 true",
+	} {
+		got := b.content(b.done(b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, y), func(l *pb.Lease) {
+			l.Range.From, l.Range.To, l.Tables = share[0], share[1], []*pb.Outputs{{Outputs: []*pb.Output{y}}, {Outputs: []*pb.Output{x}}}
+		})))
+		if got != want {
+			t.Errorf("%v: got %s, want %s", share, got, want)
+		}
+	}
+	o := b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x), func(l *pb.Lease) { l.Range.From, l.Range.To = 0, 1 })
+	if !strings.Contains(o.GetFailure().GetMessage(), "a lease without the table h") {
+		t.Errorf("got %v", o)
+	}
+}
+
+// closeCounter is a step that counts the calls of Close.
+type closeCounter struct {
+	attemptFunc
+	closed int
+}
+
+func (c *closeCounter) Close() error {
+	c.closed++
+	return nil
+}
+
+func TestAStageReplansWithMeasuredSizes(t *testing.T) {
+	b := newBench(t)
+	x := b.keyedOutput("x", 0, 1, 2)
+	step := &closeCounter{attemptFunc: func(_ context.Context, a *processor.Attempt, _ processor.Input, out processor.Output) error {
+		a.Replan([]*pb.StagePlan{{Name: fmt.Sprint(a.Reads[0].Records, a.Reads[0].Bytes)}})
+		_, err := fmt.Fprint(out, "ignored")
+		return err
+	}}
+	b.steps["replan"] = step
+	c := job(function("replan"))
+	c.Stage.Input, c.Stage.Replans, c.Stage.Reads = pb.StageInput_STAGE_INPUT_COLLECT, true, []*pb.Read{{}}
+	o := b.run(c, reads(pb.LeaseKind_LEASE_KIND_PROCESS, x, x))
+	if b.done(o) != nil || len(o.GetPlan().GetStages()) != 1 {
+		t.Fatalf("got %v", o)
+	}
+	if next := o.GetPlan().GetStages()[0]; next.GetName() != fmt.Sprint(6, 2*x.GetBytes()) || !slices.Contains(next.GetRequires(), api.PlanVersion) {
+		t.Errorf("got %v", next)
+	}
+	// The step stays open for its own stage, and the next stage closes it.
+	b.steps["next"] = attemptFunc(func(context.Context, *processor.Attempt, processor.Input, processor.Output) error { return nil })
+	c = job(function("next"))
+	c.Stage.Reads = []*pb.Read{{}}
+	for closed, stage := range []uint32{1, 2} {
+		b.done(b.run(c, func(l *pb.Lease) { l.Range.Stage = stage }))
+		if step.closed != closed {
+			t.Errorf("in stage %d, the step was closed %d times", stage, step.closed)
+		}
+	}
+}

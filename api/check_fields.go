@@ -160,7 +160,12 @@ func (c *checker) mapping(path string, m protoreflect.Map, limit bound) {
 			c.add(path, "has an empty name", "give it one")
 		}
 		c.text(at, key, bound{0, orInf(limit.each), 0}, true)
-		c.text(at, m.Get(protoreflect.ValueOfString(key).MapKey()).String(), bound{0, orInf(limit.each), 0}, true)
+		value := m.Get(protoreflect.ValueOfString(key).MapKey())
+		if inner, ok := value.Interface().(protoreflect.Message); ok {
+			c.message(at, inner)
+		} else {
+			c.text(at, value.String(), bound{0, orInf(limit.each), 0}, true)
+		}
 	}
 }
 

@@ -14,7 +14,8 @@ import (
 
 // rules runs the checks that the bounds of single fields can't express.
 func (c *checker) rules(spec *pb.JobSpec) {
-	c.source(spec.GetSource())
+	c.source(spec)
+	c.tables(spec)
 	c.stages(spec.GetStages())
 	c.sink(spec.GetSink())
 	c.exclusive("keep one", batchSizeFields(spec.GetBatch())...)
@@ -51,8 +52,9 @@ func (c *checker) exclusive(hint string, fields ...presence) {
 
 const sourceHint = "one of files, stdin, records, range and kafka"
 
-func (c *checker) source(s *pb.Source) {
-	if s == nil {
+func (c *checker) source(spec *pb.JobSpec) {
+	s, lacking := spec.GetSource(), LacksInput(spec)
+	if s == nil && lacking {
 		c.add("source", "is missing", "name the input with "+sourceHint)
 		return
 	}
@@ -60,7 +62,7 @@ func (c *checker) source(s *pb.Source) {
 		{"source.files", len(s.GetFiles()) > 0}, {"source.stdin", s.GetStdin()},
 		{"source.records", len(s.GetRecords()) > 0}, {"source.range", s.GetRange() != nil}, {"source.kafka", s.GetKafka() != nil},
 	}
-	if !slices.ContainsFunc(kinds, func(kind presence) bool { return kind.set }) {
+	if lacking {
 		c.add("source", "is empty", sourceHint)
 	}
 	if topics := kinds[len(kinds)-1]; kinds[0].set && topics.set { // files and kafka can be combined: the topics follow the files
@@ -84,21 +86,21 @@ func (c *checker) files(s *pb.Source) {
 // urlScheme matches the start of a URL, such as s3://.
 var urlScheme = regexp.MustCompile(`^[a-z][a-z0-9]+://`)
 
-// urls rejects URLs in fields that take a path.
+const downloadHint = "download or mount the data, and give its path"
+
+// urls rejects URLs in the source and the sink.
 func (c *checker) urls(spec *pb.JobSpec) {
-	check := func(field, path, help string) {
-		if scheme := urlScheme.FindString(path); scheme != "" {
-			c.add(field, "is a URL", scheme+" is not supported yet; "+help)
-		}
-	}
-	const download = "download or mount the data, and give its path"
 	if i := slices.IndexFunc(spec.GetSource().GetFiles(), urlScheme.MatchString); i >= 0 {
-		check(fmt.Sprintf("source.files[%d]", i), spec.GetSource().GetFiles()[i], download)
+		c.url(fmt.Sprintf("source.files[%d]", i), spec.GetSource().GetFiles()[i], downloadHint)
 	}
-	for _, name := range slices.Sorted(maps.Keys(spec.GetTables())) {
-		check(join("tables", name), spec.GetTables()[name], download)
+	c.url("sink.files.folder", spec.GetSink().GetFiles().GetFolder(), "write to a folder, and upload it")
+}
+
+// url rejects a URL in a field that takes a path.
+func (c *checker) url(field, path, help string) {
+	if scheme := urlScheme.FindString(path); scheme != "" {
+		c.add(field, "is a URL", scheme+" is not supported yet; "+help)
 	}
-	check("sink.files.folder", spec.GetSink().GetFiles().GetFolder(), "write to a folder, and upload it")
 }
 
 // inline checks the sources that are part of the spec: records and range.

@@ -168,7 +168,7 @@ func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.
 	case isNull(node):
 		d.valueFault(positionOf(node), path, "has no value", "give one, or leave it out")
 	case field.IsMap():
-		d.mapping(path, m.Mutable(field).Map(), node)
+		d.mapping(path, m.Mutable(field).Map(), field, node)
 	case field.IsList():
 		d.list(path, m.Mutable(field).List(), field, node)
 	case field.Message() != nil && !isDuration(field):
@@ -251,7 +251,7 @@ func exampleList(node ast.Node) string {
 	return "[a, b]"
 }
 
-func (d *decoder) mapping(path string, m protoreflect.Map, node ast.Node) {
+func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.FieldDescriptor, node ast.Node) {
 	fields, ok := pairs(node)
 	if !ok {
 		d.wrongType(path, node, "expected a mapping, such as NAME: value")
@@ -265,8 +265,10 @@ func (d *decoder) mapping(path string, m protoreflect.Map, node ast.Node) {
 		}
 		at := join(path, name)
 		d.positions[at] = d.valuePosition(pair)
-		if s, ok := d.text(at, d.resolve(pair.Value)); ok {
-			m.Set(protoreflect.ValueOfString(name).MapKey(), protoreflect.ValueOfString(s))
+		if key := protoreflect.ValueOfString(name).MapKey(); field.MapValue().Message() != nil {
+			d.message(at, m.Mutable(key).Message(), pair.Value)
+		} else if s, ok := d.text(at, d.resolve(pair.Value)); ok {
+			m.Set(key, protoreflect.ValueOfString(s))
 		}
 	}
 }

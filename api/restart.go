@@ -15,6 +15,7 @@ const (
 	maxWidenedTypeBytes  = 512
 	maxWidenedValueBytes = 100
 	maxWidenedFileBytes  = 512
+	maxWidenedTableBytes = 4200
 )
 
 // Restartable reports whether a job may restart with wider column types: it has only SQL
@@ -34,7 +35,7 @@ func clipWidenings(list []*pb.Widening) (clipped []*pb.Widening) {
 	for _, w := range list[:min(len(list), maxWidenings)] {
 		c := &pb.Widening{
 			Column: Clip(w.GetColumn(), maxWidenedNameBytes), Guessed: Clip(w.GetGuessed(), maxWidenedTypeBytes), Wider: Clip(w.GetWider(), maxWidenedTypeBytes),
-			Value: Clip(w.GetValue(), maxWidenedValueBytes), File: Clip(w.GetFile(), maxWidenedFileBytes),
+			Value: Clip(w.GetValue(), maxWidenedValueBytes), File: Clip(w.GetFile(), maxWidenedFileBytes), Table: Clip(w.GetTable(), maxWidenedTableBytes),
 		}
 		if c.Column == w.GetColumn() && c.Wider == w.GetWider() && c.Wider != "" {
 			clipped = append(clipped, c)
@@ -58,7 +59,7 @@ const maxDescribed = 3
 
 // RestartNote explains why a job has restarted, and which flag avoids that.
 func RestartNote(list []*pb.Widening) string {
-	var reasons, types []string
+	var reasons []string
 	for i, w := range list {
 		name, in := SQLName(w.GetColumn()), ""
 		if w.GetFile() != "" {
@@ -67,8 +68,19 @@ func RestartNote(list []*pb.Widening) string {
 		if i < maxDescribed {
 			reasons = append(reasons, fmt.Sprintf("column %s has %q%s, so it is %s, not %s", name, w.GetValue(), in, w.GetWider(), w.GetGuessed()))
 		}
-		types = append(types, name+" "+w.GetWider())
 	}
-	flag := strings.ReplaceAll(strings.Join(types, ", "), "'", `'\''`)
-	return fmt.Sprintf("%s%s; --types '%s' avoids the second run", RestartNotePrefix, strings.Join(reasons, "; "), flag)
+	return fmt.Sprintf("%s%s; %s avoids the second run", RestartNotePrefix, strings.Join(reasons, "; "), TypesFlag(list))
+}
+
+// TypesFlag returns the flag that declares the wider types. They are all of one table.
+func TypesFlag(list []*pb.Widening) string {
+	var types []string
+	table := ""
+	for _, w := range list {
+		types, table = append(types, SQLName(w.GetColumn())+" "+w.GetWider()), w.GetTable()
+	}
+	if table != "" {
+		return TableOption(table, "types="+strings.Join(types, ", "))
+	}
+	return "--types " + shellQuoted(strings.Join(types, ", "))
 }

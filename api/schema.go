@@ -96,7 +96,7 @@ func (s *schema) field(field protoreflect.FieldDescriptor) object {
 	limit, bounded := bounds()[field.FullName()]
 	switch {
 	case field.IsMap():
-		o := object{"type": "object", "additionalProperties": stringSchema(limit.each)}
+		o := object{"type": "object", "additionalProperties": s.entry(field.MapValue(), limit)}
 		addCount(o, "maxProperties", limit.max)
 		return o
 	case field.IsList():
@@ -122,7 +122,7 @@ func addCount(o object, keyword string, n float64) {
 	}
 }
 
-// entry returns the schema of a list's entries.
+// entry returns the schema of a list's entries, or of a map's values.
 func (s *schema) entry(field protoreflect.FieldDescriptor, limit bound) object {
 	if field.FullName() == "millrace.v1.CommandOptions.ok_exit" {
 		return s.single(field, bound{0, MaxExitStatus, 0}, true)

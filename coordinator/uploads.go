@@ -33,7 +33,7 @@ func checkUploads(files []*pb.Upload, most int64) error {
 	for i, f := range files {
 		same := int(f.GetSameAs())
 		switch {
-		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName())) > api.MaxPathBytes:
+		case !filepath.IsAbs(f.GetPath()), f.GetName() == "", max(len(f.GetPath()), len(f.GetName()), len(f.GetTableName())) > api.MaxPathBytes:
 			return api.Errorf(api.Invalid, "upload %d (%q) needs an absolute path and a name, of at most %d bytes each", i, api.Clip(f.GetPath(), maxNameShown), api.MaxPathBytes)
 		case strings.ContainsRune(f.GetPath()+f.GetName(), 0):
 			return api.Errorf(api.Invalid, "upload %d (%q) has a NUL byte in its path or name", i, api.Clip(f.GetPath(), maxNameShown))

@@ -319,7 +319,7 @@ type JobSpec struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A display name. It need not be unique.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The input.
+	// The input. A query over tables needs none; the format options here then apply to its tables.
 	Source *Source `protobuf:"bytes,2,opt,name=source,proto3" json:"source,omitempty"`
 	// The processing steps, in order.
 	Stages []*Stage `protobuf:"bytes,3,rep,name=stages,proto3" json:"stages,omitempty"`
@@ -344,10 +344,13 @@ type JobSpec struct {
 	TimeZone string `protobuf:"bytes,12,opt,name=time_zone,json=timeZone,proto3" json:"time_zone,omitempty"`
 	// Keep reading new data. Without it, the job reads the data that exists when it starts.
 	Follow *Follow `protobuf:"bytes,13,opt,name=follow,proto3" json:"follow,omitempty"`
-	// Tables for joins: names, each with a CSV, JSON or Parquet file that every worker can read.
+	// Named tables, each a file, folder or pattern. Queries can also name files directly.
 	Tables map[string]string `protobuf:"bytes,14,rep,name=tables,proto3" json:"tables,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Run stragglers on idle workers too; the first result wins. Default: true.
-	Speculate     *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
+	Speculate *bool `protobuf:"varint,15,opt,name=speculate,proto3,oneof" json:"speculate,omitempty"`
+	// Format options by table: a name from `tables`, or a path as a query has it. The fields are
+	// those of `source`, without its input.
+	TableOptions  map[string]*Source `protobuf:"bytes,20,rep,name=table_options,json=tableOptions,proto3" json:"table_options,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -487,6 +490,13 @@ func (x *JobSpec) GetSpeculate() bool {
 	return false
 }
 
+func (x *JobSpec) GetTableOptions() map[string]*Source {
+	if x != nil {
+		return x.TableOptions
+	}
+	return nil
+}
+
 // The options of a stream: a job whose input never ends.
 type Follow struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -623,7 +633,7 @@ type Source struct {
 	Encoding string `protobuf:"bytes,10,opt,name=encoding,proto3" json:"encoding,omitempty"`
 	// Read folder names such as country=AT as columns. Default: detected.
 	HivePartitioning *bool `protobuf:"varint,11,opt,name=hive_partitioning,json=hivePartitioning,proto3,oneof" json:"hive_partitioning,omitempty"`
-	// The base of relative paths in `files`. Default: the worker's working directory; `submit`
+	// The base of relative paths in `files` and in queries. Default: the worker's working directory; `submit`
 	// fills in its own.
 	Folder string `protobuf:"bytes,12,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The topics of a stream. Each message is a record.
@@ -1921,7 +1931,7 @@ var File_millrace_v1_job_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
-	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"\xfc\x05\n" +
+	"\x15millrace/v1/job.proto\x12\vmillrace.v1\x1a\x1egoogle/protobuf/duration.proto\"\x9f\a\n" +
 	"\aJobSpec\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
 	"\x06source\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12*\n" +
@@ -1938,13 +1948,17 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\ttime_zone\x18\f \x01(\tR\btimeZone\x12+\n" +
 	"\x06follow\x18\r \x01(\v2\x13.millrace.v1.FollowR\x06follow\x128\n" +
 	"\x06tables\x18\x0e \x03(\v2 .millrace.v1.JobSpec.TablesEntryR\x06tables\x12!\n" +
-	"\tspeculate\x18\x0f \x01(\bH\x02R\tspeculate\x88\x01\x01\x1a9\n" +
+	"\tspeculate\x18\x0f \x01(\bH\x02R\tspeculate\x88\x01\x01\x12K\n" +
+	"\rtable_options\x18\x14 \x03(\v2&.millrace.v1.JobSpec.TableOptionsEntryR\ftableOptions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a9\n" +
 	"\vTablesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1aT\n" +
+	"\x11TableOptionsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12)\n" +
+	"\x05value\x18\x02 \x01(\v2\x13.millrace.v1.SourceR\x05value:\x028\x01B\n" +
 	"\n" +
 	"\b_retriesB\t\n" +
 	"\a_weightB\f\n" +
@@ -2131,7 +2145,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
@@ -2155,50 +2169,53 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(*Limits)(nil),              // 19: millrace.v1.Limits
 	nil,                         // 20: millrace.v1.JobSpec.LabelsEntry
 	nil,                         // 21: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 22: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 23: google.protobuf.Duration
+	nil,                         // 22: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 23: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 24: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
 	7,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
 	11, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
 	14, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
 	18, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	23, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	24, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
 	19, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
 	20, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
 	6,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
 	21, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	23, // 9: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	23, // 10: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	23, // 11: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
-	1,  // 12: millrace.v1.Follow.results:type_name -> millrace.v1.Results
-	0,  // 13: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
-	9,  // 14: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
-	2,  // 15: millrace.v1.Source.format:type_name -> millrace.v1.Format
-	3,  // 16: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
-	10, // 17: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
-	8,  // 18: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	4,  // 19: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	13, // 20: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	12, // 21: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	2,  // 22: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 23: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	22, // 24: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	17, // 25: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 26: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	8,  // 27: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	16, // 28: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	15, // 29: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	23, // 30: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	23, // 31: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	23, // 32: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	23, // 33: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	23, // 34: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	22, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	24, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	24, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	24, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
+	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
+	9,  // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
+	2,  // 16: millrace.v1.Source.format:type_name -> millrace.v1.Format
+	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
+	10, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
+	8,  // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
+	4,  // 20: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	13, // 21: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	12, // 22: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	2,  // 23: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	2,  // 24: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	23, // 25: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	17, // 26: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 27: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	8,  // 28: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	16, // 29: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	15, // 30: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	24, // 31: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	24, // 32: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	24, // 33: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	24, // 34: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	24, // 35: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	7,  // 36: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	37, // [37:37] is the sub-list for method output_type
+	37, // [37:37] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2221,7 +2238,7 @@ func file_millrace_v1_job_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -483,7 +483,12 @@ type Plan struct {
 	PassedOn []string `protobuf:"bytes,20,rep,name=passed_on,json=passedOn,proto3" json:"passed_on,omitempty"`
 	// The fragments of a plan with more than 1,000, if JobContext.may_list_files allows it. It is set
 	// only in the planner's outcome.
-	FileList      *FileList `protobuf:"bytes,21,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
+	FileList *FileList `protobuf:"bytes,21,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
+	// The table that is the source of a job without an input. It has only its name and its source.
+	Table *Table `protobuf:"bytes,30,opt,name=table,proto3" json:"table,omitempty"`
+	// The ranges of `fragments`: the source's, and then one for each table. Empty if all fragments
+	// are the source's.
+	Scans         []*Scan `protobuf:"bytes,31,rep,name=scans,proto3" json:"scans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -626,6 +631,20 @@ func (x *Plan) GetPassedOn() []string {
 func (x *Plan) GetFileList() *FileList {
 	if x != nil {
 		return x.FileList
+	}
+	return nil
+}
+
+func (x *Plan) GetTable() *Table {
+	if x != nil {
+		return x.Table
+	}
+	return nil
+}
+
+func (x *Plan) GetScans() []*Scan {
+	if x != nil {
+		return x.Scans
 	}
 	return nil
 }
@@ -1042,7 +1061,9 @@ type Upload struct {
 	// a worker when it copies the file. It may be absent, as for large inputs.
 	Sha256 []byte `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// The file is one of the job's tables, and is not an input.
-	Table         bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
+	Table bool `protobuf:"varint,8,opt,name=table,proto3" json:"table,omitempty"`
+	// The name of that table. An older client sets none, and the table's path is then the file's.
+	TableName     string `protobuf:"bytes,9,opt,name=table_name,json=tableName,proto3" json:"table_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1131,6 +1152,13 @@ func (x *Upload) GetTable() bool {
 		return x.Table
 	}
 	return false
+}
+
+func (x *Upload) GetTableName() string {
+	if x != nil {
+		return x.TableName
+	}
+	return ""
 }
 
 // StagePlan is one stage of the plan. It may fuse several stages of the job.
@@ -2255,7 +2283,11 @@ type Table struct {
 	// to 7 and 9, which only older workers set.
 	Files *Plan `protobuf:"bytes,10,opt,name=files,proto3" json:"files,omitempty"`
 	// The records come from the Read of this name, and not from files. They are cast to `columns`.
-	OfStages      bool `protobuf:"varint,11,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
+	OfStages bool `protobuf:"varint,11,opt,name=of_stages,json=ofStages,proto3" json:"of_stages,omitempty"`
+	// The table's path and options, as the job gives them.
+	Source *Source `protobuf:"bytes,20,opt,name=source,proto3" json:"source,omitempty"`
+	// The table is a stream's. Workers list its files for each batch, and reload them after a change.
+	Reloads       bool `protobuf:"varint,21,opt,name=reloads,proto3" json:"reloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2363,6 +2395,20 @@ func (x *Table) GetFiles() *Plan {
 func (x *Table) GetOfStages() bool {
 	if x != nil {
 		return x.OfStages
+	}
+	return false
+}
+
+func (x *Table) GetSource() *Source {
+	if x != nil {
+		return x.Source
+	}
+	return nil
+}
+
+func (x *Table) GetReloads() bool {
+	if x != nil {
+		return x.Reloads
 	}
 	return false
 }
@@ -2768,7 +2814,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\x9a\x05\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xed\x05\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -2787,7 +2833,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05mixed\x18\r \x01(\bR\x05mixed\x12\x1a\n" +
 	"\bencoding\x18\x0f \x01(\tR\bencoding\x12\x1b\n" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\x122\n" +
-	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileListJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
+	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12(\n" +
+	"\x05table\x18\x1e \x01(\v2\x12.millrace.v1.TableR\x05table\x12'\n" +
+	"\x05scans\x18\x1f \x03(\v2\x11.millrace.v1.ScanR\x05scansJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -2822,7 +2870,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\arecords\x18\t \x01(\x03R\arecords\x12\x12\n" +
 	"\x04name\x18\n" +
 	" \x01(\tR\x04name\x12\x16\n" +
-	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xe0\x01\n" +
+	"\x06header\x18\v \x01(\rR\x06headerJ\x04\b\f\x10\rR\tunindexed\"\xff\x01\n" +
 	"\x06Upload\x12\x12\n" +
 	"\x04path\x18\x01 \x01(\tR\x04path\x12\x1d\n" +
 	"\n" +
@@ -2832,7 +2880,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\asame_as\x18\x05 \x01(\rR\x06sameAs\x12\x18\n" +
 	"\aprogram\x18\x06 \x01(\bR\aprogram\x12\x16\n" +
 	"\x06sha256\x18\a \x01(\fR\x06sha256\x12\x14\n" +
-	"\x05table\x18\b \x01(\bR\x05table\"\xc2\x04\n" +
+	"\x05table\x18\b \x01(\bR\x05table\x12\x1d\n" +
+	"\n" +
+	"table_name\x18\t \x01(\tR\ttableName\"\xc2\x04\n" +
 	"\tStagePlan\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
 	"\x05steps\x18\x02 \x03(\v2\x11.millrace.v1.StepR\x05steps\x12-\n" +
@@ -2925,7 +2975,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06result\x18\x03 \x03(\v2\x13.millrace.v1.ColumnR\x06result\x12\x16\n" +
 	"\x06before\x18\x04 \x03(\tR\x06before\x12\x18\n" +
 	"\amembers\x18\x05 \x03(\tR\amembers\x12*\n" +
-	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\xd4\x03\n" +
+	"\x06tables\x18\x06 \x03(\v2\x12.millrace.v1.TableR\x06tables\"\x9b\x04\n" +
 	"\x05Table\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04path\x18\x02 \x01(\tR\x04path\x123\n" +
@@ -2938,7 +2988,9 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\ffile_columns\x18\t \x03(\v2\x13.millrace.v1.ColumnR\vfileColumns\x12'\n" +
 	"\x05files\x18\n" +
 	" \x01(\v2\x11.millrace.v1.PlanR\x05files\x12\x1b\n" +
-	"\tof_stages\x18\v \x01(\bR\bofStagesB\x16\n" +
+	"\tof_stages\x18\v \x01(\bR\bofStages\x12+\n" +
+	"\x06source\x18\x14 \x01(\v2\x13.millrace.v1.SourceR\x06source\x12\x18\n" +
+	"\areloads\x18\x15 \x01(\bR\areloadsB\x16\n" +
 	"\x14_modified_unix_nanos\"X\n" +
 	"\vCommandStep\x12\x12\n" +
 	"\x04argv\x18\x01 \x03(\tR\x04argv\x125\n" +
@@ -3058,8 +3110,9 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(Format)(0),            // 33: millrace.v1.Format
 	(*Csv)(nil),            // 34: millrace.v1.Csv
 	(Compression)(0),       // 35: millrace.v1.Compression
-	(*CommandOptions)(nil), // 36: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 37: millrace.v1.PythonOptions
+	(*Source)(nil),         // 36: millrace.v1.Source
+	(*CommandOptions)(nil), // 37: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 38: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
@@ -3071,59 +3124,62 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	33, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	0,  // 9: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
-	0,  // 10: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	35, // 11: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	17, // 12: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
-	2,  // 13: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	16, // 14: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	17, // 15: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
-	3,  // 16: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	33, // 17: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	15, // 18: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
-	14, // 19: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	24, // 20: millrace.v1.Scan.table:type_name -> millrace.v1.Table
-	1,  // 21: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
-	4,  // 22: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	23, // 23: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	25, // 24: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	26, // 25: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	31, // 26: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	27, // 27: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	20, // 28: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	18, // 29: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	28, // 30: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	29, // 31: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	30, // 32: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	17, // 33: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 34: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 35: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 36: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 37: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	19, // 38: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	32, // 39: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 40: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	21, // 41: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 42: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 43: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	24, // 44: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	33, // 45: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	35, // 46: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	34, // 47: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 48: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 49: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 50: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	36, // 51: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 52: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	37, // 53: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 54: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 55: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	33, // 56: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	57, // [57:57] is the sub-list for method output_type
-	57, // [57:57] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	24, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	14, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
+	0,  // 11: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
+	0,  // 12: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
+	35, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	17, // 14: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	2,  // 15: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
+	16, // 16: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	17, // 17: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	3,  // 18: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
+	33, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	15, // 20: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	14, // 21: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	24, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	1,  // 23: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
+	4,  // 24: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	23, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	25, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	26, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	31, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	27, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	20, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	18, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	28, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	29, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	30, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	17, // 35: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 36: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 37: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 38: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 39: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	19, // 40: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	32, // 41: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 42: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	21, // 43: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 44: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 45: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	24, // 46: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	33, // 47: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	35, // 48: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	34, // 49: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 50: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 51: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 52: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	36, // 53: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	37, // 54: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 55: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	38, // 56: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 57: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 58: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	33, // 59: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	60, // [60:60] is the sub-list for method output_type
+	60, // [60:60] is the sub-list for method input_type
+	60, // [60:60] is the sub-list for extension type_name
+	60, // [60:60] is the sub-list for extension extendee
+	0,  // [0:60] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

@@ -1154,7 +1154,9 @@ type Widening struct {
 	// The start of a value that needs the wider type; at most 100 bytes.
 	Value string `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
 	// The name of the file that has the value; at most 512 bytes.
-	File          string `protobuf:"bytes,5,opt,name=file,proto3" json:"file,omitempty"`
+	File string `protobuf:"bytes,5,opt,name=file,proto3" json:"file,omitempty"`
+	// The column's table; empty for the job's source. At most 4,200 bytes.
+	Table         string `protobuf:"bytes,6,opt,name=table,proto3" json:"table,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1220,6 +1222,13 @@ func (x *Widening) GetValue() string {
 func (x *Widening) GetFile() string {
 	if x != nil {
 		return x.File
+	}
+	return ""
+}
+
+func (x *Widening) GetTable() string {
+	if x != nil {
+		return x.Table
 	}
 	return ""
 }
@@ -2567,13 +2576,14 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06detail\x18\x04 \x01(\tR\x06detail\x127\n" +
 	"\vbad_records\x18\x05 \x03(\v2\x16.millrace.v1.BadRecordR\n" +
 	"badRecords\x123\n" +
-	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\"|\n" +
+	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\"\x92\x01\n" +
 	"\bWidening\x12\x16\n" +
 	"\x06column\x18\x01 \x01(\tR\x06column\x12\x18\n" +
 	"\aguessed\x18\x02 \x01(\tR\aguessed\x12\x14\n" +
 	"\x05wider\x18\x03 \x01(\tR\x05wider\x12\x14\n" +
 	"\x05value\x18\x04 \x01(\tR\x05value\x12\x12\n" +
-	"\x04file\x18\x05 \x01(\tR\x04file\"g\n" +
+	"\x04file\x18\x05 \x01(\tR\x04file\x12\x14\n" +
+	"\x05table\x18\x06 \x01(\tR\x05table\"g\n" +
 	"\tBadRecord\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\tR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12\x16\n" +

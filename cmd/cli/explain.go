@@ -131,6 +131,9 @@ func orElse(text, otherwise string) string {
 // writeSource describes the job's source, if a stage reads it. The fragments of tables follow the source's.
 func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	read := len(plan.GetStages()) == 0
+	if len(plan.GetScans()) > 0 {
+		fragments = int64(plan.GetScans()[0].GetCount())
+	}
 	for _, stage := range plan.GetStages() {
 		if scan := stage.GetScan(); scan.GetTable() != nil {
 			fragments = min(fragments, int64(scan.GetFirst()))

@@ -19,7 +19,7 @@ type flagGroup struct {
 
 // runGroups are the flags of `run` by task, the most used first.
 var runGroups = []flagGroup{
-	{"Process the input", append(processorFlags, "table")},
+	{"Process the input", append(processorFlags, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
 	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
 	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", "timeout", "deadline", "store", "key"}},
@@ -28,7 +28,7 @@ var runGroups = []flagGroup{
 	{"Call a Python function (--python)", []string{"python-batches", "python-interpreter"}},
 	{"Follow a stream", []string{"follow", "since", "until", "results", "late", "keep-late", "latency", "idle", "on-gap"}},
 	{"Tune resources and batch sizes (automatic by default)", []string{"slots", "max-memory", "max-concurrency",
-		"batches", "batch-records", "batch-bytes", "batch-files", "delay"}},
+		"batches", "batch-records", "batch-bytes", "batch-files", "partitions", "delay"}},
 	{"Set the CSV dialect (detected by default)", []string{"csv-delimiter", "csv-header", "csv-skip", "csv-quote", "csv-escape", "csv-comment",
 		"csv-null", "csv-null-padding", "csv-decimal", "csv-thousands", "csv-date-format", "csv-timestamp-format", "csv-strict"}},
 }

@@ -50,9 +50,9 @@ func TestMistakesInPathsNameWhatHelps(t *testing.T) {
 func TestMistakesInQueriesNameWhatHelps(t *testing.T) {
 	needSQL(t)
 	w := place(t, map[string]string{"a.csv": "id\n1\n"})
-	w.wantHelp("--table t=customers.csv", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
+	w.wantHelp("customers.csv: no such file", "--sql", "FROM input JOIN 'customers.csv' USING (id)", "a.csv")
 	w.wantHelp("--table orders=FILE", "--sql", "FROM orders", "a.csv")
-	w.wantHelp("FROM input", "--sql", "FROM read_csv('a.csv')", "a.csv")
+	w.wantHelp("format options as flags", "--sql", "FROM read_csv('a.csv', header = true)", "a.csv")
 	w.wantHelp("--output", "--sql", "COPY (FROM input) TO 'x.parquet'", "a.csv")
 	w.wantHelp("gs:// is not supported", "--sql", "FROM input, t", "--table", "t=gs://b/t.csv", "a.csv")
 }

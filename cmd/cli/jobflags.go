@@ -79,8 +79,9 @@ func (f *jobFlags) processors() {
 				last.Columns = v
 			}
 		})
-	f.pairs("table", "add a file as a table that the query can join, such as users=users.csv",
+	f.pairs("table", "name a file, folder or pattern as a table, such as users=users.csv (repeatable)",
 		func(s *pb.JobSpec, v map[string]string) { s.Tables = merged(s.GetTables(), v) })
+	f.tableOptions()
 	f.text("time-zone", "", "name", "the time zone for queries, such as Europe/Vienna (default local)",
 		func(s *pb.JobSpec, v string) { s.TimeZone = v })
 	f.text("name", "", "name", "a name for the job, shown in lists", func(s *pb.JobSpec, v string) { s.Name = v })

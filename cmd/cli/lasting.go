@@ -80,10 +80,18 @@ func (r *job) identity(ctx context.Context) ([]byte, error) {
 	if r.spec.GetFollow() != nil {
 		all = fmt.Appendf(nil, "%s\n", here)
 		same = []proto.Message{&pb.JobSpec{Name: r.spec.GetName(), Source: r.spec.GetSource(), Sink: r.spec.GetSink()}}
-	} else if list, err := sources.List(ctx, r.spec.GetSource(), sources.Options{}); err == nil {
+	} else if api.HasInput(r.spec) {
+		list, err := sources.List(ctx, r.spec.GetSource(), sources.Options{})
+		if err != nil {
+			return nil, err
+		}
 		same = append(same, &pb.Plan{Fragments: list})
-	} else {
-		return nil, err
+	}
+	for _, t := range api.Tables(r.spec) {
+		// The job reports a table that it can't find, and a stream reloads its tables.
+		if list, err := sources.List(ctx, t.GetSource(), sources.Options{}); err == nil && r.spec.GetFollow() == nil {
+			same = append(same, &pb.Plan{Fragments: list})
+		}
 	}
 	for _, m := range same {
 		if all, err = deterministic.MarshalAppend(all, m); err != nil {

@@ -6,8 +6,10 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -74,7 +76,11 @@ func (o *runOptions) checkLetters(spec *pb.JobSpec) error {
 	if err != nil {
 		return usage("--dead-letters: %v", err)
 	}
-	for _, pattern := range spec.GetSource().GetFiles() {
+	patterns := spec.GetSource().GetFiles()
+	for _, t := range api.Tables(spec) {
+		patterns = slices.Concat(patterns, t.GetSource().GetFiles())
+	}
+	for _, pattern := range patterns {
 		found, _ := filepath.Glob(pattern) // what is no pattern is told where it is read
 		for _, path := range append(found, filepath.Join(pattern, filepath.Base(o.letters))) {
 			if input, err := os.Stat(path); err == nil && os.SameFile(input, mine) {

@@ -8,7 +8,6 @@ import (
 	"fmt"
 	"io"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
 	"slices"
@@ -142,7 +141,7 @@ func (a *app) isInput(ctx context.Context, spec *pb.JobSpec, file fs.FileInfo) b
 		})
 	}
 	return slices.ContainsFunc(spec.GetSource().GetFiles(), func(p string) bool { return holds(spec.GetSource().GetFolder(), p) }) ||
-		slices.ContainsFunc(slices.Collect(maps.Values(spec.GetTables())), func(p string) bool { return holds("", p) })
+		slices.ContainsFunc(api.Tables(spec), func(t *pb.Table) bool { return holds(t.GetSource().GetFolder(), t.GetSource().GetFiles()[0]) })
 }
 
 // create opens the temporary file, with the permissions of the file it replaces, if any.

@@ -50,7 +50,8 @@ given, and a pattern's matches in name order.
 Choose one way to process the input:
   --sql       A DuckDB query over the table input. Plain text has one column,
               line. CSV without a header has column0, column1 and so on. You can
-              also select filename.
+              also select filename. A query can name its files itself, as in
+              FROM 'orders/*.parquet' JOIN 'users.csv', and then needs no input.
   --command   A program that runs for each file or batch. Quotes work as in a
               shell, but pipes and variables need --shell.
   --python    A Python function that gets each record as a dict (a str for plain
@@ -217,11 +218,12 @@ func replaceSource(spec *pb.JobSpec, paths []string) {
 
 // whatIsMissing tells who has said too little for a job what else there is to say.
 func (a *app) whatIsMissing(spec *pb.JobSpec) error {
-	s := spec.GetSource()
 	switch {
 	case len(spec.GetStages()) == 0:
 		return usage("nothing to do: give a job file, or one of --sql, --command, --python and --function\nSee: %s --help", a.command)
-	case s == nil, len(s.GetFiles()) == 0 && !s.GetStdin() && len(s.GetRecords()) == 0 && s.GetRange() == nil && s.GetKafka() == nil:
+	case api.LacksInput(spec) && spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
+		return usage("no input: name files, folders or patterns, or - for standard input; or let the query read only files and tables, as in FROM 'data.csv'")
+	case api.LacksInput(spec):
 		return usage("no input: name files, folders or patterns, or - for standard input")
 	}
 	return nil

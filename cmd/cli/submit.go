@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli/settings"
+	sources "github.com/millrace/millrace/worker/source"
 )
 
 const submitName = "submit"
@@ -244,11 +245,11 @@ func placeFiles(spec *pb.JobSpec) error {
 	if err != nil {
 		return fmt.Errorf("find the working directory: %w", err)
 	}
-	if s := spec.GetSource(); len(s.GetFiles()) > 0 {
-		s.Folder = filepath.Clean(absolute(here, s.GetFolder()))
+	if s := spec.GetSource(); len(s.GetFiles()) > 0 || len(api.Tables(spec)) > len(spec.GetTables()) {
+		source(spec).Folder = filepath.Clean(absolute(here, s.GetFolder()))
 	}
 	for name, path := range spec.GetTables() {
-		spec.Tables[name] = absolute(here, path)
+		spec.Tables[name] = filepath.Clean(sources.Below(&pb.Source{Folder: here}, path))
 	}
 	for _, stage := range spec.GetStages() {
 		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {

@@ -5,10 +5,8 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"maps"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -46,7 +44,7 @@ func (r *remote) collect(ctx context.Context) (*uploads, error) {
 		}
 	}
 	if r.spec.GetFollow() == nil { // a stream reloads its tables when they change
-		u.tables(r.spec.GetTables())
+		u.tables(ctx, api.Tables(r.spec))
 	}
 	for _, stage := range r.spec.GetStages() {
 		if err := u.programs(stage); err != nil {
@@ -69,10 +67,14 @@ func (u *uploads) add(file *pb.Upload) {
 }
 
 // tables adds the tables that exist on this machine. The workers may have the others.
-func (u *uploads) tables(tables map[string]string) {
-	for _, path := range slices.Compact(slices.Sorted(maps.Values(tables))) {
-		if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() {
-			u.add(&pb.Upload{Path: path, Name: path, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(), Table: true})
+func (u *uploads) tables(ctx context.Context, tables []*pb.Table) {
+	for _, t := range tables {
+		list, _ := input.List(ctx, t.GetSource(), input.Options{}) // the job reports a table that it can't find
+		for _, f := range list {
+			u.add(&pb.Upload{
+				Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos(),
+				Table: true, TableName: t.GetName(),
+			})
 		}
 	}
 }

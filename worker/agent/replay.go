@@ -94,17 +94,18 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	if alone := letter.GetAttempts() > 0; alone && (source.GetUnit() == pb.Unit_UNIT_RECORDS || isUploaded(job, source) || isUnchanged(source)) {
 		return nil
 	}
-	switch as := job.GetPlan().GetFormat(); {
+	_, plan := api.Scanned(job)
+	switch as := plan.GetFormat(); {
 	case int64(len(letter.GetRecord())) < letter.GetRecordBytes():
 		return fmt.Errorf("only the first %d of the record's %d bytes were kept, and %s is missing here or has changed", len(letter.GetRecord()), letter.GetRecordBytes(), letter.GetFile())
 	case as == pb.Format_FORMAT_PARQUET || as == pb.Format_FORMAT_ARROW:
 		return fmt.Errorf("replaying a row of %s needs its file, but %s is missing here or has changed", api.ShortName(as), letter.GetFile())
 	}
-	dialect, err := format.DialectOf(processor.Input{Format: job.GetPlan().GetFormat(), Csv: job.GetPlan().GetCsv()})
+	dialect, err := format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()})
 	if err != nil {
 		return err
 	}
-	return a.substitute(ctx, job, lease, source, fileOf(job.GetPlan(), dialect, source, letter))
+	return a.substitute(ctx, job, lease, source, fileOf(plan, dialect, source, letter))
 }
 
 // isUnchanged reports whether a file is on this machine, and unchanged since planning.
@@ -133,15 +134,17 @@ func fileOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.D
 
 // substitute makes a lease read text in place of its file. The text becomes an upload with the file's path.
 func (a *Agent) substitute(ctx context.Context, job *pb.JobContext, lease *pb.Lease, f *pb.Fragment, text []byte) error {
-	size := int64(len(text))
+	size, table := int64(len(text)), api.ScannedTable(job)
+	src, plan := api.Scanned(job)
 	job.Uploads = append(job.GetUploads(), &pb.Upload{ // the last upload of a path wins
 		Path: f.GetPath(), Name: f.GetName(), SizeBytes: size, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
+		Table: table != nil, TableName: table.GetName(),
 	})
 	f.SizeBytes, f.Extent, f.Records, f.Compression, f.Whole = size, size, -1, pb.Compression_COMPRESSION_NONE, false
 	lease.Splits = []*pb.Split{{To: size, Source: f}}
-	if csv := job.GetPlan().GetCsv(); csv != nil {
+	if csv := plan.GetCsv(); csv != nil {
 		csv.Skip = nil
 	}
-	job.GetSpec().GetSource().Encoding = "" // the text is already decoded
+	src.Encoding = "" // the text is already decoded
 	return a.store.Create(ctx, output.UploadName(job.GetJob(), len(job.GetUploads())-1), bytes.NewReader(text))
 }

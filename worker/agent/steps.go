@@ -19,6 +19,7 @@ import (
 	"github.com/millrace/millrace/worker/processor/python"
 	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/sink"
+	"github.com/millrace/millrace/worker/source"
 	"github.com/millrace/millrace/worker/uploads"
 )
 
@@ -122,8 +123,11 @@ func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Fil
 // query makes a query's step, if this worker can read its tables.
 func (a *Agent) query(engine *sql.Engine, job *pb.JobContext, step *pb.SqlStep) (processor.Step, error) {
 	for _, t := range step.GetTables() {
-		uploaded := func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == t.GetPath() }
-		if err := a.config.Roots.Check(t.GetPath()); err != nil && !t.GetOfStages() && !slices.ContainsFunc(job.GetUploads(), uploaded) {
+		t = source.Upgrade(t)
+		if t.GetOfStages() || a.runner.Uploads.Of(context.Background(), job).Table(t) != nil {
+			continue
+		}
+		if err := source.Served(t.GetSource(), a.config.Roots); err != nil {
 			return nil, processor.Unable("the table %s: %v", t.GetName(), err).OfTable()
 		}
 	}

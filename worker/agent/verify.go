@@ -2,12 +2,11 @@ package agent
 
 import (
 	"context"
-	"slices"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/planner"
 	"github.com/millrace/millrace/worker/source"
-	"github.com/millrace/millrace/worker/uploads"
 )
 
 // verify checks a lease's steps and files against the job's spec. They come from the
@@ -17,7 +16,7 @@ func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext)
 	if err != nil {
 		return err
 	}
-	if slices.ContainsFunc(job.GetUploads(), uploads.IsInput) {
+	if len(a.runner.Uploads.Of(ctx, job).Inputs()) > 0 {
 		return nil // paths are looked up among the uploads, and never opened
 	}
 	for _, split := range lease.GetSplits() {
@@ -28,15 +27,16 @@ func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext)
 	return nil
 }
 
-// verifyContext checks each context once, and returns the scope of the job's source.
+// verifyContext checks each context once, and returns the scope of the files that its stage scans.
 func (a *Agent) verifyContext(ctx context.Context, job *pb.JobContext) (*source.Scope, error) {
 	if scope, ok := a.verified.Load(job.GetDigest()); ok {
 		return scope.(*source.Scope), nil
 	}
-	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner}); err != nil {
+	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}); err != nil {
 		return nil, err
 	}
-	scope, err := source.ScopeOf(job.GetSpec().GetSource())
+	scanned, _ := api.Scanned(job)
+	scope, err := source.ScopeOf(scanned)
 	if err == nil {
 		a.verified.Store(job.GetDigest(), scope)
 	}

@@ -244,7 +244,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	defer r.lazyTempDir(attempt)()
 	attempt.Reads, attempt.Programs, attempt.Last = reads, files.Programs, func() { outcome.Last = true }
 	attempt.FleetSlots, attempt.Replan = int(lease.GetFleetSlots()), func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
-	wider := &restart{allowed: lease.GetMayRestart(), types: source.Widenings{Plan: job.GetPlan(), Splits: lease.GetSplits()}}
+	wider := newRestart(lease, job)
 	attempt.Skip = func(bad *processor.BadRecord) error {
 		if wider.take(bad) {
 			return nil // the rest of the batch may need still wider types
@@ -334,7 +334,8 @@ func (r *Runner) memory(job *pb.JobContext) int64 {
 }
 
 func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
-	return source.NewReader(job.GetSpec().GetSource(), job.GetPlan(), source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob()})
+	src, plan := api.Scanned(job)
+	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob()})
 }
 
 // input returns the input of a lease's first step.

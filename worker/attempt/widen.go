@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"sync"
 
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/source"
@@ -16,6 +18,12 @@ type restart struct {
 	mu    sync.Mutex
 	types source.Widenings
 	first *processor.BadRecord // the first record that needs a wider type
+}
+
+func newRestart(lease *pb.Lease, job *pb.JobContext) *restart {
+	_, plan := api.Scanned(job)
+	types := source.Widenings{Plan: plan, Table: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
+	return &restart{allowed: lease.GetMayRestart(), types: types}
 }
 
 // take records the types that a bad record needs, and reports whether the job will restart. The record then

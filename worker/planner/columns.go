@@ -154,6 +154,7 @@ func (p *planner) retype(ctx context.Context) error {
 			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
 		case i >= 0:
 			p.declare(p.plan.Columns[i], c.GetType())
+		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
 		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
 			p.plan.Columns = append(p.plan.Columns, c)
 		default:

@@ -28,9 +28,8 @@ func (b *builder) cut() *pb.Cut {
 
 // settleCut gives whole files to code that sees batch boundaries, unless the job sets a batch size. It
 // explains a cut that the job has not asked for.
-func (b *builder) settleCut() {
-	first, fragments := b.stages[0], b.plan.GetFragments()
-	cut, reason := first.GetCut(), ""
+func (b *builder) settleCut(stage *pb.StagePlan) {
+	cut, fragments, reason := stage.GetCut(), b.plan.GetFragments(), ""
 	cut.Seen = b.visible || b.whole
 	switch ofFiles := len(fragments) == 0 || fragments[0].GetPath() != ""; {
 	case b.spec.GetSink().GetFiles().GetName() != "":
@@ -42,7 +41,7 @@ func (b *builder) settleCut() {
 	case cut.GetSize() > 1 && !slices.ContainsFunc(fragments, func(f *pb.Fragment) bool { return !f.GetWhole() }):
 		reason = "files like these are read whole, so there may be fewer batches"
 	}
-	first.Reason = join(reason, first.GetReason())
+	stage.Reason = join(reason, stage.GetReason())
 }
 
 // smallSource is the largest source that is always one batch, in bytes or positions.

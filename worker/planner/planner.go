@@ -98,7 +98,10 @@ type planner struct {
 	folder  *sink.Folder // nil without a file sink
 	queries *sql.Planner // nil before the first query
 	pins    pins         // the files that queries reads
-	tables  []*pb.Table
+	tables  []*pb.Table  // that the job reads; openSQL finds their columns
+
+	tableName string     // of the table that this planner describes; empty for the job's source
+	defaults  *pb.Source // the format options that several tables share; nil if there are none
 
 	sniffed   *source.Sniffed
 	columns   []*pb.Column // of the source's files and folders; nil before typeColumns
@@ -110,6 +113,9 @@ type planner struct {
 
 func (p *planner) close() {
 	defer p.pins.close()
+	if p.source.Uploads != p.deps.Uploads {
+		defer p.source.Uploads.Close()
+	}
 	if p.queries != nil {
 		_ = p.queries.Close()
 	}
@@ -130,8 +136,8 @@ func (p *planner) openSQL(ctx context.Context) error {
 	}
 	p.queries = opened
 	for _, t := range p.tables {
-		if err := failure(p.describeTable(ctx, t)); err != nil {
-			return reword(err, func(message string) string { return "the table " + t.GetName() + ": " + message })
+		if err := p.describeTable(ctx, t); err != nil {
+			return ofTable(t, err)
 		}
 	}
 	return nil
@@ -167,7 +173,7 @@ func (p *planner) make(ctx context.Context) error {
 			return err
 		}
 	}
-	if err := p.findTables(); err != nil {
+	if err := p.findTables(ctx); err != nil {
 		return err
 	}
 	if p.spec.GetFollow() != nil {
@@ -185,13 +191,10 @@ func (p *planner) make(ctx context.Context) error {
 	if err == nil {
 		err = b.sink(ctx)
 	}
-	if err != nil || p.planOnly {
-		return err
+	if err == nil {
+		err = b.placeScans(ctx)
 	}
-	if cut := b.stages[0].GetCut(); cut.GetRule() == pb.CutRule_CUT_RULE_RECORDS && !cut.GetWholeFiles() {
-		err = p.reader().Index(ctx, p.plan.GetFragments(), cut.GetSize())
-	}
-	if err == nil && p.folder != nil { // last, so that a failed planning leaves nothing behind
+	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.folder.Mark()
 	}
 	return err
@@ -201,11 +204,13 @@ func (p *planner) reader() *source.Reader {
 	return source.NewReader(p.spec.GetSource(), p.plan, p.source)
 }
 
-// readSource lists and sniffs the source.
-func (p *planner) readSource(ctx context.Context) error {
-	fragments, err := source.List(ctx, p.spec.GetSource(), p.source)
-	if err != nil {
-		return err
+// readSource lists and sniffs the source. A table is already listed.
+func (p *planner) readSource(ctx context.Context) (err error) {
+	fragments := p.plan.GetFragments()
+	if fragments == nil {
+		if fragments, err = source.List(ctx, p.spec.GetSource(), p.source); err != nil {
+			return err
+		}
 	}
 	options, stages := p.source, p.spec.GetStages()
 	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
@@ -235,12 +240,12 @@ func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
 		}
 	}
 	var read []*pb.Fragment
-	if len(p.deps.Uploads.Inputs()) == 0 { // uploaded files come from another machine
+	if len(p.source.Uploads.Inputs()) == 0 { // uploaded files come from another machine
 		read = append(read, fragments...)
 	}
 	for _, t := range p.tables {
-		if p.deps.Uploads.Table(t.GetPath()) == nil {
-			read = append(read, &pb.Fragment{Path: t.GetPath()})
+		if p.deps.Uploads.Table(t) == nil {
+			read = append(read, t.GetFiles().GetFragments()...)
 		}
 	}
 	return p.folder.CheckInputs(read)

@@ -108,7 +108,7 @@ func (b *builder) findMembers(ctx context.Context, query string) error {
 		c.Empty = c.GetEmpty() && slices.Contains(read, c.GetName())
 	}
 	if b.checksMembers() {
-		b.members = read
+		b.members, b.sourceMembers = read, read
 	}
 	return err
 }
@@ -245,11 +245,9 @@ func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivatio
 
 // addSQL adds a query with the tables that it names.
 func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
-	for _, t := range b.tables {
-		if !mentions(step.GetQuery(), t.GetName()) && !mentions(strings.Join(step.GetBefore(), " "), t.GetName()) {
-			continue
-		}
+	for _, t := range api.TablesIn(api.TableRefs(strings.Join(append([]string{step.GetQuery()}, step.GetBefore()...), "\n;")), b.tables) {
 		step.Tables = append(step.Tables, t)
+		require(b.open(), api.GraphProcessor)
 		if t.GetOfStages() {
 			b.broadcast(t.GetName())
 		}

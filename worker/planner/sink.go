@@ -56,7 +56,11 @@ func (b *builder) sink(ctx context.Context) error {
 	} else if want == pb.Format_FORMAT_ARROW {
 		last.Output = pb.OutputKind_OUTPUT_KIND_ARROW
 	}
-	b.settleCut()
+	for _, stage := range b.stages {
+		if scansInput(stage) {
+			b.settleCut(stage)
+		}
+	}
 	b.plan.Stages = b.stages
 	return nil
 }

@@ -54,6 +54,8 @@ type builder struct {
 	flow  flow
 	// members are for the step that reads the source: see SqlStep.
 	members []string
+	// sourceMembers are the members for every further scan of the source.
+	sourceMembers []string
 	// next is the user's stage after the one being added; nil at the end.
 	next *pb.Stage
 	name string

@@ -2,7 +2,6 @@ package planner
 
 import (
 	"context"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -28,11 +27,6 @@ func (b *builder) store(ctx context.Context, name string, columns []*pb.Column, 
 	b.tables = append(b.tables, t)
 	b.stored[strings.ToLower(name)] = s
 	return b.queries.Know(ctx, t)
-}
-
-// mentions reports whether a query has a name as a whole word. A false match only costs time.
-func mentions(query, name string) bool {
-	return regexp.MustCompile(`(?i)(^|\W)` + regexp.QuoteMeta(name) + `($|\W)`).MatchString(query)
 }
 
 // broadcast lets every batch of the current stage read all of a stored table, unless the stage has

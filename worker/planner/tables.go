@@ -4,100 +4,196 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"maps"
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/source"
 )
 
-// tableSampleBytes is the size of a table's sample. It covers most tables, because no flag can
-// correct their types.
+// tableSampleBytes is the size of a table's sample. It covers most tables, because a table that is
+// read whole can't skip bad records.
 const tableSampleBytes = 16 << 20
 
-// findTables finds the files of the job's tables.
-func (p *planner) findTables() error {
-	for _, name := range slices.Sorted(maps.Keys(p.spec.GetTables())) {
-		if lower := strings.ToLower(name); lower == "input" || lower == "batch" {
-			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", name)
+// findTables lists the files of the tables that the job reads. In p.spec, it replaces the paths in
+// queries with the names of their tables. A job without an input gets a table as its source.
+func (p *planner) findTables(ctx context.Context) error {
+	all := api.Tables(p.spec)
+	for _, t := range all {
+		if api.IsInputName(t.GetName()) {
+			return processor.Fatal("a table can't be called %s, which is the job's input: give it another name", t.GetName())
 		}
-		t, err := p.findTable(name, p.spec.GetTables()[name])
-		if err != nil {
+	}
+	if len(all) == 0 {
+		return nil
+	}
+	if !api.HasInput(p.spec) && len(all) > 1 {
+		p.defaults = p.spec.GetSource()
+	}
+	p.spec = proto.CloneOf(p.spec)
+	if !api.HasInput(p.spec) {
+		if err := p.chooseSource(ctx, all); err != nil {
 			return err
 		}
-		if p.spec.GetFollow() != nil {
-			t.ModifiedUnixNanos = nil
+	}
+	var refs []api.TableRef
+	for i, s := range p.spec.GetStages() {
+		if query, ok := s.GetProcessor().(*pb.Stage_Sql); ok {
+			asInput := ""
+			if i == 0 {
+				asInput = p.plan.GetTable().GetName()
+			}
+			query.Sql = renameTables(query.Sql, asInput)
+			refs = append(refs, api.TableRefs(query.Sql)...)
 		}
-		p.tables = append(p.tables, t)
+	}
+	p.tables = api.TablesIn(refs, all)
+	return p.listTables(ctx, p.tables)
+}
+
+// renameTables returns a query that reads tables in place of files, and input in place of one table.
+// Each reference keeps its alias.
+func renameTables(query, asInput string) string {
+	var renamed strings.Builder
+	done := 0
+	for _, ref := range api.TableRefs(query) {
+		name := duckdb.QuoteName(ref.Name)
+		if asInput != "" && strings.EqualFold(ref.Name, asInput) {
+			name = "input"
+		} else if ref.Path == "" {
+			continue
+		}
+		if ref.Alias != "" {
+			name += " AS " + duckdb.QuoteName(ref.Alias)
+		}
+		if !strings.HasSuffix(query[:ref.From], " ") { // a quote needs no space around it
+			name = " " + name
+		}
+		if ref.To < len(query) && query[ref.To] > ' ' {
+			name += " "
+		}
+		renamed.WriteString(query[done:ref.From] + name)
+		done = ref.To
+	}
+	return renamed.String() + query[done:]
+}
+
+// listTables gives tables their fragments, unless they have them.
+func (p *planner) listTables(ctx context.Context, tables []*pb.Table) error {
+	for _, t := range tables {
+		if t.GetFiles() != nil {
+			continue
+		}
+		options := p.source
+		options.Uploads = p.deps.Uploads.Table(t)
+		fragments, err := source.List(ctx, t.GetSource(), options)
+		if err != nil {
+			return ofTable(t, err)
+		}
+		t.Files = &pb.Plan{Fragments: fragments, Encoding: t.GetSource().GetEncoding()}
+		t.Reloads = p.spec.GetFollow() != nil
 	}
 	return nil
 }
 
-func (p *planner) findTable(name, given string) (*pb.Table, error) {
-	if uploaded := p.deps.Uploads.Table(given); uploaded != nil {
-		return &pb.Table{Name: name, Path: given, ModifiedUnixNanos: new(uploaded.Inputs()[0].GetModifiedUnixNanos())}, nil
+// chooseSource makes the largest table of the first query the job's source.
+func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error) {
+	read := api.TablesIn(api.TableRefs(p.spec.GetStages()[0].GetSql()), all)
+	if err := p.listTables(ctx, read); err != nil || len(read) == 0 {
+		return err
 	}
-	info, err := p.deps.Roots.Stat(given)
-	if err != nil {
-		return nil, processor.InputGone("the table %s: %v", name, err)
-	}
-	if !info.Mode().IsRegular() {
-		return nil, processor.Fatal("the table %s: %s is not a regular file", name, given)
-	}
-	path, err := p.deps.Roots.Real(given)
-	if err != nil {
-		return nil, processor.InputGone("the table %s: %v", name, err)
-	}
-	return &pb.Table{Name: name, Path: path, ModifiedUnixNanos: new(info.ModTime().UnixNano())}, nil
+	t := slices.MaxFunc(read, func(a, b *pb.Table) int {
+		return cmp.Compare(total(a.GetFiles().GetFragments()), total(b.GetFiles().GetFragments()))
+	})
+	p.source.Uploads = p.deps.Uploads.Table(t)
+	p.plan.Table = &pb.Table{Name: t.GetName(), Source: t.GetSource()}
+	p.plan.Fragments, p.plan.Encoding = t.GetFiles().GetFragments(), t.GetSource().GetEncoding()
+	t.Files = nil // a later query that reads the table gets fragments of its own
+	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
+}
+
+// ofTable makes an error name its table.
+func ofTable(t *pb.Table, err error) error {
+	return reword(failure(err), func(message string) string {
+		if strings.Contains(message, " --") || strings.Contains(message, "(--") {
+			message += "\nFor a table, write such a flag as " + api.TableOption(t.GetName(), "FLAG=VALUE")
+		}
+		if strings.HasPrefix(message, t.GetName()+": ") {
+			return message
+		}
+		return "the table " + t.GetName() + ": " + message
+	})
 }
 
 // describeTable detects the format and the columns of a table like those of a source, and gives them
 // to the SQL engine.
-func (p *planner) describeTable(ctx context.Context, t *pb.Table) (err error) {
-	file := &planner{
-		spec: &pb.JobSpec{Source: &pb.Source{Files: []string{t.GetPath()}}}, plan: &pb.Plan{}, queries: p.queries,
-		sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
-		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t.GetPath()), Threads: 1, Note: func(note string) {
-			note, _, _ = strings.Cut(note, " (--") // flags don't apply to tables
+func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
+	files := &planner{
+		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
+		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
+		source: source.Options{Roots: p.deps.Roots, Uploads: p.deps.Uploads.Table(t), Threads: p.deps.Threads, Note: func(note string) {
+			note, _, _ = strings.Cut(note, " (--") // that flag is the input's
 			p.plan.Notes = append(p.plan.Notes, note+" (the table "+t.GetName()+")")
 		}},
 	}
-	defer file.source.Uploads.Close()
-	defer file.pins.close()
-	if err := file.readTable(ctx); err != nil {
+	defer files.source.Uploads.Close()
+	defer files.pins.close()
+	if err := files.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]); err != nil {
 		return err
 	}
-	if t.Format = file.plan.GetFormat(); t.GetFormat() == pb.Format_FORMAT_ARROW {
-		return processor.Fatal("%s is Arrow, but a table must be text or Parquet", t.GetPath())
+	if err := cmp.Or(files.readSource(ctx), ctx.Err()); err != nil {
+		return err
 	}
-	if err := cmp.Or(file.sniffed.Packed, file.typeColumns(ctx)); err != nil && t.GetFormat() == pb.Format_FORMAT_PARQUET {
-		return file.pins.restorePaths(err)
-	} else if err != nil {
-		return processor.Fatal("%v; %s", err, sql.TableAdvice)
+	if files.sniffed.Packed != nil {
+		return files.sniffed.Packed
 	}
-	t.Csv, t.Documents, t.Compression = file.plan.GetCsv(), file.plan.GetDocuments(), file.plan.GetFragments()[0].GetCompression()
-	t.Columns, t.FileColumns = file.columns, file.plan.GetColumns()
+	if err := files.typeColumns(ctx); err != nil {
+		return files.pins.restorePaths(err)
+	}
+	t.Columns = files.columns
 	return p.queries.Know(ctx, t)
 }
 
-// readTable is readSource for a table. Text whose name shows no format, as from a pipe, is JSON
-// if it begins with a bracket, and otherwise CSV.
-func (p *planner) readTable(ctx context.Context) error {
-	src := p.spec.GetSource()
-	err := p.readSource(ctx)
-	if err != nil || p.plan.GetFormat() != pb.Format_FORMAT_LINES || source.FormatCalled(src.GetFiles()[0]) == pb.Format_FORMAT_LINES {
-		return err
+// useOptions sets the spec's source to a table's, whose fragments are in the plan. It leaves out the
+// job's defaults that can only be meant for other tables. Own are the table's own options.
+func (p *planner) useOptions(ctx context.Context, t *pb.Table, own *pb.Source) (err error) {
+	src, fragments := proto.CloneOf(t.GetSource()), p.plan.GetFragments()
+	first := fragments[max(slices.IndexFunc(fragments, func(f *pb.Fragment) bool { return f.GetSizeBytes() > 0 }), 0)]
+	shown := source.FormatCalled(first.GetPath())
+	if shown > pb.Format_FORMAT_LINES && src.GetFormat() == p.defaults.GetFormat() {
+		src.Format = own.GetFormat()
 	}
-	start, err := source.ReadStart(ctx, src, p.plan.GetFragments()[0], 0, p.source)
+	if shown == pb.Format_FORMAT_UNSPECIFIED && src.GetFormat() == pb.Format_FORMAT_UNSPECIFIED && src.GetRecordStart() == "" {
+		src.Format, err = p.formatOfContent(ctx, src, proto.CloneOf(first))
+	}
+	if f := cmp.Or(src.GetFormat(), shown); p.defaults != nil && f > pb.Format_FORMAT_CSV {
+		src.Csv, src.RecordStart = own.GetCsv(), own.GetRecordStart()
+		if f > pb.Format_FORMAT_JSON {
+			src.Types, src.Encoding, src.Compression = own.GetTypes(), own.GetEncoding(), own.GetCompression()
+		}
+	}
+	p.spec.Source = src
+	return err
+}
+
+// formatOfContent returns the format of a table's file whose name shows none, such as a pipe. Text
+// is JSON if it begins with a bracket, and otherwise CSV.
+func (p *planner) formatOfContent(ctx context.Context, src *pb.Source, f *pb.Fragment) (pb.Format, error) {
+	plain := &pb.Source{Compression: src.GetCompression(), Encoding: src.GetEncoding(), MaxRecordBytes: src.MaxRecordBytes}
+	sniffed, err := source.Sniff(ctx, plain, []*pb.Fragment{f}, p.source)
 	if err != nil {
-		return err
+		return 0, err
+	} else if sniffed.Format != pb.Format_FORMAT_LINES {
+		return sniffed.Format, nil
 	}
-	src.Format, p.plan = pb.Format_FORMAT_CSV, &pb.Plan{}
+	start, err := source.ReadStart(ctx, plain, f, 0, p.source)
 	if bytes.IndexAny(bytes.TrimSpace(start.Text), "[{") == 0 {
-		src.Format = pb.Format_FORMAT_JSON
+		return pb.Format_FORMAT_JSON, err
 	}
-	return p.readSource(ctx)
+	return pb.Format_FORMAT_CSV, err
 }

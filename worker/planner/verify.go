@@ -11,16 +11,18 @@ import (
 	"google.golang.org/protobuf/reflect/protorange"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
+	"github.com/millrace/millrace/worker/source"
 )
 
 // Verify checks a stage that another worker has planned against the job's spec, which
 // comes from the client. A plan that passes can still compute a wrong result, but it runs
 // only the spec's programs and functions, and only queries that a client could submit.
-// Verify uses the Roots and Queries of deps.
+// Verify uses the Roots, Queries and Uploads of deps.
 func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 	planned := &pb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
 	return protorange.Range(planned.ProtoReflect(), func(at protopath.Values) error {
@@ -109,9 +111,29 @@ func asksFor(s *pb.Stage, step proto.Message) bool {
 }
 
 func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
-	if t.GetOfStages() { // it has only outputs of the job itself
+	switch {
+	case t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages(): // it has only outputs of the job itself
+		return nil
+	case t.GetSource() == nil && t.GetFiles() == nil:
+		return verifyOldTable(t, spec, deps)
+	case !slices.ContainsFunc(api.Tables(spec), func(given *pb.Table) bool {
+		return given.GetName() == t.GetName() && proto.Equal(given.GetSource(), t.GetSource())
+	}):
+		return Forged("it reads a table %q", t.GetName())
+	case deps.Uploads.Table(t) != nil: // paths are looked up among the uploads, and never opened
 		return nil
 	}
+	scope, err := source.ScopeOf(t.GetSource())
+	for _, f := range t.GetFiles().GetFragments() {
+		if err == nil && !scope.Contains(f.GetPath()) {
+			err = Forged("it reads %s, which is not in the table %q", f.GetPath(), t.GetName())
+		}
+	}
+	return err
+}
+
+// verifyOldTable checks a table that an older worker has planned.
+func verifyOldTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
 	given, named := spec.GetTables()[t.GetName()]
 	if !named {
 		return Forged("it reads a table %q", t.GetName())

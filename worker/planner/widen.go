@@ -50,6 +50,9 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 // columns stay guessed: a value that would lose information in the new type is a bad record.
 func (p *planner) widen(list []*pb.Widening) (changed []*pb.Column) {
 	for _, w := range list {
+		if w.GetTable() != p.tableName {
+			continue
+		}
 		c := format.Find(p.plan.GetColumns(), w.GetColumn())
 		if c.GetEmpty() { // it has numbers after all; text in it still makes it VARCHAR
 			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
@@ -70,7 +73,7 @@ func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
 		splits = append(splits, &pb.Split{To: f.GetExtent(), Source: f})
 	}
 	for len(columns) > 0 {
-		found, read := &source.Widenings{Plan: p.plan, Splits: splits}, int64(0)
+		found, read := &source.Widenings{Plan: p.plan, Table: p.tableName, Splits: splits}, int64(0)
 		scan, stop := context.WithCancel(ctx)
 		request := format.Request{
 			Columns: columns, TimeZone: p.spec.GetTimeZone(), Threads: p.deps.Threads,

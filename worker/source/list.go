@@ -67,14 +67,14 @@ func fileFragment(path, name string, info os.FileInfo) *pb.Fragment {
 }
 
 func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
-	folder, err := filepath.Abs(below(src, "."))
+	folder, err := filepath.Abs(Below(src, "."))
 	if err != nil {
 		return nil, err
 	}
 	var list []*pb.Fragment
 	w, named := &walker{ctx: ctx, roots: o.Roots}, map[string]bool{} // of each file so far: an entry is its path
 	for _, entry := range src.GetFiles() {
-		paths, isFile, err := w.entry(entry, below(src, entry))
+		paths, isFile, err := w.entry(entry, Below(src, entry))
 		if err != nil {
 			return nil, err
 		}

@@ -3,7 +3,6 @@ package source
 import (
 	"cmp"
 	"context"
-	"fmt"
 	"io"
 	"os"
 
@@ -127,25 +126,4 @@ func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 		return r.openNumbered(ctx, s)
 	}
 	return r.openText(ctx, s)
-}
-
-// OpenTable returns a table's file as it is now, as an input of one part. It fails if the file has
-// changed since planning, unless the table is a stream's.
-func OpenTable(t *pb.Table, o Options) (processor.Input, *pb.Fragment, error) {
-	var info os.FileInfo
-	file, err := o.open(t.GetPath())
-	if err == nil {
-		defer file.Close()
-		info, err = file.Stat()
-	}
-	if err == nil && t.ModifiedUnixNanos != nil && t.GetModifiedUnixNanos() != info.ModTime().UnixNano() {
-		err = fmt.Errorf("%s has changed since it was planned: run the job again to read it as it is now", t.GetPath())
-	}
-	if err != nil {
-		return processor.Input{}, nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
-	}
-	f := fileFragment(t.GetPath(), t.GetPath(), info)
-	f.Compression = t.GetCompression()
-	plan := &pb.Plan{Format: t.GetFormat(), Csv: t.GetCsv(), Documents: t.GetDocuments(), Columns: t.GetFileColumns()}
-	return NewReader(nil, plan, o).Input([]*pb.Split{{Source: f, To: f.GetExtent()}}), f, nil
 }

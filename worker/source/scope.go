@@ -21,7 +21,7 @@ type Scope struct {
 func ScopeOf(src *pb.Source) (*Scope, error) {
 	s := &Scope{paths: map[string]bool{}}
 	for _, entry := range src.GetFiles() {
-		place := below(src, entry)
+		place := Below(src, entry)
 		path, err := filepath.Abs(place)
 		if err != nil {
 			return nil, err

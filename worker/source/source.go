@@ -42,9 +42,9 @@ type Options struct {
 	Job    uint64
 }
 
-// below returns the path of a source's entry. A relative entry starts from the source's folder, or
+// Below returns the path of a source's entry. A relative entry starts from the source's folder, or
 // else from the working directory.
-func below(src *pb.Source, entry string) string {
+func Below(src *pb.Source, entry string) string {
 	if src.GetFolder() == "" || filepath.IsAbs(entry) || entry == "" {
 		return entry
 	}
@@ -53,6 +53,16 @@ func below(src *pb.Source, entry string) string {
 		folder = escapeMeta(folder)
 	}
 	return strings.TrimSuffix(folder, "/") + "/" + strings.TrimPrefix(entry, "./")
+}
+
+// Served returns an error if an entry of a source is outside the data roots. It opens nothing.
+func Served(src *pb.Source, in *roots.Roots) error {
+	for _, entry := range src.GetFiles() {
+		if err := in.Check(Below(src, entry)); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // escapeMeta quotes the characters that have a meaning in patterns.

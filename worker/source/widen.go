@@ -15,6 +15,8 @@ import (
 // Widenings collects the wider column types that bad records need.
 type Widenings struct {
 	Plan *pb.Plan
+	// Table is the name of the plan's table; empty for the job's source.
+	Table string
 	// Splits are the input that is being read. They give the files their names.
 	Splits []*pb.Split
 	// List has one entry for each column that needs a wider type.
@@ -30,7 +32,7 @@ func (w *Widenings) Add(bad *processor.BadRecord) bool {
 	for _, m := range misfits {
 		i := slices.IndexFunc(w.List, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
 		if i < 0 {
-			i, w.List = len(w.List), append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type})
+			i, w.List = len(w.List), append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
 		}
 		known, needed := w.List[i], w.typeFor(m)
 		if t := reader.Widen(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {

@@ -31,7 +31,7 @@ func (k *keeper) specDigest() string {
 	state := &pb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
 	source := proto.CloneOf(s.GetSource())
 	source.Files = nil // a shell may expand a pattern differently for each run
-	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
 }
 
 func digest(m proto.Message) string {

@@ -8,7 +8,6 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"slices"
 	"strings"
 	"sync"
 	"syscall"
@@ -22,7 +21,7 @@ import (
 // no uploads.
 type Files struct {
 	*job
-	source  []*pb.Upload // the job's inputs, or one table
+	source  []*pb.Upload // the job's inputs, or one table's files
 	uploads *Uploads
 	ctx     context.Context // the attempt's
 	seen    string          // the store's folder with the uploads; empty if it isn't visible locally
@@ -32,7 +31,7 @@ type Files struct {
 	names []string // pairs of a local path and the client's path, for Name
 }
 
-// Inputs returns the uploads that form the job's source, in order.
+// Inputs returns the uploads of the source or table that the stage scans, in order.
 func (f *Files) Inputs() []*pb.Upload {
 	if f == nil {
 		return nil
@@ -40,16 +39,12 @@ func (f *Files) Inputs() []*pb.Upload {
 	return f.source
 }
 
-// Table returns Files whose only input is an uploaded table; nil if path is no such table.
-func (f *Files) Table(path string) *Files {
-	if f == nil {
+// Table returns Files whose inputs are the files of a table; nil if the table is not uploaded.
+func (f *Files) Table(t *pb.Table) *Files {
+	if f == nil || f.table(t) == nil {
 		return nil
 	}
-	i := slices.IndexFunc(f.files, func(u *pb.Upload) bool { return u.GetTable() && u.GetPath() == path })
-	if i < 0 {
-		return nil
-	}
-	return &Files{job: f.job, source: f.files[i : i+1], uploads: f.uploads, ctx: f.ctx, seen: f.seen}
+	return &Files{job: f.job, source: f.table(t), uploads: f.uploads, ctx: f.ctx, seen: f.seen}
 }
 
 // HasPrograms reports whether any upload is for the job's programs.

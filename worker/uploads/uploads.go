@@ -5,6 +5,7 @@
 package uploads
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -12,6 +13,7 @@ import (
 	"strconv"
 	"sync"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
@@ -36,8 +38,9 @@ type job struct {
 	folder   string
 	files    []*pb.Upload
 	inputs   []*pb.Upload
-	programs bool           // some files are for programs
-	at       map[string]int // index into files by client path, for inputs and tables
+	tables   map[string][]*pb.Upload // by name; by path if an older client has uploaded them
+	programs bool                    // some files are for programs
+	at       map[string]int          // index into files by client path, for inputs and tables
 }
 
 // New returns an Uploads that reads from a store, and keeps up to most bytes of copies in folder.
@@ -64,7 +67,19 @@ func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
 		j = newJob(of, u.folder)
 		u.jobs[j.number] = j
 	}
-	return &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
+	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
+	if t := api.ScannedTable(of); t != nil {
+		files.source = j.table(t)
+	}
+	return files
+}
+
+// table returns the uploads of a table.
+func (j *job) table(t *pb.Table) []*pb.Upload {
+	if files := j.tables[t.GetName()]; files != nil || len(t.GetSource().GetFiles()) == 0 {
+		return files
+	}
+	return j.tables[t.GetSource().GetFiles()[0]]
 }
 
 // seen returns the resolved path of the store's folder with a job's uploads; empty if that folder
@@ -88,7 +103,7 @@ func (u *Uploads) seen(number uint64) string {
 func newJob(of *pb.JobContext, folder string) *job {
 	j := &job{
 		number: of.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(of.GetJob(), 10)),
-		files: of.GetUploads(), at: map[string]int{},
+		files: of.GetUploads(), at: map[string]int{}, tables: map[string][]*pb.Upload{},
 	}
 	for i, file := range j.files {
 		if !file.GetProgram() {
@@ -97,6 +112,8 @@ func newJob(of *pb.JobContext, folder string) *job {
 		j.programs = j.programs || file.GetProgram()
 		if IsInput(file) {
 			j.inputs = append(j.inputs, file)
+		} else if key := cmp.Or(file.GetTableName(), file.GetPath()); file.GetTable() {
+			j.tables[key] = append(j.tables[key], file)
 		}
 	}
 	return j

@@ -66,6 +66,9 @@ func (p *Planner) DescribeParquet(ctx context.Context, paths []string, byName bo
 		return nil, processor.Fatal("%s: %v", paths[0], err)
 	}
 	for _, c := range columns {
+		if !strings.ContainsAny(c.GetType(), `("`) || strings.HasPrefix(c.GetType(), "DECIMAL") {
+			continue
+		}
 		if _, err := p.Rows(ctx, "SELECT CAST(NULL AS "+c.GetType()+")"); err != nil {
 			c.Type = "VARCHAR" // SQL can't spell the type, as for a STRUCT with an unnamed field
 		}

@@ -18,10 +18,6 @@ import (
 	"github.com/millrace/millrace/worker/uploads"
 )
 
-// TableAdvice ends errors about the content of a table.
-const TableAdvice = "flags such as --types and --max-bad apply only to the input; " +
-	"to use them, convert the table first: millrace run --sql 'FROM input' FILE -o table.parquet"
-
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
@@ -32,7 +28,6 @@ type table struct {
 	in      processor.Input
 	version string // identifies the records; empty if each batch has different ones
 	loads   bool
-	reloads bool  // it belongs to a stream, and its file may change
 	missing error // why a stream's table can't be opened now
 
 	uploaded *uploads.Files
@@ -42,7 +37,7 @@ type table struct {
 // openTables finds the records of the query's tables. The caller closes them, also after an error.
 func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 	for _, planned := range r.q.step.GetTables() {
-		t := &table{Table: planned}
+		t := &table{Table: source.Upgrade(planned)}
 		if tables = append(tables, t); t.GetOfStages() {
 			err = r.openOutputs(t)
 		} else {
@@ -52,7 +47,7 @@ func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 			return tables, err
 		}
 		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= r.a.MemoryBytes/2
-		t.loads = t.reloads || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+		t.loads = t.GetReloads() || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
 	}
 	return tables, nil
 }
@@ -70,13 +65,13 @@ func (r *run) openOutputs(t *table) error {
 	return nil
 }
 
-func (r *run) openFiles(ctx context.Context, t *table) error {
+func (r *run) openFiles(ctx context.Context, t *table) (err error) {
 	if r.q.uploads != nil {
-		t.uploaded = r.q.uploads(ctx).Table(t.GetPath())
+		t.uploaded = r.q.uploads(ctx).Table(t.Table)
 	}
-	in, file, err := source.OpenTable(t.Table, source.Options{Roots: r.q.engine.opts.Roots, Uploads: t.uploaded})
-	t.in, t.version = in, fmt.Sprint(file.GetModifiedUnixNanos(), file.GetSizeBytes())
-	if t.reloads = t.ModifiedUnixNanos == nil; t.reloads { // only a stream's tables have no time
+	t.in, t.version, err = source.OpenTable(ctx, t.Table, source.Options{Roots: r.q.engine.opts.Roots, Uploads: t.uploaded})
+	if t.GetReloads() {
+		t.version = cmp.Or(t.version, "missing") // a table without a version would be dropped
 		t.missing, err = err, nil
 	}
 	return err
@@ -113,11 +108,11 @@ func (t *table) failure(err error) error {
 	if err == nil || t.GetOfStages() {
 		return err
 	}
-	class := pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	f := processor.Fatal("the table %s: %v", t.GetName(), err).OfTable()
 	if known, ok := errors.AsType[*processor.Failure](err); ok {
-		class = known.Class
+		f.Class, f.Detail.Widenings = known.Class, known.Detail.GetWidenings()
 	}
-	return processor.Fail(class, "the table %s (%s): %v", t.GetName(), t.GetPath(), err).OfTable()
+	return f
 }
 
 // withTables calls use while the instance has the tables. Afterwards only the loaded ones remain.
@@ -155,7 +150,7 @@ func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
 func (r *run) load(ctx context.Context, i *instance, t *table) error {
 	name, now := reader.Lower(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
 	before, loaded := i.tables[name]
-	keep := loaded && t.reloads
+	keep := loaded && t.GetReloads()
 	switch {
 	case t.missing != nil && !keep:
 		return t.missing
@@ -173,7 +168,7 @@ func (r *run) load(ctx context.Context, i *instance, t *table) error {
 	case !keep:
 		return t.failure(err)
 	case r.a.Log != nil:
-		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because %s can't be read now: %v\n", t.GetName(), t.GetPath(), err))
+		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", t.GetName(), err))
 	}
 	if delete(i.tables, name); t.version != "" {
 		i.tables[name] = now
@@ -229,13 +224,14 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 			return duckdb.NewStream(ctx, (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx))
 		}, nil
 	}
-	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: func(bad *processor.BadRecord) error {
-		return fmt.Errorf("bad record at offset %d: %v; %s", bad.Offset, bad.Cause, TableAdvice)
-	}}
-	if !t.reloads { // like a stream's input, its tables may gain JSON fields
+	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table)}
+	if !t.GetReloads() { // like a stream's input, its tables may gain JSON fields
 		request.Members = append(format.NamesOf(t.GetColumns()), "")
-	} else if err := readHeader(ctx, t.Table, t.in); err != nil {
-		return nil, err
+	}
+	for n := 0; n < len(t.in.Parts) && t.GetReloads(); n++ {
+		if err := readHeader(ctx, t.Table, t.in, &t.in.Parts[n]); err != nil {
+			return nil, err
+		}
 	}
 	decoder, err := request.Decoder(t.in)
 	return func() (*duckdb.Stream, error) {
@@ -247,13 +243,12 @@ func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Strea
 	}, err
 }
 
-// readHeader gives the part of a stream's CSV table the columns that its header has now.
-func readHeader(ctx context.Context, t *pb.Table, in processor.Input) error {
+// readHeader gives a file of a stream's CSV table the columns that its header has now.
+func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *processor.Part) error {
 	dialect, err := format.DialectOf(in)
 	if err != nil || !dialect.Header {
 		return err
 	}
-	file := &in.Parts[0]
 	text, err := file.All(ctx)
 	if err != nil {
 		return err
@@ -263,8 +258,8 @@ func readHeader(ctx context.Context, t *pb.Table, in processor.Input) error {
 	file.Fields, _ = (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
 	for _, c := range t.GetColumns() {
 		same := func(name string) bool { return reader.Lower(name) == reader.Lower(c.GetName()) }
-		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !slices.ContainsFunc(file.Fields, same) {
-			err = fmt.Errorf("its header no longer has the column %q", c.GetName())
+		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.Fields, same) {
+			err = fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
 		}
 	}
 	return err

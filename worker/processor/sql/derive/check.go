@@ -69,7 +69,7 @@ func checkNode(n node, defined map[string]int) error {
 		return checkTable(n, defined)
 	case kind(n) == "TABLE_FUNCTION":
 		if name := functionName(child(n, "function")); !slices.Contains(tableFunctions, name) {
-			return at(n, "the table function %s is not allowed: give input files as arguments and write FROM input; add other files with --table NAME=FILE", name)
+			return at(n, "the table function %s is not allowed: write a file, folder or pattern in quotes, as in FROM 'logs/*.csv', and give format options as flags", name)
 		}
 	case kind(n) == "SHOW_REF" && n["query"] == nil:
 		return at(n, "tables can't be listed: use DESCRIBE input to see the input's columns")
@@ -88,14 +88,10 @@ func checkTable(n node, defined map[string]int) error {
 	if defined[tableName(n)] > 0 && slices.Contains(systemViews, tableName(n)) {
 		return at(n, "the name %s is reserved by DuckDB: give the table or WITH query another name", tableName(n))
 	}
-	// Outside the scope of its WITH, DuckDB would read a name with a slash as a file.
-	if isData(n) || defined[tableName(n)] > 0 && !strings.Contains(tableName(n), "/") {
+	if isData(n) || defined[tableName(n)] > 0 {
 		return nil
 	}
 	name := text(n, "table_name")
-	if strings.ContainsAny(name, "./") {
-		return at(n, "there is no table %s: give input files as arguments and write FROM input; to join a file, add --table t=%s and write JOIN t", quote(name), name)
-	}
 	return at(n, "there is no table %s: write FROM input to read the job's input, or add the table with --table %s=FILE", quote(name), name)
 }
 
@@ -112,7 +108,9 @@ func cteNames(v any, tables ...string) map[string]int {
 	}
 	for n := range objects(v) {
 		for _, e := range withQueries(n) {
-			names[lower(e, "key")]++
+			if name := lower(e, "key"); !strings.Contains(name, "/") { // outside its scope, DuckDB would read the name as a file
+				names[name]++
+			}
 		}
 	}
 	return names

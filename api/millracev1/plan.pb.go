@@ -1596,6 +1596,7 @@ type Step struct {
 	//	*Step_Unite
 	//	*Step_Read
 	//	*Step_Pair
+	//	*Step_Replan
 	Processor     isStep_Processor `protobuf_oneof:"processor"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1728,6 +1729,15 @@ func (x *Step) GetPair() *PairStep {
 	return nil
 }
 
+func (x *Step) GetReplan() *ReplanStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Replan); ok {
+			return x.Replan
+		}
+	}
+	return nil
+}
+
 type isStep_Processor interface {
 	isStep_Processor()
 }
@@ -1782,6 +1792,11 @@ type Step_Pair struct {
 	Pair *PairStep `protobuf:"bytes,10,opt,name=pair,proto3,oneof"`
 }
 
+type Step_Replan struct {
+	// Plans the later stages again.
+	Replan *ReplanStep `protobuf:"bytes,11,opt,name=replan,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -1801,6 +1816,81 @@ func (*Step_Unite) isStep_Processor() {}
 func (*Step_Read) isStep_Processor() {}
 
 func (*Step_Pair) isStep_Processor() {}
+
+func (*Step_Replan) isStep_Processor() {}
+
+// ReplanStep plans a job again with the size of its stage's input, if that is large.
+type ReplanStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of the step's stage, from 1.
+	Stage uint32 `protobuf:"varint,1,opt,name=stage,proto3" json:"stage,omitempty"`
+	// The sizes in bytes with which the earlier steps of this kind planned; 0 for a small one.
+	Measured []int64 `protobuf:"varint,2,rep,packed,name=measured,proto3" json:"measured,omitempty"`
+	// Lease.fleet_slots of the first planning.
+	FleetSlots uint32 `protobuf:"varint,3,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
+	// A SHA-256 over the paths, sizes and times of the plan's fragments.
+	Files         []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReplanStep) Reset() {
+	*x = ReplanStep{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReplanStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReplanStep) ProtoMessage() {}
+
+func (x *ReplanStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReplanStep.ProtoReflect.Descriptor instead.
+func (*ReplanStep) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ReplanStep) GetStage() uint32 {
+	if x != nil {
+		return x.Stage
+	}
+	return 0
+}
+
+func (x *ReplanStep) GetMeasured() []int64 {
+	if x != nil {
+		return x.Measured
+	}
+	return nil
+}
+
+func (x *ReplanStep) GetFleetSlots() uint32 {
+	if x != nil {
+		return x.FleetSlots
+	}
+	return 0
+}
+
+func (x *ReplanStep) GetFiles() []byte {
+	if x != nil {
+		return x.Files
+	}
+	return nil
+}
 
 // StreamStep processes an unbounded input in epochs. Each epoch converts new records to rows,
 // updates the state, and writes results to the sink. The step's output is a checkpoint: the state
@@ -1835,7 +1925,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1847,7 +1937,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[11]
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1860,7 +1950,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -1946,7 +2036,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1958,7 +2048,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1971,7 +2061,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Window) GetStart() string {
@@ -2000,7 +2090,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2012,7 +2102,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2025,7 +2115,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2053,7 +2143,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2065,7 +2155,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2078,7 +2168,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2122,7 +2212,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2134,7 +2224,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2147,7 +2237,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2187,7 +2277,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2199,7 +2289,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2212,7 +2302,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2294,7 +2384,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2306,7 +2396,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2319,7 +2409,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Table) GetName() string {
@@ -2426,7 +2516,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2438,7 +2528,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2451,7 +2541,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2481,7 +2571,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2493,7 +2583,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2506,7 +2596,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2541,7 +2631,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2553,7 +2643,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2566,7 +2656,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -2606,7 +2696,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2618,7 +2708,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2631,7 +2721,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -2650,7 +2740,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2662,7 +2752,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2675,7 +2765,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -2711,7 +2801,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2723,7 +2813,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2736,7 +2826,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -2761,7 +2851,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2773,7 +2863,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2786,7 +2876,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -2921,7 +3011,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\x82\x04\n" +
+	"leastBytes\"\xb5\x04\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -2933,8 +3023,16 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x05unite\x18\b \x01(\v2\x16.millrace.v1.UniteStepH\x00R\x05unite\x12+\n" +
 	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04read\x12+\n" +
 	"\x04pair\x18\n" +
-	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pairB\v\n" +
-	"\tprocessor\"\xd3\x03\n" +
+	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pair\x121\n" +
+	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replanB\v\n" +
+	"\tprocessor\"u\n" +
+	"\n" +
+	"ReplanStep\x12\x14\n" +
+	"\x05stage\x18\x01 \x01(\rR\x05stage\x12\x1a\n" +
+	"\bmeasured\x18\x02 \x03(\x03R\bmeasured\x12\x1f\n" +
+	"\vfleet_slots\x18\x03 \x01(\rR\n" +
+	"fleetSlots\x12\x14\n" +
+	"\x05files\x18\x04 \x01(\fR\x05files\"\xd3\x03\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
 	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\x12+\n" +
@@ -3072,7 +3170,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3092,94 +3190,96 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*Read)(nil),           // 15: millrace.v1.Read
 	(*Cut)(nil),            // 16: millrace.v1.Cut
 	(*Step)(nil),           // 17: millrace.v1.Step
-	(*StreamStep)(nil),     // 18: millrace.v1.StreamStep
-	(*Window)(nil),         // 19: millrace.v1.Window
-	(*CommitStep)(nil),     // 20: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 21: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 22: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 23: millrace.v1.SqlStep
-	(*Table)(nil),          // 24: millrace.v1.Table
-	(*CommandStep)(nil),    // 25: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 26: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 27: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 28: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 29: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 30: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 31: millrace.v1.EncodeStep
-	nil,                    // 32: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 33: millrace.v1.Format
-	(*Csv)(nil),            // 34: millrace.v1.Csv
-	(Compression)(0),       // 35: millrace.v1.Compression
-	(*Source)(nil),         // 36: millrace.v1.Source
-	(*CommandOptions)(nil), // 37: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 38: millrace.v1.PythonOptions
+	(*ReplanStep)(nil),     // 18: millrace.v1.ReplanStep
+	(*StreamStep)(nil),     // 19: millrace.v1.StreamStep
+	(*Window)(nil),         // 20: millrace.v1.Window
+	(*CommitStep)(nil),     // 21: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 22: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 23: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 24: millrace.v1.SqlStep
+	(*Table)(nil),          // 25: millrace.v1.Table
+	(*CommandStep)(nil),    // 26: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 27: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 28: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 29: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 30: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 31: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 32: millrace.v1.EncodeStep
+	nil,                    // 33: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 34: millrace.v1.Format
+	(*Csv)(nil),            // 35: millrace.v1.Csv
+	(Compression)(0),       // 36: millrace.v1.Compression
+	(*Source)(nil),         // 37: millrace.v1.Source
+	(*CommandOptions)(nil), // 38: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 39: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	33, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	34, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	34, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	35, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	33, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	34, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	24, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	25, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	14, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	0,  // 11: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 12: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	35, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	36, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	17, // 14: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 15: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	16, // 16: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	17, // 17: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 18: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	33, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	34, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	15, // 20: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	14, // 21: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	24, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	25, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 23: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 24: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	23, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	25, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	26, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	31, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	27, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	20, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	18, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	28, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	29, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	30, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	17, // 35: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 36: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 37: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 38: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 39: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	19, // 40: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	32, // 41: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 42: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	21, // 43: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 44: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 45: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	24, // 46: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	33, // 47: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	35, // 48: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	34, // 49: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 50: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 51: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 52: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	36, // 53: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	37, // 54: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 55: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	38, // 56: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 57: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 58: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	33, // 59: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	60, // [60:60] is the sub-list for method output_type
-	60, // [60:60] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	24, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	26, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	27, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	32, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	28, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	21, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	19, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	29, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	30, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	31, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	18, // 35: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	17, // 36: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 37: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 38: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 39: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 40: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	20, // 41: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	33, // 42: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 43: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	22, // 44: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 45: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 46: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	25, // 47: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	34, // 48: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	36, // 49: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	35, // 50: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 51: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 52: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 53: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	37, // 54: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	38, // 55: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 56: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	39, // 57: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 58: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 59: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	34, // 60: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	61, // [61:61] is the sub-list for method output_type
+	61, // [61:61] is the sub-list for method input_type
+	61, // [61:61] is the sub-list for extension type_name
+	61, // [61:61] is the sub-list for extension extendee
+	0,  // [0:61] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3201,16 +3301,17 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Unite)(nil),
 		(*Step_Read)(nil),
 		(*Step_Pair)(nil),
+		(*Step_Replan)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[11].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[17].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   26,
+			NumMessages:   27,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

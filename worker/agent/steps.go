@@ -105,6 +105,8 @@ func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, err
 			return sink.NewPartitionStep(p.Encode), nil
 		}
 		return format.NewEncodeStep(p.Encode), nil
+	case *pb.Step_Replan:
+		return planner.Replan{Step: p.Replan, Job: job, Deps: func(ctx context.Context) planner.Deps { return a.plannerDeps(a.runner.Uploads.Of(ctx, job)) }}, nil
 	case *pb.Step_Stream:
 		return a.follow(job, p.Stream), nil
 	}
@@ -112,12 +114,25 @@ func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, err
 }
 
 // plan makes the plan of a job.
-func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
-	return planner.Plan(ctx, job, planner.Deps{
+func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error) {
+	deps := a.plannerDeps(files)
+	if !a.config.Alone {
+		deps.FleetSlots = slots
+	}
+	deps.Try = func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
+		step := a.engine.Step(query, nil)
+		defer step.Close()
+		return step.Run(ctx, a.runner.Trial(job), in, out)
+	}
+	return planner.Plan(ctx, job, deps)
+}
+
+func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
+	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Slots, Queries: a.engine.Planner, Derived: &a.derived,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
 		Begin: a.beginning, TempDir: a.temp.Path(),
-	})
+	}
 }
 
 // query makes a query's step, if this worker can read its tables.

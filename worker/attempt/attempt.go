@@ -48,8 +48,8 @@ var (
 	ErrTimeout = errors.New("the batch ran too long")
 )
 
-// Planner makes a job's plan from its spec, its ID and its uploads.
-type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error)
+// Planner makes a job's plan from its spec, its ID and its uploads, for a fleet with some slots.
+type Planner func(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error)
 
 // Config configures a Runner.
 type Config struct {
@@ -187,7 +187,7 @@ func (r *Runner) dispatch(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 }
 
 func (r *Runner) plan(ctx context.Context, lease *pb.Lease, job *pb.JobContext, files *uploads.Files) (*pb.Plan, error) {
-	plan, err := r.Plan(ctx, job, files)
+	plan, err := r.Plan(ctx, job, files, int(lease.GetFleetSlots()))
 	if err == nil {
 		err = r.storeFiles(ctx, lease, job, plan)
 	}
@@ -243,7 +243,7 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
 	defer r.lazyTempDir(attempt)()
 	attempt.Reads, attempt.Programs, attempt.Last = reads, files.Programs, func() { outcome.Last = true }
-	attempt.FleetSlots, attempt.Replan = int(lease.GetFleetSlots()), func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
+	attempt.Replan = func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
 	wider := newRestart(lease, job)
 	attempt.Skip = func(bad *processor.BadRecord) error {
 		if wider.take(bad) {
@@ -308,6 +308,14 @@ func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live) *proce
 		Log: func(text []byte) {
 			r.Logs.Append(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
 		},
+	}
+}
+
+// Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.
+func (r *Runner) Trial(job *pb.JobContext) *processor.Attempt {
+	return &processor.Attempt{
+		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
+		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
 	}
 }
 

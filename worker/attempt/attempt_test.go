@@ -56,7 +56,7 @@ func newBench(t *testing.T) *bench {
 	b := &bench{T: t, steps: map[string]processor.Step{}}
 	b.Runner = NewRunner(Config{
 		Worker: "w", Slots: 4, MemoryBytes: 400, Store: store.NewMemory(), Temp: folder,
-		Plan: func(context.Context, *pb.JobContext, *uploads.Files) (*pb.Plan, error) {
+		Plan: func(context.Context, *pb.JobContext, *uploads.Files, int) (*pb.Plan, error) {
 			return &pb.Plan{Notes: []string{"planned"}, Stages: []*pb.StagePlan{{}}}, nil
 		},
 		Steps: b.step,
@@ -292,7 +292,7 @@ func TestAPlanIsMade(t *testing.T) {
 	if b.done(o) != nil || len(o.GetPlan().GetNotes()) != 1 || !slices.Contains(o.GetPlan().GetStages()[0].GetRequires(), api.PlanVersion) {
 		t.Errorf("the outcome is %v", o)
 	}
-	b.Config.Plan = func(context.Context, *pb.JobContext, *uploads.Files) (*pb.Plan, error) { panic("no plan") }
+	b.Config.Plan = func(context.Context, *pb.JobContext, *uploads.Files, int) (*pb.Plan, error) { panic("no plan") }
 	if o := b.run(job(), reads(pb.LeaseKind_LEASE_KIND_PLAN)); o.GetPlan() != nil ||
 		!strings.Contains(o.GetFailure().GetMessage(), "no plan") {
 		t.Errorf("a planner that panics gives %v", o)

@@ -27,6 +27,10 @@ type Deps struct {
 	Functions *function.Registry
 	// Threads that listing and indexing may use; all cores when 0.
 	Threads int
+	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
+	FleetSlots int
+	// Try runs a query over some input, on one machine. It may be nil.
+	Try func(ctx context.Context, step *pb.SqlStep, in processor.Input, out processor.Output) error
 	// Queries opens the SQL engine; sql.OpenPlanner if nil.
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.
@@ -56,6 +60,10 @@ type Beginning struct {
 // Plan makes a job's plan, and marks its output folder. A failure is of class FATAL if a retry would
 // meet it again, and of class INPUT_GONE if a worker that sees other files may not.
 func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) {
+	return newPlanner(job, deps).run(ctx)
+}
+
+func newPlanner(job *pb.JobContext, deps Deps) *planner {
 	if deps.Queries == nil {
 		deps.Queries = sql.OpenPlanner
 	}
@@ -68,6 +76,10 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 	if p.spec.GetSink().GetFiles() != nil {
 		p.folder = sink.In(deps.Roots, job)
 	}
+	return p
+}
+
+func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
 	defer p.close()
 	if err := p.make(ctx); err != nil {
 		return nil, cmp.Or(context.Cause(ctx), p.pins.restorePaths(failure(err)))
@@ -75,6 +87,7 @@ func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) 
 	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
 		return nil, context.Cause(ctx)
 	}
+	markFiles(p.plan)
 	return p.plan, nil
 }
 
@@ -91,6 +104,7 @@ type planner struct {
 	before    *pb.Plan       // of the job that this one replaces; nil if there is none
 	widenings []*pb.Widening // of a job that has started again
 	planOnly  bool           // the job will not run
+	measured  []int64        // the sizes of results, in a job that is planned again
 	deps      Deps
 	plan      *pb.Plan
 

@@ -19,6 +19,7 @@ import (
 
 // addCommand adds a program to the current stage.
 func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
+	b.gather()
 	options := commandOptions(s.GetCommandOptions(), b.flow.format)
 	want := options.GetInputFormat()
 	asItIs := want == pb.Format_FORMAT_LINES || want == b.flow.format && want != pb.Format_FORMAT_ARROW
@@ -87,6 +88,9 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 	step := &pb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
 	if err := python.Check(step); err != nil {
 		return processor.Fatal("stage %s: %v", b.name, err)
+	}
+	if s.GetPythonOptions().GetBatches() {
+		b.gather()
 	}
 	if err := b.table(ctx, nil); err != nil {
 		return err

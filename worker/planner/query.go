@@ -1,6 +1,7 @@
 package planner
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -48,23 +49,41 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	for _, name := range d.PerBatch {
 		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
 	}
-	switch {
-	case b.spec.GetFollow() != nil && d.Kind != derive.Direct:
+	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
 		return b.addEndless(ctx, s, d)
+	}
+	return b.addDerived(ctx, d)
+}
+
+// addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a
+// merge, or as one batch.
+func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
+	if d.PerMicroBatch {
+		b.gather()
+	}
+	tables := b.relations(d)
+	stages, reason, err := b.spread(ctx, d, tables)
+	switch {
+	case err != nil:
+		return err
+	case len(stages) > 0:
+		return b.addSpread(ctx, d, stages, tables[0])
 	case b.lone:
 		return b.answer(d.Whole, d.BatchColumns, d, "")
 	case d.Kind == derive.Direct:
 		b.visible = b.visible || d.PerMicroBatch
+		b.repeat(bytesOf(tables[1:]))
 		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
-	case d.Kind == derive.PartialMerge && b.isSmall():
-		b.collect("")
-		return b.answer(d.Whole, d.BatchColumns, d, "one batch, since the input is small")
-	case d.Kind == derive.PartialMerge:
-		return b.addSplit(d)
+	case d.Kind == derive.One:
+		reason = cmp.Or(reason, d.Reason)
 	default:
-		b.collect("")
-		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
+		if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
+			b.repeat(bytesOf(tables[1:]))
+			return b.addSplit(d)
+		}
 	}
+	b.collect("")
+	return b.answer(d.Whole, d.BatchColumns, d, reason)
 }
 
 // queryable finds the flow's columns, if planning can know them.
@@ -260,14 +279,18 @@ func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
 func (b *builder) addSplit(d *derive.Derivation) error {
 	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
 	explain(stage, d.Reason)
-	if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE { // a stage over partitions can't end early
-		stage.PrefixLimit = d.PrefixLimit
-	}
-	if d.Combine != "" {
-		stage.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{
-			Query: d.Combine, Columns: d.PartialColumns, Result: d.PartialColumns,
-		}}}
-	}
+	b.mergeable(d.Combine, d.PrefixLimit)
 	b.end()
 	return b.answer(d.Merge, d.PartialColumns, d, "one batch: the partial results are merged")
+}
+
+// mergeable gives the current stage the query that combines its partials, and the number of rows that are
+// enough. Both are optional.
+func (b *builder) mergeable(combine string, enough *int64) {
+	if b.current.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE { // a stage over partitions can't end early
+		b.current.PrefixLimit = enough
+	}
+	if combine != "" {
+		b.current.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}}}
+	}
 }

@@ -12,9 +12,6 @@ import (
 	"github.com/millrace/millrace/worker/source"
 )
 
-// scannableBytes is the size from which a later plan may scan a table.
-const scannableBytes = 4 << 20
-
 // scanTable begins a stage that splits a table of files into batches.
 func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
@@ -61,7 +58,7 @@ func (b *builder) placeScans(ctx context.Context) error {
 	for _, t := range b.tables {
 		fragments := t.GetFiles().GetFragments()
 		scanned := func(s *pb.StagePlan) bool { return s.GetScan().GetTable().GetName() == t.GetName() }
-		if !slices.ContainsFunc(b.stages, scanned) && !(replans && (total(fragments) > scannableBytes || len(fragments) > api.MaxInlineFiles)) {
+		if !slices.ContainsFunc(b.stages, scanned) && (!replans || t.GetOfStages()) {
 			continue
 		}
 		options := b.source

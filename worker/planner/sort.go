@@ -23,7 +23,7 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		return err
 	}
 	const direction = ", 'ASC NULLS LAST'"
-	key := "create_sort_key(" + strings.Join(keys, direction+", ") + direction + ")"
+	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
 	order := " FROM batch ORDER BY " + key + ", row_number() OVER ()"
 	columns := b.flow.columns
 	if require(b.open(), api.GraphProcessor); !b.lone {

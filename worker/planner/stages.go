@@ -47,6 +47,10 @@ type builder struct {
 	current *pb.StagePlan
 	// lone means that the current stage is one batch, and takes all further steps.
 	lone bool
+	// united means that the flow is a query's answer in several batches, whose bounds must stay hidden.
+	united bool
+	// measures counts the stages that measure a result.
+	measures int
 	// visible means that the user's code sees where batches begin and end.
 	visible bool
 	// whole means that the user's function gets each batch in one call.
@@ -120,7 +124,7 @@ func (b *builder) begin(stage *pb.StagePlan, in flow) {
 	stage.Name, stage.InputFormat = b.name, in.format
 	require(stage, api.GraphProcessor)
 	b.stages, b.current, b.flow = append(b.stages, stage), stage, in
-	b.lone = stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE
+	b.lone, b.united = stage.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE, false
 }
 
 // defaultPartitions is the number of partitions of an exchange. The coordinator joins neighbours into

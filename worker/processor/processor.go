@@ -175,8 +175,6 @@ type Attempt struct {
 	OnlyBatch bool
 	// Replan replaces the stages after this one. Only a stage that replans may call it.
 	Replan func(stages []*pb.StagePlan)
-	// FleetSlots is the number of slots that may run the job, in a stage that replans.
-	FleetSlots int
 	// Divisible means that the stage treats records independently, so the batch can be split.
 	Divisible bool
 	// MaySkip means that the job may skip bad records.

@@ -107,10 +107,15 @@ type merging struct {
 	restored []*pb.Column
 	// byKeys means that the merge unites rows with equal keys.
 	byKeys bool
+	// fewRows means that a partial has one row, or a LIMIT.
+	fewRows bool
 	// sortKey has the terms of ORDER BY if the merge only sorts, and sortShown the user's names in them.
 	sortKey   []string
 	sortShown string
 }
+
+// MergesRows reports whether the partials of a PartialMerge can have as many rows as the input.
+func (d *Derivation) MergesRows() bool { return !d.fewRows }
 
 // Refusal is the error for a query that is wrong in itself, so that a retry can't help.
 type Refusal struct {

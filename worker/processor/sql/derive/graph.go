@@ -39,8 +39,9 @@ type Fleet struct {
 	// Once means that each table of the job is scanned at most once, by a stage that reads no other
 	// stage. Its bad records are then counted once, also if they are retried.
 	Once bool
-	// Measured are the sizes in bytes of the first outputs that are measured. Later ones are assumed
-	// to be small.
+	// Measures means that the job can be planned again after a stage. Measured are then the sizes in
+	// bytes of the first outputs that were measured. Later ones are assumed to be small.
+	Measures bool
 	Measured []int64
 	// Prefix starts the names of all new tables.
 	Prefix string

@@ -166,7 +166,7 @@ func (d *deriver) rowQueries(ctx context.Context, s *spot, query string, inner, 
 		distinct = "DISTINCT "
 	}
 	restored := fmt.Sprintf("SELECT %s%s FROM batch", distinct, castList(wire, inner))
-	out := &Derivation{PartialColumns: wire, Reason: rowReason(m), merging: merging{restored: inner, byKeys: m.distinct}}
+	out := &Derivation{PartialColumns: wire, Reason: rowReason(m), merging: merging{restored: inner, byKeys: m.distinct, fewRows: m.first() >= 0}}
 	if !m.distinct && m.limit < 0 && m.offset <= 0 {
 		out.sortKey, out.sortShown = orders, shownOrder(orders, columns)
 	}

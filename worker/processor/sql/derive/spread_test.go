@@ -80,7 +80,7 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 	if err != nil {
 		f.t.Fatalf("%s: %v", query, err)
 	}
-	d, large := f.derive(query), slices.Repeat([]int64{1000}, maxStages)
+	d := f.derive(query)
 	for turn, way := 0, 0; ; plans++ {
 		var counts []int
 		pick := func(n int) int {
@@ -90,7 +90,7 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 			return 0
 		}
 		n := partitions[plans%len(partitions)]
-		stages, _ := f.spread(d, Fleet{Partitions: n, Measured: large, Once: plans%5 == 4 && way == 0, pick: pick})
+		stages, _ := f.spread(d, Fleet{Partitions: n, Once: plans%5 == 4 && way == 0, pick: pick})
 		if len(stages) == 0 {
 			return plans
 		}
@@ -234,7 +234,7 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	d := f.derive("SELECT id FROM input WHERE k IN (SELECT k FROM b GROUP BY k HAVING sum(w) > 9)")
 	const subquery = "split b; hash(the group key); "
 	for size, want := range map[int64]string{1e3: "split input + _", 3e9: "split input; split _; hash(k) + hash(k)"} {
-		stages, _ := f.spread(d, Fleet{Partitions: 4, Large: 1 << 20, Measured: []int64{size}})
+		stages, _ := f.spread(d, Fleet{Partitions: 4, Large: 1 << 20, Measures: true, Measured: []int64{size}})
 		if got := shape(stages); got != subquery+want || stages[1].Measure == nil {
 			t.Errorf("with %d bytes: got %s, want %s", size, got, subquery+want)
 		}

@@ -126,7 +126,7 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	return &Derivation{
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
 		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)),
-		PartialColumns: wire, Reason: reason, merging: merging{restored: made, byKeys: len(g.keys) > 0},
+		PartialColumns: wire, Reason: reason, merging: merging{restored: made, byKeys: len(g.keys) > 0, fewRows: len(keys) == 0},
 	}, err
 }
 

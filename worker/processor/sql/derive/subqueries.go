@@ -179,7 +179,7 @@ func (s *spreader) store(ctx context.Context, query node) error {
 		return err
 	}
 	r.Bytes = bytes
-	if bytes > s.fleet.Large && anywhere(query, func(n node) bool { return isQuery(n) && s.reduces(n) }) {
+	if s.fleet.Measures && bytes > s.fleet.Large && anywhere(query, func(n node) bool { return isQuery(n) && s.reduces(n) }) {
 		r.Bytes = s.measure(r)
 	}
 	overwrite(query, selectNode([]any{star()}, tableRef(r.Name, "")))

@@ -115,7 +115,7 @@ func TestNamedFilesOnAFleet(t *testing.T) {
 	}
 	joined := "SELECT secret, count(*) AS k FROM '" + outside + "/*.csv' JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
-	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('../" + filepath.Base(outside) + "/1.csv')"} {
+	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {
 		c.want(c.ask("submit", "--wait", "--sql", query), 1, "", "outside")
 	}
 }

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -117,10 +118,13 @@ func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error)
 	return ofTable(t, p.useOptions(ctx, t, p.spec.GetTableOptions()[t.GetName()]))
 }
 
+// formatFlag matches the flags that messages suggest for reading files.
+var formatFlag = regexp.MustCompile(`--(csv-|format|types|encoding|compression|union-by-name|max-record)`)
+
 // ofTable makes an error name its table.
 func ofTable(t *pb.Table, err error) error {
 	return reword(failure(err), func(message string) string {
-		if strings.Contains(message, " --") || strings.Contains(message, "(--") {
+		if formatFlag.MatchString(message) {
 			message += "\nFor a table, write such a flag as " + api.TableOption(t.GetName(), "FLAG=VALUE")
 		}
 		if strings.HasPrefix(message, t.GetName()+": ") {

@@ -135,11 +135,7 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 		fragments = int64(plan.GetScans()[0].GetCount())
 	}
 	for _, stage := range plan.GetStages() {
-		if scan := stage.GetScan(); scan.GetTable() != nil {
-			fragments = min(fragments, int64(scan.GetFirst()))
-		} else if scans(stage) {
-			read = true
-		}
+		read = read || scans(stage) && stage.GetScan().GetTable() == nil
 	}
 	shown := plan.GetFragments()[:min(int64(len(plan.GetFragments())), fragments)]
 	switch {
@@ -147,6 +143,8 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 		return
 	case len(shown) > 0 && shown[0].GetPath() == "":
 		fmt.Fprintln(to, "source: inline records")
+	case plan.GetTable() != nil:
+		fmt.Fprintf(to, "source: table %s: %s\n", plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
 	default:
 		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
 	}

@@ -26,6 +26,7 @@ result: in the last stage's format
 `},
 		"a graph": {`fragments: 203 plan {
 			fragments {path: "/a" size_bytes: 10} fragments {path: "/b" size_bytes: 20} format: FORMAT_LINES
+			table {name: "users"} scans {count: 1} scans {first: 1 count: 2} scans {first: 3 count: 200}
 			stages {input: STAGE_INPUT_SOURCE scan {count: 1} cut {rule: CUT_RULE_ONE} reason: "it is small"}
 			stages {input: STAGE_INPUT_SOURCE scan {first: 1 count: 2 table {name: "orders" files {format: FORMAT_PARQUET}}}
 				reads {stages: 1 mode: READ_MODE_ALL table: "s1"}}
@@ -37,7 +38,7 @@ result: in the last stage's format
 					tables {name: "nation" files {format: FORMAT_JSON fragments {size_bytes: 5}}}}}}
 			stages {input: STAGE_INPUT_PARTITIONS partitions: 3 cut {rule: CUT_RULE_BATCHES size: 3} reads {stages: 4 mode: READ_MODE_RANGE key: "total DESC"}}
 			stages {input: STAGE_INPUT_COLLECT reason: "one file"}}`, `
-source: 1 file, 10 B, lines
+source: table users: 1 file, 10 B, lines
 plan:
   stage 6: in one batch
   │  why: one file
@@ -48,7 +49,7 @@ plan:
         │  ├─ split ← table orders: 2 files, at least 20 B, parquet
         │  └─ broadcast ← stage 1: in one batch
         │     │  why: it is small
-        │     └─ read whole ← the source
+        │     └─ read whole ← table users (the source)
         ├─ hash exchange on order_id ← stage 3: in batches sized by measured speed
         │  └─ split ← table items: 200 files, parquet
         ├─ broadcast ← stage 1 (see above)

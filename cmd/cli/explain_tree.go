@@ -130,12 +130,20 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 func (t tree) scanLine(scan *pb.Scan) string {
 	table := scan.GetTable()
 	if table == nil {
-		return "the source"
+		return sourceName(t.plan)
 	}
 	shown := t.plan.GetFragments()
 	shown = shown[min(len(shown), int(scan.GetFirst())):]
 	shown = shown[:min(len(shown), int(scan.GetCount()))]
 	return "table " + plain(table.GetName()) + ": " + filesLine(table.GetFiles(), shown, int64(scan.GetCount()))
+}
+
+// sourceName names the source, which is a table in a job without an input.
+func sourceName(plan *pb.Plan) string {
+	if plan.GetTable() == nil {
+		return "the source"
+	}
+	return "table " + plain(plan.GetTable().GetName()) + " (the source)"
 }
 
 // filesLine gives the number, size and format of files, of which only the first may be shown.

@@ -129,7 +129,7 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
 	}
 	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !k.job.Plan.Stages[n].Scans() {
-		reasons = append(reasons, why.Reason{Kind: why.Later, Name: k.job.Plan.Stages[n].Name, N: int(k.durable.Done.Size), M: int(k.durable.Width)})
+		reasons = append(reasons, why.Reason{Kind: why.Later, Name: k.job.Plan.Label(n + 1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons
 }

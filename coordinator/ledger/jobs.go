@@ -340,7 +340,7 @@ func (l *Ledger) jobDue(id plan.JobID) {
 		return
 	}
 	if k := j.work; k.tooManyInputs {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", k.plan.Name, maxOutputs)
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", k.job.Plan.Label(k.stage), maxOutputs)
 		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}

@@ -2,7 +2,6 @@ package wire
 
 import (
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -24,9 +23,6 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 		m.Plan = shown(v.Plan)
 	}
 	for _, w := range waits {
-		if w.Kind == why.Later {
-			w.Name = stageShown(v.Plan, w.Name)
-		}
 		m.Waiting = append(m.Waiting, sentence(w.String()))
 	}
 	return m
@@ -44,7 +40,7 @@ func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 			m.Usual = durationpb.New(x.Usual)
 		}
 		if x.Range.Stage > 0 {
-			m.Stage = stageShown(p, p.Stages[x.Range.Stage-1].Name)
+			m.Stage = p.Label(x.Range.Stage)
 		}
 		if len(x.Ends) > 0 {
 			first, last := x.Ends[0], x.Ends[len(x.Ends)-1]
@@ -56,20 +52,6 @@ func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 		list[i] = m
 	}
 	return list
-}
-
-// stageShown returns a stage's name for display. An unnamed stage gets its number in the plan,
-// which may differ from its number in the job.
-func stageShown(p *plan.Plan, name string) string {
-	if _, err := strconv.Atoi(name); err != nil || p == nil {
-		return name
-	}
-	for i, s := range p.Stages {
-		if s.Name == name {
-			return strconv.Itoa(i + 1)
-		}
-	}
-	return name
 }
 
 // sentence capitalizes a clause and adds a full stop.

@@ -1,7 +1,6 @@
 package wire
 
 import (
-	"strings"
 	"testing"
 	"time"
 
@@ -52,16 +51,11 @@ func TestFailuresNameTheirInput(t *testing.T) {
 	}
 }
 
-// A stage without a name of its user's goes by the number under which the plan
-// shows it.
-func TestWaitsNameStagesAsThePlanDoes(t *testing.T) {
-	v := view(func(j *state.Job) {
-		j.Plan = &plan.Plan{Stages: []plan.Stage{{Name: "2", Cut: plan.Cut{Rule: plan.CutOne}}, {Name: "last"}}}
-	})
-	for name, want := range map[string]string{"2": "Stage `1`", "last": "Stage `last`"} {
-		said := Explained(v, []why.Reason{{Kind: why.Later, Name: name, N: 1, M: 2}}).GetWaiting()
-		if len(said) != 1 || !strings.Contains(said[0], want) {
-			t.Errorf("stage %s is told as %q", name, said)
+func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
+	p := &plan.Plan{Stages: []plan.Stage{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
+	for i, want := range []string{"1", "2", "3 (join)", "4 (join)", "last"} {
+		if got := Running(p, []why.Lease{{Range: plan.Range{Stage: i + 1}}})[0].GetStage(); got != want {
+			t.Errorf("stage %d is called %q, want %q", i+1, got, want)
 		}
 	}
 }

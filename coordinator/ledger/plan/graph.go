@@ -3,6 +3,7 @@ package plan
 import (
 	"iter"
 	"slices"
+	"strconv"
 )
 
 // Read is an edge of a plan's graph: a stage reads the outputs of earlier stages.
@@ -112,4 +113,18 @@ func (p *Plan) isGraph() bool {
 		}
 	}
 	return false
+}
+
+// Label names a stage, from 1, for the user. One stage of a job can become several of its plan, so
+// the label has the stage's number in the plan unless the user's name for it is unique.
+func (p *Plan) Label(stage int) string {
+	name := p.Stages[stage-1].Name
+	same := func(s Stage) bool { return s.Name == name }
+	if _, err := strconv.Atoi(name); err == nil {
+		return strconv.Itoa(stage)
+	}
+	if slices.ContainsFunc(p.Stages[:stage-1], same) || slices.ContainsFunc(p.Stages[stage:], same) {
+		return strconv.Itoa(stage) + " (" + name + ")"
+	}
+	return name
 }

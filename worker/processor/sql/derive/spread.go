@@ -135,6 +135,7 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 	if !s.readsLarge(query) {
 		return s.oneBatch(ctx, query, "its tables are small")
 	}
+	written := query // a set operation must not become its own subquery
 	query, err := s.asSelect(ctx, query)
 	if err == nil {
 		err = s.storeSubqueries(ctx, query)
@@ -144,7 +145,7 @@ func (s *spreader) plan(ctx context.Context, query node) (*Stage, error) {
 		if _, ok := errors.AsType[unsplittable](cannot); !ok {
 			return stage, cannot
 		}
-		subquery := s.largeSubquery(ctx, query)
+		subquery := s.largeSubquery(ctx, written)
 		if subquery == nil {
 			return s.oneBatch(ctx, query, firstLine(cannot))
 		}

@@ -274,6 +274,7 @@ func TestSpreadEveryWay(t *testing.T) {
 		"SELECT k, count(DISTINCT s) AS n FROM input GROUP BY k HAVING count(*) > (SELECT count(*) / 10 FROM b) ORDER BY n, k LIMIT 5 OFFSET 1",
 		"SELECT count(DISTINCT s), avg(v) FROM input",
 		"SELECT k FROM input INTERSECT SELECT k FROM b",
+		"SELECT k + 1 FROM input INTERSECT SELECT b.k * c.g FROM b JOIN c USING (id) INTERSECT SELECT v - 9 FROM input",
 		"SELECT k, g FROM input EXCEPT ALL SELECT k, g FROM b ORDER BY ALL",
 		"SELECT k, s FROM input UNION SELECT k, s FROM b UNION ALL SELECT 1, 'one'",
 		"SELECT id, v FROM input UNION ALL BY NAME SELECT w, id FROM b ORDER BY id DESC, v NULLS FIRST, w",

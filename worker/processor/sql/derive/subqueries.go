@@ -98,12 +98,12 @@ func (s *spreader) isVolatile(n node) bool {
 // isPlain reports whether a query only filters, projects and joins.
 func (s *spreader) isPlain(query node) bool { return kind(query) == "SELECT_NODE" && s.rowwise(query) }
 
-// asSelect returns a set operation as a SELECT over it, which has its DISTINCT, ORDER BY and LIMIT.
+// asSelect returns a SELECT over a set operation, and moves its DISTINCT, ORDER BY and LIMIT there.
 func (s *spreader) asSelect(ctx context.Context, query node) (node, error) {
 	if kind(query) == "SELECT_NODE" {
 		return query, nil
 	}
-	inner := copyOf(query)
+	inner := query
 	outer := selectNode([]any{star()}, subqueryRef(inner, "united"))
 	outer["modifiers"], inner["modifiers"] = inner["modifiers"], []any{}
 	if isUnion(inner) && inner["setop_all"] != true {

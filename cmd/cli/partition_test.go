@@ -55,7 +55,7 @@ func TestEachValueGetsOneFileInSourceOrder(t *testing.T) {
 		want[folder] += fmt.Sprintln(id)
 	}
 	w := place(t, map[string]string{"a.csv": strings.Join(rows, ""), "out/country=AT/year=2020/old.csv": "old", "out/country=US/old.csv": "old"})
-	for _, more := range []string{"--batches=5", "--batches=4 --partitions=2", "--batches=3 --partitions=7"} {
+	for _, more := range []string{"--batches=5", "--batches=3 --partitions=7"} {
 		args := []string{"run", "--sql", "FROM input", "a.csv", "-o", "out", "--overwrite", "--partition-by", "Country, year"}
 		w.want(w.run("", append(args, strings.Fields(more)...)...), 0, "", "wrote 15 files")
 		w.wantPartitions("out", want)
@@ -117,7 +117,7 @@ func TestPartitionsOfEveryKindOfResult(t *testing.T) {
 		{[]string{"--python=f.py:f"}, plain},
 		{[]string{"--python=f.py:none"}, nil},
 		{[]string{"--sql=FROM input WHERE n > 9"}, nil},
-		{[]string{"--sql=SELECT k, sum(n) FROM input GROUP BY k", "--output-format=lines"}, map[string]string{"k=a": "4\n", "k=b": "2\n"}},
+		{[]string{"--sql=SELECT k, sum(n) FROM input GROUP BY k", "--output-format=lines", "--partitions=2"}, map[string]string{"k=a": "4\n", "k=b": "2\n"}},
 		{[]string{"--sql=SELECT if(n = 2, '-0.0', '0.0')::DOUBLE AS k, n FROM input"}, map[string]string{"k=0.0": "n\n1\n3\n", "k=-0.0": "n\n2\n"}},
 		{[]string{"--sql=" + odd}, map[string]string{"k=a": "e,h,b,i,h_1\nx,42535295865117307932921825928971026432,101,1 month,1\n"}},
 	} {

@@ -22,12 +22,9 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
-	const direction = ", 'ASC NULLS LAST'"
-	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
-	order := " FROM batch ORDER BY " + key + ", row_number() OVER ()"
-	columns := b.flow.columns
+	query, columns := "SELECT * FROM batch ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
 	if require(b.open(), api.GraphProcessor); !b.lone {
-		keyed, err := withKey(key, order, columns)
+		keyed, err := withKey(query, keys, columns)
 		if err != nil {
 			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)
 		}
@@ -35,15 +32,17 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
 	}
 	sorted := &pb.SqlStep{Columns: columns}
-	sorted.Query, sorted.Result = derive.Show("SELECT *"+order, columns)
+	sorted.Query, sorted.Result = derive.Show(query, columns)
 	b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))
 	return nil
 }
 
-// withKey returns the query that appends a sort key to records and sorts them. Columns is nil if they are
-// unknown.
-func withKey(key, order string, columns []*pb.Column) (step *pb.SqlStep, err error) {
-	step = &pb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key" + order, Columns: columns}
+// withKey appends the exchange's key to the records of a query that sorts them. The sort then doesn't hold
+// it in memory. Columns is nil if they are unknown.
+func withKey(query string, keys []string, columns []*pb.Column) (step *pb.SqlStep, err error) {
+	const direction = ", 'ASC NULLS LAST'"
+	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
+	step = &pb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key FROM (" + query + ")", Columns: columns}
 	if len(columns) > 0 {
 		step.Query, _, step.Result, err = derive.Carry(step.GetQuery(), append(slices.Clone(columns), &pb.Column{Name: "__sort_key", Type: "BLOB"}))
 	}
@@ -62,6 +61,9 @@ func (b *builder) nextIsQuery() bool {
 // sortLines sorts the flow as lines, by the bytes before the first tab. Records become lines with tabs
 // between their columns.
 func (b *builder) sortLines(ctx context.Context) error {
+	reducer := b.name
+	b.name = lastOf(b.stages).GetName() // the mapper's logs and errors keep its name
+	defer func() { b.name = reducer }()
 	lines := flow{format: pb.Format_FORMAT_LINES}
 	if !b.flow.isText() {
 		if err := b.table(ctx, nil); err != nil {

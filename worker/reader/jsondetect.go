@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"fmt"
 	"io"
+	"math"
 	"strings"
 	"unicode/utf8"
 )
@@ -23,7 +24,7 @@ func DetectJSON(documents bool, samples ...[]byte) ([]Column, error) {
 			}
 			continue
 		}
-		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text))) // a sample may end anywhere
+		text, err := io.ReadAll(unwrapArrays(bytes.NewReader(text), math.MaxInt64)) // a sample may end anywhere
 		for len(text) > 0 {
 			end := jsonEnd(text, true)
 			d.addRecord(text[skipSpace(text, 0):end])

@@ -117,7 +117,12 @@ func (b *BrokenJSON) Error() string {
 
 // unwrapArrays replaces the brackets and commas of top-level arrays with spaces. Their elements
 // then follow each other as values, at their original offsets. It fails with *BrokenJSON.
-func unwrapArrays(in io.Reader) io.Reader { return &unwrapper{in: in} }
+//
+// It fails with *TooLong if an array on one line has more than maxRecord bytes, and a later line
+// has another value. Such a text is JSON lines, but IsDocuments can't see the array's end.
+func unwrapArrays(in io.Reader, maxRecord int64) io.Reader {
+	return &unwrapper{in: in, maxRecord: maxRecord}
+}
 
 type unwrapper struct {
 	in        io.Reader
@@ -126,12 +131,17 @@ type unwrapper struct {
 	inValue   bool
 	inArray   bool
 	needComma bool // an element has begun since the last comma
+
+	maxRecord  int64
+	arrayStart int64    // the offset of the last array
+	wrapped    bool     // a newline has followed arrayStart
+	long       *TooLong // the last array, if it is too long and on one line
 }
 
 func (u *unwrapper) Read(text []byte) (int, error) {
 	n, err := u.in.Read(text)
-	if at, missing := u.blank(text[:n]); missing != "" {
-		return at, &BrokenJSON{u.offset + int64(at), missing}
+	if at, err := u.blank(text[:n]); err != nil {
+		return at, err
 	}
 	if u.offset += int64(n); err == io.EOF && u.inArray {
 		err = &BrokenJSON{u.offset, "its closing bracket"}
@@ -141,27 +151,37 @@ func (u *unwrapper) Read(text []byte) (int, error) {
 	return n, err
 }
 
-// blank unwraps the next piece of text. If it stops early, it returns the place and the missing text.
-func (u *unwrapper) blank(text []byte) (at int, missing string) {
+// blank unwraps the next piece of text. If it fails, it returns the place of the fault.
+func (u *unwrapper) blank(text []byte) (at int, err error) {
 	for at < len(text) {
-		switch c := text[at]; {
+		switch c, offset := text[at], u.offset+int64(at); {
 		case u.inValue:
 			end := u.value.end(text[at:])
-			if end < 0 {
-				return len(text), ""
+			if u.inValue = end < 0; u.inValue {
+				end = len(text) - at
 			}
-			at, u.inValue = at+end, false
+			u.wrapped = u.wrapped || bytes.Contains(text[at:at+end], newline)
+			at += end
 		case isJSONSpace(c):
-			at++
-		case c == '[' && !u.inArray, c == ']' && u.inArray, c == ',' && u.needComma:
-			u.inArray, u.needComma, text[at] = c != ']', false, ' '
+			at, u.wrapped = at+1, u.wrapped || c == '\n'
+		case u.long != nil && u.wrapped:
+			return at, u.long
+		case c == '[' && !u.inArray:
+			u.inArray, u.arrayStart, u.wrapped, u.long, text[at] = true, offset, false, nil, ' '
+		case c == ']' && u.inArray:
+			if !u.wrapped && offset-u.arrayStart >= u.maxRecord {
+				u.long = &TooLong{u.arrayStart, u.maxRecord}
+			}
+			u.inArray, u.needComma, text[at] = false, false, ' '
+		case c == ',' && u.needComma:
+			u.needComma, text[at] = false, ' '
 		case u.needComma:
-			return at, "a comma"
+			return at, &BrokenJSON{offset, "a comma"}
 		case c == ',' && u.inArray:
-			return at, "an element"
+			return at, &BrokenJSON{offset, "an element"}
 		default:
 			u.value, u.inValue, u.needComma = framer{}, true, u.inArray
 		}
 	}
-	return at, ""
+	return at, nil
 }

@@ -52,7 +52,7 @@ type Scanner struct {
 // place in its file, or -1.
 func NewScanner(d *Dialect, in io.Reader, offset int64) *Scanner {
 	if d.Format == JSON && d.Documents {
-		in = unwrapArrays(in)
+		in = unwrapArrays(in, d.MaxRecord)
 	}
 	return &Scanner{dialect: d, in: in, rest: Block{Offset: offset}}
 }

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -36,7 +37,7 @@ type Sniffed struct {
 // peekSize is how many bytes of each file show its format.
 const peekSize = 4 << 10
 
-// longPeekSize replaces peekSize for JSON that begins with a long line.
+// longPeekSize replaces peekSize for JSON that begins with a long line of objects.
 const longPeekSize = 256 << 10
 
 // Sniff finds the format of a source's files, which must all have the same. It completes each
@@ -78,6 +79,8 @@ type sniffer struct {
 	options   Options
 	traits    []traits // one for each fragment
 	shapes    sync.Map // of *Shape, by the text of their schema
+
+	anyDocument atomic.Bool // a file's traits have document set
 }
 
 // traits is what the name and the start of one file show.
@@ -115,15 +118,31 @@ func (s *sniffer) peek(i int) error {
 			return t.packed
 		}
 	}
-	// Objects without newlines between them must be documents if their line may be too long.
-	// An array is one record if another line follows it.
-	large := f.GetSizeBytes() > MaxRecordBytes(s.source) || f.GetCompression() != pb.Compression_COMPRESSION_NONE
-	array := bytes.HasPrefix(bytes.TrimPrefix(head, bom), []byte("["))
-	if t.format == pb.Format_FORMAT_JSON && (large || array) && len(head) == peekSize && bytes.IndexByte(head[:peekSize-1], '\n') < 0 {
-		head, err = s.start(f, longPeekSize)
+	if t.format == pb.Format_FORMAT_JSON {
+		head, err = s.longJSONStart(f, head)
 	}
-	t.look(head)
+	if t.look(head); t.document {
+		s.anyDocument.Store(true)
+	}
 	return err
+}
+
+// longJSONStart extends the start of a JSON file whose first line is long.
+func (s *sniffer) longJSONStart(f *pb.Fragment, head []byte) (_ []byte, err error) {
+	text := func() []byte { return bytes.TrimSpace(bytes.TrimPrefix(head, bom)) }
+	most := int64(peekSize)
+	switch {
+	case s.anyDocument.Load(): // all files are read as documents
+	case bytes.HasPrefix(text(), []byte("[")): // an array is one record if another line follows it
+		most += MaxRecordBytes(s.source)
+	case f.GetSizeBytes() > MaxRecordBytes(s.source) || f.GetCompression() != pb.Compression_COMPRESSION_NONE:
+		most = longPeekSize // objects must be documents if their line may be too long
+	}
+	for size := int64(peekSize); size < most && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
+		size = min(most, max(8*size, longPeekSize))
+		head, err = s.start(f, size)
+	}
+	return head, err
 }
 
 // look notes what the start of a text shows.

@@ -125,6 +125,7 @@ func TestJSONDocuments(t *testing.T) {
 		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": false, "{}{}": true,
 		"{\"a\":1}\n": false, "\ufeff{\"a\":1}\n": false, "{\"a\":1": false, "{broken\n{\"a\":1}\n": false, "": false,
 		array(peekSize): true, array(peekSize) + array(3): false, array(peekSize/2-1) + array(3): false,
+		array(longPeekSize) + "\n": true, array(longPeekSize) + array(3): false, "\n " + array(longPeekSize) + "{}": false,
 	} {
 		fragments, s := planned(t, files(write(t, filepath.Join(t.TempDir(), "x.json"), text)))
 		if s.Documents != want || fragments[0].Whole != want {

@@ -68,6 +68,17 @@ func TestADeadLetterIsReplayed(t *testing.T) {
 	c.want(c.ask("replay", id, "letter", "2"), 1, "", "there is no record 2")
 }
 
+func TestAReplayedLetterKeepsItsOffset(t *testing.T) {
+	needSQL(t)
+	c := place(t, map[string]string{"a.csv": "k,v\nx,1\nx,2\ny\nx,3\n", "a.jsonl.gz": gzipped("{\"v\":1}\n{broken\n")}).cluster()
+	c.worker("w1")
+	for file, want := range map[string]string{"a.csv": "a.csv at offset 12:", "a.jsonl.gz": "a.jsonl.gz at offset 8:"} {
+		id := c.submit("--max-bad", "1", "--sql", "SELECT sum(v) FROM input", file)
+		c.want(c.ask("watch", "-q", id), 1, "")
+		c.want(c.ask("replay", id, "letter", "1"), 1, "", want)
+	}
+}
+
 // Any part of a source is replayed with the same bytes, and none of them goes to a sink.
 func TestAPartOfAFileIsReplayed(t *testing.T) {
 	needSQL(t)

@@ -105,7 +105,10 @@ func (a *Agent) readLetter(ctx context.Context, job *pb.JobContext, lease *pb.Le
 	if err != nil {
 		return err
 	}
-	return a.substitute(ctx, job, lease, source, fileOf(plan, dialect, source, letter))
+	head := headOf(plan, dialect, source, letter)
+	a.runner.Shift = letter.GetOffset() - int64(len(head))
+	text := slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte{dialect.Newline()})
+	return a.substitute(ctx, job, lease, source, text)
 }
 
 // isUnchanged reports whether a file is on this machine, and unchanged since planning.
@@ -118,18 +121,17 @@ func isUploaded(job *pb.JobContext, f *pb.Fragment) bool {
 	return slices.ContainsFunc(job.GetUploads(), func(u *pb.Upload) bool { return !u.GetProgram() && u.GetPath() == f.GetPath() })
 }
 
-// fileOf returns a file with only the letter's record. It adds a CSV header, unless the record is at the
-// start of its file and so includes one.
-func fileOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.DeadLetter) []byte {
-	var head []byte
-	if plan.GetFormat() == pb.Format_FORMAT_CSV && plan.GetCsv().GetHeader() && letter.GetOffset() != 0 {
-		names := format.NamesOf(plan.GetColumns())
-		if n := int(f.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
-			names = plan.GetHeaders()[n-1].GetNames()
-		}
-		head = dialect.AppendRecord(nil, names)
+// headOf returns the CSV header for a file with only the letter's record. A record at the start of its
+// file includes the header.
+func headOf(plan *pb.Plan, dialect *reader.Dialect, f *pb.Fragment, letter *pb.DeadLetter) []byte {
+	if plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader() || letter.GetOffset() == 0 {
+		return nil
 	}
-	return slices.Concat(head, bytes.TrimSuffix(letter.GetRecord(), []byte("\n")), []byte{dialect.Newline()})
+	names := format.NamesOf(plan.GetColumns())
+	if n := int(f.GetHeader()); n > 0 && n <= len(plan.GetHeaders()) {
+		names = plan.GetHeaders()[n-1].GetNames()
+	}
+	return dialect.AppendRecord(nil, names)
 }
 
 // substitute makes a lease read text in place of its file. The text becomes an upload with the file's path.

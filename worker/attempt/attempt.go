@@ -80,6 +80,7 @@ type Config struct {
 // Runner runs attempts. It is safe for use by several goroutines.
 type Runner struct {
 	Config
+	Shift  int64 // see source.Options
 	stages stages
 	starts source.Starts
 	lists  *filelist.Reader
@@ -343,7 +344,7 @@ func (r *Runner) memory(job *pb.JobContext) int64 {
 
 func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader {
 	src, plan := api.Scanned(job)
-	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob()})
+	return source.NewReader(src, plan, source.Options{Roots: r.Roots, Uploads: files, Starts: &r.starts, Job: job.GetJob(), Shift: r.Shift})
 }
 
 // input returns the input of a lease's first step.

@@ -40,6 +40,9 @@ type Options struct {
 	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
 	Starts *Starts
 	Job    uint64
+	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
+	// holds one record of another file.
+	Shift int64
 }
 
 // Below returns the path of a source's entry. A relative entry starts from the source's folder, or

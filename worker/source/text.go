@@ -103,7 +103,7 @@ func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, erro
 		t.Close()
 		return nil, err
 	}
-	return format.Text{Reader: t, Closer: t, Start: t.at}, nil
+	return format.Text{Reader: t, Closer: t, Start: t.at + r.options.Shift}, nil
 }
 
 // seek moves to the first record that starts at from or after it.

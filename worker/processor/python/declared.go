@@ -68,7 +68,7 @@ func newDeclared(t *talk) (*declared, error) {
 	request, in := readAs(t.columns, t.attempt.TimeZone)
 	decoder, err := request.Decoder(in)
 	d := &declared{talk: t, reader: decoder}
-	d.write = d.convert
+	d.write, d.skip = d.convert, t.skipResult
 	return d, err
 }
 
@@ -77,8 +77,7 @@ func (d *declared) convert(lines []byte) (int, error) {
 		rest = d.reader.Add(rest, &reader.File{})
 		batch := d.reader.Take()
 		for _, bad := range batch.Bad {
-			reason := fmt.Sprintf("in a result of %s: %v", d.called, bad.Err)
-			if err := d.attempt.Skip(format.NewBadRecord("", -1, bad.Record, reason)); err != nil {
+			if err := d.skip(bad.Record, bad.Err); err != nil {
 				return 0, err
 			}
 		}

@@ -118,6 +118,15 @@ def parse(line):
 	f.fails(lines("{}\n{'a': object()}\n{}\n"), retryable, "a.txt at offset 103: ")
 }
 
+func TestHalfOfASurrogatePairIsABadRecord(t *testing.T) {
+	f := module(t, "def parse(line): return eval(line)", nil)
+	f.most = 3
+	f.gives(lines(`"a"`+"\n"+`"\ud800"`+"\n"+`{"\udc80": 1}`+"\n"+`{"line": ["\udfff"]}`+"\n"+`"b"`), "{\"line\":\"a\"}\n{\"line\":\"b\"}\n")
+	if len(f.bad) != 3 || !strings.Contains(f.bad[0].Reason, "half of a surrogate pair") {
+		t.Errorf("the bad records are %v", f.bad)
+	}
+}
+
 func TestModulesThatCantBeUsed(t *testing.T) {
 	for text, want := range map[string]struct {
 		class pb.OutcomeClass

@@ -29,7 +29,7 @@ type answer struct {
 
 // Receive writes the function's results to the output.
 func (t *talk) Receive(from *bufio.Reader) error {
-	a, tables := &answer{talk: t, from: from, results: &jsonLines{write: t.out.Write}}, t.out
+	a, tables := &answer{talk: t, from: from, results: &jsonLines{write: t.out.Write, skip: t.skipResult}}, t.out
 	if len(t.columns) > 0 {
 		d, err := newDeclared(t)
 		if err != nil {
@@ -37,7 +37,7 @@ func (t *talk) Receive(from *bufio.Reader) error {
 		}
 		a.results, tables = d, declaredTables{t.out, d}
 	} else if !t.asJSON {
-		u := newUndeclared(t.attempt, t.out)
+		u := newUndeclared(t)
 		defer u.close()
 		a.results = u
 	}

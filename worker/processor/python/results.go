@@ -3,9 +3,12 @@ package python
 import (
 	"bytes"
 	"encoding/json"
+	"errors"
+	"fmt"
 	"io"
 	"os"
 
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -22,7 +25,15 @@ type jsonLines struct {
 	decoder
 	shape *shape // collects the types of the values; may be nil
 	write func(lines []byte) (int, error)
+	skip  func(result []byte, why error) error // reports a bad result
 	lines []byte
+}
+
+var errHalfPair = errors.New("a text has half of a surrogate pair, which is no character")
+
+// skipResult reports a result that can't be written as a bad record.
+func (t *talk) skipResult(result []byte, why error) error {
+	return t.attempt.Skip(format.NewBadRecord("", -1, result, fmt.Sprintf("in a result of %s: %v", t.called, why)))
 }
 
 // add converts a frame. A str is a row with the column line.
@@ -32,6 +43,9 @@ func (j *jsonLines) add(pickles []byte) error {
 	err := j.each(pickles, func(row *value) error {
 		if row.kind != kindDict {
 			line.items[1], row = *row, &line
+		}
+		if j.halfPair {
+			return j.skip(row.appendJSON(nil), errHalfPair)
 		}
 		j.lines = append(row.appendJSON(j.lines), '\n')
 		if j.shape == nil {
@@ -62,9 +76,9 @@ type undeclared struct {
 	file    *os.File // the results after spoolBytes
 }
 
-func newUndeclared(a *processor.Attempt, out io.Writer) *undeclared {
-	u := &undeclared{attempt: a, out: out}
-	u.shape, u.write = &shape{}, u.spool
+func newUndeclared(t *talk) *undeclared {
+	u := &undeclared{attempt: t.attempt, out: t.out}
+	u.shape, u.write, u.skip = &shape{}, u.spool, t.skipResult
 	return u
 }
 

@@ -23,7 +23,9 @@ type decoder struct {
 	marks []int   // the height of the stack at each mark
 	arena []value // holds the items of one pickle's collections
 	named int     // names that no reduction has used
-	err   error
+	// halfPair means that a text of the current pickle has half of a surrogate pair.
+	halfPair bool
+	err      error
 }
 
 // each calls use with the value of each pickle. The value is valid until use returns.
@@ -42,7 +44,7 @@ func (d *decoder) each(pickles []byte, use func(*value) error) error {
 		default:
 			d.err = use(&d.stack[0])
 		}
-		d.stack, d.marks, d.arena = d.stack[:0], d.marks[:0], d.arena[:0]
+		d.stack, d.marks, d.arena, d.halfPair = d.stack[:0], d.marks[:0], d.arena[:0], false
 	}
 	return d.err
 }
@@ -170,9 +172,7 @@ func (d *decoder) string(op byte) bool {
 }
 
 func (d *decoder) str(text []byte) {
-	if !utf8.Valid(text) {
-		d.fail("a text has half of a surrogate pair, which is no character: %q", text[:min(len(text), 100)])
-	}
+	d.halfPair = d.halfPair || !utf8.Valid(text)
 	d.push(value{kind: kindStr, text: text})
 }
 

@@ -53,7 +53,8 @@ type builder struct {
 }
 
 // spares keeps the buffers of released batches for later ones. Allocating new buffers takes an
-// eighth of a simple query's time.
+// eighth of a simple query's time. Each column has its own spares, because their sizes differ. A
+// sync.Pool, as for masks, would cost memory for each column and core.
 type spares struct {
 	*memory.GoAllocator
 	free chan []byte

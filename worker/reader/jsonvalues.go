@@ -3,7 +3,6 @@ package reader
 import (
 	"bytes"
 	"encoding/binary"
-	"math"
 	"math/bits"
 	"slices"
 	"strconv"
@@ -88,29 +87,18 @@ func (s *jsonState) value(n *jsonNode, at int) (end int) {
 	return s.null(n, end)
 }
 
-// tinyJSONNumber returns the bits of a DOUBLE or BIGINT, and its size, if text begins with an
-// unsigned number that ends with a comma or a brace within eight bytes. Otherwise the size is 0.
+// tinyJSONNumber returns the bits of a DOUBLE or BIGINT, and its size, if text begins with a
+// number that ends with a comma or a brace within eight bytes. Otherwise the size is 0.
 func tinyJSONNumber(text []byte, float bool) (value uint64, size int) {
 	if len(text) < 8 {
 		return 0, 0
 	}
 	x := binary.LittleEndian.Uint64(text)
 	size = bits.TrailingZeros64(zeroBytes(x^ones*',')|zeroBytes(x^ones*'}')) / 8
-	x ^= ones * '0'
-	if uint(size-1) >= 7 || byte(x) > 9 || byte(x) == 0 && size > 1 && byte(x>>8) != point {
-		return 0, 0
+	if value, ok := shortBits(text[:size], float); ok && size < 8 {
+		return value, size
 	}
-	places := 0
-	if x <<= uint(8-size) * 8 & 63; float && x>>56 != point {
-		x, places = cutPoint(x)
-	}
-	if !areDigits(x) {
-		return 0, 0
-	}
-	if x = joinDigits(x); float {
-		x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[places&7])))
-	}
-	return x, size
+	return 0, 0
 }
 
 // null appends NULL and returns end. It fails if the record has become too large.

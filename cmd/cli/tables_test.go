@@ -80,10 +80,12 @@ func TestParquetFilesThatDiffer(t *testing.T) {
 func TestUnitedFilesRoundNoInteger(t *testing.T) {
 	needSQL(t)
 	w := place(t, map[string]string{"a.txt": "x\n"})
-	for file, value := range map[string]string{"large.parquet": "-9007199254740993", "exact.parquet": "9007199254740991", "half.parquet": "0.5::DOUBLE"} {
+	for file, value := range map[string]string{"large.parquet": "-9007199254740993", "exact.parquet": "9007199254740991", "half.parquet": "0.5::DOUBLE", "huge.parquet": "1e18"} {
 		w.want(w.run("", "run", "--sql", "SELECT "+value+" AS n, 1 AS k FROM input", "a.txt", "-o", file), 0, "")
 	}
 	w.want(w.run("", "run", "--sql", "SELECT n FROM input", "exact.parquet", "half.parquet"), 0, "n\n9007199254740991.0\n0.5\n")
+	w.want(w.run("", "run", "--sql", "SELECT n FROM input", "exact.parquet", "huge.parquet"), 0, "n\n9007199254740991.0\n1e+18\n")
+	w.want(w.run("", "run", "--sql", "SELECT min(n) FROM input", "huge.parquet", "large.parquet"), 1, "", "large.parquet")
 	w.want(w.run("", "run", "--sql", "SELECT min(n) FROM input", "large.parquet", "half.parquet"), 1, "", `"n" is BIGINT, but the job reads it as DOUBLE`, "-9007199254740993")
 	w.want(w.run("", "run", "--sql", "SELECT sum(k) AS k FROM input", "large.parquet", "half.parquet"), 0, "k\n2\n")
 }

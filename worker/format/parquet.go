@@ -7,6 +7,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
+	"os"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -14,9 +15,12 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/compress"
+	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/metadata"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 	"github.com/klauspost/compress/s2"
+
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // A row group ends when it has rowGroupRows rows or rowGroupBytes of uncompressed data.
@@ -29,10 +33,15 @@ const (
 // repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
 const dictionaryBytes = 64 << 10
 
-// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
-const pageBytes = 128 << 10
+// dictionaryWords limits the dictionary of a text column, so that a row group's indices fit one
+// page. Arrow's writer counts the NULLs of all such indices in the first page's statistics.
+const dictionaryWords = 1 << 13
 
-// fastSnappy is Arrow's Snappy codec with an encoder that is three times as fast.
+// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
+const pageBytes = 256 << 10
+
+// fastSnappy is Arrow's Snappy codec with a faster encoder. A column of log lines is written in 55 %
+// of the time, and short keys and numbers in 90 %. Files are about 5 % larger.
 type fastSnappy struct{ compress.Codec }
 
 // EncodeLevel compresses a page. Snappy has no levels.
@@ -136,21 +145,67 @@ var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
 // encodeParquet returns a whole Parquet file with the batches, and releases them.
 func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Buffer, error) {
-	file := spareFiles.Get().(*bytes.Buffer)
-	w, err := pqarrow.NewFileWriter(schema, file, parquet.NewWriterProperties(
-		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
-		parquet.WithDataPageSize(pageBytes), parquet.WithMaxRowGroupLength(rowGroupRows), parquet.WithCreatedBy("millrace"),
-	), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	table := array.NewTableFromRecords(schema, batches)
+	defer table.Release()
 	for _, batch := range batches {
-		if err == nil {
-			err = w.WriteBuffered(batch)
-		}
 		batch.Release()
+	}
+	properties := []parquet.WriterProperty{
+		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
+		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
+	}
+	columns := make([]*arrow.Chunked, schema.NumFields())
+	for k, field := range schema.Fields() {
+		if columns[k] = table.Column(k).Data(); field.Type.ID() == arrow.STRING {
+			var ok bool
+			columns[k], ok = withDictionary(columns[k])
+			properties = append(properties, parquet.WithDictionaryFor(field.Name, ok))
+		}
+	}
+	out := spareFiles.Get().(*bytes.Buffer)
+	w, err := pqarrow.NewFileWriter(schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	for from := int64(0); from < table.NumRows() && err == nil; from += rowGroupRows {
+		err = w.NewRowGroupChecked()
+		for k := 0; k < len(columns) && err == nil; k++ {
+			err = w.WriteColumnChunked(columns[k], from, min(rowGroupRows, table.NumRows()-from))
+		}
 	}
 	if err != nil {
 		return nil, err
 	}
-	return file, w.Close()
+	return out, w.Close()
+}
+
+// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
+// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
+func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
+	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
+	indices := array.NewInt32Builder(memory.DefaultAllocator)
+	indices.Reserve(column.Len())
+	for _, chunk := range column.Chunks() {
+		texts := chunk.(*array.String)
+		for i := range texts.Len() {
+			if texts.IsNull(i) {
+				indices.AppendNull()
+				continue
+			}
+			text := texts.Value(i)
+			index, ok := known[text]
+			if !ok {
+				if len(known) == dictionaryWords || words.DataLen()+len(text) > dictionaryBytes {
+					return column, false
+				}
+				index, known[text] = int32(len(known)), int32(len(known))
+				words.Append(text)
+			}
+			indices.UnsafeAppend(index)
+		}
+	}
+	if len(known) == 0 {
+		return column, false
+	}
+	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
+	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
 }
 
 // appendFile writes the row groups of a Parquet file, and adds them to the footer.
@@ -202,6 +257,28 @@ func (e *parquetEncoder) Close() error {
 	size, err := e.footer.WriteTo(&footer, nil)
 	_, failed := e.w.Write(append(binary.LittleEndian.AppendUint32(footer.Bytes(), uint32(size)), parquetMagic...))
 	return errors.Join(err, failed)
+}
+
+// ParquetFloats returns the names, in lower case, of a Parquet file's FLOAT and DOUBLE columns; none
+// if the file can't be read.
+func ParquetFloats(path string) (names []string) {
+	in, err := os.Open(path)
+	if err != nil {
+		return nil
+	}
+	defer in.Close()
+	f, err := file.NewParquetReader(in)
+	if err != nil {
+		return nil
+	}
+	schema := f.MetaData().Schema
+	for k := range schema.NumColumns() {
+		c := schema.Column(k)
+		if t := c.PhysicalType(); len(c.ColumnPath()) == 1 && (t == parquet.Types.Float || t == parquet.Types.Double) {
+			names = append(names, reader.Lower(c.Name()))
+		}
+	}
+	return names
 }
 
 // parquetHas reports whether a type can be written to Parquet.

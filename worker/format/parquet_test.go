@@ -49,8 +49,7 @@ func asParquet(t testing.TB, to io.Writer, batch arrow.RecordBatch, slice int64,
 	}
 }
 
-// A column of few values keeps its dictionary; one of many is written plainly
-// after a while, which is what writing costs most of its time without.
+// A column with few values has a dictionary, and a column with many has none.
 func TestParquetDictionaries(t *testing.T) {
 	var out bytes.Buffer
 	batch := mixedRows(50_000)
@@ -67,6 +66,39 @@ func TestParquetDictionaries(t *testing.T) {
 	for column, plain := range []bool{false, true} {
 		if encodings := pageEncodings(t, reader, column); slices.Contains(encodings, parquet.Encodings.Plain) != plain {
 			t.Errorf("column %d: pages of %v, some plain: want %t", column, encodings, plain)
+		}
+	}
+}
+
+// A text column has the right values and statistics, with or without a dictionary.
+func TestParquetTextWithNulls(t *testing.T) {
+	for _, distinct := range []int{0, 1, dictionaryWords, dictionaryWords + 1} {
+		b, nulls := array.NewStringBuilder(memory.DefaultAllocator), int64(0)
+		for i := range rowGroupRows {
+			if distinct == 0 || i%7 == 0 {
+				b.AppendNull()
+				nulls++
+			} else {
+				b.Append(fmt.Sprintf("%04d", i%distinct))
+			}
+		}
+		column, out := b.NewArray(), new(bytes.Buffer)
+		schema := arrow.NewSchema([]arrow.Field{{Name: "a.b", Type: column.DataType(), Nullable: true}}, nil)
+		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{column}, rowGroupRows), 5001, 0)
+		table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
+		if err != nil || !array.ChunkedEqual(table.Column(0).Data(), arrow.NewChunked(column.DataType(), []arrow.Array{column})) {
+			t.Fatalf("%d values: the column differs, or %v", distinct, err)
+		}
+		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+		if err != nil {
+			t.Fatal(err)
+		}
+		stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics
+		if stats.GetNullCount() != nulls || distinct > 0 && (string(stats.MinValue) != "0000" || string(stats.MaxValue) != fmt.Sprintf("%04d", distinct-1)) {
+			t.Errorf("%d values and %d NULLs: the statistics are %v", distinct, nulls, stats)
+		}
+		if pages := pageEncodings(t, reader, 0); distinct == dictionaryWords && !slices.Equal(pages, []parquet.Encoding{parquet.Encodings.RLEDict}) {
+			t.Errorf("the largest dictionary has the pages %v, want one", pages)
 		}
 	}
 }

@@ -4,12 +4,15 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"strconv"
 	"strings"
+	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
@@ -65,6 +68,12 @@ const filterSelectivity = 0.2
 // selectFiles returns a query for whole files, or for one part of a file.
 func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
+	floats := sync.OnceValue(func() (names [][]string) {
+		for _, path := range paths {
+			names = append(names, format.ParquetFloats(path))
+		}
+		return names
+	})
 	for _, c := range columns {
 		value := duckdb.QuoteName(c.GetName())
 		if fromPath(in, c) {
@@ -77,7 +86,7 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
 		}
 		if format.Find(in.Columns, c.GetName()).GetRounds() {
-			value = unrounded(value)
+			value = unrounded(c.GetName(), floats())
 		}
 		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
 	}
@@ -96,11 +105,16 @@ func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Par
 }
 
 // unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
-// been rounded. DuckDB casts while it reads, so a DOUBLE of that size fails too.
-func unrounded(column string) string {
+// been rounded. Floats has, for each file, the columns that need no check.
+func unrounded(name string, floats [][]string) string {
+	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
+	for i, names := range floats {
+		isFloat[i] = strconv.FormatBool(slices.Contains(names, reader.Lower(name)))
+	}
 	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
 		"query these files in separate jobs, or rewrite them with one type"
-	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) THEN error(%s) ELSE %[1]s END", column, duckdb.QuoteString(message))
+	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT ([%s])[CAST(file_index AS BIGINT) + 1] THEN error(%s) ELSE %[1]s END",
+		column, strings.Join(isFloat, ", "), duckdb.QuoteString(message))
 }
 
 // fromPath reports whether a column is filename or a folder's column, which the files don't hold.

@@ -20,7 +20,7 @@ const MaxJobFileBytes = 8 << 20
 // maxFileFaults limits the faults that ParseJob reports. More usually share one cause.
 const maxFileFaults = 100
 
-// ParseJob parses and checks a job file in YAML or JSON. Its fields are those of JobSpec.
+// ParseJob parses and checks a job file in YAML or JSON. It has the fields of JobSpec.
 // Enums are short lowercase words (csv, gzip, collect), durations look like "1m30s", and sizes
 // may look like "64MiB". Relative paths are left unchanged, so they are relative to the
 // working directory, as on the command line.

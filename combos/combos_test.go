@@ -29,7 +29,7 @@ var (
 )
 
 // actAsMillrace makes the test's own binary a millrace with the functions of the
-// jobs, for those that run in processes.
+// jobs. Jobs that run in separate processes need it.
 const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
 
 func TestMain(m *testing.M) {
@@ -70,7 +70,7 @@ func newMill(t *testing.T) runner {
 	}
 }
 
-// finds are the faults that were found, those that are alike together.
+// finds collects the faults, and groups similar faults.
 type finds struct {
 	*testing.T
 	dir   string // for what the jobs read and write

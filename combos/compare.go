@@ -52,7 +52,7 @@ func (o *oracle) rows(name string, want []column, format string) ([]string, erro
 	return slices.Concat(rows...), nil // of one column
 }
 
-// lines are those of text, without their ends: programs get and give them as they
+// lines returns the lines of the text, without their ends: programs get and give them as they
 // stand in the source.
 func (p parts) lines(ends string) ([]string, error) {
 	s, err := p.text()

@@ -32,7 +32,7 @@ type total struct {
 	First string  `json:"first"`
 }
 
-// Functions are those that the jobs name.
+// Functions returns the Go functions that the jobs name.
 func Functions() []worker.Function {
 	return []worker.Function{
 		worker.Map("same", func(r record, emit func(record)) error { emit(r); return nil }),

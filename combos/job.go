@@ -123,7 +123,7 @@ func (j *Job) files(dir string) []string {
 	return j.paths(j.base(dir))
 }
 
-// columns are those of a file, and order those of all: each where it comes first.
+// columns returns a file's columns. order returns the columns of all files, by first appearance.
 func (j *Job) columns(file int) []int {
 	if j.Dialect.United {
 		return j.Data.has(file)

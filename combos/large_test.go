@@ -12,8 +12,8 @@ import (
 var largeBytes = flag.Int("large", 4, "how many MB the input of TestLarge has")
 
 // largeJob is a job over many small records: buffers fill, queries spill and use
-// several threads, and batches are merged in trees. The last jobs read what those
-// before them wrote.
+// several threads, and batches are merged in trees. The last jobs read the output
+// of earlier jobs.
 type largeJob struct {
 	name   string
 	format string // of what it reads; empty for what was written before

@@ -38,7 +38,7 @@ func (c *checker) same(err, why error) bool {
 	return errors.As(err, &f) && alike(err) == alike(why)
 }
 
-// smaller are jobs that lack something of this one, those that lack most first.
+// smaller returns reduced copies of the job, the smallest first.
 func (j *Job) smaller() iter.Seq[*Job] {
 	return func(yield func(*Job) bool) {
 		for _, change := range slices.Concat(j.lessData(), j.fewerSteps(), plainer) {

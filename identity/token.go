@@ -49,7 +49,7 @@ type TokenSpec struct {
 	// Name is the person's name. In a token for workers it names the token, and each worker
 	// chooses its own name.
 	Name string
-	// Roles and Groups are those of the certificate that the token is exchanged for.
+	// Roles and Groups go into the certificate that the token is exchanged for.
 	Roles  []Role
 	Groups []string
 	// Valid is how long the token can be used.

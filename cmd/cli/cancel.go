@@ -19,7 +19,7 @@ committed. Name the jobs, or select them with --user or --live.`,
 	}
 	o := addClientFlags(cmd)
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
-	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, those of all users")
+	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, the jobs of all users")
 	why := cmd.Flags().String("reason", "", "record this `text` as the reason")
 	cmd.Args = func(cmd *cobra.Command, ids []string) error {
 		switch {
@@ -49,8 +49,8 @@ func (a *app) cancelJobs(ctx context.Context, l *link, ids []string, why string)
 	})
 }
 
-// cancelLive cancels the live jobs that the caller may cancel: those of one user, or of
-// all users if the name is empty. It lists again as long as a list is full.
+// cancelLive cancels the live jobs that the caller may cancel: one user's jobs, or all
+// users' jobs if the name is empty. It lists again as long as a list is full.
 func (a *app) cancelLive(ctx context.Context, l *link, user, why string) (faults error) {
 	for tried := map[string]bool{}; ; {
 		jobs, err := l.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})

@@ -41,8 +41,8 @@ func (a *app) commandsToTry() []*cobra.Command {
 	return allCommands(other.root())
 }
 
-// allCommands are the commands below one, but those of `config`, which are the
-// others once more.
+// allCommands returns the commands below cmd. It omits the subcommands of `config`, which
+// repeat the other commands.
 func allCommands(cmd *cobra.Command) []*cobra.Command {
 	var all []*cobra.Command
 	for _, below := range cmd.Commands() {
@@ -87,8 +87,8 @@ $XDG_CONFIG_HOME/millrace/config.yaml (by default in ~/.config), then for
 	return cmd
 }
 
-// configured is a command whose settings can be told. finish gives those that
-// were not said the values that the command finds for them.
+// configured is a command whose settings can be shown. finish fills in the default of
+// each setting that has no value.
 type configured struct {
 	cmd    *cobra.Command
 	finish func() error
@@ -113,7 +113,7 @@ func (a *app) settingsOf() []configured {
 
 // settingJSON is one setting as JSON.
 type settingJSON struct {
-	Command string `json:"command,omitempty"` // where those of several are told
+	Command string `json:"command,omitempty"` // set if the list covers several commands
 	Name    string `json:"name"`
 	Value   string `json:"value"`
 	Origin  string `json:"origin"`

@@ -297,8 +297,8 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 	return err
 }
 
-// csvColumns are those of CSV files that name them; of others nothing is known but how many
-// lines are skipped before the first record, and how text is encoded.
+// csvColumns has the column names of CSV files with a header. For other files it has only the
+// number of skipped lines and the encoding.
 type csvColumns struct {
 	encoding string
 	skip     int

@@ -97,7 +97,7 @@ func TestDocsShowJobFilesThatAreRight(t *testing.T) {
 	}
 }
 
-// Programs that are shown are those of examples/, which other tests run.
+// The programs in the docs match the files in examples/, which other tests run.
 func TestDocsShowExamplesAsTheyAre(t *testing.T) {
 	block := regexp.MustCompile("(?s)```(?:go|python)\n(.*?)```")
 	var examples strings.Builder
@@ -209,7 +209,7 @@ type fieldTables struct {
 	titles map[string]string // of the tables so far, by message
 }
 
-// table returns the table of a message, followed by those of the messages in it.
+// table returns the table of a message, followed by the tables of its nested messages.
 func (r fieldTables) table(title, prefix string, p *part, m protoreflect.MessageDescriptor) string {
 	var b, nested strings.Builder
 	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | meaning |\n|---|---|---|\n", title, p.Description)

@@ -13,8 +13,8 @@ import (
 // come from.
 var imports = regexp.MustCompile(`(?m)^[ \t]*(?:import[ \t]+([\w. \t,]+)|from[ \t]+([\w.]+)[ \t]+import)`)
 
-// imported are the modules beside a Python file that it needs, and those that they need:
-// files, and all that lies in packages. Modules that are installed are not among them.
+// imported returns the modules beside a Python file that it imports, directly or indirectly:
+// single files, and all files of packages. It omits installed modules.
 func imported(path string) []string {
 	if filepath.Ext(path) != ".py" {
 		return nil

@@ -338,7 +338,7 @@ func timeLine(stats *pb.JobStats) string {
 	return text
 }
 
-// batchLine counts batches, and apart from them those that ran again.
+// batchLine counts the batches, and lists retries separately.
 func batchLine(stats *pb.JobStats) string {
 	text := grouped(stats.GetBatchesDone()) + " done"
 	for _, more := range []struct {

@@ -61,8 +61,8 @@ func intoFile(name string, otherwise io.Writer, write func(io.Writer) error) err
 	return nil
 }
 
-// checkLetters finds out before a job begins whether the file for what it sets aside can be
-// written, and that it is none of those that the job reads.
+// checkLetters checks, before a job begins, that the file for its dead letters can be
+// written and is not an input file.
 func (o *runOptions) checkLetters(spec *pb.JobSpec) error {
 	if o.letters == "" || o.explain {
 		return nil

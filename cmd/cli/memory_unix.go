@@ -12,9 +12,8 @@ import (
 )
 
 // peakMemory is the most memory that this process had at a time, and the most
-// that one of the programs that it ran had, in bytes. A program that is being
-// started counts as what started it, so that nothing is known (0) of those that
-// needed less than that.
+// that one of the programs that it ran had, in bytes. A program starts with the
+// peak of this process, so child is 0 (unknown) if no program needed more.
 func peakMemory() (own, child int64) {
 	own, child = maxResident(unix.RUSAGE_SELF), maxResident(unix.RUSAGE_CHILDREN)
 	if child <= own {

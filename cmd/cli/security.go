@@ -49,7 +49,7 @@ func addExposureFlags(f settings.Flags, e exposure, advertise string) {
 	f.Switch(e.insecure, "insecure", "listen on the network without TLS or a gossip key; anyone who can connect gets full control")
 }
 
-// securityFlags are those of the functions above, for a command's help.
+// securityFlags names the flags that the functions above add, for a command's help.
 var securityFlags = []string{"tls-cert", "tls-key", "tls-ca", "gossip-key-file", "insecure"}
 
 // completeFiles has shells complete the files and names of security.

@@ -25,7 +25,7 @@ const submitName = "submit"
 
 // submitOptions are the flags of `submit` that say nothing of the job itself.
 type submitOptions struct {
-	run    runOptions // those that it has in common with `run`
+	run    runOptions // the options that `run` has too
 	client *clientOptions
 	wait   bool
 	cancel bool
@@ -72,7 +72,7 @@ const submitExample = `  # Count requests by status, and wait for the result
   # Show the plan without running the job
   millrace submit --explain --sql 'SELECT median(x) FROM input' '/data/*.csv'`
 
-// submitGroups are those of `run`, with what a cluster has in place of slots and
+// submitGroups returns the flag groups of `run`, with a cluster's flags in place of slots and
 // memory.
 func submitGroups() []flagGroup {
 	groups := []flagGroup{

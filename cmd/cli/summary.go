@@ -11,7 +11,7 @@ import (
 )
 
 // summary is what happened, as --stats writes it. Times are in seconds, memory
-// is in bytes. Memory and slots are those of `run`: a cluster's are not known
+// is in bytes. Only `run` sets memory and slots: a cluster's are not known
 // here.
 type summary struct {
 	Job             string           `json:"job"`

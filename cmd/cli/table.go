@@ -14,7 +14,7 @@ import (
 type column struct {
 	title string
 	// spare says how soon the column is left out where there is no room: the
-	// highest first, and never those of 0.
+	// highest first. A column with 0 always stays.
 	spare int
 	right bool // numbers
 }

@@ -211,7 +211,7 @@ func read(t *testing.T, path string, decode func([]byte, any) error, into any) {
 	}
 }
 
-// spans receives those that processes send.
+// spans collects the trace spans that processes send.
 type spans struct {
 	collector.UnimplementedTraceServiceServer
 	come chan []*tracepb.Span

@@ -79,8 +79,8 @@ func (u *uploads) tables(ctx context.Context, tables []*pb.Table) {
 	}
 }
 
-// programs adds the files that a stage's program needs: those that it names as lying
-// here, and the modules that lie beside those in Python.
+// programs adds the files that a stage's program needs: the relative paths in its command,
+// or a Python file and the modules that it imports from its folder.
 func (u *uploads) programs(stage *pb.Stage) error {
 	if path, name, ok := api.SplitPython(stage.GetPython()); ok {
 		beside := imported(path)
@@ -131,7 +131,7 @@ func (u *uploads) program(path string) error {
 	return err
 }
 
-// words are those of a stage's command.
+// words splits a stage's command into words.
 func words(stage *pb.Stage) []string {
 	if !stage.GetCommandOptions().GetShell() {
 		argv, _ := api.SplitCommand(stage.GetCommand()) // its faults were told

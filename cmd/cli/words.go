@@ -38,8 +38,8 @@ var jobFields = sync.OnceValue(func() []jobField {
 	return fields
 })
 
-// changedField is the first field that is not as it was before, down to those that
-// hold no other fields; empty when all are.
+// changedField returns the path of the first innermost field that has changed; "" if no
+// field has changed.
 func changedField(path string, before, after protoreflect.Message) string {
 	fields := after.Descriptor().Fields()
 	for i := range fields.Len() {

@@ -131,7 +131,7 @@ func TestGrpcurl(t *testing.T) {
 	}
 }
 
-// Clients that look at names are content with those that certificates have.
+// Clients that verify host names accept the names in the certificates.
 func TestGrpcurlWithTLS(t *testing.T) {
 	c := secured(t)
 	for _, more := range [][]string{nil, {"-authority", "coordinator"}} {

@@ -42,7 +42,7 @@ func TestAddresses(t *testing.T) {
 	})
 }
 
-// Files of a sink are those of a quiet run, whoever is killed meanwhile.
+// A sink gets the same files whether or not a worker is killed.
 func TestKilledWorkerOfAFileJob(t *testing.T) {
 	c, g := asking(t, 3, "--lease", "10m")
 	name := c.lines("line", 9)

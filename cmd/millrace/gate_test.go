@@ -129,12 +129,12 @@ func (g *gate) leaves(q *question) {
 	}
 }
 
-// opens lets all lines pass from now on, those that wait in next excepted.
+// opens lets all lines pass from now on, except the lines that wait in next.
 func (g *gate) opens() {
 	g.mu.Lock()
 	g.open = true
 	g.mu.Unlock()
-	go func() { // those that were asked for before
+	go func() { // answers the earlier requests
 		for {
 			select {
 			case q := <-g.asked:
@@ -153,7 +153,7 @@ func (g *gate) begun() []string {
 	return slices.Clone(g.seen)
 }
 
-// ran checks that each line was asked for once, and those that were lost twice.
+// ran checks that each line was asked for once, and each lost line twice.
 func (g *gate) ran(lines []string, lost ...string) {
 	g.Helper()
 	times := map[string]int{}

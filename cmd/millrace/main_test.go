@@ -243,8 +243,8 @@ func firstLine(text string) string {
 	return line
 }
 
-// nothingRuns checks that no process is left of those that this world started,
-// and they in turn: its folder for temporary files is in their environment.
+// nothingRuns checks that this world's processes and their children have ended. It finds
+// them by the world's temporary folder in their environment.
 func (w *world) nothingRuns() {
 	w.Helper()
 	processes, _ := filepath.Glob("/proc/[0-9]*/environ") // none where there is no /proc

@@ -95,8 +95,8 @@ func (c *cluster) strike(r *rand.Rand, kafka, postgres *testservers.Server, fres
 }
 
 // Whatever is killed or stopped, each message is in each sink once, and each window is told
-// once with all of its messages, but for those that are counted as late: a broker may be away
-// for longer than they are waited for.
+// once with all of its messages, except the late messages: a broker may be away for longer
+// than a window waits.
 func TestStreamsAreExact(t *testing.T) {
 	needSQL(t)
 	w := parallel(t, nil)

@@ -6,7 +6,7 @@
 #
 # The coordinator runs on the first node beside a worker; there is a worker on
 # each node. What stages pass on lies in the working directory, which all share.
-# Arguments are those of `millrace submit`; the result goes to the job's standard
+# Arguments go to `millrace submit`; the result goes to the job's standard
 # output, everything else to its standard error.
 #
 # DATA_ROOT    the folders that workers may read and write, with commas; the

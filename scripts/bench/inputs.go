@@ -123,7 +123,7 @@ func (b *bench) copy(query, to, options string) error {
 	return nil
 }
 
-// lineItem selects rows like those of the TPC-H table lineitem from a range of numbers.
+// lineItem selects rows for an imitation of the TPC-H table lineitem from a range of numbers.
 const lineItem = `SELECT i // 4 AS l_orderkey, hash(i) % 200000 AS l_partkey, hash(i, 1) % 10000 AS l_suppkey, i % 4 + 1 AS l_linenumber,
 	(1 + hash(i, 2) % 50)::DECIMAL(15, 2) AS l_quantity, ((90000 + hash(i, 3) % 10000000) / 100)::DECIMAL(15, 2) AS l_extendedprice,
 	(hash(i, 4) % 11 / 100)::DECIMAL(15, 2) AS l_discount, (hash(i, 5) % 9 / 100)::DECIMAL(15, 2) AS l_tax,

@@ -112,7 +112,7 @@ func (a *Agent) endRest() {
 	a.workers.Wait()
 }
 
-// jobs are those that the agent keeps anything of.
+// jobs returns the jobs for which the agent keeps any state.
 func (a *Agent) jobs() []uint64 {
 	var jobs []uint64
 	for _, c := range a.contexts {

@@ -155,7 +155,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse)
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(from, attached)
 	}
-	for _, job := range r.GetStoppedJobs() { // first: the grants may be those of its retry
+	for _, job := range r.GetStoppedJobs() { // first: the grants may belong to its retry
 		a.release(job)
 	}
 	a.step(session.Received{Session: l.number, Response: a.decode(r)})

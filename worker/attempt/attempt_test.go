@@ -37,8 +37,8 @@ func (f attemptFunc) Run(ctx context.Context, a *processor.Attempt, in processor
 
 func (attemptFunc) Close() error { return nil }
 
-// bench is a runner with 4 slots and 400 bytes of memory. Its function steps are
-// those that a test names; commands and encodings are real.
+// bench is a runner with 4 slots and 400 bytes of memory. A test supplies its
+// function steps; commands and encodings are real.
 type bench struct {
 	*Runner
 	*testing.T

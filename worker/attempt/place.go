@@ -64,7 +64,7 @@ func splitName(s *pb.Split) string {
 		return span
 	case s.GetFrom() == 0 && s.GetTo() >= source.GetExtent():
 		return source.GetPath()
-	case source.GetWhole() && unit == "bytes": // the offsets may not be those of the file
+	case source.GetWhole() && unit == "bytes": // the offsets may count decompressed bytes
 		return "a part of " + source.GetPath()
 	}
 	return source.GetPath() + ", " + span

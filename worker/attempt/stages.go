@@ -17,7 +17,7 @@ type stages struct {
 	open map[stageKey]*stage
 }
 
-// stageKey names the steps of a stage, or those that merge its outputs.
+// stageKey names the steps of a stage, or the steps that merge its outputs.
 type stageKey struct {
 	job    uint64
 	digest string

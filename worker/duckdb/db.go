@@ -67,7 +67,7 @@ func Open() (*DB, error) {
 	return d, d.Exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
 }
 
-// settings are those that every instance starts with.
+// settings are the initial settings of every instance.
 var settings = map[string]string{
 	"threads":                      "1",
 	"temp_directory":               "",

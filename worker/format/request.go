@@ -21,7 +21,7 @@ import (
 // Request says which columns of a text are wanted, and how they are read.
 type Request struct {
 	// Columns are the wanted columns, in the wanted types. Beside the input's own there are
-	// filename, offset, and those that folders are named after.
+	// filename, offset, and the columns that come from folder names.
 	Columns []*pb.Column
 	// Members are the JSON columns that are read whole: a field that their type lacks makes a
 	// record bad. The empty name stands for the record itself.
@@ -145,7 +145,7 @@ func inFolder(column string) func(processor.Part) bool {
 	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }
 }
 
-// DialectOf returns the dialect of an input's text. Absent CSV options are those of RFC 4180.
+// DialectOf returns the dialect of an input's text. Absent CSV options follow RFC 4180.
 // A dialect that can't be read is a failure of class FATAL.
 func DialectOf(in processor.Input) (*reader.Dialect, error) {
 	d := &reader.Dialect{MaxRecord: in.MaxRecordBytes}

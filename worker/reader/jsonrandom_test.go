@@ -208,7 +208,7 @@ func checkAnyJSON(t *testing.T, text []byte, documents bool, size int) {
 	}
 }
 
-// logLines returns JSON lines like those of a web server.
+// logLines returns JSON lines that resemble a web server's log.
 func logLines(size int) []byte {
 	r, text := rand.New(rand.NewPCG(1, 1)), []byte(nil)
 	for id := 0; len(text) < size; id++ {

@@ -95,7 +95,7 @@ func (m *masks) dropQuoted(text []byte) bool {
 	return true
 }
 
-// places appends the places of the separators to one list, and those of the newlines to another.
+// places appends the places of the separators to one list, and the newlines' places to another.
 func (m *masks) places(separators, newlines []uint32) ([]uint32, []uint32) {
 	const strip = 64 // words at a time, which keeps the spare room small
 	for at := 0; at < len(m.words); at += strip {

@@ -1,6 +1,6 @@
 #include "textflag.h"
 
-// MATCH sets one bit of out for each of the 64 bytes in Y3 and Y4 that equals those of pattern.
+// MATCH sets one bit of out for each of the 64 bytes in Y3 and Y4 that equals pattern's byte.
 #define MATCH(pattern, out) \
 	VPCMPEQB  pattern, Y3, Y5; \
 	VPCMPEQB  pattern, Y4, Y6; \

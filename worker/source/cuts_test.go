@@ -168,7 +168,7 @@ func checkWithEncodingCSV(t *testing.T, c *pb.Csv, texts []string, whole string)
 	}
 }
 
-// The records of a damaged file are those that reading it from its start gives.
+// The splits of a damaged file give the same records as one read from its start.
 func TestSplitsOfDamagedFiles(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "x")
 	for seed := range uint64(250) {

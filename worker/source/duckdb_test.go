@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 )
 
-// Rows of Parquet files that are handed on are those that DuckDB reads, whatever their types.
+// The reader and DuckDB get the same rows from Parquet files, for all types.
 func TestParquetIsAsDuckDBReadsIt(t *testing.T) {
 	if !duckdb.Built {
 		t.Skip("there is nothing to compare with")

@@ -33,8 +33,8 @@ import (
 var simulated = flag.Uint64("simulated", 6, "how many streams from Kafka to Kafka are simulated")
 
 // Between two topics each message and each window is told once, whatever happens to connections
-// and keepers: those that are killed, that die with what they have to report, and that go on
-// while another one has their place. The minutes that all of this takes go by at once.
+// and keepers. A keeper may be killed, die before it reports, or go on after another keeper
+// has replaced it. The minutes that all of this takes go by at once.
 func TestSimulatedKafka(t *testing.T) {
 	for seed := range *simulated {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {

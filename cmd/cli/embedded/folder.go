@@ -27,7 +27,7 @@ type Folder struct {
 }
 
 // MakeFolder makes a temporary folder below parent (the system's own when empty)
-// and removes those that processes which have died left there.
+// and removes the folders that dead processes left there.
 func MakeFolder(parent string) (*Folder, error) {
 	if parent == "" {
 		parent = os.TempDir()

@@ -29,8 +29,8 @@ func FreeMemory() int64 {
 	return int64(max(float64(free)*memoryShare, minDefaultMemory)) &^ (1<<20 - 1)
 }
 
-// groupMemory is what the control group (version 2) of this process, and those
-// around it, leave of their limits.
+// groupMemory returns the memory that is free within the limits of this process's control
+// group (version 2) and of its parent groups.
 func groupMemory(self, root string) int64 {
 	left := int64(math.MaxInt64)
 	data, err := os.ReadFile(self)

@@ -27,8 +27,8 @@ func pairsOf(node ast.Node) ([]*ast.MappingValueNode, bool) {
 	return nil, false
 }
 
-// read takes the texts of a value: one, those of a list, or NAME=VALUE of
-// fields. It says whether it could.
+// read takes the texts of a value: a scalar, the items of a list, or NAME=VALUE for
+// each field of a mapping. It reports whether the value has one of these forms.
 func (f *field) read(node ast.Node) bool {
 	if fields, ok := pairsOf(node); ok {
 		f.list = true

@@ -76,7 +76,7 @@ func (c *counts) add(word []byte, n int64) {
 	c.ns[place] += n
 }
 
-// words counts words in a few maps for each core, by hash, merges those of a
+// words counts words in a few maps for each core, by hash, merges the maps of a
 // hash on one core, and prints all of them sorted.
 func words(pattern string) error {
 	var seed = maphash.MakeSeed()

@@ -46,7 +46,7 @@ type Options[V any] struct {
 
 // Form describes the columns of an output that is not a sorted stream.
 type Form[V any] struct {
-	// Key is the key's column, and Fields those of the value.
+	// Key is the key's column, and Fields are the value's columns.
 	Key    arrow.Field
 	Fields []arrow.Field
 	// Keys makes the key column. Key i is data[offsets[i]:offsets[i+1]]. The column may share memory.

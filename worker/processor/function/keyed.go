@@ -25,8 +25,8 @@ type keyed[R any, K Key, V any] struct {
 	idle  sync.Pool       // gathers, with the memory that they have
 }
 
-// prepare finds how keys and values become columns, and names those of the
-// result.
+// prepare finds how keys and values become columns, and returns the result's
+// columns.
 func (k *keyed[R, K, V]) prepare() ([]*pb.Column, error) {
 	k.key = keyKindOf(reflect.TypeFor[K]())
 	v, err := valuesOf[V]()

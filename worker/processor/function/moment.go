@@ -23,7 +23,7 @@ func (m *moment) UnmarshalJSON(data []byte) error {
 }
 
 // timed is a type with moments in place of times, and otherwise the same memory.
-// Types that read themselves, and those that can't be made anew, stay as they are.
+// A type stays as it is if it decodes itself or can't be rebuilt.
 func timed(t reflect.Type) reflect.Type {
 	switch {
 	case t == timeType:

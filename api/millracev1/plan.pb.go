@@ -446,7 +446,7 @@ func (FunctionPhase) EnumDescriptor() ([]byte, []int) {
 // job's planning lease.
 type Plan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The pieces of the source in source order, and then those of the tables that stages split; at
+	// The pieces of the source in source order, then the pieces of the tables that stages split; at
 	// most 1,000,000. Empty if file_list has them.
 	Fragments []*Fragment `protobuf:"bytes,1,rep,name=fragments,proto3" json:"fragments,omitempty"`
 	// The stages. They run one after another, and read fragments or the outputs of earlier stages.

@@ -30,19 +30,21 @@ type checker struct {
 	runs    map[plan.JobID][]*run
 	ran     map[plan.Fence]bool
 	reports map[session.Fence]*plan.Outcome // outcomes that are not acknowledged yet
+	inputs  map[uint64][][]piece            // of each attempt, by read
 }
 
 // record is the checker's model of a job.
 type record struct {
-	def       *def
-	plan      *plan.Plan
-	stages    []tally                // one for each stage of the plan
-	halves    map[plan.Position]bool // the positions where failed batches were split
-	over      bool
-	done      bool // it succeeded
-	took      time.Duration
-	before    []tally // the stages before a retry of dead letters
-	restarted bool
+	def        *def
+	plan       *plan.Plan
+	stages     []tally                // one for each stage of the plan
+	halves     map[plan.Position]bool // the positions among all files where failed batches were split
+	over       bool
+	done       bool // it succeeded
+	took       time.Duration
+	before     []tally // the stages before a retry of dead letters
+	planBefore *plan.Plan
+	restarted  bool
 }
 
 // run is an attempt that has started.
@@ -69,7 +71,10 @@ type win struct {
 }
 
 func newChecker(w *world) *checker {
-	return &checker{w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{}, ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}}
+	return &checker{
+		w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{},
+		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}, inputs: map[uint64][][]piece{},
+	}
 }
 
 // fail records the first fault.
@@ -142,8 +147,11 @@ func (b *checker) fact(f state.Fact) {
 		b.done(b.jobs[f.Range.Job], f)
 		b.look(f.Range.Job)
 	case *state.RangeSplit:
-		for _, at := range f.Cuts {
-			b.jobs[f.Range.Job].halves[at] = int64(at)%b.w.params.grain == 0
+		if j := b.jobs[f.Range.Job]; scans(j.plan, f.Range.Stage) {
+			start, _ := boundsOf(j.plan, f.Range.Stage)
+			for _, at := range f.Cuts {
+				j.halves[start+at] = int64(at)%b.w.params.grain == 0
+			}
 		}
 	case *state.JobReopened:
 		b.reopened(b.jobs[f.Job], len(f.Spec) > 0)
@@ -152,7 +160,7 @@ func (b *checker) fact(f state.Fact) {
 		b.restarted(f.Job)
 	case *state.JobEnded:
 		if j := b.jobs[f.Job]; j.before != nil {
-			j.stages = j.before
+			j.stages, j.plan = j.before, j.planBefore
 		}
 		b.look(f.Job)
 	}
@@ -165,7 +173,7 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 		b.planned(j, f)
 		return
 	}
-	if r.Stage == 1 && (!j.mayCut(r.From) || !j.mayCut(r.To)) {
+	if scans(j.plan, r.Stage) && (!j.mayCut(r.Stage, r.From) || !j.mayCut(r.Stage, r.To)) {
 		b.fail("%v is done, and its files can't be cut there", r)
 	}
 	t, left := &j.stages[r.Stage-1], b.piecesOf(&f.Output)
@@ -185,23 +193,28 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 		b.fail("%v is done, and %d to %d was", r, t.won[i].from, t.won[i].to)
 	}
 	t.won = slices.Insert(t.won, i, win{r.From, r.To, left, f.Output.Records, f.Kind == plan.KindSetAside})
-	switch limit := j.plan.Stages[0].PrefixLimit; {
-	case r.Stage > 1:
-		if !j.stages[r.Stage-2].complete() {
-			b.fail("%v is done, and the stage before is not", r)
-		}
+	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t tally) bool { return !t.complete() }) {
+		b.fail("%v is done, and an earlier stage is not", r)
+	}
+	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
+	case f.Plan != nil:
+		b.w.note("replan")
+		j.setTail(r.Stage, f.Plan.Stages)
 	case limit != nil:
 		t.cutOff(*limit)
 	case f.Last:
 		t.width = r.To
 	default:
-		b.counted(j, r)
+		b.counted(j, r.Job)
+	}
+	if t.complete() {
+		b.completed(j, r)
 	}
 }
 
 // aside checks that set-aside records are flawed, or have used all their attempts.
 func (b *checker) aside(j *record, r plan.Range, left []piece) {
-	from, to := b.w.recordsOf(r.From, r.To)
+	from, to := b.records(j, r.Stage, r.From, r.To)
 	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), plan.KindProcess, b.w.params)
@@ -219,52 +232,6 @@ func (b *checker) attempts(job plan.JobID) int {
 	return 4
 }
 
-// reopened undoes a retried job's set-aside ranges, and all stages after the first.
-func (b *checker) reopened(j *record, committed bool) {
-	j.over = false
-	switch {
-	case j.done:
-		j.before, j.stages = j.stages, slices.Clone(j.stages)
-	case j.stages == nil || len(j.stages[0].won) == 0: // it is planned again
-		j.stages = nil
-		return
-	case !slices.ContainsFunc(j.stages[0].won, func(x win) bool { return x.aside }):
-		return
-	}
-	for i := range j.stages {
-		t := &j.stages[i]
-		t.won = slices.DeleteFunc(slices.Clone(t.won), func(x win) bool { return i > 0 || x.aside })
-		for n := range t.won {
-			if committed {
-				t.won[n].left = nil
-			}
-		}
-	}
-}
-
-// planned records a job's stages.
-func (b *checker) planned(j *record, f *state.RangeDone) {
-	if j.before != nil {
-		again := *f.Plan
-		again.Fragments = j.plan.Fragments
-		j.plan = &again
-		return
-	}
-	if planName(f.Plan)>>32 != uint64(j.def.number) {
-		b.fail("job %d has the plan of another one", f.Range.Job)
-	}
-	j.plan, j.stages = f.Plan, make([]tally, len(f.Plan.Stages))
-	for i := range j.stages {
-		j.stages[i].width = 1
-	}
-	j.stages[0].width = 0
-	if limit := f.Plan.Stages[0].PrefixLimit; limit == nil || *limit > 0 {
-		for _, x := range f.Plan.Fragments {
-			j.stages[0].width += plan.Position(x.Extent)
-		}
-	}
-}
-
 // fileAt returns the file and the offset of a source position. The file is nil at the end.
 func (j *record) fileAt(at plan.Position) (*plan.Fragment, int64) {
 	for i := range j.plan.Fragments {
@@ -277,50 +244,30 @@ func (j *record) fileAt(at plan.Position) (*plan.Fragment, int64) {
 	return nil, 0
 }
 
-// mayCut reports whether a source position may be the boundary of a batch.
-func (j *record) mayCut(at plan.Position) bool {
+// mayCut reports whether a position of a scanning stage may be the boundary of a batch.
+func (j *record) mayCut(stage int, at plan.Position) bool {
+	start, _ := boundsOf(j.plan, stage)
+	at += start
 	f, offset := j.fileAt(at)
 	if offset == 0 || j.halves[at] {
 		return true
 	}
-	return !f.Whole && !j.plan.Stages[0].Cut.WholeFiles && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
+	return !f.Whole && !j.plan.Stages[stage-1].Cut.WholeFiles && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
 }
 
 // fits reports whether a piece was computed from the right input for its range.
 func (b *checker) fits(j *record, r plan.Range, p piece) bool {
-	if r.Stage > 1 {
-		before := &j.stages[r.Stage-2]
-		return p.Read == sumOf(before.between(0, before.width))
+	read := j.inputHash(r.Stage)
+	if !scans(j.plan, r.Stage) {
+		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
 	}
-	from, to := b.w.recordsOf(r.From, r.To)
-	read := planName(j.plan)
+	from, to := b.records(j, r.Stage, r.From, r.To)
 	if j.plan.Stages[0].Cut.Serial && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
 	old := b.jobs[b.truth.Job(r.Job).Settings.Replaces]
 	goesOn := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].won, func(x win) bool { return p.Read == sumOf(x.left) })
 	return (p.Read == read || goesOn) && int(p.From) == from && int(p.To) == to
-}
-
-// counted checks a job's counters against the records in its done ranges.
-func (b *checker) counted(j *record, r plan.Range) {
-	var in, out, skipped int
-	for _, x := range j.stages[0].won {
-		from, to := b.w.recordsOf(x.from, x.to)
-		if x.aside {
-			in, skipped = in+to-from, skipped+to-from
-			continue
-		}
-		in, out, skipped = in+to-from, out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
-	}
-	sum := b.truth.Job(r.Job).Stages[1].Sum
-	job := b.truth.Job(r.Job)
-	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(skipped) {
-		b.fail("job %d has %d dead letters, and has set %d records aside", r.Job, letters, skipped)
-	}
-	if sum.RecordsIn != int64(in) || sum.RecordsOut != int64(out) || sum.RecordsSkipped != int64(skipped) {
-		b.fail("job %d has counted %+v, and is %d in, %d out, %d skipped", r.Job, sum, in, out, skipped)
-	}
 }
 
 // between returns the winning outputs of a range, in order.
@@ -404,21 +351,29 @@ func (b *checker) replaced(id plan.JobID) bool {
 func (b *checker) mayFail(j *record, now *state.Job) bool {
 	d, s := j.def, &now.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
-	if c := d.plan.Stages[0].Cut; (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == plan.CutOne || c.Seen && s.MaxBad == plan.Allowance{}) {
+	stage, records, badHere := now.Fault.Range.Stage, d.records, bad
+	var c plan.Cut
+	if scans(now.Plan, stage) {
+		start, end := boundsOf(j.plan, stage)
+		from, to := b.w.recordsOf(start, end)
+		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
+		c, records, badHere = now.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
+	}
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == plan.CutOne || c.Seen && s.MaxBad == plan.Allowance{}) {
 		return true // its batches can't be split
 	}
 	switch {
 	case string(now.Fault.Detail) == "gone":
 		return false
 	case string(now.Fault.Detail) == "misfit" && now.Fault.Reason == ledger.FailedForGood:
-		return d.streamed() || j.before != nil
+		return j.streamed(stage) || j.before != nil
 	case d.runsOnce() && now.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
 		return true
 	case s.Deadline > 0 && now.Ended >= now.Submitted.Add(s.Deadline):
 		return true
 	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
 		return true
-	case bad >= d.records, // no batch can succeed
+	case badHere >= records, // no batch of the stage can succeed
 		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
@@ -426,10 +381,15 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); j.stages != nil && len(j.stages[0].won) == 0 && len(failed) > b.w.params.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].won) == 0 && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
 	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.RetryBudget > 0 && len(runs) > int(s.RetryBudget)
+}
+
+// streamed reports whether the client gets rows while a stage runs.
+func (j *record) streamed(stage int) bool {
+	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.Rule != plan.CutOne
 }
 
 // validRuns returns a job's attempts, without those whose facts were lost in a failover.

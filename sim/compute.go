@@ -8,17 +8,31 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
+// start returns the position among all files at which an attempt's first split begins. A serial
+// stage has no splits.
+func (a *attempt) start() plan.Position {
+	if len(a.Splits) == 0 {
+		return a.Range.From
+	}
+	return startOf(a.plan, a.Splits[0].Fragment) + plan.Position(a.Splits[0].From)
+}
+
+// records returns the records that begin in an attempt's splits.
+func (a *attempt) records(w *world) (from, to int) {
+	return w.recordsOf(a.start(), a.start()+a.Range.To-a.Range.From)
+}
+
 // duration draws how long an attempt takes.
 func (k *worker) duration(a *attempt) time.Duration {
 	n := 1
-	if a.Kind == plan.KindProcess && a.Range.Stage == 1 {
-		from, to := k.w.recordsOf(a.Range.From, a.Range.To)
+	if a.Kind == plan.KindProcess && scans(a.plan, a.Range.Stage) {
+		from, to := a.records(k.w)
 		n += to - from
 	}
 	lasts := time.Duration(float64(a.def.slow) * float64(n) / k.speed * (0.5 + k.w.Float64()))
 	a.lasts, a.reads = lasts, int64(a.Range.To-a.Range.From)
 	if f := a.flaw(k.w); f != nil && f.how == hangs {
-		from, to := k.w.recordsOf(a.Range.From, a.Range.To)
+		from, to := a.records(k.w)
 		done := float64(f.record-from) / float64(to-from)
 		a.lasts, a.reads = time.Duration(done*float64(lasts)), int64(done*float64(a.reads))
 		lasts = 24 * time.Hour
@@ -31,10 +45,10 @@ func (k *worker) duration(a *attempt) time.Duration {
 
 // flaw returns the first record that breaks an attempt, nil for none.
 func (a *attempt) flaw(w *world) *flaw {
-	if a.Kind != plan.KindProcess || a.Range.Stage != 1 {
+	if a.Kind != plan.KindProcess || !scans(a.plan, a.Range.Stage) {
 		return nil
 	}
-	return a.def.flawIn(w.recordsOf(a.Range.From, a.Range.To))
+	return a.def.flawIn(a.records(w))
 }
 
 // dies reports whether an attempt kills its worker's process.
@@ -62,7 +76,9 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
 		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID(), a.widenings)}
-	case a.Kind == plan.KindMerge || a.Range.Stage > 1:
+	case a.Kind == plan.KindMerge:
+		return k.merge(a)
+	case !scans(a.plan, a.Range.Stage):
 		return k.collect(a)
 	}
 	return k.digest(a)
@@ -78,13 +94,13 @@ func (k *worker) halve(a *attempt) plan.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
-	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
+	from, to := a.records(k.w)
 	o, cuts := plan.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
 	if f := a.def.flawIn(from, to); f != nil && f.how <= isWrong && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
 	}
 	for _, record := range cuts {
-		if at := int64(record) * k.w.params.grain; at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
+		if at := int64(record)*k.w.params.grain + int64(a.Range.From-a.start()); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
 			o.Cuts = append(o.Cuts, at)
 		}
 	}
@@ -96,7 +112,7 @@ func (k *worker) setAside(a *attempt) plan.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
-	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
+	from, to := a.records(k.w)
 	if from == to {
 		return failure(plan.ClassFatal, "no record is to blame")
 	}
@@ -118,7 +134,7 @@ func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence
 // digest processes a range of the source.
 func (k *worker) digest(a *attempt) plan.Outcome {
 	d := a.def
-	from, to := k.w.recordsOf(a.Range.From, a.Range.To)
+	from, to := a.records(k.w)
 	bad := d.skipped[to] - d.skipped[from]
 	switch {
 	case k.misses(a):
@@ -148,7 +164,10 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 		o.Class, o.Failure = plan.ClassDoneWithSkips, []byte("skipped")
 		k.letters(a, &o, from, to)
 	}
-	read := planName(a.plan)
+	read, there := k.readInputs(a)
+	if !there {
+		return inputGone
+	}
 	if len(a.Inputs) > 0 { // the previous batch's checkpoint
 		before, there := k.w.store.read(&a.Inputs[0])
 		if !there && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
@@ -156,7 +175,7 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 		}
 		if !there {
 			k.w.checker.missing(a, a.Inputs[0].Object)
-			return plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
+			return inputGone
 		}
 		read = sumOf(before)
 	}
@@ -165,22 +184,69 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	return o
 }
 
-// collect reads all outputs of a stage, or the neighbours to merge.
-func (k *worker) collect(a *attempt) plan.Outcome {
-	var read []piece
-	for i := range a.Inputs {
-		list, there := k.w.store.read(&a.Inputs[i])
+// inputGone is the outcome of an attempt whose input was deleted.
+var inputGone = plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
+
+// read returns the pieces of some outputs, and whether all of them exist.
+func (k *worker) read(a *attempt, outputs []plan.Output) (all []piece, _ bool) {
+	for i := range outputs {
+		list, there := k.w.store.read(&outputs[i])
 		if !there {
-			k.w.checker.missing(a, a.Inputs[i].Object)
-			return plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
+			k.w.checker.missing(a, outputs[i].Object)
+			return nil, false
 		}
-		read = append(read, list...)
+		all = append(all, list...)
 	}
-	o := plan.Outcome{Class: plan.ClassDone, Counters: plan.Counters{RecordsIn: int64(len(read))}}
-	if a.Kind != plan.KindMerge {
-		read = []piece{{Read: sumOf(read), Attempt: a.attemptID()}}
+	return all, true
+}
+
+// readInputs reads the outputs of other stages. It returns the hash that record.inputHash expects,
+// and whether all outputs exist.
+func (k *worker) readInputs(a *attempt) (uint64, bool) {
+	h, tables := stageHash(a.plan, a.Range.Stage), a.Tables
+	var inputs [][]piece
+	for _, r := range readsOf(a.plan, a.Range.Stage) {
+		outputs := a.Inputs
+		if r.Table {
+			outputs, tables = tables[0], tables[1:]
+		}
+		list, there := k.read(a, outputs)
+		if !there {
+			return 0, false
+		}
+		if inputs = append(inputs, list); r.Mode != plan.ReadForward {
+			h = dice(h, sumOf(list))
+		}
 	}
-	k.output(a, &o, read)
+	k.w.checker.inputs[a.attemptID()] = inputs
+	return h, true
+}
+
+// merge concatenates neighbouring outputs.
+func (k *worker) merge(a *attempt) plan.Outcome {
+	list, there := k.read(a, a.Inputs)
+	if !there {
+		return inputGone
+	}
+	o := plan.Outcome{Class: plan.ClassDone}
+	k.output(a, &o, list)
+	return o
+}
+
+// collect runs a batch of a stage that reads only outputs. A partition takes the memory of a record.
+func (k *worker) collect(a *attempt) plan.Outcome {
+	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
+		return failure(plan.ClassKilledMemory, "it is too large")
+	}
+	read, there := k.readInputs(a)
+	if !there {
+		return inputGone
+	}
+	o := plan.Outcome{Class: plan.ClassDone}
+	if a.plan.Stages[a.Range.Stage-1].Replans {
+		o.Plan = k.w.drawTail(a)
+	}
+	k.output(a, &o, []piece{{Read: read, From: uint32(a.Range.From), To: uint32(a.Range.To), Attempt: a.attemptID()}})
 	return o
 }
 

@@ -46,7 +46,7 @@ func jobOf(f state.Fact) plan.JobID {
 // its work is forgotten here, so an old output that counts later is a fault.
 func (b *checker) restarted(id plan.JobID) {
 	j := b.jobs[id]
-	if j.restarted || j.def.misfit == 0 || j.before != nil || j.def.streamed() || b.w.clients[j.def.number].got > 0 {
+	if j.restarted || j.def.misfit == 0 || j.before != nil || j.streamed(1+slices.IndexFunc(j.stages, func(t tally) bool { return !t.complete() })) || b.w.clients[j.def.number].got > 0 {
 		b.fail("job %d starts again, and may not", id)
 	}
 	j.restarted, j.stages = true, nil
@@ -109,7 +109,7 @@ func (b *checker) granting(l *leader, g ledger.Grant) {
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	switch limit := int64(j.Settings.MaxConcurrency); {
-	case j.Uploading || j.Paused || r.Stage == 1 && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay):
+	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay):
 		b.fail("%v is leased, and its job is held up", r)
 	case limit > 0 && v.Stats.Running > limit:
 		b.fail("job %d has %d leases, and may have %d", r.Job, v.Stats.Running, limit)
@@ -187,7 +187,8 @@ func (d *def) runsOnce() bool {
 
 // missing reports a fault if a valid attempt finds its input deleted.
 func (b *checker) missing(a *attempt, object string) {
-	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.WhyObsolete(a.Kind, a.Range) == "" {
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.WhyObsolete(a.Kind, a.Range) == "" &&
+		a.Fence.Basis >= b.truth.Job(a.Range.Job).Basis {
 		b.fail("%s is gone, and %v needs it", object, a.Range)
 	}
 }

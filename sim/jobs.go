@@ -108,7 +108,10 @@ func (w *world) drawJob(n int) *def {
 	d.settings = w.drawSettings()
 	d.plan = plan.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
 	c := d.plan.Stages[0].Cut
-	explored := w.params.explores && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
+	if w.chance(0.4) {
+		w.makeGraph(d)
+	}
+	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
 		d.settings.BatchTimeout = w.between(time.Second, 20*time.Second)
 	} else if explored {
@@ -130,11 +133,6 @@ func (d *def) addMisfit() {
 	if d.settings.Restartable && roll/2%4 > 0 {
 		d.misfit = 1 + int(roll/8%uint64(d.records))
 	}
-}
-
-// streamed reports whether the client gets rows while the job reads its source.
-func (d *def) streamed() bool {
-	return d.settings.Once && len(d.plan.Stages) == 1 && d.plan.Stages[0].Cut.Rule != plan.CutOne
 }
 
 // makeSerial makes a job process its records one by one, each from the previous checkpoint.
@@ -222,17 +220,24 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	return list
 }
 
-// drawStages draws a source stage, up to three collect stages, and sometimes a commit.
-func (w *world) drawStages(d *def) []plan.Stage {
-	first := plan.Stage{Name: "first", Input: plan.InputSource, Output: plan.OutputArrow, Mergeable: w.chance(0.5)}
-	first.Cut = plan.Cut{Rule: plan.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
-	if first.Cut.Rule >= plan.CutRecords {
-		first.Cut.Size *= w.params.grain
+// drawScan draws a stage that reads files.
+func (w *world) drawScan(d *def) plan.Stage {
+	s := plan.Stage{Name: "scan", Input: plan.InputSource, Output: plan.OutputArrow, Mergeable: w.chance(0.5)}
+	s.Cut = plan.Cut{Rule: plan.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+	s.Cut.LeastBytes = int64(w.atTimes(0.1, 1, 50)) * w.params.grain
+	if s.Cut.Rule >= plan.CutRecords {
+		s.Cut.Size *= w.params.grain
 	}
 	if w.chance(0.2) {
 		limit := int64(w.pick(0, d.records))
-		first.PrefixLimit = &limit
+		s.PrefixLimit = &limit
 	}
+	return s
+}
+
+// drawStages draws a source stage, up to three collect stages, and sometimes a commit.
+func (w *world) drawStages(d *def) []plan.Stage {
+	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
 		first.Requires = []string{d.needs} // otherwise an attempt finds out
 		if d.records%2 == 0 {
@@ -280,8 +285,8 @@ func (w *world) recordsOf(from, to plan.Position) (int, int) {
 
 // piece is one attempt's output for a range. A merged output is a list of pieces.
 type piece struct {
-	Read     uint64 // a hash of its input: the plan, or the collected outputs
-	From, To uint32 // source records
+	Read     uint64 // a hash of its input: the plan, and the outputs of other stages
+	From, To uint32 // source records, or else positions
 	Attempt  uint64 // the lease
 	Padding  uint64
 }

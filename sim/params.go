@@ -82,7 +82,8 @@ func (w *world) drawConfig(grain int64) ledger.Config {
 	s.Target = w.between(100*time.Millisecond, 2*time.Second)
 	s.First, s.Min, s.Max = int64(w.pick(8, 60))*grain, int64(w.pick(1, 8))*grain, int64(w.pick(60, 600))*grain
 	s.FirstRecords, s.MinRecords, s.MaxRecords = s.First, s.Min, s.Max
-	s.MaxFiles = w.pick(2, 20)
+	s.MaxFiles, s.Exchange = w.pick(2, 20), int64(w.pick(20, 500))
+	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
 	c.StandStill = w.between(0, 3*time.Second)
 	c.BackoffMax = w.between(time.Second, 4*time.Second)

@@ -294,11 +294,12 @@ type JobStats struct {
 	BatchesDone int64 `protobuf:"varint,1,opt,name=batches_done,json=batchesDone,proto3" json:"batches_done,omitempty"`
 	// Batches leased now.
 	BatchesRunning int64 `protobuf:"varint,2,opt,name=batches_running,json=batchesRunning,proto3" json:"batches_running,omitempty"`
-	// Positions done in the source stage. A position is a byte, row or record: see Unit.
+	// Positions done in the source stage. A position is a byte, row or record: see Unit. If
+	// several stages have batches, these are the estimated bytes of all of them.
 	PositionsDone int64 `protobuf:"varint,3,opt,name=positions_done,json=positionsDone,proto3" json:"positions_done,omitempty"`
-	// Positions in the source.
+	// The total for positions_done. It can change when a stage replans.
 	PositionsTotal int64 `protobuf:"varint,4,opt,name=positions_total,json=positionsTotal,proto3" json:"positions_total,omitempty"`
-	// Sum over winning attempts of the source stage (input) and of the last
+	// Sum over winning attempts of the stages that read files (input) and of the last
 	// stage (output).
 	Counters *Counters `protobuf:"bytes,5,opt,name=counters,proto3" json:"counters,omitempty"`
 	// Failed attempts that were retried.

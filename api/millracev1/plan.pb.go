@@ -1184,8 +1184,8 @@ type StagePlan struct {
 	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The input's format, if the input is bytes.
 	InputFormat Format `protobuf:"varint,9,opt,name=input_format,json=inputFormat,proto3,enum=millrace.v1.Format" json:"input_format,omitempty"`
-	// Stop reading the source when the first outputs, in source order, have this many records in
-	// total. Only the first stage may have it.
+	// Stop reading fragments when the first outputs, in source order, have this many records in
+	// total. Only a stage that reads fragments may have it.
 	PrefixLimit *int64 `protobuf:"varint,10,opt,name=prefix_limit,json=prefixLimit,proto3,oneof" json:"prefix_limit,omitempty"`
 	// The stage is part of the commit: it only moves staged files into the sink's folder.
 	Commits bool `protobuf:"varint,11,opt,name=commits,proto3" json:"commits,omitempty"`
@@ -1198,7 +1198,8 @@ type StagePlan struct {
 	// them.
 	Partitions uint32 `protobuf:"varint,14,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	// The stage is one batch without an output. If its outcome has a plan, the stages of that plan
-	// replace all later stages. Its JobContext.plan has all stages so far.
+	// replace all later stages. Its JobContext.plan has all stages so far. The new stages can read
+	// only outputs that this stage or the replaced stages read; the others may be deleted.
 	Replans       bool `protobuf:"varint,15,opt,name=replans,proto3" json:"replans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -2,6 +2,7 @@ package ledger_test
 
 import (
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -13,11 +14,13 @@ import (
 // BenchmarkBatch is what one batch costs the ledger, from grant to grant.
 func BenchmarkBatch(b *testing.B) {
 	for _, size := range []int{1, 100, 10_000} {
-		b.Run(fmt.Sprintf("workers=%d", size), func(b *testing.B) { benchmarkBatch(b, size) })
+		b.Run(fmt.Sprintf("workers=%d", size), func(b *testing.B) { benchmarkBatch(b, size, 1) })
 	}
+	b.Run("stages=900", func(b *testing.B) { benchmarkBatch(b, 100, 900) })
 }
 
-func benchmarkBatch(b *testing.B, size int) {
+// benchmarkBatch runs the last of some stages. The other stages are empty.
+func benchmarkBatch(b *testing.B, size, stages int) {
 	l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)
 	at, granted := plan.Time(0), []ledger.Grant{}
 	step := func(e ledger.Event) {
@@ -38,7 +41,8 @@ func benchmarkBatch(b *testing.B, size int) {
 	report := func(g ledger.Grant) {
 		o := plan.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: 1000}
 		if g.Lease.Kind == plan.KindPlan {
-			o.Plan = &plan.Plan{Fragments: []plan.Fragment{fragment}, Stages: []plan.Stage{{Cut: plan.Cut{Rule: plan.CutRecords, Size: 10}}}}
+			o.Plan = &plan.Plan{Fragments: []plan.Fragment{fragment}, Stages: slices.Repeat([]plan.Stage{{Scan: &plan.Scan{}}}, stages)}
+			o.Plan.Stages[stages-1] = plan.Stage{Cut: plan.Cut{Rule: plan.CutRecords, Size: 10}}
 		} else {
 			o.Output = plan.Output{Kind: plan.OutputBytes, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}

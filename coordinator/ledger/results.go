@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"bytes"
+	"cmp"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -106,8 +107,9 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 	}
 	if len(j.Letters.Done.List) > 0 {
 		l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
-		for i := range j.ResultStage() { // these outputs were kept for a retry
-			if j.Phase == state.PhaseDone && j.Retriable() {
+		kept, _ := j.Keeps()
+		for i := range cmp.Or(j.ResultStage(), len(j.Stages)) { // these outputs were kept for a retry
+			if kept && j.Phase == state.PhaseDone && j.Retriable() {
 				l.promise(DropStage{j.ID, i})
 			}
 		}

@@ -44,4 +44,5 @@ func (j *Job) unshare() {
 
 func (g *Stage) unshare() {
 	g.Done.List, g.Failed.List, g.Aside.List = slices.Clone(g.Done.List), slices.Clone(g.Failed.List), slices.Clone(g.Aside.List)
+	g.Letters.List = slices.Clone(g.Letters.List)
 }

@@ -94,6 +94,11 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	}
 }
 
+// joins reports whether the job has several scans.
+func (j *Job) joins() bool {
+	return slices.ContainsFunc(j.Plan.Stages[1:], func(s plan.Stage) bool { return s.Scans() })
+}
+
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or
 // Weight if a later stage has batches too.
 func (j *Job) Progress() (done, total plan.Position) {

@@ -116,6 +116,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	g.Failed.RemoveOverlapping(r.From, r.To)
 	j.Time.Add(&f.Time)
 	letters := j.Letters.add(f.Letters)
+	g.Letters.Add(letters, j.Letters.Width)
 	switch f.Kind {
 	case plan.KindProcess:
 		g.Largest = max(g.Largest, r.To-r.From)

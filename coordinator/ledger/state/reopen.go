@@ -73,22 +73,23 @@ func (j *Job) reopen(f *JobReopened) error {
 // A new spec names another output folder. With one scan, that folder gets only the results of the
 // retried records. With several scans it gets the whole result, because a join needs both sides.
 func (j *Job) undoSetAside(spec []byte) {
-	old, scans := j.Stages, 0
-	for range j.Scans() {
-		scans++
-	}
+	old, joins, gone := slices.Clone(j.Stages), j.joins(), slices.Clone(j.Broken.List)
 	j.Plan, j.Stages = j.Plan.AsPlanned(), []*Stage{old[0]}
 	j.addStages()
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
 		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
-			j.Stages[n] = old[n].undo(len(spec) > 0 && (scans == 1 || s.Output == plan.OutputFiles))
+			j.Stages[n] = old[n].undo(len(spec) > 0 && (!joins || s.Output == plan.OutputFiles))
+			old[n] = &Stage{}
 		}
+	}
+	for _, g := range old { // these stages run again in full, and report their bad records again
+		gone = append(gone, g.Letters.List...)
 	}
 	if len(spec) > 0 {
 		j.Spec, j.Stages[0] = spec, &Stage{Width: 1, HandedOut: 1}
 	}
 	j.Breaks, j.Gone.List = nil, slices.Clone(j.Gone.List)
-	for _, x := range j.Broken.List {
+	for _, x := range gone {
 		j.Gone.Add(x.From, x.To)
 	}
 }
@@ -98,6 +99,7 @@ func (j *Job) undoSetAside(spec []byte) {
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
 	again.Done, again.Aside, again.AsideSum = cut.Spans[plan.Output]{}, cut.Set{}, plan.Counters{}
+	again.Letters.List = slices.Clone(g.Letters.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
 	again.Sum.Subtract(&g.AsideSum)
 	for _, x := range g.Done.List {

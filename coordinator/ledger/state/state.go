@@ -172,6 +172,8 @@ type Stage struct {
 	// Aside holds the ranges that were set aside, and AsideSum their counters.
 	Aside    cut.Set
 	AsideSum plan.Counters
+	// Letters marks the job's dead letters that come from this stage.
+	Letters cut.Set
 
 	Sum     plan.Counters // of winning attempts
 	Batches int64
@@ -308,7 +310,8 @@ func (j *Job) Checkpoint() *plan.Output {
 // Keeps reports what an ended job still needs in the store: its result or progress, and its dead
 // letters.
 func (j *Job) Keeps() (result, letters bool) {
-	return j.Resumable || j.Phase == PhaseDone && j.ResultStage() > 0 || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
+	done := j.Phase == PhaseDone && (j.ResultStage() > 0 || j.Retriable() && j.joins())
+	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
 // Objects yields the objects in the store that a job still needs: its file list, its result, its

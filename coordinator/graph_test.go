@@ -1,0 +1,91 @@
+package coordinator
+
+import (
+	"fmt"
+	"strconv"
+	"testing"
+	"testing/synctest"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// twoScans is a plan whose second scan reads the last two of three files.
+func twoScans(later ...*pb.StagePlan) *pb.Plan {
+	p := planOf(1)
+	p.Fragments = nil
+	for i := range 3 {
+		p.Fragments = append(p.Fragments, &pb.Fragment{Path: "/in/" + strconv.Itoa(i), Extent: 10, SizeBytes: 10})
+	}
+	p.Stages[0].Scan = &pb.Scan{Count: 1}
+	second := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Scan: &pb.Scan{First: 1, Count: 2}, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}}
+	p.Stages = append(append(p.Stages, second), later...)
+	return p
+}
+
+// A reader that waits from the start gets the outputs of the stage that is last after a replan.
+func TestAReplannedResultIsStreamed(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f := w.attachWithCredit()
+		job, err := w.client.Submit(w.ctx, spec(), "", api.ReadOnce())
+		w.must(err)
+		reads := []*pb.Read{{Stages: []uint32{2}, Mode: pb.ReadMode_READ_MODE_HASH}, {Stages: []uint32{1, 2}, Table: "t"}}
+		f.plan(twoScans(
+			&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true},
+			&pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: reads, Output: pb.OutputKind_OUTPUT_KIND_ARROW}))
+		read := w.readAll(job.GetId())
+		synctest.Wait()
+		f.done(f.grant(), "a")
+		f.done(f.grant(), "bb")
+
+		replan := f.grant()
+		if stages := f.contexts[replan.GetContext()].GetPlan().GetStages(); len(stages) != 4 || replan.GetFleetSlots() != 4096 {
+			t.Errorf("the replanning lease has %d stages and %d slots", len(stages), replan.GetFleetSlots())
+		}
+		o := outcome(replan, "")
+		o.Plan = &pb.Plan{Stages: []*pb.StagePlan{{
+			Name: "join", Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: reads,
+			Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2}, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
+		}}}
+		f.report(o)
+		f.ack()
+
+		leases := f.grants(2)
+		last := leases[1]
+		table := last.GetTables()[0].GetOutputs()
+		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), last.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
+		if got != "join 4 2 1 2" {
+			t.Errorf("the second batch has the name, start and input sizes %s", got)
+		}
+		f.done(last, "y")
+		f.done(leases[0], "x")
+		if r := <-read; r.data != "xy" || r.err != nil {
+			t.Errorf("the result is %q, %v", r.data, r.err)
+		}
+	})
+}
+
+func TestABatchOfALaterScanIsReplayed(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		f, id := w.attachWithCredit(), w.submit("").GetId()
+		f.plan(twoScans())
+		f.done(f.grant(), "a")
+		o := outcome(f.grant(), "")
+		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		f.report(o)
+		w.until(id, pb.JobState_JOB_STATE_FAILED)
+		for want, request := range map[string]*pb.GetBatchRequest{
+			"2 [1 /in/1 0-10][2 /in/2 0-10]": {Id: id},
+			"2 [2 /in/2 3-10]":               {Id: id, Place: &pb.Place{File: "/in/2", From: 3}},
+			"2 [1 /in/1 5-10][2 /in/2 0-3]":  {Id: id, Range: &pb.Range{Stage: 2, From: 5, To: 13}},
+			"1 [0 /in/0 0-10]":               {Id: id, Place: &pb.Place{File: "/in/0"}},
+		} {
+			batch, err := w.client.Batch(w.ctx, request)
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", endsOf(batch.GetLease())); got != want {
+				t.Errorf("%v is replayed as %s, %v", request, got, err)
+			}
+		}
+		_, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
+		w.refused("a range beyond its scan", err, api.Invalid)
+	})
+}

@@ -1,0 +1,64 @@
+package plan
+
+import (
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/vmihailenco/msgpack/v5"
+)
+
+func planWith(later ...Stage) *Plan {
+	return &Plan{Fragments: []Fragment{{Extent: 1}}, Stages: append([]Stage{{Input: InputSource}}, later...)}
+}
+
+func TestInvalidGraphs(t *testing.T) {
+	collect, first := Stage{Input: InputCollect}, []int{1}
+	for want, p := range map[string]*Plan{
+		"":                      planWith(slices.Repeat([]Stage{collect}, maxStages-1)...),
+		"has 1000 stages":       planWith(slices.Repeat([]Stage{collect}, maxStages)...),
+		"the first stage must":  {Stages: []Stage{collect}},
+		"has 0 partitions":      planWith(Stage{Input: InputPartitions}),
+		"has 65537 partitions":  planWith(Stage{Input: InputPartitions, Partitions: maxPartitions + 1}),
+		"reads stage 0":         planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: []int{0}}}}),
+		"more than 999 stages":  planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: slices.Repeat(first, maxStages+1)}}}),
+		"has two inputs":        planWith(Stage{Reads: []Read{{Stages: first}}}),
+		"must read all outputs": planWith(Stage{Reads: []Read{{Stages: first, Mode: ReadForward, Table: true}}}),
+		"it must be one batch":  planWith(Stage{Replans: true}),
+		"if a stage replans":    planWith(Stage{Input: InputCollect, Replans: true, Payload: make([]byte, maxReplanned+1)}),
+	} {
+		if err := p.Check(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
+			t.Errorf("got %v, want %q", err, want)
+		}
+	}
+}
+
+// olderPlan decodes as versions with file lists, but without graphs, do.
+type olderPlan struct {
+	Fragments []Fragment
+	List      *FileList
+	Stages    []struct{ Name string }
+	Payload   []byte
+}
+
+func TestAnOlderVersionRefusesAGraph(t *testing.T) {
+	for name, p := range map[string]*Plan{
+		"chain":       planWith(Stage{Input: InputCollect}),
+		"second scan": planWith(Stage{Input: InputSource}),
+		"partitions":  planWith(Stage{Input: InputPartitions, Partitions: 2}),
+		"read":        planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: []int{1}}}}),
+		"replan":      planWith(Stage{Input: InputCollect, Replans: true}),
+		"part":        {Stages: []Stage{{Scan: &Scan{}}}},
+	} {
+		data, err := msgpack.Marshal(p)
+		read := &Plan{}
+		if err != nil || msgpack.Unmarshal(data, read) != nil || !reflect.DeepEqual(read, p) {
+			t.Errorf("%s is read as %+v, %v", name, read, err)
+		}
+		accepted := msgpack.Unmarshal(data, &olderPlan{}) == nil || msgpack.Unmarshal(data, &[1]olderPlan{}) == nil
+		if accepted != (name == "chain") {
+			t.Errorf("%s: accepted by an older version: %v", name, accepted)
+		}
+	}
+}

@@ -1,0 +1,175 @@
+package sim
+
+import (
+	"slices"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+)
+
+// This file is the checker's model of a plan's stages, and of their inputs.
+
+// planned records a job's stages.
+func (b *checker) planned(j *record, f *state.RangeDone) {
+	if j.before != nil {
+		again := *f.Plan
+		again.Fragments = j.plan.Fragments
+		j.plan = &again
+		return
+	}
+	if planName(f.Plan)>>32 != uint64(j.def.number) {
+		b.fail("job %d has the plan of another one", f.Range.Job)
+	}
+	j.plan, j.stages = f.Plan, nil
+	j.setTail(0, f.Plan.Stages)
+}
+
+// setTail replaces the stages after the first n by new ones.
+func (j *record) setTail(n int, tail []plan.Stage) {
+	p := *j.plan
+	p.Stages = slices.Concat(p.Stages[:n], tail)
+	j.plan, j.stages = &p, slices.Clone(j.stages[:n])
+	for i, s := range tail {
+		t := tally{width: plan.Position(max(s.Partitions, 1))}
+		if s.PrefixLimit != nil && *s.PrefixLimit == 0 {
+			t.width = 0
+		} else if scans(&p, n+i+1) {
+			from, to := boundsOf(&p, n+i+1)
+			t.width = to - from
+		}
+		j.stages = append(j.stages, t)
+	}
+}
+
+// scanned returns the done ranges of all scanning stages.
+func (j *record) scanned() (list []win) {
+	for i, t := range j.stages {
+		if scans(j.plan, i+1) {
+			list = append(list, t.won...)
+		}
+	}
+	return list
+}
+
+// reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
+func (b *checker) reopened(j *record, committed bool) {
+	j.over = false
+	switch {
+	case j.done:
+		j.before, j.planBefore = j.stages, j.plan
+	case len(j.scanned()) == 0: // it is planned again
+		j.stages = nil
+		return
+	case !slices.ContainsFunc(j.scanned(), func(x win) bool { return x.aside }):
+		return
+	}
+	old, tables := j.stages, 0
+	for i := range old {
+		if scans(j.plan, i+1) {
+			tables++
+		}
+	}
+	j.setTail(0, j.def.plan.Stages)
+	for i, s := range j.plan.Stages {
+		if s.Replans {
+			break
+		}
+		if !scans(j.plan, i+1) || len(s.Reads) > 0 {
+			continue
+		}
+		t := tally{old[i].width, slices.DeleteFunc(slices.Clone(old[i].won), func(x win) bool { return x.aside })}
+		for n := range t.won {
+			if committed && (tables == 1 || s.Output == plan.OutputFiles) {
+				t.won[n].left = nil
+			}
+		}
+		j.stages[i] = t
+	}
+}
+
+// outputsOf returns the winning outputs of the stages of a read.
+func (j *record) outputsOf(r plan.Read) (list []piece) {
+	for _, n := range r.Stages {
+		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
+	}
+	return list
+}
+
+// inputHash returns what an attempt at a stage must have read, apart from its files and its
+// forwarded outputs.
+func (j *record) inputHash(stage int) uint64 {
+	h := stageHash(j.plan, stage)
+	for _, r := range readsOf(j.plan, stage) {
+		if r.Mode != plan.ReadForward {
+			h = dice(h, sumOf(j.outputsOf(r)))
+		}
+	}
+	return h
+}
+
+// completed checks a stage that has just finished. Each forwarded output must have gone to exactly
+// one batch, in order. Outputs that no later stage reads must be dropped, unless a retry may use them.
+func (b *checker) completed(j *record, r plan.Range) {
+	t := &j.stages[r.Stage-1]
+	for i, read := range readsOf(j.plan, r.Stage) {
+		if read.Mode != plan.ReadForward || j.plan.Stages[r.Stage-1].Output == plan.OutputNone {
+			continue
+		}
+		var got []piece
+		for _, p := range t.between(0, t.width) {
+			got = append(got, b.inputs[p.Attempt][i]...)
+		}
+		if want := j.outputsOf(read); !slices.Equal(got, want) {
+			b.fail("stage %d of job %d was forwarded %v in place of %v", r.Stage, r.Job, got, want)
+		}
+	}
+	needed := map[int]bool{len(j.stages): true}
+	for n := r.Stage + 1; n <= len(j.stages); n++ {
+		for _, read := range readsOf(j.plan, n) {
+			for _, from := range read.Stages {
+				needed[from] = true
+			}
+		}
+	}
+	for n, g := range b.truth.Job(r.Job).Stages[:r.Stage+1] {
+		forRetry := scans(j.plan, n) && j.def.settings.MaxBad != plan.Allowance{}
+		if g.Bytes > 0 && !needed[n] && !forRetry {
+			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
+		}
+	}
+}
+
+// records returns the records that begin in a range of a scanning stage.
+func (b *checker) records(j *record, stage int, from, to plan.Position) (int, int) {
+	start, _ := boundsOf(j.plan, stage)
+	return b.w.recordsOf(start+from, start+to)
+}
+
+// counted checks a job's counters and dead letters against the records in its done ranges.
+func (b *checker) counted(j *record, id plan.JobID) {
+	job, bad := b.truth.Job(id), 0
+	for i, t := range j.stages {
+		if !scans(j.plan, i+1) {
+			continue
+		}
+		if j.plan.Stages[i].PrefixLimit != nil { // the counters include discarded batches
+			return
+		}
+		var in, out, skipped int
+		for _, x := range t.won {
+			from, to := b.records(j, i+1, x.from, x.to)
+			if in += to - from; x.aside {
+				skipped += to - from
+				continue
+			}
+			out, skipped = out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
+		}
+		if sum := job.Stages[i+1].Sum; sum.RecordsIn != int64(in) || sum.RecordsOut != int64(out) || sum.RecordsSkipped != int64(skipped) {
+			b.fail("job %d has counted %+v, and is %d in, %d out, %d skipped", id, sum, in, out, skipped)
+		}
+		bad += skipped
+	}
+	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
+		b.fail("job %d has %d dead letters, and has set %d records aside", id, letters, bad)
+	}
+}

@@ -107,6 +107,8 @@ type merging struct {
 	restored []*pb.Column
 	// byKeys means that the merge unites rows with equal keys.
 	byKeys bool
+	// nested means that the merge aggregates the groups of a subquery.
+	nested bool
 	// fewRows means that a partial has one row, or a LIMIT.
 	fewRows bool
 	// sortKey has the terms of ORDER BY if the merge only sorts, and sortShown the user's names in them.

@@ -21,9 +21,13 @@ type grouping struct {
 	aggregates []*aggregate   // each once
 	found      map[string]int // indexes in aggregates, by canonical text
 
-	parts     parts
-	distinct  *aggregate // whose argument's distinct values the partials carry; may be nil
-	distincts []string   // the merge's aggregates over those values
+	parts    parts
+	distinct *aggregate // whose argument's distinct values the partials carry; may be nil
+
+	// Partials group by all keys, and only the merge has these.
+	sets      []string // the grouping sets; nil for a plain GROUP BY
+	groupings []string // the names of the calls of GROUPING
+	merged    []string // those calls, and the aggregates of distinct values
 }
 
 // newGrouping starts to split a SELECT that aggregates. It refuses correlated subqueries.
@@ -55,7 +59,7 @@ func (d *deriver) newGrouping(ctx context.Context, s *spot) (*grouping, error) {
 
 // splitGroups splits a SELECT that aggregates.
 func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column) (*Derivation, error) {
-	if err := checkGroups(s.target); err != nil {
+	if err := d.checkGroups(s.target); err != nil {
 		return nil, err
 	}
 	g, err := d.newGrouping(ctx, s)
@@ -79,10 +83,9 @@ func (d *deriver) splitGroups(ctx context.Context, s *spot, results []*pb.Column
 }
 
 // checkGroups returns why a SELECT that aggregates can't be split; nil if it can.
-func checkGroups(n node) error {
-	sets := list(n, "group_sets")
+func (d *deriver) checkGroups(n node) error {
 	switch {
-	case len(sets) > 1 || len(sets) == 1 && len(sets[0].([]any)) != len(list(n, "group_expressions")):
+	case hasSets(n) && d.in.Endless:
 		return unsplittable("grouping sets need all records at once")
 	case contains(n["select_list"], isClass("STAR")) || contains(n["having"], isClass("STAR")):
 		return unsplittable("it selects aggregates without listing its other columns")
@@ -90,6 +93,12 @@ func checkGroups(n node) error {
 		return unsplittable("a collation can't be carried from batch to batch")
 	}
 	return nil
+}
+
+// hasSets reports whether a SELECT has ROLLUP, CUBE or GROUPING SETS.
+func hasSets(n node) bool {
+	sets := list(n, "group_sets")
+	return len(sets) > 1 || len(sets) == 1 && len(sets[0].([]any)) != len(list(n, "group_expressions"))
 }
 
 // rewriteSelect collects the keys and aggregates, and returns the SELECT over them, without a FROM.
@@ -113,9 +122,38 @@ func (g *grouping) findKeys() {
 		g.groupByAll()
 		return
 	}
-	for _, e := range nodes(g.spot.target, "group_expressions") {
+	terms := nodes(g.spot.target, "group_expressions")
+	for _, e := range terms {
 		g.addKey(g.key(e))
 	}
+	if !hasSets(g.spot.target) {
+		return
+	}
+	if len(g.keys) != len(terms) {
+		g.fail("its grouping sets name a key in several ways")
+	}
+	for _, set := range elements[[]any](g.spot.target, "group_sets") {
+		var keys []string
+		for _, index := range set {
+			keys = append(keys, quote(keyName(number(index))))
+		}
+		g.sets = append(g.sets, "("+strings.Join(keys, ", ")+")")
+	}
+}
+
+// addGrouping returns the name of the merge's column for a call of GROUPING.
+func (g *grouping) addGrouping(call node) string {
+	var keys []string
+	for _, e := range nodes(call, "children") {
+		key, isKey := g.keyed[canonical(e)]
+		if keys = append(keys, quote(keyName(key))); !isKey {
+			g.fail("an argument of GROUPING is not understood")
+		}
+	}
+	name := fmt.Sprintf("__g%d", len(g.groupings))
+	g.groupings = append(g.groupings, name)
+	g.merged = append(g.merged, fmt.Sprintf("GROUPING(%s) AS %s", strings.Join(keys, ", "), name))
+	return name
 }
 
 // groupByAll groups by all items that read a column and have no aggregate.
@@ -169,10 +207,12 @@ func (g *grouping) overGroups(e node) node {
 			}
 		case class(n) == "COLUMN_REF":
 			g.fail(unsplittable("a column is neither grouped nor aggregated: " + strings.Join(names(n), ".")))
-		case slices.Contains([]string{"LAMBDA", "STAR", "WINDOW", "POSITIONAL_REFERENCE", "COLLATE"}, class(n)):
+		case slices.Contains([]string{"LAMBDA", "STAR", "POSITIONAL_REFERENCE", "COLLATE"}, class(n)), class(n) == "WINDOW" && g.byAll:
 			g.fail("an expression over its aggregates is not understood")
+		case kind(n) == "GROUPING_FUNCTION" && g.sets == nil:
+			g.fail("it calls GROUPING without grouping sets")
 		case kind(n) == "GROUPING_FUNCTION":
-			g.fail("grouping sets need all records at once")
+			n = aliased(column(g.addGrouping(n)), n["alias"])
 		default:
 			return n, false
 		}

@@ -17,7 +17,7 @@ func (d *deriver) checkSelect(n node) error {
 	switch {
 	case n["sample"] != nil:
 		return unsplittable("a sample is drawn from all records at once")
-	case contains(n, isClass("WINDOW")) || n["qualify"] != nil:
+	case contains(n, isClass("WINDOW")) && (!d.grouped(n) || d.in.Endless) || n["qualify"] != nil:
 		return unsplittable("a window function needs all records at once")
 	case contains(n, d.natures.isOpaque):
 		return unsplittable("it calls a function that hides an aggregate or a clock")

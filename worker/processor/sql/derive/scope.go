@@ -12,8 +12,8 @@ import (
 type scope struct {
 	// base has the column names of the FROM, in lower case.
 	base map[string]bool
-	// table is the name of the FROM's only table; empty when it has several.
-	table string
+	// tables are the names of the FROM's tables. Shared are the columns that several of them may have.
+	tables, shared map[string]bool
 	// items is the select list. Aliases has their indexes by lower-case alias; -1 for a repeated one.
 	items   []node
 	aliases map[string]int
@@ -23,12 +23,13 @@ type scope struct {
 }
 
 func newScope(n node, base []*pb.Column) *scope {
-	s := &scope{base: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
+	s := &scope{base: map[string]bool{}, tables: map[string]bool{}, shared: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
 	for _, c := range base {
-		s.base[strings.ToLower(c.GetName())] = true
+		name := strings.ToLower(c.GetName())
+		s.shared[name], s.base[name] = s.base[name], true
 	}
-	if from := child(n, "from_table"); isTable(from) || kind(from) == "SUBQUERY" {
-		s.table = strings.ToLower(alias(from))
+	if from := child(n, "from_table"); kind(from) != "JOIN" || !anywhere(from, isNatural) {
+		s.addTables(from)
 	}
 	for i, item := range s.items {
 		name := lower(item, "alias")
@@ -40,6 +41,20 @@ func newScope(n node, base []*pb.Column) *scope {
 		}
 	}
 	return s
+}
+
+// addTables notes the tables of a FROM, and the columns that its joins unite.
+func (s *scope) addTables(from node) {
+	switch {
+	case isTable(from) || kind(from) == "SUBQUERY":
+		s.tables[strings.ToLower(alias(from))] = true
+	case kind(from) == "JOIN":
+		for _, name := range elements[string](from, "using_columns") {
+			s.shared[strings.ToLower(name)] = true
+		}
+		s.addTables(child(from, "left"))
+		s.addTables(child(from, "right"))
+	}
 }
 
 // plainName returns the name of an unqualified column reference, in lower case; "" for other nodes.
@@ -104,7 +119,7 @@ func (s *scope) reference(n node, visible int, hidden []string) node {
 		if i := s.itemNamed(first); i >= 0 && i < visible {
 			return aliased(s.item(i), n["alias"])
 		}
-	case first == s.table && s.base[strings.ToLower(parts[1])]:
+	case s.tables[first] && s.base[strings.ToLower(parts[1])] && !s.shared[strings.ToLower(parts[1])]:
 		return aliased(column(parts[1:]...), n["alias"])
 	}
 	return n

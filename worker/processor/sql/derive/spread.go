@@ -225,6 +225,8 @@ func (s *spreader) merge(ctx context.Context, query node, parts *Derivation, par
 		s.sortBy(partials, parts.sortKey)
 		rename(query, partials.Name, s.standFor(division{Read: Read{partials, ranged, parts.sortShown}}))
 		return s.emit(ctx, query, "each batch sorts one range of the key")
+	case parts.nested:
+		return s.plan(ctx, query)
 	case parts.byKeys:
 		stage, err := s.divide(ctx, query)
 		if _, ok := errors.AsType[unsplittable](err); !ok {

@@ -87,8 +87,18 @@ func (g *grouping) takeDistinct(a *aggregate, index int) error {
 		return unsplittable("distinct values of several expressions need all records at once")
 	}
 	g.distinct, a.final = a, fmt.Sprintf("__v%d", index)
-	g.distincts = append(g.distincts, fmt.Sprintf("%s(DISTINCT %s) AS %s", a.name, quote(distinctName), a.final))
+	each := "DISTINCT "
+	if g.countsApart() {
+		each = ""
+	}
+	g.merged = append(g.merged, fmt.Sprintf("%s(%s%s) AS %s", a.name, each, quote(distinctName), a.final))
 	return nil
+}
+
+// countsApart reports whether the merge removes repeated values in a subquery, which can be spread
+// by these values. An aggregate without keys has nothing else to be spread by.
+func (g *grouping) countsApart() bool {
+	return g.distinct != nil && len(g.keys) == 0 && g.relations != nil
 }
 
 // queries writes the partial and the combine, and replaces the target by the merge.
@@ -116,7 +126,14 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 		keys = append(keys, quote(keyName(i)))
 	}
 	restored := fmt.Sprintf("(SELECT %s FROM batch)", castList(wire, made))
-	merged, err := g.parseMerge(ctx, g.finalValues(keys, g.combined(restored, keys, g.distincts)))
+	partials, by := restored, groupBy(len(keys))
+	if g.countsApart() {
+		partials = "(" + g.combined(restored, []string{quote(distinctName)}, nil) + groupBy(1) + ")"
+	}
+	if g.sets != nil {
+		by = " GROUP BY GROUPING SETS (" + strings.Join(g.sets, ", ") + ")"
+	}
+	merged, err := g.parseMerge(ctx, g.finalValues(slices.Concat(keys, g.groupings), g.combined(partials, keys, g.merged)+by))
 	top["from_table"] = subqueryRef(merged, "merged")
 	overwrite(g.spot.target, top)
 	reason := "partial aggregates of each batch, merged once"
@@ -125,8 +142,8 @@ func (g *grouping) queries(ctx context.Context, top node) (*Derivation, error) {
 	}
 	return &Derivation{
 		Partial:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), partial),
-		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)),
-		PartialColumns: wire, Reason: reason, merging: merging{restored: made, byKeys: len(g.keys) > 0, fewRows: len(keys) == 0},
+		Combine:        fmt.Sprintf("SELECT %s FROM (%s)", castList(made, wire), g.combined(restored, keys, nil)+groupBy(len(keys))),
+		PartialColumns: wire, Reason: reason, merging: merging{restored: made, byKeys: len(g.keys) > 0, nested: g.countsApart(), fewRows: len(keys) == 0},
 	}, err
 }
 
@@ -170,8 +187,8 @@ func groupBy(n int) string {
 	return " GROUP BY " + strings.Join(terms, ", ")
 }
 
-// combined returns a query that groups partials by some keys. It selects the keys, the combined parts,
-// and more aggregates.
+// combined returns a query over partials, without its GROUP BY. It selects the keys, the combined
+// parts, and more aggregates.
 func (g *grouping) combined(partials string, keys, more []string) string {
 	items := slices.Clone(keys)
 	for _, p := range g.parts.list {
@@ -180,7 +197,7 @@ func (g *grouping) combined(partials string, keys, more []string) string {
 	if len(g.parts.list) == 0 {
 		items = append(items, "CAST(coalesce(sum(__n), 0) AS BIGINT) AS __n")
 	}
-	return "SELECT " + strings.Join(append(items, more...), ", ") + " FROM " + partials + groupBy(len(keys))
+	return "SELECT " + strings.Join(append(items, more...), ", ") + " FROM " + partials
 }
 
 // finalValues returns a query for the keys and the values of the aggregates.

@@ -95,3 +95,10 @@ func Batch[R, O any](
 ) Function {
 	return function.Batch(name, f)
 }
+
+// Table returns the records of one of the job's named tables, for a function made
+// by Batch. T is a type like a record's. A worker reads the table's files once,
+// and each call returns a new slice.
+func Table[T, R any](batch *Input[R], name string) ([]T, error) {
+	return function.Table[T](batch, name)
+}

@@ -1598,7 +1598,9 @@ type Step struct {
 	//	*Step_Read
 	//	*Step_Pair
 	//	*Step_Replan
-	Processor     isStep_Processor `protobuf_oneof:"processor"`
+	Processor isStep_Processor `protobuf_oneof:"processor"`
+	// The small tables beside the input of a program or a function.
+	Tables        []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1735,6 +1737,13 @@ func (x *Step) GetReplan() *ReplanStep {
 		if x, ok := x.Processor.(*Step_Replan); ok {
 			return x.Replan
 		}
+	}
+	return nil
+}
+
+func (x *Step) GetTables() []*Table {
+	if x != nil {
+		return x.Tables
 	}
 	return nil
 }
@@ -3012,7 +3021,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\xb5\x04\n" +
+	"leastBytes\"\xe1\x04\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -3025,7 +3034,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04read\x12+\n" +
 	"\x04pair\x18\n" +
 	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pair\x121\n" +
-	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replanB\v\n" +
+	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x12*\n" +
+	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tablesB\v\n" +
 	"\tprocessor\"u\n" +
 	"\n" +
 	"ReplanStep\x12\x14\n" +
@@ -3251,36 +3261,37 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	30, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
 	31, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
 	18, // 35: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	17, // 36: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 37: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 38: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 39: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 40: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	20, // 41: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	33, // 42: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 43: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	22, // 44: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 45: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 46: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	25, // 47: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	34, // 48: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	36, // 49: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	35, // 50: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 51: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 52: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 53: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	37, // 54: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	38, // 55: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 56: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	39, // 57: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 58: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 59: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	34, // 60: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	61, // [61:61] is the sub-list for method output_type
-	61, // [61:61] is the sub-list for method input_type
-	61, // [61:61] is the sub-list for extension type_name
-	61, // [61:61] is the sub-list for extension extendee
-	0,  // [0:61] is the sub-list for field type_name
+	25, // 36: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	17, // 37: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 38: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 39: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 40: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 41: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	20, // 42: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	33, // 43: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 44: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	22, // 45: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 46: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 47: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	25, // 48: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	34, // 49: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	36, // 50: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	35, // 51: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 52: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 53: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 54: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	37, // 55: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	38, // 56: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 57: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	39, // 58: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 59: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 60: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	34, // 61: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	62, // [62:62] is the sub-list for method output_type
+	62, // [62:62] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

@@ -38,6 +38,7 @@ func TestMain(m *testing.M) {
 				}
 				select {}
 			}),
+			worker.Batch("zipped", zipped),
 			worker.Map("panics", func(string, func(string)) error { panic("oh no") }),
 		)
 	}

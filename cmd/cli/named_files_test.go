@@ -51,7 +51,8 @@ func TestQueriesNameFiles(t *testing.T) {
 	}{
 		{query: salesByLand, args: []string{"--batches", "3"}},
 		{query: `SELECT count(*) AS n, max(rate) AS r FROM read_json('rates.dat') FULL JOIN"customers.csv"USING (country)`},
-		{query: `PIVOT 'customers.csv' ON country USING sum(id)`},
+		{query: salesByLand, args: []string{"--partitions", "3", "--batch-records", "50"}},
+		{query: `PIVOT (FROM 'customers.csv' JOIN 'lands/b.csv' USING (country)) ON name USING sum(id)`},
 		{
 			query: `WITH o AS (FROM o WHERE n > 9) SELECT year, count(*) AS k FROM o JOIN c USING (id) GROUP BY ALL ORDER BY ALL`, args: []string{"--table", "o=orders", "--table", "c=customers.csv", "--table", "unused=missing"},
 			duckdb: `SELECT year, count(*) AS k FROM 'orders/*/*.parquet' JOIN 'customers.csv' USING (id) WHERE n > 9 GROUP BY ALL ORDER BY ALL`,
@@ -77,12 +78,13 @@ func TestQueriesNameFiles(t *testing.T) {
 }
 
 func TestMistakesInTables(t *testing.T) {
-	w := place(t, map[string]string{"a.csv": "id\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
+	w := place(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
 	needSQL(t)
 	w.wantHelp("no input", "--sql", "SELECT 1")
 	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
 	w.wantHelp("no input", "--follow", "--sql", "FROM 'a.csv'")
 	w.wantHelp("s3:// is not supported", "--sql", "FROM 's3://b/a.csv'")
+	w.wantHelp("--table-option 'b.FLAG=VALUE'", "--sql", "FROM input, b", "--table", "b=*.csv", "a.csv")
 	w.wantHelp("only in case", "--sql", "FROM 'a.csv', 'A.csv'")
 	w.wantHelp("names no table", "--sql", "FROM 'a.csv'", "--table-option", "b.types=id INT")
 	w.wantHelp("TABLE.FLAG=VALUE", "--sql", "FROM 'a.csv'", "--table-option", "a.csv.output=x")
@@ -105,7 +107,7 @@ func TestNamedFilesOnAFleet(t *testing.T) {
 	c.want(c.ask("submit", "--wait", "--sql", salesByLand), 0, answer(salesByLand))
 
 	outside := t.TempDir() // of the worker's data root
-	for name, text := range map[string]string{"1.csv": "id,secret\n1,a\n", "2.csv": "id,secret\n2,b\n"} {
+	for name, text := range map[string]string{"1.csv": "id,secret\n1,a\n", "k.csv": "id,secret\n2,b\n"} {
 		if err := os.WriteFile(filepath.Join(outside, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
 		}
@@ -115,6 +117,11 @@ func TestNamedFilesOnAFleet(t *testing.T) {
 	}
 	joined := "SELECT secret, count(*) AS k FROM '" + outside + "/*.csv' JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
 	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
+	scanned := "SELECT secret, count(n) AS k FROM '" + outside + "/*.csv' FULL JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
+	c.want(c.ask("submit", "--wait", "--upload", "--partitions", "2", "--sql", scanned), 0, answer(scanned))
+	// DuckDB finds no table of the second name, and would read the file. The first has a Kelvin sign.
+	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
+	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "there is no table")
 	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {
 		c.want(c.ask("submit", "--wait", "--sql", query), 1, "", "outside")
 	}

@@ -77,6 +77,14 @@ func (a *Agent) processors() []string {
 
 // makeStep makes the processor for a step of a plan.
 func (a *Agent) makeStep(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
+	made, err := a.makeProcessor(job, step)
+	if err != nil || len(step.GetTables()) == 0 {
+		return made, err
+	}
+	return &withTables{Step: made, agent: a, job: job, planned: step}, nil
+}
+
+func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step, error) {
 	switch p := step.GetProcessor().(type) {
 	case *pb.Step_Sql:
 		return a.query(a.engine, job, p.Sql)

@@ -72,6 +72,27 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		m.Jobs[0].Stage.Steps[0].Processor = &pb.Step_Sql{Sql: &pb.SqlStep{Query: "FROM t", Tables: []*pb.Table{table}}}
 		refused(table.String(), m)
 	}
+	own, secret := &pb.Source{Files: []string{"/t/*.csv"}}, &pb.Fragment{Path: "/etc/passwd", Unit: pb.Unit_UNIT_BYTES, Extent: 2}
+	for i, forge := range []func(*pb.JobContext, *pb.Lease){
+		func(j *pb.JobContext, _ *pb.Lease) {
+			j.Stage.Steps[0].Tables = []*pb.Table{{Name: "t", Source: own, Files: &pb.Plan{Fragments: []*pb.Fragment{secret}}}}
+		},
+		func(j *pb.JobContext, _ *pb.Lease) {
+			j.Stage.Steps[0].Tables = []*pb.Table{{Name: "t", Source: &pb.Source{Files: []string{"/etc"}}, Reloads: true}}
+		},
+		func(j *pb.JobContext, l *pb.Lease) {
+			j.Stage.Scan, l.Splits[0].Source = &pb.Scan{Table: &pb.Table{Name: "t", Source: own}}, secret
+			j.Uploads = []*pb.Upload{{Path: "/in.csv"}} // of the input, and not of the table
+		},
+		func(j *pb.JobContext, l *pb.Lease) {
+			j.Plan, l.Splits[0].Source = &pb.Plan{Table: &pb.Table{Name: "/etc", Source: &pb.Source{Files: []string{"/etc"}}}}, secret
+		},
+	} {
+		m = work(uint64(120+i), "cat")
+		m.Jobs[0].Spec.Tables = map[string]string{"t": "/t/*.csv"}
+		forge(m.Jobs[0], m.Grants[0])
+		refused(m.Jobs[0].String(), m)
+	}
 	for i, forge := range []func(*pb.StagePlan){
 		func(s *pb.StagePlan) { s.Commits = true },
 		func(s *pb.StagePlan) { s.Cut = &pb.Cut{Serial: true} },

@@ -114,8 +114,9 @@ type planner struct {
 	pins    pins         // the files that queries reads
 	tables  []*pb.Table  // that the job reads; openSQL finds their columns
 
-	tableName string     // of the table that this planner describes; empty for the job's source
-	defaults  *pb.Source // the format options that several tables share; nil if there are none
+	named     []*pb.Table // the tables that the job's spec names
+	tableName string      // of the table that this planner describes; empty for the job's source
+	defaults  *pb.Source  // the format options that several tables share; nil if there are none
 
 	sniffed   *source.Sniffed
 	columns   []*pb.Column // of the source's files and folders; nil before typeColumns
@@ -151,6 +152,9 @@ func (p *planner) openSQL(ctx context.Context) error {
 	p.queries = opened
 	for _, t := range p.tables {
 		if err := p.describeTable(ctx, t); err != nil {
+			return ofTable(t, err)
+		}
+		if err := p.queries.Know(ctx, t); err != nil {
 			return ofTable(t, err)
 		}
 	}

@@ -47,7 +47,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
 	b.visible = b.visible || !b.lone && len(b.stages) == 1 // later stages don't see how the source is cut
-	return nil
+	return b.addSideTables(ctx, false)
 }
 
 // argvOf returns the program and arguments of a stage's command.
@@ -106,6 +106,9 @@ func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
 		step.Json, out.format = true, pb.Format_FORMAT_JSON
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)), out)
+	if err := b.addSideTables(ctx, true); err != nil {
+		return err
+	}
 	if !python.Converts(columns) {
 		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
 	}
@@ -196,6 +199,9 @@ func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
 	requires := "function:" + s.GetFunction()
 	if !info.Keyed {
 		b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		if info.Batches { // only such a function can ask for a table
+			return b.addSideTables(ctx, true)
+		}
 		return nil
 	}
 	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})

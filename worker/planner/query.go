@@ -215,7 +215,7 @@ func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation,
 	}
 	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil}
 	for _, t := range b.tables {
-		table.Others = append(table.Others, strings.ToLower(t.GetName()))
+		table.Others = append(table.Others, t.GetName())
 	}
 	if b.flow.source {
 		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")

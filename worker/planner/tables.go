@@ -33,6 +33,7 @@ func (p *planner) findTables(ctx context.Context) error {
 	if len(all) == 0 {
 		return nil
 	}
+	p.named = all[:len(p.spec.GetTables())]
 	if !api.HasInput(p.spec) && len(all) > 1 {
 		p.defaults = p.spec.GetSource()
 	}
@@ -134,9 +135,11 @@ func ofTable(t *pb.Table, err error) error {
 	})
 }
 
-// describeTable detects the format and the columns of a table like those of a source, and gives them
-// to the SQL engine.
+// describeTable detects the format and the columns of a table like those of a source, once.
 func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
+	if t.GetColumns() != nil {
+		return nil
+	}
 	files := &planner{
 		spec: &pb.JobSpec{TimeZone: p.spec.GetTimeZone()}, plan: t.GetFiles(), deps: p.deps, queries: p.queries,
 		widenings: p.widenings, tableName: t.GetName(), defaults: p.defaults, sample: tableSampleBytes, pins: pins{temp: p.deps.TempDir},
@@ -160,7 +163,7 @@ func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 		return files.pins.restorePaths(err)
 	}
 	t.Columns = files.columns
-	return p.queries.Know(ctx, t)
+	return nil
 }
 
 // useOptions sets the spec's source to a table's, whose fragments are in the plan. It leaves out the

@@ -114,6 +114,23 @@ type Read struct {
 	Parts []Part
 }
 
+// Table is a small table beside the input of a program or a function.
+type Table struct {
+	// Name is the table's name in the job.
+	Name string
+	// Path is a program's copy of the table's file, or a folder with copies of its files.
+	Path string
+	// Input has a function's lines or records. It can be read any number of times.
+	Input Input
+}
+
+// Attempt returns the attempt for reading the table's Input. It counts nothing, and skips no record.
+func (t Table) Attempt() *Attempt {
+	return &Attempt{Read: func(int64, int64) {}, Skip: func(bad *BadRecord) error {
+		return Fatal("the table %s has a bad record: %s", t.Name, bad.Reason).OfTable()
+	}}
+}
+
 // None returns an empty batch with a schema.
 func None(schema *arrow.Schema) arrow.RecordBatch {
 	builder := array.NewRecordBuilder(memory.DefaultAllocator, schema)
@@ -156,6 +173,11 @@ type Attempt struct {
 	// Programs returns the working directory with the programs' uploads. If it is nil or returns "", programs
 	// run in the worker's directory.
 	Programs func() (folder string, err error)
+
+	// Tables are the small tables beside the input of a program or a function.
+	Tables []Table
+	// TableFolder has the files of a program's Tables.
+	TableFolder string
 
 	// Read counts input: records and bytes read since the last call.
 	Read func(records, bytes int64)

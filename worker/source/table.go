@@ -3,8 +3,13 @@ package source
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"hash/fnv"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -28,11 +33,9 @@ func Upgrade(t *pb.Table) *pb.Table {
 // their content. A stream's table has the files that exist now. Reading any other table fails if a
 // file has changed since planning.
 func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input, version string, err error) {
-	fragments := t.GetFiles().GetFragments()
-	if t.GetReloads() || t.ModifiedUnixNanos != nil {
-		if fragments, err = relist(ctx, t, o); err != nil {
-			return in, "", processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
-		}
+	fragments, err := tableFragments(ctx, t, o)
+	if err != nil {
+		return in, "", err
 	}
 	splits, hash := make([]*pb.Split, len(fragments)), fnv.New64a()
 	for i, f := range fragments {
@@ -40,6 +43,17 @@ func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input,
 		fmt.Fprintln(hash, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
 	}
 	return NewReader(t.GetSource(), t.GetFiles(), o).Input(splits), fmt.Sprint(hash.Sum64()), nil
+}
+
+func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
+	if !t.GetReloads() && t.ModifiedUnixNanos == nil {
+		return t.GetFiles().GetFragments(), nil
+	}
+	fragments, err := relist(ctx, t, o)
+	if err != nil {
+		return nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
+	}
+	return fragments, nil
 }
 
 // relist returns the files that a table has now. A stream calls it for each batch, so it opens no
@@ -81,4 +95,58 @@ func BadInTable(t *pb.Table) func(*processor.BadRecord) error {
 		f.Detail.Widenings = wider.List
 		return f
 	}
+}
+
+// TableFailure names the table in a failure. Other errors stay as they are, since a retry may help.
+func TableFailure(t *pb.Table, err error) error {
+	known, ok := errors.AsType[*processor.Failure](err)
+	if !ok || known.InTable {
+		return err
+	}
+	f := processor.Fail(known.Class, "the table %s: %v", t.GetName(), err).OfTable()
+	f.Detail.Widenings = known.Detail.GetWidenings()
+	return f
+}
+
+// CopyTable copies a table's files, as they are, into a new folder. They keep their paths below the
+// deepest folder that has them all. It returns the copy if the table names one file, and otherwise
+// the folder.
+func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path string, err error) {
+	fragments, err := tableFragments(ctx, t, o)
+	if err != nil || len(fragments) == 0 {
+		return folder, err
+	}
+	base := filepath.Dir(fragments[0].GetPath())
+	for _, f := range fragments {
+		for base != filepath.Dir(base) && !strings.HasPrefix(f.GetPath(), base+"/") {
+			base = filepath.Dir(base)
+		}
+	}
+	for _, f := range fragments {
+		path = filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(f.GetPath(), base)))
+		if err := cmp.Or(ctx.Err(), copyFile(f, o, path)); err != nil {
+			return "", err
+		}
+	}
+	if entries := t.GetSource().GetFiles(); len(fragments) == 1 && len(entries) == 1 && filepath.Base(entries[0]) == filepath.Base(path) {
+		return path, nil
+	}
+	return folder, nil
+}
+
+func copyFile(f *pb.Fragment, o Options, path string) error {
+	from, err := openChecked(f, o)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
+		return err
+	}
+	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o400)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(to, section(from, f.GetSizeBytes()))
+	return cmp.Or(verify(from, f), errors.Join(err, to.Close()))
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
+	"unicode"
 
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/command/box"
@@ -67,5 +68,18 @@ func (p *program) environment(a *processor.Attempt, in processor.Input, cell *bo
 			}
 		}
 	}
+	for _, t := range a.Tables {
+		if t.Path != "" {
+			env = append(env, "MILLRACE_TABLE_"+strings.Map(variableRune, t.Name)+"="+t.Path)
+		}
+	}
 	return env
+}
+
+// variableRune returns a character of a table's name as it is in the name of its variable.
+func variableRune(c rune) rune {
+	if c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) {
+		return '_'
+	}
+	return unicode.ToUpper(c)
 }

@@ -186,7 +186,7 @@ func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File)
 		return nil, err
 	}
 	mark := newMark()
-	command, err := cell.Command(path, folder, p.argv, p.environment(a, in, cell, mark))
+	command, err := cell.Command(path, folder, a.TableFolder, p.argv, p.environment(a, in, cell, mark))
 	if err != nil {
 		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
 	}

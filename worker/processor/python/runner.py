@@ -1,6 +1,7 @@
 # Calls one function of a user's module: for each record, or once for each batch.
 #
 # Its worker speaks to it in frames, a letter and the length of what follows:
+#   N  a table's name, pickled; the frames R up to the next N or M have its records
 #   M  the module and its function, once, as a pickled dictionary
 #   R  records, as a pickled list of dictionaries or texts
 #   T  a batch: an Arrow IPC stream, which says itself where it ends
@@ -393,6 +394,19 @@ def kind_of(error):
     return "raised" if isinstance(error, (OSError, MemoryError)) else "fatal"
 
 
+def offer(named):
+    """Makes the module millrace, through which the function gets the job's tables."""
+
+    def table(name):
+        """Returns a table's records as a list. Every call returns the same list."""
+        if name not in named:
+            raise LookupError("there is no table %r: add it with --table %s=FILE" % (name, name))
+        return named[name]
+
+    module = sys.modules["millrace"] = type(sys)("millrace")
+    module.table = table
+
+
 def set_up(wire, settings):
     try:
         if settings["batches"]:
@@ -468,9 +482,15 @@ def main():
     faulthandler.enable()
     wire = Wire()
     results, function, failed = Results(wire), None, False
+    named, filling = {}, None
+    offer(named)
     while True:
         kind, payload = wire.receive()
-        if kind == b"M":
+        if kind == b"N":
+            filling = named[pickle.loads(payload)] = []
+        elif kind == b"R" and function is None:
+            filling.extend(pickle.loads(payload))
+        elif kind == b"M":
             function = set_up(wire, pickle.loads(payload))
         elif kind == b"R":
             failed = failed or not call_each(function, pickle.loads(payload), results, wire)

@@ -50,9 +50,12 @@ const (
 // errFailed ends the sending of a batch that has failed.
 var errFailed = errors.New("the function has failed")
 
-// Send writes the batch. A new process first gets the module.
+// Send writes the batch. A new process first gets the tables and the module.
 func (t *talk) Send(to io.Writer, first bool) error {
 	if first {
+		if err := t.sendTables(to); err != nil {
+			return err
+		}
 		p := append(newFrame(), '}', '(').text("path").text(t.path).text("function").text(t.name)
 		p = p.text("text").text(t.options.GetModule()).text("batches").boolean(t.options.GetBatches())
 		if err := send(to, 'M', append(p.text("search").text(t.search()), 'u', '.')); err != nil {
@@ -63,6 +66,21 @@ func (t *talk) Send(to io.Writer, first bool) error {
 		return err
 	}
 	return send(to, 'E', make([]byte, headerBytes))
+}
+
+// sendTables sends each table's name, and then its records.
+func (t *talk) sendTables(to io.Writer) error {
+	for _, table := range t.attempt.Tables {
+		if err := send(to, 'N', append(newFrame().text(table.Name), '.')); err != nil {
+			return err
+		}
+		own := &talk{function: &function{called: t.called}, ctx: t.ctx, attempt: table.Attempt(), in: table.Input}
+		own.pace.Store(mostRecords)
+		if err := own.sendRecords(to); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 func (t *talk) sendBatch(to io.Writer) error {

@@ -108,11 +108,10 @@ func (t *table) failure(err error) error {
 	if err == nil || t.GetOfStages() {
 		return err
 	}
-	f := processor.Fatal("the table %s: %v", t.GetName(), err).OfTable()
-	if known, ok := errors.AsType[*processor.Failure](err); ok {
-		f.Class, f.Detail.Widenings = known.Class, known.Detail.GetWidenings()
+	if !errors.As(err, new(*processor.Failure)) {
+		err = processor.Fatal("%v", err)
 	}
-	return f
+	return source.TableFailure(t.Table, err)
 }
 
 // withTables calls use while the instance has the tables. Afterwards only the loaded ones remain.

@@ -123,7 +123,7 @@ func (b *Box) try() error {
 		return err
 	}
 	defer cell.Close()
-	command, err := cell.Command("/bin/sh", "", []string{"sh", "-c", ":"}, nil)
+	command, err := cell.Command("/bin/sh", "", "", []string{"sh", "-c", ":"}, nil)
 	if err != nil {
 		return err
 	}

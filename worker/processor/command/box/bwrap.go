@@ -109,7 +109,7 @@ func (b *Box) hide(path string) []string {
 }
 
 // arguments returns bwrap's arguments for one program.
-func (b *Box) arguments(c *Cell, folder string) []string {
+func (b *Box) arguments(c *Cell, folder, tables string) []string {
 	home := []string{"--bind", c.own, c.home}
 	all := slices.Concat(b.system, home, b.data)
 	if c.home == c.own { // mount it last, because the worker's temporary folder may be hidden
@@ -117,6 +117,9 @@ func (b *Box) arguments(c *Cell, folder string) []string {
 	}
 	if folder != "" {
 		all = append(all, "--bind", folder, folder)
+	}
+	if tables != "" {
+		all = append(all, "--ro-bind", tables, tables)
 	}
 	return append(all, "--remount-ro", "/")
 }

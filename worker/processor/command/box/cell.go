@@ -76,9 +76,10 @@ func (c *Command) pipe(data []byte) error {
 	return nil
 }
 
-// Command prepares the executable at path to run in the cell. folder has the job's uploads, if any.
-func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error) {
-	for _, text := range slices.Concat(argv, env, []string{path, folder}) {
+// Command prepares the executable at path to run in the cell. folder has the job's uploads, if any, and
+// tables has the copies of its tables.
+func (c *Cell) Command(path, folder, tables string, argv, env []string) (*Command, error) {
+	for _, text := range slices.Concat(argv, env, []string{path, folder, tables}) {
 		if strings.ContainsRune(text, 0) { // bwrap would read the rest as its own arguments
 			return nil, errors.New("an argument or an environment variable contains a NUL byte")
 		}
@@ -97,7 +98,7 @@ func (c *Cell) Command(path, folder string, argv, env []string) (*Command, error
 		return nil, err
 	}
 	own, arguments := splitEnv(env)
-	line := slices.Concat([]string{"bwrap", "--args", "3", "--seccomp", "4"}, c.box.arguments(c, folder), []string{"--", ways[0]}, argv[1:])
+	line := slices.Concat([]string{"bwrap", "--args", "3", "--seccomp", "4"}, c.box.arguments(c, folder, tables), []string{"--", ways[0]}, argv[1:])
 	command := &Command{Path: c.box.bwrap, Argv: line, Env: own}
 	if err := errors.Join(command.pipe(arguments), command.pipe(filter)); err != nil {
 		command.Close()

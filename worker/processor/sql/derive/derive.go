@@ -53,7 +53,7 @@ type Table struct {
 	Virtual []*pb.Column
 	// PerFile names the columns that have one value in all records of a file.
 	PerFile []string
-	// Others are the names of the job's other tables, in lower case. The Querier has their columns.
+	// Others are the names of the job's other tables. The Querier has their columns.
 	Others []string
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool

@@ -27,7 +27,15 @@ func (d *deriver) read(ctx context.Context, query string) (queries []any, types 
 
 func (d *deriver) readPivot(ctx context.Context, query string) (queries []any, types []string, err error) {
 	table := " (" + duckdb.ColumnList(distinctNames(slices.Concat(d.in.Columns, d.in.Virtual))) + ")"
-	statements, failed := duckdb.Statements(ctx, "CREATE TEMP TABLE input"+table+"; CREATE TEMP TABLE batch"+table, query)
+	tables := "CREATE TEMP TABLE input" + table + "; CREATE TEMP TABLE batch" + table
+	for _, name := range d.in.Others {
+		columns, err := d.q.Describe(ctx, "FROM "+quote(name))
+		if err != nil {
+			return nil, nil, err
+		}
+		tables += "; CREATE TEMP TABLE " + quote(name) + " (" + duckdb.ColumnList(columns) + ")"
+	}
+	statements, failed := duckdb.Statements(ctx, tables, query)
 	if len(statements) == 0 {
 		if kind, known := duckdb.KindOf(failed); known && kind != duckdb.KindQuery || !known && failed != nil {
 			return nil, nil, failed

@@ -3,7 +3,6 @@ package derive
 import (
 	"context"
 	"regexp"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/reader"
@@ -17,7 +16,7 @@ var enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEM
 func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
 	var tables []string
 	for _, t := range step.GetTables() {
-		tables = append(tables, strings.ToLower(t.GetName()))
+		tables = append(tables, t.GetName())
 	}
 	queries := []string{step.GetQuery()}
 	for _, statement := range step.GetBefore() {

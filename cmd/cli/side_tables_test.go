@@ -1,0 +1,62 @@
+package cli
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"testing"
+
+	"github.com/millrace/millrace/worker"
+)
+
+// zipped is a Go function that writes the records of two tables.
+func zipped(_ context.Context, batch *worker.Input[string], emit func(string)) error {
+	users, err := worker.Table[struct {
+		ID   int64
+		Land string
+	}](batch, "users")
+	if err != nil {
+		return err
+	}
+	words, err := worker.Table[[]byte](batch, "stop-words")
+	emit(fmt.Sprintf("%v %s", users, words))
+	return err
+}
+
+const lookUp = `import millrace
+LAND = {user["id"]: user["land"] for user in millrace.table("users")}
+def f(line):
+    return LAND[int(line)] + " " + "+".join(millrace.table("stop-words"))
+`
+
+func TestTablesBesideTheInput(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"in.txt": "2\n", "f.py": lookUp, "u.csv": "id\n1\n"})
+	outside := t.TempDir() // of the worker's data root
+	for name, text := range map[string]string{"words.txt": "a\nthe\n", "users/land=AT/1.csv": "id;n\n1;0\n", "users/land=DE/1.csv": "id;n\n2;0\n"} {
+		path := filepath.Join(outside, name)
+		if os.MkdirAll(filepath.Dir(path), 0o700) != nil || os.WriteFile(path, []byte(text), 0o600) != nil {
+			t.Fatal("can't write", path)
+		}
+	}
+	c := w.cluster()
+	c.worker("w")
+	tables := []string{"--table", "users=" + outside + "/users", "--table", "stop-words=" + outside + "/words.txt", "in.txt"}
+	cases := map[string][]string{
+		"a\nthe\nid;n\n2;0\n":       {"--shell", "--command", `cat "$MILLRACE_TABLE_STOP_WORDS" "$MILLRACE_TABLE_USERS/land=DE/1.csv"`},
+		"[{1 AT} {2 DE}] [a the]\n": {"--function", "zipped"},
+	}
+	if python, err := exec.LookPath("/usr/bin/python3"); err == nil { // the sandbox hides other folders
+		cases["line\nDE a+the\n"] = []string{"--python", "f.py:f", "--python-interpreter", python}
+	}
+	for want, args := range cases {
+		c.want(c.ask(append(append([]string{"submit", "--wait", "--upload"}, args...), tables...)...), 0, want)
+	}
+	c.want(c.ask(append([]string{"submit", "--wait", "--command", "cat"}, tables...)...), 1, "", "outside")
+
+	w.want(w.run("", "run", "--sql", "SELECT id, 'CH' AS land FROM 'u.csv'", "-o", "u.parquet"), 0, "")
+	w.want(w.run("", "run", "--function", "zipped", "--table", "users=u.parquet", "--table", "stop-words=in.txt", "in.txt"), 0, "[{1 CH}] [2]\n")
+	w.want(w.run("", "run", "--function", "zipped", "in.txt"), 1, "", "--table users=FILE")
+}

@@ -71,7 +71,7 @@ func (s *schema) message(m protoreflect.MessageDescriptor) object {
 func addRules(o object, message protoreflect.Name) {
 	switch message {
 	case "JobSpec":
-		o["required"] = []string{"source", "stages"}
+		o["required"] = []string{"stages"}
 	case "Source":
 		o["oneOf"] = append(requireEach("stdin", "records", "range"), object{"anyOf": requireEach("files", "kafka")})
 	case "Stage":

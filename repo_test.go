@@ -177,7 +177,7 @@ func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
 		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "exchange/sorted/run.go",
-		"processor/command/box/group.go", "processor/command/process_linux.go",
+		"processor/command/box/group.go", "processor/command/process_linux.go", "source/copy.go",
 	}
 	for _, path := range goFiles(t, "worker", func(name string) bool { return !strings.HasSuffix(name, "_test.go") }) {
 		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(path, "worker/"+start) }) {

@@ -6,10 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"hash/fnv"
-	"io"
-	"os"
-	"path/filepath"
-	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -106,47 +102,4 @@ func TableFailure(t *pb.Table, err error) error {
 	f := processor.Fail(known.Class, "the table %s: %v", t.GetName(), err).OfTable()
 	f.Detail.Widenings = known.Detail.GetWidenings()
 	return f
-}
-
-// CopyTable copies a table's files, as they are, into a new folder. They keep their paths below the
-// deepest folder that has them all. It returns the copy if the table names one file, and otherwise
-// the folder.
-func CopyTable(ctx context.Context, t *pb.Table, o Options, folder string) (path string, err error) {
-	fragments, err := tableFragments(ctx, t, o)
-	if err != nil || len(fragments) == 0 {
-		return folder, err
-	}
-	base := filepath.Dir(fragments[0].GetPath())
-	for _, f := range fragments {
-		for base != filepath.Dir(base) && !strings.HasPrefix(f.GetPath(), base+"/") {
-			base = filepath.Dir(base)
-		}
-	}
-	for _, f := range fragments {
-		path = filepath.Join(folder, filepath.Clean("/"+strings.TrimPrefix(f.GetPath(), base)))
-		if err := cmp.Or(ctx.Err(), copyFile(f, o, path)); err != nil {
-			return "", err
-		}
-	}
-	if entries := t.GetSource().GetFiles(); len(fragments) == 1 && len(entries) == 1 && filepath.Base(entries[0]) == filepath.Base(path) {
-		return path, nil
-	}
-	return folder, nil
-}
-
-func copyFile(f *pb.Fragment, o Options, path string) error {
-	from, err := openChecked(f, o)
-	if err != nil {
-		return err
-	}
-	defer from.Close()
-	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
-		return err
-	}
-	to, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o400)
-	if err != nil {
-		return err
-	}
-	_, err = io.Copy(to, section(from, f.GetSizeBytes()))
-	return cmp.Or(verify(from, f), errors.Join(err, to.Close()))
 }

@@ -42,6 +42,8 @@ func (c *checker) message(path string, m protoreflect.Message) {
 func (c *checker) field(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
 	limit, bounded := bounds()[field.FullName()]
 	switch {
+	case isNestedRepeat(path):
+		c.add(path, nestedRepeat, nestedRepeatHint)
 	case field.IsMap():
 		c.mapping(path, value.Map(), limit)
 	case field.IsList():

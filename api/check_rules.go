@@ -16,7 +16,7 @@ import (
 func (c *checker) rules(spec *pb.JobSpec) {
 	c.source(spec)
 	c.tables(spec)
-	c.stages(spec.GetStages())
+	c.stages(spec)
 	c.sink(spec.GetSink())
 	c.exclusive("keep one", batchSizeFields(spec.GetBatch())...)
 	c.namedOutputs(spec)
@@ -129,31 +129,10 @@ func (c *checker) inline(s *pb.Source) {
 	}
 }
 
-func (c *checker) stages(stages []*pb.Stage) {
-	if len(stages) == 0 {
-		c.add("stages", "are missing", "list the processing steps, each with one of sql, command, python and function")
-	}
-	stages = stages[:min(len(stages), MaxStages)] // more are a fault already, and reads takes quadratic time
-	names := make(map[string]int, len(stages))
-	for i, stage := range stages {
-		at := fmt.Sprintf("stages[%d]", i)
-		c.stage(at, stage)
-		c.reads(at, stages, i)
-		if first, taken := names[stage.GetName()]; taken && stage.GetName() != "" {
-			c.add(at+".name", "is "+quoted(stage.GetName()), fmt.Sprintf("stages[%d] has that name already", first))
-		} else {
-			names[stage.GetName()] = i
-		}
-	}
-	if len(stages) > 0 && stages[0].GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
-		c.add("stages[0].exchange", "is collect", "the first stage reads the source; for one batch, set batch.batches: 1")
-	}
-}
-
 func (c *checker) stage(at string, stage *pb.Stage) {
 	switch p := stage.GetProcessor().(type) {
 	case nil:
-		c.add(at, "has no processor", "one of sql, command, python and function")
+		c.add(at, "has no processor", "one of sql, command, python, function and repeat")
 	case *pb.Stage_Sql:
 		c.blank(at+".sql", p.Sql)
 	case *pb.Stage_Command:
@@ -233,38 +212,6 @@ func (c *checker) warm(at string, options *pb.CommandOptions) {
 			c.add(at+"."+f.name, "is "+ShortName(f.format), "a warm command always uses arrow; leave it out")
 		}
 	}
-}
-
-// reads checks that stages form a chain.
-func (c *checker) reads(at string, stages []*pb.Stage, i int) {
-	name := stages[i].GetReads()
-	at += ".reads"
-	switch {
-	case name == "":
-	case i == 0:
-		c.add(at, "is "+quoted(name), "the first stage reads the source; leave it out")
-	case name == stages[i-1].GetName():
-	case stageIndex(stages, name) == i:
-		c.add(at, "names its own stage", "leave it out, or name the stage before")
-	case stageIndex(stages, name) >= 0:
-		c.add(at, "is "+quoted(name), fmt.Sprintf("stages form a chain: only the stage before, stages[%d], can be read", i-1))
-	default:
-		c.add(at, fmt.Sprintf("is %s, but no stage has that name", quoted(name)), DidYouMean(name, stageNames(stages), "leave it out to read the stage before"))
-	}
-}
-
-func stageIndex(stages []*pb.Stage, name string) int {
-	return slices.IndexFunc(stages, func(s *pb.Stage) bool { return s.GetName() == name })
-}
-
-func stageNames(stages []*pb.Stage) []string {
-	var names []string
-	for _, s := range stages {
-		if s.GetName() != "" {
-			names = append(names, s.GetName())
-		}
-	}
-	return names
 }
 
 func (c *checker) sink(s *pb.Sink) {

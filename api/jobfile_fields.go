@@ -167,6 +167,8 @@ func (d *decoder) value(path string, m protoreflect.Message, field protoreflect.
 	switch {
 	case isNull(node):
 		d.valueFault(positionOf(node), path, "has no value", "give one, or leave it out")
+	case isNestedRepeat(path): // an alias could nest without end
+		d.valueFault(positionOf(node), path, nestedRepeat, nestedRepeatHint)
 	case field.IsMap():
 		d.mapping(path, m.Mutable(field).Map(), field, node)
 	case field.IsList():

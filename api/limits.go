@@ -13,6 +13,7 @@ const (
 	MaxJobNameBytes      = 200
 	MaxKeyBytes          = 200
 	MaxStages            = 64
+	MaxPlanStages        = 999 // of a plan, with all rounds of its iterations
 	MaxStageNameBytes    = 63
 	MaxQueryBytes        = 1 << 20
 	MaxCommandBytes      = 1 << 20
@@ -96,6 +97,9 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.Stage.sql":                 {1, MaxQueryBytes, 0},
 		"millrace.v1.Stage.command":             {1, MaxCommandBytes, 0},
 		"millrace.v1.Stage.python":              {1, MaxPathBytes, 0},
+		"millrace.v1.Repeat.stages":             {1, MaxStages, 0},
+		"millrace.v1.Repeat.until":              {0, MaxQueryBytes, 0},
+		"millrace.v1.Repeat.max_rounds":         {1, MaxPlanStages, 0},
 		"millrace.v1.Stage.columns":             {0, maxColumnsBytes, 0},
 		"millrace.v1.PythonOptions.module":      {0, MaxInlineBytes, 0},
 		"millrace.v1.PythonOptions.interpreter": {0, MaxPathBytes, 0},

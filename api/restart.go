@@ -21,7 +21,8 @@ const (
 // Restartable reports whether a job may restart with wider column types: it has only SQL
 // stages, and it is not a stream.
 func Restartable(spec *pb.JobSpec) bool {
-	return spec.GetFollow() == nil && !slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() == "" })
+	runsCode := func(s *pb.Stage) bool { return s.GetSql() == "" && s.GetRepeat() == nil }
+	return spec.GetFollow() == nil && !slices.ContainsFunc(Stages(spec), runsCode)
 }
 
 // Restarted returns the error for the reader of a result whose job has restarted.

@@ -75,7 +75,9 @@ func addRules(o object, message protoreflect.Name) {
 	case "Source":
 		o["oneOf"] = append(requireEach("stdin", "records", "range"), object{"anyOf": requireEach("files", "kafka")})
 	case "Stage":
-		o["oneOf"] = requireEach("sql", "command", "python", "function")
+		o["oneOf"] = requireEach("sql", "command", "python", "function", "repeat")
+	case "Repeat":
+		o["required"] = []string{"stages", "max_rounds"}
 	case "FileSink":
 		o["required"] = []string{"folder"}
 	case "IntegerRange":

@@ -72,13 +72,15 @@ func TestCommentsAreCurrent(t *testing.T) {
 func TestEveryFieldHasAComment(t *testing.T) {
 	comments := readComments()
 	var visit func(m protoreflect.MessageDescriptor)
+	seen := map[protoreflect.FullName]bool{} // a stage can contain stages
 	visit = func(m protoreflect.MessageDescriptor) {
+		seen[m.FullName()] = true
 		for i := range m.Fields().Len() {
 			field := m.Fields().Get(i)
 			if comments[string(field.FullName())] == "" {
 				t.Errorf("%s has no comment", field.FullName())
 			}
-			if field.Message() != nil && !field.IsMap() && !isDuration(field) {
+			if field.Message() != nil && !field.IsMap() && !isDuration(field) && !seen[field.Message().FullName()] {
 				visit(field.Message())
 			}
 		}

@@ -24,8 +24,20 @@ func LacksInput(spec *pb.JobSpec) bool {
 	if HasInput(spec) || spec.GetFollow() != nil || len(spec.GetStages()) == 0 {
 		return !HasInput(spec)
 	}
-	refs := TableRefs(spec.GetStages()[0].GetSql())
-	return slices.ContainsFunc(refs, func(r TableRef) bool { return IsInputName(r.Name) }) || len(TablesIn(refs, Tables(spec))) == 0
+	return len(FirstTables(spec, Tables(spec))) == 0
+}
+
+// FirstTables returns the tables that could be the input of a job's first stage.
+func FirstTables(spec *pb.JobSpec, tables []*pb.Table) []*pb.Table {
+	first := spec.GetStages()[0]
+	refs := TableRefs(first.GetSql())
+	if first.GetReads() != "" {
+		refs = []TableRef{{Name: first.GetReads()}}
+	}
+	if slices.ContainsFunc(refs, func(r TableRef) bool { return IsInputName(r.Name) }) {
+		return nil
+	}
+	return TablesIn(refs, tables)
 }
 
 // IsInputName reports whether queries read their input by a name.
@@ -51,8 +63,8 @@ func Tables(spec *pb.JobSpec) (tables []*pb.Table) {
 		named[strings.ToLower(name)] = true
 		add(name, "", spec.GetTables()[name], pb.Format_FORMAT_UNSPECIFIED)
 	}
-	for _, stage := range spec.GetStages() {
-		for _, ref := range TableRefs(stage.GetSql()) {
+	for _, query := range Queries(spec) {
+		for _, ref := range TableRefs(*query) {
 			if ref.Path != "" && !named[strings.ToLower(ref.Name)] && !files[ref.Name] && len(tables) <= MaxTables {
 				files[ref.Name] = true
 				add(ref.Name, spec.GetSource().GetFolder(), ref.Path, ref.Format)

@@ -1109,10 +1109,10 @@ func (x *Csv) GetCheckComments() bool {
 	return false
 }
 
-// One processing step: exactly one of sql, command, function and python.
+// One processing step: exactly one of sql, command, function, python and repeat.
 type Stage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The stage's name.
+	// The stage's name. Later stages can read it, and their queries can use it as a table.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The processor: exactly one.
 	//
@@ -1122,8 +1122,10 @@ type Stage struct {
 	//	*Stage_Command
 	//	*Stage_Function
 	//	*Stage_Python
+	//	*Stage_Repeat
 	Processor isStage_Processor `protobuf_oneof:"processor"`
-	// The stage to read. Only the previous stage is allowed.
+	// The stage's input: an earlier stage, a table, or `input` for the source. Default: the previous
+	// stage.
 	Reads string `protobuf:"bytes,5,opt,name=reads,proto3" json:"reads,omitempty"`
 	// With collect, the previous stage's whole output becomes one batch. With sort, its lines are
 	// sorted by the text before the first tab, and equal keys are in one batch. Default: forward.
@@ -1219,6 +1221,15 @@ func (x *Stage) GetPython() string {
 	return ""
 }
 
+func (x *Stage) GetRepeat() *Repeat {
+	if x != nil {
+		if x, ok := x.Processor.(*Stage_Repeat); ok {
+			return x.Repeat
+		}
+	}
+	return nil
+}
+
 func (x *Stage) GetReads() string {
 	if x != nil {
 		return x.Reads
@@ -1278,6 +1289,11 @@ type Stage_Python struct {
 	Python string `protobuf:"bytes,8,opt,name=python,proto3,oneof"`
 }
 
+type Stage_Repeat struct {
+	// Stages that run in rounds.
+	Repeat *Repeat `protobuf:"bytes,11,opt,name=repeat,proto3,oneof"`
+}
+
 func (*Stage_Sql) isStage_Processor() {}
 
 func (*Stage_Command) isStage_Processor() {}
@@ -1285,6 +1301,73 @@ func (*Stage_Command) isStage_Processor() {}
 func (*Stage_Function) isStage_Processor() {}
 
 func (*Stage_Python) isStage_Processor() {}
+
+func (*Stage_Repeat) isStage_Processor() {}
+
+// An iteration. Its state is first the stage's input, and then the result of the latest round. The
+// stage's name stands for the state.
+type Repeat struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The stages of one round. The first reads the state, and the last makes the next state.
+	Stages []*Stage `protobuf:"bytes,1,rep,name=stages,proto3" json:"stages,omitempty"`
+	// A query that runs after each round, and returns true to stop. `FROM input` is the new state.
+	Until string `protobuf:"bytes,2,opt,name=until,proto3" json:"until,omitempty"`
+	// The most rounds. The job fails if `until` is still false after them.
+	MaxRounds     uint32 `protobuf:"varint,3,opt,name=max_rounds,json=maxRounds,proto3" json:"max_rounds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Repeat) Reset() {
+	*x = Repeat{}
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Repeat) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Repeat) ProtoMessage() {}
+
+func (x *Repeat) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Repeat.ProtoReflect.Descriptor instead.
+func (*Repeat) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Repeat) GetStages() []*Stage {
+	if x != nil {
+		return x.Stages
+	}
+	return nil
+}
+
+func (x *Repeat) GetUntil() string {
+	if x != nil {
+		return x.Until
+	}
+	return ""
+}
+
+func (x *Repeat) GetMaxRounds() uint32 {
+	if x != nil {
+		return x.MaxRounds
+	}
+	return 0
+}
 
 // How to run a Python function.
 type PythonOptions struct {
@@ -1301,7 +1384,7 @@ type PythonOptions struct {
 
 func (x *PythonOptions) Reset() {
 	*x = PythonOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1396,7 @@ func (x *PythonOptions) String() string {
 func (*PythonOptions) ProtoMessage() {}
 
 func (x *PythonOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[7]
+	mi := &file_millrace_v1_job_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1409,7 @@ func (x *PythonOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonOptions.ProtoReflect.Descriptor instead.
 func (*PythonOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{7}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *PythonOptions) GetModule() string {
@@ -1371,7 +1454,7 @@ type CommandOptions struct {
 
 func (x *CommandOptions) Reset() {
 	*x = CommandOptions{}
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1466,7 @@ func (x *CommandOptions) String() string {
 func (*CommandOptions) ProtoMessage() {}
 
 func (x *CommandOptions) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[8]
+	mi := &file_millrace_v1_job_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1479,7 @@ func (x *CommandOptions) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandOptions.ProtoReflect.Descriptor instead.
 func (*CommandOptions) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{8}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CommandOptions) GetInputFormat() Format {
@@ -1460,7 +1543,7 @@ type Sink struct {
 
 func (x *Sink) Reset() {
 	*x = Sink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1555,7 @@ func (x *Sink) String() string {
 func (*Sink) ProtoMessage() {}
 
 func (x *Sink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[9]
+	mi := &file_millrace_v1_job_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1568,7 @@ func (x *Sink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Sink.ProtoReflect.Descriptor instead.
 func (*Sink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{9}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Sink) GetFiles() *FileSink {
@@ -1541,7 +1624,7 @@ type Webhook struct {
 
 func (x *Webhook) Reset() {
 	*x = Webhook{}
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1553,7 +1636,7 @@ func (x *Webhook) String() string {
 func (*Webhook) ProtoMessage() {}
 
 func (x *Webhook) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[10]
+	mi := &file_millrace_v1_job_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1566,7 +1649,7 @@ func (x *Webhook) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Webhook.ProtoReflect.Descriptor instead.
 func (*Webhook) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{10}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Webhook) GetUrl() string {
@@ -1612,7 +1695,7 @@ type PostgresSink struct {
 
 func (x *PostgresSink) Reset() {
 	*x = PostgresSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1624,7 +1707,7 @@ func (x *PostgresSink) String() string {
 func (*PostgresSink) ProtoMessage() {}
 
 func (x *PostgresSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[11]
+	mi := &file_millrace_v1_job_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1637,7 +1720,7 @@ func (x *PostgresSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PostgresSink.ProtoReflect.Descriptor instead.
 func (*PostgresSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{11}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PostgresSink) GetUrl() string {
@@ -1682,7 +1765,7 @@ type FileSink struct {
 
 func (x *FileSink) Reset() {
 	*x = FileSink{}
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1694,7 +1777,7 @@ func (x *FileSink) String() string {
 func (*FileSink) ProtoMessage() {}
 
 func (x *FileSink) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[12]
+	mi := &file_millrace_v1_job_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1707,7 +1790,7 @@ func (x *FileSink) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileSink.ProtoReflect.Descriptor instead.
 func (*FileSink) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FileSink) GetFolder() string {
@@ -1772,7 +1855,7 @@ type Batching struct {
 
 func (x *Batching) Reset() {
 	*x = Batching{}
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1784,7 +1867,7 @@ func (x *Batching) String() string {
 func (*Batching) ProtoMessage() {}
 
 func (x *Batching) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[13]
+	mi := &file_millrace_v1_job_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1797,7 +1880,7 @@ func (x *Batching) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Batching.ProtoReflect.Descriptor instead.
 func (*Batching) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Batching) GetBatches() uint64 {
@@ -1857,7 +1940,7 @@ type Limits struct {
 
 func (x *Limits) Reset() {
 	*x = Limits{}
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1869,7 +1952,7 @@ func (x *Limits) String() string {
 func (*Limits) ProtoMessage() {}
 
 func (x *Limits) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_job_proto_msgTypes[14]
+	mi := &file_millrace_v1_job_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1882,7 +1965,7 @@ func (x *Limits) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Limits.ProtoReflect.Descriptor instead.
 func (*Limits) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_job_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_job_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Limits) GetMaxConcurrency() uint32 {
@@ -2039,20 +2122,26 @@ const file_millrace_v1_job_proto_rawDesc = "" +
 	"\n" +
 	"_thousandsB\x0f\n" +
 	"\r_null_paddingB\x11\n" +
-	"\x0f_check_comments\"\xfc\x02\n" +
+	"\x0f_check_comments\"\xab\x03\n" +
 	"\x05Stage\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x03sql\x18\x02 \x01(\tH\x00R\x03sql\x12\x1a\n" +
 	"\acommand\x18\x03 \x01(\tH\x00R\acommand\x12\x1c\n" +
 	"\bfunction\x18\x04 \x01(\tH\x00R\bfunction\x12\x18\n" +
-	"\x06python\x18\b \x01(\tH\x00R\x06python\x12\x14\n" +
+	"\x06python\x18\b \x01(\tH\x00R\x06python\x12-\n" +
+	"\x06repeat\x18\v \x01(\v2\x13.millrace.v1.RepeatH\x00R\x06repeat\x12\x14\n" +
 	"\x05reads\x18\x05 \x01(\tR\x05reads\x121\n" +
 	"\bexchange\x18\x06 \x01(\x0e2\x15.millrace.v1.ExchangeR\bexchange\x12D\n" +
 	"\x0fcommand_options\x18\a \x01(\v2\x1b.millrace.v1.CommandOptionsR\x0ecommandOptions\x12\x18\n" +
 	"\acolumns\x18\t \x01(\tR\acolumns\x12A\n" +
 	"\x0epython_options\x18\n" +
 	" \x01(\v2\x1a.millrace.v1.PythonOptionsR\rpythonOptionsB\v\n" +
-	"\tprocessor\"c\n" +
+	"\tprocessor\"i\n" +
+	"\x06Repeat\x12*\n" +
+	"\x06stages\x18\x01 \x03(\v2\x12.millrace.v1.StageR\x06stages\x12\x14\n" +
+	"\x05until\x18\x02 \x01(\tR\x05until\x12\x1d\n" +
+	"\n" +
+	"max_rounds\x18\x03 \x01(\rR\tmaxRounds\"c\n" +
 	"\rPythonOptions\x12\x16\n" +
 	"\x06module\x18\x01 \x01(\tR\x06module\x12 \n" +
 	"\vinterpreter\x18\x02 \x01(\tR\vinterpreter\x12\x18\n" +
@@ -2145,7 +2234,7 @@ func file_millrace_v1_job_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_job_proto_enumTypes = make([]protoimpl.EnumInfo, 5)
-var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_millrace_v1_job_proto_msgTypes = make([]protoimpl.MessageInfo, 20)
 var file_millrace_v1_job_proto_goTypes = []any{
 	(Gap)(0),                    // 0: millrace.v1.Gap
 	(Results)(0),                // 1: millrace.v1.Results
@@ -2159,34 +2248,35 @@ var file_millrace_v1_job_proto_goTypes = []any{
 	(*IntegerRange)(nil),        // 9: millrace.v1.IntegerRange
 	(*Csv)(nil),                 // 10: millrace.v1.Csv
 	(*Stage)(nil),               // 11: millrace.v1.Stage
-	(*PythonOptions)(nil),       // 12: millrace.v1.PythonOptions
-	(*CommandOptions)(nil),      // 13: millrace.v1.CommandOptions
-	(*Sink)(nil),                // 14: millrace.v1.Sink
-	(*Webhook)(nil),             // 15: millrace.v1.Webhook
-	(*PostgresSink)(nil),        // 16: millrace.v1.PostgresSink
-	(*FileSink)(nil),            // 17: millrace.v1.FileSink
-	(*Batching)(nil),            // 18: millrace.v1.Batching
-	(*Limits)(nil),              // 19: millrace.v1.Limits
-	nil,                         // 20: millrace.v1.JobSpec.LabelsEntry
-	nil,                         // 21: millrace.v1.JobSpec.TablesEntry
-	nil,                         // 22: millrace.v1.JobSpec.TableOptionsEntry
-	nil,                         // 23: millrace.v1.CommandOptions.EnvEntry
-	(*durationpb.Duration)(nil), // 24: google.protobuf.Duration
+	(*Repeat)(nil),              // 12: millrace.v1.Repeat
+	(*PythonOptions)(nil),       // 13: millrace.v1.PythonOptions
+	(*CommandOptions)(nil),      // 14: millrace.v1.CommandOptions
+	(*Sink)(nil),                // 15: millrace.v1.Sink
+	(*Webhook)(nil),             // 16: millrace.v1.Webhook
+	(*PostgresSink)(nil),        // 17: millrace.v1.PostgresSink
+	(*FileSink)(nil),            // 18: millrace.v1.FileSink
+	(*Batching)(nil),            // 19: millrace.v1.Batching
+	(*Limits)(nil),              // 20: millrace.v1.Limits
+	nil,                         // 21: millrace.v1.JobSpec.LabelsEntry
+	nil,                         // 22: millrace.v1.JobSpec.TablesEntry
+	nil,                         // 23: millrace.v1.JobSpec.TableOptionsEntry
+	nil,                         // 24: millrace.v1.CommandOptions.EnvEntry
+	(*durationpb.Duration)(nil), // 25: google.protobuf.Duration
 }
 var file_millrace_v1_job_proto_depIdxs = []int32{
 	7,  // 0: millrace.v1.JobSpec.source:type_name -> millrace.v1.Source
 	11, // 1: millrace.v1.JobSpec.stages:type_name -> millrace.v1.Stage
-	14, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
-	18, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
-	24, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
-	19, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
-	20, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
+	15, // 2: millrace.v1.JobSpec.sink:type_name -> millrace.v1.Sink
+	19, // 3: millrace.v1.JobSpec.batch:type_name -> millrace.v1.Batching
+	25, // 4: millrace.v1.JobSpec.delay:type_name -> google.protobuf.Duration
+	20, // 5: millrace.v1.JobSpec.limits:type_name -> millrace.v1.Limits
+	21, // 6: millrace.v1.JobSpec.labels:type_name -> millrace.v1.JobSpec.LabelsEntry
 	6,  // 7: millrace.v1.JobSpec.follow:type_name -> millrace.v1.Follow
-	21, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
-	22, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
-	24, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
-	24, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
-	24, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
+	22, // 8: millrace.v1.JobSpec.tables:type_name -> millrace.v1.JobSpec.TablesEntry
+	23, // 9: millrace.v1.JobSpec.table_options:type_name -> millrace.v1.JobSpec.TableOptionsEntry
+	25, // 10: millrace.v1.Follow.latency:type_name -> google.protobuf.Duration
+	25, // 11: millrace.v1.Follow.late:type_name -> google.protobuf.Duration
+	25, // 12: millrace.v1.Follow.idle:type_name -> google.protobuf.Duration
 	1,  // 13: millrace.v1.Follow.results:type_name -> millrace.v1.Results
 	0,  // 14: millrace.v1.Follow.on_gap:type_name -> millrace.v1.Gap
 	9,  // 15: millrace.v1.Source.range:type_name -> millrace.v1.IntegerRange
@@ -2194,28 +2284,30 @@ var file_millrace_v1_job_proto_depIdxs = []int32{
 	3,  // 17: millrace.v1.Source.compression:type_name -> millrace.v1.Compression
 	10, // 18: millrace.v1.Source.csv:type_name -> millrace.v1.Csv
 	8,  // 19: millrace.v1.Source.kafka:type_name -> millrace.v1.Kafka
-	4,  // 20: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
-	13, // 21: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
-	12, // 22: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
-	2,  // 23: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
-	2,  // 24: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
-	23, // 25: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
-	17, // 26: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
-	2,  // 27: millrace.v1.Sink.format:type_name -> millrace.v1.Format
-	8,  // 28: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
-	16, // 29: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
-	15, // 30: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
-	24, // 31: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
-	24, // 32: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
-	24, // 33: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
-	24, // 34: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
-	24, // 35: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
-	7,  // 36: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
-	37, // [37:37] is the sub-list for method output_type
-	37, // [37:37] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	12, // 20: millrace.v1.Stage.repeat:type_name -> millrace.v1.Repeat
+	4,  // 21: millrace.v1.Stage.exchange:type_name -> millrace.v1.Exchange
+	14, // 22: millrace.v1.Stage.command_options:type_name -> millrace.v1.CommandOptions
+	13, // 23: millrace.v1.Stage.python_options:type_name -> millrace.v1.PythonOptions
+	11, // 24: millrace.v1.Repeat.stages:type_name -> millrace.v1.Stage
+	2,  // 25: millrace.v1.CommandOptions.input_format:type_name -> millrace.v1.Format
+	2,  // 26: millrace.v1.CommandOptions.output_format:type_name -> millrace.v1.Format
+	24, // 27: millrace.v1.CommandOptions.env:type_name -> millrace.v1.CommandOptions.EnvEntry
+	18, // 28: millrace.v1.Sink.files:type_name -> millrace.v1.FileSink
+	2,  // 29: millrace.v1.Sink.format:type_name -> millrace.v1.Format
+	8,  // 30: millrace.v1.Sink.kafka:type_name -> millrace.v1.Kafka
+	17, // 31: millrace.v1.Sink.postgres:type_name -> millrace.v1.PostgresSink
+	16, // 32: millrace.v1.Sink.webhook:type_name -> millrace.v1.Webhook
+	25, // 33: millrace.v1.Webhook.hold:type_name -> google.protobuf.Duration
+	25, // 34: millrace.v1.Webhook.repeat:type_name -> google.protobuf.Duration
+	25, // 35: millrace.v1.FileSink.every:type_name -> google.protobuf.Duration
+	25, // 36: millrace.v1.Limits.deadline:type_name -> google.protobuf.Duration
+	25, // 37: millrace.v1.Limits.batch_timeout:type_name -> google.protobuf.Duration
+	7,  // 38: millrace.v1.JobSpec.TableOptionsEntry.value:type_name -> millrace.v1.Source
+	39, // [39:39] is the sub-list for method output_type
+	39, // [39:39] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_job_proto_init() }
@@ -2231,6 +2323,7 @@ func file_millrace_v1_job_proto_init() {
 		(*Stage_Command)(nil),
 		(*Stage_Function)(nil),
 		(*Stage_Python)(nil),
+		(*Stage_Repeat)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2238,7 +2331,7 @@ func file_millrace_v1_job_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_job_proto_rawDesc), len(file_millrace_v1_job_proto_rawDesc)),
 			NumEnums:      5,
-			NumMessages:   19,
+			NumMessages:   20,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

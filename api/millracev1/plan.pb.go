@@ -1598,6 +1598,7 @@ type Step struct {
 	//	*Step_Read
 	//	*Step_Pair
 	//	*Step_Replan
+	//	*Step_Repeat
 	Processor isStep_Processor `protobuf_oneof:"processor"`
 	// The small tables beside the input of a program or a function.
 	Tables        []*Table `protobuf:"bytes,30,rep,name=tables,proto3" json:"tables,omitempty"`
@@ -1741,6 +1742,15 @@ func (x *Step) GetReplan() *ReplanStep {
 	return nil
 }
 
+func (x *Step) GetRepeat() *RepeatStep {
+	if x != nil {
+		if x, ok := x.Processor.(*Step_Repeat); ok {
+			return x.Repeat
+		}
+	}
+	return nil
+}
+
 func (x *Step) GetTables() []*Table {
 	if x != nil {
 		return x.Tables
@@ -1807,6 +1817,11 @@ type Step_Replan struct {
 	Replan *ReplanStep `protobuf:"bytes,11,opt,name=replan,proto3,oneof"`
 }
 
+type Step_Repeat struct {
+	// Ends a round of an iteration.
+	Repeat *RepeatStep `protobuf:"bytes,12,opt,name=repeat,proto3,oneof"`
+}
+
 func (*Step_Sql) isStep_Processor() {}
 
 func (*Step_Command) isStep_Processor() {}
@@ -1828,6 +1843,8 @@ func (*Step_Read) isStep_Processor() {}
 func (*Step_Pair) isStep_Processor() {}
 
 func (*Step_Replan) isStep_Processor() {}
+
+func (*Step_Repeat) isStep_Processor() {}
 
 // ReplanStep plans a job again with the size of its stage's input, if that is large.
 type ReplanStep struct {
@@ -1902,6 +1919,107 @@ func (x *ReplanStep) GetFiles() []byte {
 	return nil
 }
 
+// RepeatStep ends a round, in a stage that replans. To go on, it inserts a copy of the round after
+// its own stage. All stage numbers are from 1.
+type RepeatStep struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The round's first stage.
+	First uint32 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	// The round's last stage, which has this step.
+	Last uint32 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	// The stage whose outputs are the state before the round.
+	Before uint32 `protobuf:"varint,3,opt,name=before,proto3" json:"before,omitempty"`
+	// The stage whose outputs are the state after the round.
+	After uint32 `protobuf:"varint,4,opt,name=after,proto3" json:"after,omitempty"`
+	// The round's number, from 1.
+	Round uint32 `protobuf:"varint,5,opt,name=round,proto3" json:"round,omitempty"`
+	// The most rounds.
+	MaxRounds uint32 `protobuf:"varint,6,opt,name=max_rounds,json=maxRounds,proto3" json:"max_rounds,omitempty"`
+	// The step's input is the answer of the job's `until`. Otherwise all rounds run.
+	Until         bool `protobuf:"varint,7,opt,name=until,proto3" json:"until,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RepeatStep) Reset() {
+	*x = RepeatStep{}
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RepeatStep) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RepeatStep) ProtoMessage() {}
+
+func (x *RepeatStep) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RepeatStep.ProtoReflect.Descriptor instead.
+func (*RepeatStep) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *RepeatStep) GetFirst() uint32 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetLast() uint32 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetBefore() uint32 {
+	if x != nil {
+		return x.Before
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetAfter() uint32 {
+	if x != nil {
+		return x.After
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetRound() uint32 {
+	if x != nil {
+		return x.Round
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetMaxRounds() uint32 {
+	if x != nil {
+		return x.MaxRounds
+	}
+	return 0
+}
+
+func (x *RepeatStep) GetUntil() bool {
+	if x != nil {
+		return x.Until
+	}
+	return false
+}
+
 // StreamStep processes an unbounded input in epochs. Each epoch converts new records to rows,
 // updates the state, and writes results to the sink. The step's output is a checkpoint: the state
 // and the input position.
@@ -1935,7 +2053,7 @@ type StreamStep struct {
 
 func (x *StreamStep) Reset() {
 	*x = StreamStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1947,7 +2065,7 @@ func (x *StreamStep) String() string {
 func (*StreamStep) ProtoMessage() {}
 
 func (x *StreamStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[12]
+	mi := &file_millrace_v1_plan_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1960,7 +2078,7 @@ func (x *StreamStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StreamStep.ProtoReflect.Descriptor instead.
 func (*StreamStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{12}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *StreamStep) GetRows() []*Step {
@@ -2046,7 +2164,7 @@ type Window struct {
 
 func (x *Window) Reset() {
 	*x = Window{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2058,7 +2176,7 @@ func (x *Window) String() string {
 func (*Window) ProtoMessage() {}
 
 func (x *Window) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[13]
+	mi := &file_millrace_v1_plan_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2071,7 +2189,7 @@ func (x *Window) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Window.ProtoReflect.Descriptor instead.
 func (*Window) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{13}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Window) GetStart() string {
@@ -2100,7 +2218,7 @@ type CommitStep struct {
 
 func (x *CommitStep) Reset() {
 	*x = CommitStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2112,7 +2230,7 @@ func (x *CommitStep) String() string {
 func (*CommitStep) ProtoMessage() {}
 
 func (x *CommitStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[14]
+	mi := &file_millrace_v1_plan_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2125,7 +2243,7 @@ func (x *CommitStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitStep.ProtoReflect.Descriptor instead.
 func (*CommitStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{14}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CommitStep) GetPhase() CommitPhase {
@@ -2153,7 +2271,7 @@ type OutputFile struct {
 
 func (x *OutputFile) Reset() {
 	*x = OutputFile{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2165,7 +2283,7 @@ func (x *OutputFile) String() string {
 func (*OutputFile) ProtoMessage() {}
 
 func (x *OutputFile) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[15]
+	mi := &file_millrace_v1_plan_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2178,7 +2296,7 @@ func (x *OutputFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutputFile.ProtoReflect.Descriptor instead.
 func (*OutputFile) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{15}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *OutputFile) GetAside() string {
@@ -2222,7 +2340,7 @@ type CommitList struct {
 
 func (x *CommitList) Reset() {
 	*x = CommitList{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2234,7 +2352,7 @@ func (x *CommitList) String() string {
 func (*CommitList) ProtoMessage() {}
 
 func (x *CommitList) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[16]
+	mi := &file_millrace_v1_plan_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2247,7 +2365,7 @@ func (x *CommitList) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitList.ProtoReflect.Descriptor instead.
 func (*CommitList) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{16}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CommitList) GetFiles() []*OutputFile {
@@ -2287,7 +2405,7 @@ type SqlStep struct {
 
 func (x *SqlStep) Reset() {
 	*x = SqlStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2417,7 @@ func (x *SqlStep) String() string {
 func (*SqlStep) ProtoMessage() {}
 
 func (x *SqlStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[17]
+	mi := &file_millrace_v1_plan_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2430,7 @@ func (x *SqlStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SqlStep.ProtoReflect.Descriptor instead.
 func (*SqlStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{17}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *SqlStep) GetQuery() string {
@@ -2394,7 +2512,7 @@ type Table struct {
 
 func (x *Table) Reset() {
 	*x = Table{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2406,7 +2524,7 @@ func (x *Table) String() string {
 func (*Table) ProtoMessage() {}
 
 func (x *Table) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[18]
+	mi := &file_millrace_v1_plan_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2419,7 +2537,7 @@ func (x *Table) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Table.ProtoReflect.Descriptor instead.
 func (*Table) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Table) GetName() string {
@@ -2526,7 +2644,7 @@ type CommandStep struct {
 
 func (x *CommandStep) Reset() {
 	*x = CommandStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2538,7 +2656,7 @@ func (x *CommandStep) String() string {
 func (*CommandStep) ProtoMessage() {}
 
 func (x *CommandStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[19]
+	mi := &file_millrace_v1_plan_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2551,7 +2669,7 @@ func (x *CommandStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommandStep.ProtoReflect.Descriptor instead.
 func (*CommandStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CommandStep) GetArgv() []string {
@@ -2581,7 +2699,7 @@ type FunctionStep struct {
 
 func (x *FunctionStep) Reset() {
 	*x = FunctionStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2593,7 +2711,7 @@ func (x *FunctionStep) String() string {
 func (*FunctionStep) ProtoMessage() {}
 
 func (x *FunctionStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[20]
+	mi := &file_millrace_v1_plan_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2606,7 +2724,7 @@ func (x *FunctionStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FunctionStep.ProtoReflect.Descriptor instead.
 func (*FunctionStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FunctionStep) GetName() string {
@@ -2641,7 +2759,7 @@ type PythonStep struct {
 
 func (x *PythonStep) Reset() {
 	*x = PythonStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2653,7 +2771,7 @@ func (x *PythonStep) String() string {
 func (*PythonStep) ProtoMessage() {}
 
 func (x *PythonStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[21]
+	mi := &file_millrace_v1_plan_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2666,7 +2784,7 @@ func (x *PythonStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PythonStep.ProtoReflect.Descriptor instead.
 func (*PythonStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *PythonStep) GetFunction() string {
@@ -2706,7 +2824,7 @@ type UniteStep struct {
 
 func (x *UniteStep) Reset() {
 	*x = UniteStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2718,7 +2836,7 @@ func (x *UniteStep) String() string {
 func (*UniteStep) ProtoMessage() {}
 
 func (x *UniteStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[22]
+	mi := &file_millrace_v1_plan_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2731,7 +2849,7 @@ func (x *UniteStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UniteStep.ProtoReflect.Descriptor instead.
 func (*UniteStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
 }
 
 // ReadStep converts CSV, JSON or lines to records, without DuckDB.
@@ -2750,7 +2868,7 @@ type ReadStep struct {
 
 func (x *ReadStep) Reset() {
 	*x = ReadStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2762,7 +2880,7 @@ func (x *ReadStep) String() string {
 func (*ReadStep) ProtoMessage() {}
 
 func (x *ReadStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[23]
+	mi := &file_millrace_v1_plan_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2775,7 +2893,7 @@ func (x *ReadStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadStep.ProtoReflect.Descriptor instead.
 func (*ReadStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{23}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ReadStep) GetColumns() []*Column {
@@ -2811,7 +2929,7 @@ type PairStep struct {
 
 func (x *PairStep) Reset() {
 	*x = PairStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2823,7 +2941,7 @@ func (x *PairStep) String() string {
 func (*PairStep) ProtoMessage() {}
 
 func (x *PairStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[24]
+	mi := &file_millrace_v1_plan_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2836,7 +2954,7 @@ func (x *PairStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PairStep.ProtoReflect.Descriptor instead.
 func (*PairStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{24}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PairStep) GetJoin() bool {
@@ -2861,7 +2979,7 @@ type EncodeStep struct {
 
 func (x *EncodeStep) Reset() {
 	*x = EncodeStep{}
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2873,7 +2991,7 @@ func (x *EncodeStep) String() string {
 func (*EncodeStep) ProtoMessage() {}
 
 func (x *EncodeStep) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_plan_proto_msgTypes[25]
+	mi := &file_millrace_v1_plan_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2886,7 +3004,7 @@ func (x *EncodeStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EncodeStep.ProtoReflect.Descriptor instead.
 func (*EncodeStep) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{25}
+	return file_millrace_v1_plan_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *EncodeStep) GetFormat() Format {
@@ -3021,7 +3139,7 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04seen\x18\x05 \x01(\bR\x04seen\x12\x16\n" +
 	"\x06serial\x18\x06 \x01(\bR\x06serial\x12\x1f\n" +
 	"\vleast_bytes\x18\a \x01(\x03R\n" +
-	"leastBytes\"\xe1\x04\n" +
+	"leastBytes\"\x94\x05\n" +
 	"\x04Step\x12(\n" +
 	"\x03sql\x18\x01 \x01(\v2\x14.millrace.v1.SqlStepH\x00R\x03sql\x124\n" +
 	"\acommand\x18\x02 \x01(\v2\x18.millrace.v1.CommandStepH\x00R\acommand\x127\n" +
@@ -3034,7 +3152,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x04read\x18\t \x01(\v2\x15.millrace.v1.ReadStepH\x00R\x04read\x12+\n" +
 	"\x04pair\x18\n" +
 	" \x01(\v2\x15.millrace.v1.PairStepH\x00R\x04pair\x121\n" +
-	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x12*\n" +
+	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x121\n" +
+	"\x06repeat\x18\f \x01(\v2\x17.millrace.v1.RepeatStepH\x00R\x06repeat\x12*\n" +
 	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tablesB\v\n" +
 	"\tprocessor\"u\n" +
 	"\n" +
@@ -3043,7 +3162,17 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\bmeasured\x18\x02 \x03(\x03R\bmeasured\x12\x1f\n" +
 	"\vfleet_slots\x18\x03 \x01(\rR\n" +
 	"fleetSlots\x12\x14\n" +
-	"\x05files\x18\x04 \x01(\fR\x05files\"\xd3\x03\n" +
+	"\x05files\x18\x04 \x01(\fR\x05files\"\xaf\x01\n" +
+	"\n" +
+	"RepeatStep\x12\x14\n" +
+	"\x05first\x18\x01 \x01(\rR\x05first\x12\x12\n" +
+	"\x04last\x18\x02 \x01(\rR\x04last\x12\x16\n" +
+	"\x06before\x18\x03 \x01(\rR\x06before\x12\x14\n" +
+	"\x05after\x18\x04 \x01(\rR\x05after\x12\x14\n" +
+	"\x05round\x18\x05 \x01(\rR\x05round\x12\x1d\n" +
+	"\n" +
+	"max_rounds\x18\x06 \x01(\rR\tmaxRounds\x12\x14\n" +
+	"\x05until\x18\a \x01(\bR\x05until\"\xd3\x03\n" +
 	"\n" +
 	"StreamStep\x12%\n" +
 	"\x04rows\x18\x01 \x03(\v2\x11.millrace.v1.StepR\x04rows\x12+\n" +
@@ -3181,7 +3310,7 @@ func file_millrace_v1_plan_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_plan_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 27)
+var file_millrace_v1_plan_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_millrace_v1_plan_proto_goTypes = []any{
 	(Unit)(0),              // 0: millrace.v1.Unit
 	(ReadMode)(0),          // 1: millrace.v1.ReadMode
@@ -3202,96 +3331,98 @@ var file_millrace_v1_plan_proto_goTypes = []any{
 	(*Cut)(nil),            // 16: millrace.v1.Cut
 	(*Step)(nil),           // 17: millrace.v1.Step
 	(*ReplanStep)(nil),     // 18: millrace.v1.ReplanStep
-	(*StreamStep)(nil),     // 19: millrace.v1.StreamStep
-	(*Window)(nil),         // 20: millrace.v1.Window
-	(*CommitStep)(nil),     // 21: millrace.v1.CommitStep
-	(*OutputFile)(nil),     // 22: millrace.v1.OutputFile
-	(*CommitList)(nil),     // 23: millrace.v1.CommitList
-	(*SqlStep)(nil),        // 24: millrace.v1.SqlStep
-	(*Table)(nil),          // 25: millrace.v1.Table
-	(*CommandStep)(nil),    // 26: millrace.v1.CommandStep
-	(*FunctionStep)(nil),   // 27: millrace.v1.FunctionStep
-	(*PythonStep)(nil),     // 28: millrace.v1.PythonStep
-	(*UniteStep)(nil),      // 29: millrace.v1.UniteStep
-	(*ReadStep)(nil),       // 30: millrace.v1.ReadStep
-	(*PairStep)(nil),       // 31: millrace.v1.PairStep
-	(*EncodeStep)(nil),     // 32: millrace.v1.EncodeStep
-	nil,                    // 33: millrace.v1.StreamStep.StartEntry
-	(Format)(0),            // 34: millrace.v1.Format
-	(*Csv)(nil),            // 35: millrace.v1.Csv
-	(Compression)(0),       // 36: millrace.v1.Compression
-	(*Source)(nil),         // 37: millrace.v1.Source
-	(*CommandOptions)(nil), // 38: millrace.v1.CommandOptions
-	(*PythonOptions)(nil),  // 39: millrace.v1.PythonOptions
+	(*RepeatStep)(nil),     // 19: millrace.v1.RepeatStep
+	(*StreamStep)(nil),     // 20: millrace.v1.StreamStep
+	(*Window)(nil),         // 21: millrace.v1.Window
+	(*CommitStep)(nil),     // 22: millrace.v1.CommitStep
+	(*OutputFile)(nil),     // 23: millrace.v1.OutputFile
+	(*CommitList)(nil),     // 24: millrace.v1.CommitList
+	(*SqlStep)(nil),        // 25: millrace.v1.SqlStep
+	(*Table)(nil),          // 26: millrace.v1.Table
+	(*CommandStep)(nil),    // 27: millrace.v1.CommandStep
+	(*FunctionStep)(nil),   // 28: millrace.v1.FunctionStep
+	(*PythonStep)(nil),     // 29: millrace.v1.PythonStep
+	(*UniteStep)(nil),      // 30: millrace.v1.UniteStep
+	(*ReadStep)(nil),       // 31: millrace.v1.ReadStep
+	(*PairStep)(nil),       // 32: millrace.v1.PairStep
+	(*EncodeStep)(nil),     // 33: millrace.v1.EncodeStep
+	nil,                    // 34: millrace.v1.StreamStep.StartEntry
+	(Format)(0),            // 35: millrace.v1.Format
+	(*Csv)(nil),            // 36: millrace.v1.Csv
+	(Compression)(0),       // 37: millrace.v1.Compression
+	(*Source)(nil),         // 38: millrace.v1.Source
+	(*CommandOptions)(nil), // 39: millrace.v1.CommandOptions
+	(*PythonOptions)(nil),  // 40: millrace.v1.PythonOptions
 }
 var file_millrace_v1_plan_proto_depIdxs = []int32{
 	11, // 0: millrace.v1.Plan.fragments:type_name -> millrace.v1.Fragment
 	13, // 1: millrace.v1.Plan.stages:type_name -> millrace.v1.StagePlan
-	34, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
-	35, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
+	35, // 2: millrace.v1.Plan.format:type_name -> millrace.v1.Format
+	36, // 3: millrace.v1.Plan.csv:type_name -> millrace.v1.Csv
 	10, // 4: millrace.v1.Plan.columns:type_name -> millrace.v1.Column
 	10, // 5: millrace.v1.Plan.result_columns:type_name -> millrace.v1.Column
-	34, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
+	35, // 6: millrace.v1.Plan.result_format:type_name -> millrace.v1.Format
 	9,  // 7: millrace.v1.Plan.headers:type_name -> millrace.v1.Header
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
-	25, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
+	26, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	14, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
 	0,  // 11: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
 	0,  // 12: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	36, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	37, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
 	17, // 14: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
 	2,  // 15: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
 	16, // 16: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
 	17, // 17: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
 	3,  // 18: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	34, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	35, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
 	15, // 20: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
 	14, // 21: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	25, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	26, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
 	1,  // 23: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
 	4,  // 24: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	24, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	26, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	27, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	32, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	28, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	21, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	19, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	29, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	30, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	31, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	25, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	27, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	28, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	33, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	29, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	22, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	20, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	30, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	31, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	32, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
 	18, // 35: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	25, // 36: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	17, // 37: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 38: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 39: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 40: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 41: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	20, // 42: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	33, // 43: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 44: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	22, // 45: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 46: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 47: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	25, // 48: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	34, // 49: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	36, // 50: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	35, // 51: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 52: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 53: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 54: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	37, // 55: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	38, // 56: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 57: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	39, // 58: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 59: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 60: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	34, // 61: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	62, // [62:62] is the sub-list for method output_type
-	62, // [62:62] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	19, // 36: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	26, // 37: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	17, // 38: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 39: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 40: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 41: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 42: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	21, // 43: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	34, // 44: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 45: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	23, // 46: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 47: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 48: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	26, // 49: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	35, // 50: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	37, // 51: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	36, // 52: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 53: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 54: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 55: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	38, // 56: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	39, // 57: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 58: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	40, // 59: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 60: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 61: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	35, // 62: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	63, // [63:63] is the sub-list for method output_type
+	63, // [63:63] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }
@@ -3314,16 +3445,17 @@ func file_millrace_v1_plan_proto_init() {
 		(*Step_Read)(nil),
 		(*Step_Pair)(nil),
 		(*Step_Replan)(nil),
+		(*Step_Repeat)(nil),
 	}
-	file_millrace_v1_plan_proto_msgTypes[12].OneofWrappers = []any{}
-	file_millrace_v1_plan_proto_msgTypes[18].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[13].OneofWrappers = []any{}
+	file_millrace_v1_plan_proto_msgTypes[19].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_plan_proto_rawDesc), len(file_millrace_v1_plan_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   27,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

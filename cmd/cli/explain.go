@@ -252,6 +252,9 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 			each = "batch"
 		}
 		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, plain(p.Python.GetFunction()), each)
+	case *pb.Step_Repeat:
+		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
+			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())
 	case *pb.Step_Unite:
 		fmt.Fprintf(to, "  %s: unite the columns of the results\n", what)
 	case *pb.Step_Read:

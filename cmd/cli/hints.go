@@ -24,7 +24,7 @@ var (
 
 // commandHint describes a likely mistake in one of the job's command lines, or is empty.
 func commandHint(spec *pb.JobSpec) string {
-	for _, stage := range spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		line := stage.GetCommand()
 		if found := placeholder.FindString(line); found != "" && !usesBraces.MatchString(line) {
 			return found[1:] + ` is not replaced: the program gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`

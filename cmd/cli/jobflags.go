@@ -257,7 +257,7 @@ func merged(a, b map[string]string) map[string]string {
 // stagesOf are the stages that a flag says more of. With none the first gets it, and
 // the check of the job says that it doesn't belong.
 func stagesOf(spec *pb.JobSpec, is func(*pb.Stage) bool) []*pb.Stage {
-	stages := slices.DeleteFunc(slices.Clone(spec.GetStages()), func(s *pb.Stage) bool { return !is(s) })
+	stages := slices.DeleteFunc(api.Stages(spec), func(s *pb.Stage) bool { return !is(s) })
 	if len(stages) == 0 {
 		return spec.GetStages()[:min(len(spec.GetStages()), 1)]
 	}

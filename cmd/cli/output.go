@@ -139,7 +139,11 @@ func (a *app) makesRecords(spec *pb.JobSpec) bool {
 	return false
 }
 
-func lastStage(spec *pb.JobSpec) *pb.Stage { return spec.GetStages()[len(spec.GetStages())-1] }
+// lastStage returns the stage that makes the job's result.
+func lastStage(spec *pb.JobSpec) *pb.Stage {
+	stages := api.Stages(spec)
+	return stages[len(stages)-1]
+}
 
 // writes says whether a stage is a program or a Python function that writes a
 // format. A warm program speaks Arrow, whatever is said.

@@ -33,7 +33,7 @@ func optionsOfPython(stage *pb.Stage) *pb.PythonOptions {
 
 // takeModules puts the text of modules into the job: workers may not see the files.
 func takeModules(spec *pb.JobSpec) error {
-	for _, stage := range spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		path, _, ok := api.SplitPython(stage.GetPython())
 		if !ok || stage.GetPythonOptions().GetModule() != "" {
 			continue // a fault that the check of the job tells, or no file

@@ -25,20 +25,28 @@ type remote struct {
 
 // submit submits the job, and waits for it where that was asked for.
 func (r *remote) submit(ctx context.Context) error {
-	defer r.showProgress(r.ask.wait || r.ask.upload)()
-	if r.ask.upload || reads(r.spec) {
-		return r.withPipes(ctx, func() error { return r.start(ctx) })
+	uploads := r.ask.upload || len(resultsOf(r.spec)) > 0
+	defer r.showProgress(r.ask.wait || uploads)()
+	if !uploads && !reads(r.spec) {
+		return r.start(ctx)
 	}
-	return r.start(ctx)
-}
-
-// start submits the job with all that goes along.
-func (r *remote) start(ctx context.Context) (err error) {
-	if r.ask.upload {
-		if r.along, err = r.collect(ctx); err != nil {
+	return r.withPipes(ctx, func(folder string) error {
+		local, err := r.storeResults(ctx, folder)
+		if r.ask.upload {
+			local = r.spec
+		}
+		if err == nil && uploads {
+			r.along, err = collect(ctx, local)
+		}
+		if err != nil {
 			return err
 		}
-	}
+		return r.start(ctx)
+	})
+}
+
+// start submits the job with its uploads.
+func (r *remote) start(ctx context.Context) error {
 	r.started = time.Now()
 	job, err := r.send(ctx)
 	if err == nil && job.GetUploading() {

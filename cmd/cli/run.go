@@ -234,6 +234,9 @@ func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 	if o.slots == 0 {
 		o.slots = runtime.GOMAXPROCS(0)
 	}
+	if results := resultsOf(spec); len(results) > 0 {
+		return usage("%s is the result of a job on a cluster: use millrace submit, or write ./%[1]s for a file of that name", results[0])
+	}
 	form, err := a.chooseForm(spec, o)
 	if err != nil {
 		return err
@@ -260,9 +263,9 @@ func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 // ableTo finds what a job needs and this process has not. A cluster would wait
 // for a worker that has it; here none will ever come.
 func (a *app) ableTo(spec *pb.JobSpec) error {
-	for _, stage := range spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		switch p := stage.GetProcessor().(type) {
-		case *pb.Stage_Sql:
+		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			if !duckdb.Built {
 				return duckdb.ErrNotBuilt
 			}
@@ -311,7 +314,7 @@ func (r *job) within(ctx context.Context, folder *embedded.Folder) error {
 	startWithoutCollecting()
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: r.options.slots, MemoryBytes: memory, Folder: folder.Path, Store: r.lasting, Labels: r.spec.GetLabels(),
-		WarmSQL:   slices.ContainsFunc(r.spec.GetStages(), func(s *pb.Stage) bool { return s.GetSql() != "" }),
+		WarmSQL:   slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 		Functions: r.app.functions, Version: version().Version, Logger: r.app.logger(r.progress), Console: r.console(ctx),
 	})
 	if err != nil {
@@ -384,7 +387,7 @@ const minGoMemory = 128 << 20
 // take half. Programs and functions alone leave Go all of it.
 func goMemory(spec *pb.JobSpec, memory int64) int64 {
 	var queries, functions bool
-	for _, stage := range spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		queries = queries || stage.GetSql() != ""
 		functions = functions || stage.GetFunction() != ""
 	}

@@ -50,7 +50,10 @@ output file (-o out.parquet) is written on this machine, and needs --wait.
 Use --upload if the workers can't see your files. It copies the input and the
 tables to the coordinator's store, along with files that the command names with
 ./ and local modules that a Python file imports. Up to 1 MiB of text or JSON
-lines on standard input is sent even without --upload.`
+lines on standard input is sent even without --upload.
+
+An input or a table can be job:ID, the result of an earlier job. The command
+waits for that job, reads its result, and uploads it.`
 
 const submitExample = `  # Count requests by status, and wait for the result
   millrace submit --wait '/data/logs/*.csv' --sql \
@@ -188,6 +191,9 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 			return usage("the workers can't read the pipe %s: save it to a file that they can read, or add --upload if the job is no stream", pipe)
 		}
 	}
+	if err := checkResults(spec, o.upload); err != nil {
+		return err
+	}
 	if reads(spec) && !o.upload {
 		if err := a.takeAlong(ctx, spec); err != nil {
 			return err
@@ -249,9 +255,11 @@ func placeFiles(spec *pb.JobSpec) error {
 		source(spec).Folder = filepath.Clean(absolute(here, s.GetFolder()))
 	}
 	for name, path := range spec.GetTables() {
-		spec.Tables[name] = filepath.Clean(sources.Below(&pb.Source{Folder: here}, path))
+		if !isResult(path) {
+			spec.Tables[name] = filepath.Clean(sources.Below(&pb.Source{Folder: here}, path))
+		}
 	}
-	for _, stage := range spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		if p, ok := stage.GetProcessor().(*pb.Stage_Python); ok && !filepath.IsAbs(p.Python) {
 			p.Python = filepath.Join(here, p.Python)
 		}

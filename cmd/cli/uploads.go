@@ -27,15 +27,15 @@ type uploads struct {
 	taken map[string]bool   // those for programs, by name
 }
 
-// collect finds all files that go along with the job.
-func (r *remote) collect(ctx context.Context) (*uploads, error) {
+// collect finds the files of a job, to upload them.
+func collect(ctx context.Context, spec *pb.JobSpec) (*uploads, error) {
 	here, err := os.Getwd()
 	if err != nil {
 		return nil, err
 	}
 	u := &uploads{here: here, known: map[string]uint32{}, taken: map[string]bool{}}
-	if len(r.spec.GetSource().GetFiles()) > 0 {
-		list, err := input.List(ctx, r.spec.GetSource(), input.Options{})
+	if len(spec.GetSource().GetFiles()) > 0 {
+		list, err := input.List(ctx, spec.GetSource(), input.Options{})
 		if err != nil {
 			return nil, usage("%w", err)
 		}
@@ -43,10 +43,10 @@ func (r *remote) collect(ctx context.Context) (*uploads, error) {
 			u.add(&pb.Upload{Path: f.GetPath(), Name: f.GetName(), SizeBytes: f.GetSizeBytes(), ModifiedUnixNanos: f.GetModifiedUnixNanos()})
 		}
 	}
-	if r.spec.GetFollow() == nil { // a stream reloads its tables when they change
-		u.tables(ctx, api.Tables(r.spec))
+	if spec.GetFollow() == nil { // a stream reloads its tables when they change
+		u.tables(ctx, api.Tables(spec))
 	}
-	for _, stage := range r.spec.GetStages() {
+	for _, stage := range api.Stages(spec) {
 		if err := u.programs(stage); err != nil {
 			return nil, err
 		}
@@ -191,14 +191,14 @@ const (
 	maxReasonBytes = 1_000
 )
 
-// withPipes keeps copies of the job's standard input and pipes while do runs.
-func (r *remote) withPipes(ctx context.Context, do func() error) error {
+// withPipes keeps copies of the job's standard input and pipes in a folder while do runs.
+func (r *remote) withPipes(ctx context.Context, do func(folder string) error) error {
 	folder, err := embedded.MakeFolder("")
 	if err != nil {
 		return failed(err)
 	}
 	if err = r.storePipes(ctx, folder.Path); err == nil {
-		err = do()
+		err = do(folder.Path)
 	}
 	if removed := folder.Remove(); removed != nil && !errors.Is(removed, fs.ErrNotExist) && err == nil {
 		err = failed(removed)

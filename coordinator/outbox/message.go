@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -107,8 +108,8 @@ func contextSize(j *pb.JobContext) int {
 	for _, r := range j.GetSpec().GetSource().GetRecords() {
 		n += len(r)
 	}
-	for _, s := range j.GetSpec().GetStages() {
-		n += fixedBytes + len(s.GetSql()) + len(s.GetCommand()) + len(s.GetPythonOptions().GetModule())
+	for _, s := range api.Stages(j.GetSpec()) {
+		n += fixedBytes + len(s.GetSql()) + len(s.GetRepeat().GetUntil()) + len(s.GetCommand()) + len(s.GetPythonOptions().GetModule())
 	}
 	return n + splitBytes*len(j.GetSpec().GetSource().GetFiles())
 }

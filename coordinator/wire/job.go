@@ -94,7 +94,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 		MaxBad:         plan.Allowance(api.MaxBadOf(spec)),
 		MaxConcurrency: limits.GetMaxConcurrency(),
 		Labels:         Labels(spec.GetLabels()),
-		Requires:       planRequires(spec.GetStages()),
+		Requires:       planRequires(api.Stages(spec)),
 		Restartable:    api.Restartable(spec),
 	}
 	if spec.Retries != nil {
@@ -132,6 +132,8 @@ func planRequires(stages []*pb.Stage) []string {
 		switch p := s.GetProcessor().(type) {
 		case *pb.Stage_Sql:
 			requires = append(requires, "sql")
+		case *pb.Stage_Repeat:
+			requires = append(requires, "sql", api.GraphProcessor)
 		case *pb.Stage_Function:
 			requires = append(requires, "function:"+p.Function)
 		case *pb.Stage_Command:

@@ -1,8 +1,8 @@
-// Command gradient trains a small model by averaging what the batches found: a
-// chain of two stages, in one pass over the data (Zinkevich et al., NIPS 2010,
-// algorithm 3). Each batch fits a line by stochastic gradient descent over its
-// own points; the second stage collects the models and averages them, weighted
-// by the points that each has seen.
+// Command gradient trains a small model in rounds, by iterative parameter mixing
+// (McDonald et al., NAACL 2010). In each round, every batch improves the model by
+// stochastic gradient descent over its own points. The next stage averages the
+// batches' models, weighted by their points. The job file repeats both until the
+// model stops changing.
 //
 //	go run ./examples/gradient run examples/gradient/job.yaml
 package main
@@ -14,10 +14,12 @@ import (
 	"github.com/millrace/millrace/worker"
 )
 
-// point is one observation.
+// point is one observation, with the model of the previous round.
 type point struct {
-	X float64 `json:"x"`
-	Y float64 `json:"y"`
+	X         float64 `json:"x"`
+	Y         float64 `json:"y"`
+	Slope     float64 `json:"slope"`
+	Intercept float64 `json:"intercept"`
 }
 
 // model is y = Slope·x + Intercept, with the number of points that it was fitted to.
@@ -27,27 +29,19 @@ type model struct {
 	Points    int64   `json:"points"`
 }
 
-const (
-	rate   = 0.05
-	epochs = 200
-)
+// rate is the size of a step along the gradient.
+const rate = 0.02
 
-// train fits a model to a batch.
-func train(ctx context.Context, batch *worker.Input[point], emit func(model)) error {
-	var points []point
+// train improves the model with one pass over a batch.
+func train(_ context.Context, batch *worker.Input[point], emit func(model)) error {
+	var m model
 	for p := range batch.All() {
-		points = append(points, p)
-	}
-	m := model{Points: int64(len(points))}
-	for range epochs {
-		for _, p := range points {
-			miss := m.Slope*p.X + m.Intercept - p.Y
-			m.Slope -= rate * miss * p.X
-			m.Intercept -= rate * miss
+		if m.Points++; m.Points == 1 {
+			m.Slope, m.Intercept = p.Slope, p.Intercept
 		}
-		if ctx.Err() != nil {
-			return ctx.Err()
-		}
+		miss := m.Slope*p.X + m.Intercept - p.Y
+		m.Slope -= rate * miss * p.X
+		m.Intercept -= rate * miss
 	}
 	batch.Count("points", m.Points)
 	emit(m)

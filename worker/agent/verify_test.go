@@ -39,6 +39,7 @@ func TestForgedPlansDoNotRun(t *testing.T) {
 		`function {name: "other"}`,
 		`commit {}`,
 		`stream {}`,
+		`repeat {first: 1 last: 1 max_rounds: 9}`,
 		`sql {query: "COPY batch TO '/data/x'"}`,
 		`sql {query: "FROM read_text('/data/x')"}`,
 		`sql {query: "FROM '/data/x.csv', (WITH \"/data/x.csv\" AS (SELECT 1) SELECT 2)"}`,

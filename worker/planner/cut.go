@@ -50,7 +50,7 @@ const smallSource = 64 << 10
 // isSmall reports whether the unread source is one batch, so that a query needs no merge.
 func (b *builder) isSmall() bool {
 	fragments := b.plan.GetFragments()
-	return b.flow.source && b.current == nil && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource &&
+	return b.flow.source && len(b.current.GetSteps()) == 0 && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource &&
 		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
 }
 

@@ -40,7 +40,7 @@ func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables 
 
 // mayBeOneBatch reports whether the source is unread, and the job asks for nothing that needs several batches.
 func (b *builder) mayBeOneBatch() bool {
-	return b.flow.source && b.current == nil && proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
+	return b.flow.source && len(b.current.GetSteps()) == 0 && proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
 }
 
 // trial returns the number of rows that a partial query gives for the first records. It returns 0 if the

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
@@ -114,6 +115,8 @@ type planner struct {
 	pins    pins         // the files that queries reads
 	tables  []*pb.Table  // that the job reads; openSQL finds their columns
 
+	graph *graph // of the job's stages; nil if this planner describes a table
+
 	named     []*pb.Table // the tables that the job's spec names
 	tableName string      // of the table that this planner describes; empty for the job's source
 	defaults  *pb.Source  // the format options that several tables share; nil if there are none
@@ -185,13 +188,16 @@ func reword(err error, change func(message string) string) error {
 }
 
 // make makes the plan. The cheap checks come first. The spec has passed api.Check.
-func (p *planner) make(ctx context.Context) error {
-	for _, s := range p.spec.GetStages() {
+func (p *planner) make(ctx context.Context) (err error) {
+	for _, s := range api.Stages(p.spec) {
 		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
 			return err
 		}
 	}
 	if err := p.findTables(ctx); err != nil {
+		return err
+	}
+	if p.graph, err = newGraph(p.spec, p.tables); err != nil {
 		return err
 	}
 	if p.spec.GetFollow() != nil {
@@ -210,7 +216,7 @@ func (p *planner) make(ctx context.Context) error {
 		err = b.sink(ctx)
 	}
 	if err == nil {
-		err = b.placeScans(ctx)
+		err = cmp.Or(checkRounds(b.stages), b.placeScans(ctx))
 	}
 	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
 		p.plan.SinkMarker, err = p.folder.Mark()

@@ -46,7 +46,7 @@ func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
 		program = command.Any // the program may be an upload, or run one
 	}
 	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
-	b.visible = b.visible || !b.lone && len(b.stages) == 1 // later stages don't see how the source is cut
+	b.visible = b.visible || !b.lone && scansInput(b.current) // other stages don't see how the source is cut
 	return b.addSideTables(ctx, false)
 }
 

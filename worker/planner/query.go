@@ -41,7 +41,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if err := b.findMembers(ctx, s.GetSql()); err != nil {
 		return err
 	}
-	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch { // otherwise each file has an answer
+	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
 		if err := b.leaveOut(ctx, d.FileCondition); err != nil {
 			return err
 		}
@@ -124,7 +124,7 @@ func (b *builder) findMembers(ctx context.Context, query string) error {
 	}
 	read, err := b.queries.Members(ctx, query, b.flow.columns)
 	for _, c := range b.plan.GetColumns() {
-		c.Empty = c.GetEmpty() && slices.Contains(read, c.GetName())
+		c.Empty = c.GetEmpty() && (slices.Contains(read, c.GetName()) || b.graph.source.readers > 1)
 	}
 	if b.checksMembers() {
 		b.members, b.sourceMembers = read, read
@@ -240,7 +240,7 @@ func (b *builder) queryError(s *pb.Stage, err error) error {
 		}
 		err = processor.Fatal("%s%s", refused.Message, hint)
 	}
-	if known, ok := errors.AsType[*processor.Failure](err); ok && len(b.spec.GetStages()) > 1 {
+	if known, ok := errors.AsType[*processor.Failure](err); ok && len(api.Stages(b.spec)) > 1 {
 		return processor.Fatal("stage %s: %s", b.name, known.Error())
 	}
 	return err

@@ -15,7 +15,7 @@ import (
 // scanTable begins a stage that splits a table of files into batches.
 func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
 	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
-	b.begin(stage, flow{format: t.GetFiles().GetFormat(), columns: t.GetColumns()})
+	b.begin(stage, flow{format: t.GetFiles().GetFormat(), columns: t.GetColumns(), table: true})
 	if b.members = nil; b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
 		b.members = append(format.NamesOf(t.GetColumns()), "")
 	}

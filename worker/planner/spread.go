@@ -41,7 +41,7 @@ func estimate(fragments []*pb.Fragment) (bytes int64) {
 // relations returns a query's input, and then the other tables that it reads.
 func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 	list := []*derive.Relation{{
-		Name: "batch", Columns: d.BatchColumns, Bytes: estimate(b.plan.GetFragments()),
+		Name: "batch", Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
 		Columnar: b.flow.format == pb.Format_FORMAT_PARQUET, Earlier: !b.flow.source,
 	}}
 	for _, t := range api.TablesIn(api.TableRefs(d.Whole), b.tables) {
@@ -84,15 +84,13 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	lenient := !api.MaxBadOf(b.spec).None()
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: max(b.deps.FleetSlots, int(b.spec.GetBatch().GetPartitions())), Partitions: b.partitions(), Large: b.large(), Once: lenient,
-		Measures: !lenient && !b.repeats(), Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
+		Measures: !lenient && !b.graph.repeats, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err
 	}
 	return stages, reason, err
 }
-
-func (b *builder) repeats() bool { return false }
 
 // spreading is the state of adding the stages of one spread query.
 type spreading struct {
@@ -157,23 +155,16 @@ func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 		b.scanTable(b.tables[slices.IndexFunc(b.tables, func(t *pb.Table) bool { return t.GetName() == in.Name })])
 	}
 	if stage.One {
-		s.makeOneBatch()
+		s.collectInput()
 	}
 }
 
-// makeOneBatch makes the current stage one batch. If it reads just the previous stage, the coordinator
+// collectInput makes the current stage one batch. If it reads just the previous stage, the coordinator
 // may combine those outputs first.
-func (s *spreading) makeOneBatch() {
-	stage := s.current
-	stage.Cut, s.lone = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, true
-	if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE {
-		return
-	}
-	stage.Input, stage.Partitions = pb.StageInput_STAGE_INPUT_COLLECT, 0
-	if reads := stage.GetReads(); len(reads) == 1 && slices.Equal(reads[0].GetStages(), []uint32{uint32(len(s.stages) - 1)}) {
-		stage.Reads = nil
-	} else if len(reads) > 0 {
-		reads[0].Mode = pb.ReadMode_READ_MODE_ALL
+func (s *spreading) collectInput() {
+	s.makeOneBatch()
+	if reads := s.current.GetReads(); len(reads) == 1 && reads[0].GetTable() == "" && slices.Equal(reads[0].GetStages(), []uint32{uint32(len(s.stages) - 1)}) {
+		s.current.Reads = nil
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"slices"
-	"strconv"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -22,6 +21,8 @@ type flow struct {
 	// python means that the records are results of a Python function that is called per record.
 	// Without columns, they are bytes until a UniteStep converts them.
 	python bool
+	// table means that no step has read the files of a table yet.
+	table bool
 }
 
 // records returns the flow of Arrow records.
@@ -36,7 +37,7 @@ func (f flow) isText() bool {
 
 // isProgramTable reports whether the flow is the CSV or JSON that a program wrote.
 func (f flow) isProgramTable() bool {
-	return !f.source && f.isText() && f.format != pb.Format_FORMAT_LINES
+	return !f.source && !f.table && f.isText() && f.format != pb.Format_FORMAT_LINES
 }
 
 // builder turns the user's stages into the plan's stages and steps.
@@ -63,6 +64,8 @@ type builder struct {
 	// next is the user's stage after the one being added; nil at the end.
 	next *pb.Stage
 	name string
+	// last is the latest of the user's stages, or the source. Input is the node that it reads.
+	last, input *node
 	// stored has the tables that are outputs of stages, by lower-case name.
 	stored map[string]stored
 	followed
@@ -72,34 +75,15 @@ type builder struct {
 func (p *planner) build(ctx context.Context) (b *builder, err error) {
 	b = &builder{planner: p, flow: flow{format: p.plan.GetFormat(), columns: p.plan.GetColumns(), source: true}}
 	b.stored = map[string]stored{}
-	stages := b.spec.GetStages()
-	for i, s := range stages {
-		if b.name, b.next = cmp.Or(s.GetName(), strconv.Itoa(i+1)), nil; i+1 < len(stages) {
-			b.next = stages[i+1]
-		}
-		if s.GetExchange() == pb.Exchange_EXCHANGE_COLLECT {
-			b.collect("one batch: all outputs of the previous stage are collected")
-		}
-		if s.GetExchange() == pb.Exchange_EXCHANGE_SORT {
-			if err := b.sortLines(ctx); err != nil {
-				return nil, err
-			}
-		}
-		switch {
-		case s.GetSql() != "":
-			err = b.addQuery(ctx, s)
-		case s.GetCommand() != "":
-			err = b.addCommand(ctx, s)
-		case s.GetPython() != "":
-			err = b.addPython(ctx, s)
-		default:
-			err = b.addFunction(ctx, s)
-		}
-		if err != nil {
-			return nil, err
-		}
+	b.last = p.graph.source
+	if err := b.addNodes(ctx, p.graph.stages, nil); err != nil {
+		return nil, err
 	}
-	return b, nil
+	if b.last.columns != nil { // the result is the state of an iteration
+		b.next = nil
+		err = b.branch(ctx, b.last, nil)
+	}
+	return b, err
 }
 
 // open returns the stage that takes the next step.
@@ -174,9 +158,21 @@ func (b *builder) collect(reason string) {
 		b.open().Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}
 		b.current.Reason = reason
 		b.lone = true
+	case len(b.current.GetSteps()) == 0:
+		b.makeOneBatch()
+		b.current.Reason = reason
 	default:
 		b.end()
 		b.open().Reason = reason
+	}
+}
+
+// makeOneBatch makes the current stage, which has no steps yet, one batch.
+func (b *builder) makeOneBatch() {
+	stage := b.current
+	stage.Cut, b.lone = &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, true
+	if stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS {
+		stage.Input, stage.Partitions, stage.Reads[0].Mode = pb.StageInput_STAGE_INPUT_COLLECT, 0, pb.ReadMode_READ_MODE_ALL
 	}
 }
 

@@ -44,15 +44,12 @@ func (p *planner) findTables(ctx context.Context) error {
 		}
 	}
 	var refs []api.TableRef
-	for i, s := range p.spec.GetStages() {
-		if query, ok := s.GetProcessor().(*pb.Stage_Sql); ok {
-			asInput := ""
-			if i == 0 {
-				asInput = p.plan.GetTable().GetName()
-			}
-			query.Sql = renameTables(query.Sql, asInput)
-			refs = append(refs, api.TableRefs(query.Sql)...)
-		}
+	for _, query := range api.Queries(p.spec) {
+		*query = renameTables(*query, "")
+		refs = append(refs, api.TableRefs(*query)...)
+	}
+	for _, s := range api.Stages(p.spec) {
+		refs = append(refs, api.TableRef{Name: s.GetReads()})
 	}
 	p.tables = api.TablesIn(refs, all)
 	return p.listTables(ctx, p.tables)
@@ -103,15 +100,19 @@ func (p *planner) listTables(ctx context.Context, tables []*pb.Table) error {
 	return nil
 }
 
-// chooseSource makes the largest table of the first query the job's source.
+// chooseSource makes the largest table of the first stage the job's source.
 func (p *planner) chooseSource(ctx context.Context, all []*pb.Table) (err error) {
-	read := api.TablesIn(api.TableRefs(p.spec.GetStages()[0].GetSql()), all)
+	read := api.FirstTables(p.spec, all)
 	if err := p.listTables(ctx, read); err != nil || len(read) == 0 {
 		return err
 	}
 	t := slices.MaxFunc(read, func(a, b *pb.Table) int {
 		return cmp.Compare(total(a.GetFiles().GetFragments()), total(b.GetFiles().GetFragments()))
 	})
+	first := p.spec.GetStages()[0]
+	if first.Reads = ""; first.GetSql() != "" {
+		first.Processor = &pb.Stage_Sql{Sql: renameTables(first.GetSql(), t.GetName())}
+	}
 	p.source.Uploads = p.deps.Uploads.Table(t)
 	p.plan.Table = &pb.Table{Name: t.GetName(), Source: t.GetSource()}
 	p.plan.Fragments, p.plan.Encoding = t.GetFiles().GetFragments(), t.GetSource().GetEncoding()

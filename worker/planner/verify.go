@@ -25,6 +25,10 @@ import (
 // Verify uses the Roots, Queries and Uploads of deps.
 func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 	planned := &pb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
+	if len(job.GetPlan().GetStages()) > 0 { // a stage that replans sees the others, and each is verified when it runs
+		planned.Plan = proto.CloneOf(job.GetPlan())
+		planned.Plan.Stages = nil
+	}
 	return protorange.Range(planned.ProtoReflect(), func(at protopath.Values) error {
 		if m, ok := at.Index(-1).Value.Interface().(protoreflect.Message); ok {
 			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
@@ -41,9 +45,11 @@ func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps 
 	case *pb.Window:
 		return verifyWindow(ctx, p, deps)
 	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
-		if !slices.ContainsFunc(spec.GetStages(), func(s *pb.Stage) bool { return asksFor(s, p) }) {
+		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(s, p) }) {
 			return Forged("it runs a program or function that the job does not have")
 		}
+	case *pb.RepeatStep:
+		return verifyRepeat(p, spec)
 	case *pb.CommitStep:
 		if spec.GetSink().GetFiles() == nil || spec.GetFollow() != nil {
 			return Forged("it commits files")

@@ -29,8 +29,8 @@ func (p *planner) refineGuesses(ctx context.Context) (err error) {
 		}
 		queries = append(queries, s.GetSql())
 	}
-	later := len(queries) > 0 && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
-	if later && (api.Restartable(p.spec) || slices.ContainsFunc(guessed, (*pb.Column).GetEmpty)) {
+	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
+	if later && !p.graph.branches && (api.Restartable(p.spec) || slices.ContainsFunc(guessed, (*pb.Column).GetEmpty)) {
 		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, format.NamesOf(guessed)); err != nil {
 			return err
 		}

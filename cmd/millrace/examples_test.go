@@ -83,6 +83,14 @@ func TestExampleLogs(t *testing.T) {
 		"status,requests,bytes\n200,3,30720\n201,1,77\n304,1,0\n404,1,312\n500,1,98\n")
 }
 
+func TestExampleOrders(t *testing.T) {
+	needSQL(t)
+	w := atRoot(t)
+	for _, partitions := range []string{"0", "3"} {
+		w.done(w.run("run", "-q", "--partitions", partitions, "examples/orders/job.yaml"), "country,orders,revenue\nIT,8,767\nGB,6,675\nAT,5,553\nHU,1,68\n")
+	}
+}
+
 func TestExampleBillionRows(t *testing.T) {
 	needSQL(t)
 	folder := sharedData(t, "1brc")

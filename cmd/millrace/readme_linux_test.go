@@ -45,7 +45,7 @@ func (s guideStep) matches(got outcome) bool {
 	return strings.HasPrefix(s.output, "millrace: ") == (got.status != 0) && regexp.MustCompile("(?s)^"+want+"$").MatchString(printed)
 }
 
-// The test runs the README's commands in a copy of the tracked files, and compares their output.
+// The test runs the commands of the README and of the guide to queries in a copy of the tracked files, and compares their output.
 func TestReadmeAsWritten(t *testing.T) {
 	needSQL(t)
 	needTool(t, "python3", "Python")
@@ -61,9 +61,9 @@ func TestReadmeAsWritten(t *testing.T) {
 	w.env = []string{"GOPATH=" + t.TempDir(), "GOMODCACHE=" + strings.TrimSpace(string(modules)), "GOBIN=", "TZ=UTC", "XDG_STATE_HOME=" + t.TempDir()}
 	w.write(".variables", "")
 	defer w.atTerminal("scripts/cluster stop")
-	for _, s := range readGuide(t, "../../README.md") {
+	for _, s := range append(readGuide(t, "../../README.md"), readGuide(t, "../../docs/queries.md")...) {
 		if got := w.atTerminal(s.command); !s.matches(got) {
-			t.Errorf("$ %s\n%s%s(exit status %d); the README shows:\n%s", s.command, got.stdout, got.stderr, got.status, s.output)
+			t.Errorf("$ %s\n%s%s(exit status %d); the page shows:\n%s", s.command, got.stdout, got.stderr, got.status, s.output)
 		}
 	}
 }

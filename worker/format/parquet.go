@@ -7,7 +7,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
-	"os"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -261,12 +260,7 @@ func (e *parquetEncoder) Close() error {
 
 // ParquetFloats returns the names, in lower case, of a Parquet file's FLOAT and DOUBLE columns; none
 // if the file can't be read.
-func ParquetFloats(path string) (names []string) {
-	in, err := os.Open(path)
-	if err != nil {
-		return nil
-	}
-	defer in.Close()
+func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
 	f, err := file.NewParquetReader(in)
 	if err != nil {
 		return nil

@@ -100,6 +100,8 @@ type Part struct {
 	Records func(ctx context.Context) Records
 	// FromRow and ToRow are the rows [FromRow, ToRow) of a Parquet file.
 	FromRow, ToRow int64
+	// Floats returns the lower-case names of a Parquet file's FLOAT and DOUBLE columns; none if it can't be read.
+	Floats func() []string
 }
 
 // Read is a batch's share of the outputs of earlier stages.

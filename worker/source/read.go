@@ -72,6 +72,14 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	switch {
 	case r.input.Format == pb.Format_FORMAT_PARQUET:
 		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
+		p.Floats = func() []string {
+			file, err := r.options.open(f.GetPath())
+			if err != nil {
+				return nil
+			}
+			defer file.Close()
+			return format.ParquetFloats(io.NewSectionReader(file, 0, f.GetSizeBytes()))
+		}
 	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
 	default:
 		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }

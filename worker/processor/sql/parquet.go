@@ -69,8 +69,8 @@ const filterSelectivity = 0.2
 func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
 	var list, schema []string
 	floats := sync.OnceValue(func() (names [][]string) {
-		for _, path := range paths {
-			names = append(names, format.ParquetFloats(path))
+		for _, part := range parts {
+			names = append(names, part.Floats())
 		}
 		return names
 	})

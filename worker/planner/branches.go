@@ -23,8 +23,8 @@ type output struct {
 	text pb.Format
 	// columns are nil until the output is kept.
 	columns []*pb.Column
-	// lone means that one batch makes all records.
-	lone bool
+	// lone means that one batch makes all records. United is as in builder.
+	lone, united bool
 }
 
 // storedName returns the name of a stage's stored table.
@@ -136,6 +136,7 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 		if b.begin(b.partitioned(read), records(in.columns)); in.lone && b.spec.GetBatch().GetPartitions() == 0 {
 			b.collect("")
 		}
+		b.united = in.united
 	}
 	if reader.GetSql() != "" {
 		return nil
@@ -186,7 +187,7 @@ func (b *builder) keep(ctx context.Context, n *node) error {
 	for _, c := range b.flow.columns {
 		n.columns = append(n.columns, &pb.Column{Name: c.GetName(), Type: c.GetType()})
 	}
-	n.lone = b.lone
+	n.lone, n.united = b.lone, b.united
 	b.end()
 	return b.store(ctx, n.storedName(), n.columns, stored{[]uint32{uint32(len(b.stages))}, n.bytes})
 }

@@ -203,7 +203,8 @@ func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	if stage.GetCombine() != nil {
 		writeStep(to, "merges adjacent outputs with", stage.GetCombine())
 	}
-	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), func(name string) bool { return name == api.PlanVersion }); len(needs) > 0 {
+	isVersion := func(name string) bool { return name == api.PlanVersion || name == api.GraphProcessor }
+	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
 		fmt.Fprintf(to, "  needs: %s\n", plain(strings.Join(needs, ", ")))
 	}
 }

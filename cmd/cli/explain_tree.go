@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io"
 	"slices"
+	"strings"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -70,7 +71,7 @@ func (t tree) draw(n int, lead, indent string) {
 	stage := t.plan.GetStages()[n-1]
 	fmt.Fprintf(t.to, "%sstage %d%s: %s\n", lead, n, called(stage.GetName()), batchesLine(stage))
 	if stage.GetReason() != "" {
-		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, plain(stage.GetReason()))
+		fmt.Fprintf(t.to, "%s│  why: %s\n", indent, plain(strings.TrimPrefix(stage.GetReason(), "one batch: ")))
 	}
 	branches := t.branches(n, stage)
 	for i, b := range branches {

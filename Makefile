@@ -6,7 +6,7 @@ TOOL = go tool -modfile=scripts/tools/go.mod
 export GORACE ?= atexit_sleep_ms=0
 
 .DEFAULT_GOAL := help
-.PHONY: help build release test long race sim combos large upgrade fuzz lint proto generate nocgo macos bench check
+.PHONY: help build release test long race sim combos tpc large upgrade fuzz lint proto generate nocgo macos bench check
 
 help: ## Print this help.
 	@awk -F ':.*## ' '/^[a-z]+:.*## /{printf "make %-10s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -24,8 +24,8 @@ long: ## Run all tests, with fleets, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.
-# The other packages in NO_RACE start no goroutines.
-NO_RACE = cmd/millrace|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|worker/processor/sql/derive
+# combos/tpc runs the same code as combos. The other packages in NO_RACE start no goroutines.
+NO_RACE = cmd/millrace|combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|worker/processor/sql/derive
 race: ## Run the tests with the race detector.
 	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
@@ -35,6 +35,9 @@ sim: ## Run the simulation over SEEDS seeds.
 
 combos: ## Compare SEEDS random jobs with DuckDB.
 	go test ./combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
+
+tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
+	go test ./combos/tpc -all -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./combos -run TestLarge -large=100

@@ -1,0 +1,221 @@
+package tpc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/cmd/cli/embedded"
+	"github.com/millrace/millrace/worker/duckdb"
+)
+
+var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
+
+// usualPartitions is the number of partitions without -all. The plans at this number are counted.
+const usualPartitions = 3
+
+// jobTimeout ends a job that hangs. The slowest job takes a few seconds.
+const jobTimeout = 2 * time.Minute
+
+func TestQueries(t *testing.T) {
+	chosen, partitions := suites[:1], []int{usualPartitions}
+	if *all {
+		chosen, partitions = suites, []int{1, 2, usualPartitions, 7}
+	}
+	for _, s := range chosen {
+		t.Run(s.name, func(t *testing.T) { s.test(t, partitions) })
+	}
+}
+
+// trial is one run of a suite.
+type trial struct {
+	suite
+	db       *duckdb.DB
+	client   *api.Client
+	patterns map[string]string // of each table's files
+
+	planned int
+	// The queries that read their largest table, or any large table, without splitting it.
+	largestWhole, anyWhole []int
+}
+
+func (s suite) test(t *testing.T, partitions []int) {
+	r := &trial{suite: s, db: openDuckDB(t)}
+	queries := s.generate(t, r.db)
+	if len(queries) != s.queries {
+		t.Fatalf("%d queries, want %d", len(queries), s.queries)
+	}
+	r.patterns, r.client = s.export(t, r.db), startCluster(t)
+	for i, query := range queries {
+		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
+			r.testQuery(t, i+1, strings.TrimRight(query, "; \n"), partitions)
+		})
+	}
+	split := r.planned - len(r.largestWhole)
+	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
+	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
+	if r.planned == s.queries && split < s.minSplit {
+		t.Errorf("at least %d queries must split their largest table", s.minSplit)
+	}
+}
+
+func (r *trial) testQuery(t *testing.T, number int, query string, partitions []int) {
+	want, err := ask(t.Context(), r.db, query)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if want.isEmpty() {
+		t.Error("the answer is empty, so it proves nothing: change the query's constants")
+	}
+	for _, n := range partitions {
+		t.Run(fmt.Sprint(n), func(t *testing.T) {
+			got, err := r.run(t.Context(), query, n)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !slices.Equal(got.columns, want.columns) {
+				t.Errorf("the columns are %q, want %q", got.columns, want.columns)
+			}
+			if err := want.check(got.rows); err != nil {
+				t.Error(err)
+			}
+			if n == usualPartitions {
+				r.count(number, query, got.plan)
+			}
+		})
+	}
+}
+
+// count notes the large tables of a query that no stage splits into batches.
+func (r *trial) count(number int, query string, plan *pb.Plan) {
+	large := slices.DeleteFunc(slices.Clone(r.large), func(table string) bool { return !mentions(query, table) })
+	whole := func(table string) bool {
+		return !slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool {
+			scanned := cmp.Or(s.GetScan().GetTable(), plan.GetTable())
+			return s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != pb.CutRule_CUT_RULE_ONE
+		})
+	}
+	r.planned++
+	if len(large) > 0 && whole(large[0]) {
+		r.largestWhole = append(r.largestWhole, number)
+	}
+	if slices.ContainsFunc(large, whole) {
+		r.anyWhole = append(r.anyWhole, number)
+	}
+}
+
+// result is the result of a job, and its final plan.
+type result struct {
+	columns []string // names and types
+	rows    []row
+	plan    *pb.Plan
+}
+
+// run runs a query as a job. Each scan has one batch more than there are partitions.
+func (r *trial) run(ctx context.Context, query string, partitions int) (*result, error) {
+	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
+	defer cancel()
+	tables := maps.Clone(r.patterns)
+	maps.DeleteFunc(tables, func(name, _ string) bool { return !mentions(query, name) })
+	file, err := json.Marshal(map[string]any{
+		"tables": tables, "stages": []any{map[string]any{"sql": query}}, "sink": map[string]any{"format": "arrow"},
+		"batch": map[string]any{"partitions": partitions, "batches": partitions + 1}, "retries": 0,
+	})
+	if err != nil {
+		return nil, err
+	}
+	spec, err := api.ParseJob(file, "job.json")
+	if err != nil {
+		return nil, err
+	}
+	job, err := r.client.Submit(ctx, spec, "")
+	if err != nil {
+		return nil, err
+	}
+	id := job.GetId()
+	for job, err = range r.client.Watch(ctx, id) {
+		if err != nil {
+			_, failed := r.client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")
+			return nil, errors.Join(err, failed)
+		}
+	}
+	if job.GetState() != pb.JobState_JOB_STATE_DONE {
+		return nil, fmt.Errorf("the job failed: %s", job.GetFailure().GetMessage())
+	}
+	got, err := r.read(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	explained, err := r.client.Explain(ctx, id)
+	got.plan = explained.GetPlan()
+	return got, err
+}
+
+func (r *trial) read(ctx context.Context, id string) (*result, error) {
+	stream, err := r.client.Result(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	defer stream.Close()
+	got := &result{}
+	for _, c := range stream.Header().GetColumns() {
+		got.columns = append(got.columns, c.GetName()+" "+c.GetType())
+	}
+	for part, err := range stream.Outputs() {
+		if err != nil {
+			return nil, err
+		}
+		batches, err := ipc.NewReader(part)
+		if err != nil {
+			return nil, err
+		}
+		for batches.Next() {
+			got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
+		}
+		batches.Release()
+		if err := batches.Err(); err != nil {
+			return nil, err
+		}
+	}
+	return got, nil
+}
+
+func openDuckDB(t *testing.T) *duckdb.DB {
+	if !duckdb.Built {
+		t.Skip("this build has no SQL")
+	}
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+	return db
+}
+
+func startCluster(t *testing.T) *api.Client {
+	cluster, err := embedded.Start(embedded.Config{
+		Slots: 2, MemoryBytes: 1 << 30, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := cluster.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return cluster.Client
+}

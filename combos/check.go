@@ -132,6 +132,9 @@ func (o *oracle) grow(job *Job, t table, r *rand.Rand) (table, error) {
 	var err error
 	for range patience {
 		step := t.step(r, job.Dialect)
+		if len(job.Tables) > 0 && r.IntN(3) > 0 {
+			step = t.join(r, job.Tables)
+		}
 		if err = o.apply(step); err != nil {
 			continue
 		}
@@ -164,6 +167,10 @@ func (o *oracle) apply(s Step) error {
 		} else {
 			seen[lower] = true
 		}
+	}
+	grown, err := o.db.Rows(o.ctx, "SELECT 1 FROM next HAVING count(*) > 5000 + 2 * (SELECT count(*) FROM input)")
+	if err != nil || len(grown) > 0 {
+		return cmp.Or(err, errors.New("too many records"))
 	}
 	return o.exec("DROP TABLE input; ALTER TABLE next RENAME TO input")
 }

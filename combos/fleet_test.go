@@ -4,6 +4,7 @@ package combos
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"math/rand/v2"
@@ -11,8 +12,10 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -30,6 +33,8 @@ type fleet struct {
 	workers []*exec.Cmd
 	started int
 	jobs    int
+	// readersKilled counts the workers that were killed while they had a batch of an exchange.
+	readersKilled int
 }
 
 // newFleet starts so many workers of one slot. All end with the test.
@@ -99,23 +104,57 @@ func (f *fleet) hire() {
 }
 
 // strike kills a worker and starts another one.
-func (f *fleet) strike() {
-	at := f.chance.IntN(len(f.workers))
+func (f *fleet) strike(at int) {
 	kill(f.workers[at])
-	f.workers = append(f.workers[:at], f.workers[at+1:]...)
+	f.workers = slices.Delete(f.workers, at, at+1)
 	f.hire()
 }
 
-// run runs a job; while every other one runs, a worker dies.
+// strikeReader waits until a worker runs a batch that reads an exchange, and kills that worker. It
+// returns early if the job has no exchange left. Such batches are too short for Watch to show them.
+func (f *fleet) strikeReader(ctx context.Context, id string) bool {
+	for poll := time.Tick(2 * time.Millisecond); ; <-poll {
+		explained, err := f.client.Explain(ctx, id)
+		stages := explained.GetPlan().GetStages()
+		if err != nil || !slices.ContainsFunc(stages, func(s *pb.StagePlan) bool { return readsExchange(s) || s.GetReplans() }) {
+			return false
+		}
+		running, err := f.client.Running(ctx, id)
+		for _, batch := range running {
+			var number int
+			if fmt.Sscan(batch.GetStage(), &number); number == 0 || number > len(stages) || !readsExchange(stages[number-1]) || batch.GetWaiting() {
+				continue
+			}
+			if at := slices.IndexFunc(f.workers, func(w *exec.Cmd) bool { return slices.Contains(w.Args, batch.GetWorker()) }); at >= 0 {
+				f.strike(at)
+				f.readersKilled++
+				return true
+			}
+		}
+		if job, failed := f.client.Get(ctx, id); err != nil || failed != nil || api.Ended(job.GetState()) {
+			return false
+		}
+	}
+}
+
+func readsExchange(stage *pb.StagePlan) bool {
+	return stage.GetInput() == pb.StageInput_STAGE_INPUT_PARTITIONS
+}
+
+// run runs a job. If it has an exchange, a worker that reads it dies. Otherwise a random worker dies
+// in every third job.
 func (f *fleet) run(ctx context.Context, _ int, file []byte) (*output, error) {
 	// Without retries, a program whose worker dies fails its job.
 	file = regexp.MustCompile(`("?retries"?: ?)0`).ReplaceAll(file, []byte("${1}1"))
 	f.jobs++
-	struck := f.jobs%2 == 0
+	struck := false
 	return run(ctx, f.client, file, func(job *pb.Job) {
-		if !struck && job.GetState() == pb.JobState_JOB_STATE_RUNNING {
-			struck = true
-			f.strike()
+		if struck || job.GetState() != pb.JobState_JOB_STATE_RUNNING {
+			return
+		}
+		struck = true
+		if !f.strikeReader(ctx, job.GetId()) && f.jobs%3 == 0 {
+			f.strike(f.chance.IntN(len(f.workers)))
 		}
 	})
 }
@@ -126,7 +165,7 @@ func TestFleet(t *testing.T) {
 	if !longtest.Full() {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
-	const jobs = 30
+	jobs := cmp.Or(*manySeeds, 30)
 	if err := os.MkdirAll(*keepIn, 0o755); err != nil {
 		t.Fatal(err)
 	}
@@ -136,4 +175,8 @@ func TestFleet(t *testing.T) {
 		all.try(c, *firstSeed+i)
 	}
 	all.tell()
+	t.Logf("%d workers were killed while they read an exchange", f.readersKilled)
+	if f.readersKilled == 0 {
+		t.Error("no worker was killed while it read an exchange")
+	}
 }

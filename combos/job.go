@@ -3,6 +3,7 @@ package combos
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"path/filepath"
 	"slices"
@@ -22,6 +23,9 @@ type Job struct {
 	Cut     map[string]int
 	Slots   int
 	Sink    Sink
+
+	Tables     []NamedTable
+	Partitions int // 0 leaves the choice to the planner
 }
 
 // Step is one thing that is done to all records: some stages of the job, and what
@@ -79,6 +83,10 @@ func newJob(seed uint64) (*Job, *rand.Rand) {
 	}
 	j.Cut = newCut(r, j.Data.records())
 	j.Sink = Sink{Folder: r.IntN(3) == 0, Single: r.IntN(2) == 0}
+	j.Partitions = pick(r, 0, 0, 0, 0, 1, 2, 3, 7)
+	if r.IntN(3) == 0 && j.Data.records() <= maxJoinedRecords {
+		j.Tables, j.Partitions = newTables(r), pick(r, 0, 1, 2, 3, 3, 7)
+	}
 	return j, r
 }
 
@@ -168,9 +176,12 @@ func (j *Job) file(dir string) ([]byte, error) {
 		stages = append(stages, step.Stages...)
 	}
 	job["stages"] = stages
-	if j.Cut != nil {
-		job["batch"] = j.Cut
+	batch, tables := map[string]int{"partitions": j.Partitions}, map[string]string{}
+	maps.Copy(batch, j.Cut)
+	for _, t := range j.Tables {
+		tables[t.Name] = t.pattern(dir)
 	}
+	job["batch"], job["tables"] = batch, tables
 	sink := map[string]any{}
 	if j.Sink.Format != "" {
 		sink["format"] = j.Sink.Format
@@ -199,6 +210,11 @@ func (j *Job) write(o *oracle) error {
 			}
 		}
 		if err != nil {
+			return err
+		}
+	}
+	for _, t := range j.Tables {
+		if err := o.writeTable(t); err != nil {
 			return err
 		}
 	}

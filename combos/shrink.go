@@ -41,7 +41,7 @@ func (c *checker) same(err, why error) bool {
 // smaller returns reduced copies of the job, the smallest first.
 func (j *Job) smaller() iter.Seq[*Job] {
 	return func(yield func(*Job) bool) {
-		for _, change := range slices.Concat(j.lessData(), j.fewerSteps(), plainer) {
+		for _, change := range slices.Concat(j.lessData(), j.fewerSteps(), j.smallerTables(), plainer) {
 			next := *j
 			if change(&next) && !yield(&next) {
 				return
@@ -54,6 +54,8 @@ func (j *Job) smaller() iter.Seq[*Job] {
 // one.
 var plainer = []func(*Job) bool{
 	func(j *Job) bool { return set(&j.Slots, 1) },
+	func(j *Job) bool { return set(&j.Partitions, 0) },
+	func(j *Job) bool { return j.Partitions > 2 && set(&j.Partitions, 2) },
 	func(j *Job) bool { return set(&j.Zone, "UTC") },
 	func(j *Job) bool { changed := len(j.Cut) > 0; j.Cut = nil; return changed },
 	func(j *Job) bool {
@@ -95,6 +97,23 @@ func (j *Job) fewerSteps() []func(*Job) bool {
 			next.Steps = slices.Delete(slices.Clone(j.Steps), i, i+1)
 			return true
 		})
+	}
+	return changes
+}
+
+// smallerTables halves the rows of a named table, or makes it one Parquet file.
+func (j *Job) smallerTables() []func(*Job) bool {
+	var changes []func(*Job) bool
+	for i, t := range j.Tables {
+		halved, plain := t, t
+		halved.Rows = max(t.Rows/2, min(t.Rows, t.Files))
+		plain.Format, plain.Files = "parquet", 1
+		for _, smaller := range []NamedTable{halved, plain} {
+			changes = append(changes, func(next *Job) bool {
+				next.Tables = slices.Clone(j.Tables)
+				return set(&next.Tables[i], smaller)
+			})
+		}
 	}
 	return changes
 }

@@ -134,6 +134,11 @@ func (b *bench) agrees(run measured, ours string) error {
 	if err != nil {
 		return err
 	}
+	return sameAnswer(theirs, ours)
+}
+
+// sameAnswer compares two texts of CSV.
+func sameAnswer(theirs, ours string) error {
 	want, got := strings.Split(strings.TrimSpace(ours), "\n"), strings.Split(strings.TrimSpace(theirs), "\n")
 	if len(got) != len(want) {
 		return fmt.Errorf("the answer has %d lines, but ours has %d", len(got), len(want))

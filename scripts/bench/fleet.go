@@ -97,9 +97,9 @@ func (f *fleet) coordinator(args ...string) (*exec.Cmd, map[string]string, error
 }
 
 // add starts a worker of one slot.
-func (f *fleet) add(name string) error {
-	cmd, _, err := f.launch("worker", "--log", "error", "--name", name, "--join", f.gossip, "--slots", "1",
-		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", f.folder)
+func (f *fleet) add(name string, flags ...string) error {
+	cmd, _, err := f.launch(append([]string{"worker", "--log", "error", "--name", name, "--join", f.gossip, "--slots", "1",
+		"--data-root", "/", "--allow-command", "*", "--allow-connect", "*", "--temp-dir", f.folder}, flags...)...)
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.workers[name] = cmd

@@ -4,6 +4,7 @@
 //
 //	go run ./scripts/bench                             everything
 //	go run ./scripts/bench text                        reading text: DuckDB, Polars and plain Go
+//	go run ./scripts/bench -runs 1 spread              TPC-H, and large joins, groups, windows and sorts
 //	go run ./scripts/bench -size 0.1 csv16 jsonl       two comparisons, with a tenth of the data
 //	go run ./scripts/bench -millrace ./millrace csv1   a binary that is already built
 //	go run ./scripts/bench -list                       all names
@@ -75,7 +76,8 @@ func printNames() {
 	for _, c := range slices.Concat(textComparisons, otherComparisons) {
 		fmt.Printf("%-10s %s\n", c.name, c.about)
 	}
-	for _, m := range measurements {
+	fmt.Printf("%-10s the next %d\n", "spread", len(spreadMeasurements))
+	for _, m := range slices.Concat(spreadMeasurements, measurements) {
 		fmt.Printf("%-10s %s\n", m.name, m.about)
 	}
 }
@@ -91,7 +93,9 @@ func (b *bench) run(names []string) error {
 	compared := slices.Concat(
 		slices.DeleteFunc(slices.Clone(textComparisons), func(c comparison) bool { return !wanted(c.name, "text") }),
 		slices.DeleteFunc(slices.Clone(otherComparisons), func(c comparison) bool { return !wanted(c.name) }))
-	measuring := slices.DeleteFunc(slices.Clone(measurements), func(m measurement) bool { return !wanted(m.name) })
+	measuring := slices.Concat(
+		slices.DeleteFunc(slices.Clone(spreadMeasurements), func(m measurement) bool { return !wanted(m.name, "spread") }),
+		slices.DeleteFunc(slices.Clone(measurements), func(m measurement) bool { return !wanted(m.name) }))
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}

@@ -12,13 +12,15 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// query asks a plain DuckDB, with all its defaults, which prints the answer as
-// CSV.
-func query(sql string) error {
+// query runs statements in a plain DuckDB with all its defaults, and prints the answer to the last
+// one as CSV. A semicolon and a newline separate the statements.
+func query(script string) error {
+	statements := strings.Split(script, ";\n")
+	setup, sql := statements[:len(statements)-1], statements[len(statements)-1]
 	if !strings.HasPrefix(sql, "COPY ") {
 		sql = "COPY (" + sql + ") TO '/dev/stdout' (FORMAT csv, HEADER)"
 	}
-	return connected(func(ask func(string) error) error { return ask(sql) })
+	return connected(func(ask func(string) error) error { return ask(strings.Join(append(setup, sql), ";")) })
 }
 
 // queries asks it for each line of a file by itself, on all processors at a time.

@@ -1,0 +1,215 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// memoryLimit is the memory of each program or worker in the benchmarks that must spill. -size
+// doesn't scale it.
+const memoryLimit = "1GiB"
+
+// spreadMeasurements measure joins, groups, windows and sorts. The name "spread" selects all of them.
+var spreadMeasurements = []measurement{
+	{"tpch1", "TPC-H at scale factor 1, Parquet, against DuckDB (wanted: 0.87 in sum, 0.67 for each query), and two workers against one (wanted: 1.5 in sum)",
+		spread(tpch(1), againstDuckDB(""), twoAgainstOne(""))},
+	{"tpch10", "the same at scale factor 10", spread(tpch(10), againstDuckDB(""), twoAgainstOne(""))},
+	{"join", "two tables of 50 million rows and 5 GB of values each, 1 GiB per worker, two workers against one (wanted: 1.5)",
+		spread(largeJoin, twoAgainstOne(memoryLimit))},
+	{"groups", "GROUP BY of 100 million rows with 20 million keys into Parquet, against DuckDB, both with 1 GiB (wanted: 0.77)",
+		spread(manyGroups, againstDuckDB(memoryLimit))},
+	{"window", "a window per user over 20 million rows into Parquet, two workers against one (wanted: 1.5)", spread(userWindow, twoAgainstOne(""))},
+	{"sort", "5 GB of lines sorted into files, against GNU sort on all cores, both with 1 GiB; needs 15 GB of disk (wanted: 0.83)",
+		spread(largeSort, againstGNUSort)},
+}
+
+// task is a query over files.
+type task struct {
+	name, sql string
+	tables    map[string]string // patterns, by name; "input" is the job's source
+	format    string            // of the result's files; empty to print CSV
+}
+
+// entrant is a program that runs tasks. It writes a result's files into the folder out.
+type entrant struct {
+	name    string
+	command func(t task, out string) *exec.Cmd
+}
+
+// match times two entrants on the tasks.
+type match func(b *bench, tasks []task) error
+
+// spread generates the input of tasks and runs matches on them. It deletes the input afterwards,
+// because it is large.
+func spread(generate func(b *bench, folder string) ([]task, error), matches ...match) func(*bench) error {
+	return func(b *bench) error {
+		folder, err := os.MkdirTemp(b.folder, "spread-")
+		if err != nil {
+			return err
+		}
+		defer os.RemoveAll(folder)
+		tasks, err := generate(b, folder)
+		if err != nil {
+			return fmt.Errorf("generate the input: %w", err)
+		}
+		fmt.Printf("medians of %d runs, inputs at %g of their size\n", b.runs, b.size)
+		for _, run := range matches {
+			err = errors.Join(err, run(b, tasks))
+		}
+		return err
+	}
+}
+
+// flags are the arguments of millrace run or submit for a task.
+func (t task) flags(out string) []string {
+	args := []string{"--quiet", "--sql", t.sql}
+	for _, name := range slices.Sorted(maps.Keys(t.tables)) {
+		if name == "input" {
+			args = append(args, t.tables[name])
+		} else {
+			args = append(args, "--table", name+"="+t.tables[name])
+		}
+	}
+	if t.format == "" {
+		return append(args, "--output-format", "csv")
+	}
+	return append(args, "--output-format", t.format, "--output", out+"/")
+}
+
+// memoryFlags limits Millrace's memory; an empty limit keeps the default.
+func memoryFlags(limit string) []string {
+	if limit == "" {
+		return nil
+	}
+	return []string{"--max-memory", limit}
+}
+
+// local is millrace run.
+func (b *bench) local(memory string) entrant {
+	return entrant{"Millrace", func(t task, out string) *exec.Cmd {
+		return exec.Command(b.program("millrace"), slices.Concat([]string{"run"}, memoryFlags(memory), t.flags(out))...)
+	}}
+}
+
+func againstDuckDB(memory string) match {
+	return func(b *bench, tasks []task) error {
+		return b.race(tasks, b.local(memory), entrant{"DuckDB", func(t task, out string) *exec.Cmd {
+			statements := []string{fmt.Sprintf("SET temp_directory = '%s'", filepath.Join(b.folder, "spill"))}
+			if memory != "" {
+				statements = append(statements, fmt.Sprintf("SET memory_limit = '%s'", memory))
+			}
+			for name, pattern := range t.tables {
+				statements = append(statements, fmt.Sprintf("CREATE VIEW %s AS FROM '%s'", name, pattern))
+			}
+			if t.format != "" {
+				t.sql = fmt.Sprintf("COPY (%s) TO '%s/part-0.%s'", t.sql, out, t.format)
+			}
+			return b.duckdb(append(statements, t.sql)...)
+		}})
+	}
+}
+
+// duckdb runs statements in a plain DuckDB, which prints the answer to the last one as CSV.
+func (b *bench) duckdb(statements ...string) *exec.Cmd {
+	return exec.Command(b.program("baseline"), "duckdb", strings.Join(statements, ";\n"))
+}
+
+func againstGNUSort(b *bench, tasks []task) error {
+	return b.race(tasks, b.local(memoryLimit), entrant{"GNU sort", func(t task, out string) *exec.Cmd {
+		const script = `LC_ALL=C exec sort --buffer-size "$0" --temporary-directory "$1" --output "$2"/part-0.txt "$3"/*`
+		return exec.Command("sh", "-c", script, strings.TrimSuffix(memoryLimit, "iB"), b.folder, out, filepath.Dir(t.tables["input"]))
+	}})
+}
+
+// twoAgainstOne compares two fleets, each with a store in a folder. A worker has one slot, and its Go
+// code runs on one core.
+func twoAgainstOne(memory string) match {
+	return func(b *bench, tasks []task) error {
+		var entrants []entrant
+		for i, name := range []string{"1 worker", "2 workers"} {
+			f, err := b.newFleet()
+			if err != nil {
+				return err
+			}
+			defer f.stop()
+			f.env = []string{"GOMAXPROCS=1"}
+			for w := range i + 1 {
+				if err := f.add("w"+strconv.Itoa(w), memoryFlags(memory)...); err != nil {
+					return err
+				}
+			}
+			entrants = append(entrants, entrant{name, func(t task, out string) *exec.Cmd {
+				return f.client(append([]string{"submit", "--wait"}, t.flags(out)...)...)
+			}})
+		}
+		return b.race(tasks, entrants[1], entrants[0])
+	}
+}
+
+// race prints the median times of two entrants for each task and in sum, and the other's time divided by ours.
+func (b *bench) race(tasks []task, ours, other entrant) error {
+	fmt.Printf("%-8s %10s %10s %7s\n", "seconds", ours.name, other.name, "ratio")
+	report := func(name string, ours, other float64) {
+		fmt.Printf("%-8s %10.2f %10.2f %7.2f\n", name, ours, other, other/ours)
+	}
+	var sums [2]float64
+	for _, t := range tasks {
+		runs, err := b.turns(t, [2]entrant{ours, other})
+		if err != nil {
+			return fmt.Errorf("%s: %w", t.name, err)
+		}
+		first, second := median(runs[0]).Seconds(), median(runs[1]).Seconds()
+		report(t.name, first, second)
+		sums[0], sums[1] = sums[0]+first, sums[1]+second
+	}
+	if len(tasks) > 1 {
+		report("sum", sums[0], sums[1])
+	}
+	return nil
+}
+
+// turns runs two entrants in turns. The first turn warms the caches and checks that the answers agree.
+func (b *bench) turns(t task, entrants [2]entrant) (runs [2][]measured, err error) {
+	out := filepath.Join(b.folder, "out")
+	defer os.RemoveAll(out)
+	var answers [2]string
+	for turn := range b.runs + 1 {
+		for i, e := range entrants {
+			if err := errors.Join(os.RemoveAll(out), os.Mkdir(out, 0o755)); err != nil {
+				return runs, err
+			}
+			run, err := measure(e.command(t, out))
+			if turn > 0 {
+				runs[i] = append(runs[i], run)
+			} else if err == nil {
+				answers[i], err = b.digest(t, run, out)
+			}
+			if err != nil {
+				return runs, fmt.Errorf("%s: %w", e.name, err)
+			}
+		}
+		if err := sameAnswer(answers[1], answers[0]); err != nil {
+			return runs, fmt.Errorf("%s: %w", entrants[1].name, err)
+		}
+	}
+	return runs, nil
+}
+
+// digest returns a run's printed answer without quotes, or a checksum of its files. The checksum
+// covers the order of lines, but not the order of Parquet rows.
+func (b *bench) digest(t task, run measured, out string) (answer string, err error) {
+	switch t.format {
+	case "parquet":
+		run, err = measure(b.duckdb(fmt.Sprintf("SELECT count(*) AS n, sum(hash(r)) || 'h' AS checksum FROM '%s/part-*.parquet' r", out)))
+	case "lines":
+		run, err = measure(exec.Command("bash", "-o", "pipefail", "-c", `cat "$0"/part-* | cksum`, out))
+	}
+	return strings.ReplaceAll(run.output, `"`, ""), err
+}

@@ -1,0 +1,116 @@
+package main
+
+import (
+	"bufio"
+	"encoding/csv"
+	"fmt"
+	"math"
+	"math/rand/v2"
+	"path/filepath"
+	"regexp"
+	"strings"
+
+	"github.com/millrace/millrace/combos/tpc"
+)
+
+// tableFiles is the number of files of a generated table.
+const tableFiles = 16
+
+var tpchTables = []string{"customer", "lineitem", "nation", "orders", "part", "partsupp", "region", "supplier"}
+
+// tpch generates TPC-H with DuckDB's extension. Each step of the generator writes one file of each
+// table, and has at most the data of scale factor 1 in memory.
+func tpch(scaleFactor float64) func(*bench, string) ([]task, error) {
+	return func(b *bench, folder string) ([]task, error) {
+		load, err := tpc.Load("tpch")
+		if err != nil {
+			return nil, err
+		}
+		steps := int(math.Ceil(scaleFactor * b.size))
+		for step := range steps {
+			statements := []string{load, fmt.Sprintf("CALL dbgen(sf = %g, children = %d, step = %d)", scaleFactor*b.size, steps, step)}
+			for _, name := range tpchTables {
+				statements = append(statements, fmt.Sprintf("COPY %s TO '%s/%[1]s-%02[3]d.parquet'", name, folder, step))
+			}
+			if _, err := measure(b.duckdb(statements...)); err != nil {
+				return nil, err
+			}
+		}
+		listed, err := measure(b.duckdb(load, "SELECT query_nr, query FROM tpch_queries() ORDER BY 1"))
+		if err != nil {
+			return nil, err
+		}
+		rows, err := csv.NewReader(strings.NewReader(listed.output)).ReadAll()
+		if err != nil {
+			return nil, err
+		}
+		var tasks []task
+		for _, row := range rows[1:] {
+			t := task{name: "q" + row[0], sql: strings.TrimRight(row[1], "; \n"), tables: map[string]string{}}
+			for _, name := range tpchTables {
+				if regexp.MustCompile(`\b` + name + `\b`).MatchString(t.sql) {
+					t.tables[name] = filepath.Join(folder, name+"-*.parquet")
+				}
+			}
+			tasks = append(tasks, t)
+		}
+		return tasks, nil
+	}
+}
+
+// parquetTable writes a table whose columns are expressions over the row number i, and returns its pattern.
+func (b *bench) parquetTable(folder, name, columns string, rows int) (string, error) {
+	for file := range tableFiles {
+		query := fmt.Sprintf("SELECT %s FROM range(%d, %d) numbers(i)", columns, file*rows/tableFiles, (file+1)*rows/tableFiles)
+		if err := b.copy(query, filepath.Join(folder, fmt.Sprintf("%s-%02d.parquet", name, file)), ""); err != nil {
+			return "", err
+		}
+	}
+	return filepath.Join(folder, name+"-*.parquet"), nil
+}
+
+// largeJoin generates two tables with 100 bytes of values in each row: three numbers and a note. The
+// notes repeat, so the files are smaller. The query reads the numbers.
+func largeJoin(b *bench, folder string) ([]task, error) {
+	const rest = "(hash(i, 1) % 1000)::BIGINT AS kind, (hash(i, 2) % 100000)::BIGINT AS amount, rpad('note ' || hash(i, 3) % 1000, 76, '.') AS note"
+	rows := b.scaled(50_000_000)
+	orders, err := b.parquetTable(folder, "orders", "(hash(i) >> 1)::BIGINT AS id, "+rest, rows)
+	if err != nil {
+		return nil, err
+	}
+	payments, err := b.parquetTable(folder, "payments", fmt.Sprintf("(hash((hash(i, 4) %% %d)::BIGINT) >> 1)::BIGINT AS id, %s", rows, rest), rows)
+	const sql = `SELECT o.kind, count(*) AS n, sum(o.amount - p.amount) AS due, max(p.kind) AS method
+		FROM orders o JOIN payments p USING (id) GROUP BY o.kind ORDER BY o.kind`
+	return []task{{name: "join", sql: sql, tables: map[string]string{"orders": orders, "payments": payments}}}, err
+}
+
+func manyGroups(b *bench, folder string) ([]task, error) {
+	columns := fmt.Sprintf("(hash(i) %% %d)::BIGINT AS key, (hash(i, 1) %% 1000)::BIGINT AS amount", b.scaled(20_000_000))
+	input, err := b.parquetTable(folder, "input", columns, b.scaled(100_000_000))
+	const sql = "SELECT key, count(*) AS n, sum(amount)::BIGINT AS total FROM input GROUP BY key"
+	return []task{{"groups", sql, map[string]string{"input": input}, "parquet"}}, err
+}
+
+func userWindow(b *bench, folder string) ([]task, error) {
+	columns := fmt.Sprintf("(hash(i) %% %d)::BIGINT AS user_id, TIMESTAMP '2026-01-01' + to_seconds(i) AS seen, (hash(i, 1) %% 1000)::BIGINT AS amount",
+		b.scaled(1_000_000))
+	input, err := b.parquetTable(folder, "input", columns, b.scaled(20_000_000))
+	const sql = "SELECT user_id, seen, (sum(amount) OVER (PARTITION BY user_id ORDER BY seen))::BIGINT AS total FROM input"
+	return []task{{"window", sql, map[string]string{"input": input}, "parquet"}}, err
+}
+
+// largeSort generates lines of 100 bytes that start with a random key.
+func largeSort(b *bench, folder string) ([]task, error) {
+	r, filler := rand.New(rand.NewPCG(1, 1)), strings.Repeat("-", 65)
+	for file := range tableFiles {
+		err := writeFile(filepath.Join(folder, fmt.Sprintf("%02d.txt", file)), func(w *bufio.Writer) {
+			for range b.scaled(50_000_000 / tableFiles) {
+				fmt.Fprintf(w, "%016x %016x %s\n", r.Uint64(), r.Uint64(), filler)
+			}
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	return []task{{"sort", "SELECT line FROM input ORDER BY line", map[string]string{"input": filepath.Join(folder, "*.txt")}, "lines"}}, nil
+}

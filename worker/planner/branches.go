@@ -33,8 +33,12 @@ func (n *node) storedName() string { return cmp.Or(n.stage.GetName(), "__stage "
 // asTable stands for the readers of a kept output. Like a query, they need records in their true types.
 var asTable = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.Table}}
 
-// collectShrinks is the guessed ratio of a stage's input to its output, if it ends in one batch.
-const collectShrinks = 10
+// The result of a merge in one batch is guessed to be mergeShrinks times smaller than its input, and at
+// most mergedBytes.
+const (
+	mergeShrinks = 10
+	mergedBytes  = 1 << 20
+)
 
 // addNodes adds a list of stages. After is the reader of the last one; nil for the sink.
 func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) error {
@@ -83,8 +87,8 @@ func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err err
 	default:
 		err = b.addFunction(ctx, s)
 	}
-	if n.bytes = b.sizeOf(in); b.lone {
-		n.bytes /= collectShrinks
+	if n.bytes = b.sizeOf(in); b.lone && n.merges {
+		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
 	}
 	return err
 }
@@ -133,7 +137,8 @@ func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error 
 		}
 	default:
 		read := &pb.Read{Stages: slices.Clone(b.stored[strings.ToLower(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
-		if b.begin(b.partitioned(read), records(in.columns)); in.lone && b.spec.GetBatch().GetPartitions() == 0 {
+		b.begin(b.partitioned(read), records(in.columns))
+		if in.lone && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
 			b.collect("")
 		}
 		b.united = in.united

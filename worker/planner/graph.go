@@ -21,6 +21,8 @@ type node struct {
 	inputs []*node
 	// byName means that the query calls its input by name, and not `input`.
 	byName bool
+	// merges means that the query aggregates or limits its input.
+	merges bool
 	// readers counts the reads of the node by later stages.
 	readers int
 	// round and until are the stages of a repeat. Until may be nil.

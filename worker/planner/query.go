@@ -52,6 +52,7 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
 		return b.addEndless(ctx, s, d)
 	}
+	b.last.merges = d.Kind == derive.PartialMerge
 	return b.addDerived(ctx, d)
 }
 

@@ -24,14 +24,16 @@ type way struct {
 	cost   float64
 }
 
-// The cost of a way is the bytes that one slot handles.
+// The cost of a way is the time of one slot. Its unit is the time to read a byte.
 const (
+	// workCost is the cost of joining, grouping or ordering a byte.
+	workCost = 2
 	// exchangeCost is the cost of sorting, writing and reading a byte in an exchange.
 	exchangeCost = 1
 	// A table of more than heavyBytes is likely to spill when every batch builds a hash table of it,
 	// and so costs heavyCost for each byte.
 	heavyBytes = 256 << 20
-	heavyCost  = 4
+	heavyCost  = 6
 	// worthwhile is the share of one batch's cost below which several batches are better.
 	worthwhile = 0.9
 )
@@ -134,17 +136,18 @@ func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost
 		if r.Columnar {
 			read = used
 		}
+		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
 		switch key, divided := c.Tables[i]; {
 		case divided && (len(key) == 0 || r.partial):
-			cost += read / slots
+			cost += (read + work) / slots
 		case divided:
-			cost += (read + exchangeCost*used) / slots
+			cost += exchanged + work/slots
 		case used > heavyBytes:
 			cost += read + heavyCost*used
 		case r.Whole || len(c.Tables) == 0:
-			cost += read
+			cost += read + work
 		default:
-			cost += (read+exchangeCost*used)/slots + used
+			cost += exchanged + work
 		}
 	}
 	return cost

@@ -60,7 +60,7 @@ var opinions = map[gossip.Opinion]workers.Opinion{
 type workerInfo struct {
 	intro  workerIntro        // from its last session
 	probe  context.CancelFunc // stops the probe of its address; nil for none
-	state  workers.State      // the last logged state
+	state  pb.WorkerState     // the last logged state
 	reason string
 	fullAt plan.Time // when it last reported a full disk; 0 for never
 }
@@ -160,23 +160,23 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	}
 	before, because := k.state, k.reason
 	k.state, k.reason = v.State, v.Reason
-	news := v.State != before || v.State == workers.StateAway && v.Reason != because
-	if !news || before == workers.StateNone && v.State == workers.StateReady {
+	news := v.State != before || v.State == pb.WorkerState_WORKER_STATE_AWAY && v.Reason != because
+	if !news || before == pb.WorkerState_WORKER_STATE_UNSPECIFIED && v.State == pb.WorkerState_WORKER_STATE_READY {
 		return
 	}
 	v.Reason = k.withDisk(v.Reason, l.now)
-	if v.State == workers.StateQuarantined {
+	if v.State == pb.WorkerState_WORKER_STATE_QUARANTINED {
 		if out := l.to(id, v.Worker.Session); out != nil {
 			out.Warning = "this worker is quarantined: " + v.Reason
 		}
 	}
 	level := slog.LevelInfo
-	if v.State == workers.StateQuarantined || v.State == workers.StateSuspected {
+	if v.State == pb.WorkerState_WORKER_STATE_QUARANTINED || v.State == pb.WorkerState_WORKER_STATE_SUSPECTED {
 		level = slog.LevelWarn
 	}
-	l.logger.Log(context.Background(), level, "worker "+shown(pb.WorkerState(v.State)), "worker", string(id),
-		"before", shown(pb.WorkerState(before)), "reason", v.Reason,
-		"session", shown(pb.SessionOpinion(v.Session)), "gossip", shown(pb.GossipOpinion(v.Opinion())))
+	l.logger.Log(context.Background(), level, "worker "+shown(v.State), "worker", string(id),
+		"before", shown(before), "reason", v.Reason,
+		"session", shown(v.Session), "gossip", shown(pb.GossipOpinion(v.Opinion())))
 }
 
 // shown returns the short name of an enum value.
@@ -193,7 +193,7 @@ func (l *leader) worker(v why.Worker) *pb.Worker {
 	if m.GetAttached() == nil && member.Name != "" {
 		m.Version, m.Zone, m.Slots, m.Incarnation = member.Version, member.Zone, uint32(max(member.Slots, 0)), member.Incarnation
 	}
-	if v.State == workers.StateUnattached && member.Opinion == gossip.Alive {
+	if v.State == pb.WorkerState_WORKER_STATE_UNATTACHED && member.Opinion == gossip.Alive {
 		m.Reason = cmp.Or(m.Reason, l.elsewhere(), "it has not attached: its log says why")
 	}
 	return m

@@ -10,7 +10,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // metricsWithin is how long a scrape waits for the owner.
@@ -50,7 +49,7 @@ func (f Metrics) Describe(chan<- *prometheus.Desc) {}
 type readings struct {
 	leads, stalled bool
 	ledger         ledger.Figures
-	workers        [workers.StateUnattached + 1]int
+	workers        [pb.WorkerState_WORKER_STATE_UNATTACHED + 1]int
 	slots, used    int
 	wanted         int // workers
 }

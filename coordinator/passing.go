@@ -25,8 +25,8 @@ type messages struct {
 	waiting []byte
 }
 
-func (m *messages) begin(h *pb.ResultHeader, kind plan.OutputKind) error {
-	m.records, m.begins = kind == plan.OutputArrow, true
+func (m *messages) begin(h *pb.ResultHeader, kind pb.OutputKind) error {
+	m.records, m.begins = kind == pb.OutputKind_OUTPUT_KIND_ARROW, true
 	return m.stream.Send(&pb.ReadResultResponse{Header: h})
 }
 
@@ -130,8 +130,8 @@ type records struct {
 	inside bool // an output has begun
 }
 
-func (r *records) begin(h *pb.ResultHeader, kind plan.OutputKind) error {
-	if kind != plan.OutputArrow {
+func (r *records) begin(h *pb.ResultHeader, kind pb.OutputKind) error {
+	if kind != pb.OutputKind_OUTPUT_KIND_ARROW {
 		return api.Errorf(api.Invalid, "the result of job %s is text (%s), not a table: read it with millrace result %s", r.name, shown(h.GetFormat()), r.name)
 	}
 	return nil

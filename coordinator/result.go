@@ -43,7 +43,7 @@ const (
 
 // resultWriter receives a result frame by frame. A nil frame ends an output.
 type resultWriter interface {
-	begin(*pb.ResultHeader, plan.OutputKind) error
+	begin(*pb.ResultHeader, pb.OutputKind) error
 	take(frame []byte) error
 }
 
@@ -81,7 +81,7 @@ type part struct {
 type found struct {
 	failed func() *pb.Job   // the view of a failed or cancelled job, which has no result
 	header *pb.ResultHeader // only in the first piece
-	kind   plan.OutputKind
+	kind   pb.OutputKind
 	once   bool
 	parts  []part
 	last   bool

@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -185,7 +186,7 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 	}
 	if f.Kind == plan.KindSetAside {
 		b.aside(j, r, left)
-	} else if j.plan.Stages[r.Stage-1].Output != plan.OutputNone && (len(left) != 1 || !b.fits(j, r, left[0])) {
+	} else if j.plan.Stages[r.Stage-1].Output != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(left) != 1 || !b.fits(j, r, left[0])) {
 		b.fail("%v was made of something else than what won before: %+v", r, left)
 	}
 	i, _ := slices.BinarySearchFunc(t.won, r.From, func(x win, at plan.Position) int { return int(x.to - at - 1) })
@@ -359,7 +360,7 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
 		c, records, badHere = now.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == plan.CutOne || c.Seen && s.MaxBad == plan.Allowance{}) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == pb.CutRule_CUT_RULE_ONE || c.Seen && s.MaxBad == plan.Allowance{}) {
 		return true // its batches can't be split
 	}
 	switch {
@@ -389,7 +390,7 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 
 // streamed reports whether the client gets rows while a stage runs.
 func (j *record) streamed(stage int) bool {
-	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.Rule != plan.CutOne
+	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.Rule != pb.CutRule_CUT_RULE_ONE
 }
 
 // validRuns returns a job's attempts, without those whose facts were lost in a failover.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -125,7 +126,7 @@ func (k *worker) setAside(a *attempt) plan.Outcome {
 // letters adds dead letters to an outcome.
 func (k *worker) letters(a *attempt, o *plan.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.Letters = plan.Output{Kind: plan.OutputBytes, Count: 1, Records: o.Counters.RecordsSkipped, Data: p.encode()}
+	o.Letters = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: o.Counters.RecordsSkipped, Data: p.encode()}
 }
 
 // attemptID encodes the lease's term and number.
@@ -214,7 +215,7 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 		if !there {
 			return 0, false
 		}
-		if inputs = append(inputs, list); r.Mode != plan.ReadForward {
+		if inputs = append(inputs, list); r.Mode != pb.ReadMode_READ_MODE_FORWARD {
 			h = dice(h, sumOf(list))
 		}
 	}
@@ -256,7 +257,7 @@ const inline = 64 << 10
 // output stores an attempt's output, inline or as an object.
 func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 	stage := &a.plan.Stages[a.Range.Stage-1]
-	if stage.Output == plan.OutputNone {
+	if stage.Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 		return
 	}
 	var data []byte

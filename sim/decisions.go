@@ -4,11 +4,11 @@ import (
 	"fmt"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -74,7 +74,7 @@ func (k *worker) can(d *def) bool {
 func (b *checker) idle(l *leader) {
 	busy, seats := 0, ""
 	for _, k := range l.ledger.Workers(0) {
-		if k.State == workers.StateReady && k.Free() == 0 && k.Credit > 0 {
+		if k.State == pb.WorkerState_WORKER_STATE_READY && k.Free() == 0 && k.Credit > 0 {
 			busy++
 		}
 		if b.w.text != nil {

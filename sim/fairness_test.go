@@ -5,6 +5,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -76,7 +77,7 @@ func hungryWorld(seed uint64) *world {
 		*d = def{
 			number: n, key: d.key, records: plenty, slow: w.between(10*time.Millisecond, 40*time.Millisecond),
 			passed: none, skipped: none,
-			plan: plan.Plan{Fragments: []plan.Fragment{{Extent: plenty}}, Stages: []plan.Stage{{Output: plan.OutputBytes}}},
+			plan: plan.Plan{Fragments: []plan.Fragment{{Extent: plenty}}, Stages: []plan.Stage{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 		}
 		d.settings = plan.Settings{Weight: float64(w.pick(1, 4))}
 		if n == 0 {

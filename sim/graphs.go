@@ -4,6 +4,7 @@ import (
 	"encoding/binary"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -17,7 +18,7 @@ const mostStages = 16
 func (w *world) makeGraph(d *def) {
 	chain, files := d.plan.Stages, len(d.plan.Fragments)
 	list, readable := chain[:1:1], []int{1}
-	list[0].Scan, list[0].Output = &plan.Scan{Count: w.pick(1, files)}, plan.OutputKeyed
+	list[0].Scan, list[0].Output = &plan.Scan{Count: w.pick(1, files)}, pb.OutputKind_OUTPUT_KIND_KEYED
 	add := func(s plan.Stage) {
 		list = append(list, s)
 		readable = append(readable, len(list))
@@ -33,14 +34,14 @@ func (w *world) makeGraph(d *def) {
 			next += s.Scan.Count
 			add(s)
 		case w.chance(0.3):
-			add(plan.Stage{Name: "replan", Input: plan.InputCollect, Replans: true})
+			add(plan.Stage{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 			add(w.drawReader(readable))
 		default:
 			add(w.drawReader(readable))
 		}
 	}
 	if n := len(chain); chain[n-1].Commits {
-		list[len(list)-1].Output = plan.OutputFiles
+		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_FILES
 		list = append(list, chain[n-2:]...)
 	}
 	d.plan.Stages = list
@@ -48,14 +49,14 @@ func (w *world) makeGraph(d *def) {
 
 // drawReader draws a collecting or partitioned stage that reads some of the readable stages.
 func (w *world) drawReader(readable []int) plan.Stage {
-	s := plan.Stage{Name: "reader", Input: plan.InputCollect, Output: plan.OutputKeyed, Mergeable: w.chance(0.3)}
+	s := plan.Stage{Name: "reader", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_KEYED, Mergeable: w.chance(0.3)}
 	if w.chance(0.7) {
-		s.Input, s.Partitions = plan.InputPartitions, one(w, []int{1, 3, 16, 64})
-		rule := one(w, []plan.CutRule{plan.CutLate, plan.CutLate, plan.CutBatches})
+		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []int{1, 3, 16, 64})
+		rule := one(w, []pb.CutRule{pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_BATCHES})
 		s.Cut = plan.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.atTimes(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
-		r := plan.Read{Mode: plan.ReadMode(w.pick(0, 4)), Table: i > 0 || w.chance(0.2)}
+		r := plan.Read{Mode: pb.ReadMode(w.pick(0, 4)), Table: i > 0 || w.chance(0.2)}
 		for range w.pick(1, 2) {
 			r.Stages = append(r.Stages, one(w, readable))
 		}
@@ -79,7 +80,7 @@ func (w *world) drawTail(a *attempt) *plan.Plan {
 	}
 	tail := []plan.Stage{w.drawReader(readable)}
 	if w.chance(0.5) {
-		tail = append(tail, plan.Stage{Name: "replan", Input: plan.InputCollect, Replans: true})
+		tail = append(tail, plan.Stage{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 	}
 	added := len(tail)
 	for _, s := range a.plan.Stages[n:] {
@@ -103,7 +104,7 @@ func (w *world) drawTail(a *attempt) *plan.Plan {
 
 // scans reports whether a stage of a plan reads files. Stage 0 is planning.
 func scans(p *plan.Plan, stage int) bool {
-	return stage > 0 && p.Stages[stage-1].Input <= plan.InputSource
+	return stage > 0 && p.Stages[stage-1].Input <= pb.StageInput_STAGE_INPUT_SOURCE
 }
 
 // readsOf returns a stage's reads, or the default one.

@@ -7,6 +7,7 @@ import (
 	"sort"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -111,7 +112,7 @@ func (w *world) drawJob(n int) *def {
 	if w.chance(0.4) {
 		w.makeGraph(d)
 	}
-	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
+	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.Rule <= pb.CutRule_CUT_RULE_LATE && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
 		d.settings.BatchTimeout = w.between(time.Second, 20*time.Second)
 	} else if explored {
@@ -140,9 +141,9 @@ func (w *world) makeSerial(d *def) {
 	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, 0
 	d.ends = w.atTimes(0.5, 1, d.records)
 	d.plan = plan.Plan{
-		Fragments: []plan.Fragment{{Unit: plan.UnitRecords, Extent: int64(d.records)}},
+		Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
 		Stages: []plan.Stage{{
-			Name: "serial", Input: plan.InputSource, Output: plan.OutputArrow, Cut: plan.Cut{Rule: plan.CutRecords, Size: 1, Seen: true, Serial: true},
+			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
 }
@@ -202,12 +203,12 @@ func (w *world) drawSettings() plan.Settings {
 
 // drawFragments draws files with a given total of records.
 func (w *world) drawFragments(records int) (list []plan.Fragment) {
-	unit := one(w, []plan.Unit{plan.UnitBytes, plan.UnitRows, plan.UnitRecords})
+	unit := one(w, []pb.Unit{pb.Unit_UNIT_BYTES, pb.Unit_UNIT_ROWS, pb.Unit_UNIT_RECORDS})
 	files := w.pick(1, min(records, one(w, []int{1, 5, 60})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
 		f := plan.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}
-		if unit != plan.UnitRecords {
+		if unit != pb.Unit_UNIT_RECORDS {
 			f.SizeBytes = f.Extent
 		}
 		if w.chance(0.1) {
@@ -222,10 +223,10 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 
 // drawScan draws a stage that reads files.
 func (w *world) drawScan(d *def) plan.Stage {
-	s := plan.Stage{Name: "scan", Input: plan.InputSource, Output: plan.OutputArrow, Mergeable: w.chance(0.5)}
-	s.Cut = plan.Cut{Rule: plan.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+	s := plan.Stage{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Mergeable: w.chance(0.5)}
+	s.Cut = plan.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	s.Cut.LeastBytes = int64(w.atTimes(0.1, 1, 50)) * w.params.grain
-	if s.Cut.Rule >= plan.CutRecords {
+	if s.Cut.Rule >= pb.CutRule_CUT_RULE_RECORDS {
 		s.Cut.Size *= w.params.grain
 	}
 	if w.chance(0.2) {
@@ -246,13 +247,13 @@ func (w *world) drawStages(d *def) []plan.Stage {
 	}
 	list := []plan.Stage{first}
 	for i := range w.pick(0, 3) {
-		list = append(list, plan.Stage{Name: fmt.Sprint("then-", i), Input: plan.InputCollect, Output: plan.OutputArrow, Mergeable: w.chance(0.3)})
+		list = append(list, plan.Stage{Name: fmt.Sprint("then-", i), Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Mergeable: w.chance(0.3)})
 	}
 	if w.chance(0.2) {
-		list[len(list)-1].Output = plan.OutputNone
+		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 		list = append(list,
-			plan.Stage{Name: "list", Input: plan.InputCollect, Output: plan.OutputBytes, Commits: true},
-			plan.Stage{Name: "place", Input: plan.InputCollect, Commits: true})
+			plan.Stage{Name: "list", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
+			plan.Stage{Name: "place", Input: pb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
 	}
 	return list
 }

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -66,7 +67,7 @@ func (c *crowd) report(p *plan.Plan) {
 	if g.Lease.Kind == plan.KindPlan {
 		o.Plan = p
 	} else {
-		o.Output = plan.Output{Kind: plan.OutputBytes, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
+		o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
 		c.done++
 	}
 	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: g.Session, Outcome: o})
@@ -98,9 +99,9 @@ func TestScale(t *testing.T) {
 	}
 	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
-	p := &plan.Plan{Stages: []plan.Stage{{Input: plan.InputSource, Cut: plan.Cut{Rule: plan.CutRecords, Size: 1}, Output: plan.OutputBytes}}}
+	p := &plan.Plan{Stages: []plan.Stage{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
-		p.Fragments = append(p.Fragments, plan.Fragment{Unit: plan.UnitRecords, Extent: each})
+		p.Fragments = append(p.Fragments, plan.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
 	}
 	c.step(ledger.JobSubmitted{Request: 1})
 	most := 0

@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/scripts/longtest"
@@ -46,13 +47,13 @@ func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 	none := make([]int, records+1)
 	d := &def{
 		key: "one", submitAt: 3 * time.Second, records: records, passed: none, skipped: none, slow: w.between(time.Millisecond, 10*time.Millisecond),
-		plan: plan.Plan{Fragments: []plan.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []plan.Stage{{Output: plan.OutputBytes}}},
+		plan: plan.Plan{Fragments: []plan.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []plan.Stage{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {
-		d.plan.Stages[0].Cut = plan.Cut{Rule: plan.CutBatches, Size: int64(w.pick(8*slots, 200))}
+		d.plan.Stages[0].Cut = plan.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
 	}
 	if w.chance(0.5) {
-		d.plan.Stages = append(d.plan.Stages, plan.Stage{Input: plan.InputCollect, Output: plan.OutputBytes})
+		d.plan.Stages = append(d.plan.Stages, plan.Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
 	}
 	w.clients = []*client{{w: w, def: d}}
 	w.begin()

@@ -3,6 +3,7 @@ package sim
 import (
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
@@ -79,7 +80,7 @@ func (b *checker) reopened(j *record, committed bool) {
 		}
 		t := tally{old[i].width, slices.DeleteFunc(slices.Clone(old[i].won), func(x win) bool { return x.aside })}
 		for n := range t.won {
-			if committed && (tables == 1 || s.Output == plan.OutputFiles) {
+			if committed && (tables == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
 				t.won[n].left = nil
 			}
 		}
@@ -100,7 +101,7 @@ func (j *record) outputsOf(r plan.Read) (list []piece) {
 func (j *record) inputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range readsOf(j.plan, stage) {
-		if r.Mode != plan.ReadForward {
+		if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
 			h = dice(h, sumOf(j.outputsOf(r)))
 		}
 	}
@@ -112,7 +113,7 @@ func (j *record) inputHash(stage int) uint64 {
 func (b *checker) completed(j *record, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	for i, read := range readsOf(j.plan, r.Stage) {
-		if read.Mode != plan.ReadForward || j.plan.Stages[r.Stage-1].Output == plan.OutputNone {
+		if read.Mode != pb.ReadMode_READ_MODE_FORWARD || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 			continue
 		}
 		var got []piece

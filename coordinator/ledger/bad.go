@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -52,7 +53,7 @@ func (j *job) allowsBad() bool { return j.Settings.MaxBad != plan.Allowance{} }
 // cutsAnywhere reports whether the source may be cut at any record.
 func (k *work) cutsAnywhere() bool {
 	c := &k.plan.Cut
-	return c.Rule <= plan.CutLate && !c.WholeFiles && !c.Seen
+	return c.Rule <= pb.CutRule_CUT_RULE_LATE && !c.WholeFiles && !c.Seen
 }
 
 // changeKind makes the task ready as another kind of lease, with new attempts.

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -37,14 +38,14 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
 	step(ledger.JobSubmitted{})
-	fragment := plan.Fragment{Unit: plan.UnitRecords, Extent: 1 << 40}
+	fragment := plan.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 1 << 40}
 	report := func(g ledger.Grant) {
 		o := plan.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: 1000}
 		if g.Lease.Kind == plan.KindPlan {
 			o.Plan = &plan.Plan{Fragments: []plan.Fragment{fragment}, Stages: slices.Repeat([]plan.Stage{{Scan: &plan.Scan{}}}, stages)}
-			o.Plan.Stages[stages-1] = plan.Stage{Cut: plan.Cut{Rule: plan.CutRecords, Size: 10}}
+			o.Plan.Stages[stages-1] = plan.Stage{Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {
-			o.Output = plan.Output{Kind: plan.OutputBytes, Count: 1, Bytes: 10, Data: []byte("0123456789")}
+			o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}
 		step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
 		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: 1e9})

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -66,7 +67,7 @@ func (l *Ledger) Workers(at plan.Time) []why.Worker {
 	for _, id := range l.state.Cordoned {
 		if l.fleet.Get(id) == nil {
 			absent := &workers.Worker{Hello: workers.Hello{Worker: id}, Cordoned: true}
-			list = append(list, why.Worker{Worker: absent, State: workers.StateAway, Reason: "it is cordoned and not attached"})
+			list = append(list, why.Worker{Worker: absent, State: pb.WorkerState_WORKER_STATE_AWAY, Reason: "it is cordoned and not attached"})
 		}
 	}
 	slices.SortFunc(list, func(a, b why.Worker) int { return cmp.Compare(a.Worker.Worker, b.Worker.Worker) })

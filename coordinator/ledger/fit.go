@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -70,15 +71,15 @@ func (l *Ledger) fit(t *task, w *workers.Worker) why.Reason {
 		return why.Reason{}
 	}
 	switch w.State() {
-	case workers.StateReady:
+	case pb.WorkerState_WORKER_STATE_READY:
 		return why.Reason{Kind: why.Busy}
-	case workers.StateCordoned:
+	case pb.WorkerState_WORKER_STATE_CORDONED:
 		return why.Reason{Kind: why.Cordoned}
-	case workers.StateDraining:
+	case pb.WorkerState_WORKER_STATE_DRAINING:
 		return why.Reason{Kind: why.Draining}
-	case workers.StateSuspected:
+	case pb.WorkerState_WORKER_STATE_SUSPECTED:
 		return why.Reason{Kind: why.Suspected}
-	case workers.StateQuarantined:
+	case pb.WorkerState_WORKER_STATE_QUARANTINED:
 		return why.Reason{Kind: why.Quarantined}
 	}
 	return why.Reason{Kind: why.Away}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -161,7 +162,7 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome
 	if x != nil {
 		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
 	}
-	if w.State() == workers.StateQuarantined {
+	if w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED {
 		l.notifyWorker(w)
 	}
 	l.fleet.Succeed(w)

@@ -6,6 +6,7 @@ import (
 	"strconv"
 	"strings"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -22,9 +23,9 @@ func makePlan(a args) *plan.Plan {
 		size, whole := strings.CutSuffix(parts[0], "w")
 		size, records := strings.CutSuffix(size, "r")
 		extent, _ := strconv.ParseInt(size, 10, 64)
-		f := plan.Fragment{Unit: plan.UnitBytes, Extent: extent, SizeBytes: extent, Whole: whole, Payload: []byte(word)}
+		f := plan.Fragment{Unit: pb.Unit_UNIT_BYTES, Extent: extent, SizeBytes: extent, Whole: whole, Payload: []byte(word)}
 		if records {
-			f.Unit = plan.UnitRecords
+			f.Unit = pb.Unit_UNIT_RECORDS
 		}
 		for _, c := range parts[1:] {
 			at, _ := strconv.ParseInt(c, 10, 64)
@@ -43,10 +44,10 @@ func makePlan(a args) *plan.Plan {
 		name, prefix, limited := strings.Cut(name, "^")
 		rule, size, _ := strings.Cut(name, ":")
 		n, _ := strconv.ParseInt(size, 10, 64)
-		s.Name, s.Output, s.Mergeable, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), plan.OutputBytes, merge, commits, a.list("requires")
+		s.Name, s.Output, s.Mergeable, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), pb.OutputKind_OUTPUT_KIND_BYTES, merge, commits, a.list("requires")
 		s.Cut = plan.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
 		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
-			s.Input = plan.InputCollect
+			s.Input = pb.StageInput_STAGE_INPUT_COLLECT
 		}
 		if limited {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
@@ -64,17 +65,17 @@ func graphOf(word string, s *plan.Stage) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {
 		mode := strings.ToLower(part[:1])
-		r := plan.Read{Mode: plan.ReadMode(strings.Index(" afhr", mode)), Table: mode != part[:1]}
+		r := plan.Read{Mode: pb.ReadMode(strings.Index(" afhr", mode)), Table: mode != part[:1]}
 		for from := range strings.SplitSeq(part[1:], ".") {
 			n, _ := strconv.Atoi(from)
 			r.Stages = append(r.Stages, n)
 		}
 		s.Reads = append(s.Reads, r)
 	}
-	s.Input = plan.InputSource
+	s.Input = pb.StageInput_STAGE_INPUT_SOURCE
 	word, partitions, found := strings.Cut(parts[0], "*")
 	if found {
-		s.Input = plan.InputPartitions
+		s.Input = pb.StageInput_STAGE_INPUT_PARTITIONS
 		s.Partitions, _ = strconv.Atoi(partitions)
 	}
 	word, scan, found := strings.Cut(word, "@")
@@ -87,6 +88,6 @@ func graphOf(word string, s *plan.Stage) string {
 	return word
 }
 
-var rules = map[string]plan.CutRule{
-	"late": plan.CutLate, "one": plan.CutOne, "batches": plan.CutBatches, "records": plan.CutRecords, "bytes": plan.CutBytes,
+var rules = map[string]pb.CutRule{
+	"late": pb.CutRule_CUT_RULE_LATE, "one": pb.CutRule_CUT_RULE_ONE, "batches": pb.CutRule_CUT_RULE_BATCHES, "records": pb.CutRule_CUT_RULE_RECORDS, "bytes": pb.CutRule_CUT_RULE_BYTES,
 }

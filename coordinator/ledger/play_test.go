@@ -13,6 +13,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -442,7 +443,7 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 		Counters: plan.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
 	}
 	if said := a.named["output"]; said != "" {
-		o.Output = plan.Output{Kind: plan.OutputBytes, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
+		o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
 		if strings.HasPrefix(said, "/") {
 			o.Output.Object = said
 		} else {
@@ -455,7 +456,7 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 	}
 	o.Last = a.has("last")
 	if said := a.named["letters"]; said != "" {
-		o.Letters = plan.Output{Kind: plan.OutputBytes, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(said)}
+		o.Letters = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(said)}
 		if strings.HasPrefix(said, "/") {
 			o.Letters.Object, o.Letters.Data = said, nil
 		}

@@ -3,6 +3,7 @@ package ledger
 import (
 	"iter"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -85,7 +86,7 @@ func (l *Ledger) packInputs(k *work) {
 // inputs returns the outputs that a batch gets of a read.
 func (t *task) inputs(r plan.Read) (list []plan.Output) {
 	j := t.work.job
-	if r.Mode != plan.ReadForward {
+	if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
 		for _, x := range j.outputs(r) {
 			list = append(list, x.Value)
 		}

@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -74,8 +75,8 @@ func (c *cluster) finish(flaky bool) {
 	switch {
 	case x.Kind == plan.KindPlan:
 		o.Plan = &plan.Plan{
-			Fragments: []plan.Fragment{{Unit: plan.UnitRecords, Extent: batchesEach}},
-			Stages:    []plan.Stage{{Cut: plan.Cut{Rule: plan.CutRecords, Size: 1}}},
+			Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesEach}},
+			Stages:    []plan.Stage{{Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == plan.Position(x.Range.Job%batchesEach):
 		o.Class = plan.ClassRetryable

@@ -33,7 +33,7 @@ func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
-			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: pb.LeaseKind(x.Kind),
+			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind,
 			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.Records,
 		}
 		if x.Usual > 0 {
@@ -100,13 +100,13 @@ func roughly(d time.Duration) time.Duration {
 
 func rule(c plan.Cut) string {
 	switch c.Rule {
-	case plan.CutOne:
+	case pb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."
-	case plan.CutBatches:
+	case pb.CutRule_CUT_RULE_BATCHES:
 		return fmt.Sprintf("The source is cut into %d batches, as the job asks.", c.Size)
-	case plan.CutRecords:
+	case pb.CutRule_CUT_RULE_RECORDS:
 		return fmt.Sprintf("The source is cut into batches of %d records, as the job asks.", c.Size)
-	case plan.CutBytes:
+	case pb.CutRule_CUT_RULE_BYTES:
 		return fmt.Sprintf("The source is cut into batches of about %d bytes, as the job asks.", c.Size)
 	}
 	if c.WholeFiles {

@@ -15,7 +15,7 @@ func fileList(m *pb.FileList) *plan.FileList {
 	}
 	return &plan.FileList{
 		Object: m.GetObject(), Length: m.GetObjectBytes(), Sum: m.GetSha256(), Files: int(m.GetFiles()),
-		Unit: plan.Unit(m.GetUnit()), Layout: m.GetLayout(),
+		Unit: m.GetUnit(), Layout: m.GetLayout(),
 	}
 }
 

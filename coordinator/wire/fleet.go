@@ -12,9 +12,9 @@ import (
 func Worker(v why.Worker) *pb.Worker {
 	return &pb.Worker{
 		Name:           string(v.Worker.Worker),
-		State:          pb.WorkerState(v.State),
+		State:          v.State,
 		Reason:         v.Reason,
-		SessionOpinion: pb.SessionOpinion(v.Session),
+		SessionOpinion: v.Session,
 		GossipOpinion:  pb.GossipOpinion(v.Opinion()),
 		Slots:          uint32(v.Slots),
 		Running:        uint32(v.Running),

@@ -29,7 +29,7 @@ func Lease(l *plan.Lease, context string, fragments Fragments) *pb.Lease {
 	setRange(&box.where, l.Range)
 	m := &box.lease
 	m.Fence, m.Range = &box.fence, &box.where
-	m.Kind = pb.LeaseKind(l.Kind)
+	m.Kind = l.Kind
 	m.Context = context
 	m.Batch, m.Attempt = l.Batch, l.Attempt
 	m.Slots, m.FleetSlots = uint32(l.Slots), uint32(l.FleetSlots)
@@ -78,7 +78,7 @@ func setSplit(p *pb.Split, s plan.Split, fragments Fragments) {
 func inputs(list []plan.Output) (ms []*pb.Output) {
 	for _, o := range list {
 		ms = append(ms, &pb.Output{
-			Kind: pb.OutputKind(o.Kind), Bytes: o.Bytes, Records: o.Records, Count: o.Count,
+			Kind: o.Kind, Bytes: o.Bytes, Records: o.Records, Count: o.Count,
 			Object: o.Object, ObjectBytes: o.Length, Data: o.Data,
 		})
 	}

@@ -36,7 +36,7 @@ func fragment(f *pb.Fragment) plan.Fragment {
 	cuts := f.GetCuts()
 	f.Cuts = nil // the ledger keeps them, and no worker needs them
 	return plan.Fragment{
-		Unit:      plan.Unit(f.GetUnit()),
+		Unit:      f.GetUnit(),
 		Whole:     f.GetWhole(),
 		Extent:    f.GetExtent(),
 		SizeBytes: f.GetSizeBytes(),
@@ -59,9 +59,9 @@ func unindexed(f *pb.Fragment) int64 {
 func stage(s *pb.StagePlan) plan.Stage {
 	return plan.Stage{
 		Name:  s.GetName(),
-		Input: plan.StageInput(s.GetInput()),
+		Input: s.GetInput(),
 		Cut: plan.Cut{
-			Rule:       plan.CutRule(s.GetCut().GetRule()),
+			Rule:       s.GetCut().GetRule(),
 			Size:       s.GetCut().GetSize(),
 			MaxFiles:   s.GetCut().GetMaxFiles(),
 			WholeFiles: s.GetCut().GetWholeFiles(),
@@ -74,7 +74,7 @@ func stage(s *pb.StagePlan) plan.Stage {
 		Partitions:  int(s.GetPartitions()),
 		Replans:     s.GetReplans(),
 		Requires:    s.GetRequires(),
-		Output:      plan.OutputKind(s.GetOutput()),
+		Output:      s.GetOutput(),
 		Mergeable:   mergeable(s),
 		PrefixLimit: s.PrefixLimit,
 		Commits:     s.GetCommits(),
@@ -91,16 +91,16 @@ func scan(m *pb.Scan) *plan.Scan {
 	switch m.GetTable().GetFiles().GetFormat() {
 	case pb.Format_FORMAT_UNSPECIFIED:
 	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW:
-		s.Unit = plan.UnitRows
+		s.Unit = pb.Unit_UNIT_ROWS
 	default:
-		s.Unit = plan.UnitBytes
+		s.Unit = pb.Unit_UNIT_BYTES
 	}
 	return s
 }
 
 func reads(list []*pb.Read) (out []plan.Read) {
 	for _, m := range list {
-		r := plan.Read{Mode: plan.ReadMode(m.GetMode()), Table: m.GetTable() != ""}
+		r := plan.Read{Mode: m.GetMode(), Table: m.GetTable() != ""}
 		for _, n := range m.GetStages() {
 			r.Stages = append(r.Stages, int(n))
 		}

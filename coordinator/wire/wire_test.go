@@ -28,14 +28,7 @@ func TestEnumsHaveTheNumbersOfTheContract(t *testing.T) {
 	}{
 		{"phase", int(state.PhaseCancelled), int32(pb.JobState_JOB_STATE_CANCELLED)},
 		{"class", int(plan.ClassUnable), int32(pb.OutcomeClass_OUTCOME_CLASS_UNABLE)},
-		{"standing", int(workers.StateUnattached), int32(pb.WorkerState_WORKER_STATE_UNATTACHED)},
 		{"opinion of gossip", int(workers.OpinionLeft), int32(pb.GossipOpinion_GOSSIP_OPINION_LEFT)},
-		{"opinion of a session", int(workers.SessionBroken), int32(pb.SessionOpinion_SESSION_OPINION_BROKEN)},
-		{"lease", int(plan.KindHalve), int32(pb.LeaseKind_LEASE_KIND_HALVE)},
-		{"output", int(plan.OutputSorted), int32(pb.OutputKind_OUTPUT_KIND_SORTED)},
-		{"rule", int(plan.CutBytes), int32(pb.CutRule_CUT_RULE_BYTES)},
-		{"unit", int(plan.UnitRecords), int32(pb.Unit_UNIT_RECORDS)},
-		{"input", int(plan.InputCollect), int32(pb.StageInput_STAGE_INPUT_COLLECT)},
 	} {
 		if c.ours != int(c.contracts) {
 			t.Errorf("the last %s is %d here and %d in the contract", c.what, c.ours, c.contracts)
@@ -97,8 +90,8 @@ func TestPlanComesBackWhole(t *testing.T) {
 		t.Errorf("the plan\n%v\ncame back as\n%v", sent, got)
 	}
 	f, s := p.Fragments[1], p.Stages[0]
-	if f.Extent != 10 || f.Unit != plan.UnitBytes || !p.Fragments[0].Whole || f.SizeBytes != 10 ||
-		s.Cut != (plan.Cut{Rule: plan.CutBytes, Size: 4, MaxFiles: 2, WholeFiles: true}) || s.Output != plan.OutputArrow {
+	if f.Extent != 10 || f.Unit != pb.Unit_UNIT_BYTES || !p.Fragments[0].Whole || f.SizeBytes != 10 ||
+		s.Cut != (plan.Cut{Rule: pb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}) || s.Output != pb.OutputKind_OUTPUT_KIND_ARROW {
 		t.Errorf("the ledger sees %+v and %+v", f, s)
 	}
 }
@@ -186,7 +179,7 @@ func TestALeaseAsItsWorkerGetsIt(t *testing.T) {
 	l := &plan.Lease{
 		Fence: plan.Fence{Log: 1, Term: 2, Lease: 3}, Kind: plan.KindProcess, Range: plan.Range{Job: 4, Stage: 1, From: 1, To: 8},
 		Splits: []plan.Split{{Fragment: 0, From: 0, To: 1}, {Fragment: 1, From: 3, To: 7}},
-		Inputs: []plan.Output{{Kind: plan.OutputArrow, Bytes: 5, Records: 6, Count: 7, Object: "o", Length: 8}, {Data: []byte("d")}},
+		Inputs: []plan.Output{{Kind: pb.OutputKind_OUTPUT_KIND_ARROW, Bytes: 5, Records: 6, Count: 7, Object: "o", Length: 8}, {Data: []byte("d")}},
 		Batch:  9, Attempt: 10, Timeout: time.Minute, Slots: 11, MaySkip: 12,
 	}
 	m := Lease(l, "digest", fragments(goodPlan().GetFragments()))
@@ -280,7 +273,7 @@ func TestOutcomesAreHeldToTheirLimits(t *testing.T) {
 	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != api.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if outputKind(256+1) != plan.OutputNone || leaseKind(256+1) != plan.KindUnspecified {
+	if outputKind(256+1) != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED || leaseKind(256+1) != plan.KindUnspecified {
 		t.Error("an enum of a later version is taken for another")
 	}
 }

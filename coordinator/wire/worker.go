@@ -182,20 +182,20 @@ func class(c pb.OutcomeClass) plan.Class {
 	return plan.Class(c)
 }
 
-// outputKind converts a kind. An unknown one becomes OutputNone.
-func outputKind(k pb.OutputKind) plan.OutputKind {
+// outputKind replaces an unknown kind with the unspecified one.
+func outputKind(k pb.OutputKind) pb.OutputKind {
 	if pb.OutputKind_name[int32(k)] == "" {
-		return plan.OutputNone
+		return pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 	}
-	return plan.OutputKind(k)
+	return k
 }
 
-// leaseKind converts a kind. An unknown one becomes KindUnspecified.
+// leaseKind replaces an unknown kind with the unspecified one.
 func leaseKind(k pb.LeaseKind) plan.Kind {
 	if pb.LeaseKind_name[int32(k)] == "" {
 		return plan.KindUnspecified
 	}
-	return plan.Kind(k)
+	return k
 }
 
 // counters converts counters, and clips them to the protocol's limits.

@@ -5,6 +5,7 @@ import (
 	"math"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -34,7 +35,7 @@ type bounds struct{ first, least, most float64 }
 func (y *Layout) bounds(s *Sizes) bounds {
 	per := 1.0 // positions per byte
 	switch {
-	case y.unit == plan.UnitBytes:
+	case y.unit == pb.Unit_UNIT_BYTES:
 	case y.bytes == 0:
 		return bounds{float64(s.FirstRecords), float64(s.MinRecords), float64(s.MaxRecords)}
 	default:
@@ -99,7 +100,7 @@ func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
 func (y *Layout) Probe(s *Sizes, records int64, front plan.Position, slots int) plan.Position {
 	b := y.bounds(s)
 	least := b.least
-	if y.unit != plan.UnitBytes {
+	if y.unit != pb.Unit_UNIT_BYTES {
 		least = max(least, min(float64(records), b.first))
 	}
 	return plan.Position(max(least, float64(front)/float64(max(slots, 1)), 1))

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"sort"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -19,7 +20,7 @@ type Layout struct {
 	cuts     []int64         // of all fragments, each relative to its fragment
 	firstCut []int32         // each fragment's index in cuts, and the end of the last
 	bytes    int64           // of all fragments; 0 if they have no size
-	unit     plan.Unit
+	unit     pb.Unit
 	// pieces is the number of batches per fragment under a fixed rule. 0 means that the fragment
 	// joins the previous batch. The slice is nil if batches are cut late.
 	pieces []int32
@@ -34,7 +35,7 @@ func New(p *plan.Plan, s *plan.Stage) *Layout {
 	scan := p.ScanOf(s)
 	n := scan.Count
 	y := &Layout{
-		cut: s.Cut, scan: scan, unit: plan.UnitBytes,
+		cut: s.Cut, scan: scan, unit: pb.Unit_UNIT_BYTES,
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
 	for i, f := range p.In(scan) {
@@ -43,7 +44,7 @@ func New(p *plan.Plan, s *plan.Stage) *Layout {
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
-		if i == 0 && f.Unit != plan.UnitUnspecified {
+		if i == 0 && f.Unit != pb.Unit_UNIT_UNSPECIFIED {
 			y.unit = f.Unit
 		}
 	}
@@ -114,7 +115,7 @@ func (y *Layout) Start(p plan.Position) plan.Position {
 
 // SizeOf estimates the bytes in [from, to).
 func (y *Layout) SizeOf(from, to plan.Position) int64 {
-	if y.unit == plan.UnitBytes {
+	if y.unit == pb.Unit_UNIT_BYTES {
 		return int64(to - from)
 	}
 	return mulDiv(y.bytes, int64(to-from), int64(y.Total()))
@@ -176,18 +177,18 @@ func (y *Layout) most(f int) int64 {
 
 // fix computes the pieces of a fixed rule.
 func (y *Layout) fix(p *plan.Plan) {
-	if y.cut.Rule == plan.CutUnspecified || y.cut.Rule == plan.CutLate {
+	if y.cut.Rule == pb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.Rule == pb.CutRule_CUT_RULE_LATE {
 		return
 	}
 	y.pieces = make([]int32, y.count())
 	n := int64(y.count())
 	switch {
 	case n == 0:
-	case y.cut.Rule == plan.CutOne:
+	case y.cut.Rule == pb.CutRule_CUT_RULE_ONE:
 		y.pieces[0] = 1
-	case y.cut.Rule == plan.CutRecords:
+	case y.cut.Rule == pb.CutRule_CUT_RULE_RECORDS:
 		y.fixRecords()
-	case y.cut.Rule == plan.CutBytes:
+	case y.cut.Rule == pb.CutRule_CUT_RULE_BYTES:
 		y.fixBytes(p)
 	case y.cut.Size < n:
 		y.fixGroups()
@@ -199,7 +200,7 @@ func (y *Layout) fix(p *plan.Plan) {
 // fixRecords makes a batch of each interval between cuts. If positions are records, it counts them
 // instead.
 func (y *Layout) fixRecords() {
-	if y.unit != plan.UnitBytes {
+	if y.unit != pb.Unit_UNIT_BYTES {
 		y.stride = max(y.cut.Size, 1)
 	}
 	for f := range y.pieces {

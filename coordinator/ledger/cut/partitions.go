@@ -1,6 +1,9 @@
 package cut
 
-import "github.com/millrace/millrace/coordinator/ledger/plan"
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+)
 
 // Exchange is the input of a partitioned stage. Its records are assumed to be spread evenly.
 type Exchange struct {
@@ -17,7 +20,7 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	n := min(x.batches(s, small, int64(max(a.Slots, 1))), width)
 	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
 	end = min(end, plan.Position(next*width/n))
-	if a.Most > 0 && x.Cut.Rule <= plan.CutLate {
+	if a.Most > 0 && x.Cut.Rule <= pb.CutRule_CUT_RULE_LATE {
 		end = min(end, from+a.Most)
 	}
 	return end
@@ -27,9 +30,9 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 // idle in the last round.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
-	case x.Cut.Rule == plan.CutBatches:
+	case x.Cut.Rule == pb.CutRule_CUT_RULE_BATCHES:
 		return x.Cut.Size
-	case x.Cut.Rule == plan.CutOne || x.Divided < small:
+	case x.Cut.Rule == pb.CutRule_CUT_RULE_ONE || x.Divided < small:
 		return 1
 	}
 	rounds := (x.Divided-1)/s.Exchange/slots + 1

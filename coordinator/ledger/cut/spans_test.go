@@ -4,6 +4,7 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -80,7 +81,7 @@ func TestFixedCuts(t *testing.T) {
 				f.Cuts = append(f.Cuts, at)
 			}
 		}
-		rule := plan.Cut{Rule: plan.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
+		rule := plan.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
 		y := New(&plan.Plan{Fragments: fragments}, &plan.Stage{Cut: rule})
 		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
 		at, batches := plan.Position(0), 0
@@ -99,7 +100,7 @@ func TestFixedCuts(t *testing.T) {
 		if from := y.Start(plan.Position(rng.Int64N(int64(y.Total())))); from < y.Total() {
 			checkSplits(t, seed, fragments, y.Splits(from, y.End(from, y.Total(), sizes, Ask{Slots: 1})))
 		}
-		if one := rule.Rule == plan.CutOne; one && batches != 1 {
+		if one := rule.Rule == pb.CutRule_CUT_RULE_ONE; one && batches != 1 {
 			t.Errorf("seed %d: %d batches, want one", seed, batches)
 		}
 	}

@@ -4,6 +4,8 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // Fair reports whether a user may take n more of a resource with capacity most, of which the user
@@ -91,13 +93,13 @@ func (p *Plan) checkStage(n int, s *Stage) error {
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, maxPartitions)
 	case s.PrefixLimit != nil && (!s.Scans() || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
-	case s.Replans && (s.Input != InputCollect || s.Commits):
+	case s.Replans && (s.Input != pb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")
 	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
-	case s.Cut.Serial && (len(p.Stages) > 1 || s.Cut.Rule != CutRecords || s.Cut.Size != 1):
+	case s.Cut.Serial && (len(p.Stages) > 1 || s.Cut.Rule != pb.CutRule_CUT_RULE_RECORDS || s.Cut.Size != 1):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.Size < 0 || s.Cut.Rule == CutBatches && (s.Cut.Size < 1 || s.Cut.Size > maxBatches):
+	case s.Cut.Size < 0 || s.Cut.Rule == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.Size < 1 || s.Cut.Size > maxBatches):
 		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.Size, maxBatches)
 	}
 	return nil

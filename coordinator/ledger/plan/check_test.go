@@ -7,26 +7,28 @@ import (
 	"testing"
 
 	"github.com/vmihailenco/msgpack/v5"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 func planWith(later ...Stage) *Plan {
-	return &Plan{Fragments: []Fragment{{Extent: 1}}, Stages: append([]Stage{{Input: InputSource}}, later...)}
+	return &Plan{Fragments: []Fragment{{Extent: 1}}, Stages: append([]Stage{{Input: pb.StageInput_STAGE_INPUT_SOURCE}}, later...)}
 }
 
 func TestInvalidGraphs(t *testing.T) {
-	collect, first := Stage{Input: InputCollect}, []int{1}
+	collect, first := Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT}, []int{1}
 	for want, p := range map[string]*Plan{
 		"":                      planWith(slices.Repeat([]Stage{collect}, maxStages-1)...),
 		"has 1000 stages":       planWith(slices.Repeat([]Stage{collect}, maxStages)...),
 		"the first stage must":  {Stages: []Stage{collect}},
-		"has 0 partitions":      planWith(Stage{Input: InputPartitions}),
-		"has 65537 partitions":  planWith(Stage{Input: InputPartitions, Partitions: maxPartitions + 1}),
-		"reads stage 0":         planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: []int{0}}}}),
-		"more than 999 stages":  planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: slices.Repeat(first, maxStages+1)}}}),
+		"has 0 partitions":      planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS}),
+		"has 65537 partitions":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: maxPartitions + 1}),
+		"reads stage 0":         planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: []int{0}}}}),
+		"more than 999 stages":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: slices.Repeat(first, maxStages+1)}}}),
 		"has two inputs":        planWith(Stage{Reads: []Read{{Stages: first}}}),
-		"must read all outputs": planWith(Stage{Reads: []Read{{Stages: first, Mode: ReadForward, Table: true}}}),
+		"must read all outputs": planWith(Stage{Reads: []Read{{Stages: first, Mode: pb.ReadMode_READ_MODE_FORWARD, Table: true}}}),
 		"it must be one batch":  planWith(Stage{Replans: true}),
-		"if a stage replans":    planWith(Stage{Input: InputCollect, Replans: true, Payload: make([]byte, maxReplanned+1)}),
+		"if a stage replans":    planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true, Payload: make([]byte, maxReplanned+1)}),
 	} {
 		if err := p.Check(); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
 			t.Errorf("got %v, want %q", err, want)
@@ -44,11 +46,11 @@ type olderPlan struct {
 
 func TestAnOlderVersionRefusesAGraph(t *testing.T) {
 	for name, p := range map[string]*Plan{
-		"chain":       planWith(Stage{Input: InputCollect}),
-		"second scan": planWith(Stage{Input: InputSource}),
-		"partitions":  planWith(Stage{Input: InputPartitions, Partitions: 2}),
-		"read":        planWith(Stage{Input: InputCollect, Reads: []Read{{Stages: []int{1}}}}),
-		"replan":      planWith(Stage{Input: InputCollect, Replans: true}),
+		"chain":       planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT}),
+		"second scan": planWith(Stage{Input: pb.StageInput_STAGE_INPUT_SOURCE}),
+		"partitions":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 2}),
+		"read":        planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: []int{1}}}}),
+		"replan":      planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true}),
 		"part":        {Stages: []Stage{{Scan: &Scan{}}}},
 	} {
 		data, err := msgpack.Marshal(p)

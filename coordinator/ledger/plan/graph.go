@@ -4,45 +4,37 @@ import (
 	"iter"
 	"slices"
 	"strconv"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // Read is an edge of a plan's graph: a stage reads the outputs of earlier stages.
 type Read struct {
 	// Stages are numbered from 1. Their outputs are concatenated in this order.
 	Stages []int
-	Mode   ReadMode
+	Mode   pb.ReadMode
 	// Table: the outputs go to Lease.Tables. Otherwise they go to Lease.Inputs.
 	Table bool
 }
 
-// ReadMode decides which records of earlier stages a batch reads.
-type ReadMode uint8
-
-// The modes, numbered as in proto/.
-const (
-	ReadUnspecified ReadMode = iota // the same as ReadAll
-	ReadAll                         // every batch reads all records
-	ReadForward                     // each output goes to one batch
-	ReadHash                        // the worker selects records by partition number
-	ReadRange                       // the worker selects records by sort key
-)
-
 // Divided reports whether each record goes to only one batch.
-func (r Read) Divided() bool { return r.Mode > ReadAll }
+func (r Read) Divided() bool { return r.Mode > pb.ReadMode_READ_MODE_ALL }
 
 // Scan is the fragments that a stage reads. The stage's positions start at 0 in the first one.
 type Scan struct {
 	First, Count int
 	// Unit is the unit of a table's fragments, which a file list doesn't record. It is unspecified
 	// for the job's source.
-	Unit Unit
+	Unit pb.Unit
 }
 
 // Scans reports whether the stage reads fragments. It is false for nil, the planning stage.
-func (s *Stage) Scans() bool { return s != nil && s.Input <= InputSource }
+func (s *Stage) Scans() bool { return s != nil && s.Input <= pb.StageInput_STAGE_INPUT_SOURCE }
 
 // Partitioned reports whether the stage's positions are partitions. It is false for nil.
-func (s *Stage) Partitioned() bool { return s != nil && s.Input == InputPartitions }
+func (s *Stage) Partitioned() bool {
+	return s != nil && s.Input == pb.StageInput_STAGE_INPUT_PARTITIONS
+}
 
 // ScanOf returns the fragments of a scanning stage.
 func (p *Plan) ScanOf(s *Stage) Scan {
@@ -75,7 +67,7 @@ func (p *Plan) Reads(stage int) []Read {
 // Collects reports whether a stage is one batch that reads only the previous stage.
 func (p *Plan) Collects(stage int) bool {
 	reads := p.Reads(stage)
-	return p.Stages[stage-1].Input == InputCollect && len(reads) == 1 && !reads[0].Table && slices.Equal(reads[0].Stages, []int{stage - 1})
+	return p.Stages[stage-1].Input == pb.StageInput_STAGE_INPUT_COLLECT && len(reads) == 1 && !reads[0].Table && slices.Equal(reads[0].Stages, []int{stage - 1})
 }
 
 // WithTail returns a plan in which tail replaces the stages after the first n.
@@ -108,7 +100,7 @@ func (p *Plan) SameGraph(q *Plan) bool {
 // isGraph reports whether the plan is more than one scan of all fragments and a chain of collects.
 func (p *Plan) isGraph() bool {
 	for i := range p.Stages {
-		if s := &p.Stages[i]; len(s.Reads) > 0 || s.Scan != nil || s.Replans || i > 0 && s.Input != InputCollect {
+		if s := &p.Stages[i]; len(s.Reads) > 0 || s.Scan != nil || s.Replans || i > 0 && s.Input != pb.StageInput_STAGE_INPUT_COLLECT {
 			return true
 		}
 	}

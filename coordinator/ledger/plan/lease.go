@@ -1,17 +1,18 @@
 package plan
 
-// Kind is what a lease asks for.
-type Kind uint8
+import pb "github.com/millrace/millrace/api/millracev1"
 
-// The kinds, numbered as in proto/.
+// Kind is what a lease asks for.
+type Kind = pb.LeaseKind
+
+// Short names for the kinds, which most of the ledger's rules mention.
 const (
-	KindUnspecified Kind = iota // not a lease
-	KindPlan                    // make the job's plan
-	KindProcess                 // run a stage's steps
-	KindMerge                   // merge neighbouring outputs of a stage into one
-	_                           // reserved
-	KindHalve                   // find where a failed batch of the source can be cut
-	KindSetAside                // put a batch's records among the dead letters
+	KindUnspecified = pb.LeaseKind_LEASE_KIND_UNSPECIFIED
+	KindPlan        = pb.LeaseKind_LEASE_KIND_PLAN
+	KindProcess     = pb.LeaseKind_LEASE_KIND_PROCESS
+	KindMerge       = pb.LeaseKind_LEASE_KIND_MERGE
+	KindHalve       = pb.LeaseKind_LEASE_KIND_HALVE
+	KindSetAside    = pb.LeaseKind_LEASE_KIND_SET_ASIDE
 )
 
 // Range is a batch's positions in one stage of a job. Stage 0 is planning, and stage n is the
@@ -81,7 +82,7 @@ type HeldLease struct {
 // Output is the output of a range, in source order. It belongs to one batch, or to many after
 // packing.
 type Output struct {
-	Kind OutputKind
+	Kind pb.OutputKind
 	// Bytes and Records count what the processors wrote.
 	Bytes, Records int64
 	// Count is the number of batch outputs in it; 0 if there is none.

@@ -7,6 +7,8 @@ import (
 
 	"github.com/vmihailenco/msgpack/v5"
 	"github.com/vmihailenco/msgpack/v5/msgpcode"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // ListProcessor is the processor that a worker needs to read a FileList.
@@ -18,7 +20,7 @@ type FileList struct {
 	Length int64  // of the object, in bytes
 	Sum    []byte // its hash
 	Files  int
-	Unit   Unit
+	Unit   pb.Unit
 	// Layout is what cutting needs of each fragment, encoded as in proto/. It is dropped when the
 	// job can't run again.
 	Layout []byte

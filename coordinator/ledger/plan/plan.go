@@ -2,6 +2,8 @@
 // decides nothing. Payloads that the ledger doesn't interpret pass through as bytes.
 package plan
 
+import pb "github.com/millrace/millrace/api/millracev1"
+
 // Settings are the job options that the ledger needs besides the plan.
 type Settings struct {
 	// Priority: a job of higher priority is served first.
@@ -77,21 +79,10 @@ type Plan struct {
 	Payload []byte
 }
 
-// Unit is what a fragment's positions count.
-type Unit uint8
-
-// The units, numbered as in proto/.
-const (
-	UnitUnspecified Unit = iota // counted as bytes
-	UnitBytes                   // bytes of a text file
-	UnitRows                    // rows of a columnar file
-	UnitRecords                 // records of an inline source or a range
-)
-
 // Fragment is an independently readable piece of the source.
 type Fragment struct {
 	// Unit of its positions.
-	Unit Unit
+	Unit pb.Unit
 	// Whole: it must be one split.
 	Whole bool
 	// Extent is how many positions it has; at least 1.
@@ -108,33 +99,22 @@ type Fragment struct {
 	Payload []byte
 }
 
-// StageInput is what a stage reads.
-type StageInput uint8
-
-// The inputs, numbered as in proto/.
-const (
-	InputUnspecified StageInput = iota // read as the source
-	InputSource                        // fragments
-	InputCollect                       // outputs of earlier stages, in one batch
-	InputPartitions                    // outputs of earlier stages, divided into partitions
-)
-
 // Stage is one stage as it runs. The first always reads fragments.
 type Stage struct {
 	Name  string
-	Input StageInput
+	Input pb.StageInput
 	Cut   Cut
 	// Scan is the fragments of a scanning stage; nil for all.
 	Scan *Scan
 	// Reads are the edges that the planner named. Plan.Reads adds the default.
 	Reads []Read
-	// Partitions is the number of positions for InputPartitions.
+	// Partitions is the number of positions for pb.StageInput_STAGE_INPUT_PARTITIONS.
 	Partitions int
 	// Replans: the stage's outcome may replace all later stages.
 	Replans bool
 	// Requires are the processors that a worker needs.
 	Requires []string
-	Output   OutputKind
+	Output   pb.OutputKind
 	// Mergeable: neighbouring outputs may be merged into one by a merge lease.
 	Mergeable bool
 	// PrefixLimit ends a scanning stage once its outputs have this many records, in source order. If
@@ -148,7 +128,7 @@ type Stage struct {
 
 // Cut is how a stage's input is cut into batches.
 type Cut struct {
-	Rule CutRule
+	Rule pb.CutRule
 	// Size is the batches, records or bytes that a fixed rule asks for.
 	Size int64
 	// MaxFiles limits the whole files in one batch. With 0, only the ledger's limit applies.
@@ -164,30 +144,4 @@ type Cut struct {
 }
 
 // Whole reports whether batches must never be split, even after a failure.
-func (c *Cut) Whole() bool { return c.Rule == CutOne || c.Serial }
-
-// CutRule is the rule of a cut.
-type CutRule uint8
-
-// The rules, numbered as in proto/.
-const (
-	CutUnspecified CutRule = iota // the same as CutLate
-	CutLate                       // by measured speed, smaller toward the end
-	CutOne                        // everything in one batch
-	CutBatches                    // a number of batches
-	CutRecords                    // a number of records per batch, at the fragments' cuts
-	CutBytes                      // about a number of bytes per batch
-)
-
-// OutputKind is the format of an output.
-type OutputKind uint8
-
-// The kinds, numbered as in proto/.
-const (
-	OutputNone   OutputKind = iota // no outputs
-	OutputBytes                    // bytes as a processor wrote them
-	OutputArrow                    // record batches
-	OutputSorted                   // record batches of key and value, sorted by key
-	OutputFiles                    // names of staged files
-	OutputKeyed                    // record batches for an exchange, with an index
-)
+func (c *Cut) Whole() bool { return c.Rule == pb.CutRule_CUT_RULE_ONE || c.Serial }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/vmihailenco/msgpack/v5"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -65,7 +66,9 @@ func fill(r *rand.Rand, v reflect.Value) {
 		v.SetBool(true)
 	case reflect.Float64:
 		v.SetFloat(1.5)
-	case reflect.Int, reflect.Int32, reflect.Int64:
+	case reflect.Int32:
+		v.SetInt(int64(r.Int32() >> r.IntN(32)))
+	case reflect.Int, reflect.Int64:
 		v.SetInt(r.Int64() >> r.IntN(64))
 	case reflect.Uint8, reflect.Uint32, reflect.Uint64:
 		v.SetUint(r.Uint64N(200))
@@ -107,7 +110,7 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 	g := s.Jobs[0].Stages[1]
 	for i := range objects {
 		g.insert(plan.Position(i*batches), plan.Position((i+1)*batches), plan.Output{
-			Kind: plan.OutputBytes, Bytes: 1 << 20, Records: 1000, Count: batches,
+			Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 1 << 20, Records: 1000, Count: batches,
 			Object: fmt.Sprintf("jobs/1/0-1/0123456789abcdef-1-%d", i), Length: 1 << 20,
 		})
 	}

@@ -6,6 +6,7 @@ import (
 	"iter"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -51,7 +52,7 @@ func fragmentSums(p *plan.Plan) []fragmentSum {
 	sums := make([]fragmentSum, p.Count()+1)
 	for i, f := range p.All() {
 		bytes := min(f.SizeBytes, maxWeight)
-		if f.Unit <= plan.UnitBytes {
+		if f.Unit <= pb.Unit_UNIT_BYTES {
 			bytes = max(bytes, f.Extent)
 		}
 		sums[i+1] = fragmentSum{sums[i].positions + f.Extent, min(sums[i].bytes+bytes, 1<<62)}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -78,7 +79,7 @@ func (j *Job) undoSetAside(spec []byte) {
 	j.addStages()
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
 		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
-			j.Stages[n] = old[n].undo(len(spec) > 0 && (!joins || s.Output == plan.OutputFiles))
+			j.Stages[n] = old[n].undo(len(spec) > 0 && (!joins || s.Output == pb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}

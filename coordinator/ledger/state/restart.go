@@ -3,6 +3,7 @@ package state
 import (
 	"fmt"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -13,7 +14,7 @@ func (j *Job) MayRestart() bool {
 		return false
 	}
 	return j.anyUnfinished(func(stage int, s *plan.Stage) bool {
-		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.Rule != plan.CutOne
+		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.Rule != pb.CutRule_CUT_RULE_ONE
 		return s.Replans || s.Scans() && (!streamed || j.Settings.Rereads)
 	})
 }

@@ -1,6 +1,7 @@
 package why
 
 import (
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -126,10 +127,10 @@ func remaining(j *state.Job, s *Stats) plan.Duration {
 // Worker is a view of a worker.
 type Worker struct {
 	*workers.Worker
-	State workers.State
+	State pb.WorkerState
 	// Reason explains the state, and may be empty.
 	Reason  string
-	Session workers.SessionOpinion
+	Session pb.SessionOpinion
 	// Running leases have a slot; Waiting ones wait for one.
 	Running, Waiting int
 }
@@ -142,16 +143,16 @@ func WorkerOf(w *workers.Worker, at plan.Time) Worker {
 		v.Running = w.Leases - v.Waiting
 	}
 	switch v.State {
-	case workers.StateDraining:
+	case pb.WorkerState_WORKER_STATE_DRAINING:
 		v.Reason = "it is shutting down"
 		if w.DrainBy > 0 {
 			v.Reason = "an operator is draining it: it leaves within " + Shown(max(w.DrainBy.Sub(at), 0)).String()
 		}
-	case workers.StateCordoned:
+	case pb.WorkerState_WORKER_STATE_CORDONED:
 		v.Reason = "an operator cordoned it: it gets no new batches"
-	case workers.StateSuspected, workers.StateAway:
+	case pb.WorkerState_WORKER_STATE_SUSPECTED, pb.WorkerState_WORKER_STATE_AWAY:
 		v.Reason = w.LivenessReason(at)
-	case workers.StateQuarantined:
+	case pb.WorkerState_WORKER_STATE_QUARANTINED:
 		v.Reason = w.QuarantineReason(at)
 	}
 	return v

@@ -1,6 +1,10 @@
 package workers
 
-import "iter"
+import (
+	"iter"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
 
 // Demand is how urgently a worker needs a lease.
 type Demand int
@@ -16,7 +20,7 @@ const (
 
 // Demand returns how urgently the worker needs a lease.
 func (w *Worker) Demand() Demand {
-	able := w.State() == StateReady || w.health.trial && w.Leases == 0 && w.State() == StateQuarantined
+	able := w.State() == pb.WorkerState_WORKER_STATE_READY || w.health.trial && w.Leases == 0 && w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED
 	switch {
 	case !able || w.Credit <= 0:
 		return NoDemand
@@ -29,7 +33,7 @@ func (w *Worker) Demand() Demand {
 }
 
 // Ready reports whether the worker's state allows new leases.
-func (w *Worker) Ready() bool { return w.State() == StateReady }
+func (w *Worker) Ready() bool { return w.State() == pb.WorkerState_WORKER_STATE_READY }
 
 // reindex updates the fleet's counts after a change to a worker, and moves the worker to the back
 // of the list for its new demand. An idle worker whose last batch succeeded goes to the front,

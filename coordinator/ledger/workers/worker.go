@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -75,39 +76,23 @@ func (r rumour) of(incarnation uint64) Opinion {
 	return OpinionUnknown
 }
 
-// State is a worker's availability. If several states apply, the order of precedence is draining,
-// cordoned, suspected, quarantined.
-type State uint8
-
-// The states, numbered as in proto/.
-const (
-	StateNone        State = iota // no worker
-	StateReady                    // it takes leases
-	StateCordoned                 // an operator stopped its new leases
-	StateDraining                 // it finishes its running leases, and leaves
-	StateQuarantined              // it failed batches while other workers succeeded
-	StateSuspected                // its session or gossip suggests that it is dead
-	StateAway                     // it has no session
-	StateUnattached               // gossip knows it, but it has never attached
-)
-
-// State returns the worker's availability.
-func (w *Worker) State() State {
+// State returns the worker's availability. If several states apply, the first case decides.
+func (w *Worker) State() pb.WorkerState {
 	switch {
 	case w.Session == 0 && !w.Expected && w.rumour.alive():
-		return StateUnattached
+		return pb.WorkerState_WORKER_STATE_UNATTACHED
 	case !w.Attached:
-		return StateAway
+		return pb.WorkerState_WORKER_STATE_AWAY
 	case w.Draining:
-		return StateDraining
+		return pb.WorkerState_WORKER_STATE_DRAINING
 	case w.Cordoned:
-		return StateCordoned
+		return pb.WorkerState_WORKER_STATE_CORDONED
 	case w.silent || w.opinion >= OpinionSuspect:
-		return StateSuspected
+		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	case w.health.quarantined:
-		return StateQuarantined
+		return pb.WorkerState_WORKER_STATE_QUARANTINED
 	}
-	return StateReady
+	return pb.WorkerState_WORKER_STATE_READY
 }
 
 // silentAt is when the worker counts as silent: three heartbeat intervals after its last message.
@@ -190,9 +175,9 @@ func (w *Worker) Free() int { return max(w.Slots-w.Taken, 0) }
 func (w *Worker) LivenessReason(at plan.Time) string {
 	doubts := w.opinion >= OpinionSuspect
 	switch {
-	case w.SessionOpinion(at) == SessionSilent && doubts:
+	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
 		return "its session is silent, and " + opinions[w.opinion]
-	case w.SessionOpinion(at) == SessionSilent:
+	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT:
 		return "its session is silent: a lease expired without a heartbeat"
 	case w.Attached:
 		return opinions[w.opinion] + ", but its session is active"
@@ -216,28 +201,17 @@ func (w *Worker) Opinion() Opinion {
 	return w.opinion
 }
 
-// SessionOpinion is the session's view of whether a worker is alive.
-type SessionOpinion uint8
-
-// The opinions, numbered as in proto/.
-const (
-	SessionNone   SessionOpinion = iota // there was none
-	SessionAlive                        // it had a message recently
-	SessionSilent                       // attached, and silent
-	SessionBroken                       // it broke
-)
-
 // SessionOpinion returns the session's view of whether the worker is alive.
-func (w *Worker) SessionOpinion(at plan.Time) SessionOpinion {
+func (w *Worker) SessionOpinion(at plan.Time) pb.SessionOpinion {
 	switch {
 	case w.Session == 0:
-		return SessionNone
+		return pb.SessionOpinion_SESSION_OPINION_UNSPECIFIED
 	case !w.Attached:
-		return SessionBroken
+		return pb.SessionOpinion_SESSION_OPINION_BROKEN
 	case w.silent || at >= w.silentAt():
-		return SessionSilent
+		return pb.SessionOpinion_SESSION_OPINION_SILENT
 	}
-	return SessionAlive
+	return pb.SessionOpinion_SESSION_OPINION_ALIVE
 }
 
 // health is a worker's record of failures since its last success.

@@ -108,7 +108,8 @@ var joinGrammar = map[string][]string{
 		"SELECT n, count(*) AS c, count(a.id) AS l, count(b.id) AS r FROM <A> a <join> <B> b USING (n) GROUP BY n",
 		"SELECT a.* FROM <A> a <filtering> JOIN <B> b ON <on>",
 		"SELECT a.id, b.n, count(*) OVER (PARTITION BY <by>) AS c FROM <A> a <join> <B> b ON <on>",
-		"SELECT a.id, b.id AS bid FROM <A> a ASOF <asof> (SELECT DISTINCT id, n FROM $B) b ON a.n = b.n AND a.id >= b.id",
+		// DuckDB's two algorithms for ASOF disagree about a NULL on the left side.
+		"SELECT a.id, b.id AS bid FROM (FROM <A> WHERE id IS NOT NULL) a ASOF <asof> (SELECT DISTINCT id, n FROM $B) b ON a.n = b.n AND a.id >= b.id",
 		"SELECT a.*, t FROM <A> a, LATERAL (SELECT count(*) + max(b.id) AS t FROM <B> b WHERE <equal>)",
 		"SELECT count(*) AS c, max(a.n + b.n) AS m FROM <A> a CROSS JOIN <B> b",
 	},

@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
@@ -35,6 +36,7 @@ type task struct {
 	name, sql string
 	tables    map[string]string // patterns, by name; "input" is the job's source
 	format    string            // of the result's files; empty to print CSV
+	answer    string            // of the first entrant; all others must agree, also in later matches
 }
 
 // entrant is a program that runs tasks. It writes a result's files into the folder out.
@@ -160,8 +162,8 @@ func (b *bench) race(tasks []task, ours, other entrant) error {
 		fmt.Printf("%-8s %10.2f %10.2f %7.2f\n", name, ours, other, other/ours)
 	}
 	var sums [2]float64
-	for _, t := range tasks {
-		runs, err := b.turns(t, [2]entrant{ours, other})
+	for i, t := range tasks {
+		runs, err := b.turns(&tasks[i], [2]entrant{ours, other})
 		if err != nil {
 			return fmt.Errorf("%s: %w", t.name, err)
 		}
@@ -176,40 +178,41 @@ func (b *bench) race(tasks []task, ours, other entrant) error {
 }
 
 // turns runs two entrants in turns. The first turn warms the caches and checks that the answers agree.
-func (b *bench) turns(t task, entrants [2]entrant) (runs [2][]measured, err error) {
+func (b *bench) turns(t *task, entrants [2]entrant) (runs [2][]measured, err error) {
 	out := filepath.Join(b.folder, "out")
 	defer os.RemoveAll(out)
-	var answers [2]string
 	for turn := range b.runs + 1 {
 		for i, e := range entrants {
 			if err := errors.Join(os.RemoveAll(out), os.Mkdir(out, 0o755)); err != nil {
 				return runs, err
 			}
-			run, err := measure(e.command(t, out))
+			run, err := measure(e.command(*t, out))
 			if turn > 0 {
 				runs[i] = append(runs[i], run)
 			} else if err == nil {
-				answers[i], err = b.digest(t, run, out)
+				err = b.verify(t, run, out)
 			}
 			if err != nil {
 				return runs, fmt.Errorf("%s: %w", e.name, err)
 			}
 		}
-		if err := sameAnswer(answers[1], answers[0]); err != nil {
-			return runs, fmt.Errorf("%s: %w", entrants[1].name, err)
-		}
 	}
 	return runs, nil
 }
 
-// digest returns a run's printed answer without quotes, or a checksum of its files. The checksum
-// covers the order of lines, but not the order of Parquet rows.
-func (b *bench) digest(t task, run measured, out string) (answer string, err error) {
+// verify compares a run's printed answer, or a checksum of its files, with the task's first answer.
+// The checksum covers the order of lines, but not the order of Parquet rows.
+func (b *bench) verify(t *task, run measured, out string) (err error) {
 	switch t.format {
 	case "parquet":
 		run, err = measure(b.duckdb(fmt.Sprintf("SELECT count(*) AS n, sum(hash(r)) || 'h' AS checksum FROM '%s/part-*.parquet' r", out)))
 	case "lines":
 		run, err = measure(exec.Command("bash", "-o", "pipefail", "-c", `cat "$0"/part-* | cksum`, out))
 	}
-	return strings.ReplaceAll(run.output, `"`, ""), err
+	if err != nil {
+		return err
+	}
+	answer := strings.ReplaceAll(run.output, `"`, "") // the programs quote different fields
+	t.answer = cmp.Or(t.answer, answer)
+	return sameAnswer(answer, t.answer)
 }

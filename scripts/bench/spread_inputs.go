@@ -88,7 +88,7 @@ func manyGroups(b *bench, folder string) ([]task, error) {
 	columns := fmt.Sprintf("(hash(i) %% %d)::BIGINT AS key, (hash(i, 1) %% 1000)::BIGINT AS amount", b.scaled(20_000_000))
 	input, err := b.parquetTable(folder, "input", columns, b.scaled(100_000_000))
 	const sql = "SELECT key, count(*) AS n, sum(amount)::BIGINT AS total FROM input GROUP BY key"
-	return []task{{"groups", sql, map[string]string{"input": input}, "parquet"}}, err
+	return []task{{name: "groups", sql: sql, tables: map[string]string{"input": input}, format: "parquet"}}, err
 }
 
 func userWindow(b *bench, folder string) ([]task, error) {
@@ -96,7 +96,7 @@ func userWindow(b *bench, folder string) ([]task, error) {
 		b.scaled(1_000_000))
 	input, err := b.parquetTable(folder, "input", columns, b.scaled(20_000_000))
 	const sql = "SELECT user_id, seen, (sum(amount) OVER (PARTITION BY user_id ORDER BY seen))::BIGINT AS total FROM input"
-	return []task{{"window", sql, map[string]string{"input": input}, "parquet"}}, err
+	return []task{{name: "window", sql: sql, tables: map[string]string{"input": input}, format: "parquet"}}, err
 }
 
 // largeSort generates lines of 100 bytes that start with a random key.
@@ -112,5 +112,6 @@ func largeSort(b *bench, folder string) ([]task, error) {
 			return nil, err
 		}
 	}
-	return []task{{"sort", "SELECT line FROM input ORDER BY line", map[string]string{"input": filepath.Join(folder, "*.txt")}, "lines"}}, nil
+	const sql = "SELECT line FROM input ORDER BY line"
+	return []task{{name: "sort", sql: sql, tables: map[string]string{"input": filepath.Join(folder, "*.txt")}, format: "lines"}}, nil
 }

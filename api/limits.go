@@ -132,10 +132,8 @@ var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 		"millrace.v1.FileSink.partition_by":     {0, maxPartitionColumns, MaxKeyBytes},
 		"millrace.v1.Batching.batches":          {0, MaxBatches, 0},
 		"millrace.v1.Batching.partitions":       {0, MaxPartitions, 0},
-		"millrace.v1.Batching.records":          {0, inf, 0},
 		"millrace.v1.Limits.deadline":           {1, inf, 0},
 		"millrace.v1.Limits.batch_timeout":      {1, inf, 0},
 		"millrace.v1.Limits.max_bad":            {0, 30, 0},
-		"millrace.v1.Limits.retry_budget":       {0, inf, 0},
 	}
 })

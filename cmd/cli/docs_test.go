@@ -239,8 +239,8 @@ func (r fieldTables) table(title, prefix string, p *part, m protoreflect.Message
 // flagsOfField returns the flags that set a field, each after a comma.
 func flagsOfField(path string) (flags string) {
 	for _, known := range jobFields() {
-		if known.field == path && known.flag != "" {
-			flags += ", `--" + known.flag + "`"
+		if known.field == path && known.name != "" {
+			flags += ", `--" + known.name + "`"
 		}
 	}
 	return flags

@@ -6,25 +6,21 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// jobFlags are the flags that say something of a job. Each has a function that
-// says it in the job's own terms, called only for flags that were given: so they
-// override a job file, and nothing else in it.
+// jobFlags are the flags that describe a job. Only given flags are applied, so they override
+// their fields in a job file and leave the rest.
 type jobFlags struct {
-	cmd   *cobra.Command
-	apply map[string]func(*pb.JobSpec)
-	// try says something of a job as a flag would, whether it was given or not.
-	try map[string]func(*pb.JobSpec)
-	// filed says that a job file is what the flags say more of.
+	cmd *cobra.Command
+	all []*jobFlag
+	// filed means that the flags amend a job file.
 	filed bool
 	// file is the single file that --output names, or nil.
 	file *outputFile
@@ -49,70 +45,135 @@ func (v *value) Set(s string) error {
 	return nil
 }
 
-// flag adds a flag whose text becomes a T, and what it says of a job.
-func flag[T any](f *jobFlags, name, short, kind, usage string, parse func(string) (T, error), apply func(*pb.JobSpec, T)) *pflag.Flag {
-	var parsed T
-	f.apply[name] = func(spec *pb.JobSpec) { apply(spec, parsed) }
-	f.try[name] = func(spec *pb.JobSpec) { apply(spec, anything[T]()) }
-	return f.cmd.Flags().VarPF(&value{kind: kind, parse: func(s string) (err error) {
-		parsed, err = parse(s)
+// jobFlag is a flag that sets a field of a job.
+type jobFlag struct {
+	name string
+	// field is the field's path, with [] for the entries of a list. It may be empty.
+	field  string
+	parsed any
+	apply  func(spec *pb.JobSpec, parsed any)
+}
+
+// shorthands are the one-letter names of job flags.
+var shorthands = map[string]string{"format": "f", "output": "o"}
+
+// flag adds a flag that sets the field at a path to the result of parse. Kind names the value in
+// the help.
+func flag[T any](f *jobFlags, name, path, kind, usage string, parse func(string) (T, error)) *jobFlag {
+	added := &jobFlag{name: name, field: path, apply: func(spec *pb.JobSpec, v any) { setField(spec.ProtoReflect(), path, v) }}
+	f.all = append(f.all, added)
+	f.cmd.Flags().VarP(&value{kind: kind, parse: func(s string) (err error) {
+		added.parsed, err = parse(s)
 		return err
-	}}, name, short, usage)
+	}}, name, shorthands[name], usage)
+	return added
 }
 
-func (f *jobFlags) text(name, short, kind, usage string, apply func(*pb.JobSpec, string)) {
-	flag(f, name, short, kind, usage, func(s string) (string, error) { return s, nil }, apply)
-}
-
-func (f *jobFlags) duration(name, usage string, apply func(*pb.JobSpec, time.Duration)) {
-	flag(f, name, "", "time", usage, api.ParseDuration, apply)
-}
-
-func (f *jobFlags) bytes(name, usage string, apply func(*pb.JobSpec, int64)) {
-	flag(f, name, "", "size", usage, api.ParseBytes, apply)
-}
-
-// count adds a flag whose value is a number of things, in 32 or 64 bits.
-func (f *jobFlags) count(name, usage string, bits int, apply func(*pb.JobSpec, uint64)) {
-	flag(f, name, "", "N", usage, func(s string) (uint64, error) {
-		n, err := strconv.ParseUint(s, 10, bits)
-		if err != nil {
-			return 0, fmt.Errorf("%q is not a whole number, 0 or more", s)
+// inStages makes a flag with a path under stages[] set its field in the picked stages.
+func (flag *jobFlag) inStages(pick func(*pb.JobSpec) []*pb.Stage) {
+	flag.apply = func(spec *pb.JobSpec, v any) {
+		for _, stage := range pick(spec) {
+			setField(stage.ProtoReflect(), strings.TrimPrefix(flag.field, "stages[]."), v)
 		}
-		return n, nil
-	}, apply)
+	}
+}
+
+// setField sets the field at a path, and creates the messages on the way. A map keeps its other
+// entries, and a list is replaced.
+func setField(m protoreflect.Message, path string, v any) {
+	name, rest, nested := strings.Cut(path, ".")
+	field := m.Descriptor().Fields().ByName(protoreflect.Name(name))
+	switch {
+	case nested:
+		setField(m.Mutable(field).Message(), rest, v)
+	case field.IsMap():
+		for key, entry := range v.(map[string]string) {
+			m.Mutable(field).Map().Set(protoreflect.ValueOf(key).MapKey(), protoreflect.ValueOf(entry))
+		}
+	case field.IsList():
+		m.Clear(field)
+		for _, entry := range v.([]any) {
+			m.Mutable(field).List().Append(protoreflect.ValueOf(entry))
+		}
+	default:
+		m.Set(field, protoreflect.ValueOf(v))
+	}
+}
+
+// fieldAt returns the job's field at a path. It panics if there is none.
+func fieldAt(path string) (field protoreflect.FieldDescriptor) {
+	message := (&pb.JobSpec{}).ProtoReflect().Descriptor()
+	for name := range strings.SplitSeq(strings.ReplaceAll(path, "[]", ""), ".") {
+		if field = message.Fields().ByName(protoreflect.Name(name)); field == nil {
+			panic("cli: a job has no field " + path)
+		}
+		message = field.Message()
+	}
+	return field
+}
+
+// field adds a flag whose syntax follows from the type of its field.
+func (f *jobFlags) field(name, path, usage string) *jobFlag {
+	field := fieldAt(path)
+	switch kind := field.Kind(); {
+	case field.IsMap():
+		return f.pairs(name, path, usage)
+	case kind == protoreflect.BoolKind:
+		return f.boolean(name, path, usage)
+	case kind == protoreflect.EnumKind:
+		return f.enum(name, path, usage)
+	case kind == protoreflect.Uint32Kind:
+		return flag(f, name, path, "N", usage, unsigned[uint32])
+	case kind == protoreflect.Uint64Kind:
+		return flag(f, name, path, "N", usage, unsigned[uint64])
+	case kind == protoreflect.Int32Kind:
+		return flag(f, name, path, "N", usage, wholeNumber)
+	case kind == protoreflect.DoubleKind:
+		return flag(f, name, path, "number", usage, fraction)
+	case kind == protoreflect.Int64Kind && strings.HasSuffix(path, "bytes"):
+		return flag(f, name, path, "size", usage, api.ParseBytes)
+	case kind == protoreflect.MessageKind && field.Message().Name() == "Duration":
+		return flag(f, name, path, "time", usage, durationMessage)
+	}
+	panic("cli: the flag for " + path + " needs a parser")
+}
+
+func (f *jobFlags) text(name, path, kind, usage string) *jobFlag {
+	return flag(f, name, path, kind, usage, func(s string) (string, error) { return s, nil })
 }
 
 // boolean adds a flag that needs no value, but may have one: --csv-header=false.
-func (f *jobFlags) boolean(name, usage string, apply func(*pb.JobSpec, bool)) {
-	added := flag(f, name, "", "bool", usage, func(s string) (bool, error) {
+func (f *jobFlags) boolean(name, path, usage string) *jobFlag {
+	added := flag(f, name, path, "bool", usage, func(s string) (bool, error) {
 		v, err := strconv.ParseBool(s)
 		if err != nil {
 			return false, fmt.Errorf("%q is neither true nor false", s)
 		}
 		return v, nil
-	}, apply)
-	added.NoOptDefVal = "true"
+	})
+	f.cmd.Flags().Lookup(name).NoOptDefVal = "true"
+	return added
 }
 
-// enum adds a flag whose value is one of an enum's, by its short name, but for
-// some of them.
-func (f *jobFlags) enum(name, short, usage string, enum protoreflect.EnumDescriptor, apply func(*pb.JobSpec, protoreflect.EnumNumber), but ...string) {
+// enum adds a flag that takes the short names of an enum's values, except the names in but.
+func (f *jobFlags) enum(name, path, usage string, but ...string) *jobFlag {
+	enum := fieldAt(path).Enum()
 	names := slices.DeleteFunc(api.ShortNames(enum), func(name string) bool { return slices.Contains(but, name) })
-	flag(f, name, short, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
+	added := flag(f, name, path, "name", usage+": "+strings.Join(names, ", "), func(s string) (protoreflect.EnumNumber, error) {
 		number, ok := api.ParseEnum(enum, s)
 		if !ok || slices.Contains(but, s) {
 			return 0, fmt.Errorf("%q is not one of %s", s, strings.Join(names, ", "))
 		}
 		return number, nil
-	}, apply)
+	})
 	complete(f.cmd, name, names...)
+	return added
 }
 
 // pairs adds a flag that is given as NAME=VALUE, any number of times.
-func (f *jobFlags) pairs(name, usage string, apply func(*pb.JobSpec, map[string]string)) {
+func (f *jobFlags) pairs(name, path, usage string) *jobFlag {
 	all := map[string]string{}
-	flag(f, name, "", "NAME=VALUE", usage, func(s string) (map[string]string, error) {
+	return flag(f, name, path, "NAME=VALUE", usage, func(s string) (map[string]string, error) {
 		key, v, ok := strings.Cut(s, "=")
 		if !ok || key == "" {
 			return nil, fmt.Errorf("%q is not NAME=VALUE", s)
@@ -122,12 +183,12 @@ func (f *jobFlags) pairs(name, usage string, apply func(*pb.JobSpec, map[string]
 		}
 		all[key] = v
 		return all, nil
-	}, apply)
+	})
 }
 
 // statuses reads "0,1".
-func statuses(s string) ([]uint32, error) {
-	var all []uint32
+func statuses(s string) ([]any, error) {
+	var all []any
 	for part := range strings.SplitSeq(s, ",") {
 		n, err := strconv.ParseUint(strings.TrimSpace(part), 10, 8)
 		if err != nil {
@@ -139,12 +200,12 @@ func statuses(s string) ([]uint32, error) {
 }
 
 // list adds a flag that may be given any number of times.
-func (f *jobFlags) list(name, kind, usage string, apply func(*pb.JobSpec, []string)) {
-	var all []string
-	flag(f, name, "", kind, usage, func(s string) ([]string, error) {
+func (f *jobFlags) list(name, path, kind, usage string) {
+	var all []any
+	flag(f, name, path, kind, usage, func(s string) ([]any, error) {
 		all = append(all, s)
 		return all, nil
-	}, apply)
+	})
 }
 
 // byteEscape matches the escapes for bytes that are hard to type in a shell.
@@ -175,6 +236,32 @@ func delimiter(s string) (string, error) {
 		return api.WhitespaceDelimiter, nil
 	}
 	return unescape(s), nil
+}
+
+// commaList reads "a, b".
+func commaList(s string) (all []any, _ error) {
+	for part := range strings.SplitSeq(s, ",") {
+		all = append(all, strings.TrimSpace(part))
+	}
+	return all, nil
+}
+
+func maxBad(s string) (string, error) {
+	_, err := api.ParseMaxBad(s)
+	return s, err
+}
+
+func durationMessage(s string) (protoreflect.Message, error) {
+	d, err := api.ParseDuration(s)
+	return durationpb.New(d).ProtoReflect(), err
+}
+
+func unsigned[T uint32 | uint64](s string) (T, error) {
+	n, err := strconv.ParseUint(s, 10, 64)
+	if err != nil || uint64(T(n)) != n {
+		return 0, fmt.Errorf("%q is not a whole number, 0 or more", s)
+	}
+	return T(n), nil
 }
 
 // wholeNumber reads a number that may be below 0.

@@ -2,6 +2,7 @@ package cli
 
 import (
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -17,12 +18,15 @@ type flagGroup struct {
 	flags []string
 }
 
+// otherLimits stands in a group for the flags of a job's limits that no group names.
+const otherLimits = "limits.*"
+
 // runGroups are the flags of `run` by task, the most used first.
 var runGroups = []flagGroup{
 	{"Process the input", append(processorFlags, "table", "table-option")},
 	{"Write the result", []string{"output", "output-format", "overwrite", "output-name", "partition-by", "single"}},
 	{"Read the input", []string{"format", "types", "union-by-name", "encoding", "compression", "hive-partitioning", "time-zone", "record-start", "max-record"}},
-	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", "timeout", "deadline", "store", "key"}},
+	{"Handle failures", []string{"max-bad", "dead-letters", "allow-bad", "retries", otherLimits, "store", "key"}},
 	{"Inspect the job", []string{"explain", "stats", "quiet", "name", "help"}},
 	{"Run a program (--command)", []string{"shell", "ok-exit", "env", "command-format", "command-output", "columns", "warm"}},
 	{"Call a Python function (--python)", []string{"python-batches", "python-interpreter"}},
@@ -45,7 +49,7 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 		to := cmd.OutOrStderr()
 		fmt.Fprintf(to, "Usage:\n  %s\n\nExamples:\n%s\n", cmd.UseLine(), cmd.Example)
 		for _, group := range groups {
-			if flags := groupOf(cmd, group); flags.HasFlags() {
+			if flags := groupOf(cmd, group.names(groups)); flags.HasFlags() {
 				fmt.Fprintf(to, "\n%s:\n%s", group.title, flags.FlagUsagesWrapped(helpWidth))
 			}
 		}
@@ -54,10 +58,26 @@ func groupFlags(cmd *cobra.Command, groups []flagGroup) {
 	})
 }
 
-func groupOf(cmd *cobra.Command, group flagGroup) *pflag.FlagSet {
-	set := pflag.NewFlagSet(group.title, pflag.ContinueOnError)
+// names returns the group's flags, with otherLimits expanded.
+func (g flagGroup) names(all []flagGroup) []string {
+	at := slices.Index(g.flags, otherLimits)
+	if at < 0 {
+		return g.flags
+	}
+	var limits []string
+	for _, flag := range jobFields() {
+		named := slices.ContainsFunc(all, func(g flagGroup) bool { return slices.Contains(g.flags, flag.name) })
+		if strings.HasPrefix(flag.field, "limits.") && !named {
+			limits = append(limits, flag.name)
+		}
+	}
+	return slices.Concat(g.flags[:at], limits, g.flags[at+1:])
+}
+
+func groupOf(cmd *cobra.Command, names []string) *pflag.FlagSet {
+	set := pflag.NewFlagSet("", pflag.ContinueOnError)
 	set.SortFlags = false
-	for _, name := range group.flags {
+	for _, name := range names {
 		if flag := cmd.Flags().Lookup(name); flag != nil {
 			set.AddFlag(flag)
 		}

@@ -24,7 +24,7 @@ func TestEveryFlagIsInOneGroup(t *testing.T) {
 		of.cmd.InitDefaultHelpFlag()
 		var grouped, all []string
 		for _, group := range of.groups {
-			grouped = append(grouped, group.flags...)
+			grouped = append(grouped, group.names(of.groups)...)
 		}
 		of.cmd.Flags().VisitAll(func(f *pflag.Flag) { all = append(all, f.Name) })
 		slices.Sort(grouped)

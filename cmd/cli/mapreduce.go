@@ -9,12 +9,11 @@ import (
 
 // mapReduce adds the flags for Hadoop Streaming's programs.
 func (f *jobFlags) mapReduce() {
-	flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes lines of key, tab and value (default cat)", shellCommand,
-		func(s *pb.JobSpec, v string) { mapReduceStages(s)[0].Processor = &pb.Stage_Command{Command: v} })
-	flag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", shellCommand,
-		func(s *pb.JobSpec, v string) { mapReduceStages(s)[1].Processor = &pb.Stage_Command{Command: v} })
-	noField := func(*pb.JobSpec) {} // the flags make whole stages, so no field is named after them
-	f.try["mapper"], f.try["reducer"] = noField, noField
+	// The flags make whole stages, so they name no field.
+	mapper := flag(f, "mapper", "", "command", "run a shell command for each file or batch; it writes lines of key, tab and value (default cat)", shellCommand)
+	mapper.apply = func(s *pb.JobSpec, v any) { setField(mapReduceStages(s)[0].ProtoReflect(), "command", v) }
+	reducer := flag(f, "reducer", "", "command", "run a shell command over the mapper's lines, sorted by key, as in Hadoop Streaming (default cat)", shellCommand)
+	reducer.apply = func(s *pb.JobSpec, v any) { setField(mapReduceStages(s)[1].ProtoReflect(), "command", v) }
 }
 
 func shellCommand(text string) (string, error) {

@@ -2,8 +2,6 @@ package cli
 
 import (
 	"fmt"
-	"maps"
-	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -24,28 +22,22 @@ func (f *jobFlags) tableOptions() {
 		}
 		return true, tables[name].cmd.Flags().Set(option, value)
 	}
-	const name = "table-option"
-	flag(f, name, "", "TABLE.FLAG=VALUE", "set a format flag for one table, such as users.csv-delimiter=';' (repeatable)", parse,
-		func(spec *pb.JobSpec, _ bool) {
-			for table, flags := range tables {
-				own := &pb.JobSpec{Source: spec.GetTableOptions()[table]}
-				flags.spec(own)
-				setTableOptions(spec, table, own.GetSource())
-			}
-		})
-	f.try[name] = func(spec *pb.JobSpec) { setTableOptions(spec, "x", &pb.Source{}) }
-}
-
-func setTableOptions(spec *pb.JobSpec, table string, options *pb.Source) {
-	if spec.TableOptions == nil {
-		spec.TableOptions = map[string]*pb.Source{}
+	added := flag(f, "table-option", "table_options", "TABLE.FLAG=VALUE", "set a format flag for one table, such as users.csv-delimiter=';' (repeatable)", parse)
+	added.apply = func(spec *pb.JobSpec, _ any) {
+		if spec.TableOptions == nil {
+			spec.TableOptions = map[string]*pb.Source{}
+		}
+		for table, flags := range tables {
+			own := &pb.JobSpec{Source: spec.TableOptions[table]}
+			flags.spec(own)
+			spec.TableOptions[table] = own.GetSource()
+		}
 	}
-	spec.TableOptions[table] = options
 }
 
 // formatFlags returns a new set of the flags that say how to read files.
 func formatFlags() *jobFlags {
-	f := &jobFlags{cmd: &cobra.Command{}, apply: map[string]func(*pb.JobSpec){}, try: map[string]func(*pb.JobSpec){}}
+	f := &jobFlags{cmd: &cobra.Command{}}
 	f.source()
 	return f
 }
@@ -54,9 +46,9 @@ func formatFlags() *jobFlags {
 // the first known flag ends it.
 func splitTableOption(s string) (table, option, value string, ok bool) {
 	table = s
-	for _, name := range slices.Sorted(maps.Keys(formatFlags().apply)) {
-		if before, after, found := strings.Cut(s, "."+name+"="); found && len(before) < len(table) {
-			table, option, value, ok = before, name, after, true
+	for _, flag := range formatFlags().all {
+		if before, after, found := strings.Cut(s, "."+flag.name+"="); found && len(before) < len(table) {
+			table, option, value, ok = before, flag.name, after, true
 		}
 	}
 	return table, option, value, ok

@@ -74,9 +74,13 @@ func TestWorkersNameFieldsThatHaveFlags(t *testing.T) {
 func TestEveryJobFlagSetsAField(t *testing.T) {
 	taken := map[string]string{}
 	for _, known := range jobFields() {
-		if other := taken[known.field]; known.field == "" || other != "" {
-			t.Errorf("--%s sets %q, and so does --%s", known.flag, known.field, other)
+		if known.name == "mapper" || known.name == "reducer" {
+			continue // they make whole stages
 		}
-		taken[known.field] = known.flag
+		fieldAt(known.field) // panics for a wrong path
+		if other := taken[known.field]; other != "" {
+			t.Errorf("--%s sets %q, and so does --%s", known.name, known.field, other)
+		}
+		taken[known.field] = known.name
 	}
 }

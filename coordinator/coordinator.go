@@ -98,13 +98,16 @@ func (c *Coordinator) Register(server *grpc.Server) grpc.ServiceRegistrar {
 	services := c.admit.Guard(server)
 	pb.RegisterJobServiceServer(services, &jobService{c: c})
 	pb.RegisterFleetServiceServer(services, &fleetService{c: c})
-	pb.RegisterWorkerServiceServer(services, &workerService{c: c})
+	pb.RegisterWorkerServiceServer(services, c.WorkerService())
 	services.RegisterService(&flight.Desc, &flightService{c: c})
 	remote.Register(services, c.config.Store, c.permitObject)
 	healthpb.RegisterHealthServer(services, c.health)
 	reflection.Register(services)
 	return services
 }
+
+// WorkerService returns the service for workers' sessions, without admission control.
+func (c *Coordinator) WorkerService() pb.WorkerServiceServer { return &workerService{c: c} }
 
 // Limits of a connection.
 const (

@@ -27,7 +27,8 @@ type measurement struct {
 
 var measurements = []measurement{
 	{"leases", "empty batches, leased by a coordinator to three worker processes, against bare streams of the same messages (wanted: 0.30), and with a log in a synced folder against none (wanted: 0.80)", (*bench).leases},
-	{"idle", "from the submission of a job until its batch runs, with all idle (wanted: 0.5 ms)", (*bench).idle},
+	{"scale", "1,000 simulated workers, 10,000 jobs and 1,000,000 batches through a coordinator with a log, and a tenth of that; -size scales both (wanted: at most 50 µs of processor time per batch, equal at both sizes)", (*bench).scale},
+	{"idle", "from the submission of a job until its batch runs, with all idle (wanted: 0.6 ms with a log)", (*bench).idle},
 	{"small", "jobs of one batch, from their submission to their results (wanted: 200 a second over 20 connections, and p50 under 50 ms over one)", (*bench).small},
 	{"tiny", "batches of one line in one process (wanted: 28,500 a second of a function, and of SQL half the rate of the same queries on DuckDB alone)", (*bench).tiny},
 	{"crowd", "small jobs of one client while ten others do what they can against the coordinator, against the same alone (wanted: at most 2 times as long)", (*bench).crowd},

@@ -23,6 +23,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"runtime/pprof"
 	"slices"
 	"time"
 )
@@ -51,6 +52,7 @@ func main() {
 			return err
 		})
 	}
+	profile := flag.String("cpuprofile", "", "write a processor profile of this process to a `file`")
 	list := flag.Bool("list", false, "list the benchmarks")
 	harm := flag.String("harm", "", "act as hostile clients of this `server` (used by crowd)")
 	flag.Parse()
@@ -63,12 +65,29 @@ func main() {
 	case b.runs < 1 || b.size <= 0:
 		err = errors.New("-runs and -size must be positive")
 	default:
-		err = b.run(flag.Args())
+		err = profiled(*profile, func() error { return b.run(flag.Args()) })
 	}
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "bench:", err)
 		os.Exit(1)
 	}
+}
+
+// profiled calls run, and writes its profile to a path unless that is empty.
+func profiled(path string, run func() error) error {
+	if path == "" {
+		return run()
+	}
+	file, err := os.Create(path)
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if err := pprof.StartCPUProfile(file); err != nil {
+		return err
+	}
+	defer pprof.StopCPUProfile()
+	return run()
 }
 
 func printNames() {
@@ -99,8 +118,13 @@ func (b *bench) run(names []string) error {
 	if len(unknown) > 0 {
 		return fmt.Errorf("there is no benchmark %q: -list shows the names, and flags come before names", unknown[0])
 	}
-	if err := b.build(); err != nil {
+	if err := os.MkdirAll(b.folder, 0o755); err != nil {
 		return err
+	}
+	if !slices.Equal(names, []string{"scale"}) { // scale starts no program
+		if err := b.build(); err != nil {
+			return err
+		}
 	}
 	if len(compared) > 0 {
 		fmt.Printf("medians of %d runs, inputs at %g of their size\n%s\n", b.runs, b.size, comparisonHeader)
@@ -122,9 +146,6 @@ func (b *bench) run(names []string) error {
 
 // build compiles the programs that are measured.
 func (b *bench) build() error {
-	if err := os.MkdirAll(b.folder, 0o755); err != nil {
-		return err
-	}
 	for name, pkg := range packages {
 		if b.given[name] != "" {
 			continue

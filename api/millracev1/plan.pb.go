@@ -1856,7 +1856,9 @@ type ReplanStep struct {
 	// Lease.fleet_slots of the first planning.
 	FleetSlots uint32 `protobuf:"varint,3,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
 	// A SHA-256 over the paths, sizes and times of the plan's fragments.
-	Files         []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
+	Files []byte `protobuf:"bytes,4,opt,name=files,proto3" json:"files,omitempty"`
+	// The memory of one slot that the first planning assumed, in bytes.
+	SlotBytes     int64 `protobuf:"varint,5,opt,name=slot_bytes,json=slotBytes,proto3" json:"slot_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1917,6 +1919,13 @@ func (x *ReplanStep) GetFiles() []byte {
 		return x.Files
 	}
 	return nil
+}
+
+func (x *ReplanStep) GetSlotBytes() int64 {
+	if x != nil {
+		return x.SlotBytes
+	}
+	return 0
 }
 
 // RepeatStep ends a round, in a stage that replans. To go on, it inserts a copy of the round after
@@ -3155,14 +3164,16 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\x06replan\x18\v \x01(\v2\x17.millrace.v1.ReplanStepH\x00R\x06replan\x121\n" +
 	"\x06repeat\x18\f \x01(\v2\x17.millrace.v1.RepeatStepH\x00R\x06repeat\x12*\n" +
 	"\x06tables\x18\x1e \x03(\v2\x12.millrace.v1.TableR\x06tablesB\v\n" +
-	"\tprocessor\"u\n" +
+	"\tprocessor\"\x94\x01\n" +
 	"\n" +
 	"ReplanStep\x12\x14\n" +
 	"\x05stage\x18\x01 \x01(\rR\x05stage\x12\x1a\n" +
 	"\bmeasured\x18\x02 \x03(\x03R\bmeasured\x12\x1f\n" +
 	"\vfleet_slots\x18\x03 \x01(\rR\n" +
 	"fleetSlots\x12\x14\n" +
-	"\x05files\x18\x04 \x01(\fR\x05files\"\xaf\x01\n" +
+	"\x05files\x18\x04 \x01(\fR\x05files\x12\x1d\n" +
+	"\n" +
+	"slot_bytes\x18\x05 \x01(\x03R\tslotBytes\"\xaf\x01\n" +
 	"\n" +
 	"RepeatStep\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\rR\x05first\x12\x12\n" +

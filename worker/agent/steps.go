@@ -125,14 +125,14 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 
 // plan makes the plan of a job.
 func (a *Agent) plan(ctx context.Context, job *pb.JobContext, files *uploads.Files, slots int) (*pb.Plan, error) {
-	deps := a.plannerDeps(files)
-	if !a.config.Alone {
+	deps, trial := a.plannerDeps(files), a.runner.Trial(job)
+	if deps.SlotBytes = trial.MemoryBytes; !a.config.Alone {
 		deps.FleetSlots = slots
 	}
 	deps.Try = func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
 		step := a.engine.Step(query, nil)
 		defer step.Close()
-		return step.Run(ctx, a.runner.Trial(job), in, out)
+		return step.Run(ctx, trial, in, out)
 	}
 	return planner.Plan(ctx, job, deps)
 }

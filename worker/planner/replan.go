@@ -26,7 +26,7 @@ func (b *builder) addReplan(read *pb.Read) {
 		Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Reads: []*pb.Read{read}, Replans: true,
 		Reason: "one batch: if this result is large, the later stages are planned again",
 	}, b.flow)
-	step := &pb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots)}
+	step := &pb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
 	b.add(&pb.Step{Processor: &pb.Step_Replan{Replan: step}}, "sql", b.flow).Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 }
 
@@ -66,7 +66,7 @@ func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input
 	}
 	deps := r.Deps(ctx)
 	defer deps.Uploads.Close()
-	deps.FleetSlots = int(r.Step.GetFleetSlots())
+	deps.FleetSlots, deps.SlotBytes = int(r.Step.GetFleetSlots()), r.Step.GetSlotBytes()
 	p, done, old := newPlanner(r.Job, deps), int(r.Step.GetStage()), r.Job.GetPlan()
 	p.planOnly, p.measured = true, append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
 	if a.Reads[0].Bytes <= p.large() {

@@ -21,6 +21,8 @@ const (
 	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
 	// batch builds their hash tables again.
 	repeatFactor = 10
+	// manySlots is the least size of the fleet for which a job that sets its partitions is planned.
+	manySlots = 64
 )
 
 // estimate returns the size of the values in fragments.
@@ -41,7 +43,7 @@ func estimate(fragments []*pb.Fragment) (bytes int64) {
 // relations returns a query's input, and then the other tables that it reads.
 func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
 	list := []*derive.Relation{{
-		Name: "batch", Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
+		Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
 		Columnar: b.flow.format == pb.Format_FORMAT_PARQUET, Earlier: !b.flow.source,
 	}}
 	for _, t := range api.TablesIn(api.TableRefs(d.Whole), b.tables) {
@@ -82,14 +84,35 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 		return nil, "", nil
 	}
 	lenient := !api.MaxBadOf(b.spec).None()
+	if !lenient {
+		b.offerSourceAsTable(tables[0])
+	}
+	slots := b.deps.FleetSlots
+	if b.spec.GetBatch().GetPartitions() > 0 {
+		slots = max(slots, manySlots)
+	}
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
-		Slots: max(b.deps.FleetSlots, int(b.spec.GetBatch().GetPartitions())), Partitions: b.partitions(), Large: b.large(), Once: lenient,
+		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: b.partitions(), Large: b.large(), Once: lenient,
 		Measures: !lenient && !b.graph.repeats, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err
 	}
 	return stages, reason, err
+}
+
+// offerSourceAsTable lets stages read a query's input whole, if that is a table of Parquet files. DuckDB then
+// skips what a batch doesn't need, which often beats an exchange.
+func (b *builder) offerSourceAsTable(input *derive.Relation) {
+	t, fragments := b.plan.GetTable(), b.plan.GetFragments()
+	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > api.MaxInlineFiles || len(input.Columns) != len(b.columns) {
+		return
+	}
+	input.Name, input.Whole = t.GetName(), true
+	if !slices.ContainsFunc(b.tables, func(known *pb.Table) bool { return known.GetName() == t.GetName() }) {
+		files := &pb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed()}
+		b.tables = append(b.tables, &pb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
+	}
 }
 
 // spreading is the state of adding the stages of one spread query.

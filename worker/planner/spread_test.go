@@ -68,13 +68,14 @@ func TestLargeQueries(t *testing.T) {
 		{"stages: [{sql: 'SELECT id, count(*) FROM input GROUP BY id'}]", "one", "source, partitions hash[1]"},
 		{"stages: [{sql: 'SELECT id FROM input ORDER BY few'}, {sql: FROM batch}]", "one", "source, partitions range[1], collect"},
 		{"stages: [{sql: '" + join + "'}]", "one", exchanged},
-		{"stages: [{command: cat, command_options: {output_format: csv}, columns: id BIGINT}, {sql: '" + join + "'}]", "source, collect", exchanged},
+		{"stages: [{command: cat, command_options: {output_format: csv}, columns: id BIGINT}, {sql: '" + join + "'}]", "source, collect",
+			"source, source, partitions forward[1], partitions hash[3] hash[2], collect"},
 		// A bad record must be met once, and so the input is stored for its two readers.
 		{"limits: {max_bad: 1}\nstages: [{sql: 'SELECT a.id FROM input a JOIN input USING (id)'}]", "one",
 			"source, partitions forward[1], partitions forward[1], partitions hash[2] hash[3]"},
 	} {
 		for slots, want := range map[int]string{0: c.machine, 8: c.fleet} {
-			plan, err := Plan(t.Context(), jobOf(t, c.job), Deps{FleetSlots: slots, Try: try})
+			plan, err := Plan(t.Context(), jobOf(t, c.job), Deps{FleetSlots: slots, SlotBytes: 1 << 28, Try: try})
 			if got := graphOf(plan.GetStages()); err != nil || got != want {
 				t.Errorf("%s\nwith %d slots: got %s (%v), want %s", c.job, slots, got, err, want)
 			}
@@ -87,7 +88,7 @@ func TestPlanningAgain(t *testing.T) {
 	largeCSV(t, "a.csv", 9<<30)
 	largeCSV(t, "b.csv", 2<<30)
 	job := jobOf(t, "stages: [{sql: 'SELECT few FROM input WHERE id IN (SELECT id FROM b GROUP BY id HAVING count(*) > 1)'}]")
-	plan, err := Plan(t.Context(), job, Deps{FleetSlots: 8})
+	plan, err := Plan(t.Context(), job, Deps{FleetSlots: 8, SlotBytes: 1 << 28})
 	if got, want := graphOf(plan.GetStages()), "source, partitions hash[1], replan all[2], source all[2]"; err != nil || got != want {
 		t.Fatalf("got %s (%v), want %s", got, err, want)
 	}
@@ -106,7 +107,7 @@ func TestPlanningAgain(t *testing.T) {
 	if got := again(1 << 20); got != "" {
 		t.Errorf("a small result changes the plan to %s", got)
 	}
-	if got, want := again(2<<30), "source, partitions forward[2], partitions hash[4] hash[5]"; got != want {
+	if got, want := again(2<<30), "partitions forward[2], source, partitions hash[5] hash[4]"; got != want {
 		t.Errorf("after a large result: got %s, want %s", got, want)
 	}
 	largeCSV(t, "a.csv", 8<<30)

@@ -21,6 +21,10 @@ import (
 // tableHeadBytes is how much of a stream's CSV table is searched for its header.
 const tableHeadBytes = 1 << 20
 
+// loadedParquetBytes limits the Parquet tables that are loaded. A larger one is faster as a view, from which
+// DuckDB reads only the columns and rows that it needs.
+const loadedParquetBytes = 4 << 20
+
 // table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
 // next batches, or a view that reads its records at each scan.
 type table struct {
@@ -46,7 +50,11 @@ func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
 		if err != nil {
 			return tables, err
 		}
-		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= r.a.MemoryBytes/2
+		most := r.a.MemoryBytes / 2
+		if t.in.Format == pb.Format_FORMAT_PARQUET {
+			most = loadedParquetBytes
+		}
+		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= most
 		t.loads = t.GetReloads() || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
 	}
 	return tables, nil

@@ -65,6 +65,24 @@ func (p *Plan) Check(choice Choice) error {
 	return err
 }
 
+// Needed returns the tables of a valid choice without whose rows a batch has no answer. A key value that
+// such a table lacks can be removed from the other divided tables.
+func (p *Plan) Needed(choice Choice) (tables []int) {
+	var visit func(o *operator)
+	visit = func(o *operator) {
+		if _, divided := choice.Tables[o.table]; divided {
+			tables = append(tables, o.table)
+		}
+		for i, child := range o.children {
+			if o.rule == pairs || o.rule == keepsLeft && i == 0 {
+				visit(child)
+			}
+		}
+	}
+	visit(p.root)
+	return tables
+}
+
 // shares returns the divided inputs of an operator's rows.
 func (c *checker) shares(o *operator) (shares []share, err error) {
 	children := make([][]share, len(o.children))

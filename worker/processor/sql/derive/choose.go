@@ -21,19 +21,17 @@ const (
 type way struct {
 	top    top
 	choice bound.Choice
+	needed []int // see bound.Plan.Needed
 	cost   float64
 }
 
-// The cost of a way is the time of one slot. Its unit is the time to read a byte.
+// The cost of a way is the time of one slot. Its unit is the time to read a byte. The ratios are
+// rounded from TPC-H over Parquet.
 const (
-	// workCost is the cost of joining, grouping or ordering a byte.
-	workCost = 2
+	// workCost is the cost of joining a byte, and spillCost that of a hash table that doesn't fit in memory.
+	workCost, spillCost = 2, 20
 	// exchangeCost is the cost of sorting, writing and reading a byte in an exchange.
-	exchangeCost = 1
-	// A table of more than heavyBytes is likely to spill when every batch builds a hash table of it,
-	// and so costs heavyCost for each byte.
-	heavyBytes = 256 << 20
-	heavyCost  = 6
+	exchangeCost = 8
 	// worthwhile is the share of one batch's cost below which several batches are better.
 	worthwhile = 0.9
 )
@@ -71,8 +69,9 @@ func (s *spreader) bind(ctx context.Context, query node) (*bound.Plan, error) {
 	return plan, nil
 }
 
-// ways returns the ways to divide a SELECT that are better than one batch, the cheapest first. The
-// error says why there are no more.
+// ways returns the ways to divide a SELECT that are better than one batch, the cheapest first. For
+// one table that is every way, since windows and groups cost far more than a join. The error says why
+// there are no more.
 func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot error) {
 	plan, err := s.bind(ctx, query)
 	if err != nil {
@@ -94,8 +93,8 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 			cannot = unsplittable(err.Error())
 		}
 		for _, c := range part.Choices(bytes) {
-			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || s.fleet.pick != nil {
-				ways = append(ways, way{top(t), c, cost})
+			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || s.fleet.pick != nil {
+				ways = append(ways, way{top(t), c, part.Needed(c), cost})
 			}
 		}
 	}
@@ -129,7 +128,7 @@ func (r *Relation) sizeOf(columns []int) int64 {
 
 // cost returns the cost of a choice. Bytes are the sizes of the columns that the query uses.
 func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost float64) {
-	slots := float64(max(s.fleet.Slots, 2))
+	slots, largest := float64(max(s.fleet.Slots, 2)), slices.Index(bytes, slices.Max(bytes))
 	for i, r := range tables {
 		used := float64(bytes[i])
 		read := max(float64(r.Bytes), used)
@@ -137,13 +136,15 @@ func (s *spreader) cost(tables []*Relation, bytes []int64, c bound.Choice) (cost
 			read = used
 		}
 		work, exchanged := workCost*used, (read+exchangeCost*used)/slots
-		switch key, divided := c.Tables[i]; {
+		key, divided := c.Tables[i]
+		if !divided && i != largest && bytes[i] > s.fleet.MemoryBytes { // a join builds on its smaller side
+			work = spillCost * used
+		}
+		switch {
 		case divided && (len(key) == 0 || r.partial):
 			cost += (read + work) / slots
 		case divided:
 			cost += exchanged + work/slots
-		case used > heavyBytes:
-			cost += read + heavyCost*used
 		case r.Whole || len(c.Tables) == 0:
 			cost += read + work
 		default:

@@ -2,13 +2,11 @@ package derive
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor/sql/bound"
 )
 
 // division is the part of a table that each batch reads.
@@ -16,6 +14,10 @@ type division struct {
 	Read
 	// key has the columns of a hash key, each in the type in which it is hashed.
 	key []*pb.Column
+	// needed means that the answer has only key values that this table has.
+	needed bool
+	// alone means that the choice divides no other table.
+	alone bool
 }
 
 // standFor returns the name of a new table that stands for a division.
@@ -26,8 +28,8 @@ func (s *spreader) standFor(d division) string {
 }
 
 // mark renames the tables that a choice divides, so that emit finds them in the rewritten query.
-func (s *spreader) mark(query node, c bound.Choice) {
-	tables := tablesBelow(query)
+func (s *spreader) mark(query node, w way) {
+	c, tables := w.choice, tablesBelow(query)
 	relations := make([]*Relation, len(tables))
 	for i, t := range tables {
 		relations[i] = s.relations[tableName(t)]
@@ -37,7 +39,7 @@ func (s *spreader) mark(query node, c bound.Choice) {
 		if !divided {
 			continue
 		}
-		d := division{Read: Read{Relation: relations[i], Mode: forward}}
+		d := division{Read: Read{Relation: relations[i], Mode: forward}, needed: slices.Contains(w.needed, i), alone: len(c.Tables) == 1}
 		for k, index := range key {
 			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
 			d.Mode, d.key = hashed, append(d.key, &pb.Column{Name: d.Columns[index].GetName(), Type: typ})
@@ -125,142 +127,4 @@ func divisionReason(stage *Stage, more string) string {
 		sentences = append(sentences, more)
 	}
 	return strings.Join(sentences, "; ")
-}
-
-// exchange adds a stage for each table of a query that is divided by a key, or that can't be read
-// whole. The query then reads that stage's output, which has only the rows and columns that it needs.
-func (s *spreader) exchange(ctx context.Context, query node) error {
-	filters := map[int][]node{}
-	places := find(query, isTable)
-	for i, at := range places {
-		switch d, divided := s.divided[tableName(at.node)]; {
-		case d.Mode == hashed && d.partial:
-			s.hashBy(d.Relation, d.key, "")
-		case d.Mode == hashed || !divided && !s.relations[tableName(at.node)].Whole:
-			filters[i] = s.takeFilters(at)
-		}
-	}
-	if len(filters) == 0 {
-		return nil
-	}
-	tables := tablesBelow(query)
-	plan, err := s.bind(ctx, query)
-	if err != nil {
-		return err
-	}
-	for i, t := range tables {
-		conditions, copied := filters[i]
-		if !copied {
-			continue
-		}
-		d, table := s.divided[tableName(t)], s.relations[tableName(t)]
-		used := plan.Used(i)
-		for _, c := range d.key {
-			if at := slices.Index(format.NamesOf(table.Columns), c.GetName()); !slices.Contains(used, at) {
-				used = append(used, at)
-			}
-		}
-		stored, err := s.copyTable(ctx, table, used, alias(t), conditions)
-		if err != nil {
-			return err
-		}
-		name := stored.Name
-		if d.Mode == hashed {
-			s.hashBy(stored, d.key, ", row_number() OVER ()") // list() and first() see rows in source order
-			name = s.standFor(division{Read: Read{stored, hashed, d.Key}})
-		}
-		if err := s.readCopy(ctx, t, table, name); err != nil {
-			return err
-		}
-	}
-	return nil
-}
-
-// copyTable adds a stage that stores some columns of a table's rows that meet all conditions.
-func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, alias string, conditions []node) (*Relation, error) {
-	if len(used) == 0 {
-		used = []int{0} // rows need a column
-	}
-	var items []any
-	for _, i := range used {
-		items = append(items, column(table.Columns[i].GetName()))
-	}
-	query := selectNode(items, tableRef(s.standFor(division{Read: Read{Relation: table, Mode: forward}}), alias))
-	if len(conditions) > 0 {
-		query["where_clause"] = conjunction(conditions)
-	}
-	stage, err := s.emit(ctx, query, "")
-	if err != nil {
-		return nil, err
-	}
-	stored, err := s.carry(stage.Result, stage)
-	if err == nil {
-		stored.Bytes = table.sizeOf(used)
-	}
-	return stored, err
-}
-
-// readCopy makes a query read a table's copy. The columns that the copy lacks are NULL.
-func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name string) error {
-	items := make([]string, len(table.Columns))
-	for i, c := range table.Columns {
-		if items[i] = quote(c.GetName()); !hasColumn(s.relations[name].Columns, c.GetName()) {
-			items[i] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), items[i])
-		}
-	}
-	padded, err := parseOne(ctx, s.q, fmt.Sprintf("SELECT %s FROM %s", strings.Join(items, ", "), quote(name)))
-	if err == nil {
-		replaceTable(ref, padded)
-	}
-	return err
-}
-
-// hashBy makes a table's stage write the number of each row's partition. The key is hashed twice,
-// because DuckDB's hash tables use the low bits of the first hash. A value that can't be cast matches
-// no other, so any partition will do.
-func (s *spreader) hashBy(r *Relation, key []*pb.Column, thenBy string) {
-	values := make([]string, len(key))
-	for i, c := range key {
-		values[i] = fmt.Sprintf("TRY_CAST(%s AS %s)", r.restored(c.GetName()), c.GetType())
-	}
-	r.keyBy(fmt.Sprintf("CAST(hash(hash(%s)) %% %d AS UINTEGER)", strings.Join(values, ", "), s.fleet.Partitions), "UINTEGER", thenBy)
-}
-
-// sortBy makes a table's stage write each row's sort key. Terms are as in ORDER BY, over plain columns.
-func (s *spreader) sortBy(r *Relation, terms []string) {
-	var arguments []string
-	for _, term := range terms {
-		name, _, _ := strings.Cut(term, " ")
-		order, nulls := "ASC", "NULLS LAST"
-		if strings.Contains(term, " DESC") {
-			order = "DESC"
-		}
-		if strings.HasSuffix(term, "NULLS FIRST") {
-			nulls = "NULLS FIRST"
-		}
-		arguments = append(arguments, r.restored(strings.Trim(name, `"`)), quoteText(order+" "+nulls))
-	}
-	r.keyBy(SortKey(arguments...), "BLOB", "")
-}
-
-// SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a
-// value and a quoted order, such as 'ASC NULLS LAST'. The empty string at the end keeps DuckDB from
-// returning a short key as an integer.
-func SortKey(arguments ...string) string {
-	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
-}
-
-// restored returns an expression for a column of a stage's output, in its own type.
-func (r *Relation) restored(name string) string {
-	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())
-}
-
-// keyBy appends a key to the rows of a table's only stage, and sorts them by it.
-func (r *Relation) keyBy(key, typ, thenBy string) {
-	const name = "__key"
-	stage := r.Stages[0]
-	*stage = r.unkeyed
-	stage.Result = append(slices.Clip(stage.Result), &pb.Column{Name: name, Type: typ})
-	stage.Query = fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d%s", key, name, stage.Query, len(stage.Result), thenBy)
-	stage.Keyed = true
 }

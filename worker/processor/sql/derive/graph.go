@@ -6,7 +6,7 @@ import (
 
 // Relation is a table that the stages of a spread query read.
 type Relation struct {
-	// Name is its name in queries; `batch` for the query's input.
+	// Name is its name in queries. The query's input needs one only if it is Whole.
 	Name    string
 	Columns []*pb.Column
 	// Bytes estimates the size of its values, without compression.
@@ -32,6 +32,8 @@ func (r *Relation) isStored() bool { return r.Earlier || len(r.Stages) > 0 }
 type Fleet struct {
 	// Slots is how many batches run at once.
 	Slots int
+	// MemoryBytes is the memory of one slot.
+	MemoryBytes int64
 	// Partitions is the number of partitions of each exchange.
 	Partitions uint32
 	// Large is the size in bytes from which a table is worth several batches.

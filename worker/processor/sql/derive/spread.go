@@ -19,7 +19,7 @@ import (
 //     valid ways to divide its tables, and the cheapest is taken (choose.go).
 //  3. Its own aggregates, DISTINCT, ORDER BY and LIMIT become partials and a merge, as in Derive. The
 //     merge is a query over the partials, and is spread in turn.
-//  4. A table that is divided by a key gets a stage that filters it and adds the key (emit.go).
+//  4. A table that is divided by a key gets a stage that filters it and adds the key (exchange.go).
 
 // spreader holds the state of spreading one query.
 type spreader struct {
@@ -35,7 +35,7 @@ type spreader struct {
 const maxStages = 200
 
 // Spread divides a query into stages that run on many machines, with exchanges between them. The last
-// stage gives the answer, in ResultColumns. Tables are the input, named `batch`, and the other tables.
+// stage gives the answer, in ResultColumns. Tables are the input, and then the other tables.
 // If the query can't be spread, there are no stages, and the reason says why.
 func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation, fleet Fleet) (stages []*Stage, reason string, err error) {
 	if of.tree == "" {
@@ -87,11 +87,10 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 		return nil, err
 	}
 	input := s.fleet.Prefix + "input"
-	for _, t := range tables {
+	for _, t := range tables[1:] {
 		s.relations[strings.ToLower(t.Name)] = t
 	}
-	s.relations[input] = s.relations[microBatch]
-	delete(s.relations, microBatch)
+	s.relations[input] = tables[0]
 	rename(root, microBatch, input)
 	if copies {
 		if err := s.copyAll(ctx, root); err != nil {
@@ -181,7 +180,7 @@ func (s *spreader) follow(ctx context.Context, query node, w way) (*Stage, error
 	if err != nil {
 		return nil, err
 	}
-	s.mark(query, w.choice)
+	s.mark(query, w)
 	if w.top == noMerge {
 		return s.emit(ctx, query, "")
 	}

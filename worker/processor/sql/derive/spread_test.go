@@ -33,7 +33,7 @@ func openFleet(t *testing.T) *fleet {
 		CREATE TABLE c AS SELECT i AS id, ((hash(i, 6) % 24)::INTEGER / 2 - 3)::DECIMAL(9, 1) AS k, (i % 5)::DOUBLE AS g,
 			to_days((i % 2 * 30)::INTEGER) + to_months((1 - i % 2)::INTEGER) AS iv, i::HUGEINT % 6 AS h FROM range(25) t(i);
 		CREATE TABLE e AS FROM b LIMIT 0`)
-	f.use(map[string]int64{"input": 6000, "b": 4000, "c": 2500, "e": 1000}, "input", "b", "c", "e")
+	f.use(map[string]int64{"input": 60000, "b": 9000, "c": 2500, "e": 1000}, "input", "b", "c", "e")
 	return f
 }
 
@@ -42,9 +42,6 @@ func (f *fleet) use(bytes map[string]int64, names ...string) {
 	f.tables = nil
 	for _, name := range names {
 		r := &Relation{Name: name, Columns: f.types(name), Bytes: bytes[name], Whole: name != "input", Columnar: true}
-		if name == "input" {
-			r.Name = microBatch
-		}
 		f.tables = append(f.tables, r)
 	}
 }
@@ -64,7 +61,7 @@ func (f *fleet) derive(query string) *Derivation {
 
 func (f *fleet) spread(d *Derivation, on Fleet) ([]*Stage, string) {
 	f.t.Helper()
-	on.Slots, on.Prefix = 8, "__t"
+	on.Slots, on.MemoryBytes, on.Prefix = 32, 1<<30, "__t"
 	stages, reason, err := d.Spread(f.t.Context(), f.db, f.tables, on)
 	if err != nil {
 		f.t.Fatalf("%s: %v", d.Whole, err)
@@ -165,7 +162,7 @@ func (f *fleet) part(r Read, p, n int, output func(*Stage) string) string {
 		outputs = append(outputs, "FROM "+output(s))
 	}
 	if len(outputs) == 0 {
-		outputs = []string{"FROM main." + strings.Replace(r.Name, microBatch, "input", 1)}
+		outputs = []string{"FROM main." + r.Name}
 	}
 	for _, c := range r.Columns {
 		items = append(items, r.restored(c.GetName())+" AS "+quote(c.GetName()))
@@ -190,7 +187,7 @@ func shape(stages []*Stage) string {
 	for _, s := range stages {
 		var reads []string
 		for _, r := range append([]Read{s.Input}, s.Tables...) {
-			name := strings.Replace(r.Name, microBatch, "input", 1)
+			name := r.Name
 			if r.isStored() {
 				name = "_"
 			}
@@ -204,10 +201,12 @@ func shape(stages []*Stage) string {
 // TestSpreadShapes checks which way is taken, and why a query is one batch.
 func TestSpreadShapes(t *testing.T) {
 	f := openFleet(t)
-	f.use(map[string]int64{"input": 9e9, "b": 4e9, "c": 1e3}, "input", "b", "c")
+	f.use(map[string]int64{"input": 2e9, "b": 1e9, "c": 1e3}, "input", "b", "c")
 	for query, want := range map[string]string{
 		"SELECT count(*) FROM input JOIN c USING (k)":                                        "split input + c; _",
-		"SELECT input.v, b.w FROM input JOIN b USING (k, g)":                                 "split input; split b; hash(k, g) + hash(k, g)",
+		"SELECT input.v, b.w FROM input JOIN b USING (k, g)":                                 "split b; split input; hash(k, g) + hash(k, g)",
+		"SELECT v, s, g FROM input LEFT JOIN b USING (k, s, g) WHERE v = 1":                  "split b; split input; hash(k, s, g) + hash(k, s, g)",
+		"SELECT input.* FROM input JOIN b USING (k) WHERE w = 1":                             "split b; split input + _; hash(k) + hash(k)",
 		"SELECT k, sum(v) FROM input GROUP BY k":                                             "split input; hash(the group key)",
 		"SELECT k, sum(v) FROM input GROUP BY k ORDER BY 2 LIMIT 3":                          "split input; hash(the group key); _",
 		"SELECT k, median(v) FROM input GROUP BY k":                                          "split input; hash(k)",
@@ -234,7 +233,7 @@ func TestSpreadUsesMeasuredSizes(t *testing.T) {
 	f.use(map[string]int64{"input": 9e9, "b": 4e9}, "input", "b")
 	d := f.derive("SELECT id FROM input WHERE k IN (SELECT k FROM b GROUP BY k HAVING sum(w) > 9)")
 	const subquery = "split b; hash(the group key); "
-	for size, want := range map[int64]string{1e3: "split input + _", 3e9: "split input; split _; hash(k) + hash(k)"} {
+	for size, want := range map[int64]string{1e3: "split input + _", 3e9: "split _; split input; hash(k) + hash(k)"} {
 		stages, _ := f.spread(d, Fleet{Partitions: 4, Large: 1 << 20, Measures: true, Measured: []int64{size}})
 		if got := shape(stages); got != subquery+want || stages[1].Measure == nil {
 			t.Errorf("with %d bytes: got %s, want %s", size, got, subquery+want)

@@ -20,9 +20,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli/embedded"
 	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/processor/sql/derive"
 )
 
 var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
+
+var everyWay = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
 
 // usualPartitions is the number of partitions without -all. The plans at this number are counted.
 const usualPartitions = 3
@@ -47,7 +50,7 @@ type trial struct {
 	client   *api.Client
 	patterns map[string]string // of each table's files
 
-	planned int
+	planned, ways int
 	// The queries that read their largest table, or any large table, without splitting it.
 	largestWhole, anyWhole []int
 }
@@ -67,6 +70,7 @@ func (s suite) test(t *testing.T, partitions []int) {
 	split := r.planned - len(r.largestWhole)
 	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
 	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
+	t.Logf("%d ways were forced", r.ways)
 	if r.planned == s.queries && split < s.minSplit {
 		t.Errorf("at least %d queries must split their largest table", s.minSplit)
 	}
@@ -96,6 +100,20 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 				r.count(number, query, got.plan)
 			}
 		})
+	}
+	if !*everyWay {
+		return
+	}
+	defer derive.Forced.Store(nil)
+	for i, force := 0, new(derive.Force); force != nil; i, force = i+1, force.Next() {
+		derive.Forced.Store(force)
+		got, err := r.run(t.Context(), query, []int{2, 3, 7}[i%3])
+		if err == nil {
+			err = want.check(got.rows)
+		}
+		if r.ways++; err != nil {
+			t.Errorf("way %d: %v", i, err)
+		}
 	}
 }
 

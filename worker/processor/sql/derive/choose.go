@@ -84,7 +84,7 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 		tables, bytes = append(tables, r), append(bytes, r.sizeOf(plan.Used(i)))
 	}
 	cannot = unsplittable("each batch would repeat most of the work")
-	alone := s.cost(tables, bytes, bound.Choice{})
+	alone, force := s.cost(tables, bytes, bound.Choice{}), Forced.Load()
 	for t, part := range s.parts(query, plan) {
 		if part == nil {
 			continue
@@ -93,14 +93,14 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 			cannot = unsplittable(err.Error())
 		}
 		for _, c := range part.Choices(bytes) {
-			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || s.fleet.pick != nil {
+			if cost := s.cost(tables, bytes, c); cost < worthwhile*alone || len(tables) == 1 || force != nil {
 				ways = append(ways, way{top(t), c, part.Needed(c), cost})
 			}
 		}
 	}
 	slices.SortStableFunc(ways, func(a, b way) int { return cmp.Compare(a.cost, b.cost) })
-	if s.fleet.pick != nil && len(ways) > 0 {
-		ways = ways[s.fleet.pick(len(ways)):]
+	if force != nil && len(ways) > 0 {
+		ways = ways[force.pick(len(ways)):]
 	}
 	return ways, cannot
 }

@@ -47,9 +47,6 @@ type Fleet struct {
 	Measured []int64
 	// Prefix starts the names of all new tables.
 	Prefix string
-
-	// pick overrides the choice among n valid ways, for tests.
-	pick func(n int) int
 }
 
 // Stage is one stage of a spread query.

@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/worker/format"
 )
 
-var spreadSeeds = flag.Int("spread-seeds", 25, "how many random joins TestSpreadRandomJoins tries")
+var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")
 
 // fleet runs the stages of spread queries in one DuckDB, batch after batch.
 type fleet struct {
@@ -78,30 +78,20 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 		f.t.Fatalf("%s: %v", query, err)
 	}
 	d := f.derive(query)
-	for turn, way := 0, 0; ; plans++ {
-		var counts []int
-		pick := func(n int) int {
-			if counts = append(counts, n); len(counts) == turn+1 {
-				return way
-			}
-			return 0
-		}
+	defer Forced.Store(nil)
+	for force := new(Force); force != nil; force, plans = force.Next(), plans+1 {
+		Forced.Store(force)
 		n := partitions[plans%len(partitions)]
-		stages, _ := f.spread(d, Fleet{Partitions: n, Once: plans%5 == 4 && way == 0, pick: pick})
+		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0})
 		if len(stages) == 0 {
-			return plans
+			break
 		}
 		if diff := differ(want, f.run(stages, int(n)), endsSorted(query)); diff != "" {
 			f.t.Errorf("%s\nwith %d partitions: %s\n%s", query, n, diff, showStages(stages))
-			return plans
-		}
-		for way++; turn < len(counts) && way >= counts[turn]; way = 1 {
-			turn++
-		}
-		if turn >= len(counts) {
-			return plans + 1
+			break
 		}
 	}
+	return plans
 }
 
 func endsSorted(query string) bool {

@@ -27,6 +27,12 @@ func (w *world) attachListing(name string, session uint64, outcomes ...*pb.Outco
 // planListed answers a planning lease with a list of 1,500 files of 10 bytes, in three batches.
 func (f *fakeWorker) planListed(change ...func(*pb.FileList)) (object string) {
 	f.Helper()
+	return f.planListedAs(planOf(3), change...)
+}
+
+// planListedAs is planListed with the stages of p.
+func (f *fakeWorker) planListedAs(p *pb.Plan, change ...func(*pb.FileList)) (object string) {
+	f.Helper()
 	f.credit(1)
 	l := f.grant()
 	if !f.contexts[l.GetContext()].GetMayListFiles() {
@@ -42,7 +48,7 @@ func (f *fakeWorker) planListed(change ...func(*pb.FileList)) (object string) {
 		c(list)
 	}
 	o := outcome(l, "")
-	o.Plan = planOf(3)
+	o.Plan = p
 	o.Plan.Fragments, o.Plan.FileList = nil, list
 	f.report(o)
 	f.ack()
@@ -161,4 +167,57 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 			}
 		})
 	}
+}
+
+// The positions of a later scan start at 0, but its splits and failures number the files of the
+// whole list. A new leader cuts it in the same way.
+func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		w := newWorld(t, net, lasting(s, one))
+		job, err := w.client.Submit(w.ctx, spec(), "")
+		w.must(err)
+		p := planOf(1)
+		p.Stages = append(p.Stages, planOf(2).Stages...)
+		p.Stages[0].Scan, p.Stages[1].Scan = &pb.Scan{Count: 300}, &pb.Scan{First: 300, Count: 1200}
+		f := w.attachListing("w1", 1)
+		object := f.planListedAs(p)
+		next := func(want string) *pb.Lease {
+			t.Helper()
+			f.credit(1)
+			l := f.grant()
+			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", endsOf(l))
+			if list := f.contexts[l.GetContext()].GetFileList(); got != want || list.GetObject() != object {
+				t.Errorf("the batch is %s of %v, want %s", got, list, want)
+			}
+			return l
+		}
+		f.done(next("1 0 [0  0-10][299  0-10]"), "a")
+		second := next("2 0 [300  0-10][899  0-10]")
+		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
+			t.Errorf("running: %v, %v", running, err)
+		}
+		w.kill()
+		w.close()
+
+		w = newWorld(t, net, lasting(s, one))
+		defer w.close()
+		f = w.attachListing("w1", 2, outcome(second, "b"))
+		f.ack()
+		o := outcome(next("2 6000 [900  0-10][1499  0-10]"), "")
+		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+		f.report(o)
+		if got := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "(input: /in/900, bytes 0 to 10; /in/901,") {
+			t.Errorf("it fails with %q", got)
+		}
+		for want, request := range map[string]*pb.GetBatchRequest{
+			"2 [1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
+			"2 [311 /in/311 5-10][312 /in/312 0-3]": {Id: job.GetId(), Range: &pb.Range{Stage: 2, From: 115, To: 123}},
+		} {
+			batch, err := w.client.Batch(w.ctx, request)
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", endsOf(batch.GetLease())); got != want {
+				t.Errorf("%v is replayed as %s, %v", request, got, err)
+			}
+		}
+	})
 }

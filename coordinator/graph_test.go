@@ -89,3 +89,40 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 		w.refused("a range beyond its scan", err, api.Invalid)
 	})
 }
+
+// A worker gets the outputs that all batches of a stage read only once.
+func TestSharedInputsAreSentOnce(t *testing.T) {
+	for _, c := range []struct {
+		mode  pb.ReadMode
+		keeps bool
+		want  string // for each grant: same_inputs, and the number of inputs
+	}{
+		{pb.ReadMode_READ_MODE_HASH, true, "false 2, true 0, "},
+		{pb.ReadMode_READ_MODE_HASH, false, "false 2, false 2, "},
+		{pb.ReadMode_READ_MODE_FORWARD, true, "false 1, false 1, "},
+	} {
+		inWorld(t, Config{}, func(w *world) {
+			f := w.dial()
+			f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 4, Processors: []string{"command:*"}, KeepsInputs: c.keeps})
+			f.credit(10)
+			w.submit("")
+			reader := &pb.StagePlan{
+				Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: 8, Reads: []*pb.Read{{Stages: []uint32{1, 2}, Mode: c.mode}},
+				Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: 2},
+			}
+			f.plan(twoScans(reader, reader))
+			f.done(f.grant(), "a")
+			f.done(f.grant(), "b")
+			for stage := 3; stage <= 4; stage++ {
+				got := ""
+				for _, l := range f.grants(2) {
+					got += fmt.Sprint(l.GetSameInputs(), len(l.GetInputs()), ", ")
+					f.done(l, "c")
+				}
+				if got != c.want {
+					t.Errorf("%+v: the grants of stage %d have %s", c, stage, got)
+				}
+			}
+		})
+	}
+}

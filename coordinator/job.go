@@ -125,7 +125,7 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 		c.Plan = wire.WithStages(sj.Plan)
 	}
 	c.Digest = digest(c)
-	c.Trace = j.trace.name
+	c.Trace, c.Supersedes = j.trace.name, true
 	j.stage, j.latest = stage, c
 	return c
 }

@@ -180,7 +180,8 @@ func (l *leader) flush() {
 	l.dirty = l.dirty[:0]
 }
 
-// grant sends a lease, preceded by its job's context if the worker lacks that.
+// grant sends a lease. It leaves out the context and the inputs if the worker has them from the
+// job's previous grant.
 func (l *leader) grant(e ledger.Grant) {
 	out, sj := l.to(e.Worker, e.Session), l.ledger.State().Job(e.Lease.Range.Job)
 	if out == nil {
@@ -188,14 +189,22 @@ func (l *leader) grant(e ledger.Grant) {
 	}
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
 	shared := j.context(e.Lease.Range.Stage, sj, l.ledger.State().Job(sj.Settings.Replaces))
-	if s.known.learn(shared) {
+	before, now := s.known[sj.ID], lastGrant{shared.GetDigest(), sharedInputsOf(e.Lease, sj)}
+	s.known[sj.ID] = now
+	if now.context != before.context {
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
 			l.flush()
 			out = l.to(e.Worker, e.Session)
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	out.Grants = append(out.Grants, s.sealer.seal(wire.Lease(e.Lease, shared.GetDigest(), j)))
+	lease, same := *e.Lease, s.keepsInputs && now == before && now.inputs != sharedInputs{}
+	if same {
+		lease.Inputs, lease.Tables = nil, nil
+	}
+	message := wire.Lease(&lease, now.context, j)
+	message.SameInputs = same
+	out.Grants = append(out.Grants, s.sealer.seal(message))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
 		l.logger.Debug("lease granted", "job", j.name, "batch", e.Lease.Batch, "attempt", e.Lease.Attempt,
 			"stage", e.Lease.Range.Stage, "worker", string(e.Worker), "lease", e.Lease.Fence.Lease)

@@ -95,7 +95,7 @@ func keepsFiles(sj *state.Job) bool {
 
 // release informs a worker that a job has ended, if the worker holds data for it.
 func (l *leader) release(s *session, id plan.JobID) {
-	if s.known[id] == nil {
+	if _, known := s.known[id]; !known {
 		return
 	}
 	switch out := l.to(s.worker, s.number); {

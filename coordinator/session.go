@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
 	"sync"
 
 	"google.golang.org/grpc"
@@ -14,6 +15,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
@@ -43,6 +45,8 @@ type session struct {
 	box    *outbox.Box
 	intro  workerIntro
 
+	keepsInputs bool // the worker understands Lease.same_inputs
+
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
 
@@ -51,28 +55,31 @@ type session struct {
 	left  bool // the worker is draining
 }
 
-// knownJobs are the jobs that a worker holds data for, each with the digests of the contexts sent
-// in this session. Whole contexts would keep the specs of ended jobs in memory.
-type knownJobs map[plan.JobID]map[string]struct{}
+// knownJobs are the jobs that a worker holds data for, each with its latest grant in this session.
+type knownJobs map[plan.JobID]lastGrant
 
-// add records that the worker holds data for a job.
-func (k knownJobs) add(id plan.JobID) map[string]struct{} {
-	contexts := k[id]
-	if contexts == nil {
-		contexts = make(map[string]struct{})
-		k[id] = contexts
-	}
-	return contexts
+// lastGrant identifies the parts of a grant that the worker keeps for the job's next grant.
+type lastGrant struct {
+	context string // its digest
+	inputs  sharedInputs
 }
 
-// learn records a context as sent, and reports whether it is new.
-func (k knownJobs) learn(c *pb.JobContext) bool {
-	contexts := k.add(plan.JobID(c.GetJob()))
-	if _, ok := contexts[c.GetDigest()]; ok {
-		return false
+// sharedInputs identifies the outputs that every batch of a stage reads. It is zero for a lease with
+// inputs of its own.
+type sharedInputs struct {
+	basis uint64 // distinguishes the runs of a job
+	stage int
+}
+
+func sharedInputsOf(lease *plan.Lease, sj *state.Job) sharedInputs {
+	if lease.Kind != plan.KindProcess {
+		return sharedInputs{}
 	}
-	contexts[c.GetDigest()] = struct{}{}
-	return true
+	reads := sj.Plan.Reads(lease.Range.Stage)
+	if len(reads) == 0 || slices.ContainsFunc(reads, func(r plan.Read) bool { return r.Mode == pb.ReadMode_READ_MODE_FORWARD }) {
+		return sharedInputs{}
+	}
+	return sharedInputs{sj.Basis, lease.Range.Stage}
 }
 
 // sessionStream is the stream of a session.
@@ -99,7 +106,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	defer cancel(nil)
 	s := &session{
 		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
-		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a),
+		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a), keepsInputs: a.GetKeepsInputs(),
 	}
 	l.dropUnsealed(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()
@@ -203,7 +210,9 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 		return // it was refused
 	}
 	for _, id := range jobs {
-		s.known.add(plan.JobID(id))
+		if _, granted := s.known[plan.JobID(id)]; !granted {
+			s.known[plan.JobID(id)] = lastGrant{}
+		}
 		if sj := l.ledger.State().Job(plan.JobID(id)); sj == nil || sj.Phase.Over() {
 			l.release(s, plan.JobID(id))
 		}

@@ -313,8 +313,10 @@ type Attach struct {
 	ProvesLeases bool `protobuf:"varint,15,opt,name=proves_leases,json=provesLeases,proto3" json:"proves_leases,omitempty"`
 	// The worker could read a private store: see Attached.store_private.
 	ReadsPrivateStore bool `protobuf:"varint,16,opt,name=reads_private_store,json=readsPrivateStore,proto3" json:"reads_private_store,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// The worker understands Lease.same_inputs.
+	KeepsInputs   bool `protobuf:"varint,17,opt,name=keeps_inputs,json=keepsInputs,proto3" json:"keeps_inputs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Attach) Reset() {
@@ -455,6 +457,13 @@ func (x *Attach) GetProvesLeases() bool {
 func (x *Attach) GetReadsPrivateStore() bool {
 	if x != nil {
 		return x.ReadsPrivateStore
+	}
+	return false
+}
+
+func (x *Attach) GetKeepsInputs() bool {
+	if x != nil {
+		return x.KeepsInputs
 	}
 	return false
 }
@@ -1890,7 +1899,8 @@ func (x *Attached) GetStorePrivate() bool {
 // JobContext is the data that all leases of one stage share.
 type JobContext struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The SHA-256, in hex, of all other fields except `trace`. Leases refer to the context by it.
+	// The SHA-256, in hex, of all other fields except `trace` and `supersedes`. Leases refer to the
+	// context by it.
 	Digest string `protobuf:"bytes,1,opt,name=digest,proto3" json:"digest,omitempty"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,2,opt,name=job,proto3" json:"job,omitempty"`
@@ -1924,7 +1934,10 @@ type JobContext struct {
 	// letters, and the new plan must leave out files that this list lacks.
 	FileList *FileList `protobuf:"bytes,13,opt,name=file_list,json=fileList,proto3" json:"file_list,omitempty"`
 	// In a planning lease: the plan may have a file list.
-	MayListFiles  bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
+	MayListFiles bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
+	// After a grant with this context, the worker may forget the contexts of the job that it received
+	// earlier. The coordinator sends them again if necessary. Older coordinators don't set it.
+	Supersedes    bool `protobuf:"varint,15,opt,name=supersedes,proto3" json:"supersedes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2057,6 +2070,13 @@ func (x *JobContext) GetMayListFiles() bool {
 	return false
 }
 
+func (x *JobContext) GetSupersedes() bool {
+	if x != nil {
+		return x.Supersedes
+	}
+	return false
+}
+
 // Lease is the right to run one attempt of one batch until a deadline.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2096,7 +2116,10 @@ type Lease struct {
 	// The outputs of each Read that names a table, in the order of StagePlan.reads.
 	Tables []*Outputs `protobuf:"bytes,16,rep,name=tables,proto3" json:"tables,omitempty"`
 	// For planning and replanning: the slots of the workers that may run the job now.
-	FleetSlots    uint32 `protobuf:"varint,17,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
+	FleetSlots uint32 `protobuf:"varint,17,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
+	// `inputs` and `tables` are left out. They are the same as in the job's previous grant in this
+	// session.
+	SameInputs    bool `protobuf:"varint,18,opt,name=same_inputs,json=sameInputs,proto3" json:"same_inputs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2248,6 +2271,13 @@ func (x *Lease) GetFleetSlots() uint32 {
 		return x.FleetSlots
 	}
 	return 0
+}
+
+func (x *Lease) GetSameInputs() bool {
+	if x != nil {
+		return x.SameInputs
+	}
+	return false
 }
 
 // Outputs is a list of outputs, in source order.
@@ -2499,7 +2529,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06credit\x18\x02 \x01(\v2\x13.millrace.v1.CreditR\x06credit\x120\n" +
 	"\boutcomes\x18\x03 \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x124\n" +
 	"\theartbeat\x18\x04 \x01(\v2\x16.millrace.v1.HeartbeatR\theartbeat\x12\x14\n" +
-	"\x05drain\x18\x05 \x01(\bR\x05drain\"\xdd\x04\n" +
+	"\x05drain\x18\x05 \x01(\bR\x05drain\"\x80\x05\n" +
 	"\x06Attach\x12\x16\n" +
 	"\x06worker\x18\x01 \x01(\tR\x06worker\x12\x18\n" +
 	"\asession\x18\x02 \x01(\x04R\asession\x12 \n" +
@@ -2520,7 +2550,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\boutcomes\x18\r \x03(\v2\x14.millrace.v1.OutcomeR\boutcomes\x12\x12\n" +
 	"\x04jobs\x18\x0e \x03(\x04R\x04jobs\x12#\n" +
 	"\rproves_leases\x18\x0f \x01(\bR\fprovesLeases\x12.\n" +
-	"\x13reads_private_store\x18\x10 \x01(\bR\x11readsPrivateStore\x1a9\n" +
+	"\x13reads_private_store\x18\x10 \x01(\bR\x11readsPrivateStore\x12!\n" +
+	"\fkeeps_inputs\x18\x11 \x01(\bR\vkeepsInputs\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"m\n" +
@@ -2646,7 +2677,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\xeb\x03\n" +
+	" \x01(\bR\fstorePrivate\"\x8b\x04\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2663,7 +2694,10 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05trace\x18\v \x01(\tR\x05trace\x123\n" +
 	"\twidenings\x18\f \x03(\v2\x15.millrace.v1.WideningR\twidenings\x122\n" +
 	"\tfile_list\x18\r \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12$\n" +
-	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\"\xef\x04\n" +
+	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x12\x1e\n" +
+	"\n" +
+	"supersedes\x18\x0f \x01(\bR\n" +
+	"supersedes\"\x90\x05\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2684,7 +2718,9 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"mayRestart\x12,\n" +
 	"\x06tables\x18\x10 \x03(\v2\x14.millrace.v1.OutputsR\x06tables\x12\x1f\n" +
 	"\vfleet_slots\x18\x11 \x01(\rR\n" +
-	"fleetSlots\"8\n" +
+	"fleetSlots\x12\x1f\n" +
+	"\vsame_inputs\x18\x12 \x01(\bR\n" +
+	"sameInputs\"8\n" +
 	"\aOutputs\x12-\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"v\n" +
 	"\x05Split\x12\x1a\n" +

@@ -49,18 +49,18 @@ type Agent struct {
 	derived derive.Memo // recently planned queries
 	box     *box.Box    // the sandbox for programs; nil if they run as the worker's user
 
-	link     *link                     // nil before the first connection
-	lost     lost                      // why the last session ended
-	contexts map[string]*pb.JobContext // by digest
-	running  map[session.Fence]*running
-	slots    chan *running // to the goroutines that run attempts
-	ending   []*ended      // ended jobs that are not cleaned up yet
+	link    *link                // nil before the first connection
+	lost    lost                 // why the last session ended
+	known   map[uint64]*knownJob // by number
+	running map[session.Fence]*running
+	slots   chan *running // to the goroutines that run attempts
+	ending  []*ended      // ended jobs that are not cleaned up yet
 
 	totals   totals
 	busy     atomic.Int64 // slots that run an attempt
 	failures failureLog
 	private  privateStore
-	verified sync.Map // the *source.Scope of each verified context, by digest
+	verified sync.Map // a verifiedContext for each job number
 }
 
 // running is an attempt in progress.
@@ -94,7 +94,7 @@ func New(config Config) (*Agent, error) {
 			Slots: config.Slots, Session: session.Number(config.Incarnation), Drain: config.DrainWithin,
 		}),
 		started: time.Now(), inbox: make(chan func(), inboxSize), closing: make(chan struct{}),
-		temp: folder, store: config.Store, contexts: map[string]*pb.JobContext{},
+		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
 		totals: newTotals(),
 	}

@@ -33,7 +33,7 @@ func (a *Agent) decode(r *pb.SessionResponse) session.Response {
 func (a *Agent) decodeLease(lease *pb.Lease) session.Lease {
 	return session.Lease{
 		Fence: fence(lease.GetFence()), Slots: int(lease.GetSlots()),
-		Work: &running{lease: lease, job: a.contexts[lease.GetContext()]},
+		Work: &running{lease: lease, job: a.known[lease.GetRange().GetJob()].complete(lease)},
 	}
 }
 
@@ -80,7 +80,7 @@ func (a *Agent) encodeAttach(attach *session.Attach) *pb.Attach {
 		Worker: c.Name, Session: uint64(attach.Session), Incarnation: c.Incarnation, Protocol: api.Protocol, Version: c.Version,
 		Slots: uint32(c.Slots), MemoryBytes: c.MemoryBytes, Labels: c.Labels, Zone: c.Zone,
 		Processors: a.processors(), DataRoots: c.Roots.Folders(), Jobs: a.jobs(),
-		ProvesLeases: true, ReadsPrivateStore: a.private.readable.Load(),
+		ProvesLeases: true, KeepsInputs: true, ReadsPrivateStore: a.private.readable.Load(),
 		Leases: mapped(attach.Leases, func(held session.Held) *pb.HeldLease {
 			lease := held.Lease.Work.(*running).lease
 			return &pb.HeldLease{

@@ -2,10 +2,51 @@ package agent
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
+
+// knownJob is the data that the coordinator has sent for a job's later grants.
+type knownJob struct {
+	contexts []*pb.JobContext // in order of arrival
+	inputs   []*pb.Output     // of the latest grant
+	tables   []*pb.Outputs
+}
+
+// learn keeps a context for the grants that follow it.
+func (a *Agent) learn(c *pb.JobContext) {
+	k := a.known[c.GetJob()]
+	if k == nil {
+		k = &knownJob{}
+		a.known[c.GetJob()] = k
+	}
+	k.contexts = append(k.contexts, c)
+}
+
+// complete adds the inputs that the coordinator has left out of a grant, and returns the grant's
+// context, or nil. It forgets superseded contexts, but keeps one for each retry of the job, because
+// each retry has its own files to remove.
+func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
+	if k == nil {
+		return nil
+	}
+	if grant.GetSameInputs() {
+		grant.Inputs, grant.Tables, grant.SameInputs = k.inputs, k.tables, false
+	}
+	k.inputs, k.tables = grant.GetInputs(), grant.GetTables()
+	i := slices.IndexFunc(k.contexts, func(c *pb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
+	if i < 0 {
+		return nil
+	}
+	found := k.contexts[i]
+	if found.GetSupersedes() {
+		kept := slices.DeleteFunc(k.contexts[:i], func(c *pb.JobContext) bool { return c.GetRetry() == found.GetRetry() })
+		k.contexts = slices.Delete(k.contexts, len(kept), i)
+	}
+	return found
+}
 
 // ended is a job that is over, with what was there of it then. It may live again, when
 // it is retried: what begins then waits until this is tidied.
@@ -20,11 +61,9 @@ type ended struct {
 // end notes that a job is over.
 func (a *Agent) end(job uint64) {
 	e := a.release(job)
-	for digest, c := range a.contexts {
-		if c.GetJob() == job {
-			e.contexts = append(e.contexts, c)
-			delete(a.contexts, digest)
-		}
+	if k := a.known[job]; k != nil {
+		e.contexts = k.contexts
+		delete(a.known, job)
 	}
 }
 
@@ -65,9 +104,7 @@ func (a *Agent) runs(r *running) bool { return a.running[fence(r.lease.GetFence(
 // that take their time to end.
 func (a *Agent) tidy(e *ended) {
 	e.begun = true
-	for _, c := range e.contexts {
-		a.verified.Delete(c.GetDigest())
-	}
+	a.verified.Delete(e.job)
 	a.workers.Go(func() {
 		defer close(e.tidied)
 		if err := a.runner.EndJob(e.job, e.contexts...); err != nil {
@@ -114,10 +151,5 @@ func (a *Agent) endRest() {
 
 // jobs returns the jobs for which the agent keeps any state.
 func (a *Agent) jobs() []uint64 {
-	var jobs []uint64
-	for _, c := range a.contexts {
-		jobs = append(jobs, c.GetJob())
-	}
-	slices.Sort(jobs)
-	return slices.Compact(jobs)
+	return slices.Sorted(maps.Keys(a.known))
 }

@@ -150,7 +150,7 @@ func (a *Agent) received(l *link, from grpc.ClientStream, r *pb.SessionResponse)
 	}
 	a.logWarning(r.GetWarning())
 	for _, job := range r.GetJobs() {
-		a.contexts[job.GetDigest()] = job
+		a.learn(job)
 	}
 	if attached := r.GetAttached(); attached != nil {
 		a.attached(from, attached)

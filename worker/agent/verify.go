@@ -27,10 +27,17 @@ func (a *Agent) verify(ctx context.Context, lease *pb.Lease, job *pb.JobContext)
 	return nil
 }
 
-// verifyContext checks each context once, and returns the scope of the files that its stage scans.
+// verifiedContext is a job's latest context that has passed the check.
+type verifiedContext struct {
+	digest string
+	scope  *source.Scope
+}
+
+// verifyContext checks a context unless it is the job's latest verified one. It returns the scope of
+// the files that the stage scans.
 func (a *Agent) verifyContext(ctx context.Context, job *pb.JobContext) (*source.Scope, error) {
-	if scope, ok := a.verified.Load(job.GetDigest()); ok {
-		return scope.(*source.Scope), nil
+	if v, ok := a.verified.Load(job.GetJob()); ok && v.(verifiedContext).digest == job.GetDigest() {
+		return v.(verifiedContext).scope, nil
 	}
 	if err := planner.Verify(ctx, job, planner.Deps{Roots: a.config.Roots, Queries: a.engine.Planner, Uploads: a.runner.Uploads.Of(ctx, job)}); err != nil {
 		return nil, err
@@ -38,7 +45,7 @@ func (a *Agent) verifyContext(ctx context.Context, job *pb.JobContext) (*source.
 	scanned, _ := api.Scanned(job)
 	scope, err := source.ScopeOf(scanned)
 	if err == nil {
-		a.verified.Store(job.GetDigest(), scope)
+		a.verified.Store(job.GetJob(), verifiedContext{job.GetDigest(), scope})
 	}
 	return scope, err
 }

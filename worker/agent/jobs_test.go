@@ -1,0 +1,55 @@
+package agent
+
+import (
+	"strings"
+	"testing"
+	"unicode"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// In a script, an upper-case letter is a context that arrives, and a lower-case letter is a grant
+// with that context. Context R belongs to another retry.
+func TestSupersededContextsAreForgotten(t *testing.T) {
+	for _, c := range []struct {
+		name, script, kept string
+		olderCoordinator   bool
+	}{
+		{name: "stage after stage", script: "AaBbbCc", kept: "C"},
+		{name: "contexts before their grants", script: "ABCab", kept: "BC"},
+		{name: "a context that returns", script: "ABAaba", kept: "A"},
+		{name: "a retry", script: "RrAaBb", kept: "RB"},
+		{name: "an older coordinator", script: "AaBba", kept: "AB", olderCoordinator: true},
+	} {
+		a := &Agent{known: map[uint64]*knownJob{}}
+		for _, letter := range c.script {
+			digest := string(unicode.ToUpper(letter))
+			if unicode.IsUpper(letter) {
+				a.learn(&pb.JobContext{Digest: digest, Retry: uint32(strings.Count(digest, "R")), Supersedes: !c.olderCoordinator})
+			} else if got := a.known[0].complete(&pb.Lease{Context: digest}).GetDigest(); got != digest {
+				t.Errorf("%s: a grant for %s gets the context %q", c.name, digest, got)
+			}
+		}
+		kept := ""
+		for _, context := range a.known[0].contexts {
+			kept += context.GetDigest()
+		}
+		if kept != c.kept {
+			t.Errorf("%s: %s are kept, want %s", c.name, kept, c.kept)
+		}
+	}
+}
+
+func TestAGrantGetsThePreviousInputs(t *testing.T) {
+	k := &knownJob{}
+	for _, object := range []string{"a", "b"} {
+		outputs := []*pb.Output{{Object: object}}
+		k.complete(&pb.Lease{Inputs: outputs, Tables: []*pb.Outputs{{Outputs: outputs}}})
+		for range 2 {
+			grant := &pb.Lease{SameInputs: true}
+			if k.complete(grant); grant.GetInputs()[0].GetObject() != object || grant.GetTables()[0].GetOutputs()[0].GetObject() != object {
+				t.Errorf("the grant after a grant that reads %s is %v", object, grant)
+			}
+		}
+	}
+}

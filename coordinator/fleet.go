@@ -51,9 +51,9 @@ func (l *leader) gossiped(m gossip.Member) {
 }
 
 // opinions maps gossip's opinions to the ledger's.
-var opinions = map[gossip.Opinion]workers.Opinion{
-	gossip.Alive: workers.OpinionAlive, gossip.Suspect: workers.OpinionSuspect,
-	gossip.Dead: workers.OpinionDead, gossip.Left: workers.OpinionLeft,
+var opinions = map[gossip.Opinion]pb.GossipOpinion{
+	gossip.Alive: pb.GossipOpinion_GOSSIP_OPINION_ALIVE, gossip.Suspect: pb.GossipOpinion_GOSSIP_OPINION_SUSPECT,
+	gossip.Dead: pb.GossipOpinion_GOSSIP_OPINION_DEAD, gossip.Left: pb.GossipOpinion_GOSSIP_OPINION_LEFT,
 }
 
 // workerInfo is what the leader knows of a worker besides the ledger.
@@ -176,7 +176,7 @@ func (l *leader) workerChanged(id plan.WorkerID) {
 	}
 	l.logger.Log(context.Background(), level, "worker "+shown(v.State), "worker", string(id),
 		"before", shown(before), "reason", v.Reason,
-		"session", shown(v.Session), "gossip", shown(pb.GossipOpinion(v.Opinion())))
+		"session", shown(v.Session), "gossip", shown(v.Opinion()))
 }
 
 // shown returns the short name of an enum value.

@@ -80,7 +80,7 @@ func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
 	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Commits {
 		return nil, api.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
 	}
-	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Cut.Serial {
+	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Cut.GetSerial() {
 		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
 	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended

@@ -253,7 +253,7 @@ func (j *record) mayCut(stage int, at plan.Position) bool {
 	if offset == 0 || j.halves[at] {
 		return true
 	}
-	return !f.Whole && !j.plan.Stages[stage-1].Cut.WholeFiles && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
+	return !f.Whole && !j.plan.Stages[stage-1].Cut.GetWholeFiles() && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
 }
 
 // fits reports whether a piece was computed from the right input for its range.
@@ -263,7 +263,7 @@ func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
 	}
 	from, to := b.records(j, r.Stage, r.From, r.To)
-	if j.plan.Stages[0].Cut.Serial && r.From > 0 {
+	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
 	old := b.jobs[b.truth.Job(r.Job).Settings.Replaces]
@@ -353,14 +353,14 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 	d, s := j.def, &now.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
 	stage, records, badHere := now.Fault.Range.Stage, d.records, bad
-	var c plan.Cut
+	var c *pb.Cut
 	if scans(now.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
 		from, to := b.w.recordsOf(start, end)
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
 		c, records, badHere = now.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.Rule == pb.CutRule_CUT_RULE_ONE || c.Seen && s.MaxBad == plan.Allowance{}) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && s.MaxBad == plan.Allowance{}) {
 		return true // its batches can't be split
 	}
 	switch {
@@ -390,7 +390,7 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 
 // streamed reports whether the client gets rows while a stage runs.
 func (j *record) streamed(stage int) bool {
-	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.Rule != pb.CutRule_CUT_RULE_ONE
+	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
 }
 
 // validRuns returns a job's attempts, without those whose facts were lost in a failover.

@@ -68,7 +68,7 @@ func (c *client) submit() {
 // replaces returns the newest serial job of another client if this job is serial too, or else 0.
 func (c *client) replaces() (old plan.JobID) {
 	for _, o := range c.w.clients {
-		if o != c && o.def.plan.Stages[0].Cut.Serial && c.def.plan.Stages[0].Cut.Serial {
+		if o != c && o.def.plan.Stages[0].Cut.GetSerial() && c.def.plan.Stages[0].Cut.GetSerial() {
 			old = max(old, o.id)
 		}
 	}

@@ -182,7 +182,7 @@ func (d *def) steady() bool {
 // runsOnce reports whether the job's first stage is a program without retries.
 func (d *def) runsOnce() bool {
 	first := &d.plan.Stages[0]
-	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.Serial
+	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.GetSerial()
 }
 
 // missing reports a fault if a valid attempt finds its input deleted.

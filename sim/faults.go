@@ -3,9 +3,9 @@ package sim
 import (
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/worker/session"
 )
@@ -30,7 +30,7 @@ func (w *world) begin() {
 	})
 	w.often(l.crashes, func() {
 		if k := one(w, w.workers); k.alive {
-			k.stop(workers.OpinionDead)
+			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		}
 	})
 	w.often(l.freezes, w.freezeWorker)
@@ -81,13 +81,13 @@ func (w *world) calmDown() {
 		if k.twin != nil && k.twin.index < k.index {
 			k.lost = true
 			if k.alive {
-				k.stop(workers.OpinionDead)
+				k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 			}
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
 			k.lost = true // frozen for good, while gossip calls it alive
-			k.gossip(workers.OpinionAlive)
+			k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 			continue
 		}
 		if k.frozen {
@@ -161,7 +161,7 @@ func (w *world) freezeLeader() {
 // lie gives gossip a wrong opinion of a worker for a while.
 func (w *world) lie() {
 	k := one(w, w.workers)
-	k.gossip(one(w, []workers.Opinion{workers.OpinionSuspect, workers.OpinionDead, workers.OpinionAlive}))
+	k.gossip(one(w, []pb.GossipOpinion{pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, pb.GossipOpinion_GOSSIP_OPINION_DEAD, pb.GossipOpinion_GOSSIP_OPINION_ALIVE}))
 	w.after(w.between(0, 10*time.Second), k.truth)
 }
 

@@ -53,7 +53,7 @@ func (w *world) drawReader(readable []int) plan.Stage {
 	if w.chance(0.7) {
 		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []int{1, 3, 16, 64})
 		rule := one(w, []pb.CutRule{pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_BATCHES})
-		s.Cut = plan.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.atTimes(0.3, 1, 200))}
+		s.Cut = &pb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.atTimes(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
 		r := plan.Read{Mode: pb.ReadMode(w.pick(0, 4)), Table: i > 0 || w.chance(0.2)}

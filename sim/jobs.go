@@ -112,7 +112,7 @@ func (w *world) drawJob(n int) *def {
 	if w.chance(0.4) {
 		w.makeGraph(d)
 	}
-	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.Rule <= pb.CutRule_CUT_RULE_LATE && !c.WholeFiles && !c.Seen && len(d.flaws) < d.records
+	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
 		d.settings.BatchTimeout = w.between(time.Second, 20*time.Second)
 	} else if explored {
@@ -130,7 +130,7 @@ func (w *world) drawJob(n int) *def {
 // that needs a wider type.
 func (d *def) addMisfit() {
 	roll := dice(uint64(d.number), uint64(d.records), uint64(d.slow))
-	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.Serial
+	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.GetSerial()
 	if d.settings.Restartable && roll/2%4 > 0 {
 		d.misfit = 1 + int(roll/8%uint64(d.records))
 	}
@@ -143,7 +143,7 @@ func (w *world) makeSerial(d *def) {
 	d.plan = plan.Plan{
 		Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
 		Stages: []plan.Stage{{
-			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
 }
@@ -224,9 +224,9 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 // drawScan draws a stage that reads files.
 func (w *world) drawScan(d *def) plan.Stage {
 	s := plan.Stage{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Mergeable: w.chance(0.5)}
-	s.Cut = plan.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+	s.Cut = &pb.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	s.Cut.LeastBytes = int64(w.atTimes(0.1, 1, 50)) * w.params.grain
-	if s.Cut.Rule >= pb.CutRule_CUT_RULE_RECORDS {
+	if s.Cut.GetRule() >= pb.CutRule_CUT_RULE_RECORDS {
 		s.Cut.Size *= w.params.grain
 	}
 	if w.chance(0.2) {

@@ -99,7 +99,7 @@ func TestScale(t *testing.T) {
 	}
 	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
-	p := &plan.Plan{Stages: []plan.Stage{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
+	p := &plan.Plan{Stages: []plan.Stage{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
 		p.Fragments = append(p.Fragments, plan.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
 	}

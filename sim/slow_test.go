@@ -50,7 +50,7 @@ func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 		plan: plan.Plan{Fragments: []plan.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []plan.Stage{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {
-		d.plan.Stages[0].Cut = plan.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
+		d.plan.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
 	}
 	if w.chance(0.5) {
 		d.plan.Stages = append(d.plan.Stages, plan.Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // TestWanted has an operator give a fleet as many workers as are wanted, once a minute. That is
@@ -42,7 +42,7 @@ func TestWanted(t *testing.T) {
 				if k.alive && !k.lost {
 					if alive++; alive > wanted {
 						k.lost = true
-						k.stop(workers.OpinionLeft)
+						k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 					}
 				}
 			}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -24,7 +25,7 @@ type worker struct {
 	full, sick bool    // its disk is full; all its attempts fail
 	lost       bool    // it is frozen or dead for good
 	twin       *worker // another worker with the same name
-	opinion    workers.Opinion
+	opinion    pb.GossipOpinion
 
 	incarnation uint64
 	machine     *session.Machine
@@ -58,17 +59,17 @@ func (k *worker) start() {
 	k.incarnation = uint64(k.w.now) + 1
 	k.machine = session.New(session.Config{Session: session.Number(k.incarnation), Slots: k.slots, Drain: 5 * time.Second})
 	k.link, k.attempts = nil, nil
-	k.gossip(workers.OpinionAlive)
+	k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 	k.step(session.Ticked{})
 }
 
 // stop ends the process. The opinion says whether it left or died.
-func (k *worker) stop(opinion workers.Opinion) {
+func (k *worker) stop(opinion pb.GossipOpinion) {
 	k.end()
 	if k.link != nil {
 		k.link.cut()
 	}
-	if opinion == workers.OpinionLeft {
+	if opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
 		k.gossip(opinion)
 	} else {
 		k.w.after(k.w.between(0, 3*time.Second), k.truth)
@@ -123,9 +124,9 @@ func (k *worker) do(e session.Effect) {
 			delete(k.w.store.outputs, o.Output.Object)
 		}
 	case session.Leave:
-		k.stop(workers.OpinionLeft)
+		k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
 	case session.GiveUp:
-		k.stop(workers.OpinionDead)
+		k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 	case session.WakeAt:
 		k.wakes++
 		wakes := k.wakes
@@ -193,7 +194,7 @@ func (k *worker) launch(a *attempt) {
 		switch {
 		case a.killed:
 		case k.dies(a):
-			k.stop(workers.OpinionDead)
+			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		default:
 			o := k.compute(a)
 			o.Elapsed = k.w.now - a.began
@@ -229,7 +230,7 @@ func (k *worker) finish(a *attempt, o plan.Outcome) {
 }
 
 // gossip spreads an opinion of the worker.
-func (k *worker) gossip(o workers.Opinion) {
+func (k *worker) gossip(o pb.GossipOpinion) {
 	k.opinion = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
@@ -242,8 +243,8 @@ func (k *worker) gossip(o workers.Opinion) {
 func (k *worker) truth() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):
-		k.gossip(workers.OpinionAlive)
-	case k.opinion != workers.OpinionLeft:
-		k.gossip(workers.OpinionDead)
+		k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
+	case k.opinion != pb.GossipOpinion_GOSSIP_OPINION_LEFT:
+		k.gossip(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 	}
 }

@@ -37,14 +37,14 @@ func (t *task) divisible() bool {
 	if !t.ofSource() || t.indivisible {
 		return false
 	}
-	c := &t.work.plan.Cut
-	return !c.Whole() && (!c.Seen || t.work.job.allowsBad())
+	s := t.work.plan
+	return !s.Whole() && (!s.Cut.GetSeen() || t.work.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
 func (t *task) hasHalves() bool {
 	k := t.work
-	return k.partitioned() && t.to-t.from > 1 && !k.plan.Cut.Whole() && !k.plan.Cut.Seen
+	return k.partitioned() && t.to-t.from > 1 && !k.plan.Whole() && !k.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may set records aside.
@@ -52,8 +52,8 @@ func (j *job) allowsBad() bool { return j.Settings.MaxBad != plan.Allowance{} }
 
 // cutsAnywhere reports whether the source may be cut at any record.
 func (k *work) cutsAnywhere() bool {
-	c := &k.plan.Cut
-	return c.Rule <= pb.CutRule_CUT_RULE_LATE && !c.WholeFiles && !c.Seen
+	c := k.plan.Cut
+	return c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen()
 }
 
 // changeKind makes the task ready as another kind of lease, with new attempts.
@@ -119,7 +119,7 @@ func (l *Ledger) split(t *task, at []int64) {
 func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
-	case !t.ofSource(), k.plan.Cut.Whole():
+	case !t.ofSource(), k.plan.Whole():
 		l.failJobBy(t, spentReason(t))
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)

@@ -43,7 +43,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		o := plan.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: 1000}
 		if g.Lease.Kind == plan.KindPlan {
 			o.Plan = &plan.Plan{Fragments: []plan.Fragment{fragment}, Stages: slices.Repeat([]plan.Stage{{Scan: &plan.Scan{}}}, stages)}
-			o.Plan.Stages[stages-1] = plan.Stage{Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
+			o.Plan.Stages[stages-1] = plan.Stage{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {
 			o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}

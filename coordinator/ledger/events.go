@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
@@ -128,7 +129,7 @@ type (
 	Gossiped struct {
 		Worker      plan.WorkerID
 		Incarnation uint64
-		Opinion     workers.Opinion
+		Opinion     pb.GossipOpinion
 	}
 )
 

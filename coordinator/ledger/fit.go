@@ -160,7 +160,7 @@ func (l *Ledger) leasable(t *task) bool {
 }
 
 // isSerial reports whether each batch of the stage needs the previous batch's output.
-func (k *work) isSerial() bool { return k.plan != nil && k.plan.Cut.Serial }
+func (k *work) isSerial() bool { return k.plan != nil && k.plan.Cut.GetSerial() }
 
 // readable is the last position at which a batch may start. In a serial stage, that is the end of
 // the previous batch. When too much of a read-once result is unread, only the batch that the reader

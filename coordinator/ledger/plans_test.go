@@ -45,7 +45,7 @@ func makePlan(a args) *plan.Plan {
 		rule, size, _ := strings.Cut(name, ":")
 		n, _ := strconv.ParseInt(size, 10, 64)
 		s.Name, s.Output, s.Mergeable, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), pb.OutputKind_OUTPUT_KIND_BYTES, merge, commits, a.list("requires")
-		s.Cut = plan.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
+		s.Cut = &pb.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
 		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
 			s.Input = pb.StageInput_STAGE_INPUT_COLLECT
 		}

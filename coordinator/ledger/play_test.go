@@ -346,8 +346,8 @@ func workerIDs(names []string) (list []plan.WorkerID) {
 	return list
 }
 
-var opinions = map[string]workers.Opinion{
-	"alive": workers.OpinionAlive, "suspect": workers.OpinionSuspect, "dead": workers.OpinionDead, "left": workers.OpinionLeft, "unknown": workers.OpinionUnknown,
+var opinions = map[string]pb.GossipOpinion{
+	"alive": pb.GossipOpinion_GOSSIP_OPINION_ALIVE, "suspect": pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, "dead": pb.GossipOpinion_GOSSIP_OPINION_DEAD, "left": pb.GossipOpinion_GOSSIP_OPINION_LEFT, "unknown": pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED,
 }
 
 func (p *play) workerEvent(a args) ledger.Event {

@@ -5,10 +5,10 @@ import (
 	"strings"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
 // say writes an order as a line of a script. It returns "" for orders that scripts omit.
@@ -180,7 +180,7 @@ func (p *play) sayWorkers() {
 	}
 }
 
-func word(o workers.Opinion) string {
+func word(o pb.GossipOpinion) string {
 	for name, x := range opinions {
 		if x == o {
 			return name

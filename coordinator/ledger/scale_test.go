@@ -76,7 +76,7 @@ func (c *cluster) finish(flaky bool) {
 	case x.Kind == plan.KindPlan:
 		o.Plan = &plan.Plan{
 			Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesEach}},
-			Stages:    []plan.Stage{{Cut: plan.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+			Stages:    []plan.Stage{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
 	case flaky && x.Attempt == 1 && x.Range.From == plan.Position(x.Range.Job%batchesEach):
 		o.Class = plan.ClassRetryable

@@ -98,18 +98,18 @@ func roughly(d time.Duration) time.Duration {
 	return d.Round(unit)
 }
 
-func rule(c plan.Cut) string {
-	switch c.Rule {
+func rule(c *pb.Cut) string {
+	switch c.GetRule() {
 	case pb.CutRule_CUT_RULE_ONE:
 		return "The source is one batch."
 	case pb.CutRule_CUT_RULE_BATCHES:
-		return fmt.Sprintf("The source is cut into %d batches, as the job asks.", c.Size)
+		return fmt.Sprintf("The source is cut into %d batches, as the job asks.", c.GetSize())
 	case pb.CutRule_CUT_RULE_RECORDS:
-		return fmt.Sprintf("The source is cut into batches of %d records, as the job asks.", c.Size)
+		return fmt.Sprintf("The source is cut into batches of %d records, as the job asks.", c.GetSize())
 	case pb.CutRule_CUT_RULE_BYTES:
-		return fmt.Sprintf("The source is cut into batches of about %d bytes, as the job asks.", c.Size)
+		return fmt.Sprintf("The source is cut into batches of about %d bytes, as the job asks.", c.GetSize())
 	}
-	if c.WholeFiles {
+	if c.GetWholeFiles() {
 		return "Batches are whole files; their number per batch adapts to the measured speed."
 	}
 	return "Batch sizes adapt to the measured speed, and shrink toward the end."

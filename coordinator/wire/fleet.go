@@ -15,7 +15,7 @@ func Worker(v why.Worker) *pb.Worker {
 		State:          v.State,
 		Reason:         v.Reason,
 		SessionOpinion: v.Session,
-		GossipOpinion:  pb.GossipOpinion(v.Opinion()),
+		GossipOpinion:  v.Opinion(),
 		Slots:          uint32(v.Slots),
 		Running:        uint32(v.Running),
 		Waiting:        uint32(v.Waiting),

@@ -58,17 +58,9 @@ func unindexed(f *pb.Fragment) int64 {
 
 func stage(s *pb.StagePlan) plan.Stage {
 	return plan.Stage{
-		Name:  s.GetName(),
-		Input: s.GetInput(),
-		Cut: plan.Cut{
-			Rule:       s.GetCut().GetRule(),
-			Size:       s.GetCut().GetSize(),
-			MaxFiles:   s.GetCut().GetMaxFiles(),
-			WholeFiles: s.GetCut().GetWholeFiles(),
-			Seen:       s.GetCut().GetSeen(),
-			Serial:     s.GetCut().GetSerial(),
-			LeastBytes: s.GetCut().GetLeastBytes(),
-		},
+		Name:        s.GetName(),
+		Input:       s.GetInput(),
+		Cut:         s.GetCut(),
 		Scan:        scan(s.GetScan()),
 		Reads:       reads(s.GetReads()),
 		Partitions:  int(s.GetPartitions()),

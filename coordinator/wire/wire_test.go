@@ -16,7 +16,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/store/output"
 )
 
@@ -28,7 +27,6 @@ func TestEnumsHaveTheNumbersOfTheContract(t *testing.T) {
 	}{
 		{"phase", int(state.PhaseCancelled), int32(pb.JobState_JOB_STATE_CANCELLED)},
 		{"class", int(plan.ClassUnable), int32(pb.OutcomeClass_OUTCOME_CLASS_UNABLE)},
-		{"opinion of gossip", int(workers.OpinionLeft), int32(pb.GossipOpinion_GOSSIP_OPINION_LEFT)},
 	} {
 		if c.ours != int(c.contracts) {
 			t.Errorf("the last %s is %d here and %d in the contract", c.what, c.ours, c.contracts)
@@ -91,7 +89,7 @@ func TestPlanComesBackWhole(t *testing.T) {
 	}
 	f, s := p.Fragments[1], p.Stages[0]
 	if f.Extent != 10 || f.Unit != pb.Unit_UNIT_BYTES || !p.Fragments[0].Whole || f.SizeBytes != 10 ||
-		s.Cut != (plan.Cut{Rule: pb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}) || s.Output != pb.OutputKind_OUTPUT_KIND_ARROW {
+		!proto.Equal(s.Cut, &pb.Cut{Rule: pb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}) || s.Output != pb.OutputKind_OUTPUT_KIND_ARROW {
 		t.Errorf("the ledger sees %+v and %+v", f, s)
 	}
 }

@@ -81,7 +81,7 @@ const recordBytes = 8
 // batch for each slot.
 func (y *Layout) least(a Ask) plan.Position {
 	total, bytes := float64(y.Total()), float64(y.SizeOf(0, y.Total()))
-	least := float64(max(y.cut.LeastBytes, a.Shared, 0)) * total / cmp.Or(bytes, recordBytes*total)
+	least := float64(max(y.cut.GetLeastBytes(), a.Shared, 0)) * total / cmp.Or(bytes, recordBytes*total)
 	return plan.Position(min(least, math.Ceil(total/float64(max(a.Slots, 1)))))
 }
 
@@ -117,8 +117,8 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 		}
 		return y.inside(f, from, last, want)
 	}
-	if y.cut.MaxFiles > 0 {
-		maxFiles = min(maxFiles, int(y.cut.MaxFiles))
+	if y.cut.GetMaxFiles() > 0 {
+		maxFiles = min(maxFiles, int(y.cut.GetMaxFiles()))
 	}
 	for n := 1; n < maxFiles && f+1 < y.count(); n++ {
 		f++

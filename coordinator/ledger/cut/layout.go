@@ -13,7 +13,7 @@ import (
 // Layout maps a stage's fragments to one line of positions, and holds the cuts of a fixed rule. It
 // depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
 type Layout struct {
-	cut      plan.Cut
+	cut      *pb.Cut
 	scan     plan.Scan
 	starts   []plan.Position // of each fragment, and the end of the last
 	whole    []bool          // the fragment must be one split
@@ -40,7 +40,7 @@ func New(p *plan.Plan, s *plan.Stage) *Layout {
 	}
 	for i, f := range p.In(scan) {
 		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
-		y.whole[i] = y.cut.WholeFiles || f.Whole || f.Unindexed > 0 && len(f.Cuts) == 0
+		y.whole[i] = y.cut.GetWholeFiles() || f.Whole || f.Unindexed > 0 && len(f.Cuts) == 0
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
@@ -177,20 +177,20 @@ func (y *Layout) most(f int) int64 {
 
 // fix computes the pieces of a fixed rule.
 func (y *Layout) fix(p *plan.Plan) {
-	if y.cut.Rule == pb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.Rule == pb.CutRule_CUT_RULE_LATE {
+	if y.cut.GetRule() == pb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.GetRule() == pb.CutRule_CUT_RULE_LATE {
 		return
 	}
 	y.pieces = make([]int32, y.count())
 	n := int64(y.count())
 	switch {
 	case n == 0:
-	case y.cut.Rule == pb.CutRule_CUT_RULE_ONE:
+	case y.cut.GetRule() == pb.CutRule_CUT_RULE_ONE:
 		y.pieces[0] = 1
-	case y.cut.Rule == pb.CutRule_CUT_RULE_RECORDS:
+	case y.cut.GetRule() == pb.CutRule_CUT_RULE_RECORDS:
 		y.fixRecords()
-	case y.cut.Rule == pb.CutRule_CUT_RULE_BYTES:
+	case y.cut.GetRule() == pb.CutRule_CUT_RULE_BYTES:
 		y.fixBytes(p)
-	case y.cut.Size < n:
+	case y.cut.GetSize() < n:
 		y.fixGroups()
 	default:
 		y.fixPieces()
@@ -201,7 +201,7 @@ func (y *Layout) fix(p *plan.Plan) {
 // instead.
 func (y *Layout) fixRecords() {
 	if y.unit != pb.Unit_UNIT_BYTES {
-		y.stride = max(y.cut.Size, 1)
+		y.stride = max(y.cut.GetSize(), 1)
 	}
 	for f := range y.pieces {
 		cuts, extent := y.cutsOf(f), y.extent(f)
@@ -218,7 +218,7 @@ func (y *Layout) fixRecords() {
 
 // fixBytes cuts large fragments in equal pieces and packs small ones.
 func (y *Layout) fixBytes(p *plan.Plan) {
-	size := max(y.cut.Size, 1)
+	size := max(y.cut.GetSize(), 1)
 	var packed, files int64
 	for f, fragment := range p.In(y.scan) {
 		bytes := cmp.Or(fragment.SizeBytes, fragment.Extent)
@@ -235,16 +235,16 @@ func (y *Layout) fixBytes(p *plan.Plan) {
 }
 
 func (y *Layout) maxFiles() int64 {
-	if y.cut.MaxFiles == 0 {
+	if y.cut.GetMaxFiles() == 0 {
 		return 1 << 62
 	}
-	return int64(y.cut.MaxFiles)
+	return int64(y.cut.GetMaxFiles())
 }
 
 // fixGroups groups neighbouring fragments into batches of about equal size. MaxFiles may force more
 // batches than requested.
 func (y *Layout) fixGroups() {
-	n := max(y.cut.Size, 1)
+	n := max(y.cut.GetSize(), 1)
 	var group, files int64 // groups begun, files in the last
 	for f := range y.pieces {
 		middle := y.starts[f] + (y.starts[f+1]-y.starts[f])/2
@@ -261,7 +261,7 @@ func (y *Layout) fixGroups() {
 // fixPieces gives each fragment its share of the batches, and at least one. The sum is the
 // requested number if the fragments allow that many cuts.
 func (y *Layout) fixPieces() {
-	left := y.cut.Size
+	left := y.cut.GetSize()
 	order := make([]int, len(y.pieces))
 	for f := range order {
 		order[f] = f

@@ -7,7 +7,7 @@ import (
 
 // Exchange is the input of a partitioned stage. Its records are assumed to be spread evenly.
 type Exchange struct {
-	Cut   plan.Cut
+	Cut   *pb.Cut
 	Width plan.Position
 	// Divided is the bytes that the batches divide. Shared is the bytes that each batch reads.
 	Divided, Shared int64
@@ -20,7 +20,7 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 	n := min(x.batches(s, small, int64(max(a.Slots, 1))), width)
 	next := (int64(from+1)*n + width - 1) / width // the first batch that starts after from
 	end = min(end, plan.Position(next*width/n))
-	if a.Most > 0 && x.Cut.Rule <= pb.CutRule_CUT_RULE_LATE {
+	if a.Most > 0 && x.Cut.GetRule() <= pb.CutRule_CUT_RULE_LATE {
 		end = min(end, from+a.Most)
 	}
 	return end
@@ -30,13 +30,13 @@ func (x Exchange) End(from, end plan.Position, s *Sizes, small int64, a Ask) pla
 // idle in the last round.
 func (x Exchange) batches(s *Sizes, small, slots int64) int64 {
 	switch {
-	case x.Cut.Rule == pb.CutRule_CUT_RULE_BATCHES:
-		return x.Cut.Size
-	case x.Cut.Rule == pb.CutRule_CUT_RULE_ONE || x.Divided < small:
+	case x.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES:
+		return x.Cut.GetSize()
+	case x.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || x.Divided < small:
 		return 1
 	}
 	rounds := (x.Divided-1)/s.Exchange/slots + 1
-	if least := max(x.Cut.LeastBytes, x.Shared); least > 0 {
+	if least := max(x.Cut.GetLeastBytes(), x.Shared); least > 0 {
 		rounds = min(rounds, max(x.Divided/least/slots, 1))
 	}
 	return max(min(rounds*slots, x.Divided/s.Min), 1)

@@ -81,7 +81,7 @@ func TestFixedCuts(t *testing.T) {
 				f.Cuts = append(f.Cuts, at)
 			}
 		}
-		rule := plan.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
+		rule := &pb.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
 		y := New(&plan.Plan{Fragments: fragments}, &plan.Stage{Cut: rule})
 		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
 		at, batches := plan.Position(0), 0

@@ -97,10 +97,10 @@ func (p *Plan) checkStage(n int, s *Stage) error {
 		return errors.New("replans: it must be one batch that collects outputs")
 	case s.Commits && n < len(p.Stages) && !p.Stages[n].Commits:
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
-	case s.Cut.Serial && (len(p.Stages) > 1 || s.Cut.Rule != pb.CutRule_CUT_RULE_RECORDS || s.Cut.Size != 1):
+	case s.Cut.GetSerial() && (len(p.Stages) > 1 || s.Cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || s.Cut.GetSize() != 1):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.Size < 0 || s.Cut.Rule == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.Size < 1 || s.Cut.Size > maxBatches):
-		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.Size, maxBatches)
+	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.GetSize() < 1 || s.Cut.GetSize() > maxBatches):
+		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), maxBatches)
 	}
 	return nil
 }

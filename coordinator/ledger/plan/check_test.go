@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/vmihailenco/msgpack/v5"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -62,5 +63,16 @@ func TestAnOlderVersionRefusesAGraph(t *testing.T) {
 		if accepted != (name == "chain") {
 			t.Errorf("%s: accepted by an older version: %v", name, accepted)
 		}
+	}
+}
+
+// A cut is stored by the Go names of its fields, so a field that is renamed in proto/ would be lost.
+func TestAStoredCutIsRead(t *testing.T) {
+	stored := map[string]any{"Rule": uint8(4), "Size": 2, "MaxFiles": 3, "WholeFiles": true, "Seen": true, "Serial": true, "LeastBytes": 5}
+	want := &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 2, MaxFiles: 3, WholeFiles: true, Seen: true, Serial: true, LeastBytes: 5}
+	data, err := msgpack.Marshal(map[string]any{"Cut": stored})
+	var read Stage
+	if err != nil || msgpack.Unmarshal(data, &read) != nil || !proto.Equal(read.Cut, want) {
+		t.Errorf("the cut is read as %v, %v", read.Cut, err)
 	}
 }

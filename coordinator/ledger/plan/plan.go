@@ -1,5 +1,6 @@
 // Package plan defines the ledger's data types and their limits: plans, leases and outcomes. It
-// decides nothing. Payloads that the ledger doesn't interpret pass through as bytes.
+// decides nothing. Enums and cuts are the types of proto/. The other types are compact values that
+// can be compared and stored, and payloads that the ledger doesn't interpret stay encoded.
 package plan
 
 import pb "github.com/millrace/millrace/api/millracev1"
@@ -103,7 +104,8 @@ type Fragment struct {
 type Stage struct {
 	Name  string
 	Input pb.StageInput
-	Cut   Cut
+	// Cut may be nil. It is stored by the Go names of its fields.
+	Cut *pb.Cut
 	// Scan is the fragments of a scanning stage; nil for all.
 	Scan *Scan
 	// Reads are the edges that the planner named. Plan.Reads adds the default.
@@ -126,22 +128,5 @@ type Stage struct {
 	Payload []byte
 }
 
-// Cut is how a stage's input is cut into batches.
-type Cut struct {
-	Rule pb.CutRule
-	// Size is the batches, records or bytes that a fixed rule asks for.
-	Size int64
-	// MaxFiles limits the whole files in one batch. With 0, only the ledger's limit applies.
-	MaxFiles uint32
-	// WholeFiles: fragments are never cut.
-	WholeFiles bool
-	// Seen: the output depends on the batch bounds.
-	Seen bool
-	// Serial: each batch starts when the previous one is done, and gets its output.
-	Serial bool
-	// LeastBytes is the least size of a batch that is cut late, unless slots would stay idle.
-	LeastBytes int64
-}
-
-// Whole reports whether batches must never be split, even after a failure.
-func (c *Cut) Whole() bool { return c.Rule == pb.CutRule_CUT_RULE_ONE || c.Serial }
+// Whole reports whether the stage's batches must never be split, even after a failure.
+func (s *Stage) Whole() bool { return s.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial() }

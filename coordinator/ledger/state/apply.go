@@ -220,7 +220,7 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 	result, again := j.Result(), j.Resumable || j.Retriable()
 	for i, g := range j.Stages {
 		g.Failed = cut.Spans[Failure]{}
-		kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.Serial // a checkpoint
+		kept := g == result && j.Phase == PhaseDone || i > 0 && j.StagePlan(i).Cut.GetSerial() // a checkpoint
 		if !kept && !again {
 			g.dropOutputs()
 		}

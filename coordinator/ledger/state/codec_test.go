@@ -44,7 +44,7 @@ func TestNegativeNumbersAreRead(t *testing.T) {
 
 // fill sets random fields of v to non-negative values.
 func fill(r *rand.Rand, v reflect.Value) {
-	if r.IntN(3) == 0 {
+	if !v.CanSet() || r.IntN(3) == 0 {
 		return
 	}
 	switch v.Kind() {

@@ -135,7 +135,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	if len(f.Skips) > 0 && len(*said) < maxSkips {
 		*said = append(*said, f.Skips)
 	}
-	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.Serial {
+	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.GetSerial() {
 		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones
 	}
 	g.insert(r.From, r.To, f.Output)

@@ -14,7 +14,7 @@ func (j *Job) MayRestart() bool {
 		return false
 	}
 	return j.anyUnfinished(func(stage int, s *plan.Stage) bool {
-		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.Rule != pb.CutRule_CUT_RULE_ONE
+		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
 		return s.Replans || s.Scans() && (!streamed || j.Settings.Rereads)
 	})
 }

@@ -280,7 +280,7 @@ func (j *Job) ResultStage() int {
 		return 0
 	}
 	last := len(j.Plan.Stages)
-	if s := &j.Plan.Stages[last-1]; s.Commits || s.Cut.Serial {
+	if s := &j.Plan.Stages[last-1]; s.Commits || s.Cut.GetSerial() {
 		return 0
 	}
 	return last
@@ -297,7 +297,7 @@ func (j *Job) Result() *Stage {
 // Checkpoint returns the last output of a serial stage, or nil. A job that replaces this one starts
 // from it.
 func (j *Job) Checkpoint() *plan.Output {
-	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.Serial {
+	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
 	done := j.Stages[1].Done.List

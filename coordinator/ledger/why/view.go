@@ -87,7 +87,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.RecordsIn, c.BytesIn+g.Sum.BytesIn
 		s.BatchTime += g.Elapsed
 	}
-	if !j.Plan.Stages[0].Cut.Serial { // a stream's total is unknown
+	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream's total is unknown
 		s.Done, s.Total = j.Progress()
 		s.Remaining = remaining(j, &s)
 	}

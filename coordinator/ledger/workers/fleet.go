@@ -12,6 +12,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -172,7 +173,7 @@ func (w *Worker) supersedes(h Hello, at plan.Time) bool {
 // nameTaken reports whether another live process has the worker's name. A process that has left, or
 // shows a sign of death, gives up the name.
 func (f *Fleet) nameTaken(w *Worker, incarnation uint64, at plan.Time) bool {
-	if w.Session == 0 || w.Incarnation == incarnation || w.portClosed || w.opinion.meansDead() || w.Draining && !w.Attached {
+	if w.Session == 0 || w.Incarnation == incarnation || w.portClosed || meansDead(w.opinion) || w.Draining && !w.Attached {
 		return false
 	}
 	return at < w.silentAt()
@@ -205,10 +206,10 @@ func (f *Fleet) Forget(w *Worker) {
 
 // Gossiped records gossip's opinion of a process. It returns the worker if that process is the one
 // that attached last, and otherwise nil.
-func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o Opinion) *Worker {
+func (f *Fleet) Gossiped(id plan.WorkerID, incarnation uint64, o pb.GossipOpinion) *Worker {
 	w := f.workers[id]
 	if w == nil {
-		if o.meansDead() || len(f.workers) >= 2*f.cfg.MaxWorkers {
+		if meansDead(o) || len(f.workers) >= 2*f.cfg.MaxWorkers {
 			return nil
 		}
 		w = f.add(id)

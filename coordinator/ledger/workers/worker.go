@@ -31,7 +31,7 @@ type Worker struct {
 	// Speed is relative to the mean of the workers in the same stages.
 	Speed float64
 
-	opinion    Opinion
+	opinion    pb.GossipOpinion
 	rumour     rumour // about a process other than the one that attached last
 	portClosed bool   // its address has refused a connection since its session broke
 	silent     bool   // a lease expired, and no message has come since
@@ -41,39 +41,33 @@ type Worker struct {
 	place      node
 }
 
-// Opinion is gossip's view of whether a worker is alive.
-type Opinion uint8
-
-// The opinions, numbered as in proto/.
-const (
-	OpinionUnknown Opinion = iota // gossip does not know it
-	OpinionAlive                  // it answers
-	OpinionSuspect                // it missed a probe
-	OpinionDead                   // it missed all probes
-	OpinionLeft                   // it announced that it leaves
-)
-
 var opinions = [...]string{
-	OpinionUnknown: "gossip does not know it", OpinionAlive: "gossip reports it alive",
-	OpinionSuspect: "gossip suspects it", OpinionDead: "gossip reports it dead",
-	OpinionLeft: "gossip reports that it left",
+	pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED: "gossip does not know it",
+	pb.GossipOpinion_GOSSIP_OPINION_ALIVE:       "gossip reports it alive",
+	pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:     "gossip suspects it",
+	pb.GossipOpinion_GOSSIP_OPINION_DEAD:        "gossip reports it dead",
+	pb.GossipOpinion_GOSSIP_OPINION_LEFT:        "gossip reports that it left",
 }
 
-func (o Opinion) meansDead() bool { return o == OpinionDead || o == OpinionLeft }
+func meansDead(o pb.GossipOpinion) bool {
+	return o == pb.GossipOpinion_GOSSIP_OPINION_DEAD || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT
+}
 
 // rumour is what gossip says of a process that has not attached.
 type rumour struct {
 	incarnation uint64
-	opinion     Opinion
+	opinion     pb.GossipOpinion
 }
 
-func (r rumour) alive() bool { return r.opinion == OpinionAlive || r.opinion == OpinionSuspect }
+func (r rumour) alive() bool {
+	return r.opinion == pb.GossipOpinion_GOSSIP_OPINION_ALIVE || r.opinion == pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
+}
 
-func (r rumour) of(incarnation uint64) Opinion {
+func (r rumour) of(incarnation uint64) pb.GossipOpinion {
 	if r.incarnation == incarnation {
 		return r.opinion
 	}
-	return OpinionUnknown
+	return pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED
 }
 
 // State returns the worker's availability. If several states apply, the first case decides.
@@ -87,7 +81,7 @@ func (w *Worker) State() pb.WorkerState {
 		return pb.WorkerState_WORKER_STATE_DRAINING
 	case w.Cordoned:
 		return pb.WorkerState_WORKER_STATE_CORDONED
-	case w.silent || w.opinion >= OpinionSuspect:
+	case w.silent || w.opinion >= pb.GossipOpinion_GOSSIP_OPINION_SUSPECT:
 		return pb.WorkerState_WORKER_STATE_SUSPECTED
 	case w.health.quarantined:
 		return pb.WorkerState_WORKER_STATE_QUARANTINED
@@ -100,18 +94,18 @@ func (w *Worker) silentAt() plan.Time { return w.Heard.Add(3 * w.Heartbeat) }
 
 // Dead reports whether the worker shows both signs of death.
 func (w *Worker) Dead(at plan.Time) bool {
-	return (w.Opinion().meansDead() || w.portClosed) && (!w.Attached || at >= w.silentAt())
+	return (meansDead(w.Opinion()) || w.portClosed) && (!w.Attached || at >= w.silentAt())
 }
 
 // Left reports whether the worker announced its shutdown and is gone.
 func (w *Worker) Left() bool {
-	return !w.Attached && (w.opinion == OpinionLeft || w.Draining && w.portClosed)
+	return !w.Attached && (w.opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT || w.Draining && w.portClosed)
 }
 
 // RecheckAt returns when the session of a worker that gossip reports dead would count as silent. It
 // returns Never for other workers.
 func (w *Worker) RecheckAt() plan.Time {
-	if w.Attached && w.opinion.meansDead() {
+	if w.Attached && meansDead(w.opinion) {
 		return w.silentAt()
 	}
 	return plan.Never
@@ -173,7 +167,7 @@ func (w *Worker) Free() int { return max(w.Slots-w.Taken, 0) }
 
 // LivenessReason explains why a worker is suspected or away.
 func (w *Worker) LivenessReason(at plan.Time) string {
-	doubts := w.opinion >= OpinionSuspect
+	doubts := w.opinion >= pb.GossipOpinion_GOSSIP_OPINION_SUSPECT
 	switch {
 	case w.SessionOpinion(at) == pb.SessionOpinion_SESSION_OPINION_SILENT && doubts:
 		return "its session is silent, and " + opinions[w.opinion]
@@ -194,7 +188,7 @@ func (w *Worker) LivenessReason(at plan.Time) string {
 }
 
 // Opinion returns what gossip says of a worker.
-func (w *Worker) Opinion() Opinion {
+func (w *Worker) Opinion() pb.GossipOpinion {
 	if w.Session == 0 {
 		return w.rumour.opinion
 	}

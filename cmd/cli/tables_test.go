@@ -55,6 +55,12 @@ func TestBadRecordsInTables(t *testing.T) {
 	}
 }
 
+func TestColumnsOfTablesHideVirtualOnes(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"f.csv": "offset,filename\n7,x\n", "big.csv": "k\n" + strings.Repeat("7\n", 20)})
+	w.want(w.run("", "run", "--sql", `SELECT (SELECT count(*) FROM 'big.csv' WHERE k = "offset" AND filename = 'x') AS n FROM 'f.csv'`), 0, "n\n20\n")
+}
+
 func TestAStreamSkipsAPreamble(t *testing.T) {
 	needSQL(t)
 	const text = "Sales of May\nk,n\na,1\nb,2\n"

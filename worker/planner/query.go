@@ -219,7 +219,13 @@ func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation,
 		table.Others = append(table.Others, t.GetName())
 	}
 	if b.flow.source {
-		table.Virtual, table.PerFile = b.virtual(), append(format.NamesOf(b.folders), "filename")
+		others := api.TablesIn(api.TableRefs(query), b.tables)
+		table.Virtual = slices.DeleteFunc(slices.Clone(b.virtual()), func(c *pb.Column) bool { // another table's real column keeps its name
+			return slices.ContainsFunc(others, func(t *pb.Table) bool { return format.Find(t.GetColumns(), c.GetName()) != nil })
+		})
+		if table.PerFile = format.NamesOf(b.folders); format.Find(table.Virtual, "filename") != nil {
+			table.PerFile = append(table.PerFile, "filename")
+		}
 	}
 	return b.deps.Derived.Derive(ctx, b.queries, query, table)
 }

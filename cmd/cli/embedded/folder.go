@@ -54,7 +54,12 @@ func MakeFolder(parent string) (*Folder, error) {
 
 // Remove removes the folder with all that is in it.
 func (f *Folder) Remove() error {
-	err := os.RemoveAll(f.Path)
+	// Another process would take a half-removed folder for stale, and create a lock file in it.
+	path := filepath.Join(filepath.Dir(f.Path), newPrefix+filepath.Base(f.Path)[len(livePrefix):])
+	if os.Rename(f.Path, path) != nil {
+		path = f.Path
+	}
+	err := os.RemoveAll(path)
 	f.lock.Close() // the lock goes with it, whatever close says
 	return err
 }

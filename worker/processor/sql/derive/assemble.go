@@ -28,6 +28,9 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 		if columns, err = d.describe(ctx, s.alone(), d.columns); err != nil {
 			return nil, unsplittable("its SELECT over input can't stand alone")
 		}
+		if err := d.checkTyped(ctx, s.alone(), columns); err != nil {
+			return nil, err
+		}
 	}
 	if err := d.checkSelect(s.target); err != nil {
 		return nil, err

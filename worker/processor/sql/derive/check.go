@@ -4,8 +4,6 @@ import (
 	"fmt"
 	"slices"
 	"strings"
-
-	"github.com/millrace/millrace/worker/reader"
 )
 
 // The tables that a query may read.
@@ -90,20 +88,11 @@ func checkTable(n node, defined map[string]int) error {
 	if defined[tableName(n)] > 0 && slices.Contains(systemViews, tableName(n)) {
 		return at(n, "the name %s is reserved by DuckDB: give the table or WITH query another name", tableName(n))
 	}
-	if isData(n) || defined[tableKey(text(n, "table_name"))] > 0 {
+	if isData(n) || defined[fold(text(n, "table_name"))] > 0 {
 		return nil
 	}
 	name := text(n, "table_name")
 	return at(n, "there is no table %s: write FROM input to read the job's input, or add the table with --table %s=FILE", quote(name), name)
-}
-
-// tableKey returns a table's name in lower case. If the name can be a path, it changes only the letters
-// of ASCII, like DuckDB: with any other difference, DuckDB would not find the table, and read the file.
-func tableKey(name string) string {
-	if strings.ContainsAny(name, "./") {
-		return reader.Lower(name)
-	}
-	return strings.ToLower(name)
 }
 
 // at returns a refusal with the position of n.
@@ -115,11 +104,11 @@ func at(n node, format string, args ...any) error {
 func cteNames(v any, tables ...string) map[string]int {
 	names := map[string]int{}
 	for _, name := range tables {
-		names[tableKey(name)]++
+		names[fold(name)]++
 	}
 	for n := range objects(v) {
 		for _, e := range withQueries(n) {
-			if name := tableKey(text(e, "key")); !strings.Contains(name, "/") { // outside its scope, DuckDB would read the name as a file
+			if name := fold(text(e, "key")); !strings.Contains(name, "/") { // outside its scope, DuckDB would read the name as a file
 				names[name]++
 			}
 		}

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"strings"
 
@@ -13,7 +14,37 @@ import (
 )
 
 // describe returns the columns of a query's answer, if input and batch have the columns over.
-func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) (_ []*pb.Column, err error) {
+func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) ([]*pb.Column, error) {
+	query, err := d.overNoRows(ctx, root, over)
+	if err != nil {
+		return nil, err
+	}
+	columns, err := d.q.Describe(ctx, "("+query+")")
+	if err != nil {
+		return nil, refusal(err)
+	}
+	return columns, nil
+}
+
+// checkTyped returns an unsplittable if a subquery has a column of bare NULLs. The outer query may give it
+// any type, but DuckDB would store it as an INTEGER.
+func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*pb.Column) error {
+	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
+		return nil
+	}
+	query, err := d.overNoRows(ctx, subquery, d.columns)
+	if err != nil {
+		return err
+	}
+	types, err := d.q.Rows(ctx, "SELECT typeof(COLUMNS(*)) FROM (SELECT 1) LEFT JOIN (FROM ("+query+") LIMIT 0) ON false")
+	if err != nil || strings.Contains(strings.Join(types[0], ""), `"NULL"`) {
+		return cmp.Or(ctx.Err(), error(unsplittable("a subquery has a NULL without a type: write NULL::VARCHAR, for example")))
+	}
+	return nil
+}
+
+// overNoRows returns a query's text with empty tables in place of its data.
+func (d *deriver) overNoRows(ctx context.Context, root node, over []*pb.Column) (_ string, err error) {
 	root = copyOf(root)
 	for _, table := range tablesBelow(root) {
 		columns := over
@@ -25,20 +56,12 @@ func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) (_
 		empty := emptyTable(columns)
 		if d.empties[empty] == nil {
 			if d.empties[empty], err = parseOne(ctx, d.q, empty); err != nil {
-				return nil, fmt.Errorf("a table of the input's columns: %w", err)
+				return "", fmt.Errorf("a table of the input's columns: %w", err)
 			}
 		}
 		replaceTable(table, d.empties[empty])
 	}
-	query, err := printOne(ctx, d.q, root)
-	if err != nil {
-		return nil, err
-	}
-	columns, err := d.q.Describe(ctx, "("+query+")")
-	if err != nil {
-		return nil, refusal(err)
-	}
-	return columns, nil
+	return printOne(ctx, d.q, root)
 }
 
 // describeText is describe for a query's text.
@@ -113,10 +136,10 @@ func (d *deriver) nameAsWritten(columns, written []*pb.Column) (renamed bool) {
 	seen, names := map[string]bool{}, map[string]string{}
 	for i, c := range columns {
 		name := c.GetName()
-		if !seen[strings.ToLower(name)] && !d.isVirtual(name) {
+		if !seen[fold(name)] && !d.isVirtual(name) {
 			names[name] = written[i].GetName() // DuckDB numbers repeated names
 		}
-		seen[strings.ToLower(name)] = true
+		seen[fold(name)] = true
 		if now, ok := names[name]; ok {
 			c.Name, renamed = now, renamed || now != name
 		}

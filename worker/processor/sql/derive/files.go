@@ -39,7 +39,7 @@ func (d *deriver) ofFile(e node, table string) node {
 		switch class(n) {
 		case "COLUMN_REF":
 			parts := names(n)
-			if len(parts) == 2 && strings.EqualFold(parts[0], table) {
+			if len(parts) == 2 && sameName(parts[0], table) {
 				parts = parts[1:]
 			}
 			named = true

@@ -2,7 +2,6 @@ package derive
 
 import (
 	"slices"
-	"strings"
 )
 
 // takeFilters removes the conditions on only one table from its query, and returns them. The table
@@ -53,7 +52,7 @@ func (s *spreader) readsOnly(condition, table, from node) bool {
 			return true
 		case "COLUMN_REF":
 			shared := anywhere(from, func(join node) bool { return hasName(elements[string](join, "using_columns"), parts[0]) })
-			own := len(parts) == 1 && !shared || len(parts) == 2 && strings.EqualFold(parts[0], alias(table))
+			own := len(parts) == 1 && !shared || len(parts) == 2 && sameName(parts[0], alias(table))
 			return !own || !hasColumn(columns, parts[len(parts)-1])
 		}
 		return s.isVolatile(n)

@@ -129,7 +129,11 @@ func (g *grouping) findKeys() {
 	if !hasSets(g.spot.target) {
 		return
 	}
-	if len(g.keys) != len(terms) {
+	twin := func(n node) bool { // as k and a.k after USING (k)
+		parts := names(n)
+		return len(parts) > 1 && anywhere(listOf(g.keys), func(other node) bool { return plainName(other) == fold(parts[len(parts)-1]) })
+	}
+	if len(g.keys) != len(terms) || anywhere(listOf(g.keys), twin) {
 		g.fail("its grouping sets name a key in several ways")
 	}
 	for _, set := range elements[[]any](g.spot.target, "group_sets") {

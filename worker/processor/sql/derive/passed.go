@@ -5,7 +5,6 @@ import (
 	"errors"
 	"regexp"
 	"slices"
-	"strings"
 )
 
 // PassedOn returns those of the input's columns that a chain of queries at most copies to its
@@ -33,12 +32,12 @@ var duplicateSuffix = regexp.MustCompile(`[_:]\d+$`)
 
 func (u usedNames) add(names ...string) {
 	for _, name := range names {
-		name = strings.ToLower(name)
+		name = fold(name)
 		u[name], u[duplicateSuffix.ReplaceAllString(name, "")] = true, true
 	}
 }
 
-func (u usedNames) has(name string) bool { return u[strings.ToLower(name)] }
+func (u usedNames) has(name string) bool { return u[fold(name)] }
 
 // addQuery adds the names that a query reads outside the bare items of its select list. It
 // returns false if the query may read columns without naming them.
@@ -84,7 +83,7 @@ func (u usedNames) addCopied(items []node) {
 func readsRow(table string, root node, copied []node) bool {
 	isRow := func(n node) bool {
 		parts := names(n)
-		return len(parts) > 0 && strings.EqualFold(parts[len(parts)-1], table)
+		return len(parts) > 0 && sameName(parts[len(parts)-1], table)
 	}
 	return anywhere(root, isRow) || slices.ContainsFunc(copied, isRow)
 }

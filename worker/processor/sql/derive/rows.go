@@ -286,10 +286,10 @@ func plainStar(e node) bool {
 // changes columns. In a nested term the name means the input's column first, which is ambiguous.
 func namedTarget(rows node, name string, columns []*pb.Column, nested bool) (targets []string, err error) {
 	gives := func(item node) bool {
-		return strings.EqualFold(text(item, "alias"), name) || contains(item, isClass("STAR")) && !(class(item) == "STAR" && plainStar(item))
+		return sameName(text(item, "alias"), name) || contains(item, isClass("STAR")) && !(class(item) == "STAR" && plainStar(item))
 	}
 	for i, c := range columns {
-		if strings.EqualFold(c.GetName(), name) && slices.ContainsFunc(nodes(rows, "select_list"), gives) {
+		if sameName(c.GetName(), name) && slices.ContainsFunc(nodes(rows, "select_list"), gives) {
 			targets = append(targets, rowName(i, len(columns)))
 		}
 	}

@@ -3,7 +3,6 @@ package derive
 import (
 	"cmp"
 	"slices"
-	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -25,7 +24,7 @@ type scope struct {
 func newScope(n node, base []*pb.Column) *scope {
 	s := &scope{base: map[string]bool{}, tables: map[string]bool{}, shared: map[string]bool{}, aliases: map[string]int{}, items: nodes(n, "select_list")}
 	for _, c := range base {
-		name := strings.ToLower(c.GetName())
+		name := fold(c.GetName())
 		s.shared[name], s.base[name] = s.base[name], true
 	}
 	if from := child(n, "from_table"); kind(from) != "JOIN" || !anywhere(from, isNatural) {
@@ -47,10 +46,10 @@ func newScope(n node, base []*pb.Column) *scope {
 func (s *scope) addTables(from node) {
 	switch {
 	case isTable(from) || kind(from) == "SUBQUERY":
-		s.tables[strings.ToLower(alias(from))] = true
+		s.tables[fold(alias(from))] = true
 	case kind(from) == "JOIN":
 		for _, name := range elements[string](from, "using_columns") {
-			s.shared[strings.ToLower(name)] = true
+			s.shared[fold(name)] = true
 		}
 		s.addTables(child(from, "left"))
 		s.addTables(child(from, "right"))
@@ -60,7 +59,7 @@ func (s *scope) addTables(from node) {
 // plainName returns the name of an unqualified column reference, in lower case; "" for other nodes.
 func plainName(n node) string {
 	if parts := names(n); class(n) == "COLUMN_REF" && len(parts) == 1 {
-		return strings.ToLower(parts[0])
+		return fold(parts[0])
 	}
 	return ""
 }
@@ -104,22 +103,40 @@ func (s *scope) expand(e node, visible int, hidden []string) node {
 		case "COLUMN_REF":
 			n = s.reference(n, visible, hidden)
 		default:
+			nameFields(n)
 			return n, false
 		}
 		return n, true
 	})
 }
 
+// nameFields writes out the names that a struct's fields take from columns, which will be renamed.
+func nameFields(call node) {
+	arguments := nodes(call, "children")
+	switch functionName(call) {
+	case "struct_pack":
+	case "struct_insert", "struct_update":
+		arguments = arguments[min(len(arguments), 1):]
+	default:
+		return
+	}
+	for _, e := range arguments {
+		if parts := names(e); len(parts) > 0 && text(e, "alias") == "" {
+			e["alias"] = parts[len(parts)-1]
+		}
+	}
+}
+
 // reference resolves a column reference. It drops the table's name where that changes nothing.
 func (s *scope) reference(n node, visible int, hidden []string) node {
 	parts := names(n)
-	switch first := strings.ToLower(parts[0]); {
+	switch first := fold(parts[0]); {
 	case slices.Contains(hidden, first) || s.base[first]:
 	case len(parts) == 1:
 		if i := s.itemNamed(first); i >= 0 && i < visible {
 			return aliased(s.item(i), n["alias"])
 		}
-	case s.tables[first] && s.base[strings.ToLower(parts[1])] && !s.shared[strings.ToLower(parts[1])]:
+	case s.tables[first] && s.base[fold(parts[1])] && !s.shared[fold(parts[1])]:
 		return aliased(column(parts[1:]...), n["alias"])
 	}
 	return n

@@ -91,7 +91,7 @@ func (s *spreader) whole(ctx context.Context, of *Derivation, tables []*Relation
 	}
 	input := s.fleet.Prefix + "input"
 	for _, t := range tables[1:] {
-		s.relations[strings.ToLower(t.Name)] = t
+		s.relations[fold(t.Name)] = t
 	}
 	s.relations[input] = tables[0]
 	rename(root, microBatch, input)

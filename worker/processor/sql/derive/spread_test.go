@@ -279,6 +279,8 @@ func TestSpreadEveryWay(t *testing.T) {
 		"SELECT x, y FROM input a(x) JOIN b t(y) USING (k) WHERE x < 30",
 		"WITH q(key, n) AS (SELECT k, count(*) FROM input GROUP BY k) SELECT key, b.id FROM q JOIN b ON key = k WHERE n = (SELECT max(n) FROM q)",
 		"WITH b AS (SELECT * FROM b WHERE w > 9) SELECT count(*) FROM input JOIN b USING (k) JOIN b AS again ON again.s = input.s",
+		"SELECT coalesce(n, '07') FROM (SELECT DISTINCT NULL AS n, k FROM input) JOIN b USING (k)",
+		`WITH "Ä" AS (FROM input), "ä" AS (FROM b) SELECT count(*) FROM "Ä"`,
 		// Each of these subqueries could have other rows in each batch.
 		"WITH r AS (SELECT id, random() AS x FROM input) SELECT count(*) FROM r a JOIN r b USING (id) WHERE a.x = b.x",
 		"SELECT count(DISTINCT x) FROM input, (SELECT random() AS x FROM c WHERE id = 0)",

@@ -41,7 +41,7 @@ func replaceTable(table, query node) {
 }
 
 // inline replaces the WITH queries in a query by subqueries. Outer are the entries in scope, by name.
-// An entry with several readers is stored first, unless it only filters, projects and joins.
+// An entry with several readers is stored first, unless it only filters and projects one table.
 func (s *spreader) inline(ctx context.Context, query node, outer map[string]node) error {
 	scope := map[string]node{}
 	maps.Copy(scope, outer)
@@ -59,7 +59,8 @@ func (s *spreader) inline(ctx context.Context, query node, outer map[string]node
 		if !s.standsAlone(ctx, body) {
 			return unsplittable("the WITH query " + name + " refers to the outer query")
 		}
-		costly := len(tablesBelow(body)) > 0 && anywhere(body, func(n node) bool { return isQuery(n) && !s.isPlain(n) })
+		tables := len(tablesBelow(body))
+		costly := tables > 1 || tables == 1 && anywhere(body, func(n node) bool { return isQuery(n) && !s.isPlain(n) })
 		if readers > 1 && (costly || anywhere(body, s.isVolatile)) {
 			if err := s.store(ctx, body); err != nil {
 				return err
@@ -170,6 +171,9 @@ func (s *spreader) store(ctx context.Context, query node) error {
 	if err != nil {
 		return err
 	}
+	if err := s.checkTyped(ctx, query, columns); err != nil {
+		return err
+	}
 	stages, bytes, err := s.branches(ctx, copyOf(query), columns)
 	if err != nil {
 		return err
@@ -265,7 +269,7 @@ func (s *spreader) givesFewRows(query node) bool {
 func (s *spreader) copyAll(ctx context.Context, query node) error {
 	refs := tablesBelow(query)
 	unnamed := anywhere(query, func(n node) bool {
-		isRow := func(t node) bool { return strings.EqualFold(alias(t), plainName(n)) }
+		isRow := func(t node) bool { return sameName(alias(t), plainName(n)) }
 		return class(n) == "STAR" || class(n) == "POSITIONAL_REFERENCE" || isNatural(n) || kind(n) == "PIVOT" ||
 			isTable(n) && len(list(n, "column_name_alias")) > 0 || slices.ContainsFunc(refs, isRow)
 	})

@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/worker/duckdb"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay
@@ -234,8 +235,14 @@ func kind(n node) string { return text(n, "type") }
 // names returns the parts of a column reference.
 func names(ref node) []string { return elements[string](ref, "column_names") }
 
+// fold returns a name in lower case as DuckDB compares it: only ASCII letters change. With any other
+// rule, a name could pass for a table here, and for a file in DuckDB.
+var fold = reader.Lower
+
+func sameName(a, b string) bool { return fold(a) == fold(b) }
+
 // lower returns a name in lower case.
-func lower(n node, key string) string { return strings.ToLower(text(n, key)) }
+func lower(n node, key string) string { return fold(text(n, key)) }
 
 // withQueries returns the entries of a query's WITH clause.
 func withQueries(n node) []node { return nodes(child(n, "cte_map"), "map") }

@@ -37,7 +37,7 @@ func (d *deriver) hideAll(ctx context.Context, t any) error {
 }
 
 func hasColumn(columns []*pb.Column, name string) bool {
-	return slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), name) })
+	return slices.ContainsFunc(columns, func(c *pb.Column) bool { return sameName(c.GetName(), name) })
 }
 
 func (d *deriver) isVirtual(name string) bool { return hasColumn(d.virtual, name) }
@@ -71,14 +71,14 @@ func mentions(v any, name string) bool {
 	return anywhere(v, func(n node) bool {
 		has := func(key string) bool { return hasName(elements[string](n, key), name) }
 		return has("column_names") || has("using_columns") || has("groups") ||
-			natural && (has("column_name_alias") || strings.EqualFold(text(n, "alias"), name))
+			natural && (has("column_name_alias") || sameName(text(n, "alias"), name))
 	})
 }
 
 func isNatural(n node) bool { return text(n, "ref_type") == "NATURAL" }
 
 func hasName(names []string, name string) bool {
-	return slices.ContainsFunc(names, func(s string) bool { return strings.EqualFold(s, name) })
+	return slices.ContainsFunc(names, func(s string) bool { return sameName(s, name) })
 }
 
 // hide keeps the virtual columns out of what n derives from all columns of its tables.
@@ -146,7 +146,7 @@ func (d *deriver) leaveOut(ctx context.Context, t any, n, table node) error {
 
 // writeRows replaces a table's name, used as a value, by a struct of the table's own columns.
 func (d *deriver) writeRows(ctx context.Context, t any, n, table node) error {
-	isRow := func(e node) bool { return strings.EqualFold(plainName(e), alias(table)) }
+	isRow := func(e node) bool { return sameName(plainName(e), alias(table)) }
 	if !slices.ContainsFunc(expressions, func(key string) bool { return anywhere(n[key], isRow) }) {
 		return nil
 	}
@@ -199,7 +199,7 @@ func (d *deriver) exclude(ctx context.Context, star node, table string) error {
 		star["expr"] = e["expr"]
 		return nil // the walk visits that star next
 	}
-	if relation := text(star, "relation_name"); star["expr"] != nil || relation != "" && !strings.EqualFold(relation, table) {
+	if relation := text(star, "relation_name"); star["expr"] != nil || relation != "" && !sameName(relation, table) {
 		return nil
 	}
 	for _, c := range d.virtual {

@@ -4,7 +4,6 @@ import (
 	"iter"
 	"maps"
 	"slices"
-	"strings"
 )
 
 // walk visits v and all objects below it, parents first, in a fixed order. It skips the children of an
@@ -142,7 +141,7 @@ func canonical(e node) string {
 		switch class(n) {
 		case "COLUMN_REF":
 			for i, part := range names(n) {
-				list(n, "column_names")[i] = strings.ToLower(part)
+				list(n, "column_names")[i] = fold(part)
 			}
 		case "FUNCTION":
 			n["function_name"] = functionName(n)

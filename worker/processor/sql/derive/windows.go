@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"strings"
 )
 
 // Groups describes a query that has one row for each group, computed from that group's records
@@ -107,7 +106,7 @@ func (g *grouping) ofInput(e node) node {
 	var aliases []string // as in SELECT ts + INTERVAL '1 hour' AS ts
 	for n := range objects(from) {
 		if isData(n) {
-			input = strings.ToLower(alias(n))
+			input = fold(alias(n))
 		} else if !isTable(n) {
 			aliases = append(aliases, text(n, "alias"))
 		}
@@ -118,7 +117,7 @@ func (g *grouping) ofInput(e node) node {
 			return n, false
 		}
 		parts := names(n)
-		if len(parts) > 1 && strings.ToLower(parts[0]) == input {
+		if len(parts) > 1 && fold(parts[0]) == input {
 			parts = parts[1:]
 		}
 		same = same && hasColumn(g.columns, parts[0]) && !hasName(aliases, parts[0])

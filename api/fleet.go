@@ -21,7 +21,7 @@ const PlanVersion = "plan:2"
 const ListProcessor = "plan:list"
 
 // GraphProcessor is listed among the processors of a worker that can run a stage with its own reads,
-// scan or partitions.
+// scan or partitions, and that can plan a job that is not Basic.
 const GraphProcessor = "plan:graph"
 
 // MaxInlineFiles is the most fragments that a worker puts into a plan. More go into a file list.

@@ -94,7 +94,7 @@ func Settings(spec *pb.JobSpec) plan.Settings {
 		MaxBad:         plan.Allowance(api.MaxBadOf(spec)),
 		MaxConcurrency: limits.GetMaxConcurrency(),
 		Labels:         Labels(spec.GetLabels()),
-		Requires:       planRequires(api.Stages(spec)),
+		Requires:       planRequires(spec),
 		Restartable:    api.Restartable(spec),
 	}
 	if spec.Retries != nil {
@@ -126,14 +126,15 @@ const shell = "/bin/sh"
 
 // planRequires returns the processors that a worker needs to plan a job. Planning binds queries,
 // asks functions for their columns, and looks at the files where programs may run.
-func planRequires(stages []*pb.Stage) []string {
+func planRequires(spec *pb.JobSpec) []string {
 	var requires []string
-	for _, s := range stages {
+	if !api.Basic(spec) {
+		requires = append(requires, api.GraphProcessor)
+	}
+	for _, s := range api.Stages(spec) {
 		switch p := s.GetProcessor().(type) {
-		case *pb.Stage_Sql:
+		case *pb.Stage_Sql, *pb.Stage_Repeat:
 			requires = append(requires, "sql")
-		case *pb.Stage_Repeat:
-			requires = append(requires, "sql", api.GraphProcessor)
 		case *pb.Stage_Function:
 			requires = append(requires, "function:"+p.Function)
 		case *pb.Stage_Command:

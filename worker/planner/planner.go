@@ -84,6 +84,9 @@ func newPlanner(job *pb.JobContext, deps Deps) *planner {
 
 func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
 	defer p.close()
+	if err := api.UnknownPart(p.spec); err != nil {
+		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
+	}
 	if err := p.make(ctx); err != nil {
 		return nil, cmp.Or(context.Cause(ctx), p.pins.restorePaths(failure(err)))
 	}

@@ -95,9 +95,9 @@ func (c *checker) number(path string, v float64, shown string, limit bound, boun
 // numberHint describes the allowed range.
 func numberHint(limit bound) string {
 	if limit.max == inf {
-		return fmt.Sprintf("at least %s", formatNumber(limit.min))
+		return fmt.Sprintf("it must be at least %s", formatNumber(limit.min))
 	}
-	return fmt.Sprintf("%s to %s", formatNumber(limit.min), formatNumber(limit.max))
+	return fmt.Sprintf("it must be from %s to %s", formatNumber(limit.min), formatNumber(limit.max))
 }
 
 func formatNumber(v float64) string { return strconv.FormatFloat(v, 'f', -1, 64) }

@@ -183,7 +183,7 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 	}
 	for i, status := range options.GetOkExit() {
 		if status > MaxExitStatus {
-			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("0 to %d", MaxExitStatus))
+			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}
 	}
 	for _, name := range slices.Sorted(maps.Keys(options.GetEnv())) {

@@ -12,9 +12,9 @@ func TestFaultsAreToldAsTheJobWasTyped(t *testing.T) {
 	written := jobFile(t)
 	for _, test := range []struct{ args, want string }{
 		{"--command=cat --batches=3 --batch-records=5 a", "--batches and --batch-records are given: keep one"},
-		{"--command=cat --batches=99999999 a", "--batches is 99999999: 0 to 10000000"},
-		{"--command=cat --retries=101 a", "--retries is 101: 0 to 100"},
-		{"--command=cat --max-record=0 a", "--max-record is 0: 1 to 1073741824"},
+		{"--command=cat --batches=99999999 a", "--batches is 99999999: it must be from 0 to 10000000"},
+		{"--command=cat --retries=101 a", "--retries is 101: it must be from 0 to 100"},
+		{"--command=cat --max-record=0 a", "--max-record is 0: it must be from 1 to 1073741824"},
 		{"--command=cat --timeout=0 a", "--timeout is 0s: leave it out, or give more than 0s"},
 		{"--command=echo' a", "--command has a quote that is never closed: close it, or escape it with a backslash"},
 		{"--sql= a", "--sql is empty: leave it out, or give a value"},

@@ -63,6 +63,9 @@ var (
 	}
 )
 
+// IsReader reports whether a query may call a function, such as read_csv, with one path.
+func IsReader(function string) bool { return readerFunctions[strings.ToLower(function)] != 0 }
+
 // token returns a token near the current one; the zero token beyond the ends.
 func (s *refScanner) token(distance int) sqlToken {
 	if i := s.at + distance; i >= 0 && i < len(s.tokens) {

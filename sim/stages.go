@@ -64,10 +64,10 @@ func (b *checker) reopened(j *record, committed bool) {
 	case !slices.ContainsFunc(j.scanned(), func(x win) bool { return x.aside }):
 		return
 	}
-	old, tables := j.stages, 0
+	old, beforeCommit := j.stages, 0
 	for i := range old {
-		if scans(j.plan, i+1) {
-			tables++
+		if !j.plan.Stages[i].Commits {
+			beforeCommit++
 		}
 	}
 	j.setTail(0, j.def.plan.Stages)
@@ -80,7 +80,7 @@ func (b *checker) reopened(j *record, committed bool) {
 		}
 		t := tally{old[i].width, slices.DeleteFunc(slices.Clone(old[i].won), func(x win) bool { return x.aside })}
 		for n := range t.won {
-			if committed && (tables == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
+			if committed && (beforeCommit == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
 				t.won[n].left = nil
 			}
 		}

@@ -2314,7 +2314,9 @@ type RetryJobResponse struct {
 	Folder string `protobuf:"bytes,2,opt,name=folder,proto3" json:"folder,omitempty"`
 	// The number of dead letters that are retried. For a failed or cancelled job it is 0, and
 	// `folder` is empty.
-	Records       int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	Records int64 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	// `folder` gets the job's whole result, because its rows can depend on several batches.
+	Whole         bool `protobuf:"varint,4,opt,name=whole,proto3" json:"whole,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2368,6 +2370,13 @@ func (x *RetryJobResponse) GetRecords() int64 {
 		return x.Records
 	}
 	return 0
+}
+
+func (x *RetryJobResponse) GetWhole() bool {
+	if x != nil {
+		return x.Whole
+	}
+	return false
 }
 
 // GetBatchRequest selects a batch. With only `id`, it selects the batch that made the job fail, or
@@ -2950,11 +2959,12 @@ const file_millrace_v1_job_service_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\"\x19\n" +
 	"\x17DropDeadLettersResponse\"!\n" +
 	"\x0fRetryJobRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"h\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"~\n" +
 	"\x10RetryJobResponse\x12\"\n" +
 	"\x03job\x18\x01 \x01(\v2\x10.millrace.v1.JobR\x03job\x12\x16\n" +
 	"\x06folder\x18\x02 \x01(\tR\x06folder\x12\x18\n" +
-	"\arecords\x18\x03 \x01(\x03R\arecords\"u\n" +
+	"\arecords\x18\x03 \x01(\x03R\arecords\x12\x14\n" +
+	"\x05whole\x18\x04 \x01(\bR\x05whole\"u\n" +
 	"\x0fGetBatchRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12(\n" +
 	"\x05range\x18\x02 \x01(\v2\x12.millrace.v1.RangeR\x05range\x12(\n" +

@@ -1074,7 +1074,10 @@ type Failure struct {
 	BadRecords []*BadRecord `protobuf:"bytes,5,rep,name=bad_records,json=badRecords,proto3" json:"bad_records,omitempty"`
 	// The columns that need wider types, at most 100. With class FATAL and a lease that has
 	// may_restart, the job starts again with these types.
-	Widenings     []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
+	Widenings []*Widening `protobuf:"bytes,6,rep,name=widenings,proto3" json:"widenings,omitempty"`
+	// The failed batch read outputs of earlier stages, so it has no records to set aside. Only the
+	// coordinator sets this.
+	AfterSource   bool `protobuf:"varint,7,opt,name=after_source,json=afterSource,proto3" json:"after_source,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1149,6 +1152,13 @@ func (x *Failure) GetWidenings() []*Widening {
 		return x.Widenings
 	}
 	return nil
+}
+
+func (x *Failure) GetAfterSource() bool {
+	if x != nil {
+		return x.AfterSource
+	}
+	return false
 }
 
 // Widening is a wider type for a column whose guessed type can't hold a value.
@@ -2598,7 +2608,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	" \x03(\x03R\x04cuts\x12-\n" +
 	"\aletters\x18\v \x01(\v2\x13.millrace.v1.OutputR\aletters\x12\x12\n" +
 	"\x04last\x18\f \x01(\bR\x04last\x12\x1b\n" +
-	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\xe2\x01\n" +
+	"\tdisk_full\x18\x0f \x01(\bR\bdiskFull\"\x85\x02\n" +
 	"\aFailure\x12\x18\n" +
 	"\amessage\x18\x01 \x01(\tR\amessage\x12\x1f\n" +
 	"\vexit_status\x18\x02 \x01(\x05R\n" +
@@ -2607,7 +2617,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x06detail\x18\x04 \x01(\tR\x06detail\x127\n" +
 	"\vbad_records\x18\x05 \x03(\v2\x16.millrace.v1.BadRecordR\n" +
 	"badRecords\x123\n" +
-	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\"\x92\x01\n" +
+	"\twidenings\x18\x06 \x03(\v2\x15.millrace.v1.WideningR\twidenings\x12!\n" +
+	"\fafter_source\x18\a \x01(\bR\vafterSource\"\x92\x01\n" +
 	"\bWidening\x12\x16\n" +
 	"\x06column\x18\x01 \x01(\tR\x06column\x12\x18\n" +
 	"\aguessed\x18\x02 \x01(\tR\aguessed\x12\x14\n" +

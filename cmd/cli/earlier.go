@@ -7,6 +7,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -68,7 +69,8 @@ func (r *remote) storeResults(ctx context.Context, folder string) (*pb.JobSpec, 
 	return copies, nil
 }
 
-// storeResult waits for a job, and writes its result to a file. Records become Parquet.
+// storeResult waits for a job, and writes its result to a file. Records become Parquet, which is
+// compressed, or Arrow if Parquet would change their types.
 func (r *remote) storeResult(ctx context.Context, name, folder string) (path string, err error) {
 	id := strings.TrimPrefix(name, resultPrefix)
 	for job, err := range r.client.Watch(ctx, id) {
@@ -89,6 +91,9 @@ func (r *remote) storeResult(ctx context.Context, name, folder string) (path str
 	format := map[pb.Format]string{
 		pb.Format_FORMAT_ARROW: "parquet", pb.Format_FORMAT_PARQUET: "parquet", pb.Format_FORMAT_CSV: "csv", pb.Format_FORMAT_JSON: "json",
 	}[result.Header().GetFormat()]
+	if result.Header().GetFormat() == pb.Format_FORMAT_ARROW && !fitsParquet(result.Header().GetColumns()) {
+		format = "arrow"
+	}
 	path = sources.CopyPath(folder, strings.TrimSuffix(name+"."+format, "."))
 	if err := os.MkdirAll(filepath.Dir(path), 0o700); err != nil {
 		return "", err
@@ -99,4 +104,14 @@ func (r *remote) storeResult(ctx context.Context, name, folder string) (path str
 	}
 	err = outputForm{format: format}.write(result, &output{to: file})
 	return path, errors.Join(err, file.Close())
+}
+
+// arrowOnly matches the types that Parquet would change, among them arrays of a fixed length.
+var arrowOnly = regexp.MustCompile(`INTERVAL|TIME_NS|TIMESTAMP_M?S|\[\d`)
+
+// fitsParquet reports whether the columns are known, and have no type that only Arrow keeps.
+func fitsParquet(columns []*pb.Column) bool {
+	return len(columns) > 0 && !slices.ContainsFunc(columns, func(c *pb.Column) bool {
+		return c.GetType() == "" || arrowOnly.MatchString(c.GetType())
+	})
 }

@@ -90,6 +90,8 @@ func (t tree) draw(n int, lead, indent string) {
 // batchesLine says how a stage's work is divided.
 func batchesLine(stage *pb.StagePlan) string {
 	switch {
+	case repeatOf(stage) != nil:
+		return fmt.Sprintf("repeats the stages from %d on", repeatOf(stage).GetFirst())
 	case stage.GetReplans():
 		return "plans the later stages when its inputs are done"
 	case isOneBatch(stage):
@@ -113,7 +115,9 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 	}
 	for _, read := range reads {
 		for _, from := range read.GetStages() {
-			branches = append(branches, branch{how: exchangeName(read, stage), stage: int(from)})
+			if b := (branch{how: exchangeName(read, stage), stage: t.producer(int(from), n)}); !slices.Contains(branches, b) {
+				branches = append(branches, b)
+			}
 		}
 	}
 	for _, table := range wholeTables(stage) {
@@ -124,6 +128,25 @@ func (t tree) branches(n int, stage *pb.StagePlan) (branches []branch) {
 		branches = append(branches, branch{how: whole, files: "table " + plain(table.GetName()) + ": " + files})
 	}
 	return branches
+}
+
+// producer returns the stage to draw for a reader's input. The final state of an iteration comes from
+// the end of its round.
+func (t tree) producer(from, reader int) int {
+	for i, stage := range t.plan.GetStages()[:reader-1] {
+		if step := repeatOf(stage); step != nil && int(step.GetAfter()) == from {
+			return i + 1
+		}
+	}
+	return from
+}
+
+// repeatOf returns the step with which a stage ends a round, or nil.
+func repeatOf(stage *pb.StagePlan) *pb.RepeatStep {
+	if steps := stage.GetSteps(); len(steps) > 0 {
+		return steps[len(steps)-1].GetRepeat()
+	}
+	return nil
 }
 
 // scanLine names the files that a stage scans. An explained plan has only its first fragments, so

@@ -18,6 +18,8 @@ var (
 	placeholder = regexp.MustCompile(`[\s/]\{/{0,2}\.?\}`)
 	// usesBraces matches programs that interpret {} themselves.
 	usesBraces = regexp.MustCompile(`\b(xargs|find|parallel|jq|[gm]?awk|perl|python3?)\b`)
+	// readerCall matches the start of a call of a function that reads files, such as read_csv.
+	readerCall = regexp.MustCompile(`(?i)\b(read_\w+|parquet_scan)\s*\(`)
 	// usageError matches a program's complaint about its arguments.
 	usageError = regexp.MustCompile(`(?i)\busage:|--help\b|(unrecognized|unknown|invalid|illegal) option`)
 )
@@ -43,6 +45,26 @@ func commandHint(spec *pb.JobSpec) string {
 	return ""
 }
 
+// noInputHint says why the query of a job without an input reads nothing, and what to write.
+func noInputHint(query string) string {
+	refs := api.TableRefs(query)
+	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return isResult(r.Name) }); i >= 0 {
+		return fmt.Sprintf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
+			"or add --table NAME=%[1]s and write FROM NAME", plain(refs[i].Name))
+	}
+	call := readerCall.FindStringSubmatch(query)
+	switch {
+	case call == nil || slices.ContainsFunc(refs, func(r api.TableRef) bool { return api.IsInputName(r.Name) }):
+		return "no input: name files, folders or patterns, or - for standard input; or let the query read only files, " +
+			"as in FROM 'data.csv', and tables, as in --table NAME=FILE"
+	case api.IsReader(call[1]):
+		return call[1] + " takes only one path or pattern here: write FROM 'data.csv', and give options as flags, " +
+			"such as --csv-header, or --table-option for one of several files"
+	}
+	return "a query can't call " + call[1] + ": write FROM 'data.csv' for CSV, JSON, Parquet or Arrow; " +
+		"for lines of text, name the files as the input and write SELECT line FROM input"
+}
+
 // warnAboutCommand prints commandHint before the job starts, because such a job may succeed.
 func warnAboutCommand(to io.Writer, spec *pb.JobSpec) {
 	if hint := commandHint(spec); hint != "" {
@@ -61,6 +83,11 @@ func failureHint(f *pb.Failure, spec *pb.JobSpec) string {
 		return "if status 1 is not an error, as with grep when nothing matches, add --ok-exit 0,1"
 	case status > 0 && usageError.MatchString(f.GetDetail()):
 		return `check the program's arguments: it gets the file on standard input; for its path, use "$MILLRACE_FILE" with --shell`
+	case f.GetAfterSource():
+		if spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "a batch failed") {
+			return "--max-bad applies only while the input is read, and this stage runs after a join, group or sort: " +
+				"check the values in an earlier stage, or use TRY(...) in a query"
+		}
 	case spec.GetLimits().GetMaxBad() != "" && strings.HasPrefix(f.GetMessage(), "no batch succeeded"):
 		return "--max-bad sets failing records aside only once a batch has succeeded; if the first records are really bad, " +
 			"let a function mark them with BadRecord, or let a program skip them"

@@ -365,7 +365,7 @@ func keptLine(job *pb.Job) string {
 		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
 	}
 	if n := job.GetResultBytes(); n > 0 {
-		text += ", " + size(n) + " in the store"
+		text += ", " + size(n) + " (without uploads and dead letters)"
 	}
 	return text
 }

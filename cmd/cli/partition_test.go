@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"fmt"
 	"io/fs"
 	"maps"
@@ -143,27 +144,25 @@ func TestImpossiblePartitionsWriteNothing(t *testing.T) {
 }
 
 // The names are long, so that the batch's list of files is too large for its outcome.
-func TestRetriedRecordsGetPartitionsOfTheirOwn(t *testing.T) {
+func TestARetryWritesAllPartitions(t *testing.T) {
 	needSQL(t)
 	c := breaking(t)
 	c.write("job.yaml", "source: {files: [a.txt]}\nlimits: {max_bad: 9}\nretries: 0\nsink: {files: {folder: out, partition_by: [k]}}\nstages:\n"+
 		"  - command: /bin/sh "+filepath.Join(c.dir, "picky.sh")+"\n  - sql: SELECT line, lpad((line[2:]::INT % 250)::VARCHAR, 250, 'x') AS k FROM input\n")
-	first, retried := map[string]string{}, map[string]string{}
+	first, whole := map[string]string{}, map[string]string{}
 	for i := range 400 {
-		number, in := fmt.Sprint(i%250), first
-		if i == 123 || i == 321 {
-			in = retried
-		}
+		number := fmt.Sprint(i % 250)
 		folder := "k=" + strings.Repeat("x", 250-len(number)) + number
-		if in[folder] == "" {
-			in[folder] = "line\n"
+		add := func(to map[string]string) { to[folder] = cmp.Or(to[folder], "line\n") + fmt.Sprintf("n%04d\n", i) }
+		if add(whole); i != 123 && i != 321 {
+			add(first)
 		}
-		in[folder] += fmt.Sprintf("n%04d\n", i)
 	}
 	id := c.submit("job.yaml")
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
 	c.write("broken", "none\n")
-	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; their output is in "+filepath.Join(c.dir, "out-retry-1")+"\n")
+	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; the whole result is in "+filepath.Join(c.dir, "out-retry-1")+
+		": use it in place of the earlier output\n")
 	c.wantPartitions("out", first)
-	c.wantPartitions("out-retry-1", retried)
+	c.wantPartitions("out-retry-1", whole)
 }

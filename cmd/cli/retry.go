@@ -19,8 +19,9 @@ The retry uses the original queries, Python modules and uploaded files, but the
 programs that are on the workers now. Unread input files must be unchanged.
 
 If the job already wrote its output folder, retried records go to a new folder:
-FOLDER-retry-1, then FOLDER-retry-2. If it was submitted with -o FILE, save the
-new result with millrace result ID -o FILE.
+FOLDER-retry-1, then FOLDER-retry-2. If the job combines batches, as a group or a
+sort does, that folder gets the whole result. If the job was submitted with
+-o FILE, save the new result with millrace result ID -o FILE.
 
 The command waits for the job. The exit status is 1 if the job fails or sets
 records aside again.`
@@ -32,6 +33,7 @@ type retriedJSON struct {
 	Records   int64        `json:"records"`   // that were tried again
 	Succeeded int64        `json:"succeeded"` // of them, once it is done
 	Folder    string       `json:"folder,omitempty"`
+	Whole     bool         `json:"whole,omitempty"` // the folder has the whole result
 	Failure   *failureJSON `json:"failure,omitempty"`
 }
 
@@ -64,7 +66,7 @@ func (a *app) retryCommand() *cobra.Command {
 func (a *app) tellRetrying(begun *pb.RetryJobResponse) error {
 	job := begun.GetJob()
 	if a.json {
-		return a.printLine(retriedJSON{ID: job.GetId(), State: stateName(job.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder()})
+		return a.printLine(retriedJSON{ID: job.GetId(), State: stateName(job.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()})
 	}
 	if begun.GetRecords() == 0 {
 		return a.print("%s continues: millrace watch %[1]s\n", job.GetId())
@@ -89,10 +91,10 @@ func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobRespons
 // tellRetried tells what came of a retry.
 func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 	id, skipped := last.GetId(), func(j *pb.Job) int64 { return j.GetStats().GetCounters().GetRecordsSkipped() }
-	v := retriedJSON{ID: id, State: stateName(last.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder()}
+	v := retriedJSON{ID: id, State: stateName(last.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()}
 	again := skipped(last) - skipped(begun.GetJob())
 	if last.GetFailure() != nil {
-		again, v.Failure, v.Folder = v.Records, viewFailure(last), ""
+		again, v.Failure, v.Folder, v.Whole = v.Records, viewFailure(last), "", false
 	}
 	v.Succeeded = max(v.Records-again, 0)
 	var err error
@@ -120,6 +122,8 @@ func (v retriedJSON) String() string {
 	switch {
 	case v.Succeeded == 0:
 		return text
+	case v.Whole:
+		return text + "; the whole result is in " + plain(v.Folder) + ": use it in place of the earlier output"
 	case v.Folder != "":
 		return text + "; their output is in " + plain(v.Folder)
 	}
@@ -127,9 +131,10 @@ func (v retriedJSON) String() string {
 }
 
 // suggestRetry prints the command that continues a failed job of a cluster. The job doesn't know
-// the file of -o, so saving it takes a second command. The file may be nil.
+// the file of -o, so saving it takes a second command. The file may be nil. A fatal error, such as one
+// in a query, usually needs a changed job, so it gets no suggestion.
 func suggestRetry(to io.Writer, job *pb.Job, file *outputFile) {
-	if !job.GetRetriable() {
+	if !job.GetRetriable() || job.GetFailureClass() == pb.OutcomeClass_OUTCOME_CLASS_FATAL {
 		return
 	}
 	command := "millrace retry " + job.GetId()

@@ -222,7 +222,7 @@ func (a *app) whatIsMissing(spec *pb.JobSpec) error {
 	case len(spec.GetStages()) == 0:
 		return usage("nothing to do: give a job file, or one of --sql, --command, --python and --function\nSee: %s --help", a.command)
 	case api.LacksInput(spec) && spec.GetFollow() == nil && spec.GetStages()[0].GetSql() != "":
-		return usage("no input: name files, folders or patterns, or - for standard input; or let the query read only files, as in FROM 'data.csv', and tables, as in --table NAME=FILE")
+		return usage("%s", noInputHint(spec.GetStages()[0].GetSql()))
 	case api.LacksInput(spec):
 		return usage("no input: name files, folders or patterns, or - for standard input")
 	}

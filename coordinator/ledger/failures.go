@@ -272,9 +272,9 @@ func (l *Ledger) exhausted(t *task) bool {
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return t.spent >= timedPlans
 	case t.work.partitioned():
-		return t.spent >= own
+		return row.certain || t.spent >= own
 	case !t.ofSource():
-		return t.spent >= most
+		return row.certain || t.spent >= most
 	case t.work.isSerial() && t.work.job.Settings.MaxAttempts == 0: // a stream waits out an outage
 		return row.certain || row.free && t.lost >= lostStreams
 	}

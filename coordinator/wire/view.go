@@ -74,6 +74,7 @@ func failure(v *state.Fault) *pb.Failure {
 	if len(v.Detail) > 0 {
 		f = unmarshal[pb.Failure](v.Detail)
 	}
+	f.AfterSource = v.Range.Stage > 0 && len(v.Inputs) == 0
 	switch {
 	case v.Class == plan.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")
@@ -138,7 +139,7 @@ func retryFailure(v *state.Fault) string {
 }
 
 func stats(v why.Job) *pb.JobStats {
-	s := v.Stats
+	s := withRounds(v)
 	m := &pb.JobStats{
 		BatchesDone:    s.Batches,
 		BatchesRunning: s.Running,

@@ -95,9 +95,10 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	}
 }
 
-// joins reports whether the job has several scans.
-func (j *Job) joins() bool {
-	return slices.ContainsFunc(j.Plan.Stages[1:], func(s plan.Stage) bool { return s.Scans() })
+// Combines reports whether the job has more than one stage before its commit. A row of its result
+// can then depend on several batches.
+func (j *Job) Combines() bool {
+	return slices.ContainsFunc(j.Plan.Stages[1:], func(s plan.Stage) bool { return !s.Commits })
 }
 
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or

@@ -71,15 +71,15 @@ func (j *Job) reopen(f *JobReopened) error {
 // undoSetAside marks the set-aside ranges of each scan as not done. Stages that depend on other
 // stages run again in full. With a new spec, the job is also planned again.
 //
-// A new spec names another output folder. With one scan, that folder gets only the results of the
-// retried records. With several scans it gets the whole result, because a join needs both sides.
+// A new spec names another output folder. That folder gets the whole result if the job Combines, and
+// otherwise only the results of the retried records.
 func (j *Job) undoSetAside(spec []byte) {
-	old, joins, gone := slices.Clone(j.Stages), j.joins(), slices.Clone(j.Broken.List)
+	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
 	j.Plan, j.Stages = j.Plan.AsPlanned(), []*Stage{old[0]}
 	j.addStages()
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
 		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
-			j.Stages[n] = old[n].undo(len(spec) > 0 && (!joins || s.Output == pb.OutputKind_OUTPUT_KIND_FILES))
+			j.Stages[n] = old[n].undo(len(spec) > 0 && (!whole || s.Output == pb.OutputKind_OUTPUT_KIND_FILES))
 			old[n] = &Stage{}
 		}
 	}

@@ -310,7 +310,7 @@ func (j *Job) Checkpoint() *plan.Output {
 // Keeps reports what an ended job still needs in the store: its result or progress, and its dead
 // letters.
 func (j *Job) Keeps() (result, letters bool) {
-	done := j.Phase == PhaseDone && (j.ResultStage() > 0 || j.Retriable() && j.joins())
+	done := j.Phase == PhaseDone && (j.ResultStage() > 0 || j.Retriable() && j.Combines())
 	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 

@@ -108,6 +108,9 @@ func (r Reason) String() string {
 	case Leased:
 		return "all remaining batches are assigned to workers: " + Count(r.N, "lease", "leases")
 	case Later:
+		if r.M == 1 {
+			return fmt.Sprintf("stage `%s` waits for the previous stage, which is one batch", r.Name)
+		}
 		return fmt.Sprintf("stage `%s` waits for the previous stage: %d of %d positions are done", r.Name, r.N, r.M)
 	case Reader:
 		return "the job waits for its result to be read"

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"regexp"
 	"strings"
 	"syscall"
 
@@ -35,11 +36,25 @@ func (r *run) failure(ctx context.Context, err error) error {
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", message)
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", withoutDerivedNames(message))
 	case duckdb.KindIO:
 		if strings.Contains(strings.ToLower(message), "no space left") {
 			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
 		}
 	}
 	return err
+}
+
+var (
+	// derivedName matches the columns that package derive adds, such as __c0 and __t0_4.
+	derivedName   = regexp.MustCompile(`\b__[a-z]+\d`)
+	derivedSource = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
+)
+
+// withoutDerivedNames removes the parts of DuckDB's message that quote SQL which the user didn't write.
+func withoutDerivedNames(message string) string {
+	if text, excerpt, _ := strings.Cut(message, "\nLINE "); derivedName.MatchString(excerpt) {
+		message = strings.TrimSpace(text)
+	}
+	return derivedSource.ReplaceAllString(message, "")
 }

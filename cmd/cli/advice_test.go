@@ -1,0 +1,49 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestQueriesWithoutAnInputSayWhatToWrite(t *testing.T) {
+	for query, want := range map[string]string{
+		"FROM read_csv('x.csv', header=true)": "read_csv takes only one path",
+		"FROM read_text('x.txt')":             "can't call read_text",
+		"FROM 'job:k3x9a-7'":                  "--table NAME=job:k3x9a-7",
+		"FROM input":                          "no input: name files",
+	} {
+		if got := noInputHint(query); !strings.Contains(got, want) {
+			t.Errorf("%s: %s", query, got)
+		}
+	}
+}
+
+func TestAdviceFitsTheFailure(t *testing.T) {
+	needSQL(t)
+	c := place(t, map[string]string{"a.csv": "k,v\n1,7\n2,x\n", "b.csv": "k,w\n1,8\n2,9\n"}).cluster()
+	c.worker("w")
+	check := func(said string, unsaid []string, args ...string) {
+		t.Helper()
+		got := c.ask(append([]string{"submit", "--wait"}, args...)...)
+		c.want(got, 1, "", said)
+		for _, text := range unsaid {
+			if strings.Contains(got.stderr, text) {
+				t.Errorf("%q says %q:\n%s", args, text, got.stderr)
+			}
+		}
+	}
+	check("nope", []string{"millrace retry"}, "--sql", "SELECT nope FROM input", "a.csv")
+	check("millrace retry", []string{"--max-bad"}, "--retries", "0", "--reducer", "exit 3", "a.csv")
+	check("--max-bad applies only", []string{"__", " times"}, "--partitions", "2", "--max-bad", "5",
+		"--sql", "SELECT v::INT + w FROM 'a.csv' FULL JOIN 'b.csv' USING (k)")
+}
+
+func TestAnIterationIsOneTree(t *testing.T) {
+	needSQL(t)
+	w := place(t, graphFiles)
+	w.write("job.yaml", "source: {files: [a.csv]}\nstages: [{repeat: {max_rounds: 2, stages: [{sql: FROM input}]}}]")
+	text := w.run("", "run", "--explain", "job.yaml").stdout
+	if strings.Count(text, "\n  stage ") != 1 || strings.Contains(text, "see above") || !strings.Contains(text, "repeats the stages") {
+		t.Error(text)
+	}
+}

@@ -1,0 +1,44 @@
+package wire
+
+import (
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+// roundPositions is the number of positions that a round counts for in a job's progress.
+const roundPositions = 1000
+
+// withRounds returns a job's progress with the rounds that are not planned yet. The time left is unknown
+// if `until` can end them early.
+func withRounds(v why.Job) why.Stats {
+	s, step := v.Stats, nextRepeat(v)
+	if s.Total == 0 || step.GetRound() == 0 || step.GetRound() > step.GetMaxRounds() {
+		return s
+	}
+	planned := float64(s.Done) / float64(s.Total)
+	s.Done = max(positions(planned*float64(step.GetRound()))-1, 0) // the round's end is still to run
+	s.Total, s.Remaining = positions(float64(step.GetMaxRounds())), -1
+	if s.Done > 0 && !step.GetUntil() {
+		s.Remaining = time.Duration(float64(s.Elapsed) * float64(s.Total-s.Done) / float64(s.Done))
+	}
+	return s
+}
+
+func positions(rounds float64) plan.Position { return plan.Position(rounds * roundPositions) }
+
+// nextRepeat returns the step that ends a job's current or next round, or nil.
+func nextRepeat(v why.Job) *pb.RepeatStep {
+	for n := 1; n < len(v.Stages); n++ {
+		if s := v.StagePlan(n); s.Replans && !v.Stages[n].Complete() {
+			for _, step := range unmarshal[pb.StagePlan](s.Payload).GetSteps() {
+				if step.GetRepeat() != nil {
+					return step.GetRepeat()
+				}
+			}
+		}
+	}
+	return nil
+}

@@ -1,0 +1,26 @@
+package wire
+
+import (
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+)
+
+func TestProgressCountsLaterRounds(t *testing.T) {
+	for _, until := range []bool{false, true} {
+		step := &pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: 200, MaxRounds: 300, Until: until}}}
+		end := plan.Stage{Replans: true, Payload: marshal(&pb.StagePlan{Steps: []*pb.Step{step}})}
+		job := &state.Job{Plan: &plan.Plan{Stages: []plan.Stage{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
+		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 20 * time.Second}})
+		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
+			t.Errorf("round 200 of 300 is %d%%", percent)
+		}
+		if left := s.GetRemaining(); (left == nil) != until || !until && left.GetSeconds() != 10 {
+			t.Errorf("until is %t, and %v is left", until, left)
+		}
+	}
+}

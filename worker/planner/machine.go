@@ -15,6 +15,9 @@ import (
 // On one machine, partials and their merge are sometimes slower than one query with all threads.
 
 const (
+	// quickParquetBytes is the size up to which a query over Parquet takes only seconds. It then needs no
+	// batches for its progress and its retries.
+	quickParquetBytes = 4 << 30
 	// trialBytes is the input size from which a partial query is tried on trialRows records first.
 	trialBytes = 256 << 20
 	trialRows  = 20_000
@@ -32,6 +35,8 @@ func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables 
 		return ""
 	case bytesOf(tables[1:]) > largeBytes:
 		return "one batch: on one machine, all threads share the hash tables of its joins"
+	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:
+		return "one batch: on one machine, one query reads this much Parquet fastest"
 	case tables[0].Bytes > trialBytes && len(tables) == 1 && b.trial(ctx, d) > trialRows/leastShrinking:
 		return "one batch: partial results would hardly be smaller than the input, and there is one machine"
 	}

@@ -19,8 +19,8 @@ The retry uses the original queries, Python modules and uploaded files, but the
 programs that are on the workers now. Unread input files must be unchanged.
 
 If the job already wrote its output folder, retried records go to a new folder:
-FOLDER-retry-1, then FOLDER-retry-2. If the job combines batches, as a group or a
-sort does, that folder gets the whole result. If the job was submitted with
+FOLDER-retry-1, then FOLDER-retry-2. If the job combines batches, as a group or
+a sort does, that folder gets the whole result. If the job was submitted with
 -o FILE, save the new result with millrace result ID -o FILE.
 
 The command waits for the job. The exit status is 1 if the job fails or sets

@@ -183,7 +183,7 @@ func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
 }
 
 // collectInput makes the current stage one batch. If it reads just the previous stage, the coordinator
-// may combine those outputs first.
+// may combine its outputs first.
 func (s *spreading) collectInput() {
 	s.makeOneBatch()
 	if reads := s.current.GetReads(); len(reads) == 1 && reads[0].GetTable() == "" && slices.Equal(reads[0].GetStages(), []uint32{uint32(len(s.stages) - 1)}) {

@@ -136,7 +136,7 @@ func ofTable(t *pb.Table, err error) error {
 	})
 }
 
-// describeTable detects the format and the columns of a table like those of a source, once.
+// describeTable detects the format and the columns of a table as for a source, once.
 func (p *planner) describeTable(ctx context.Context, t *pb.Table) error {
 	if t.GetColumns() != nil {
 		return nil

@@ -1,7 +1,8 @@
 // Package derive splits a query over the table `input` into a partial query for each batch, a
 // query that combines neighbouring partials, and a final merge. It splits only the parse trees on
-// its allow-list; every other query runs as one batch, with a reason. DuckDB parses and prints the
-// SQL. Nothing here reads data or decides how the input is cut.
+// its allow-list; every other query runs as one batch, with a reason. For a fleet, Spread divides
+// joins, windows and merges too, into stages with exchanges. DuckDB parses and prints the SQL.
+// Nothing here reads data or decides how the input is cut.
 //
 // The merge has the columns, types and values that DuckDB returns for the whole input. As with
 // DuckDB's threads, three things depend on the cut: the last digits of sums of floats, the choice

@@ -331,3 +331,13 @@ func randomJoin(r *rand.Rand) string {
 	return fmt.Sprintf(one("SELECT %s, t0.id FROM %s", "SELECT %s, count(*) FROM %s GROUP BY 1", "SELECT %s, median(t0.id) FROM %s GROUP BY 1",
 		"SELECT DISTINCT %s FROM %s ORDER BY 1", "SELECT count(*) OVER (PARTITION BY %s), t0.id FROM %s"), group, from)
 }
+
+// During an upgrade, workers of two versions write the same exchange. If a new DuckDB changes these
+// values, api.GraphProcessor needs a new name.
+func TestKeysKeepTheirValues(t *testing.T) {
+	const key = "hash(hash(1::BIGINT, 'a', 1.5::DOUBLE, DATE '2026-01-01', NULL::INTEGER))"
+	rows, err := openWorld(t).db.Rows(t.Context(), "SELECT concat("+key+", ' ', hex("+SortKey("1", "'DESC NULLS LAST'")+"))")
+	if want := "10384953747984904712 017FFFFFFE0100"; err != nil || rows[0][0] != want {
+		t.Errorf("got %v (%v), want %s", rows, err, want)
+	}
+}

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"strings"
+	"sync"
 	"syscall"
 	"testing"
 	"time"
@@ -17,6 +18,8 @@ import (
 
 // smallDisk is a store with the limits of a folder on a small disk.
 type smallDisk struct{ store.Store }
+
+var diskWrites sync.Mutex
 
 const diskBytes, diskReserve, diskBlock = 4 << 20, 1 << 20, 4 << 10
 
@@ -33,6 +36,8 @@ func (d smallDisk) Create(ctx context.Context, name string, content io.Reader) e
 	if err != nil {
 		return err
 	}
+	diskWrites.Lock() // otherwise many entries could take the space that a snapshot has found
+	defer diskWrites.Unlock()
 	needs := int64(len(data))
 	if strings.Contains(name, "snapshot") {
 		needs += min(needs, diskReserve)

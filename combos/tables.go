@@ -76,7 +76,16 @@ func (o *oracle) writeTable(t NamedTable) error {
 			return err
 		}
 	}
-	return o.exec("CREATE OR REPLACE TABLE %s AS FROM %s", t.Name, duckdb.QuoteString(t.pattern(o.dir)))
+	if err := o.exec("CREATE OR REPLACE TABLE %s AS FROM %s", t.Name, duckdb.QuoteString(t.pattern(o.dir))); err != nil {
+		return err
+	}
+	columns, err := o.describe("FROM " + t.Name)
+	for _, c := range columns {
+		if err == nil && c.typ == "HUGEINT" && t.Format == "json" { // an exception of docs/reading.md
+			err = o.exec("ALTER TABLE %s ALTER %s TYPE BIGINT", t.Name, c.name)
+		}
+	}
+	return err
 }
 
 // joinGrammar generates queries over the relations $A, $B and $C, which all have the columns of a

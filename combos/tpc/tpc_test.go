@@ -11,6 +11,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -50,6 +51,7 @@ type trial struct {
 	client   *api.Client
 	patterns map[string]string // of each table's files
 
+	lock          sync.Mutex // of the counts
 	planned, ways int
 	// The queries that read their largest table, or any large table, without splitting it.
 	largestWhole, anyWhole []int
@@ -61,18 +63,22 @@ func (s suite) test(t *testing.T, partitions []int) {
 	if len(queries) != s.queries {
 		t.Fatalf("%d queries, want %d", len(queries), s.queries)
 	}
-	r.patterns, r.client = s.export(t, r.db), startCluster(t)
+	r.patterns, r.client = s.export(t, r.db), startCluster(t, nil)
+	t.Cleanup(func() { r.summarize(t) }) // after the parallel queries
 	for i, query := range queries {
 		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
 			r.testQuery(t, i+1, strings.TrimRight(query, "; \n"), partitions)
 		})
 	}
+}
+
+func (r *trial) summarize(t *testing.T) {
 	split := r.planned - len(r.largestWhole)
 	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
 	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
 	t.Logf("%d ways were forced", r.ways)
-	if r.planned == s.queries && split < s.minSplit {
-		t.Errorf("at least %d queries must split their largest table", s.minSplit)
+	if r.planned == r.queries && split < r.minSplit {
+		t.Errorf("at least %d queries must split their largest table", r.minSplit)
 	}
 }
 
@@ -84,9 +90,10 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 	if want.isEmpty() {
 		t.Error("the answer is empty, so it proves nothing: change the query's constants")
 	}
+	t.Parallel() // r.db serves one query at a time
 	for _, n := range partitions {
 		t.Run(fmt.Sprint(n), func(t *testing.T) {
-			got, err := r.run(t.Context(), query, n)
+			got, err := r.run(t.Context(), r.client, query, n)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -101,20 +108,28 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 			}
 		})
 	}
-	if !*everyWay {
-		return
+	if *everyWay {
+		r.forceWays(t, query, want)
 	}
-	defer derive.Forced.Store(nil)
-	for i, force := 0, new(derive.Force); force != nil; i, force = i+1, force.Next() {
-		derive.Forced.Store(force)
-		got, err := r.run(t.Context(), query, []int{2, 3, 7}[i%3])
+}
+
+// forceWays runs a query until each of its SELECTs has taken each of its valid ways.
+func (r *trial) forceWays(t *testing.T, query string, want *answer) {
+	force, jobs := new(derive.Force), 0
+	client := startCluster(t, force)
+	for ; jobs == 0 || force.Next(); jobs++ {
+		got, err := r.run(t.Context(), client, query, []int{2, 3, 7}[jobs%3])
 		if err == nil {
 			err = want.check(got.rows)
 		}
-		if r.ways++; err != nil {
-			t.Errorf("way %d: %v", i, err)
+		if err != nil {
+			t.Errorf("forced plan %d: %v", jobs, err)
 		}
 	}
+	t.Logf("%d ways in %d jobs", force.Ways(), jobs)
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.ways += force.Ways()
 }
 
 // count notes the large tables of a query that no stage splits into batches.
@@ -126,6 +141,8 @@ func (r *trial) count(number int, query string, plan *pb.Plan) {
 			return s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != pb.CutRule_CUT_RULE_ONE
 		})
 	}
+	r.lock.Lock()
+	defer r.lock.Unlock()
 	r.planned++
 	if len(large) > 0 && whole(large[0]) {
 		r.largestWhole = append(r.largestWhole, number)
@@ -143,7 +160,7 @@ type result struct {
 }
 
 // run runs a query as a job. Each scan has one batch more than there are partitions.
-func (r *trial) run(ctx context.Context, query string, partitions int) (*result, error) {
+func (r *trial) run(ctx context.Context, client *api.Client, query string, partitions int) (*result, error) {
 	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
 	defer cancel()
 	tables := maps.Clone(r.patterns)
@@ -159,31 +176,31 @@ func (r *trial) run(ctx context.Context, query string, partitions int) (*result,
 	if err != nil {
 		return nil, err
 	}
-	job, err := r.client.Submit(ctx, spec, "")
+	job, err := client.Submit(ctx, spec, "")
 	if err != nil {
 		return nil, err
 	}
 	id := job.GetId()
-	for job, err = range r.client.Watch(ctx, id) {
+	for job, err = range client.Watch(ctx, id) {
 		if err != nil {
-			_, failed := r.client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")
+			_, failed := client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")
 			return nil, errors.Join(err, failed)
 		}
 	}
 	if job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return nil, fmt.Errorf("the job failed: %s", job.GetFailure().GetMessage())
 	}
-	got, err := r.read(ctx, id)
+	got, err := read(ctx, client, id)
 	if err != nil {
 		return nil, err
 	}
-	explained, err := r.client.Explain(ctx, id)
+	explained, err := client.Explain(ctx, id)
 	got.plan = explained.GetPlan()
 	return got, err
 }
 
-func (r *trial) read(ctx context.Context, id string) (*result, error) {
-	stream, err := r.client.Result(ctx, id)
+func read(ctx context.Context, client *api.Client, id string) (*result, error) {
+	stream, err := client.Result(ctx, id)
 	if err != nil {
 		return nil, err
 	}
@@ -223,9 +240,9 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 	return db
 }
 
-func startCluster(t *testing.T) *api.Client {
+func startCluster(t *testing.T, force *derive.Force) *api.Client {
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: 2, MemoryBytes: 1 << 30, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
+		Slots: 2, MemoryBytes: 1 << 30, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true, Force: force,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -13,6 +13,7 @@ import (
 	"github.com/millrace/millrace/worker/processor/command"
 	"github.com/millrace/millrace/worker/processor/command/box"
 	"github.com/millrace/millrace/worker/processor/function"
+	"github.com/millrace/millrace/worker/processor/sql/derive"
 	"github.com/millrace/millrace/worker/roots"
 	"github.com/millrace/millrace/worker/session"
 	"github.com/millrace/millrace/worker/stream/network"
@@ -63,6 +64,8 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL starts the SQL engine at once, because a query is expected.
 	WarmSQL bool
+	// Force chooses how queries are divided. It is nil except in tests.
+	Force *derive.Force
 	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
 	// then removes uncommitted output files when it exits.
 	Alone bool

@@ -38,6 +38,8 @@ type Deps struct {
 	Queries func() (*sql.Planner, error)
 	// Derived remembers queries; nil for none.
 	Derived *derive.Memo
+	// Force chooses how queries are divided. It is nil except in tests.
+	Force *derive.Force
 	// Warm is called early if several batches will run queries. It may be nil.
 	Warm func()
 	// Roots are the folders whose files may be read and written; all when nil.

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/processor/command"
 	"github.com/millrace/millrace/worker/processor/function"
+	"github.com/millrace/millrace/worker/processor/sql/derive"
 )
 
 // The in-memory connection: what lies in it at once, in bytes, for each
@@ -59,6 +60,8 @@ type Config struct {
 	Functions *function.Registry
 	// WarmSQL says that a query is expected.
 	WarmSQL bool
+	// Force chooses how queries are divided. It is nil except in tests.
+	Force *derive.Force
 	// Version is the program's.
 	Version string
 	// Logger takes what coordinator and worker have to say.
@@ -169,8 +172,8 @@ func (c *Cluster) join(config Config, alone bool) error {
 		Name: "embedded", Slots: config.Slots,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,
-		Console: config.Console,
-		Dial:    func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
+		Console: config.Console, Force: config.Force,
+		Dial: func(string) (agent.Conn, error) { return c.dial() }, Logger: config.Logger,
 	})
 	if err != nil {
 		return err

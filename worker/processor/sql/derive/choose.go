@@ -84,7 +84,7 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 		tables, bytes = append(tables, r), append(bytes, r.sizeOf(plan.Used(i)))
 	}
 	cannot = unsplittable("each batch would repeat most of the work")
-	alone, force := s.cost(tables, bytes, bound.Choice{}), Forced.Load()
+	alone, force := s.cost(tables, bytes, bound.Choice{}), s.fleet.Force
 	for t, part := range s.parts(query, plan) {
 		if part == nil {
 			continue
@@ -99,8 +99,8 @@ func (s *spreader) ways(ctx context.Context, query node) (ways []way, cannot err
 		}
 	}
 	slices.SortStableFunc(ways, func(a, b way) int { return cmp.Compare(a.cost, b.cost) })
-	if force != nil && len(ways) > 0 {
-		ways = ways[force.pick(len(ways)):]
+	if force != nil {
+		ways = force.skip(ctx, s.q, query, ways)
 	}
 	return ways, cannot
 }

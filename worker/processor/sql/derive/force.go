@@ -1,31 +1,64 @@
 package derive
 
-import "sync/atomic"
+import (
+	"context"
+	"fmt"
+	"regexp"
+	"sync"
+)
 
-// Forced makes all queries of this process take the way that it names. Only tests set it.
-var Forced atomic.Pointer[Force]
-
-// Force names one valid way of one SELECT in a query. The other SELECTs take their cheapest way, as all
-// do with the zero value.
+// Force replaces the cost model in tests, which run one query again and again until Next returns false. In
+// each plan, every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for use.
 type Force struct {
-	turn, way int
-	counts    []int // of the ways of each SELECT in the latest plan
+	mu     sync.Mutex
+	ran    map[string]bool // by the SELECT's text and the way
+	latest []string        // the new ways in the latest plan
 }
 
-// pick returns the index of the way that the next SELECT takes.
-func (f *Force) pick(ways int) int {
-	if f.counts = append(f.counts, ways); len(f.counts) == f.turn+1 {
-		return min(f.way, ways-1)
+// tableNumbers matches the part of a new table's name that depends on the ways of other SELECTs.
+var tableNumbers = regexp.MustCompile(`__t[0-9_]+`)
+
+// begin starts a plan, which replaces the latest one. Nil does nothing.
+func (f *Force) begin() {
+	if f != nil {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		f.latest = nil
 	}
-	return 0
 }
 
-// Next returns the way after f, whose query must have been planned; nil after the last one.
-func (f *Force) Next() *Force {
-	for turn, way := f.turn, f.way+1; turn < len(f.counts); turn, way = turn+1, 1 {
-		if way < f.counts[turn] {
-			return &Force{turn: turn, way: way}
+// skip drops the ways before the first new one. It drops none if all have run.
+func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []way {
+	text, _ := printOne(ctx, q, query) // bind has printed the query before
+	text = tableNumbers.ReplaceAllString(text, "")
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	for i, w := range ways {
+		if name := fmt.Sprint(text, w.top, w.choice); !f.ran[name] {
+			f.latest = append(f.latest, name)
+			return ways[i:]
 		}
 	}
-	return nil
+	return ways
+}
+
+// Next notes that the latest plan has run, and reports whether that plan had a new way.
+func (f *Force) Next() bool {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if f.ran == nil {
+		f.ran = map[string]bool{}
+	}
+	before := len(f.ran)
+	for _, name := range f.latest {
+		f.ran[name] = true
+	}
+	return len(f.ran) > before
+}
+
+// Ways returns the number of ways that have run.
+func (f *Force) Ways() int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return len(f.ran)
 }

@@ -47,6 +47,8 @@ type Fleet struct {
 	Measured []int64
 	// Prefix starts the names of all new tables.
 	Prefix string
+	// Force is nil except in tests.
+	Force *Force
 }
 
 // Stage is one stage of a spread query.

@@ -42,9 +42,7 @@ func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation,
 		return nil, "", nil
 	}
 	spread := func(copies bool) ([]*Stage, error) {
-		if force := Forced.Load(); force != nil {
-			force.counts = nil
-		}
+		fleet.Force.begin()
 		d := &deriver{q: q, empties: map[string]node{}, relations: map[string]*Relation{}}
 		return (&spreader{deriver: d, fleet: fleet, divided: map[string]division{}}).whole(ctx, of, tables, copies)
 	}

@@ -78,11 +78,9 @@ func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
 		f.t.Fatalf("%s: %v", query, err)
 	}
 	d := f.derive(query)
-	defer Forced.Store(nil)
-	for force := new(Force); force != nil; force, plans = force.Next(), plans+1 {
-		Forced.Store(force)
+	for force := new(Force); plans == 0 || force.Next(); plans++ {
 		n := partitions[plans%len(partitions)]
-		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0})
+		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0, Force: force})
 		if len(stages) == 0 {
 			break
 		}

@@ -151,7 +151,8 @@ func hasTables(query node) bool {
 // largeSubquery returns the outermost subquery over large tables that can become a stage, or nil.
 func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 	for _, sub := range subqueriesOf(query) {
-		bare := isTable(child(sub, "from_table")) && s.isPlain(sub) && sub["where_clause"] == nil
+		computes := slices.ContainsFunc(nodes(sub, "select_list"), func(n node) bool { return !isColumns(n) })
+		bare := isTable(child(sub, "from_table")) && s.isPlain(sub) && sub["where_clause"] == nil && !computes
 		if bare || !s.readsLarge(sub) {
 			continue
 		}
@@ -163,6 +164,11 @@ func (s *spreader) largeSubquery(ctx context.Context, query node) node {
 		}
 	}
 	return nil
+}
+
+// isColumns reports whether an item of a SELECT only passes columns on.
+func isColumns(item node) bool {
+	return class(item) == "COLUMN_REF" || class(item) == "STAR" && len(list(item, "replace_list")) == 0
 }
 
 // store plans a subquery as stages, and replaces it by the table of their outputs.

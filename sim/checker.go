@@ -253,7 +253,9 @@ func (j *record) mayCut(stage int, at plan.Position) bool {
 	if offset == 0 || j.halves[at] {
 		return true
 	}
-	return !f.Whole && !j.plan.Stages[stage-1].Cut.GetWholeFiles() && (len(f.Cuts) == 0 || slices.Contains(f.Cuts, offset))
+	cut := j.plan.Stages[stage-1].Cut
+	anywhere := len(f.Cuts) == 0 || f.Unit == pb.Unit_UNIT_ROWS && cut.GetRule() <= pb.CutRule_CUT_RULE_LATE
+	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
 }
 
 // fits reports whether a piece was computed from the right input for its range.

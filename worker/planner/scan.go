@@ -49,7 +49,7 @@ func scansInput(stage *pb.StagePlan) bool {
 // where its fragments are. The source's fragments can't change after it.
 func (b *builder) placeScans(ctx context.Context) error {
 	if i := slices.IndexFunc(b.stages, scansInput); i >= 0 {
-		if err := b.index(ctx, b.reader(), b.plan.GetFragments(), b.stages[i].GetCut()); err != nil {
+		if err := b.index(ctx, b.reader(), b.plan, b.stages[i].GetCut()); err != nil {
 			return err
 		}
 	}
@@ -63,11 +63,14 @@ func (b *builder) placeScans(ctx context.Context) error {
 		}
 		options := b.source
 		options.Uploads = b.deps.Uploads.Table(t)
-		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), fragments, b.cut()); err != nil {
+		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.cut()); err != nil {
 			return ofTable(t, err)
 		}
 		scans = append(scans, &pb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
-		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), fragments)
+		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
+	}
+	for _, t := range b.tables { // steps have copies of the tables, and read them whole
+		dropCuts(t.GetFiles().GetFragments())
 	}
 	if len(scans) > 1 {
 		b.plan.Scans = scans
@@ -90,10 +93,20 @@ func pointAtScans(stages []*pb.StagePlan, plan *pb.Plan) {
 	}
 }
 
-// index finds where fragments may be cut, if batches have a number of records.
-func (p *planner) index(ctx context.Context, r *source.Reader, fragments []*pb.Fragment, cut *pb.Cut) error {
+// index finds where the fragments of a table's files may be cut, if the job sets the size of batches.
+func (p *planner) index(ctx context.Context, r *source.Reader, files *pb.Plan, cut *pb.Cut) error {
+	fragments := files.GetFragments()
+	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != pb.CutRule_CUT_RULE_LATE {
+		dropCuts(fragments) // the job's size counts, and not the row groups
+	}
 	if p.planOnly || cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
 		return nil
 	}
 	return r.Index(ctx, fragments, cut.GetSize())
+}
+
+func dropCuts(fragments []*pb.Fragment) {
+	for _, f := range fragments {
+		f.Cuts = nil
+	}
 }

@@ -115,3 +115,30 @@ func TestPlanningAgain(t *testing.T) {
 		t.Errorf("a plan for other files is taken: %s", got)
 	}
 }
+
+// Row groups are preferred cuts, unless the job sets a batch size. A table that is read whole has none.
+func TestCutsAtRowGroups(t *testing.T) {
+	t.Chdir(t.TempDir())
+	db, err := sql.OpenPlanner()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	if err := db.Exec(t.Context(), "COPY (FROM range(6000) t(id)) TO 'a.parquet' (ROW_GROUP_SIZE 2048)"); err != nil {
+		t.Fatal(err)
+	}
+	for batch, want := range map[string]string{"{}": "[2048 4096] []", "{batches: 2}": "[] []"} {
+		spec, err := api.ParseJob([]byte("source: {files: [a.parquet]}\ntables: {b: a.parquet}\nstages: [{sql: FROM input JOIN b USING (id)}]\nbatch: "+batch), "job.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		table := plan.GetStages()[0].GetSteps()[0].GetSql().GetTables()[0].GetFiles()
+		if got := fmt.Sprint(plan.GetFragments()[0].GetCuts(), table.GetFragments()[0].GetCuts()); got != want {
+			t.Errorf("with batch %s the cuts are %s, want %s", batch, got, want)
+		}
+	}
+}

@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
 
 	"github.com/millrace/millrace/api"
@@ -117,6 +118,7 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 		return nil, err
 	}
 	setRows(f, pf.NumRows())
+	f.Cuts = rowGroupStarts(pf, maxRowGroupCuts/len(s.fragments))
 	schema := pf.MetaData().Schema
 	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
 	key := schema.String()
@@ -128,6 +130,22 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 		return nil, err
 	}
 	return s.shape(key, converted), nil
+}
+
+// maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
+const maxRowGroupCuts = 8192
+
+// rowGroupStarts returns the first rows of a file's later row groups: all, or most of them at even distances.
+// A cut inside a row group makes two batches decompress it.
+func rowGroupStarts(pf *file.Reader, most int) (starts []int64) {
+	step, at, last := pf.NumRowGroups()/(most+1)+1, int64(0), int64(0)
+	for i, group := range pf.MetaData().RowGroups {
+		if i%step == 0 && last < at && at < pf.NumRows() {
+			starts, last = append(starts, at), at
+		}
+		at += group.NumRows
+	}
+	return starts
 }
 
 func setRows(f *pb.Fragment, n int64) { f.Unit, f.Extent, f.Records = pb.Unit_UNIT_ROWS, max(n, 1), n }

@@ -3,6 +3,7 @@ package cut
 import (
 	"cmp"
 	"math"
+	"slices"
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -67,7 +68,7 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 	if y.pieces != nil {
 		return min(y.Next(from), end)
 	}
-	want := max(a.wanted(y.bounds(s), s), y.least(a))
+	want := max(a.wanted(y.bounds(s), s), y.share(a))
 	if a.Most > 0 {
 		want = min(want, a.Most)
 	}
@@ -77,12 +78,18 @@ func (y *Layout) End(from, end plan.Position, s *Sizes, a Ask) plan.Position {
 // recordBytes is the assumed size of a record of a source without bytes.
 const recordBytes = 8
 
-// least returns the size below which a batch is not worth the work that it repeats. It leaves a
-// batch for each slot.
-func (y *Layout) least(a Ask) plan.Position {
-	total, bytes := float64(y.Total()), float64(y.SizeOf(0, y.Total()))
-	least := float64(max(y.cut.GetLeastBytes(), a.Shared, 0)) * total / cmp.Or(bytes, recordBytes*total)
-	return plan.Position(min(least, math.Ceil(total/float64(max(a.Slots, 1)))))
+// share returns the least size of a batch that repeats work, such as a join's hash table; otherwise 0.
+// Such batches are equal, and their number is a multiple of the slots.
+func (y *Layout) share(a Ask) plan.Position {
+	repeated := float64(max(y.cut.GetLeastBytes(), a.Shared))
+	if repeated <= 0 {
+		return 0
+	}
+	total, slots := float64(y.Total()), float64(max(a.Slots, 1))
+	bytes := cmp.Or(float64(y.SizeOf(0, y.Total())), recordBytes*total)
+	batches := slots * max(math.Floor(bytes/repeated/slots), 1)
+	left := max(math.Round(batches*float64(a.Left)/total), 1)
+	return plan.Position(math.Ceil(float64(a.Left) / left))
 }
 
 func (a Ask) wanted(b bounds, s *Sizes) plan.Position {
@@ -122,7 +129,7 @@ func (y *Layout) late(from, end, want plan.Position, maxFiles int) plan.Position
 	}
 	for n := 1; n < maxFiles && f+1 < y.count(); n++ {
 		f++
-		if next := y.starts[f+1]; next > end || next-from > want {
+		if next := y.starts[f+1]; next > end || next-from-want > want-(last-from) {
 			break
 		}
 		last = y.starts[f+1]
@@ -139,26 +146,22 @@ func (y *Layout) inside(f int, from, last, want plan.Position) plan.Position {
 	return y.cutNear(f, from, last, from+want)
 }
 
-// cutNear returns a fragment's last allowed cut at or before want, or else its first one after.
+// cutNear returns a fragment's allowed cut that is nearest to want. Rows may be cut anywhere, so
+// there a cut that is far away is ignored.
 func (y *Layout) cutNear(f int, from, last, want plan.Position) plan.Position {
-	cuts := y.cutsOf(f)
-	if len(cuts) == 0 {
-		return min(max(want, from+1), last)
+	cuts, start := y.cutsOf(f), y.starts[f]
+	i, _ := slices.BinarySearch(cuts, int64(want-start))
+	nearest := last
+	if i < len(cuts) {
+		nearest = min(start+plan.Position(cuts[i]), last)
 	}
-	start := y.starts[f]
-	lo, hi := 0, len(cuts)
-	for lo < hi { // the first cut after the wanted place
-		if mid := (lo + hi) / 2; start+plan.Position(cuts[mid]) > want {
-			hi = mid
-		} else {
-			lo = mid + 1
+	if i > 0 {
+		if before := start + plan.Position(cuts[i-1]); before > from && want-before <= nearest-want {
+			nearest = before
 		}
 	}
-	if lo > 0 && start+plan.Position(cuts[lo-1]) > from {
-		return start + plan.Position(cuts[lo-1])
+	if far := max(nearest-want, want-nearest) > (want-from)/2; len(cuts) == 0 || far && y.unit == pb.Unit_UNIT_ROWS {
+		return want
 	}
-	if lo < len(cuts) {
-		return min(start+plan.Position(cuts[lo]), last)
-	}
-	return last
+	return nearest
 }

@@ -91,7 +91,7 @@ type Fragment struct {
 	// SizeBytes is its size in bytes; 0 if it has none.
 	SizeBytes int64
 	// Cuts are the inner positions where it may be cut, ascending. Without any, it may be cut
-	// anywhere.
+	// anywhere. If rows are cut late, these positions are only preferred.
 	Cuts []int64
 	// Unindexed is positive only in plans of older workers, which need a record start at each
 	// cut. Such a fragment is cut only at its Cuts.

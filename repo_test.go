@@ -17,9 +17,6 @@ import (
 	"slices"
 	"strings"
 	"testing"
-
-	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/store/output"
 )
 
 const module = "github.com/millrace/millrace/"
@@ -143,13 +140,6 @@ func TestReaderImportsNothingOfMillrace(t *testing.T) {
 		if strings.HasPrefix(dep, module) {
 			t.Errorf("worker/reader imports %s", dep)
 		}
-	}
-}
-
-// The ledger is pure, and so has a number of its own for where dead letters lie.
-func TestLettersHaveOnePlace(t *testing.T) {
-	if output.LetterStage != state.LetterStage {
-		t.Errorf("workers put them at stage %d, and the ledger at %d", output.LetterStage, state.LetterStage)
 	}
 }
 

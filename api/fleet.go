@@ -20,6 +20,10 @@ const PlanVersion = "plan:2"
 // ListProcessor is listed among the processors of a worker that can read a plan's file list.
 const ListProcessor = "plan:list"
 
+// OverflowProcessor is listed among the processors of a worker that can read the large fields of a
+// context or a lease from the store.
+const OverflowProcessor = "plan:overflow"
+
 // GraphProcessor is listed among the processors of a worker that can run a stage with its own reads,
 // scan or partitions, and that can plan a job that is not Basic.
 const GraphProcessor = "plan:graph"

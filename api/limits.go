@@ -13,7 +13,8 @@ const (
 	MaxJobNameBytes      = 200
 	MaxKeyBytes          = 200
 	MaxStages            = 64
-	MaxPlanStages        = 999 // of a plan, with all rounds of its iterations
+	MaxPlanStages        = 999       // of a plan, with all rounds of its iterations; below output.LetterStage
+	MaxFragments         = 1_000_000 // the files of a source, with folders and patterns expanded
 	MaxStageNameBytes    = 63
 	MaxQueryBytes        = 1 << 20
 	MaxCommandBytes      = 1 << 20

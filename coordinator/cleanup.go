@@ -18,6 +18,8 @@ import (
 //	  of a stream             a worker, or pack       when the next checkpoint is durable
 //	jobs/N/0-1000/… letters   a worker, or pack       when they are dropped, or the job is forgotten
 //	jobs/N/upload/…           UploadFile              when the job ends and keeps nothing, or is forgotten
+//	jobs/N/overflow-…         writeOverflow           when the job is forgotten
+//	jobs/N/0-S/overflow-…     writeOverflow           with the stage's folder, or when the job is forgotten
 //	jobs/N/files/…            a planning worker       when the job is forgotten
 //	jobs/N/log/…              a worker                when the job is forgotten
 //	log/…                     the leader's log        by log's sweep, two snapshots later

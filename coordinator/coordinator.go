@@ -25,6 +25,7 @@ import (
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/raw"
 	"github.com/millrace/millrace/store/filelist"
+	"github.com/millrace/millrace/store/overflow"
 	"github.com/millrace/millrace/store/remote"
 )
 
@@ -45,10 +46,11 @@ type Coordinator struct {
 	queuedCalls *admission.Budget // calls that wait for the owner
 	claimed     atomic.Int64      // bytes of submissions that are not yet in the log
 
-	lists  *filelist.Reader
-	probe  string        // the object by which workers recognize the store
-	probes chan struct{} // a semaphore for probes of workers' addresses
-	dial   dialer
+	lists     *filelist.Reader
+	overflows *overflow.Reader
+	probe     string        // the object by which workers recognize the store
+	probes    chan struct{} // a semaphore for probes of workers' addresses
+	dial      dialer
 }
 
 // New returns a coordinator, or all errors in its config.
@@ -64,6 +66,7 @@ func New(config Config) (*Coordinator, error) {
 		ended:       make(chan struct{}),
 		probes:      make(chan struct{}, maxProbes),
 		lists:       filelist.NewReader(config.Store),
+		overflows:   overflow.NewReader(config.Store),
 		dial:        (&net.Dialer{}).DialContext,
 		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, config.MaxMessage),
 		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
@@ -132,7 +135,7 @@ func (c *Coordinator) ServerOptions() []grpc.ServerOption {
 		grpc.ForceServerCodecV2(raw.Codec()),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(c.config.MaxMessage),
-		grpc.MaxSendMsgSize(maxMessage), // a lease can be larger than its plan
+		grpc.MaxSendMsgSize(maxMessage), // an older worker gets a large lease whole
 		grpc.InitialWindowSize(streamWindow),
 		grpc.InitialConnWindowSize(connWindow),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveAfter, Timeout: keepaliveAnswer}),

@@ -6,8 +6,6 @@ import (
 	"fmt"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -103,6 +101,7 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	}
 	j.learnUploads(sj)
 	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
+	c.Overflow = sj.StoredSpec()
 	if first := sj.Settings.Writer; first != 0 {
 		c.Writer = j.names.name(first)
 	}
@@ -138,11 +137,7 @@ func (j *job) learnUploads(sj *state.Job) {
 }
 
 func digest(c *pb.JobContext) string {
-	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(c)
-	if err != nil {
-		panic(fmt.Sprintf("coordinator: encode a context: %v", err)) // it holds only decoded messages
-	}
-	sum := sha256.Sum256(b)
+	sum := sha256.Sum256(wire.Marshal(c))
 	return hex.EncodeToString(sum[:])
 }
 
@@ -184,6 +179,7 @@ func (l *leader) changed(id plan.JobID) {
 // jobEnded starts the cleanup of a job, and informs its workers and clients.
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.chores.cleanUp(e)
+	l.c.overflows.Forget(uint64(e.Job))
 	for _, s := range l.sessions {
 		l.release(s, e.Job)
 	}

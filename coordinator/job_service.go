@@ -67,23 +67,40 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 	fits, release := s.c.claimSpace(proto.Size(r))
 	defer release()
+	e := wire.Submission(r, whose.user, whose.groups...)
+	e.Settings.Replaces = old
+	large := wire.Shorten(&e, r)
+	response, err := l.submit(ctx, e, fits)
+	if err != nil || large == nil || !response.GetJob().GetUploading() {
+		return response, err
+	}
+	id, err := l.names.number(response.GetJob().GetId())
+	if err == nil {
+		err = l.storeSpec(ctx, id, large)
+	}
+	if err == nil && len(r.GetUploads()) == 0 { // otherwise the client starts the job
+		response.Job, err = s.start(ctx, response.GetJob().GetId())
+	}
+	return response, err
+}
+
+// submit adds a job to the ledger. Fits means that the store has room for it.
+func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (*pb.SubmitJobResponse, error) {
 	return ask(ctx, l, func(answer func(*pb.SubmitJobResponse, error)) {
-		if !fits && l.ledger.State().Key(whose.user, r.GetKey()) == nil { // a repeated submission takes no space
+		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil { // a repeated submission takes no space
 			answer(nil, errStoreFull)
 			return
 		}
-		writer, err := l.replaced(old, r)
-		if err != nil {
+		var err error
+		if e.Settings.Writer, err = l.replaced(&e.Settings); err != nil {
 			answer(nil, err)
 			return
 		}
-		e := wire.Submission(r, whose.user, whose.groups...)
-		e.Settings.Replaces, e.Settings.Writer = old, writer
 		e.Request = l.dispatcher.Await(func(a ledger.Answer) {
-			view, err := l.answered(a, r.GetKey())
+			view, err := l.answered(a, e.Key)
 			if err == nil && !a.Existed {
 				l.jobOwners.set(a.Job, &e.Settings)
-				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", r.GetKey(), "user", whose.user)
+				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
 			}
 			answer(&pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err)
 		})
@@ -102,7 +119,8 @@ func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*le
 
 // replaced checks that the new job can replace the old one. It returns the first job in the chain
 // of replacements, or 0 without an old job.
-func (l *leader) replaced(old plan.JobID, r *pb.SubmitJobRequest) (plan.JobID, error) {
+func (l *leader) replaced(s *plan.Settings) (plan.JobID, error) {
+	old := s.Replaces
 	if old == 0 {
 		return 0, nil
 	}
@@ -111,9 +129,9 @@ func (l *leader) replaced(old plan.JobID, r *pb.SubmitJobRequest) (plan.JobID, e
 	case sj == nil:
 		return 0, l.unknown(old)
 	case wire.Spec(sj.Spec).GetFollow() == nil:
-		return 0, api.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", r.GetReplaces())
-	case r.GetSpec().GetFollow() == nil:
-		return 0, api.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", r.GetReplaces())
+		return 0, api.Errorf(api.Invalid, "job %s does not follow its input, so it can't be replaced: submit the new job separately", l.names.name(old))
+	case !s.Stream:
+		return 0, api.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
 	}
 	return cmp.Or(sj.Settings.Writer, old), nil
 }
@@ -177,7 +195,7 @@ func (l *leader) refusal(a ledger.Answer, key string) error {
 			"remove some (millrace rm), or submit without --keep", l.c.config.MaxJobs)
 	case ledger.AnswerHeavy:
 		return api.Errorf(api.Full, "you have used your share of the %d MiB for job definitions (the coordinator's --max-memory): remove finished "+
-			"jobs (millrace rm), or give folders and patterns instead of file lists", l.c.config.MaxMemory/memoryShares>>20)
+			"jobs (millrace rm)", l.c.config.MaxMemory/memoryShares>>20)
 	}
 	return api.Errorf(api.Internal, "the ledger gave an answer of code %d", a.Code)
 }

@@ -24,7 +24,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	size, err := ask(ctx, l, func(answer func(int, error)) {
 		if sj := l.ledger.State().Job(id); sj != nil {
 			files = l.sourceFiles(sj)
-			answer(2*len(sj.Spec)+batchBytes, nil) // the spec is held decoded and encoded
+			answer(2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes()))+batchBytes, nil) // the spec is held decoded and encoded
 			return
 		}
 		answer(0, l.unknown(id))
@@ -39,16 +39,26 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 	if err != nil {
 		return nil, err
 	}
+	var uploadsKept bool
 	batch, err := ask(ctx, l, func(answer func(*pb.GetBatchResponse, error)) {
 		sj := l.ledger.State().Job(id)
 		if sj == nil {
 			answer(nil, l.unknown(id))
 			return
 		}
-		files = l.sourceFiles(sj)
+		files, uploadsKept = l.sourceFiles(sj), !sj.Phase.Over() || sj.Resumable || sj.Retriable()
 		answer((&replay{l, sj, l.names.name(id)}).batch(wanted))
 	})
-	if lease := batch.GetLease(); err == nil && files.lacksSplits(lease) {
+	if err != nil {
+		return nil, err
+	}
+	if batch.Context, err = s.c.overflows.Context(ctx, batch.GetContext()); err != nil {
+		return nil, files.unreadable(err)
+	}
+	if !uploadsKept {
+		batch.Context.Uploads = nil
+	}
+	if lease := batch.GetLease(); files.lacksSplits(lease) {
 		lease.Splits, err = files.splits(ctx, lease.GetRange())
 	}
 	return batch, err

@@ -46,6 +46,7 @@ type session struct {
 	intro  workerIntro
 
 	keepsInputs bool // the worker understands Lease.same_inputs
+	shortens    bool // large messages to the worker go through the store
 
 	sealer   sealer
 	unsealed sync.Once // logs the first invalid seal
@@ -107,6 +108,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	s := &session{
 		worker: plan.WorkerID(a.GetWorker()), number: plan.SessionID(a.GetSession()), end: cancel, sealer: l.c.sealer(ctx, a.GetWorker()),
 		box: outbox.New(l.c.config.SessionQueue), known: make(knownJobs), intro: introOf(ctx, a), keepsInputs: a.GetKeepsInputs(),
+		shortens: slices.Contains(a.GetProcessors(), api.OverflowProcessor) && !l.c.config.LoneWorker,
 	}
 	l.dropUnsealed(s, first)
 	e, jobs := wire.Attached(a), a.GetJobs()
@@ -120,7 +122,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	}
 	return l.host(ctx,
 		func(ctx context.Context) error { return l.readSession(ctx, s, stream) },
-		func(ctx context.Context) error { return writeSession(ctx, s, stream) })
+		func(ctx context.Context) error { return l.writeSession(ctx, s, stream) })
 }
 
 // readSession receives a worker's messages.
@@ -166,11 +168,14 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.Sess
 }
 
 // writeSession sends the messages in a session's outbox.
-func writeSession(ctx context.Context, s *session, stream sessionStream) error {
+func (l *leader) writeSession(ctx context.Context, s *session, stream sessionStream) error {
 	for {
 		message, err := s.box.Take(ctx)
 		if err != nil {
 			return err
+		}
+		if s.shortens {
+			l.shorten(ctx, message)
 		}
 		if err := stream.Send(message); err != nil {
 			return err

@@ -1,12 +1,18 @@
 package coordinator
 
 import (
+	"errors"
+	"syscall"
+
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/store"
 )
 
 var errStoreFull = api.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+
 	"remove jobs (millrace cancel, then millrace rm), or free space on its disk")
+
+// isFull reports whether an error comes from a full disk.
+func isFull(err error) bool { return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) }
 
 // claimSpace reports whether a submission of this size leaves the log's reserve free,
 // together with the other submissions that are not yet written. Call release in either case.

@@ -8,7 +8,6 @@ import (
 	"path/filepath"
 	"strconv"
 	"strings"
-	"syscall"
 	"time"
 
 	"google.golang.org/grpc"
@@ -19,6 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/overflow"
 )
 
 // progressEvery is how often an upload reports to the ledger that it is alive.
@@ -84,19 +84,24 @@ type upload struct {
 }
 
 // take stores the file.
-func (u *upload) take(ctx context.Context) (err error) {
+func (u *upload) take(ctx context.Context) error {
 	defer u.l.later(func() { u.l.unsubscribe(u.job, u.sub) }) // here, so that it follows subscribe
-	u.file, err = ask(ctx, u.l, func(answer func(*pb.Upload, error)) {
+	files, err := u.l.uploads(ctx, u.job, func() error {
 		if err := u.l.subscribe(u.job, u.sub, u.l.uploaders); err != nil {
-			answer(nil, err)
-			return
+			return err
 		}
 		u.l.step(ledger.FileArriving{Job: u.job})
-		answer(u.l.awaited(u.job, u.at))
+		return nil
 	})
-	if err != nil {
+	switch {
+	case err != nil:
 		return err
+	case files == nil:
+		return api.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", u.l.names.name(u.job))
+	case int(u.at) >= len(files) || files[u.at].GetSameAs() > 0:
+		return api.Errorf(api.Invalid, "job %s waits for no upload %d", u.l.names.name(u.job), u.at)
 	}
+	u.file = files[u.at]
 	in, name := u.l.c.config.Store, output.UploadName(uint64(u.job), int(u.at))
 	if stored, err := u.stored(ctx, name); stored || err != nil {
 		return err
@@ -112,7 +117,7 @@ func (u *upload) take(ctx context.Context) (err error) {
 		return nil
 	case errors.Is(err, output.ErrUploadDiffers):
 		return api.Errorf(api.Invalid, "%s has changed since the job was submitted: submit it again", u.file.GetPath())
-	case errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EDQUOT):
+	case isFull(err):
 		return api.Errorf(api.Full, "there is no room for %s in the coordinator's store: %v", u.file.GetPath(), err)
 	}
 	return err
@@ -177,32 +182,27 @@ func (u *upload) changed() error {
 	return api.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }
 
-// awaited returns the upload at an index, if the job waits for it.
-func (l *leader) awaited(id plan.JobID, at uint32) (*pb.Upload, error) {
-	files, err := l.uploads(id)
-	switch {
-	case err != nil:
-		return nil, err
-	case files == nil:
-		return nil, api.Errorf(api.Conflict, "job %s waits for no files: it has them all, or has ended", l.names.name(id))
-	case int(at) >= len(files) || files[at].GetSameAs() > 0:
-		return nil, api.Errorf(api.Invalid, "job %s waits for no upload %d", l.names.name(id), at)
-	}
-	return files[at], nil
-}
-
-// uploads returns the files that a job waits for, or nil if it doesn't wait.
-func (l *leader) uploads(id plan.JobID) ([]*pb.Upload, error) {
-	j, err := l.find(id)
+// uploads returns the files that a job waits for, or nil if it doesn't wait. The owner calls first
+// before it looks at the job.
+func (l *leader) uploads(ctx context.Context, id plan.JobID, first func() error) ([]*pb.Upload, error) {
+	listed, err := ask(ctx, l, func(answer func(*pb.JobContext, error)) {
+		switch sj, err := l.ledger.State().Job(id), first(); {
+		case sj == nil:
+			answer(nil, l.unknown(id))
+		case err != nil || !sj.Uploading:
+			answer(nil, err)
+		default:
+			l.job(id).learnUploads(sj)
+			answer(&pb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil)
+		}
+	})
 	if err != nil {
 		return nil, err
 	}
-	sj := l.ledger.State().Job(id)
-	if !sj.Uploading {
-		return nil, nil
+	if listed, err = l.c.overflows.Context(ctx, listed); errors.Is(err, overflow.ErrDamaged) {
+		return nil, api.Errorf(api.Conflict, "job %s: %v; submit it again", l.names.name(id), err)
 	}
-	j.learnUploads(sj)
-	return j.uploads, nil
+	return listed.GetUploads(), err
 }
 
 // StartJob starts a job whose uploads are complete.
@@ -211,17 +211,21 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 	if err != nil {
 		return nil, err
 	}
-	files, err := ask(ctx, l, func(answer func([]*pb.Upload, error)) { answer(l.uploads(id)) })
+	files, err := l.uploads(ctx, id, func() error { return nil })
 	if err == nil {
 		err = s.c.arrived(ctx, id, files)
 	}
 	if err != nil {
 		return nil, clientError(err)
 	}
-	view, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	view, err := s.start(ctx, r.GetId())
+	return &pb.StartJobResponse{Job: view}, err
+}
+
+func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
+	return order(ctx, s.c, name, (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.FilesUploaded{Request: q, Job: id}
 	})
-	return &pb.StartJobResponse{Job: view}, err
 }
 
 // arrived returns an error if an upload of a job is missing in the store.

@@ -1947,7 +1947,10 @@ type JobContext struct {
 	MayListFiles bool `protobuf:"varint,14,opt,name=may_list_files,json=mayListFiles,proto3" json:"may_list_files,omitempty"`
 	// After a grant with this context, the worker may forget the contexts of the job that it received
 	// earlier. The coordinator sends them again if necessary. Older coordinators don't set it.
-	Supersedes    bool `protobuf:"varint,15,opt,name=supersedes,proto3" json:"supersedes,omitempty"`
+	Supersedes bool `protobuf:"varint,15,opt,name=supersedes,proto3" json:"supersedes,omitempty"`
+	// The large fields of this context, as a JobContext. The fields of its spec replace the fields
+	// of `spec` one by one. It may have an overflow itself.
+	Overflow      *Overflow `protobuf:"bytes,16,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2087,6 +2090,79 @@ func (x *JobContext) GetSupersedes() bool {
 	return false
 }
 
+func (x *JobContext) GetOverflow() *Overflow {
+	if x != nil {
+		return x.Overflow
+	}
+	return nil
+}
+
+// Overflow names a store object that holds an encoded message. The fields that are set in the
+// object replace the fields of the message that names it. Only a worker with the processor
+// "plan:overflow" gets such a message.
+type Overflow struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The object's name.
+	Object string `protobuf:"bytes,1,opt,name=object,proto3" json:"object,omitempty"`
+	// The object's size in bytes.
+	ObjectBytes int64 `protobuf:"varint,2,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
+	// The object's SHA-256.
+	Sha256        []byte `protobuf:"bytes,3,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Overflow) Reset() {
+	*x = Overflow{}
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Overflow) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Overflow) ProtoMessage() {}
+
+func (x *Overflow) ProtoReflect() protoreflect.Message {
+	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Overflow.ProtoReflect.Descriptor instead.
+func (*Overflow) Descriptor() ([]byte, []int) {
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *Overflow) GetObject() string {
+	if x != nil {
+		return x.Object
+	}
+	return ""
+}
+
+func (x *Overflow) GetObjectBytes() int64 {
+	if x != nil {
+		return x.ObjectBytes
+	}
+	return 0
+}
+
+func (x *Overflow) GetSha256() []byte {
+	if x != nil {
+		return x.Sha256
+	}
+	return nil
+}
+
 // Lease is the right to run one attempt of one batch until a deadline.
 type Lease struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2127,16 +2203,18 @@ type Lease struct {
 	Tables []*Outputs `protobuf:"bytes,16,rep,name=tables,proto3" json:"tables,omitempty"`
 	// For planning and replanning: the slots of the workers that may run the job now.
 	FleetSlots uint32 `protobuf:"varint,17,opt,name=fleet_slots,json=fleetSlots,proto3" json:"fleet_slots,omitempty"`
-	// `inputs` and `tables` are left out. They are the same as in the job's previous grant in this
-	// session.
-	SameInputs    bool `protobuf:"varint,18,opt,name=same_inputs,json=sameInputs,proto3" json:"same_inputs,omitempty"`
+	// `inputs`, `tables` and `overflow` are left out. They are the same as in the job's previous
+	// grant in this session.
+	SameInputs bool `protobuf:"varint,18,opt,name=same_inputs,json=sameInputs,proto3" json:"same_inputs,omitempty"`
+	// `inputs` and `tables` of a large lease, as a Lease.
+	Overflow      *Overflow `protobuf:"bytes,19,opt,name=overflow,proto3" json:"overflow,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Lease) Reset() {
 	*x = Lease{}
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2148,7 +2226,7 @@ func (x *Lease) String() string {
 func (*Lease) ProtoMessage() {}
 
 func (x *Lease) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[18]
+	mi := &file_millrace_v1_session_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2161,7 +2239,7 @@ func (x *Lease) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lease.ProtoReflect.Descriptor instead.
 func (*Lease) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{18}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Lease) GetFence() *Fence {
@@ -2290,6 +2368,13 @@ func (x *Lease) GetSameInputs() bool {
 	return false
 }
 
+func (x *Lease) GetOverflow() *Overflow {
+	if x != nil {
+		return x.Overflow
+	}
+	return nil
+}
+
 // Outputs is a list of outputs, in source order.
 type Outputs struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2301,7 +2386,7 @@ type Outputs struct {
 
 func (x *Outputs) Reset() {
 	*x = Outputs{}
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2313,7 +2398,7 @@ func (x *Outputs) String() string {
 func (*Outputs) ProtoMessage() {}
 
 func (x *Outputs) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[19]
+	mi := &file_millrace_v1_session_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2326,7 +2411,7 @@ func (x *Outputs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outputs.ProtoReflect.Descriptor instead.
 func (*Outputs) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{19}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Outputs) GetOutputs() []*Output {
@@ -2353,7 +2438,7 @@ type Split struct {
 
 func (x *Split) Reset() {
 	*x = Split{}
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2365,7 +2450,7 @@ func (x *Split) String() string {
 func (*Split) ProtoMessage() {}
 
 func (x *Split) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[20]
+	mi := &file_millrace_v1_session_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2378,7 +2463,7 @@ func (x *Split) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Split.ProtoReflect.Descriptor instead.
 func (*Split) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{20}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Split) GetFragment() uint32 {
@@ -2423,7 +2508,7 @@ type OutcomeAck struct {
 
 func (x *OutcomeAck) Reset() {
 	*x = OutcomeAck{}
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2435,7 +2520,7 @@ func (x *OutcomeAck) String() string {
 func (*OutcomeAck) ProtoMessage() {}
 
 func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[21]
+	mi := &file_millrace_v1_session_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2448,7 +2533,7 @@ func (x *OutcomeAck) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomeAck.ProtoReflect.Descriptor instead.
 func (*OutcomeAck) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{21}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *OutcomeAck) GetFence() *Fence {
@@ -2480,7 +2565,7 @@ type Revoke struct {
 
 func (x *Revoke) Reset() {
 	*x = Revoke{}
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +2577,7 @@ func (x *Revoke) String() string {
 func (*Revoke) ProtoMessage() {}
 
 func (x *Revoke) ProtoReflect() protoreflect.Message {
-	mi := &file_millrace_v1_session_proto_msgTypes[22]
+	mi := &file_millrace_v1_session_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +2590,7 @@ func (x *Revoke) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Revoke.ProtoReflect.Descriptor instead.
 func (*Revoke) Descriptor() ([]byte, []int) {
-	return file_millrace_v1_session_proto_rawDescGZIP(), []int{22}
+	return file_millrace_v1_session_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Revoke) GetFence() *Fence {
@@ -2688,7 +2773,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vstore_probe\x18\t \x01(\tR\n" +
 	"storeProbe\x12#\n" +
 	"\rstore_private\x18\n" +
-	" \x01(\bR\fstorePrivate\"\x8b\x04\n" +
+	" \x01(\bR\fstorePrivate\"\xbe\x04\n" +
 	"\n" +
 	"JobContext\x12\x16\n" +
 	"\x06digest\x18\x01 \x01(\tR\x06digest\x12\x10\n" +
@@ -2708,7 +2793,12 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x0emay_list_files\x18\x0e \x01(\bR\fmayListFiles\x12\x1e\n" +
 	"\n" +
 	"supersedes\x18\x0f \x01(\bR\n" +
-	"supersedes\"\x90\x05\n" +
+	"supersedes\x121\n" +
+	"\boverflow\x18\x10 \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"]\n" +
+	"\bOverflow\x12\x16\n" +
+	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
+	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
+	"\x06sha256\x18\x03 \x01(\fR\x06sha256\"\xc3\x05\n" +
 	"\x05Lease\x12(\n" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12*\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x16.millrace.v1.LeaseKindR\x04kind\x12(\n" +
@@ -2731,7 +2821,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\vfleet_slots\x18\x11 \x01(\rR\n" +
 	"fleetSlots\x12\x1f\n" +
 	"\vsame_inputs\x18\x12 \x01(\bR\n" +
-	"sameInputs\"8\n" +
+	"sameInputs\x121\n" +
+	"\boverflow\x18\x13 \x01(\v2\x15.millrace.v1.OverflowR\boverflow\"8\n" +
 	"\aOutputs\x12-\n" +
 	"\aoutputs\x18\x01 \x03(\v2\x13.millrace.v1.OutputR\aoutputs\"v\n" +
 	"\x05Split\x12\x1a\n" +
@@ -2787,7 +2878,7 @@ func file_millrace_v1_session_proto_rawDescGZIP() []byte {
 }
 
 var file_millrace_v1_session_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_millrace_v1_session_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_millrace_v1_session_proto_goTypes = []any{
 	(OutcomeClass)(0),           // 0: millrace.v1.OutcomeClass
 	(LeaseKind)(0),              // 1: millrace.v1.LeaseKind
@@ -2809,34 +2900,35 @@ var file_millrace_v1_session_proto_goTypes = []any{
 	(*SessionResponse)(nil),     // 17: millrace.v1.SessionResponse
 	(*Attached)(nil),            // 18: millrace.v1.Attached
 	(*JobContext)(nil),          // 19: millrace.v1.JobContext
-	(*Lease)(nil),               // 20: millrace.v1.Lease
-	(*Outputs)(nil),             // 21: millrace.v1.Outputs
-	(*Split)(nil),               // 22: millrace.v1.Split
-	(*OutcomeAck)(nil),          // 23: millrace.v1.OutcomeAck
-	(*Revoke)(nil),              // 24: millrace.v1.Revoke
-	nil,                         // 25: millrace.v1.Attach.LabelsEntry
-	nil,                         // 26: millrace.v1.Counters.CustomEntry
-	(*durationpb.Duration)(nil), // 27: google.protobuf.Duration
-	(*Plan)(nil),                // 28: millrace.v1.Plan
-	(OutputKind)(0),             // 29: millrace.v1.OutputKind
-	(*JobSpec)(nil),             // 30: millrace.v1.JobSpec
-	(*StagePlan)(nil),           // 31: millrace.v1.StagePlan
-	(*Upload)(nil),              // 32: millrace.v1.Upload
-	(*FileList)(nil),            // 33: millrace.v1.FileList
-	(*Fragment)(nil),            // 34: millrace.v1.Fragment
+	(*Overflow)(nil),            // 20: millrace.v1.Overflow
+	(*Lease)(nil),               // 21: millrace.v1.Lease
+	(*Outputs)(nil),             // 22: millrace.v1.Outputs
+	(*Split)(nil),               // 23: millrace.v1.Split
+	(*OutcomeAck)(nil),          // 24: millrace.v1.OutcomeAck
+	(*Revoke)(nil),              // 25: millrace.v1.Revoke
+	nil,                         // 26: millrace.v1.Attach.LabelsEntry
+	nil,                         // 27: millrace.v1.Counters.CustomEntry
+	(*durationpb.Duration)(nil), // 28: google.protobuf.Duration
+	(*Plan)(nil),                // 29: millrace.v1.Plan
+	(OutputKind)(0),             // 30: millrace.v1.OutputKind
+	(*JobSpec)(nil),             // 31: millrace.v1.JobSpec
+	(*StagePlan)(nil),           // 32: millrace.v1.StagePlan
+	(*Upload)(nil),              // 33: millrace.v1.Upload
+	(*FileList)(nil),            // 34: millrace.v1.FileList
+	(*Fragment)(nil),            // 35: millrace.v1.Fragment
 }
 var file_millrace_v1_session_proto_depIdxs = []int32{
 	3,  // 0: millrace.v1.SessionRequest.attach:type_name -> millrace.v1.Attach
 	7,  // 1: millrace.v1.SessionRequest.credit:type_name -> millrace.v1.Credit
 	10, // 2: millrace.v1.SessionRequest.outcomes:type_name -> millrace.v1.Outcome
 	8,  // 3: millrace.v1.SessionRequest.heartbeat:type_name -> millrace.v1.Heartbeat
-	25, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
+	26, // 4: millrace.v1.Attach.labels:type_name -> millrace.v1.Attach.LabelsEntry
 	6,  // 5: millrace.v1.Attach.leases:type_name -> millrace.v1.HeldLease
 	10, // 6: millrace.v1.Attach.outcomes:type_name -> millrace.v1.Outcome
 	4,  // 7: millrace.v1.HeldLease.fence:type_name -> millrace.v1.Fence
 	1,  // 8: millrace.v1.HeldLease.kind:type_name -> millrace.v1.LeaseKind
 	5,  // 9: millrace.v1.HeldLease.range:type_name -> millrace.v1.Range
-	27, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
+	28, // 10: millrace.v1.Credit.ahead:type_name -> google.protobuf.Duration
 	9,  // 11: millrace.v1.Heartbeat.progress:type_name -> millrace.v1.Progress
 	4,  // 12: millrace.v1.Progress.fence:type_name -> millrace.v1.Fence
 	4,  // 13: millrace.v1.Outcome.fence:type_name -> millrace.v1.Fence
@@ -2846,50 +2938,52 @@ var file_millrace_v1_session_proto_depIdxs = []int32{
 	16, // 17: millrace.v1.Outcome.output:type_name -> millrace.v1.Output
 	15, // 18: millrace.v1.Outcome.counters:type_name -> millrace.v1.Counters
 	11, // 19: millrace.v1.Outcome.failure:type_name -> millrace.v1.Failure
-	27, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
-	28, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
+	28, // 20: millrace.v1.Outcome.elapsed:type_name -> google.protobuf.Duration
+	29, // 21: millrace.v1.Outcome.plan:type_name -> millrace.v1.Plan
 	16, // 22: millrace.v1.Outcome.letters:type_name -> millrace.v1.Output
 	13, // 23: millrace.v1.Failure.bad_records:type_name -> millrace.v1.BadRecord
 	12, // 24: millrace.v1.Failure.widenings:type_name -> millrace.v1.Widening
 	11, // 25: millrace.v1.DeadLetter.failure:type_name -> millrace.v1.Failure
 	5,  // 26: millrace.v1.DeadLetter.range:type_name -> millrace.v1.Range
-	26, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
-	29, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
+	27, // 27: millrace.v1.Counters.custom:type_name -> millrace.v1.Counters.CustomEntry
+	30, // 28: millrace.v1.Output.kind:type_name -> millrace.v1.OutputKind
 	18, // 29: millrace.v1.SessionResponse.attached:type_name -> millrace.v1.Attached
 	19, // 30: millrace.v1.SessionResponse.jobs:type_name -> millrace.v1.JobContext
-	20, // 31: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
-	23, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
-	24, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
-	27, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
-	27, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
-	27, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
+	21, // 31: millrace.v1.SessionResponse.grants:type_name -> millrace.v1.Lease
+	24, // 32: millrace.v1.SessionResponse.acks:type_name -> millrace.v1.OutcomeAck
+	25, // 33: millrace.v1.SessionResponse.revokes:type_name -> millrace.v1.Revoke
+	28, // 34: millrace.v1.SessionResponse.drain_within:type_name -> google.protobuf.Duration
+	28, // 35: millrace.v1.Attached.lease:type_name -> google.protobuf.Duration
+	28, // 36: millrace.v1.Attached.heartbeat:type_name -> google.protobuf.Duration
 	4,  // 37: millrace.v1.Attached.keep:type_name -> millrace.v1.Fence
 	4,  // 38: millrace.v1.Attached.drop:type_name -> millrace.v1.Fence
-	30, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
-	31, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
-	28, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
-	32, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
+	31, // 39: millrace.v1.JobContext.spec:type_name -> millrace.v1.JobSpec
+	32, // 40: millrace.v1.JobContext.stage:type_name -> millrace.v1.StagePlan
+	29, // 41: millrace.v1.JobContext.plan:type_name -> millrace.v1.Plan
+	33, // 42: millrace.v1.JobContext.uploads:type_name -> millrace.v1.Upload
 	12, // 43: millrace.v1.JobContext.widenings:type_name -> millrace.v1.Widening
-	33, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
-	4,  // 45: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
-	1,  // 46: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
-	5,  // 47: millrace.v1.Lease.range:type_name -> millrace.v1.Range
-	22, // 48: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
-	16, // 49: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
-	27, // 50: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
-	11, // 51: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
-	21, // 52: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
-	16, // 53: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
-	34, // 54: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
-	4,  // 55: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
-	4,  // 56: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
-	2,  // 57: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
-	17, // 58: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
-	58, // [58:59] is the sub-list for method output_type
-	57, // [57:58] is the sub-list for method input_type
-	57, // [57:57] is the sub-list for extension type_name
-	57, // [57:57] is the sub-list for extension extendee
-	0,  // [0:57] is the sub-list for field type_name
+	34, // 44: millrace.v1.JobContext.file_list:type_name -> millrace.v1.FileList
+	20, // 45: millrace.v1.JobContext.overflow:type_name -> millrace.v1.Overflow
+	4,  // 46: millrace.v1.Lease.fence:type_name -> millrace.v1.Fence
+	1,  // 47: millrace.v1.Lease.kind:type_name -> millrace.v1.LeaseKind
+	5,  // 48: millrace.v1.Lease.range:type_name -> millrace.v1.Range
+	23, // 49: millrace.v1.Lease.splits:type_name -> millrace.v1.Split
+	16, // 50: millrace.v1.Lease.inputs:type_name -> millrace.v1.Output
+	28, // 51: millrace.v1.Lease.timeout:type_name -> google.protobuf.Duration
+	11, // 52: millrace.v1.Lease.failure:type_name -> millrace.v1.Failure
+	22, // 53: millrace.v1.Lease.tables:type_name -> millrace.v1.Outputs
+	20, // 54: millrace.v1.Lease.overflow:type_name -> millrace.v1.Overflow
+	16, // 55: millrace.v1.Outputs.outputs:type_name -> millrace.v1.Output
+	35, // 56: millrace.v1.Split.source:type_name -> millrace.v1.Fragment
+	4,  // 57: millrace.v1.OutcomeAck.fence:type_name -> millrace.v1.Fence
+	4,  // 58: millrace.v1.Revoke.fence:type_name -> millrace.v1.Fence
+	2,  // 59: millrace.v1.WorkerService.Session:input_type -> millrace.v1.SessionRequest
+	17, // 60: millrace.v1.WorkerService.Session:output_type -> millrace.v1.SessionResponse
+	60, // [60:61] is the sub-list for method output_type
+	59, // [59:60] is the sub-list for method input_type
+	59, // [59:59] is the sub-list for extension type_name
+	59, // [59:59] is the sub-list for extension extendee
+	0,  // [0:59] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_session_proto_init() }
@@ -2905,7 +2999,7 @@ func file_millrace_v1_session_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_millrace_v1_session_proto_rawDesc), len(file_millrace_v1_session_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

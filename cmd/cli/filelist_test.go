@@ -102,3 +102,40 @@ func TestManyFilesAreRestarted(t *testing.T) {
 	w := place(t, files)
 	w.want(w.run("", "run", "--output-format", "csv", "--sql", "SELECT sum(v) AS s FROM input", "in"), 0, fmt.Sprintf("s\n%d.5\n", manyFiles), "the job started again", "1077.csv")
 }
+
+// The job's spec, its first stage's context and its last lease are too large for a message.
+func TestLargeMessagesGoThroughTheStore(t *testing.T) {
+	padding := strings.Repeat("x", 100<<10)
+	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
+	c := place(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
+		"  - {command: 'echo $F | cut -c -49999', command_options: {shell: true, env: " + env + "}}\n" +
+		"  - {command: 'wc -c; test -e mended', command_options: {shell: true}, exchange: collect}\n",
+	}).cluster("--store", "store")
+	first := c.worker("w1")
+	id, other := c.submit("job.yaml"), c.submit("job.yaml")
+	c.want(c.ask("watch", id), 1, "", "exited with status 1")
+	c.want(c.ask("watch", other), 1, "", "exited with status 1")
+	c.write("mended", "")
+	c.want(c.ask("retry", "-q", id), 0, "")
+	c.want(c.ask("result", "-q", id), 0, "600000\n")
+	if leases, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/0-2/overflow-*")); len(leases) != 1 {
+		t.Errorf("the stored leases are %v, %v", leases, err)
+	}
+
+	first.signal(syscall.SIGTERM)
+	first.wait()
+	objects, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/overflow-*"))
+	if err != nil || len(objects) != 2 {
+		t.Fatalf("the stored spec and context are %v, %v", objects, err)
+	}
+	for _, object := range objects {
+		if err := os.Truncate(object, 1000); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := c.run("", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/overflow-") {
+		t.Errorf("the check says %+v", got)
+	}
+	c.worker("w2")
+	c.want(c.ask("retry", other), 1, "", "the stored part of the job is missing or damaged", "submit the job again")
+}

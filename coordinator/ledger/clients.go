@@ -16,15 +16,16 @@ func (l *Ledger) answer(q plan.RequestID, code AnswerCode, id plan.JobID) {
 }
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) {
+	added := &state.JobAdded{At: l.now, Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
-		l.answerKnown(e, k)
+		l.answerKnown(e.Request, added.Sum(), k)
 		return
 	}
 	if code := l.checkRoom(&e); code != AnswerOK {
 		l.answer(e.Request, code, 0)
 		return
 	}
-	l.record(&state.JobAdded{At: l.now, Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads})
+	l.record(added)
 	l.pruneKeys()
 	j := l.startJob(l.state.Job(l.state.LastJob))
 	l.memory.add(j.Job, 1)
@@ -42,10 +43,19 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 	if l.pinned(&e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
-	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), int64(len(e.Spec)+len(e.Uploads)), l.cfg.MaxHeld) {
+	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), submittedBytes(&e.Settings, e.Spec, e.Uploads), l.cfg.MaxHeld) {
 		return AnswerHeavy
 	}
 	return AnswerOK
+}
+
+// submittedBytes returns the memory that a user is charged for a submission.
+func submittedBytes(s *plan.Settings, spec, uploads []byte) int64 {
+	n := int64(len(spec) + len(uploads))
+	if s.Overflow != nil {
+		n += s.Overflow.StageBytes
+	}
+	return n
 }
 
 // roomForLive reports whether a user may have one more live job.
@@ -88,7 +98,7 @@ func (l *Ledger) countMemory() {
 
 // add counts a job if n is 1, and subtracts it if n is -1.
 func (h *memoryUse) add(j *state.Job, n int64) {
-	submitted := n * int64(len(j.Spec)+len(j.Uploads))
+	submitted := n * submittedBytes(&j.Settings, j.Spec, j.Uploads)
 	h.own[j.Settings.User] += submitted
 	h.all += submitted
 	h.plans += n * j.Planned()
@@ -99,15 +109,15 @@ func (h *memoryUse) add(j *state.Job, n int64) {
 }
 
 // answerKnown answers a submission whose key is in use. It succeeds if the job is the same.
-func (l *Ledger) answerKnown(e JobSubmitted, k *state.Key) {
+func (l *Ledger) answerKnown(q plan.RequestID, sum uint64, k *state.Key) {
 	code := AnswerOK
 	switch {
-	case k.Sum != state.Sum(e.Spec, e.Uploads, e.PlanOnly):
+	case k.Sum != sum:
 		code = AnswerKeyTaken
 	case k.Gone != 0:
 		code = AnswerForgotten
 	}
-	l.promise(Answer{Request: e.Request, Code: code, Job: k.Job, Existed: true})
+	l.promise(Answer{Request: q, Code: code, Job: k.Job, Existed: true})
 }
 
 // liveJob returns the job that a request names. If the job is unknown or has ended, liveJob answers

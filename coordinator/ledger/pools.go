@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -52,7 +53,10 @@ func (l *Ledger) acquirePool(k *work) *pool {
 		processors = k.plan.Requires
 	}
 	if p := k.job.Plan; p != nil && p.List != nil && (k.plan == nil || k.plan.Scans()) {
-		processors = append(slices.Clip(processors), plan.ListProcessor)
+		processors = append(slices.Clip(processors), api.ListProcessor)
+	}
+	if k.job.Settings.Overflow != nil {
+		processors = append(slices.Clip(processors), api.OverflowProcessor)
 	}
 	key := fmt.Sprintf("%q%q", labels, processors)
 	p := l.pools[key]

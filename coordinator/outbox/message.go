@@ -6,7 +6,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -55,10 +54,9 @@ func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 
 // Estimated sizes of items in bytes, without their variable parts.
 const (
-	fixedBytes  = 64
-	leaseBytes  = 160
-	splitBytes  = 96
-	outputBytes = 128
+	fixedBytes = 64
+	leaseBytes = 160
+	splitBytes = 96
 )
 
 // split takes about room bytes off the front of a message. Contexts go before their grants, grants
@@ -100,33 +98,13 @@ func cut[T any](c *cutter, list []T, size func(T) int) (first, rest []T) {
 
 func ackSize(a *pb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
 
-func contextSize(j *pb.JobContext) int {
-	n := 4*fixedBytes + proto.Size(j.GetStage())
-	for _, s := range j.GetPlan().GetStages() {
-		n += proto.Size(s)
-	}
-	for _, r := range j.GetSpec().GetSource().GetRecords() {
-		n += len(r)
-	}
-	for _, s := range api.Stages(j.GetSpec()) {
-		n += fixedBytes + len(s.GetSql()) + len(s.GetRepeat().GetUntil()) + len(s.GetCommand()) + len(s.GetPythonOptions().GetModule())
-	}
-	return n + splitBytes*len(j.GetSpec().GetSource().GetFiles())
-}
+func contextSize(c *pb.JobContext) int { return fixedBytes + proto.Size(c) }
 
 func leaseSize(l *pb.Lease) int {
-	n := leaseBytes + splitBytes*len(l.Splits) + outputsSize(l.Inputs)
-	for _, table := range l.Tables {
-		n += outputsSize(table.GetOutputs())
+	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 { // the usual lease is not worth measuring
+		return leaseBytes + len(l.Splits)*splitBytes
 	}
-	return n
-}
-
-func outputsSize(list []*pb.Output) (n int) {
-	for _, o := range list {
-		n += outputBytes + len(o.Data)
-	}
-	return n
+	return proto.Size(l)
 }
 
 func revokeSize(r *pb.Revoke) int { return fixedBytes + len(r.Reason) }

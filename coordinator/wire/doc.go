@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// marshal encodes a message deterministically.
-func marshal(m proto.Message) []byte {
+// Marshal encodes a message deterministically.
+func Marshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {
 		panic(fmt.Sprintf("wire: encode %T: %v", m, err)) // decoded messages have valid UTF-8
@@ -18,14 +18,14 @@ func marshal(m proto.Message) []byte {
 	return b
 }
 
-// unmarshal decodes what marshal encoded.
+// unmarshal decodes what Marshal encoded.
 func unmarshal[M any, P interface {
 	*M
 	proto.Message
 }](b []byte) P {
 	m := P(new(M))
 	if err := proto.Unmarshal(b, m); err != nil {
-		panic(fmt.Sprintf("wire: decode %T: %v", m, err)) // only marshal's bytes come here
+		panic(fmt.Sprintf("wire: decode %T: %v", m, err)) // only Marshal's bytes come here
 	}
 	return m
 }

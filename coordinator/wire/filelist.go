@@ -53,7 +53,7 @@ func numbered(ends []*pb.Split) string {
 func NamedFailure(v state.Fault, splits []*pb.Split) *pb.Failure {
 	v.Inputs = nil
 	for _, s := range splits {
-		v.Inputs = append(v.Inputs, state.Input{Fragment: marshal(s.GetSource()), From: s.GetFrom(), To: s.GetTo()})
+		v.Inputs = append(v.Inputs, state.Input{Fragment: Marshal(s.GetSource()), From: s.GetFrom(), To: s.GetTo()})
 	}
 	return failure(&v)
 }

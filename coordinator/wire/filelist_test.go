@@ -9,7 +9,6 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -96,8 +95,5 @@ func TestPlansInTheLog(t *testing.T) {
 		if err := msgpack.Unmarshal(data[1:], &older); (err != nil) != (p == listed) {
 			t.Errorf("with the list %v, an older version gets %v", p.List, err)
 		}
-	}
-	if plan.ListProcessor != api.ListProcessor {
-		t.Errorf("the ledger asks for %s, and workers have %s", plan.ListProcessor, api.ListProcessor)
 	}
 }

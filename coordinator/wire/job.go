@@ -1,6 +1,7 @@
 package wire
 
 import (
+	"crypto/sha256"
 	"fmt"
 	"maps"
 	"math"
@@ -8,10 +9,13 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
@@ -28,10 +32,33 @@ func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.Jo
 	return ledger.JobSubmitted{
 		Key:      r.GetKey(),
 		Settings: settings,
-		Spec:     marshal(r.GetSpec()),
+		Spec:     Marshal(r.GetSpec()),
 		PlanOnly: r.GetPlanOnly(),
 		Uploads:  uploads(r.GetUploads()),
 	}
+}
+
+// InlineSpecBytes is the largest spec, with its list of uploads, that the ledger holds.
+const InlineSpecBytes = 64 << 10
+
+// Shorten takes the large fields out of a large request and its event. It returns them as an
+// encoded JobContext, or nil for a small request. The coordinator needs none of these fields,
+// except for the uploads.
+func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
+	if len(e.Spec)+len(e.Uploads) <= InlineSpecBytes {
+		return nil
+	}
+	rest := r.GetSpec()
+	large := &pb.JobSpec{Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions}
+	rest.Source, rest.Stages, rest.Tables, rest.TableOptions = nil, nil, nil, nil
+	encoded := Marshal(&pb.JobContext{Spec: large, Uploads: r.GetUploads()})
+	sum := sha256.Sum256(encoded)
+	e.Settings.Overflow = &plan.Overflow{
+		Length: int64(len(encoded)), Sum: sum[:], Submission: state.Sum(e.Spec, e.Uploads, e.PlanOnly),
+		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages})),
+	}
+	e.Spec, e.Uploads = Marshal(rest), nil
+	return encoded
 }
 
 // uploads encodes a job's uploads for the ledger.
@@ -39,7 +66,7 @@ func uploads(files []*pb.Upload) []byte {
 	if len(files) == 0 {
 		return nil
 	}
-	return marshal(&pb.JobContext{Uploads: files})
+	return Marshal(&pb.JobContext{Uploads: files})
 }
 
 // Uploads decodes the uploads that Submission encoded.
@@ -61,7 +88,7 @@ func RetrySpec(spec []byte, n int) []byte {
 		folder = retried.ReplaceAllString(folder, "")
 	}
 	files.Folder, files.Overwrite = fmt.Sprintf("%s-retry-%d", folder, n), false
-	return marshal(again)
+	return Marshal(again)
 }
 
 // Fields that are read without decoding the spec, because views are frequent and specs may be

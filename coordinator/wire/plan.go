@@ -28,7 +28,7 @@ func Plan(m *pb.Plan) (*plan.Plan, error) {
 		p.Stages[i] = stage(s)
 	}
 	m.Fragments, m.FileList, m.Stages = nil, nil, nil
-	p.Payload = marshal(m)
+	p.Payload = Marshal(m)
 	return p, nil
 }
 
@@ -42,7 +42,7 @@ func fragment(f *pb.Fragment) plan.Fragment {
 		SizeBytes: f.GetSizeBytes(),
 		Cuts:      cuts,
 		Unindexed: unindexed(f),
-		Payload:   marshal(f),
+		Payload:   Marshal(f),
 	}
 }
 
@@ -70,7 +70,7 @@ func stage(s *pb.StagePlan) plan.Stage {
 		Mergeable:   mergeable(s),
 		PrefixLimit: s.PrefixLimit,
 		Commits:     s.GetCommits(),
-		Payload:     marshal(s),
+		Payload:     Marshal(s),
 	}
 }
 

@@ -38,14 +38,14 @@ func TestFailuresAreSaidSimply(t *testing.T) {
 // What made a job fail is named where no worker could say it.
 func TestFailuresNameTheirInput(t *testing.T) {
 	on := []state.Input{
-		{Fragment: marshal(&pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}), From: 10, To: 20},
-		{Fragment: marshal(&pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}), From: 3, To: 4},
+		{Fragment: Marshal(&pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}), From: 10, To: 20},
+		{Fragment: Marshal(&pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}), From: 3, To: 4},
 	}
 	v := &state.Fault{Reason: "its worker was lost", Inputs: on}
 	if got := failure(v).GetMessage(); got != "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)" {
 		t.Errorf("it is told %q", got)
 	}
-	v.Detail = marshal(&pb.Failure{Message: "no such file"})
+	v.Detail = Marshal(&pb.Failure{Message: "no such file"})
 	if got := failure(v).GetMessage(); got != "its worker was lost: no such file" {
 		t.Errorf("it is told %q", got)
 	}

@@ -227,16 +227,16 @@ func TestWhatAnAttemptHasMade(t *testing.T) {
 }
 
 func view(change func(*state.Job)) why.Job {
-	j := &state.Job{Phase: state.PhaseRunning, Spec: marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+	j := &state.Job{Phase: state.PhaseRunning, Spec: Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
 	return why.Job{Job: j}
 }
 
 func TestJobView(t *testing.T) {
-	skips := marshal(&pb.Failure{BadRecords: make([]*pb.BadRecord, 15)})
+	skips := Marshal(&pb.Failure{BadRecords: make([]*pb.BadRecord, 15)})
 	v := view(func(j *state.Job) {
 		j.Phase, j.Skips = state.PhaseFailed, [][]byte{skips, skips}
-		j.Fault = &state.Fault{Class: plan.ClassExpired, Reason: "a batch failed 4 times", Detail: marshal(&pb.Failure{Message: "no such file", ExitStatus: -1})}
+		j.Fault = &state.Fault{Class: plan.ClassExpired, Reason: "a batch failed 4 times", Detail: Marshal(&pb.Failure{Message: "no such file", ExitStatus: -1})}
 	})
 	v.Stats = why.Stats{Batches: 4, BatchRecords: 100, BatchTime: 2 * time.Second, Elapsed: 20 * time.Second, Remaining: -1}
 	j := Job(v, "id")
@@ -248,7 +248,7 @@ func TestJobView(t *testing.T) {
 	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkipped {
 		t.Errorf("the stats are %v", s)
 	}
-	unnamed := view(func(j *state.Job) { j.Spec = marshal(&pb.JobSpec{Priority: 3}) })
+	unnamed := view(func(j *state.Job) { j.Spec = Marshal(&pb.JobSpec{Priority: 3}) })
 	if unnamed := Job(unnamed, "id"); unnamed.GetName() != "" {
 		t.Errorf("a job without a name is called %q", unnamed.GetName())
 	}
@@ -280,9 +280,9 @@ func TestOutcomesAreHeldToTheirLimits(t *testing.T) {
 }
 
 func FuzzSaid(f *testing.F) {
-	f.Add(marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: goodPlan()}}}))
-	f.Add(marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
-	f.Add(marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
+	f.Add(Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: goodPlan()}}}))
+	f.Add(Marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(Marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := &pb.SessionRequest{}
 		if proto.Unmarshal(b, r) != nil {

@@ -10,7 +10,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/store/output"
 )
@@ -103,9 +102,9 @@ func Outcome(o *pb.Outcome) plan.Outcome {
 	if f := o.GetFailure(); f != nil {
 		clipped := api.ClipFailure(f)
 		if len(clipped.Widenings) > 0 && out.Class == plan.ClassFatal {
-			out.Widenings = marshal(&pb.Failure{Widenings: clipped.Widenings})
+			out.Widenings = Marshal(&pb.Failure{Widenings: clipped.Widenings})
 		}
-		out.Failure = marshal(clipped)
+		out.Failure = Marshal(clipped)
 		out.Reason, out.Mark = api.Clip(f.GetMessage(), maxReason), api.Fingerprint(f)
 	}
 	if !out.Class.Done() {
@@ -138,12 +137,9 @@ func Widenings(b []byte) []*pb.Widening { return unmarshal[pb.Failure](b).GetWid
 // failed turns an outcome into a failure that the coordinator found.
 func failed(out plan.Outcome, class plan.Class, why error) plan.Outcome {
 	out.Class, out.Reason, out.Output = class, why.Error(), plan.Output{}
-	out.Failure = marshal(&pb.Failure{Message: why.Error(), ExitStatus: -1})
+	out.Failure = Marshal(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 	return out
 }
-
-// This fails to compile if the two LetterStage constants differ.
-const _ = uint(state.LetterStage-output.LetterStage) + uint(output.LetterStage-state.LetterStage)
 
 // maxInline is the most inline data in an outcome, in bytes: 64 KiB and the frames' headers.
 const maxInline = 64<<10 + 1<<10

@@ -77,6 +77,11 @@ func FileListName(r *pb.Range, f *pb.Fence) string {
 	return JobPrefix(r.GetJob()) + "files/" + path.Base(Name(r, f))
 }
 
+// OverflowName returns the name of the object with the large fields of a message. Sum is their hash.
+func OverflowName(prefix string, sum []byte) string {
+	return prefix + "overflow-" + hex.EncodeToString(sum)
+}
+
 // MaxFrame is the maximum length of a frame, in bytes.
 const MaxFrame = 1<<31 - 1
 

@@ -13,6 +13,7 @@ type knownJob struct {
 	contexts []*pb.JobContext // in order of arrival
 	inputs   []*pb.Output     // of the latest grant
 	tables   []*pb.Outputs
+	overflow *pb.Overflow
 }
 
 // learn keeps a context for the grants that follow it.
@@ -33,9 +34,9 @@ func (k *knownJob) complete(grant *pb.Lease) *pb.JobContext {
 		return nil
 	}
 	if grant.GetSameInputs() {
-		grant.Inputs, grant.Tables, grant.SameInputs = k.inputs, k.tables, false
+		grant.Inputs, grant.Tables, grant.Overflow, grant.SameInputs = k.inputs, k.tables, k.overflow, false
 	}
-	k.inputs, k.tables = grant.GetInputs(), grant.GetTables()
+	k.inputs, k.tables, k.overflow = grant.GetInputs(), grant.GetTables(), grant.GetOverflow()
 	i := slices.IndexFunc(k.contexts, func(c *pb.JobContext) bool { return c.GetDigest() == grant.GetContext() })
 	if i < 0 {
 		return nil

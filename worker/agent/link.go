@@ -30,7 +30,8 @@ type link struct {
 	unsent *pb.SessionRequest
 }
 
-// maxResponse limits a message from the coordinator, in bytes. A lease may list all files of a source.
+// maxResponse limits a message from the coordinator, in bytes. A large lease comes whole if
+// the coordinator is older, or its store fails.
 const maxResponse = 1 << 30
 
 // connect opens a stream for a session, and closes the previous one.
@@ -104,7 +105,7 @@ func (l *link) write(ctx context.Context, to pb.WorkerService_SessionClient) err
 
 // pieceBytes is the approximate size limit for the outcomes in one message. It bounds the delay of a
 // heartbeat, and is well below api.MaxMessageBytes.
-const pieceBytes = 1 << 20
+const pieceBytes = 512 << 10
 
 // take removes and returns the next message; nil if nothing is queued.
 func (l *link) take() *pb.SessionRequest {

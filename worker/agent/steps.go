@@ -65,7 +65,7 @@ func (a *Agent) sqlOptions() sql.Options {
 
 // processors returns what this worker can run, by the names that plans require.
 func (a *Agent) processors() []string {
-	list := append(a.config.AllowCommands.Processors(), api.PlanVersion, api.ListProcessor, api.GraphProcessor)
+	list := append(a.config.AllowCommands.Processors(), api.PlanVersion, api.ListProcessor, api.GraphProcessor, api.OverflowProcessor)
 	if duckdb.Built {
 		list = append(list, "sql")
 	}

@@ -24,6 +24,7 @@ import (
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/filelist"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/overflow"
 	"github.com/millrace/millrace/store/remote"
 	"github.com/millrace/millrace/telemetry"
 	"github.com/millrace/millrace/worker/exchange"
@@ -84,11 +85,12 @@ type Runner struct {
 	stages stages
 	starts source.Starts
 	lists  *filelist.Reader
+	stored *overflow.Reader
 }
 
 // NewRunner makes a runner.
 func NewRunner(config Config) *Runner {
-	return &Runner{Config: config, stages: stages{open: map[stageKey]*stage{}}, lists: filelist.NewReader(config.Store)}
+	return &Runner{Config: config, stages: stages{open: map[stageKey]*stage{}}, lists: filelist.NewReader(config.Store), stored: overflow.NewReader(config.Store)}
 }
 
 // Close closes the steps of all jobs. No attempt may be running.
@@ -99,6 +101,7 @@ func (r *Runner) Close() error { return r.stages.close(func(stageKey, *stage) bo
 func (r *Runner) EndJob(number uint64, contexts ...*pb.JobContext) error {
 	err := r.stages.close(func(key stageKey, _ *stage) bool { return key.job == number })
 	r.starts.Forget(number)
+	r.stored.Forget(number)
 	r.Logs.End(number)
 	err = errors.Join(err, r.Uploads.End(number))
 	discarded := map[uint32]bool{}
@@ -118,9 +121,9 @@ func (r *Runner) Run(ctx context.Context, lease *pb.Lease, job *pb.JobContext, l
 		Fence: lease.GetFence(), Kind: lease.GetKind(), Range: lease.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE,
 	}
 	ctx = remote.WithLease(ctx, r.Proof(lease))
+	lease, job, err := r.complete(ctx, lease, job)
 	files := r.Uploads.Of(ctx, job)
 	defer files.Close()
-	lease, err := r.withFiles(ctx, lease, job)
 	if err == nil {
 		err = chain.Caught(func() error { return r.dispatch(ctx, lease, job, files, live, outcome) })
 	}

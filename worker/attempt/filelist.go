@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store/filelist"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/overflow"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -20,7 +21,8 @@ func (r *Runner) storeFiles(ctx context.Context, lease *pb.Lease, job *pb.JobCon
 			return listError(err)
 		}
 	}
-	if !job.GetMayListFiles() || len(plan.GetFragments()) <= api.MaxInlineFiles {
+	small := len(plan.GetFragments()) <= api.MaxInlineFiles && proto.Size(&pb.Plan{Fragments: plan.GetFragments()}) <= overflow.InlineBytes
+	if small || !job.GetMayListFiles() {
 		return nil
 	}
 	plan.FileList, err = filelist.Write(ctx, r.Store, output.FileListName(lease.GetRange(), lease.GetFence()), plan.GetFragments())
@@ -46,6 +48,18 @@ func (r *Runner) onlyListed(ctx context.Context, list *pb.FileList, found []*pb.
 	return kept, nil
 }
 
+// complete returns a lease and its context with the fields that are in the store.
+func (r *Runner) complete(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, *pb.JobContext, error) {
+	job, err := r.stored.Context(ctx, job)
+	if err == nil {
+		lease, err = r.withFiles(ctx, lease, job)
+	}
+	if err == nil {
+		lease, err = r.stored.Lease(ctx, lease)
+	}
+	return lease, job, listError(err)
+}
+
 // withFiles returns a lease with all its splits and their fragments. It reads them from the job's
 // file list if the lease has only its first and last split.
 func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (*pb.Lease, error) {
@@ -58,7 +72,7 @@ func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobCont
 	var splits []*pb.Split
 	for split, err := range r.lists.Splits(ctx, job.GetFileList(), ends) {
 		if err != nil {
-			return full, listError(err)
+			return full, err
 		}
 		splits = append(splits, split)
 	}
@@ -66,9 +80,9 @@ func (r *Runner) withFiles(ctx context.Context, lease *pb.Lease, job *pb.JobCont
 	return full, nil
 }
 
-// listError makes a damaged list fatal. Other errors of the store are retried.
+// listError makes a damaged list or overflow fatal. Other errors of the store are retried.
 func listError(err error) error {
-	if errors.Is(err, filelist.ErrDamaged) {
+	if errors.Is(err, filelist.ErrDamaged) || errors.Is(err, overflow.ErrDamaged) {
 		return processor.Fatal("%v; submit the job again", err)
 	}
 	return err

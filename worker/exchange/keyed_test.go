@@ -18,6 +18,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/array"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
@@ -285,7 +286,7 @@ func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
 		}
 	}
 	outputs := []*pb.Output{writeRows(t, nil, "o", byHash, []row{one, two}, 1)}
-	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, maxPartitions + 1}} {
+	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, api.MaxPartitions + 1}} {
 		if _, err := readShare(t.Context(), &Reader{}, nil, byHash, outputs, share); err == nil || !strings.Contains(err.Error(), "the plan is invalid") {
 			t.Errorf("%v: %v", share, err)
 		}

@@ -13,17 +13,14 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/worker/processor"
 )
 
-const (
-	// maxPartitions limits the partitions of a stage.
-	maxPartitions = 1 << 16
-	// tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
-	tailBytes = 64 << 10
-)
+// tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
+const tailBytes = 64 << 10
 
 // Share is a batch's part of an exchange: the partitions [From, To) of Partitions.
 type Share struct{ From, To, Partitions int64 }
@@ -89,7 +86,7 @@ func notArrow(o *pb.Output) bool { return o.GetKind() != pb.OutputKind_OUTPUT_KI
 // partition returns the records of a share as one part.
 func (r *Reader) partition(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, share Share) ([]processor.Part, error) {
 	switch {
-	case share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > maxPartitions:
+	case share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > api.MaxPartitions:
 		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
 	case slices.ContainsFunc(outputs, func(o *pb.Output) bool { return !isKeyed(o) }):
 		return nil, processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")

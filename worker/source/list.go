@@ -13,13 +13,11 @@ import (
 	"syscall"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/roots"
 	"github.com/millrace/millrace/worker/uploads"
 )
-
-// MaxFragments is how many files a source may have.
-const MaxFragments = 1_000_000
 
 // List returns the fragments of a source, in the order of its entries. The files of a folder,
 // with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
@@ -88,8 +86,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if len(w.links) > 0 && o.Note != nil {
 		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", len(w.links), w.links[0]))
 	}
-	if len(list) > MaxFragments {
-		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), MaxFragments)
+	if len(list) > api.MaxFragments {
+		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
 	}
 	err = o.each(ctx, len(list), func(i int) error {
 		path := list[i].Path

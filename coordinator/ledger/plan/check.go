@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -17,22 +18,18 @@ func Fair(own, all, n, most int64) bool {
 	return left >= 0 && (own == 0 || own+n <= left)
 }
 
-// Limits of a plan.
+// Limits of a plan, besides the limits in package api.
 const (
-	maxFragments  = 1_000_000
-	maxPositions  = 1 << 60
-	maxStages     = 999 // the next number is that of the dead letters
-	maxPartitions = 1 << 16
-	maxReplanned  = 32 << 20 // bytes of all stages, which a stage that replans gets in one message
-	maxBatches    = 10_000_000
-	sumBytes      = 32 // of a list's hash
+	maxPositions = 1 << 60
+	maxReplanned = 32 << 20 // bytes of all stages, which a stage that replans gets in one message
+	sumBytes     = 32       // of a list's hash
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
 func (p *Plan) Check() error {
 	var faults []error
-	if n := p.Count(); n > maxFragments {
-		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, maxFragments))
+	if n := p.Count(); n > api.MaxFragments {
+		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, api.MaxFragments))
 	}
 	return errors.Join(append(faults, p.checkFragments(), p.CheckStages())...)
 }
@@ -42,8 +39,8 @@ func (p *Plan) checkFragments() error {
 	var count, cuts int
 	for i, f := range p.All() {
 		count, cuts = i+1, cuts+len(f.Cuts)
-		if p.List != nil && cuts > maxBatches {
-			return fmt.Errorf("the fragments have more than %d cuts", maxBatches)
+		if p.List != nil && cuts > api.MaxBatches {
+			return fmt.Errorf("the fragments have more than %d cuts", api.MaxBatches)
 		}
 		if f.Extent < 1 || f.Extent > maxPositions-total || f.SizeBytes < 0 || f.SizeBytes > maxPositions {
 			return fmt.Errorf("fragment %d has extent %d and size %d: an extent is at least 1, and all together at most 2^60",
@@ -66,8 +63,8 @@ func (p *Plan) checkFragments() error {
 
 // CheckStages returns the first error in the plan's stages.
 func (p *Plan) CheckStages() error {
-	if n := len(p.Stages); n < 1 || n > maxStages {
-		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, maxStages)
+	if n := len(p.Stages); n < 1 || n > api.MaxPlanStages {
+		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, api.MaxPlanStages)
 	}
 	bytes, replans := 0, false
 	for i := range p.Stages {
@@ -89,8 +86,8 @@ func (p *Plan) checkStage(n int, s *Stage) error {
 		return errors.New("reads no fragments: the first stage must")
 	case scan.First < 0 || scan.Count < 0 || scan.First > p.Count()-scan.Count:
 		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", scan.Count, scan.First, p.Count())
-	case s.Partitioned() && (s.Partitions < 1 || s.Partitions > maxPartitions):
-		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, maxPartitions)
+	case s.Partitioned() && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
+		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, api.MaxPartitions)
 	case s.PrefixLimit != nil && (!s.Scans() || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
 	case s.Replans && (s.Input != pb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
@@ -99,8 +96,8 @@ func (p *Plan) checkStage(n int, s *Stage) error {
 		return fmt.Errorf("commits files, and stage %d does more with them", n+1)
 	case s.Cut.GetSerial() && (len(p.Stages) > 1 || s.Cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || s.Cut.GetSize() != 1):
 		return errors.New("is serial: it must be the only stage, with one position per batch")
-	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.GetSize() < 1 || s.Cut.GetSize() > maxBatches):
-		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), maxBatches)
+	case s.Cut.GetSize() < 0 || s.Cut.GetRule() == pb.CutRule_CUT_RULE_BATCHES && (s.Cut.GetSize() < 1 || s.Cut.GetSize() > api.MaxBatches):
+		return fmt.Errorf("is cut by size %d: 1 to %d batches are allowed", s.Cut.GetSize(), api.MaxBatches)
 	}
 	return nil
 }
@@ -109,8 +106,8 @@ func (s *Stage) checkReads(n int) error {
 	edges := 0
 	for i, r := range s.Reads {
 		switch edges += max(len(r.Stages), 1); {
-		case edges > maxStages:
-			return fmt.Errorf("reads more than %d stages", maxStages)
+		case edges > api.MaxPlanStages:
+			return fmt.Errorf("reads more than %d stages", api.MaxPlanStages)
 		case !r.Table && (i > 0 || s.Scans()):
 			return errors.New("has two inputs for its first step: its other reads must name tables")
 		case r.Divided() && s.Scans():

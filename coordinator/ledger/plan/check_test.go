@@ -9,6 +9,7 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -19,13 +20,13 @@ func planWith(later ...Stage) *Plan {
 func TestInvalidGraphs(t *testing.T) {
 	collect, first := Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT}, []int{1}
 	for want, p := range map[string]*Plan{
-		"":                      planWith(slices.Repeat([]Stage{collect}, maxStages-1)...),
-		"has 1000 stages":       planWith(slices.Repeat([]Stage{collect}, maxStages)...),
+		"":                      planWith(slices.Repeat([]Stage{collect}, api.MaxPlanStages-1)...),
+		"has 1000 stages":       planWith(slices.Repeat([]Stage{collect}, api.MaxPlanStages)...),
 		"the first stage must":  {Stages: []Stage{collect}},
 		"has 0 partitions":      planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS}),
-		"has 65537 partitions":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: maxPartitions + 1}),
+		"has 65537 partitions":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_PARTITIONS, Partitions: api.MaxPartitions + 1}),
 		"reads stage 0":         planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: []int{0}}}}),
-		"more than 999 stages":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: slices.Repeat(first, maxStages+1)}}}),
+		"more than 999 stages":  planWith(Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Reads: []Read{{Stages: slices.Repeat(first, api.MaxPlanStages+1)}}}),
 		"has two inputs":        planWith(Stage{Reads: []Read{{Stages: first}}}),
 		"must read all outputs": planWith(Stage{Reads: []Read{{Stages: first, Mode: pb.ReadMode_READ_MODE_FORWARD, Table: true}}}),
 		"it must be one batch":  planWith(Stage{Replans: true}),

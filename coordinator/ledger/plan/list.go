@@ -8,11 +8,9 @@ import (
 	"github.com/vmihailenco/msgpack/v5"
 	"github.com/vmihailenco/msgpack/v5/msgpcode"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
-
-// ListProcessor is the processor that a worker needs to read a FileList.
-const ListProcessor = "plan:list"
 
 // FileList names the store object that holds the fragments of a large plan.
 type FileList struct {
@@ -53,7 +51,7 @@ func (p *Plan) All() iter.Seq2[int, Fragment] {
 			cuts = cuts[:0]
 			for at := int64(0); valid && int64(len(cuts)) < flags>>1; {
 				at += next()
-				cuts, valid = append(cuts, at), valid && len(cuts) < maxBatches
+				cuts, valid = append(cuts, at), valid && len(cuts) < api.MaxBatches
 			}
 			if !valid || !yield(i, Fragment{Unit: p.List.Unit, Whole: flags&1 != 0, Extent: extent, SizeBytes: size, Cuts: cuts}) {
 				return

@@ -49,6 +49,18 @@ type Settings struct {
 	// Replaces is the job that this one takes over once its first batch is done. Writer is the
 	// first job in that chain. Both are 0 for none.
 	Replaces, Writer JobID
+	// Overflow is set if the large fields of the spec and the list of uploads are in the store.
+	Overflow *Overflow
+}
+
+// Overflow describes the object that holds most of a large submission.
+type Overflow struct {
+	Length int64  // of the object, in bytes
+	Sum    []byte // its hash
+	// Submission is state.Sum of the whole submission.
+	Submission uint64
+	// StageBytes is the size of the spec's stages. The job's plan repeats them, so they take memory.
+	StageBytes int64
 }
 
 // Allowance is a number of records, or a share of all.

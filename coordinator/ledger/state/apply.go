@@ -144,13 +144,13 @@ func (s *State) jobAdded(f *JobAdded) error {
 	s.LastJob++
 	j := &Job{
 		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: f.At,
-		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0,
+		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	s.Jobs = append(s.Jobs, j)
 	s.jobs[j.ID] = j
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: Sum(f.Spec, f.Uploads, f.PlanOnly)}
+		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: f.Sum()}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}

@@ -105,6 +105,14 @@ func Restore(snapshot []byte) (*State, error) {
 	return s, nil
 }
 
+// Sum returns the hash of the job's submission.
+func (f *JobAdded) Sum() uint64 {
+	if o := f.Settings.Overflow; o != nil {
+		return o.Submission
+	}
+	return Sum(f.Spec, f.Uploads, f.PlanOnly)
+}
+
 // Sum is a hash that distinguishes submissions with the same key.
 func Sum(spec, uploads []byte, planOnly bool) uint64 {
 	h := fnv.New64a()

@@ -6,6 +6,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store/output"
 )
 
 // stage returns a range's stage, or an error if the range is out of bounds.
@@ -326,7 +327,7 @@ func (j *Job) split(f *RangeSplit) error {
 }
 
 // LetterStage is the stage number under which dead letters are stored.
-const LetterStage = 1000
+const LetterStage = output.LetterStage
 
 func (j *Job) packed(f *RangePacked) error {
 	o, err := j.pile(f.Range)

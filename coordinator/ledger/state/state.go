@@ -7,8 +7,10 @@ import (
 	"iter"
 	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store/output"
 )
 
 // State is the result of all facts so far.
@@ -81,7 +83,7 @@ type Job struct {
 	Spec      []byte
 	PlanOnly  bool
 	Uploads   []byte // the files that its client uploads
-	Uploading bool   // some uploads have not arrived yet
+	Uploading bool   // some uploads, or the overflow, are not in the store yet
 	Submitted plan.Time
 	Reopened  plan.Time // when it was last retried; 0 for never
 	Again     int       // how often it was retried after it was done
@@ -236,6 +238,16 @@ func (s *State) HasCordoned(w plan.WorkerID) bool {
 	return found
 }
 
+// StoredSpec names the object with the large fields of the job's submission. It is nil if Spec and
+// Uploads are complete.
+func (j *Job) StoredSpec() *pb.Overflow {
+	o := j.Settings.Overflow
+	if o == nil {
+		return nil
+	}
+	return &pb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sum), ObjectBytes: o.Length, Sha256: o.Sum}
+}
+
 // fragmentBytes is about how much memory an inline fragment takes.
 const fragmentBytes = 256
 
@@ -314,10 +326,13 @@ func (j *Job) Keeps() (result, letters bool) {
 	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// Objects yields the objects in the store that a job still needs: its file list, its result, its
-// dead letters, and the inputs of its unfinished stages.
+// Objects yields the objects in the store that a job still needs: its spec, its file list, its
+// result, its dead letters, and the inputs of its unfinished stages.
 func (j *Job) Objects() iter.Seq[plan.Output] {
 	return func(yield func(plan.Output) bool) {
+		if o := j.StoredSpec(); o != nil && !j.Uploading && (!j.Phase.Over() || j.CanReopen()) && !yield(plan.Output{Object: o.Object, Length: o.ObjectBytes}) {
+			return
+		}
 		if p := j.Plan; p != nil && p.List != nil && p.List.Layout != nil && !yield(plan.Output{Object: p.List.Object, Length: p.List.Length}) {
 			return
 		}

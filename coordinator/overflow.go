@@ -1,0 +1,73 @@
+package coordinator
+
+import (
+	"context"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/overflow"
+)
+
+// storeSpec writes the large fields of a new job into the store. The job waits for them as for an
+// upload, so a client that gets an error can repeat its submission.
+func (l *leader) storeSpec(ctx context.Context, id plan.JobID, encoded []byte) error {
+	_, err := l.writeOverflow(ctx, id, output.JobPrefix(uint64(id)), encoded)
+	switch {
+	case isFull(err):
+		return errStoreFull
+	case err != nil:
+		return api.Errorf(api.Unavailable, "job %s could not be written to the store: %v; submit it again", l.names.name(id), err)
+	}
+	return nil
+}
+
+// writeOverflow stores an encoded message of a job.
+func (l *leader) writeOverflow(ctx context.Context, id plan.JobID, prefix string, encoded []byte) (*pb.Overflow, error) {
+	stored, err := overflow.Write(ctx, l.c.config.Store, prefix, encoded)
+	l.later(func() { // the job's cleanup may have run before the object existed
+		if l.ledger.State().Job(id) == nil {
+			l.dispatcher.Promise(func() { l.chores.cleanUp(ledger.JobForgotten{Job: id}) })
+		}
+	})
+	return stored, err
+}
+
+// shorten moves the large contexts and input lists of a message into the store. It runs outside the
+// owner. If the store fails or is slow, they stay in the message.
+func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
+	write := func(job uint64, prefix string, fields proto.Message) *pb.Overflow {
+		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // the answers to heartbeats wait
+		defer cancel()
+		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, wire.Marshal(fields))
+		if err != nil {
+			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(plan.JobID(job)), "error", err)
+		}
+		return stored
+	}
+	for i, c := range m.GetJobs() {
+		if proto.Size(c) <= overflow.InlineBytes {
+			continue
+		}
+		if stored := write(c.GetJob(), output.JobPrefix(c.GetJob()), c); stored != nil {
+			m.Jobs[i] = &pb.JobContext{ // a worker needs these fields to find the context, and to clean up
+				Digest: c.GetDigest(), Job: c.GetJob(), JobId: c.GetJobId(), Retry: c.GetRetry(), Trace: c.GetTrace(), Supersedes: c.GetSupersedes(),
+				Spec: &pb.JobSpec{Sink: c.GetSpec().GetSink()}, Overflow: stored,
+			}
+		}
+	}
+	for _, lease := range m.GetGrants() {
+		if len(lease.GetInputs())+len(lease.GetTables()) == 0 || proto.Size(lease) <= overflow.InlineBytes {
+			continue
+		}
+		job, stage := lease.GetRange().GetJob(), int(lease.GetRange().GetStage())
+		if lease.Overflow = write(job, output.StagePrefix(job, 0, stage), &pb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
+			lease.Inputs, lease.Tables = nil, nil
+		}
+	}
+}

@@ -1,0 +1,182 @@
+package coordinator
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/wire"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/overflow"
+	"github.com/millrace/millrace/store/storetest"
+)
+
+// attachReading attaches a worker that reads overflows.
+func (w *world) attachReading(name string) *fakeWorker {
+	f := w.dial()
+	f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 100, Processors: []string{"command:*", api.OverflowProcessor}})
+	f.credit(100)
+	return f
+}
+
+// completeContext returns a lease's context with the fields from the store. The message must be small.
+func (f *fakeWorker) completeContext(l *pb.Lease) *pb.JobContext {
+	f.Helper()
+	sent := f.contexts[l.GetContext()]
+	if size := proto.Size(sent); size > 1<<10 {
+		f.Errorf("the context has %d bytes", size)
+	}
+	c, err := overflow.NewReader(f.store).Context(f.ctx, sent)
+	f.must(err)
+	return c
+}
+
+// largeSpec names 2 MB of files.
+func largeSpec() *pb.JobSpec {
+	return spec(func(s *pb.JobSpec) {
+		s.Source = &pb.Source{}
+		for i := range 2_000 {
+			s.Source.Files = append(s.Source.Files, fmt.Sprintf("/in/%01000d", i))
+		}
+	})
+}
+
+func TestALargeSpecIsAnObject(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, net := store.NewMemory(), &network{}
+		w := newWorld(t, net, lasting(s, one))
+		job, err := w.client.Submit(w.ctx, largeSpec(), "k")
+		if w.must(err); job.GetUploading() || job.GetName() != "test" {
+			t.Errorf("the job is %v", job)
+		}
+		for o := range s.List(w.ctx, "log/", "") {
+			if o.Size > 4<<10 {
+				t.Errorf("%s has %d bytes", o.Name, o.Size)
+			}
+		}
+		w.close()
+
+		w = newWorld(t, net, lasting(s, one))
+		defer w.close()
+		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
+		if w.must(err); again.GetId() != job.GetId() {
+			t.Errorf("the same submission is job %s, and was %s", again.GetId(), job.GetId())
+		}
+		other := largeSpec()
+		other.Source.Files[1_000] = "/other"
+		_, err = w.client.Submit(w.ctx, other, "k")
+		w.refused("another job with the same key", err, api.Invalid)
+
+		w.attachWithCredit() // an older worker, which would be served first
+		f := w.attachReading("new")
+		p := planOf(1)
+		p.Notes = []string{strings.Repeat("n", overflow.InlineBytes)} // the next context is stored, too
+		f.plan(p)
+		l := f.grant()
+		if c := f.completeContext(l); !proto.Equal(c.GetSpec(), largeSpec()) || !slices.Equal(c.GetPlan().GetNotes(), p.GetNotes()) || c.GetStage().GetName() != "cat" {
+			t.Error("the worker's context differs from the job")
+		}
+		f.done(l, "x")
+		batch, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: job.GetId(), Range: &pb.Range{To: 1}})
+		if w.must(err); !proto.Equal(batch.GetContext().GetSpec(), largeSpec()) {
+			t.Error("the spec for a replay differs from the job")
+		}
+		w.must(w.client.Remove(w.ctx, job.GetId()))
+		pass(time.Second)
+		if left := w.objects(); len(left) > 0 {
+			t.Errorf("%v are left", left)
+		}
+	})
+}
+
+func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
+	s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
+	inWorld(t, Config{Store: s}, func(w *world) {
+		_, err := w.client.Submit(w.ctx, largeSpec(), "k")
+		w.refused("a submission", err, api.Unavailable)
+		if jobs, err := w.client.List(w.ctx, 0); err != nil || len(jobs) != 1 || !jobs[0].GetUploading() {
+			t.Fatalf("the jobs are %v, %v", jobs, err)
+		}
+		s.Set(storetest.Odds{})
+		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
+		w.must(err)
+		f := w.attachReading("w")
+		if l := f.grant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.completeContext(l).GetSpec(), largeSpec()) {
+			t.Errorf("the lease %v is not for the submitted job", l)
+		}
+	})
+}
+
+// The key of a job from before overflows still matches its submission.
+func TestAKeyDoesNotDependOnTheOverflow(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		l, err := w.c.leading(w.ctx)
+		w.must(err)
+		first, err := l.submit(w.ctx, wire.Submission(&pb.SubmitJobRequest{Spec: largeSpec(), Key: "k"}, ""), true)
+		w.must(err)
+		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
+		if w.must(err); again.GetId() != first.GetJob().GetId() || len(w.objects()) > 0 {
+			t.Errorf("the job is %v, with the objects %v", again, w.objects())
+		}
+	})
+}
+
+func TestALongListOfUploadsIsAnObject(t *testing.T) {
+	files := filesOf(t, "first", "second")
+	files = append(files, slices.Repeat(files[2:], 2_000)...)
+	inWorld(t, Config{}, func(w *world) {
+		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		w.must(err)
+		w.refused("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
+		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+		f := w.attachReading("w")
+		if got := f.completeContext(f.grant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
+			t.Errorf("the worker gets %d uploads, which differ from the %d submitted", len(got), len(files))
+		}
+	})
+}
+
+// An older worker gets the inputs in the lease, and so does any worker while the store fails.
+func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
+	const batches = 12
+	content := func(i int64) string { return strings.Repeat(fmt.Sprint(i%10), 50<<10) }
+	for name, stored := range map[string]bool{"new": true, "older": false, "failing": false} {
+		s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
+		inWorld(t, Config{Store: s}, func(w *world) {
+			var f *fakeWorker
+			if name == "older" {
+				f = w.attachWithCredit()
+			} else {
+				f = w.attachReading("w")
+			}
+			if name == "failing" {
+				s.Set(storetest.Odds{Fail: 1})
+			}
+			w.submit("")
+			p := planOf(batches)
+			p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT})
+			f.plan(p)
+			var want, got []byte
+			for _, l := range f.grants(batches) {
+				f.done(l, content(l.GetRange().GetFrom()))
+				want = append(want, framed(content(l.GetRange().GetFrom()))...)
+			}
+			sent := f.grant()
+			l, err := overflow.NewReader(s).Lease(w.ctx, sent)
+			w.must(err)
+			for _, input := range l.GetInputs() {
+				got = append(got, input.GetData()...)
+			}
+			if size := proto.Size(sent); !slices.Equal(got, want) || size < 1<<10 != stored {
+				t.Errorf("%s: a lease of %d bytes has %d bytes of input, want %d", name, size, len(got), len(want))
+			}
+		})
+	}
+}

@@ -76,15 +76,18 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		b.repeat(bytesOf(tables[1:]))
 		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
 	case d.Kind == derive.One:
-		reason = cmp.Or(reason, d.Reason)
-	default:
-		if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
-			b.repeat(bytesOf(tables[1:]))
-			return b.addSplit(d)
-		}
+		b.collect("")
+		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
+	}
+	query := d.Whole
+	if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
+		b.repeat(bytesOf(tables[1:]))
+		return b.addSplit(d)
+	} else if tables[0].Bytes > trialBytes {
+		query = d.Materialized()
 	}
 	b.collect("")
-	return b.answer(d.Whole, d.BatchColumns, d, reason)
+	return b.answer(query, d.BatchColumns, d, reason)
 }
 
 // queryable finds the flow's columns, if planning can know them.

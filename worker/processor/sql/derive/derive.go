@@ -120,6 +120,15 @@ type merging struct {
 // MergesRows reports whether the partials of a PartialMerge can have as many rows as the input.
 func (d *Derivation) MergesRows() bool { return !d.fewRows }
 
+// Materialized returns Whole for a batch with several threads. An answer of unordered groups is
+// stored first: while DuckDB streams an answer, one thread fewer finishes the groups.
+func (d *Derivation) Materialized() string {
+	if !d.byKeys || strings.Contains(d.Whole, "ORDER BY") {
+		return d.Whole
+	}
+	return "WITH __groups AS MATERIALIZED (" + d.Whole + ") " + cast("FROM __groups", d.ResultColumns, d.ResultColumns)
+}
+
 // Refusal is the error for a query that is wrong in itself, so that a retry can't help.
 type Refusal struct {
 	// Message is DuckDB's own, or advice.

@@ -340,3 +340,22 @@ func TestKeysKeepTheirValues(t *testing.T) {
 		t.Errorf("got %v (%v), want %s", rows, err, want)
 	}
 }
+
+func TestMaterialized(t *testing.T) {
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 2e9}, "input")
+	for query, stored := range map[string]bool{
+		"SELECT k, s AS k, sum(v), NULL FROM input GROUP BY ALL": true, "SELECT DISTINCT g FROM input": true,
+		"select k, sum(v) from input group by k order by k": false, "SELECT sum(v) FROM input": false,
+	} {
+		d := f.derive(query)
+		got, err := f.ask(t.Context(), "WITH batch AS (FROM input) FROM ("+d.Materialized()+")")
+		want, failed := f.ask(t.Context(), "FROM ("+query+")")
+		if err != nil || failed != nil || stored != (d.Materialized() != d.Whole) {
+			t.Fatalf("%s became %s: %v, %v", query, d.Materialized(), err, failed)
+		}
+		if diff := differ(want, got, false); diff != "" {
+			t.Errorf("%s: %s", query, diff)
+		}
+	}
+}

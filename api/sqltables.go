@@ -2,6 +2,7 @@ package api
 
 import (
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 
@@ -127,9 +128,23 @@ func (s *refScanner) define(level *sqlLevel) {
 	s.defined[level.defining]++
 }
 
+// bareFile matches the file names that need no quotes, such as data.csv.gz.
+var bareFile = regexp.MustCompile(`(?i)^\w+\.(csv|tsv|json|jsonl|ndjson|parquet)(\.(gz|zst))?$`)
+
+// dottedName returns the name of up to three parts that begins at the current token, and its number of tokens.
+func (s *refScanner) dottedName() (name string, tokens int) {
+	for name, tokens = s.token(0).text, 1; tokens < 5 && s.token(tokens).word == "."; tokens += 2 {
+		name += "." + s.token(tokens+1).text
+	}
+	return name, tokens
+}
+
 // addRef adds the reference that begins at the current token.
 func (s *refScanner) addRef(takesAlias bool) {
 	first := s.token(0)
+	if name, tokens := s.dottedName(); bareFile.MatchString(name) {
+		first.text, first.quote, s.at = name, '\'', s.at+tokens-1
+	}
 	ref := TableRef{Name: first.text, Alias: first.text, From: first.from}
 	switch next := s.token(1).word; {
 	case next == "(" && readerFunctions[first.word] != 0 && s.token(2).quote == '\'' && s.token(3).word == ")":

@@ -17,8 +17,9 @@ func TestTableRefs(t *testing.T) {
 		`FROM (WITH RECURSIVE a AS (FROM a) FROM a) x, a`:                             "a:a",
 		`FROM x: a, LATERAL (VALUES ('b.c'), ('d.e')), f SELECT g, [h, 'i.j']`:        "a f:f",
 		`PIVOT 'a.csv' ON b, c USING sum(d)`:                                          "<a.csv>:a",
-		`SUMMARIZE 'a.csv'`:                                                           "<a.csv>",
-		`DESCRIBE SELECT a, b FROM c UNION SELECT (FROM d) AS from, e`:                "c:c d:d",
+		`FROM a.csv JOIN B.json.gz b USING (k), main.t, c.parquet.x`:                  "<a.csv>:a <B.json.gz>",
+		`SUMMARIZE 'a.csv'`: "<a.csv>",
+		`DESCRIBE SELECT a, b FROM c UNION SELECT (FROM d) AS from, e`: "c:c d:d",
 		`) FROM a, 'b.`: "a:a",
 	} {
 		var got []string

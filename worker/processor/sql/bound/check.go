@@ -74,7 +74,7 @@ func (p *Plan) Needed(choice Choice) (tables []int) {
 			tables = append(tables, o.table)
 		}
 		for i, child := range o.children {
-			if o.rule == pairs || o.rule == keepsLeft && i == 0 {
+			if o.combines == innerJoin || o.combines == leftJoin && i == 0 {
 				visit(child)
 			}
 		}
@@ -94,9 +94,9 @@ func (c *checker) shares(o *operator) (shares []share, err error) {
 	switch {
 	case o.table >= 0:
 		return c.divided(o.table), nil
-	case o.rule == pairs:
+	case o.combines == innerJoin:
 		shares = c.merge(slices.Concat(children...), o.equal)
-	case o.rule == keepsLeft:
+	case o.combines == leftJoin:
 		shares, err = c.keepLeft(o, children[0], children[1])
 	default:
 		shares, err = c.keepAll(o, children)
@@ -210,7 +210,7 @@ func (c *checker) keepAll(o *operator, children [][]share) ([]share, error) {
 	if len(all) == 0 {
 		return nil, nil
 	}
-	if slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 }) || o.rule == keepsBoth && !c.meets(all[0], all[1], o.equal) {
+	if slices.ContainsFunc(children, func(shares []share) bool { return len(shares) != 1 }) || o.combines == fullJoin && !c.meets(all[0], all[1], o.equal) {
 		return nil, errors.New("a full join or a union needs all records of a table at once")
 	}
 	return []share{{}}, nil

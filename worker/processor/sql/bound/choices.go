@@ -106,7 +106,7 @@ func (p *Plan) candidates(related classes, tables []int) (keys [][]columnID) {
 		for _, e := range o.equal {
 			var key []columnID
 			for _, other := range o.equal {
-				if s := sides(other); s == sides(e) && (s[0] > 0 || o.rule != pairs) {
+				if s := sides(other); s == sides(e) && (s[0] > 0 || o.combines != innerJoin) {
 					key = append(key, other.left)
 				}
 			}

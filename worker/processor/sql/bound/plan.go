@@ -44,26 +44,26 @@ type equality struct {
 	nullSafe    bool
 }
 
-// rule is how an operator combines the rows of its children.
-type rule int
+// combination is how an operator combines the rows of its children.
+type combination int
 
 const (
-	// pairs combines each row of a child with each row of the other children: a projection, a filter
-	// or an inner join.
-	pairs rule = iota
-	// keepsLeft decides each left row by all of its matches on the right: a left, semi, anti or mark
+	// innerJoin combines each row of a child with each row of the other children. A projection or a
+	// filter is such a join of one child.
+	innerJoin combination = iota
+	// leftJoin decides each left row by all of its matches on the right: a left, semi, anti or mark
 	// join, or a correlated subquery.
-	keepsLeft
-	// keepsBoth is a full join.
-	keepsBoth
-	// appends is a union.
-	appends
+	leftJoin
+	// fullJoin keeps the rows of both sides that have no match.
+	fullJoin
+	// union appends the rows of its children.
+	union
 )
 
 // operator is a node of a Plan.
 type operator struct {
 	name     string // DuckDB's, without LOGICAL_
-	rule     rule
+	combines combination
 	children []*operator
 	out      []columnID
 	table    int // the table that it scans; -1 for none
@@ -275,17 +275,17 @@ func (p *Plan) join(o *operator, n object, in []columnID) {
 	p.reads(o, []any{n["condition"], n["predicate"]}, in)
 	switch kind := text(n, "join_type"); {
 	case kind == "INNER" && (o.name == "ASOF_JOIN" || o.name == "DELIM_JOIN"):
-		o.rule = keepsLeft
+		o.combines = leftJoin
 	case kind == "INNER":
 	case kind == "LEFT", kind == "SINGLE":
-		o.rule, o.out = keepsLeft, slices.Concat(left, p.nullable(right...))
+		o.combines, o.out = leftJoin, slices.Concat(left, p.nullable(right...))
 	case kind == "SEMI", kind == "ANTI":
-		o.rule, o.out = keepsLeft, left
+		o.combines, o.out = leftJoin, left
 	case kind == "MARK":
 		o.mark = p.fresh(nil)[0]
-		o.rule, o.out = keepsLeft, append(slices.Clone(left), o.mark)
+		o.combines, o.out = leftJoin, append(slices.Clone(left), o.mark)
 	case kind == "FULL":
-		o.rule, o.out = keepsBoth, p.nullable(in...)
+		o.combines, o.out = fullJoin, p.nullable(in...)
 	default:
 		p.fail("it has a join of the type " + kind)
 	}
@@ -299,12 +299,12 @@ func (p *Plan) setOperation(o *operator, n object, in []columnID) {
 	case len(left) != len(right):
 		p.fail("its set operation is not understood")
 	case o.name == "UNION":
-		o.rule, o.out = appends, p.fresh(make([]object, len(left))...)
+		o.combines, o.out = union, p.fresh(make([]object, len(left))...)
 		if n["setop_all"] == false {
 			o.groups = [][]columnID{nil}
 		}
 	default:
-		o.rule, o.out, o.groups = keepsLeft, left, [][]columnID{left}
+		o.combines, o.out, o.groups = leftJoin, left, [][]columnID{left}
 		for i := range left {
 			o.equal = append(o.equal, equality{left[i], right[i], true})
 		}

@@ -103,7 +103,8 @@ func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *
 		}
 		t["alias"], t["table_name"] = alias(t), name
 	}
-	if stage.One = stage.Input.Mode == all; !stage.One {
+	stage.One = stage.Input.Mode == all // a batch that gets all of the input is the only one
+	if !stage.One {
 		stage.Reason = divisionReason(stage, reason)
 	}
 	stage.Query, err = printOne(ctx, s.q, query)

@@ -34,6 +34,7 @@ type outputFile struct {
 	tempPath string
 	unnamed  bool           // temp isn't linked to tempPath until commit
 	to       io.WriteCloser // compresses into temp; nil before the first write
+	unsent   int            // bytes since the last startWriteback
 	saved    fs.FileInfo    // nil until commit
 }
 
@@ -160,12 +161,20 @@ func (f *outputFile) create(old fs.FileInfo) (err error) {
 	return err
 }
 
+// writebackBytes is how much output gathers before it is sent to the disk. The disk then works
+// while the job runs, and commit has little to wait for.
+const writebackBytes = 8 << 20
+
 // Write appends to the temporary file, compressed as the file's name says.
 func (f *outputFile) Write(p []byte) (n int, err error) {
 	if f.to == nil {
 		if f.to, err = sinks.Compressed(f.temp, f.path, p); err != nil {
 			return 0, err
 		}
+	}
+	if f.unsent += len(p); f.unsent >= writebackBytes {
+		f.unsent = 0
+		startWriteback(f.temp)
 	}
 	return f.to.Write(p)
 }

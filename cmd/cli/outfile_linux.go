@@ -22,3 +22,8 @@ func createUnnamed(folder string, mode fs.FileMode) (*os.File, bool) {
 func linkUnnamed(file *os.File, path string) error {
 	return unix.Linkat(unix.AT_FDCWD, fmt.Sprint("/proc/self/fd/", file.Fd()), unix.AT_FDCWD, path, unix.AT_SYMLINK_FOLLOW)
 }
+
+// startWriteback sends a file's new data to the disk, and doesn't wait for it.
+func startWriteback(file *os.File) {
+	_ = unix.SyncFileRange(int(file.Fd()), 0, 0, unix.SYNC_FILE_RANGE_WRITE) // Sync reports a failure
+}

@@ -13,3 +13,6 @@ import (
 func createUnnamed(string, fs.FileMode) (*os.File, bool) { return nil, false }
 
 func linkUnnamed(*os.File, string) error { return errors.ErrUnsupported }
+
+// startWriteback leaves the time of writing to the system.
+func startWriteback(*os.File) {}

@@ -28,6 +28,40 @@ func TestCSV(t *testing.T) {
 	}
 }
 
+// A query that only selects columns needs no DuckDB, and has the same answer as with it.
+func TestSelectedColumns(t *testing.T) {
+	all := columns("key VARCHAR", "n BIGINT", "é DOUBLE", "b BOOLEAN", "d DATE", "ts TIMESTAMP", "filename VARCHAR")
+	in := csvInput(all[:6], textPart("a.csv", 0, "k,1,1.5,true,2026-01-02,2026-01-02 03:04:05.6\n,,,,,\nbad,one,2,f,,\n"))
+	for _, c := range []struct {
+		list      string
+		result    []*pb.Column
+		instances int
+	}{
+		{"*", all, 0}, {`"é", "key"`, pick(all, []int{2, 0}), 0}, {"n, filename", pick(all, []int{1, 6}), 0},
+		{"DISTINCT d", all[4:5], 1}, {"(n + 1) AS n", all[1:2], 1}, {"n AS b", columns("b BIGINT"), 1}, {"n, n", columns("n BIGINT", "n_1 BIGINT"), 1},
+	} {
+		run := func(end string) (answer string, instances int) {
+			a, out, e := newAttempt(t), collector{}, newEngine(t)
+			a.allowed = 1
+			step := e.Step(&pb.SqlStep{Query: "SELECT " + c.list + ` FROM batch AS "input"` + end, Columns: all, Result: c.result}, nil)
+			defer step.Close()
+			if err := step.Run(t.Context(), &a.Attempt, in, &out); err != nil {
+				t.Fatal(err)
+			}
+			return fmt.Sprint(out.schema, out.rows, a.records, len(a.bad)), len(e.idle)
+		}
+		got, instances := run("")
+		if instances != c.instances {
+			t.Errorf("%s: %d instances of DuckDB, want %d", c.list, instances, c.instances)
+		}
+		if instances == 0 {
+			if want, _ := run(" WHERE true"); got != want {
+				t.Errorf("%s: got %s, want %s", c.list, got, want)
+			}
+		}
+	}
+}
+
 func TestJSON(t *testing.T) {
 	a := newAttempt(t)
 	in := jsonInput(columns("a BIGINT", "b STRUCT(c VARCHAR)"),

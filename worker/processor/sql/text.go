@@ -2,8 +2,10 @@ package sql
 
 import (
 	"context"
+	"regexp"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
@@ -11,12 +13,17 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/reader"
 )
 
 // text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
 func (r *run) text(ctx context.Context) error {
 	request := format.Request{
 		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read,
+	}
+	if selected := r.selected(); selected != nil {
+		request.Columns, request.Reuse = selected, true
+		return request.Copy(ctx, r.in, unplaced{r.out})
 	}
 	r.request = &request
 	decoder, err := request.Decoder(r.in)
@@ -39,6 +46,50 @@ func (r *run) text(ctx context.Context) error {
 		return format.Read(ctx, r.in, reusing)
 	})
 	return r.overStream(ctx, stream, v)
+}
+
+// plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star.
+var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:\w+|"[^",]+"), )*(?:\w+|"[^",]+")) FROM batch AS "?input"?$`)
+
+// sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
+var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP"}
+
+// selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
+// for other queries.
+func (r *run) selected() (columns []*pb.Column) {
+	match, result := plainSelect.FindStringSubmatch(r.q.sql), r.q.step.GetResult()
+	if match == nil || len(r.q.step.GetBefore()) > 0 {
+		return nil
+	}
+	names := format.NamesOf(r.columns)
+	if match[1] != "*" {
+		names = strings.Split(strings.ReplaceAll(match[1], `"`, ""), ", ")
+	}
+	if len(names) != len(result) {
+		return nil
+	}
+	for i, name := range names {
+		c := format.Find(r.columns, name)
+		if c == nil || c.GetName() != result[i].GetName() || c.GetType() != result[i].GetType() || !slices.Contains(sameInArrow, c.GetType()) {
+			return nil
+		}
+		columns = append(columns, c)
+	}
+	return columns
+}
+
+// unplaced writes the text reader's batches without their places, which don't outlive a reused batch.
+type unplaced struct{ processor.Output }
+
+// WriteRecords writes a batch.
+func (u unplaced) WriteRecords(batch arrow.RecordBatch) error {
+	if placed, ok := batch.(*reader.Batch); ok {
+		batch = placed.RecordBatch
+	}
+	if err := u.Output.WriteRecords(batch); err != nil {
+		return writeError{err}
+	}
+	return nil
 }
 
 // pick returns the columns at some indexes.

@@ -25,6 +25,7 @@ type jsonState struct {
 	fields *jsonObject // the Field columns; nil if records are whole values
 	whole  []*jsonNode // the Record columns
 	weight int         // roughly the bytes of the batch
+	layout jsonLayout
 
 	// These belong to the current record.
 	misfits     Misfits
@@ -59,13 +60,17 @@ func (d *Decoder) addJSON(block Block) (used int) {
 	}
 	if d.room() == d.limit {
 		s.weight = 0
+		s.layout.restart()
 	}
 	for used < len(text) && d.room() > 0 && s.weight < batchBytes {
 		rows := len(d.batch.offsets)
-		s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = used, 0, nil, nil, 0, 0
+		s.begin(used)
+		if used = failed; len(s.layout.pieces) > 0 && s.layout.pays() {
+			used = d.addMatchingLine(block)
+		}
 		if d.options.Documents {
 			used = d.addDocument(block)
-		} else {
+		} else if used == failed {
 			used = d.addJSONLine(block)
 		}
 		s.weight += used - s.start + 8*s.padding + s.misfitBytes
@@ -77,10 +82,17 @@ func (d *Decoder) addJSON(block Block) (used int) {
 		if s.err != nil {
 			d.dropRows(rows)
 			d.reject(block, s.start, used, s.err)
+		} else if len(s.layout.pieces) == 0 && s.layout.pays() && s.fields != nil && s.whole == nil && !d.options.Documents {
+			s.layout.learn(s.fields, text[s.start:used])
 		}
 	}
 	s.text = nil
 	return used
+}
+
+// begin starts a record at a place.
+func (s *jsonState) begin(at int) {
+	s.start, s.depth, s.err, s.misfits, s.misfitBytes, s.padding = at, 0, nil, nil, 0, 0
 }
 
 // dropRows keeps the first rows of the batch.

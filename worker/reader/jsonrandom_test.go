@@ -161,8 +161,10 @@ func FuzzJSON(f *testing.F) {
 		f.Add(text[:min(len(text), 300)], seed%2 == 0, uint8(seed))
 	}
 	f.Add([]byte(`{"t":["2026-01-02T03:04:05Z"],"":{"a":1,"A":2},"n":1e400}`), false, uint8(9))
+	f.Add([]byte(layoutLine("true", "20", "0.25", `"b"`)), false, uint8(99))
 	f.Fuzz(func(t *testing.T, text []byte, documents bool, size uint8) {
 		IsDocuments(text)
+		checkAfterLayout(t, layoutLine("1", "1", "1.5", `"a"`), string(text)+"\n")
 		checkAnyJSON(t, text, documents, 1+int(size))
 	})
 }

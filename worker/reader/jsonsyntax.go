@@ -156,10 +156,7 @@ func (p *jsonParser) skipString(at int) (end int, escaped bool) {
 // plainEnd returns the place of the next quote, backslash or control character, or the text's end.
 func plainEnd(text []byte, at int) int {
 	for ; at+8 <= len(text); at += 8 {
-		x := binary.LittleEndian.Uint64(text[at : at+8])
-		// Flipping one bit makes the quote the first byte above the control characters.
-		// A borrow can set false bits, but only above a true one.
-		if found := ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7); found != 0 {
+		if found := specialBytes(binary.LittleEndian.Uint64(text[at : at+8])); found != 0 {
 			return at + bits.TrailingZeros64(found)/8
 		}
 	}
@@ -167,6 +164,13 @@ func plainEnd(text []byte, at int) int {
 		at++
 	}
 	return at
+}
+
+// specialBytes sets the top bit of the first quote, backslash or control character among eight
+// bytes. A borrow can set false bits, but only above that one.
+func specialBytes(x uint64) uint64 {
+	// Flipping one bit makes the quote the first byte above the control characters.
+	return ((x ^ ones*0x02 - ones*0x21) | (x ^ ones*'\\' - ones)) &^ x & (ones << 7)
 }
 
 // escapes has the meaning of each byte that may follow a backslash, other than u.
@@ -221,7 +225,12 @@ func digitsAt(text []byte, at int) int {
 	if at+8 > len(text) {
 		return 0
 	}
-	x := binary.LittleEndian.Uint64(text[at:at+8]) ^ ones*'0'
+	return leadingDigits(binary.LittleEndian.Uint64(text[at : at+8]))
+}
+
+// leadingDigits counts the digits that eight bytes begin with.
+func leadingDigits(x uint64) int {
+	x ^= ones * '0'
 	return bits.TrailingZeros64((x|(x+ones*6))&(ones*0xf0)) / 8
 }
 

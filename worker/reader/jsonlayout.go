@@ -1,0 +1,238 @@
+package reader
+
+import (
+	"bytes"
+	"encoding/binary"
+	"math"
+	"math/bits"
+)
+
+// jsonLayout is a JSON line without its values. Most lines of a file have the same layout, and
+// comparing it is faster than parsing. A line that matches has the grammar and the keys of the line
+// that the layout came from. Every other line, and every bad one, is left to addJSONLine.
+type jsonLayout struct {
+	pieces       []jsonPiece // empty if there is no layout
+	hits, misses int         // of lines in the current batch
+}
+
+// jsonPiece is up to 16 bytes of a layout, and the value after them.
+type jsonPiece struct {
+	jsonStep
+	value pieceValue
+	depth int // of the value
+}
+
+// pieceValue says what to do with the value after a jsonPiece.
+type pieceValue uint8
+
+const (
+	noValue pieceValue = iota
+	unwantedValue
+	textValue   // of a VARCHAR
+	numberValue // of a BIGINT or DOUBLE
+	otherValue
+)
+
+// maxLayoutBytes is the length of the longest line that gives a layout.
+const maxLayoutBytes = 16 << 10
+
+// pays reports whether enough lines of the batch have matched.
+func (l *jsonLayout) pays() bool { return l.misses <= 16+l.hits/2 }
+
+// restart begins a batch. It drops a layout that didn't pay.
+func (l *jsonLayout) restart() {
+	if !l.pays() {
+		l.pieces = l.pieces[:0]
+	}
+	l.hits, l.misses = 0, 0
+}
+
+// add appends the pieces for a text, and returns the last one.
+func (l *jsonLayout) add(text []byte) *jsonPiece {
+	for {
+		l.pieces = append(l.pieces, jsonPiece{})
+		piece, size := &l.pieces[len(l.pieces)-1], min(len(text), 16)
+		if piece.setText(text[:size]); size == len(text) {
+			return piece
+		}
+		text = text[size:]
+	}
+}
+
+// learn takes the layout of a good line, if that is one object whose wanted keys are exact and
+// belong to one column each. Unwanted objects inside it become part of the layout.
+func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
+	p, last := jsonParser{text: line}, 0
+	var object func(at int) int
+	object = func(at int) int {
+		return p.members(at, func(key []byte, at int) int {
+			step := &jsonStep{}
+			if p.depth == 1 {
+				step, _ = fields.match(key)
+			}
+			n := step.node
+			if n == nil && line[at] == '{' {
+				return object(at)
+			}
+			piece := l.add(line[last:at])
+			switch piece.node, piece.depth = n, p.depth; {
+			case n == nil:
+				piece.value = unwantedValue
+			case step.inexact || n.twin != nil:
+				return failed
+			case n.typ == "VARCHAR":
+				piece.value = textValue
+			case n.short:
+				piece.value = numberValue
+			default:
+				piece.value = otherValue
+			}
+			last = p.skip(at)
+			return last
+		})
+	}
+	if len(line) <= maxLayoutBytes && line[0] == '{' && line[len(line)-1] == '\n' {
+		if end := object(0); end != failed && skipSpace(line, end) == len(line) {
+			l.add(line[last:])
+			return
+		}
+	}
+	l.pieces, l.misses = l.pieces[:0], l.misses+1
+}
+
+// addMatchingLine adds the next line if it has the layout and is good, and returns the line's end.
+// Otherwise it adds nothing, and returns failed.
+func (d *Decoder) addMatchingLine(block Block) (end int) {
+	s, row := &d.json, len(d.batch.offsets)
+	end = s.addPieces(block.Text, s.start)
+	if end == failed || s.misfits != nil || s.pad(s.fields, row, end) == failed {
+		d.dropRows(row)
+		s.begin(s.start)
+		s.layout.misses++
+		return failed
+	}
+	d.batch.offsets = append(d.batch.offsets, block.OffsetOf(s.start))
+	s.layout.hits++
+	return end
+}
+
+// addPieces compares the layout with the line at a place, appends its values, and returns its end.
+func (s *jsonState) addPieces(text []byte, at int) int {
+	s.text = nil
+	for i := range s.layout.pieces {
+		p := &s.layout.pieces[i]
+		if !p.isShortAt(text, at) && !hasAt(text, at, p.text) {
+			return failed
+		}
+		if at += len(p.text); p.value == noValue {
+			continue
+		}
+		size := 0
+		switch {
+		case at > len(text)-len(window{}):
+		case p.value == unwantedValue && text[at] == '"':
+			if end := plainEnd(text, at+1); end < len(text) && text[end] == '"' {
+				size = end + 1 - at
+			}
+		case p.value == unwantedValue:
+			size = usualSize((*window)(text[at:]))
+		case p.value == textValue:
+			size = p.node.appendShortString((*window)(text[at:]))
+		case p.value == numberValue:
+			size = p.node.appendTinyNumber((*window)(text[at:]))
+		}
+		if at += size; size > 0 {
+			continue
+		}
+		if s.text == nil { // a value must not reach into the next line
+			s.text = text[:at+max(bytes.IndexByte(text[at:], '\n'), 0)]
+		}
+		if s.depth = p.depth; p.node == nil {
+			at = s.skip(at)
+		} else {
+			at = s.value(p.node, at)
+		}
+		if at == failed {
+			break
+		}
+	}
+	return at
+}
+
+// window is the text from the start of a value. Its fixed size spares most checks of bounds.
+type window [32]byte
+
+// word returns eight bytes.
+func (w *window) word(at int) uint64 { return binary.LittleEndian.Uint64(w[at : at+8]) }
+
+// endsNumber reports whether a comma or a brace is at a place.
+func (w *window) endsNumber(at int) bool { return w[at] == ',' || w[at] == '}' }
+
+// usualSize returns the size of true, false, null, or an unsigned number of up to 16 digits and 8
+// decimal places. It returns 0 for other values.
+func usualSize(w *window) int {
+	x := w.word(0)
+	size := leadingDigits(x)
+	if size == 0 || size > 1 && w[0] == '0' {
+		if word := &jsonWords[w[0]]; x&word.mask == word.text {
+			return word.size
+		}
+		return 0
+	}
+	if size == 8 {
+		size += leadingDigits(w.word(8))
+	}
+	if w[size] == '.' && w[size+1]-'0' <= 9 {
+		size += 1 + leadingDigits(w.word(size+1))
+	}
+	if !w.endsNumber(size) {
+		return 0
+	}
+	return size
+}
+
+// appendShortString appends a string of up to 16 ASCII characters without escapes to a VARCHAR, and
+// returns its size with the quotes. It returns 0 for other values.
+func (b *builder) appendShortString(w *window) int {
+	x, y := w.word(1), w.word(9)
+	n := bits.TrailingZeros64(specialBytes(x)|x&(ones<<7)) / 8
+	n += n / 8 * (bits.TrailingZeros64(specialBytes(y)|y&(ones<<7)) / 8)
+	used := len(b.data)
+	if w[0] != '"' || w[n+1] != '"' || used+16 > cap(b.data) {
+		return 0
+	}
+	*(*[16]byte)(b.data[used : used+16]) = [16]byte(w[1:])
+	b.data = b.data[:used+n]
+	b.endRow(used + n)
+	return n + 2
+}
+
+// appendTinyNumber appends an unsigned number of up to eight bytes to a BIGINT or DOUBLE, and returns
+// its size. It returns 0 for other values.
+func (b *builder) appendTinyNumber(w *window) int {
+	x := w.word(0)
+	whole := leadingDigits(x)
+	digits, size := whole, whole
+	if b.kind == kindFloat && w[whole] == '.' && w[whole+1]-'0' <= 9 {
+		before := uint64(1)<<(8*whole&63) - 1
+		x = x&before | x>>8&^before // without the point
+		digits = leadingDigits(x)
+		size = digits + 1
+	}
+	if whole == 0 || whole > 1 && w[0] == '0' || !w.endsNumber(size) {
+		return 0
+	}
+	if x = joinDigits((x ^ ones*'0') << ((8 - digits) * 8 & 63)); b.kind == kindFloat {
+		x = math.Float64bits(float64(int64(x)) / float64(int64(powersOfTen[(digits-whole)&7])))
+	}
+	b.data = binary.LittleEndian.AppendUint64(b.data, x)
+	b.rows++
+	return size
+}
+
+// jsonWords has true, false and null by their first bytes, as little-endian numbers. A table needs no
+// branch, which random truth values would mispredict. Its other rows have the size 0.
+var jsonWords = [256]struct {
+	text, mask uint64
+	size       int
+}{'t': {0x65757274, 1<<32 - 1, 4}, 'f': {0x65736c6166, 1<<40 - 1, 5}, 'n': {0x6c6c756e, 1<<32 - 1, 4}}

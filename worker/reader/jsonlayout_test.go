@@ -1,0 +1,70 @@
+package reader
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+)
+
+// layoutLine returns a line with an unwanted value, and one for each column of layoutOptions.
+func layoutLine(unwanted, integer, double, text string) string {
+	return fmt.Sprintf(`{"known": {"a key of more than 16 bytes":%s},"i":%s,"d":%s,"s":%s}`+"\n", unwanted, integer, double, text)
+}
+
+var layoutOptions = jsonOptions("i BIGINT, d DOUBLE, s VARCHAR, absent BIGINT", "guessed closed")
+
+// checkAfterLayout checks that lines give the same rows and bad records after a line with a layout,
+// as they do after an empty object, whose layout matches nothing else.
+func checkAfterLayout(t *testing.T, first, lines string) {
+	t.Helper()
+	if strings.Contains(lines, "NaN") || strings.Contains(lines, "Infinity") { // readJSON cannot print them
+		return
+	}
+	lines += first // so that no value is near the end
+	got := readJSON(t, layoutOptions, first+lines, 1<<10)
+	want := readJSON(t, layoutOptions, "{}"+strings.Repeat(" ", len(first)-3)+"\n"+lines, 1<<10)
+	if got.rows[0] = want.rows[0]; got.String() != want.String() || fmt.Sprint(got.offsets) != fmt.Sprint(want.offsets) {
+		t.Errorf("%q\ngot  %v\nwant %v", lines, got, want)
+	}
+}
+
+func TestLayoutChangesNoAnswer(t *testing.T) {
+	usual := []string{"1", "2", "3.5", `"a"`}
+	first := layoutLine(usual[0], usual[1], usual[2], usual[3])
+	values := strings.Split(`0|00|01|-1|-|7|1234567|12345678|123456789|1234567890123456|12345678901234567890|0.1|00.1|1.|.5|1.2.3|1.e1|1e2|1x|1 | 1|`+
+		`0.123456|0.1234567|123456.7|1234567.8|12345678.9|1.12345678|1.123456789|true|false|null|tru|truex|falsy|nul|""|"|"a"x|"\""|"\n"|"\x"|"\ud800"|"é"|`+
+		`"12345678"|"123456789012345"|"1234567890123456"|"12345678901234567"|"123456789é"|"123456789\t"|[]|[1,{"a":2}]|[1,|{}|{"i":1}|1,"i":2|1,"new":2||`+
+		"\"\xff\"|\"123456789\xff\"|\"\t\"|\"a\nb\"|[1,\n2]|\r1|"+strings.Repeat("[", maxDepth-1)+strings.Repeat("]", maxDepth-1), "|")
+	for _, value := range values {
+		lines := ""
+		for i := range usual {
+			v := append([]string{}, usual...)
+			v[i] = value
+			lines += layoutLine(v[0], v[1], v[2], v[3]) + first + first
+		}
+		checkAfterLayout(t, first, lines)
+	}
+	for at := range len(first) {
+		checkAfterLayout(t, first, first[:at]+"x"+first[at+1:]+first[:at]+"\n")
+	}
+}
+
+func TestLayoutFollowsTheLines(t *testing.T) {
+	o := layoutOptions
+	o.Format = JSON
+	decoder := NewDecoder(o)
+	const lines = 100
+	for i, c := range []struct {
+		line         string
+		hits, misses int
+	}{
+		{layoutLine("null", "1", "2", `"a"`), lines - 1, 0},
+		{`{"s":"b"}` + "\r\n", 0, 17}, // the batch gives up the layout
+		{`{"s":"b"}` + "\r\n", lines - 1, 0},
+	} {
+		decoder.Add(Block{Text: []byte(strings.Repeat(c.line, lines))}, &File{})
+		if l, rows := decoder.json.layout, decoder.Take().NumRows(); l.hits != c.hits || l.misses != c.misses || rows != lines {
+			t.Errorf("batch %d: %d rows, %d hits and %d misses", i, rows, l.hits, l.misses)
+		}
+	}
+}

@@ -35,19 +35,20 @@ func indexBytes(files int64) int64 { return (files + blockFiles - 1) / blockFile
 // Equal fragments give the same hash.
 func Write(ctx context.Context, to store.Store, object string, fragments []*pb.Fragment) (*pb.FileList, error) {
 	list := &pb.FileList{Object: object, Files: int64(len(fragments)), ObjectBytes: indexBytes(int64(len(fragments)))}
-	var index []byte
+	var index, encoded, buffer []byte
 	var blocks []io.Reader
 	for group := range slices.Chunk(fragments, blockFiles) {
-		var block []byte
+		buffer = buffer[:0]
 		for _, f := range group {
 			list.Unit, list.Layout = fragments[0].GetUnit(), appendLayout(list.Layout, f)
 			f.Cuts = nil
-			encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(f)
-			if err != nil {
+			var err error
+			if encoded, err = (proto.MarshalOptions{Deterministic: true}).MarshalAppend(encoded[:0], f); err != nil {
 				return nil, fmt.Errorf("encode the fragment %q: %w", f.GetPath(), err)
 			}
-			block = append(binary.AppendUvarint(block, uint64(len(encoded))), encoded...)
+			buffer = append(binary.AppendUvarint(buffer, uint64(len(encoded))), encoded...)
 		}
+		block := bytes.Clone(buffer)
 		list.ObjectBytes += int64(len(block))
 		sum := sha256.Sum256(block)
 		index = append(binary.BigEndian.AppendUint64(index, uint64(list.ObjectBytes)), sum[:]...)

@@ -239,7 +239,7 @@ func (p *planner) reader() *source.Reader {
 func (p *planner) readSource(ctx context.Context) (err error) {
 	fragments := p.plan.GetFragments()
 	if fragments == nil {
-		if fragments, err = source.List(ctx, p.spec.GetSource(), p.source); err != nil {
+		if fragments, err = source.ListNames(ctx, p.spec.GetSource(), p.source); err != nil {
 			return err
 		}
 	}

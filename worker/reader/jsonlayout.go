@@ -12,6 +12,7 @@ import (
 // that the layout came from. Every other line, and every bad one, is left to addJSONLine.
 type jsonLayout struct {
 	pieces       []jsonPiece // empty if there is no layout
+	absent       int         // how many columns the layout has no value for
 	hits, misses int         // of lines in the current batch
 }
 
@@ -63,6 +64,7 @@ func (l *jsonLayout) add(text []byte) *jsonPiece {
 // belong to one column each. Unwanted objects inside it become part of the layout.
 func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 	p, last := jsonParser{text: line}, 0
+	l.absent = len(fields.nodes)
 	var object func(at int) int
 	object = func(at int) int {
 		return p.members(at, func(key []byte, at int) int {
@@ -71,7 +73,9 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 				step, _ = fields.match(key)
 			}
 			n := step.node
-			if n == nil && line[at] == '{' {
+			if n != nil {
+				l.absent--
+			} else if line[at] == '{' {
 				return object(at)
 			}
 			piece := l.add(line[last:at])
@@ -105,7 +109,7 @@ func (l *jsonLayout) learn(fields *jsonObject, line []byte) {
 func (d *Decoder) addMatchingLine(block Block) (end int) {
 	s, row := &d.json, len(d.batch.offsets)
 	end = s.addPieces(block.Text, s.start)
-	if end == failed || s.misfits != nil || s.pad(s.fields, row, end) == failed {
+	if end == failed || s.misfits != nil || s.layout.absent > 0 && s.pad(s.fields, row, end) == failed {
 		d.dropRows(row)
 		s.begin(s.start)
 		s.layout.misses++

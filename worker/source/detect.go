@@ -66,18 +66,16 @@ func packedAs(b []byte) string {
 
 // IsText reports whether a file with this start may be text. Other files don't grow.
 func IsText(start []byte) bool {
-	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && packedAs(start) == "" && isText(formatOf(start))
+	return compressionOf(start) == pb.Compression_COMPRESSION_NONE && packedAs(start) == "" && isText(binaryFormat(start))
 }
 
-// formatOf returns the format that a file's first decompressed bytes show; unspecified if they don't.
-func formatOf(b []byte) pb.Format {
+// binaryFormat returns Parquet or Arrow if a file's first decompressed bytes show it; otherwise unspecified.
+func binaryFormat(b []byte) pb.Format {
 	switch {
 	case bytes.HasPrefix(b, []byte("PAR1")):
 		return pb.Format_FORMAT_PARQUET
 	case bytes.HasPrefix(b, []byte("ARROW1")), isArrowStream(b):
 		return pb.Format_FORMAT_ARROW
-	case isObject(b):
-		return pb.Format_FORMAT_JSON
 	}
 	return pb.Format_FORMAT_UNSPECIFIED
 }

@@ -35,7 +35,7 @@ func planned(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed) {
 
 func plan(t testing.TB, src *pb.Source) ([]*pb.Fragment, *Sniffed, error) {
 	t.Helper()
-	fragments, err := List(t.Context(), src, Options{})
+	fragments, err := ListNames(t.Context(), src, Options{})
 	if err != nil {
 		return nil, nil, err
 	}

@@ -28,6 +28,25 @@ import (
 //
 // The fragments of files have a path, a size and a time; Sniff completes them.
 func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+	list, err := ListNames(ctx, src, o)
+	if err != nil {
+		return nil, err
+	}
+	return list, o.each(ctx, len(list), func(i int) error {
+		if list[i].GetExtent() > 0 {
+			return nil
+		}
+		info, err := o.Roots.Stat(list[i].GetPath())
+		if err != nil {
+			return unreadable(list[i].GetPath(), err)
+		}
+		measure(list[i], info)
+		return nil
+	})
+}
+
+// ListNames is List, but leaves the sizes and times of files to Sniff, which opens them anyway.
+func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
 	switch r, records := src.GetRange(), src.GetRecords(); {
 	case r.GetTo()-r.GetFrom() < 0:
 		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
@@ -43,7 +62,8 @@ func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error
 	case o.uploaded():
 		var list []*pb.Fragment
 		for _, file := range o.Uploads.Inputs() {
-			list = append(list, fileFragment(file.GetPath(), file.GetName(), uploads.Info(file)))
+			list = append(list, &pb.Fragment{Path: file.GetPath(), Name: file.GetName()})
+			measure(list[len(list)-1], uploads.Info(file))
 		}
 		return list, nil
 	case len(src.GetFiles()) == 0:
@@ -56,12 +76,10 @@ func inlineFragment(records int64) []*pb.Fragment {
 	return []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
 }
 
-// fileFragment returns the fragment of a file. Name is the path as the user gave it.
-func fileFragment(path, name string, info os.FileInfo) *pb.Fragment {
-	return &pb.Fragment{
-		Path: path, Name: name, SizeBytes: info.Size(), ModifiedUnixNanos: info.ModTime().UnixNano(),
-		Unit: pb.Unit_UNIT_BYTES, Extent: max(info.Size(), 1), Records: -1,
-	}
+// measure gives the fragment of a file its size and time. Before that, its extent is 0.
+func measure(f *pb.Fragment, info os.FileInfo) {
+	f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
+	f.Unit, f.Extent, f.Records = pb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
 }
 
 func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
@@ -78,7 +96,10 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 		}
 		for _, path := range paths {
 			again, known := named[path]
-			if named[path] = again || isFile; !known || again && isFile {
+			if len(src.GetFiles()) > 1 { // one entry names no file twice
+				named[path] = again || isFile
+			}
+			if !known || again && isFile {
 				list = append(list, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
 			}
 		}
@@ -89,20 +110,8 @@ func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, 
 	if len(list) > api.MaxFragments {
 		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
 	}
-	err = o.each(ctx, len(list), func(i int) error {
-		path := list[i].Path
-		if !utf8.ValidString(path) {
-			return Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", path)
-		}
-		info, err := o.Roots.Stat(path)
-		if err != nil {
-			return unreadable(path, err)
-		}
-		list[i] = fileFragment(path, list[i].Name, info)
-		return nil
-	})
-	if err != nil {
-		return nil, err
+	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 {
+		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
 	}
 	return list, nil
 }

@@ -119,9 +119,11 @@ func check(f *pb.Fragment, o Options) error {
 
 // withHead opens a split's text with all that precedes the first record.
 func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, error) {
-	plain := *r
-	plain.raw = true
-	return func(ctx context.Context) (io.ReadCloser, error) { return plain.open(ctx, s) }
+	return func(ctx context.Context) (io.ReadCloser, error) {
+		plain := *r
+		plain.raw = true
+		return plain.open(ctx, s)
+	}
 }
 
 func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {

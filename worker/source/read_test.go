@@ -93,7 +93,7 @@ func FuzzSplits(f *testing.F) {
 	dir := f.TempDir()
 	f.Fuzz(func(t *testing.T, text string, header bool, a, b uint8) {
 		if isUTF16([]byte(text)) || strings.HasPrefix(strings.TrimPrefix(text, "\ufeff"), "\ufeff") ||
-			formatOf([]byte(text)) != 0 || compressionOf([]byte(text)) != pb.Compression_COMPRESSION_NONE {
+			binaryFormat([]byte(text)) != 0 || isObject([]byte(text)) || compressionOf([]byte(text)) != pb.Compression_COMPRESSION_NONE {
 			t.Skip()
 		}
 		checkOwnership(t, t, dir, text, header, []int{int(a), int(b)})

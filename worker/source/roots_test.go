@@ -118,7 +118,8 @@ func TestReadOutsideOfRoots(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		f := fileFragment(path, path, info)
+		f := &pb.Fragment{Path: path}
+		measure(f, info)
 		splits := wholes([]*pb.Fragment{f})
 		for _, format := range []pb.Format{pb.Format_FORMAT_LINES, pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW} {
 			part := NewReader(&pb.Source{}, &pb.Plan{Format: format}, o).Parts(splits)[0]

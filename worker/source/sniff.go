@@ -56,9 +56,10 @@ func Sniff(ctx context.Context, src *pb.Source, fragments []*pb.Fragment, o Opti
 	if err := s.agree(); err != nil {
 		return nil, err
 	}
-	for _, t := range s.traits {
+	s.FirstLines = make([]string, len(fragments))
+	for i, t := range s.traits {
 		s.Packed, s.Documents = cmp.Or(s.Packed, t.packed), s.Documents || t.document
-		s.FirstLines = append(s.FirstLines, t.first)
+		s.FirstLines[i] = t.first
 	}
 	for _, f := range fragments {
 		f.Whole = f.Whole || f.Compression != pb.Compression_COMPRESSION_NONE || encoded(src) || s.Documents
@@ -100,14 +101,17 @@ func (s *sniffer) peek(i int) error {
 		t.look([]byte(strings.Join(s.source.GetRecords(), "\n")))
 		return nil
 	}
-	head, err := s.start(f, peekSize)
+	buffer := heads.Get().(*[headSize]byte)
+	defer heads.Put(buffer)
+	head, err := s.start(f, buffer[:], peekSize)
 	if err != nil {
 		return err
 	}
-	content := formatOf(head)
-	if t.format = cmp.Or(s.Format, FormatCalled(f.GetPath()), content, pb.Format_FORMAT_LINES); !isText(content) {
-		t.format = cmp.Or(s.Format, content)
+	t.format = cmp.Or(s.Format, binaryFormat(head), FormatCalled(f.GetPath()))
+	if t.format == pb.Format_FORMAT_UNSPECIFIED && isObject(head) {
+		t.format = pb.Format_FORMAT_JSON
 	}
+	t.format = cmp.Or(t.format, pb.Format_FORMAT_LINES)
 	t.stream = !bytes.HasPrefix(head, []byte("ARROW1"))
 	if name := packedAs(head); name != "" {
 		t.packed = Problemf("%s: is %s: convert it to text first", f.GetPath(), name)
@@ -140,7 +144,7 @@ func (s *sniffer) longJSONStart(f *pb.Fragment, head []byte) (_ []byte, err erro
 	}
 	for size := int64(peekSize); size < most && int64(len(head)) == size && bytes.IndexByte(text(), '\n') < 0; {
 		size = min(most, max(8*size, longPeekSize))
-		head, err = s.start(f, size)
+		head, err = s.start(f, nil, size)
 	}
 	return head, err
 }
@@ -155,14 +159,34 @@ func (t *traits) look(head []byte) {
 	}
 }
 
-// start sets a file's compression, and returns the start of its content, decompressed and in UTF-8.
-func (s *sniffer) start(f *pb.Fragment, size int64) ([]byte, error) {
-	file, err := openChecked(f, s.options)
+// open opens a fragment's file. It measures a file from ListNames, and checks any other.
+func (s *sniffer) open(f *pb.Fragment) (File, error) {
+	if f.GetExtent() > 0 {
+		return openChecked(f, s.options)
+	}
+	file, err := s.options.open(f.GetPath())
+	if err != nil {
+		return nil, openError(f, err)
+	}
+	info, err := file.Stat()
+	if err != nil {
+		file.Close()
+		return nil, openError(f, err)
+	}
+	measure(f, info)
+	return file, nil
+}
+
+// start sets a file's compression, and returns size bytes of its content, decompressed and in UTF-8.
+// They may be in the buffer.
+func (s *sniffer) start(f *pb.Fragment, buffer []byte, size int64) ([]byte, error) {
+	file, err := s.open(f)
 	if err != nil {
 		return nil, err
 	}
 	defer file.Close()
-	head := make([]byte, min(size, f.GetSizeBytes()))
+	stored := int(min(size, f.GetSizeBytes()))
+	head := slices.Grow(buffer[:0], stored)[:stored]
 	if n, err := file.ReadAt(head, 0); n < len(head) {
 		return nil, unreadable(f.GetPath(), err)
 	}

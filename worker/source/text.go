@@ -94,12 +94,13 @@ type textReader struct {
 
 func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
 	f := s.GetSource()
-	file, err := openChecked(f, r.options)
+	file, err := r.options.open(f.GetPath())
 	if err != nil {
-		return nil, err
+		return nil, openError(f, err)
 	}
 	t := &textReader{ctx: ctx, reader: r, fragment: f, file: file, to: min(s.GetTo(), f.GetSizeBytes())}
-	if err := t.seek(s.GetFrom()); err != nil {
+	err = t.seek(s.GetFrom())
+	if err = cmp.Or(verify(file, f), err); err != nil { // after seek, so that it covers the head
 		t.Close()
 		return nil, err
 	}
@@ -161,7 +162,9 @@ func (t *textReader) Read(p []byte) (n int, err error) {
 		}
 		t.to, t.exact = end, true
 	}
-	if t.at >= t.to {
+	if t.at >= t.to && int64(len(t.head)) == t.fragment.GetSizeBytes() { // openText has checked all of it
+		return 0, io.EOF
+	} else if t.at >= t.to {
 		return 0, cmp.Or(verify(t.file, t.fragment), io.EOF)
 	}
 	if p = p[:min(int64(len(p)), t.to-t.at)]; t.at < int64(len(t.head)) {

@@ -106,7 +106,7 @@ func (w *walker) matchEntries(folder string, parts []string, here *trail) error 
 		case !e.Type().IsRegular():
 			err = w.match(filepath.Join(folder, name), rest, here)
 		case len(rest) == 0:
-			w.files = append(w.files, filepath.Join(folder, name))
+			w.files = append(w.files, strings.TrimSuffix(folder, "/")+"/"+name) // faster than filepath.Join
 		}
 	}
 	return cmp.Or(err, w.ctx.Err())

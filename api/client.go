@@ -101,6 +101,19 @@ func (c *Client) Resume(ctx context.Context, id string) (*pb.Job, error) {
 	return response.GetJob(), clientError(err)
 }
 
+// DropDeadLetters deletes a job's dead letters.
+func (c *Client) DropDeadLetters(ctx context.Context, id string) error {
+	_, err := c.jobs.DropDeadLetters(ctx, &pb.DropDeadLettersRequest{Id: id})
+	return clientError(err)
+}
+
+// Retry continues a job that failed, was cancelled or has dead letters. Finished batches don't
+// run again. Retry returns immediately; use Watch to follow the job.
+func (c *Client) Retry(ctx context.Context, id string) (*pb.RetryJobResponse, error) {
+	response, err := c.jobs.RetryJob(ctx, &pb.RetryJobRequest{Id: id})
+	return response, clientError(err)
+}
+
 // Explain returns a job's plan, and why its batches are waiting.
 func (c *Client) Explain(ctx context.Context, id string) (*pb.ExplainJobResponse, error) {
 	response, err := c.jobs.ExplainJob(ctx, &pb.ExplainJobRequest{Id: id})

@@ -13,7 +13,7 @@ import (
 	"golang.org/x/time/rate"
 )
 
-// logEvery is how often a pool logs that it closes connections.
+// logEvery is how often the same warning is logged.
 const logEvery = time.Minute
 
 // Pool holds a bounded number of connections. When it is full, it closes a connection of the

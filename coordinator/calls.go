@@ -58,6 +58,10 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	}
 }
 
+// inboxItems is how many calls may wait for the owner. Further calls are rejected, and sessions are
+// slowed down.
+const inboxItems = 4_096
+
 // inboxItem is a function for the owner to call.
 type inboxItem struct {
 	leader *leader // the item is dropped if this term has ended; nil for any term
@@ -105,7 +109,7 @@ func (l *leader) try(ctx context.Context, f func()) error {
 	case <-l.ctx.Done():
 		err = context.Cause(l.ctx)
 	default:
-		err = api.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", l.c.config.Inbox)
+		err = api.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", inboxItems)
 	}
 	l.c.queuedCalls.Give(who, 1)
 	return err

@@ -56,7 +56,7 @@ func (c *chores) cleanUp(order ledger.Order) {
 	case ledger.DropObjects:
 		c.remove(deletion{objects: e.Objects})
 	case ledger.DropStage:
-		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), 0, e.Stage)})
+		c.remove(deletion{job: e.Job, prefix: output.StagePrefix(uint64(e.Job), e.Stage)})
 	case ledger.JobEnded:
 		if e.Drop { // its programs' logs stay
 			c.remove(deletion{job: e.Job, prefix: output.BatchPrefix(uint64(e.Job))})

@@ -102,15 +102,9 @@ type Config struct {
 	// MaxReaders limits the streams that read results in the same way: 512.
 	MaxReaders int
 
-	// Inbox is how many calls may wait for the ledger: 4,096. Further calls are rejected, and
-	// sessions are slowed down.
-	Inbox int
 	// SessionQueue is how many orders may wait for a slow worker before it is disconnected:
 	// 100,000.
 	SessionQueue int
-	// MaxMessage bounds a message to the coordinator in bytes, and with it a
-	// plan: 64 MiB.
-	MaxMessage int
 }
 
 // Bounds of the settings.
@@ -118,8 +112,6 @@ const (
 	minLease     = 100 * time.Millisecond
 	maxLease     = time.Hour
 	minHeartbeat = 10 * time.Millisecond
-	minMessage   = 2 << 20 // a part of an object and its frame
-	maxMessage   = 1 << 30
 	maxCount     = 10_000_000
 	maxKeep      = 10 * 365 * 24 * time.Hour
 	maxAddress   = 255
@@ -164,18 +156,13 @@ func (c Config) withDefaults() Config {
 	c.MaxSessions = cmp.Or(c.MaxSessions, usual.Fleet.MaxWorkers)
 	c.MaxWatchers = cmp.Or(c.MaxWatchers, 20_000)
 	c.MaxReaders = cmp.Or(c.MaxReaders, 512)
-	c.Inbox = cmp.Or(c.Inbox, 4_096)
 	c.SessionQueue = cmp.Or(c.SessionQueue, 100_000)
-	c.MaxMessage = cmp.Or(c.MaxMessage, api.MaxMessageBytes)
 	return c
 }
 
 // check returns all errors in the settings.
 func (c Config) check() error {
-	if err := errors.Join(c.checkTimes(), c.checkLimits(), c.checkQuotas()); err != nil {
-		return err
-	}
-	return c.ledger().Check()
+	return errors.Join(c.checkTimes(), c.checkLimits(), c.checkQuotas())
 }
 
 // checkTimes checks the durations. Lease comes first, because other bounds depend on it.
@@ -209,9 +196,7 @@ func (c Config) checkLimits() error {
 		within("MaxSessions (--max-workers)", c.MaxSessions, 1, maxCount),
 		within("MaxWatchers", c.MaxWatchers, 1, maxCount),
 		within("MaxReaders", c.MaxReaders, 1, maxCount),
-		within("Inbox", c.Inbox, 1, maxCount),
 		within("SessionQueue", c.SessionQueue, 16, maxCount),
-		within("MaxMessage", c.MaxMessage, minMessage, maxMessage),
 	)
 }
 

@@ -15,7 +15,7 @@ func TestDefaultsAreGood(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if c.config.Lease != 10*time.Second || c.config.Heartbeat != time.Second || c.config.MaxMessage != 64<<20 {
+	if c.config.Lease != 10*time.Second || c.config.Heartbeat != time.Second {
 		t.Errorf("the defaults are %+v", c.config)
 	}
 	if short := (Config{Lease: time.Second}).withDefaults(); short.check() != nil {
@@ -25,13 +25,13 @@ func TestDefaultsAreGood(t *testing.T) {
 
 func TestAllFaultsOfAConfigAreToldAtOnce(t *testing.T) {
 	_, err := New(Config{
-		Lease: time.Minute, Heartbeat: 40 * time.Second, MaxJobs: -1, MaxMessage: 1,
-		Lasting: true, Inbox: 1 << 30, TargetLease: -time.Second,
+		Lease: time.Minute, Heartbeat: 40 * time.Second, MaxJobs: -1, MaxMemory: 1,
+		Lasting: true, KeepJobs: 1 << 30, TargetLease: -time.Second,
 	})
 	if err == nil {
 		t.Fatal("it was taken")
 	}
-	for _, name := range []string{"Heartbeat", "MaxJobs", "MaxMessage", "Address", "Inbox", "TargetLease"} {
+	for _, name := range []string{"Heartbeat", "MaxJobs", "MaxMemory", "Address", "KeepJobs", "TargetLease"} {
 		if !strings.Contains(err.Error(), name) {
 			t.Errorf("%s is not told of in %q", name, err)
 		}

@@ -62,13 +62,13 @@ func New(config Config) (*Coordinator, error) {
 	c := &Coordinator{
 		config:      config,
 		health:      health.NewServer(),
-		inbox:       make(chan inboxItem, config.Inbox),
+		inbox:       make(chan inboxItem, inboxItems),
 		ended:       make(chan struct{}),
 		probes:      make(chan struct{}, maxProbes),
 		lists:       filelist.NewReader(config.Store),
 		overflows:   overflow.NewReader(config.Store),
 		dial:        (&net.Dialer{}).DialContext,
-		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, config.MaxMessage),
+		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, api.MaxMessageBytes),
 		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
 		queuedCalls: admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}
@@ -124,6 +124,8 @@ const (
 	streamWindow = 256 << 10
 	// connWindow is the same for all streams of a connection.
 	connWindow = 16 << 20
+	// maxSentBytes limits a message to a peer. An older worker gets a large lease whole.
+	maxSentBytes = 1 << 30
 	// maxHeaders is how long the headers of a call may be, in bytes.
 	maxHeaders = 16 << 10
 )
@@ -134,8 +136,8 @@ func (c *Coordinator) ServerOptions() []grpc.ServerOption {
 	return append(c.admit.Options(),
 		grpc.ForceServerCodecV2(raw.Codec()),
 		grpc.MaxHeaderListSize(maxHeaders),
-		grpc.MaxRecvMsgSize(c.config.MaxMessage),
-		grpc.MaxSendMsgSize(maxMessage), // an older worker gets a large lease whole
+		grpc.MaxRecvMsgSize(api.MaxMessageBytes),
+		grpc.MaxSendMsgSize(maxSentBytes),
 		grpc.InitialWindowSize(streamWindow),
 		grpc.InitialConnWindowSize(connWindow),
 		grpc.KeepaliveParams(keepalive.ServerParameters{Time: keepaliveAfter, Timeout: keepaliveAnswer}),

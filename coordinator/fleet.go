@@ -17,7 +17,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/gossip"
 )
@@ -83,7 +82,7 @@ func (k *workerInfo) withDisk(reason string, now plan.Time) string {
 
 // noteFullDisk records a full disk that a worker reports with its outcomes.
 func (l *leader) noteFullDisk(id plan.WorkerID, outcomes []*pb.Outcome) {
-	k := l.fleet.workers[id]
+	k := l.fleet[id]
 	if k == nil || !slices.ContainsFunc(outcomes, (*pb.Outcome).GetDiskFull) {
 		return
 	}
@@ -101,61 +100,27 @@ func (k *workerInfo) stopProbe() {
 }
 
 // workerTable holds the workers that have attached.
-type workerTable struct {
-	workers map[plan.WorkerID]*workerInfo
-	refused map[refusal]bool // the refusals that were logged recently
-	since   plan.Time
-}
-
-func newWorkerTable() workerTable {
-	return workerTable{workers: make(map[plan.WorkerID]*workerInfo), refused: make(map[refusal]bool)}
-}
+type workerTable map[plan.WorkerID]*workerInfo
 
 // of returns a worker's entry, and creates it if necessary.
-func (b *workerTable) of(id plan.WorkerID) *workerInfo {
-	k := b.workers[id]
-	if k == nil {
-		k = &workerInfo{}
-		b.workers[id] = k
+func (t workerTable) of(id plan.WorkerID) *workerInfo {
+	if t[id] == nil {
+		t[id] = &workerInfo{}
 	}
-	return k
-}
-
-// refusal is the key of a log line. A refused worker keeps retrying, so each key is logged once in
-// refusalEvery.
-type refusal struct {
-	worker plan.WorkerID
-	kind   workers.Refusal
-}
-
-const (
-	refusalEvery = time.Minute
-	maxRefusals  = 1_000
-)
-
-// firstRefusal records a refused session, and reports whether to log it.
-func (b *workerTable) firstRefusal(e ledger.RefuseSession, now plan.Time) bool {
-	if now.Sub(b.since) > refusalEvery || len(b.refused) >= maxRefusals {
-		clear(b.refused)
-		b.since = now
-	}
-	r := refusal{e.Worker, e.Kind}
-	known := b.refused[r]
-	b.refused[r] = true
-	return !known
+	return t[id]
 }
 
 // workerChanged logs a worker's new state, or a new reason why it is away. The first attach has its
 // own line.
 func (l *leader) workerChanged(id plan.WorkerID) {
-	k := l.fleet.workers[id]
+	k := l.fleet[id]
 	if k == nil {
 		return
 	}
 	v, ok := l.ledger.Worker(id, l.now)
 	if !ok {
 		k.stopProbe()
-		delete(l.fleet.workers, id)
+		delete(l.fleet, id)
 		return
 	}
 	before, because := k.state, k.reason
@@ -185,7 +150,7 @@ func shown(value protoreflect.Enum) string { return cmp.Or(api.ShortName(value),
 // worker returns the view of a worker for clients.
 func (l *leader) worker(v why.Worker) *pb.Worker {
 	m := wire.Worker(v)
-	if k := l.fleet.workers[v.Worker.Worker]; k != nil {
+	if k := l.fleet[v.Worker.Worker]; k != nil {
 		m.Version, m.DataRoots = k.intro.version, k.intro.roots
 		m.Reason = k.withDisk(m.Reason, l.now)
 	}

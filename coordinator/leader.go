@@ -11,6 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/connlimit"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
@@ -47,6 +48,7 @@ type leader struct {
 	arriving *session   // the session whose attach the ledger is handling
 	dirty    []*session // the sessions with unsent orders
 	fleet    workerTable
+	refusals connlimit.LogLimit       // a refused worker keeps retrying
 	members  map[string]gossip.Member // shared with the owner
 
 	jobs map[plan.JobID]*job
@@ -60,7 +62,7 @@ func newLeader(o *owner, n log.Leading) *leader {
 		calls:    make(map[*func(error)]bool),
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
-		fleet:    newWorkerTable(),
+		fleet:    workerTable{},
 		members:  o.members,
 
 		watchers:  admission.NewBudget(int64(o.c.config.MaxWatchers), "too many calls watch jobs"),

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"path"
 	"time"
 
@@ -86,15 +85,10 @@ func (l *leader) passLogs(ctx context.Context, id plan.JobID, passed map[string]
 }
 
 func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) {
-	content, err := l.c.config.Store.Read(ctx, name, 0, -1)
+	b, err := store.ReadAll(ctx, l.c.config.Store, name, 0, maxLogPage+1)
 	if errors.Is(err, store.ErrMissing) {
 		return &pb.LogPage{}, nil // the job is being forgotten
 	}
-	if err != nil {
-		return nil, unread(err)
-	}
-	defer content.Close()
-	b, err := io.ReadAll(io.LimitReader(content, maxLogPage+1))
 	if err != nil {
 		return nil, unread(err)
 	}

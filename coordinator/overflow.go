@@ -66,7 +66,7 @@ func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
 			continue
 		}
 		job, stage := lease.GetRange().GetJob(), int(lease.GetRange().GetStage())
-		if lease.Overflow = write(job, output.StagePrefix(job, 0, stage), &pb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
+		if lease.Overflow = write(job, output.StagePrefix(job, stage), &pb.Lease{Inputs: lease.Inputs, Tables: lease.Tables}); lease.Overflow != nil {
 			lease.Inputs, lease.Tables = nil, nil
 		}
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"slices"
 	"sync"
@@ -227,7 +228,7 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 // refused ends a session that the ledger has refused.
 func (l *leader) refused(e ledger.RefuseSession) {
 	s := l.arriving
-	if l.fleet.firstRefusal(e, l.now) {
+	if _, ok := l.refusals.Allow(fmt.Sprint(e.Worker, " ", e.Kind), l.ticked); ok {
 		l.logger.Warn("session refused", "worker", string(e.Worker), "session", uint64(e.Session), "reason", e.Reason, "peer", s.intro.peer)
 	}
 	switch e.Kind {

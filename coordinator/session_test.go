@@ -187,15 +187,6 @@ func TestEndOfRunEndsEverything(t *testing.T) {
 	})
 }
 
-func TestMessagesHaveALimit(t *testing.T) {
-	inWorld(t, Config{MaxMessage: 2 << 20}, func(w *world) {
-		_, err := w.client.Submit(w.ctx, spec(), string(make([]byte, 3<<20)))
-		if api.CodeOf(err) != api.Invalid {
-			t.Errorf("a message over the limit got %v", err)
-		}
-	})
-}
-
 // A worker that was away when a job ended is told when it is back, and of those
 // that go on it is not.
 func TestAReturningWorkerIsToldWhatEnded(t *testing.T) {

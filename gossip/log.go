@@ -5,15 +5,10 @@ import (
 	"log"
 	"log/slog"
 	"strings"
-	"sync"
 	"time"
+
+	"github.com/millrace/millrace/connlimit"
 )
-
-// warnInterval is the minimum time between two identical warnings.
-const warnInterval = time.Minute
-
-// maxWarnings limits the warnings per warnInterval, because a packet's sender can be forged.
-const maxWarnings = 100
 
 // libraryLog receives memberlist's log. Key mismatches become warnings, and all other lines
 // become debug messages.
@@ -81,38 +76,11 @@ func explainJoinError(member, why string) string {
 	return why
 }
 
-// warnLimiter logs each warning at most once per peer and warnInterval.
-type warnLimiter struct {
-	mu     sync.Mutex
-	logged map[string]time.Time
-}
+// warnLimiter logs each warning at most once a minute for each peer.
+type warnLimiter struct{ connlimit.LogLimit }
 
 func (w *warnLimiter) warn(log *slog.Logger, message, key, peer string) {
-	w.mu.Lock()
-	now := time.Now()
-	last, ok := w.logged[message+peer]
-	quiet := ok && now.Sub(last) < warnInterval
-	if !quiet {
-		w.expire(now)
-		quiet = len(w.logged) >= maxWarnings
-	}
-	if !quiet {
-		w.logged[message+peer] = now
-	}
-	w.mu.Unlock()
-	if !quiet {
+	if _, ok := w.Allow(message+peer, time.Now()); ok {
 		log.Warn(message, key, peer)
-	}
-}
-
-// expire drops the entries that are older than warnInterval.
-func (w *warnLimiter) expire(now time.Time) {
-	if w.logged == nil {
-		w.logged = make(map[string]time.Time)
-	}
-	for message, at := range w.logged {
-		if now.Sub(at) >= warnInterval {
-			delete(w.logged, message)
-		}
 	}
 }

@@ -4,16 +4,20 @@ import (
 	"errors"
 	"fmt"
 	"math"
+	"slices"
 	"strconv"
 	"strings"
-	"unicode/utf8"
 
 	"github.com/hashicorp/memberlist"
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // A member's metadata travels in gossip packets, so it must be small. It is one format byte
-// followed by a protobuf message, whose unknown fields are ignored. The member's name and
+// followed by a pb.MemberMetadata, whose unknown fields are ignored. The member's name and
 // incarnation are in its memberlist name instead.
 const (
 	metaFormat = 1
@@ -25,35 +29,17 @@ const (
 	MaxAddresses = 16
 )
 
-// The field numbers of the metadata message.
-const (
-	metaRole      protowire.Number = 1
-	metaAddress   protowire.Number = 2
-	metaSlots     protowire.Number = 3
-	metaZone      protowire.Number = 4
-	metaVersion   protowire.Number = 5
-	metaTerm      protowire.Number = 6
-	metaFieldsEnd                  = metaTerm
-)
-
 var errMeta = errors.New("invalid member metadata")
 
 // encodeMeta encodes a member's metadata. It fails if the result is too large.
 func encodeMeta(m Member) ([]byte, error) {
-	b := []byte{metaFormat}
-	b = appendText(b, metaRole, string(m.Role))
-	for _, a := range m.Addresses {
-		b = appendText(b, metaAddress, a)
-	}
-	if m.Slots != 0 {
-		b = protowire.AppendTag(b, metaSlots, protowire.VarintType)
-		b = protowire.AppendVarint(b, uint64(m.Slots))
-	}
-	b = appendText(b, metaZone, m.Zone)
-	b = appendText(b, metaVersion, m.Version)
+	meta := &pb.MemberMetadata{Role: string(m.Role), Addresses: m.Addresses, Slots: uint64(m.Slots), Zone: m.Zone, Version: m.Version}
 	if m.Role == Coordinator { // fixed size, so that every later term fits
-		b = protowire.AppendTag(b, metaTerm, protowire.Fixed64Type)
-		b = protowire.AppendFixed64(b, m.Term)
+		meta.Term = &m.Term
+	}
+	b, err := proto.MarshalOptions{}.MarshalAppend([]byte{metaFormat}, meta)
+	if err != nil {
+		return nil, fmt.Errorf("the addresses, zone and version of a gossip member must be UTF-8: %w", err)
 	}
 	if len(b) > maxMetaBytes {
 		return nil, fmt.Errorf("gossip allows %d bytes per member, but the addresses, zone (%d bytes) and version (%d bytes) take %d: give fewer or shorter ones",
@@ -62,75 +48,29 @@ func encodeMeta(m Member) ([]byte, error) {
 	return b, nil
 }
 
-func appendText(b []byte, field protowire.Number, text string) []byte {
-	if text == "" {
-		return b
-	}
-	b = protowire.AppendTag(b, field, protowire.BytesType)
-	return protowire.AppendString(b, text)
-}
-
 // decodeMeta decodes metadata into m.
 func decodeMeta(b []byte, m *Member) error {
-	if len(b) == 0 || b[0] != metaFormat {
+	meta := &pb.MemberMetadata{}
+	if len(b) == 0 || b[0] != metaFormat || proto.Unmarshal(b[1:], meta) != nil || hasWrongType(meta.ProtoReflect()) {
 		return errMeta
 	}
-	for b = b[1:]; len(b) > 0; {
-		field, kind, n := protowire.ConsumeTag(b)
-		if n < 0 {
-			return errMeta
-		}
-		b = b[n:]
-		if n = decodeField(b, field, kind, m); n < 0 {
-			return errMeta
-		}
-		b = b[n:]
-	}
-	if m.Role == "" || len(m.Addresses) > MaxAddresses {
+	if meta.Role == "" || len(meta.Addresses) > MaxAddresses || slices.Contains(meta.Addresses, "") || meta.Slots > math.MaxInt32 {
 		return errMeta
 	}
+	m.Role, m.Addresses, m.Slots, m.Zone, m.Version, m.Term = Role(meta.Role), meta.Addresses, int(meta.Slots), meta.Zone, meta.Version, meta.GetTerm()
 	return nil
 }
 
-// decodeField decodes one field's value into m. It returns the value's length, or a negative
-// number if the value is invalid.
-func decodeField(b []byte, field protowire.Number, kind protowire.Type, m *Member) int {
-	switch {
-	case field > metaFieldsEnd:
-		return protowire.ConsumeFieldValue(field, kind, b)
-	case field == metaSlots && kind == protowire.VarintType:
-		slots, n := protowire.ConsumeVarint(b)
-		if slots > math.MaxInt32 {
-			return -1
+// hasWrongType reports whether a known field had another type. Protobuf keeps it as an unknown field.
+func hasWrongType(m protoreflect.Message) bool {
+	for rest := m.GetUnknown(); len(rest) > 0; {
+		number, _, size := protowire.ConsumeField(rest)
+		if size < 0 || m.Descriptor().Fields().ByNumber(number) != nil {
+			return true
 		}
-		m.Slots = int(slots)
-		return n
-	case field == metaTerm && kind == protowire.Fixed64Type:
-		term, n := protowire.ConsumeFixed64(b)
-		m.Term = term
-		return n
-	case field == metaSlots, field == metaTerm, kind != protowire.BytesType:
-		return -1
+		rest = rest[size:]
 	}
-	text, n := protowire.ConsumeString(b)
-	if n < 0 || text == "" || !utf8.ValidString(text) {
-		return -1
-	}
-	m.set(field, text)
-	return n
-}
-
-func (m *Member) set(field protowire.Number, text string) {
-	switch field {
-	case metaRole:
-		m.Role = Role(text)
-	case metaAddress:
-		m.Addresses = append(m.Addresses, text)
-	case metaZone:
-		m.Zone = text
-	case metaVersion:
-		m.Version = text
-	}
+	return false
 }
 
 // gossipName returns the memberlist name of a process. It includes the incarnation, so that a

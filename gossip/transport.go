@@ -8,7 +8,6 @@ import (
 	"net"
 	"net/netip"
 	"strconv"
-	"sync"
 	"time"
 
 	"github.com/hashicorp/memberlist"
@@ -70,11 +69,10 @@ func (t *transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, e
 type outgoing struct {
 	net.Conn
 	stop func() bool
-	once sync.Once
 }
 
 // Close closes the connection.
 func (c *outgoing) Close() error {
-	c.once.Do(func() { c.stop() })
+	c.stop()
 	return c.Conn.Close()
 }

@@ -9,6 +9,8 @@ import (
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/millrace/millrace/connlimit"
 )
 
 // The keeper warns from shortly before the expiry until the certificate is replaced, and not
@@ -49,12 +51,12 @@ func TestExpiryWarnings(t *testing.T) {
 }
 
 func TestRejectionsAreRateLimited(t *testing.T) {
-	var r rejections
+	var r connlimit.LogLimit
 	start := time.Now()
 	from := func(ip string, port int) net.Addr { return &net.TCPAddr{IP: net.ParseIP(ip), Port: port} }
 	count := func(ip string, at time.Duration, err error, want string) {
 		t.Helper()
-		unlogged, log := r.count(from(ip, 1_000+int(at/time.Second)), err, start.Add(at))
+		unlogged, log := r.Allow(rejectionKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
 		if got := fmt.Sprint(unlogged, log); got != want {
 			t.Errorf("%s after %v, %v: %s, want %s", ip, at, err, got, want)
 		}

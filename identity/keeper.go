@@ -11,6 +11,8 @@ import (
 	"os"
 	"sync"
 	"time"
+
+	"github.com/millrace/millrace/connlimit"
 )
 
 // Files are the paths of a certificate, its key and the fleet's CA, all in PEM. The zero value
@@ -46,7 +48,7 @@ type Keeper struct {
 	loaded *keyMaterial
 	timer  *time.Timer // for checkExpiry; nil before LogTo
 
-	rejections rejections
+	rejections connlimit.LogLimit
 	bans       Bans
 }
 

@@ -5,8 +5,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io"
-	"slices"
 	"strings"
 	"time"
 
@@ -18,9 +16,8 @@ import (
 var ErrUnfit = errors.New("this storage is unsuitable as a store")
 
 const (
-	checkFolder        = "check" // the folder for the objects of Check and Race
-	staleAfter         = 24 * time.Hour
-	checkDeletesAtOnce = 32
+	checkFolder = "check" // the folder for the objects of Check and Race
+	staleAfter  = 24 * time.Hour
 )
 
 // Check tests the guarantees of Store, as far as one process can. Race tests atomic creation
@@ -81,14 +78,10 @@ func (t trial) createConcurrently(ctx context.Context) error {
 }
 
 func (t trial) expectContent(ctx context.Context, name, want string) error {
-	r, err := t.Read(ctx, name, 0, -1)
+	data, err := ReadAll(ctx, t, name, 0, -1)
 	if errors.Is(err, ErrMissing) {
 		return fmt.Errorf("%w: it can't find an object that was just created", ErrUnfit)
-	} else if err != nil {
-		return err
 	}
-	defer r.Close()
-	data, err := io.ReadAll(r)
 	if err == nil && string(data) != want {
 		return fmt.Errorf("%w: an object contains %q, but was created with %q", ErrUnfit, data, want)
 	}
@@ -108,17 +101,19 @@ func deleteStale(ctx context.Context, s Store) error {
 			now = o.Changed
 		}
 	}
-	old := slices.DeleteFunc(all, func(o Object) bool { return now.Sub(o.Changed) < staleAfter })
-	return deleteObjects(ctx, Under(s, checkFolder), old)
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(deletesAtOnce)
+	for _, o := range all {
+		if now.Sub(o.Changed) >= staleAfter {
+			group.Go(func() error { return s.Delete(ctx, checkFolder+"/"+o.Name) })
+		}
+	}
+	return group.Wait()
 }
 
 // deleteAndVerify deletes all objects and checks that they are gone.
 func deleteAndVerify(ctx context.Context, s Store) error {
-	all, err := listAll(ctx, s)
-	if err != nil {
-		return err
-	}
-	if err := deleteObjects(ctx, s, all); err != nil {
+	if err := DeleteAll(ctx, s, ""); err != nil {
 		return err
 	}
 	left, err := listAll(ctx, s)
@@ -136,13 +131,4 @@ func listAll(ctx context.Context, s Store) (all []Object, err error) {
 		all = append(all, o)
 	}
 	return all, nil
-}
-
-func deleteObjects(ctx context.Context, s Store, all []Object) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(checkDeletesAtOnce)
-	for _, o := range all {
-		group.Go(func() error { return s.Delete(ctx, o.Name) })
-	}
-	return group.Wait()
 }

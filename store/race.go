@@ -5,7 +5,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"sync"
 	"time"
@@ -113,7 +112,8 @@ func (r racer) exchange(ctx context.Context, topic, mine string) (string, error)
 				return "", err
 			}
 			if o.Name != topic+"/"+r.id {
-				return r.read(ctx, o.Name)
+				theirs, err := ReadAll(ctx, r, o.Name, 0, -1)
+				return string(theirs), err
 			}
 		}
 		select {
@@ -122,16 +122,6 @@ func (r racer) exchange(ctx context.Context, topic, mine string) (string, error)
 		case <-time.After(racePollInterval):
 		}
 	}
-}
-
-func (r racer) read(ctx context.Context, name string) (string, error) {
-	content, err := r.Read(ctx, name, 0, -1)
-	if err != nil {
-		return "", err
-	}
-	defer content.Close()
-	data, err := io.ReadAll(content)
-	return string(data), err
 }
 
 // leave marks this side as finished. The side that finishes last deletes the objects.

@@ -554,12 +554,12 @@ func (x *Fence) GetSeal() []byte {
 	return nil
 }
 
-// Range locates a batch: a range of positions in one stage of one epoch of a job.
+// Range locates a batch: a range of positions in one stage of a job.
 type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The job's number.
 	Job uint64 `protobuf:"varint,1,opt,name=job,proto3" json:"job,omitempty"`
-	// The epoch; a bounded job has only 0.
+	// Unused; always 0.
 	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	// The stage: 0 is planning, and n is the plan's nth stage.
 	Stage uint32 `protobuf:"varint,3,opt,name=stage,proto3" json:"stage,omitempty"`

@@ -61,6 +61,13 @@ func TestMessagesThatNeverCome(t *testing.T) {
 	})
 }
 
+func TestMessagesHaveALimit(t *testing.T) {
+	in := &inbound{gate: New(slog.New(slog.DiscardHandler), 100<<20, 2<<20), ctx: t.Context(), from: encoded(make([]byte, 2<<20+1))}
+	if err := in.read(nil); err == nil || api.CodeOf(err) != api.Invalid {
+		t.Errorf("a message over the limit got %v", err)
+	}
+}
+
 // encoded is a call that sends one message.
 type encoded []byte
 

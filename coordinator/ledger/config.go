@@ -1,10 +1,6 @@
 package ledger
 
 import (
-	"errors"
-	"fmt"
-	"maps"
-	"slices"
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger/cut"
@@ -105,46 +101,4 @@ func DefaultConfig() Config {
 		KeepFor: time.Hour, KeepKey: 24 * time.Hour, KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000,
 		MaxHeld: 256 << 20, WaitForWorker: 24 * time.Hour, UploadGone: 10 * time.Minute,
 	}
-}
-
-// Check returns all errors in the config, joined.
-func (c Config) Check() error {
-	var faults []error
-	check := func(ok bool, format string, args ...any) {
-		if !ok {
-			faults = append(faults, fmt.Errorf(format, args...))
-		}
-	}
-	f, s := &c.Fleet, &c.Sizes
-	check(f.Lease > 0, "Lease is %v: it must be positive", f.Lease)
-	check(f.Heartbeat > 0 && f.Heartbeat*2 <= f.Lease, "Heartbeat is %v: it must be positive, and at most half of Lease (%v)", f.Heartbeat, f.Lease)
-	check(f.Gone >= f.Lease, "Gone is %v: it must be at least Lease (%v)", f.Gone, f.Lease)
-	check(f.PauseAfter > 0 && f.PauseMin > 0 && f.PauseMin <= f.PauseMax,
-		"PauseAfter, PauseMin and PauseMax are %d, %v and %v: they must be positive, and the last not the shorter one", f.PauseAfter, f.PauseMin, f.PauseMax)
-	check(f.MaxWorkers > 0 && f.MaxSlots > 0 && f.MaxCredit >= f.MaxSlots,
-		"MaxWorkers, MaxSlots and MaxCredit are %d, %d and %d: they must be positive, and the last at least the one before", f.MaxWorkers, f.MaxSlots, f.MaxCredit)
-	check(s.Least > 0 && s.Least <= s.Target, "Least is %v: it must be positive, and at most Target (%v)", s.Least, s.Target)
-	check(s.Min > 0 && s.Min <= s.First && s.First <= s.Max, "Min, First and Max are %d, %d and %d bytes: they must be positive and rise", s.Min, s.First, s.Max)
-	check(s.MinRecords > 0 && s.MinRecords <= s.FirstRecords && s.FirstRecords <= s.MaxRecords,
-		"MinRecords, FirstRecords and MaxRecords are %d, %d and %d: they must be positive and rise", s.MinRecords, s.FirstRecords, s.MaxRecords)
-	check(s.MaxFiles > 0 && s.Exchange > 0, "MaxFiles and Exchange are %d and %d: they must be positive", s.MaxFiles, s.Exchange)
-	check(c.Grace >= 0 && c.StandStill >= 0, "Grace and StandStill are %v and %v: they must not be negative", c.Grace, c.StandStill)
-	check(c.BackoffMin > 0 && c.BackoffMin <= c.BackoffMax, "BackoffMin is %v: it must be positive, and at most BackoffMax (%v)", c.BackoffMin, c.BackoffMax)
-	check(c.Stuck > 0 && c.StuckPart > 0, "Stuck and StuckPart are %v and %v: they must be positive", c.Stuck, c.StuckPart)
-	check(c.Race == 0 || c.Race >= 1, "Race is %g: it must be at least 1; with 0 nothing is raced", c.Race)
-	check(c.Alike > 0 && c.BreakerMax >= c.BackoffMin, "Alike and BreakerMax are %d and %v: the first must be positive, the other at least BackoffMin (%v)", c.Alike, c.BreakerMax, c.BackoffMin)
-	check(c.RecallAfter > 0, "RecallAfter is %v: it must be positive", c.RecallAfter)
-	check(c.PreemptAfter > 0 && c.PlanTime > 0, "PreemptAfter and PlanTime are %v and %v: they must be positive", c.PreemptAfter, c.PlanTime)
-	check(c.MaxBatchTime >= 0, "MaxBatchTime is %v: it must not be negative; 0 is no limit", c.MaxBatchTime)
-	check(c.MergeFanIn >= 2, "MergeFanIn is %d: it must be at least 2", c.MergeFanIn)
-	check(c.UnreadBytes > 0 && c.UnreadOutputs > 0, "UnreadBytes and UnreadOutputs are %d and %d: they must be positive", c.UnreadBytes, c.UnreadOutputs)
-	check(c.DefaultQuota >= 0, "DefaultQuota is %d: it must not be negative; 0 is no limit", c.DefaultQuota)
-	for _, user := range slices.Sorted(maps.Keys(c.Quotas)) {
-		check(c.Quotas[user] > 0, "the quota of %q is %d: it must be positive", user, c.Quotas[user])
-	}
-	check(c.KeepFor > 0 && c.KeepKey >= 0, "KeepFor and KeepKey are %v and %v: the first must be positive, the other not negative", c.KeepFor, c.KeepKey)
-	check(c.MaxJobs > 0 && c.KeepJobs >= 0, "MaxJobs and KeepJobs are %d and %d: the first must be positive, the other not negative", c.MaxJobs, c.KeepJobs)
-	check(c.MaxHeld > 0, "MaxHeld is %d: it must be positive", c.MaxHeld)
-	check(c.UploadGone > 0 && c.WaitForWorker > 0, "UploadGone and WaitForWorker are %v and %v: they must be positive", c.UploadGone, c.WaitForWorker)
-	return errors.Join(faults...)
 }

@@ -74,12 +74,9 @@ type Decision struct {
 	Wake plan.Time
 }
 
-// New returns the ledger for a leader's new term. It panics if cfg is invalid, or the term is not
-// higher than all earlier ones.
+// New returns the ledger for a leader's new term. It panics if the term is not higher than all
+// earlier ones.
 func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Time) *Ledger {
-	if err := cfg.Check(); err != nil {
-		panic(fmt.Sprintf("ledger: %v", err))
-	}
 	if term <= s.Term() {
 		panic(fmt.Sprintf("ledger: term %d is not higher than %d", term, s.Term()))
 	}

@@ -93,7 +93,7 @@ func (a *audit) find(object string, err error) {
 
 func (a *audit) readSnapshots(ctx context.Context, names []string) error {
 	for _, name := range names {
-		data, err := a.read(ctx, name, -1)
+		data, err := store.ReadAll(ctx, a.store, name, 0, -1)
 		if err != nil {
 			return err
 		}
@@ -148,7 +148,7 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 func (a *audit) reach(ctx context.Context, n Mark) error {
 	for a.place.Number < n && !a.broken {
 		next := a.place.Number + 1
-		data, err := a.read(ctx, next.Object(), consensus.MaxEntry)
+		data, err := store.ReadAll(ctx, a.store, next.Object(), 0, consensus.MaxEntry)
 		switch {
 		case err == nil:
 			a.entry(next, data)

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"sync"
 	"time"
@@ -53,7 +52,7 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 		next, snapshots, err := s.look(ctx, o)
 		return consensus.Looked{Next: next, Snapshots: snapshots, Err: err}
 	case consensus.Load:
-		data, err := s.read(ctx, o.Snapshot.Object(), -1)
+		data, err := store.ReadAll(ctx, s.store, o.Snapshot.Object(), 0, -1)
 		return consensus.Loaded{Data: data, Err: err}
 	case consensus.Save:
 		snapshot := o.Snapshot()
@@ -80,19 +79,6 @@ func (s *objects) warn(ctx context.Context, what string, err error) {
 	}
 }
 
-func (s *objects) read(ctx context.Context, name string, length int64) ([]byte, error) {
-	r, err := s.store.Read(ctx, name, 0, length)
-	if err != nil {
-		return nil, err
-	}
-	defer r.Close()
-	data, err := io.ReadAll(r)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w", name, err)
-	}
-	return data, nil
-}
-
 // fetch reads entries, and returns those before the first that is missing.
 func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error) {
 	names := make([]string, o.Count)
@@ -115,9 +101,9 @@ func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []erro
 	entries, errs := make([][]byte, len(names)), make([]error, len(names))
 	var group sync.WaitGroup
 	for i, name := range names[1:] {
-		group.Go(func() { entries[i+1], errs[i+1] = s.read(ctx, name, consensus.MaxEntry) })
+		group.Go(func() { entries[i+1], errs[i+1] = store.ReadAll(ctx, s.store, name, 0, consensus.MaxEntry) })
 	}
-	entries[0], errs[0] = s.read(ctx, names[0], consensus.MaxEntry)
+	entries[0], errs[0] = store.ReadAll(ctx, s.store, names[0], 0, consensus.MaxEntry)
 	group.Wait()
 	return entries, errs
 }
@@ -134,7 +120,7 @@ func (s *objects) look(ctx context.Context, o consensus.Look) (next consensus.Nu
 		}
 	}
 	if first := o.After + 1; next > first { // a listing can miss an entry that is created while it runs
-		_, err := s.read(ctx, first.Object(), 0)
+		_, err := store.ReadAll(ctx, s.store, first.Object(), 0, 0)
 		if err == nil {
 			next = first
 		} else if !errors.Is(err, store.ErrMissing) {

@@ -1,13 +1,11 @@
 package filelist
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"io"
 	"iter"
 	"sync"
 
@@ -123,7 +121,7 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
 		return nil, damaged(p.object, "has an invalid index")
 	}
-	data, err := r.fetch(ctx, p)
+	data, err := store.ReadAll(ctx, r.store, p.object, p.from, p.to-p.from)
 	switch sum := sha256.Sum256(data); {
 	case errors.Is(err, store.ErrMissing):
 		return nil, damaged(p.object, "is not in the store")
@@ -134,17 +132,6 @@ func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
 	}
 	r.keep(p, data)
 	return data, nil
-}
-
-func (r *Reader) fetch(ctx context.Context, p part) ([]byte, error) {
-	object, err := r.store.Read(ctx, p.object, p.from, p.to-p.from)
-	if err != nil {
-		return nil, err
-	}
-	defer object.Close()
-	data := bytes.NewBuffer(make([]byte, 0, p.to-p.from+bytes.MinRead))
-	_, err = io.Copy(data, object)
-	return data.Bytes(), err
 }
 
 // keep caches a part. Random other parts make room for it.

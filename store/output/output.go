@@ -33,9 +33,9 @@ func JobOf(name string) uint64 {
 	return id
 }
 
-// StagePrefix returns the prefix of a stage's outputs in one epoch of a job.
-func StagePrefix(job uint64, epoch, stage int) string {
-	return JobPrefix(job) + strconv.Itoa(epoch) + "-" + strconv.Itoa(stage) + "/"
+// StagePrefix returns the prefix of a stage's outputs.
+func StagePrefix(job uint64, stage int) string {
+	return BatchPrefix(job) + strconv.Itoa(stage) + "/"
 }
 
 // LetterStage is the pseudo-stage under which a job's dead letters are stored.
@@ -43,7 +43,7 @@ const LetterStage = 1000
 
 // Letters returns the range under which the dead letters of r are stored.
 func Letters(r *pb.Range) *pb.Range {
-	return &pb.Range{Job: r.GetJob(), Epoch: r.GetEpoch(), Stage: LetterStage, From: r.GetFrom(), To: r.GetTo()}
+	return &pb.Range{Job: r.GetJob(), Stage: LetterStage, From: r.GetFrom(), To: r.GetTo()}
 }
 
 // UploadPrefix returns the prefix of the files that a job's client uploaded.
@@ -68,7 +68,7 @@ func LogName(job uint64, at time.Time, unique string) string {
 // Name returns the name of an attempt's output. The fence makes it unique.
 func Name(r *pb.Range, f *pb.Fence) string {
 	log := hex.EncodeToString(binary.BigEndian.AppendUint64(nil, f.GetLog()))
-	return StagePrefix(r.GetJob(), int(r.GetEpoch()), int(r.GetStage())) +
+	return StagePrefix(r.GetJob(), int(r.GetStage())) +
 		log + "-" + strconv.FormatUint(f.GetTerm(), 10) + "-" + strconv.FormatUint(f.GetLease(), 10)
 }
 

@@ -9,7 +9,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"io"
 	"strings"
 	"sync"
 
@@ -122,10 +121,10 @@ func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty
 	if cached, ok := e.message.(M); ok {
 		return cached, nil
 	}
-	data, err := r.fetch(ctx, o)
+	data, err := store.ReadAll(ctx, r.store, o.GetObject(), 0, o.GetObjectBytes())
 	switch sum := sha256.Sum256(data); {
 	case err != nil && !errors.Is(err, store.ErrMissing):
-		return empty, fmt.Errorf("read %s: %w", o.GetObject(), err)
+		return empty, err
 	case err != nil || !bytes.Equal(sum[:], o.GetSha256()) || proto.Unmarshal(data, empty) != nil:
 		return empty, fmt.Errorf("%w: %s", ErrDamaged, o.GetObject())
 	}
@@ -147,13 +146,4 @@ func (r *Reader) entry(o *pb.Overflow) *entry {
 		r.cache[o.GetObject()] = &entry{bytes: o.GetObjectBytes(), turn: make(chan struct{}, 1)}
 	}
 	return r.cache[o.GetObject()]
-}
-
-func (r *Reader) fetch(ctx context.Context, o *pb.Overflow) ([]byte, error) {
-	object, err := r.store.Read(ctx, o.GetObject(), 0, o.GetObjectBytes())
-	if err != nil {
-		return nil, err
-	}
-	defer object.Close()
-	return io.ReadAll(object)
 }

@@ -3,9 +3,25 @@ package store
 import (
 	"context"
 	"errors"
+	"fmt"
+	"io"
 
 	"golang.org/x/sync/errgroup"
 )
+
+// ReadAll returns length bytes of an object from an offset, as Store.Read does.
+func ReadAll(ctx context.Context, s Store, name string, offset, length int64) ([]byte, error) {
+	content, err := s.Read(ctx, name, offset, length)
+	if err != nil {
+		return nil, err
+	}
+	defer content.Close()
+	data, err := io.ReadAll(content)
+	if err != nil {
+		return nil, fmt.Errorf("read %s: %w", name, err)
+	}
+	return data, nil
+}
 
 const deletesAtOnce = 16
 

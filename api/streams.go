@@ -1,0 +1,110 @@
+package api
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"iter"
+
+	"google.golang.org/grpc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// fullRetries is how often a watch is retried when the coordinator is full. Many watches that
+// start together, as after a failover, can fill it for a moment.
+const fullRetries = 6
+
+// receive passes the messages of a stream to take, until take returns false or the stream ends. It
+// opens the stream again if the connection breaks, and up to whenFull times in a row if the
+// coordinator is full.
+func receive[M any](ctx context.Context, c *Client, whenFull int, open func(context.Context) (grpc.ServerStreamingClient[M], error), take func(*M) bool) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	connected, retry := false, backoff{}
+	for {
+		stream, err := open(ctx)
+		for err == nil {
+			var message *M
+			if message, err = stream.Recv(); err != nil {
+				break
+			}
+			if !take(message) {
+				return nil
+			}
+			connected, retry = true, backoff{}
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if CodeOf(err) == Full && retry.tries < whenFull && retry.wait(ctx) {
+			continue
+		}
+		if !c.shouldReconnect(ctx, err, connected, &retry) {
+			return clientError(err)
+		}
+	}
+}
+
+// Ended reports whether a job in this state is done, failed or cancelled.
+func Ended(state pb.JobState) bool { return state >= pb.JobState_JOB_STATE_DONE }
+
+// Watch yields a job's current state, and then each change until the job ends. After the first
+// state, it reconnects until ctx ends. Each value is a full state, so a reconnect loses
+// nothing. The sequence ends with an ended job or an error.
+func (c *Client) Watch(ctx context.Context, id string) iter.Seq2[*pb.Job, error] {
+	return func(yield func(*pb.Job, error) bool) {
+		more := true
+		err := receive(ctx, c, fullRetries, func(ctx context.Context) (pb.JobService_WatchJobClient, error) {
+			return c.jobs.WatchJob(ctx, &pb.WatchJobRequest{Id: id})
+		}, func(m *pb.WatchJobResponse) bool {
+			more = yield(m.GetJob(), nil) && !Ended(m.GetJob().GetState())
+			return more
+		})
+		if more { // the stream must not end before the job
+			yield(nil, clientError(cmp.Or(err, io.EOF)))
+		}
+	}
+}
+
+// Logs returns the standard error of a job's programs, roughly in time order. With follow, it
+// continues until the job ends. An error ends the sequence.
+func (c *Client) Logs(ctx context.Context, id string, follow bool) iter.Seq2[*pb.LogPage, error] {
+	return func(yield func(*pb.LogPage, error) bool) {
+		seen := map[string]bool{}
+		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadLogsClient, error) {
+			return c.jobs.ReadLogs(ctx, &pb.ReadLogsRequest{Id: id, Follow: follow})
+		}, func(m *pb.ReadLogsResponse) bool {
+			repeated := seen[m.GetName()]
+			seen[m.GetName()] = true
+			return repeated || yield(m.GetPage(), nil)
+		})
+		if err != nil {
+			yield(nil, err)
+		}
+	}
+}
+
+// DeadLetters returns the bad records that a job has skipped so far, oldest first. It
+// reconnects and resumes if the connection breaks. An error ends the sequence.
+func (c *Client) DeadLetters(ctx context.Context, id string) iter.Seq2[*pb.DeadLetter, error] {
+	return func(yield func(*pb.DeadLetter, error) bool) {
+		received, delivered := 0, 0 // letters of the current stream, and letters that the caller has
+		err := receive(ctx, c, 0, func(ctx context.Context) (pb.JobService_ReadDeadLettersClient, error) {
+			received = 0
+			return c.jobs.ReadDeadLetters(ctx, &pb.ReadDeadLettersRequest{Id: id})
+		}, func(m *pb.ReadDeadLettersResponse) bool {
+			for _, letter := range m.GetLetters() {
+				if received++; received > delivered && !yield(letter, nil) {
+					return false
+				}
+			}
+			delivered = max(delivered, received)
+			return true
+		})
+		if err != nil {
+			yield(nil, err)
+		}
+	}
+}

@@ -1,0 +1,52 @@
+package connlimit
+
+import (
+	"sync"
+	"time"
+)
+
+const (
+	// maxLogKeys limits the keys that a LogLimit remembers.
+	maxLogKeys = 1_000
+	// maxLogLines limits all lines in logEvery, because a peer can vary its key.
+	maxLogLines = 100
+)
+
+// LogLimit limits the log lines about peers that keep retrying: each key gets one line a minute.
+// Its zero value is ready, and it is safe for concurrent use.
+type LogLimit struct {
+	mu    sync.Mutex
+	seen  map[string]logged
+	since time.Time // the start of the interval that lines counts
+	lines int
+}
+
+// logged is the state of one key.
+type logged struct {
+	at         time.Time // the time of the last line
+	suppressed int       // events since then
+}
+
+// Allow counts an event. It reports whether to log it, and how many events with its key were
+// suppressed since the last line.
+func (l *LogLimit) Allow(key string, now time.Time) (suppressed int, ok bool) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	last, known := l.seen[key]
+	if known && now.Sub(last.at) < logEvery {
+		last.suppressed++
+		l.seen[key] = last
+		return 0, false
+	}
+	if now.Sub(l.since) >= logEvery {
+		l.since, l.lines = now, 0
+	}
+	if l.lines++; l.lines > maxLogLines {
+		return 0, false
+	}
+	if l.seen == nil || len(l.seen) >= maxLogKeys {
+		l.seen = make(map[string]logged)
+	}
+	l.seen[key] = logged{at: now}
+	return last.suppressed, true
+}

@@ -68,7 +68,7 @@ func New(config Config) (*Coordinator, error) {
 		lists:       filelist.NewReader(config.Store),
 		overflows:   overflow.NewReader(config.Store),
 		dial:        (&net.Dialer{}).DialContext,
-		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares, api.MaxMessageBytes),
+		admit:       admission.New(config.Logger, config.MaxMemory/memoryShares),
 		results:     admission.NewBudget(config.MaxMemory/memoryShares, admission.NoMemory),
 		queuedCalls: admission.NewBudget(maxQueuedCalls, "too many calls wait for the coordinator"),
 	}

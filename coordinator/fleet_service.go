@@ -219,7 +219,7 @@ func carries(has []plan.Label, labels map[string]string) bool {
 	return found > 0 && found == len(labels)
 }
 
-// nearest lists the workers of a small fleet, or suggests a similar name.
+// nearest suggests the workers whose names have the longest prefix in common with a name.
 func nearest(name string, workers []why.Worker) string {
 	if len(workers) == 0 {
 		return "none is known"
@@ -228,8 +228,18 @@ func nearest(name string, workers []why.Worker) string {
 	for i, v := range workers {
 		names[i] = string(v.Worker.Worker)
 	}
+	slices.SortStableFunc(names, func(a, b string) int { return commonPrefix(name, b) - commonPrefix(name, a) })
 	if len(names) > maxNamesShown {
-		return api.DidYouMean(name, names, "millrace workers lists the names")
+		return "similar names are " + strings.Join(names[:maxNamesShown], ", ")
 	}
 	return "known are " + strings.Join(names, ", ")
+}
+
+// commonPrefix returns the length of the common prefix of two strings.
+func commonPrefix(a, b string) int {
+	n := 0
+	for n < min(len(a), len(b)) && a[n] == b[n] {
+		n++
+	}
+	return n
 }

@@ -103,7 +103,7 @@ func TestRefusalsAreLoggedNowAndThen(t *testing.T) {
 			second.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 20, 20 })})
 			w.refused("another process of the name", second.ended(), api.Conflict)
 			if pass(time.Second); i == 28 {
-				pass(refusalEvery)
+				pass(time.Minute)
 			}
 			first.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: uint64(i + 1)}})
 			first.hear(func() bool { return first.said.Heartbeat == uint64(i+1) })

@@ -187,6 +187,16 @@ func TestEndOfRunEndsEverything(t *testing.T) {
 	})
 }
 
+// Only a submission may be larger than 1 MiB, as in TestALargeSpecIsAnObject.
+func TestMessagesHaveALimit(t *testing.T) {
+	inWorld(t, Config{}, func(w *world) {
+		_, err := w.client.Get(w.ctx, string(make([]byte, 1<<20)))
+		w.refused("a message within the limit", err, api.NotFound)
+		_, err = w.client.Get(w.ctx, string(make([]byte, 2<<20)))
+		w.refused("a message over the limit", err, api.Invalid)
+	})
+}
+
 // A worker that was away when a job ended is told when it is back, and of those
 // that go on it is not.
 func TestAReturningWorkerIsToldWhatEnded(t *testing.T) {

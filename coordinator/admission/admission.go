@@ -31,16 +31,14 @@ const NoMemory = "the coordinator has no memory left for this (--max-memory)"
 
 // Gate admits calls.
 type Gate struct {
-	log        *slog.Logger
-	calls      *Budget
-	messages   *Budget
-	maxMessage int
+	log      *slog.Logger
+	calls    *Budget
+	messages *Budget
 }
 
-// New returns a gate. Open calls and large messages may each use memory bytes. No message may
-// exceed maxMessage bytes.
-func New(log *slog.Logger, memory int64, maxMessage int) *Gate {
-	return &Gate{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory), maxMessage}
+// New returns a gate. Open calls and large messages may each use memory bytes.
+func New(log *slog.Logger, memory int64) *Gate {
+	return &Gate{log, NewBudget(memory, "too many calls are open"), NewBudget(memory, NoMemory)}
 }
 
 // Options make a server check each call before it reads the request.

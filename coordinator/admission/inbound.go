@@ -24,6 +24,8 @@ const (
 	// smallMessage is the largest message that needs no reservation, in bytes. The call's own
 	// charge covers it.
 	smallMessage = 64 << 10
+	// maxRequest limits every request except a submission, in bytes: 1 MiB of data and its fields.
+	maxRequest = 1<<20 + 1<<10
 	// copies is how many copies of a message a call holds: received, decoded and stored.
 	copies = 3
 	// maxListBytes limits the memory for the decoded lists of one request. It has room for
@@ -47,6 +49,7 @@ type inbound struct {
 	from  incoming
 	codec encoding.CodecV2
 	who   string
+	limit int // of a message, in bytes
 	head  [5]byte
 
 	mu   sync.Mutex
@@ -60,7 +63,11 @@ func (g *Gate) newInbound(ctx context.Context) *inbound {
 	if !ok {
 		return nil
 	}
-	return &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx)}
+	in := &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx), limit: maxRequest}
+	if method, _ := grpc.Method(ctx); method == pb.JobService_SubmitJob_FullMethodName {
+		in.limit = api.MaxMessageBytes
+	}
+	return in
 }
 
 // read decodes the next message into m; io.EOF after the last.
@@ -73,8 +80,8 @@ func (i *inbound) read(m any) error {
 	switch {
 	case i.head[0] != 0:
 		return status.Error(codes.Unimplemented, "compressed messages are not supported")
-	case size > i.gate.maxMessage:
-		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.gate.maxMessage)
+	case size > i.limit:
+		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.limit)
 	case size > smallMessage:
 		if err := i.gate.messages.Take(i.ctx, i.who, copies*int64(size)); err != nil {
 			return api.AsError(err)

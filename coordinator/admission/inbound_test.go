@@ -38,13 +38,13 @@ func (s silent) Read(int) (mem.BufferSlice, error) {
 func TestMessagesThatNeverCome(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const size = 4 << 20
-		d := New(slog.New(slog.DiscardHandler), copies*size, size)
+		d := New(slog.New(slog.DiscardHandler), copies*size)
 		for _, ended := range []bool{false, true} {
 			ctx, err := d.admit(t.Context(), pb.JobService_SubmitJob_FullMethodName)
 			if err != nil {
 				t.Fatal(err)
 			}
-			in := &inbound{gate: d, ctx: ctx, from: silent{ctx, size}, who: "x"}
+			in := &inbound{gate: d, ctx: ctx, from: silent{ctx, size}, who: "x", limit: size}
 			if ended {
 				time.AfterFunc(time.Second, in.close)
 			}
@@ -61,13 +61,6 @@ func TestMessagesThatNeverCome(t *testing.T) {
 	})
 }
 
-func TestMessagesHaveALimit(t *testing.T) {
-	in := &inbound{gate: New(slog.New(slog.DiscardHandler), 100<<20, 2<<20), ctx: t.Context(), from: encoded(make([]byte, 2<<20+1))}
-	if err := in.read(nil); err == nil || api.CodeOf(err) != api.Invalid {
-		t.Errorf("a message over the limit got %v", err)
-	}
-}
-
 // encoded is a call that sends one message.
 type encoded []byte
 
@@ -78,13 +71,13 @@ func (e encoded) ReadMessageHeader(header []byte) error {
 func (e encoded) Read(int) (mem.BufferSlice, error) { return mem.BufferSlice{mem.SliceBuffer(e)}, nil }
 
 func TestListsAreCountedBeforeDecoding(t *testing.T) {
-	d := New(slog.New(slog.DiscardHandler), 100<<20, 64<<20)
+	d := New(slog.New(slog.DiscardHandler), 100<<20)
 	read := func(who string, spec *pb.JobSpec, uploads int) error {
 		data, err := proto.Marshal(&pb.SubmitJobRequest{Spec: spec, Uploads: slices.Repeat([]*pb.Upload{{}}, uploads)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		in := &inbound{gate: d, ctx: t.Context(), from: encoded(data), codec: raw.Codec(), who: who}
+		in := &inbound{gate: d, ctx: t.Context(), from: encoded(data), codec: raw.Codec(), who: who, limit: api.MaxMessageBytes}
 		if err = in.read(&pb.SubmitJobRequest{}); err != nil {
 			in.close()
 		}

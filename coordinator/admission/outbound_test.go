@@ -58,7 +58,7 @@ func (d *deaf) Close() error {
 // Answers that nobody reads take from the budget until their connection ends, so that nobody
 // piles them up; those that are read take nothing.
 func TestAnswersThatNobodyReads(t *testing.T) {
-	d := New(slog.New(slog.DiscardHandler), 8*answerBytes, 1<<20)
+	d := New(slog.New(slog.DiscardHandler), 8*answerBytes)
 	server := grpc.NewServer(append(d.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
 	pb.RegisterJobServiceServer(d.Guard(server), generous{})
 	listener := bufconn.Listen(1 << 10)

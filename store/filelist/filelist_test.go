@@ -106,7 +106,7 @@ func TestTheCacheIsBounded(t *testing.T) {
 
 func TestDamageIsFound(t *testing.T) {
 	s, list := written(t, blockFiles+1, "/")
-	good, err := NewReader(s).fetch(t.Context(), part{object: "list", to: list.GetObjectBytes()})
+	good, err := store.ReadAll(t.Context(), s, "list", 0, list.GetObjectBytes())
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,6 +12,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/processor"
 )
 
 // tableRows is how many rows a table shows on a terminal: the first and the last
@@ -33,7 +34,7 @@ func writeRecords(result *api.Result, as string, to *output) error {
 		if err != nil {
 			return err
 		}
-		if err := w.stream(stream); err != nil {
+		if err := w.all(format.ArrowRecords(stream)); err != nil && !errors.Is(err, io.EOF) { // an output may have no bytes
 			return err
 		}
 	}
@@ -68,34 +69,22 @@ func (w *recordWriter) table() format.TableOptions {
 	return format.TableOptions{Width: width, MaxRows: tableRows}
 }
 
-// stream writes the records of one output.
-func (w *recordWriter) stream(from io.Reader) error {
-	reader, err := format.ReadArrowStream(from)
-	if errors.Is(err, io.EOF) {
-		return nil // an output without anything
-	}
-	if err != nil {
-		return err
-	}
-	defer reader.Release()
-	if w.encoder == nil {
-		if err := w.begin(reader.Schema()); err != nil {
+// all writes the records of one output.
+func (w *recordWriter) all(records processor.Records) error {
+	for batch, err := range records {
+		switch {
+		case err != nil:
+		case w.encoder == nil:
+			err = w.begin(batch.Schema())
+		case !w.schema.Equal(batch.Schema()):
+			err = sameColumns(w.schema, batch.Schema())
+		}
+		if err == nil && batch.NumRows() > 0 {
+			err = w.encoder.Write(batch)
+		}
+		if err != nil {
 			return err
 		}
-	}
-	if err := sameColumns(w.schema, reader.Schema()); err != nil {
-		return err
-	}
-	for reader.Next() {
-		if err := format.CheckBounds(reader.RecordBatch()); err != nil {
-			return fmt.Errorf("read the result: %w", err)
-		}
-		if err := w.encoder.Write(reader.RecordBatch()); err != nil {
-			return err
-		}
-	}
-	if err := reader.Err(); !errors.Is(err, io.EOF) {
-		return err
 	}
 	return nil
 }

@@ -213,19 +213,3 @@ func copyPart(ctx context.Context, part processor.Part, to io.Writer) error {
 	_, err = io.Copy(to, from)
 	return err
 }
-
-// all writes records as they come.
-func (w *recordWriter) all(records processor.Records) error {
-	for batch, err := range records {
-		if err == nil && w.encoder == nil {
-			err = w.begin(batch.Schema())
-		}
-		if err == nil {
-			err = w.encoder.Write(batch)
-		}
-		if err != nil {
-			return err
-		}
-	}
-	return nil
-}

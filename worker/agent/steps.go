@@ -99,7 +99,7 @@ func (a *Agent) makeProcessor(job *pb.JobContext, step *pb.Step) (processor.Step
 		}
 		return python.New(p.Python, a.box), nil
 	case *pb.Step_Unite:
-		return python.Unite{}, nil
+		return processor.StepFunc(python.Unite), nil
 	case *pb.Step_Function:
 		return function.New(p.Function, a.config.Functions), nil
 	case *pb.Step_Commit:

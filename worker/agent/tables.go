@@ -114,18 +114,5 @@ func (k *keptRecords) WriteRecords(batch arrow.RecordBatch) error {
 }
 
 func (k *keptRecords) records(context.Context) processor.Records {
-	return func(yield func(arrow.RecordBatch, error) bool) {
-		stream, err := ipc.NewReader(bytes.NewReader(k.Bytes()))
-		for err == nil && stream.Next() {
-			if !yield(stream.RecordBatch(), nil) {
-				return
-			}
-		}
-		if err == nil {
-			err = stream.Err()
-		}
-		if err != nil {
-			yield(nil, err)
-		}
-	}
+	return format.ArrowRecords(bytes.NewReader(k.Bytes()))
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/compute"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/reader"
 )
 
@@ -86,17 +87,15 @@ func plain(a arrow.Array) (arrow.Array, error) {
 		if _, views := a.Dictionary().DataType().(arrow.BinaryViewDataType); !views {
 			return pick(a.Dictionary(), a.Indices())
 		}
-		return cast(a, t)
-	case *array.StringView, *array.BinaryView, *array.Float16, *array.Decimal256:
-		return cast(a, t)
+		return format.Cast(context.Background(), a, t)
+	case *array.StringView, *array.BinaryView, *array.Float16, *array.Decimal256, *array.DayTimeInterval:
+		return format.Cast(context.Background(), a, t)
 	case *array.RunEndEncoded:
 		runs := make([]int64, a.Len())
 		for i := range runs {
 			runs[i] = int64(a.GetPhysicalIndex(i))
 		}
 		return pickAt(a.Values(), runs)
-	case *array.DayTimeInterval:
-		return plainDayTimes(a), nil
 	case *array.Struct:
 		return nest(a, nil, children(a.NumField(), a.Field)...)
 	case *array.SparseUnion:
@@ -114,28 +113,6 @@ func plain(a arrow.Array) (arrow.Array, error) {
 	}
 	a.Retain()
 	return a, nil
-}
-
-func cast(a arrow.Array, t arrow.DataType) (arrow.Array, error) {
-	if arrow.TypeEqual(t, a.DataType()) {
-		a.Retain()
-		return a, nil
-	}
-	return compute.CastArray(context.Background(), a, compute.SafeCastOptions(t))
-}
-
-// plainDayTimes converts intervals to the only type that DuckDB reads correctly.
-func plainDayTimes(a *array.DayTimeInterval) arrow.Array {
-	b := array.NewMonthDayNanoIntervalBuilder(memory.DefaultAllocator)
-	defer b.Release()
-	for i, v := range a.DayTimeIntervalValues() {
-		if a.IsNull(i) {
-			b.AppendNull()
-			continue
-		}
-		b.Append(arrow.MonthDayNanoInterval{Days: v.Days, Nanoseconds: int64(v.Milliseconds) * 1e6})
-	}
-	return b.NewArray()
 }
 
 // pick returns the plain values at some indices.

@@ -8,8 +8,11 @@ import (
 	"math"
 	"slices"
 
+	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/worker/processor"
 )
 
 // The Arrow library allocates whatever sizes its input declares, and a failed allocation
@@ -38,6 +41,28 @@ func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
 		}
 		return ipc.NewMessage(header, memory.NewBufferBytes(body)), nil
 	}).reader()
+}
+
+// ArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. A stream
+// without a record batch gives an empty one, which carries the schema.
+func ArrowRecords(from io.Reader) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		stream, err := ReadArrowStream(from)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		defer stream.Release()
+		none := true
+		for ; stream.Next(); none = false {
+			if err := CheckBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
+				return
+			}
+		}
+		if none || stream.Err() != nil {
+			yield(processor.None(stream.Schema()), stream.Err())
+		}
+	}
 }
 
 // ReadArrowMessages is ReadArrowStream for messages in another framing. next returns io.EOF

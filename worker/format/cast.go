@@ -30,11 +30,8 @@ func Cast(ctx context.Context, col arrow.Array, to arrow.DataType) (arrow.Array,
 			return castTimes(ctx, c, t)
 		}
 	case *arrow.MonthDayNanoIntervalType:
-		if c, ok := col.(*array.FixedSizeBinary); ok && c.DataType().(*arrow.FixedSizeBinaryType).ByteWidth == parquetInterval {
-			return intervals(c), nil
-		}
-		if c, ok := col.(*array.Duration); ok {
-			return durations(c), nil
+		if interval := intervals(col); interval != nil {
+			return mapRows(col, to, interval), nil
 		}
 	case *arrow.ListType, *arrow.MapType:
 		if fixed, ok := col.(*array.FixedSizeList); ok && to.ID() == arrow.LIST {
@@ -57,47 +54,48 @@ func castTimes(ctx context.Context, c *array.Timestamp, to *arrow.TimestampType)
 	if ticks <= 1 {
 		return compute.CastToType(ctx, c, to)
 	}
-	b := array.NewTimestampBuilder(memory.DefaultAllocator, to)
-	defer b.Release()
-	for i, v := range c.TimestampValues() {
-		if c.IsNull(i) {
-			b.AppendNull()
-			continue
-		}
-		b.Append((v - (v%ticks+ticks)%ticks) / ticks)
-	}
-	return b.NewArray(), nil
+	return mapRows(c, to, func(i int) arrow.Timestamp { return (c.Value(i) - (c.Value(i)%ticks+ticks)%ticks) / ticks }), nil
 }
 
 // parquetInterval is how many bytes an interval has in Parquet: months, days and
 // milliseconds.
 const parquetInterval = 12
 
-func intervals(c *array.FixedSizeBinary) arrow.Array {
-	b := array.NewMonthDayNanoIntervalBuilder(memory.DefaultAllocator)
-	defer b.Release()
-	for i := range c.Len() {
-		if c.IsNull(i) {
-			b.AppendNull()
-			continue
+// intervals returns a function that reads the rows of a column as intervals; nil if its type has none.
+func intervals(col arrow.Array) func(row int) arrow.MonthDayNanoInterval {
+	switch c := col.(type) {
+	case *array.FixedSizeBinary:
+		if c.DataType().(*arrow.FixedSizeBinaryType).ByteWidth != parquetInterval {
+			return nil
 		}
-		part := func(n int) uint32 { return binary.LittleEndian.Uint32(c.Value(i)[4*n:]) }
-		b.Append(arrow.MonthDayNanoInterval{Months: int32(part(0)), Days: int32(part(1)), Nanoseconds: int64(part(2)) * 1e6})
+		return func(i int) arrow.MonthDayNanoInterval {
+			part := func(n int) uint32 { return binary.LittleEndian.Uint32(c.Value(i)[4*n:]) }
+			return arrow.MonthDayNanoInterval{Months: int32(part(0)), Days: int32(part(1)), Nanoseconds: int64(part(2)) * 1e6}
+		}
+	case *array.Duration:
+		tick := int64(c.DataType().(*arrow.DurationType).Unit.Multiplier())
+		day := int64(24*time.Hour) / tick
+		return func(i int) arrow.MonthDayNanoInterval {
+			return arrow.MonthDayNanoInterval{Days: int32(int64(c.Value(i)) / day), Nanoseconds: int64(c.Value(i)) % day * tick}
+		}
+	case *array.DayTimeInterval:
+		return func(i int) arrow.MonthDayNanoInterval {
+			return arrow.MonthDayNanoInterval{Days: c.Value(i).Days, Nanoseconds: int64(c.Value(i).Milliseconds) * 1e6}
+		}
 	}
-	return b.NewArray()
+	return nil
 }
 
-// durations converts durations to intervals of days and nanoseconds.
-func durations(c *array.Duration) arrow.Array {
-	b := array.NewMonthDayNanoIntervalBuilder(memory.DefaultAllocator)
+// mapRows makes a column of another type from the value of each row. NULL stays NULL.
+func mapRows[T any](col arrow.Array, to arrow.DataType, value func(row int) T) arrow.Array {
+	b := array.NewBuilder(memory.DefaultAllocator, to)
 	defer b.Release()
-	tick := int64(c.DataType().(*arrow.DurationType).Unit.Multiplier())
-	day := int64(24*time.Hour) / tick
-	for i, ticks := range c.DurationValues() {
-		if c.IsNull(i) {
+	typed := b.(interface{ Append(T) })
+	for i := range col.Len() {
+		if isNull(col, i) {
 			b.AppendNull()
 		} else {
-			b.Append(arrow.MonthDayNanoInterval{Days: int32(int64(ticks) / day), Nanoseconds: int64(ticks) % day * tick})
+			typed.Append(value(i))
 		}
 	}
 	return b.NewArray()

@@ -18,23 +18,14 @@ func PairColumns() []*pb.Column {
 	return []*pb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
 }
 
-// pairStep converts between lines and records of PairColumns. A line keeps all its bytes, also carriage
-// returns and invalid UTF-8.
-type pairStep struct{ *pb.PairStep }
-
-// NewPairStep makes the step that splits lines into key and value, or joins them again.
-func NewPairStep(step *pb.PairStep) processor.Step { return pairStep{step} }
-
-// Run converts a batch.
-func (s pairStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if s.GetJoin() {
-		return joinPairs(ctx, a, in, out)
+// NewPairStep makes the step that splits lines into records of PairColumns, or joins them again. A line
+// keeps all its bytes, also carriage returns and invalid UTF-8.
+func NewPairStep(step *pb.PairStep) processor.StepFunc {
+	if step.GetJoin() {
+		return joinPairs
 	}
-	return splitLines(ctx, a, in, out)
+	return splitLines
 }
-
-// Close has nothing to free.
-func (pairStep) Close() error { return nil }
 
 func splitLines(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	pairs := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf(PairColumns()))

@@ -11,36 +11,29 @@ import (
 	"github.com/millrace/millrace/worker/reader"
 )
 
-// readStep converts text to records.
-type readStep struct{ *pb.ReadStep }
-
 // NewReadStep makes the step that converts the source's text, or a program's output, to records.
-func NewReadStep(step *pb.ReadStep) processor.Step { return readStep{step} }
-
-// Run converts a batch.
-func (s readStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	r := Request{Columns: s.GetColumns(), Members: s.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read}
-	if !s.GetProgram() {
-		return r.Copy(ctx, in, out)
-	}
-	in.Columns = s.GetColumns()
-	r.Skip = func(bad *processor.BadRecord) error {
-		bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
-		return a.Skip(bad)
-	}
-	if len(in.Parts) == 0 {
-		return r.Copy(ctx, in, out)
-	}
-	for _, part := range in.Parts {
-		if err := r.copyOutput(ctx, in, part, out); err != nil {
-			return err
+func NewReadStep(step *pb.ReadStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read}
+		if !step.GetProgram() {
+			return r.Copy(ctx, in, out)
 		}
-	}
-	return nil
+		in.Columns = step.GetColumns()
+		r.Skip = func(bad *processor.BadRecord) error {
+			bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
+			return a.Skip(bad)
+		}
+		if len(in.Parts) == 0 {
+			return r.Copy(ctx, in, out)
+		}
+		for _, part := range in.Parts {
+			if err := r.copyOutput(ctx, in, part, out); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
 }
-
-// Close has nothing to free.
-func (readStep) Close() error { return nil }
 
 // Copy writes an empty record batch, which carries the schema, and then the input's records.
 func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Output) error {

@@ -26,8 +26,8 @@ var newline = []byte{'\n'}
 // Rows is a record batch that knows the places of its rows.
 type Rows struct {
 	arrow.RecordBatch
-	file  string
-	first int64 // the first row's number in the file; -1 if that is unknown
+	File  string
+	First int64 // the first row's number in the file; -1 if that is unknown
 }
 
 // Place returns a row's file, and its offset there: -1 if that is unknown.
@@ -35,10 +35,10 @@ func (r Rows) Place(row int) (file string, offset int64) {
 	if placed, ok := r.RecordBatch.(processor.Placed); ok {
 		return placed.Place(row)
 	}
-	if r.first < 0 {
-		return r.file, -1
+	if r.First < 0 {
+		return r.File, -1
 	}
-	return r.file, r.first + int64(row)
+	return r.File, r.First + int64(row)
 }
 
 // Bad describes a row as a bad record.

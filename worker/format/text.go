@@ -12,26 +12,19 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
-// encodeStep writes its input in a format.
-type encodeStep struct{ *pb.EncodeStep }
-
 // NewEncodeStep makes the step that writes its input in a format, as Encode does.
-func NewEncodeStep(step *pb.EncodeStep) processor.Step { return encodeStep{step} }
-
-// Run encodes a batch.
-func (s encodeStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	if !passesAsText(in, s.GetFormat()) || in.Format == s.GetFormat() {
-		return Encode(ctx, a, in, s.GetFormat(), s.GetHeader(), out)
-	}
-	unfinished, err := copyText(ctx, a, in, s.GetFormat(), false, out)
-	if unfinished && err == nil { // the lines of another batch may follow
-		_, err = out.Write(newline)
-	}
-	return err
+func NewEncodeStep(step *pb.EncodeStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
+			return Encode(ctx, a, in, step.GetFormat(), step.GetHeader(), out)
+		}
+		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
+		if unfinished && err == nil { // the lines of another batch may follow
+			_, err = out.Write(newline)
+		}
+		return err
+	})
 }
-
-// Close has nothing to free.
-func (encodeStep) Close() error { return nil }
 
 // Encode writes a whole input in a format, and counts it as read. Text in the wanted format passes
 // as it is, with a line end between parts, and so does any text if lines are wanted. With header,

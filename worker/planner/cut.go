@@ -5,9 +5,6 @@ import (
 	"fmt"
 	"slices"
 
-	"google.golang.org/protobuf/proto"
-
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -50,8 +47,7 @@ const smallSource = 64 << 10
 // isSmall reports whether the unread source is one batch, so that a query needs no merge.
 func (b *builder) isSmall() bool {
 	fragments := b.plan.GetFragments()
-	return b.flow.source && len(b.current.GetSteps()) == 0 && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource &&
-		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
+	return b.mayBeOneBatch() && len(fragments) == 1 && max(fragments[0].GetSizeBytes(), fragments[0].GetExtent()) <= smallSource
 }
 
 // total returns the size of a source's files, in bytes.

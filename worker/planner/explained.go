@@ -118,7 +118,7 @@ func (p *planner) decode(starts []fileStart, column *pb.Column) (values int, bad
 			for _, record := range batch.Bad {
 				misfits, isMisfit := errors.AsType[reader.Misfits](record.Err)
 				if bad.misfits == 0 && (isMisfit || bad.reason == nil) {
-					line := 1 + bytes.Count(s.Text[:record.Offset], lineEnd(dialect))
+					line := 1 + bytes.Count(s.Text[:record.Offset], []byte{dialect.Newline()})
 					bad.place, bad.reason = fmt.Sprintf("%s, line %d", p.nameOf(s.fragment), line), record.Err
 				}
 				if isMisfit {

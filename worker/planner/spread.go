@@ -10,14 +10,13 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
 )
 
 const (
 	// largeBytes is the estimated size from which a table is worth an exchange.
 	largeBytes = 32 << 20
-	// unpacking is the guessed ratio of a compressed file's values to its size.
-	unpacking = 4
 	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
 	// batch builds their hash tables again.
 	repeatFactor = 10
@@ -32,7 +31,7 @@ func estimate(fragments []*pb.Fragment) (bytes int64) {
 		case f.GetPath() == "":
 			bytes += 8 * min(f.GetExtent(), 1<<40)
 		case f.GetUnit() == pb.Unit_UNIT_ROWS || f.GetCompression() > pb.Compression_COMPRESSION_NONE:
-			bytes += unpacking * f.GetSizeBytes()
+			bytes += sql.Expansion * f.GetSizeBytes()
 		default:
 			bytes += f.GetSizeBytes()
 		}

@@ -50,7 +50,7 @@ func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
 		read = source.ReadDocuments
 	}
 	var starts []fileStart
-	for _, i := range slices.Sorted(slices.Values(picked)) {
+	for _, i := range picked {
 		start, err := read(ctx, p.spec.GetSource(), fragments[i], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
 		if err != nil {
 			return nil, err
@@ -319,20 +319,13 @@ func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
 func (f *csvFiles) noteSkipped() {
 	t, leader := f.table, f.starts[f.table.Leader]
 	if t.Skip > f.given.Skip {
-		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), lineEnd(&t.Dialect))
+		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
 		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
 			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
 	}
 	if t.Comment != f.given.Comment {
 		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
 	}
-}
-
-func lineEnd(d *reader.Dialect) []byte {
-	if d.CarriageReturn {
-		return []byte("\r")
-	}
-	return []byte("\n")
 }
 
 // namesDiffer describes the first difference between two headers.

@@ -27,6 +27,17 @@ type Step interface {
 	Close() error
 }
 
+// StepFunc is a step that keeps nothing between batches.
+type StepFunc func(ctx context.Context, a *Attempt, in Input, out Output) error
+
+// Run calls the function.
+func (f StepFunc) Run(ctx context.Context, a *Attempt, in Input, out Output) error {
+	return f(ctx, a, in, out)
+}
+
+// Close has nothing to free.
+func (StepFunc) Close() error { return nil }
+
 // Records is a stream of Arrow record batches with one schema. A batch is valid until the next one is
 // requested, unless the reader retains it. The stream ends after its first error.
 type Records = iter.Seq2[arrow.RecordBatch, error]

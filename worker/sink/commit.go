@@ -14,30 +14,29 @@ import (
 	"github.com/millrace/millrace/worker/roots"
 )
 
-// commit is the step for one phase of the commit.
-type commit struct {
-	folder *Folder
-	phase  pb.CommitPhase
-}
-
 // NewCommit makes the step for one phase of the commit of a job's files.
-func NewCommit(r *roots.Roots, job *pb.JobContext, step *pb.CommitStep) processor.Step {
-	return &commit{In(r, job), step.GetPhase()}
+func NewCommit(r *roots.Roots, job *pb.JobContext, step *pb.CommitStep) processor.StepFunc {
+	if step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
+		return In(r, job).placeStep
+	}
+	return In(r, job).listStep
 }
 
-// Run either turns the winners' outputs into a commit list, or carries out that list.
-func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
-	if c.phase == pb.CommitPhase_COMMIT_PHASE_PLACE {
-		list := &pb.CommitList{}
-		err := each(ctx, in.Parts, func(from io.Reader) error {
-			text, err := io.ReadAll(from)
-			return errors.Join(err, proto.Unmarshal(text, list))
-		})
-		if err != nil {
-			return fmt.Errorf("read the commit plan: %w", err)
-		}
-		return c.folder.Place(ctx, list)
+// placeStep carries out the commit list that is its input.
+func (f *Folder) placeStep(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
+	list := &pb.CommitList{}
+	err := each(ctx, in.Parts, func(from io.Reader) error {
+		text, err := io.ReadAll(from)
+		return errors.Join(err, proto.Unmarshal(text, list))
+	})
+	if err != nil {
+		return fmt.Errorf("read the commit plan: %w", err)
 	}
+	return f.Place(ctx, list)
+}
+
+// listStep turns the winners' outputs into a commit list.
+func (f *Folder) listStep(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
 	var files []*pb.OutputFile
 	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
 		files, err = decode(from, files)
@@ -46,7 +45,7 @@ func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Inp
 	if err != nil {
 		return fmt.Errorf("read the list of output files: %w", err)
 	}
-	list, err := c.folder.List(ctx, files)
+	list, err := f.List(ctx, files)
 	if err != nil {
 		return err
 	}
@@ -56,9 +55,6 @@ func (c *commit) Run(ctx context.Context, _ *processor.Attempt, in processor.Inp
 	}
 	return err
 }
-
-// Close has nothing to free.
-func (c *commit) Close() error { return nil }
 
 // each reads parts one after the other.
 func each(ctx context.Context, parts []processor.Part, read func(io.Reader) error) error {

@@ -35,30 +35,23 @@ func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) 
 	return indexes, nil
 }
 
-// partitionStep writes records that are sorted by their partition columns.
-type partitionStep struct{ *pb.EncodeStep }
-
 // NewPartitionStep makes the step that writes one file for each value of the partition columns.
-func NewPartitionStep(step *pb.EncodeStep) processor.Step { return partitionStep{step} }
-
-// Run writes a batch's files.
-func (s partitionStep) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	p := &partitioner{step: s.EncodeStep, out: out}
-	for batch, err := range format.InputRecords(ctx, a, in) {
-		if err == nil && batch.NumRows() > 0 {
-			err = p.write(ctx, batch)
+func NewPartitionStep(step *pb.EncodeStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		p := &partitioner{step: step, out: out}
+		for batch, err := range format.InputRecords(ctx, a, in) {
+			if err == nil && batch.NumRows() > 0 {
+				err = p.write(ctx, batch)
+			}
+			if err != nil {
+				return err
+			}
 		}
-		if err != nil {
-			return err
-		}
-	}
-	return p.endFile()
+		return p.endFile()
+	})
 }
 
-// Close has nothing to free.
-func (partitionStep) Close() error { return nil }
-
-// partitioner is the state of one attempt of a partitionStep.
+// partitioner is the state of one attempt of a partition step.
 type partitioner struct {
 	step    *pb.EncodeStep
 	out     processor.Output
@@ -174,7 +167,7 @@ func isUnreserved(c byte) bool {
 	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '.' || c == '~'
 }
 
-// isPartition reports whether a partitionStep of this job could have named a folder. A job without partition
+// isPartition reports whether a partition step of this job could have named a folder. A job without partition
 // columns has only the folder ".".
 func (f *Folder) isPartition(folder string) bool {
 	if len(f.partitionBy) == 0 {

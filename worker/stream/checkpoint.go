@@ -214,20 +214,15 @@ func (k *keeper) load(ctx context.Context, from *checkpoint) error {
 	if k.kept == nil {
 		return nil
 	}
-	reader, err := format.ReadArrowStream(from.rest)
-	if err != nil {
-		return fmt.Errorf("read a checkpoint: %w", err)
-	}
-	defer reader.Release()
-	for reader.Next() {
-		if err := format.CheckBounds(reader.RecordBatch()); err != nil {
+	for batch, err := range format.ArrowRecords(from.rest) {
+		if err != nil {
 			return fmt.Errorf("read a checkpoint: %w", err)
 		}
-		if err := k.kept.add(ctx, []arrow.RecordBatch{reader.RecordBatch()}); err != nil {
+		if err := k.kept.add(ctx, []arrow.RecordBatch{batch}); err != nil {
 			return err
 		}
 	}
-	return reader.Err()
+	return nil
 }
 
 // forgetAfter is how long the position of a deleted file is kept. The file may come back, as

@@ -14,23 +14,6 @@ type Key interface {
 		~uint | ~uint8 | ~uint16 | ~uint32 | ~uint64
 }
 
-// IntKeyBytes is the length of an integer's encoding.
-const IntKeyBytes = 8
-
-// PutInt encodes a signed integer so that the encodings sort in numeric order.
-func PutInt(to *[IntKeyBytes]byte, key int64) {
-	binary.BigEndian.PutUint64(to[:], uint64(key)^(1<<63))
-}
-
-// Int decodes what PutInt encoded.
-func Int(key []byte) int64 { return int64(binary.BigEndian.Uint64(key) ^ (1 << 63)) }
-
-// PutUint encodes an unsigned integer so that the encodings sort.
-func PutUint(to *[IntKeyBytes]byte, key uint64) { binary.BigEndian.PutUint64(to[:], key) }
-
-// Uint decodes what PutUint encoded.
-func Uint(key []byte) uint64 { return binary.BigEndian.Uint64(key) }
-
 // prefixBytes is the length of the key prefix that is compared as one number.
 const prefixBytes = 8
 

@@ -370,22 +370,6 @@ func TestMergeRefusesAnotherFunctionsOutput(t *testing.T) {
 	}
 }
 
-func TestIntegerKeysSort(t *testing.T) {
-	ints := []int64{-1 << 63, -300, -1, 0, 1, 255, 256, 1<<63 - 1}
-	var keys []string
-	for _, i := range ints {
-		var b [IntKeyBytes]byte
-		PutInt(&b, i)
-		if Int(b[:]) != i {
-			t.Errorf("%d comes back as %d", i, Int(b[:]))
-		}
-		keys = append(keys, string(b[:]))
-	}
-	if !slices.IsSorted(keys) {
-		t.Error("encodings don't sort as their integers")
-	}
-}
-
 func FuzzKeysSortAsTheirBytes(f *testing.F) {
 	for _, s := range []string{"", "a", "a\x00", "abcdefgh", "abcdefghi", "abcdefgh\x00", "\xff\xff\xff\xff\xff\xff\xff\xff\xff"} {
 		f.Add(s, "abcdefgh")

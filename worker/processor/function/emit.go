@@ -1,9 +1,11 @@
 package function
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"reflect"
+	"slices"
 	"unsafe"
 
 	"github.com/apache/arrow-go/v18/arrow"
@@ -50,10 +52,7 @@ func lineEmitter[O any](add func(to []byte, o O) []byte) emitter[O] {
 			}
 			_, err := e.out.Write(buffer)
 			buffer = buffer[:0]
-			if err != nil {
-				return err
-			}
-			return context.Cause(ctx)
+			return cmp.Or(err, context.Cause(ctx))
 		}
 		emit := func(o O) {
 			buffer = append(add(buffer, o), '\n')
@@ -72,19 +71,27 @@ func must(err error) {
 	}
 }
 
-// rowEmitter writes a row for each value.
+// rowEmitter writes a row for each value. Without a value it writes an empty batch, for the columns.
 func rowEmitter[O any](columns []column) emitter[O] {
 	return func(ctx context.Context, e *env) (func(O), func() error) {
-		b := newRowBuilder(columns)
+		b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema(fieldsOf(columns), nil))
+		written := false
 		flush := func() error {
-			if err := b.flush(e.out.WriteRecords); err != nil {
-				return err
+			batch := b.NewRecordBatch()
+			defer batch.Release()
+			if written && batch.NumRows() == 0 {
+				return context.Cause(ctx)
 			}
-			return context.Cause(ctx)
+			written = true
+			return cmp.Or(e.out.WriteRecords(batch), context.Cause(ctx))
 		}
 		emit := func(o O) {
-			must(b.add(unsafe.Pointer(&o)))
-			if b.full() {
+			for i := range columns {
+				if err := columns[i].append(b.Field(i), unsafe.Add(unsafe.Pointer(&o), columns[i].offset)); err != nil {
+					must(fmt.Errorf("column %s: %w", columns[i].name, err))
+				}
+			}
+			if slices.ContainsFunc(b.Fields(), isFull) {
 				must(flush())
 			}
 		}
@@ -92,49 +99,8 @@ func rowEmitter[O any](columns []column) emitter[O] {
 	}
 }
 
-// rowBuilder makes record batches of structs.
-type rowBuilder struct {
-	columns []column
-	builder *array.RecordBuilder
-	rows    int
-	written bool
-}
-
-func newRowBuilder(columns []column) *rowBuilder {
-	schema := arrow.NewSchema(fieldsOf(columns), nil)
-	return &rowBuilder{columns: columns, builder: array.NewRecordBuilder(memory.DefaultAllocator, schema)}
-}
-
-func (b *rowBuilder) add(row unsafe.Pointer) error {
-	for i := range b.columns {
-		c := &b.columns[i]
-		if err := c.append(b.builder.Field(i), unsafe.Add(row, c.offset)); err != nil {
-			return fmt.Errorf("column %s: %w", c.name, err)
-		}
-	}
-	b.rows++
-	return nil
-}
-
-func (b *rowBuilder) full() bool {
-	if b.rows >= emitRows {
-		return true
-	}
-	for _, f := range b.builder.Fields() {
-		if text, ok := f.(interface{ DataLen() int }); ok && text.DataLen() >= emitData {
-			return true
-		}
-	}
-	return false
-}
-
-// flush writes the rows at hand, if there are any or none were ever written.
-func (b *rowBuilder) flush(out func(arrow.RecordBatch) error) error {
-	if b.rows == 0 && b.written {
-		return nil
-	}
-	b.rows, b.written = 0, true
-	batch := b.builder.NewRecordBatch()
-	defer batch.Release()
-	return out(batch)
+// isFull reports whether a column has reached the limit of a record batch.
+func isFull(b array.Builder) bool {
+	text, ok := b.(interface{ DataLen() int })
+	return b.Len() >= emitRows || ok && text.DataLen() >= emitData
 }

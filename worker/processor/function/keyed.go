@@ -3,13 +3,13 @@ package function
 import (
 	"context"
 	"fmt"
-	"reflect"
 	"sync"
 
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/exchange/sorted"
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -19,7 +19,6 @@ type keyed[R any, K Key, V any] struct {
 	f       func(record R, emit func(K, V)) error
 	combine func(a, b V) V
 
-	key   keyKind
 	codec sorted.Codec[V]
 	form  *sorted.Form[V] // of the result
 	idle  sync.Pool       // gathers, with the memory that they have
@@ -28,17 +27,14 @@ type keyed[R any, K Key, V any] struct {
 // prepare finds how keys and values become columns, and returns the result's
 // columns.
 func (k *keyed[R, K, V]) prepare() ([]*pb.Column, error) {
-	k.key = keyKindOf(reflect.TypeFor[K]())
 	v, err := valuesOf[V]()
 	if err != nil {
 		return nil, err
 	}
+	keyType, keys := keyColumn[K]()
 	k.codec = v.codec
-	k.form = &sorted.Form[V]{
-		Key:  arrow.Field{Name: "key", Type: k.key.arrow},
-		Keys: k.key.column, Fields: v.fields, Columns: v.result,
-	}
-	columns := []*pb.Column{{Name: "key", Type: k.key.duck}}
+	k.form = &sorted.Form[V]{Key: arrow.Field{Name: "key", Type: keyType}, Keys: keys, Fields: v.fields, Columns: v.result}
+	columns := []*pb.Column{{Name: "key", Type: format.TypeName(keyType)}}
 	for _, c := range v.columns {
 		if c.GetName() == "key" {
 			return nil, fmt.Errorf("a field of the value has the column key, which is the key's: give it another name in a tag")
@@ -63,7 +59,7 @@ func (k *keyed[R, K, V]) run(ctx context.Context, e *env) error {
 		g.Close()
 		k.idle.Put(g)
 	}()
-	emit := emitTo[K](k.key, g)
+	emit := emitTo[K](g)
 	err := k.read(ctx, e, func(record R) error {
 		e.each = true
 		if err := k.f(record, emit); err != nil {

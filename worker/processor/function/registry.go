@@ -5,9 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-
-	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
 )
 
 // maxName is the longest name of a function, in bytes.
@@ -54,9 +51,3 @@ func (r *Registry) Lookup(name string) (Info, bool) {
 
 // Names lists the functions, sorted.
 func (r *Registry) Names() []string { return slices.Sorted(maps.Keys(r.functions)) }
-
-// New makes the step that runs one phase of a function. Its Run answers with a
-// FATAL failure when there is no such function or phase here.
-func New(step *pb.FunctionStep, functions *Registry) processor.Step {
-	return &runner{step: step, function: functions.functions[step.GetName()]}
-}

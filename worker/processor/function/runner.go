@@ -16,43 +16,34 @@ import (
 // grace is how long a function may run on after its context has ended.
 const grace = 5 * time.Second
 
-// runner runs one phase of a function.
-type runner struct {
-	step     *pb.FunctionStep
-	function Function
+// New makes the step that runs one phase of a function. A function that doesn't return within the grace
+// period after its context has ended is abandoned, because a goroutine can't be killed.
+func New(step *pb.FunctionStep, functions *Registry) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		run := functions.functions[step.GetName()].phases[step.GetPhase()]
+		if run == nil {
+			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
+		}
+		gate := &gate{out: out}
+		e := &env{name: step.GetName(), Attempt: gate.guard(a), in: in, out: gate}
+		done := make(chan error, 1)
+		go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
+		select {
+		case err := <-done:
+			return err
+		case <-ctx.Done():
+		}
+		select {
+		case err := <-done:
+			return errors.Join(context.Cause(ctx), err)
+		case <-time.After(grace):
+			gate.close()
+			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+				"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
+					"it return between records, or check its context", step.GetName(), grace)
+		}
+	})
 }
-
-// Run runs the phase for one attempt. A function that doesn't return within the
-// grace after ctx has ended is abandoned: a goroutine can't be killed.
-func (r *runner) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
-	run := r.function.phases[r.step.GetPhase()]
-	if run == nil {
-		return processor.Fatal("this worker's binary has no function %q with a phase %v", r.step.GetName(), r.step.GetPhase())
-	}
-	gate := &gate{out: out}
-	e := &env{name: r.step.GetName(), Attempt: gate.guard(a), in: in, out: gate}
-	done := make(chan error, 1)
-	go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
-	select {
-	case err := <-done:
-		return err
-	case <-ctx.Done():
-	}
-	timer := time.NewTimer(grace)
-	defer timer.Stop()
-	select {
-	case err := <-done:
-		return errors.Join(context.Cause(ctx), err)
-	case <-timer.C:
-		gate.close()
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
-			"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
-				"it return between records, or check its context", r.step.GetName(), grace)
-	}
-}
-
-// Close frees nothing: a function keeps nothing between batches.
-func (r *runner) Close() error { return nil }
 
 // env is one attempt at a batch, as the phases see it.
 type env struct {

@@ -87,7 +87,7 @@ func (c *call) united(batches ...[]string) *collected {
 		}
 	}
 	out := &collected{}
-	if err := (Unite{}).Run(c.t.Context(), c.attempt(), processor.Input{Parts: parts}, out); err != nil {
+	if err := Unite(c.t.Context(), c.attempt(), processor.Input{Parts: parts}, out); err != nil {
 		c.t.Fatal(err)
 	}
 	return out
@@ -172,7 +172,7 @@ func TestLargeUndeclaredResults(t *testing.T) {
 		t.Fatal(err)
 	}
 	out, want := &collected{}, ""
-	err = Unite{}.Run(t.Context(), f.attempt(), lines(text), out)
+	err = Unite(t.Context(), f.attempt(), lines(text), out)
 	for i := range rows {
 		want += fmt.Sprintf(`{"n":%d.0,"pad":"X"} `, i)
 	}

@@ -17,10 +17,7 @@ import (
 // Unite is the step that converts the undeclared results of all batches to records of one
 // schema. Columns match by name, and get a type that holds the values of every batch. If there
 // are several parts, it opens each twice.
-type Unite struct{}
-
-// Run writes the records of all parts in their common schema.
-func (Unite) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+func Unite(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
 	if len(in.Parts) == 0 {
 		return nil
 	}
@@ -45,9 +42,6 @@ func (Unite) Run(ctx context.Context, a *processor.Attempt, in processor.Input, 
 	request.Threads, request.Skip, request.Count, text.Parts = a.Threads, a.Skip, a.Read, parts
 	return request.Copy(ctx, text, out)
 }
-
-// Close has nothing to free.
-func (Unite) Close() error { return nil }
 
 // openRows opens the results of one batch, and adds their shape to all.
 func openRows(ctx context.Context, part processor.Part, all *shape) (io.ReadCloser, error) {

@@ -10,8 +10,8 @@ import (
 
 // Typical sizes, for estimates.
 const (
-	// expansion is how many times larger compressed text or Parquet becomes when it is read.
-	expansion = 4
+	// Expansion is how many times larger compressed text or Parquet becomes when it is read.
+	Expansion = 4
 	// fieldBytes is the size of a value in text. JSON doubles it with the field's name.
 	fieldBytes = 8
 	// lineBytes is the size of a line.
@@ -22,7 +22,7 @@ const (
 func expandedBytes(in processor.Input) (total int64) {
 	for _, part := range in.Parts {
 		if part.Compressed || in.Format == pb.Format_FORMAT_PARQUET {
-			part.Bytes *= expansion
+			part.Bytes *= Expansion
 		}
 		total += part.Bytes
 	}

@@ -5,6 +5,7 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 
+	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
 )
 
@@ -43,7 +44,7 @@ type placeQueue struct {
 // addRows queues the places of the rows of Parquet files.
 func (q *placeQueue) addRows(parts []processor.Part) {
 	for _, p := range parts {
-		q.spans = append(q.spans, span{fileRows{file: p.Name, first: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
+		q.spans = append(q.spans, span{format.Rows{File: p.Name, First: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
 	}
 }
 

@@ -37,7 +37,7 @@ func (r *run) parts(ctx context.Context) processor.Records {
 				}
 				r.a.Read(batch.NumRows(), 0)
 				batch = withPathColumns(batch, part, added)
-				more := yield(fileRows{batch, part.Name, row}, nil)
+				more := yield(format.Rows{RecordBatch: batch, File: part.Name, First: row}, nil)
 				row += batch.NumRows()
 				if batch.Release(); !more {
 					return
@@ -74,16 +74,6 @@ func structFields(t arrow.DataType) []arrow.Field {
 	}
 	return nil
 }
-
-// fileRows are consecutive rows of a file.
-type fileRows struct {
-	arrow.RecordBatch
-	file  string
-	first int64
-}
-
-// Place returns a row's file and its number there.
-func (f fileRows) Place(row int) (string, int64) { return f.file, f.first + int64(row) }
 
 // withPathColumns adds filename and folders' columns to a part's records. The caller releases the result.
 func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*pb.Column) arrow.RecordBatch {

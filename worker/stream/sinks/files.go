@@ -11,7 +11,6 @@ import (
 	"io"
 	"os"
 	"path/filepath"
-	"runtime"
 	"strconv"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -147,11 +146,8 @@ func (f *Files) write(path string, content io.Reader) error {
 	return cmp.Or(f.Roots.Rename(temp, path), f.sync(filepath.Dir(path)))
 }
 
-// sync makes a folder's entries durable. Windows can't sync a folder.
+// sync makes a folder's entries durable.
 func (f *Files) sync(path string) error {
-	if runtime.GOOS == "windows" {
-		return nil
-	}
 	folder, err := f.Roots.Open(path)
 	if err != nil {
 		return err

@@ -18,15 +18,11 @@ func (d *deriver) fileCondition(ctx context.Context, queries []any) (string, err
 		return "", nil
 	}
 	var found []node
-	walk(at.node["where_clause"], func(e node) bool {
-		if kind(e) == "CONJUNCTION_AND" {
-			return true
-		}
+	for _, e := range conjuncts(child(at.node, "where_clause")) {
 		if e = d.ofFile(copyOf(e), alias(table)); e != nil {
 			found = append(found, e)
 		}
-		return false
-	})
+	}
 	texts, err := printExpressions(ctx, d.q, found)
 	return strings.Join(texts, " AND "), err
 }

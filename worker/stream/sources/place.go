@@ -1,5 +1,3 @@
-//go:build unix
-
 package sources
 
 import (
@@ -11,10 +9,7 @@ import (
 // place identifies a file under any name, by its inode. It adds the creation time if that is known,
 // because inodes are reused and device numbers change.
 func place(info os.FileInfo, birth int64) string {
-	s, ok := info.Sys().(*syscall.Stat_t)
-	if !ok {
-		return info.Name()
-	}
+	s := info.Sys().(*syscall.Stat_t)
 	if birth != 0 {
 		return fmt.Sprintf("%x-%x", birth, s.Ino)
 	}

@@ -30,7 +30,10 @@ func (r *remote) submit(ctx context.Context) error {
 	if !uploads && !reads(r.spec) {
 		return r.start(ctx)
 	}
-	return r.withPipes(ctx, func(folder string) error {
+	return inTemp(func(folder string) error {
+		if err := r.storePipes(ctx, folder); err != nil {
+			return err
+		}
 		local, err := r.storeResults(ctx, folder)
 		if r.ask.upload {
 			local = r.spec

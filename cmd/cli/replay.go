@@ -18,6 +18,7 @@ import (
 	"github.com/millrace/millrace/worker/agent"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/command"
+	"github.com/millrace/millrace/worker/temp"
 )
 
 const replayLong = `Run one batch of a job on this machine, with the input, code and environment
@@ -137,22 +138,16 @@ func (a *app) replay(ctx context.Context, l *link, which replayed, asked string)
 	if err != nil {
 		return l.told(ctx, err)
 	}
-	folder, err := embedded.MakeFolder("")
-	if err != nil {
-		return failed(err)
-	}
-	inputs := far.New(folder.Path)
-	inputs.Use(l.Conn())
-	err = agent.Replay(ctx, agent.Config{
-		Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder.Path,
-		AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
-	}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.tellReplayed(ctx, o, parts, asked) })
-	if err = errors.Join(err, folder.Remove()); err == nil {
-		return nil
-	}
-	var told *failure
-	if errors.As(err, &told) {
-		return told
+	err = temp.With(func(folder string) error {
+		inputs := far.New(folder)
+		inputs.Use(l.Conn())
+		return agent.Replay(ctx, agent.Config{
+			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
+			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
+		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.tellReplayed(ctx, o, parts, asked) })
+	})
+	if err == nil || errors.As(err, new(*failure)) {
+		return err
 	}
 	return failed(fmt.Errorf("the batch can't be replayed: %w", err))
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/stream/sinks"
 	"github.com/millrace/millrace/worker/stream/sources"
+	"github.com/millrace/millrace/worker/temp"
 )
 
 // runOptions are the flags of `run` that say nothing of the job itself.
@@ -257,7 +258,7 @@ func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 	if !o.quiet {
 		warnAboutCommand(a.stderr, spec)
 	}
-	return r.embedded(ctx)
+	return inTemp(func(folder string) error { return r.embedded(ctx, folder) })
 }
 
 // ableTo finds what a job needs and this process has not. A cluster would wait
@@ -285,21 +286,17 @@ func (a *app) functionsToChoose() string {
 	return "it has none; build your own binary that passes Go functions to cli.Main, or use --python"
 }
 
-// embedded runs the job in this process, and leaves nothing behind.
-func (r *job) embedded(ctx context.Context) error {
-	folder, err := embedded.MakeFolder("")
-	if err != nil {
+// inTemp calls do with a temporary folder, and leaves nothing behind.
+func inTemp(do func(folder string) error) (result error) {
+	if err := temp.With(func(folder string) error { result = do(folder); return result }); err != nil && result == nil {
 		return failed(err)
 	}
-	err = r.within(ctx, folder)
-	if removed := folder.Remove(); removed != nil && err == nil {
-		err = failed(fmt.Errorf("remove the temporary folder: %w", removed))
-	}
-	return err
+	return result
 }
 
-func (r *job) within(ctx context.Context, folder *embedded.Folder) error {
-	if err := r.storePipes(ctx, folder.Path); err != nil {
+// embedded runs the job in this process.
+func (r *job) embedded(ctx context.Context, folder string) error {
+	if err := r.storePipes(ctx, folder); err != nil {
 		return err
 	}
 	memory := r.memory()
@@ -313,7 +310,7 @@ func (r *job) within(ctx context.Context, folder *embedded.Folder) error {
 	}
 	startWithoutCollecting()
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: r.options.slots, MemoryBytes: memory, Folder: folder.Path, Store: r.lasting, Labels: r.spec.GetLabels(),
+		Slots: r.options.slots, MemoryBytes: memory, Folder: folder, Store: r.lasting, Labels: r.spec.GetLabels(),
 		WarmSQL:   slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
 		Functions: r.app.functions, Version: version().Version, Logger: r.app.logger(r.progress), Console: r.console(ctx),
 	})

@@ -2,9 +2,7 @@ package cli
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io/fs"
 	"os"
 	"path/filepath"
 	"strings"
@@ -15,7 +13,6 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/cmd/cli/embedded"
 	input "github.com/millrace/millrace/worker/source"
 )
 
@@ -190,18 +187,3 @@ const (
 	// maxReasonBytes is how long the reason for that may be.
 	maxReasonBytes = 1_000
 )
-
-// withPipes keeps copies of the job's standard input and pipes in a folder while do runs.
-func (r *remote) withPipes(ctx context.Context, do func(folder string) error) error {
-	folder, err := embedded.MakeFolder("")
-	if err != nil {
-		return failed(err)
-	}
-	if err = r.storePipes(ctx, folder.Path); err == nil {
-		err = do(folder.Path)
-	}
-	if removed := folder.Remove(); removed != nil && !errors.Is(removed, fs.ErrNotExist) && err == nil {
-		err = failed(removed)
-	}
-	return err
-}

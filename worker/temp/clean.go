@@ -3,6 +3,7 @@ package temp
 import (
 	"context"
 	"errors"
+	"io/fs"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -55,7 +56,7 @@ func startCleaner(parent string) *cleaner {
 		defer close(c.done)
 		entries, _ := os.ReadDir(parent)
 		for _, entry := range entries {
-			if strings.HasPrefix(entry.Name(), prefix) {
+			if entry.IsDir() && strings.HasPrefix(entry.Name(), prefix) {
 				c.consider(filepath.Join(parent, entry.Name()))
 			}
 		}
@@ -85,8 +86,15 @@ func (c *cleaner) stop() {
 	<-c.done
 }
 
-func (c *cleaner) consider(dir string) {
-	lock, err := os.OpenFile(filepath.Join(dir, lockName), os.O_RDWR, 0)
+// consider removes a folder if its lock is free. It keeps the folder open, because another user could
+// replace it with a link.
+func (c *cleaner) consider(path string) {
+	dir, err := os.OpenRoot(path)
+	if err != nil {
+		return
+	}
+	defer dir.Close()
+	lock, err := dir.OpenFile(lockName, os.O_RDWR, 0)
 	if err != nil {
 		return // not a worker's folder, or still being created
 	}
@@ -95,15 +103,15 @@ func (c *cleaner) consider(dir string) {
 		return
 	}
 	c.removed = true
-	if err := c.remove(dir); err != nil {
-		slog.Warn("the temporary files of a dead worker could not be removed", "folder", dir, "error", err)
+	if err := c.remove(dir); err != nil && !errors.Is(err, fs.ErrNotExist) {
+		slog.Warn("the temporary files of a dead worker could not be removed", "folder", path, "error", err)
 	}
 }
 
 // remove removes a folder. The lock file goes last, so that a later cleaner finds a partly removed
 // folder.
-func (c *cleaner) remove(dir string) error {
-	entries, err := os.ReadDir(dir)
+func (c *cleaner) remove(dir *os.Root) error {
+	entries, err := fs.ReadDir(dir.FS(), ".")
 	if err != nil {
 		return err
 	}
@@ -116,9 +124,9 @@ func (c *cleaner) remove(dir string) error {
 		if entry.Name() == lockName {
 			continue
 		}
-		if err := os.RemoveAll(filepath.Join(dir, entry.Name())); err != nil {
+		if err := dir.RemoveAll(entry.Name()); err != nil {
 			return err
 		}
 	}
-	return os.RemoveAll(dir)
+	return os.RemoveAll(dir.Name())
 }

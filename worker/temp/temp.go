@@ -1,5 +1,5 @@
-// Package temp gives a worker a folder for temporary files, and removes the folders of crashed
-// workers. It doesn't limit the folder's size; the writers do.
+// Package temp gives a worker or a command a folder for temporary files, and removes the folders of
+// crashed processes. It doesn't limit the folder's size; the writers do.
 package temp
 
 import (
@@ -49,6 +49,21 @@ func Open(parent string) (*Folder, error) {
 		return nil, fmt.Errorf("make a folder for temporary files in %s: %w", parent, err)
 	}
 	return &Folder{path: path, clean: clean, lock: lock, generation: 1}, nil
+}
+
+// With calls do with a new folder in the system's temporary folder, and removes it afterwards. A command
+// may end soon, so With first waits until the folders of crashed processes are removed.
+func With(do func(folder string) error) error {
+	f, err := Open(os.TempDir())
+	if err != nil {
+		return fmt.Errorf("%w (set TMPDIR to use another location)", err)
+	}
+	<-f.clean.done
+	err = do(f.path)
+	if failed := f.Close(); failed != nil && err == nil {
+		return fmt.Errorf("remove the temporary folder: %w", failed)
+	}
+	return err
 }
 
 // Path returns the folder's path.

@@ -132,3 +132,27 @@ func TestManyAtOnce(t *testing.T) {
 	}
 	all.Wait()
 }
+
+// With removes its own folder and those of crashed processes, and follows no link.
+func TestWithLeavesNothingBehind(t *testing.T) {
+	parent, elsewhere := t.TempDir(), t.TempDir()
+	t.Setenv("TMPDIR", parent)
+	crashed, link := filepath.Join(parent, prefix+"crashed"), filepath.Join(parent, prefix+"link")
+	if err := errors.Join(os.Mkdir(crashed, 0o700), os.WriteFile(filepath.Join(crashed, lockName), nil, 0o600),
+		os.Symlink(elsewhere, link), os.WriteFile(filepath.Join(elsewhere, lockName), nil, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	failure := errors.New("the job failed")
+	err := With(func(folder string) error {
+		if err := os.WriteFile(filepath.Join(folder, "run"), nil, 0o600); err != nil {
+			t.Error(err)
+		}
+		return failure
+	})
+	if err != failure {
+		t.Errorf("With = %v", err)
+	}
+	if left, _ := os.ReadDir(parent); len(left) != 1 || !there(filepath.Join(link, lockName)) {
+		t.Errorf("left: %v, want only the link and what it points to", left)
+	}
+}

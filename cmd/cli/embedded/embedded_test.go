@@ -12,50 +12,6 @@ import (
 	"github.com/millrace/millrace/worker/processor/function"
 )
 
-func TestFolderLeavesNothingBehind(t *testing.T) {
-	parent := t.TempDir()
-	folder, err := MakeFolder(parent)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(filepath.Join(folder.Path, "x"), []byte("x"), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	if err := folder.Remove(); err != nil {
-		t.Fatal(err)
-	}
-	if left, _ := os.ReadDir(parent); len(left) != 0 {
-		t.Errorf("left behind: %v", left)
-	}
-}
-
-func TestFolderRemovesWhatTheDeadLeft(t *testing.T) {
-	parent := t.TempDir()
-	living, err := MakeFolder(parent)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer living.Remove()
-	dead := filepath.Join(parent, livePrefix+"dead")
-	if err := os.MkdirAll(filepath.Join(dead, "spool"), 0o700); err != nil {
-		t.Fatal(err)
-	}
-	fresh := filepath.Join(parent, newPrefix+"fresh") // another process is about to lock it
-	if err := os.Mkdir(fresh, 0o700); err != nil {
-		t.Fatal(err)
-	}
-	folder, err := MakeFolder(parent)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer folder.Remove()
-	for path, want := range map[string]bool{dead: false, fresh: true, living.Path: true, folder.Path: true} {
-		if _, err := os.Stat(path); (err == nil) != want {
-			t.Errorf("%s: there %v, want %v", path, err == nil, want)
-		}
-	}
-}
-
 func TestGroupMemoryIsWhatTheTightestGroupLeaves(t *testing.T) {
 	root := t.TempDir()
 	inner := filepath.Join(root, "a", "b")

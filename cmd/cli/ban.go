@@ -17,7 +17,6 @@ NAME is the name in a certificate, or the name of a token. Banning a token also
 bans every worker that joined with it. Only operators can ban.`,
 		Example: "  millrace ban anna --cancel\n  millrace ban rack7-3\n  millrace ban --list",
 	}
-	o := addClientFlags(cmd)
 	cancel := cmd.Flags().Bool("cancel", false, "also cancel the person's live jobs")
 	listing := cmd.Flags().Bool("list", false, "print the banned names")
 	cmd.MarkFlagsMutuallyExclusive("cancel", "list")
@@ -27,15 +26,12 @@ bans every worker that joined with it. Only operators can ban.`,
 		}
 		return exactlyOne("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
 	}
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			if *listing {
-				return a.listBans(cmd.Context(), l)
-			}
-			return a.ban(cmd.Context(), l, args[0], *cancel)
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		if *listing {
+			return a.listBans(ctx, l)
+		}
+		return a.ban(ctx, l, args[0], *cancel)
+	})
 }
 
 func (a *app) ban(ctx context.Context, l *link, name string, cancel bool) error {
@@ -78,17 +74,13 @@ too. After a theft, keep the ban and give the owner a token with another name.`,
 		Example: "  millrace unban anna",
 		Args:    exactlyOne("which name? millrace ban --list shows the banned names"),
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			if err := l.Unban(cmd.Context(), args[0]); err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			if a.json {
-				return a.printLine(map[string]any{"name": args[0], "banned": false})
-			}
-			return a.print("%s is no longer banned\n", args[0])
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		if err := l.Unban(ctx, args[0]); err != nil {
+			return l.told(ctx, err)
+		}
+		if a.json {
+			return a.printLine(map[string]any{"name": args[0], "banned": false})
+		}
+		return a.print("%s is no longer banned\n", args[0])
+	})
 }

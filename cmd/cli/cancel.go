@@ -17,7 +17,6 @@ func (a *app) cancelCommand() *cobra.Command {
 committed. Name the jobs, or select them with --user or --live.`,
 		Example: "  millrace cancel k3x9a-7 --reason 'wrong input'\n  millrace cancel --user anna",
 	}
-	o := addClientFlags(cmd)
 	user := cmd.Flags().String("user", "", "cancel the live jobs of the user with this `name`")
 	live := cmd.Flags().Bool("live", false, "cancel all live jobs that you may cancel; for an operator, the jobs of all users")
 	why := cmd.Flags().String("reason", "", "record this `text` as the reason")
@@ -32,15 +31,12 @@ committed. Name the jobs, or select them with --user or --live.`,
 		}
 		return nil
 	}
-	cmd.RunE = func(cmd *cobra.Command, ids []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			if len(ids) > 0 {
-				return a.cancelJobs(cmd.Context(), l, ids, *why)
-			}
-			return a.cancelLive(cmd.Context(), l, *user, *why)
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, ids []string) error {
+		if len(ids) > 0 {
+			return a.cancelJobs(ctx, l, ids, *why)
+		}
+		return a.cancelLive(ctx, l, *user, *why)
+	})
 }
 
 func (a *app) cancelJobs(ctx context.Context, l *link, ids []string, why string) error {

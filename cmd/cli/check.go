@@ -64,11 +64,7 @@ func (a *app) tellFaults(faults api.Faults) {
 		}
 		return
 	}
-	list := make([]faultJSON, len(faults))
-	for i, f := range faults {
-		list[i] = toJSON(f)
-	}
-	if err := a.printJSON(list); err != nil {
+	if err := a.printJSON(views(faults, toJSON)); err != nil {
 		fmt.Fprintf(a.stderr, "millrace: %v\n", err)
 	}
 }

@@ -324,9 +324,7 @@ func rootArgs(cmd *cobra.Command, args []string) error {
 
 // complete names the values of a flag, for shells.
 func complete(cmd *cobra.Command, flag string, values ...string) {
-	choices := make([]cobra.Completion, len(values))
-	copy(choices, values)
-	err := cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(choices, cobra.ShellCompDirectiveNoFileComp))
+	err := cmd.RegisterFlagCompletionFunc(flag, cobra.FixedCompletions(values, cobra.ShellCompDirectiveNoFileComp))
 	if err != nil {
 		panic(err) // a flag that is not there
 	}

@@ -175,3 +175,12 @@ func (a *app) with(ctx context.Context, o *clientOptions, do func(*link) error) 
 	defer l.Close()
 	return do(l)
 }
+
+// connected adds the client flags to a command, and makes it run do over a link.
+func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, l *link, args []string) error) *cobra.Command {
+	o := addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.with(cmd.Context(), o, func(l *link) error { return do(cmd.Context(), l, args) })
+	}
+	return cmd
+}

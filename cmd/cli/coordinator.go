@@ -97,7 +97,7 @@ func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
 	f.SortFlags = false
 	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
 	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
-	f.List(&c.Join, "join", "host:port", "", "the gossip address of a fleet member, such as another coordinator", nil)
+	f.List(&c.Join, "join", "host:port", "", "the gossip address of a fleet member, such as another coordinator")
 	addPKIFlag(f, &o.pki)
 	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
 	c.CertValid = server.DefaultCertValid

@@ -29,23 +29,19 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 		Example: "  millrace coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			var list []coordinatorJSON
-			t := &table{columns: []column{{title: "ADDRESS"}, {title: "STATE"}, {title: "TERM", right: true}, {title: "WHY"}}}
-			for address := range strings.SplitSeq(l.server, ",") {
-				c := describeCoordinator(cmd.Context(), address, l.tls)
-				list = append(list, c)
-				t.add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Reason)
-			}
-			if a.json {
-				return a.printJSON(list)
-			}
-			return t.write(a.stdout, 0)
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
+		var list []coordinatorJSON
+		t := &table{columns: []column{{title: "ADDRESS"}, {title: "STATE"}, {title: "TERM", right: true}, {title: "WHY"}}}
+		for address := range strings.SplitSeq(l.server, ",") {
+			c := describeCoordinator(ctx, address, l.tls)
+			list = append(list, c)
+			t.add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Reason)
+		}
+		if a.json {
+			return a.printJSON(list)
+		}
+		return t.write(a.stdout, 0)
+	})
 }
 
 // describeCoordinator asks the coordinator at one address.

@@ -69,20 +69,16 @@ every record is printed as one line of JSON.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			if a.json {
-				return l.letters(cmd.Context(), args[0], func(n int, letter *pb.DeadLetter) error { return a.printLine(viewLetter(n, letter)) })
-			}
-			groups, err := l.alike(cmd.Context(), args[0])
-			if err != nil {
-				return err
-			}
-			return lettersTable(groups).write(a.stdout, terminalWidth(a.stdout))
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		if a.json {
+			return l.letters(ctx, args[0], func(n int, letter *pb.DeadLetter) error { return a.printLine(viewLetter(n, letter)) })
+		}
+		groups, err := l.alike(ctx, args[0])
+		if err != nil {
+			return err
+		}
+		return lettersTable(groups).write(a.stdout, terminalWidth(a.stdout))
+	})
 }
 
 // alike are records of which the same is wrong.
@@ -246,20 +242,16 @@ Parquet rows are exported as JSON.`,
 		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
 		Args:    exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
 	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			job, err := l.Get(cmd.Context(), args[0])
-			if err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			out := &output{to: a.stdout}
-			out.guard(l, job)
-			return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(cmd.Context(), l, args[0], to) })
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		job, err := l.Get(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		out := &output{to: a.stdout}
+		out.guard(l, job)
+		return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(ctx, l, args[0], to) })
+	})
 }
 
 // exportLetters writes the records that a job has set aside. Of one whose end was not

@@ -1,6 +1,8 @@
 package cli
 
 import (
+	"cmp"
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -24,21 +26,17 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
 		Args:    exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			job, err := l.Get(cmd.Context(), args[0])
-			if err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			told, err := l.Explain(cmd.Context(), args[0])
-			if err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			return a.tellPlan(told, job)
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		job, err := l.Get(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		told, err := l.Explain(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		return a.tellPlan(told, job)
+	})
 }
 
 // explain tells the plan of a job that was only planned.
@@ -117,15 +115,8 @@ func writePlan(to io.Writer, told *pb.ExplainJobResponse) {
 		}
 		writeSteps(to, stage)
 	}
-	fmt.Fprintf(to, "result: %s\n", orElse(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
+	fmt.Fprintf(to, "result: %s\n", cmp.Or(api.ShortName(plan.GetResultFormat()), "in the last stage's format"))
 	writeColumns(to, plan.GetResultColumns())
-}
-
-func orElse(text, otherwise string) string {
-	if text == "" {
-		return otherwise
-	}
-	return text
 }
 
 // writeSource describes the job's source, if a stage reads it. The fragments of tables follow the source's.
@@ -191,7 +182,7 @@ func writeReads(to io.Writer, stage *pb.StagePlan) {
 		for _, n := range read.GetStages() {
 			numbers = append(numbers, fmt.Sprint(n))
 		}
-		names = append(names, orElse(plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+		names = append(names, cmp.Or(plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
 	}
 	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
 }
@@ -261,8 +252,7 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 	case *pb.Step_Read:
 		fmt.Fprintf(to, "  %s: read the text as records\n", what)
 	case *pb.Step_Function:
-		phase := strings.ToLower(strings.TrimPrefix(p.Function.GetPhase().String(), "FUNCTION_PHASE_"))
-		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, plain(p.Function.GetName()), phase)
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, plain(p.Function.GetName()), api.ShortName(p.Function.GetPhase()))
 	case *pb.Step_Pair:
 		if p.Pair.GetJoin() {
 			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)

@@ -210,10 +210,13 @@ func TestChooseOutputOfFiles(t *testing.T) {
 	if _, err := (&app{}).chooseOutput(spec, "parquet", true); err != nil || spec.GetSink().GetFormat() != pb.Format_FORMAT_PARQUET {
 		t.Errorf("%s, %v", spec.GetSink(), err)
 	}
-	for _, wrong := range []string{"table", "xml"} {
-		if _, err := (&app{}).chooseOutput(spec, wrong, true); err == nil {
-			t.Errorf("%s: no error", wrong)
-		}
+	if _, err := (&app{}).chooseOutput(spec, "table", true); err == nil {
+		t.Error("table: no error")
+	}
+	cmd := &cobra.Command{}
+	addFormatFlag(cmd, new(string))
+	if err := cmd.Flags().Set("output-format", "xml"); err == nil {
+		t.Error("xml: no error")
 	}
 }
 

@@ -46,11 +46,7 @@ func (a *app) listCommand() *cobra.Command {
 
 func (a *app) tellJobs(jobs []*pb.Job, now time.Time) error {
 	if a.json {
-		list := make([]jobJSON, len(jobs))
-		for i, job := range jobs {
-			list[i] = viewJob(job)
-		}
-		return a.printJSON(list)
+		return a.printJSON(views(jobs, viewJob))
 	}
 	return jobTable(jobs, now).write(a.stdout, terminalWidth(a.stdout))
 }
@@ -111,11 +107,9 @@ func (a *app) jobCommand(use, short, long, example string, do func(context.Conte
 	cmd := &cobra.Command{
 		Use: use + " ID…", Short: short, Long: long, Example: example, Args: oneOrMore("which jobs?" + listsJobs),
 	}
-	o := addClientFlags(cmd)
-	cmd.RunE = func(cmd *cobra.Command, ids []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error { return eachJob(cmd.Context(), l, ids, do) })
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, ids []string) error {
+		return eachJob(ctx, l, ids, do)
+	})
 }
 
 // What is asked where no job was given, and where identifiers come from.
@@ -222,25 +216,21 @@ input, and its elapsed, typical and remaining time.`,
 		Example: "  millrace get k3x9a-7\n  millrace get --json k3x9a-7 | jq .retries\n  millrace get --leases k3x9a-7",
 		Args:    exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
 	leases := cmd.Flags().Bool("leases", false, "list the running batches")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			if *leases {
-				running, err := l.Running(cmd.Context(), args[0])
-				if err != nil {
-					return l.told(cmd.Context(), err)
-				}
-				return a.tellRunning(running)
-			}
-			job, err := l.Get(cmd.Context(), args[0])
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		if *leases {
+			running, err := l.Running(ctx, args[0])
 			if err != nil {
-				return l.told(cmd.Context(), err)
+				return l.told(ctx, err)
 			}
-			return a.tellJob(job, l.waits(cmd.Context(), job))
-		})
-	}
-	return cmd
+			return a.tellRunning(running)
+		}
+		job, err := l.Get(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		return a.tellJob(job, l.waits(ctx, job))
+	})
 }
 
 // waits is why a job waits, as far as that can be told.

@@ -5,28 +5,38 @@ import (
 
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // jobJSON is a job as JSON. Times are in seconds, sizes are in bytes.
 type jobJSON struct {
-	ID              string           `json:"id"`
-	Name            string           `json:"name"`
-	User            string           `json:"user"`
-	State           string           `json:"state"`
-	Paused          bool             `json:"paused"`
-	Uploading       bool             `json:"uploading,omitempty"` // its client has not sent all of its files
-	Submitted       *time.Time       `json:"submitted,omitempty"`
-	Ended           *time.Time       `json:"ended,omitempty"`
-	FinishBy        *time.Time       `json:"finish_by,omitempty"`
-	Kept            bool             `json:"kept"`
-	Expires         *time.Time       `json:"expires,omitempty"`
-	ResultBytes     int64            `json:"result_bytes"`
+	ID          string     `json:"id"`
+	Name        string     `json:"name"`
+	User        string     `json:"user"`
+	State       string     `json:"state"`
+	Paused      bool       `json:"paused"`
+	Uploading   bool       `json:"uploading,omitempty"` // its client has not sent all of its files
+	Submitted   *time.Time `json:"submitted,omitempty"`
+	Ended       *time.Time `json:"ended,omitempty"`
+	FinishBy    *time.Time `json:"finish_by,omitempty"`
+	Kept        bool       `json:"kept"`
+	Expires     *time.Time `json:"expires,omitempty"`
+	ResultBytes int64      `json:"result_bytes"`
+	jobFigures
+	BatchesRunning int64        `json:"batches_running"`
+	PositionsDone  int64        `json:"positions_done"`
+	PositionsTotal int64        `json:"positions_total"`
+	Remaining      *float64     `json:"remaining_seconds,omitempty"`
+	Status         string       `json:"status,omitempty"` // of a job that follows its input
+	Failure        *failureJSON `json:"failure,omitempty"`
+	Waiting        []string     `json:"waiting,omitempty"` // in get and watch
+}
+
+// jobFigures are the statistics that jobJSON and summary share.
+type jobFigures struct {
 	Batches         int64            `json:"batches"`
-	BatchesRunning  int64            `json:"batches_running"`
 	Merges          int64            `json:"merges"`
-	PositionsDone   int64            `json:"positions_done"`
-	PositionsTotal  int64            `json:"positions_total"`
 	RecordsIn       int64            `json:"records_in"`
 	BytesIn         int64            `json:"bytes_in"`
 	RecordsOut      int64            `json:"records_out"`
@@ -40,12 +50,20 @@ type jobJSON struct {
 	DelayTime       float64          `json:"delay_time_seconds"`
 	SlotTime        *slotJSON        `json:"slot_seconds,omitempty"`
 	Elapsed         float64          `json:"elapsed_seconds"`
-	Remaining       *float64         `json:"remaining_seconds,omitempty"`
 	Counters        map[string]int64 `json:"counters,omitempty"`
-	Status          string           `json:"status,omitempty"` // of a job that follows its input
 	Notes           []string         `json:"notes,omitempty"`
-	Failure         *failureJSON     `json:"failure,omitempty"`
-	Waiting         []string         `json:"waiting,omitempty"` // in get and watch
+}
+
+func figuresOf(job *pb.Job) jobFigures {
+	stats, counters := job.GetStats(), job.GetStats().GetCounters()
+	return jobFigures{
+		Batches: stats.GetBatchesDone(), Merges: stats.GetMerges(), Retries: stats.GetRetries(), Wasted: stats.GetWasted(),
+		RecordsIn: counters.GetRecordsIn(), BytesIn: counters.GetBytesIn(), RecordsOut: counters.GetRecordsOut(), BytesOut: counters.GetBytesOut(),
+		RecordsSkipped: counters.GetRecordsSkipped(), Counters: counters.GetCustom(), Notes: job.GetNotes(),
+		BatchSize: stats.GetBatchRecords(), BatchTime: stats.GetBatchTime().AsDuration().Seconds(),
+		ProcessingSpeed: stats.GetRecordsPerSecond(), DelayTime: stats.GetDelayTime().AsDuration().Seconds(),
+		SlotTime: viewSlots(stats.GetSlotTime()), Elapsed: stats.GetElapsed().AsDuration().Seconds(),
+	}
 }
 
 // failureJSON is why a job failed, or its retry.
@@ -68,25 +86,16 @@ type badJSON struct {
 
 // viewJob is a job as JSON.
 func viewJob(job *pb.Job) jobJSON {
-	stats, counters := job.GetStats(), job.GetStats().GetCounters()
+	stats := job.GetStats()
 	v := jobJSON{
 		ID: job.GetId(), Name: job.GetName(), User: job.GetUser(), State: stateName(job.GetState()), Paused: job.GetPaused(), Uploading: job.GetUploading(),
 		Submitted: timeOf(job.GetSubmitted()), Ended: timeOf(job.GetEnded()),
 		FinishBy: timeOf(job.GetFinishBy()), Kept: job.GetKept(), Expires: timeOf(job.GetExpires()), ResultBytes: job.GetResultBytes(),
-		Batches: stats.GetBatchesDone(), BatchesRunning: stats.GetBatchesRunning(),
-		Merges: stats.GetMerges(), PositionsDone: stats.GetPositionsDone(), PositionsTotal: stats.GetPositionsTotal(),
-		RecordsIn: counters.GetRecordsIn(), BytesIn: counters.GetBytesIn(),
-		RecordsOut: counters.GetRecordsOut(), BytesOut: counters.GetBytesOut(),
-		RecordsSkipped: counters.GetRecordsSkipped(), Counters: counters.GetCustom(),
-		Retries: stats.GetRetries(), Wasted: stats.GetWasted(),
-		BatchSize: stats.GetBatchRecords(), BatchTime: stats.GetBatchTime().AsDuration().Seconds(),
-		ProcessingSpeed: stats.GetRecordsPerSecond(), DelayTime: stats.GetDelayTime().AsDuration().Seconds(),
-		SlotTime: viewSlots(stats.GetSlotTime()),
-		Elapsed:  stats.GetElapsed().AsDuration().Seconds(), Notes: job.GetNotes(), Status: stats.GetStatus(),
+		jobFigures: figuresOf(job), BatchesRunning: stats.GetBatchesRunning(), Status: stats.GetStatus(),
+		PositionsDone: stats.GetPositionsDone(), PositionsTotal: stats.GetPositionsTotal(),
 	}
 	if left := stats.GetRemaining(); left != nil {
-		seconds := left.AsDuration().Seconds()
-		v.Remaining = &seconds
+		v.Remaining = new(left.AsDuration().Seconds())
 	}
 	if job.GetFailure() != nil { // of one that is done: of its retry
 		v.Failure = viewFailure(job)
@@ -97,7 +106,7 @@ func viewJob(job *pb.Job) jobJSON {
 func viewFailure(job *pb.Job) *failureJSON {
 	f := job.GetFailure()
 	v := &failureJSON{
-		Message: f.GetMessage(), Class: enumWord(job.GetFailureClass().String(), "OUTCOME_CLASS_"),
+		Message: f.GetMessage(), Class: api.ShortName(job.GetFailureClass()),
 		ExitStatus: max(f.GetExitStatus(), 0), Signal: f.GetSignal(), Detail: f.GetDetail(),
 	}
 	for _, bad := range f.GetBadRecords() {
@@ -111,9 +120,8 @@ func timeOf(at *timestamppb.Timestamp) *time.Time {
 	if at == nil {
 		return nil
 	}
-	t := at.AsTime()
-	return &t
+	return new(at.AsTime())
 }
 
 // stateName is a state in lowercase: done.
-func stateName(state pb.JobState) string { return enumWord(state.String(), "JOB_STATE_") }
+func stateName(state pb.JobState) string { return api.ShortName(state) }

@@ -6,6 +6,7 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -34,23 +35,18 @@ func viewRunning(b *pb.RunningBatch) runningJSON {
 		Age: b.GetAge().AsDuration().Seconds(), Left: b.GetLeft().AsDuration().Seconds(), Records: b.GetRecords(),
 	}
 	if b.GetUsual() != nil {
-		usual := b.GetUsual().AsDuration().Seconds()
-		v.Usual = &usual
+		v.Usual = new(b.GetUsual().AsDuration().Seconds())
 	}
 	return v
 }
 
 // does is what a batch's worker does: process, plan, and so on.
-func does(b *pb.RunningBatch) string { return enumWord(b.GetKind().String(), "LEASE_KIND_") }
+func does(b *pb.RunningBatch) string { return api.ShortName(b.GetKind()) }
 
 // tellRunning tells the batches that run, with what is usual.
 func (a *app) tellRunning(running []*pb.RunningBatch) error {
 	if a.json {
-		views := make([]runningJSON, len(running))
-		for i, b := range running {
-			views[i] = viewRunning(b)
-		}
-		return a.printJSON(views)
+		return a.printJSON(views(running, viewRunning))
 	}
 	return runningTable(running).write(a.stdout, terminalWidth(a.stdout))
 }

@@ -1,15 +1,13 @@
 package cli
 
 import (
+	"context"
 	"encoding/json"
 	"fmt"
 	"io"
 	"os"
-	"path/filepath"
-	"slices"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -63,7 +61,7 @@ func intoFile(name string, otherwise io.Writer, write func(io.Writer) error) err
 
 // checkLetters checks, before a job begins, that the file for its dead letters can be
 // written and is not an input file.
-func (o *runOptions) checkLetters(spec *pb.JobSpec) error {
+func (a *app) checkLetters(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 	if o.letters == "" || o.explain {
 		return nil
 	}
@@ -76,17 +74,8 @@ func (o *runOptions) checkLetters(spec *pb.JobSpec) error {
 	if err != nil {
 		return usage("--dead-letters: %v", err)
 	}
-	patterns := spec.GetSource().GetFiles()
-	for _, t := range api.Tables(spec) {
-		patterns = slices.Concat(patterns, t.GetSource().GetFiles())
-	}
-	for _, pattern := range patterns {
-		found, _ := filepath.Glob(pattern) // what is no pattern is told where it is read
-		for _, path := range append(found, filepath.Join(pattern, filepath.Base(o.letters))) {
-			if input, err := os.Stat(path); err == nil && os.SameFile(input, mine) {
-				return usage("--dead-letters: the job reads %s, which would be overwritten", o.letters)
-			}
-		}
+	if a.isInput(ctx, spec, mine) {
+		return usage("--dead-letters: the job reads %s, which would be overwritten", o.letters)
 	}
 	return nil
 }

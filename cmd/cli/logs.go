@@ -21,12 +21,10 @@ Workers send new lines every second at first, and less often in long jobs.`,
 		Example: "  millrace logs k3x9a-7\n  millrace logs --follow k3x9a-7\n  millrace logs --json k3x9a-7 | jq -r 'select(.batch == 12).text'",
 		Args:    exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
 	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error { return a.logs(cmd.Context(), l, args[0], *follow) })
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		return a.logs(ctx, l, args[0], *follow)
+	})
 }
 
 // saidJSON is what the program of a batch has said, as JSON.

@@ -3,15 +3,18 @@ package cli
 import (
 	"cmp"
 	stdcsv "encoding/csv"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 
+	"github.com/spf13/cobra"
 	"golang.org/x/term"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
 )
 
 // outputFormats are the formats of a result, as --output-format names them.
@@ -19,6 +22,18 @@ var outputFormats = append(api.ShortNames(pb.Format(0).Descriptor()), formatTabl
 
 // formatTable is for people, and so no format of a job.
 const formatTable = "table"
+
+// addFormatFlag adds --output-format to a command.
+func addFormatFlag(cmd *cobra.Command, to *string) {
+	names := strings.Join(outputFormats, ", ")
+	cmd.Flags().Var(&value{kind: "format", parse: func(s string) error {
+		if *to = s; s != "" && !slices.Contains(outputFormats, s) {
+			return fmt.Errorf("%q is not one of %s", s, names)
+		}
+		return nil
+	}}, "output-format", "the result's format: "+names)
+	complete(cmd, "output-format", outputFormats...)
+}
 
 // outputForm is how a result is written here.
 type outputForm struct {
@@ -51,9 +66,6 @@ func (a *app) chooseForm(spec *pb.JobSpec, o *runOptions) (outputForm, error) {
 // chooseOutput settles in which format a result is written here, and what the
 // job must make for that.
 func (a *app) chooseOutput(spec *pb.JobSpec, asked string, terminal bool) (outputForm, error) {
-	if asked != "" && !slices.Contains(outputFormats, asked) {
-		return outputForm{}, usage("--output-format %q is not one of %s", asked, strings.Join(outputFormats, ", "))
-	}
 	if spec.GetSink().GetFiles() != nil {
 		return outputForm{}, fileOutput(spec, asked)
 	}
@@ -243,10 +255,7 @@ func (h *headed) header() error {
 	if len(h.columns) == 0 {
 		return nil
 	}
-	names := make([]string, len(h.columns))
-	for i, column := range h.columns {
-		names[i] = column.GetName()
-	}
+	names := format.NamesOf(h.columns)
 	h.columns = nil
 	w := stdcsv.NewWriter(h.to)
 	if err := w.Write(names); err != nil {

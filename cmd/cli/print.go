@@ -4,11 +4,12 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"strconv"
 	"strings"
 	"time"
 	"unicode"
 	"unicode/utf8"
+
+	"github.com/millrace/millrace/worker/format"
 )
 
 // printJSON prints a value on standard output.
@@ -45,20 +46,15 @@ func writeJSONLine(to io.Writer, v any) error {
 }
 
 // grouped writes 1234567 as 1,234,567.
-func grouped(n int64) string {
-	digits := strconv.FormatInt(n, 10)
-	sign := ""
-	if n < 0 {
-		sign, digits = "-", digits[1:]
+var grouped = format.Grouped
+
+// views converts messages for JSON. An empty list becomes [], and not null.
+func views[Message, View any](messages []Message, view func(Message) View) []View {
+	list := make([]View, len(messages))
+	for i, m := range messages {
+		list[i] = view(m)
 	}
-	var b strings.Builder
-	for i, d := range digits {
-		if i > 0 && (len(digits)-i)%3 == 0 {
-			b.WriteByte(',')
-		}
-		b.WriteRune(d)
-	}
-	return sign + b.String()
+	return list
 }
 
 // size writes bytes in decimal units: 84.1 MB.
@@ -131,12 +127,6 @@ func plainLines(text string) string {
 // indented puts a prefix before each line of a text.
 func indented(text, prefix string) string {
 	return prefix + strings.ReplaceAll(strings.TrimRight(text, "\n"), "\n", "\n"+prefix)
-}
-
-// enumWord is a value of an enum in lower case, without the prefix that all of
-// the enum have.
-func enumWord(name, prefix string) string {
-	return strings.ToLower(strings.TrimPrefix(name, prefix))
 }
 
 // printLine prints a value as JSON on one line of standard output.

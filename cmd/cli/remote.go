@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"time"
@@ -189,7 +190,7 @@ func (f outputForm) of(header *pb.ResultHeader, file *outputFile) (outputForm, e
 		f.format = "csv" // its columns' widths are not known
 	case f.format != api.ShortName(made):
 		return f, fmt.Errorf("the job's result is %s and can't be written as %s: use the job's format, or submit it again with another --output-format",
-			orElse(api.ShortName(made), "bytes"), f.format)
+			cmp.Or(api.ShortName(made), "bytes"), f.format)
 	}
 	if f.format == "" && made == pb.Format_FORMAT_CSV {
 		f.format = "csv" // with its header

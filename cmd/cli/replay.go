@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"io"
 	"regexp"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -61,13 +60,9 @@ func (a *app) replayCommand() *cobra.Command {
 		},
 	}
 	o := addClientFlags(cmd)
-	cmd.Flags().StringVar(&asked, "output-format", "", "write records in this `format`: "+strings.Join(outputFormats, ", "))
+	addFormatFlag(cmd, &asked)
 	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
-	complete(cmd, "output-format", outputFormats...)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if asked != "" && !slices.Contains(outputFormats, asked) {
-			return usage("--output-format %q is not one of %s", asked, strings.Join(outputFormats, ", "))
-		}
 		which, err := whichBatch(args)
 		if err != nil {
 			return err

@@ -4,8 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
-	"strings"
 
 	"github.com/spf13/cobra"
 
@@ -30,25 +28,17 @@ func (a *app) resultCommand() *cobra.Command {
   millrace result k3x9a-7 -o result.parquet`,
 		Args: exactlyOne(whichJob),
 	}
-	o := addClientFlags(cmd)
-	cmd.Flags().StringVar(&asked, "output-format", "", "the result's `format`: "+strings.Join(outputFormats, ", "))
+	addFormatFlag(cmd, &asked)
 	cmd.Flags().StringVarP(&file.path, "output", "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&file.overwrite, "overwrite", false, "replace the output file if it exists")
 	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "hide progress while waiting")
-	complete(cmd, "output-format", outputFormats...)
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if asked != "" && !slices.Contains(outputFormats, asked) {
-			return usage("--output-format %q is not one of %s", asked, strings.Join(outputFormats, ", "))
-		}
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
 		options := &runOptions{format: asked, quiet: quiet, allowBad: true}
 		if file.path != "" && file.path != stdoutName {
 			options.file = &file
 		}
-		return a.with(cmd.Context(), o, func(l *link) error {
-			return a.result(cmd.Context(), l, args[0], options)
-		})
-	}
-	return cmd
+		return a.result(ctx, l, args[0], options)
+	})
 }
 
 // result reads a result and writes it. While the job is not done it shows how

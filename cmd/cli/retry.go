@@ -44,22 +44,19 @@ func (a *app) retryCommand() *cobra.Command {
 		Example: "  millrace retry k3x9a-7 && millrace result k3x9a-7\n  millrace retry --no-wait k3x9a-7",
 		Args:    exactlyOne(whichJob),
 	}
-	client, o := addClientFlags(cmd), &submitOptions{}
+	o := &submitOptions{}
 	cmd.Flags().BoolVar(&leave, "no-wait", false, "do not wait for the job")
 	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), client, func(l *link) error {
-			begun, err := l.Retry(cmd.Context(), args[0])
-			if err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			if leave {
-				return a.tellRetrying(begun)
-			}
-			return a.awaitRetry(cmd.Context(), l, begun, o)
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		begun, err := l.Retry(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		if leave {
+			return a.tellRetrying(begun)
+		}
+		return a.awaitRetry(ctx, l, begun, o)
+	})
 }
 
 // tellRetrying prints the answer of `retry --no-wait`.

@@ -139,8 +139,7 @@ func (o *runOptions) finish() error {
 // addTelling adds the flags of what is told, and how.
 func (o *runOptions) addTelling(cmd *cobra.Command) {
 	set := cmd.Flags()
-	set.StringVar(&o.format, "output-format", "", "the result's `format`: "+strings.Join(outputFormats, ", "))
-	complete(cmd, "output-format", outputFormats...)
+	addFormatFlag(cmd, &o.format)
 	set.BoolVar(&o.explain, "explain", false, "show the plan without running the job")
 	set.BoolVarP(&o.quiet, "quiet", "q", false, "hide progress and the summary")
 	set.BoolVar(&o.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
@@ -250,7 +249,7 @@ func (a *app) run(ctx context.Context, spec *pb.JobSpec, o *runOptions) error {
 		return err
 	}
 	defer out.close()
-	if err := o.checkLetters(spec); err != nil {
+	if err := a.checkLetters(ctx, spec, o); err != nil {
 		return err
 	}
 	r := &job{app: a, spec: spec, options: o, form: form, out: out}

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -121,7 +122,7 @@ func (a *app) tellStore(r log.Report) error {
 		state = "a coordinator can still start with this store, but jobs with missing outputs will fail"
 	}
 	return a.print("log %s: %d entries up to %d, %d snapshots, term %d of %s: %s\n",
-		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, orElse(plain(r.Leader), "nobody"), state)
+		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(plain(r.Leader), "nobody"), state)
 }
 
 // restoredStore renames the log of a copy. Its jobs would be lost to their clients if it

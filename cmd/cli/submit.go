@@ -205,7 +205,7 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 	if !o.run.quiet {
 		warnAboutCommand(a.stderr, spec)
 	}
-	if err := o.run.checkLetters(spec); err != nil {
+	if err := a.checkLetters(ctx, spec, &o.run); err != nil {
 		return err
 	}
 	return a.with(ctx, o.client, func(l *link) error {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"encoding/json"
 	"os"
 	"path/filepath"
@@ -272,7 +273,7 @@ func TestFormOfAResult(t *testing.T) {
 		{bytes, "", true, "-"}, {bytes, "parquet", false, ""},
 	} {
 		form, err := outputForm{test.asked, test.term}.of(&pb.ResultHeader{Format: test.made}, nil)
-		got := orElse(form.format, "-")
+		got := cmp.Or(form.format, "-")
 		if err != nil {
 			got = ""
 		}

@@ -25,16 +25,14 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		Example: "  millrace top\n  millrace top --every 5s",
 		Args:    cobra.NoArgs,
 	}
-	o := addClientFlags(cmd)
 	every := time.Second
 	cmd.Flags().Var(&value{kind: "time", parse: func(s string) (err error) {
 		every, err = settings.Time(100 * time.Millisecond)(s)
 		return err
 	}}, "every", "the refresh interval (default 1s)")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error { return a.top(cmd.Context(), l, every) })
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
+		return a.top(ctx, l, every)
+	})
 }
 
 // topJSON is what there is to see, as JSON.
@@ -88,14 +86,7 @@ func (a *app) topOnce(jobs []*pb.Job, fleet *pb.ListWorkersResponse) error {
 	if !a.json {
 		return writeTop(a.stdout, jobs, fleet, 0, 0)
 	}
-	all := topJSON{Jobs: make([]jobJSON, len(jobs)), Workers: make([]workerJSON, len(fleet.GetWorkers())), Wanted: fleet.GetWantedWorkers()}
-	for i, j := range jobs {
-		all.Jobs[i] = viewJob(j)
-	}
-	for i, w := range fleet.GetWorkers() {
-		all.Workers[i] = viewWorker(w)
-	}
-	return a.printJSON(all)
+	return a.printJSON(topJSON{views(jobs, viewJob), views(fleet.GetWorkers(), viewWorker), fleet.GetWantedWorkers()})
 }
 
 // writeTop writes what there is to see, on a terminal of so many cells and lines; on as many

@@ -19,15 +19,13 @@ is printed as one line of JSON. Ctrl-C stops watching; the job keeps running.`,
 		Example: "  millrace watch k3x9a-7\n  millrace watch --json k3x9a-7 | jq .positions_done",
 		Args:    exactlyOne(whichJob),
 	}
-	client := addClientFlags(cmd)
 	o := &submitOptions{}
 	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
 	cmd.Flags().BoolVar(&o.run.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	cmd.Flags().StringVar(&o.run.stats, "stats", "", "write detailed statistics to this `file`, as JSON")
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), client, func(l *link) error { return a.watch(cmd.Context(), l, args[0], o) })
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		return a.watch(ctx, l, args[0], o)
+	})
 }
 
 func (a *app) watch(ctx context.Context, l *link, id string, o *submitOptions) error {

@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -89,7 +90,7 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	}
 	f := settings.Flags{FlagSet: cmd.Flags()}
 	f.SortFlags = false
-	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any fleet member; host names are resolved again periodically", nil)
+	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any fleet member; host names are resolved again periodically")
 	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name; cordons apply to this name")
 	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
 	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
@@ -97,11 +98,11 @@ func addWorkerFlags(cmd *cobra.Command) *server.Config {
 	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", 64<<20, "the memory limit for batches")
 	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
 	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for queries that don't fit in memory")
-	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only", nil)
-	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all", nil)
-	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all", nil)
-	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix", nil)
-	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device", nil)
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only")
+	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
+	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
+	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
+	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
 	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
 	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
 	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
@@ -124,14 +125,9 @@ func (a *app) workerConfig(c *server.Config) error {
 	if len(c.Join) == 0 && c.Token == "" {
 		c.Join = []string{defaultGossip}
 	}
-	if c.Slots == 0 {
-		c.Slots = runtime.GOMAXPROCS(0)
-	}
+	c.Slots, c.TempDir = cmp.Or(c.Slots, runtime.GOMAXPROCS(0)), cmp.Or(c.TempDir, os.TempDir())
 	if c.MemoryBytes == 0 {
 		c.MemoryBytes = embedded.FreeMemory()
-	}
-	if c.TempDir == "" {
-		c.TempDir = os.TempDir()
 	}
 	for i, root := range c.DataRoots {
 		folder := strings.TrimSuffix(root, ":ro")

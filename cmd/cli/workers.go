@@ -1,6 +1,7 @@
 package cli
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"maps"
@@ -10,7 +11,9 @@ import (
 	"time"
 
 	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/cmd/cli/settings"
 )
@@ -32,21 +35,17 @@ a worker is dead, its batches are reassigned immediately.
 		Example: "  millrace workers\n  millrace workers --json | jq -r '.[] | select(.state != \"ready\").name'",
 		Args:    cobra.NoArgs,
 	}
-	o := addClientFlags(cmd)
 	wanted := cmd.Flags().Bool("wanted", false, "print only the number of workers needed to finish all jobs on time")
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error {
-			fleet, err := l.Fleet(cmd.Context())
-			if err != nil {
-				return l.told(cmd.Context(), err)
-			}
-			if *wanted {
-				return a.tellWanted(fleet)
-			}
-			return a.tellWorkers(fleet.GetWorkers())
-		})
-	}
-	return cmd
+	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
+		fleet, err := l.Fleet(ctx)
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		if *wanted {
+			return a.tellWanted(fleet)
+		}
+		return a.tellWorkers(fleet.GetWorkers())
+	})
 }
 
 // wantedJSON is how large the fleet should be, as JSON.
@@ -87,8 +86,8 @@ type workerJSON struct {
 
 func viewWorker(w *pb.Worker) workerJSON {
 	return workerJSON{
-		Name: w.GetName(), State: workerState(w), Reason: w.GetReason(),
-		Session: sessionOpinion(w), Gossip: gossipOpinion(w),
+		Name: w.GetName(), State: api.ShortName(w.GetState()), Reason: w.GetReason(),
+		Session: opinion(w.GetSessionOpinion()), Gossip: opinion(w.GetGossipOpinion()),
 		Slots: w.GetSlots(), Running: w.GetRunning(), Waiting: w.GetWaiting(),
 		MemoryBytes: w.GetMemoryBytes(),
 		Labels:      orEmpty(w.GetLabels()), Zone: w.GetZone(), Version: w.GetVersion(),
@@ -110,31 +109,12 @@ func orEmpty(labels map[string]string) map[string]string {
 	return labels
 }
 
-func workerState(w *pb.Worker) string { return enumWord(w.GetState().String(), "WORKER_STATE_") }
-
-// sessionOpinion and gossipOpinion are what each witness says; none where it
-// knows nothing.
-func sessionOpinion(w *pb.Worker) string {
-	if w.GetSessionOpinion() == pb.SessionOpinion_SESSION_OPINION_UNSPECIFIED {
-		return "none"
-	}
-	return enumWord(w.GetSessionOpinion().String(), "SESSION_OPINION_")
-}
-
-func gossipOpinion(w *pb.Worker) string {
-	if w.GetGossipOpinion() == pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED {
-		return "none"
-	}
-	return enumWord(w.GetGossipOpinion().String(), "GOSSIP_OPINION_")
-}
+// opinion names what the session or gossip says about a worker.
+func opinion(o protoreflect.Enum) string { return cmp.Or(api.ShortName(o), "none") }
 
 func (a *app) tellWorkers(workers []*pb.Worker) error {
 	if a.json {
-		views := make([]workerJSON, len(workers))
-		for i, w := range workers {
-			views[i] = viewWorker(w)
-		}
-		return a.printJSON(views)
+		return a.printJSON(views(workers, viewWorker))
 	}
 	return workerTable(workers).write(a.stdout, terminalWidth(a.stdout))
 }
@@ -147,7 +127,7 @@ func workerTable(workers []*pb.Worker) *table {
 		{title: "ZONE", spare: 6}, {title: "LABELS", spare: 3}, {title: "VERSION", spare: 7}, {title: "WHY", spare: 1},
 	}}
 	for _, w := range workers {
-		t.add(w.GetName(), workerState(w), sessionOpinion(w), gossipOpinion(w),
+		t.add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
 			number(w.GetSlots()), number(w.GetRunning()), number(w.GetWaiting()),
 			grouped(w.GetDone()), grouped(w.GetFailed()),
 			w.GetZone(), labelText(w.GetLabels()), w.GetVersion(), w.GetReason())

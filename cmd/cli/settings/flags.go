@@ -153,18 +153,13 @@ func (f Flags) Switch(to *bool, name, usage string) {
 	flag.NoOptDefVal = "true"
 }
 
-// List adds a setting of several texts. check may refuse one; nil takes all.
-func (f Flags) List(to *[]string, name, kind, otherwise, usage string, check func(string) error) {
+// List adds a setting of several texts.
+func (f Flags) List(to *[]string, name, kind, otherwise, usage string) {
 	given := false
 	flag := add(f, to, name, kind, otherwise, usage, func(s string) ([]string, error) {
 		texts, err := split(s)
 		if err != nil {
 			return nil, err
-		}
-		for _, text := range texts {
-			if err := checked(text, check); err != nil {
-				return nil, err
-			}
 		}
 		before := *to
 		if !given {
@@ -174,13 +169,6 @@ func (f Flags) List(to *[]string, name, kind, otherwise, usage string, check fun
 	}, joined)
 	v := flag.Value.(*value)
 	v.many, v.reset = true, func() { given = false }
-}
-
-func checked(text string, check func(string) error) error {
-	if check == nil {
-		return nil
-	}
-	return check(text)
 }
 
 // Pairs adds a setting of texts by name, NAME=VALUE each. check may refuse one.

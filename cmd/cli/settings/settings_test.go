@@ -40,7 +40,7 @@ func command(t *testing.T) (*cobra.Command, *knobs) {
 	f.Bytes(&k.memory, "max-memory", "what is free", 1<<20, "how much")
 	f.Count(&k.slots, "slots", "all cores", 1, "how many")
 	f.Switch(&k.open, "insecure", "let in")
-	f.List(&k.join, "join", "host:port", "", "whom", nil)
+	f.List(&k.join, "join", "host:port", "", "whom")
 	f.Pairs(&k.labels, "label", "name=value", "what", func(name, _ string) error {
 		if name == "bad" {
 			return errors.New("no such label")

@@ -130,30 +130,60 @@ func (c *cells) appendDates(b *builder, row int) int {
 
 func (c *cells) appendTexts(b *builder, row int) int {
 	data, ends := b.data, slices.Grow(b.ends, len(c.rows)-row)
-	for ; row < len(c.rows); row++ {
+	for short := c.ascii && !c.doubled; row < len(c.rows); row++ {
+		if short && len(c.raw(row)) <= shortText {
+			n, size := c.shortTexts(data, ends[len(ends):cap(ends)], c.rows[row:])
+			if data, ends, row = data[:size], ends[:len(ends)+n], row+n; row == len(c.rows) {
+				break
+			}
+		}
 		cell := c.bare(c.raw(row))
-		n := len(cell)
-		if n == 0 || c.doubled && bytes.IndexByte(cell, c.Quote) >= 0 || !c.ascii && !utf8.Valid(cell) {
+		if len(cell) == 0 || c.doubled && bytes.IndexByte(cell, c.Quote) >= 0 || !c.ascii && !utf8.Valid(cell) {
 			break
 		}
-		if at := len(data); n <= 16 && cap(cell) >= 16 && cap(data)-at >= 16 { // one move, without a call
-			*(*[16]byte)(data[at : at+16]) = [16]byte(cell[:16])
-			data = data[:at+n]
-		} else {
-			data = append(data, cell...)
-		}
+		data = append(data, cell...)
 		ends = append(ends, int32(len(data)))
 	}
 	b.data, b.ends, b.rows = data, ends, len(ends)-1
 	return row
 }
 
+// shortText is how many bytes one instruction moves.
+const shortText = 16
+
+// shortTexts appends cells to data as long as they are short and there is room, and notes their ends.
+// It returns their count, and data's new size. It makes no call, so its variables stay in registers.
+func (c *cells) shortTexts(data []byte, ends []int32, rows []row) (n, size int) {
+	ends, size, data = ends[:len(rows)], len(data), data[:cap(data)]
+	for i := range rows {
+		first := int(rows[i].first)
+		from, to := int(c.ends[first]+1), int(c.ends[first+1])
+		for c.returns && to > from && c.text[to-1] == '\r' {
+			to--
+		}
+		if c.quoted && to > from && c.text[from] == c.Quote {
+			from, to = from+1, to-1
+		}
+		if uint(to-from-1) >= shortText || from+shortText > len(c.text) || size+shortText > len(data) {
+			return i, size
+		}
+		*(*[shortText]byte)(data[size:]) = [shortText]byte(c.text[from:])
+		size += to - from
+		ends[i] = int32(size)
+	}
+	return len(rows), size
+}
+
 func (c *cells) appendNumbers(b *builder, row int) int {
 	b.data = slices.Grow(b.data, 8*(len(c.rows)-row))
 	values := arrow.Uint64Traits.CastFromBytes(b.data[len(b.data):cap(b.data)])[:len(c.rows)-row]
 	float, n := b.kind == kindFloat, 0
-	for ok := false; ; n++ {
-		if n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float); n == len(values) {
+	for ok, again := false, 0; ; n++ {
+		if n >= again {
+			n += tinyNumbers(values[n:], c.rows[row+n:], c.ends, c.text, float)
+			again = n + 8 // the column may have no tiny numbers at all
+		}
+		if n == len(values) {
 			break
 		}
 		if values[n], ok = shortBits(c.bare(c.raw(row+n)), float); !ok {
@@ -164,9 +194,9 @@ func (c *cells) appendNumbers(b *builder, row int) int {
 	return row + n
 }
 
-// tinyNumbers converts cells as long as they are unsigned numbers of up to eight bytes, and returns
+// tinyNumbersPlain converts cells as long as they are unsigned numbers of up to eight bytes, and returns
 // their count. It makes no call, so its variables stay in registers.
-func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
+func tinyNumbersPlain(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
 	rows = rows[:len(values)]
 	for i := range values {
 		first := int(rows[i].first)

@@ -45,7 +45,7 @@ type table struct {
 	raw bool
 }
 
-// row is a record of a table.
+// row is a record of a table. The assembly code knows its layout.
 type row struct {
 	first    uint32 // index into ends of the byte before its first field
 	from, to uint32 // its place in the block
@@ -81,10 +81,11 @@ func (d *Decoder) addCSV(block Block) (used int) {
 	for _, bad := range s.bad {
 		d.reject(block, int(bad.from), int(bad.to), bad.err)
 	}
-	d.batch.offsets = slices.Grow(d.batch.offsets, len(s.table.rows))
+	offsets := slices.Grow(d.batch.offsets, len(s.table.rows))
 	for _, r := range s.table.rows {
-		d.batch.offsets = append(d.batch.offsets, block.OffsetOf(int(r.from)))
+		offsets = append(offsets, block.OffsetOf(int(r.from)))
 	}
+	d.batch.offsets = offsets
 	return used
 }
 
@@ -133,21 +134,33 @@ func (d *Decoder) splitByMasks(text []byte, made *masks) (used int, ok bool) {
 	t, width, room := s.start(text, true), uint32(len(s.fields)), d.room()
 	t.ends, s.lines = s.masks.places(t.ends, s.lines[:0])
 	var r row
-	for _, end := range s.lines[:min(room, len(s.lines))] {
-		r.to = min(end+1, uint32(len(text)))
-		last := r.first + width
-		if int(last) < len(t.ends) && t.ends[last] == end {
-			t.rows = append(t.rows, r)
-		} else if !d.addOddRow(r) {
-			return 0, false
-		} else {
-			for last = r.first + 1; t.ends[last] != end; {
-				last++
-			}
+	for lines := s.lines[:min(room, len(s.lines))]; len(lines) > 0; lines = lines[1:] {
+		if lines, r = t.addUsualRows(lines, r, width); len(lines) == 0 {
+			break
 		}
-		r.first, r.from = last, r.to
+		if r.to = min(lines[0]+1, uint32(len(text))); !d.addOddRow(r) {
+			return 0, false
+		}
+		r.first, r.from = r.first+1+uint32(slices.Index(t.ends[r.first+1:], lines[0])), r.to
 	}
 	return int(r.from), true
+}
+
+// addUsualRows adds rows for some line ends, from r on, as long as they have width fields. It returns
+// the other line ends, and the start of their first row.
+func (t *table) addUsualRows(lines []uint32, r row, width uint32) ([]uint32, row) {
+	t.rows = slices.Grow(t.rows, len(lines))
+	rows, ends, size, n := t.rows[len(t.rows):][:len(lines)], t.ends, uint32(len(t.text)), 0
+	for ; n < len(lines); n++ {
+		last := r.first + width
+		if int(last) >= len(ends) || ends[last] != lines[n] {
+			break
+		}
+		r.to = min(lines[n]+1, size)
+		rows[n], r.first, r.from = r, last, r.to
+	}
+	t.rows = t.rows[:len(t.rows)+n]
+	return lines[n:], r
 }
 
 // addOddRow handles a record that has another number of fields than the file. It returns false

@@ -6,9 +6,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"math/rand/v2"
 	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"unicode/utf8"
@@ -425,5 +427,36 @@ func BenchmarkCSV(b *testing.B) {
 				decoder.Take()
 			}
 		})
+	}
+}
+
+// Columns of short numbers, with a misfit now and then, have the values that strconv finds.
+func TestTinyNumbers(t *testing.T) {
+	random := rand.New(rand.NewPCG(2, 2))
+	for round := range 4000 {
+		text, ends, rows, float := []byte{}, []uint32{math.MaxUint32}, make([]row, 1+random.IntN(24)), round%2 == 0
+		for i := range rows {
+			cell := strconv.AppendInt(nil, random.Int64N(int64(powersOfTen[1+random.IntN(8)])), 10)
+			if float && len(cell) > 2 {
+				cell[1+random.IntN(len(cell)-2)] = '.'
+			}
+			if random.IntN(12) == 0 {
+				cell = slices.Insert(cell, random.IntN(len(cell)+1), "0.-/:\xb1 "[random.IntN(7)])[:random.IntN(len(cell)+2)]
+			}
+			text, rows[i].first = append(append(text, cell...), "0.,"[random.IntN(3)]), uint32(i)
+			ends = append(ends, uint32(len(text)-1))
+		}
+		text = append(text, "123456789"...)
+		got, plain := make([]uint64, len(rows)), make([]uint64, len(rows))
+		n, most := tinyNumbers(got, rows, ends, text, float), tinyNumbersPlain(plain, rows, ends, text, float)
+		if n > most || n < min(most, len(rows)&^3) || !slices.Equal(got[:n], plain[:n]) {
+			t.Fatalf("%q at %d: got %x, but plain Go gets %x", text, ends, got[:n], plain[:most])
+		}
+		for i, bits := range got[:n] {
+			want, err := strconv.ParseFloat(string(text[ends[i]+1:ends[i+1]]), 64)
+			if err != nil || float && bits != math.Float64bits(want) || !float && bits != uint64(want) {
+				t.Fatalf("%q at %d: cell %d is %x, want %v, %v", text, ends, i, bits, want, err)
+			}
+		}
 	}
 }

@@ -33,3 +33,19 @@ func appendPlaces(words []word, base uint32, separators, newlines []uint32) ([]u
 //
 //go:noescape
 func placesBMI(mask *uint64, n int, places *uint32, base uint32) int
+
+// tinyNumbers is tinyNumbersPlain, with vector instructions if the processor has them. It may then
+// leave the last cells, and overwrite values after the converted ones.
+func tinyNumbers(values []uint64, rows []row, ends []uint32, text []byte, float bool) int {
+	n := len(values) &^ 3
+	for n > 0 && int(ends[rows[n-1].first+1])+8 > len(text) { // earlier rows have earlier cells
+		n -= 4
+	}
+	if !vectors || n == 0 {
+		return tinyNumbersPlain(values, rows, ends, text, float)
+	}
+	return tinyNumbersAVX2(&values[0], n, &rows[0], &ends[0], &text[0], float)
+}
+
+//go:noescape
+func tinyNumbersAVX2(values *uint64, n int, rows *row, ends *uint32, text *byte, float bool) int

@@ -6,8 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"google.golang.org/protobuf/reflect/protopath"
-	"google.golang.org/protobuf/reflect/protorange"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -28,7 +26,7 @@ var basicNumbers = map[protoreflect.Name]int32{
 // Basic reports whether a worker without GraphProcessor understands a job. A job with tables is not
 // basic, because its spec doesn't show whether a path is a folder, which such a worker can't read.
 func Basic(spec *pb.JobSpec) bool {
-	return len(Tables(spec)) == 0 && isChain(spec.GetStages()) && walk(spec, basicPart) == nil
+	return len(Tables(spec)) == 0 && isChain(spec.GetStages()) && Walk(spec.ProtoReflect(), basicPart) == nil
 }
 
 // isChain reports whether each stage reads only the previous one, and no query names a stage.
@@ -61,7 +59,7 @@ func UnknownPart(spec *pb.JobSpec) error {
 	if len(spec.ProtoReflect().GetUnknown()) > 0 {
 		return errors.New("the job has an unknown field")
 	}
-	return walk(spec, func(field protoreflect.FieldDescriptor, value any) error {
+	return Walk(spec.ProtoReflect(), func(field protoreflect.FieldDescriptor, value any) error {
 		switch v := value.(type) {
 		case protoreflect.Message:
 			if len(v.GetUnknown()) > 0 {
@@ -76,14 +74,29 @@ func UnknownPart(spec *pb.JobSpec) error {
 	})
 }
 
-// walk calls visit with each value in a spec and the field that holds it, until visit returns an error.
-func walk(spec *pb.JobSpec, visit func(field protoreflect.FieldDescriptor, value any) error) error {
-	return protorange.Range(spec.ProtoReflect(), func(at protopath.Values) error {
-		for _, step := range slices.Backward(at.Path) { // an element's field is in an earlier step
-			if field := step.FieldDescriptor(); field != nil {
-				return visit(field, at.Index(-1).Value.Interface())
-			}
+// Walk calls visit with each value in a message and the field that holds it, until visit returns an
+// error. It is several times faster than protorange, which builds a path for each value.
+func Walk(m protoreflect.Message, visit func(field protoreflect.FieldDescriptor, value any) error) (err error) {
+	one := func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		value := v.Interface()
+		err = visit(field, value)
+		if inner, ok := value.(protoreflect.Message); ok && err == nil {
+			err = Walk(inner, visit)
 		}
-		return nil
+		return err == nil
+	}
+	m.Range(func(field protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		switch {
+		case field.IsMap():
+			v.Map().Range(func(_ protoreflect.MapKey, v protoreflect.Value) bool { return one(field, v) })
+		case field.IsList():
+			for i := 0; i < v.List().Len() && err == nil; i++ {
+				one(field, v.List().Get(i))
+			}
+		default:
+			one(field, v)
+		}
+		return err == nil
 	})
+	return err
 }

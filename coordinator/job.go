@@ -236,10 +236,13 @@ type warning struct {
 	class  plan.Class
 }
 
+// warnings are the log messages for the classes that get one.
+var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}
+
 // warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so
 // the problem would otherwise be invisible.
 func (l *leader) warn(worker plan.WorkerID, o *plan.Outcome) {
-	what := map[plan.Class]string{plan.ClassUnable: "worker can't run the job", plan.ClassInputGone: "input not seen"}[o.Class]
+	what := warnings[o.Class]
 	j, w := l.jobs[o.Range.Job], warning{worker, o.Class}
 	if what == "" || j == nil || j.warned[w] || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
 		return

@@ -67,9 +67,12 @@ func LogName(job uint64, at time.Time, unique string) string {
 
 // Name returns the name of an attempt's output. The fence makes it unique.
 func Name(r *pb.Range, f *pb.Fence) string {
-	log := hex.EncodeToString(binary.BigEndian.AppendUint64(nil, f.GetLog()))
-	return StagePrefix(r.GetJob(), int(r.GetStage())) +
-		log + "-" + strconv.FormatUint(f.GetTerm(), 10) + "-" + strconv.FormatUint(f.GetLease(), 10)
+	name := append(make([]byte, 0, 128), Root...) // built in place, because every attempt needs a name
+	name = append(strconv.AppendUint(name, r.GetJob(), 10), "/0-"...)
+	name = append(strconv.AppendInt(name, int64(r.GetStage()), 10), '/')
+	name = append(hex.AppendEncode(name, binary.BigEndian.AppendUint64(make([]byte, 0, 8), f.GetLog())), '-')
+	name = append(strconv.AppendUint(name, f.GetTerm(), 10), '-')
+	return string(strconv.AppendUint(name, f.GetLease(), 10))
 }
 
 // FileListName returns the name of the file list that a planning lease may write.

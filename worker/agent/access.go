@@ -24,7 +24,7 @@ type access struct {
 	direct atomic.Pointer[store.Store] // nil while calls go through the coordinator
 	remote *remote.Client
 
-	// Only the agent's goroutine uses these.
+	// The agent's mutex guards these.
 	conn       Conn                   // for remote; separate from the session's, so that renewals never wait
 	opened     map[string]store.Store // by address
 	probe      string                 // the current coordinator's probe

@@ -23,23 +23,20 @@ import (
 	"github.com/millrace/millrace/worker/temp"
 )
 
-// inboxSize limits the work that waits for the agent's goroutine. Senders block when it is full.
-const inboxSize = 4096
-
-// Agent is a worker. The goroutine of Run owns all fields except the channels and the configuration.
+// Agent is a worker. Its state changes only in post.
 type Agent struct {
 	config  Config
 	log     *slog.Logger
 	machine *session.Machine
 	started time.Time // the machine's time counts from here
 
-	inbox   chan func()     // work for the agent's goroutine
-	closing chan struct{}   // closed when the inbox is no longer read
-	ctx     context.Context // ends with Run
+	mu      sync.Mutex         // held by post
+	early   []func()           // posted before Run
+	ctx     context.Context    // ends with Run; nil before
+	leave   context.CancelFunc // ends ctx
 	wake    *time.Timer
 	workers sync.WaitGroup // the goroutines that close waits for
-	leave   bool
-	fault   error // why the worker gave up; nil after a drain
+	fault   error          // why the worker gave up; nil after a drain
 
 	temp    *temp.Folder
 	access  *access // nil if the configuration has the store
@@ -93,8 +90,8 @@ func New(config Config) (*Agent, error) {
 		machine: session.New(session.Config{
 			Slots: config.Slots, Session: session.Number(config.Incarnation), Drain: config.DrainWithin,
 		}),
-		started: time.Now(), inbox: make(chan func(), inboxSize), closing: make(chan struct{}),
-		temp: folder, store: config.Store, known: map[uint64]*knownJob{},
+		started: time.Now(),
+		temp:    folder, store: config.Store, known: map[uint64]*knownJob{},
 		running: map[session.Fence]*running{}, slots: make(chan *running, config.Slots),
 		totals: newTotals(),
 	}
@@ -125,31 +122,26 @@ func (a *Agent) Follow(term uint64) {
 // Run works until the worker has drained, the coordinator has refused it for good, or ctx ends. It
 // returns when everything it started has ended and its temporary files are gone.
 func (a *Agent) Run(parent context.Context) error {
-	ctx, cancel := context.WithCancel(parent)
-	a.ctx = ctx
-	defer context.AfterFunc(ctx, func() { a.post(func() { a.leave = true }) })()
-	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
-	defer a.wake.Stop()
 	for range a.config.Slots {
 		go a.runSlot()
 	}
-	for !a.leave && ctx.Err() == nil {
-		(<-a.inbox)()
-		for range len(a.inbox) {
-			(<-a.inbox)()
-		}
-		a.link.flush()
+	a.mu.Lock()
+	a.ctx, a.leave = context.WithCancel(parent)
+	a.wake = time.AfterFunc(0, func() { a.post(func() { a.step(session.Ticked{}) }) })
+	defer a.wake.Stop()
+	for _, do := range a.early {
+		do()
 	}
-	cancel()
-	return errors.Join(parent.Err(), a.fault, a.close())
+	a.mu.Unlock()
+	<-a.ctx.Done()
+	a.mu.Lock() // waits for the last post
+	fault := a.fault
+	a.mu.Unlock()
+	return errors.Join(parent.Err(), fault, a.close())
 }
 
-// close stops the running attempts, and waits for them.
+// close waits for the attempts, which have been cancelled with a.ctx.
 func (a *Agent) close() error {
-	close(a.closing)
-	for _, r := range a.running {
-		r.cancel(attempt.ErrDrained)
-	}
 	a.runner.Logs.Close() // while the store is still connected
 	a.disconnect()
 	close(a.slots)
@@ -158,11 +150,17 @@ func (a *Agent) close() error {
 	return errors.Join(a.runner.Close(), a.engine.Close(), a.access.Close(), a.temp.Close())
 }
 
-// post sends work to the agent's goroutine. The work is dropped if the agent is closing.
+// post runs a change of the agent's state, and sends the resulting messages. The change is dropped if
+// the agent is closing. The caller's goroutine runs it, so that a slot starts its next lease without a
+// hand-over.
 func (a *Agent) post(do func()) {
-	select {
-	case a.inbox <- do:
-	case <-a.closing:
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.ctx == nil {
+		a.early = append(a.early, do)
+	} else if a.ctx.Err() == nil {
+		do()
+		a.link.flush()
 	}
 }
 
@@ -189,9 +187,10 @@ func (a *Agent) do(effect session.Effect) {
 	case session.Discard:
 		a.discard(e.Outcome)
 	case session.Leave:
-		a.leave = true
+		a.leave()
 	case session.GiveUp:
-		a.leave, a.fault = true, a.lost.err
+		a.fault = a.lost.err
+		a.leave()
 	case session.WakeAt:
 		a.wake.Reset(max(0, e.At.Sub(session.Time(time.Since(a.started)))))
 	default:

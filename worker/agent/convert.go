@@ -48,11 +48,14 @@ func (a *Agent) send(m session.Message) {
 			request.Attach = a.encodeAttach(m.Attach)
 		}
 		if m.Credit > 0 {
-			credit := request.GetCredit().GetLeases() + uint32(m.Credit)
-			request.Credit = &pb.Credit{Leases: credit, Ahead: durationpb.New(m.Ahead)}
+			if request.Credit == nil {
+				request.Credit = &pb.Credit{Ahead: durationpb.New(m.Ahead)}
+			}
+			request.Credit.Leases += uint32(m.Credit)
 		}
 		for _, o := range m.Outcomes {
 			request.Outcomes = append(request.Outcomes, encodeOutcome(o))
+			a.link.bytes += o.Bytes
 		}
 		request.Drain = request.Drain || m.Drain
 	})

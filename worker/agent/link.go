@@ -24,10 +24,11 @@ type link struct {
 	number session.Number
 	cancel context.CancelFunc
 	wake   chan struct{}
-	dirty  bool // queue was called since the last flush; owned by the agent's goroutine
+	dirty  bool // queue was called since the last flush; guarded by the agent's mutex
 
 	mu     sync.Mutex
 	unsent *pb.SessionRequest
+	bytes  int64 // of the outcomes in unsent
 }
 
 // maxResponse limits a message from the coordinator, in bytes. A large lease comes whole if
@@ -116,11 +117,16 @@ func (l *link) take() *pb.SessionRequest {
 		return nil
 	}
 	l.unsent = &pb.SessionRequest{}
+	if l.bytes <= pieceBytes {
+		l.bytes = 0
+		return next
+	}
 	n, bytes := 0, 0
 	for ; n < len(next.Outcomes) && bytes < pieceBytes; n++ {
 		bytes += proto.Size(next.Outcomes[n])
 	}
 	next.Outcomes, l.unsent.Outcomes = next.Outcomes[:n], next.Outcomes[n:]
+	l.bytes -= int64(bytes)
 	return next
 }
 

@@ -10,11 +10,12 @@ import (
 // totals are sums over all attempts that have ended.
 type totals struct {
 	times         *prometheus.HistogramVec
+	done          prometheus.Observer // the most frequent series of times
 	read, written prometheus.Counter
 }
 
 func newTotals() totals {
-	return totals{
+	t := totals{
 		times: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "millrace_worker_batch_seconds", Help: "How long attempts at batches took, by their outcome.",
 			Buckets: prometheus.ExponentialBuckets(0.01, 10, 6), // 10 ms to 17 min
@@ -26,10 +27,16 @@ func newTotals() totals {
 			Name: "millrace_worker_written_bytes_total", Help: "Bytes in their outputs.",
 		}),
 	}
+	t.done = t.times.WithLabelValues(api.ShortName(pb.OutcomeClass_OUTCOME_CLASS_DONE))
+	return t
 }
 
 func (t *totals) add(o *pb.Outcome) {
-	t.times.WithLabelValues(api.ShortName(o.GetClass())).Observe(o.GetElapsed().AsDuration().Seconds())
+	times := t.done
+	if o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE {
+		times = t.times.WithLabelValues(api.ShortName(o.GetClass()))
+	}
+	times.Observe(o.GetElapsed().AsDuration().Seconds())
 	t.read.Add(float64(o.GetCounters().GetBytesIn()))
 	t.written.Add(float64(o.GetCounters().GetBytesOut()))
 }

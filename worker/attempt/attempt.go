@@ -8,12 +8,9 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"log/slog"
-	"os"
 	"path"
 	"path/filepath"
 	"slices"
-	"sync"
 	"time"
 
 	"google.golang.org/protobuf/proto"
@@ -28,7 +25,6 @@ import (
 	"github.com/millrace/millrace/store/remote"
 	"github.com/millrace/millrace/telemetry"
 	"github.com/millrace/millrace/worker/exchange"
-	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/joblog"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
@@ -238,36 +234,30 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	if err != nil {
 		return err
 	}
-	out, err := r.output(ctx, lease, job)
+	name := output.Name(lease.GetRange(), lease.GetFence())
+	out, err := r.output(ctx, name, lease, job)
 	if err != nil {
 		return err
 	}
-	counted := &tap{Output: out}
-	links, last := counted.insert(stage.links)
-	attempt, letters := r.attempt(lease, job, live), r.letters(ctx, lease)
-	defer r.lazyTempDir(attempt)()
-	attempt.Reads, attempt.Programs, attempt.Last = reads, files.Programs, func() { outcome.Last = true }
-	attempt.Replan = func(stages []*pb.StagePlan) { outcome.Plan = &pb.Plan{Stages: stages} }
-	wider := newRestart(lease, job)
-	attempt.Skip = func(bad *processor.BadRecord) error {
-		if wider.take(bad) {
-			return nil // the rest of the batch may need still wider types
-		}
-		atOnce := job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
-		if err := live.skip(format.ReportOf(bad), lease.GetMaySkip(), atOnce); err != nil {
-			return err
-		}
-		return letters.skipped(bad)
+	b := &batch{
+		runner: r, lease: lease, job: job, live: live, outcome: outcome,
+		tap: tap{Output: out}, letters: letters{ctx: ctx, store: r.Store, lease: lease}, wider: newRestart(lease, job),
 	}
-	err = run(ctx, attempt, links, r.input(lease, job, files, reads), last)
-	if err = cmp.Or(wider.failure(), err); err != nil {
+	defer b.removeTempDir()
+	from := stage.source
+	if files != nil {
+		from = r.reader(job, files)
+	}
+	links, last := b.tap.insert(stage.links)
+	err = run(ctx, b.describe(files, reads), links, input(from, lease, job, reads), last)
+	if err = cmp.Or(b.wider.failure(), err); err != nil {
 		out.Abandon()
-		letters.abandon()
+		b.letters.abandon()
 		return err
 	}
 	_, writing := telemetry.StartChildSpan(ctx, "write")
 	defer writing.End()
-	if outcome.Letters, err = letters.finish(); err != nil {
+	if outcome.Letters, err = b.letters.finish(); err != nil {
 		out.Abandon()
 		return err
 	}
@@ -276,10 +266,10 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	} else if outcome.Output, err = out.Finish(); err != nil {
 		return err
 	}
-	if err := exchange.Spill(ctx, r.Store, output.Name(lease.GetRange(), lease.GetFence()), outcome.GetOutput()); err != nil {
+	if err := exchange.Spill(ctx, r.Store, name, outcome.GetOutput()); err != nil {
 		return err
 	}
-	records := counted.total()
+	records := b.tap.total()
 	if outcome.Output != nil {
 		outcome.Output.Records = records
 	}
@@ -290,29 +280,11 @@ func (r *Runner) process(ctx context.Context, lease *pb.Lease, job *pb.JobContex
 	return ctx.Err()
 }
 
-func (r *Runner) output(ctx context.Context, lease *pb.Lease, job *pb.JobContext) (writer, error) {
-	name := output.Name(lease.GetRange(), lease.GetFence())
+func (r *Runner) output(ctx context.Context, name string, lease *pb.Lease, job *pb.JobContext) (writer, error) {
 	if kind := job.GetStage().GetOutput(); kind != pb.OutputKind_OUTPUT_KIND_FILES {
 		return exchange.Create(ctx, r.Store, name, kind), nil
 	}
 	return sink.In(r.Roots, job).Begin(r.Worker, path.Base(name), lease.GetSplits())
-}
-
-func (r *Runner) attempt(lease *pb.Lease, job *pb.JobContext, live *Live) *processor.Attempt {
-	cut := job.GetStage().GetCut()
-	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
-	return &processor.Attempt{
-		JobID: job.GetJobId(), Stage: job.GetStage().GetName(),
-		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
-		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
-		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
-		OnlyBatch: onlyBatch(lease, job.GetStage()),
-		Read:      live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
-		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
-		Log: func(text []byte) {
-			r.Logs.Append(r.Proof(lease), job.GetStage().GetName(), uint64(lease.GetBatch()), lease.GetAttempt(), text)
-		},
-	}
 }
 
 // Trial returns an attempt of one slot for a step that only the planner sees. Its first bad record fails it.
@@ -320,21 +292,6 @@ func (r *Runner) Trial(job *pb.JobContext) *processor.Attempt {
 	return &processor.Attempt{
 		JobID: job.GetJobId(), TimeZone: job.GetSpec().GetTimeZone(), Threads: 1, MemoryBytes: r.memory(job) / int64(r.Slots),
 		Read: func(int64, int64) {}, Skip: func(bad *processor.BadRecord) error { return errors.New(bad.Reason) },
-	}
-}
-
-// lazyTempDir gives an attempt a temporary folder. It is made on first use, because that takes longer than a
-// small batch.
-func (r *Runner) lazyTempDir(a *processor.Attempt) (remove func()) {
-	var path string
-	a.TempDir = sync.OnceValues(func() (_ string, err error) {
-		path, err = os.MkdirTemp(r.Temp.Path(), "temp-")
-		return path, err
-	})
-	return func() {
-		if err := os.RemoveAll(path); err != nil {
-			slog.Warn("temporary files could not be removed", "folder", path, "error", err)
-		}
 	}
 }
 
@@ -351,8 +308,8 @@ func (r *Runner) reader(job *pb.JobContext, files *uploads.Files) *source.Reader
 }
 
 // input returns the input of a lease's first step.
-func (r *Runner) input(lease *pb.Lease, job *pb.JobContext, files *uploads.Files, reads []processor.Read) processor.Input {
-	in := r.reader(job, files).Input(lease.GetSplits())
+func input(from *source.Reader, lease *pb.Lease, job *pb.JobContext, reads []processor.Read) processor.Input {
+	in := from.Input(lease.GetSplits())
 	if len(lease.GetSplits()) > 0 {
 		return in
 	}

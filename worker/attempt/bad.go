@@ -62,7 +62,7 @@ func (r *Runner) setAside(ctx context.Context, lease *pb.Lease, job *pb.JobConte
 	if cause != nil {
 		cause.BadRecords = nil // the letter holds the record
 	}
-	letters := r.letters(ctx, lease)
+	letters := &letters{ctx: ctx, store: r.Store, lease: lease}
 	defer letters.abandon()
 	err := r.records(job, files).Each(ctx, lease.GetSplits(), maxLetter, func(record source.Record) error {
 		live.read(1, record.Size)

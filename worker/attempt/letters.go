@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/worker/exchange"
 	"github.com/millrace/millrace/worker/format"
@@ -18,15 +19,13 @@ const maxLetter = 1 << 20
 
 // letters writes an attempt's dead letters, one per frame.
 type letters struct {
-	mu    sync.Mutex
-	out   *exchange.Writer
-	n     int64
+	ctx   context.Context
+	store store.Store
 	lease *pb.Lease
-}
 
-func (r *Runner) letters(ctx context.Context, lease *pb.Lease) *letters {
-	name := output.Name(output.Letters(lease.GetRange()), lease.GetFence())
-	return &letters{out: exchange.Create(ctx, r.Store, name, pb.OutputKind_OUTPUT_KIND_BYTES), lease: lease}
+	mu  sync.Mutex
+	out *exchange.Writer // nil before the first letter
+	n   int64
 }
 
 // skipped adds a record that a step has skipped.
@@ -47,7 +46,10 @@ func (l *letters) add(letter *pb.DeadLetter) error {
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.n++
+	if l.n++; l.out == nil {
+		name := output.Name(output.Letters(l.lease.GetRange()), l.lease.GetFence())
+		l.out = exchange.Create(l.ctx, l.store, name, pb.OutputKind_OUTPUT_KIND_BYTES)
+	}
 	return l.out.WriteFrame(frame)
 }
 
@@ -55,6 +57,9 @@ func (l *letters) add(letter *pb.DeadLetter) error {
 func (l *letters) finish() (*pb.Output, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+	if l.out == nil {
+		return nil, nil
+	}
 	made, err := l.out.Finish()
 	if made != nil {
 		made.Records = l.n
@@ -66,5 +71,7 @@ func (l *letters) finish() (*pb.Output, error) {
 func (l *letters) abandon() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.out.Abandon()
+	if l.out != nil {
+		l.out.Abandon()
+	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/millrace/millrace/worker/exchange"
 	"github.com/millrace/millrace/worker/processor"
 	"github.com/millrace/millrace/worker/processor/chain"
+	"github.com/millrace/millrace/worker/source"
 )
 
 // stages keeps the steps of stages between batches, since some are expensive to make.
@@ -27,6 +28,7 @@ type stageKey struct {
 // stage is the state that the batches of a stage share.
 type stage struct {
 	links   []chain.Link
+	source  *source.Reader // for a job without uploads
 	outputs exchange.Reader
 	number  uint32 // in the plan
 	users   int    // running attempts
@@ -57,7 +59,7 @@ func (r *Runner) acquire(job *pb.JobContext, kind pb.LeaseKind, number uint32) (
 		if err != nil {
 			return nil, err
 		}
-		s.open[key] = &stage{links: links}
+		s.open[key] = &stage{links: links, source: r.reader(job, nil)}
 	}
 	found := s.open[key]
 	found.number, found.users = number, found.users+1

@@ -20,10 +20,10 @@ type restart struct {
 	first *processor.BadRecord // the first record that needs a wider type
 }
 
-func newRestart(lease *pb.Lease, job *pb.JobContext) *restart {
+func newRestart(lease *pb.Lease, job *pb.JobContext) restart {
 	_, plan := api.Scanned(job)
 	types := source.Widenings{Plan: plan, Table: job.GetStage().GetScan().GetTable().GetName(), Splits: lease.GetSplits()}
-	return &restart{allowed: lease.GetMayRestart(), types: types}
+	return restart{allowed: lease.GetMayRestart(), types: types}
 }
 
 // take records the types that a bad record needs, and reports whether the job will restart. The record then

@@ -7,8 +7,6 @@ import (
 	"strings"
 
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protopath"
-	"google.golang.org/protobuf/reflect/protorange"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
 	"github.com/millrace/millrace/api"
@@ -29,8 +27,8 @@ func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
 		planned.Plan = proto.CloneOf(job.GetPlan())
 		planned.Plan.Stages = nil
 	}
-	return protorange.Range(planned.ProtoReflect(), func(at protopath.Values) error {
-		if m, ok := at.Index(-1).Value.Interface().(protoreflect.Message); ok {
+	return api.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
+		if m, ok := value.(protoreflect.Message); ok {
 			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
 		}
 		return nil

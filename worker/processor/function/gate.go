@@ -44,13 +44,31 @@ func (g *gate) WriteRecords(batch arrow.RecordBatch) error {
 	return g.through(func() error { return g.out.WriteRecords(batch) })
 }
 
-// guard returns a copy of the attempt whose functions go through the gate.
-func (g *gate) guard(a *processor.Attempt) *processor.Attempt {
-	guarded := *a
-	quietly := func(f func()) { _ = g.through(func() error { f(); return nil }) }
-	guarded.Read = func(records, bytes int64) { quietly(func() { a.Read(records, bytes) }) }
-	guarded.Status = func(text string) { quietly(func() { a.Status(text) }) }
-	guarded.Count = func(name string, delta int64) { quietly(func() { a.Count(name, delta) }) }
-	guarded.Skip = func(bad *processor.BadRecord) error { return g.through(func() error { return a.Skip(bad) }) }
-	return &guarded
+// These methods hide the attempt's functions, and call them through the gate.
+
+// Read counts input.
+func (e *env) Read(records, bytes int64) {
+	_ = e.out.through(func() error { e.Attempt.Read(records, bytes); return nil })
+}
+
+// Status sets the attempt's status.
+func (e *env) Status(text string) {
+	_ = e.out.through(func() error { e.Attempt.Status(text); return nil })
+}
+
+// Count adds to a custom counter.
+func (e *env) Count(name string, delta int64) {
+	_ = e.out.through(func() error { e.Attempt.Count(name, delta); return nil })
+}
+
+// Skip reports a bad record.
+func (e *env) Skip(bad *processor.BadRecord) error {
+	return e.out.through(func() error { return e.Attempt.Skip(bad) })
+}
+
+// guarded returns a copy of the attempt whose functions go through the gate.
+func (e *env) guarded() *processor.Attempt {
+	a := *e.Attempt
+	a.Read, a.Status, a.Count, a.Skip = e.Read, e.Status, e.Count, e.Skip
+	return &a
 }

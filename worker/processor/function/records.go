@@ -23,6 +23,8 @@ const (
 	// chunkBytes is how much text is read at once. A record that is kept keeps that much alive.
 	chunkBytes = 256 << 10
 	minChunk   = 4 << 10
+	// firstChunk is the size of the first reads. Clearing a larger buffer takes longer than a small batch.
+	firstChunk = 16 << 10
 	// pulse is how often a slow function's progress is counted and its context is checked.
 	pulse = 100 * time.Millisecond
 )
@@ -97,7 +99,7 @@ func (p *progress) report() error {
 func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
 	p := newProgress(ctx, e)
 	defer p.timer.Stop()
-	for rows, err := range format.PlacedRecords(ctx, e.Attempt, e.in) {
+	for rows, err := range format.PlacedRecords(ctx, e.guarded(), e.in) {
 		if err != nil {
 			return err
 		}
@@ -133,7 +135,7 @@ func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) er
 	if err != nil {
 		return err
 	}
-	l := &lines{progress: newProgress(ctx, e), dialect: dialect, kept: kept, each: each}
+	l := &lines{progress: newProgress(ctx, e), dialect: dialect, kept: kept, each: each, size: firstChunk}
 	defer l.timer.Stop()
 	for _, part := range e.in.Parts {
 		if err := l.readPart(part); err != nil {
@@ -150,11 +152,12 @@ type lines struct {
 	kept    bool // records may be kept, so no memory is used twice
 	each    func(record []byte) error
 	free    []byte // memory for the next block
+	size    int    // of the next buffer, in bytes
 }
 
 func (l *lines) buffer() []byte {
 	if len(l.free) < minChunk {
-		l.free = make([]byte, chunkBytes)
+		l.free = make([]byte, l.size)
 	}
 	return l.free
 }
@@ -166,6 +169,9 @@ func (l *lines) readPart(part processor.Part) error {
 		}
 		if l.kept {
 			l.free = l.free[min(len(block.Text), len(l.free)):]
+		}
+		if l.size < chunkBytes && len(block.Text) > l.size/2 {
+			l.size, l.free = chunkBytes, nil
 		}
 		l.env.file, l.env.offset = part.Name, block.Offset
 		if err := l.readBlock(block.Text); err != nil {

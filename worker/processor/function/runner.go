@@ -24,8 +24,7 @@ func New(step *pb.FunctionStep, functions *Registry) processor.Step {
 		if run == nil {
 			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
 		}
-		gate := &gate{out: out}
-		e := &env{name: step.GetName(), Attempt: gate.guard(a), in: in, out: gate}
+		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}}
 		done := make(chan error, 1)
 		go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
 		select {
@@ -37,7 +36,7 @@ func New(step *pb.FunctionStep, functions *Registry) processor.Step {
 		case err := <-done:
 			return errors.Join(context.Cause(ctx), err)
 		case <-time.After(grace):
-			gate.close()
+			e.out.close()
 			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
 				"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
 					"it return between records, or check its context", step.GetName(), grace)
@@ -50,7 +49,7 @@ type env struct {
 	*processor.Attempt
 	name string
 	in   processor.Input
-	out  processor.Output
+	out  gate
 	// each says that the function is working on the current record, which a failure then names.
 	each bool
 
@@ -99,6 +98,9 @@ func (e *env) protect(f func() error) (err error) {
 			err = v.err
 		default:
 			err = e.fault("panicked", v, debug.Stack())
+		}
+		if err == nil {
+			return
 		}
 		if p, ok := errors.AsType[*sorted.Panic](err); ok {
 			err = e.fault("panicked", p.Value, p.Stack)

@@ -1,0 +1,78 @@
+package attempt
+
+import (
+	"log/slog"
+	"os"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/format"
+	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/uploads"
+)
+
+// batch is the state of an attempt that runs a stage's steps. It is one allocation, because
+// allocations are most of the cost of a small batch.
+type batch struct {
+	runner  *Runner
+	lease   *pb.Lease
+	job     *pb.JobContext
+	live    *Live
+	outcome *pb.Outcome
+
+	attempt processor.Attempt
+	tap     tap
+	letters letters
+	wider   restart
+
+	tempOnce sync.Once
+	tempPath string // empty until a step asks for the folder
+	tempErr  error
+}
+
+// describe returns the steps' view of the attempt.
+func (b *batch) describe(files *uploads.Files, reads []processor.Read) *processor.Attempt {
+	r, lease, job, live := b.runner, b.lease, b.job, b.live
+	cut := job.GetStage().GetCut()
+	slots := min(max(int(lease.GetSlots()), 1), r.Slots)
+	b.attempt = processor.Attempt{
+		JobID: job.GetJobId(), Stage: job.GetStage().GetName(),
+		Batch: uint64(lease.GetBatch()), Number: lease.GetAttempt(),
+		Position: lease.GetRange().GetFrom(), EndPosition: lease.GetRange().GetTo(),
+		TimeZone: job.GetSpec().GetTimeZone(), Threads: slots, MemoryBytes: r.memory(job) * int64(slots) / int64(r.Slots),
+		OnlyBatch: onlyBatch(lease, job.GetStage()), Reads: reads, Programs: files.Programs,
+		Read: live.read, Delivered: live.delivered, Status: live.setStatus, Count: live.count,
+		MaySkip: lease.GetMaySkip() > 0, Divisible: cut.GetRule() != pb.CutRule_CUT_RULE_ONE && !cut.GetSeen() && !cut.GetSerial(),
+		Skip: b.skip, Log: b.log, TempDir: b.tempDir,
+		Last:   func() { b.outcome.Last = true },
+		Replan: func(stages []*pb.StagePlan) { b.outcome.Plan = &pb.Plan{Stages: stages} },
+	}
+	return &b.attempt
+}
+
+func (b *batch) skip(bad *processor.BadRecord) error {
+	if b.wider.take(bad) {
+		return nil // the rest of the batch may need still wider types
+	}
+	atOnce := b.job.GetStage().GetCut().GetSerial() // a stream's results are visible at once, too
+	if err := b.live.skip(format.ReportOf(bad), b.lease.GetMaySkip(), atOnce); err != nil {
+		return err
+	}
+	return b.letters.skipped(bad)
+}
+
+func (b *batch) log(text []byte) {
+	b.runner.Logs.Append(b.runner.Proof(b.lease), b.job.GetStage().GetName(), uint64(b.lease.GetBatch()), b.lease.GetAttempt(), text)
+}
+
+// tempDir makes the temporary folder on first use, because that takes longer than a small batch.
+func (b *batch) tempDir() (string, error) {
+	b.tempOnce.Do(func() { b.tempPath, b.tempErr = os.MkdirTemp(b.runner.Temp.Path(), "temp-") })
+	return b.tempPath, b.tempErr
+}
+
+func (b *batch) removeTempDir() {
+	if err := os.RemoveAll(b.tempPath); err != nil {
+		slog.Warn("temporary files could not be removed", "folder", b.tempPath, "error", err)
+	}
+}

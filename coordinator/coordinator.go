@@ -128,6 +128,9 @@ const (
 	maxSentBytes = 1 << 30
 	// maxHeaders is how long the headers of a call may be, in bytes.
 	maxHeaders = 16 << 10
+	// streamWorkers is how many goroutines gRPC reuses for calls, which then don't grow a new stack.
+	// While all are busy, as with many sessions, each call gets its own goroutine.
+	streamWorkers = 16
 )
 
 // ServerOptions returns the options that this coordinator's gRPC server needs: admission control,
@@ -135,6 +138,7 @@ const (
 func (c *Coordinator) ServerOptions() []grpc.ServerOption {
 	return append(c.admit.Options(),
 		grpc.ForceServerCodecV2(raw.Codec()),
+		grpc.NumStreamWorkers(streamWorkers),
 		grpc.MaxHeaderListSize(maxHeaders),
 		grpc.MaxRecvMsgSize(api.MaxMessageBytes),
 		grpc.MaxSendMsgSize(maxSentBytes),

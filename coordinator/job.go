@@ -4,6 +4,7 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/millrace/millrace/api"
@@ -28,6 +29,7 @@ type job struct {
 	trace       jobTrace
 	watchers    watchers
 	subscribers map[*subscriber]struct{}
+	holders     []*session // the sessions that may have the job in known
 	decoded
 }
 
@@ -180,9 +182,7 @@ func (l *leader) changed(id plan.JobID) {
 func (l *leader) jobEnded(e ledger.JobEnded) {
 	l.chores.cleanUp(e)
 	l.c.overflows.Forget(uint64(e.Job))
-	for _, s := range l.sessions {
-		l.release(s, e.Job)
-	}
+	l.releaseAll(e.Job)
 	view, err := l.view(e.Job)
 	if err != nil {
 		return // it was forgotten at once
@@ -201,12 +201,38 @@ func (l *leader) jobForgotten(e ledger.JobForgotten) {
 	l.chores.cleanUp(e)
 	l.logger.Info("job forgotten", "job", l.names.name(e.Job))
 	l.jobOwners.forget(e.Job)
-	for _, s := range l.sessions {
-		l.release(s, e.Job)
-	}
+	l.releaseAll(e.Job)
 	if j := l.jobs[e.Job]; j != nil {
 		l.announceEnd(j)
 		delete(l.jobs, e.Job)
+	}
+}
+
+// hold records that a session's worker has data for a job, and returns the previous grant.
+func (l *leader) hold(s *session, id plan.JobID, grant lastGrant) lastGrant {
+	before, known := s.known[id]
+	if s.known[id] = grant; known {
+		return before
+	}
+	j := l.job(id)
+	if len(j.holders) == cap(j.holders) { // a long job outlives many sessions
+		j.holders = slices.DeleteFunc(j.holders, func(s *session) bool { return l.sessions[s.worker] != s })
+	}
+	j.holders = append(j.holders, s)
+	return before
+}
+
+// releaseAll informs the workers that have data for a job of its end.
+func (l *leader) releaseAll(id plan.JobID) {
+	j := l.jobs[id]
+	if j == nil {
+		return
+	}
+	for _, s := range j.holders {
+		l.release(s, id)
+	}
+	if !keepsFiles(l.ledger.State().Job(id)) {
+		j.holders = nil
 	}
 }
 

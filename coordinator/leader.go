@@ -191,8 +191,8 @@ func (l *leader) grant(e ledger.Grant) {
 	}
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
 	shared := j.context(e.Lease.Range.Stage, sj, l.ledger.State().Job(sj.Settings.Replaces))
-	before, now := s.known[sj.ID], lastGrant{shared.GetDigest(), sharedInputsOf(e.Lease, sj)}
-	s.known[sj.ID] = now
+	now := lastGrant{shared.GetDigest(), sharedInputsOf(e.Lease, sj)}
+	before := l.hold(s, sj.ID, now)
 	if now.context != before.context {
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
 			l.flush()

@@ -215,12 +215,16 @@ func (l *leader) endAbsent(s *session, jobs []uint64) {
 	if l.sessions[s.worker] != s {
 		return // it was refused
 	}
-	for _, id := range jobs {
-		if _, granted := s.known[plan.JobID(id)]; !granted {
-			s.known[plan.JobID(id)] = lastGrant{}
+	for _, number := range jobs {
+		id := plan.JobID(number)
+		sj := l.ledger.State().Job(id)
+		if sj == nil || sj.Phase.Over() && !keepsFiles(sj) {
+			s.known[id] = lastGrant{} // until the release below
+		} else {
+			l.hold(s, id, s.known[id])
 		}
-		if sj := l.ledger.State().Job(plan.JobID(id)); sj == nil || sj.Phase.Over() {
-			l.release(s, plan.JobID(id))
+		if sj == nil || sj.Phase.Over() {
+			l.release(s, id)
 		}
 	}
 }

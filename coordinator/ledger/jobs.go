@@ -19,10 +19,11 @@ type job struct {
 	work          *work // the current stage
 	user          *user
 	share         *share
-	queue         *queue // nil while the job has nothing to lease
-	index         int    // in queue
-	leases        int    // active ones
-	batches       uint32 // the last batch number
+	queue         *queue  // nil while the job has nothing to lease
+	index         int     // in queue
+	virtualTime   float64 // the work granted so far, divided by weight; in the cache line of share and index
+	leases        int     // active ones
+	batches       uint32  // the last batch number
 	wasted        int64
 	lettersPacked plan.Position // dead letters up to here are being packed
 	time          plan.SlotTime // not logged yet
@@ -31,7 +32,6 @@ type job struct {
 	sent          plan.Position // a read-once result is sent up to here
 
 	weight       int64     // in thousandths
-	virtualTime  float64   // the work granted so far, divided by weight
 	pendingCost  int64     // the estimated cost of its active leases, in nanoseconds
 	waitingSince plan.Time // when it was last queued or got a lease
 

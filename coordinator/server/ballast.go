@@ -2,15 +2,19 @@ package server
 
 import "os"
 
-// ballastBytes is the size of the ballast.
-const ballastBytes = 64 << 20
+// The ballast has many pieces, because the runtime clears all of an allocation that overlaps freed
+// memory.
+const ballastPieces, pieceBytes = 64, 1 << 20
 
 // ballast returns memory that is never touched, and so uses no RAM. It raises the garbage
 // collector's goal: a coordinator has a small heap and allocates fast, and would otherwise collect
 // many times a second. It returns nil if GOGC is set.
-func ballast() []byte {
+func ballast() (pieces [][]byte) {
 	if os.Getenv("GOGC") != "" {
 		return nil
 	}
-	return make([]byte, ballastBytes)
+	for range ballastPieces {
+		pieces = append(pieces, make([]byte, pieceBytes))
+	}
+	return pieces
 }

@@ -7,15 +7,20 @@ import "os"
 const (
 	maxBallast   = 64 << 20
 	ballastShare = 16
+	// It has many pieces, because the runtime clears all of an allocation that overlaps freed memory.
+	ballastPieces = 64
 )
 
-// ballast returns an allocation that raises the garbage collector's heap goal. It is never touched,
+// ballast returns memory that raises the garbage collector's heap goal. It is never touched,
 // so it uses no physical memory. With many small batches, the live heap is tiny compared with the
 // garbage, and the collector would otherwise run many times a second. The ballast is nil if the
 // operator has set GOGC.
-func (c *Config) ballast() []byte {
+func (c *Config) ballast() (pieces [][]byte) {
 	if os.Getenv("GOGC") != "" {
 		return nil
 	}
-	return make([]byte, min(maxBallast, c.MemoryBytes/ballastShare))
+	for range ballastPieces {
+		pieces = append(pieces, make([]byte, min(maxBallast, c.MemoryBytes/ballastShare)/ballastPieces))
+	}
+	return pieces
 }

@@ -9,6 +9,9 @@ const (
 	// worthSnapshot is the write time of new entries that makes a snapshot due. A new leader reads
 	// that many entries in a few seconds.
 	worthSnapshot = time.Minute
+	// growth is the size of new entries that makes a snapshot due, as a multiple of the last
+	// snapshot's size. A byte of a snapshot costs more processor time than a byte of an entry.
+	growth = 4
 	// snapshotPause is the pause after a snapshot has failed.
 	snapshotPause = time.Minute
 )
@@ -52,8 +55,8 @@ func (k *keeping) count(bytes int) {
 
 func (k *keeping) time(d time.Duration) { k.create += (d - k.create) / 8 }
 
-// WantsSnapshot reports whether to call Snapshot: the entries since the last one are larger than
-// it, would take long to read, or take space that is needed.
+// WantsSnapshot reports whether to call Snapshot: the entries since the last one are much larger
+// than it, would take long to read, or take space that is needed.
 func (m *Machine) WantsSnapshot() bool {
 	k := &m.keeping
 	at, reclaims := k.reclaimAt()
@@ -67,7 +70,7 @@ func (m *Machine) WantsSnapshot() bool {
 	case k.lowSpace && k.entries >= max(reclaimEntries, k.size/blockBytes):
 		return true
 	}
-	return k.grown >= max(m.config.SnapshotBytes, k.size) || time.Duration(k.entries)*k.create >= worthSnapshot
+	return k.grown >= max(m.config.SnapshotBytes, growth*k.size) || time.Duration(k.entries)*k.create >= worthSnapshot
 }
 
 // save orders a snapshot at the current place.

@@ -62,6 +62,9 @@ func (r *remote) start(ctx context.Context) error {
 	if !r.ask.wait && !r.options.explain {
 		return r.app.tellSubmitted(job)
 	}
+	if r.options.explain {
+		defer r.client.Remove(ctx, job.GetId()) // after an error the job only stays in the list
+	}
 	r.once = r.streams() && r.ask.keep != nil && *r.ask.keep == 0
 	r.kept = r.streams() && !r.once
 	return r.wait(ctx, job.GetId())

@@ -124,6 +124,9 @@ func TestSubmitExplains(t *testing.T) {
 	if got.status != 0 || !strings.Contains(got.stdout, "3 files") || !strings.Contains(got.stdout, "command wc -w") {
 		t.Errorf("%+v", got)
 	}
+	if got := c.ask("list"); got.status != 0 || strings.Contains(got.stdout, "done") {
+		t.Errorf("the job stays in the list: %+v", got)
+	}
 }
 
 func TestSubmitTakesSmallInputAlong(t *testing.T) {

@@ -66,6 +66,8 @@ type Config struct {
 	WarmSQL bool
 	// Force chooses how queries are divided. It is nil except in tests.
 	Force *derive.Force
+	// Resumable is as in planner.Deps.
+	Resumable bool
 	// Alone means that this is the only worker, and that the coordinator and all jobs end with it. The worker
 	// then removes uncommitted output files when it exits.
 	Alone bool

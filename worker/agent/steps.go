@@ -141,7 +141,7 @@ func (a *Agent) plannerDeps(files *uploads.Files) planner.Deps {
 	return planner.Deps{
 		Functions: a.config.Functions, Threads: a.config.Slots, Queries: a.engine.Planner, Derived: &a.derived, Force: a.config.Force,
 		Warm: a.engine.Warm, Roots: a.config.Roots, Uploads: files,
-		Begin: a.beginning, TempDir: a.temp.Path(),
+		Resumable: a.config.Resumable, Begin: a.beginning, TempDir: a.temp.Path(),
 	}
 }
 

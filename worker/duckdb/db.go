@@ -5,7 +5,6 @@ package duckdb
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"strings"
 	"sync"
@@ -13,6 +12,7 @@ import (
 	bindings "github.com/duckdb/duckdb-go-bindings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb/startup"
 )
 
 // Built reports whether this build has SQL.
@@ -45,37 +45,16 @@ const maxPrepared = 8
 // called. It never installs or loads an extension.
 func Open() (*DB, error) {
 	returnMemory()
-	d := &DB{prepared: map[string]*statement{}}
-	var config bindings.Config
-	if bindings.CreateConfig(&config) == bindings.StateError {
-		return nil, errors.New("DuckDB gave no configuration")
+	db, err := startup.Open()
+	if err != nil {
+		return nil, &Error{Kind: KindInternal, Message: err.Error()}
 	}
-	defer bindings.DestroyConfig(&config)
-	for name, value := range settings {
-		if bindings.SetConfig(config, name, value) == bindings.StateError {
-			return nil, fmt.Errorf("DuckDB does not take %s = %s", name, value)
-		}
-	}
-	var message string
-	if bindings.OpenExt(":memory:", &d.db, config, &message) == bindings.StateError {
-		return nil, &Error{Kind: KindInternal, Message: message}
-	}
+	d := &DB{db: db, prepared: map[string]*statement{}}
 	if bindings.Connect(d.db, &d.conn) == bindings.StateError {
 		bindings.Close(&d.db)
 		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
 	}
 	return d, d.Exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
-}
-
-// settings are the initial settings of every instance.
-var settings = map[string]string{
-	"threads":                      "1",
-	"temp_directory":               "",
-	"autoinstall_known_extensions": "false",
-	"autoload_known_extensions":    "false",
-	"allow_community_extensions":   "false",
-	"allow_persistent_secrets":     "false",
-	"enable_external_file_cache":   "false",
 }
 
 // Lock applies the options. Afterwards the instance reads only the allowed folders, and
@@ -88,6 +67,9 @@ func (d *DB) Lock(ctx context.Context, o Options) error {
 	}
 	statements := fmt.Sprintf("SET threads = %d; SET temp_directory = %s; SET allowed_directories = [%s]; SET TimeZone = %s; ",
 		d.threads, QuoteString(o.TempDir), strings.Join(folders, ", "), QuoteString(cmp.Or(o.TimeZone, "UTC")))
+	if o.KeepFooters {
+		statements += "SET parquet_metadata_cache = true; "
+	}
 	if o.MemoryBytes > 0 {
 		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", o.MemoryBytes)
 	}

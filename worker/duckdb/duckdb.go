@@ -45,6 +45,9 @@ type Options struct {
 	TimeZone string
 	// AllowedFolders hold the files that queries may read. Links that lead out of them are refused.
 	AllowedFolders []string
+	// KeepFooters caches the metadata of Parquet files. DuckDB misses a change of a file that keeps its
+	// size, and the second of its modification time.
+	KeepFooters bool
 }
 
 // Kind classifies errors by what the caller can do about them.

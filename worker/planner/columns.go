@@ -70,7 +70,7 @@ func (p *planner) uniteShapes(ctx context.Context) error {
 	return err
 }
 
-// describeParquet lets DuckDB read one file of each shape.
+// describeParquet lets DuckDB read one file of each shape, unless its answer is known.
 func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 	var paths []string
 	for _, shape := range p.sniffed.Shapes {
@@ -82,6 +82,9 @@ func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
 			return nil, err
 		}
 		paths = append(paths, path)
+	}
+	if shapes := p.sniffed.Shapes; len(shapes) == 1 && shapes[0].Plain {
+		return shapes[0].Columns, nil
 	}
 	columns, err := p.queries.DescribeParquet(ctx, paths, p.sniffed.Mixed)
 	for _, c := range columns { // in files that differ, a column without its own name would be NULL

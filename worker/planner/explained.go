@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"regexp"
 	"strings"
+	"sync"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -71,7 +72,7 @@ func (p *planner) explainText(query string, starts []fileStart) string {
 		for _, kind := range [][2]string{{"DOUBLE", "number"}, {"TIMESTAMP", "time"}} {
 			name := api.SQLName(c.GetName())
 			switch values, bad := p.decode(starts, &pb.Column{Name: c.GetName(), Type: kind[0]}); {
-			case kind[1] == "number" && decimalComma.MatchString(bad.value) && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
+			case kind[1] == "number" && decimalComma().MatchString(bad.value) && p.plan.GetFormat() == pb.Format_FORMAT_CSV:
 				return fmt.Sprintf("The column %q is text, because of the comma in %q: use --csv-decimal , or --csv-thousands , as needed.", c.GetName(), bad.value)
 			case values+bad.misfits == 0 && !p.seen:
 				return fmt.Sprintf("The column %q is text, because it is empty in the first records. Give its type, as in --types '%s DOUBLE'.", c.GetName(), name)
@@ -87,7 +88,9 @@ func (p *planner) explainText(query string, starts []fileStart) string {
 	return ""
 }
 
-var decimalComma = regexp.MustCompile(`^-?[\d.]{1,30}(,\d{1,30}){1,9}(\.\d{1,30})?$`)
+var decimalComma = sync.OnceValue(func() *regexp.Regexp { // compiling it would delay each start by a millisecond
+	return regexp.MustCompile(`^-?[\d.]{1,30}(,\d{1,30}){1,9}(\.\d{1,30})?$`)
+})
 
 // flaws describes the bad records of the sample.
 type flaws struct {

@@ -162,7 +162,7 @@ func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivat
 		if err := b.rows(ctx, d.BatchColumns); err != nil {
 			return err
 		}
-		if d, err = b.derive(ctx, s.GetSql()); err != nil {
+		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
 			return b.queryError(s, err)
 		}
 	}

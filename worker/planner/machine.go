@@ -28,24 +28,37 @@ const (
 // whyOneQuery returns why a query with partials should be one batch; empty if it should be split.
 // Tables are its input and the other tables.
 func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) string {
-	switch {
+	switch reason := b.whyOneQueryBySize(tables); {
 	case b.isSmall():
 		return "one batch, since the input is small"
-	case b.deps.FleetSlots > 0 || d.PrefixLimit != nil || !b.mayBeOneBatch():
+	case d.PrefixLimit != nil || !b.mayBeOneBatch():
 		return ""
-	case bytesOf(tables[1:]) > largeBytes:
-		return "one batch: on one machine, all threads share the hash tables of its joins"
-	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:
-		return "one batch: on one machine, one query reads this much Parquet fastest"
+	case reason != "":
+		return reason
 	case tables[0].Bytes > trialBytes && len(tables) == 1 && b.trial(ctx, d) > trialRows/leastShrinking:
 		return "one batch: partial results would hardly be smaller than the input, and there is one machine"
 	}
 	return ""
 }
 
-// mayBeOneBatch reports whether the source is unread, and the job asks for nothing that needs several batches.
+// whyOneQueryBySize is the part of whyOneQuery that is known before the query is derived.
+func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
+	switch {
+	case !b.mayBeOneBatch():
+		return ""
+	case bytesOf(tables[1:]) > largeBytes:
+		return "one batch: on one machine, all threads share the hash tables of its joins"
+	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:
+		return "one batch: on one machine, one query reads this much Parquet fastest"
+	}
+	return ""
+}
+
+// mayBeOneBatch reports whether the source is unread, there is one machine, and the job asks for nothing that
+// needs several batches.
 func (b *builder) mayBeOneBatch() bool {
-	return b.flow.source && len(b.current.GetSteps()) == 0 && proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
+	return b.flow.source && len(b.current.GetSteps()) == 0 && b.deps.FleetSlots == 0 && !b.deps.Resumable &&
+		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
 }
 
 // trial returns the number of rows that a partial query gives for the first records. It returns 0 if the

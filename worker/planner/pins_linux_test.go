@@ -22,7 +22,7 @@ func harmlessParquet(t *testing.T) []byte {
 	}
 	defer p.Close()
 	path := t.TempDir() + "/t.parquet"
-	_, copyErr := p.Rows(t.Context(), "COPY (SELECT 1 AS harmless) TO '"+path+"'")
+	_, copyErr := p.Rows(t.Context(), "COPY (SELECT [1] AS harmless) TO '"+path+"'")
 	content, err := os.ReadFile(path)
 	if err != nil {
 		t.Fatal(copyErr, err)

@@ -30,6 +30,8 @@ type Deps struct {
 	Threads int
 	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
 	FleetSlots int
+	// Resumable means that the user wants finished batches to survive a failure of this process.
+	Resumable bool
 	// SlotBytes is the memory of one of this worker's slots for the job.
 	SlotBytes int64
 	// Try runs a query over some input, on one machine. It may be nil.

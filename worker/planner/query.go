@@ -20,11 +20,13 @@ import (
 
 // addQuery adds the stages of a query.
 func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
+	tables := b.relations(&derive.Derivation{Whole: s.GetSql()})
+	oneQuery := b.whyOneQueryBySize(tables) != ""
 	if b.flow.source && b.sniffed.Packed == nil {
 		if err := b.openSQL(ctx); err != nil {
 			return err
 		}
-		if b.deps.Warm != nil && total(b.plan.GetFragments()) > warmBytes {
+		if b.deps.Warm != nil && !oneQuery && total(b.plan.GetFragments()) > warmBytes {
 			b.deps.Warm()
 		}
 	}
@@ -34,7 +36,8 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 	if b.flow.isProgramTable() {
 		b.read(b.flow.columns)
 	}
-	d, err := b.derive(ctx, s.GetSql())
+	exchanges := b.deps.FleetSlots > 0 && bytesOf(tables) > largeBytes
+	d, err := b.derive(ctx, s.GetSql(), (oneQuery || exchanges) && b.spec.GetFollow() == nil)
 	if err != nil {
 		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
 	}
@@ -53,12 +56,12 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.addEndless(ctx, s, d)
 	}
 	b.last.merges = d.Kind == derive.PartialMerge
-	return b.addDerived(ctx, d)
+	return b.addDerived(ctx, s.GetSql(), d)
 }
 
 // addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a
 // merge, or as one batch.
-func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
+func (b *builder) addDerived(ctx context.Context, query string, d *derive.Derivation) error {
 	if d.PerMicroBatch {
 		b.gather()
 	}
@@ -75,19 +78,24 @@ func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 		b.visible = b.visible || d.PerMicroBatch
 		b.repeat(bytesOf(tables[1:]))
 		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
+	case d.Kind == derive.PartialMerge && d.Partial == "" && b.whyOneQueryBySize(tables) == "": // partials are needed after all
+		if d, err = b.derive(ctx, query, false); err != nil {
+			return err
+		}
+		return b.addDerived(ctx, query, d)
 	case d.Kind == derive.One:
 		b.collect("")
 		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
 	}
-	query := d.Whole
+	whole := d.Whole
 	if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
 		b.repeat(bytesOf(tables[1:]))
 		return b.addSplit(d)
 	} else if tables[0].Bytes > trialBytes {
-		query = d.Materialized()
+		whole = d.Materialized()
 	}
 	b.collect("")
-	return b.answer(query, d.BatchColumns, d, reason)
+	return b.answer(whole, d.BatchColumns, d, reason)
 }
 
 // queryable finds the flow's columns, if planning can know them.
@@ -212,12 +220,12 @@ func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
 	return nil
 }
 
-// derive derives a query over the flow.
-func (b *builder) derive(ctx context.Context, query string) (*derive.Derivation, error) {
+// derive derives a query over the flow. NoPartials is as in derive.Table.
+func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*derive.Derivation, error) {
 	if err := b.openSQL(ctx); err != nil {
 		return nil, err
 	}
-	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil}
+	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil, NoPartials: noPartials}
 	for _, t := range b.tables {
 		table.Others = append(table.Others, t.GetName())
 	}

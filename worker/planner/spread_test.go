@@ -83,6 +83,18 @@ func TestLargeQueries(t *testing.T) {
 	}
 }
 
+func TestAResumableQueryIsSplit(t *testing.T) {
+	t.Chdir(t.TempDir())
+	largeCSV(t, "a.csv", 1<<30)
+	largeCSV(t, "b.csv", 64<<20)
+	for resumable, want := range map[bool]string{false: "one", true: "source, collect"} {
+		plan, err := Plan(t.Context(), jobOf(t, "stages: [{sql: 'SELECT count(*) FROM input JOIN b USING (id)'}]"), Deps{Resumable: resumable})
+		if got := graphOf(plan.GetStages()); err != nil || got != want {
+			t.Errorf("resumable %t: got %s (%v), want %s", resumable, got, err, want)
+		}
+	}
+}
+
 func TestPlanningAgain(t *testing.T) {
 	t.Chdir(t.TempDir())
 	largeCSV(t, "a.csv", 9<<30)

@@ -58,6 +58,11 @@ func readAlike(t *testing.T, db *duckdb.DB, path string) {
 	if s.Columns, err = db.Describe(t.Context(), "FROM '"+path+"'"); err != nil {
 		t.Fatal(err)
 	}
+	if own, theirs := duckdb.ColumnList(s.Shapes[0].Columns), duckdb.ColumnList(s.Columns); s.Shapes[0].Plain && own != theirs {
+		t.Errorf("the plain columns %s are %s in DuckDB", own, theirs)
+	} else if theirs == `"c" DECIMAL(18,6)` && !s.Shapes[0].Plain {
+		t.Errorf("%s is not plain", theirs)
+	}
 	for _, c := range s.Columns {
 		if strings.HasPrefix(c.Type, "STRUCT(UTINYINT, ") { // a UNION: nothing can be cast to that, and it is planned as text
 			c.Type = "VARCHAR"

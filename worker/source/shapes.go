@@ -7,8 +7,10 @@ import (
 	"strings"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/file"
 	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/apache/arrow-go/v18/parquet/schema"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -21,6 +23,8 @@ type Shape struct {
 	Path string
 	// Columns have DuckDB's types.
 	Columns []*pb.Column
+	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
+	Plain bool
 }
 
 // nullType is the type of a column without values. The type in another file replaces it.
@@ -106,8 +110,8 @@ func columnAt(columns []*pb.Column, name string) int {
 }
 
 // shape returns the one Shape of all files whose schemas have the same key.
-func (s *sniffer) shape(key string, schema *arrow.Schema) *Shape {
-	shape, _ := s.shapes.LoadOrStore(key, &Shape{Columns: columnsOf(schema)})
+func (s *sniffer) shape(key string, schema *arrow.Schema, plain bool) *Shape {
+	shape, _ := s.shapes.LoadOrStore(key, &Shape{Columns: columnsOf(schema), Plain: plain})
 	return shape.(*Shape)
 }
 
@@ -129,8 +133,36 @@ func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
 	if err != nil {
 		return nil, err
 	}
-	return s.shape(key, converted), nil
+	return s.shape(key, converted, isPlain(schema)), nil
 }
+
+// isPlain reports whether a Parquet schema has only distinct names and the most common flat types.
+func isPlain(s *schema.Schema) bool {
+	seen := map[string]bool{"": true}
+	for i := range s.Root().NumFields() {
+		field, plain := s.Root().Field(i).(*schema.PrimitiveNode)
+		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[strings.ToLower(field.Name())] {
+			return false
+		}
+		seen[strings.ToLower(field.Name())] = true
+		switch t := field.LogicalType().(type) {
+		case schema.StringLogicalType, schema.DateLogicalType, schema.IntLogicalType:
+		case schema.DecimalLogicalType:
+			plain = t.Precision() <= maxDecimalDigits
+		default:
+			plain = t.IsNone() && slices.Contains(plainTypes, field.PhysicalType())
+		}
+		if !plain {
+			return false
+		}
+	}
+	return s.NumColumns() > 0
+}
+
+// maxDecimalDigits is the precision of DuckDB's widest DECIMAL.
+const maxDecimalDigits = 38
+
+var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double}
 
 // maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
 const maxRowGroupCuts = 8192
@@ -159,7 +191,7 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 			return nil, err
 		}
 		defer in.Close()
-		return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema()), nil
+		return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
 	}
 	r, counts, err := format.ReadArrowFile(section(in, f.GetSizeBytes()))
 	if err != nil {
@@ -174,7 +206,7 @@ func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
 	}
 	setRows(f, at)
 	f.Whole = len(f.Cuts) == 0
-	return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema()), nil
+	return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
 }
 
 // columnsOf returns the columns of a schema, with the names and types that DuckDB gives them.

@@ -52,6 +52,8 @@ type Config struct {
 	// Store keeps the job, so that another process can go on with it: it holds nothing
 	// else. When nil, jobs end with this one.
 	Store store.Store
+	// Resumable has queries split into batches even where one batch is faster, so that a store keeps progress.
+	Resumable bool
 	// Labels are the worker's: it stands for a whole fleet.
 	Labels map[string]string
 	// Console is where jobs that never end read and write; nil for none.
@@ -168,7 +170,7 @@ func (c *Cluster) join(config Config, alone bool) error {
 	}
 	c.Client = api.NewClient(forClient)
 	hand, err := agent.New(agent.Config{
-		Alone: alone, AllowCommands: command.Allowed{command.Any},
+		Alone: alone, Resumable: config.Resumable, AllowCommands: command.Allowed{command.Any},
 		Name: "embedded", Slots: config.Slots,
 		MemoryBytes: config.MemoryBytes, TempDir: config.Folder, Labels: config.Labels,
 		WarmSQL: config.WarmSQL, Version: config.Version, Functions: config.Functions, Store: config.Store,

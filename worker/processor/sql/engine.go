@@ -37,11 +37,15 @@ const maxSpares = 2
 // NewEngine makes an engine without an instance.
 func NewEngine(o Options) *Engine { return &Engine{opts: o} }
 
-// Warm starts an instance in the background.
+// Warm starts an instance in the background, unless the engine has one.
 func (e *Engine) Warm() {
-	opened := sync.OnceValues(duckdb.Open)
-	go opened()
-	e.keepSpare(opened)
+	e.lock.Lock()
+	defer e.lock.Unlock()
+	if len(e.spares)+len(e.idle)+e.inUse == 0 {
+		opened := sync.OnceValues(duckdb.Open)
+		go opened()
+		e.spares = append(e.spares, opened)
+	}
 }
 
 // Planner starts a planner, which leaves its instance to the batches.
@@ -66,20 +70,29 @@ func (e *Engine) Step(step *pb.SqlStep, uploaded func(context.Context) *uploads.
 	return &query{step: step, sql: text, uploads: uploaded, engine: e}
 }
 
-// Close frees what the engine keeps. No planner and no step may be open.
-func (e *Engine) Close() error {
+// Close frees what the engine keeps. No planner and no step may be open. It waits only for the instances
+// that have files, since the process usually exits next.
+func (e *Engine) Close() (err error) {
 	e.lock.Lock()
 	defer e.lock.Unlock()
 	if e.rest != nil {
 		e.rest.Stop()
 	}
-	err := e.closeIdle()
-	for _, spare := range e.spares {
-		if db, failed := spare(); failed == nil {
-			err = errors.Join(err, db.Close())
+	for _, i := range e.idle {
+		if i.spilled() {
+			err = errors.Join(err, i.close())
+		} else {
+			go i.close()
 		}
 	}
-	e.spares = nil
+	for _, spare := range e.spares {
+		go func() {
+			if db, err := spare(); err == nil {
+				db.Close()
+			}
+		}()
+	}
+	e.idle, e.spares = nil, nil
 	return err
 }
 
@@ -94,20 +107,15 @@ func (e *Engine) takeSpare() (*duckdb.DB, error) {
 	return next()
 }
 
-// keepSpare keeps an instance that isn't locked, unless there are enough.
-func (e *Engine) keepSpare(spare spare) {
+// keepSpare keeps an instance that isn't locked. It closes it if there are enough.
+func (e *Engine) keepSpare(db *duckdb.DB) error {
 	e.lock.Lock()
-	kept := len(e.spares) < maxSpares
-	if kept {
-		e.spares = append(e.spares, spare)
+	defer e.lock.Unlock()
+	if len(e.spares) == maxSpares {
+		return db.Close()
 	}
-	e.lock.Unlock()
-	if kept {
-		return
-	}
-	if db, err := spare(); err == nil {
-		db.Close()
-	}
+	e.spares = append(e.spares, func() (*duckdb.DB, error) { return db, nil })
+	return nil
 }
 
 // use calls f with an instance. An instance that fails is closed, so that the next batch starts clean.
@@ -116,6 +124,7 @@ func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*
 	if err != nil {
 		return err
 	}
+	i.noteFooters(k.files)
 	if err = f(i); err != nil || i.unloadClosed() != nil {
 		i.close()
 		i = nil

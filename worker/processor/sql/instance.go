@@ -18,9 +18,13 @@ import (
 
 // kind is what a batch needs of an instance beside its size.
 type kind struct {
-	folders []string // in which DuckDB reads Parquet files
-	stream  string   // the view over the batch's stream; empty if there is none
+	folders []string         // in which DuckDB reads Parquet files
+	files   []processor.Part // that it reads there
+	stream  string           // the view over the batch's stream; empty if there is none
 }
+
+// maxFooters is the number of Parquet files whose metadata an instance may keep.
+const maxFooters = 256
 
 // folders returns the folders of a job's files: that of its uploads, or else the data roots.
 func (e *Engine) folders(uploads string) []string {
@@ -48,6 +52,8 @@ type instance struct {
 	// it can read that job's uploads.
 	dirty  bool
 	tables map[string]loadedTable // by lowercase name
+	// footers has the modification times of the files whose metadata DuckDB may have kept, by path.
+	footers map[string]int64
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
 	view    string        // the query by which `batch` reads a stream; empty if it reads none
@@ -83,7 +89,29 @@ func (i *instance) unloadClosed() (err error) {
 // serves reports whether the instance can run a batch. It must hold no trace of another job.
 func (i *instance) serves(k kind, a *processor.Attempt) bool {
 	return (i.job == a.JobID || !i.dirty && len(i.tables) == 0 && i.options.TimeZone == a.TimeZone) &&
-		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders)
+		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
+}
+
+// mayRead reports whether the instance has no stale metadata of some Parquet files, and room for theirs.
+func (i *instance) mayRead(files []processor.Part) bool {
+	count := len(i.footers)
+	for _, f := range files {
+		if modified, known := i.footers[f.Name]; !known {
+			count++
+		} else if modified != f.ModifiedUnixNanos {
+			return false
+		}
+	}
+	return count <= maxFooters || !i.options.KeepFooters
+}
+
+// noteFooters notes that the instance reads some Parquet files.
+func (i *instance) noteFooters(files []processor.Part) {
+	for _, f := range files {
+		if i.options.KeepFooters {
+			i.footers[f.Name] = f.ModifiedUnixNanos
+		}
+	}
 }
 
 func includes(all, some []string) bool {
@@ -123,6 +151,7 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 // open returns a new locked instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, AllowedFolders: k.folders}
+	o.KeepFooters = len(k.files) <= maxFooters && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
 	if a.Threads > 1 {
 		o.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
 	}
@@ -141,5 +170,8 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 		db.Close()
 		return nil, err
 	}
-	return &instance{db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders), tables: map[string]loadedTable{}}, nil
+	return &instance{
+		db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
+		tables: map[string]loadedTable{}, footers: map[string]int64{},
+	}, nil
 }

@@ -25,7 +25,7 @@ func (r *run) parquet(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder)}, func(i *instance) error {
+	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder), files: slices.Clip(r.in.Parts)}, func(i *instance) error {
 		if err := i.define(ctx, query); err != nil {
 			return err
 		}

@@ -10,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
@@ -183,5 +184,24 @@ func TestDescribeParquet(t *testing.T) {
 		if text := strings.Join(list, ", "); err != nil || text != want {
 			t.Errorf("by name %v: %s, %v, want %s", byName, text, err, want)
 		}
+	}
+}
+
+// DuckDB would skip the file's row by the statistics in the footer that it has kept.
+func TestParquetRewrittenWithinASecond(t *testing.T) {
+	folder, e := t.TempDir(), newEngine(t)
+	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
+	for n := range int64(2) {
+		writeParquet(t, written, fmt.Sprintf("SELECT %d AS n", n))
+		content, err := os.ReadFile(written)
+		modified := time.Unix(1e9, n)
+		if err := errors.Join(err, os.WriteFile(path, content, 0o644), os.Chtimes(path, modified, modified)); err != nil {
+			t.Fatal(err)
+		}
+		part := parquetPart(t, path)
+		part.ModifiedUnixNanos = modified.UnixNano()
+		step := e.Step(&pb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
+		runStep(t, step, "a", parquetInput(columns("n INTEGER"), part), "1")
+		step.Close()
 	}
 }

@@ -29,8 +29,7 @@ func (p *Planner) Close() error {
 	if p.engine == nil || len(p.drops) > 0 && p.Exec(context.Background(), strings.Join(p.drops, "; ")) != nil {
 		return p.DB.Close()
 	}
-	p.engine.keepSpare(func() (*duckdb.DB, error) { return p.DB, nil })
-	return nil
+	return p.engine.keepSpare(p.DB)
 }
 
 // NoType is the type of a column without a value.

@@ -123,6 +123,7 @@ func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) err
 	for _, t := range tables {
 		if t.in.Format == pb.Format_FORMAT_PARQUET {
 			k.folders = append(k.folders, r.q.engine.folders(t.in.Folder)...)
+			k.files = append(k.files, t.in.Parts...)
 		}
 	}
 	if err == nil {

@@ -37,6 +37,10 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 	}
 	splitSelect := d.splitRows
 	if d.grouped(s.target) {
+		if d.in.NoPartials {
+			keys := len(list(s.target, "group_expressions")) > 0 || text(s.target, "aggregate_handling") == "FORCE_AGGREGATES"
+			return &Derivation{Kind: PartialMerge, merging: merging{byKeys: keys}}, nil
+		}
 		splitSelect = d.splitGroups
 	}
 	parts, err := splitSelect(ctx, s, columns)

@@ -38,23 +38,16 @@ const (
 
 // bind returns the bound plan of a query, in which the tables have the numbers of tablesBelow.
 func (s *spreader) bind(ctx context.Context, query node) (*bound.Plan, error) {
-	query = copyOf(query)
-	for i, table := range tablesBelow(query) {
+	printed, err := printOver(ctx, s.q, query, func(i int, table node) string {
 		columns := s.relations[tableName(table)].Columns
 		values, names := make([]string, len(columns)), make([]any, len(columns))
 		for k, c := range columns {
 			values[k], names[k] = "CAST(NULL AS "+c.GetType()+")", c.GetName()
 		}
 		copy(names, list(table, "column_name_alias"))
-		standIn, err := parseOne(ctx, s.q, "FROM "+bound.StandIn(i, values))
-		if err != nil {
-			return nil, err
-		}
-		ref := child(standIn, "from_table")
-		ref["alias"], ref["column_name_alias"], ref["sample"] = alias(table), names, table["sample"]
-		overwrite(table, ref)
-	}
-	printed, err := printOne(ctx, s.q, query)
+		table["column_name_alias"] = names
+		return bound.StandIn(i, values)
+	})
 	if err != nil {
 		return nil, err
 	}

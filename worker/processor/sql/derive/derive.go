@@ -58,6 +58,9 @@ type Table struct {
 	Others []string
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
+	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a
+	// PartialMerge without Partial, which saves half of the time. It may turn out to be unsplittable.
+	NoPartials bool
 }
 
 // Derivation is a query as stages. Its queries read the table `batch`.
@@ -162,14 +165,12 @@ type deriver struct {
 	natures natures
 	// relations are the tables of a query that is being spread, by the lower-case names that it has for them.
 	relations map[string]*Relation
-	empties   map[string]node // tables without rows, by the query that makes them
-
 }
 
 // Derive splits a user's query over input or batch into stages. It returns a *Refusal for a query that
 // is wrong or not allowed.
 func Derive(ctx context.Context, q Querier, query string, in Table) (*Derivation, error) {
-	d := &deriver{q: q, in: in, empties: map[string]node{}}
+	d := &deriver{q: q, in: in}
 	out, err := d.derive(ctx, query)
 	if r, ok := errors.AsType[*Refusal](err); ok {
 		if r.Position >= 0 && r.Position <= len(query) {
@@ -211,6 +212,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, err
 	}
 	readsClock := anywhere(queries, isClock)
+	d.in.NoPartials = d.in.NoPartials && !readsClock // a second derivation would see another time
 	if err := d.freeze(ctx, queries); err != nil {
 		return nil, err
 	}

@@ -3,6 +3,7 @@ package derive
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -44,24 +45,32 @@ func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*pb.C
 }
 
 // overNoRows returns a query's text with empty tables in place of its data.
-func (d *deriver) overNoRows(ctx context.Context, root node, over []*pb.Column) (_ string, err error) {
-	root = copyOf(root)
-	for _, table := range tablesBelow(root) {
-		columns := over
+func (d *deriver) overNoRows(ctx context.Context, root node, over []*pb.Column) (string, error) {
+	return printOver(ctx, d.q, root, func(_ int, table node) string {
 		if r := d.relations[tableName(table)]; r != nil {
-			columns = r.Columns
-		} else if !isData(table) {
-			continue
+			return "(" + emptyTable(r.Columns) + ")"
+		} else if isData(table) {
+			return "(" + emptyTable(over) + ")"
 		}
-		empty := emptyTable(columns)
-		if d.empties[empty] == nil {
-			if d.empties[empty], err = parseOne(ctx, d.q, empty); err != nil {
-				return "", fmt.Errorf("a table of the input's columns: %w", err)
-			}
+		return ""
+	})
+}
+
+// printOver returns a query's text with other SQL in place of its tables, which keep their aliases. StandIn
+// gets a copy of each table with its index in tablesBelow, and returns "" to keep it. The SQL is pasted into
+// the text, because it is often larger than the query, and trees are slow to parse and print.
+func printOver(ctx context.Context, q Querier, root node, standIn func(i int, table node) string) (string, error) {
+	root = copyOf(root)
+	var pairs []string
+	for i, table := range tablesBelow(root) {
+		if sql := standIn(i, table); sql != "" {
+			marker := "t" + fold(rand.Text()) // no string in the query can contain it
+			table["alias"], table["table_name"] = alias(table), marker
+			pairs = append(pairs, marker, sql)
 		}
-		replaceTable(table, d.empties[empty])
 	}
-	return printOne(ctx, d.q, root)
+	printed, err := printOne(ctx, q, root)
+	return strings.NewReplacer(pairs...).Replace(printed), err
 }
 
 // describeText is describe for a query's text.

@@ -27,6 +27,7 @@ func TestOtherQueries(t *testing.T) {
 		"FROM (DESCRIBE input)",
 		"TABLE input",
 		"FROM input SELECT en::ENUM('lo', 'hi', 'it''s')[] WHERE false",
+		"SELECT 1e400 AS x, -1e400 AS y, '\"value\":Infinity' AS s FROM input WHERE a < 1e400",
 		"SELECT 1e3, a * 1e3 AS x, 1e3 AS y FROM input",
 		"SELECT ['lo']::ENUM('lo', 'hi')[] AS e, id FROM input ORDER BY id",
 	} {

@@ -43,7 +43,7 @@ func (of *Derivation) Spread(ctx context.Context, q Querier, tables []*Relation,
 	}
 	spread := func(copies bool) ([]*Stage, error) {
 		fleet.Force.begin()
-		d := &deriver{q: q, empties: map[string]node{}, relations: map[string]*Relation{}}
+		d := &deriver{q: q, relations: map[string]*Relation{}}
 		return (&spreader{deriver: d, fleet: fleet, divided: map[string]division{}}).whole(ctx, of, tables, copies)
 	}
 	if stages, err = spread(false); err == nil && fleet.Once && !scansOnce(stages) {

@@ -63,12 +63,15 @@ func parseOne(ctx context.Context, q Querier, query string) (node, error) {
 	return queries[0].(node), nil
 }
 
+// quoteInfinity makes valid JSON of a number like 1e400.
+var quoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`)
+
 func serialize(ctx context.Context, q Querier, query string) (document node, err error) {
 	rows, err := q.Rows(ctx, "SELECT json_serialize_sql(CAST(? AS VARCHAR))", query)
 	if err != nil {
 		return nil, refusal(err)
 	}
-	decoder := json.NewDecoder(strings.NewReader(rows[0][0]))
+	decoder := json.NewDecoder(strings.NewReader(quoteInfinity.Replace(rows[0][0])))
 	decoder.UseNumber()
 	if err := decoder.Decode(&document); err != nil {
 		return nil, fmt.Errorf("read the parse tree: %w", err)
@@ -81,6 +84,9 @@ func keepDouble(n node) (node, bool) {
 	double := node{"id": "DOUBLE", "type_info": nil}
 	if class(n) != "CONSTANT" || text(child(child(n, "value"), "type"), "id") != "DOUBLE" {
 		return n, false
+	}
+	if value := child(n, "value"); text(value, "value") != "" { // infinity
+		child(value, "type")["id"] = "VARCHAR"
 	}
 	cast := node{"class": "CAST", "type": "OPERATOR_CAST", "alias": n["alias"], "child": n, "cast_type": double, "try_cast": false}
 	n["alias"] = ""

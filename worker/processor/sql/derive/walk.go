@@ -2,7 +2,6 @@ package derive
 
 import (
 	"iter"
-	"maps"
 	"slices"
 )
 
@@ -14,7 +13,7 @@ func walk(v any, visit func(n node) bool) {
 		if !visit(v) {
 			return
 		}
-		for _, k := range slices.Sorted(maps.Keys(v)) {
+		for _, k := range childKeys(v) {
 			walk(v[k], visit)
 		}
 	case []any:
@@ -22,6 +21,18 @@ func walk(v any, visit func(n node) bool) {
 			walk(e, visit)
 		}
 	}
+}
+
+// childKeys returns the sorted keys under which an object may hold other objects.
+func childKeys(n node) (keys []string) {
+	for k, v := range n {
+		_, isObject := v.(node)
+		if l, _ := v.([]any); isObject || len(l) > 0 {
+			keys = append(keys, k)
+		}
+	}
+	slices.Sort(keys)
+	return keys
 }
 
 // objects yields v and all objects below it, in the order of walk.
@@ -57,7 +68,7 @@ func rewrite(v any, replace func(n node) (node, bool)) any {
 		if final {
 			return n
 		}
-		for _, k := range slices.Sorted(maps.Keys(n)) {
+		for _, k := range childKeys(n) {
 			n[k] = rewrite(n[k], replace)
 		}
 		return n
@@ -122,7 +133,7 @@ func find(v any, is func(n node) bool) (found []*place) {
 			if is(n) {
 				found = append(found, at)
 			}
-			for _, k := range slices.Sorted(maps.Keys(n)) {
+			for _, k := range childKeys(n) {
 				visit(n[k], at, k)
 			}
 			return false

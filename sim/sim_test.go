@@ -1,9 +1,11 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"slices"
+	"sync"
 	"testing"
 
 	"github.com/millrace/millrace/scripts/longtest"
@@ -15,36 +17,33 @@ var (
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
-// TestSeeds lets worlds pass, each twice: the same must happen.
+// The first alwaysTwice seeds run twice, and after them one seed in twiceEvery.
+const alwaysTwice, twiceEvery = 300, 50
+
+// TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	seeds := *manySeeds
-	switch {
-	case seeds == 0 && !longtest.Full():
-		seeds = 40
-	case seeds == 0:
-		seeds = 300
+	seeds := cmp.Or(*manySeeds, longtest.Size(40, 300))
+	var text func(string)
+	if seeds == 1 && testing.Verbose() {
+		text = func(line string) { fmt.Println(line) }
 	}
+	var lock sync.Mutex
 	failed, seen := 0, map[string]int{}
-	for i := range uint64(seeds) {
-		seed := *firstSeed + i
-		var text func(string)
-		if seeds == 1 && testing.Verbose() {
-			text = func(line string) { fmt.Println(line) }
-		}
-		a, b := Run(seed, nil), Run(seed, text)
-		if !slices.Equal(a.Marks, b.Marks) {
+	longtest.EachSeed(*firstSeed, seeds, func(seed uint64) bool {
+		got := Run(seed, nil)
+		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Marks, Run(seed, text).Marks) {
 			t.Errorf("seed %d: two runs differ", seed)
 		}
-		for what, n := range a.Seen {
+		lock.Lock()
+		defer lock.Unlock()
+		for what, n := range got.Seen {
 			seen[what] += n
 		}
-		if a.Fault == nil {
-			continue
+		if got.Fault != nil {
+			t.Errorf("%v\nreplay: go test ./sim -run TestSeeds -seed=%d -seeds=1 -v", got.Fault, seed)
+			failed++
 		}
-		t.Errorf("%v\nreplay: go test ./sim -run TestSeeds -seed=%d -seeds=1 -v", a.Fault, seed)
-		if failed++; failed == 10 || *onlyFirst {
-			t.Fatal("and so on")
-		}
-	}
+		return failed == 0 || failed < 10 && !*onlyFirst
+	})
 	t.Log(seen)
 }

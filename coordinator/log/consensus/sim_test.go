@@ -3,6 +3,7 @@ package consensus
 import (
 	"cmp"
 	"flag"
+	"sync"
 	"testing"
 
 	"github.com/millrace/millrace/scripts/longtest"
@@ -10,32 +11,35 @@ import (
 
 var (
 	seeds = flag.Int("seeds", 0, "how many worlds to play; 30 when 0, or 300 in make long")
-	seed  = flag.Int("seed", -1, "the one world to play, and to tell of")
+	seed  = flag.Uint64("seed", 0, "the first seed")
 )
 
-// TestSeeds plays worlds, and judges them.
+// TestSeeds plays worlds, and checks them. With -seeds=1 it logs the world's trace.
 func TestSeeds(t *testing.T) {
-	if *seed >= 0 {
-		w := newWorld(uint64(*seed), func(line string) { t.Log(line) })
+	if *seeds == 1 {
+		w := newWorld(*seed, func(line string) { t.Log(line) })
 		if w.play(); w.book.fault != "" {
 			t.Error(w.book.fault)
 		}
 		return
 	}
-	many := cmp.Or(*seeds, 300)
-	if *seeds == 0 && !longtest.Full() {
-		many = 30
-	}
+	var lock sync.Mutex
 	var all counts
-	for s := range many {
-		w := newWorld(uint64(s), nil)
+	longtest.EachSeed(*seed, cmp.Or(*seeds, longtest.Size(30, 300)), func(s uint64) bool {
+		w := newWorld(s, nil)
 		if w.play(); w.book.fault != "" {
-			t.Fatalf("%s\ngo test ./coordinator/log/consensus -run TestSeeds -v -seed=%d", w.book.fault, s)
+			t.Errorf("%s\ngo test ./coordinator/log/consensus -run TestSeeds -v -seed=%d -seeds=1", w.book.fault, s)
 		}
+		lock.Lock()
+		defer lock.Unlock()
 		all.add(w.book.seen)
+		return w.book.fault == ""
+	})
+	if t.Failed() {
+		return
 	}
 	t.Logf("%+v", all)
-	if all.leaders*all.deposed*all.strayed*all.deleted*all.restored*all.damaged == 0 {
+	if min(all.leaders, all.deposed, all.strayed, all.deleted, all.restored, all.damaged) == 0 {
 		t.Errorf("something never happened: %+v", all)
 	}
 }

@@ -1,0 +1,28 @@
+package longtest
+
+import (
+	"runtime"
+	"runtime/debug"
+	"sync"
+	"sync/atomic"
+)
+
+// seedsGCPercent trades memory for time: a simulation makes much garbage, and keeps a few MB.
+const seedsGCPercent = 1000
+
+// EachSeed calls try for count seeds from first, on all cores. It stops early if try returns false.
+func EachSeed(first uint64, count int, try func(seed uint64) bool) {
+	defer debug.SetGCPercent(debug.SetGCPercent(seedsGCPercent))
+	var taken atomic.Int64
+	var all sync.WaitGroup
+	for range runtime.GOMAXPROCS(0) {
+		all.Go(func() {
+			for n := taken.Add(1); n <= int64(count); n = taken.Add(1) {
+				if !try(first + uint64(n-1)) {
+					taken.Store(int64(count))
+				}
+			}
+		})
+	}
+	all.Wait()
+}

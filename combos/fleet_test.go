@@ -37,10 +37,13 @@ type fleet struct {
 	readersKilled int
 }
 
-// newFleet starts so many workers of one slot. All end with the test.
-func newFleet(t *testing.T, workers int) *fleet {
+// newFleet starts a coordinator with flags, and workers of one slot. All end with the test.
+func newFleet(t *testing.T, workers int, flags ...string) *fleet {
+	if err := os.MkdirAll(*keepIn, 0o755); err != nil {
+		t.Fatal(err)
+	}
 	f := &fleet{T: t, dir: t.TempDir(), chance: rand.New(rand.NewPCG(*firstSeed, 1))}
-	said := f.start([]string{"listen", "gossip"}, "coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0")
+	said := f.start([]string{"listen", "gossip"}, append([]string{"coordinator", "--listen", "127.0.0.1:0", "--gossip", "127.0.0.1:0"}, flags...)...)
 	f.gossip = said["gossip"]
 	client, err := api.Dial(said["listen"])
 	if err != nil {
@@ -91,16 +94,21 @@ func kill(cmd *exec.Cmd) {
 	cmd.Wait() // its status says that it was killed
 }
 
+// folder makes a folder that the workers may use.
+func (f *fleet) folder(name string) string {
+	path := filepath.Join(f.dir, name)
+	if err := os.MkdirAll(path, 0o755); err != nil {
+		f.Fatal(err)
+	}
+	return path
+}
+
 // hire starts a worker.
 func (f *fleet) hire() {
 	f.started++
 	name := fmt.Sprintf("w%d", f.started)
-	temp := filepath.Join(f.dir, "temp-"+name)
-	if err := os.MkdirAll(temp, 0o755); err != nil {
-		f.Fatal(err)
-	}
 	f.start([]string{"name"}, "worker", "--name", name, "--join", f.gossip, "--slots", "1", "--log", "error",
-		"--temp-dir", temp, "--data-root", f.dir, "--data-root", *keepIn, "--allow-command", "*")
+		"--temp-dir", f.folder("temp-"+name), "--data-root", f.dir, "--data-root", *keepIn, "--allow-command", "*")
 }
 
 // strike kills a worker and starts another one.
@@ -166,9 +174,6 @@ func TestFleet(t *testing.T) {
 		t.Skip("SKIPPED: fleets of processes run in make long")
 	}
 	jobs := cmp.Or(*manySeeds, 30)
-	if err := os.MkdirAll(*keepIn, 0o755); err != nil {
-		t.Fatal(err)
-	}
 	f := newFleet(t, 3)
 	c, all := newChecker(t, f.run), &finds{T: t, dir: f.dir, seeds: map[string][]uint64{}}
 	for i := range uint64(jobs) {

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 )
 
 // nature is a function's effect on how a query can be split.
@@ -35,6 +36,10 @@ var known = map[string]nature{
 	"random": volatile, "uuid": volatile, "gen_random_uuid": volatile,
 }
 
+// lookedUp remembers the nature of each other function of DuckDB that a query has called. A planner has
+// only built-in functions, so they are few, and the same in every instance.
+var lookedUp sync.Map
+
 // natures maps the lower-case name of each function in a query to its nature.
 type natures map[string]nature
 
@@ -62,7 +67,12 @@ func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, e
 		}
 	}
 	for name, k := range found {
-		if _, ok := known[name]; !ok && k == plain {
+		if _, ok := known[name]; ok || k != plain {
+			continue
+		}
+		if earlier, ok := lookedUp.Load(name); ok && len(within) == 0 {
+			found[name] = earlier.(nature)
+		} else {
 			unknown = append(unknown, name)
 		}
 	}
@@ -86,6 +96,9 @@ func lookUp(ctx context.Context, q Querier, v any, within ...string) (natures, e
 			if found[name], err = macroNature(ctx, q, macro, append(within, name)); err != nil {
 				return nil, err
 			}
+		}
+		if len(within) == 0 { // inside a macro, a name may have another meaning
+			lookedUp.Store(r[0], found[r[0]])
 		}
 	}
 	return found, nil

@@ -34,10 +34,10 @@ sim: ## Run the simulation over SEEDS seeds.
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
 combos: ## Compare SEEDS random jobs with DuckDB.
-	go test ./combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
+	GOGC=400 go test ./combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	go test ./combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
+	GOGC=400 go test ./combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
 	go test ./combos -run TestLarge -large=100

@@ -44,6 +44,8 @@ func generateTPCH(t *testing.T, db *duckdb.DB) []string {
 
 func generateTPCDS(t *testing.T, db *duckdb.DB) []string {
 	queries := fromExtension(t, db, "tpcds", "CALL dsdgen(sf = 0.05)")
+	// date_dim has 200 years at every scale, and nearly every job loads it. No other table refers to these years.
+	execute(t, db, "DELETE FROM date_dim WHERE d_year NOT BETWEEN 1988 AND 2009")
 	for number, pairs := range widerFilters {
 		for pair := range slices.Chunk(pairs, 2) {
 			if !strings.Contains(queries[number-1], pair[0]) {
@@ -115,11 +117,13 @@ func generateClicks(t *testing.T, db *duckdb.DB) []string {
 // returns each table's pattern.
 func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
 	root, patterns := t.TempDir(), map[string]string{}
-	options := "FORMAT parquet, ROW_GROUP_SIZE 4096, ROW_GROUPS_PER_FILE 8"
-	if s.format == "csv" {
-		options = "FORMAT csv, FILE_SIZE_BYTES '4MB'"
-	}
 	for _, name := range column(t, db, "SELECT table_name FROM duckdb_tables()") {
+		// A large table has a row group for each batch, and few more: each scan parses all their metadata.
+		rows := column(t, db, "SELECT CAST(greatest(count(*) // 12, 2048) AS VARCHAR) FROM "+name)[0]
+		options := "FORMAT parquet, ROW_GROUPS_PER_FILE 5, ROW_GROUP_SIZE " + rows
+		if s.format == "csv" {
+			options = "FORMAT csv, FILE_SIZE_BYTES '4MB'"
+		}
 		folder := filepath.Join(root, name)
 		patterns[name] = filepath.Join(folder, "*."+s.format)
 		execute(t, db, fmt.Sprintf("COPY %[1]s TO %[2]s (%[3]s); DROP TABLE %[1]s", name, duckdb.QuoteString(folder), options))
@@ -134,7 +138,7 @@ func (s suite) export(t *testing.T, db *duckdb.DB) map[string]string {
 
 // mentions reports whether a query has a table's name as a word.
 func mentions(query, table string) bool {
-	return regexp.MustCompile(`\b` + table + `\b`).MatchString(query)
+	return strings.Contains(query, table) && regexp.MustCompile(`\b`+table+`\b`).MatchString(query)
 }
 
 func execute(t *testing.T, db *duckdb.DB, statements string) {

@@ -5,7 +5,7 @@
 //
 //	go test ./combos/tpc                                   # TPC-H in 3 partitions
 //	make tpc                                               # everything
-//	go test ./combos/tpc -all -run TestQueries/tpcds/q72   # one query
+//	go test ./combos/tpc -all -run TestQueries/tpcds/q72   # one query; add -every-way to force each valid plan
 package tpc
 
 import (

@@ -31,6 +31,9 @@ var everyWay = flag.Bool("every-way", false, "also run each way to divide a quer
 // usualPartitions is the number of partitions without -all. The plans at this number are counted.
 const usualPartitions = 3
 
+// forcedPartitions are the numbers of partitions that forced plans use in turn. Each batch costs about the same.
+var forcedPartitions = []int{3, 2, 7, 2, 3}
+
 // jobTimeout ends a job that hangs. The slowest job takes a few seconds.
 const jobTimeout = 2 * time.Minute
 
@@ -63,7 +66,7 @@ func (s suite) test(t *testing.T, partitions []int) {
 	if len(queries) != s.queries {
 		t.Fatalf("%d queries, want %d", len(queries), s.queries)
 	}
-	r.patterns, r.client = s.export(t, r.db), startCluster(t, nil)
+	r.patterns, r.client = s.export(t, r.db), startCluster(t, 2, nil)
 	t.Cleanup(func() { r.summarize(t) }) // after the parallel queries
 	for i, query := range queries {
 		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
@@ -116,9 +119,9 @@ func (r *trial) testQuery(t *testing.T, number int, query string, partitions []i
 // forceWays runs a query until each of its SELECTs has taken each of its valid ways.
 func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 	force, jobs := new(derive.Force), 0
-	client := startCluster(t, force)
+	client := startCluster(t, 1, force) // each further slot would load the small tables again
 	for ; jobs == 0 || force.Next(); jobs++ {
-		got, err := r.run(t.Context(), client, query, []int{2, 3, 7}[jobs%3])
+		got, err := r.run(t.Context(), client, query, forcedPartitions[jobs%len(forcedPartitions)])
 		if err == nil {
 			err = want.check(got.rows)
 		}
@@ -126,10 +129,11 @@ func (r *trial) forceWays(t *testing.T, query string, want *answer) {
 			t.Errorf("forced plan %d: %v", jobs, err)
 		}
 	}
-	t.Logf("%d ways in %d jobs", force.Ways(), jobs)
+	ran, left := force.Ways()
+	t.Logf("%d ways in %d jobs; %d are left", ran, jobs, left)
 	r.lock.Lock()
 	defer r.lock.Unlock()
-	r.ways += force.Ways()
+	r.ways += ran
 }
 
 // count notes the large tables of a query that no stage splits into batches.
@@ -240,9 +244,9 @@ func openDuckDB(t *testing.T) *duckdb.DB {
 	return db
 }
 
-func startCluster(t *testing.T, force *derive.Force) *api.Client {
+func startCluster(t *testing.T, slots int, force *derive.Force) *api.Client {
 	cluster, err := embedded.Start(embedded.Config{
-		Slots: 2, MemoryBytes: 1 << 30, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true, Force: force,
+		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true, Force: force,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -90,9 +90,10 @@ func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*de
 	if b.spec.GetBatch().GetPartitions() > 0 {
 		slots = max(slots, manySlots)
 	}
+	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
 	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
 		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: b.partitions(), Large: b.large(), Once: lenient, Force: b.deps.Force,
-		Measures: !lenient && !b.graph.repeats, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
+		Measures: measures, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
 	})
 	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
 		return nil, stages[0].Reason, err

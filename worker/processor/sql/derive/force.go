@@ -4,14 +4,14 @@ import (
 	"context"
 	"fmt"
 	"regexp"
-	"sync"
+	"slices"
 )
 
 // Force replaces the cost model in tests, which run one query again and again until Next returns false. In
-// each plan, every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for use.
+// each plan, every SELECT takes its cheapest valid way that has not run yet. The zero value is ready for
+// use, by one planner at a time.
 type Force struct {
-	mu     sync.Mutex
-	ran    map[string]bool // by the SELECT's text and the way
+	ran    map[string]bool // for each way that was seen, by its SELECT's text and its choice
 	latest []string        // the new ways in the latest plan
 }
 
@@ -21,8 +21,6 @@ var tableNumbers = regexp.MustCompile(`__t[0-9_]+`)
 // begin starts a plan, which replaces the latest one. Nil does nothing.
 func (f *Force) begin() {
 	if f != nil {
-		f.mu.Lock()
-		defer f.mu.Unlock()
 		f.latest = nil
 	}
 }
@@ -31,34 +29,39 @@ func (f *Force) begin() {
 func (f *Force) skip(ctx context.Context, q Querier, query node, ways []way) []way {
 	text, _ := printOne(ctx, q, query) // bind has printed the query before
 	text = tableNumbers.ReplaceAllString(text, "")
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	for i, w := range ways {
-		if name := fmt.Sprint(text, w.top, w.choice); !f.ran[name] {
-			f.latest = append(f.latest, name)
-			return ways[i:]
-		}
-	}
-	return ways
-}
-
-// Next notes that the latest plan has run, and reports whether that plan had a new way.
-func (f *Force) Next() bool {
-	f.mu.Lock()
-	defer f.mu.Unlock()
 	if f.ran == nil {
 		f.ran = map[string]bool{}
 	}
-	before := len(f.ran)
+	names := make([]string, len(ways))
+	for i, w := range ways {
+		if names[i] = fmt.Sprint(text, w.top, w.choice); !f.ran[names[i]] {
+			f.ran[names[i]] = false
+		}
+	}
+	first := slices.IndexFunc(names, func(name string) bool { return !f.ran[name] })
+	if first < 0 {
+		return ways
+	}
+	f.latest = append(f.latest, names[first])
+	return ways[first:]
+}
+
+// Next notes that the latest plan has run, and reports whether another plan may have a new way.
+func (f *Force) Next() bool {
 	for _, name := range f.latest {
 		f.ran[name] = true
 	}
-	return len(f.ran) > before
+	_, left := f.Ways()
+	return len(f.latest) > 0 && left > 0
 }
 
-// Ways returns the number of ways that have run.
-func (f *Force) Ways() int {
-	f.mu.Lock()
-	defer f.mu.Unlock()
-	return len(f.ran)
+// Ways counts the ways that have run, and the ways that are left. In the end, a way is left only if its
+// SELECT is a merge that the cheapest ways don't have.
+func (f *Force) Ways() (ran, left int) {
+	for _, done := range f.ran {
+		if done {
+			ran++
+		}
+	}
+	return ran, len(f.ran) - ran
 }

@@ -53,7 +53,7 @@ func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions
 	case pb.Format_FORMAT_LINES:
 		return &rowEncoder{w: w, row: lineRow}, nil
 	case pb.Format_FORMAT_PARQUET:
-		return newParquetEncoder(w, schema, o.Threads)
+		return newParquetEncoder(w, schema, o.Threads), nil
 	case pb.Format_FORMAT_ARROW:
 		if o.ArrowFile {
 			return ipc.NewFileWriter(w, ipc.WithSchema(schema))

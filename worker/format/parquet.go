@@ -32,7 +32,11 @@ const (
 // repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
 const dictionaryBytes = 64 << 10
 
-// pageBytes is the size of a page from Arrow's writer. It is small enough to stay in the processor's cache.
+// dictionaryWords limits the dictionary of a text column, so that a row group's indices fit one
+// page. Arrow's writer counts the NULLs of all such indices in the first page's statistics.
+const dictionaryWords = 1 << 13
+
+// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
 const pageBytes = 256 << 10
 
 // fastSnappy is Arrow's Snappy codec with a faster encoder. A column of log lines is written in 55 %
@@ -52,7 +56,8 @@ const parquetMagic = "PAR1"
 
 // parquetEncoder writes a Parquet file. Types that Parquet lacks, such as intervals, become text.
 //
-// To use several threads, row groups are encoded apart in memory, and then joined.
+// Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
+// in memory, and these files are joined.
 type parquetEncoder struct {
 	w       io.Writer
 	schema  *arrow.Schema
@@ -62,23 +67,12 @@ type parquetEncoder struct {
 	batches  []arrow.RecordBatch // of the next row group
 	rows     int64               // in batches
 	bytes    uint64              // of memory in batches
-	encoding []func() (*rowGroups, error)
-	footer   *metadata.FileMetaData
-	written  int64 // bytes
+	encoding []func() (*bytes.Buffer, error)
+	footer   *metadata.FileMetaData // nil until the first row group is written
+	written  int64                  // bytes
 }
 
-// rowGroups are a part of a file. Their offsets count as if they were its first.
-type rowGroups struct {
-	*columnWriter
-	footer *metadata.FileMetaData
-}
-
-var parquetProperties = parquet.NewWriterProperties(
-	parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
-	parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
-)
-
-func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) (_ Encoder, err error) {
+func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) *parquetEncoder {
 	e := &parquetEncoder{w: w, asText: make([]bool, schema.NumFields()), threads: threads}
 	fields := schema.Fields()
 	for k, name := range Distinct(schema) {
@@ -89,8 +83,7 @@ func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) (_ Encode
 		fields[k].Type = withLists(fields[k].Type)
 	}
 	e.schema = arrow.NewSchema(fields, nil)
-	e.footer, err = writeByArrow(io.Discard, e.schema, nil)
-	return e, err
+	return e
 }
 
 // Write adds the rows of batch to the next row group.
@@ -121,7 +114,7 @@ func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
 // startRowGroup starts to encode the collected batches.
 func (e *parquetEncoder) startRowGroup() {
 	batches := e.batches
-	encoded := sync.OnceValues(func() (*rowGroups, error) { return e.encode(batches) })
+	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return encodeParquet(e.schema, batches) })
 	if e.threads > 0 {
 		go func() {
 			defer func() { _ = recover() }() // drain gets the same panic
@@ -134,108 +127,122 @@ func (e *parquetEncoder) startRowGroup() {
 // drain writes the oldest row groups until only keep are being encoded.
 func (e *parquetEncoder) drain(keep int) error {
 	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
-		groups, err := e.encoding[0]()
+		file, err := e.encoding[0]()
 		if err != nil {
 			return err
 		}
-		if err := e.appendRowGroups(groups); err != nil {
+		if err := e.appendFile(file.Bytes()); err != nil {
 			return err
 		}
-		columnWriters.Put(groups.columnWriter)
+		file.Reset()
+		spareFiles.Put(file)
 	}
 	return nil
 }
 
-var columnWriters = sync.Pool{New: func() any { return new(columnWriter) }}
+var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
 
-// encode returns the row groups for some batches, and releases the batches.
-func (e *parquetEncoder) encode(batches []arrow.RecordBatch) (_ *rowGroups, err error) {
-	table := array.NewTableFromRecords(e.schema, batches)
+// encodeParquet returns a whole Parquet file with the batches, and releases them.
+func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+	table := array.NewTableFromRecords(schema, batches)
 	defer table.Release()
 	for _, batch := range batches {
 		batch.Release()
 	}
-	w, footer := columnWriters.Get().(*columnWriter), metadata.NewFileMetadataBuilder(e.footer.Schema, parquetProperties, nil)
-	w.Reset()
-	w.WriteString(parquetMagic)
+	properties := []parquet.WriterProperty{
+		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
+		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
+	}
+	columns := make([]*arrow.Chunked, schema.NumFields())
+	for k, field := range schema.Fields() {
+		if columns[k] = table.Column(k).Data(); field.Type.ID() == arrow.STRING {
+			var ok bool
+			columns[k], ok = withDictionary(columns[k])
+			properties = append(properties, parquet.WithDictionaryFor(field.Name, ok))
+		}
+	}
+	out := spareFiles.Get().(*bytes.Buffer)
+	w, err := pqarrow.NewFileWriter(schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
 	for from := int64(0); from < table.NumRows() && err == nil; from += rowGroupRows {
-		group, to := footer.AppendRowGroup(), min(from+rowGroupRows, table.NumRows())
-		group.SetNumRows(int(to - from))
-		for k := 0; k < e.schema.NumFields() && err == nil; k++ {
-			column := array.NewChunkedSlice(table.Column(k).Data(), from, to)
-			err = w.writeColumn(group, e.schema.Field(k), column)
-			column.Release()
+		err = w.NewRowGroupChecked()
+		for k := 0; k < len(columns) && err == nil; k++ {
+			err = w.WriteColumnChunked(columns[k], from, min(rowGroupRows, table.NumRows()-from))
 		}
-		err = cmp.Or(err, group.Finish(0, 0))
-	}
-	finished, failed := footer.Finish()
-	return &rowGroups{w, finished}, cmp.Or(err, failed)
-}
-
-// writeColumn writes a row group's next column. If writePlain can't, Arrow writes a file with only
-// this column, and its pages are copied.
-func (w *columnWriter) writeColumn(group *metadata.RowGroupMetaDataBuilder, field arrow.Field, column *arrow.Chunked) error {
-	width, plain := plainWidth(field.Type)
-	if plain && (field.Nullable || column.NullN() == 0) && textBytes(column) <= maxPageBytes {
-		return w.writePlain(group.NextColumnChunk(), column, width)
-	}
-	defer w.scratch.Reset()
-	footer, err := writeByArrow(&w.scratch, arrow.NewSchema([]arrow.Field{field}, nil), column)
-	if err != nil {
-		return err
-	}
-	moveRowGroups(footer, w.Tell()-int64(len(parquetMagic)))
-	for _, leaf := range footer.RowGroups[0].Columns {
-		*group.NextColumnChunk().Contents() = *leaf
-	}
-	alone := w.scratch.Bytes()
-	end := len(alone) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
-	_, err = w.Write(alone[len(parquetMagic) : end-int(binary.LittleEndian.Uint32(alone[end:]))])
-	return err
-}
-
-// writeByArrow writes a file with one column, or without rows if that is nil. It returns the footer.
-func writeByArrow(to io.Writer, schema *arrow.Schema, column *arrow.Chunked) (*metadata.FileMetaData, error) {
-	w, err := pqarrow.NewFileWriter(schema, to, parquetProperties, pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
-	if err == nil && column != nil {
-		if err = w.NewRowGroupChecked(); err == nil {
-			err = w.WriteColumnChunked(column, 0, int64(column.Len()))
-		}
-	}
-	if err == nil {
-		err = w.Close()
 	}
 	if err != nil {
 		return nil, err
 	}
-	return w.FileMetadata()
+	return out, w.Close()
 }
 
-// appendRowGroups writes row groups, and adds them to the footer.
-func (e *parquetEncoder) appendRowGroups(groups *rowGroups) error {
-	data := groups.Bytes()
-	if e.written > 0 {
-		data = data[len(parquetMagic):]
+// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
+// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
+func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
+	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
+	indices := array.NewInt32Builder(memory.DefaultAllocator)
+	indices.Reserve(column.Len())
+	for _, chunk := range column.Chunks() {
+		texts := chunk.(*array.String)
+		for i := range texts.Len() {
+			if texts.IsNull(i) {
+				indices.AppendNull()
+				continue
+			}
+			text := texts.Value(i)
+			index, ok := known[text]
+			if !ok {
+				if len(known) == dictionaryWords || words.DataLen()+len(text) > dictionaryBytes {
+					return column, false
+				}
+				index, known[text] = int32(len(known)), int32(len(known))
+				words.Append(text)
+			}
+			indices.UnsafeAppend(index)
+		}
 	}
-	moveRowGroups(groups.footer, max(e.written-int64(len(parquetMagic)), 0))
-	e.footer.RowGroups = append(e.footer.RowGroups, groups.footer.RowGroups...)
-	e.footer.NumRows += groups.footer.NumRows
-	n, err := e.w.Write(data)
+	if len(known) == 0 {
+		return column, false
+	}
+	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
+	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
+}
+
+// appendFile writes the row groups of a Parquet file, and adds them to the footer.
+func (e *parquetEncoder) appendFile(file []byte) error {
+	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
+	start := end - int(binary.LittleEndian.Uint32(file[end:]))
+	footer, err := metadata.NewFileMetaData(file[start:end], nil)
+	if err != nil {
+		return err
+	}
+	data := file[:start]
+	if e.footer == nil {
+		e.footer = footer
+	} else {
+		data = data[len(parquetMagic):]
+		moveRowGroups(footer, e.written-int64(len(parquetMagic)))
+		err = e.footer.AppendRowGroups(footer)
+	}
+	n, failed := e.w.Write(data)
 	e.written += int64(n)
-	return err
+	return cmp.Or(err, failed)
 }
 
 // moveRowGroups adds a distance in bytes to all file offsets of a footer.
 func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
-	for _, group := range footer.RowGroups {
-		for _, column := range group.Columns {
-			column.FileOffset += distance
-			column.MetaData.DataPageOffset += distance
-			if offset := column.MetaData.DictionaryPageOffset; offset != nil {
-				*offset += distance
-			}
+	move := func(offset *int64) {
+		if offset != nil && *offset != 0 {
+			*offset += distance
 		}
-		group.FileOffset, group.Ordinal = &group.Columns[0].FileOffset, nil // only encrypted files need an ordinal
+	}
+	for _, group := range footer.RowGroups {
+		group.Ordinal = nil // only encrypted files need it
+		move(group.FileOffset)
+		for _, column := range group.Columns {
+			move(&column.FileOffset)
+			move(&column.MetaData.DataPageOffset)
+			move(column.MetaData.DictionaryPageOffset)
+		}
 	}
 }
 

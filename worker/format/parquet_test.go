@@ -2,7 +2,6 @@ package format
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"io"
 	"slices"
@@ -11,7 +10,6 @@ import (
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"github.com/apache/arrow-go/v18/arrow/array"
-	"github.com/apache/arrow-go/v18/arrow/decimal128"
 	"github.com/apache/arrow-go/v18/arrow/memory"
 	"github.com/apache/arrow-go/v18/parquet"
 	"github.com/apache/arrow-go/v18/parquet/file"
@@ -72,75 +70,37 @@ func TestParquetDictionaries(t *testing.T) {
 	}
 }
 
-// plainColumns makes a column of each type that writePlain handles, between two that it doesn't.
-// Every nulls-th row of the first half is NULL.
-func plainColumns(t *testing.T, rows, distinct, nulls int) arrow.RecordBatch {
-	p := arrow.PrimitiveTypes
-	var fields []arrow.Field
-	for k, typ := range []arrow.DataType{
-		p.Int16, p.Int32, p.Int64, p.Float32, p.Float64, p.Date32, &arrow.TimestampType{Unit: arrow.Nanosecond},
-		arrow.FixedWidthTypes.Timestamp_ms, arrow.BinaryTypes.String, &arrow.Decimal128Type{Precision: 20, Scale: 2},
-	} {
-		fields = append(fields, arrow.Field{Name: fmt.Sprint("a.", k), Type: typ, Nullable: nulls > 0 || k%2 == 0})
-	}
-	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema(fields, nil))
-	for i := range rows {
-		n := i*7919%distinct - distinct/2
-		for _, column := range b.Fields() {
-			if nulls == 1 || nulls > 0 && i%nulls == 0 && i < rows/2 {
-				column.AppendNull()
-				continue
-			}
-			switch column := column.(type) {
-			case *array.Date32Builder:
-				column.Append(arrow.Date32(n))
-			case *array.TimestampBuilder:
-				column.Append(arrow.Timestamp(n) << 32)
-			case *array.Decimal128Builder:
-				column.Append(decimal128.FromI64(int64(n)))
-			case *array.StringBuilder:
-				column.Append(strings.Repeat(fmt.Sprint(n), n&3))
-			default:
-				if err := column.AppendValueFromString(fmt.Sprint(n)); err != nil {
-					t.Fatal(err)
-				}
+// A text column has the right values and statistics, with or without a dictionary.
+func TestParquetTextWithNulls(t *testing.T) {
+	for _, distinct := range []int{0, 1, dictionaryWords, dictionaryWords + 1} {
+		b, nulls := array.NewStringBuilder(memory.DefaultAllocator), int64(0)
+		for i := range rowGroupRows {
+			if distinct == 0 || i%7 == 0 {
+				b.AppendNull()
+				nulls++
+			} else {
+				b.Append(fmt.Sprintf("%04d", i%distinct))
 			}
 		}
-	}
-	return b.NewRecordBatch()
-}
-
-// Values and statistics are the same as from Arrow's writer, with or without a dictionary.
-func TestParquetColumns(t *testing.T) {
-	for _, c := range []struct{ rows, distinct, nulls int }{
-		{1, 1, 0}, {9, 1, 1}, {1001, 2, 3}, {3003, 257, 0}, {3003, 1000, 7}, {17_001, dictionaryBytes / 4, 0}, {20_001, 20_000, 50},
-	} {
-		batch := plainColumns(t, c.rows, c.distinct, c.nulls)
-		want := array.NewTableFromRecords(batch.Schema(), []arrow.RecordBatch{batch})
-		var ours, arrows bytes.Buffer
-		asParquet(t, &ours, batch, int64(c.rows/5+1), 0)
-		got, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(ours.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
-		if err = errors.Join(err, pqarrow.WriteTable(want, &arrows, rowGroupRows, parquet.NewWriterProperties(parquet.WithDictionaryDefault(false)), pqarrow.DefaultWriterProps())); err != nil {
+		column, out := b.NewArray(), new(bytes.Buffer)
+		schema := arrow.NewSchema([]arrow.Field{{Name: "a.b", Type: column.DataType(), Nullable: true}}, nil)
+		asParquet(t, out, array.NewRecordBatch(schema, []arrow.Array{column}, rowGroupRows), 5001, 0)
+		table, err := pqarrow.ReadTable(t.Context(), bytes.NewReader(out.Bytes()), nil, pqarrow.ArrowReadProperties{}, memory.DefaultAllocator)
+		if err != nil || !array.ChunkedEqual(table.Column(0).Data(), arrow.NewChunked(column.DataType(), []arrow.Array{column})) {
+			t.Fatalf("%d values: the column differs, or %v", distinct, err)
+		}
+		reader, err := file.NewParquetReader(bytes.NewReader(out.Bytes()))
+		if err != nil {
 			t.Fatal(err)
 		}
-		for k, field := range batch.Schema().Fields() {
-			if !array.ChunkedEqual(got.Column(k).Data(), want.Column(k).Data()) {
-				t.Errorf("%+v: the values of %s differ", c, field.Type)
-			}
-			if got, want := statistics(t, &ours, k), statistics(t, &arrows, k); got != want {
-				t.Errorf("%+v: the statistics of %s are %s, want %s", c, field.Type, got, want)
-			}
+		stats := reader.MetaData().RowGroups[0].Columns[0].MetaData.Statistics
+		if stats.GetNullCount() != nulls || distinct > 0 && (string(stats.MinValue) != "0000" || string(stats.MaxValue) != fmt.Sprintf("%04d", distinct-1)) {
+			t.Errorf("%d values and %d NULLs: the statistics are %v", distinct, nulls, stats)
+		}
+		if pages := pageEncodings(t, reader, 0); distinct == dictionaryWords && !slices.Equal(pages, []parquet.Encoding{parquet.Encodings.RLEDict}) {
+			t.Errorf("the largest dictionary has the pages %v, want one", pages)
 		}
 	}
-}
-
-func statistics(t *testing.T, data *bytes.Buffer, column int) string {
-	reader, err := file.NewParquetReader(bytes.NewReader(data.Bytes()))
-	if err != nil {
-		t.Fatal(err)
-	}
-	s := reader.MetaData().RowGroups[0].Columns[column].MetaData.Statistics
-	return fmt.Sprintf("%q %q %q %q %d", s.MinValue, s.MaxValue, s.Min, s.Max, s.GetNullCount())
 }
 
 // Arrays of a fixed size are lists in the file, and may be NULL.

@@ -10,13 +10,13 @@ import (
 	"io/fs"
 	"sync"
 
+	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zstd"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/source/gunzip"
 )
 
 // openChecked opens a fragment's file, if it is unchanged since planning.
@@ -105,17 +105,24 @@ func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
 }
 
 var (
-	gzips = sync.Pool{New: func() any { return new(gunzip.Reader) }}
+	gzips = sync.Pool{New: func() any { return new(gzip.Reader) }}
 	zstds sync.Pool
+	reads = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, 64<<10) }}
 )
 
 func (d *decompressor) gzip(raw io.Reader) error {
 	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
 		return nil
 	}
-	z := gzips.Get().(*gunzip.Reader)
-	d.in, d.release = z, func() { gzips.Put(z) }
-	if err := z.Reset(raw); err != io.EOF {
+	z, b := gzips.Get().(*gzip.Reader), reads.Get().(*bufio.Reader)
+	b.Reset(raw)
+	d.release = func() {
+		b.Reset(nil)
+		gzips.Put(z)
+		reads.Put(b)
+	}
+	d.in = z
+	if err := z.Reset(b); err != io.EOF {
 		return err
 	}
 	return io.ErrUnexpectedEOF

@@ -49,7 +49,7 @@ func (r *run) text(ctx context.Context) error {
 }
 
 // plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star.
-var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:\w+|"[^",]+"), )*(?:\w+|"[^",]+")) FROM batch AS "?input"?$`)
+var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:[a-zA-Z_]\w*|"[^",]+"), )*(?:[a-zA-Z_]\w*|"[^",]+")) FROM batch AS "?input"?$`)
 
 // sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
 var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP"}

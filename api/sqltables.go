@@ -129,7 +129,7 @@ func (s *refScanner) define(level *sqlLevel) {
 }
 
 // bareFile matches the file names that need no quotes, such as data.csv.gz.
-var bareFile = regexp.MustCompile(`(?i)^\w+\.(csv|tsv|json|jsonl|ndjson|parquet)(\.(gz|zst))?$`)
+var bareFile = regexp.MustCompile(`(?i)^\w+(\.\w+)?\.(csv|tsv|json|jsonl|ndjson|parquet)(\.(gz|zst))?$`)
 
 // dottedName returns the name of up to three parts that begins at the current token, and its number of tokens.
 func (s *refScanner) dottedName() (name string, tokens int) {

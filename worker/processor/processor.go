@@ -85,8 +85,6 @@ type Part struct {
 	Bytes int64
 	// Rows is the approximate number of records in outputs of an earlier stage; otherwise 0.
 	Rows int64
-	// ModifiedUnixNanos is the file's modification time, which Check compares.
-	ModifiedUnixNanos int64
 	// Whole means that the part is its whole file.
 	Whole bool
 

@@ -60,7 +60,7 @@ func (r *Reader) part(s *pb.Split) processor.Part {
 	f := s.GetSource()
 	p := processor.Part{
 		Name: f.GetPath(), Given: f.GetName(), Offset: s.GetFrom(), Bytes: splitBytes(s),
-		Whole: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1, ModifiedUnixNanos: f.GetModifiedUnixNanos(),
+		Whole: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
 	}
 	if f.GetUnit() != pb.Unit_UNIT_RECORDS {
 		p.Check = func() error { return check(f, r.options) }

@@ -3,6 +3,7 @@ package sql
 import (
 	"context"
 	"errors"
+	"maps"
 	"slices"
 	"strings"
 	"sync"
@@ -124,7 +125,9 @@ func (e *Engine) use(ctx context.Context, k kind, a *processor.Attempt, f func(*
 	if err != nil {
 		return err
 	}
-	i.noteFooters(k.files)
+	if i.options.KeepFooters {
+		maps.Copy(i.footers, k.files)
+	}
 	if err = f(i); err != nil || i.unloadClosed() != nil {
 		i.close()
 		i = nil

@@ -11,20 +11,38 @@ import (
 	"sync/atomic"
 
 	"github.com/apache/arrow-go/v18/arrow"
+	"golang.org/x/sys/unix"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
 )
 
 // kind is what a batch needs of an instance beside its size.
 type kind struct {
-	folders []string         // in which DuckDB reads Parquet files
-	files   []processor.Part // that it reads there
-	stream  string           // the view over the batch's stream; empty if there is none
+	folders []string    // in which DuckDB reads Parquet files
+	files   changeTimes // that it reads there
+	stream  string      // the view over the batch's stream; empty if there is none
 }
 
 // maxFooters is the number of Parquet files whose metadata an instance may keep.
 const maxFooters = 256
+
+// changeTimes has the ctime of files, by path. Unlike the modification time, `cp -p` can't preserve it.
+type changeTimes map[string]int64
+
+// add adds the files of an input, if they are Parquet.
+func (c changeTimes) add(in processor.Input) {
+	if in.Format != pb.Format_FORMAT_PARQUET {
+		return
+	}
+	for _, part := range in.Parts {
+		var stat unix.Stat_t
+		if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // otherwise the query fails
+			c[path] = stat.Ctim.Nano()
+		}
+	}
+}
 
 // folders returns the folders of a job's files: that of its uploads, or else the data roots.
 func (e *Engine) folders(uploads string) []string {
@@ -50,10 +68,9 @@ type instance struct {
 	job     string // that has used it last
 	// dirty means that no other job may use the instance: its job has run statements of its own, or
 	// it can read that job's uploads.
-	dirty  bool
-	tables map[string]loadedTable // by lowercase name
-	// footers has the modification times of the files whose metadata DuckDB may have kept, by path.
-	footers map[string]int64
+	dirty   bool
+	tables  map[string]loadedTable // by lowercase name
+	footers changeTimes            // of the files whose metadata DuckDB may have kept
 
 	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
 	view    string        // the query by which `batch` reads a stream; empty if it reads none
@@ -93,25 +110,16 @@ func (i *instance) serves(k kind, a *processor.Attempt) bool {
 }
 
 // mayRead reports whether the instance has no stale metadata of some Parquet files, and room for theirs.
-func (i *instance) mayRead(files []processor.Part) bool {
+func (i *instance) mayRead(files changeTimes) bool {
 	count := len(i.footers)
-	for _, f := range files {
-		if modified, known := i.footers[f.Name]; !known {
+	for path, now := range files {
+		if before, known := i.footers[path]; !known {
 			count++
-		} else if modified != f.ModifiedUnixNanos {
+		} else if before != now {
 			return false
 		}
 	}
 	return count <= maxFooters || !i.options.KeepFooters
-}
-
-// noteFooters notes that the instance reads some Parquet files.
-func (i *instance) noteFooters(files []processor.Part) {
-	for _, f := range files {
-		if i.options.KeepFooters {
-			i.footers[f.Name] = f.ModifiedUnixNanos
-		}
-	}
 }
 
 func includes(all, some []string) bool {
@@ -172,6 +180,6 @@ func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*insta
 	}
 	return &instance{
 		db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
-		tables: map[string]loadedTable{}, footers: map[string]int64{},
+		tables: map[string]loadedTable{}, footers: changeTimes{},
 	}, nil
 }

@@ -25,7 +25,7 @@ func (r *run) parquet(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder), files: slices.Clip(r.in.Parts)}, func(i *instance) error {
+	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder)}, func(i *instance) error {
 		if err := i.define(ctx, query); err != nil {
 			return err
 		}
@@ -48,10 +48,7 @@ const rowNumber = "file_row_number"
 func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string, error) {
 	var selects, paths []string
 	for i, part := range in.Parts {
-		path, err := part.Name, part.Check() // DuckDB would block on a pipe
-		if err == nil && part.Path != nil {
-			path, err = part.Path()
-		}
+		path, err := realPath(part)
 		if err != nil {
 			return "", err
 		}
@@ -60,6 +57,14 @@ func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string,
 		}
 	}
 	return strings.Join(selects, " UNION ALL "), nil
+}
+
+// realPath returns the path by which DuckDB reads a file.
+func realPath(part processor.Part) (string, error) {
+	if err := part.Check(); err != nil || part.Path == nil { // DuckDB would block on a pipe
+		return part.Name, err
+	}
+	return part.Path()
 }
 
 // filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.

@@ -188,18 +188,17 @@ func TestDescribeParquet(t *testing.T) {
 }
 
 // DuckDB would skip the file's row by the statistics in the footer that it has kept.
-func TestParquetRewrittenWithinASecond(t *testing.T) {
+func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 	folder, e := t.TempDir(), newEngine(t)
 	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
 	for n := range int64(2) {
 		writeParquet(t, written, fmt.Sprintf("SELECT %d AS n", n))
 		content, err := os.ReadFile(written)
-		modified := time.Unix(1e9, n)
+		modified := time.Unix(1e9, 0)
 		if err := errors.Join(err, os.WriteFile(path, content, 0o644), os.Chtimes(path, modified, modified)); err != nil {
 			t.Fatal(err)
 		}
 		part := parquetPart(t, path)
-		part.ModifiedUnixNanos = modified.UnixNano()
 		step := e.Step(&pb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
 		runStep(t, step, "a", parquetInput(columns("n INTEGER"), part), "1")
 		step.Close()

@@ -119,11 +119,13 @@ func (r *run) overTable(ctx context.Context, i *instance, definition string) err
 
 // with calls use with an instance of a kind that has the query's tables.
 func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
+	k.files = changeTimes{}
+	k.files.add(r.in)
 	tables, err := r.openTables(ctx)
 	for _, t := range tables {
 		if t.in.Format == pb.Format_FORMAT_PARQUET {
 			k.folders = append(k.folders, r.q.engine.folders(t.in.Folder)...)
-			k.files = append(k.files, t.in.Parts...)
+			k.files.add(t.in)
 		}
 	}
 	if err == nil {

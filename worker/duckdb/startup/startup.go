@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"runtime/debug"
 	"slices"
 	"sync"
 
@@ -34,6 +35,9 @@ func init() {
 		opened := sync.OnceValues(open)
 		go opened()
 		early <- opened
+		if os.Getenv("GOGC") == "" { // a collection would take the core that opens it; the command sets its own percentage later
+			debug.SetGCPercent(800)
+		}
 	}
 }
 

@@ -33,7 +33,7 @@ var (
 var suites = []suite{
 	{"tpch", "parquet", generateTPCH, 22, largeOfTPCH, 22},
 	{"tpch-csv", "csv", generateTPCH, 22, largeOfTPCH, 22},
-	{"tpcds", "parquet", generateTPCDS, 99, largeOfTPCDS, 99},
+	{"tpcds", "parquet", generateTPCDS, 99, largeOfTPCDS, 98}, // query 91 splits customer_demographics, which has more rows at this scale
 	{"clicks", "parquet", generateClicks, 43, []string{"hits"}, 43},
 }
 

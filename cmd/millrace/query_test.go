@@ -41,7 +41,7 @@ func TestQueriesThatAreRefused(t *testing.T) {
 		"EXPLAIN ANALYZE SELECT * FROM input":                {"only a SELECT"},
 		"CALL pragma_version()":                              {"only a SELECT"},
 		"SELECT * FROM input, read_csv('sec' || 'ret')":      {"function read_csv is not allowed"},
-		"SELECT * FROM input, secret.csv":                    {"no schema here"},
+		"SELECT * FROM input, secret.txt":                    {"no schema here"},
 		"SELECT (FROM read_text('secret')) FROM input":       {"function read_text is not allowed"},
 		"SELECT * FROM input, glob('*')":                     {"function glob is not allowed"},
 		"SELECT * FROM input, query('SELECT 1')":             {"function query is not allowed"},

@@ -143,7 +143,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 		}
 	}
 	l.packLetters(j)
-	l.advance(j, k, o.Range.From)
+	l.advance(j, k, o)
 }
 
 // replace cancels the stream that a job has taken over, and all earlier replacements of it.
@@ -156,8 +156,7 @@ func (l *Ledger) replace(by *job) {
 	}
 }
 
-// succeeded learns from a success: it updates the speeds, closes the breaker, and retries the
-// suspects.
+// succeeded learns from a success: it updates the speeds, and closes the breaker.
 func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome) {
 	if x != nil {
 		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
@@ -171,7 +170,6 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome
 	}
 	k.recent[0] = success{w, l.now}
 	k.breaker = breaker{}
-	l.retrySuspects(k)
 }
 
 // whyFatal returns why a successful outcome fails its job, or "" if it doesn't.
@@ -213,12 +211,12 @@ func cutsInside(o *plan.Outcome) bool {
 	return len(o.Cuts) <= 2
 }
 
-// advance continues a job after the range at a position is done: it packs outputs, starts the next
+// advance continues a job after the range of an outcome is done: it packs outputs, starts the next
 // stage, or closes the job.
-func (l *Ledger) advance(j *job, k *work, at plan.Position) {
+func (l *Ledger) advance(j *job, k *work, o *plan.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
-	l.pack(k, at)
+	l.pack(k, o.Range.From)
 	l.dropReleased(j)
 	switch {
 	case j.Phase.Over():
@@ -230,6 +228,9 @@ func (l *Ledger) advance(j *job, k *work, at plan.Position) {
 		l.beginWork(j)
 		l.newWork = true
 	default:
+		if o.Kind != plan.KindSetAside {
+			l.retrySuspects(k) // after the outcome is recorded, because it may end the job
+		}
 		l.unpark(k)
 		l.settleSuspects(k)
 	}

@@ -1,7 +1,9 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
+	"math/bits"
 	"math/rand/v2"
 	"reflect"
 	"strings"
@@ -10,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 )
 
-// settleTime is how long a world may take to finish after its faults end.
+// settleTime is how long a world may take to finish after its faults end, apart from hangTime.
 const settleTime = 20 * time.Minute
 
 // Outcome is the result of one run.
@@ -35,7 +37,7 @@ func Run(seed uint64, text func(string)) (o Outcome) {
 		}
 	}()
 	w.begin()
-	if !w.run(w.params.calm+settleTime, w.settled) {
+	if !w.run(w.params.calm+settleTime+w.hangTime(), w.settled) {
 		w.checker.fail("it does not settle: %s", w.unsettled())
 	}
 	w.run(w.now+time.Minute, func() bool { return false })
@@ -50,6 +52,22 @@ func emptyWorld(seed uint64) *world {
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
 	w.checker = newChecker(w)
 	return w
+}
+
+// hangTime is how long hanging records may block a single slot. Each record runs into the timeout
+// in every attempt of its batch, once per halving, and twice on its own. A client may retry its job
+// once. The limit is fixed before the run, so endless retries still exceed it.
+func (w *world) hangTime() (total time.Duration) {
+	for _, c := range w.clients {
+		s := &c.def.settings
+		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
+		for _, f := range c.def.flaws {
+			if f.how == hangs {
+				total += 2 * time.Duration(timeouts) * s.BatchTimeout
+			}
+		}
+	}
+	return total
 }
 
 // settled reports whether the faults are over and all clients have finished.

@@ -18,7 +18,7 @@ type client struct {
 	over   bool
 	again  bool // it was submitted once more
 	retry  bool // it was retried
-	asks   bool // the retry is not answered yet
+	asks   bool // its retry, removal or second submission is not answered yet
 	got    plan.Position
 	result []piece
 }
@@ -183,7 +183,7 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	}
 	retry := c.retry
 	leader.promise(func() {
-		if c.got != from || c.over || c.retry != retry {
+		if c.got != from || c.over || c.asks || c.retry != retry {
 			return // another poll has read it
 		}
 		c.got, c.result = to, append(c.result, list...)
@@ -195,10 +195,12 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 }
 
 // finish sometimes retries the job, removes it, or submits it again, which must change nothing.
+// The client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
 func (c *client) finish() {
+	c.asks = true
 	switch j := c.w.checker.truth.Job(c.id); {
 	case j != nil && j.CanReopen() && !c.retry && c.w.chance(0.7):
-		c.retry, c.asks, c.got, c.result = true, true, 0, nil
+		c.retry, c.got, c.result = true, 0, nil
 		if c.w.chance(0.7) {
 			c.def.flaws, c.def.mended = nil, true
 		}

@@ -99,7 +99,9 @@ func (l *Ledger) split(t *task, at []int64) {
 		n.partOf = t.origin()
 		n.lost, n.alone = min(t.lost, aloneAfter), t.alone
 		for _, x := range t.excluded {
-			l.excludeFromTask(n, x)
+			if x.class != plan.ClassNoRoom { // a part may fit where the whole did not
+				l.excludeFromTask(n, x)
+			}
 		}
 		if from = to; waits && n.spent < k.job.attempts() {
 			l.backOff(n)

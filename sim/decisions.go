@@ -106,6 +106,7 @@ func (b *checker) idle(l *leader) {
 func (b *checker) granting(l *leader, g ledger.Grant) {
 	r, s := g.Lease.Range, l.ledger.State()
 	j := s.Job(r.Job)
+	b.basis[g.Lease.Fence] = j.Basis
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	switch limit := int64(j.Settings.MaxConcurrency); {
@@ -159,7 +160,8 @@ func (b *checker) started(k *worker, a *attempt) {
 	}
 	again := func(r *run) bool {
 		gone := now != nil && now.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
-		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone
+		retried := r.fence.Basis < b.basis[a.Fence]                                                       // the retry may not be in the log yet
+		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), again) {
 		b.fail("%v runs twice", a.Range)

@@ -30,6 +30,7 @@ type checker struct {
 	jobs    map[plan.JobID]*record
 	runs    map[plan.JobID][]*run
 	ran     map[plan.Fence]bool
+	yielded map[plan.Fence]bool             // preempted leases
 	basis   map[plan.Fence]uint64           // the number of facts at the job's last retry or restart before each grant
 	reports map[session.Fence]*plan.Outcome // outcomes that are not acknowledged yet
 	inputs  map[uint64][][]piece            // of each attempt, by read
@@ -76,7 +77,7 @@ func newChecker(w *world) *checker {
 	return &checker{
 		w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}, inputs: map[uint64][][]piece{},
-		basis: map[plan.Fence]uint64{},
+		basis: map[plan.Fence]uint64{}, yielded: map[plan.Fence]bool{},
 	}
 }
 

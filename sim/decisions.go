@@ -24,6 +24,11 @@ func (b *checker) stepped(l *leader, d *ledger.Decision) {
 			b.fail("%s does not wake the watchers of job %d: %s", l.name, id, shown{f})
 		}
 	}
+	for _, o := range d.Orders {
+		if r, is := o.(ledger.Revoke); is && r.Reason == "another user has waited for its slot" {
+			b.yielded[r.Fence] = true
+		}
+	}
 	b.idle(l)
 }
 
@@ -150,7 +155,8 @@ func (b *checker) received(k *worker, r session.Response) {
 }
 
 // started records an attempt. It checks that a commit starts only when its inputs are in the log.
-// In a steady world, it checks that only merges run twice, however often the leader changes.
+// In a steady world, it checks that only merges and preempted batches run twice, however often the
+// leader changes.
 func (b *checker) started(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
 	now := b.truth.Job(job)
@@ -163,7 +169,8 @@ func (b *checker) started(k *worker, a *attempt) {
 		retried := r.fence.Basis < b.basis[a.Fence]                                                       // the retry may not be in the log yet
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
-	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), again) {
+	needless := func(r *run) bool { return again(r) && !b.yielded[r.fence] }
+	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job

@@ -9,7 +9,7 @@
 //   - a job ends as its data, its limits and its user require, and its result is the winning
 //     outputs in order;
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
-//     leaders die, nothing runs twice;
+//     leaders die, only merges and preempted batches run twice;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
 //   - pauses, delays, limits, cordons, drains and labels are respected.

@@ -16,6 +16,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/cmd/cli/early"
 	"github.com/millrace/millrace/cmd/cli/embedded"
 	"github.com/millrace/millrace/cmd/cli/settings"
 	"github.com/millrace/millrace/worker/agent"
@@ -307,7 +308,7 @@ func (r *job) embedded(ctx context.Context, folder string) error {
 	if r.lasting, err = r.openStore(ctx); err != nil {
 		return err
 	}
-	startWithoutCollecting()
+	early.DelayCollection()
 	cluster, err := embedded.Start(embedded.Config{
 		Slots: r.options.slots, MemoryBytes: memory, Folder: folder, Store: r.lasting, Resumable: r.options.store != "", Labels: r.spec.GetLabels(),
 		WarmSQL:   slices.ContainsFunc(api.Stages(r.spec), func(s *pb.Stage) bool { return s.GetSql() != "" }),
@@ -343,23 +344,9 @@ func (r *job) console(ctx context.Context) *agent.Console {
 	return c
 }
 
-// The garbage, in percent of what lives, at which it is collected: Go's usual 100 would take a
-// tenth of the time of many small batches, and make results older. Workers of a fleet have more
-// memory to themselves.
-const (
-	runGC    = 200
-	workerGC = 400
-)
-
-// startWithoutCollecting puts the first collection of garbage off until the heap
-// has some 32 MiB: a small job ends before.
-func startWithoutCollecting() {
-	if os.Getenv("GOGC") != "" {
-		return
-	}
-	debug.SetGCPercent(800) // of the 4 MiB that a heap has at the least
-	runtime.AddCleanup(new([1 << 10]byte), func(percent int) { debug.SetGCPercent(percent) }, runGC)
-}
+// workerGC is the garbage, in percent of the live heap, at which a fleet's worker collects it. It is higher
+// than for `run`, since a worker has more memory to itself.
+const workerGC = 400
 
 // memory is what the worker may use: what the command line says, or else the
 // job, or else what fits the machine.

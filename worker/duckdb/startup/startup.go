@@ -1,16 +1,12 @@
 //go:build cgo
 
-// Package startup opens DuckDB's databases, and decides their initial settings. For `millrace run --sql`
-// it opens the first one while Go initializes the other packages, which takes about as long. It imports
-// little, so that it is initialized before them.
+// Package startup opens DuckDB's databases, and decides their initial settings. It imports little, so that
+// a command can open the first database while Go initializes the other packages.
 package startup
 
 import (
 	"errors"
 	"fmt"
-	"os"
-	"runtime/debug"
-	"slices"
 	"sync"
 
 	bindings "github.com/duckdb/duckdb-go-bindings"
@@ -27,24 +23,20 @@ var settings = map[string]string{
 	"enable_external_file_cache":   "false",
 }
 
-// early holds a function that waits for the first database, until Open takes it.
-var early = make(chan func() (bindings.Database, error), 1)
+// ahead holds a function that waits for the first database, until Open takes it.
+var ahead = make(chan func() (bindings.Database, error), 1)
 
-func init() {
-	if slices.Contains(os.Args, "run") && slices.Contains(os.Args, "--sql") { // a wrong guess only wastes a database
-		opened := sync.OnceValues(open)
-		go opened()
-		early <- opened
-		if os.Getenv("GOGC") == "" { // a collection would take the core that opens it; the command sets its own percentage later
-			debug.SetGCPercent(800)
-		}
-	}
+// OpenAhead opens the database for the next Open in the background. Call it once at most.
+func OpenAhead() {
+	opened := sync.OnceValues(open)
+	go opened()
+	ahead <- opened
 }
 
 // Open returns an unused database in memory, which the caller closes.
 func Open() (bindings.Database, error) {
 	select {
-	case opened := <-early:
+	case opened := <-ahead:
 		return opened()
 	default:
 		return open()

@@ -56,12 +56,12 @@ func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
 		return b.addEndless(ctx, s, d)
 	}
 	b.last.merges = d.Kind == derive.PartialMerge
-	return b.addDerived(ctx, s.GetSql(), d)
+	return b.addDerived(ctx, d)
 }
 
 // addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a
 // merge, or as one batch.
-func (b *builder) addDerived(ctx context.Context, query string, d *derive.Derivation) error {
+func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
 	if d.PerMicroBatch {
 		b.gather()
 	}
@@ -78,12 +78,12 @@ func (b *builder) addDerived(ctx context.Context, query string, d *derive.Deriva
 		b.visible = b.visible || d.PerMicroBatch
 		b.repeat(bytesOf(tables[1:]))
 		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
-	case d.Kind == derive.PartialMerge && d.Partial == "" && b.whyOneQueryBySize(tables) == "": // partials are needed after all
-		if d, err = b.derive(ctx, query, false); err != nil {
+	case b.whyOneQueryBySize(tables) == "":
+		if d, err = d.WithPartials(ctx, b.queries); err != nil {
 			return err
 		}
-		return b.addDerived(ctx, query, d)
-	case d.Kind == derive.One:
+	}
+	if d.Kind == derive.One {
 		b.collect("")
 		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
 	}

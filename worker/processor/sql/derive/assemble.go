@@ -3,6 +3,7 @@ package derive
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -39,7 +40,8 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 	if d.grouped(s.target) {
 		if d.in.NoPartials {
 			keys := len(list(s.target, "group_expressions")) > 0 || text(s.target, "aggregate_handling") == "FORCE_AGGREGATES"
-			return &Derivation{Kind: PartialMerge, merging: merging{byKeys: keys}}, nil
+			later := &deriver{in: d.in, virtual: d.virtual, columns: d.columns, natures: d.natures}
+			return &Derivation{Kind: PartialMerge, postponed: later, merging: merging{byKeys: keys}}, nil
 		}
 		splitSelect = d.splitGroups
 	}
@@ -53,6 +55,34 @@ func (d *deriver) split(ctx context.Context, root node, inputs int, result []*pb
 	}
 	parts.Kind = PartialMerge
 	return parts, err
+}
+
+// adopt takes over the outcome of split. An unsplittable query becomes one batch.
+func (of *Derivation) adopt(parts *Derivation, err error) error {
+	if why, ok := errors.AsType[unsplittable](err); ok {
+		parts = &Derivation{Kind: One, Reason: "one batch: " + string(why)}
+	} else if err != nil {
+		return err
+	}
+	of.Kind, of.Reason, of.postponed, of.merging = parts.Kind, parts.Reason, parts.postponed, parts.merging
+	of.Partial, of.PartialColumns, of.Combine, of.Merge, of.PrefixLimit = parts.Partial, parts.PartialColumns, parts.Combine, parts.Merge, parts.PrefixLimit
+	return nil
+}
+
+// WithPartials returns the derivation with the queries that Table.NoPartials has left out. Its kind may
+// turn out to be One.
+func (of *Derivation) WithPartials(ctx context.Context, q Querier) (*Derivation, error) {
+	if of.postponed == nil {
+		return of, nil
+	}
+	root, err := parseOne(ctx, q, of.tree)
+	if err != nil {
+		return nil, err
+	}
+	d, out := *of.postponed, *of // a Memo shares both
+	d.q, d.in.NoPartials = q, false
+	err = out.adopt(d.split(ctx, root, 1, of.ResultColumns))
+	return &out, err
 }
 
 // parseMerge parses a merge. A query is unsplittable if DuckDB can't parse its merge.

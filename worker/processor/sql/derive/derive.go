@@ -59,7 +59,7 @@ type Table struct {
 	// Endless means that the input is a stream, so that Derivation.Groups is needed.
 	Endless bool
 	// NoPartials means that the caller doesn't expect to run partials. A query with groups is then a
-	// PartialMerge without Partial, which saves half of the time. It may turn out to be unsplittable.
+	// PartialMerge without Partial until WithPartials, which takes most of the time.
 	NoPartials bool
 }
 
@@ -100,8 +100,10 @@ type Derivation struct {
 	// Groups is set if the input is a stream, and each group's row depends only on its own records.
 	Groups *Groups
 
-	readsClock bool   // the queries contain the time of planning
-	tree       string // Whole without its casts, for Spread; empty if the query can't be rewritten
+	readsClock bool     // the queries contain the time of planning
+	ordered    bool     // the query has an ORDER BY, at any depth
+	tree       string   // Whole without its casts, for Spread; empty if the query can't be rewritten
+	postponed  *deriver // for WithPartials, without its Querier; nil if nothing was left out
 	merging
 }
 
@@ -126,7 +128,7 @@ func (d *Derivation) MergesRows() bool { return !d.fewRows }
 // Materialized returns Whole for a batch with several threads. An answer of unordered groups is
 // stored first: while DuckDB streams an answer, one thread fewer finishes the groups.
 func (d *Derivation) Materialized() string {
-	if !d.byKeys || strings.Contains(d.Whole, "ORDER BY") {
+	if !d.byKeys || d.ordered {
 		return d.Whole
 	}
 	return "WITH __groups AS MATERIALIZED (" + d.Whole + ") " + cast("FROM __groups", d.ResultColumns, d.ResultColumns)
@@ -212,7 +214,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 		return nil, err
 	}
 	readsClock := anywhere(queries, isClock)
-	d.in.NoPartials = d.in.NoPartials && !readsClock // a second derivation would see another time
+	ordered := anywhere(queries, func(n node) bool { return len(list(n, "orders")) > 0 })
 	if err := d.freeze(ctx, queries); err != nil {
 		return nil, err
 	}
@@ -229,7 +231,7 @@ func (d *deriver) derive(ctx context.Context, query string) (*Derivation, error)
 	if err != nil {
 		return nil, err
 	}
-	out.BatchColumns, out.FileCondition, out.readsClock = d.columns, condition, readsClock
+	out.BatchColumns, out.FileCondition, out.readsClock, out.ordered = d.columns, condition, readsClock, ordered
 	out.PerBatch, out.PerMicroBatch = d.perBatch(), batches > 0
 	return out, nil
 }
@@ -259,17 +261,11 @@ func (d *deriver) stages(ctx context.Context, query string, root node, inputs in
 	if renamed {
 		whole = cast(whole, result, result)
 	}
-	out := &Derivation{Kind: Direct, Reason: eachBatch}
+	out := &Derivation{Kind: Direct, Reason: eachBatch, Whole: whole, ResultColumns: result, Groups: groups, tree: tree}
 	if inputs > 0 {
-		out, err = d.split(ctx, root, inputs, result)
+		err = out.adopt(d.split(ctx, root, inputs, result))
 	}
-	if why, ok := errors.AsType[unsplittable](err); ok {
-		out = &Derivation{Kind: One, Reason: "one batch: " + string(why)}
-	} else if err != nil {
-		return nil, err
-	}
-	out.Whole, out.ResultColumns, out.Groups, out.tree = whole, result, groups, tree
-	return out, nil
+	return out, err
 }
 
 const eachBatch = "the query reads batch: each micro-batch is processed independently"

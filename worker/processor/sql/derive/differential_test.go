@@ -65,7 +65,12 @@ func (w *world) check(seed uint64, query string, ordered bool) string {
 	w.t.Helper()
 	ctx := w.t.Context()
 	want, wantErr := w.ask(ctx, query)
-	d, err := Derive(ctx, w.db, query, w.table())
+	table := w.table()
+	table.NoPartials = seed%2 == 1
+	d, err := Derive(ctx, w.db, query, table)
+	if err == nil {
+		d, err = d.WithPartials(ctx, w.db)
+	}
 	var refused *Refusal
 	switch {
 	case errors.As(err, &refused) && wantErr != nil:

@@ -347,6 +347,7 @@ func TestMaterialized(t *testing.T) {
 	for query, stored := range map[string]bool{
 		"SELECT k, s AS k, sum(v), NULL FROM input GROUP BY ALL": true, "SELECT DISTINCT g FROM input": true,
 		"select k, sum(v) from input group by k order by k": false, "SELECT sum(v) FROM input": false,
+		"SELECT k, 'ORDER BY' AS \"ORDER BY\" FROM input GROUP BY k": true, "FROM (SELECT k FROM input GROUP BY k order /**/ by k)": false,
 	} {
 		d := f.derive(query)
 		got, err := f.ask(t.Context(), "WITH batch AS (FROM input) FROM ("+d.Materialized()+")")

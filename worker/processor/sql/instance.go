@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/apache/arrow-go/v18/arrow"
 	"golang.org/x/sys/unix"
@@ -28,6 +29,10 @@ type kind struct {
 // maxFooters is the number of Parquet files whose metadata an instance may keep.
 const maxFooters = 256
 
+// racyAge is the age up to which a file can change again and keep its ctime. The coarsest timestamps, those of
+// FAT, have steps of 2 seconds. The rest is for a file server whose clock is behind.
+const racyAge = 10 * time.Second
+
 // changeTimes has the ctime of files, by path. Unlike the modification time, `cp -p` can't preserve it.
 type changeTimes map[string]int64
 
@@ -42,6 +47,18 @@ func (c changeTimes) add(in processor.Input) {
 			c[path] = stat.Ctim.Nano()
 		}
 	}
+}
+
+// cacheable reports whether an instance may keep the files' metadata: they are few, and any later change
+// gives them another ctime.
+func (c changeTimes) cacheable() bool {
+	settled := time.Now().Add(-racyAge).UnixNano()
+	for _, changed := range c {
+		if changed > settled {
+			return false
+		}
+	}
+	return len(c) <= maxFooters
 }
 
 // folders returns the folders of a job's files: that of its uploads, or else the data roots.
@@ -109,7 +126,7 @@ func (i *instance) serves(k kind, a *processor.Attempt) bool {
 		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
 }
 
-// mayRead reports whether the instance has no stale metadata of some Parquet files, and room for theirs.
+// mayRead reports whether the instance has no stale metadata of some Parquet files, and may keep theirs.
 func (i *instance) mayRead(files changeTimes) bool {
 	count := len(i.footers)
 	for path, now := range files {
@@ -119,7 +136,7 @@ func (i *instance) mayRead(files changeTimes) bool {
 			return false
 		}
 	}
-	return count <= maxFooters || !i.options.KeepFooters
+	return !i.options.KeepFooters || count <= maxFooters && files.cacheable()
 }
 
 func includes(all, some []string) bool {
@@ -159,7 +176,7 @@ func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll
 // open returns a new locked instance of a kind.
 func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
 	o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, AllowedFolders: k.folders}
-	o.KeepFooters = len(k.files) <= maxFooters && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
+	o.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
 	if a.Threads > 1 {
 		o.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
 	}

@@ -204,3 +204,25 @@ func TestParquetRewrittenWithItsOldTime(t *testing.T) {
 		step.Close()
 	}
 }
+
+// A file system with coarse timestamps may give a new file's next change the same ctime.
+func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
+	e, a := newEngine(t), &newAttempt(t).Attempt
+	old, racy := changeTimes{"a": 1}, changeTimes{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}
+	keeps := func(files changeTimes) (kept bool) {
+		t.Helper()
+		if err := e.use(t.Context(), kind{files: files}, a, func(i *instance) error { kept = i.options.KeepFooters; return nil }); err != nil {
+			t.Fatal(err)
+		}
+		return kept
+	}
+	if !keeps(old) {
+		t.Error("the footer of an old file is not kept")
+	}
+	if e.idle[0].mayRead(changeTimes{"a": 2}) {
+		t.Error("a changed file may be read with its old footer")
+	}
+	if keeps(racy) {
+		t.Error("the footer of a new file is kept")
+	}
+}

@@ -14,7 +14,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/sql/derive"
 )
 
 func TestCSV(t *testing.T) {
@@ -59,6 +61,30 @@ func TestSelectedColumns(t *testing.T) {
 				t.Errorf("%s: got %s, want %s", c.list, got, want)
 			}
 		}
+	}
+}
+
+// No column name makes the shortcut take another query for a plain SELECT.
+func TestSelectedColumnsWithOddNames(t *testing.T) {
+	var all []*pb.Column
+	lists := []string{"*", "a, a", "a, A", "a AS b, b AS a", "a b", "NULL", "true", "user", "current_schema", "input", "'a'", "* EXCLUDE a", "COLUMNS('a')"}
+	for _, name := range []string{"a", "b", "NULL", "true", "user", "current_schema", "input", "*", "a, b", `a"`, `a", "b`, "DISTINCT a", "'a'"} {
+		all, lists = append(all, &pb.Column{Name: name, Type: "VARCHAR"}), append(lists, duckdb.QuoteName(name))
+	}
+	in, p := csvInput(all, textPart("a.csv", 0, strings.Repeat("a,b,c,d,e,f,g,h,i,j,k,l,m\n", 2))), openPlanner(t)
+	for _, list := range lists {
+		d, err := derive.Derive(t.Context(), p, "SELECT "+list+" FROM input", derive.Table{Columns: all})
+		if err != nil {
+			t.Fatal(err)
+		}
+		want, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole + " WHERE true", Columns: all, Result: d.ResultColumns}, in)
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Run(list, func(t *testing.T) {
+			got, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: d.Whole, Columns: all, Result: d.ResultColumns}, in)
+			wantRows(t, got, err, want...)
+		})
 	}
 }
 

@@ -48,7 +48,9 @@ func (r *run) text(ctx context.Context) error {
 	return r.overStream(ctx, stream, v)
 }
 
-// plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star.
+// plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star. Quoted names
+// have no quote or comma, so the list can be split at its commas. The word NULL matches too, but its type isn't
+// in sameInArrow.
 var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:[a-zA-Z_]\w*|"[^",]+"), )*(?:[a-zA-Z_]\w*|"[^",]+")) FROM batch AS "?input"?$`)
 
 // sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.

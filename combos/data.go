@@ -12,6 +12,7 @@ import (
 type Data struct {
 	Columns []Column
 	Files   []File
+	Huge    bool // one record has hugeBytes
 }
 
 // Column is a column, with the name of its kind.
@@ -96,8 +97,12 @@ func newRow(r *rand.Rand, columns []Column, n, nothing int) []value {
 	return row
 }
 
-// hugeBytes is how long a record is now and then.
-const hugeBytes = 5 << 20
+const (
+	// hugeBytes is how long a record is now and then.
+	hugeBytes = 5 << 20
+	// hugeLimit is max_record_bytes for such data, since each query may copy the value into several columns.
+	hugeLimit = 1 << 30
+)
 
 // enlarge makes one record in some data as large as records come.
 func (d *Data) enlarge(r *rand.Rand, format string) {
@@ -110,6 +115,7 @@ func (d *Data) enlarge(r *rand.Rand, format string) {
 		return // the record would end the sample, and a later word among numbers is a bad record
 	}
 	file.Rows[r.IntN(len(file.Rows))][at] = text(strings.Repeat("long ", hugeBytes/5))
+	d.Huge = true
 }
 
 // has are the columns of a file that has no others than it needs.

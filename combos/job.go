@@ -170,6 +170,9 @@ func (j *Job) file(dir string) ([]byte, error) {
 	if j.Dialect.Relative {
 		source["folder"] = dir
 	}
+	if j.Data.Huge {
+		source["max_record_bytes"] = hugeLimit
+	}
 	job := map[string]any{"source": source, "time_zone": j.Zone, "retries": 0}
 	var stages []map[string]any
 	for _, step := range j.Steps {

@@ -178,7 +178,7 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 		f.setAside(leases[1], 2, strings.Repeat("x", 100_000))
 		first.end(f, leases[2], id, pb.JobState_JOB_STATE_FAILED)
 		synctest.Wait()
-		leftover := output.StagePrefix(1, 1) + "late" // of a lease that nobody heard of
+		leftover := output.StagePrefix(1, 1) + "late" // the output of an unknown lease
 		first.must(s.Create(first.ctx, leftover, strings.NewReader("x")))
 
 		second := newWorld(t, net, lasting(s, two))

@@ -469,6 +469,7 @@ func (l *Ledger) checkExcluded(t *task) {
 		k.unready(t)
 		l.backOff(t)
 	}
+	l.checkExcluded(t) // the lifted exclusions may be those of workers that have left
 }
 
 // hasCandidate reports whether any worker could run the batch. Detached workers count if away is

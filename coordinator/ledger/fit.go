@@ -206,9 +206,12 @@ func (l *Ledger) cutFor(k *work, w *workers.Worker, from, to plan.Position) task
 type pace struct {
 	mean   float64
 	worker map[plan.WorkerID]float64
-	recent [32]float64 // seconds per position of the last batches
+	recent [32]timing // of the last batches
 	n      int
 }
+
+// timing is a batch's size and duration.
+type timing struct{ positions, seconds float64 }
 
 // smoothing is the weight of a new measurement.
 const smoothing = 0.3
@@ -226,7 +229,7 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Durat
 	}
 	p.mean, p.worker[w.Worker] = smooth(p.mean), smooth(p.worker[w.Worker])
 	w.Speed += smoothing * (measured/p.mean - w.Speed)
-	p.recent[p.n%len(p.recent)] = 1 / measured
+	p.recent[p.n%len(p.recent)] = timing{float64(positions), float64(positions) / measured}
 	p.n++
 }
 
@@ -235,12 +238,22 @@ func (p *pace) learn(w *workers.Worker, positions plan.Position, took plan.Durat
 func (p *pace) guess(positions float64, took time.Duration) {
 	if positions > 0 && took > 0 {
 		p.mean = positions / took.Seconds()
-		p.recent[0], p.n = 4/p.mean, 1
+		p.recent[0], p.n = timing{positions, 4 * took.Seconds()}, 1
 	}
 }
 
-// slowest returns the seconds per position of the slowest recent batch, or 0 if there is none.
-func (p *pace) slowest() float64 { return slices.Max(p.recent[:]) }
+// slowest returns the seconds for some positions at the pace of the slowest recent batch, or 0 if
+// there is none. A tiny batch is mostly overhead, so its time is scaled up as if it had the mean size.
+func (p *pace) slowest(positions float64) (seconds float64) {
+	recent, mean := p.recent[:min(p.n, len(p.recent))], 0.0
+	for _, b := range recent {
+		mean += b.positions / float64(len(recent))
+	}
+	for _, b := range recent {
+		seconds = max(seconds, b.seconds*positions/max(b.positions, min(positions, mean)))
+	}
+	return seconds
+}
 
 // of returns a worker's pace. Without a measurement, it scales the mean by the worker's speed.
 func (p *pace) of(w *workers.Worker) float64 {

@@ -249,5 +249,5 @@ func (t *task) slowDuration() time.Duration {
 	if len(t.work.pace.worker) == 0 && t.work.durable.Batches == 0 && !t.work.parked {
 		return 0
 	}
-	return time.Duration(min(t.work.pace.slowest()*float64(t.to-t.from), 3600) * 1e9)
+	return time.Duration(min(t.work.pace.slowest(float64(t.to-t.from)), 3600) * 1e9)
 }

@@ -30,8 +30,8 @@ type checker struct {
 	jobs    map[plan.JobID]*record
 	runs    map[plan.JobID][]*run
 	ran     map[plan.Fence]bool
-	yielded map[plan.Fence]bool             // preempted leases
-	basis   map[plan.Fence]uint64           // the number of facts at the job's last retry or restart before each grant
+	grants  map[plan.Fence]grant
+	yielded map[plan.Fence]bool             // leases that were revoked when they could be preempted
 	reports map[session.Fence]*plan.Outcome // outcomes that are not acknowledged yet
 	inputs  map[uint64][][]piece            // of each attempt, by read
 }
@@ -48,6 +48,13 @@ type record struct {
 	before     []tally // the stages before a retry of dead letters
 	planBefore *plan.Plan
 	restarted  bool
+}
+
+// grant is a lease that a leader has sent.
+type grant struct {
+	at    moment
+	user  string
+	basis uint64 // the number of facts at the job's last retry or restart
 }
 
 // run is an attempt that has started.
@@ -77,7 +84,7 @@ func newChecker(w *world) *checker {
 	return &checker{
 		w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}, inputs: map[uint64][][]piece{},
-		basis: map[plan.Fence]uint64{}, yielded: map[plan.Fence]bool{},
+		grants: map[plan.Fence]grant{}, yielded: map[plan.Fence]bool{},
 	}
 }
 

@@ -25,11 +25,19 @@ func (b *checker) stepped(l *leader, d *ledger.Decision) {
 		}
 	}
 	for _, o := range d.Orders {
-		if r, is := o.(ledger.Revoke); is && r.Reason == "another user has waited for its slot" {
+		if r, is := o.(ledger.Revoke); is && !r.IfWaiting && b.mayYield(l, r.Fence) {
 			b.yielded[r.Fence] = true
 		}
 	}
 	b.idle(l)
+}
+
+// mayYield reports whether a lease may be preempted: it is old enough, and another user has a live
+// job.
+func (b *checker) mayYield(l *leader, f plan.Fence) bool {
+	g := b.grants[f]
+	other := func(j *state.Job) bool { return !j.Phase.Over() && j.Settings.User != g.user }
+	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
 }
 
 // jobOf returns the job whose watchers must hear of a fact, or 0.
@@ -111,7 +119,7 @@ func (b *checker) idle(l *leader) {
 func (b *checker) granting(l *leader, g ledger.Grant) {
 	r, s := g.Lease.Range, l.ledger.State()
 	j := s.Job(r.Job)
-	b.basis[g.Lease.Fence] = j.Basis
+	b.grants[g.Lease.Fence] = grant{b.w.now, j.Settings.User, j.Basis}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	switch limit := int64(j.Settings.MaxConcurrency); {
@@ -166,7 +174,7 @@ func (b *checker) started(k *worker, a *attempt) {
 	}
 	again := func(r *run) bool {
 		gone := now != nil && now.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
-		retried := r.fence.Basis < b.basis[a.Fence]                                                       // the retry may not be in the log yet
+		retried := r.fence.Basis < b.grants[a.Fence].basis                                                // the retry may not be in the log yet
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	needless := func(r *run) bool { return again(r) && !b.yielded[r.fence] }

@@ -29,6 +29,9 @@ func (b *checker) stepped(l *leader, d *ledger.Decision) {
 			b.yielded[r.Fence] = true
 		}
 	}
+	if b.w.params.steady && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
+		b.fail("%s counts an attempt as lost, and no worker has failed", l.name)
+	}
 	b.idle(l)
 }
 

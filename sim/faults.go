@@ -151,7 +151,11 @@ func (w *world) freezeLeader() {
 		return
 	}
 	c.freeze()
-	w.after(w.between(0, 20*time.Second), func() {
+	lasts, l := w.between(0, 20*time.Second), &w.params.ledger
+	if w.params.steady && lasts > l.Fleet.Lease/2 { // a leader that thaws just as a lease ends can't tell that it slept
+		lasts += l.Fleet.Lease/2 + 2*l.StandStill
+	}
+	w.after(lasts, func() {
 		if c.frozen {
 			c.thaw()
 		}

@@ -120,6 +120,7 @@ func (b *checker) written(n consensus.Number, data []byte) {
 			b.fact(f)
 		}
 	}
+	b.stored()
 	if e.Kind == consensus.StateKept {
 		b.sums[n] = b.snapshot(b.truth)
 	}

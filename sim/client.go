@@ -78,7 +78,11 @@ func (c *client) replaces() (old plan.JobID) {
 // uploads reports whether the job waits for uploads.
 func (c *client) uploads() bool { return c.def.number%4 == 3 }
 
+// uploaded starts the job. It writes a stored spec first, as the coordinator does.
 func (c *client) uploaded() {
+	if c.def.settings.Overflow != nil {
+		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
+	}
 	c.request(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.obeyed)
 }
 
@@ -108,7 +112,7 @@ func (c *client) submitted(a ledger.Answer) {
 		return
 	}
 	c.w.trace("client %d has job %d", c.def.number, c.id)
-	if c.uploads() {
+	if c.uploads() || c.def.settings.Overflow != nil {
 		c.w.after(c.w.between(0, 10*time.Second), c.uploaded)
 	}
 	if at := c.def.cancelAt; at > 0 {

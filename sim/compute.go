@@ -76,7 +76,11 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 	case k.sick || k.w.chance(d.flaky):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
-		return plan.Outcome{Class: plan.ClassDone, Plan: d.planned(k.w, a.attemptID(), a.widenings)}
+		p := d.planned(k.w, a.attemptID(), a.widenings)
+		if d.listed {
+			k.w.storeList(a, p)
+		}
+		return plan.Outcome{Class: plan.ClassDone, Plan: p}
 	case a.Kind == plan.KindMerge:
 		return k.merge(a)
 	case !scans(a.plan, a.Range.Stage):

@@ -82,7 +82,8 @@ func (b *checker) hopeless(l *leader, f *state.JobEnded) {
 
 // can reports whether a worker has everything that a job needs.
 func (k *worker) can(d *def) bool {
-	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.blind(d)
+	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.blind(d) &&
+		(!k.old || d.settings.Overflow == nil && !d.listed)
 }
 
 // idle checks that no worker has a free slot while work that it could run waits. A busy worker may
@@ -154,6 +155,8 @@ func (b *checker) received(k *worker, r session.Response) {
 			b.fail("%s gets more leases than it wants", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
+		case k.old && (m.def.settings.Overflow != nil || m.def.listed && len(m.Splits) > 0):
+			b.fail("%s gets a lease whose spec or file list it can't read", k.name)
 		}
 		b.ran[m.Fence] = true
 	}

@@ -11,6 +11,7 @@
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
 //   - a frozen leader or wrong gossip alone loses no attempt;
+//   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;
 //   - pauses, delays, limits, cordons, drains and labels are respected.

@@ -22,6 +22,7 @@ type def struct {
 
 	records  int
 	grows    bool   // a file's length differs each time that it is planned
+	listed   bool   // its plan has a file list
 	passing  int    // the percentage of records that reach the output
 	bad      int    // skipped records per thousand
 	flaws    []flaw // records that break their attempt, in order
@@ -121,6 +122,7 @@ func (w *world) drawJob(n int) *def {
 	if w.params.grain == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
+	w.makeLarge(d)
 	d.addMisfit()
 	d.count()
 	return d
@@ -204,7 +206,7 @@ func (w *world) drawSettings() plan.Settings {
 // drawFragments draws files with a given total of records.
 func (w *world) drawFragments(records int) (list []plan.Fragment) {
 	unit := one(w, []pb.Unit{pb.Unit_UNIT_BYTES, pb.Unit_UNIT_ROWS, pb.Unit_UNIT_RECORDS})
-	files := w.pick(1, min(records, one(w, []int{1, 5, 60})))
+	files := w.pick(1, min(records, one(w, []int{1, 1, 5, 5, 60, 60, records})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
 		f := plan.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}

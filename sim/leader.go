@@ -10,6 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -128,16 +129,17 @@ func (l *leader) doInStore(o ledger.Order) {
 		}
 	case ledger.JobEnded:
 		if o.Drop {
-			s.drop(jobName(o.Job))
+			s.drop(output.BatchPrefix(uint64(o.Job)))
 		}
 	case ledger.JobForgotten:
 		s.drop(jobName(o.Job))
 	}
+	l.w.checker.stored()
 }
 
-func jobName(id plan.JobID) string { return fmt.Sprintf("job-%d/", id) }
+func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
 
-func stageName(r plan.Range) string { return fmt.Sprintf("%s%d/", jobName(r.Job), r.Stage) }
+func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
 
 // work is a lease with its job's context.
 type work struct {
@@ -150,7 +152,7 @@ type work struct {
 // grant sends a lease.
 func (l *leader) grant(g ledger.Grant) {
 	j := l.ledger.State().Job(g.Lease.Range.Job)
-	m := work{g.Lease, l.w.defOf(j.Spec), j.Plan, j.Widenings}
+	m := work{g.Lease, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.Widenings}
 	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: m.Slots, Work: m}}})
 }
 

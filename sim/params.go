@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -31,7 +32,7 @@ type params struct {
 
 func (w *world) drawParams() params {
 	l := params{
-		grain: one(w, []int64{1, 1, 3, 1 << 22}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
+		grain: one(w, []int64{1, 1, 1, 3, 1 << 22, hugeGrain}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
 		latency: w.between(200*time.Microsecond, 20*time.Millisecond), writing: w.between(time.Microsecond, 20*time.Millisecond),
 		snapshotBytes: w.pick(0, 20_000), calm: w.between(20*time.Second, 60*time.Second),
 	}
@@ -149,6 +150,9 @@ func (w *world) drawWorker(i int) *worker {
 	if i == 0 || w.chance(0.5) {
 		k.labels = []plan.Label{{Key: "zone", Value: "a"}}
 		k.processors = []string{tool}
+	}
+	if k.old = i > 0 && w.chance(0.2); !k.old {
+		k.processors = append(k.processors, api.ListProcessor, api.OverflowProcessor)
 	}
 	return k
 }

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // settleTime is how long a world may take to finish after its faults end, apart from hangTime.
@@ -48,7 +49,7 @@ func Run(seed uint64, text func(string)) (o Outcome) {
 }
 
 func emptyWorld(seed uint64) *world {
-	w := &world{seen: map[string]int{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
+	w := &world{seen: map[string]int{}, lists: map[string][]plan.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
 	w.checker = newChecker(w)
 	return w

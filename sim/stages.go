@@ -14,14 +14,14 @@ import (
 func (b *checker) planned(j *record, f *state.RangeDone) {
 	if j.before != nil {
 		again := *f.Plan
-		again.Fragments = j.plan.Fragments
+		again.Fragments, again.List = j.plan.Fragments, nil
 		j.plan = &again
 		return
 	}
 	if planName(f.Plan)>>32 != uint64(j.def.number) {
 		b.fail("job %d has the plan of another one", f.Range.Job)
 	}
-	j.plan, j.stages = f.Plan, nil
+	j.plan, j.stages = b.w.unlisted(f.Plan), nil
 	j.setTail(0, f.Plan.Stages)
 }
 

@@ -23,6 +23,7 @@ type worker struct {
 	speed      float64
 	drift      float64 // of its clock
 	full, sick bool    // its disk is full; all its attempts fail
+	old        bool    // it can't read stored specs or file lists
 	lost       bool    // it is frozen or dead for good
 	twin       *worker // another worker with the same name
 	opinion    pb.GossipOpinion

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"time"
+
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // moment is the true time since the world began.
@@ -27,6 +29,7 @@ type world struct {
 	workers      []*worker
 	clients      []*client
 	checker      *checker
+	lists        map[string][]plan.Fragment // the content of file lists, by object
 }
 
 // planned is a scheduled function.

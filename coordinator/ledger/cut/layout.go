@@ -248,7 +248,7 @@ func (y *Layout) fixGroups() {
 	var group, files int64 // groups begun, files in the last
 	for f := range y.pieces {
 		middle := y.starts[f] + (y.starts[f+1]-y.starts[f])/2
-		due := mulDiv(group, int64(y.Total()), n) <= int64(middle)
+		due := mulDiv(min(group, n), int64(y.Total()), n) <= int64(middle)
 		left := int64(len(y.pieces) - f)
 		if f == 0 || files == y.maxFiles() || group < n && (due || left <= n-group) {
 			y.pieces[f] = 1

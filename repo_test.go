@@ -145,7 +145,7 @@ func TestReaderImportsNothingOfMillrace(t *testing.T) {
 
 func TestEveryPackageSaysWhatItDecides(t *testing.T) {
 	for _, p := range list(t) {
-		if p.Doc == "" && p.Name != "main" && !strings.HasSuffix(p.ImportPath, "millracev1") && p.ImportPath != "github.com/millrace/millrace" {
+		if p.Doc == "" && p.Name != "main" && !strings.HasSuffix(p.ImportPath, "v1") && p.ImportPath != "github.com/millrace/millrace" {
 			t.Errorf("%s has no package comment", p.ImportPath)
 		}
 	}

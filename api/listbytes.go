@@ -13,7 +13,8 @@ const (
 
 // ListBytes estimates the memory that the lists and maps of an encoded message take once it is
 // decoded. That can be a hundred times the message's size, since an empty entry is encoded in
-// two bytes. The count ends at malformed data. The message type must not be recursive.
+// two bytes. The count ends at malformed data. If the message type is recursive, the data must have
+// been decoded before, which limits its depth.
 func ListBytes(data []byte, message protoreflect.MessageDescriptor) (total int64) {
 	for len(data) > 0 {
 		number, wireType, size := protowire.ConsumeField(data)

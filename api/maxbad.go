@@ -18,6 +18,14 @@ type MaxBad struct {
 // None reports whether the first bad record fails the job.
 func (m MaxBad) None() bool { return m == MaxBad{} }
 
+// Of returns how many records are allowed out of a total.
+func (m MaxBad) Of(records float64) uint64 {
+	if m.Share > 0 {
+		return uint64(m.Share * records)
+	}
+	return m.Records
+}
+
 // ParseMaxBad parses a count such as 100, or a percentage such as 0.05%. The empty string
 // allows no bad records.
 func ParseMaxBad(s string) (MaxBad, error) {

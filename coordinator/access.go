@@ -7,6 +7,7 @@ import (
 	"sync"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/identity"
@@ -52,9 +53,9 @@ type ownership struct {
 	once   bool // its result can be read only once
 }
 
-func ownershipOf(s *plan.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
+func ownershipOf(s *facts.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
 
-func (o *jobOwners) set(id plan.JobID, s *plan.Settings) {
+func (o *jobOwners) set(id plan.JobID, s *facts.Settings) {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	o.jobs[id] = ownershipOf(s)

@@ -57,8 +57,8 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 			size, found := there[o.Object]
 			if !found {
 				find(o.Object, "it is gone, and a job needs it")
-			} else if size != o.Length {
-				find(o.Object, "it has %d bytes, and was written with %d", size, o.Length)
+			} else if size != o.ObjectBytes {
+				find(o.Object, "it has %d bytes, and was written with %d", size, o.ObjectBytes)
 			}
 		}
 	}

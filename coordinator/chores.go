@@ -13,7 +13,6 @@ import (
 
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
 )
@@ -118,7 +117,7 @@ func (c *chores) retry(do chore) {
 // pack moves small outputs from the ledger into an object with a unique name.
 func (c *chores) pack(e ledger.Pack) {
 	c.packed++
-	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(wire.Range(e.Range), wire.Fence(c.l.fence)), e.Range.From, e.Range.To, c.packed)
+	object := fmt.Sprintf("%s-pack-%d-%d-%d", output.Name(e.Range.Proto(), c.l.fence.Proto()), e.Range.From, e.Range.To, c.packed)
 	c.add(&c.packs, func(ctx context.Context) error {
 		err := c.store.Create(ctx, object, bytes.NewReader(e.Data))
 		if err != nil && !errors.Is(err, store.ErrExists) {

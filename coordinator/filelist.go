@@ -25,7 +25,7 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 	}
 	sj := l.ledger.State().Job(id)
 	fault, ends := sj.Fault, wire.ListedInput(sj.Fault)
-	if view.GetFailure() == nil || len(ends) == 0 || len(fault.Detail) > 0 { // a worker's detail names the input
+	if view.GetFailure() == nil || len(ends) == 0 || fault.Detail != nil { // a worker's detail names the input
 		return func() *pb.Job { return view }, nil
 	}
 	list := wire.FileList(sj.Plan)
@@ -41,7 +41,7 @@ func (l *leader) namedView(id plan.JobID) (func() *pb.Job, error) {
 				break
 			}
 		}
-		view.Failure = wire.NamedFailure(*fault, splits)
+		view.Failure = wire.NamedFailure(fault, splits)
 		return view
 	}, nil
 }

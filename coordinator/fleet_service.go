@@ -209,14 +209,13 @@ func selected(who *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, er
 }
 
 // carries reports whether a worker has all the labels. No worker matches an empty set.
-func carries(has []plan.Label, labels map[string]string) bool {
-	found := 0
-	for _, l := range has {
-		if value, ok := labels[l.Key]; ok && value == l.Value {
-			found++
+func carries(has, labels map[string]string) bool {
+	for key, want := range labels {
+		if value, ok := has[key]; !ok || value != want {
+			return false
 		}
 	}
-	return found > 0 && found == len(labels)
+	return len(labels) > 0
 }
 
 // nearest suggests the workers whose names have the longest prefix in common with a name.

@@ -199,11 +199,10 @@ func TestCordonsAndDrains(t *testing.T) {
 }
 
 func TestWhoIsMeant(t *testing.T) {
-	worker := func(name string, labels ...plan.Label) why.Worker {
+	worker := func(name string, labels map[string]string) why.Worker {
 		return why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
 	}
-	a, b := plan.Label{Key: "a", Value: "1"}, plan.Label{Key: "b", Value: "2"}
-	workers := []why.Worker{worker("alpha", a, b), worker("alpine", a), worker("beta")}
+	workers := []why.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
 	for _, c := range []struct {
 		who  *pb.WorkerSelector
 		want string
@@ -228,7 +227,7 @@ func TestWhoIsMeant(t *testing.T) {
 	}
 	many := make([]why.Worker, 10_000)
 	for i := range many {
-		many[i] = worker(fmt.Sprintf("node-%d", i))
+		many[i] = worker(fmt.Sprintf("node-%d", i), nil)
 	}
 	if _, err := selected(named("node-77777"), many); err == nil || !strings.Contains(err.Error(), "node-7777,") || len(err.Error()) > 300 {
 		t.Errorf("a wrong name among many: %v", err)

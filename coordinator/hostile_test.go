@@ -333,16 +333,13 @@ func FuzzHostileWorker(f *testing.F) {
 
 // restores sees that what was said can be kept.
 func (h *hostile) restores() {
-	before, err := h.ledger.State().Snapshot()
-	if err != nil {
-		h.t.Fatal(err)
-	}
+	before := h.ledger.State().Snapshot()
 	restored, err := state.Restore(before)
 	if err != nil {
 		h.t.Fatalf("what a worker said can't be restored: %v", err)
 	}
-	if after, err := restored.Snapshot(); err != nil || !bytes.Equal(before, after) {
-		h.t.Errorf("a snapshot is restored as another one, %v", err)
+	if !bytes.Equal(before, restored.Snapshot()) {
+		h.t.Error("a snapshot is restored as another one")
 	}
 }
 

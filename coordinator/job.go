@@ -16,10 +16,6 @@ import (
 	"github.com/millrace/millrace/coordinator/wire"
 )
 
-// fragmentsKept is the size of the largest plan whose decoded fragments are cached. Only older
-// workers make larger inline plans.
-const fragmentsKept = 4_096
-
 // job is what the leader keeps of a job besides the ledger: its streams, and a cache for messages.
 type job struct {
 	id          plan.JobID
@@ -35,15 +31,12 @@ type job struct {
 
 // decoded caches the messages that a job's leases need. It can be dropped at any time.
 type decoded struct {
-	basis     uint64 // the job's Basis when the rest was decoded
-	spec      *pb.JobSpec
-	uploads   []*pb.Upload
-	plan      *plan.Plan // nil before planning
-	shared    *pb.Plan   // the plan without fragments and stages
-	fragments []*pb.Fragment
-	stage     int
-	latest    *pb.JobContext   // the context of that stage
-	warned    map[warning]bool // the warnings that were logged
+	basis   uint64 // the job's Basis when the rest was decoded
+	spec    *pb.JobSpec
+	uploads []*pb.Upload
+	stage   int
+	latest  *pb.JobContext   // the context of that stage
+	warned  map[warning]bool // the warnings that were logged
 }
 
 // find returns a job that the ledger knows. It asks the ledger, because l.jobs keeps a forgotten
@@ -83,7 +76,7 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	if reasons := l.ledger.Hopeless(id); reasons != nil {
 		view.Notes = append(view.Notes, "No attached worker can run it: "+why.Sentence(reasons)+".")
 	}
-	if late := l.now.Add(v.Stats.Remaining).Sub(v.Settings.FinishBy); v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0 && late > 0 {
+	if late := l.now.Add(v.Stats.Remaining).Sub(plan.Time(v.Settings.FinishBy)); v.Settings.FinishBy > 0 && !v.Phase.Over() && v.Stats.Remaining > 0 && late > 0 {
 		view.Notes = append(view.Notes, fmt.Sprintf("At this speed it will finish %v late (--finish-by).", why.Shown(late)))
 	}
 	return view, nil
@@ -105,25 +98,22 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	c := &pb.JobContext{Job: uint64(j.id), JobId: j.name, Spec: j.spec, PlanOnly: sj.PlanOnly, Uploads: j.uploads, Retry: uint32(sj.Again + sj.Replanned)}
 	c.Overflow = sj.StoredSpec()
 	if first := sj.Settings.Writer; first != 0 {
-		c.Writer = j.names.name(first)
+		c.Writer = j.names.name(plan.JobID(first))
 	}
 	if stage == 0 && old != nil && old.Plan != nil { // the new job keeps the old one's column types
-		c.Plan = wire.Shared(old.Plan.Payload)
+		c.Plan = wire.Shared(old.Plan, nil)
 	}
-	if stage == 0 || sj.StagePlan(stage).Scans() {
+	if stage == 0 || plan.Scans(sj.StagePlan(stage)) {
 		c.FileList = wire.FileList(sj.Plan)
 	}
 	if stage == 0 {
-		c.Widenings = wire.Widenings(sj.Widenings)
-		c.MayListFiles = sj.Plan == nil || sj.Plan.List != nil // a retry must be comparable with the first plan
+		c.Widenings = sj.RestartedBy.GetWidenings()
+		c.MayListFiles = sj.Plan == nil || sj.Plan.FileList != nil // a retry must be comparable with the first plan
 	} else {
-		if j.plan == nil {
-			j.plan, j.shared = sj.Plan, wire.Shared(sj.Plan.Payload)
-		}
-		c.Plan, c.Stage = j.shared, wire.Stage(sj.StagePlan(stage).Payload)
+		c.Plan, c.Stage = wire.Shared(sj.Plan, nil), sj.StagePlan(stage)
 	}
 	if c.GetStage().GetReplans() {
-		c.Plan = wire.WithStages(sj.Plan)
+		c.Plan.Stages = sj.Plan.Stages
 	}
 	c.Digest = digest(c)
 	c.Trace, c.Supersedes = j.trace.name, true
@@ -139,26 +129,8 @@ func (j *job) learnUploads(sj *state.Job) {
 }
 
 func digest(c *pb.JobContext) string {
-	sum := sha256.Sum256(wire.Marshal(c))
+	sum := sha256.Sum256(plan.Marshal(c))
 	return hex.EncodeToString(sum[:])
-}
-
-// Fragment returns a fragment of the job's plan, without its cuts. It is nil if the plan has a file
-// list.
-func (j *job) Fragment(i int) *pb.Fragment {
-	if j.plan.List != nil {
-		return nil
-	}
-	if len(j.plan.Fragments) > fragmentsKept {
-		return wire.Fragment(j.plan.Fragments[i].Payload)
-	}
-	if j.fragments == nil {
-		j.fragments = make([]*pb.Fragment, len(j.plan.Fragments))
-	}
-	if j.fragments[i] == nil {
-		j.fragments[i] = wire.Fragment(j.plan.Fragments[i].Payload)
-	}
-	return j.fragments[i]
 }
 
 // changed logs a job's new phase, and wakes its watchers and subscribers.
@@ -267,9 +239,9 @@ var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job
 
 // warn logs once that a worker can't run a job or see its input. The batch then runs elsewhere, so
 // the problem would otherwise be invisible.
-func (l *leader) warn(worker plan.WorkerID, o *plan.Outcome) {
+func (l *leader) warn(worker plan.WorkerID, o *pb.Outcome) {
 	what := warnings[o.Class]
-	j, w := l.jobs[o.Range.Job], warning{worker, o.Class}
+	j, w := l.jobs[plan.JobID(o.Range.GetJob())], warning{worker, o.Class}
 	if what == "" || j == nil || j.warned[w] || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
 		return
 	}
@@ -277,5 +249,5 @@ func (l *leader) warn(worker plan.WorkerID, o *plan.Outcome) {
 		j.warned = make(map[warning]bool)
 	}
 	j.warned[w] = true
-	l.logger.Warn(what, "job", j.name, "worker", string(worker), "reason", o.Reason)
+	l.logger.Warn(what, "job", j.name, "worker", string(worker), "reason", api.Clip(o.Failure.GetMessage(), api.MaxReasonBytes))
 }

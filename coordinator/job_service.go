@@ -9,6 +9,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -68,7 +69,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	fits, release := s.c.claimSpace(proto.Size(r))
 	defer release()
 	e := wire.Submission(r, whose.user, whose.groups...)
-	e.Settings.Replaces = old
+	e.Settings.Replaces = uint64(old)
 	large := wire.Shorten(&e, r)
 	response, err := l.submit(ctx, e, fits)
 	if err != nil || large == nil || !response.GetJob().GetUploading() {
@@ -91,15 +92,16 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (
 			answer(nil, errStoreFull)
 			return
 		}
-		var err error
-		if e.Settings.Writer, err = l.replaced(&e.Settings); err != nil {
+		writer, err := l.replaced(e.Settings)
+		if err != nil {
 			answer(nil, err)
 			return
 		}
+		e.Settings.Writer = uint64(writer)
 		e.Request = l.dispatcher.Await(func(a ledger.Answer) {
 			view, err := l.answered(a, e.Key)
 			if err == nil && !a.Existed {
-				l.jobOwners.set(a.Job, &e.Settings)
+				l.jobOwners.set(a.Job, e.Settings)
 				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
 			}
 			answer(&pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err)
@@ -119,8 +121,8 @@ func (s *jobService) replacing(ctx context.Context, r *pb.SubmitJobRequest) (*le
 
 // replaced checks that the new job can replace the old one. It returns the first job in the chain
 // of replacements, or 0 without an old job.
-func (l *leader) replaced(s *plan.Settings) (plan.JobID, error) {
-	old := s.Replaces
+func (l *leader) replaced(s *facts.Settings) (plan.JobID, error) {
+	old := plan.JobID(s.Replaces)
 	if old == 0 {
 		return 0, nil
 	}
@@ -133,7 +135,7 @@ func (l *leader) replaced(s *plan.Settings) (plan.JobID, error) {
 	case !s.Stream:
 		return 0, api.Errorf(api.Invalid, "job %s follows its input, so its replacement must too: add follow: {} (--follow)", l.names.name(old))
 	}
-	return cmp.Or(sj.Settings.Writer, old), nil
+	return cmp.Or(plan.JobID(sj.Settings.Writer), old), nil
 }
 
 // checkSubmission validates a submission. Alone means that the only worker runs in the client's
@@ -224,13 +226,13 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	}
 	match := func(j *state.Job) bool {
 		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
-			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(&j.Settings), toChange))
+			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(j.Settings), toChange))
 	}
 	return ask(ctx, l, func(answer func(*pb.ListJobsResponse, error)) {
 		list := &pb.ListJobsResponse{}
 		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
 			view := wire.Job(v, l.names.name(v.ID))
-			if !s.c.config.Access.allows(ctx, ownershipOf(&v.Settings), toRead) {
+			if !s.c.config.Access.allows(ctx, ownershipOf(v.Settings), toRead) {
 				view = publicView(view)
 			}
 			list.Jobs = append(list.Jobs, view)

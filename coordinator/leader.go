@@ -17,7 +17,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/gossip"
 )
 
@@ -70,7 +69,7 @@ func newLeader(o *owner, n log.Leading) *leader {
 		uploaders: admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls upload files"),
 	}
 	for _, j := range o.replica.State.Jobs {
-		l.jobOwners.set(j.ID, &j.Settings)
+		l.jobOwners.set(j.ID, j.Settings)
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
@@ -126,7 +125,7 @@ func (l *leader) Do(order ledger.Order) {
 		l.grant(e)
 	case ledger.Acknowledge:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Acks = append(out.Acks, wire.Ack(e))
+			out.Acks = append(out.Acks, &pb.OutcomeAck{Fence: e.Fence.Proto(), Refused: e.Refused})
 		}
 	case ledger.Changed:
 		l.changed(e.Job)
@@ -136,7 +135,7 @@ func (l *leader) Do(order ledger.Order) {
 		}
 	case ledger.Revoke:
 		if out := l.to(e.Worker, e.Session); out != nil {
-			out.Revokes = append(out.Revokes, wire.Revoke(e))
+			out.Revokes = append(out.Revokes, &pb.Revoke{Fence: e.Fence.Proto(), IfWaiting: e.IfWaiting, Reason: e.Reason})
 		}
 	case ledger.Attached:
 		l.attached(e)
@@ -185,13 +184,14 @@ func (l *leader) flush() {
 // grant sends a lease. It leaves out the context and the inputs if the worker has them from the
 // job's previous grant.
 func (l *leader) grant(e ledger.Grant) {
-	out, sj := l.to(e.Worker, e.Session), l.ledger.State().Job(e.Lease.Range.Job)
+	lease := e.Lease
+	out, sj := l.to(e.Worker, e.Session), l.ledger.State().Job(plan.JobID(lease.Range.Job))
 	if out == nil {
 		return
 	}
 	s, j := l.sessions[e.Worker], l.job(sj.ID)
-	shared := j.context(e.Lease.Range.Stage, sj, l.ledger.State().Job(sj.Settings.Replaces))
-	now := lastGrant{shared.GetDigest(), sharedInputsOf(e.Lease, sj)}
+	shared := j.context(int(lease.Range.Stage), sj, l.ledger.State().Job(plan.JobID(sj.Settings.Replaces)))
+	now := lastGrant{shared.GetDigest(), sharedInputsOf(lease, sj)}
 	before := l.hold(s, sj.ID, now)
 	if now.context != before.context {
 		if slices.Contains(out.EndedJobs, uint64(sj.ID)) { // the job was retried: its end must arrive first
@@ -200,15 +200,13 @@ func (l *leader) grant(e ledger.Grant) {
 		}
 		out.Jobs = append(out.Jobs, shared)
 	}
-	lease, same := *e.Lease, s.keepsInputs && now == before && now.inputs != sharedInputs{}
-	if same {
+	lease.Context, lease.SameInputs = now.context, s.keepsInputs && now == before && now.inputs != sharedInputs{}
+	if lease.SameInputs {
 		lease.Inputs, lease.Tables = nil, nil
 	}
-	message := wire.Lease(&lease, now.context, j)
-	message.SameInputs = same
-	out.Grants = append(out.Grants, s.sealer.seal(message))
+	out.Grants = append(out.Grants, s.sealer.seal(lease))
 	if l.logger.Enabled(context.Background(), slog.LevelDebug) {
-		l.logger.Debug("lease granted", "job", j.name, "batch", e.Lease.Batch, "attempt", e.Lease.Attempt,
-			"stage", e.Lease.Range.Stage, "worker", string(e.Worker), "lease", e.Lease.Fence.Lease)
+		l.logger.Debug("lease granted", "job", j.name, "batch", lease.Batch, "attempt", lease.Attempt,
+			"stage", lease.Range.Stage, "worker", string(e.Worker), "lease", lease.Fence.Lease)
 	}
 }

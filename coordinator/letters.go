@@ -29,7 +29,7 @@ type letterReading struct {
 
 // letterPart is an output with dead letters. The first has the number from.
 type letterPart struct {
-	plan.Output
+	*pb.Output
 	from plan.Position
 }
 

@@ -97,7 +97,7 @@ func (l *leader) logPage(ctx context.Context, name string) (*pb.LogPage, error) 
 		err = fmt.Errorf("it has over %d bytes", maxLogPage)
 	}
 	if err != nil {
-		return nil, damaged(plan.Output{Object: name}, err)
+		return nil, damaged(&pb.Output{Object: name}, err)
 	}
 	return page, nil
 }

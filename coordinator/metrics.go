@@ -128,11 +128,8 @@ func (t metricWriter) jobs(f *ledger.Figures) {
 	t.total(metricRecords, float64(f.Records))
 	t.total(metricBytes, float64(f.Bytes))
 	for class, n := range f.Failed {
-		switch class := plan.Class(class); {
-		case class == plan.ClassExpired: // it has no OutcomeClass
-			t.total(metricFailed, float64(n), "expired")
-		case class > plan.ClassDoneWithSkips && class != plan.ClassReturned && class != plan.ClassCancelled:
-			t.total(metricFailed, float64(n), shown(pb.OutcomeClass(class)))
+		if class := plan.Class(class); class > plan.ClassDoneWithSkips && class != plan.ClassReturned && class != plan.ClassCancelled {
+			t.total(metricFailed, float64(n), shown(class))
 		}
 	}
 	for _, spent := range []struct {

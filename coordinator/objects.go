@@ -7,7 +7,6 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/identity"
 	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/store/remote"
@@ -45,7 +44,7 @@ func (c *Coordinator) permitObject(ctx context.Context, op remote.Op, object str
 // The lease may have expired, because a late outcome can still count.
 func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) error {
 	state := l.ledger.State()
-	fence, batch := wire.Proof(lease)
+	fence, batch := plan.FenceOf(lease.GetFence()), plan.RangeOf(lease.GetRange())
 	job := state.Job(batch.Job)
 	known := job != nil && fence.Log == l.fence.Log && state.BasisIntact(fence)
 	running := known && !job.Phase.Over()
@@ -55,7 +54,7 @@ func (l *leader) leaseCovers(lease *pb.LeaseProof, op remote.Op, object string) 
 	switch op {
 	case remote.Read: // a stream starts from the checkpoint of the job that it replaces
 		owner := plan.JobID(output.JobOf(object))
-		covered = running && (owner == batch.Job || owner != 0 && owner == job.Settings.Replaces && job.Checkpoint() == nil)
+		covered = running && (owner == batch.Job || owner != 0 && uint64(owner) == job.Settings.Replaces && job.Checkpoint() == nil)
 	case remote.Create: // the last page of logs comes after the job's end
 		list := lease.GetKind() == pb.LeaseKind_LEASE_KIND_PLAN && object == output.FileListName(lease.GetRange(), lease.GetFence())
 		covered = running && (own || list) || known && path.Dir(object)+"/" == output.LogPrefix(uint64(batch.Job))

@@ -9,7 +9,6 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/store/overflow"
 )
@@ -44,7 +43,7 @@ func (l *leader) shorten(ctx context.Context, m *pb.SessionResponse) {
 	write := func(job uint64, prefix string, fields proto.Message) *pb.Overflow {
 		ctx, cancel := context.WithTimeout(ctx, l.c.config.Lease/4) // the answers to heartbeats wait
 		defer cancel()
-		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, wire.Marshal(fields))
+		stored, err := l.writeOverflow(ctx, plan.JobID(job), prefix, plan.Marshal(fields))
 		if err != nil {
 			l.logger.Warn("a large message is sent whole, because it could not be stored", "job", l.names.name(plan.JobID(job)), "error", err)
 		}

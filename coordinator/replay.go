@@ -6,6 +6,7 @@ import (
 	"iter"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -67,7 +68,7 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 // lacksSplits reports whether a lease reads fragments, and doesn't have them yet.
 func (s sourceFiles) lacksSplits(lease *pb.Lease) bool {
 	splits, stage := lease.GetSplits(), lease.GetRange().GetStage()
-	scans := stage > 0 && s.plan.Stages[stage-1].Scans() && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
+	scans := stage > 0 && plan.Scans(s.plan.Stages[stage-1]) && lease.GetKind() != pb.LeaseKind_LEASE_KIND_MERGE
 	return scans && (len(splits) == 0 || splits[0].GetSource() == nil)
 }
 
@@ -83,41 +84,39 @@ type replay struct {
 
 // batch returns the batch of a range of a scanning stage, or the failed batch if wanted is nil.
 func (r *replay) batch(wanted *pb.Range) (*pb.GetBatchResponse, error) {
-	lease, splits, err := r.find(wanted)
+	lease, err := r.find(wanted)
 	if err != nil {
 		return nil, err
 	}
-	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Commits {
+	stage := int(lease.Range.Stage)
+	if r.job.StagePlan(stage).GetCommits() {
 		return nil, api.Errorf(api.Conflict, "this batch of job %s only commits output files: there is nothing to replay", r.name)
 	}
-	if stage := r.job.StagePlan(lease.Range.Stage); stage != nil && stage.Cut.GetSerial() {
+	if r.job.StagePlan(stage).GetCut().GetSerial() {
 		return nil, api.Errorf(api.Conflict, "job %s follows its input and keeps no batches: there is nothing to replay", r.name)
 	}
 	j := &job{id: r.job.ID, name: r.name} // not cached, because the job may have ended
-	shared := j.context(lease.Range.Stage, r.job, nil)
-	message := wire.Lease(lease, shared.GetDigest(), j)
-	if len(splits) > 0 {
-		message.Splits = splits
-	}
-	return &pb.GetBatchResponse{Context: shared, Lease: message}, nil
+	shared := j.context(stage, r.job, nil)
+	lease.Context = shared.GetDigest()
+	return &pb.GetBatchResponse{Context: shared, Lease: lease}, nil
 }
 
-// find returns a batch's lease. It also returns the splits if the job's fault has all of them.
-func (r *replay) find(wanted *pb.Range) (*plan.Lease, []*pb.Split, error) {
+// find returns a batch's lease. It may lack its splits.
+func (r *replay) find(wanted *pb.Range) (*pb.Lease, error) {
 	stage, from, to := max(int(wanted.GetStage()), 1), plan.Position(wanted.GetFrom()), plan.Position(wanted.GetTo())
 	switch {
 	case wanted == nil:
 		return r.failed()
 	case r.job.Plan == nil:
-		return nil, nil, noPlan(r.name)
+		return nil, noPlan(r.name)
 	case from < 0 || from >= to:
-		return nil, nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
-	case stage > len(r.job.Plan.Stages) || !r.job.StagePlan(stage).Scans():
-		return nil, nil, api.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
+		return nil, api.Errorf(api.Invalid, "there is nothing from %d to %d", from, to)
+	case stage > len(r.job.Plan.Stages) || !plan.Scans(r.job.StagePlan(stage)):
+		return nil, api.Errorf(api.Invalid, "job %s has no stage %d that reads files", r.name, stage)
 	case len(r.job.StagePlan(stage).Reads) > 0:
-		return nil, nil, api.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
+		return nil, api.Errorf(api.Conflict, "this batch of job %s also reads the outputs of other stages: it can be replayed only if it has failed, while the job is running or paused", r.name)
 	}
-	return r.lease(plan.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil, nil
+	return r.lease(plan.Range{Job: r.job.ID, Stage: stage, From: from, To: to}), nil
 }
 
 func noPlan(job string) error {
@@ -125,55 +124,54 @@ func noPlan(job string) error {
 }
 
 // failed returns a running job's failing batch, or the batch that ended the job.
-func (r *replay) failed() (*plan.Lease, []*pb.Split, error) {
+func (r *replay) failed() (*pb.Lease, error) {
 	if lease := r.l.ledger.Failing(r.job.ID); lease != nil {
-		return lease, nil, nil
+		return lease, nil
 	}
 	f := r.job.Fault
+	at := plan.RangeOf(f.GetRange())
 	switch {
 	case f == nil:
-		return nil, nil, api.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO", r.name)
-	case f.Range.To == 0:
-		return nil, nil, api.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
-	case f.Range.Stage == 0:
-		return nil, nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
-	case f.Range.Stage > len(r.job.Plan.Stages):
-		return nil, nil, api.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
-	case f.Kind == plan.KindMerge || len(r.job.Plan.Reads(f.Range.Stage)) > 0:
-		return nil, nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
+		return nil, api.Errorf(api.Conflict, "no batch of job %s has failed: name the batch to replay as FILE:FROM-TO", r.name)
+	case at.To == 0:
+		return nil, api.Errorf(api.Conflict, "job %s did not end because of a batch (%s): name the batch to replay as FILE:FROM-TO", r.name, cmp.Or(f.Reason, "it was cancelled"))
+	case at.Stage == 0:
+		return nil, api.Errorf(api.Conflict, "job %s failed when it was planned, before it had any batch; millrace run --explain plans it here", r.name)
+	case at.Stage > len(r.job.Plan.Stages):
+		return nil, api.Errorf(api.Conflict, "the batch that ended the retry of job %s was in a stage that is not kept", r.name)
+	case f.Kind == plan.KindMerge || len(plan.Reads(r.job.Plan, at.Stage)) > 0:
+		return nil, api.Errorf(api.Conflict, "the batch that ended job %s read the output of stage %s: it can be replayed only while the job is running or paused", r.name, r.stageRead(f))
 	}
-	splits, size := make([]*pb.Split, len(f.Inputs)), plan.Position(0)
-	for i, in := range f.Inputs {
-		splits[i] = &pb.Split{Fragment: uint32(f.Inputs[0].Index + i), From: in.From, To: in.To, Source: wire.Fragment(in.Fragment)}
-		size += plan.Position(in.To - in.From)
+	lease, size := r.lease(at), int64(0)
+	for _, s := range f.Inputs {
+		size += s.To - s.From
 	}
-	lease := r.lease(f.Range)
-	if size < f.Range.To-f.Range.From || r.job.Plan.List != nil {
-		splits = nil
+	if size == int64(at.To-at.From) && r.job.Plan.FileList == nil {
+		lease.Splits = f.Inputs
 	}
 	lease.Kind, lease.Batch, lease.Attempt = f.Kind, f.Batch, f.Attempt
-	return lease, splits, nil
+	return lease, nil
 }
 
 // stageRead returns the name of the first stage whose outputs a failed batch read.
-func (r *replay) stageRead(f *state.Fault) string {
-	stage := f.Range.Stage
+func (r *replay) stageRead(f *facts.Fault) string {
+	stage := int(f.Range.Stage)
 	if f.Kind != plan.KindMerge {
-		if first := r.job.Plan.Reads(stage)[0].Stages; len(first) > 0 {
-			stage = first[0]
+		if first := plan.Reads(r.job.Plan, stage)[0].Stages; len(first) > 0 {
+			stage = int(first[0])
 		}
 	}
 	return r.job.StagePlan(stage).Name
 }
 
 // lease makes up a lease for a range. It is never granted.
-func (r *replay) lease(at plan.Range) *plan.Lease {
-	may := r.job.Settings.MaxBad
+func (r *replay) lease(at plan.Range) *pb.Lease {
+	may := r.job.MaxBad()
 	skip := may.Of(float64(at.To - at.From))
 	if may.Share > 0 {
 		skip++
 	}
-	return &plan.Lease{Kind: plan.KindProcess, Range: at, Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.BatchTimeout}
+	return &pb.Lease{Fence: &pb.Fence{}, Kind: plan.KindProcess, Range: at.Proto(), Batch: 1, Attempt: 1, Slots: 1, MaySkip: skip, Timeout: r.job.Settings.Limits.GetBatchTimeout()}
 }
 
 // maxReplayed is the most files in a batch that a user selects.
@@ -184,20 +182,12 @@ const maxReplayed = 10_000
 type sourceFiles struct {
 	lists *filelist.Reader
 	job   string
-	plan  *plan.Plan
+	plan  *pb.Plan
 	count int // the plan's original number of fragments
 }
 
 func (l *leader) sourceFiles(sj *state.Job) sourceFiles {
 	return sourceFiles{l.c.lists, l.names.name(sj.ID), sj.Plan, sj.Fragments}
-}
-
-// scanOf returns the fragments of a scanning stage, including the ones that are no longer known.
-func (s sourceFiles) scanOf(stage int) plan.Scan {
-	if scan := s.plan.Stages[stage-1].Scan; scan != nil {
-		return *scan
-	}
-	return plan.Scan{Count: s.count}
 }
 
 // from yields the fragments that are still known, starting at an index. An error ends the sequence.
@@ -207,7 +197,7 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*pb.Fragment
 	}
 	return func(yield func(*pb.Fragment, error) bool) {
 		for _, f := range s.plan.Fragments[min(first, len(s.plan.Fragments)):] {
-			if !yield(wire.Fragment(f.Payload), nil) {
+			if !yield(plan.WithoutCuts(f), nil) {
 				return
 			}
 		}
@@ -216,10 +206,10 @@ func (s sourceFiles) from(ctx context.Context, first int) iter.Seq2[*pb.Fragment
 
 // splits returns the splits of a range of a scanning stage.
 func (s sourceFiles) splits(ctx context.Context, at *pb.Range) (splits []*pb.Split, _ error) {
-	scan := s.scanOf(int(at.GetStage()))
-	i, start := uint32(scan.First), int64(0)
-	for f, err := range s.from(ctx, scan.First) {
-		if int(i) == scan.First+scan.Count {
+	first, last := plan.ScanOf(s.plan.Stages[at.GetStage()-1], s.count)
+	i, start := uint32(first), int64(0)
+	for f, err := range s.from(ctx, first) {
+		if int(i) == last {
 			break
 		}
 		if err != nil {
@@ -265,9 +255,9 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 			return nil, api.Errorf(api.Invalid, "the file can't be cut: leave out the positions")
 		}
 		index := len(starts) - 1
-		for i := range s.plan.Stages {
-			if scan := s.scanOf(i + 1); s.plan.Stages[i].Scans() && scan.First <= index && index < scan.First+scan.Count {
-				start := starts[index] - starts[scan.First]
+		for i, stage := range s.plan.Stages {
+			if first, end := plan.ScanOf(stage, s.count); plan.Scans(stage) && first <= index && index < end {
+				start := starts[index] - starts[first]
 				return &pb.Range{Stage: uint32(i + 1), From: start + from, To: start + to}, nil
 			}
 		}
@@ -278,7 +268,7 @@ func (s sourceFiles) locate(ctx context.Context, p *pb.Place) (*pb.Range, error)
 
 // beyond returns the error for a file that is not in the plan.
 func (s sourceFiles) beyond() error {
-	if kept := s.plan.Count(); kept < s.count {
+	if kept := plan.Count(s.plan); kept < s.count {
 		return api.Errorf(api.Conflict, "of the %d files of job %s, which has ended, only the first %d are still known: submit it again with the file alone", s.count, s.job, kept)
 	}
 	return api.Errorf(api.Invalid, "job %s does not read that file: millrace explain %s lists its files", s.job, s.job)

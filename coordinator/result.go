@@ -73,7 +73,7 @@ type delivered struct {
 
 // part is a done range of a result.
 type part struct {
-	plan.Output
+	*pb.Output
 	to plan.Position
 }
 
@@ -188,8 +188,7 @@ func (r *reading) find() (found, error) {
 	}
 	f := found{once: sj.Settings.Once}
 	if !r.headed {
-		shared := wire.Shared(sj.Plan.Payload)
-		f.header = &pb.ResultHeader{Format: shared.GetResultFormat(), Columns: shared.GetResultColumns(), Restarted: len(sj.Widenings) > 0}
+		f.header = &pb.ResultHeader{Format: sj.Plan.ResultFormat, Columns: sj.Plan.ResultColumns, Restarted: sj.RestartedBy != nil}
 		f.kind = sj.StagePlan(sj.ResultStage()).Output
 	}
 	list := g.Done.List
@@ -270,8 +269,8 @@ func (r *reading) releaseDelivered(to plan.Position) {
 
 // passPart writes the outputs of a part that the client doesn't have yet.
 func (r *reading) passPart(ctx context.Context, p part) error {
-	if r.skip >= p.Count {
-		r.skip -= p.Count
+	if r.skip >= p.GetCount() {
+		r.skip -= p.GetCount()
 		return nil
 	}
 	return r.l.c.frames(ctx, p.Output, &r.room, func(frame []byte) error {
@@ -319,7 +318,7 @@ func (r *frameBuffer) close() {
 }
 
 // frames calls take for each frame of an output, and with nil after each batch.
-func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameBuffer, take func(frame []byte) error) error {
+func (c *Coordinator) frames(ctx context.Context, o *pb.Output, room *frameBuffer, take func(frame []byte) error) error {
 	content, err := c.content(ctx, o)
 	if err != nil {
 		return err
@@ -346,7 +345,7 @@ func (c *Coordinator) frames(ctx context.Context, o plan.Output, room *frameBuff
 
 // ended converts the error that ended a read. A clean end after the expected number of outputs is
 // no error.
-func ended(o plan.Output, outputs int64, err error) error {
+func ended(o *pb.Output, outputs int64, err error) error {
 	switch {
 	case errors.Is(err, io.EOF) && outputs == o.Count:
 		return nil
@@ -365,7 +364,7 @@ func unread(err error) error {
 }
 
 // content opens an output, inline or in the store.
-func (c *Coordinator) content(ctx context.Context, o plan.Output) (io.ReadCloser, error) {
+func (c *Coordinator) content(ctx context.Context, o *pb.Output) (io.ReadCloser, error) {
 	if o.Object == "" {
 		return io.NopCloser(bytes.NewReader(o.Data)), nil
 	}
@@ -379,6 +378,6 @@ func (c *Coordinator) content(ctx context.Context, o plan.Output) (io.ReadCloser
 	return content, nil
 }
 
-func damaged(o plan.Output, why error) error {
+func damaged(o *pb.Output, why error) error {
 	return api.Errorf(api.Internal, "part of the job's output can't be read: object %q: %v; submit the job again", o.Object, why)
 }

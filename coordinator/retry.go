@@ -78,7 +78,7 @@ func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) 
 				response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
 				response.Whole = response.GetFolder() != "" && sj.Combines()
 				for _, g := range sj.Before.Stages {
-					response.Records += g.AsideSum.RecordsSkipped
+					response.Records += g.AsideSum.GetRecordsSkipped()
 				}
 			}
 		default:

@@ -70,15 +70,15 @@ type lastGrant struct {
 // inputs of its own.
 type sharedInputs struct {
 	basis uint64 // distinguishes the runs of a job
-	stage int
+	stage uint32
 }
 
-func sharedInputsOf(lease *plan.Lease, sj *state.Job) sharedInputs {
+func sharedInputsOf(lease *pb.Lease, sj *state.Job) sharedInputs {
 	if lease.Kind != plan.KindProcess {
 		return sharedInputs{}
 	}
-	reads := sj.Plan.Reads(lease.Range.Stage)
-	if len(reads) == 0 || slices.ContainsFunc(reads, func(r plan.Read) bool { return r.Mode == pb.ReadMode_READ_MODE_FORWARD }) {
+	reads := plan.Reads(sj.Plan, int(lease.Range.Stage))
+	if len(reads) == 0 || slices.ContainsFunc(reads, func(r *pb.Read) bool { return r.Mode == pb.ReadMode_READ_MODE_FORWARD }) {
 		return sharedInputs{}
 	}
 	return sharedInputs{sj.Basis, lease.Range.Stage}
@@ -161,7 +161,7 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.Sess
 		l.noteFullDisk(s.worker, request.GetOutcomes())
 		for _, e := range events {
 			if r, ok := e.(ledger.OutcomeReported); ok {
-				l.warn(s.worker, &r.Outcome)
+				l.warn(s.worker, r.Outcome)
 			}
 			l.step(e)
 		}
@@ -205,8 +205,16 @@ func (l *leader) attached(e ledger.Attached) {
 	k := l.fleet.of(e.Worker)
 	k.stopProbe()
 	k.intro = s.intro
-	answer := wire.AttachAnswer(e, l.c.config.Version)
-	answer.Store, answer.StoreProbe, answer.StorePrivate = l.c.config.StoreURL, l.c.probe, l.c.config.PrivateStore
+	answer := &pb.Attached{
+		Version: l.c.config.Version, Protocol: api.Protocol, Term: uint64(e.Term), Lease: durationpb.New(e.Lease), Heartbeat: durationpb.New(e.Heartbeat),
+		Store: l.c.config.StoreURL, StoreProbe: l.c.probe, StorePrivate: l.c.config.PrivateStore,
+	}
+	for _, f := range e.Keep {
+		answer.Keep = append(answer.Keep, f.Proto())
+	}
+	for _, f := range e.Drop {
+		answer.Drop = append(answer.Drop, f.Proto())
+	}
 	l.to(e.Worker, e.Session).Attached = answer
 }
 

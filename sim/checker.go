@@ -8,6 +8,7 @@ import (
 	"slices"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -31,22 +32,22 @@ type checker struct {
 	runs    map[plan.JobID][]*run
 	ran     map[plan.Fence]bool
 	grants  map[plan.Fence]grant
-	yielded map[plan.Fence]bool             // leases that were revoked when they could be preempted
-	reports map[session.Fence]*plan.Outcome // outcomes that are not acknowledged yet
-	inputs  map[uint64][][]piece            // of each attempt, by read
+	yielded map[plan.Fence]bool           // leases that were revoked when they could be preempted
+	reports map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
+	inputs  map[uint64][][]piece          // of each attempt, by read
 }
 
 // record is the checker's model of a job.
 type record struct {
 	def        *def
-	plan       *plan.Plan
+	plan       *pb.Plan
 	stages     []tally                // one for each stage of the plan
 	halves     map[plan.Position]bool // the positions among all files where failed batches were split
 	over       bool
 	done       bool // it succeeded
 	took       time.Duration
 	before     []tally // the stages before a retry of dead letters
-	planBefore *plan.Plan
+	planBefore *pb.Plan
 	restarted  bool
 }
 
@@ -83,7 +84,7 @@ type win struct {
 func newChecker(w *world) *checker {
 	return &checker{
 		w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{},
-		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*plan.Outcome{}, inputs: map[uint64][][]piece{},
+		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
 		grants: map[plan.Fence]grant{}, yielded: map[plan.Fence]bool{},
 	}
 }
@@ -122,7 +123,7 @@ func (b *checker) written(n consensus.Number, data []byte) {
 	}
 	b.stored()
 	if e.Kind == consensus.StateKept {
-		b.sums[n] = b.snapshot(b.truth)
+		b.sums[n] = b.truth.Snapshot()
 	}
 }
 
@@ -134,53 +135,46 @@ func (b *checker) kept(s *consensus.Snapshot) {
 	delete(b.sums, s.Number)
 }
 
-func (b *checker) snapshot(s *state.State) []byte {
-	data, err := s.Snapshot()
-	if err != nil {
-		b.fail("no snapshot: %v", err)
-	}
-	return bytes.Clone(data)
-}
-
 // same checks that a new leader's state equals the log's. It skips a leader that is already
 // deposed.
 func (b *checker) same(c *coordinator) {
-	if c.name == b.writer && !bytes.Equal(b.snapshot(c.replica.State), b.snapshot(b.truth)) {
+	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.truth.Snapshot()) {
 		b.fail("%s leads from a state that differs from the log", c.name)
 	}
 }
 
 func (b *checker) fact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
+	id := jobOf(f)
 	switch f := f.(type) {
-	case *state.JobAdded:
+	case *facts.JobAdded:
 		b.jobs[b.truth.LastJob] = &record{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
-	case *state.RangeDone:
-		b.done(b.jobs[f.Range.Job], f)
-		b.look(f.Range.Job)
-	case *state.RangeSplit:
-		if j := b.jobs[f.Range.Job]; scans(j.plan, f.Range.Stage) {
-			start, _ := boundsOf(j.plan, f.Range.Stage)
+	case *facts.RangeDone:
+		b.done(b.jobs[id], f)
+		b.look(id)
+	case *facts.RangeSplit:
+		if j := b.jobs[id]; scans(j.plan, int(f.Range.Stage)) {
+			start, _ := boundsOf(j.plan, int(f.Range.Stage))
 			for _, at := range f.Cuts {
-				j.halves[start+at] = int64(at)%b.w.params.grain == 0
+				j.halves[start+plan.Position(at)] = at%b.w.params.grain == 0
 			}
 		}
-	case *state.JobReopened:
-		b.reopened(b.jobs[f.Job], len(f.Spec) > 0)
-		b.runs[f.Job] = slices.DeleteFunc(b.runs[f.Job], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
-	case *state.JobRestarted:
-		b.restarted(f.Job)
-	case *state.JobEnded:
-		if j := b.jobs[f.Job]; j.before != nil {
+	case *facts.JobReopened:
+		b.reopened(b.jobs[id], len(f.Spec) > 0)
+		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
+	case *facts.JobRestarted:
+		b.restarted(id)
+	case *facts.JobEnded:
+		if j := b.jobs[id]; j.before != nil {
 			j.stages, j.plan = j.before, j.planBefore
 		}
-		b.look(f.Job)
+		b.look(id)
 	}
 }
 
 // done checks that a range is done only once, by an attempt that read the winning inputs.
-func (b *checker) done(j *record, f *state.RangeDone) {
-	r := f.Range
+func (b *checker) done(j *record, f *facts.RangeDone) {
+	r := plan.RangeOf(f.Range)
 	if r.Stage == 0 {
 		b.planned(j, f)
 		return
@@ -188,7 +182,7 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 	if scans(j.plan, r.Stage) && (!j.mayCut(r.Stage, r.From) || !j.mayCut(r.Stage, r.To)) {
 		b.fail("%v is done, and its files can't be cut there", r)
 	}
-	t, left := &j.stages[r.Stage-1], b.piecesOf(&f.Output)
+	t, left := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == plan.KindMerge {
 		if want := t.between(r.From, r.To); !slices.Equal(left, want) {
 			b.fail("%v was merged to %v, and is %v", r, left, want)
@@ -204,7 +198,7 @@ func (b *checker) done(j *record, f *state.RangeDone) {
 	if i < len(t.won) && t.won[i].from < r.To {
 		b.fail("%v is done, and %d to %d was", r, t.won[i].from, t.won[i].to)
 	}
-	t.won = slices.Insert(t.won, i, win{r.From, r.To, left, f.Output.Records, f.Kind == plan.KindSetAside})
+	t.won = slices.Insert(t.won, i, win{r.From, r.To, left, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
 	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t tally) bool { return !t.complete() }) {
 		b.fail("%v is done, and an earlier stage is not", r)
 	}
@@ -245,9 +239,9 @@ func (b *checker) attempts(job plan.JobID) int {
 }
 
 // fileAt returns the file and the offset of a source position. The file is nil at the end.
-func (j *record) fileAt(at plan.Position) (*plan.Fragment, int64) {
+func (j *record) fileAt(at plan.Position) (*pb.Fragment, int64) {
 	for i := range j.plan.Fragments {
-		if f := &j.plan.Fragments[i]; int64(at) < f.Extent {
+		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
 			return f, int64(at)
 		} else {
 			at -= plan.Position(f.Extent)
@@ -279,7 +273,7 @@ func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
-	old := b.jobs[b.truth.Job(r.Job).Settings.Replaces]
+	old := b.jobs[plan.JobID(b.truth.Job(r.Job).Settings.Replaces)]
 	goesOn := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].won, func(x win) bool { return p.Read == sumOf(x.left) })
 	return (p.Read == read || goesOn) && int(p.From) == from && int(p.To) == to
 }
@@ -316,7 +310,7 @@ func (t *tally) cutOff(limit int64) {
 	}
 }
 
-func (b *checker) piecesOf(o *plan.Output) []piece {
+func (b *checker) piecesOf(o *pb.Output) []piece {
 	list, there := b.w.store.read(o)
 	if !there {
 		b.fail("%s is not in the store", o.Object)
@@ -341,7 +335,7 @@ func (b *checker) look(id plan.JobID) {
 		}
 	case state.PhaseFailed:
 		if class := now.Fault.Class; class != plan.ClassInputGone && class != plan.ClassUnable && !b.mayFail(j, now) {
-			b.fail("job %d fails for no reason: %+v", id, *now.Fault)
+			b.fail("job %d fails for no reason: %+v", id, now.Fault)
 		}
 	case state.PhaseCancelled:
 		if j.def.cancelAt == 0 && !b.replaced(id) {
@@ -352,7 +346,7 @@ func (b *checker) look(id plan.JobID) {
 
 // replaced reports whether a later job has replaced a job.
 func (b *checker) replaced(id plan.JobID) bool {
-	writer := cmp.Or(b.truth.Job(id).Settings.Writer, id)
+	writer := cmp.Or(b.truth.Job(id).Settings.Writer, uint64(id))
 	for by, j := range b.jobs {
 		if now := b.truth.Job(by); by > id && now != nil && now.Settings.Writer == writer && j.stages != nil && len(j.stages[0].won) > 0 {
 			return true
@@ -363,9 +357,9 @@ func (b *checker) replaced(id plan.JobID) bool {
 
 // mayFail reports whether a job has a reason to fail.
 func (b *checker) mayFail(j *record, now *state.Job) bool {
-	d, s := j.def, &now.Settings
+	d, s := j.def, now.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
-	stage, records, badHere := now.Fault.Range.Stage, d.records, bad
+	stage, records, badHere := int(now.Fault.Range.GetStage()), d.records, bad
 	var c *pb.Cut
 	if scans(now.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
@@ -373,19 +367,19 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
 		c, records, badHere = now.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && s.MaxBad == plan.Allowance{}) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && maxBad(s).None()) {
 		return true // its batches can't be split
 	}
 	switch {
-	case string(now.Fault.Detail) == "gone":
+	case now.Fault.Detail.GetMessage() == "gone":
 		return false
-	case string(now.Fault.Detail) == "misfit" && now.Fault.Reason == ledger.FailedForGood:
+	case now.Fault.Detail.GetMessage() == "misfit" && now.Fault.Reason == ledger.FailedForGood:
 		return j.streamed(stage) || j.before != nil
 	case d.runsOnce() && now.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
 		return true
-	case s.Deadline > 0 && now.Ended >= now.Submitted.Add(s.Deadline):
+	case s.Limits.GetDeadline() != nil && now.Ended >= now.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad) > s.MaxBad.Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
+	case uint64(bad) > maxBad(s).Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
 		return true
 	case badHere >= records, // no batch of the stage can succeed
 		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
@@ -398,7 +392,7 @@ func (b *checker) mayFail(j *record, now *state.Job) bool {
 	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].won) == 0 && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
-	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.RetryBudget > 0 && len(runs) > int(s.RetryBudget)
+	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
 }
 
 // streamed reports whether the client gets rows while a stage runs.
@@ -429,7 +423,7 @@ func spent(runs []*run, kind plan.Kind, l params) int {
 
 // failing reports whether a class is a failure of the attempt.
 func failing(c plan.Class) bool {
-	return !c.Done() && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired
+	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired
 }
 
 // tries returns the most attempts at any one position whose class matches.

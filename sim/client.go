@@ -55,12 +55,12 @@ func (c *client) request(e func(plan.RequestID) ledger.Event, done func(ledger.A
 }
 
 func (c *client) submit() {
-	e := ledger.JobSubmitted{Key: c.def.key, Settings: c.def.settings, Spec: c.spec(), PlanOnly: c.def.planOnly}
+	e := ledger.JobSubmitted{Key: c.def.key, Settings: plan.Copy(c.def.settings), Spec: c.spec(), PlanOnly: c.def.planOnly}
 	if c.uploads() {
 		e.Uploads = c.spec()
 	}
 	if old := c.w.checker.truth.Job(c.replaces()); old != nil {
-		e.Settings.Replaces, e.Settings.Writer = old.ID, cmp.Or(old.Settings.Writer, old.ID)
+		e.Settings.Replaces, e.Settings.Writer = uint64(old.ID), cmp.Or(old.Settings.Writer, uint64(old.ID))
 	}
 	c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
 }
@@ -90,7 +90,7 @@ func (c *client) submitted(a ledger.Answer) {
 	switch a.Code {
 	case ledger.AnswerOK:
 	case ledger.AnswerKept:
-		c.def.settings.KeepFor = 0
+		c.def.settings.KeepFor = nil
 		fallthrough
 	case ledger.AnswerFull:
 		c.w.after(c.w.between(time.Second, 5*time.Second), c.submit)
@@ -172,10 +172,10 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 			if x.To <= from {
 				continue
 			}
-			if x.From < from && !x.Value.None() {
+			if x.From < from && x.Value != nil {
 				c.w.checker.fail("job %d has the result of %d to %d, of which some was read", c.id, x.From, x.To)
 			}
-			pieces, there := c.w.store.read(&x.Value)
+			pieces, there := c.w.store.read(x.Value)
 			if !there {
 				return // try again later: the leader may be deposed
 			}

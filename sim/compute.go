@@ -38,8 +38,8 @@ func (k *worker) duration(a *attempt) time.Duration {
 		a.lasts, a.reads = time.Duration(done*float64(lasts)), int64(done*float64(a.reads))
 		lasts = 24 * time.Hour
 	}
-	if a.Timeout > 0 {
-		return min(lasts, a.Timeout)
+	if a.Timeout != nil {
+		return min(lasts, a.Timeout.AsDuration())
 	}
 	return lasts
 }
@@ -59,28 +59,28 @@ func (k *worker) dies(a *attempt) bool {
 }
 
 // compute returns the outcome of an attempt.
-func (k *worker) compute(a *attempt) plan.Outcome {
+func (k *worker) compute(a *attempt) *pb.Outcome {
 	d := a.def
 	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
-		return plan.Outcome{Class: plan.ClassUnable, Reason: "there is no " + d.needs}
+		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
 	switch {
 	case a.Kind == plan.KindHalve:
 		return k.halve(a)
 	case a.Kind == plan.KindSetAside:
 		return k.setAside(a)
-	case a.Timeout > 0 && k.w.now-a.began >= a.Timeout:
+	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
 		return failure(plan.ClassKilledTime, "it takes too long")
 	case k.w.down && d.remote && a.Kind == plan.KindProcess:
 		return failure(plan.ClassRetryable, "the service is down")
 	case k.sick || k.w.chance(d.flaky):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
-		p := d.planned(k.w, a.attemptID(), a.widenings)
+		p := d.planned(k.w, a.attemptID(), a.widened)
 		if d.listed {
 			k.w.storeList(a, p)
 		}
-		return plan.Outcome{Class: plan.ClassDone, Plan: p}
+		return &pb.Outcome{Class: plan.ClassDone, Plan: p}
 	case a.Kind == plan.KindMerge:
 		return k.merge(a)
 	case !scans(a.plan, a.Range.Stage):
@@ -90,17 +90,17 @@ func (k *worker) compute(a *attempt) plan.Outcome {
 }
 
 // failure returns a failed outcome with a message.
-func failure(class plan.Class, what string) plan.Outcome {
-	return plan.Outcome{Class: class, Reason: what, Mark: what, Failure: []byte(what)}
+func failure(class plan.Class, what string) *pb.Outcome {
+	return &pb.Outcome{Class: class, Failure: &pb.Failure{Message: what}}
 }
 
 // halve finds where to split a batch: around the flawed record if it is known, or in the middle.
-func (k *worker) halve(a *attempt) plan.Outcome {
+func (k *worker) halve(a *attempt) *pb.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := a.records(k.w)
-	o, cuts := plan.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
+	o, cuts := &pb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
 	if f := a.def.flawIn(from, to); f != nil && f.how <= isWrong && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
 	}
@@ -113,7 +113,7 @@ func (k *worker) halve(a *attempt) plan.Outcome {
 }
 
 // setAside turns all records of a batch into dead letters.
-func (k *worker) setAside(a *attempt) plan.Outcome {
+func (k *worker) setAside(a *attempt) *pb.Outcome {
 	if k.misses(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
@@ -122,22 +122,22 @@ func (k *worker) setAside(a *attempt) plan.Outcome {
 		return failure(plan.ClassFatal, "no record is to blame")
 	}
 	n := int64(to - from)
-	o := plan.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: plan.Counters{RecordsIn: n, RecordsSkipped: n}}
-	k.letters(a, &o, from, to)
+	o := &pb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
+	k.letters(a, o, from, to)
 	return o
 }
 
 // letters adds dead letters to an outcome.
-func (k *worker) letters(a *attempt, o *plan.Outcome, from, to int) {
+func (k *worker) letters(a *attempt, o *pb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.Letters = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: o.Counters.RecordsSkipped, Data: p.encode()}
+	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
 }
 
 // attemptID encodes the lease's term and number.
 func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
 
 // digest processes a range of the source.
-func (k *worker) digest(a *attempt) plan.Outcome {
+func (k *worker) digest(a *attempt) *pb.Outcome {
 	d := a.def
 	from, to := a.records(k.w)
 	bad := d.skipped[to] - d.skipped[from]
@@ -145,13 +145,13 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	case k.misses(a):
 		return failure(plan.ClassInputGone, "there is no such file")
 	case k.full:
-		return plan.Outcome{Class: plan.ClassNoRoom, Reason: "the disk is full"}
+		return failure(plan.ClassNoRoom, "the disk is full")
 	case d.memory > 0 && to-from > d.memory:
 		return failure(plan.ClassKilledMemory, "it is too large")
 	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
 		o := failure(plan.ClassFatal, "misfit")
 		if a.MayRestart {
-			o.Widenings = []byte("wider")
+			o.Failure.Widenings = []*pb.Widening{{Wider: "wider"}}
 		}
 		return o
 	case uint64(bad) > a.MaySkip:
@@ -159,43 +159,40 @@ func (k *worker) digest(a *attempt) plan.Outcome {
 	}
 	if f := d.flawIn(from, to); f != nil && (f.how != hogs || a.Slots < 2) {
 		class := [harms]plan.Class{fails: plan.ClassRetryable, isWrong: plan.ClassBadData, hogs: plan.ClassKilledMemory}
-		return failure(class[f.how], fmt.Sprint("it breaks by ", f.how))
+		return failure(class[f.how], fmt.Sprint("it breaks by harm", f.how))
 	}
-	o := plan.Outcome{Class: plan.ClassDone, Counters: plan.Counters{
+	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
-		Custom: []plan.Count{{Name: fmt.Sprint("batch-", a.Range.From%3), Value: 1}, {Name: "records", Value: int64(to - from)}},
+		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
 	}}
 	if bad > 0 {
-		o.Class, o.Failure = plan.ClassDoneWithSkips, []byte("skipped")
-		k.letters(a, &o, from, to)
+		o.Class, o.Failure = plan.ClassDoneWithSkips, &pb.Failure{Message: "skipped"}
+		k.letters(a, o, from, to)
 	}
 	read, there := k.readInputs(a)
 	if !there {
-		return inputGone
+		return failure(plan.ClassFatal, "gone")
 	}
 	if len(a.Inputs) > 0 { // the previous batch's checkpoint
-		before, there := k.w.store.read(&a.Inputs[0])
+		before, there := k.w.store.read(a.Inputs[0])
 		if !there && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
 			return failure(plan.ClassRetryable, "the checkpoint is gone")
 		}
 		if !there {
 			k.w.checker.missing(a, a.Inputs[0].Object)
-			return inputGone
+			return failure(plan.ClassFatal, "gone")
 		}
 		read = sumOf(before)
 	}
 	o.Last = d.ends > 0 && to == d.ends
-	k.output(a, &o, []piece{{Read: read, From: uint32(from), To: uint32(to), Attempt: a.attemptID(), Padding: uint64(d.padding)}})
+	k.output(a, o, []piece{{Read: read, From: uint32(from), To: uint32(to), Attempt: a.attemptID(), Padding: uint64(d.padding)}})
 	return o
 }
 
-// inputGone is the outcome of an attempt whose input was deleted.
-var inputGone = plan.Outcome{Class: plan.ClassFatal, Reason: "an output is gone", Failure: []byte("gone")}
-
 // read returns the pieces of some outputs, and whether all of them exist.
-func (k *worker) read(a *attempt, outputs []plan.Output) (all []piece, _ bool) {
+func (k *worker) read(a *attempt, outputs []*pb.Output) (all []piece, _ bool) {
 	for i := range outputs {
-		list, there := k.w.store.read(&outputs[i])
+		list, there := k.w.store.read(outputs[i])
 		if !there {
 			k.w.checker.missing(a, outputs[i].Object)
 			return nil, false
@@ -212,8 +209,8 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 	var inputs [][]piece
 	for _, r := range readsOf(a.plan, a.Range.Stage) {
 		outputs := a.Inputs
-		if r.Table {
-			outputs, tables = tables[0], tables[1:]
+		if r.Table != "" {
+			outputs, tables = tables[0].Outputs, tables[1:]
 		}
 		list, there := k.read(a, outputs)
 		if !there {
@@ -228,30 +225,30 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 }
 
 // merge concatenates neighbouring outputs.
-func (k *worker) merge(a *attempt) plan.Outcome {
+func (k *worker) merge(a *attempt) *pb.Outcome {
 	list, there := k.read(a, a.Inputs)
 	if !there {
-		return inputGone
+		return failure(plan.ClassFatal, "gone")
 	}
-	o := plan.Outcome{Class: plan.ClassDone}
-	k.output(a, &o, list)
+	o := &pb.Outcome{Class: plan.ClassDone}
+	k.output(a, o, list)
 	return o
 }
 
 // collect runs a batch of a stage that reads only outputs. A partition takes the memory of a record.
-func (k *worker) collect(a *attempt) plan.Outcome {
+func (k *worker) collect(a *attempt) *pb.Outcome {
 	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
 		return failure(plan.ClassKilledMemory, "it is too large")
 	}
 	read, there := k.readInputs(a)
 	if !there {
-		return inputGone
+		return failure(plan.ClassFatal, "gone")
 	}
-	o := plan.Outcome{Class: plan.ClassDone}
+	o := &pb.Outcome{Class: plan.ClassDone}
 	if a.plan.Stages[a.Range.Stage-1].Replans {
 		o.Plan = k.w.drawTail(a)
 	}
-	k.output(a, &o, []piece{{Read: read, From: uint32(a.Range.From), To: uint32(a.Range.To), Attempt: a.attemptID()}})
+	k.output(a, o, []piece{{Read: read, From: uint32(a.Range.From), To: uint32(a.Range.To), Attempt: a.attemptID()}})
 	return o
 }
 
@@ -259,8 +256,8 @@ func (k *worker) collect(a *attempt) plan.Outcome {
 const inline = 64 << 10
 
 // output stores an attempt's output, inline or as an object.
-func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
-	stage := &a.plan.Stages[a.Range.Stage-1]
+func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
+	stage := a.plan.Stages[a.Range.Stage-1]
 	if stage.Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
 		return
 	}
@@ -268,7 +265,7 @@ func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 	for _, p := range list {
 		data = append(data, p.encode()...)
 	}
-	out := plan.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.RecordsOut, Count: 1}
+	out := &pb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut(), Count: 1}
 	if a.Kind == plan.KindMerge {
 		out.Records, out.Count = 0, int64(len(list))
 		for _, in := range a.Inputs {
@@ -277,7 +274,7 @@ func (k *worker) output(a *attempt, o *plan.Outcome, list []piece) {
 	}
 	if len(data) > inline || k.w.chance(k.w.params.large) {
 		out.Object = fmt.Sprintf("%s%d-%d-%d", stageName(a.Range), a.Range.From, a.Range.To, a.attemptID())
-		out.Length = int64(len(data))
+		out.ObjectBytes = int64(len(data))
 		k.w.store.outputs[out.Object] = data
 	} else {
 		out.Data = data
@@ -290,5 +287,5 @@ func (k *worker) blind(d *def) bool { return d.hidden > 0 && d.hidden == k.index
 
 // misses reports whether a lease reads a file that the worker can't see.
 func (k *worker) misses(a *attempt) bool {
-	return k.blind(a.def) && a.Splits[len(a.Splits)-1].Fragment == len(a.def.plan.Fragments)-1
+	return k.blind(a.def) && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
 }

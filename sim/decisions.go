@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -17,11 +18,14 @@ import (
 // stepped checks a decision.
 func (b *checker) stepped(l *leader, d *ledger.Decision) {
 	for _, f := range d.Facts {
-		if f, is := f.(*state.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
+		if f, is := f.(*facts.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
 			b.hopeless(l, f)
 		}
-		if id := jobOf(f); id != 0 && !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: id})) {
-			b.fail("%s does not wake the watchers of job %d: %s", l.name, id, shown{f})
+		switch f.(type) {
+		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
+			if !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
+				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), shown{f})
+			}
 		}
 	}
 	for _, o := range d.Orders {
@@ -43,17 +47,13 @@ func (b *checker) mayYield(l *leader, f plan.Fence) bool {
 	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
 }
 
-// jobOf returns the job whose watchers must hear of a fact, or 0.
+// jobOf returns the job that a fact is about, or 0.
 func jobOf(f state.Fact) plan.JobID {
 	switch f := f.(type) {
-	case *state.RangeDone:
-		return f.Range.Job
-	case *state.JobEnded:
-		return f.Job
-	case *state.JobRestarted:
-		return f.Job
-	case *state.PauseSet:
-		return f.Job
+	case interface{ GetJob() uint64 }:
+		return plan.JobID(f.GetJob())
+	case interface{ GetRange() *pb.Range }:
+		return plan.JobID(f.GetRange().GetJob())
 	}
 	return 0
 }
@@ -70,8 +70,8 @@ func (b *checker) restarted(id plan.JobID) {
 }
 
 // hopeless checks that a job fails as unrunnable only if no attached worker can run it.
-func (b *checker) hopeless(l *leader, f *state.JobEnded) {
-	d := b.w.defOf(l.ledger.State().Job(f.Job).Spec)
+func (b *checker) hopeless(l *leader, f *facts.JobEnded) {
+	d := b.w.defOf(l.ledger.State().Job(jobOf(f)).Spec)
 	for _, k := range b.w.workers {
 		to := l.links[k.id]
 		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.can(d) {
@@ -121,13 +121,13 @@ func (b *checker) idle(l *leader) {
 // granting checks that a grant's range is not done, its job is not held up, and its worker may get
 // leases.
 func (b *checker) granting(l *leader, g ledger.Grant) {
-	r, s := g.Lease.Range, l.ledger.State()
+	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
-	b.grants[g.Lease.Fence] = grant{b.w.now, j.Settings.User, j.Basis}
+	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
-	switch limit := int64(j.Settings.MaxConcurrency); {
-	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay):
+	switch limit := int64(j.Settings.Limits.GetMaxConcurrency()); {
+	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased, and its job is held up", r)
 	case limit > 0 && v.Stats.Running > limit:
 		b.fail("job %d has %d leases, and may have %d", r.Job, v.Stats.Running, limit)
@@ -161,7 +161,7 @@ func (b *checker) received(k *worker, r session.Response) {
 		b.ran[m.Fence] = true
 	}
 	for _, a := range r.Acks {
-		if o := b.reports[a.Fence]; o != nil && !a.Refused && o.Class.Done() && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.truth.WhyObsolete(o.Kind, o.Range) == "" && o.Fence.Basis >= b.truth.Job(o.Range.Job).Basis {
+		if o := b.reports[a.Fence]; o != nil && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.truth.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.truth.Job(plan.JobID(o.Range.Job)).Basis {
 			b.fail("%v is acknowledged, and not in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
@@ -190,7 +190,7 @@ func (b *checker) started(k *worker, a *attempt) {
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
 		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= now.Basis && r.class != plan.ClassInputGone
 	}
-	if a.def.runsOnce() && a.def.settings.MaxBad == (plan.Allowance{}) && n == 1 && now != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+	if a.def.runsOnce() && maxBad(a.def.settings).None() && n == 1 && now != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice, and has no retries", a.Range)
 	}
 	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0}
@@ -204,7 +204,7 @@ func (d *def) steady() bool {
 
 // runsOnce reports whether the job's first stage is a program without retries.
 func (d *def) runsOnce() bool {
-	first := &d.plan.Stages[0]
+	first := d.plan.Stages[0]
 	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.GetSerial()
 }
 

@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // TestFairness lets hungry jobs share some workers for a minute: of those with the
@@ -46,10 +46,10 @@ func TestUsersShareEqually(t *testing.T) {
 	for seed := range uint64(10) {
 		w := hungryWorld(seed)
 		for _, c := range w.clients {
-			c.def.settings = plan.Settings{User: "ann", Weight: 1000}
+			c.def.settings = &facts.Settings{User: "ann", Weight: 1000}
 		}
 		ben := w.clients[0].def
-		ben.settings = plan.Settings{User: "ben"}
+		ben.settings = &facts.Settings{User: "ben"}
 		w.begin()
 		w.faulty = false
 		w.run(120*time.Second, func() bool { return false })
@@ -77,9 +77,9 @@ func hungryWorld(seed uint64) *world {
 		*d = def{
 			number: n, key: d.key, records: plenty, slow: w.between(10*time.Millisecond, 40*time.Millisecond),
 			passed: none, skipped: none,
-			plan: plan.Plan{Fragments: []plan.Fragment{{Extent: plenty}}, Stages: []plan.Stage{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+			plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: plenty}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 		}
-		d.settings = plan.Settings{Weight: float64(w.pick(1, 4))}
+		d.settings = &facts.Settings{Weight: float64(w.pick(1, 4))}
 		if n == 0 {
 			d.settings.Priority = -1
 		}

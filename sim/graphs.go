@@ -1,8 +1,10 @@
 package sim
 
 import (
-	"encoding/binary"
+	"fmt"
 	"slices"
+
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -16,25 +18,25 @@ const mostStages = 16
 
 // makeGraph turns a chain of stages into a graph. It keeps the first stage and the commit.
 func (w *world) makeGraph(d *def) {
-	chain, files := d.plan.Stages, len(d.plan.Fragments)
-	list, readable := chain[:1:1], []int{1}
-	list[0].Scan, list[0].Output = &plan.Scan{Count: w.pick(1, files)}, pb.OutputKind_OUTPUT_KIND_KEYED
-	add := func(s plan.Stage) {
+	chain, files := d.plan.Stages, uint32(len(d.plan.Fragments))
+	list, readable := chain[:1:1], []uint32{1}
+	list[0].Scan, list[0].Output = &pb.Scan{Count: uint32(w.pick(1, int(files)))}, pb.OutputKind_OUTPUT_KIND_KEYED
+	add := func(s *pb.StagePlan) {
 		list = append(list, s)
-		readable = append(readable, len(list))
+		readable = append(readable, uint32(len(list)))
 	}
 	for next := list[0].Scan.Count; next < files || len(list) < 8 && w.chance(0.6); {
 		switch {
 		case next < files && w.chance(0.5):
 			s := w.drawScan(d)
-			s.Scan = &plan.Scan{First: next, Count: min(w.pick(0, files), files-next)}
+			s.Scan = &pb.Scan{First: next, Count: min(uint32(w.pick(0, int(files))), files-next)}
 			if w.chance(0.4) {
-				s.Reads = []plan.Read{{Stages: []int{one(w, readable)}, Table: true}}
+				s.Reads = []*pb.Read{{Stages: []uint32{one(w, readable)}, Table: "table"}}
 			}
 			next += s.Scan.Count
 			add(s)
 		case w.chance(0.3):
-			add(plan.Stage{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
+			add(&pb.StagePlan{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 			add(w.drawReader(readable))
 		default:
 			add(w.drawReader(readable))
@@ -48,15 +50,18 @@ func (w *world) makeGraph(d *def) {
 }
 
 // drawReader draws a collecting or partitioned stage that reads some of the readable stages.
-func (w *world) drawReader(readable []int) plan.Stage {
-	s := plan.Stage{Name: "reader", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_KEYED, Mergeable: w.chance(0.3)}
+func (w *world) drawReader(readable []uint32) *pb.StagePlan {
+	s := &pb.StagePlan{Name: "reader", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_KEYED, Combine: combiner(w.chance(0.3))}
 	if w.chance(0.7) {
-		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []int{1, 3, 16, 64})
+		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []uint32{1, 3, 16, 64})
 		rule := one(w, []pb.CutRule{pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_BATCHES})
 		s.Cut = &pb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.atTimes(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
-		r := plan.Read{Mode: pb.ReadMode(w.pick(0, 4)), Table: i > 0 || w.chance(0.2)}
+		r := &pb.Read{Mode: pb.ReadMode(w.pick(0, 4))}
+		if i > 0 || w.chance(0.2) {
+			r.Table = fmt.Sprint("table-", i)
+		}
 		for range w.pick(1, 2) {
 			r.Stages = append(r.Stages, one(w, readable))
 		}
@@ -66,57 +71,55 @@ func (w *world) drawReader(readable []int) plan.Stage {
 }
 
 // drawTail draws the outcome of a stage that replans: nil, or new stages followed by the old tail.
-// Each attempt makes other stages, and names them in their payloads.
-func (w *world) drawTail(a *attempt) *plan.Plan {
-	n := a.Range.Stage
+// Each attempt makes other stages, and names them in their reasons.
+func (w *world) drawTail(a *attempt) *pb.Plan {
+	n := uint32(a.Range.Stage)
 	if len(a.plan.Stages) >= mostStages || w.chance(0.2) {
 		return nil
 	}
-	readable := []int{n}
-	for later := n; later <= len(a.plan.Stages); later++ {
+	readable := []uint32{n}
+	for later := int(n); later <= len(a.plan.Stages); later++ {
 		for _, r := range readsOf(a.plan, later) {
-			readable = append(readable, slices.DeleteFunc(slices.Clone(r.Stages), func(from int) bool { return from > n })...)
+			readable = append(readable, slices.DeleteFunc(slices.Clone(r.Stages), func(from uint32) bool { return from > n })...)
 		}
 	}
-	tail := []plan.Stage{w.drawReader(readable)}
+	tail := []*pb.StagePlan{w.drawReader(readable)}
 	if w.chance(0.5) {
-		tail = append(tail, plan.Stage{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
+		tail = append(tail, &pb.StagePlan{Name: "replan", Input: pb.StageInput_STAGE_INPUT_COLLECT, Replans: true})
 	}
-	added := len(tail)
+	added := uint32(len(tail))
 	for _, s := range a.plan.Stages[n:] {
-		s.Reads = slices.Clone(s.Reads)
-		for i := range s.Reads {
-			moved := slices.Clone(s.Reads[i].Stages)
-			for k, from := range moved {
+		s = proto.CloneOf(s)
+		for _, r := range s.Reads {
+			for k, from := range r.Stages {
 				if from > n {
-					moved[k] += added
+					r.Stages[k] += added
 				}
 			}
-			s.Reads[i].Stages = moved
 		}
 		tail = append(tail, s)
 	}
 	for i := range tail {
-		tail[i].Payload = binary.BigEndian.AppendUint64(nil, a.attemptID())
+		tail[i].Reason = fmt.Sprint(a.attemptID())
 	}
-	return &plan.Plan{Stages: tail}
+	return &pb.Plan{Stages: tail}
 }
 
 // scans reports whether a stage of a plan reads files. Stage 0 is planning.
-func scans(p *plan.Plan, stage int) bool {
+func scans(p *pb.Plan, stage int) bool {
 	return stage > 0 && p.Stages[stage-1].Input <= pb.StageInput_STAGE_INPUT_SOURCE
 }
 
 // readsOf returns a stage's reads, or the default one.
-func readsOf(p *plan.Plan, stage int) []plan.Read {
+func readsOf(p *pb.Plan, stage int) []*pb.Read {
 	if reads := p.Stages[stage-1].Reads; len(reads) > 0 || scans(p, stage) {
 		return reads
 	}
-	return []plan.Read{{Stages: []int{stage - 1}}}
+	return []*pb.Read{{Stages: []uint32{uint32(stage - 1)}}}
 }
 
 // startOf returns the position of a file among all files of a plan.
-func startOf(p *plan.Plan, file int) (at plan.Position) {
+func startOf(p *pb.Plan, file uint32) (at plan.Position) {
 	for _, f := range p.Fragments[:file] {
 		at += plan.Position(f.Extent)
 	}
@@ -124,17 +127,14 @@ func startOf(p *plan.Plan, file int) (at plan.Position) {
 }
 
 // boundsOf returns the start and the end of a scan among all files of a plan.
-func boundsOf(p *plan.Plan, stage int) (from, to plan.Position) {
+func boundsOf(p *pb.Plan, stage int) (from, to plan.Position) {
 	if scan := p.Stages[stage-1].Scan; scan != nil {
 		return startOf(p, scan.First), startOf(p, scan.First+scan.Count)
 	}
-	return 0, startOf(p, len(p.Fragments))
+	return 0, startOf(p, uint32(len(p.Fragments)))
 }
 
 // stageHash hashes the names of a plan and of the attempt that made one of its stages.
-func stageHash(p *plan.Plan, stage int) uint64 {
-	if name := p.Stages[stage-1].Payload; len(name) > 0 {
-		return dice(planName(p), binary.BigEndian.Uint64(name))
-	}
-	return planName(p)
+func stageHash(p *pb.Plan, stage int) uint64 {
+	return dice(planName(p), number(p.Stages[stage-1].Reason))
 }

@@ -5,8 +5,11 @@ import (
 	"fmt"
 	"slices"
 	"sort"
+	"strconv"
 	"time"
 
+	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -16,9 +19,9 @@ import (
 type def struct {
 	number   int
 	key      string
-	settings plan.Settings
+	settings *facts.Settings
 	planOnly bool
-	plan     plan.Plan // without its payload
+	plan     *pb.Plan // without its name
 
 	records  int
 	grows    bool   // a file's length differs each time that it is planned
@@ -108,16 +111,16 @@ func (w *world) drawJob(n int) *def {
 		d.needs = tool
 	}
 	d.settings = w.drawSettings()
-	d.plan = plan.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
+	d.plan = &pb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
 	c := d.plan.Stages[0].Cut
 	if w.chance(0.4) {
 		w.makeGraph(d)
 	}
 	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
 	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
-		d.settings.BatchTimeout = w.between(time.Second, 20*time.Second)
+		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
 	} else if explored {
-		d.settings.MaxConcurrency = 0
+		d.settings.Limits.MaxConcurrency = 0
 	}
 	if w.params.grain == 1 && w.chance(0.1) {
 		w.makeSerial(d)
@@ -140,11 +143,11 @@ func (d *def) addMisfit() {
 
 // makeSerial makes a job process its records one by one, each from the previous checkpoint.
 func (w *world) makeSerial(d *def) {
-	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, 0
+	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
 	d.ends = w.atTimes(0.5, 1, d.records)
-	d.plan = plan.Plan{
-		Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
-		Stages: []plan.Stage{{
+	d.plan = &pb.Plan{
+		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
+		Stages: []*pb.StagePlan{{
 			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
 		}},
 	}
@@ -180,36 +183,49 @@ func (d *def) count() {
 	}
 }
 
-func (w *world) drawAllowance() plan.Allowance {
+func (w *world) drawAllowance() *facts.Allowance {
 	if w.chance(0.2) {
-		return plan.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
+		return &facts.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
 	}
-	return plan.Allowance{Records: uint64(w.pick(0, 100))}
+	return &facts.Allowance{Records: uint64(w.pick(0, 100))}
 }
 
-func (w *world) drawSettings() plan.Settings {
-	s := plan.Settings{
+// maxBad returns a job's limit on bad records.
+func maxBad(s *facts.Settings) api.MaxBad {
+	return api.MaxBad{Records: s.MaxBad.GetRecords(), Share: s.MaxBad.GetShare()}
+}
+
+// combiner returns a stage's combine step, or nil if it has none.
+func combiner(has bool) *pb.Step {
+	if has {
+		return &pb.Step{}
+	}
+	return nil
+}
+
+func (w *world) drawSettings() *facts.Settings {
+	s := &facts.Settings{
 		Priority: int32(w.atTimes(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
-		Delay: w.sometime(0.2, 10*time.Second), Deadline: w.sometime(0.1, time.Minute), KeepFor: w.sometime(0.2, 10*time.Minute),
-		MaxAttempts: uint32(w.atTimes(0.3, 1, 6)), RetryBudget: uint64(w.atTimes(0.1, 1, 20)), MaxBad: w.drawAllowance(),
-		MaxConcurrency: uint32(w.atTimes(0.2, 1, 4)),
+		Delay: plan.Limit(w.sometime(0.2, 10*time.Second)), KeepFor: plan.Limit(w.sometime(0.2, 10*time.Minute)),
+		MaxAttempts: uint32(w.atTimes(0.3, 1, 6)), MaxBad: w.drawAllowance(),
+		Limits: &pb.Limits{Deadline: plan.Limit(w.sometime(0.1, time.Minute)), RetryBudget: uint64(w.atTimes(0.1, 1, 20)), MaxConcurrency: uint32(w.atTimes(0.2, 1, 4))},
 	}
 	if w.chance(0.5) {
 		s.Weight = 0.1 + 4*w.Float64()
 	}
 	if w.chance(0.1) {
-		s.Labels = []plan.Label{{Key: "zone", Value: "a"}}
+		s.Labels = map[string]string{"zone": "a"}
 	}
 	return s
 }
 
 // drawFragments draws files with a given total of records.
-func (w *world) drawFragments(records int) (list []plan.Fragment) {
+func (w *world) drawFragments(records int) (list []*pb.Fragment) {
 	unit := one(w, []pb.Unit{pb.Unit_UNIT_BYTES, pb.Unit_UNIT_ROWS, pb.Unit_UNIT_RECORDS})
 	files := w.pick(1, min(records, one(w, []int{1, 1, 5, 5, 60, 60, records})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
-		f := plan.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}
+		f := &pb.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}
 		if unit != pb.Unit_UNIT_RECORDS {
 			f.SizeBytes = f.Extent
 		}
@@ -224,8 +240,8 @@ func (w *world) drawFragments(records int) (list []plan.Fragment) {
 }
 
 // drawScan draws a stage that reads files.
-func (w *world) drawScan(d *def) plan.Stage {
-	s := plan.Stage{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Mergeable: w.chance(0.5)}
+func (w *world) drawScan(d *def) *pb.StagePlan {
+	s := &pb.StagePlan{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
 	s.Cut = &pb.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
 	s.Cut.LeastBytes = int64(w.atTimes(0.1, 1, 50)) * w.params.grain
 	if s.Cut.GetRule() >= pb.CutRule_CUT_RULE_RECORDS {
@@ -239,7 +255,7 @@ func (w *world) drawScan(d *def) plan.Stage {
 }
 
 // drawStages draws a source stage, up to three collect stages, and sometimes a commit.
-func (w *world) drawStages(d *def) []plan.Stage {
+func (w *world) drawStages(d *def) []*pb.StagePlan {
 	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
 		first.Requires = []string{d.needs} // otherwise an attempt finds out
@@ -247,38 +263,43 @@ func (w *world) drawStages(d *def) []plan.Stage {
 			d.settings.MaxAttempts = 1
 		}
 	}
-	list := []plan.Stage{first}
+	list := []*pb.StagePlan{first}
 	for i := range w.pick(0, 3) {
-		list = append(list, plan.Stage{Name: fmt.Sprint("then-", i), Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Mergeable: w.chance(0.3)})
+		list = append(list, &pb.StagePlan{Name: fmt.Sprint("then-", i), Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.3))})
 	}
 	if w.chance(0.2) {
 		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
 		list = append(list,
-			plan.Stage{Name: "list", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
-			plan.Stage{Name: "place", Input: pb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
+			&pb.StagePlan{Name: "list", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
+			&pb.StagePlan{Name: "place", Input: pb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
 	}
 	return list
 }
 
-// planned returns the plan that one attempt makes. Its payload is a unique name and the wider
-// types.
-func (d *def) planned(w *world, attempt uint64, widenings []byte) *plan.Plan {
-	p := d.plan
-	p.Fragments = slices.Clone(p.Fragments)
-	p.Stages = slices.Clone(p.Stages)
-	if last := &p.Fragments[len(p.Fragments)-1]; d.grows && len(last.Cuts) == 0 {
+// planned returns the plan that one attempt makes. It has a unique name, and says whether it was
+// made with wider types.
+func (d *def) planned(w *world, attempt uint64, widened bool) *pb.Plan {
+	p := plan.Copy(d.plan)
+	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
+		last := plan.Copy(p.Fragments[n])
 		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.grain
+		p.Fragments = append(p.Fragments[:n:n], last)
 	}
-	p.Payload = binary.BigEndian.AppendUint64(nil, uint64(d.number)<<32|dice(attempt)>>32)
-	p.Payload = append(p.Payload, widenings...)
-	return &p
+	p.SinkMarker, p.Mixed = fmt.Sprint(uint64(d.number)<<32|dice(attempt)>>32), widened
+	return p
 }
 
 // isWidened reports whether a plan was made with wider types.
-func isWidened(p *plan.Plan) bool { return len(p.Payload) > 8 }
+func isWidened(p *pb.Plan) bool { return p.Mixed }
 
-// planName returns the unique name in a plan's payload.
-func planName(p *plan.Plan) uint64 { return binary.BigEndian.Uint64(p.Payload) }
+// planName returns the unique name of a plan.
+func planName(p *pb.Plan) uint64 { return number(p.SinkMarker) }
+
+// number parses a decimal number. It returns 0 for "".
+func number(text string) uint64 {
+	n, _ := strconv.ParseUint(text, 10, 64)
+	return n
+}
 
 // recordsOf returns the records that begin in a range of the source.
 func (w *world) recordsOf(from, to plan.Position) (int, int) {

@@ -7,6 +7,8 @@ import (
 	"math"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/store/output"
 )
@@ -18,10 +20,10 @@ const hugeGrain = 1 << 49
 
 // makeLarge sometimes gives a job a stored spec, a file list, or extreme settings.
 func (w *world) makeLarge(d *def) {
-	s := &d.settings
+	s := d.settings
 	if w.chance(0.2) {
 		sum := sha256.Sum256([]byte(d.key))
-		s.Overflow = &plan.Overflow{Length: 1 << 20, Sum: sum[:], Submission: dice(uint64(d.number)), StageBytes: int64(w.pick(0, 1<<20))}
+		s.Overflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], Submission: dice(uint64(d.number)), StageBytes: int64(w.pick(0, 1<<20))}
 	}
 	d.listed = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
 	if !w.chance(0.2) {
@@ -30,19 +32,19 @@ func (w *world) makeLarge(d *def) {
 	one(w, []func(){
 		func() { s.Priority = one(w, []int32{api.MinPriority, api.MaxPriority}) },
 		func() { s.Weight = one(w, []float64{api.MinWeight, api.MaxWeight}) },
-		func() { s.Deadline, s.KeepFor = math.MaxInt64, math.MaxInt64 },
-		func() { s.RetryBudget, s.MaxConcurrency = math.MaxInt64, math.MaxUint32 },
-		func() { s.MaxBad = plan.Allowance{Records: math.MaxUint64} },
+		func() { s.Limits.Deadline, s.KeepFor = plan.Limit(math.MaxInt64), plan.Limit(math.MaxInt64) },
+		func() { s.Limits.RetryBudget, s.Limits.MaxConcurrency = math.MaxInt64, math.MaxUint32 },
+		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
 	})()
 }
 
 // specName returns the name of a job's stored spec.
 func specName(id plan.JobID, d *def) string {
-	return output.OverflowName(jobName(id), d.settings.Overflow.Sum)
+	return output.OverflowName(jobName(id), d.settings.Overflow.Sha256)
 }
 
 // storeList moves a plan's fragments into a file list, as a planning worker does.
-func (w *world) storeList(a *attempt, p *plan.Plan) {
+func (w *world) storeList(a *attempt, p *pb.Plan) {
 	var layout []byte
 	for _, f := range p.Fragments {
 		numbers, last := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}, int64(0)
@@ -58,18 +60,18 @@ func (w *world) storeList(a *attempt, p *plan.Plan) {
 	}
 	name, sum := fmt.Sprint(jobName(a.Range.Job), "files/", a.attemptID()), sha256.Sum256(layout)
 	w.store.outputs[name], w.lists[name] = layout, p.Fragments
-	p.List = &plan.FileList{Object: name, Length: int64(len(layout)), Sum: sum[:], Files: len(p.Fragments), Unit: p.Fragments[0].Unit, Layout: layout}
+	p.FileList = &pb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
 	p.Fragments = nil
 }
 
 // unlisted returns a plan with its fragments inline. It doesn't use the ledger's decoder.
-func (w *world) unlisted(p *plan.Plan) *plan.Plan {
-	if p == nil || p.List == nil {
+func (w *world) unlisted(p *pb.Plan) *pb.Plan {
+	if p == nil || p.FileList == nil {
 		return p
 	}
-	inline := *p
-	inline.Fragments, inline.List = w.lists[p.List.Object], nil
-	return &inline
+	inline := plan.Copy(p)
+	inline.Fragments, inline.FileList = w.lists[p.FileList.Object], nil
+	return inline
 }
 
 // stored checks that the store has the spec and the file list of each job that is live, or can be
@@ -82,7 +84,7 @@ func (b *checker) stored() {
 		if d := b.jobs[j.ID].def; d.settings.Overflow != nil && !j.Uploading && b.w.store.outputs[specName(j.ID, d)] == nil {
 			b.fail("job %d needs its stored spec, which is gone", j.ID)
 		}
-		if j.Plan != nil && j.Plan.List != nil && b.w.store.outputs[j.Plan.List.Object] == nil {
+		if j.Plan != nil && j.Plan.FileList != nil && b.w.store.outputs[j.Plan.FileList.Object] == nil {
 			b.fail("job %d needs its file list, which is gone", j.ID)
 		}
 	}

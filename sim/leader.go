@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -141,19 +142,22 @@ func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
 
 func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
 
-// work is a lease with its job's context.
+// work is a lease with its job's context. Its fence and range are values here, to compare them.
 type work struct {
-	*plan.Lease
-	def       *def
-	plan      *plan.Plan
-	widenings []byte
+	*pb.Lease
+	Fence   plan.Fence
+	Range   plan.Range
+	def     *def
+	plan    *pb.Plan
+	widened bool
 }
 
 // grant sends a lease.
 func (l *leader) grant(g ledger.Grant) {
-	j := l.ledger.State().Job(g.Lease.Range.Job)
-	m := work{g.Lease, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.Widenings}
-	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: m.Slots, Work: m}}})
+	r := plan.RangeOf(g.Lease.Range)
+	j := l.ledger.State().Job(r.Job)
+	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
+	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), Work: m}}})
 }
 
 func fence(f plan.Fence) session.Fence {

@@ -148,7 +148,7 @@ func (w *world) drawWorker(i int) *worker {
 		k.slots += 16 // more than the number of hanging records
 	}
 	if i == 0 || w.chance(0.5) {
-		k.labels = []plan.Label{{Key: "zone", Value: "a"}}
+		k.labels = map[string]string{"zone": "a"}
 		k.processors = []string{tool}
 	}
 	if k.old = i > 0 && w.chance(0.2); !k.old {

@@ -7,6 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -58,16 +61,16 @@ func (c *crowd) step(e ledger.Event) {
 }
 
 // report ends some lease.
-func (c *crowd) report(p *plan.Plan) {
+func (c *crowd) report(p *pb.Plan) {
 	i := int(c.dice % uint64(len(c.granted)))
 	g := c.granted[i]
 	last := len(c.granted) - 1
 	c.granted[i], c.granted = c.granted[last], c.granted[:last]
-	o := plan.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: time.Second}
+	o := &pb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(time.Second)}
 	if g.Lease.Kind == plan.KindPlan {
 		o.Plan = p
 	} else {
-		o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
+		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
 		c.done++
 	}
 	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: g.Session, Outcome: o})
@@ -76,10 +79,7 @@ func (c *crowd) report(p *plan.Plan) {
 
 // size is how large a snapshot of the ledger is.
 func (c *crowd) size() int {
-	b, err := c.ledger.State().Snapshot()
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	b := c.ledger.State().Snapshot()
 	if _, err := state.Restore(b); err != nil {
 		c.t.Fatal(err)
 	}
@@ -99,11 +99,11 @@ func TestScale(t *testing.T) {
 	}
 	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
-	p := &plan.Plan{Stages: []plan.Stage{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
+	p := &pb.Plan{Stages: []*pb.StagePlan{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
-		p.Fragments = append(p.Fragments, plan.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
+		p.Fragments = append(p.Fragments, &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
 	}
-	c.step(ledger.JobSubmitted{Request: 1})
+	c.step(ledger.JobSubmitted{Request: 1, Settings: &facts.Settings{}})
 	most := 0
 	for next := 0; !c.over; {
 		if len(c.granted) == 0 {

@@ -5,12 +5,11 @@ import (
 	"fmt"
 	"math/bits"
 	"math/rand/v2"
-	"reflect"
 	"strings"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // settleTime is how long a world may take to finish after its faults end, apart from hangTime.
@@ -49,7 +48,7 @@ func Run(seed uint64, text func(string)) (o Outcome) {
 }
 
 func emptyWorld(seed uint64) *world {
-	w := &world{seen: map[string]int{}, lists: map[string][]plan.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
+	w := &world{seen: map[string]int{}, lists: map[string][]*pb.Fragment{}, Rand: rand.New(rand.NewPCG(seed, 0x6d696c6c72616365))}
 	w.store = &store{w: w, log: map[string][]byte{}, outputs: map[string][]byte{}}
 	w.checker = newChecker(w)
 	return w
@@ -60,11 +59,11 @@ func emptyWorld(seed uint64) *world {
 // once. The limit is fixed before the run, so endless retries still exceed it.
 func (w *world) hangTime() (total time.Duration) {
 	for _, c := range w.clients {
-		s := &c.def.settings
+		s := c.def.settings
 		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
 		for _, f := range c.def.flaws {
 			if f.how == hangs {
-				total += 2 * time.Duration(timeouts) * s.BatchTimeout
+				total += 2 * time.Duration(timeouts) * s.Limits.GetBatchTimeout().AsDuration()
 			}
 		}
 	}
@@ -99,19 +98,13 @@ func (w *world) unsettled() string {
 	return s.String()
 }
 
-// shown formats an event, an order or a fact, following its pointers.
+// shown formats an event, an order or a fact.
 type shown struct{ any }
 
 func (s shown) String() string {
 	switch v := s.any.(type) {
 	case ledger.Grant:
-		return fmt.Sprintf("Grant to %s: %+v", v.Worker, *v.Lease)
-	case work:
-		return fmt.Sprintf("lease %+v", *v.Lease)
+		return fmt.Sprintf("Grant to %s: %+v", v.Worker, v.Lease)
 	}
-	x := reflect.ValueOf(s.any)
-	if x.Kind() == reflect.Pointer {
-		x = x.Elem()
-	}
-	return fmt.Sprintf("%s%+v", strings.TrimPrefix(fmt.Sprintf("%T", s.any), "ledger."), x)
+	return fmt.Sprintf("%s%+v", strings.TrimPrefix(fmt.Sprintf("%T", s.any), "ledger."), s.any)
 }

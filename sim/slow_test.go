@@ -4,6 +4,7 @@ import (
 	"testing"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -46,14 +47,14 @@ func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 	records := w.pick(1000, 50_000)
 	none := make([]int, records+1)
 	d := &def{
-		key: "one", submitAt: 3 * time.Second, records: records, passed: none, skipped: none, slow: w.between(time.Millisecond, 10*time.Millisecond),
-		plan: plan.Plan{Fragments: []plan.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []plan.Stage{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, slow: w.between(time.Millisecond, 10*time.Millisecond),
+		plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {
 		d.plan.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
 	}
 	if w.chance(0.5) {
-		d.plan.Stages = append(d.plan.Stages, plan.Stage{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
+		d.plan.Stages = append(d.plan.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
 	}
 	w.clients = []*client{{w: w, def: d}}
 	w.begin()

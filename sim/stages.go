@@ -3,19 +3,19 @@ package sim
 import (
 	"slices"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
 // This file is the checker's model of a plan's stages, and of their inputs.
 
 // planned records a job's stages.
-func (b *checker) planned(j *record, f *state.RangeDone) {
+func (b *checker) planned(j *record, f *facts.RangeDone) {
 	if j.before != nil {
-		again := *f.Plan
-		again.Fragments, again.List = j.plan.Fragments, nil
-		j.plan = &again
+		again := plan.Copy(f.Plan)
+		again.Fragments, again.FileList = j.plan.Fragments, nil
+		j.plan = again
 		return
 	}
 	if planName(f.Plan)>>32 != uint64(j.def.number) {
@@ -26,16 +26,16 @@ func (b *checker) planned(j *record, f *state.RangeDone) {
 }
 
 // setTail replaces the stages after the first n by new ones.
-func (j *record) setTail(n int, tail []plan.Stage) {
-	p := *j.plan
+func (j *record) setTail(n int, tail []*pb.StagePlan) {
+	p := plan.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
-	j.plan, j.stages = &p, slices.Clone(j.stages[:n])
+	j.plan, j.stages = p, slices.Clone(j.stages[:n])
 	for i, s := range tail {
 		t := tally{width: plan.Position(max(s.Partitions, 1))}
 		if s.PrefixLimit != nil && *s.PrefixLimit == 0 {
 			t.width = 0
-		} else if scans(&p, n+i+1) {
-			from, to := boundsOf(&p, n+i+1)
+		} else if scans(p, n+i+1) {
+			from, to := boundsOf(p, n+i+1)
 			t.width = to - from
 		}
 		j.stages = append(j.stages, t)
@@ -89,7 +89,7 @@ func (b *checker) reopened(j *record, committed bool) {
 }
 
 // outputsOf returns the winning outputs of the stages of a read.
-func (j *record) outputsOf(r plan.Read) (list []piece) {
+func (j *record) outputsOf(r *pb.Read) (list []piece) {
 	for _, n := range r.Stages {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
 	}
@@ -128,12 +128,12 @@ func (b *checker) completed(j *record, r plan.Range) {
 	for n := r.Stage + 1; n <= len(j.stages); n++ {
 		for _, read := range readsOf(j.plan, n) {
 			for _, from := range read.Stages {
-				needed[from] = true
+				needed[int(from)] = true
 			}
 		}
 	}
 	for n, g := range b.truth.Job(r.Job).Stages[:r.Stage+1] {
-		forRetry := scans(j.plan, n) && j.def.settings.MaxBad != plan.Allowance{}
+		forRetry := scans(j.plan, n) && !maxBad(j.def.settings).None()
 		if g.Bytes > 0 && !needed[n] && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}
@@ -165,7 +165,7 @@ func (b *checker) counted(j *record, id plan.JobID) {
 			}
 			out, skipped = out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
 		}
-		if sum := job.Stages[i+1].Sum; sum.RecordsIn != int64(in) || sum.RecordsOut != int64(out) || sum.RecordsSkipped != int64(skipped) {
+		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has counted %+v, and is %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
 		bad += skipped

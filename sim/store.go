@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
@@ -122,9 +122,9 @@ func (s *store) drop(prefix string) {
 }
 
 // read returns the pieces of an output, and whether it exists.
-func (s *store) read(o *plan.Output) ([]piece, bool) {
-	if o.Object == "" {
-		return decodePieces(o.Data), true
+func (s *store) read(o *pb.Output) ([]piece, bool) {
+	if o.GetObject() == "" {
+		return decodePieces(o.GetData()), true
 	}
 	b, there := s.outputs[o.Object]
 	return decodePieces(b), there

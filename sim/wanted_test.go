@@ -5,8 +5,8 @@ import (
 	"testing"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // TestWanted has an operator give a fleet as many workers as are wanted, once a minute. That is
@@ -17,7 +17,7 @@ func TestWanted(t *testing.T) {
 		w := hungryWorld(seed)
 		w.clients = w.clients[:1]
 		d := w.clients[0].def
-		d.settings = plan.Settings{FinishBy: w.coordinators[0].clock().Add(end)}
+		d.settings = &facts.Settings{FinishBy: int64(w.coordinators[0].clock().Add(end))}
 		d.slow = w.between(5*time.Millisecond, 20*time.Millisecond)
 		w.workers = w.workers[:0]
 		grow := func() {

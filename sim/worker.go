@@ -5,6 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -18,7 +21,7 @@ type worker struct {
 	id         plan.WorkerID
 	index      int
 	slots      int
-	labels     []plan.Label
+	labels     map[string]string
 	processors []string
 	speed      float64
 	drift      float64 // of its clock
@@ -121,8 +124,8 @@ func (k *worker) do(e session.Effect) {
 	case session.Kill:
 		k.kill(e)
 	case session.Discard:
-		if o, is := e.Outcome.Result.(*plan.Outcome); is {
-			delete(k.w.store.outputs, o.Output.Object)
+		if o, is := e.Outcome.Result.(*pb.Outcome); is {
+			delete(k.w.store.outputs, o.Output.GetObject())
 		}
 	case session.Leave:
 		k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
@@ -143,7 +146,7 @@ func (k *worker) beat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
-			b.Progress = append(b.Progress, plan.Progress{Fence: a.Fence, Bytes: a.read(k.w.now)})
+			b.Progress = append(b.Progress, &pb.Progress{Fence: a.Lease.Fence, Bytes: a.read(k.w.now)})
 		}
 	}
 	l := k.link
@@ -160,7 +163,7 @@ func (l *link) heard(m session.Message) {
 		}}
 		for _, h := range m.Attach.Leases {
 			x := h.Lease.Work.(work)
-			hello.Leases = append(hello.Leases, plan.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: h.Lease.Slots, Started: h.Started})
+			hello.Leases = append(hello.Leases, &pb.HeldLease{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Slots: x.Slots, Started: h.Started})
 		}
 		c.step(hello)
 	}
@@ -178,12 +181,12 @@ func (l *link) heard(m session.Message) {
 	}
 }
 
-func outcomeOf(o session.Outcome) plan.Outcome {
+func outcomeOf(o session.Outcome) *pb.Outcome {
 	x := o.Lease.Work.(work)
-	if r, is := o.Result.(*plan.Outcome); is {
-		return *r
+	if r, is := o.Result.(*pb.Outcome); is {
+		return proto.CloneOf(r)
 	}
-	return plan.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassReturned}
+	return &pb.Outcome{Fence: x.Lease.Fence, Kind: x.Kind, Range: x.Lease.Range, Class: plan.ClassReturned}
 }
 
 func (k *worker) launch(a *attempt) {
@@ -198,8 +201,8 @@ func (k *worker) launch(a *attempt) {
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		default:
 			o := k.compute(a)
-			o.Elapsed = k.w.now - a.began
-			a.def.worked += o.Elapsed * time.Duration(a.Slots)
+			o.Elapsed = durationpb.New(k.w.now - a.began)
+			a.def.worked += (k.w.now - a.began) * time.Duration(a.Slots)
 			k.finish(a, o)
 		}
 	})
@@ -216,18 +219,18 @@ func (k *worker) kill(e session.Kill) {
 			k.later(k.w.between(0, 300*time.Millisecond), func() {
 				if slices.Contains(k.attempts, a) {
 					a.killed = true
-					k.finish(a, plan.Outcome{Class: class, Elapsed: max(k.w.now-a.began, 1)})
+					k.finish(a, &pb.Outcome{Class: class, Elapsed: durationpb.New(max(k.w.now-a.began, 1))})
 				}
 			})
 		}
 	}
 }
 
-func (k *worker) finish(a *attempt, o plan.Outcome) {
+func (k *worker) finish(a *attempt, o *pb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
-	o.Fence, o.Kind, o.Range = a.Fence, a.Kind, a.Range
-	k.w.checker.reports[fence(a.Fence)], a.run.class, a.run.read = &o, o.Class, a.read(k.w.now)
-	k.step(session.Finished{Fence: fence(a.Fence), Result: &o, Bytes: int64(len(o.Output.Data))})
+	o.Fence, o.Kind, o.Range = a.Lease.Fence, a.Kind, a.Lease.Range
+	k.w.checker.reports[fence(a.Fence)], a.run.class, a.run.read = o, o.Class, a.read(k.w.now)
+	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 
 // gossip spreads an opinion of the worker.

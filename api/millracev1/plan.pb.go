@@ -488,7 +488,10 @@ type Plan struct {
 	Table *Table `protobuf:"bytes,30,opt,name=table,proto3" json:"table,omitempty"`
 	// The ranges of `fragments`: the source's, and then one for each table. Empty if all fragments
 	// are the source's.
-	Scans         []*Scan `protobuf:"bytes,31,rep,name=scans,proto3" json:"scans,omitempty"`
+	Scans []*Scan `protobuf:"bytes,31,rep,name=scans,proto3" json:"scans,omitempty"`
+	// The planner's stages, once a stage has replaced the later ones. Only the coordinator's state
+	// has them.
+	Original      []*StagePlan `protobuf:"bytes,32,rep,name=original,proto3" json:"original,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -645,6 +648,13 @@ func (x *Plan) GetTable() *Table {
 func (x *Plan) GetScans() []*Scan {
 	if x != nil {
 		return x.Scans
+	}
+	return nil
+}
+
+func (x *Plan) GetOriginal() []*StagePlan {
+	if x != nil {
+		return x.Original
 	}
 	return nil
 }
@@ -3041,7 +3051,7 @@ var File_millrace_v1_plan_proto protoreflect.FileDescriptor
 
 const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\n" +
-	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xed\x05\n" +
+	"\x16millrace/v1/plan.proto\x12\vmillrace.v1\x1a\x15millrace/v1/job.proto\"\xa1\x06\n" +
 	"\x04Plan\x123\n" +
 	"\tfragments\x18\x01 \x03(\v2\x15.millrace.v1.FragmentR\tfragments\x12.\n" +
 	"\x06stages\x18\x02 \x03(\v2\x16.millrace.v1.StagePlanR\x06stages\x12+\n" +
@@ -3062,7 +3072,8 @@ const file_millrace_v1_plan_proto_rawDesc = "" +
 	"\tpassed_on\x18\x14 \x03(\tR\bpassedOn\x122\n" +
 	"\tfile_list\x18\x15 \x01(\v2\x15.millrace.v1.FileListR\bfileList\x12(\n" +
 	"\x05table\x18\x1e \x01(\v2\x12.millrace.v1.TableR\x05table\x12'\n" +
-	"\x05scans\x18\x1f \x03(\v2\x11.millrace.v1.ScanR\x05scansJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
+	"\x05scans\x18\x1f \x03(\v2\x11.millrace.v1.ScanR\x05scans\x122\n" +
+	"\boriginal\x18  \x03(\v2\x16.millrace.v1.StagePlanR\boriginalJ\x04\b\x0e\x10\x0fR\asampled\"\xb2\x01\n" +
 	"\bFileList\x12\x16\n" +
 	"\x06object\x18\x01 \x01(\tR\x06object\x12!\n" +
 	"\fobject_bytes\x18\x02 \x01(\x03R\vobjectBytes\x12\x16\n" +
@@ -3377,63 +3388,64 @@ var file_millrace_v1_plan_proto_depIdxs = []int32{
 	8,  // 8: millrace.v1.Plan.file_list:type_name -> millrace.v1.FileList
 	26, // 9: millrace.v1.Plan.table:type_name -> millrace.v1.Table
 	14, // 10: millrace.v1.Plan.scans:type_name -> millrace.v1.Scan
-	0,  // 11: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
-	0,  // 12: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
-	37, // 13: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
-	17, // 14: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
-	2,  // 15: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
-	16, // 16: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
-	17, // 17: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
-	3,  // 18: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
-	35, // 19: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
-	15, // 20: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
-	14, // 21: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
-	26, // 22: millrace.v1.Scan.table:type_name -> millrace.v1.Table
-	1,  // 23: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
-	4,  // 24: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
-	25, // 25: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
-	27, // 26: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
-	28, // 27: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
-	33, // 28: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
-	29, // 29: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
-	22, // 30: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
-	20, // 31: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
-	30, // 32: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
-	31, // 33: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
-	32, // 34: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
-	18, // 35: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
-	19, // 36: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
-	26, // 37: millrace.v1.Step.tables:type_name -> millrace.v1.Table
-	17, // 38: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
-	17, // 39: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
-	17, // 40: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
-	17, // 41: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
-	10, // 42: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
-	21, // 43: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
-	34, // 44: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
-	5,  // 45: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
-	23, // 46: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
-	10, // 47: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
-	10, // 48: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
-	26, // 49: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
-	35, // 50: millrace.v1.Table.format:type_name -> millrace.v1.Format
-	37, // 51: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
-	36, // 52: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
-	10, // 53: millrace.v1.Table.columns:type_name -> millrace.v1.Column
-	10, // 54: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
-	7,  // 55: millrace.v1.Table.files:type_name -> millrace.v1.Plan
-	38, // 56: millrace.v1.Table.source:type_name -> millrace.v1.Source
-	39, // 57: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
-	6,  // 58: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
-	40, // 59: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
-	10, // 60: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
-	10, // 61: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
-	35, // 62: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
-	63, // [63:63] is the sub-list for method output_type
-	63, // [63:63] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	13, // 11: millrace.v1.Plan.original:type_name -> millrace.v1.StagePlan
+	0,  // 12: millrace.v1.FileList.unit:type_name -> millrace.v1.Unit
+	0,  // 13: millrace.v1.Fragment.unit:type_name -> millrace.v1.Unit
+	37, // 14: millrace.v1.Fragment.compression:type_name -> millrace.v1.Compression
+	17, // 15: millrace.v1.StagePlan.steps:type_name -> millrace.v1.Step
+	2,  // 16: millrace.v1.StagePlan.input:type_name -> millrace.v1.StageInput
+	16, // 17: millrace.v1.StagePlan.cut:type_name -> millrace.v1.Cut
+	17, // 18: millrace.v1.StagePlan.combine:type_name -> millrace.v1.Step
+	3,  // 19: millrace.v1.StagePlan.output:type_name -> millrace.v1.OutputKind
+	35, // 20: millrace.v1.StagePlan.input_format:type_name -> millrace.v1.Format
+	15, // 21: millrace.v1.StagePlan.reads:type_name -> millrace.v1.Read
+	14, // 22: millrace.v1.StagePlan.scan:type_name -> millrace.v1.Scan
+	26, // 23: millrace.v1.Scan.table:type_name -> millrace.v1.Table
+	1,  // 24: millrace.v1.Read.mode:type_name -> millrace.v1.ReadMode
+	4,  // 25: millrace.v1.Cut.rule:type_name -> millrace.v1.CutRule
+	25, // 26: millrace.v1.Step.sql:type_name -> millrace.v1.SqlStep
+	27, // 27: millrace.v1.Step.command:type_name -> millrace.v1.CommandStep
+	28, // 28: millrace.v1.Step.function:type_name -> millrace.v1.FunctionStep
+	33, // 29: millrace.v1.Step.encode:type_name -> millrace.v1.EncodeStep
+	29, // 30: millrace.v1.Step.python:type_name -> millrace.v1.PythonStep
+	22, // 31: millrace.v1.Step.commit:type_name -> millrace.v1.CommitStep
+	20, // 32: millrace.v1.Step.stream:type_name -> millrace.v1.StreamStep
+	30, // 33: millrace.v1.Step.unite:type_name -> millrace.v1.UniteStep
+	31, // 34: millrace.v1.Step.read:type_name -> millrace.v1.ReadStep
+	32, // 35: millrace.v1.Step.pair:type_name -> millrace.v1.PairStep
+	18, // 36: millrace.v1.Step.replan:type_name -> millrace.v1.ReplanStep
+	19, // 37: millrace.v1.Step.repeat:type_name -> millrace.v1.RepeatStep
+	26, // 38: millrace.v1.Step.tables:type_name -> millrace.v1.Table
+	17, // 39: millrace.v1.StreamStep.rows:type_name -> millrace.v1.Step
+	17, // 40: millrace.v1.StreamStep.partial:type_name -> millrace.v1.Step
+	17, // 41: millrace.v1.StreamStep.combine:type_name -> millrace.v1.Step
+	17, // 42: millrace.v1.StreamStep.merge:type_name -> millrace.v1.Step
+	10, // 43: millrace.v1.StreamStep.kept:type_name -> millrace.v1.Column
+	21, // 44: millrace.v1.StreamStep.window:type_name -> millrace.v1.Window
+	34, // 45: millrace.v1.StreamStep.start:type_name -> millrace.v1.StreamStep.StartEntry
+	5,  // 46: millrace.v1.CommitStep.phase:type_name -> millrace.v1.CommitPhase
+	23, // 47: millrace.v1.CommitList.files:type_name -> millrace.v1.OutputFile
+	10, // 48: millrace.v1.SqlStep.columns:type_name -> millrace.v1.Column
+	10, // 49: millrace.v1.SqlStep.result:type_name -> millrace.v1.Column
+	26, // 50: millrace.v1.SqlStep.tables:type_name -> millrace.v1.Table
+	35, // 51: millrace.v1.Table.format:type_name -> millrace.v1.Format
+	37, // 52: millrace.v1.Table.compression:type_name -> millrace.v1.Compression
+	36, // 53: millrace.v1.Table.csv:type_name -> millrace.v1.Csv
+	10, // 54: millrace.v1.Table.columns:type_name -> millrace.v1.Column
+	10, // 55: millrace.v1.Table.file_columns:type_name -> millrace.v1.Column
+	7,  // 56: millrace.v1.Table.files:type_name -> millrace.v1.Plan
+	38, // 57: millrace.v1.Table.source:type_name -> millrace.v1.Source
+	39, // 58: millrace.v1.CommandStep.options:type_name -> millrace.v1.CommandOptions
+	6,  // 59: millrace.v1.FunctionStep.phase:type_name -> millrace.v1.FunctionPhase
+	40, // 60: millrace.v1.PythonStep.options:type_name -> millrace.v1.PythonOptions
+	10, // 61: millrace.v1.PythonStep.columns:type_name -> millrace.v1.Column
+	10, // 62: millrace.v1.ReadStep.columns:type_name -> millrace.v1.Column
+	35, // 63: millrace.v1.EncodeStep.format:type_name -> millrace.v1.Format
+	64, // [64:64] is the sub-list for method output_type
+	64, // [64:64] is the sub-list for method input_type
+	64, // [64:64] is the sub-list for extension type_name
+	64, // [64:64] is the sub-list for extension extendee
+	0,  // [0:64] is the sub-list for field type_name
 }
 
 func init() { file_millrace_v1_plan_proto_init() }

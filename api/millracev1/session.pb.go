@@ -60,6 +60,8 @@ const (
 	OutcomeClass_OUTCOME_CLASS_UNABLE OutcomeClass = 12
 	// A record fails on any worker. The batch is halved until the record is isolated.
 	OutcomeClass_OUTCOME_CLASS_BAD_DATA OutcomeClass = 13
+	// The worker fell silent or was lost. Only the coordinator's log has this class.
+	OutcomeClass_OUTCOME_CLASS_EXPIRED OutcomeClass = 14
 )
 
 // Enum value maps for OutcomeClass.
@@ -79,6 +81,7 @@ var (
 		11: "OUTCOME_CLASS_NO_ROOM",
 		12: "OUTCOME_CLASS_UNABLE",
 		13: "OUTCOME_CLASS_BAD_DATA",
+		14: "OUTCOME_CLASS_EXPIRED",
 	}
 	OutcomeClass_value = map[string]int32{
 		"OUTCOME_CLASS_UNSPECIFIED":     0,
@@ -95,6 +98,7 @@ var (
 		"OUTCOME_CLASS_NO_ROOM":         11,
 		"OUTCOME_CLASS_UNABLE":          12,
 		"OUTCOME_CLASS_BAD_DATA":        13,
+		"OUTCOME_CLASS_EXPIRED":         14,
 	}
 )
 
@@ -2838,7 +2842,7 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x12.millrace.v1.FenceR\x05fence\x12\x1d\n" +
 	"\n" +
 	"if_waiting\x18\x02 \x01(\bR\tifWaiting\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason*\xa7\x03\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason*\xc2\x03\n" +
 	"\fOutcomeClass\x12\x1d\n" +
 	"\x19OUTCOME_CLASS_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12OUTCOME_CLASS_DONE\x10\x01\x12!\n" +
@@ -2854,7 +2858,8 @@ const file_millrace_v1_session_proto_rawDesc = "" +
 	"\x12\x19\n" +
 	"\x15OUTCOME_CLASS_NO_ROOM\x10\v\x12\x18\n" +
 	"\x14OUTCOME_CLASS_UNABLE\x10\f\x12\x1a\n" +
-	"\x16OUTCOME_CLASS_BAD_DATA\x10\r*\xb2\x01\n" +
+	"\x16OUTCOME_CLASS_BAD_DATA\x10\r\x12\x19\n" +
+	"\x15OUTCOME_CLASS_EXPIRED\x10\x0e*\xb2\x01\n" +
 	"\tLeaseKind\x12\x1a\n" +
 	"\x16LEASE_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fLEASE_KIND_PLAN\x10\x01\x12\x16\n" +

@@ -174,7 +174,7 @@ func (d *Dispatcher) dispatch(order ledger.Order) {
 
 // hold delays a grant until the log is durable up to here.
 func (d *Dispatcher) hold(g ledger.Grant) {
-	fence := g.Lease.Fence
+	fence := plan.FenceOf(g.Lease.Fence)
 	d.held[fence] = true
 	d.Promise(func() {
 		if d.held[fence] && d.jobRuns(g) {
@@ -186,7 +186,7 @@ func (d *Dispatcher) hold(g ledger.Grant) {
 
 // jobRuns reports whether the job of a grant has not ended.
 func (d *Dispatcher) jobRuns(g ledger.Grant) bool {
-	j := d.ledger.State().Job(g.Lease.Range.Job)
+	j := d.ledger.State().Job(plan.JobID(g.Lease.Range.Job))
 	return j != nil && !j.Phase.Over()
 }
 

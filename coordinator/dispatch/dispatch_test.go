@@ -5,6 +5,8 @@ import (
 	"strings"
 	"testing"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -35,7 +37,7 @@ func (s *script) Promise() consensus.Number { s.marks++; return s.marks }
 
 func TestHeldGrants(t *testing.T) {
 	grant := func(job plan.JobID, after uint64) ledger.Grant {
-		return ledger.Grant{Lease: &plan.Lease{Range: plan.Range{Job: job}}, After: after}
+		return ledger.Grant{Lease: &pb.Lease{Range: &pb.Range{Job: uint64(job)}}, After: after}
 	}
 	for _, c := range []struct {
 		name    string
@@ -51,7 +53,7 @@ func TestHeldGrants(t *testing.T) {
 		{"its job is gone", false, []ledger.Event{grant(2, 1), grant(2, 2)}, "durable"},
 	} {
 		l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 1)
-		l.Step(1, 0, ledger.JobSubmitted{})
+		l.Step(1, 0, ledger.JobSubmitted{Settings: &facts.Settings{}})
 		s := &script{}
 		d := New(l, 1, s, s)
 		d.Stalled = c.stalled

@@ -1,8 +1,6 @@
 package dispatch
 
 import (
-	"fmt"
-
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
@@ -19,10 +17,7 @@ func encode(facts []state.Fact) [][]byte {
 	const most = consensus.MaxFact
 	list := make([][]byte, 0, len(facts))
 	for _, f := range facts {
-		b, err := state.Encode(f)
-		if err != nil {
-			panic(fmt.Sprintf("dispatch: encode a %T: %v", f, err)) // facts hold only plain values
-		}
+		b := state.Encode(f)
 		if len(b) > most {
 			for ; len(b) >= most; b = b[most-1:] {
 				list = append(list, append([]byte{morePieces}, b[:most-1]...))

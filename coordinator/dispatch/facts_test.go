@@ -4,17 +4,18 @@ import (
 	"bytes"
 	"testing"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
 func TestPiecesOfABrokenFactAreForgotten(t *testing.T) {
-	large := &state.JobAdded{At: 1, Spec: bytes.Repeat([]byte("x"), 2*consensus.MaxFact)}
+	large := &facts.JobAdded{Settings: &facts.Settings{}, Spec: bytes.Repeat([]byte("x"), 2*consensus.MaxFact)}
 	whole := encode([]state.Fact{large})
-	term := encode([]state.Fact{&state.TermBegan{Term: 2}})
+	term := encode([]state.Fact{&facts.TermBegan{Term: 2}})
 	f := Replica{State: state.New()}
-	for _, facts := range [][][]byte{whole[:1], term, whole} { // the leader dies; the next one writes it again
-		if err := f.Apply(facts); err != nil {
+	for _, entry := range [][][]byte{whole[:1], term, whole} { // the leader dies; the next one writes it again
+		if err := f.Apply(entry); err != nil {
 			t.Fatal(err)
 		}
 	}

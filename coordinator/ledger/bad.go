@@ -4,10 +4,11 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
@@ -38,17 +39,17 @@ func (t *task) divisible() bool {
 		return false
 	}
 	s := t.work.plan
-	return !s.Whole() && (!s.Cut.GetSeen() || t.work.job.allowsBad())
+	return !plan.Whole(s) && (!s.Cut.GetSeen() || t.work.job.allowsBad())
 }
 
 // hasHalves reports whether the batch is a range of partitions that the ledger may cut in the middle.
 func (t *task) hasHalves() bool {
 	k := t.work
-	return k.partitioned() && t.to-t.from > 1 && !k.plan.Whole() && !k.plan.Cut.GetSeen()
+	return k.partitioned() && t.to-t.from > 1 && !plan.Whole(k.plan) && !k.plan.Cut.GetSeen()
 }
 
 // allowsBad reports whether the job may set records aside.
-func (j *job) allowsBad() bool { return j.Settings.MaxBad != plan.Allowance{} }
+func (j *job) allowsBad() bool { return !j.MaxBad().None() }
 
 // cutsAnywhere reports whether the source may be cut at any record.
 func (k *work) cutsAnywhere() bool {
@@ -66,11 +67,11 @@ func (l *Ledger) changeKind(t *task, kind plan.Kind) {
 }
 
 // halved handles the cut positions that a worker has found for a failed batch.
-func (l *Ledger) halved(t *task, o *plan.Outcome) {
+func (l *Ledger) halved(t *task, o *pb.Outcome) {
 	k := t.work
 	t.kind, t.spent = plan.KindProcess, t.processFailures
-	if len(o.Failure) > 0 {
-		t.lastErr.failure, t.lastErr.reason = o.Failure, o.Reason // the new error names the record
+	if o.Failure != nil {
+		t.lastErr.failure, t.lastErr.reason = o.Failure, reasonOf(o.Failure) // the new error names the record
 	}
 	t.indivisible = len(o.Cuts) == 0
 	if t.indivisible {
@@ -84,17 +85,13 @@ func (l *Ledger) halved(t *task, o *plan.Outcome) {
 // split replaces a batch by its parts, which inherit its failures.
 func (l *Ledger) split(t *task, at []int64) {
 	k := t.work
-	f := &state.RangeSplit{Range: t.rangeOf()}
-	for _, p := range at {
-		f.Cuts = append(f.Cuts, plan.Position(p))
-	}
-	l.record(f)
+	l.record(&facts.RangeSplit{Range: t.rangeOf().Proto(), Cuts: at})
 	k.basis = l.state.Facts // the parts' leases depend on this fact
 	k.dropTask(t)
 	from, waits := t.from, !failures[t.lastErr.class].certain && t.lastErr.class != plan.ClassKilledMemory // waiting may help
 	var parts []*task
-	for _, to := range append(slices.Clone(f.Cuts), t.to) {
-		n := l.addTask(k, from, to)
+	for _, to := range append(slices.Clone(at), int64(t.to)) {
+		n := l.addTask(k, from, plan.Position(to))
 		n.spent, n.inherited, n.firstFailure, n.lastErr, n.timedOut = t.spent, t.spent, t.firstFailure, t.lastErr, t.timedOut
 		n.partOf = t.origin()
 		n.lost, n.alone = min(t.lost, aloneAfter), t.alone
@@ -103,7 +100,7 @@ func (l *Ledger) split(t *task, at []int64) {
 				l.excludeFromTask(n, x)
 			}
 		}
-		if from = to; waits && n.spent < k.job.attempts() {
+		if from = n.to; waits && n.spent < k.job.attempts() {
 			l.backOff(n)
 		} else {
 			l.makeReady(n)
@@ -121,7 +118,7 @@ func (l *Ledger) split(t *task, at []int64) {
 func (l *Ledger) giveUp(t *task) {
 	k := t.work
 	switch {
-	case !t.ofSource(), k.plan.Whole():
+	case !t.ofSource(), plan.Whole(k.plan):
 		l.failJobBy(t, spentReason(t))
 	case failures[t.lastErr.class].certain && k.durable.Batches > 0, k.doneAt() > t.firstFailure:
 		l.setAside(t)
@@ -189,7 +186,7 @@ func (l *Ledger) setAside(t *task) {
 	case uint64(j.badRecords())+1 <= j.maxBad(t.to-t.from, 1):
 		l.changeKind(t, plan.KindSetAside)
 	case t.indivisible:
-		l.failJobBy(t, tooMany(j.badRecords()+1, j.Settings.MaxBad))
+		l.failJobBy(t, tooMany(j.badRecords()+1, j.MaxBad()))
 	default:
 		l.failJobBy(t, spentReason(t))
 	}
@@ -198,7 +195,7 @@ func (l *Ledger) setAside(t *task) {
 // badRecords is the number of records that the job has set aside.
 func (j *job) badRecords() (n int64) {
 	for _, g := range j.Stages {
-		n += g.Sum.RecordsSkipped
+		n += g.Sum.GetRecordsSkipped()
 	}
 	return n
 }
@@ -208,8 +205,8 @@ func (j *job) badRecords() (n int64) {
 // total, and is capped at manyBad or half of the records read, whichever is more. Each scan
 // counts by its weight.
 func (j *job) maxBad(positions plan.Position, records int64) uint64 {
-	if j.Settings.MaxBad.Share == 0 || j.Plan == nil {
-		return j.Settings.MaxBad.Records
+	if j.MaxBad().Share == 0 || j.Plan == nil {
+		return j.MaxBad().Records
 	}
 	all := float64(records)
 	var read, unread float64
@@ -219,24 +216,24 @@ func (j *job) maxBad(positions plan.Position, records int64) uint64 {
 			done = min(done+positions, g.Width)
 		}
 		each := float64(max(g.Weight, 1)) / float64(max(g.Width, 1))
-		all, read, unread = all+float64(g.Sum.RecordsIn), read+each*float64(done), unread+each*float64(g.Width-done)
+		all, read, unread = all+float64(g.Sum.GetRecordsIn()), read+each*float64(done), unread+each*float64(g.Width-done)
 	}
 	switch {
 	case read == 0:
 		return manyBad
 	case unread > 0:
-		return min(j.Settings.MaxBad.Of(2*all*(read+unread)/read), max(manyBad, uint64(all/2)))
+		return min(j.MaxBad().Of(2*all*(read+unread)/read), max(manyBad, uint64(all/2)))
 	}
-	return j.Settings.MaxBad.Of(all)
+	return j.MaxBad().Of(all)
 }
 
 // manyBad is how many bad records a percentage allows before any record is read.
 const manyBad = 1000
 
-func tooMany(bad int64, allowed plan.Allowance) string {
+func tooMany(bad int64, allowed api.MaxBad) string {
 	records := why.Count(int(bad), "record is", "records are")
 	switch {
-	case allowed == plan.Allowance{}:
+	case allowed.None():
 		return "bad record"
 	case allowed.Share > 0:
 		return fmt.Sprintf("%s bad, but --max-bad allows %g%%", records, 100*allowed.Share)

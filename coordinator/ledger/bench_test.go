@@ -5,6 +5,9 @@ import (
 	"slices"
 	"testing"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -37,15 +40,15 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Slots: 4}})
 		step(ledger.CreditGranted{Worker: id, Session: 1, Leases: 8, Ahead: 1e9})
 	}
-	step(ledger.JobSubmitted{})
-	fragment := plan.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 1 << 40}
+	step(ledger.JobSubmitted{Settings: &facts.Settings{}})
+	fragment := &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: 1 << 40}
 	report := func(g ledger.Grant) {
-		o := plan.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: 1000}
+		o := &pb.Outcome{Fence: g.Lease.Fence, Kind: g.Lease.Kind, Range: g.Lease.Range, Class: plan.ClassDone, Elapsed: durationpb.New(1000)}
 		if g.Lease.Kind == plan.KindPlan {
-			o.Plan = &plan.Plan{Fragments: []plan.Fragment{fragment}, Stages: slices.Repeat([]plan.Stage{{Scan: &plan.Scan{}}}, stages)}
-			o.Plan.Stages[stages-1] = plan.Stage{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
+			o.Plan = &pb.Plan{Fragments: []*pb.Fragment{fragment}, Stages: slices.Repeat([]*pb.StagePlan{{Scan: &pb.Scan{}}}, stages)}
+			o.Plan.Stages[stages-1] = &pb.StagePlan{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 10}}
 		} else {
-			o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
+			o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}
 		step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
 		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: 1e9})

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
@@ -16,9 +17,9 @@ func (l *Ledger) answer(q plan.RequestID, code AnswerCode, id plan.JobID) {
 }
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) {
-	added := &state.JobAdded{At: l.now, Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads}
+	added := &facts.JobAdded{At: int64(l.now), Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
-		l.answerKnown(e.Request, added.Sum(), k)
+		l.answerKnown(e.Request, state.SumOf(added), k)
 		return
 	}
 	if code := l.checkRoom(&e); code != AnswerOK {
@@ -40,17 +41,17 @@ func (l *Ledger) checkRoom(e *JobSubmitted) AnswerCode {
 		return AnswerFull
 	}
 	l.countMemory()
-	if l.pinned(&e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
+	if l.pinned(e.Settings) && !plan.Fair(l.memory.ownPinned[user], l.memory.pinned, 1, int64(l.cfg.MaxJobs)) {
 		return AnswerKept
 	}
-	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), submittedBytes(&e.Settings, e.Spec, e.Uploads), l.cfg.MaxHeld) {
+	if !plan.Fair(l.memory.own[user], l.memory.all+min(l.memory.plans, l.cfg.MaxHeld/2), submittedBytes(e.Settings, e.Spec, e.Uploads), l.cfg.MaxHeld) {
 		return AnswerHeavy
 	}
 	return AnswerOK
 }
 
 // submittedBytes returns the memory that a user is charged for a submission.
-func submittedBytes(s *plan.Settings, spec, uploads []byte) int64 {
+func submittedBytes(s *facts.Settings, spec, uploads []byte) int64 {
 	n := int64(len(spec) + len(uploads))
 	if s.Overflow != nil {
 		n += s.Overflow.StageBytes
@@ -98,11 +99,11 @@ func (l *Ledger) countMemory() {
 
 // add counts a job if n is 1, and subtracts it if n is -1.
 func (h *memoryUse) add(j *state.Job, n int64) {
-	submitted := n * submittedBytes(&j.Settings, j.Spec, j.Uploads)
+	submitted := n * submittedBytes(j.Settings, j.Spec, j.Uploads)
 	h.own[j.Settings.User] += submitted
 	h.all += submitted
 	h.plans += n * j.Planned()
-	if j.Settings.KeepFor > 0 {
+	if j.Settings.KeepFor.AsDuration() > 0 {
 		h.ownPinned[j.Settings.User] += n
 		h.pinned += n
 	}
@@ -144,14 +145,14 @@ func (l *Ledger) jobCancelled(e JobCancelled) {
 	case j.placing():
 		l.answer(e.Request, AnswerPlacing, e.Job)
 	default:
-		l.endJob(j, state.PhaseCancelled, state.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
+		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
 		l.answer(e.Request, AnswerOK, e.Job)
 	}
 }
 
 func (l *Ledger) jobPaused(e JobPaused) {
 	if j := l.liveJob(e.Request, e.Job); j != nil {
-		l.record(&state.PauseSet{Job: e.Job, Paused: e.Paused})
+		l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused})
 		l.requeue(j)
 		l.notifyJob(e.Job)
 		l.answer(e.Request, AnswerOK, e.Job)
@@ -181,7 +182,7 @@ func (l *Ledger) jobRetried(e JobRetried) {
 	case !l.roomForLive(j.Settings.User):
 		l.answer(e.Request, AnswerFull, e.Job)
 	default:
-		l.record(&state.JobReopened{At: l.now, Job: e.Job, Spec: e.Spec})
+		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Spec: e.Spec})
 		l.countEnded(j, -1)
 		l.startJob(j)
 		l.answer(e.Request, AnswerOK, e.Job)
@@ -192,13 +193,13 @@ func (l *Ledger) jobRetried(e JobRetried) {
 func (l *Ledger) forget(j *state.Job) {
 	l.memory.add(j, -1)
 	l.countEnded(j, -1)
-	l.record(&state.JobForgotten{At: l.now, Job: j.ID})
+	l.record(&facts.JobForgotten{At: int64(l.now), Job: uint64(j.ID)})
 	l.promise(JobForgotten{j.ID})
 }
 
 // expires returns when an ended job is forgotten.
 func (l *Ledger) expires(j *state.Job) plan.Time {
-	if d := j.Settings.KeepFor; d > 0 {
+	if d := j.Settings.KeepFor.AsDuration(); d > 0 {
 		return j.Ended.Add(d)
 	}
 	return j.Ended.Add(l.cfg.KeepFor)
@@ -237,7 +238,7 @@ func (l *Ledger) expiryDue() {
 		}
 	}
 	if old {
-		l.record(&state.KeysDropped{Before: before})
+		l.record(&facts.KeysDropped{Before: int64(before)})
 	}
 	l.expireAt(next)
 }
@@ -261,17 +262,19 @@ func (l *Ledger) pruneKeys() {
 	}
 	if len(gone) > 0 {
 		slices.Sort(gone)
-		l.record(&state.KeysDropped{Before: gone[len(gone)/2] + 1})
+		l.record(&facts.KeysDropped{Before: int64(gone[len(gone)/2] + 1)})
 	}
 }
 
 // pinned reports whether a job is kept for its own keep time, regardless of KeepJobs. The store of
 // a lone worker needs only its latest job.
-func (l *Ledger) pinned(s *plan.Settings) bool { return s.KeepFor > 0 && !l.cfg.LoneWorker }
+func (l *Ledger) pinned(s *facts.Settings) bool {
+	return s.KeepFor.AsDuration() > 0 && !l.cfg.LoneWorker
+}
 
 // countEnded counts an ended job toward KeepJobs if n is 1, and subtracts it if n is -1.
 func (l *Ledger) countEnded(j *state.Job, n int) {
-	if !l.pinned(&j.Settings) {
+	if !l.pinned(j.Settings) {
 		l.prunable += n
 	}
 }
@@ -284,7 +287,7 @@ func (l *Ledger) prune() {
 	}
 	ended, users := map[string][]*state.Job{}, []string{}
 	for _, j := range l.state.Jobs {
-		if user := j.Settings.User; j.Phase.Over() && !l.pinned(&j.Settings) {
+		if user := j.Settings.User; j.Phase.Over() && !l.pinned(j.Settings) {
 			if len(ended[user]) == 0 {
 				users = append(users, user)
 			}
@@ -309,7 +312,11 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) {
 		l.answer(e.Request, AnswerFull, 0)
 		return
 	}
-	l.record(&state.CordonSet{Workers: slices.Clone(e.Workers), Cordoned: e.Cordoned})
+	set := &facts.CordonSet{Cordoned: e.Cordoned}
+	for _, id := range e.Workers {
+		set.Workers = append(set.Workers, string(id))
+	}
+	l.record(set)
 	for _, id := range e.Workers {
 		if w := l.fleet.Get(id); w != nil {
 			l.fleet.Cordon(w, e.Cordoned)

@@ -1,12 +1,14 @@
 package ledger
 
 import (
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// Event is something that happened. [Ledger.Step] takes these types, by value.
+// Event is something that happened. [Ledger.Step] takes these types, by value. The ledger keeps the
+// messages in them, so the shell must have checked their limits, and must not change them afterwards.
 type Event any
 
 // Events from clients.
@@ -17,7 +19,7 @@ type (
 		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
 		// is refused.
 		Key      string
-		Settings plan.Settings
+		Settings *facts.Settings
 		// Spec is the job as its user wrote it. Equal jobs have equal bytes.
 		Spec     []byte
 		PlanOnly bool
@@ -109,9 +111,9 @@ type (
 		// Certificate is the name in the worker's certificate; empty without TLS.
 		Certificate string
 		// Leases are running or waiting on the worker. They exclude those of Outcomes.
-		Leases []plan.HeldLease
+		Leases []*pb.HeldLease
 		// Outcomes are the worker's unacknowledged outcomes.
-		Outcomes []plan.Outcome
+		Outcomes []*pb.Outcome
 	}
 	// SessionLost: a session broke or fell silent.
 	SessionLost struct {
@@ -141,7 +143,7 @@ type (
 		Session  plan.SessionID
 		Sequence uint64
 		// Progress has an entry for each running lease.
-		Progress []plan.Progress
+		Progress []*pb.Progress
 	}
 	// CreditGranted: a worker can take more leases. A lease that has to wait for a slot there must
 	// be shorter than Ahead.
@@ -157,7 +159,7 @@ type (
 	OutcomeReported struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
-		Outcome plan.Outcome
+		Outcome *pb.Outcome
 	}
 	// WorkerDraining: a worker wants no more leases.
 	WorkerDraining struct {

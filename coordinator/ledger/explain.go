@@ -44,14 +44,14 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 	}
 	if j := l.jobs[sj.ID]; j != nil {
 		v.Stats.Running, v.Stats.Wasted = int64(j.leases), j.wasted
-		v.Stats.Time.Add(&j.time)
+		v.Stats.Time.Add(j.time)
 		v.Stats.Remaining = l.remaining(j, v.Stats.Remaining)
 		k := j.work
 		if len(k.excluded) > 0 {
 			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
 		}
 		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.lease != nil {
-			v.Stats.Status = k.tasks.List[0].Value.lease.read.Status
+			v.Stats.Status = k.tasks.List[0].Value.lease.read.GetStatus()
 		}
 	}
 	return v
@@ -129,8 +129,8 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 	} else if leased > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
 	}
-	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !k.job.Plan.Stages[n].Scans() {
-		reasons = append(reasons, why.Reason{Kind: why.Later, Name: k.job.Plan.Label(n + 1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
+	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !plan.Scans(k.job.Plan.Stages[n]) {
+		reasons = append(reasons, why.Reason{Kind: why.Later, Name: plan.Label(k.job.Plan, n+1), N: int(k.durable.Done.Size), M: int(k.durable.Width)})
 	}
 	return reasons
 }

@@ -7,6 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -63,33 +66,41 @@ var failures = [plan.Classes]struct {
 // attemptError describes a failed attempt.
 type attemptError struct {
 	class   plan.Class
-	failure []byte // the worker's encoded error
-	reason  string // the message for people
+	failure *pb.Failure // the worker's error, or nil
+	reason  string      // the message for people
+	fence   plan.Fence  // set if the worker reported the failure
 	worker  plan.WorkerID
 	attempt uint32 // the attempt that reported failure
 }
 
-// fail records a failed attempt, and decides what happens to its batch.
-func (l *Ledger) fail(x *lease, o *plan.Outcome) {
-	t, k, row := x.task, x.task.work, &failures[o.Class]
+// reasonOf returns the start of a worker's message, for the ledger's own messages.
+func reasonOf(f *pb.Failure) string {
+	const maxBytes = 500
+	return api.Clip(f.GetMessage(), maxBytes)
+}
+
+// fail records a failed attempt that took some slot time, and decides what happens to its batch.
+func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
+	t, k, row := x.task, x.task.work, &failures[e.class]
 	if l.jobs[k.job.ID] != k.job || x.duplicate {
 		return
 	}
-	l.totals.Failed[o.Class]++
+	l.totals.Failed[e.class]++
 	if row.blames {
 		l.blameWorker(x.worker, t)
 	}
-	t.remember(x.worker, o, l.now)
-	l.exclude(t, x.worker, o)
+	e.worker, e.attempt = x.worker.Worker, t.tries
+	t.remember(e, l.now)
+	l.exclude(t, x.worker, e)
 	counted, kind := row.outage && t.countsForBreaker(), t.kind
 	if counted {
-		l.updateBreaker(t, o.Mark)
+		l.updateBreaker(t, api.Fingerprint(e.failure))
 	}
 	switch {
 	case !counted || k.breaker.until == 0:
 		spends := row.spends && (!row.free || t.lost > l.cfg.MaxLost)
-		l.logFailure(t, &state.RangeFailed{Fence: o.Fence, Range: t.rangeOf(), Class: o.Class, Detail: o.Failure, Spends: spends})
-		l.decide(t, o.Class, spends)
+		l.logFailure(t, &facts.RangeFailed{Fence: e.fence.Proto(), Class: e.class, Detail: e.failure, Spends: spends})
+		l.decide(t, e.class, spends)
 	case !k.job.Phase.Over() && !t.parked: // an outage costs no attempt
 		l.makeReady(t)
 	}
@@ -97,9 +108,9 @@ func (l *Ledger) fail(x *lease, o *plan.Outcome) {
 		l.checkStageExcluded(k)
 	}
 	if t.kind == plan.KindHalve && kind != plan.KindHalve {
-		k.job.time.Bisected += l.cost(x, o)
+		k.job.time.Bisected += took
 	} else {
-		k.job.time.Retried += l.cost(x, o)
+		k.job.time.Retried += took
 	}
 	l.requeue(k.job)
 }
@@ -119,8 +130,8 @@ func (l *Ledger) blameWorker(w *workers.Worker, t *task) {
 }
 
 // remember adds a failed attempt to the task's history.
-func (t *task) remember(w *workers.Worker, o *plan.Outcome, now plan.Time) {
-	row := &failures[o.Class]
+func (t *task) remember(e attemptError, now plan.Time) {
+	row := &failures[e.class]
 	t.ran = t.ran || t.runsOnce() && row.fallback != failJob // with failJob, the program could not start
 	if row.free {
 		t.lost++
@@ -128,13 +139,13 @@ func (t *task) remember(w *workers.Worker, o *plan.Outcome, now plan.Time) {
 	} else {
 		t.lost = 0
 	}
-	if last := (attemptError{o.Class, o.Failure, o.Reason, w.Worker, t.tries}); t.kind < plan.KindHalve || row.ends {
+	if t.kind < plan.KindHalve || row.ends {
 		if t.indivisible && !row.ends {
-			last.failure, last.attempt = t.lastErr.failure, t.lastErr.attempt // the earlier error names the record
+			e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt // the earlier error names the record
 		}
-		t.lastErr = last
+		t.lastErr = e
 	}
-	t.timedOut = t.timedOut || o.Class == plan.ClassKilledTime
+	t.timedOut = t.timedOut || e.class == plan.ClassKilledTime
 	t.firstFailure = cmp.Or(t.firstFailure, now)
 }
 
@@ -174,11 +185,12 @@ func (l *Ledger) retry(t *task, spends bool) {
 
 // logFailure counts a failure and records it in the log. Failed merges are not logged, because
 // their inputs remain.
-func (l *Ledger) logFailure(t *task, f *state.RangeFailed) {
+func (l *Ledger) logFailure(t *task, f *facts.RangeFailed) {
 	if f.Spends {
 		t.spent++
 	}
-	if t.work.kind != plan.KindMerge && (f.Spends || len(f.Detail) > 0) {
+	if t.work.kind != plan.KindMerge && (f.Spends || f.Detail != nil) {
+		f.Range = t.rangeOf().Proto()
 		l.record(f)
 	}
 }
@@ -219,9 +231,9 @@ func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 }
 
 // exclude excludes a worker from the batch or the stage that it has failed.
-func (l *Ledger) exclude(t *task, w *workers.Worker, o *plan.Outcome) {
-	row := &failures[o.Class]
-	x := exclusion{worker: w.Worker, incarnation: w.Incarnation, until: plan.Never, fence: o.Fence, class: o.Class, reason: o.Reason}
+func (l *Ledger) exclude(t *task, w *workers.Worker, e attemptError) {
+	row := &failures[e.class]
+	x := exclusion{worker: w.Worker, incarnation: w.Incarnation, until: plan.Never, fence: e.fence, class: e.class, reason: e.reason}
 	switch row.excludes {
 	case fromBatch:
 		x.until = l.now.Add(l.cfg.Fleet.Lease)
@@ -283,7 +295,7 @@ func (l *Ledger) exhausted(t *task) bool {
 
 // overBudget reports whether the job has exceeded its retry budget.
 func (j *job) overBudget() bool {
-	return j.Settings.RetryBudget > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.RetryBudget
+	return j.Settings.Limits.GetRetryBudget() > 0 && uint64(j.Retries-j.EarlierRetries) > j.Settings.Limits.GetRetryBudget()
 }
 
 // FailedForGood is the reason of a job that failed with a permanent error. The worker's error is
@@ -298,7 +310,7 @@ func spentReason(t *task) string {
 	if t.lastErr.class == plan.ClassExpired {
 		return fmt.Sprintf("a batch failed%s: its last worker (%s) stopped responding or was lost while running it; the batch may be crashing workers", times, t.lastErr.worker)
 	}
-	if t.lastErr.class == plan.ClassKilledTime && len(t.lastErr.failure) == 0 && t.lastErr.reason != "" { // the ledger stopped the attempt
+	if t.lastErr.class == plan.ClassKilledTime && t.lastErr.failure == nil && t.lastErr.reason != "" { // the ledger stopped the attempt
 		times += ": " + t.lastErr.reason
 	}
 	return "a batch failed" + times
@@ -313,11 +325,11 @@ func (l *Ledger) failJobBy(t *task, reason string) {
 		return
 	}
 	k, last := t.work, &t.lastErr
-	fault := state.Fault{Class: last.class, Reason: reason, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
-	t.describeIn(&fault)
+	fault := &facts.Fault{Class: last.class, Reason: reason, Detail: last.failure, Spent: t.spent >= k.job.attempts() || k.job.overBudget()}
+	t.describeIn(fault)
 	explained := func(c plan.Class) bool { return failures[c].fallback == failJob && !l.cfg.LoneWorker } // by the reason argument
 	x := k.durable.Failed.Get(t.from, t.to)
-	if x != nil && len(x.Value.Detail) > 0 && last.class != plan.ClassFatal && !explained(last.class) && !explained(x.Value.Class) && !t.indivisible {
+	if x != nil && x.Value.Detail != nil && last.class != plan.ClassFatal && !explained(last.class) && !explained(x.Value.Class) && !t.indivisible {
 		fault.Class, fault.Detail, fault.Attempt = x.Value.Class, x.Value.Detail, 1
 	}
 	l.endJob(k.job, state.PhaseFailed, fault)
@@ -339,8 +351,11 @@ func (l *Ledger) unpark(k *work) {
 }
 
 // describeIn fills in the fields of a fault that identify the batch.
-func (t *task) describeIn(f *state.Fault) {
-	f.Kind, f.Range, f.Batch, f.Attempt, f.Inputs = t.purpose(), t.rangeOf(), t.number, max(t.lastErr.attempt, 1), t.sourceInputs()
+func (t *task) describeIn(f *facts.Fault) {
+	const maxInputs = 100 // splits that are kept for replay
+	splits := t.splits()
+	f.Kind, f.Range, f.Batch, f.Attempt = t.purpose(), t.rangeOf().Proto(), t.number, max(t.lastErr.attempt, 1)
+	f.Inputs = slices.Clone(splits[:min(len(splits), maxInputs)])
 }
 
 // purpose is the task's original kind, also while it is being halved or set aside.
@@ -349,28 +364,6 @@ func (t *task) purpose() plan.Kind {
 		return plan.KindProcess
 	}
 	return t.kind
-}
-
-// maxInputs limits the splits of a failed batch that are kept for replay.
-const maxInputs = 100
-
-// sourceInputs returns the splits of a batch for state.Fault.Inputs.
-func (t *task) sourceInputs() (inputs []state.Input) {
-	k := t.work
-	if !k.scans() {
-		return nil
-	}
-	if k.job.Plan.List != nil {
-		for _, s := range k.layout.Ends(t.from, t.to) {
-			inputs = append(inputs, state.Input{Index: s.Fragment, From: s.From, To: s.To})
-		}
-		return inputs
-	}
-	splits := k.layout.Splits(t.from, t.to)
-	for _, s := range splits[:min(len(splits), maxInputs)] {
-		inputs = append(inputs, state.Input{Fragment: k.job.Plan.Fragments[s.Fragment].Payload, Index: s.Fragment, From: s.From, To: s.To})
-	}
-	return inputs
 }
 
 // backOff delays a batch's next attempt exponentially. A part of a batch that had no attempt left
@@ -460,7 +453,7 @@ func (l *Ledger) checkExcluded(t *task) {
 	t.excluded = slices.DeleteFunc(t.excluded, func(x exclusion) bool { return failures[x.class].fallback == left })
 	l.newWork = true
 	if left == spend {
-		l.logFailure(t, &state.RangeFailed{Fence: fence, Range: t.rangeOf(), Class: class, Spends: true})
+		l.logFailure(t, &facts.RangeFailed{Fence: fence.Proto(), Class: class, Spends: true})
 		if l.exhausted(t) {
 			t.lastErr = attemptError{class: class}
 			l.failJobBy(t, "there is no room for a batch on any worker's disk")

@@ -3,6 +3,7 @@ package ledger
 import (
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
@@ -56,22 +57,22 @@ func (l *Ledger) Figures(at plan.Time) Figures {
 func (l *Ledger) count(f state.Fact) {
 	t := &l.totals
 	switch f := f.(type) {
-	case *state.JobEnded:
-		t.Time.Add(&f.Time)
-	case *state.JobRestarted:
-		t.Time.Add(&f.Time)
-	case *state.RangeDone:
-		t.Time.Add(&f.Time)
+	case *facts.JobEnded:
+		t.Time.Add(plan.SlotTimeOf(f.Time))
+	case *facts.JobRestarted:
+		t.Time.Add(plan.SlotTimeOf(f.Time))
+	case *facts.RangeDone:
+		t.Time.Add(plan.SlotTimeOf(f.Time))
 		if f.Kind == plan.KindMerge || f.Range.Stage == 0 {
 			return
 		}
-		s := l.state.Job(f.Range.Job).StagePlan(f.Range.Stage)
+		s := l.state.Job(plan.JobID(f.Range.Job)).StagePlan(int(f.Range.Stage))
 		if !s.Commits {
 			t.Done++
 		}
-		if s.Scans() {
-			t.Records += f.Counters.RecordsIn
-			t.Bytes += f.Counters.BytesIn
+		if plan.Scans(s) {
+			t.Records += f.Counters.GetRecordsIn()
+			t.Bytes += f.Counters.GetBytesIn()
 		}
 	}
 }

@@ -23,7 +23,7 @@ func (l *Ledger) blocked(j *job) why.Reason {
 
 // jobBlocked is blocked without the quota. Jobs stay queued while their user is at the quota.
 func (l *Ledger) jobBlocked(j *job) why.Reason {
-	due := j.Submitted.Add(j.Settings.Delay)
+	due := j.Submitted.Add(j.Settings.Delay.AsDuration())
 	switch {
 	case j.Uploading:
 		return why.Reason{Kind: why.Uploading}
@@ -42,7 +42,7 @@ func (l *Ledger) jobBlocked(j *job) why.Reason {
 
 // full reports whether the job is at its concurrency limit.
 func (j *job) full() bool {
-	limit := int(j.Settings.MaxConcurrency)
+	limit := int(j.Settings.Limits.GetMaxConcurrency())
 	return limit > 0 && j.leases >= limit
 }
 

@@ -7,8 +7,9 @@ import (
 	"strings"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
@@ -174,7 +175,7 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	if at := k.durable.HandedOut; t.kind == plan.KindProcess && t.to+k.durable.Step()/2 > at && at < k.durable.Width {
 		r := t.rangeOf()
 		r.To = min(max(t.to, at)+k.durable.Step(), k.durable.Width)
-		l.record(&state.HandedOut{Range: r})
+		l.record(&facts.HandedOut{Range: r.Proto()})
 		if t.to > at {
 			g.After = l.state.Facts
 		}
@@ -226,24 +227,24 @@ func (l *Ledger) assign(t *task, w *workers.Worker, fence plan.Fence, slots int)
 }
 
 // describe builds the lease that is sent to the worker.
-func (l *Ledger) describe(x *lease) *plan.Lease {
+func (l *Ledger) describe(x *lease) *pb.Lease {
 	t := x.task
 	k, j := t.work, t.work.job
-	d := &plan.Lease{
-		Fence: x.fence, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
-		Timeout: l.timeout(t), Slots: x.slots, MayRestart: t.mayRestart(),
+	d := &pb.Lease{
+		Fence: x.fence.Proto(), Kind: t.kind, Range: t.rangeOf().Proto(), Batch: t.number, Attempt: t.tries,
+		Timeout: plan.Limit(l.timeout(t)), Slots: uint32(x.slots), MayRestart: t.mayRestart(),
 	}
 	if bad, may := uint64(j.badRecords()), j.maxBad(0, 0); bad < may {
 		d.MaySkip = may - bad
 	}
 	if t.kind == plan.KindHalve || t.kind == plan.KindSetAside {
-		d.Failure, d.Reason, d.Failed, d.FailedAttempt = t.lastErr.failure, t.lastErr.reason, t.processFailures, t.lastErr.attempt
-		if len(d.Failure) == 0 {
-			d.Reason = spentReason(t)
+		d.Failure, d.Failed, d.FailedAttempt = t.lastErr.failure, t.processFailures, t.lastErr.attempt
+		if d.Failure == nil {
+			d.Failure = &pb.Failure{Message: spentReason(t), ExitStatus: -1}
 		}
 	}
 	if k.plan == nil || k.plan.Replans {
-		d.FleetSlots = min(l.slotsFor(k), cmp.Or(j.user.quota, math.MaxInt))
+		d.FleetSlots = uint32(min(l.slotsFor(k), cmp.Or(j.user.quota, math.MaxInt)))
 	}
 	switch {
 	case k.kind == plan.KindMerge:
@@ -253,20 +254,16 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 		return d
 	case k.isSerial():
 		before := j.Checkpoint()
-		if old := l.state.Job(j.Settings.Replaces); before == nil && old != nil {
+		if old := l.state.Job(plan.JobID(j.Settings.Replaces)); before == nil && old != nil {
 			before = old.Checkpoint()
 		}
-		if before != nil {
-			d.Inputs = append(d.Inputs, *before)
-		}
-	case k.scans() && j.Plan.List != nil:
-		d.Splits = k.layout.Ends(t.from, t.to)
-	case k.scans():
-		d.Splits = k.layout.Splits(t.from, t.to)
+		d.Inputs = appendOutput(nil, before)
+	default:
+		d.Splits = t.splits()
 	}
 	for _, r := range k.reads {
-		if r.Table {
-			d.Tables = append(d.Tables, t.inputs(r))
+		if r.Table != "" {
+			d.Tables = append(d.Tables, &pb.Outputs{Outputs: t.inputs(r)})
 		} else {
 			d.Inputs = t.inputs(r)
 		}
@@ -274,8 +271,25 @@ func (l *Ledger) describe(x *lease) *plan.Lease {
 	return d
 }
 
-func appendOutput(list []plan.Output, o plan.Output) []plan.Output {
-	if o.None() {
+// splits returns the parts of the source that a batch reads, if any. If the plan has a file list,
+// they are only the first and the last, without their sources.
+func (t *task) splits() []*pb.Split {
+	k, p := t.work, t.work.job.Plan
+	switch {
+	case !k.scans():
+		return nil
+	case p.FileList != nil:
+		return k.layout.Ends(t.from, t.to)
+	}
+	splits := k.layout.Splits(t.from, t.to)
+	for _, s := range splits {
+		s.Source = plan.WithoutCuts(p.Fragments[s.Fragment])
+	}
+	return splits
+}
+
+func appendOutput(list []*pb.Output, o *pb.Output) []*pb.Output {
+	if o == nil {
 		return list
 	}
 	return append(list, o)
@@ -322,7 +336,7 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.wake(w)
 	l.settle(x)
 
-	o := &plan.Outcome{Class: endings[how].class, Reason: reason, Elapsed: l.now.Sub(x.granted)}
+	class, took := endings[how].class, x.slotTime(l.now.Sub(x.granted))
 	if how == expired {
 		l.fleet.Silence(w)
 	}
@@ -333,14 +347,14 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	case how == reported:
 	case how == superseded && waited:
 	case how == superseded && x.duplicate:
-		j.time.Raced += l.cost(x, o)
+		j.time.Raced += took
 	case how == superseded:
-		j.time.Refused += l.cost(x, o)
+		j.time.Refused += took
 	case x.duplicate:
 	case t.runsOnce() && how != returned && how != stuck:
 		l.interrupt(x, cmp.Or(reason, "worker "+string(w.Worker)+" was stopped or lost"))
-	case o.Class != plan.ClassUnspecified && !waited:
-		l.fail(x, o)
+	case class != plan.ClassUnspecified && !waited:
+		l.fail(x, attemptError{class: class, reason: reason}, took)
 	default:
 		l.makeReady(t)
 	}
@@ -360,17 +374,17 @@ func (l *Ledger) waits(x *lease) bool {
 	return taken >= x.worker.Slots
 }
 
-// cost is the slot time of an attempt.
-func (l *Ledger) cost(x *lease, o *plan.Outcome) time.Duration {
-	return o.Elapsed * time.Duration(x.slots)
+// slotTime is the slot time of an attempt that has run for a time.
+func (x *lease) slotTime(elapsed time.Duration) time.Duration {
+	return elapsed * time.Duration(x.slots)
 }
 
 // takeSlotTime returns the job's slot time that is not logged yet, and resets it.
-func (l *Ledger) takeSlotTime(j *job) plan.SlotTime {
+func (l *Ledger) takeSlotTime(j *job) *pb.SlotTime {
 	t := j.time
 	t.Idle = l.idle - j.idle
 	j.time, j.idle, j.timeLogged = plan.SlotTime{}, l.idle, l.now
-	return t
+	return t.Proto()
 }
 
 // remove takes a lease out of the list. Leases end roughly in grant order, so it moves the few

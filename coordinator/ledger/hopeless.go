@@ -3,6 +3,7 @@ package ledger
 import (
 	"fmt"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -31,7 +32,7 @@ func (l *Ledger) runnableDue(id plan.JobID) {
 		l.checkRunnableLater(j)
 		return
 	}
-	l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
+	l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassUnable, Reason: fmt.Sprintf("no worker could run it for %v (the coordinator's --wait-for-worker): %s",
 		l.cfg.WaitForWorker, why.Sentence(reasons))})
 }
 

@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -48,9 +50,9 @@ type work struct {
 	kind       plan.Kind
 	pool       *pool
 	durable    *state.Stage
-	plan       *plan.Stage // nil for planning
-	layout     *cut.Layout // of a scanning stage
-	reads      []plan.Read
+	plan       *pb.StagePlan // nil for planning
+	layout     *cut.Layout   // of a scanning stage
+	reads      []*pb.Read
 	input      cut.Exchange // the sizes of the reads
 	free       cut.Set      // positions that are not cut yet
 	tasks      cut.Spans[*task]
@@ -121,7 +123,7 @@ type lease struct {
 	started    bool          // the worker has reported its start
 	duplicate  bool          // other tasks also process its range
 	waited     bool          // it had no slot when noteWaiting ran
-	read       plan.Progress // the last reported progress
+	read       *pb.Progress  // the last reported progress, or nil
 	progressAt plan.Time     // when read last changed
 	recalled   bool
 	readopted  bool // it had ended in this term, so its failure is counted already
@@ -148,10 +150,10 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 			k.withheld = k.layout.Start(k.withheld)
 		}
 	}
-	if d := sj.Settings.Delay; d > 0 {
+	if d := sj.Settings.Delay.AsDuration(); d > 0 {
 		l.schedule(max(sj.Submitted.Add(d), l.now), jobDue{j.ID})
 	}
-	if d := sj.Settings.Deadline; d > 0 {
+	if d := sj.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
 		l.schedule(sj.Began().Add(d), jobDue{j.ID})
 	}
 	if j.Uploading {
@@ -176,7 +178,7 @@ func (l *Ledger) beginWork(j *job) {
 		k.kind = plan.KindPlan
 	case len(merges) > 0:
 		k.stage, k.kind, k.durable, k.plan = stage-1, plan.KindMerge, j.Stages[stage-1], j.StagePlan(stage-1)
-		k.reads = j.Plan.Reads(stage) // only to pack them
+		k.reads = plan.Reads(j.Plan, stage) // only to pack them
 	default:
 		l.measureInputs(k)
 	}
@@ -216,20 +218,20 @@ func (l *Ledger) endWork(j *job) {
 }
 
 // mergeRanges returns the ranges of a stage's inputs that should be merged first. Inputs are
-// merged only if they are many, and large in total.
+// merged only if they are many and large in total, and their stage has a combiner.
 func (l *Ledger) mergeRanges(k *work) (runs [][2]plan.Position) {
-	if k.stage < 2 || !k.job.Plan.Collects(k.stage) {
+	if k.stage < 2 || !plan.Collects(k.job.Plan, k.stage) {
 		return nil
 	}
 	before := k.job.Stages[k.stage-1]
-	if !k.job.StagePlan(k.stage-1).Mergeable || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
+	if k.job.StagePlan(k.stage-1).Combine == nil || len(before.Done.List) <= l.cfg.MergeFanIn || before.Bytes < l.cfg.MergeBytes {
 		return nil
 	}
 	large := before.Bytes / int64(l.cfg.MergeFanIn) // a merge would only copy a larger output
 	list := before.Done.List
 	for i := 0; i < len(list); {
 		n := i
-		for n < len(list) && n-i < l.cfg.MergeFanIn && list[n].Value.Bytes <= large && !before.Aside.Overlaps(list[i].From, list[n].To) {
+		for n < len(list) && n-i < l.cfg.MergeFanIn && list[n].Value.GetBytes() <= large && !before.Aside.Overlaps(list[i].From, list[n].To) {
 			n++
 		}
 		if n-i >= 2 {
@@ -335,13 +337,13 @@ func (l *Ledger) jobDue(id plan.JobID) {
 	if j == nil {
 		return
 	}
-	if d := j.Settings.Deadline; d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
-		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
+	if d := j.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
+		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return
 	}
 	if k := j.work; k.tooManyInputs {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", k.job.Plan.Label(k.stage), maxOutputs)
-		l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassFatal, Reason: reason})
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", plan.Label(k.job.Plan, k.stage), maxOutputs)
+		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}
 	l.checkStageExcluded(j.work)
@@ -349,8 +351,8 @@ func (l *Ledger) jobDue(id plan.JobID) {
 }
 
 // endJob ends a job as failed or cancelled.
-func (l *Ledger) endJob(j *job, phase state.Phase, why state.Fault) {
-	l.record(&state.JobEnded{At: l.now, Job: j.ID, Phase: phase, Fault: why, Time: l.takeSlotTime(j), Resumable: j.resumable(), Numbered: j.batches})
+func (l *Ledger) endJob(j *job, phase state.Phase, why *facts.Fault) {
+	l.record(&facts.JobEnded{At: int64(l.now), Job: uint64(j.ID), Phase: pb.JobState(phase), Fault: why, Time: l.takeSlotTime(j), Resumable: j.resumable(), Numbered: j.batches})
 	l.closeJob(j)
 }
 

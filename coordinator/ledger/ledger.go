@@ -15,6 +15,7 @@ import (
 	"fmt"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -107,7 +108,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 	if len(l.awaited) > 0 {
 		l.schedule(l.awaitBy, graceDue{})
 	}
-	l.record(&state.TermBegan{Term: term}) // last, so that the leases of existing jobs don't depend on it
+	l.record(&facts.TermBegan{Term: uint64(term)}) // last, so that the leases of existing jobs don't depend on it
 	l.initial, l.decision = l.decision, Decision{}
 	return l
 }
@@ -193,7 +194,7 @@ func (l *Ledger) handle(e Event) {
 	case OutputPacked:
 		l.outputPacked(e)
 	case NameBanned:
-		l.record(&state.BanSet{Name: e.Name, Banned: e.Banned})
+		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:
 		l.workersCordoned(e)
 	case WorkersDrained:

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
 // With --retries 0, a user's program is not started twice on the same batch. Every way to
@@ -31,7 +31,7 @@ func (t *task) usedUp() bool { return t.ran && t.kind == plan.KindProcess }
 func (l *Ledger) interrupt(x *lease, reason string) {
 	t := x.task
 	t.ran, t.lastErr = true, attemptError{class: plan.ClassExpired, reason: reason, worker: x.worker.Worker, attempt: t.tries}
-	l.logFailure(t, &state.RangeFailed{Range: t.rangeOf(), Class: plan.ClassExpired, Spends: true})
+	l.logFailure(t, &facts.RangeFailed{Class: plan.ClassExpired, Spends: true})
 	l.makeReady(t)
 }
 

@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -34,11 +35,11 @@ type (
 		Sequence uint64
 	}
 	// Grant gives a lease to a worker once the first After facts are durable. Usually they already
-	// are.
+	// are. The shell may set the lease's own fields and its seal; the other messages in it are shared.
 	Grant struct {
 		Worker  plan.WorkerID
 		Session plan.SessionID
-		Lease   *plan.Lease
+		Lease   *pb.Lease
 		After   uint64
 	}
 	// Revoke ends a lease. With IfWaiting, it applies only if the lease has not started.

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
@@ -18,48 +19,49 @@ func (l *Ledger) outcomeReported(e OutcomeReported) {
 		return // the worker repeats it when it attaches
 	}
 	l.fleet.Hear(w, l.now)
-	l.outcome(w, &e.Outcome)
+	l.outcome(w, e.Outcome)
 	l.wake(w)
 }
 
 // outcome handles the end of an attempt. A success counts if its range is still needed, even if it
 // is late or another leader granted the lease.
-func (l *Ledger) outcome(w *workers.Worker, o *plan.Outcome) {
-	x := l.leases[o.Fence]
+func (l *Ledger) outcome(w *workers.Worker, o *pb.Outcome) {
+	fence, r, elapsed := plan.FenceOf(o.Fence), plan.RangeOf(o.Range), o.Elapsed.AsDuration()
+	x := l.leases[fence]
 	if x != nil && x.worker != w {
 		x = nil
 	}
 	refused := ""
-	if o.Class.Done() {
-		refused = l.whyStale(o.Fence, o.Kind, o.Range)
+	if plan.Succeeded(o.Class) {
+		refused = l.whyStale(fence, o.Kind, r)
 	}
-	if refused != "" && (l.state.Holds(o.Range, o.Output.Object) || l.state.HoldsLetters(o.Range.Job, o.Letters.Object)) {
-		l.promise(Acknowledge{w.Worker, w.Session, o.Fence, ""}) // a repeated report of the winner
+	if refused != "" && (l.state.Holds(r, o.Output.GetObject()) || l.state.HoldsLetters(r.Job, o.Letters.GetObject())) {
+		l.promise(Acknowledge{w.Worker, w.Session, fence, ""}) // a repeated report of the winner
 		return
 	}
-	l.promise(Acknowledge{w.Worker, w.Session, o.Fence, refused})
+	l.promise(Acknowledge{w.Worker, w.Session, fence, refused})
 	switch {
 	case refused != "":
-		if j := l.jobs[o.Range.Job]; j != nil {
+		if j := l.jobs[r.Job]; j != nil {
 			j.wasted++
-			j.time.Refused += o.Elapsed
+			j.time.Refused += elapsed
 		}
 		if x != nil {
 			l.end(x, reported, "")
 			l.cancelRange(x.task.work, x.task.from, x.task.to, refused)
 			l.requeue(x.task.work.job)
 		}
-	case o.Class.Done():
+	case plan.Succeeded(o.Class):
 		l.batchDone(x, w, o)
-	case x != nil && o.Elapsed > 0 && (o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
+	case x != nil && elapsed > 0 && (o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, stopped, "")
 	case x != nil && (x.readopted || o.Class == plan.ClassReturned || o.Class == plan.ClassCancelled):
 		l.end(x, returned, "")
-	case x != nil && len(o.Widenings) > 0 && !x.duplicate && x.task.mayRestart() && !x.task.unneeded():
+	case x != nil && o.Class == plan.ClassFatal && len(o.Failure.GetWidenings()) > 0 && !x.duplicate && x.task.mayRestart() && !x.task.unneeded():
 		l.restart(x, o)
 	case x != nil:
 		l.end(x, reported, "")
-		l.fail(x, o)
+		l.fail(x, attemptError{class: o.Class, failure: o.Failure, reason: reasonOf(o.Failure), fence: fence}, x.slotTime(elapsed))
 	}
 }
 
@@ -84,21 +86,22 @@ func (l *Ledger) whyStale(f plan.Fence, kind plan.Kind, r plan.Range) string {
 }
 
 // batchDone records a successful attempt, or passes on the cuts that a KindHalve lease found.
-func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
-	j := l.jobs[o.Range.Job]
+func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *pb.Outcome) {
+	r := plan.RangeOf(o.Range)
+	j := l.jobs[r.Job]
 	k := j.work
-	took := o.Elapsed
+	took := o.Elapsed.AsDuration()
 	if x != nil {
 		l.end(x, reported, "")
-		took = l.cost(x, o)
+		took = x.slotTime(took)
 	}
 	if o.Kind != plan.KindPlan && (o.Kind != plan.KindProcess || !k.plan.Replans) {
 		o.Plan = nil
 	}
 	if reason := j.whyFatal(o); reason != "" {
-		fault := state.Fault{Class: plan.ClassFatal, Reason: reason, Detail: o.Failure}
+		fault := &facts.Fault{Class: plan.ClassFatal, Reason: reason, Detail: o.Failure}
 		if x != nil {
-			x.task.describeIn(&fault)
+			x.task.describeIn(fault)
 		}
 		l.endJob(j, state.PhaseFailed, fault)
 		return
@@ -117,19 +120,19 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 		l.succeeded(k, x, w, o)
 	}
 
-	l.cancelRange(k, o.Range.From, o.Range.To, "the batch is done")
-	k.free.Cut(o.Range.From, o.Range.To)
-	f := &state.RangeDone{
-		At: l.now, Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: o.Counters, Elapsed: o.Elapsed, Plan: o.Plan,
+	l.cancelRange(k, r.From, r.To, "the batch is done")
+	k.free.Cut(r.From, r.To)
+	f := &facts.RangeDone{
+		At: int64(l.now), Kind: o.Kind, Range: o.Range, Output: o.Output, Counters: o.Counters, Elapsed: o.Elapsed, Plan: o.Plan,
 		Letters: o.Letters, Last: o.Last && k.isSerial(),
 	}
 	if k.isSerial() {
-		l.dropOutputs(k.durable.Done.List, 0, o.Range.From)
+		l.dropOutputs(k.durable.Done.List, 0, r.From)
 	}
 	if k.kind == plan.KindMerge && j.MayRestart() { // dropReleased won't know these names
-		l.dropOutputs(k.durable.Done.List, o.Range.From, o.Range.To)
+		l.dropOutputs(k.durable.Done.List, r.From, r.To)
 	}
-	if g := k.durable; l.now.Sub(j.timeLogged) >= time.Second || g.Done.Size+o.Range.To-o.Range.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
+	if g := k.durable; l.now.Sub(j.timeLogged) >= time.Second || g.Done.Size+r.To-r.From == g.Width || k.plan != nil && k.plan.PrefixLimit != nil {
 		f.Time = l.takeSlotTime(j)
 	}
 	if o.Class == plan.ClassDoneWithSkips {
@@ -138,7 +141,7 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 	l.record(f)
 	if k.isSerial() {
 		k.basis = l.state.Facts // the next batch depends on this one's output
-		if o.Range.From == 0 && j.Settings.Writer != 0 {
+		if r.From == 0 && j.Settings.Writer != 0 {
 			l.replace(j)
 		}
 	}
@@ -150,16 +153,16 @@ func (l *Ledger) batchDone(x *lease, w *workers.Worker, o *plan.Outcome) {
 func (l *Ledger) replace(by *job) {
 	for _, id := range slices.Sorted(maps.Keys(l.jobs)) {
 		old := l.jobs[id]
-		if id < by.ID && (id == by.Settings.Writer || old.Settings.Writer == by.Settings.Writer) {
-			l.endJob(old, state.PhaseCancelled, state.Fault{Class: plan.ClassCancelled, Reason: "another job has taken its place"})
+		if id < by.ID && (uint64(id) == by.Settings.Writer || old.Settings.Writer == by.Settings.Writer) {
+			l.endJob(old, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: "another job has taken its place"})
 		}
 	}
 }
 
 // succeeded learns from a success: it updates the speeds, and closes the breaker.
-func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome) {
+func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *pb.Outcome) {
 	if x != nil {
-		k.pace.learn(w, o.Range.To-o.Range.From, o.Elapsed)
+		k.pace.learn(w, plan.Position(o.Range.To-o.Range.From), o.Elapsed.AsDuration())
 	}
 	if w.State() == pb.WorkerState_WORKER_STATE_QUARANTINED {
 		l.notifyWorker(w)
@@ -173,12 +176,13 @@ func (l *Ledger) succeeded(k *work, x *lease, w *workers.Worker, o *plan.Outcome
 }
 
 // whyFatal returns why a successful outcome fails its job, or "" if it doesn't.
-func (j *job) whyFatal(o *plan.Outcome) string {
+func (j *job) whyFatal(o *pb.Outcome) string {
+	r := plan.RangeOf(o.Range)
 	if o.Kind == plan.KindPlan {
 		if o.Plan == nil {
 			return "the planner gave no plan"
 		}
-		if err := o.Plan.Check(); err != nil {
+		if err := plan.Check(o.Plan); err != nil {
 			return "the planner's plan is broken: " + err.Error()
 		}
 		if j.Before != nil && !j.SamePlan(o.Plan) {
@@ -186,24 +190,24 @@ func (j *job) whyFatal(o *plan.Outcome) string {
 		}
 	}
 	if o.Kind == plan.KindProcess && o.Plan != nil {
-		if err := j.CheckTail(o.Range.Stage, o.Plan); err != nil {
+		if err := j.CheckTail(r.Stage, o.Plan); err != nil {
 			return fmt.Sprintf("the new plan of stage %s is broken: %v", j.work.plan.Name, err)
 		}
 	}
 	if o.Kind == plan.KindHalve && !cutsInside(o) {
 		return fmt.Sprintf("a batch can't be cut at %v", o.Cuts)
 	}
-	if bad := j.badRecords() + o.Counters.RecordsSkipped; bad > 0 && uint64(bad) > j.maxBad(o.Range.To-o.Range.From, o.Counters.RecordsIn) {
-		return tooMany(bad, j.Settings.MaxBad)
+	if bad := j.badRecords() + o.Counters.GetRecordsSkipped(); bad > 0 && uint64(bad) > j.maxBad(r.To-r.From, o.Counters.GetRecordsIn()) {
+		return tooMany(bad, j.MaxBad())
 	}
 	return ""
 }
 
 // cutsInside reports whether an outcome has at most two cuts, ascending and inside its batch.
-func cutsInside(o *plan.Outcome) bool {
-	last := int64(o.Range.From)
+func cutsInside(o *pb.Outcome) bool {
+	last := o.Range.From
 	for _, at := range o.Cuts {
-		if at <= last || at >= int64(o.Range.To) {
+		if at <= last || at >= o.Range.To {
 			return false
 		}
 		last = at
@@ -213,10 +217,10 @@ func cutsInside(o *plan.Outcome) bool {
 
 // advance continues a job after the range of an outcome is done: it packs outputs, starts the next
 // stage, or closes the job.
-func (l *Ledger) advance(j *job, k *work, o *plan.Outcome) {
+func (l *Ledger) advance(j *job, k *work, o *pb.Outcome) {
 	l.notifyJob(j.ID)
 	g := k.durable
-	l.pack(k, o.Range.From)
+	l.pack(k, plan.Position(o.Range.From))
 	l.dropReleased(j)
 	switch {
 	case j.Phase.Over():

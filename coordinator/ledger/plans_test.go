@@ -2,12 +2,10 @@ package ledger_test
 
 import (
 	"fmt"
-	"slices"
 	"strconv"
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? marks an end that an
@@ -15,15 +13,15 @@ import (
 // batches:N, records:N, bytes:N, collect; a stage ends in + when its outputs may be
 // merged, in ! when it commits files, and in ^N when the first N records of its
 // outputs are enough; in > when it is serial. See graphOf for the rest.
-func makePlan(a args) *plan.Plan {
-	made := &plan.Plan{}
+func makePlan(a args) *pb.Plan {
+	made := &pb.Plan{}
 	for _, word := range a.list("fragments") {
 		known, unindexed := strings.CutSuffix(word, "?")
 		parts := strings.Split(known, ":")
 		size, whole := strings.CutSuffix(parts[0], "w")
 		size, records := strings.CutSuffix(size, "r")
 		extent, _ := strconv.ParseInt(size, 10, 64)
-		f := plan.Fragment{Unit: pb.Unit_UNIT_BYTES, Extent: extent, SizeBytes: extent, Whole: whole, Payload: []byte(word)}
+		f := &pb.Fragment{Unit: pb.Unit_UNIT_BYTES, Extent: extent, SizeBytes: extent, Whole: whole, Path: word}
 		if records {
 			f.Unit = pb.Unit_UNIT_RECORDS
 		}
@@ -32,22 +30,25 @@ func makePlan(a args) *plan.Plan {
 			f.Cuts = append(f.Cuts, at)
 		}
 		if unindexed {
-			f.Unindexed = extent - slices.Max(append(f.Cuts, 0))
+			f.ProtoReflect().SetUnknown([]byte{12 << 3, 1})
 		}
 		made.Fragments = append(made.Fragments, f)
 	}
 	for i, word := range a.list("stages") {
-		var s plan.Stage
-		name, merge := strings.CutSuffix(graphOf(word, &s), "+")
+		s := &pb.StagePlan{}
+		name, merge := strings.CutSuffix(graphOf(word, s), "+")
 		name, serial := strings.CutSuffix(name, ">")
 		name, commits := strings.CutSuffix(name, "!")
 		name, prefix, limited := strings.Cut(name, "^")
 		rule, size, _ := strings.Cut(name, ":")
 		n, _ := strconv.ParseInt(size, 10, 64)
-		s.Name, s.Output, s.Mergeable, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), pb.OutputKind_OUTPUT_KIND_BYTES, merge, commits, a.list("requires")
+		s.Name, s.Output, s.Commits, s.Requires = fmt.Sprintf("s%d", i+1), pb.OutputKind_OUTPUT_KIND_BYTES, commits, a.list("requires")
 		s.Cut = &pb.Cut{Rule: rules[rule], Size: n, MaxFiles: uint32(a.num("files")), Serial: serial, LeastBytes: a.num("least")}
 		if s.Replans = rule == "replan"; s.Replans || rule == "collect" {
 			s.Input = pb.StageInput_STAGE_INPUT_COLLECT
+		}
+		if merge {
+			s.Combine = &pb.Step{}
 		}
 		if limited {
 			n, _ := strconv.ParseInt(prefix, 10, 64)
@@ -61,14 +62,16 @@ func makePlan(a args) *plan.Plan {
 // graphOf sets the inputs of a stage, and returns the rest of its word. @FIRST-COUNT is a scan, and
 // *N is N partitions. Each <MSTAGE[.STAGE…] is a read. M is a, f, h or r for its mode, in upper case
 // for a table.
-func graphOf(word string, s *plan.Stage) string {
+func graphOf(word string, s *pb.StagePlan) string {
 	parts := strings.Split(word, "<")
 	for _, part := range parts[1:] {
 		mode := strings.ToLower(part[:1])
-		r := plan.Read{Mode: pb.ReadMode(strings.Index(" afhr", mode)), Table: mode != part[:1]}
+		r := &pb.Read{Mode: pb.ReadMode(strings.Index(" afhr", mode))}
+		if mode != part[:1] {
+			r.Table = "t"
+		}
 		for from := range strings.SplitSeq(part[1:], ".") {
-			n, _ := strconv.Atoi(from)
-			r.Stages = append(r.Stages, n)
+			r.Stages = append(r.Stages, number(from))
 		}
 		s.Reads = append(s.Reads, r)
 	}
@@ -76,16 +79,19 @@ func graphOf(word string, s *plan.Stage) string {
 	word, partitions, found := strings.Cut(parts[0], "*")
 	if found {
 		s.Input = pb.StageInput_STAGE_INPUT_PARTITIONS
-		s.Partitions, _ = strconv.Atoi(partitions)
+		s.Partitions = number(partitions)
 	}
 	word, scan, found := strings.Cut(word, "@")
 	if found {
 		first, count, _ := strings.Cut(scan, "-")
-		s.Scan = &plan.Scan{}
-		s.Scan.First, _ = strconv.Atoi(first)
-		s.Scan.Count, _ = strconv.Atoi(count)
+		s.Scan = &pb.Scan{First: number(first), Count: number(count)}
 	}
 	return word
+}
+
+func number(word string) uint32 {
+	n, _ := strconv.ParseUint(word, 10, 32)
+	return uint32(n)
 }
 
 var rules = map[string]pb.CutRule{

@@ -13,6 +13,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -79,7 +82,7 @@ type play struct {
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
-	leases  map[string]*plan.Lease // by their batch, the last also without the attempt
+	leases  map[string]*pb.Lease // by their batch, the last also without the attempt
 	session map[plan.WorkerID]plan.SessionID
 	asked   plan.RequestID
 	said    []string
@@ -87,7 +90,7 @@ type play struct {
 }
 
 func newPlay(t *testing.T) *play {
-	p := &play{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*plan.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
+	p := &play{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*pb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
 	p.cfg.StandStill = 0 // scripts leave out ticks
 	p.begin(state.New())
 	return p
@@ -95,11 +98,8 @@ func newPlay(t *testing.T) *play {
 
 func (p *play) begin(s *state.State) {
 	p.term++
-	snapshot, err := s.Snapshot()
-	if err != nil {
-		p.t.Fatal(err)
-	}
-	if p.replica, err = state.Restore(snapshot); err != nil {
+	var err error
+	if p.replica, err = state.Restore(s.Snapshot()); err != nil {
 		p.t.Fatal(err)
 	}
 	p.l = ledger.New(p.cfg, s, 1, p.term, p.at)
@@ -111,11 +111,7 @@ func (p *play) step(e ledger.Event) {
 	p.seed++
 	d := p.l.Step(p.at, p.seed, e)
 	for _, f := range d.Facts {
-		b, err := state.Encode(f)
-		if err != nil {
-			p.t.Fatal(err)
-		}
-		read, err := state.Decode(b)
+		read, err := state.Decode(state.Encode(f))
 		if err == nil {
 			err = p.replica.Apply(read)
 		}
@@ -123,8 +119,7 @@ func (p *play) step(e ledger.Event) {
 			p.t.Fatalf("a replica can't follow: %v", err)
 		}
 	}
-	leader, _ := p.l.State().Snapshot()
-	if other, _ := p.replica.Snapshot(); !bytes.Equal(leader, other) {
+	if leader, other := p.l.State().Snapshot(), p.replica.Snapshot(); !bytes.Equal(leader, other) {
 		p.t.Fatalf("a replica differs after %T:\n%q\n%q", e, leader, other)
 	}
 	for _, o := range append(slices.Clone(d.Orders), d.Promises...) {
@@ -290,7 +285,7 @@ func (p *play) worker(a args) (plan.WorkerID, plan.SessionID) {
 	return w, p.session[w]
 }
 
-func (p *play) lease(name string) *plan.Lease {
+func (p *play) lease(name string) *pb.Lease {
 	x := p.leases[name]
 	if x == nil {
 		p.t.Fatalf("no lease %s was granted", name)
@@ -361,7 +356,7 @@ func (p *play) workerEvent(a args) ledger.Event {
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: p.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, plan.Progress{Fence: p.lease(name).Fence, Bytes: a.num("read")})
+			e.Progress = append(e.Progress, &pb.Progress{Fence: p.lease(name).Fence, Bytes: a.num("read")})
 		}
 		return e
 	case "silent":
@@ -376,10 +371,11 @@ func (p *play) workerEvent(a args) ledger.Event {
 	return ledger.OutcomeReported{Worker: w, Session: s, Outcome: p.outcome(a, a.plain[1])}
 }
 
-func labels(words []string) (out []plan.Label) {
+func labels(words []string) map[string]string {
+	out := map[string]string{}
 	for _, w := range words {
 		key, value, _ := strings.Cut(w, ":")
-		out = append(out, plan.Label{Key: key, Value: value})
+		out[key] = value
 	}
 	return out
 }
@@ -388,12 +384,16 @@ func (p *play) submitted(a args) ledger.Event {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
 		Request: p.ask(), Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
-		Settings: plan.Settings{
-			Priority: int32(a.num("priority")), Weight: weight, Delay: a.time("delay"), Deadline: a.time("deadline"),
-			MaxAttempts: uint32(a.num("attempts")), RetryBudget: uint64(a.num("budget")), MaxBad: plan.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
-			MaxConcurrency: uint32(a.num("limit")), Labels: labels(a.list("labels")), Requires: a.list("requires"),
-			User: a.named["user"], Once: a.has("once"), NoRace: a.has("no-race"), KeepFor: a.time("for"),
-			BatchTimeout: a.time("timeout"), Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
+		Settings: &facts.Settings{
+			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
+			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
+			Labels: labels(a.list("labels")), Requires: a.list("requires"),
+			User: a.named["user"], Once: a.has("once"), NoRace: a.has("no-race"), KeepFor: plan.Limit(a.time("for")),
+			Limits: &pb.Limits{
+				Deadline: plan.Limit(a.time("deadline")), BatchTimeout: plan.Limit(a.time("timeout")),
+				RetryBudget: uint64(a.num("budget")), MaxConcurrency: uint32(a.num("limit")),
+			},
+			Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
 		},
 	}
 }
@@ -412,7 +412,7 @@ func (p *play) attached(a args) ledger.Event {
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
 			x := p.lease(name)
-			e.Leases = append(e.Leases, plan.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Started: state == "runs"})
+			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Started: state == "runs"})
 		}
 	}
 	for _, name := range a.list("done") {
@@ -427,23 +427,28 @@ var classes = map[string]plan.Class{
 	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
 
-func (p *play) outcome(a args, lease string) plan.Outcome {
+func (p *play) outcome(a args, lease string) *pb.Outcome {
 	class, known := classes[a.verb]
 	if !known {
 		p.t.Fatalf("no command %s", a.verb)
 	}
 	x := p.lease(lease)
-	records := int64(x.Range.To - x.Range.From)
+	records := x.Range.To - x.Range.From
 	if a.named["records"] != "" {
 		records = a.num("records")
 	}
-	o := plan.Outcome{
-		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: a.time("took"),
-		Failure: []byte(a.named["why"]), Reason: a.named["why"], Mark: a.named["why"], Widenings: []byte(a.named["wider"]),
-		Counters: plan.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
+	o := &pb.Outcome{
+		Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: class, Elapsed: durationpb.New(a.time("took")),
+		Counters: &pb.Counters{RecordsIn: records, RecordsOut: records, RecordsSkipped: a.num("skipped")},
+	}
+	if why, wider := a.named["why"], a.named["wider"]; why+wider != "" {
+		o.Failure = &pb.Failure{Message: why}
+		if wider != "" {
+			o.Failure.Widenings = []*pb.Widening{{Wider: wider}}
+		}
 	}
 	if said := a.named["output"]; said != "" {
-		o.Output = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
+		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
 		if strings.HasPrefix(said, "/") {
 			o.Output.Object = said
 		} else {
@@ -452,11 +457,11 @@ func (p *play) outcome(a args, lease string) plan.Outcome {
 		o.Counters.BytesOut = o.Output.Bytes
 	}
 	if a.verb == "plan" || a.named["stages"] != "" {
-		o.Plan, o.Counters = makePlan(a), plan.Counters{}
+		o.Plan, o.Counters = makePlan(a), nil
 	}
 	o.Last = a.has("last")
 	if said := a.named["letters"]; said != "" {
-		o.Letters = plan.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(said)}
+		o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(said)}
 		if strings.HasPrefix(said, "/") {
 			o.Letters.Object, o.Letters.Data = said, nil
 		}

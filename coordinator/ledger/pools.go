@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -15,7 +16,8 @@ import (
 // requirements share a pool, and a worker looks only at the queues of its own pools.
 type pool struct {
 	key        string
-	labels     []plan.Label
+	labels     map[string]string
+	labelKeys  []string // sorted
 	processors []string
 	members    []*workers.Worker // in no order
 	queues     []*queue          // non-empty ones, in no order
@@ -33,9 +35,9 @@ const (
 
 // missing returns the first requirement that the worker lacks, if any.
 func (p *pool) missing(w *workers.Worker) why.Reason {
-	for _, want := range p.labels {
-		if !slices.Contains(w.Labels, want) {
-			return why.Reason{Kind: why.LacksLabel, Name: want.Key + "=" + want.Value}
+	for _, key := range p.labelKeys {
+		if value, has := w.Labels[key]; !has || value != p.labels[key] {
+			return why.Reason{Kind: why.LacksLabel, Name: key + "=" + p.labels[key]}
 		}
 	}
 	for _, want := range p.processors {
@@ -52,7 +54,7 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	if k.plan != nil {
 		processors = k.plan.Requires
 	}
-	if p := k.job.Plan; p != nil && p.List != nil && (k.plan == nil || k.plan.Scans()) {
+	if k.job.Plan.GetFileList() != nil && (k.plan == nil || plan.Scans(k.plan)) {
 		processors = append(slices.Clip(processors), api.ListProcessor)
 	}
 	if k.job.Settings.Overflow != nil {
@@ -61,7 +63,7 @@ func (l *Ledger) acquirePool(k *work) *pool {
 	key := fmt.Sprintf("%q%q", labels, processors)
 	p := l.pools[key]
 	if p == nil {
-		p = &pool{key: key, labels: labels, processors: processors}
+		p = &pool{key: key, labels: labels, labelKeys: slices.Sorted(maps.Keys(labels)), processors: processors}
 		l.pools[key] = p
 		for w, h := range l.loads {
 			p.admit(w, h)
@@ -126,7 +128,7 @@ func (l *Ledger) slotsFor(k *work) int {
 			slots -= w.Slots
 		}
 	}
-	if limit := int(k.job.Settings.MaxConcurrency); limit > 0 {
+	if limit := int(k.job.Settings.Limits.GetMaxConcurrency()); limit > 0 {
 		slots = min(slots, limit)
 	}
 	return max(slots, 1)

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -107,7 +108,7 @@ func (l *Ledger) splitSilent(j *job) {
 	k := j.work
 	for i := 0; i < len(k.tasks.List) && l.fleet.Free > 0; i++ {
 		t := k.tasks.List[i].Value
-		if !t.ofSource() || t.indivisible || !k.cutsAnywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.stuckAfter(t) > 0 || j.Settings.BatchTimeout > 0 {
+		if !t.ofSource() || t.indivisible || !k.cutsAnywhere() || k.runsOnce() && !j.allowsBad() || t.lease == nil || l.stuckAfter(t) > 0 || j.Settings.Limits.GetBatchTimeout().AsDuration() > 0 {
 			continue
 		}
 		if x := t.lease; x.started && l.now.Sub(x.progressAt) > l.cfg.Stuck {
@@ -186,8 +187,8 @@ func (l *Ledger) tooLarge(t *task, w *workers.Worker, takes time.Duration) bool 
 func (l *Ledger) timeLeft(x *lease) time.Duration {
 	age := l.now.Sub(x.granted)
 	usual := x.task.estimate(x.worker)
-	if size := l.bytesOf(x.task); x.read.Bytes > 0 && x.read.Bytes < size {
-		whole := time.Duration(float64(x.progressAt.Sub(x.granted)) * float64(size) / float64(x.read.Bytes))
+	if size := l.bytesOf(x.task); x.read.GetBytes() > 0 && x.read.GetBytes() < size {
+		whole := time.Duration(float64(x.progressAt.Sub(x.granted)) * float64(size) / float64(x.read.GetBytes()))
 		return max(whole-age, usual-age, l.now.Sub(x.progressAt)-2*x.worker.Heartbeat)
 	}
 	if usual > age {
@@ -197,18 +198,18 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 }
 
 // progress records a lease's progress, and ends the lease if it is stuck.
-func (l *Ledger) progress(x *lease, p *plan.Progress) {
-	if p.Status != x.read.Status && x.task.work.isSerial() {
+func (l *Ledger) progress(x *lease, p *pb.Progress) {
+	if p.Status != x.read.GetStatus() && x.task.work.isSerial() {
 		l.notifyJob(x.task.work.job.ID)
 	}
-	if !x.started || *p != x.read {
-		x.started, x.read, x.progressAt = true, *p, l.now
+	if !x.started || p.Records != x.read.GetRecords() || p.Bytes != x.read.GetBytes() || p.Status != x.read.GetStatus() {
+		x.started, x.read, x.progressAt = true, p, l.now
 		l.estimatePace(x)
 		return
 	}
 	t := x.task
 	patience, still := l.stuckAfter(t), l.now.Sub(x.progressAt)
-	if patience > 0 && still > patience && !x.duplicate && t.work.job.Settings.BatchTimeout == 0 {
+	if patience > 0 && still > patience && !x.duplicate && t.work.job.Settings.Limits.GetBatchTimeout().AsDuration() == 0 {
 		l.end(x, stuck, fmt.Sprintf("the batch has read nothing for %v, while batches of its size take %v (--timeout allows more time)", why.Shown(still), why.Shown(t.slowDuration())))
 	}
 }
@@ -219,8 +220,8 @@ func (l *Ledger) estimatePace(x *lease) {
 	if t.kind != plan.KindProcess || t.work.pace.n > 0 {
 		return
 	}
-	if size := l.bytesOf(t); x.read.Bytes < size {
-		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.Bytes)/float64(size), l.now.Sub(x.granted))
+	if size := l.bytesOf(t); x.read.GetBytes() < size {
+		t.work.pace.guess(float64(t.to-t.from)*float64(x.read.GetBytes())/float64(size), l.now.Sub(x.granted))
 	}
 }
 

@@ -19,18 +19,18 @@ const maxOutputs = 500_000
 const maxOutputBytes = 1 << 40
 
 // scans reports whether the stage's batches read fragments.
-func (k *work) scans() bool { return k.kind == plan.KindProcess && k.plan.Scans() }
+func (k *work) scans() bool { return k.kind == plan.KindProcess && plan.Scans(k.plan) }
 
 // partitioned reports whether the stage's batches are ranges of partitions.
-func (k *work) partitioned() bool { return k.kind == plan.KindProcess && k.plan.Partitioned() }
+func (k *work) partitioned() bool { return k.kind == plan.KindProcess && plan.Partitioned(k.plan) }
 
 // outputs yields the ranges that have an output for a read, each with its stage.
-func (j *job) outputs(r plan.Read) iter.Seq2[int, *state.Span] {
+func (j *job) outputs(r *pb.Read) iter.Seq2[int, *state.Span] {
 	return func(yield func(int, *state.Span) bool) {
 		for _, stage := range r.Stages {
 			list := j.Stages[stage].Done.List
 			for i := range list {
-				if !list[i].Value.None() && !yield(stage, &list[i]) {
+				if list[i].Value != nil && !yield(int(stage), &list[i]) {
 					return
 				}
 			}
@@ -40,11 +40,11 @@ func (j *job) outputs(r plan.Read) iter.Seq2[int, *state.Span] {
 
 // measureInputs sums the outputs that a stage reads. If they are too many, the job fails in jobDue.
 func (l *Ledger) measureInputs(k *work) {
-	k.reads, k.input = k.job.Plan.Reads(k.stage), cut.Exchange{Cut: k.plan.Cut, Width: k.durable.Width}
+	k.reads, k.input = plan.Reads(k.job.Plan, k.stage), cut.Exchange{Cut: k.plan.Cut, Width: k.durable.Width}
 	count := 0
 	for _, r := range k.reads {
 		sum := &k.input.Shared
-		if r.Divided() {
+		if plan.Divided(r) {
 			sum = &k.input.Divided
 		}
 		for _, x := range k.job.outputs(r) {
@@ -53,7 +53,7 @@ func (l *Ledger) measureInputs(k *work) {
 				l.schedule(l.now, jobDue{k.job.ID})
 				return
 			}
-			*sum += min(x.Value.Bytes, maxOutputBytes)
+			*sum += min(x.Value.GetBytes(), maxOutputBytes)
 		}
 	}
 }
@@ -70,7 +70,7 @@ func (l *Ledger) packInputs(k *work) {
 	}
 	for _, r := range k.reads {
 		for _, x := range k.job.outputs(r) {
-			inline += len(x.Value.Data)
+			inline += len(x.Value.GetData())
 		}
 	}
 	if k.unpacked = inline > limit; !k.unpacked {
@@ -84,7 +84,7 @@ func (l *Ledger) packInputs(k *work) {
 }
 
 // inputs returns the outputs that a batch gets of a read.
-func (t *task) inputs(r plan.Read) (list []plan.Output) {
+func (t *task) inputs(r *pb.Read) (list []*pb.Output) {
 	j := t.work.job
 	if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
 		for _, x := range j.outputs(r) {
@@ -92,7 +92,7 @@ func (t *task) inputs(r plan.Read) (list []plan.Output) {
 		}
 		return list
 	}
-	size := func(x *state.Span) int64 { return min(max(x.Value.Bytes, 1), maxOutputBytes) }
+	size := func(x *state.Span) int64 { return min(max(x.Value.GetBytes(), 1), maxOutputBytes) }
 	var before, total int64
 	for _, x := range j.outputs(r) {
 		total += size(x)

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"cmp"
 
-	"github.com/millrace/millrace/coordinator/ledger/cut"
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
@@ -21,16 +21,16 @@ func (l *Ledger) pack(k *work, at plan.Position) {
 }
 
 // packOne packs a pile if it has at least the given size.
-func (l *Ledger) packOne(k *work, stage int, x *cut.Span[plan.Output], least int) {
+func (l *Ledger) packOne(k *work, stage int, x *state.Span, least int) {
 	start := plan.Range{Stage: stage, From: x.From}
-	if x.Value.Object != "" || len(x.Value.Data) < max(least, 1) || k.packing[start] {
+	if x.Value.GetObject() != "" || len(x.Value.GetData()) < max(least, 1) || k.packing[start] {
 		return
 	}
 	if k.packing == nil {
 		k.packing = map[plan.Range]bool{}
 	}
 	k.packing[start] = true
-	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
+	l.order(Pack{plan.Range{Job: k.job.ID, Stage: stage, From: x.From, To: x.To}, x.Value.GetData()})
 }
 
 // packRest packs the outputs that an ended job keeps.
@@ -49,11 +49,11 @@ func (l *Ledger) packRest(j *state.Job) {
 func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 	bytes := 0
 	for i := range g.Done.List {
-		bytes += len(g.Done.List[i].Value.Data)
+		bytes += len(g.Done.List[i].Value.GetData())
 	}
 	for i := range g.Done.List {
-		if x := &g.Done.List[i]; len(x.Value.Data) > 0 && bytes > l.cfg.InlineBytes {
-			l.order(Pack{plan.Range{Job: id, Stage: stage, From: x.From, To: x.To}, x.Value.Data})
+		if x := &g.Done.List[i]; len(x.Value.GetData()) > 0 && bytes > l.cfg.InlineBytes {
+			l.order(Pack{plan.Range{Job: id, Stage: stage, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -61,9 +61,9 @@ func (l *Ledger) packAll(id plan.JobID, stage int, g *state.Stage) {
 // packLetters packs the full piles of a job's dead letters.
 func (l *Ledger) packLetters(j *job) {
 	for i := j.Letters.Done.After(j.lettersPacked); i < len(j.Letters.Done.List); i++ {
-		if x := &j.Letters.Done.List[i]; len(x.Value.Data) >= state.FullPile {
+		if x := &j.Letters.Done.List[i]; len(x.Value.GetData()) >= state.FullPile {
 			j.lettersPacked = x.To
-			l.order(Pack{plan.Range{Job: j.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.Data})
+			l.order(Pack{plan.Range{Job: j.ID, Stage: state.LetterStage, From: x.From, To: x.To}, x.Value.GetData()})
 		}
 	}
 }
@@ -80,7 +80,7 @@ func (l *Ledger) outputPacked(e OutputPacked) {
 		}
 		return
 	}
-	l.record(&state.RangePacked{Range: e.Range, Object: e.Object})
+	l.record(&facts.RangePacked{Range: e.Range.Proto(), Object: e.Object})
 	if live := l.jobs[j.ID]; live != nil {
 		if live.work.unpacked {
 			l.packInputs(live.work)
@@ -113,7 +113,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 				l.promise(DropStage{j.ID, i})
 			}
 		}
-		l.record(&state.LettersDropped{Job: j.ID})
+		l.record(&facts.LettersDropped{Job: uint64(j.ID)})
 	}
 	l.answer(e.Request, AnswerOK, e.Job)
 }
@@ -122,7 +122,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 func (l *Ledger) dropOutputs(list []state.Span, from, to plan.Position) {
 	var objects []string
 	for i := 0; i < len(list) && list[i].To <= to; i++ {
-		if object := list[i].Value.Object; object != "" && list[i].From >= from {
+		if object := list[i].Value.GetObject(); object != "" && list[i].From >= from {
 			objects = append(objects, object)
 		}
 	}
@@ -146,7 +146,7 @@ func (l *Ledger) resultConsumed(e ResultConsumed) {
 		return
 	}
 	l.dropOutputs(j.Result().Done.List, 0, e.To)
-	l.record(&state.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}})
+	l.record(&facts.ResultRead{Range: plan.Range{Job: j.ID, Stage: j.ResultStage(), From: j.Read, To: e.To}.Proto()})
 	if live := l.jobs[j.ID]; live != nil {
 		l.requeue(live)
 	}

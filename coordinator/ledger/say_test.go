@@ -82,7 +82,7 @@ func (p *play) sayGrant(o ledger.Grant) string {
 		s += " of" + outputs(x.Inputs)
 	}
 	for _, table := range x.Tables {
-		s += ", table" + outputs(table)
+		s += ", table" + outputs(table.Outputs)
 	}
 	if x.Kind == plan.KindProcess && x.FleetSlots > 0 {
 		s += fmt.Sprintf(", for a fleet of %d", x.FleetSlots)
@@ -94,10 +94,10 @@ func (p *play) sayGrant(o ledger.Grant) string {
 		s += ", may restart"
 	}
 	if x.Kind == plan.KindSetAside {
-		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Reason)
+		s += fmt.Sprintf(" after %d failures: %s", x.Failed, x.Failure.Message)
 	}
-	if x.Timeout > 0 && (x.Kind != plan.KindPlan || x.Timeout != ledger.DefaultConfig().PlanTime) {
-		s += fmt.Sprintf(" within %v", x.Timeout)
+	if limit := x.Timeout.AsDuration(); limit > 0 && (x.Kind != plan.KindPlan || limit != ledger.DefaultConfig().PlanTime) {
+		s += fmt.Sprintf(" within %v", limit)
 	}
 	if x.Slots != 1 {
 		s += fmt.Sprintf(", %d slots", x.Slots)
@@ -105,7 +105,7 @@ func (p *play) sayGrant(o ledger.Grant) string {
 	return s
 }
 
-func outputs(list []plan.Output) (s string) {
+func outputs(list []*pb.Output) (s string) {
 	for _, o := range list {
 		s += " " + o.Object + string(o.Data)
 	}
@@ -115,7 +115,7 @@ func outputs(list []plan.Output) (s string) {
 // fence names a lease by its batch and attempt.
 func (p *play) fence(f plan.Fence) string {
 	for name, x := range p.leases {
-		if x.Fence == f && strings.Contains(name, "#") {
+		if plan.FenceOf(x.Fence) == f && strings.Contains(name, "#") {
 			return name
 		}
 	}
@@ -150,11 +150,11 @@ func (p *play) describe(id plan.JobID) string {
 	if v.Paused {
 		s += ", paused"
 	}
-	if len(v.Widenings) > 0 {
-		s += fmt.Sprintf(", started again with %s", v.Widenings)
+	if v.RestartedBy != nil {
+		s += fmt.Sprintf(", started again with %s", v.RestartedBy.Widenings[0].Wider)
 	}
 	if v.Fault != nil {
-		s += fmt.Sprintf("; %s: %s", v.Fault.Reason, v.Fault.Detail)
+		s += fmt.Sprintf("; %s: %s", v.Fault.Reason, v.Fault.Detail.GetMessage())
 	}
 	for _, x := range v.Unable {
 		s += fmt.Sprintf("; %s can't: %s", x.Worker, x.Reason)
@@ -164,7 +164,7 @@ func (p *play) describe(id plan.JobID) string {
 
 func (p *play) sayDone(g *state.Stage) {
 	for _, x := range g.Done.List {
-		p.said = append(p.said, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.Count, x.Value.Object, x.Value.Data))
+		p.said = append(p.said, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
 	}
 	p.said = append(p.said, fmt.Sprintf("complete up to %d", g.Front))
 }

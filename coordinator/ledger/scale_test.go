@@ -6,6 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -19,7 +22,7 @@ const (
 	batchTime   = time.Second
 )
 
-var gpu = []plan.Label{{Key: "gpu", Value: "yes"}}
+var gpu = map[string]string{"gpu": "yes"}
 
 // cluster drives a ledger with simulated workers, which finish their leases in order.
 type cluster struct {
@@ -60,9 +63,9 @@ func (c *cluster) step(e ledger.Event) {
 }
 
 // submit adds jobs of ten users.
-func (c *cluster) submit(jobs int, labels []plan.Label) {
+func (c *cluster) submit(jobs int, labels map[string]string) {
 	for i := range jobs {
-		c.step(ledger.JobSubmitted{Settings: plan.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
+		c.step(ledger.JobSubmitted{Settings: &facts.Settings{User: fmt.Sprint("u", i%10), Labels: labels}})
 	}
 }
 
@@ -71,14 +74,14 @@ func (c *cluster) finish(flaky bool) {
 	g := c.granted[0]
 	c.granted = c.granted[1:]
 	x := g.Lease
-	o := plan.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: batchTime}
+	o := &pb.Outcome{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Class: plan.ClassDone, Elapsed: durationpb.New(batchTime)}
 	switch {
 	case x.Kind == plan.KindPlan:
-		o.Plan = &plan.Plan{
-			Fragments: []plan.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesEach}},
-			Stages:    []plan.Stage{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
+		o.Plan = &pb.Plan{
+			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesEach}},
+			Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
-	case flaky && x.Attempt == 1 && x.Range.From == plan.Position(x.Range.Job%batchesEach):
+	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%batchesEach):
 		o.Class = plan.ClassRetryable
 	}
 	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"container/heap"
 	"iter"
+	"maps"
 	"math"
 	"slices"
 	"time"
@@ -146,7 +147,7 @@ func (l *Ledger) hasDemand() bool {
 func (s *share) clockFor(j *job) float64 {
 	clock := s.clock
 	for _, q := range s.queues {
-		if len(q.pool.labels) > 0 && slices.Equal(q.pool.labels, j.Settings.Labels) {
+		if len(q.pool.labels) > 0 && maps.Equal(q.pool.labels, j.Settings.Labels) {
 			clock = min(clock, q.list[0].virtualTime)
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	"slices"
 	"testing"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -20,7 +21,7 @@ func TestTurnsSkipOtherPools(t *testing.T) {
 	var want []*job
 	for id := plan.JobID(1); id <= 500; id++ {
 		processor := processors[r.IntN(len(processors))]
-		l.Step(0, 0, JobSubmitted{Settings: plan.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
+		l.Step(0, 0, JobSubmitted{Settings: &facts.Settings{Priority: r.Int32N(2), Requires: []string{processor}}})
 		l.jobs[id].charge(r.Int64N(100))
 		if processor == "sql" || processor == "command:wc" {
 			want = append(want, l.jobs[id])

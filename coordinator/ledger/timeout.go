@@ -16,8 +16,8 @@ const timedPlans = 2
 // timeout is the time limit of an attempt at a batch; 0 for none. Streams, which wait for their
 // input, and commits have no limit from the operator.
 func (l *Ledger) timeout(t *task) time.Duration {
-	s := &t.work.job.Settings
-	limit := s.BatchTimeout
+	s := t.work.job.Settings
+	limit := s.Limits.GetBatchTimeout().AsDuration()
 	if limit == 0 && t.timedOut {
 		limit = l.stuckAfter(t)
 	}

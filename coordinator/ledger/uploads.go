@@ -1,6 +1,7 @@
 package ledger
 
 import (
+	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
@@ -21,7 +22,7 @@ func (l *Ledger) filesUploaded(e FilesUploaded) {
 		return
 	}
 	if j := l.jobs[e.Job]; j != nil && j.Uploading {
-		l.record(&state.FilesUploaded{Job: e.Job})
+		l.record(&facts.FilesUploaded{Job: uint64(e.Job)})
 		l.requeue(j)
 		l.notifyJob(e.Job)
 	}
@@ -39,5 +40,5 @@ func (l *Ledger) uploadDue(id plan.JobID) {
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"
-	l.endJob(j, state.PhaseFailed, state.Fault{Class: plan.ClassInputGone, Reason: reason})
+	l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassInputGone, Reason: reason})
 }

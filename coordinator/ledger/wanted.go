@@ -41,7 +41,7 @@ func (l *Ledger) Wanted(at plan.Time) int {
 // wants returns how many slots a job needs. It is 0 if more workers of the present kinds would not
 // help.
 func (l *Ledger) wants(j *job, at plan.Time) float64 {
-	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay) || !j.work.pool.hadMember && l.fleet.Attached() > 0 {
+	if j.Uploading || j.Paused || at < j.Submitted.Add(j.Settings.Delay.AsDuration()) || !j.work.pool.hadMember && l.fleet.Attached() > 0 {
 		return 0
 	}
 	least := minFinish
@@ -49,7 +49,7 @@ func (l *Ledger) wants(j *job, at plan.Time) float64 {
 		least = minRequestedFinish
 	}
 	slots := j.work.wants(j.finishBy().Sub(at), least)
-	if most := j.Settings.MaxConcurrency; most > 0 {
+	if most := j.Settings.Limits.GetMaxConcurrency(); most > 0 {
 		slots = min(slots, float64(most))
 	}
 	return slots
@@ -60,7 +60,7 @@ func (k *work) secondsLeft() float64 {
 	done, total := k.job.Progress()
 	var spent time.Duration
 	for n, g := range k.job.Stages {
-		if s := k.job.StagePlan(n); s.Scans() || s.Partitioned() {
+		if s := k.job.StagePlan(n); plan.Scans(s) || plan.Partitioned(s) {
 			spent += g.Elapsed
 		}
 	}
@@ -89,7 +89,7 @@ func (k *work) wants(within, least time.Duration) float64 {
 // finishBy is the job's target time, less the reserve.
 func (j *job) finishBy() plan.Time {
 	has := defaultFinish
-	if by := j.Settings.FinishBy; by > 0 {
+	if by := plan.Time(j.Settings.FinishBy); by > 0 {
 		has = by.Sub(j.Began())
 	}
 	return j.Began().Add(has - has/reserveDivisor)

@@ -3,8 +3,9 @@ package ledger
 import (
 	"slices"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
@@ -25,24 +26,24 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		return
 	}
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); !known || owner != e.Certificate {
-		l.record(&state.WorkerJoined{Worker: w.Worker, Certificate: e.Certificate})
+		l.record(&facts.WorkerJoined{Worker: string(w.Worker), Certificate: e.Certificate})
 	}
 	l.joinPools(w)
 	a := Attached{Worker: w.Worker, Session: w.Session, Term: l.term, Lease: l.cfg.Fleet.Lease, Heartbeat: w.Heartbeat}
 	held := make(map[plan.Fence]bool, len(e.Leases)+len(e.Outcomes))
-	for i := range e.Leases {
-		h := &e.Leases[i]
+	for _, h := range e.Leases {
+		fence := plan.FenceOf(h.Fence)
 		if adopted := l.adopt(w, h); adopted {
-			held[h.Fence] = true
-			a.Keep = append(a.Keep, h.Fence)
+			held[fence] = true
+			a.Keep = append(a.Keep, fence)
 		} else {
-			a.Drop = append(a.Drop, h.Fence)
+			a.Drop = append(a.Drop, fence)
 		}
 	}
 	l.order(a)
-	for i := range e.Outcomes {
-		held[e.Outcomes[i].Fence] = true
-		l.outcome(w, &e.Outcomes[i])
+	for _, o := range e.Outcomes {
+		held[plan.FenceOf(o.Fence)] = true
+		l.outcome(w, o)
 	}
 	l.noteWaiting(w)
 	for _, x := range slices.Clone(l.loadOf(w).leases) {
@@ -70,30 +71,31 @@ func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
 
 // adopt takes over a lease that a worker reports, and returns whether it continues. It does if its
 // range is still needed and no other lease overlaps it.
-func (l *Ledger) adopt(w *workers.Worker, h *plan.HeldLease) bool {
-	if x := l.leases[h.Fence]; x != nil {
+func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
+	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
+	if x := l.leases[fence]; x != nil {
 		x.started = x.started || h.Started
 		return x.worker == w
 	}
-	if l.whyStale(h.Fence, h.Kind, h.Range) != "" || l.state.HasFailed(h.Fence, h.Range) {
+	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
 		return false
 	}
-	k := l.jobs[h.Range.Job].work
+	k := l.jobs[r.Job].work
 	var t *task
-	switch known := k.tasks.Get(h.Range.From, h.Range.To); {
+	switch known := k.tasks.Get(r.From, r.To); {
 	case known != nil && known.Value.lease == nil:
 		t = known.Value
-	case k.kind == plan.KindMerge || k.tasks.Overlaps(h.Range.From, h.Range.To):
+	case k.kind == plan.KindMerge || k.tasks.Overlaps(r.From, r.To):
 		return false
 	default:
-		t = l.addTask(k, h.Range.From, h.Range.To)
+		t = l.addTask(k, r.From, r.To)
 	}
 	t.parked, t.suspect, t.retryAt = false, false, 0
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
-	x := l.assign(t, w, h.Fence, min(max(h.Slots, 1), w.Slots))
-	x.started, x.readopted = h.Started, h.Fence.Term == l.term
+	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
+	x.started, x.readopted = h.Started, fence.Term == l.term
 	return true
 }
 
@@ -171,7 +173,7 @@ func (l *Ledger) forgetWorker(w *workers.Worker) {
 		return // its leases must expire first
 	}
 	if _, known := slices.BinarySearch(l.state.Workers, w.Worker); known {
-		l.record(&state.WorkerForgotten{Worker: w.Worker})
+		l.record(&facts.WorkerForgotten{Worker: string(w.Worker)})
 	}
 	if h := l.loads[w]; h != nil && h.reservedBy != nil {
 		l.unreserve(h.reservedBy)
@@ -247,9 +249,9 @@ func (l *Ledger) heartbeat(e Heartbeat) {
 	w.Renewed = l.now
 	l.fleet.Hear(w, l.now)
 	l.order(Renewed{e.Worker, e.Session, e.Sequence})
-	for i := range e.Progress {
-		if x := l.leases[e.Progress[i].Fence]; x != nil && x.worker == w {
-			l.progress(x, &e.Progress[i])
+	for _, p := range e.Progress {
+		if x := l.leases[plan.FenceOf(p.Fence)]; x != nil && x.worker == w {
+			l.progress(x, p)
 		}
 	}
 	l.endOverdue(w)

@@ -29,24 +29,24 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 }
 
 // Running describes a job's leased batches. It leaves out the names of files in a file list.
-func Running(p *plan.Plan, leases []why.Lease) []*pb.RunningBatch {
+func Running(p *pb.Plan, leases []why.Lease) []*pb.RunningBatch {
 	list := make([]*pb.RunningBatch, len(leases))
 	for i, x := range leases {
 		m := &pb.RunningBatch{
 			Batch: x.Batch, Attempt: x.Attempt, Worker: string(x.Worker), Kind: x.Kind,
-			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.Records,
+			Waiting: x.Waits, Age: durationpb.New(x.Age), Left: durationpb.New(x.Left), Records: x.Read.GetRecords(),
 		}
 		if x.Usual > 0 {
 			m.Usual = durationpb.New(x.Usual)
 		}
 		if x.Range.Stage > 0 {
-			m.Stage = p.Label(x.Range.Stage)
+			m.Stage = plan.Label(p, x.Range.Stage)
 		}
 		if len(x.Ends) > 0 {
 			first, last := x.Ends[0], x.Ends[len(x.Ends)-1]
 			m.Files, m.Place = int32(last.Fragment-first.Fragment+1), &pb.Place{From: first.From, To: first.To}
-			if p.List == nil {
-				m.Place.File = Fragment(p.Fragments[first.Fragment].Payload).GetName()
+			if p.FileList == nil {
+				m.Place.File = p.Fragments[first.Fragment].Name
 			}
 		}
 		list[i] = m
@@ -62,11 +62,18 @@ func sentence(clause string) string {
 	return strings.ToUpper(clause[:1]) + clause[1:] + "."
 }
 
+// Shared returns a plan without its fragments, and with the given stages.
+func Shared(p *pb.Plan, stages []*pb.StagePlan) *pb.Plan {
+	p = plan.Copy(p)
+	p.Fragments, p.FileList, p.Stages, p.Original = nil, nil, stages, nil
+	return p
+}
+
 // shown returns a plan with its first MaxShown inline fragments.
-func shown(p *plan.Plan) *pb.Plan {
-	m := WithStages(p)
+func shown(p *pb.Plan) *pb.Plan {
+	m := Shared(p, p.Stages)
 	for _, f := range p.Fragments[:min(len(p.Fragments), MaxShown)] {
-		m.Fragments = append(m.Fragments, Fragment(f.Payload))
+		m.Fragments = append(m.Fragments, plan.WithoutCuts(f))
 	}
 	return m
 }

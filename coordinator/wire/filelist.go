@@ -3,41 +3,26 @@ package wire
 import (
 	"fmt"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// fileList converts a worker's file list, or nil.
-func fileList(m *pb.FileList) *plan.FileList {
-	if m == nil {
-		return nil
-	}
-	return &plan.FileList{
-		Object: m.GetObject(), Length: m.GetObjectBytes(), Sum: m.GetSha256(), Files: int(m.GetFiles()),
-		Unit: m.GetUnit(), Layout: m.GetLayout(),
-	}
-}
-
 // FileList returns a plan's file list without its layout. It is nil if there is no plan or no list.
-func FileList(p *plan.Plan) *pb.FileList {
-	if p == nil || p.List == nil {
+func FileList(p *pb.Plan) *pb.FileList {
+	list := p.GetFileList()
+	if list == nil {
 		return nil
 	}
-	return &pb.FileList{Object: p.List.Object, ObjectBytes: p.List.Length, Sha256: p.List.Sum, Files: int64(p.List.Files)}
+	return &pb.FileList{Object: list.Object, ObjectBytes: list.ObjectBytes, Sha256: list.Sha256, Files: list.Files}
 }
 
 // ListedInput returns the first and last split of a failed batch, if its files are in a file list.
-func ListedInput(v *state.Fault) (ends []*pb.Split) {
-	if v == nil {
-		return nil
+func ListedInput(v *facts.Fault) []*pb.Split {
+	if ends := v.GetInputs(); len(ends) > 0 && ends[0].Source == nil {
+		return ends
 	}
-	for _, in := range v.Inputs {
-		if len(in.Fragment) == 0 {
-			ends = append(ends, &pb.Split{Fragment: uint32(in.Index), From: in.From, To: in.To})
-		}
-	}
-	return ends
+	return nil
 }
 
 // numbered describes a batch by the numbers of its files, from 1.
@@ -50,10 +35,8 @@ func numbered(ends []*pb.Split) string {
 }
 
 // NamedFailure returns why a job failed, with the names of the batch's first splits.
-func NamedFailure(v state.Fault, splits []*pb.Split) *pb.Failure {
-	v.Inputs = nil
-	for _, s := range splits {
-		v.Inputs = append(v.Inputs, state.Input{Fragment: Marshal(s.GetSource()), From: s.GetFrom(), To: s.GetTo()})
-	}
-	return failure(&v)
+func NamedFailure(v *facts.Fault, splits []*pb.Split) *pb.Failure {
+	v = plan.Copy(v)
+	v.Inputs = splits
+	return failure(v)
 }

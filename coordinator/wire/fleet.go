@@ -20,7 +20,7 @@ func Worker(v why.Worker) *pb.Worker {
 		Running:        uint32(v.Running),
 		Waiting:        uint32(v.Waiting),
 		MemoryBytes:    v.Memory,
-		Labels:         labels(v.Labels),
+		Labels:         v.Labels,
 		Zone:           v.Zone,
 		Processors:     v.Processors,
 		Incarnation:    v.Incarnation,
@@ -29,18 +29,6 @@ func Worker(v why.Worker) *pb.Worker {
 		Done:           v.Done,
 		Failed:         v.Failed,
 	}
-}
-
-// labels undoes Labels.
-func labels(list []plan.Label) map[string]string {
-	if len(list) == 0 {
-		return nil
-	}
-	m := make(map[string]string, len(list))
-	for _, l := range list {
-		m[l.Key] = l.Value
-	}
-	return m
 }
 
 // timestampOrNil converts a time, and returns nil for 0.

@@ -3,7 +3,6 @@ package wire
 import (
 	"crypto/sha256"
 	"fmt"
-	"maps"
 	"math"
 	"regexp"
 	"slices"
@@ -12,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -23,16 +23,16 @@ import (
 func Submission(r *pb.SubmitJobRequest, user string, groups ...string) ledger.JobSubmitted {
 	settings := Settings(r.GetSpec())
 	settings.User, settings.Groups = user, groups
-	settings.KeepFor = r.GetKeepFor().AsDuration()
+	settings.KeepFor = plan.Limit(r.GetKeepFor().AsDuration())
 	if r.GetFinishBy() != nil {
-		settings.FinishBy = plan.Time(r.GetFinishBy().AsTime().UnixNano())
+		settings.FinishBy = r.GetFinishBy().AsTime().UnixNano()
 	}
-	settings.Once = r.KeepFor != nil && settings.KeepFor == 0
+	settings.Once = r.KeepFor != nil && settings.KeepFor == nil
 	settings.Rereads = r.GetRereads()
 	return ledger.JobSubmitted{
 		Key:      r.GetKey(),
 		Settings: settings,
-		Spec:     Marshal(r.GetSpec()),
+		Spec:     plan.Marshal(r.GetSpec()),
 		PlanOnly: r.GetPlanOnly(),
 		Uploads:  uploads(r.GetUploads()),
 	}
@@ -51,13 +51,13 @@ func Shorten(e *ledger.JobSubmitted, r *pb.SubmitJobRequest) []byte {
 	rest := r.GetSpec()
 	large := &pb.JobSpec{Source: rest.Source, Stages: rest.Stages, Tables: rest.Tables, TableOptions: rest.TableOptions}
 	rest.Source, rest.Stages, rest.Tables, rest.TableOptions = nil, nil, nil, nil
-	encoded := Marshal(&pb.JobContext{Spec: large, Uploads: r.GetUploads()})
+	encoded := plan.Marshal(&pb.JobContext{Spec: large, Uploads: r.GetUploads()})
 	sum := sha256.Sum256(encoded)
-	e.Settings.Overflow = &plan.Overflow{
-		Length: int64(len(encoded)), Sum: sum[:], Submission: state.Sum(e.Spec, e.Uploads, e.PlanOnly),
+	e.Settings.Overflow = &facts.StoredSpec{
+		ObjectBytes: int64(len(encoded)), Sha256: sum[:], Submission: state.Sum(e.Spec, e.Uploads, e.PlanOnly),
 		StageBytes: int64(proto.Size(&pb.JobSpec{Stages: large.Stages})),
 	}
-	e.Spec, e.Uploads = Marshal(rest), nil
+	e.Spec, e.Uploads = plan.Marshal(rest), nil
 	return encoded
 }
 
@@ -66,7 +66,7 @@ func uploads(files []*pb.Upload) []byte {
 	if len(files) == 0 {
 		return nil
 	}
-	return Marshal(&pb.JobContext{Uploads: files})
+	return plan.Marshal(&pb.JobContext{Uploads: files})
 }
 
 // Uploads decodes the uploads that Submission encoded.
@@ -74,6 +74,18 @@ func Uploads(b []byte) []*pb.Upload { return unmarshal[pb.JobContext](b).GetUplo
 
 // Spec decodes the spec that Submission encoded.
 func Spec(b []byte) *pb.JobSpec { return unmarshal[pb.JobSpec](b) }
+
+// unmarshal decodes what plan.Marshal encoded.
+func unmarshal[M any, P interface {
+	*M
+	proto.Message
+}](b []byte) P {
+	m := P(new(M))
+	if err := proto.Unmarshal(b, m); err != nil {
+		panic(fmt.Sprintf("wire: decode %T: %v", m, err))
+	}
+	return m
+}
 
 // retried matches the suffix of a retry's output folder.
 var retried = regexp.MustCompile(`-retry-[0-9]+$`)
@@ -88,7 +100,7 @@ func RetrySpec(spec []byte, n int) []byte {
 		folder = retried.ReplaceAllString(folder, "")
 	}
 	files.Folder, files.Overwrite = fmt.Sprintf("%s-retry-%d", folder, n), false
-	return Marshal(again)
+	return plan.Marshal(again)
 }
 
 // Fields that are read without decoding the spec, because views are frequent and specs may be
@@ -107,45 +119,33 @@ func HasFiles(spec []byte) bool {
 }
 
 // Settings extracts the ledger's settings from a spec.
-func Settings(spec *pb.JobSpec) plan.Settings {
-	limits := spec.GetLimits()
-	s := plan.Settings{
-		Priority:       spec.GetPriority(),
-		Weight:         spec.GetWeight(),
-		Delay:          spec.GetDelay().AsDuration(),
-		Deadline:       limits.GetDeadline().AsDuration(),
-		BatchTimeout:   limits.GetBatchTimeout().AsDuration(),
-		MaxAttempts:    api.DefaultRetries + 1,
-		NoRace:         spec.Speculate != nil && !spec.GetSpeculate(),
-		RetryBudget:    limits.GetRetryBudget(),
-		MaxBad:         plan.Allowance(api.MaxBadOf(spec)),
-		MaxConcurrency: limits.GetMaxConcurrency(),
-		Labels:         Labels(spec.GetLabels()),
-		Requires:       planRequires(spec),
-		Restartable:    api.Restartable(spec),
+func Settings(spec *pb.JobSpec) *facts.Settings {
+	limits, bad := spec.GetLimits(), api.MaxBadOf(spec)
+	s := &facts.Settings{
+		Priority:    spec.GetPriority(),
+		Weight:      spec.GetWeight(),
+		Delay:       plan.Limit(spec.GetDelay().AsDuration()),
+		Limits:      limits,
+		MaxAttempts: api.DefaultRetries + 1,
+		NoRace:      spec.Speculate != nil && !spec.GetSpeculate(),
+		MaxBad:      &facts.Allowance{Records: bad.Records, Share: bad.Share},
+		Labels:      spec.GetLabels(),
+		Requires:    planRequires(spec),
+		Restartable: api.Restartable(spec),
 	}
 	if spec.Retries != nil {
 		s.MaxAttempts = spec.GetRetries() + 1
 	}
 	if spec.GetFollow() != nil { // a stream delays each record, and by default has no limit on retries or bad records
-		s.Stream, s.Delay = true, 0
+		s.Stream, s.Delay = true, nil
 		if spec.Retries == nil {
 			s.MaxAttempts = 0
 		}
 		if limits.GetMaxBad() == "" {
-			s.MaxBad = plan.Allowance{Records: math.MaxInt64}
+			s.MaxBad.Records = math.MaxInt64
 		}
 	}
 	return s
-}
-
-// Labels returns labels sorted by key.
-func Labels(m map[string]string) []plan.Label {
-	labels := make([]plan.Label, 0, len(m))
-	for _, key := range slices.Sorted(maps.Keys(m)) {
-		labels = append(labels, plan.Label{Key: key, Value: m[key]})
-	}
-	return labels
 }
 
 // shell runs the commands that ask for a shell.

@@ -33,7 +33,7 @@ func positions(rounds float64) plan.Position { return plan.Position(rounds * rou
 func nextRepeat(v why.Job) *pb.RepeatStep {
 	for n := 1; n < len(v.Stages); n++ {
 		if s := v.StagePlan(n); s.Replans && !v.Stages[n].Complete() {
-			for _, step := range unmarshal[pb.StagePlan](s.Payload).GetSteps() {
+			for _, step := range s.Steps {
 				if step.GetRepeat() != nil {
 					return step.GetRepeat()
 				}

@@ -5,7 +5,6 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
@@ -13,8 +12,8 @@ import (
 func TestProgressCountsLaterRounds(t *testing.T) {
 	for _, until := range []bool{false, true} {
 		step := &pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: 200, MaxRounds: 300, Until: until}}}
-		end := plan.Stage{Replans: true, Payload: Marshal(&pb.StagePlan{Steps: []*pb.Step{step}})}
-		job := &state.Job{Plan: &plan.Plan{Stages: []plan.Stage{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
+		end := &pb.StagePlan{Replans: true, Steps: []*pb.Step{step}}
+		job := &state.Job{Plan: &pb.Plan{Stages: []*pb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
 		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 20 * time.Second}})
 		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
 			t.Errorf("round 200 of 300 is %d%%", percent)

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -45,7 +46,7 @@ func Job(v why.Job, id string) *pb.Job {
 		Kept:      !v.Settings.Once && !v.PlanOnly && !HasFiles(v.Spec),
 	}
 	if v.Settings.FinishBy > 0 {
-		j.FinishBy = Timestamp(v.Settings.FinishBy)
+		j.FinishBy = Timestamp(plan.Time(v.Settings.FinishBy))
 	}
 	if v.Phase.Over() {
 		j.Ended, j.Expires = Timestamp(v.Ended), Timestamp(v.Expires)
@@ -59,22 +60,22 @@ func Job(v why.Job, id string) *pb.Job {
 	return j
 }
 
-// outcomeClass converts a class. An expired lease counts as retryable.
+// outcomeClass returns a class for clients. An expired lease counts as retryable.
 func outcomeClass(c plan.Class) pb.OutcomeClass {
 	if c == plan.ClassExpired {
 		return pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
 	}
-	return pb.OutcomeClass(c)
+	return c
 }
 
 // failure returns why a job failed: the ledger's reason, then the worker's message. The reason
 // FailedForGood adds nothing, and is left out.
-func failure(v *state.Fault) *pb.Failure {
+func failure(v *facts.Fault) *pb.Failure {
 	f := &pb.Failure{ExitStatus: -1}
-	if len(v.Detail) > 0 {
-		f = unmarshal[pb.Failure](v.Detail)
+	if v.Detail != nil {
+		f = plan.Copy(v.Detail)
 	}
-	f.AfterSource = v.Range.Stage > 0 && len(v.Inputs) == 0
+	f.AfterSource = v.Range.GetStage() > 0 && len(v.Inputs) == 0
 	switch {
 	case v.Class == plan.ClassCancelled:
 		f.Message = strings.TrimSuffix("it was cancelled: "+v.Reason, ": ")
@@ -83,21 +84,21 @@ func failure(v *state.Fault) *pb.Failure {
 	case v.Reason != "" && v.Reason != ledger.FailedForGood:
 		f.Message = v.Reason + ": " + f.GetMessage()
 	}
-	if len(v.Detail) == 0 && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // a worker's detail already names the input
+	if v.Detail == nil && len(v.Inputs) > 0 && !strings.Contains(v.Reason, "(input: ") { // a worker's detail already names the input
 		f.Message += " (input: " + ranges(v) + ")"
 	}
 	return f
 }
 
 // ranges formats the parts of the source that a failed batch read.
-func ranges(v *state.Fault) string {
+func ranges(v *facts.Fault) string {
 	if ends := ListedInput(v); len(ends) > 0 {
 		return numbered(ends)
 	}
 	list := v.Inputs[:min(len(v.Inputs), MaxInputs)]
 	parts := make([]string, len(list))
 	for i, in := range list {
-		f := Fragment(in.Fragment)
+		f := in.Source
 		parts[i] = fmt.Sprintf("%s %d to %d", cmp.Or(api.ShortName(f.GetUnit()), "bytes"), in.From, in.To)
 		if f.GetPath() != "" {
 			parts[i] = f.GetPath() + ", " + parts[i]
@@ -109,12 +110,9 @@ func ranges(v *state.Fault) string {
 // notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
 // and the reason for a cancellation.
 func notes(v why.Job) []string {
-	var parts []string
-	if v.Plan != nil {
-		parts = Shared(v.Plan.Payload).GetNotes()
-	}
-	if len(v.Widenings) > 0 {
-		parts = append([]string{api.RestartNote(Widenings(v.Widenings))}, parts...) // the planner's notes may widen further
+	parts := slices.Clip(v.Plan.GetNotes())
+	if v.RestartedBy != nil {
+		parts = append([]string{api.RestartNote(v.RestartedBy.Widenings)}, parts...) // the planner's notes may widen further
 	}
 	for _, u := range v.Unable[:min(len(v.Unable), maxUnable)] {
 		parts = append(parts, fmt.Sprintf("worker %s gets no batches of this job: %s", u.Worker, u.Reason))
@@ -133,7 +131,7 @@ func notes(v why.Job) []string {
 }
 
 // retryFailure returns the note about a failed retry of dead letters.
-func retryFailure(v *state.Fault) string {
+func retryFailure(v *facts.Fault) string {
 	why, _, _ := strings.Cut(failure(v).GetMessage(), "\n")
 	return "the retry of the records that were set aside has failed, and the result is unchanged: " + why
 }
@@ -145,7 +143,7 @@ func stats(v why.Job) *pb.JobStats {
 		BatchesRunning: s.Running,
 		PositionsDone:  int64(s.Done),
 		PositionsTotal: int64(s.Total),
-		Counters:       Counters(s.Counters),
+		Counters:       s.Counters,
 		Retries:        v.Retries,
 		Wasted:         s.Wasted,
 		BatchRecords:   s.BatchRecords,
@@ -154,10 +152,7 @@ func stats(v why.Job) *pb.JobStats {
 		Merges:         s.Merges,
 		Status:         s.Status,
 		Skipped:        skipped(slices.Concat(v.Skips, v.Breaks)),
-		SlotTime: &pb.SlotTime{
-			Useful: durationpb.New(s.Time.Useful), Retried: durationpb.New(s.Time.Retried), Bisected: durationpb.New(s.Time.Bisected),
-			Raced: durationpb.New(s.Time.Raced), Refused: durationpb.New(s.Time.Refused), Idle: durationpb.New(s.Time.Idle),
-		},
+		SlotTime:       s.Time.Proto(),
 	}
 	if s.BatchTime > 0 {
 		m.RecordsPerSecond = s.BatchRecords / s.BatchTime.Seconds()
@@ -172,28 +167,12 @@ func stats(v why.Job) *pb.JobStats {
 }
 
 // skipped returns the first bad records that workers reported.
-func skipped(skips [][]byte) []*pb.BadRecord {
+func skipped(skips []*pb.Failure) []*pb.BadRecord {
 	var bad []*pb.BadRecord
-	for _, b := range skips {
-		bad = append(bad, unmarshal[pb.Failure](b).GetBadRecords()...)
+	for _, f := range skips {
+		bad = append(bad, f.BadRecords...)
 	}
 	return bad[:min(len(bad), maxSkipped)]
-}
-
-// Counters converts counters for clients.
-func Counters(c plan.Counters) *pb.Counters {
-	m := &pb.Counters{
-		RecordsIn: c.RecordsIn, BytesIn: c.BytesIn,
-		RecordsOut: c.RecordsOut, BytesOut: c.BytesOut,
-		RecordsSkipped: c.RecordsSkipped,
-	}
-	if len(c.Custom) > 0 {
-		m.Custom = make(map[string]int64, len(c.Custom))
-	}
-	for _, count := range c.Custom {
-		m.Custom[count.Name] = count.Value
-	}
-	return m
 }
 
 // Timestamp converts a time.

@@ -4,9 +4,9 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -16,20 +16,17 @@ import (
 
 // What was said once and for all needs no words of the ledger before it.
 func TestFailuresAreSaidSimply(t *testing.T) {
-	said, err := proto.Marshal(&pb.Failure{Message: "no such file"})
-	if err != nil {
-		t.Fatal(err)
-	}
+	said := &pb.Failure{Message: "no such file"}
 	for _, test := range []struct {
 		reason  string
-		failure []byte
+		failure *pb.Failure
 		want    string
 	}{
 		{ledger.FailedForGood, said, "no such file"},
 		{ledger.FailedForGood, nil, ledger.FailedForGood},
 		{"a batch failed 4 times", said, "a batch failed 4 times: no such file"},
 	} {
-		if got := failure(&state.Fault{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {
+		if got := failure(&facts.Fault{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {
 			t.Errorf("%s: %q, want %q", test.reason, got.GetMessage(), test.want)
 		}
 	}
@@ -37,22 +34,22 @@ func TestFailuresAreSaidSimply(t *testing.T) {
 
 // What made a job fail is named where no worker could say it.
 func TestFailuresNameTheirInput(t *testing.T) {
-	on := []state.Input{
-		{Fragment: Marshal(&pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}), From: 10, To: 20},
-		{Fragment: Marshal(&pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}), From: 3, To: 4},
+	on := []*pb.Split{
+		{Source: &pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}, From: 10, To: 20},
+		{Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}, From: 3, To: 4},
 	}
-	v := &state.Fault{Reason: "its worker was lost", Inputs: on}
+	v := &facts.Fault{Reason: "its worker was lost", Inputs: on}
 	if got := failure(v).GetMessage(); got != "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)" {
 		t.Errorf("it is told %q", got)
 	}
-	v.Detail = Marshal(&pb.Failure{Message: "no such file"})
+	v.Detail = &pb.Failure{Message: "no such file"}
 	if got := failure(v).GetMessage(); got != "its worker was lost: no such file" {
 		t.Errorf("it is told %q", got)
 	}
 }
 
 func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
-	p := &plan.Plan{Stages: []plan.Stage{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
+	p := &pb.Plan{Stages: []*pb.StagePlan{{Name: "2"}, {Name: "2"}, {Name: "join"}, {Name: "join"}, {Name: "last"}}}
 	for i, want := range []string{"1", "2", "3 (join)", "4 (join)", "last"} {
 		if got := Running(p, []why.Lease{{Range: plan.Range{Stage: i + 1}}})[0].GetStage(); got != want {
 			t.Errorf("stage %d is called %q, want %q", i+1, got, want)
@@ -88,8 +85,8 @@ func TestWhichResultsAreKept(t *testing.T) {
 		}
 		e := Submission(c.r, "somebody")
 		told := Job(view(func(j *state.Job) { j.Spec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
-		if told.GetKept() != c.kept || e.Settings.KeepFor != c.long || told.GetUser() != "somebody" {
-			t.Errorf("%s: kept for %v, told as %v", what, e.Settings.KeepFor, told)
+		if told.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.long || told.GetUser() != "somebody" {
+			t.Errorf("%s: kept for %v, told as %v", what, e.Settings.KeepFor.AsDuration(), told)
 		}
 	}
 }

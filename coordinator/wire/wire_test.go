@@ -1,16 +1,17 @@
 package wire
 
 import (
-	"reflect"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -18,21 +19,6 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/store/output"
 )
-
-func TestEnumsHaveTheNumbersOfTheContract(t *testing.T) {
-	for _, c := range []struct {
-		what      string
-		ours      int
-		contracts int32
-	}{
-		{"phase", int(state.PhaseCancelled), int32(pb.JobState_JOB_STATE_CANCELLED)},
-		{"class", int(plan.ClassUnable), int32(pb.OutcomeClass_OUTCOME_CLASS_UNABLE)},
-	} {
-		if c.ours != int(c.contracts) {
-			t.Errorf("the last %s is %d here and %d in the contract", c.what, c.ours, c.contracts)
-		}
-	}
-}
 
 func TestSettings(t *testing.T) {
 	spec := &pb.JobSpec{
@@ -51,11 +37,11 @@ func TestSettings(t *testing.T) {
 		},
 	}
 	s := Settings(spec)
-	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay != time.Second || s.MaxConcurrency != 3 ||
-		s.Deadline != time.Hour || s.BatchTimeout != time.Minute || s.MaxBad.Records != 9 || s.RetryBudget != 11 {
+	if s.Priority != 5 || s.MaxAttempts != 1 || s.Weight != 2.5 || s.Delay.AsDuration() != time.Second || s.Limits.GetMaxConcurrency() != 3 ||
+		s.Limits.GetDeadline().AsDuration() != time.Hour || s.Limits.GetBatchTimeout().AsDuration() != time.Minute || s.MaxBad.Records != 9 || s.Limits.GetRetryBudget() != 11 {
 		t.Errorf("the settings are %+v", s)
 	}
-	if len(s.Labels) != 2 || s.Labels[0] != (plan.Label{Key: "a", Value: "1"}) {
+	if len(s.Labels) != 2 || s.Labels["a"] != "1" {
 		t.Errorf("the labels are %v", s.Labels)
 	}
 	if strings.Join(s.Requires, "|") != "command:/bin/sh|command:my cat|function:f|sql" {
@@ -69,34 +55,6 @@ func TestSettings(t *testing.T) {
 	}
 }
 
-func TestPlanComesBackWhole(t *testing.T) {
-	sent := goodPlan()
-	p, err := Plan(proto.CloneOf(sent))
-	if err != nil {
-		t.Fatal(err)
-	}
-	got := Shared(p.Payload)
-	for _, f := range p.Fragments {
-		m := Fragment(f.Payload)
-		if len(m.GetCuts()) > 0 {
-			t.Errorf("the cuts of %s go to workers", m.GetPath())
-		}
-		m.Cuts = f.Cuts
-		got.Fragments = append(got.Fragments, m)
-	}
-	for _, s := range p.Stages {
-		got.Stages = append(got.Stages, Stage(s.Payload))
-	}
-	if !proto.Equal(got, sent) {
-		t.Errorf("the plan\n%v\ncame back as\n%v", sent, got)
-	}
-	f, s := p.Fragments[1], p.Stages[0]
-	if f.Extent != 10 || f.Unit != pb.Unit_UNIT_BYTES || !p.Fragments[0].Whole || f.SizeBytes != 10 ||
-		!proto.Equal(s.Cut, &pb.Cut{Rule: pb.CutRule_CUT_RULE_BYTES, Size: 4, MaxFiles: 2, WholeFiles: true}) || s.Output != pb.OutputKind_OUTPUT_KIND_ARROW {
-		t.Errorf("the ledger sees %+v and %+v", f, s)
-	}
-}
-
 func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 	for what, spoil := range map[string]func(*pb.Plan){
 		"unit":   func(p *pb.Plan) { p.Fragments[0].Unit = 257 },
@@ -106,11 +64,16 @@ func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
 	} {
 		p := goodPlan()
 		spoil(p)
-		o := Outcome(&pb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
-		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(string(o.Failure), "newer") {
+		o := checked(&pb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
+		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
 			t.Errorf("%s: the outcome is %+v", what, o)
 		}
 	}
+}
+
+func checked(o *pb.Outcome) *pb.Outcome {
+	checkOutcome(o)
+	return o
 }
 
 func goodPlan() *pb.Plan {
@@ -154,89 +117,42 @@ func TestWhatRenewsLeasesCountsFirst(t *testing.T) {
 	}
 }
 
-func TestInventory(t *testing.T) {
-	where := &pb.Range{Job: 1, Stage: 3, From: 5, To: 9}
-	e := Attached(&pb.Attach{
-		Worker: "w", Session: 7, Slots: 3,
-		Leases:   []*pb.HeldLease{{Fence: &pb.Fence{Log: 1, Term: 2, Lease: 3}, Kind: pb.LeaseKind_LEASE_KIND_MERGE, Range: where, Slots: 4, Started: true}},
-		Outcomes: []*pb.Outcome{{Fence: &pb.Fence{Lease: 9}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Range: where}},
-	})
-	at := plan.Range{Job: 1, Stage: 3, From: 5, To: 9}
-	want := plan.HeldLease{Fence: plan.Fence{Log: 1, Term: 2, Lease: 3}, Kind: plan.KindMerge, Range: at, Slots: 4, Started: true}
-	if e.Worker != "w" || e.Session != 7 || e.Slots != 3 || e.Leases[0] != want {
-		t.Errorf("the attach is %+v", e)
-	}
-	if o := e.Outcomes[0]; o.Fence.Lease != 9 || o.Kind != plan.KindProcess || o.Range != at {
-		t.Errorf("the outcome is %+v", o)
-	}
-}
-
-// fragments is a plan's fragments, for leases.
-type fragments []*pb.Fragment
-
-func (f fragments) Fragment(i int) *pb.Fragment { return f[i] }
-
-func TestALeaseAsItsWorkerGetsIt(t *testing.T) {
-	l := &plan.Lease{
-		Fence: plan.Fence{Log: 1, Term: 2, Lease: 3}, Kind: plan.KindProcess, Range: plan.Range{Job: 4, Stage: 1, From: 1, To: 8},
-		Splits: []plan.Split{{Fragment: 0, From: 0, To: 1}, {Fragment: 1, From: 3, To: 7}},
-		Inputs: []plan.Output{{Kind: pb.OutputKind_OUTPUT_KIND_ARROW, Bytes: 5, Records: 6, Count: 7, Object: "o", Length: 8}, {Data: []byte("d")}},
-		Batch:  9, Attempt: 10, Timeout: time.Minute, Slots: 11, MaySkip: 12,
-	}
-	m := Lease(l, "digest", fragments(goodPlan().GetFragments()))
-	want := &pb.Lease{
-		Fence: &pb.Fence{Log: 1, Term: 2, Lease: 3}, Kind: pb.LeaseKind_LEASE_KIND_PROCESS, Context: "digest",
-		Range: &pb.Range{Job: 4, Stage: 1, From: 1, To: 8},
-		Splits: []*pb.Split{
-			{Fragment: 0, From: 0, To: 1, Source: goodPlan().GetFragments()[0]},
-			{Fragment: 1, From: 3, To: 7, Source: goodPlan().GetFragments()[1]},
-		},
-		Inputs: []*pb.Output{
-			{Kind: pb.OutputKind_OUTPUT_KIND_ARROW, Bytes: 5, Records: 6, Count: 7, Object: "o", ObjectBytes: 8}, {Data: []byte("d")},
-		},
-		Batch: 9, Attempt: 10, Timeout: durationpb.New(time.Minute), Slots: 11, MaySkip: 12,
-	}
-	if !proto.Equal(m, want) {
-		t.Errorf("the lease is\n%v\nwant\n%v", m, want)
-	}
-}
-
 func TestWhatAnAttemptHasMade(t *testing.T) {
 	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &pb.Fence{Log: 1, Term: 2, Lease: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
 	for what, c := range map[string]struct {
 		checkedOutput *pb.Output
-		want          plan.Output
+		want          *pb.Output
 		good          bool
 	}{
-		"nothing":            {nil, plan.Output{}, true},
-		"an empty one":       {&pb.Output{Kind: 1, Count: 1}, plan.Output{}, true},
-		"a small one":        {&pb.Output{Kind: 1, Records: -1, Data: one}, plan.Output{Kind: 1, Count: 1, Data: one}, true},
-		"two":                {&pb.Output{Data: append(one, one...)}, plan.Output{Count: 2, Data: append(one, one...)}, true},
-		"an object":          {&pb.Output{Object: output.Name(r, f), ObjectBytes: 9}, plan.Output{Count: 1, Object: output.Name(r, f), Length: 9}, true},
-		"another's object":   {&pb.Output{Object: output.Name(r, &pb.Fence{})}, plan.Output{}, false},
-		"an entry of a log":  {&pb.Output{Object: "log/0000000000000001"}, plan.Output{}, false},
-		"what is broken off": {&pb.Output{Data: one[:5]}, plan.Output{}, false},
-		"too much":           {&pb.Output{Data: make([]byte, 1<<20)}, plan.Output{}, false},
+		"nothing":            {nil, nil, true},
+		"an empty one":       {&pb.Output{Kind: 1, Count: 1}, nil, true},
+		"a small one":        {&pb.Output{Kind: 1, Records: -1, Data: one}, &pb.Output{Kind: 1, Count: 1, Data: one}, true},
+		"two":                {&pb.Output{Data: append(one, one...)}, &pb.Output{Count: 2, Data: append(one, one...)}, true},
+		"an object":          {&pb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &pb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
+		"another's object":   {&pb.Output{Object: output.Name(r, &pb.Fence{})}, nil, false},
+		"an entry of a log":  {&pb.Output{Object: "log/0000000000000001"}, nil, false},
+		"what is broken off": {&pb.Output{Data: one[:5]}, nil, false},
+		"too much":           {&pb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
-		o := Outcome(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.checkedOutput})
-		if c.good != o.Class.Done() || !reflect.DeepEqual(o.Output, c.want) {
-			t.Errorf("%s is %+v of class %d (%s)", what, o.Output, o.Class, o.Reason)
+		o := checked(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.checkedOutput})
+		if c.good != plan.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
+			t.Errorf("%s is %+v of class %d (%s)", what, o.Output, o.Class, o.Failure)
 		}
 	}
 }
 
 func view(change func(*state.Job)) why.Job {
-	j := &state.Job{Phase: state.PhaseRunning, Spec: Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
+	j := &state.Job{Settings: &facts.Settings{}, Phase: state.PhaseRunning, Spec: plan.Marshal(&pb.JobSpec{Priority: 3, Name: "n", Labels: map[string]string{"a": "b"}})}
 	change(j)
 	return why.Job{Job: j}
 }
 
 func TestJobView(t *testing.T) {
-	skips := Marshal(&pb.Failure{BadRecords: make([]*pb.BadRecord, 15)})
+	skips := &pb.Failure{BadRecords: make([]*pb.BadRecord, 15)}
 	v := view(func(j *state.Job) {
-		j.Phase, j.Skips = state.PhaseFailed, [][]byte{skips, skips}
-		j.Fault = &state.Fault{Class: plan.ClassExpired, Reason: "a batch failed 4 times", Detail: Marshal(&pb.Failure{Message: "no such file", ExitStatus: -1})}
+		j.Phase, j.Skips = state.PhaseFailed, []*pb.Failure{skips, skips}
+		j.Fault = &facts.Fault{Class: plan.ClassExpired, Reason: "a batch failed 4 times", Detail: &pb.Failure{Message: "no such file", ExitStatus: -1}}
 	})
 	v.Stats = why.Stats{Batches: 4, BatchRecords: 100, BatchTime: 2 * time.Second, Elapsed: 20 * time.Second, Remaining: -1}
 	j := Job(v, "id")
@@ -248,7 +164,7 @@ func TestJobView(t *testing.T) {
 	if s.GetRecordsPerSecond() != 50 || s.GetDelayTime().AsDuration() != 5*time.Second || s.GetRemaining() != nil || len(s.GetSkipped()) != maxSkipped {
 		t.Errorf("the stats are %v", s)
 	}
-	unnamed := view(func(j *state.Job) { j.Spec = Marshal(&pb.JobSpec{Priority: 3}) })
+	unnamed := view(func(j *state.Job) { j.Spec = plan.Marshal(&pb.JobSpec{Priority: 3}) })
 	if unnamed := Job(unnamed, "id"); unnamed.GetName() != "" {
 		t.Errorf("a job without a name is called %q", unnamed.GetName())
 	}
@@ -261,28 +177,45 @@ func TestOutcomesAreHeldToTheirLimits(t *testing.T) {
 	for i := range 1000 {
 		custom[strconv.Itoa(i)] = 1
 	}
-	o := Outcome(&pb.Outcome{
+	o := checked(&pb.Outcome{
 		Class:    pb.OutcomeClass_OUTCOME_CLASS_FATAL,
 		Counters: &pb.Counters{RecordsIn: -1, BytesIn: -1, RecordsOut: -1, BytesOut: -1, RecordsSkipped: -1, Custom: custom},
 		Failure:  &pb.Failure{Message: long, Detail: long, BadRecords: []*pb.BadRecord{{Record: long, Reason: long}}},
 		Output:   &pb.Output{Kind: 256 + 1, Bytes: -1, Records: -1},
 	})
-	if len(o.Failure) > 32<<10 {
-		t.Errorf("the failure has %d bytes", len(o.Failure))
+	if proto.Size(o.Failure) > 32<<10 {
+		t.Errorf("the failure has %d bytes", proto.Size(o.Failure))
 	}
 	c := o.Counters
 	if min(c.RecordsIn, c.BytesIn, c.RecordsOut, c.BytesOut, c.RecordsSkipped) < 0 || len(c.Custom) != api.MaxCounters {
 		t.Errorf("the counters are %+v", c)
 	}
-	if outputKind(256+1) != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED || leaseKind(256+1) != plan.KindUnspecified {
+	if known(pb.OutputKind(257)) != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(plan.Kind(257)) != plan.KindUnspecified {
 		t.Error("an enum of a later version is taken for another")
 	}
 }
 
+// The ledger logs and keeps parts of an outcome, so a worker must not be able to pad them.
+func TestUnknownFieldsAreNotKept(t *testing.T) {
+	o := &pb.Outcome{
+		Class: plan.ClassDoneWithSkips, Range: &pb.Range{}, Elapsed: durationpb.New(1), Counters: &pb.Counters{},
+		Failure: &pb.Failure{}, Output: &pb.Output{Object: output.Name(nil, nil)}, Letters: &pb.Output{Data: output.Append(nil)},
+	}
+	p := &pb.Progress{Fence: &pb.Fence{Seal: make([]byte, 1000)}}
+	for _, m := range []proto.Message{o.Range, o.Elapsed, o.Counters, o.Failure, o.Output, o.Letters, p} {
+		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
+	}
+	events := Events("w", 1, &pb.SessionRequest{Outcomes: []*pb.Outcome{o}, Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{p}}})
+	o, p = events[1].(ledger.OutcomeReported).Outcome, events[0].(ledger.Heartbeat).Progress[0]
+	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != plan.ClassDoneWithSkips {
+		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
+	}
+}
+
 func FuzzSaid(f *testing.F) {
-	f.Add(Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: goodPlan()}}}))
-	f.Add(Marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
-	f.Add(Marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
+	f.Add(plan.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: goodPlan()}}}))
+	f.Add(plan.Marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
+	f.Add(plan.Marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		r := &pb.SessionRequest{}
 		if proto.Unmarshal(b, r) != nil {
@@ -300,19 +233,11 @@ func FuzzSaid(f *testing.F) {
 }
 
 func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
-	o := Outcome(&pb.Outcome{
+	o := checked(&pb.Outcome{
 		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: goodPlan(),
 		Output: &pb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
 	})
 	if o.Plan != nil || o.Output.Count != 1 {
 		t.Errorf("the outcome is %+v", o)
-	}
-}
-
-func TestAnOlderPlannersUnindexedEndIsKept(t *testing.T) {
-	f := &pb.Fragment{Extent: 10}
-	f.ProtoReflect().SetUnknown([]byte{12 << 3, 7})
-	if got := fragment(f).Unindexed; got != 7 {
-		t.Errorf("got %d, want 7", got)
 	}
 }

@@ -1,10 +1,16 @@
+// Package wire is the ledger's edge. It turns requests into events, and holds a worker's messages to
+// their limits, because the ledger keeps them. It also builds the messages that show jobs and workers
+// to clients. The ledger decides what the events lead to.
 package wire
 
 import (
-	"cmp"
 	"fmt"
-	"math"
+	"maps"
 	"slices"
+	"time"
+
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -14,50 +20,47 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// Attached converts an attach into a ledger event.
+// Attached converts an attach into a ledger event. It changes the outcomes in the message.
 func Attached(a *pb.Attach) ledger.WorkerAttached {
-	e := ledger.WorkerAttached{Hello: workers.Hello{
+	for _, held := range a.GetLeases() {
+		held.Kind = known(held.Kind)
+	}
+	for _, o := range a.GetOutcomes() {
+		checkOutcome(o)
+	}
+	return ledger.WorkerAttached{Leases: a.GetLeases(), Outcomes: a.GetOutcomes(), Hello: workers.Hello{
 		Worker:      plan.WorkerID(a.GetWorker()),
 		Session:     plan.SessionID(a.GetSession()),
 		Incarnation: a.GetIncarnation(),
 		Slots:       int(a.GetSlots()),
 		Memory:      a.GetMemoryBytes(),
-		Labels:      Labels(a.GetLabels()),
+		Labels:      a.GetLabels(),
 		Processors:  a.GetProcessors(),
 		Zone:        a.GetZone(),
 	}}
-	for _, held := range a.GetLeases() {
-		e.Leases = append(e.Leases, plan.HeldLease{
-			Fence: fence(held.GetFence()), Kind: leaseKind(held.GetKind()), Range: where(held.GetRange()),
-			Slots: int(min(held.GetSlots(), math.MaxInt32)), Started: held.GetStarted(),
-		})
-	}
-	for _, o := range a.GetOutcomes() {
-		e.Outcomes = append(e.Outcomes, Outcome(o))
-	}
-	return e
 }
 
 // maxCredit limits the credit in one message. One step grants all of it, and no worker can hold
 // more leases.
 const maxCredit = 100_000
 
-// Events converts a worker's message into ledger events. The heartbeat comes first, to renew the
-// leases. A drain comes before the outcomes, so that the work they free goes to other workers.
+// Events converts a worker's message into ledger events, and changes it. The heartbeat comes first,
+// to renew the leases. A drain comes before the outcomes, so that the work they free goes to other
+// workers.
 func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []ledger.Event {
 	events := make([]ledger.Event, 0, len(r.GetOutcomes())+3)
 	if h := r.GetHeartbeat(); h != nil {
-		progress := make([]plan.Progress, len(h.GetProgress()))
-		for i, p := range h.GetProgress() {
-			progress[i] = plan.Progress{Fence: fence(p.GetFence()), Records: p.GetRecords(), Bytes: p.GetBytes(), Status: api.Clip(p.GetStatus(), api.MaxProgressBytes)}
+		for i, p := range h.Progress {
+			h.Progress[i] = &pb.Progress{Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes, Status: api.Clip(p.Status, api.MaxProgressBytes)}
 		}
-		events = append(events, ledger.Heartbeat{Worker: worker, Session: session, Sequence: h.GetSequence(), Progress: progress})
+		events = append(events, ledger.Heartbeat{Worker: worker, Session: session, Sequence: h.Sequence, Progress: h.Progress})
 	}
 	if r.GetDrain() {
 		events = append(events, ledger.WorkerDraining{Worker: worker, Session: session})
 	}
 	for _, o := range r.GetOutcomes() {
-		events = append(events, ledger.OutcomeReported{Worker: worker, Session: session, Outcome: Outcome(o)})
+		checkOutcome(o)
+		events = append(events, ledger.OutcomeReported{Worker: worker, Session: session, Outcome: o})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{
@@ -67,146 +70,130 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) 
 	return events
 }
 
-// Proof returns the fence and range of the lease that a store call names.
-func Proof(p *pb.LeaseProof) (plan.Fence, plan.Range) {
-	return fence(p.GetFence()), where(p.GetRange())
-}
+// maxNameBytes is how much of a wrong object name an error quotes.
+const maxNameBytes = 500
 
-func fence(f *pb.Fence) plan.Fence {
-	return plan.Fence{Log: plan.LogID(f.GetLog()), Term: plan.Term(f.GetTerm()), Lease: f.GetLease(), Basis: f.GetBasis()}
-}
-
-func where(r *pb.Range) plan.Range {
-	return plan.Range{
-		Job: plan.JobID(r.GetJob()), Stage: int(r.GetStage()),
-		From: plan.Position(r.GetFrom()), To: plan.Position(r.GetTo()),
+// checkOutcome brings an outcome within the limits, and drops the unknown fields of the parts that
+// the ledger keeps. An invalid plan or output turns a success into a failure.
+func checkOutcome(o *pb.Outcome) {
+	o.Kind, o.Failure = known(o.Kind), api.ClipFailure(o.Failure)
+	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired { // from a newer worker
+		o.Class = plan.ClassRetryable
 	}
-}
-
-// maxReason is how many bytes of a worker's reason the ledger keeps.
-const maxReason = 500
-
-// Outcome converts a worker's outcome. An invalid plan or output turns a success into a failure. It
-// modifies the plan in the message.
-func Outcome(o *pb.Outcome) plan.Outcome {
-	out := plan.Outcome{
-		Fence:    fence(o.GetFence()),
-		Kind:     leaseKind(o.GetKind()),
-		Range:    where(o.GetRange()),
-		Class:    class(o.GetClass()),
-		Counters: counters(o.GetCounters()),
-		Elapsed:  max(o.GetElapsed().AsDuration(), 0),
-		Cuts:     o.GetCuts(),
-		Last:     o.GetLast(),
+	if r := o.Range; r != nil {
+		*r = pb.Range{Job: r.Job, Stage: r.Stage, From: r.From, To: r.To}
 	}
-	if f := o.GetFailure(); f != nil {
-		clipped := api.ClipFailure(f)
-		if len(clipped.Widenings) > 0 && out.Class == plan.ClassFatal {
-			out.Widenings = Marshal(&pb.Failure{Widenings: clipped.Widenings})
-		}
-		out.Failure = Marshal(clipped)
-		out.Reason, out.Mark = api.Clip(f.GetMessage(), maxReason), api.Fingerprint(f)
+	if d := o.Elapsed; d != nil {
+		elapsed := max(d.AsDuration(), 0)
+		*d = durationpb.Duration{Seconds: int64(elapsed / time.Second), Nanos: int32(elapsed % time.Second)}
 	}
-	if !out.Class.Done() {
-		return out
+	if o.Counters != nil {
+		clipCounters(o.Counters)
+	}
+	if !plan.Succeeded(o.Class) || o.Kind != plan.KindPlan && o.Kind != plan.KindProcess {
+		o.Plan = nil
+	}
+	if !plan.Succeeded(o.Class) {
+		return
 	}
 	var err error
-	if out.Output, err = checkedOutput(o.GetOutput(), o.GetRange(), o.GetFence()); err != nil {
-		return failed(out, plan.ClassRetryable, err)
+	if o.Output, err = checkedOutput(o.Output, o.Range, o.Fence); err == nil && o.Letters != nil {
+		o.Letters, err = checkedOutput(o.Letters, output.Letters(o.Range), o.Fence)
 	}
-	if o.GetLetters() != nil {
-		if out.Letters, err = checkedOutput(o.GetLetters(), output.Letters(o.GetRange()), o.GetFence()); err != nil {
-			return failed(out, plan.ClassRetryable, err)
+	if err != nil {
+		fail(o, plan.ClassRetryable, err)
+	} else if o.Plan != nil {
+		o.Plan.Original = nil
+		if err := checkPlan(o); err != nil {
+			fail(o, plan.ClassFatal, err)
 		}
 	}
-	if o.GetPlan() == nil || out.Kind != plan.KindPlan && out.Kind != plan.KindProcess {
-		return out
-	}
-	if list, own := o.GetPlan().GetFileList(), output.FileListName(o.GetRange(), o.GetFence()); list != nil && list.GetObject() != own {
-		return failed(out, plan.ClassFatal, fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", api.Clip(list.GetObject(), maxReason), own))
-	}
-	if out.Plan, err = Plan(o.GetPlan()); err != nil {
-		return failed(out, plan.ClassFatal, err)
-	}
-	return out
 }
 
-// Widenings decodes the wider column types that Outcome encoded.
-func Widenings(b []byte) []*pb.Widening { return unmarshal[pb.Failure](b).GetWidenings() }
-
-// failed turns an outcome into a failure that the coordinator found.
-func failed(out plan.Outcome, class plan.Class, why error) plan.Outcome {
-	out.Class, out.Reason, out.Output = class, why.Error(), plan.Output{}
-	out.Failure = Marshal(&pb.Failure{Message: why.Error(), ExitStatus: -1})
-	return out
+// fail turns an outcome into a failure that the coordinator found.
+func fail(o *pb.Outcome, class plan.Class, why error) {
+	o.Class, o.Output, o.Plan = class, nil, nil
+	o.Failure = api.ClipFailure(&pb.Failure{Message: why.Error(), ExitStatus: -1})
 }
 
 // maxInline is the most inline data in an outcome, in bytes: 64 KiB and the frames' headers.
 const maxInline = 64<<10 + 1<<10
 
-// checkedOutput converts an attempt's output. Inline data must be complete outputs, and an object
-// must have the attempt's own name.
-func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (plan.Output, error) {
-	if m == nil || m.GetObject() == "" && len(m.GetData()) == 0 {
-		return plan.Output{}, nil
-	}
-	out := plan.Output{
-		Kind: outputKind(m.GetKind()), Bytes: max(m.GetBytes(), 0), Records: max(m.GetRecords(), 0),
-		Count:  1, // readers allocate by the count, so the worker's is not trusted
-		Object: m.GetObject(), Length: max(m.GetObjectBytes(), 0),
-	}
-	if out.Object != "" {
-		if name := output.Name(r, f); name != out.Object {
-			return plan.Output{}, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", api.Clip(out.Object, maxReason), name)
+// checkedOutput returns an attempt's output, or nil if it is empty. Inline data must be complete
+// outputs, and an object must have the attempt's own name.
+func checkedOutput(m *pb.Output, r *pb.Range, f *pb.Fence) (_ *pb.Output, err error) {
+	object, data := m.GetObject(), m.GetData()
+	count := int64(1) // readers allocate by the count, so the worker's is not trusted
+	switch {
+	case object != "":
+		if own := output.Name(r, f); object != own {
+			return nil, fmt.Errorf("the output lies in the object %s; that of its lease would be %s", api.Clip(object, maxNameBytes), own)
 		}
-		return out, nil
-	}
-	if len(m.GetData()) > maxInline {
-		return plan.Output{}, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(m.GetData()), maxInline)
-	}
-	out.Data = m.GetData()
-	var err error
-	out.Count, err = output.Count(out.Data)
-	return out, err
-}
-
-// class converts an outcome's class. An unknown class from a newer worker counts as retryable.
-func class(c pb.OutcomeClass) plan.Class {
-	if c <= pb.OutcomeClass_OUTCOME_CLASS_UNSPECIFIED || c > pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
-		return plan.ClassRetryable
-	}
-	return plan.Class(c)
-}
-
-// outputKind replaces an unknown kind with the unspecified one.
-func outputKind(k pb.OutputKind) pb.OutputKind {
-	if pb.OutputKind_name[int32(k)] == "" {
-		return pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
-	}
-	return k
-}
-
-// leaseKind replaces an unknown kind with the unspecified one.
-func leaseKind(k pb.LeaseKind) plan.Kind {
-	if pb.LeaseKind_name[int32(k)] == "" {
-		return plan.KindUnspecified
-	}
-	return k
-}
-
-// counters converts counters, and clips them to the protocol's limits.
-func counters(c *pb.Counters) plan.Counters {
-	sum := plan.Counters{
-		RecordsIn: max(c.GetRecordsIn(), 0), BytesIn: max(c.GetBytesIn(), 0),
-		RecordsOut: max(c.GetRecordsOut(), 0), BytesOut: max(c.GetBytesOut(), 0),
-		RecordsSkipped: max(c.GetRecordsSkipped(), 0),
-	}
-	for name, value := range c.GetCustom() {
-		if len(name) <= api.MaxCounterNameBytes {
-			sum.Custom = append(sum.Custom, plan.Count{Name: name, Value: value})
+		data = nil
+	case len(data) == 0:
+		return nil, nil
+	case len(data) > maxInline:
+		return nil, fmt.Errorf("the output has %d bytes in the outcome; at most %d are allowed", len(data), maxInline)
+	default:
+		if count, err = output.Count(data); err != nil {
+			return nil, err
 		}
 	}
-	slices.SortFunc(sum.Custom, func(a, b plan.Count) int { return cmp.Compare(a.Name, b.Name) })
-	sum.Custom = sum.Custom[:min(len(sum.Custom), api.MaxCounters)]
-	return sum
+	*m = pb.Output{
+		Kind: known(m.Kind), Bytes: max(m.Bytes, 0), Records: max(m.Records, 0), Count: count,
+		Object: object, ObjectBytes: max(m.ObjectBytes, 0), Data: data,
+	}
+	return m, nil
+}
+
+// checkPlan rejects a plan with another lease's file list, or with an enum value that this version
+// doesn't know. The ledger checks the rest.
+func checkPlan(o *pb.Outcome) error {
+	list, own := o.Plan.FileList, output.FileListName(o.Range, o.Fence)
+	if list != nil && list.Object != own {
+		return fmt.Errorf("the plan's files are listed in the object %s; that of its lease would be %s", api.Clip(list.Object, maxNameBytes), own)
+	}
+	if unit := list.GetUnit(); known(unit) != unit {
+		return fmt.Errorf("the files have a unit of number %d: the worker that planned them is newer than its coordinator", unit)
+	}
+	for _, f := range o.Plan.Fragments {
+		if known(f.Unit) != f.Unit {
+			return fmt.Errorf("fragment %s has a unit of number %d: the worker that planned it is newer than its coordinator", f.Path, f.Unit)
+		}
+	}
+	unknownMode := func(r *pb.Read) bool { return known(r.Mode) != r.Mode }
+	for _, s := range o.Plan.Stages {
+		if known(s.Input) != s.Input || known(s.Output) != s.Output || known(s.Cut.GetRule()) != s.Cut.GetRule() || slices.ContainsFunc(s.Reads, unknownMode) {
+			return fmt.Errorf("stage %s has an input, output or cut that is not known: the worker that planned it is newer than its coordinator", s.Name)
+		}
+	}
+	return nil
+}
+
+// known returns an enum value if this version knows it, and otherwise the unspecified one.
+func known[E interface {
+	~int32
+	protoreflect.Enum
+}](e E) E {
+	if e.Descriptor().Values().ByNumber(e.Number()) == nil {
+		return 0
+	}
+	return e
+}
+
+// clipCounters brings counters within the protocol's limits.
+func clipCounters(c *pb.Counters) {
+	var custom map[string]int64
+	if len(c.Custom) > 0 {
+		custom = map[string]int64{}
+		for _, name := range slices.Sorted(maps.Keys(c.Custom)) {
+			if len(name) <= api.MaxCounterNameBytes && len(custom) < api.MaxCounters {
+				custom[name] = c.Custom[name]
+			}
+		}
+	}
+	*c = pb.Counters{
+		RecordsIn: max(c.RecordsIn, 0), BytesIn: max(c.BytesIn, 0), RecordsOut: max(c.RecordsOut, 0), BytesOut: max(c.BytesOut, 0),
+		RecordsSkipped: max(c.RecordsSkipped, 0), Custom: custom,
+	}
 }

@@ -2,6 +2,7 @@ package cut
 
 import (
 	"cmp"
+	"iter"
 	"math/bits"
 	"slices"
 	"sort"
@@ -14,7 +15,7 @@ import (
 // depends only on the plan, and takes at most BytesPerFragment, and 8 bytes for each cut.
 type Layout struct {
 	cut      *pb.Cut
-	scan     plan.Scan
+	first    int             // the index of the first fragment in the plan
 	starts   []plan.Position // of each fragment, and the end of the last
 	whole    []bool          // the fragment must be one split
 	cuts     []int64         // of all fragments, each relative to its fragment
@@ -31,16 +32,16 @@ type Layout struct {
 const BytesPerFragment = 17
 
 // New lays out the fragments of a scanning stage of a checked plan.
-func New(p *plan.Plan, s *plan.Stage) *Layout {
-	scan := p.ScanOf(s)
-	n := scan.Count
+func New(p *pb.Plan, s *pb.StagePlan) *Layout {
+	first, end := plan.ScanOf(s, plan.Count(p))
+	n := end - first
 	y := &Layout{
-		cut: s.Cut, scan: scan, unit: pb.Unit_UNIT_BYTES,
+		cut: s.Cut, first: first, unit: pb.Unit_UNIT_BYTES,
 		starts: make([]plan.Position, n+1), whole: make([]bool, n), firstCut: make([]int32, n+1),
 	}
-	for i, f := range p.In(scan) {
+	for i, f := range plan.Scanned(p, s) {
 		y.starts[i+1] = y.starts[i] + plan.Position(f.Extent)
-		y.whole[i] = y.cut.GetWholeFiles() || f.Whole || f.Unindexed > 0 && len(f.Cuts) == 0
+		y.whole[i] = y.cut.GetWholeFiles() || f.Whole || len(f.Cuts) == 0 && plan.Unindexed(f)
 		y.cuts = append(y.cuts, f.Cuts...)
 		y.firstCut[i+1] = int32(len(y.cuts))
 		y.bytes += f.SizeBytes
@@ -48,11 +49,23 @@ func New(p *plan.Plan, s *plan.Stage) *Layout {
 			y.unit = f.Unit
 		}
 	}
-	if p.List != nil {
-		y.unit = cmp.Or(scan.Unit, y.unit)
+	if p.FileList != nil {
+		y.unit = cmp.Or(tableUnit(s), y.unit)
 	}
-	y.fix(p)
+	y.fix(plan.Scanned(p, s))
 	return y
+}
+
+// tableUnit returns the unit of the table that a stage scans, which a file list doesn't record. It
+// is unspecified for the job's source.
+func tableUnit(s *pb.StagePlan) pb.Unit {
+	switch s.GetScan().GetTable().GetFiles().GetFormat() {
+	case pb.Format_FORMAT_UNSPECIFIED:
+		return pb.Unit_UNIT_UNSPECIFIED
+	case pb.Format_FORMAT_PARQUET, pb.Format_FORMAT_ARROW:
+		return pb.Unit_UNIT_ROWS
+	}
+	return pb.Unit_UNIT_BYTES
 }
 
 func (y *Layout) count() int { return len(y.whole) }
@@ -70,19 +83,19 @@ func (y *Layout) at(p plan.Position) int {
 }
 
 // split returns a fragment's part of [from, to).
-func (y *Layout) split(f int, from, to plan.Position) plan.Split {
+func (y *Layout) split(f int, from, to plan.Position) *pb.Split {
 	start := y.starts[f]
-	return plan.Split{Fragment: y.scan.First + f, From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
+	return &pb.Split{Fragment: uint32(y.first + f), From: int64(max(from, start) - start), To: int64(min(to, y.starts[f+1]) - start)}
 }
 
-// Splits returns the splits of [from, to).
-func (y *Layout) Splits(from, to plan.Position) []plan.Split {
+// Splits returns the splits of [from, to), without their sources.
+func (y *Layout) Splits(from, to plan.Position) []*pb.Split {
 	f := y.at(from)
 	last := f
 	for y.starts[last+1] < to {
 		last++
 	}
-	out := make([]plan.Split, 0, last-f+1)
+	out := make([]*pb.Split, 0, last-f+1)
 	for ; f <= last; f++ {
 		out = append(out, y.split(f, from, to))
 	}
@@ -90,8 +103,11 @@ func (y *Layout) Splits(from, to plan.Position) []plan.Split {
 }
 
 // Ends returns the first and the last split of [from, to), or its only one.
-func (y *Layout) Ends(from, to plan.Position) []plan.Split {
-	return slices.Compact([]plan.Split{y.split(y.at(from), from, to), y.split(y.at(to-1), from, to)})
+func (y *Layout) Ends(from, to plan.Position) []*pb.Split {
+	if first, last := y.at(from), y.at(to-1); first < last {
+		return []*pb.Split{y.split(first, from, to), y.split(last, from, to)}
+	}
+	return y.Splits(from, to)
 }
 
 // Start returns the first position at or after p where a batch may start.
@@ -176,7 +192,7 @@ func (y *Layout) most(f int) int64 {
 }
 
 // fix computes the pieces of a fixed rule.
-func (y *Layout) fix(p *plan.Plan) {
+func (y *Layout) fix(fragments iter.Seq2[int, *pb.Fragment]) {
 	if y.cut.GetRule() == pb.CutRule_CUT_RULE_UNSPECIFIED || y.cut.GetRule() == pb.CutRule_CUT_RULE_LATE {
 		return
 	}
@@ -189,7 +205,7 @@ func (y *Layout) fix(p *plan.Plan) {
 	case y.cut.GetRule() == pb.CutRule_CUT_RULE_RECORDS:
 		y.fixRecords()
 	case y.cut.GetRule() == pb.CutRule_CUT_RULE_BYTES:
-		y.fixBytes(p)
+		y.fixBytes(fragments)
 	case y.cut.GetSize() < n:
 		y.fixGroups()
 	default:
@@ -217,10 +233,10 @@ func (y *Layout) fixRecords() {
 }
 
 // fixBytes cuts large fragments in equal pieces and packs small ones.
-func (y *Layout) fixBytes(p *plan.Plan) {
+func (y *Layout) fixBytes(fragments iter.Seq2[int, *pb.Fragment]) {
 	size := max(y.cut.GetSize(), 1)
 	var packed, files int64
-	for f, fragment := range p.In(y.scan) {
+	for f, fragment := range fragments {
 		bytes := cmp.Or(fragment.SizeBytes, fragment.Extent)
 		switch {
 		case bytes > size:

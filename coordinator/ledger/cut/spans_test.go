@@ -4,6 +4,8 @@ import (
 	"math/rand/v2"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -72,9 +74,10 @@ func TestSpans(t *testing.T) {
 func TestFixedCuts(t *testing.T) {
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 2))
-		fragments := make([]plan.Fragment, 1+rng.IntN(6))
+		fragments := make([]*pb.Fragment, 1+rng.IntN(6))
 		for i := range fragments {
-			f := &fragments[i]
+			f := &pb.Fragment{}
+			fragments[i] = f
 			f.Extent = 1 + rng.Int64N(200)
 			f.SizeBytes, f.Whole = f.Extent, rng.IntN(4) == 0
 			for at := rng.Int64N(40) + 1; rng.IntN(3) > 0 && at < f.Extent; at += rng.Int64N(40) + 1 {
@@ -82,7 +85,7 @@ func TestFixedCuts(t *testing.T) {
 			}
 		}
 		rule := &pb.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}
-		y := New(&plan.Plan{Fragments: fragments}, &plan.Stage{Cut: rule})
+		y := New(&pb.Plan{Fragments: fragments}, &pb.StagePlan{Cut: rule})
 		sizes := &Sizes{Target: 1e9, Least: 1e6, First: 20, Min: 5, Max: 50, MaxFiles: 3}
 		at, batches := plan.Position(0), 0
 		for at < y.Total() {
@@ -92,7 +95,7 @@ func TestFixedCuts(t *testing.T) {
 			}
 			splits, ends := y.Splits(at, end), y.Ends(at, end)
 			checkSplits(t, seed, fragments, splits)
-			if len(ends) != min(len(splits), 2) || ends[0] != splits[0] || ends[len(ends)-1] != splits[len(splits)-1] {
+			if len(ends) != min(len(splits), 2) || !proto.Equal(ends[0], splits[0]) || !proto.Equal(ends[len(ends)-1], splits[len(splits)-1]) {
 				t.Fatalf("seed %d: the ends of %v are %v", seed, splits, ends)
 			}
 			at, batches = end, batches+1
@@ -106,10 +109,10 @@ func TestFixedCuts(t *testing.T) {
 	}
 }
 
-func checkSplits(t *testing.T, seed uint64, fragments []plan.Fragment, splits []plan.Split) {
+func checkSplits(t *testing.T, seed uint64, fragments []*pb.Fragment, splits []*pb.Split) {
 	t.Helper()
 	for _, s := range splits {
-		f := &fragments[s.Fragment]
+		f := fragments[s.Fragment]
 		whole := s.From == 0 && s.To == f.Extent
 		for _, at := range []int64{s.From, s.To} {
 			if at != 0 && at != f.Extent && (f.Whole || len(f.Cuts) > 0 && !contains(f.Cuts, at)) {

@@ -5,6 +5,8 @@ import (
 	"errors"
 	"fmt"
 
+	"google.golang.org/protobuf/proto"
+
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -26,20 +28,20 @@ const (
 )
 
 // Check returns the first error in each part of a plan, joined. An invalid plan fails its job.
-func (p *Plan) Check() error {
+func Check(p *pb.Plan) error {
 	var faults []error
-	if n := p.Count(); n > api.MaxFragments {
+	if n := Count(p); n > api.MaxFragments {
 		faults = append(faults, fmt.Errorf("the plan has %d fragments: at most %d are allowed", n, api.MaxFragments))
 	}
-	return errors.Join(append(faults, p.checkFragments(), p.CheckStages())...)
+	return errors.Join(append(faults, checkFragments(p), CheckStages(p))...)
 }
 
-func (p *Plan) checkFragments() error {
+func checkFragments(p *pb.Plan) error {
 	var total int64
 	var count, cuts int
-	for i, f := range p.All() {
+	for i, f := range Fragments(p) {
 		count, cuts = i+1, cuts+len(f.Cuts)
-		if p.List != nil && cuts > api.MaxBatches {
+		if p.FileList != nil && cuts > api.MaxBatches {
 			return fmt.Errorf("the fragments have more than %d cuts", api.MaxBatches)
 		}
 		if f.Extent < 1 || f.Extent > maxPositions-total || f.SizeBytes < 0 || f.SizeBytes > maxPositions {
@@ -55,40 +57,39 @@ func (p *Plan) checkFragments() error {
 			last = at
 		}
 	}
-	if p.List != nil && (count != p.List.Files || len(p.Fragments) > 0 || len(p.List.Sum) != sumBytes) {
-		return fmt.Errorf("its list of %d files is malformed", p.List.Files)
+	if p.FileList != nil && (count != Count(p) || len(p.Fragments) > 0 || len(p.FileList.Sha256) != sumBytes) {
+		return fmt.Errorf("its list of %d files is malformed", p.FileList.Files)
 	}
 	return nil
 }
 
-// CheckStages returns the first error in the plan's stages.
-func (p *Plan) CheckStages() error {
+// CheckStages returns the first error in a plan's stages.
+func CheckStages(p *pb.Plan) error {
 	if n := len(p.Stages); n < 1 || n > api.MaxPlanStages {
 		return fmt.Errorf("the plan has %d stages: 1 to %d are allowed", n, api.MaxPlanStages)
 	}
-	bytes, replans := 0, false
-	for i := range p.Stages {
-		s := &p.Stages[i]
-		if err := cmp.Or(p.checkStage(i+1, s), s.checkReads(i+1)); err != nil {
+	replans := false
+	for i, s := range p.Stages {
+		if err := cmp.Or(checkStage(p, i+1, s), checkReads(i+1, s)); err != nil {
 			return fmt.Errorf("stage %d (%s) %w", i+1, s.Name, err)
 		}
-		bytes, replans = bytes+len(s.Payload), replans || s.Replans
+		replans = replans || s.Replans
 	}
-	if replans && bytes > maxReplanned {
+	if bytes := proto.Size(&pb.Plan{Stages: p.Stages}); replans && bytes > maxReplanned {
 		return fmt.Errorf("the stages have %d bytes: at most %d are allowed if a stage replans", bytes, maxReplanned)
 	}
 	return nil
 }
 
-func (p *Plan) checkStage(n int, s *Stage) error {
-	switch scan := p.ScanOf(s); {
-	case n == 1 && !s.Scans():
+func checkStage(p *pb.Plan, n int, s *pb.StagePlan) error {
+	switch first, end := ScanOf(s, Count(p)); {
+	case n == 1 && !Scans(s):
 		return errors.New("reads no fragments: the first stage must")
-	case scan.First < 0 || scan.Count < 0 || scan.First > p.Count()-scan.Count:
-		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", scan.Count, scan.First, p.Count())
-	case s.Partitioned() && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
+	case first > end || end > Count(p):
+		return fmt.Errorf("reads %d fragments from number %d: the plan has %d", end-first, first, Count(p))
+	case Partitioned(s) && (s.Partitions < 1 || s.Partitions > api.MaxPartitions):
 		return fmt.Errorf("has %d partitions: 1 to %d are allowed", s.Partitions, api.MaxPartitions)
-	case s.PrefixLimit != nil && (!s.Scans() || *s.PrefixLimit < 0):
+	case s.PrefixLimit != nil && (!Scans(s) || *s.PrefixLimit < 0):
 		return errors.New("ends after a number of records: it must read fragments, and the number can't be negative")
 	case s.Replans && (s.Input != pb.StageInput_STAGE_INPUT_COLLECT || s.Commits):
 		return errors.New("replans: it must be one batch that collects outputs")
@@ -102,19 +103,19 @@ func (p *Plan) checkStage(n int, s *Stage) error {
 	return nil
 }
 
-func (s *Stage) checkReads(n int) error {
+func checkReads(n int, s *pb.StagePlan) error {
 	edges := 0
 	for i, r := range s.Reads {
 		switch edges += max(len(r.Stages), 1); {
 		case edges > api.MaxPlanStages:
 			return fmt.Errorf("reads more than %d stages", api.MaxPlanStages)
-		case !r.Table && (i > 0 || s.Scans()):
+		case r.Table == "" && (i > 0 || Scans(s)):
 			return errors.New("has two inputs for its first step: its other reads must name tables")
-		case r.Divided() && s.Scans():
+		case Divided(r) && Scans(s):
 			return errors.New("reads fragments: each of its batches must read all outputs of other stages")
 		}
 		for _, from := range r.Stages {
-			if from < 1 || from >= n {
+			if from < 1 || int(from) >= n {
 				return fmt.Errorf("reads stage %d: it can read only earlier stages", from)
 			}
 		}

@@ -1,9 +1,21 @@
 package plan
 
-import "time"
+import (
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+)
 
 // Duration is a span of time.
 type Duration = time.Duration
+
+// Limit returns the message for a time limit or a delay. It is nil for 0, which means none.
+func Limit(d Duration) *durationpb.Duration {
+	if d == 0 {
+		return nil
+	}
+	return durationpb.New(d)
+}
 
 // Time is a moment in nanoseconds since 1970, on the leader's clock.
 type Time int64
@@ -44,14 +56,3 @@ type RequestID uint64
 // each as wide as its extent. In a partitioned stage they are partitions. Planning and collecting
 // stages have the single position 0.
 type Position int64
-
-// Fence identifies a lease across all logs and terms. A stale fence can't renew or report another
-// lease.
-type Fence struct {
-	Log   LogID
-	Term  Term
-	Lease uint64 // from 1 in its term
-	// Basis is the number of facts that the lease depends on. The lease is void if a failover loses
-	// one of them.
-	Basis uint64
-}

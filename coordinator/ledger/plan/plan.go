@@ -1,144 +1,100 @@
-// Package plan defines the ledger's data types and their limits: plans, leases and outcomes. It
-// decides nothing. Enums and cuts are the types of proto/. The other types are compact values that
-// can be compared and stored, and payloads that the ledger doesn't interpret stay encoded.
+// Package plan has the ledger's identifiers, and the functions that read plans, leases and outcomes.
+// These are the messages of proto/; only the parts that the ledger compares or adds up are also
+// compact values. The package decides nothing, except whether a plan is valid.
+//
+// A message that has reached the ledger is never changed. The state, the log, snapshots and leases
+// share it, across goroutines.
 package plan
 
-import pb "github.com/millrace/millrace/api/millracev1"
+import (
+	"encoding/binary"
+	"fmt"
+	"iter"
+	"slices"
 
-// Settings are the job options that the ledger needs besides the plan.
-type Settings struct {
-	// Priority: a job of higher priority is served first.
-	Priority int32
-	// Weight is the job's share against jobs of the same priority; 0 means 1.
-	Weight float64
-	// Delay from submission before the source is cut.
-	Delay Duration
-	// Deadline from submission after which the job fails; no limit when 0.
-	Deadline Duration
-	// FinishBy is the target time from which the wanted slots are computed; 0 for none.
-	FinishBy Time
-	// BatchTimeout is the time after which the worker kills an attempt; no limit when 0.
-	BatchTimeout Duration
-	// MaxAttempts is a batch's retries + 1. 0 means 4, or no limit in a serial stage.
-	MaxAttempts uint32
-	// NoRace turns speculative execution off.
-	NoRace bool
-	// RetryBudget is how many attempts may fail in the whole job; no limit
-	// when 0.
-	RetryBudget uint64
-	// MaxBad is how many bad records the whole job may set aside.
-	MaxBad Allowance
-	// MaxConcurrency limits the job's active leases; no limit when 0.
-	MaxConcurrency uint32
-	// User owns the job, and its quota applies. The empty name is a user too. Groups share the job.
-	User   string
-	Groups []string
-	// Once: the result is read once while the job runs, and is deleted as it is read.
-	Once bool
-	// Restartable: the job has no side effects, so it may start again with wider column types.
-	// Rereads: the reader of a Once result can discard the rows that it has read.
-	Restartable, Rereads bool
-	// Stream: the job follows an input that never ends.
-	Stream bool
-	// KeepFor is how long the ended job and its result are kept; 0 means the ledger's default.
-	KeepFor Duration
-	// Labels that a worker must carry to run anything of the job.
-	Labels []Label
-	// Requires are the processors that planning needs.
-	Requires []string
-	// Replaces is the job that this one takes over once its first batch is done. Writer is the
-	// first job in that chain. Both are 0 for none.
-	Replaces, Writer JobID
-	// Overflow is set if the large fields of the spec and the list of uploads are in the store.
-	Overflow *Overflow
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// Copy returns a shallow copy of a message, whose own fields may be set.
+func Copy[M proto.Message](m M) M {
+	from := m.ProtoReflect()
+	to := from.New()
+	from.Range(func(f protoreflect.FieldDescriptor, v protoreflect.Value) bool {
+		to.Set(f, v)
+		return true
+	})
+	to.SetUnknown(from.GetUnknown())
+	return to.Interface().(M)
 }
 
-// Overflow describes the object that holds most of a large submission.
-type Overflow struct {
-	Length int64  // of the object, in bytes
-	Sum    []byte // its hash
-	// Submission is state.Sum of the whole submission.
-	Submission uint64
-	// StageBytes is the size of the spec's stages. The job's plan repeats them, so they take memory.
-	StageBytes int64
-}
-
-// Allowance is a number of records, or a share of all.
-type Allowance struct {
-	Records uint64
-	Share   float64 // up to 1; if it is 0, Records applies
-}
-
-// Of returns how many records are allowed out of a total.
-func (a Allowance) Of(records float64) uint64 {
-	if a.Share > 0 {
-		return uint64(a.Share * records)
+// Marshal encodes a message. Equal messages give equal bytes.
+func Marshal(m proto.Message) []byte {
+	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("plan: encode %T: %v", m, err)) // decoded messages have valid UTF-8
 	}
-	return a.Records
+	return b
 }
 
-// Label is a worker's label, or one that a job asks of workers.
-type Label struct{ Key, Value string }
-
-// Plan is what a job will do.
-type Plan struct {
-	// Fragments are the pieces of the source. A large plan has a List in their place.
-	Fragments []Fragment
-	List      *FileList
-	Stages    []Stage
-	// Original is the planner's stages, once a stage has replaced the later ones.
-	Original []Stage
-	// Payload is the rest of the plan, which the ledger doesn't interpret.
-	Payload []byte
+// Count returns the number of a plan's fragments, inline or listed.
+func Count(p *pb.Plan) int {
+	if p.FileList != nil {
+		return int(p.FileList.Files)
+	}
+	return len(p.Fragments)
 }
 
-// Fragment is an independently readable piece of the source.
-type Fragment struct {
-	// Unit of its positions.
-	Unit pb.Unit
-	// Whole: it must be one split.
-	Whole bool
-	// Extent is how many positions it has; at least 1.
-	Extent int64
-	// SizeBytes is its size in bytes; 0 if it has none.
-	SizeBytes int64
-	// Cuts are the inner positions where it may be cut, ascending. Without any, it may be cut
-	// anywhere. If rows are cut late, these positions are only preferred.
-	Cuts []int64
-	// Unindexed is positive only in plans of older workers, which need a record start at each
-	// cut. Such a fragment is cut only at its Cuts.
-	Unindexed int64
-	// Payload is the rest of the fragment, which the ledger doesn't interpret.
-	Payload []byte
+// Fragments yields a plan's fragments. A listed one has only the fields that cutting needs, and is
+// valid only until the next one. The sequence ends early if the list's layout is malformed.
+func Fragments(p *pb.Plan) iter.Seq2[int, *pb.Fragment] {
+	if p.FileList == nil {
+		return slices.All(p.Fragments)
+	}
+	return func(yield func(int, *pb.Fragment) bool) {
+		rest, valid := p.FileList.Layout, true
+		next := func() int64 {
+			value, n := binary.Uvarint(rest)
+			rest, valid = rest[max(n, 0):], valid && n > 0
+			return int64(value)
+		}
+		f := &pb.Fragment{Unit: p.FileList.Unit}
+		for i := 0; len(rest) > 0; i++ {
+			f.Extent, f.SizeBytes = next(), next()
+			flags := next()
+			f.Whole, f.Cuts = flags&1 != 0, f.Cuts[:0]
+			for at := int64(0); valid && int64(len(f.Cuts)) < flags>>1; {
+				at += next()
+				f.Cuts, valid = append(f.Cuts, at), valid && len(f.Cuts) < api.MaxBatches
+			}
+			if !valid || !yield(i, f) {
+				return
+			}
+		}
+	}
 }
 
-// Stage is one stage as it runs. The first always reads fragments.
-type Stage struct {
-	Name  string
-	Input pb.StageInput
-	// Cut may be nil. It is stored by the Go names of its fields.
-	Cut *pb.Cut
-	// Scan is the fragments of a scanning stage; nil for all.
-	Scan *Scan
-	// Reads are the edges that the planner named. Plan.Reads adds the default.
-	Reads []Read
-	// Partitions is the number of positions for pb.StageInput_STAGE_INPUT_PARTITIONS.
-	Partitions int
-	// Replans: the stage's outcome may replace all later stages.
-	Replans bool
-	// Requires are the processors that a worker needs.
-	Requires []string
-	Output   pb.OutputKind
-	// Mergeable: neighbouring outputs may be merged into one by a merge lease.
-	Mergeable bool
-	// PrefixLimit ends a scanning stage once its outputs have this many records, in source order. If
-	// it is nil, all its fragments are read.
-	PrefixLimit *int64
-	// Commits: the stage is a step of moving the results into the output folder.
-	Commits bool
-	// Payload is the rest of the stage, which the ledger doesn't interpret.
-	Payload []byte
+// WithoutCuts returns a fragment as workers and clients get it.
+func WithoutCuts(f *pb.Fragment) *pb.Fragment {
+	if len(f.Cuts) > 0 {
+		f = Copy(f)
+		f.Cuts = nil
+	}
+	return f
 }
 
-// Whole reports whether the stage's batches must never be split, even after a failure.
-func (s *Stage) Whole() bool { return s.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial() }
+// Unindexed reports whether an older worker has planned a fragment and needs a record start at each
+// cut. Such a worker sets the retired field 12.
+func Unindexed(f *pb.Fragment) bool {
+	number, _, _ := protowire.ConsumeTag(f.ProtoReflect().GetUnknown())
+	return number == 12
+}
+
+// Whole reports whether a stage's batches must never be split, even after a failure.
+func Whole(s *pb.StagePlan) bool {
+	return s.Cut.GetRule() == pb.CutRule_CUT_RULE_ONE || s.Cut.GetSerial()
+}

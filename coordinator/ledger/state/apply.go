@@ -2,9 +2,12 @@ package state
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -21,31 +24,31 @@ func (s *State) Apply(f Fact) error {
 
 func (s *State) apply(f Fact) error {
 	switch f := f.(type) {
-	case *TermBegan:
-		return s.termBegan(f.Term)
-	case *WorkerJoined:
-		s.Workers = with(s.Workers, f.Worker)
-		s.setCertificate(f.Worker, f.Certificate)
-	case *WorkerForgotten:
-		s.Workers = without(s.Workers, f.Worker)
-		s.setCertificate(f.Worker, "")
-	case *CordonSet:
+	case *facts.TermBegan:
+		return s.termBegan(plan.Term(f.Term))
+	case *facts.WorkerJoined:
+		s.Workers = with(s.Workers, plan.WorkerID(f.Worker))
+		s.setCertificate(plan.WorkerID(f.Worker), f.Certificate)
+	case *facts.WorkerForgotten:
+		s.Workers = without(s.Workers, plan.WorkerID(f.Worker))
+		s.setCertificate(plan.WorkerID(f.Worker), "")
+	case *facts.CordonSet:
 		for _, w := range f.Workers {
 			if f.Cordoned {
-				s.Cordoned = with(s.Cordoned, w)
+				s.Cordoned = with(s.Cordoned, plan.WorkerID(w))
 			} else {
-				s.Cordoned = without(s.Cordoned, w)
+				s.Cordoned = without(s.Cordoned, plan.WorkerID(w))
 			}
 		}
-	case *BanSet:
+	case *facts.BanSet:
 		if f.Banned {
 			s.Banned = with(s.Banned, f.Name)
 		} else {
 			s.Banned = without(s.Banned, f.Name)
 		}
-	case *JobAdded:
+	case *facts.JobAdded:
 		return s.jobAdded(f)
-	case *KeysDropped:
+	case *facts.KeysDropped:
 		s.keysDropped(f)
 	default:
 		return s.applyToJob(f)
@@ -66,52 +69,52 @@ func (s *State) termBegan(n plan.Term) error {
 
 func (s *State) applyToJob(f Fact) error {
 	switch f := f.(type) {
-	case *FilesUploaded:
+	case *facts.FilesUploaded:
 		return s.updateLiveJob(f.Job, func(j *Job) error { j.Uploading = false; return nil })
-	case *PauseSet:
+	case *facts.PauseSet:
 		return s.updateLiveJob(f.Job, func(j *Job) error { j.Paused = f.Paused; return nil })
-	case *HandedOut:
-		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.handedOut(f) })
-	case *RangeDone:
-		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.rangeDone(f) })
-	case *RangeFailed:
-		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.rangeFailed(f) })
-	case *RangeSplit:
-		return s.updateLiveJob(f.Range.Job, func(j *Job) error { return j.split(f) })
-	case *fragmentIndexed:
+	case *facts.HandedOut:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.handedOut(f) })
+	case *facts.RangeDone:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeDone(f) })
+	case *facts.RangeFailed:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.rangeFailed(f) })
+	case *facts.RangeSplit:
+		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.split(f) })
+	case *facts.FragmentIndexed:
 		return nil
-	case *JobEnded:
+	case *facts.JobEnded:
 		return s.updateLiveJob(f.Job, func(j *Job) error {
-			j.Time.Add(&f.Time)
+			j.Time.Add(plan.SlotTimeOf(f.Time))
 			j.Resumable, j.Numbered = f.Resumable, f.Numbered
-			j.end(f.Phase, f.At, &f.Fault)
+			j.end(Phase(f.Phase), plan.Time(f.At), f.Fault)
 			return nil
 		})
-	case *LettersDropped:
+	case *facts.LettersDropped:
 		return s.updateJob(f.Job, func(j *Job) error { return j.dropLetters() })
-	case *JobReopened:
+	case *facts.JobReopened:
 		return s.updateJob(f.Job, func(j *Job) error { j.Basis = s.Facts; return j.reopen(f) })
-	case *JobRestarted:
+	case *facts.JobRestarted:
 		return s.updateLiveJob(f.Job, func(j *Job) error { return j.restart(f, s.Facts+1) })
-	case *RangePacked:
-		return s.updateJob(f.Range.Job, func(j *Job) error { return j.packed(f) })
-	case *ResultRead:
-		return s.updateJob(f.Range.Job, func(j *Job) error { return j.resultRead(f) })
-	case *JobForgotten:
-		return s.updateJob(f.Job, func(j *Job) error { return s.forget(j, f.At) })
+	case *facts.RangePacked:
+		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.packed(f) })
+	case *facts.ResultRead:
+		return s.updateJob(f.Range.GetJob(), func(j *Job) error { return j.resultRead(f) })
+	case *facts.JobForgotten:
+		return s.updateJob(f.Job, func(j *Job) error { return s.forget(j, plan.Time(f.At)) })
 	}
 	return fmt.Errorf("a fact of unknown type: %T", f)
 }
 
-func (s *State) updateJob(id plan.JobID, do func(*Job) error) error {
-	j := s.jobs[id]
+func (s *State) updateJob(id uint64, do func(*Job) error) error {
+	j := s.jobs[plan.JobID(id)]
 	if j == nil {
 		return fmt.Errorf("a fact of job %d, which does not exist", id)
 	}
 	return do(j)
 }
 
-func (s *State) updateLiveJob(id plan.JobID, do func(*Job) error) error {
+func (s *State) updateLiveJob(id uint64, do func(*Job) error) error {
 	return s.updateJob(id, func(j *Job) error {
 		if j.Phase.Over() {
 			return fmt.Errorf("a fact of job %d, which has ended", id)
@@ -137,20 +140,23 @@ func without[T ~string](list []T, w T) []T {
 	return slices.Delete(list, i, i+1)
 }
 
-func (s *State) jobAdded(f *JobAdded) error {
+func (s *State) jobAdded(f *facts.JobAdded) error {
+	if f.Settings == nil {
+		return errors.New("a job without settings")
+	}
 	if f.Key != "" && s.keys[keyOf{f.Settings.User, f.Key}] != nil {
 		return fmt.Errorf("a job with the key %q, which is taken", f.Key)
 	}
 	s.LastJob++
 	j := &Job{
-		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: f.At,
+		ID: s.LastJob, Key: f.Key, Settings: f.Settings, Spec: f.Spec, PlanOnly: f.PlanOnly, Submitted: plan.Time(f.At),
 		Uploads: f.Uploads, Uploading: len(f.Uploads) > 0 || f.Settings.Overflow != nil,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	s.Jobs = append(s.Jobs, j)
 	s.jobs[j.ID] = j
 	if f.Key != "" {
-		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: f.Sum()}
+		k := &Key{Name: f.Key, User: j.Settings.User, Job: j.ID, Sum: SumOf(f)}
 		s.Keys = append(s.Keys, k)
 		s.keys[keyOf{k.User, k.Name}] = k
 	}
@@ -170,9 +176,9 @@ func (s *State) forget(j *Job, at plan.Time) error {
 	return nil
 }
 
-func (s *State) keysDropped(f *KeysDropped) {
+func (s *State) keysDropped(f *facts.KeysDropped) {
 	s.Keys = slices.DeleteFunc(s.Keys, func(k *Key) bool {
-		old := k.Gone != 0 && k.Gone < f.Before
+		old := k.Gone != 0 && k.Gone < plan.Time(f.Before)
 		if old {
 			delete(s.keys, keyOf{k.User, k.Name})
 		}
@@ -181,17 +187,18 @@ func (s *State) keysDropped(f *KeysDropped) {
 }
 
 // planned gives the job its stages.
-func (j *Job) planned(p *plan.Plan) error {
+func (j *Job) planned(p *pb.Plan) error {
 	if p == nil {
 		return fmt.Errorf("job %d has no plan", j.ID)
 	}
 	if j.Before != nil { // a retry of dead letters keeps the fragments
-		again := *p
-		again.Fragments, again.List = j.Plan.Fragments, j.Plan.List
-		j.Plan = &again
+		again := plan.Copy(p)
+		again.Fragments, again.FileList = j.Plan.Fragments, j.Plan.FileList
+		j.setPlan(again)
 		return nil
 	}
-	j.Plan, j.Fragments = p, p.Count()
+	j.setPlan(p)
+	j.Fragments = plan.Count(p)
 	j.addStages()
 	return nil
 }
@@ -199,16 +206,16 @@ func (j *Job) planned(p *plan.Plan) error {
 // Step is how many positions one HandedOut fact reaches ahead.
 func (g *Stage) Step() plan.Position { return g.Width/steps + 1 }
 
-func (j *Job) handedOut(f *HandedOut) error {
-	g, err := j.stage(f.Range)
+func (j *Job) handedOut(f *facts.HandedOut) error {
+	g, err := j.stage(plan.RangeOf(f.Range))
 	if err == nil {
-		g.HandedOut = max(g.HandedOut, f.Range.To)
+		g.HandedOut = max(g.HandedOut, plan.Position(f.Range.To))
 	}
 	return err
 }
 
 // end ends a job, and frees the state that only a live job needs.
-func (j *Job) end(p Phase, at plan.Time, why *Fault) {
+func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if why != nil && why.Spent {
 		j.Retries-- // the last failure was not retried
 	}
@@ -230,20 +237,21 @@ func (j *Job) end(p Phase, at plan.Time, why *Fault) {
 	}
 	j.Uploads = nil
 	if j.Plan != nil {
-		j.Plan = forDisplay(*j.Plan)
+		j.setPlan(forDisplay(j.Plan))
 	}
 }
 
 // forDisplay returns a plan without the bulk that only cutting needs.
-func forDisplay(p plan.Plan) *plan.Plan {
+func forDisplay(p *pb.Plan) *pb.Plan {
+	p = plan.Copy(p)
 	if len(p.Fragments) > keptFragments {
 		p.Fragments = slices.Clone(p.Fragments[:keptFragments])
 	}
-	if p.List != nil {
-		list := *p.List
-		list.Layout, p.List = nil, &list
+	if p.FileList != nil {
+		p.FileList = plan.Copy(p.FileList)
+		p.FileList.Layout = nil
 	}
-	return &p
+	return p
 }
 
 // keptFragments is how many inline fragments of an ended job's plan are kept for display.

@@ -5,83 +5,87 @@ import (
 	"fmt"
 	"hash/fnv"
 	"reflect"
+	"sync"
 
 	"github.com/vmihailenco/msgpack/v5"
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// kinds lists the facts by their numbers in the log. Add new ones at the end.
-var kinds = []Fact{
-	1: &TermBegan{}, &WorkerJoined{}, &WorkerForgotten{}, &CordonSet{}, &JobAdded{}, &PauseSet{}, &HandedOut{}, &RangeDone{},
-	&RangeFailed{}, &RangePacked{}, &ResultRead{}, &JobEnded{}, &JobForgotten{}, &KeysDropped{}, &FilesUploaded{}, &fragmentIndexed{},
-	&RangeSplit{}, &LettersDropped{}, &JobReopened{}, &BanSet{}, &JobRestarted{},
+// Fact is a durable state change: one of the messages in facts.Fact.
+type Fact = proto.Message
+
+// factNumbers maps each message in facts.Fact to its field number.
+var factNumbers = sync.OnceValue(func() map[protoreflect.MessageDescriptor]protowire.Number {
+	numbers := map[protoreflect.MessageDescriptor]protowire.Number{}
+	fields := (&facts.Fact{}).ProtoReflect().Descriptor().Fields()
+	for i := range fields.Len() {
+		numbers[fields.Get(i).Message()] = fields.Get(i).Number()
+	}
+	return numbers
+})
+
+// Encode returns a fact as an encoded facts.Fact.
+func Encode(f Fact) []byte {
+	body := plan.Marshal(f)
+	tag := protowire.AppendTag(make([]byte, 0, len(body)+8), factNumbers()[f.ProtoReflect().Descriptor()], protowire.BytesType)
+	return protowire.AppendBytes(tag, body)
 }
 
-var numbers = func() map[reflect.Type]byte {
-	m := make(map[reflect.Type]byte, len(kinds))
-	for i, f := range kinds[1:] {
-		m[reflect.TypeOf(f)] = byte(i + 1)
-	}
-	return m
-}()
-
-// usualFact is a buffer size in bytes that fits most facts.
-const usualFact = 128
-
-// Encode returns a fact's stored form: its kind's number, then its fields by name. Other versions
-// may add fields.
-func Encode(f Fact) ([]byte, error) {
-	number := numbers[reflect.TypeOf(f)]
-	if done, ok := f.(*RangeDone); ok {
-		return done.appendTo(append(make([]byte, 0, usualFact), number))
-	}
-	b := bytes.NewBuffer([]byte{number})
-	err := encode(b, f)
-	return b.Bytes(), err
-}
-
-// Decode undoes Encode.
+// Decode undoes Encode. It also reads the facts of older versions.
 func Decode(b []byte) (Fact, error) {
-	if len(b) == 0 || b[0] == 0 || int(b[0]) >= len(kinds) {
-		return nil, fmt.Errorf("a fact of a kind that this version does not know: %.1x", b)
+	m, err := (&facts.Fact{}).ProtoReflect(), error(nil)
+	if len(b) > 0 && b[0] < 128 {
+		err = readOldFact(b, m)
+	} else {
+		err = proto.Unmarshal(b, m.Interface())
 	}
-	f := reflect.New(reflect.TypeOf(kinds[b[0]]).Elem()).Interface().(Fact)
-	if err := msgpack.Unmarshal(b[1:], f); err != nil {
-		return nil, fmt.Errorf("a %T that can't be read: %w", f, err)
+	if err != nil {
+		return nil, fmt.Errorf("a fact that can't be read: %w", err)
 	}
-	return f, nil
+	field := m.WhichOneof(m.Descriptor().Oneofs().Get(0))
+	if field == nil {
+		return nil, fmt.Errorf("a fact of a kind that this version does not know: %.2x", b)
+	}
+	return m.Get(field).Message().Interface(), nil
 }
 
-func encode(b *bytes.Buffer, v any) error {
-	e := msgpack.GetEncoder()
-	defer msgpack.PutEncoder(e)
-	e.Reset(b)
-	e.SetOmitEmpty(true)
-	e.UseCompactInts(true)
-	return e.Encode(v)
+// A snapshot is the State in MessagePack, by the Go names of its fields. So fields may be added, but
+// a renamed one needs an alias. The messages in the state are stored in their protobuf encoding.
+func init() {
+	for _, m := range []proto.Message{&facts.Settings{}, &facts.Fault{}, &pb.Plan{}, &pb.Output{}, &pb.Counters{}, &pb.Failure{}} {
+		msgpack.Register(m, encodeMessage, decodeMessage)
+	}
 }
 
-// stageList is a job's stages. Snapshots wrap it in a list of one "epoch", which older
-// versions expect.
-type stageList []*Stage
+func encodeMessage(e *msgpack.Encoder, v reflect.Value) error {
+	return e.EncodeBytes(plan.Marshal(v.Interface().(proto.Message)))
+}
 
-type storedStages [1]struct{ Stages []*Stage }
-
-// EncodeMsgpack implements [msgpack.CustomEncoder].
-func (s stageList) EncodeMsgpack(e *msgpack.Encoder) error { return e.Encode(storedStages{{s}}) }
-
-// DecodeMsgpack implements [msgpack.CustomDecoder].
-func (s *stageList) DecodeMsgpack(d *msgpack.Decoder) error {
-	var stored storedStages
-	err := d.Decode(&stored)
-	*s = stored[0].Stages
-	return err
+func decodeMessage(d *msgpack.Decoder, v reflect.Value) error {
+	stored, err := d.DecodeInterface()
+	if err != nil || stored == nil {
+		return err
+	}
+	v.Set(reflect.New(v.Type().Elem()))
+	return readMessage(stored, v.Interface().(proto.Message).ProtoReflect())
 }
 
 // Snapshot encodes the whole state. Equal states give equal bytes.
-func (s *State) Snapshot() ([]byte, error) {
+func (s *State) Snapshot() []byte {
 	var b bytes.Buffer
-	err := encode(&b, s)
-	return b.Bytes(), err
+	e := msgpack.NewEncoder(&b)
+	e.SetOmitEmpty(true)
+	e.UseCompactInts(true)
+	if err := e.Encode(s); err != nil {
+		panic("state: " + err.Error()) // a state holds only plain values and messages
+	}
+	return b.Bytes()
 }
 
 // Restore undoes Snapshot. An empty snapshot gives a new state.
@@ -95,18 +99,19 @@ func Restore(snapshot []byte) (*State, error) {
 	}
 	for _, j := range s.Jobs {
 		s.jobs[j.ID] = j
+		j.setPlan(j.Plan)
 	}
 	for _, k := range s.Keys {
 		if j := s.jobs[k.Job]; j != nil { // older versions didn't store the user
-			k.User = j.Settings.User
+			k.User = j.Settings.GetUser()
 		}
 		s.keys[keyOf{k.User, k.Name}] = k
 	}
 	return s, nil
 }
 
-// Sum returns the hash of the job's submission.
-func (f *JobAdded) Sum() uint64 {
+// SumOf returns the hash of a job's whole submission.
+func SumOf(f *facts.JobAdded) uint64 {
 	if o := f.Settings.Overflow; o != nil {
 		return o.Submission
 	}

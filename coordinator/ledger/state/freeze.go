@@ -3,21 +3,15 @@ package state
 import "slices"
 
 // Freeze returns a function that encodes the state as it is now. Another goroutine may call that
-// function while facts are applied. Freeze copies only what facts change in place: plans, specs
-// and output data are shared, so its cost doesn't depend on their sizes.
+// function while facts are applied. Freeze copies only what facts change in place: messages and
+// specs are shared, so its cost doesn't depend on their sizes.
 func (s *State) Freeze() (snapshot func() []byte) {
 	c := *s
 	c.Terms, c.Certified = slices.Clone(s.Terms), slices.Clone(s.Certified)
 	c.Cordoned, c.Workers, c.Banned = slices.Clone(s.Cordoned), slices.Clone(s.Workers), slices.Clone(s.Banned)
 	c.Keys = copyAll(s.Keys, func(*Key) {})
 	c.Jobs = copyAll(s.Jobs, (*Job).unshare)
-	return func() []byte {
-		b, err := c.Snapshot()
-		if err != nil {
-			panic("state: " + err.Error()) // a state holds only plain values
-		}
-		return b
-	}
+	return c.Snapshot
 }
 
 // copyAll copies the values that a list points to, and calls unshare on each copy.

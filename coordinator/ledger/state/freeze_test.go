@@ -1,9 +1,11 @@
 package state
 
 import (
+	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 )
 
 // BenchmarkFreeze compares the part of a snapshot that stops the ledger with the encoding, for
@@ -11,15 +13,15 @@ import (
 func BenchmarkFreeze(b *testing.B) {
 	s := New()
 	for range 10_000 {
-		if err := s.Apply(&JobAdded{Spec: make([]byte, 300)}); err != nil {
+		if err := s.Apply(&facts.JobAdded{Settings: &facts.Settings{}, Spec: make([]byte, 300)}); err != nil {
 			b.Fatal(err)
 		}
 	}
-	files := make([]plan.Fragment, 500_000)
+	files := make([]*pb.Fragment, 500_000)
 	for i := range files {
-		files[i] = plan.Fragment{Extent: 1000, Payload: make([]byte, 100)}
+		files[i] = &pb.Fragment{Extent: 1000, Path: strings.Repeat("x", 100)}
 	}
-	s.Jobs[0].Plan = &plan.Plan{Fragments: files}
+	s.Jobs[0].Plan = &pb.Plan{Fragments: files}
 	b.Run("freeze", func(b *testing.B) {
 		for b.Loop() {
 			s.Freeze()

@@ -26,12 +26,13 @@ func (j *Job) addStages() {
 	for n := len(j.Stages); n <= len(j.Plan.Stages); n++ {
 		s, g := j.StagePlan(n), &Stage{Width: 1, HandedOut: 1}
 		switch {
-		case s.Scans():
+		case plan.Scans(s):
 			if sums == nil {
 				sums = fragmentSums(j.Plan)
 			}
-			g = newScan(sums, j.Plan.ScanOf(s))
-		case s.Partitioned():
+			first, end := plan.ScanOf(s, len(sums)-1)
+			g = newScan(sums[first], sums[end])
+		case plan.Partitioned(s):
 			width := plan.Position(s.Partitions)
 			g = &Stage{Width: width, HandedOut: width, Weight: j.exchangeWeight(n)}
 		}
@@ -48,9 +49,9 @@ func (j *Job) addStages() {
 // fragmentSum is the size of the fragments before one.
 type fragmentSum struct{ positions, bytes int64 }
 
-func fragmentSums(p *plan.Plan) []fragmentSum {
-	sums := make([]fragmentSum, p.Count()+1)
-	for i, f := range p.All() {
+func fragmentSums(p *pb.Plan) []fragmentSum {
+	sums := make([]fragmentSum, plan.Count(p)+1)
+	for i, f := range plan.Fragments(p) {
 		bytes := min(f.SizeBytes, maxWeight)
 		if f.Unit <= pb.Unit_UNIT_BYTES {
 			bytes = max(bytes, f.Extent)
@@ -60,8 +61,7 @@ func fragmentSums(p *plan.Plan) []fragmentSum {
 	return sums
 }
 
-func newScan(sums []fragmentSum, scan plan.Scan) *Stage {
-	from, to := sums[scan.First], sums[scan.First+scan.Count]
+func newScan(from, to fragmentSum) *Stage {
 	width, bytes := to.positions-from.positions, to.bytes-from.bytes
 	g := &Stage{Width: plan.Position(width), HandedOut: plan.Position(width), Weight: min(cmp.Or(bytes, width), maxWeight)}
 	if bytes > smallSource {
@@ -74,9 +74,9 @@ func newScan(sums []fragmentSum, scan plan.Scan) *Stage {
 // divides. The real size is unknown until they are done.
 func (j *Job) exchangeWeight(stage int) int64 {
 	sum := int64(0)
-	for _, r := range j.Plan.Reads(stage) {
+	for _, r := range plan.Reads(j.Plan, stage) {
 		for _, n := range r.Stages {
-			if r.Divided() {
+			if plan.Divided(r) {
 				sum += j.Stages[n].Weight
 			}
 		}
@@ -88,7 +88,7 @@ func (j *Job) exchangeWeight(stage int) int64 {
 func (j *Job) Scans() iter.Seq2[int, *Stage] {
 	return func(yield func(int, *Stage) bool) {
 		for n, g := range j.Stages {
-			if j.StagePlan(n).Scans() && !yield(n, g) {
+			if plan.Scans(j.StagePlan(n)) && !yield(n, g) {
 				return
 			}
 		}
@@ -98,7 +98,7 @@ func (j *Job) Scans() iter.Seq2[int, *Stage] {
 // Combines reports whether the job has more than one stage before its commit. A row of its result
 // can then depend on several batches.
 func (j *Job) Combines() bool {
-	return slices.ContainsFunc(j.Plan.Stages[1:], func(s plan.Stage) bool { return !s.Commits })
+	return slices.ContainsFunc(j.Plan.Stages[1:], func(s *pb.StagePlan) bool { return !s.Commits })
 }
 
 // Progress returns how much of a planned job is done. The unit is the first stage's positions, or
@@ -119,11 +119,11 @@ func (j *Job) Progress() (done, total plan.Position) {
 
 // MayReplan reports whether an unfinished stage may replace the end of the plan.
 func (j *Job) MayReplan() bool {
-	return j.anyUnfinished(func(_ int, s *plan.Stage) bool { return s.Replans })
+	return j.anyUnfinished(func(_ int, s *pb.StagePlan) bool { return s.Replans })
 }
 
 // anyUnfinished reports whether an incomplete stage of the plan matches.
-func (j *Job) anyUnfinished(match func(stage int, s *plan.Stage) bool) bool {
+func (j *Job) anyUnfinished(match func(stage int, s *pb.StagePlan) bool) bool {
 	for n := len(j.Stages) - 1; n > 0; n-- {
 		if !j.Stages[n].Complete() && match(n, j.StagePlan(n)) {
 			return true
@@ -133,18 +133,18 @@ func (j *Job) anyUnfinished(match func(stage int, s *plan.Stage) bool) bool {
 }
 
 // CheckTail returns an error if the stages of tail can't follow a stage that replans.
-func (j *Job) CheckTail(stage int, tail *plan.Plan) error {
-	if tail.Count() > 0 || len(tail.Stages) == 0 {
-		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", tail.Count(), len(tail.Stages))
+func (j *Job) CheckTail(stage int, tail *pb.Plan) error {
+	if plan.Count(tail) > 0 || len(tail.Stages) == 0 {
+		return fmt.Errorf("it has %d fragments and %d stages: it needs stages, and can't add fragments", plan.Count(tail), len(tail.Stages))
 	}
-	p := j.Plan.WithTail(stage, tail.Stages)
-	if err := p.CheckStages(); err != nil {
+	p := plan.WithTail(j.Plan, stage, tail.Stages)
+	if err := plan.CheckStages(p); err != nil {
 		return err
 	}
 	for n := stage + 1; n <= len(p.Stages); n++ {
-		for _, r := range p.Reads(n) {
+		for _, r := range plan.Reads(p, n) {
 			for _, from := range r.Stages {
-				if from < stage && j.Stages[from].Dropped {
+				if int(from) < stage && j.Stages[from].Dropped {
 					return fmt.Errorf("stage %d (%s) reads stage %d, whose outputs were deleted after their last reader", n, p.Stages[n-1].Name, from)
 				}
 			}
@@ -154,8 +154,9 @@ func (j *Job) CheckTail(stage int, tail *plan.Plan) error {
 }
 
 // replan replaces the stages after one.
-func (j *Job) replan(stage int, tail *plan.Plan) {
-	j.Plan, j.Stages = j.Plan.WithTail(stage, tail.Stages), slices.Clone(j.Stages[:stage+1])
+func (j *Job) replan(stage int, tail *pb.Plan) {
+	j.setPlan(plan.WithTail(j.Plan, stage, tail.Stages))
+	j.Stages = slices.Clone(j.Stages[:stage+1])
 	j.addStages()
 }
 
@@ -173,7 +174,7 @@ func (j *Job) Released() []Release { return j.released }
 func (j *Job) release(current int) {
 	read := make([]bool, len(j.Stages))
 	for n := current; n < len(j.Stages); n++ {
-		for _, r := range j.Plan.Reads(n) {
+		for _, r := range plan.Reads(j.Plan, n) {
 			for _, from := range r.Stages {
 				read[from] = true
 			}
@@ -191,9 +192,9 @@ func (j *Job) release(current int) {
 
 // maySetAside reports whether a scan that is still to run can make the job Retriable.
 func (j *Job) maySetAside() bool {
-	scansLater := func(_ int, s *plan.Stage) bool { return s.Scans() || s.Replans }
-	return j.Settings.MaxBad != plan.Allowance{} && !j.Settings.Once && j.anyUnfinished(scansLater)
+	scansLater := func(_ int, s *pb.StagePlan) bool { return plan.Scans(s) || s.Replans }
+	return !j.MaxBad().None() && !j.Settings.Once && j.anyUnfinished(scansLater)
 }
 
 // reusable reports whether a stage's outputs depend only on its fragments.
-func reusable(s *plan.Stage) bool { return s.Scans() && len(s.Reads) == 0 }
+func reusable(s *pb.StagePlan) bool { return plan.Scans(s) && len(s.Reads) == 0 }

@@ -4,6 +4,8 @@ import (
 	"fmt"
 	"slices"
 
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/store/output"
@@ -33,7 +35,7 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "it is no longer needed"
 	}
 	switch current, _ := j.Current(); {
-	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && !j.StagePlan(r.Stage).Scans():
+	case kind == plan.KindUnspecified || (kind == plan.KindPlan) != (r.Stage == 0) || kind >= plan.KindHalve && !plan.Scans(j.StagePlan(r.Stage)):
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
 		return "it is no longer needed"
@@ -80,14 +82,14 @@ func (s *State) Holds(r plan.Range, object string) bool {
 
 func (g *Stage) holds(at plan.Position, object string) bool {
 	i := g.Done.After(at)
-	return object != "" && i < len(g.Done.List) && g.Done.List[i].Value.Object == object
+	return object != "" && i < len(g.Done.List) && g.Done.List[i].Value.GetObject() == object
 }
 
 // HoldsLetters reports whether an object has dead letters that a job keeps.
 func (s *State) HoldsLetters(id plan.JobID, object string) bool {
 	if j := s.jobs[id]; j != nil && object != "" {
 		for _, x := range j.Letters.Done.List {
-			if x.Value.Object == object {
+			if x.Value.GetObject() == object {
 				return true
 			}
 		}
@@ -101,12 +103,12 @@ func (g *Stage) tiles(from, to plan.Position) bool {
 	return j < len(g.Done.List) && g.Done.List[i].From == from && g.Done.List[j].To == to
 }
 
-func (j *Job) rangeDone(f *RangeDone) error {
-	g, err := j.stage(f.Range)
+func (j *Job) rangeDone(f *facts.RangeDone) error {
+	r := plan.RangeOf(f.Range)
+	g, err := j.stage(r)
 	if err != nil {
 		return err
 	}
-	r := f.Range
 	j.released = nil
 	if f.Kind == plan.KindMerge {
 		return g.merged(r, f.Output)
@@ -115,7 +117,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 		return fmt.Errorf("positions %d to %d of stage %d of job %d are done twice", r.From, r.To, r.Stage, j.ID)
 	}
 	g.Failed.RemoveOverlapping(r.From, r.To)
-	j.Time.Add(&f.Time)
+	j.Time.Add(plan.SlotTimeOf(f.Time))
 	letters := j.Letters.add(f.Letters)
 	g.Letters.Add(letters, j.Letters.Width)
 	switch f.Kind {
@@ -124,16 +126,16 @@ func (j *Job) rangeDone(f *RangeDone) error {
 	case plan.KindSetAside:
 		j.Broken.Add(letters, j.Letters.Width)
 		g.Aside.Add(r.From, r.To)
-		g.AsideSum.Add(&f.Counters)
+		g.AsideSum = plan.Plus(g.AsideSum, f.Counters)
 	}
-	g.Sum.Add(&f.Counters)
+	g.Sum = plan.Plus(g.Sum, f.Counters)
 	g.Batches++
-	g.Elapsed += f.Elapsed
+	g.Elapsed += f.Elapsed.AsDuration()
 	said := &j.Skips
 	if f.Kind == plan.KindSetAside {
 		said = &j.Breaks
 	}
-	if len(f.Skips) > 0 && len(*said) < maxSkips {
+	if f.Skips != nil && len(*said) < maxSkips {
 		*said = append(*said, f.Skips)
 	}
 	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.GetSerial() {
@@ -150,7 +152,7 @@ func (j *Job) rangeDone(f *RangeDone) error {
 		g.cutOff()
 	}
 	if g.Complete() {
-		j.advance(f.At)
+		j.advance(plan.Time(f.At))
 	}
 	return nil
 }
@@ -159,9 +161,9 @@ func (j *Job) rangeDone(f *RangeDone) error {
 const maxSkips = 20
 
 // add appends an output, and returns its first position.
-func (g *Stage) add(out plan.Output) (from plan.Position) {
+func (g *Stage) add(out *pb.Output) (from plan.Position) {
 	from = g.Width
-	if !out.None() {
+	if out != nil {
 		g.Width += plan.Position(max(out.Records, 1))
 		g.insert(from, g.Width, out)
 	}
@@ -183,11 +185,11 @@ func (j *Job) advance(at plan.Time) {
 }
 
 // insert adds a done range, and joins it with its neighbours if possible.
-func (g *Stage) insert(from, to plan.Position, out plan.Output) {
+func (g *Stage) insert(from, to plan.Position, out *pb.Output) {
 	i := g.Done.Put(from, to, out)
-	g.Bytes += out.Bytes
+	g.Bytes += out.GetBytes()
 	for n := i; n < len(g.Done.List) && g.Done.List[n].From == g.Front; n++ {
-		g.Records += g.Done.List[n].Value.Records
+		g.Records += g.Done.List[n].Value.GetRecords()
 		g.Front = g.Done.List[n].To
 	}
 	g.join(i)
@@ -203,21 +205,20 @@ func (g *Stage) join(i int) {
 	if i < 0 || i+1 >= len(list) || list[i].To != list[i+1].From {
 		return
 	}
-	a, b := &list[i].Value, &list[i+1].Value
+	a, b := list[i].Value, list[i+1].Value
 	switch {
 	case !g.Apart && g.Aside.Overlaps(list[i].From, list[i+1].To): // a retry may undo set-aside ranges
 		return
-	case a.None() && b.None():
+	case a == nil && b == nil:
 	case g.Apart:
 		return
-	case b.None():
-	case a.None():
-		*a = *b
+	case b == nil:
+	case a == nil:
+		list[i].Value = b
 	case a.Object != "" || b.Object != "" || len(a.Data) >= FullPile || len(b.Data) >= FullPile:
 		return
 	default:
-		a.Data = append(a.Data, b.Data...)
-		a.Bytes, a.Records, a.Count = a.Bytes+b.Bytes, a.Records+b.Records, a.Count+b.Count
+		list[i].Value = &pb.Output{Kind: a.Kind, Bytes: a.Bytes + b.Bytes, Records: a.Records + b.Records, Count: a.Count + b.Count, Data: append(a.Data, b.Data...)}
 	}
 	to := list[i+1].To
 	g.Done.Size += to - list[i].To // Remove subtracts it again
@@ -229,7 +230,7 @@ func (g *Stage) join(i int) {
 func (g *Stage) cutOff() {
 	i := g.Done.After(g.Front)
 	for _, x := range g.Done.List[i:] {
-		g.Bytes -= x.Value.Bytes
+		g.Bytes -= x.Value.GetBytes()
 	}
 	g.Done.Remove(i, len(g.Done.List))
 	g.Failed.RemoveOverlapping(g.Front, g.Width)
@@ -241,30 +242,30 @@ func (g *Stage) dropOutputs() {
 	if g.Bytes == 0 && len(g.Done.List) <= 1 {
 		return
 	}
-	done := cut.Spans[plan.Output]{}
+	done := cut.Spans[*pb.Output]{}
 	for _, x := range g.Done.List {
 		if n := len(done.List); n > 0 && done.List[n-1].To == x.From {
 			done.List[n-1].To = x.To
 			done.Size += x.To - x.From
 			continue
 		}
-		done.Put(x.From, x.To, plan.Output{})
+		done.Put(x.From, x.To, nil)
 	}
 	g.Done, g.Bytes = done, 0
 }
 
 // merged replaces the outputs of neighbours by one.
-func (g *Stage) merged(r plan.Range, out plan.Output) error {
+func (g *Stage) merged(r plan.Range, out *pb.Output) error {
 	if !g.tiles(r.From, r.To) {
 		return fmt.Errorf("outputs of stage %d of job %d are merged that are not there", r.Stage, r.Job)
 	}
 	i, j := g.Done.After(r.From), g.Done.After(r.To-1)
 	for _, x := range g.Done.List[i : j+1] {
-		g.Bytes -= x.Value.Bytes
+		g.Bytes -= x.Value.GetBytes()
 	}
 	g.Done.Remove(i, j+1)
 	g.Done.Put(r.From, r.To, out)
-	g.Bytes += out.Bytes
+	g.Bytes += out.GetBytes()
 	g.Merges++
 	return nil
 }
@@ -284,20 +285,21 @@ func (j *Job) takeFailure(r plan.Range) (g *Stage, known Failure, err error) {
 	return g, known, nil
 }
 
-func (j *Job) rangeFailed(f *RangeFailed) error {
-	g, known, err := j.takeFailure(f.Range)
+func (j *Job) rangeFailed(f *facts.RangeFailed) error {
+	r := plan.RangeOf(f.Range)
+	g, known, err := j.takeFailure(r)
 	if err != nil {
 		return err
 	}
-	from, to := f.Range.From, f.Range.To
+	from, to := r.From, r.To
 	if f.Spends {
 		known.Spent++
 		j.Retries++
-		if f.Fence.Lease > 0 {
-			known.Reported = append(slices.Clip(known.Reported), f.Fence)
+		if f.Fence.GetLease() > 0 {
+			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
-	if len(known.Detail) == 0 {
+	if known.Detail == nil {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
 	g.Failed.Put(from, to, known)
@@ -310,8 +312,9 @@ func (j *Job) rangeFailed(f *RangeFailed) error {
 }
 
 // split splits a failed range. Each part inherits its failure record.
-func (j *Job) split(f *RangeSplit) error {
-	g, known, err := j.takeFailure(f.Range)
+func (j *Job) split(f *facts.RangeSplit) error {
+	r := plan.RangeOf(f.Range)
+	g, known, err := j.takeFailure(r)
 	if err != nil {
 		return err
 	}
@@ -320,7 +323,7 @@ func (j *Job) split(f *RangeSplit) error {
 		if at <= from || at > to {
 			return fmt.Errorf("positions %d to %d of stage %d of job %d are split at %d", f.Range.From, to, f.Range.Stage, j.ID, f.Cuts)
 		}
-		g.Failed.Put(from, at, known)
+		g.Failed.Put(plan.Position(from), plan.Position(at), known)
 		from = at
 	}
 	return nil
@@ -329,25 +332,27 @@ func (j *Job) split(f *RangeSplit) error {
 // LetterStage is the stage number under which dead letters are stored.
 const LetterStage = output.LetterStage
 
-func (j *Job) packed(f *RangePacked) error {
-	o, err := j.pile(f.Range)
-	if o != nil {
-		o.Object, o.Length, o.Data = f.Object, int64(len(o.Data)), nil
+func (j *Job) packed(f *facts.RangePacked) error {
+	x, err := j.pile(plan.RangeOf(f.Range))
+	if x != nil {
+		o := plan.Copy(x.Value)
+		o.Object, o.ObjectBytes, o.Data = f.Object, int64(len(o.Data)), nil
+		x.Value = o
 	}
 	return err
 }
 
 // Inline returns a range's inline data, or nil.
 func (j *Job) Inline(r plan.Range) []byte {
-	if o, _ := j.pile(r); o != nil {
-		return o.Data
+	if x, _ := j.pile(r); x != nil {
+		return x.Value.Data
 	}
 	return nil
 }
 
-// pile returns a range's inline output, or nil. Neighbours without output may have joined the range
-// since.
-func (j *Job) pile(r plan.Range) (*plan.Output, error) {
+// pile returns the span with a range's inline output, or nil. Neighbours without output may have
+// joined the range since.
+func (j *Job) pile(r plan.Range) (*Span, error) {
 	g, err := &j.Letters, error(nil)
 	if r.Stage != LetterStage {
 		g, err = j.stage(r)
@@ -359,19 +364,19 @@ func (j *Job) pile(r plan.Range) (*plan.Output, error) {
 	if i == len(g.Done.List) {
 		return nil, nil
 	}
-	if x := &g.Done.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.Data) > 0 {
-		return &x.Value, nil
+	if x := &g.Done.List[i]; x.From <= r.From && r.To <= x.To && len(x.Value.GetData()) > 0 {
+		return x, nil
 	}
 	return nil, nil
 }
 
 // resultRead forgets the outputs that the client has read.
-func (j *Job) resultRead(f *ResultRead) error {
-	g, err := j.stage(f.Range)
+func (j *Job) resultRead(f *facts.ResultRead) error {
+	g, err := j.stage(plan.RangeOf(f.Range))
 	if err != nil {
 		return err
 	}
-	j.Read = max(j.Read, f.Range.To)
+	j.Read = max(j.Read, plan.Position(f.Range.To))
 	j.ReadOutputs += g.dropOutputsTo(j.Read)
 	return nil
 }
@@ -383,9 +388,9 @@ func (g *Stage) dropOutputsTo(to plan.Position) (outputs int64) {
 		if x.To > to {
 			break
 		}
-		g.Bytes -= x.Value.Bytes
-		outputs += x.Value.Count
-		x.Value = plan.Output{}
+		g.Bytes -= x.Value.GetBytes()
+		outputs += x.Value.GetCount()
+		x.Value = nil
 	}
 	for len(g.Done.List) > 1 && g.Done.List[1].To <= to && g.Done.List[1].From == g.Done.List[0].To {
 		g.join(0)

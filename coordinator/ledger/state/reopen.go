@@ -5,6 +5,9 @@ import (
 	"fmt"
 	"slices"
 
+	"google.golang.org/protobuf/proto"
+
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -13,11 +16,11 @@ import (
 // Before is a done job's state before a retry of its dead letters.
 type Before struct {
 	Spec   []byte
-	Plan   *plan.Plan
+	Plan   *pb.Plan
 	Stages []*Stage
 	Gone   cut.Set
 	Width  plan.Position // of the dead letters
-	Breaks [][]byte
+	Breaks []*pb.Failure
 	Ended  plan.Time
 	Rested plan.Duration
 }
@@ -40,7 +43,7 @@ func (j *Job) SourceBatches() (n int64) {
 }
 
 // reopen makes an ended job live again. A job without a finished batch is planned again.
-func (j *Job) reopen(f *JobReopened) error {
+func (j *Job) reopen(f *facts.JobReopened) error {
 	if !j.CanReopen() {
 		return fmt.Errorf("job %d is reopened, and has nothing to try again", j.ID)
 	}
@@ -51,12 +54,14 @@ func (j *Job) reopen(f *JobReopened) error {
 			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested,
 		}
 	}
-	j.Rested += f.At.Sub(j.Ended)
-	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, f.At, 0, nil, false
+	at := plan.Time(f.At)
+	j.Rested += at.Sub(j.Ended)
+	j.Phase, j.Reopened, j.Ended, j.Fault, j.Resumable = PhaseRunning, at, 0, nil, false
 	j.EarlierRetries = j.Retries
 	if j.SourceBatches() == 0 {
 		j.Replanned++
-		j.Phase, j.Plan, j.Fragments, j.Stages = PhasePlanning, nil, 0, []*Stage{{Width: 1, HandedOut: 1}}
+		j.setPlan(nil)
+		j.Phase, j.Fragments, j.Stages = PhasePlanning, 0, []*Stage{{Width: 1, HandedOut: 1}}
 		return nil
 	}
 	if j.Retriable() {
@@ -75,7 +80,8 @@ func (j *Job) reopen(f *JobReopened) error {
 // otherwise only the results of the retried records.
 func (j *Job) undoSetAside(spec []byte) {
 	old, whole, gone := slices.Clone(j.Stages), j.Combines(), slices.Clone(j.Broken.List)
-	j.Plan, j.Stages = j.Plan.AsPlanned(), []*Stage{old[0]}
+	j.setPlan(plan.AsPlanned(j.Plan))
+	j.Stages = []*Stage{old[0]}
 	j.addStages()
 	for n := 1; n < len(j.Stages) && !j.StagePlan(n).Replans; n++ {
 		if s := j.StagePlan(n); reusable(s) && !old[n].Dropped {
@@ -99,15 +105,15 @@ func (j *Job) undoSetAside(spec []byte) {
 // were committed, the copy omits them.
 func (g *Stage) undo(committed bool) *Stage {
 	again := *g
-	again.Done, again.Aside, again.AsideSum = cut.Spans[plan.Output]{}, cut.Set{}, plan.Counters{}
+	again.Done, again.Aside, again.AsideSum = cut.Spans[*pb.Output]{}, cut.Set{}, nil
 	again.Letters.List = slices.Clone(g.Letters.List)
 	again.Front, again.Records, again.Bytes = 0, 0, 0
-	again.Sum.Subtract(&g.AsideSum)
+	again.Sum = plan.Minus(g.Sum, g.AsideSum)
 	for _, x := range g.Done.List {
 		switch {
 		case g.Aside.Overlaps(x.From, x.To):
 		case committed:
-			again.insert(x.From, x.To, plan.Output{})
+			again.insert(x.From, x.To, nil)
 		default:
 			again.insert(x.From, x.To, x.Value)
 		}
@@ -118,7 +124,8 @@ func (g *Stage) undo(committed bool) *Stage {
 // restore undoes a failed retry of dead letters. Only the retry's fault and end time remain.
 func (j *Job) restore() {
 	b := j.Before
-	j.Phase, j.Spec, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Plan, b.Gone, b.Breaks
+	j.setPlan(b.Plan)
+	j.Phase, j.Spec, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Gone, b.Breaks
 	j.Rested = b.Rested + j.Ended.Sub(b.Ended)
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
@@ -130,19 +137,19 @@ func (j *Job) Began() plan.Time { return max(j.Submitted, j.Reopened) }
 
 // SamePlan reports whether a new plan has the job's source and stages. It removes files from p that were added
 // since. For a file list, the planner has done that.
-func (j *Job) SamePlan(p *plan.Plan) bool {
-	if list := j.Plan.List; list != nil {
-		return p.List != nil && bytes.Equal(p.List.Sum, list.Sum) && j.Plan.SameGraph(p)
+func (j *Job) SamePlan(p *pb.Plan) bool {
+	if list := j.Plan.FileList; list != nil {
+		return bytes.Equal(p.FileList.GetSha256(), list.Sha256) && plan.SameGraph(j.Plan, p)
 	}
 	had := j.Plan.Fragments
-	p.Fragments = slices.DeleteFunc(p.Fragments, func(f plan.Fragment) bool {
-		if len(had) == 0 || f.Extent != had[0].Extent || !bytes.Equal(f.Payload, had[0].Payload) {
+	p.Fragments = slices.DeleteFunc(p.Fragments, func(f *pb.Fragment) bool {
+		if len(had) == 0 || !proto.Equal(plan.WithoutCuts(f), plan.WithoutCuts(had[0])) {
 			return true
 		}
 		had = had[1:]
 		return false
 	})
-	return len(had) == 0 && j.Plan.SameGraph(p)
+	return len(had) == 0 && plan.SameGraph(j.Plan, p)
 }
 
 // dropLetters forgets all dead letters. Their numbers are not reused, because a pile of them may

@@ -3,6 +3,7 @@ package state
 import (
 	"testing"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -11,7 +12,7 @@ func TestResultsOfBeforeARetryAreHeld(t *testing.T) {
 	const object = "result"
 	of := func(object string) *Stage {
 		g := &Stage{Width: 1}
-		g.Done.Put(0, 1, plan.Output{Object: object})
+		g.Done.Put(0, 1, &pb.Output{Object: object})
 		return g
 	}
 	s := New()

@@ -3,6 +3,7 @@ package state
 import (
 	"fmt"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -10,29 +11,29 @@ import (
 // MayRestart reports whether the job can start again with wider column types, now or in a later
 // stage. It can do so once, in a scanning stage, and only if no client keeps rows of it.
 func (j *Job) MayRestart() bool {
-	if !j.Settings.Restartable || len(j.Widenings) > 0 || j.Phase != PhaseRunning || j.Before != nil {
+	if !j.Settings.Restartable || j.RestartedBy != nil || j.Phase != PhaseRunning || j.Before != nil {
 		return false
 	}
-	return j.anyUnfinished(func(stage int, s *plan.Stage) bool {
+	return j.anyUnfinished(func(stage int, s *pb.StagePlan) bool {
 		streamed := j.Settings.Once && j.ResultStage() == stage && s.Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
-		return s.Replans || s.Scans() && (!streamed || j.Settings.Rereads)
+		return s.Replans || plan.Scans(s) && (!streamed || j.Settings.Rereads)
 	})
 }
 
 // restart replaces the job by a new one that has no plan and no outputs. The new job keeps the
 // ID, so the key, the uploads and the watchers stay with it. Leases from before basis are void.
-func (j *Job) restart(f *JobRestarted, basis uint64) error {
-	if !j.MayRestart() || len(f.Widenings) == 0 {
+func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
+	if !j.MayRestart() || f.Cause == nil {
 		return fmt.Errorf("job %d starts again, and may not", j.ID)
 	}
 	spent := j.Time
-	spent.Add(&f.Time)
+	spent.Add(plan.SlotTimeOf(f.Time))
 	spent.Useful, spent.Refused = 0, spent.Refused+spent.Useful
 	*j = Job{
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
 		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Replanned: j.Replanned,
 		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent,
-		Widenings: f.Widenings, Numbered: f.Numbered, Basis: basis,
+		RestartedBy: f.Cause, Numbered: f.Numbered, Basis: basis,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},
 	}
 	return nil

@@ -7,6 +7,8 @@ import (
 	"iter"
 	"slices"
 
+	"github.com/millrace/millrace/api"
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -26,7 +28,7 @@ type State struct {
 	// Banned are the names of certificates and tokens that coordinators refuse, sorted.
 	Banned []string
 	// Certified lists the Workers that have a certificate, sorted by name.
-	Certified []WorkerJoined
+	Certified []Certified
 
 	jobs map[plan.JobID]*Job
 	keys map[keyOf]*Key
@@ -77,20 +79,20 @@ func (p Phase) Over() bool { return p >= PhaseDone }
 
 // Job is the durable state of a job.
 type Job struct {
-	ID        plan.JobID
-	Key       string
-	Settings  plan.Settings
-	Spec      []byte
-	PlanOnly  bool
-	Uploads   []byte // the files that its client uploads
-	Uploading bool   // some uploads, or the overflow, are not in the store yet
-	Submitted plan.Time
-	Reopened  plan.Time // when it was last retried; 0 for never
-	Again     int       // how often it was retried after it was done
-	Replanned int       // how often it was retried before any batch had finished
-	Widenings []byte    // the wider column types that it has started again with; empty before
-	Resumable bool      // it failed or was cancelled, and has kept what a retry needs
-	Numbered  uint32    // the highest batch number when it failed, was cancelled or started again
+	ID          plan.JobID
+	Key         string
+	Settings    *facts.Settings
+	Spec        []byte
+	PlanOnly    bool
+	Uploads     []byte // the files that its client uploads
+	Uploading   bool   // some uploads, or the overflow, are not in the store yet
+	Submitted   plan.Time
+	Reopened    plan.Time   // when it was last retried; 0 for never
+	Again       int         // how often it was retried after it was done
+	Replanned   int         // how often it was retried before any batch had finished
+	RestartedBy *pb.Failure // has the wider column types that it started again with; nil before
+	Resumable   bool        // it failed or was cancelled, and has kept what a retry needs
+	Numbered    uint32      // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries is Retries at the last retry.
 	EarlierRetries int64
 	// Rested is the total time between the job's ends and its retries.
@@ -98,14 +100,14 @@ type Job struct {
 	Basis     uint64 // the number of facts at the last retry or restart; leases with a lower basis are void
 	Phase     Phase
 	Paused    bool
-	Ended     plan.Time // 0 before the end
-	Fault     *Fault    // why it failed, or was cancelled
-	Plan      *plan.Plan
-	Fragments int       // the plan's original number of fragments
-	Stages    stageList `msgpack:"Epochs"` // planning, then those of the plan
-	Retries   int64     // attempts that failed, and were or will be tried again
-	Skips     [][]byte  // workers' reports on the first unreadable records
-	Breaks    [][]byte  // reports on the first records that failed a stage
+	Ended     plan.Time    // 0 before the end
+	Fault     *facts.Fault // why it failed, or was cancelled
+	Plan      *pb.Plan
+	Fragments int           // the plan's original number of fragments
+	Stages    []*Stage      // planning, then those of the plan
+	Retries   int64         // attempts that failed, and were or will be tried again
+	Skips     []*pb.Failure // workers' reports on the first unreadable records
+	Breaks    []*pb.Failure // reports on the first records that failed a stage
 	// Letters holds the dead letters, numbered by position. Broken marks the letters that failed a
 	// stage. Gone marks the letters that were retried since.
 	Letters      Stage
@@ -118,31 +120,8 @@ type Job struct {
 	Read        plan.Position
 	ReadOutputs int64
 
-	released []Release
-}
-
-// Fault is why a job failed or was cancelled.
-type Fault struct {
-	Class plan.Class
-	// Reason comes from the ledger or the client, and Detail from a worker.
-	Reason string
-	Detail []byte
-	// Spent: the batch or the job had no retry left.
-	Spent bool
-	// Kind, Range, Batch and Attempt are those of the lease that ended the job, if one did.
-	Kind           plan.Kind
-	Range          plan.Range
-	Batch, Attempt uint32
-	// Inputs are the first splits that the lease read from the source. If the plan has a file list,
-	// they are the first and the last.
-	Inputs []Input
-}
-
-// Input is a range of a fragment.
-type Input struct {
-	Fragment []byte // the payload of an inline fragment
-	Index    int    // of the fragment in the plan
-	From, To int64
+	released  []Release
+	planBytes int64 // see Planned
 }
 
 // Stage is the durable progress of a stage. Each position is done, leased or free.
@@ -156,8 +135,8 @@ type Stage struct {
 	// HandedOut is the position up to which any leader may have granted leases.
 	HandedOut plan.Position
 	// Done holds the finished ranges with their outputs. Neighbours with no or small outputs are
-	// joined.
-	Done cut.Spans[plan.Output]
+	// joined. A range without an output has nil.
+	Done cut.Spans[*pb.Output]
 	// Apart: outputs are not joined, because a client reads them as they are made.
 	Apart bool
 	// Failed holds the unfinished ranges that have failed. They keep their bounds.
@@ -173,11 +152,11 @@ type Stage struct {
 
 	// Aside holds the ranges that were set aside, and AsideSum their counters.
 	Aside    cut.Set
-	AsideSum plan.Counters
+	AsideSum *pb.Counters
 	// Letters marks the job's dead letters that come from this stage.
 	Letters cut.Set
 
-	Sum     plan.Counters // of winning attempts
+	Sum     *pb.Counters // of winning attempts
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
@@ -186,14 +165,14 @@ type Stage struct {
 }
 
 // Span is a done range with its output.
-type Span = cut.Span[plan.Output]
+type Span = cut.Span[*pb.Output]
 
 // Failure is the history of a failed range.
 type Failure struct {
 	Spent    uint32       // attempts
-	Reported []plan.Fence `msgpack:"Told"` // the spent attempts that workers reported
+	Reported []plan.Fence `msgpack:",alias:Told"` // the spent attempts that workers reported
 	Class    plan.Class
-	Detail   []byte // the first error that had any detail
+	Detail   *pb.Failure // the first error that had any detail
 }
 
 // Complete reports whether every position is done.
@@ -245,25 +224,24 @@ func (j *Job) StoredSpec() *pb.Overflow {
 	if o == nil {
 		return nil
 	}
-	return &pb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sum), ObjectBytes: o.Length, Sha256: o.Sum}
+	return &pb.Overflow{Object: output.OverflowName(output.JobPrefix(uint64(j.ID)), o.Sha256), ObjectBytes: o.ObjectBytes, Sha256: o.Sha256}
 }
 
-// fragmentBytes is about how much memory an inline fragment takes.
-const fragmentBytes = 256
+// MaxBad returns how many bad records the job may set aside.
+func (j *Job) MaxBad() api.MaxBad {
+	return api.MaxBad{Records: j.Settings.MaxBad.GetRecords(), Share: j.Settings.MaxBad.GetShare()}
+}
 
 // Planned is about how much memory the job's plan takes, in bytes.
-func (j *Job) Planned() int64 {
-	if j.Plan == nil {
-		return 0
+func (j *Job) Planned() int64 { return j.planBytes }
+
+// setPlan replaces the job's plan. It may be nil.
+func (j *Job) setPlan(p *pb.Plan) {
+	encoded := plan.Marshal(p)
+	j.Plan, j.planBytes = p, int64(len(encoded))+api.ListBytes(encoded, p.ProtoReflect().Descriptor())
+	if list := p.GetFileList(); list.GetLayout() != nil {
+		j.planBytes += list.Files * cut.BytesPerFragment
 	}
-	n := len(j.Plan.Payload) + len(j.Plan.Fragments)*fragmentBytes
-	for i := range j.Plan.Stages {
-		n += len(j.Plan.Stages[i].Payload)
-	}
-	if list := j.Plan.List; list != nil && list.Layout != nil {
-		n += len(list.Layout) + list.Files*cut.BytesPerFragment
-	}
-	return int64(n)
 }
 
 // Current returns the first stage that is not complete and its index. The stage is nil if
@@ -278,11 +256,11 @@ func (j *Job) Current() (int, *Stage) {
 }
 
 // StagePlan returns a stage's plan, or nil for the planning stage.
-func (j *Job) StagePlan(stage int) *plan.Stage {
+func (j *Job) StagePlan(stage int) *pb.StagePlan {
 	if stage == 0 {
 		return nil
 	}
-	return &j.Plan.Stages[stage-1]
+	return j.Plan.Stages[stage-1]
 }
 
 // ResultStage returns the index of the stage whose outputs a client can read. It is 0 if the job
@@ -292,7 +270,7 @@ func (j *Job) ResultStage() int {
 		return 0
 	}
 	last := len(j.Plan.Stages)
-	if s := &j.Plan.Stages[last-1]; s.Commits || s.Cut.GetSerial() {
+	if s := j.Plan.Stages[last-1]; s.Commits || s.Cut.GetSerial() {
 		return 0
 	}
 	return last
@@ -308,15 +286,15 @@ func (j *Job) Result() *Stage {
 
 // Checkpoint returns the last output of a serial stage, or nil. A job that replaces this one starts
 // from it.
-func (j *Job) Checkpoint() *plan.Output {
+func (j *Job) Checkpoint() *pb.Output {
 	if j.Plan == nil || j.PlanOnly || !j.Plan.Stages[0].Cut.GetSerial() {
 		return nil
 	}
 	done := j.Stages[1].Done.List
-	if len(done) == 0 || done[len(done)-1].Value.None() {
+	if len(done) == 0 {
 		return nil
 	}
-	return &done[len(done)-1].Value
+	return done[len(done)-1].Value
 }
 
 // Keeps reports what an ended job still needs in the store: its result or progress, and its dead
@@ -328,16 +306,16 @@ func (j *Job) Keeps() (result, letters bool) {
 
 // Objects yields the objects in the store that a job still needs: its spec, its file list, its
 // result, its dead letters, and the inputs of its unfinished stages.
-func (j *Job) Objects() iter.Seq[plan.Output] {
-	return func(yield func(plan.Output) bool) {
-		if o := j.StoredSpec(); o != nil && !j.Uploading && (!j.Phase.Over() || j.CanReopen()) && !yield(plan.Output{Object: o.Object, Length: o.ObjectBytes}) {
+func (j *Job) Objects() iter.Seq[*pb.Output] {
+	return func(yield func(*pb.Output) bool) {
+		if o := j.StoredSpec(); o != nil && !j.Uploading && (!j.Phase.Over() || j.CanReopen()) && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
-		if p := j.Plan; p != nil && p.List != nil && p.List.Layout != nil && !yield(plan.Output{Object: p.List.Object, Length: p.List.Length}) {
+		if list := j.Plan.GetFileList(); list.GetLayout() != nil && !yield(&pb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
 		for _, x := range j.Letters.Done.List {
-			if x.Value.Object != "" && !yield(x.Value) {
+			if x.Value.GetObject() != "" && !yield(x.Value) {
 				return
 			}
 		}
@@ -348,7 +326,7 @@ func (j *Job) Objects() iter.Seq[plan.Output] {
 				continue
 			}
 			for _, x := range g.Done.List {
-				if x.Value.Object != "" && (!result || x.To > j.Read) && !yield(x.Value) {
+				if x.Value.GetObject() != "" && (!result || x.To > j.Read) && !yield(x.Value) {
 					return
 				}
 			}

@@ -22,14 +22,14 @@ type Lease struct {
 	Worker         plan.WorkerID
 	Kind           plan.Kind
 	Range          plan.Range
-	Ends           []plan.Split // the first and last split of its input from the source
+	Ends           []*pb.Split // the first and last split of its input from the source
 	Batch, Attempt uint32
 	// Age is the time since the grant. Usual is the expected duration on this worker, or 0 if
 	// unknown. Left is the estimated remaining time.
 	Age, Usual, Left plan.Duration
 	// Waits: the lease has no slot on its worker yet.
 	Waits bool
-	Read  plan.Progress
+	Read  *pb.Progress // nil before the first report
 }
 
 // Unfit is a worker that can't run a stage, and why.
@@ -47,7 +47,7 @@ type Stats struct {
 	Done, Total plan.Position
 	// Counters sums the winning attempts: the scanning stages' input, the last stage's output, and
 	// the custom counters of all stages.
-	Counters plan.Counters
+	Counters *pb.Counters
 	// Wasted counts the finished attempts that this leader has discarded.
 	Merges, Wasted int64
 	// Time is the job's slot time.
@@ -68,7 +68,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	if j.Phase.Over() {
 		at = j.Ended
 	}
-	s := Stats{Elapsed: at.Sub(j.Submitted) - j.Rested, Remaining: -1, Time: j.Time}
+	s := Stats{Elapsed: at.Sub(j.Submitted) - j.Rested, Remaining: -1, Time: j.Time, Counters: &pb.Counters{}}
 	if j.Plan == nil {
 		return s
 	}
@@ -78,13 +78,13 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 			s.Batches += g.Batches
 		}
 		s.Merges += g.Merges
-		s.Counters.RecordsSkipped += g.Sum.RecordsSkipped
-		s.Counters.Custom = plan.AddCounts(s.Counters.Custom, g.Sum.Custom)
+		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
+		s.Counters.Custom = plan.AddCounts(s.Counters.Custom, g.Sum.GetCustom())
 	}
-	c, last := &s.Counters, written(j, stages)
-	c.RecordsOut, c.BytesOut = last.Sum.RecordsOut, last.Sum.BytesOut
+	c, last := s.Counters, written(j, stages)
+	c.RecordsOut, c.BytesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut()
 	for _, g := range j.Scans() {
-		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.RecordsIn, c.BytesIn+g.Sum.BytesIn
+		c.RecordsIn, c.BytesIn = c.RecordsIn+g.Sum.GetRecordsIn(), c.BytesIn+g.Sum.GetBytesIn()
 		s.BatchTime += g.Elapsed
 	}
 	if !j.Plan.Stages[0].Cut.GetSerial() { // a stream's total is unknown

@@ -60,7 +60,7 @@ type Hello struct {
 	Incarnation uint64
 	Slots       int
 	Memory      int64
-	Labels      []plan.Label
+	Labels      map[string]string
 	// Processors are what it can run. "command:*" stands for every program.
 	Processors []string
 	// Zone is its location, for display.

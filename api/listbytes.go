@@ -13,10 +13,13 @@ const (
 
 // ListBytes estimates the memory that the lists and maps of an encoded message take once it is
 // decoded. That can be a hundred times the message's size, since an empty entry is encoded in
-// two bytes. The count ends at malformed data. If the message type is recursive, the data must have
-// been decoded before, which limits its depth.
-func ListBytes(data []byte, message protoreflect.MessageDescriptor) (total int64) {
-	for len(data) > 0 {
+// two bytes. The count ends at malformed data, and at the depth that the decoder refuses.
+func ListBytes(data []byte, message protoreflect.MessageDescriptor) int64 {
+	return listBytes(data, message, protowire.DefaultRecursionLimit)
+}
+
+func listBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64) {
+	for len(data) > 0 && depthLeft > 0 {
 		number, wireType, size := protowire.ConsumeField(data)
 		if size < 0 {
 			break
@@ -27,19 +30,19 @@ func ListBytes(data []byte, message protoreflect.MessageDescriptor) (total int64
 			content, _ = protowire.ConsumeBytes(data[tag:])
 		}
 		if field := message.Fields().ByNumber(number); field != nil {
-			total += fieldListBytes(content, field)
+			total += fieldListBytes(content, field, depthLeft-1)
 		}
 		data = data[size:]
 	}
 	return total
 }
 
-func fieldListBytes(content []byte, field protoreflect.FieldDescriptor) int64 {
+func fieldListBytes(content []byte, field protoreflect.FieldDescriptor, depthLeft int) int64 {
 	switch repeated := field.Cardinality() == protoreflect.Repeated; {
 	case field.Message() != nil && repeated:
-		return messageEntryBytes + ListBytes(content, field.Message())
+		return messageEntryBytes + listBytes(content, field.Message(), depthLeft)
 	case field.Message() != nil:
-		return ListBytes(content, field.Message())
+		return listBytes(content, field.Message(), depthLeft)
 	case field.IsPacked(): // each byte can be an entry
 		return scalarEntryBytes * int64(max(len(content), 1))
 	case repeated:

@@ -33,7 +33,7 @@ func Clip(text string, maxBytes int) string {
 	for maxBytes > 0 && !utf8.RuneStart(text[maxBytes]) {
 		maxBytes--
 	}
-	return text[:maxBytes]
+	return strings.Clone(text[:maxBytes]) // a slice would keep the whole text in memory
 }
 
 // ClipFailure returns a copy of f that is within the limits, or nil for nil.

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"unsafe"
 
 	"google.golang.org/protobuf/proto"
 
@@ -26,6 +27,14 @@ func TestClipKeepsWholeCharacters(t *testing.T) {
 		if got := Clip(test.text, test.most); got != test.want {
 			t.Errorf("Clip(%q, %d) = %q, want %q", test.text, test.most, got, test.want)
 		}
+	}
+}
+
+// The coordinator keeps clipped texts, so they must not keep the rest in memory.
+func TestClipReleasesTheRest(t *testing.T) {
+	long := strings.Repeat("x", 1000)
+	if unsafe.StringData(Clip(long, 10)) == unsafe.StringData(long) {
+		t.Error("the clipped text shares its memory with the whole text")
 	}
 }
 

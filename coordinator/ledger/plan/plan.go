@@ -87,11 +87,14 @@ func WithoutCuts(f *pb.Fragment) *pb.Fragment {
 	return f
 }
 
+// UnindexedField is the number of a retired field of pb.Fragment, which only older workers set.
+const UnindexedField = 12
+
 // Unindexed reports whether an older worker has planned a fragment and needs a record start at each
-// cut. Such a worker sets the retired field 12.
+// cut. Such a fragment is cut only at its Cuts.
 func Unindexed(f *pb.Fragment) bool {
 	number, _, _ := protowire.ConsumeTag(f.ProtoReflect().GetUnknown())
-	return number == 12
+	return number == UnindexedField
 }
 
 // Whole reports whether a stage's batches must never be split, even after a failure.

@@ -8,11 +8,13 @@ import (
 	"time"
 
 	"github.com/vmihailenco/msgpack/v5"
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
 // This file reads the logs of older versions. They stored Go structs in MessagePack, where there
@@ -68,6 +70,10 @@ func merge(stored any, into protoreflect.Message) {
 			if m, f := findField(into, name); f != nil && value != nil {
 				setField(m, f, value)
 			}
+		}
+		if f, is := into.Interface().(*pb.Fragment); is && v["Unindexed"] != nil && len(f.Cuts) == 0 && !plan.Unindexed(f) {
+			tag := protowire.AppendTag(nil, plan.UnindexedField, protowire.VarintType) // the oldest payloads lack this field
+			into.SetUnknown(protowire.AppendVarint(tag, valueOf(v["Unindexed"], protoreflect.ValueOfUint64(0)).Uint()))
 		}
 	default:
 		nanoseconds := valueOf(v, protoreflect.ValueOfInt64(0)).Int()

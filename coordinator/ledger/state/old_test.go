@@ -7,6 +7,7 @@ import (
 	"io"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 
 	"github.com/vmihailenco/msgpack/v5"
@@ -15,6 +16,7 @@ import (
 
 	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
@@ -115,17 +117,38 @@ func TestOldFieldsKeepTheirMeaning(t *testing.T) {
 		}}, `phase: JOB_STATE_FAILED time {idle {nanos: 1}}
 			fault {class: OUTCOME_CLASS_EXPIRED detail {message: "d"} inputs {source {path: "/a" extent: 9} fragment: 2 to: 3}}`},
 	} {
-		stored, err := msgpack.Marshal(c.old)
-		if err != nil {
-			t.Fatal(err)
-		}
-		got, err := Decode(append([]byte{c.kind}, stored...))
-		if err != nil {
-			t.Fatal(err)
-		}
+		got := oldFact(t, c.kind, c.old)
 		want := got.ProtoReflect().New().Interface()
 		if err := prototext.Unmarshal([]byte(c.want), want); err != nil || !proto.Equal(got, want) {
 			t.Errorf("got %v\nwant %v, %v", got, want, err)
+		}
+	}
+}
+
+func oldFact(t *testing.T, kind byte, fields map[string]any) Fact {
+	t.Helper()
+	stored, err := msgpack.Marshal(fields)
+	if err != nil {
+		t.Fatal(err)
+	}
+	f, err := Decode(append([]byte{kind}, stored...))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return f
+}
+
+// Older workers can't read a CSV file from the middle of a record.
+func TestOldUnindexedFragmentsStayWhole(t *testing.T) {
+	type m = map[string]any
+	file := plan.Marshal(&pb.Fragment{Extent: 9})
+	for where, fragment := range map[string]m{
+		"in the payload":     {"Unindexed": 9, "Payload": append(slices.Clip(file), 12<<3, 9)},
+		"beside the payload": {"Unindexed": 9, "Payload": file},
+	} {
+		p := oldFact(t, 8, m{"Plan": m{"Fragments": []m{fragment}}}).(*facts.RangeDone).Plan
+		if at := cut.New(p, &pb.StagePlan{}).Start(4); at != 9 {
+			t.Errorf("with the mark %s, a batch may start at %d", where, at)
 		}
 	}
 }

@@ -103,7 +103,7 @@ func Restore(snapshot []byte) (*State, error) {
 	}
 	for _, k := range s.Keys {
 		if j := s.jobs[k.Job]; j != nil { // older versions didn't store the user
-			k.User = j.Settings.GetUser()
+			k.User = j.Settings.User
 		}
 		s.keys[keyOf{k.User, k.Name}] = k
 	}

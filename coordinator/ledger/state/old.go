@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -40,7 +41,11 @@ func readOldFact(b []byte, into protoreflect.Message) error {
 	if err := msgpack.Unmarshal(b[1:], &stored); err != nil {
 		return err
 	}
-	return readMessage(stored, into.Mutable(field).Message())
+	fact := into.Mutable(field).Message()
+	if added, is := fact.Interface().(*facts.JobAdded); is {
+		added.Settings = &facts.Settings{} // empty settings were left out
+	}
+	return readMessage(stored, fact)
 }
 
 // readMessage merges a decoded MessagePack value into a message.
@@ -132,5 +137,6 @@ func (j *Job) DecodeMsgpack(d *msgpack.Decoder) error {
 	if *j = Job(stored.Fields); len(stored.Epochs) > 0 {
 		j.Stages, j.RestartedBy = stored.Epochs[0].Stages, stored.Widenings
 	}
+	j.Settings = cmp.Or(j.Settings, &facts.Settings{}) // empty settings were left out
 	return err
 }

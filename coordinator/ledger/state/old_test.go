@@ -153,6 +153,26 @@ func TestOldUnindexedFragmentsStayWhole(t *testing.T) {
 	}
 }
 
+// Older versions left out empty settings, such as those of a stream with --max-bad 0 and no stages.
+func TestOldJobWithoutSettings(t *testing.T) {
+	type m = map[string]any
+	applied := New()
+	if err := applied.Apply(oldFact(t, 5, m{"Key": "k"})); err != nil {
+		t.Fatal(err)
+	}
+	stored, err := msgpack.Marshal(m{"Jobs": []m{{"ID": 1}}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	restored, err := Restore(stored)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if applied.Job(1).Settings == nil || restored.Job(1).Settings == nil {
+		t.Error("a job's settings are nil")
+	}
+}
+
 // A damaged fact is an error, and a fact that is read can be applied or refused.
 func FuzzFact(f *testing.F) {
 	oldRecords(f, oldLogs(f)[0], func(kind byte, data []byte) {

@@ -97,7 +97,9 @@ func (h *hostile) where() *pb.Range {
 }
 
 func (h *hostile) held() *pb.HeldLease {
-	return &pb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.where(), Slots: uint32(h.any()), Started: h.pick(2) == 0}
+	held := &pb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.where(), Slots: uint32(h.any()), Started: h.pick(2) == 0}
+	h.omit(held)
+	return held
 }
 
 // made is an output, or something like it.
@@ -142,11 +144,21 @@ func (h *hostile) outcome() *pb.Outcome {
 			o.Class, o.Failure.Widenings = pb.OutcomeClass_OUTCOME_CLASS_FATAL, []*pb.Widening{{Column: h.id(), Wider: h.id()}}
 		}
 	}
+	h.omit(o)
 	return o
+}
+
+// omit sometimes clears one field of a message.
+func (h *hostile) omit(m proto.Message) {
+	fields := m.ProtoReflect().Descriptor().Fields()
+	if i := h.pick(2 * fields.Len()); i >= fields.Len() {
+		m.ProtoReflect().Clear(fields.Get(i - fields.Len()))
+	}
 }
 
 func (h *hostile) plan() *pb.Plan {
 	p := planOf(int64(1 + h.pick(5)))
+	h.omit(p.Stages[0])
 	switch h.pick(7) {
 	case 0:
 		p.Fragments[0].Extent = h.any()
@@ -199,6 +211,7 @@ func (h *hostile) say() {
 	}
 	if h.pick(3) == 0 {
 		r.Heartbeat = &pb.Heartbeat{Sequence: uint64(h.any()), Progress: []*pb.Progress{{Fence: h.fence(), Records: h.any()}}}
+		h.omit(r.Heartbeat.Progress[0])
 	}
 	for range h.pick(3) {
 		r.Outcomes = append(r.Outcomes, h.outcome())
@@ -317,6 +330,10 @@ func FuzzHostileWorker(f *testing.F) {
 		for _, v := range h.ledger.Jobs(100, func(*state.Job) bool { return true }, h.now) {
 			wire.Job(v, fmt.Sprint(v.ID))
 			wire.Explained(v, h.ledger.Explain(v.ID))
+			wire.Running(v.Plan, h.ledger.Leases(v.ID, maxRunning, h.now))
+			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {
+				t.Errorf("its failed batch: %v", err)
+			}
 			r := &reading{l: h.leader, id: v.ID}
 			if _, err := r.find(); err != nil && api.CodeOf(err) == api.Internal {
 				t.Errorf("its result: %v", err)

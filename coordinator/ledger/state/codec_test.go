@@ -4,12 +4,35 @@ import (
 	"fmt"
 	"testing"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
+
+// Names from certificates can have any bytes.
+func TestFactsNeedNoUTF8(t *testing.T) {
+	const name = "a\xff"
+	s := New()
+	for _, f := range []Fact{
+		&facts.WorkerJoined{Worker: "w", Certificate: name},
+		&facts.BanSet{Name: name, Banned: true},
+		&facts.JobAdded{Settings: &facts.Settings{User: name, Groups: []string{name}}},
+		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_CANCELLED, Fault: &facts.Fault{Reason: name}},
+	} {
+		if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
+			t.Errorf("%v is decoded as %v, %v", f, got, err)
+		}
+		if err := s.Apply(f); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if restored, err := Restore(s.Snapshot()); err != nil || restored.Job(1).Settings.User != name || restored.Job(1).Phase != PhaseCancelled {
+		t.Errorf("the state is restored as %+v, %v", restored, err)
+	}
+}
 
 func BenchmarkEncode(b *testing.B) {
 	f := &facts.RangeDone{

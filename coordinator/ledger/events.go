@@ -8,7 +8,8 @@ import (
 )
 
 // Event is something that happened. [Ledger.Step] takes these types, by value. The ledger keeps the
-// messages in them, so the shell must have checked their limits, and must not change them afterwards.
+// messages in them, and may change an outcome before it logs it. So the shell must have checked their
+// limits, and must not change them afterwards.
 type Event any
 
 // Events from clients.

@@ -79,7 +79,7 @@ func reasonOf(f *pb.Failure) string {
 	return api.Clip(f.GetMessage(), maxBytes)
 }
 
-// fail records a failed attempt that took some slot time, and decides what happens to its batch.
+// fail records a failed attempt and its slot time, and decides what happens to its batch.
 func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	t, k, row := x.task, x.task.work, &failures[e.class]
 	if l.jobs[k.job.ID] != k.job || x.duplicate {

@@ -374,7 +374,7 @@ func (l *Ledger) waits(x *lease) bool {
 	return taken >= x.worker.Slots
 }
 
-// slotTime is the slot time of an attempt that has run for a time.
+// slotTime returns an attempt's elapsed time, multiplied by its slots.
 func (x *lease) slotTime(elapsed time.Duration) time.Duration {
 	return elapsed * time.Duration(x.slots)
 }

@@ -1,6 +1,6 @@
-// Package wire is the ledger's edge. It turns requests into events, and holds a worker's messages to
-// their limits, because the ledger keeps them. It also builds the messages that show jobs and workers
-// to clients. The ledger decides what the events lead to.
+// Package wire is the ledger's edge. It turns requests into events, and enforces the limits on
+// a worker's messages, because the ledger keeps them. It also builds the messages that show jobs and
+// workers to clients. The ledger decides what the events lead to.
 package wire
 
 import (
@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// Attached converts an attach into a ledger event. It changes the outcomes in the message.
+// Attached converts an attach into a ledger event. It changes the message's leases and outcomes.
 func Attached(a *pb.Attach) ledger.WorkerAttached {
 	for _, held := range a.GetLeases() {
 		held.Kind = known(held.Kind)
@@ -74,7 +74,7 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) 
 const maxNameBytes = 500
 
 // checkOutcome brings an outcome within the limits, and drops the unknown fields of the parts that
-// the ledger keeps. An invalid plan or output turns a success into a failure.
+// the ledger keeps, except in a plan. An invalid plan or output turns a success into a failure.
 func checkOutcome(o *pb.Outcome) {
 	o.Kind, o.Failure = known(o.Kind), api.ClipFailure(o.Failure)
 	if o.Class <= plan.ClassUnspecified || o.Class >= plan.ClassExpired { // from a newer worker

@@ -2,8 +2,8 @@
 // These are the messages of proto/; only the parts that the ledger compares or adds up are also
 // compact values. The package decides nothing, except whether a plan is valid.
 //
-// A message that has reached the ledger is never changed. The state, the log, snapshots and leases
-// share it, across goroutines.
+// A message in a fact is never changed. The state, snapshots, leases and views share it, across
+// goroutines.
 package plan
 
 import (
@@ -20,7 +20,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Copy returns a shallow copy of a message, whose own fields may be set.
+// Copy returns a shallow copy of a message. Its fields may be replaced, but their contents are
+// shared: don't append to its lists.
 func Copy[M proto.Message](m M) M {
 	from := m.ProtoReflect()
 	to := from.New()
@@ -32,7 +33,8 @@ func Copy[M proto.Message](m M) M {
 	return to.Interface().(M)
 }
 
-// Marshal encodes a message. Equal messages give equal bytes.
+// Marshal encodes a message. Equal messages give equal bytes. It panics on a text that is not UTF-8,
+// unless the text is a field in facts.proto.
 func Marshal(m proto.Message) []byte {
 	b, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
 	if err != nil {

@@ -18,8 +18,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// This file reads the logs of older versions. They stored Go structs in MessagePack, where there
-// are messages now. Most fields have kept their names, apart from the spelling.
+// This file reads the logs of older versions. Those stored Go structs in MessagePack in place of
+// messages. Most fields have kept their names, apart from the spelling.
 
 // oldNames maps the other fields, as Message.OldName, to their JSON names. "-" drops a field.
 var oldNames = map[string]string{
@@ -65,7 +65,7 @@ func merge(stored any, into protoreflect.Message) {
 		if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(v, into.Interface()); err != nil {
 			panic(err)
 		}
-	case []any: // a list marked a plan that still older versions must refuse
+	case []any: // some plans were the last item of a list, so that earlier versions refused them
 		merge(v[len(v)-1], into)
 	case map[string]any:
 		if rest := v["Payload"]; rest != nil { // the fields that the ledger didn't interpret
@@ -80,7 +80,7 @@ func merge(stored any, into protoreflect.Message) {
 			tag := protowire.AppendTag(nil, plan.UnindexedField, protowire.VarintType) // the oldest payloads lack this field
 			into.SetUnknown(protowire.AppendVarint(tag, valueOf(v["Unindexed"], protoreflect.ValueOfUint64(0)).Uint()))
 		}
-	default:
+	default: // a number for a message is a duration
 		nanoseconds := valueOf(v, protoreflect.ValueOfInt64(0)).Int()
 		proto.Merge(into.Interface(), durationpb.New(time.Duration(nanoseconds)))
 	}

@@ -90,7 +90,7 @@ type Job struct {
 	Reopened    plan.Time   // when it was last retried; 0 for never
 	Again       int         // how often it was retried after it was done
 	Replanned   int         // how often it was retried before any batch had finished
-	RestartedBy *pb.Failure // has the wider column types that it started again with; nil before
+	RestartedBy *pb.Failure // has the wider column types of its restart; nil without a restart
 	Resumable   bool        // it failed or was cancelled, and has kept what a retry needs
 	Numbered    uint32      // the highest batch number when it failed, was cancelled or started again
 	// EarlierRetries is Retries at the last retry.

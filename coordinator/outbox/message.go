@@ -98,7 +98,10 @@ func cut[T any](c *cutter, list []T, size func(T) int) (first, rest []T) {
 
 func ackSize(a *pb.OutcomeAck) int { return fixedBytes + len(a.Refused) }
 
-func contextSize(c *pb.JobContext) int { return fixedBytes + proto.Size(c) }
+// contextSize measures a context only once. Many messages share it, and it never changes.
+func contextSize(c *pb.JobContext) int {
+	return fixedBytes + proto.MarshalOptions{UseCachedSize: true}.Size(c)
+}
 
 func leaseSize(l *pb.Lease) int {
 	if len(l.Splits) <= 1 && len(l.Inputs)+len(l.Tables) == 0 { // the usual lease is not worth measuring

@@ -76,14 +76,14 @@ func (o *jobOwners) of(id plan.JobID) (ownership, bool) {
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
 func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
-	who, secured := identity.PeerOf(ctx)
+	caller, secured := identity.PeerOf(ctx)
 	switch {
-	case !secured, a == AccessAll, who.Has(identity.Operator), who.Name == owned.user:
+	case !secured, a == AccessAll, caller.Has(identity.Operator), caller.Name == owned.user:
 		return true
 	case a == AccessRead && (act == toRead || act == toTake && !owned.once):
 		return true
 	}
-	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(who.Groups, g) })
+	return slices.ContainsFunc(owned.groups, func(g string) bool { return slices.Contains(caller.Groups, g) })
 }
 
 // permit returns an error unless the caller may perform an action on a job.
@@ -102,14 +102,14 @@ func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 
 // submitter returns the owner of a new job: the name in the certificate, or else in the request.
 func submitter(ctx context.Context, r *pb.SubmitJobRequest) (ownership, error) {
-	who, secured := identity.PeerOf(ctx)
+	caller, secured := identity.PeerOf(ctx)
 	switch {
 	case !secured:
 		return ownership{user: r.GetUser()}, nil
-	case who.Name == "" || len(who.Name) > maxName:
-		return ownership{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(who.Name), maxName)
+	case caller.Name == "" || len(caller.Name) > maxName:
+		return ownership{}, api.Errorf(api.Forbidden, "the name in the certificate (CN) has %d bytes; a user name must have 1 to %d", len(caller.Name), maxName)
 	}
-	return ownership{user: who.Name, groups: who.Groups}, nil
+	return ownership{user: caller.Name, groups: caller.Groups}, nil
 }
 
 // publicView returns the fields of a job that every client may see.

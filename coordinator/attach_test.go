@@ -9,7 +9,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// attachOf is an attach that is taken, with changes.
+// attachOf returns a valid attach, with changes.
 func attachOf(change ...func(*pb.Attach)) *pb.Attach {
 	a := &pb.Attach{
 		Worker: "w", Session: 1, Slots: 2, Protocol: api.Protocol, Incarnation: 1, Version: "1.0.0", Zone: "z",
@@ -22,16 +22,16 @@ func attachOf(change ...func(*pb.Attach)) *pb.Attach {
 	return a
 }
 
-func TestLimitsOfAnAttach(t *testing.T) {
+func TestAttachHasLimits(t *testing.T) {
 	if err := checkAttach(attachOf(), ""); err != nil {
-		t.Fatalf("a good attach is refused: %v", err)
+		t.Fatalf("a valid attach is refused: %v", err)
 	}
 	many := func(n int) []string { return make([]string, n) }
 	labels := make(map[string]string)
 	for i := range 100_000 {
 		labels[fmt.Sprint(i)] = ""
 	}
-	for what, spoil := range map[string]func(*pb.Attach){
+	for what, damage := range map[string]func(*pb.Attach){
 		"a slash in the name":   func(a *pb.Attach) { a.Worker = "a/b" },
 		"a newline in the name": func(a *pb.Attach) { a.Worker = "a\nb" },
 		"a long name":           func(a *pb.Attach) { a.Worker = strings.Repeat("n", 64) },
@@ -47,13 +47,13 @@ func TestLimitsOfAnAttach(t *testing.T) {
 		"too many slots":        func(a *pb.Attach) { a.Slots = 4097 },
 		"very many jobs":        func(a *pb.Attach) { a.Jobs = make([]uint64, 1_000_001) },
 	} {
-		err := checkAttach(attachOf(spoil), "")
+		err := checkAttach(attachOf(damage), "")
 		if err == nil || api.CodeOf(err) != api.Invalid {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want an INVALID error", what, err)
 			continue
 		}
 		if len(err.Error()) > 500 {
-			t.Errorf("%s is told in %d bytes", what, len(err.Error()))
+			t.Errorf("%s: the error has %d bytes, want at most 500", what, len(err.Error()))
 		}
 	}
 }
@@ -61,7 +61,7 @@ func TestLimitsOfAnAttach(t *testing.T) {
 func TestVersionsMayDifferByOne(t *testing.T) {
 	for _, c := range []struct {
 		theirs, own uint32
-		upgrade     string // empty: they fit
+		upgrade     string // empty if the versions are compatible
 	}{
 		{5, 5, ""},
 		{4, 5, ""},
@@ -75,45 +75,44 @@ func TestVersionsMayDifferByOne(t *testing.T) {
 		err := checkProtocol(attachOf(func(a *pb.Attach) { a.Protocol, a.Version = c.theirs, "7.8.9" }), c.own, "4.5.6")
 		switch {
 		case c.upgrade == "" && err != nil:
-			t.Errorf("protocol %d at one of %d: %v", c.theirs, c.own, err)
+			t.Errorf("worker protocol %d, coordinator protocol %d: got %v, want no error", c.theirs, c.own, err)
 		case c.upgrade == "":
 		case err == nil || api.CodeOf(err) != api.Invalid:
-			t.Errorf("protocol %d at one of %d: %v", c.theirs, c.own, err)
+			t.Errorf("worker protocol %d, coordinator protocol %d: got %v, want an INVALID error", c.theirs, c.own, err)
 		case !strings.Contains(err.Error(), c.upgrade) || !strings.Contains(err.Error(), "7.8.9") || !strings.Contains(err.Error(), "4.5.6"):
-			t.Errorf("protocol %d at one of %d is refused by %q", c.theirs, c.own, err)
+			t.Errorf("worker protocol %d, coordinator protocol %d: got %q, want %q and both versions", c.theirs, c.own, err, c.upgrade)
 		}
 	}
 }
 
-// A coordinator tells its version, and a worker of another protocol is told
-// which of the two to upgrade.
-func TestVersionsAreTold(t *testing.T) {
+// The coordinator reports its version. After a protocol mismatch, the error names the side to upgrade.
+func TestAttachReportsVersions(t *testing.T) {
 	inWorld(t, Config{Version: "4.5.6"}, func(w *world) {
 		f := w.dial()
-		f.introduce(attachOf())
-		if a := f.said.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != api.Protocol {
-			t.Errorf("the attach was answered by %v", a)
+		f.handshake(attachOf())
+		if a := f.received.Attached; a.GetVersion() != "4.5.6" || a.GetProtocol() != api.Protocol {
+			t.Errorf("got %v, want the coordinator's version and protocol", a)
 		}
 		newer := w.dial()
 		newer.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Worker, a.Protocol = "newer", api.Protocol+1 })})
-		if err := w.refused("a newer worker", newer.ended(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
-			t.Errorf("it is told %q", err.Message)
+		if err := w.wantError("a newer worker", newer.ended(), api.Invalid); !strings.Contains(err.Message, "upgrade the coordinator") {
+			t.Errorf("got %q, want advice to upgrade the coordinator", err.Message)
 		}
 	})
 }
 
-func TestTwoProcessesOfOneNameAreBothNamed(t *testing.T) {
+func TestNameConflictShowsBothAddresses(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		first := w.dial()
-		first.introduce(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+		first.handshake(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
 		second := w.dial()
 		second.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 20, 20 })})
-		err := w.refused("another process of the name", second.ended(), api.Conflict)
+		err := w.wantError("a second process with the same name", second.ended(), api.Conflict)
 		if strings.Count(err.Message, "bufconn") != 2 {
-			t.Errorf("it is told %q", err.Message)
+			t.Errorf("got %q, want the addresses of both processes", err.Message)
 		}
 		first.credit(1)
 		w.submit("")
-		first.grant() // it goes on
+		first.grant() // the first process keeps its session
 	})
 }

@@ -9,11 +9,11 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// BenchmarkLeases grants empty batches to one worker over an in-memory
-// connection: the worker answers each message by one that ends its leases.
+// BenchmarkLeases grants empty batches to one worker over an in-memory connection. The worker
+// reports all leases of a message in one reply.
 func BenchmarkLeases(b *testing.B) { benchmarkLeases(b, Config{}) }
 
-// BenchmarkLeasesWithLog is the same with a log, in a folder that is synced.
+// BenchmarkLeasesWithLog adds a log in a folder, with fsync.
 func BenchmarkLeasesWithLog(b *testing.B) {
 	s, err := store.OpenFolder(b.TempDir())
 	if err != nil {
@@ -26,7 +26,7 @@ func benchmarkLeases(b *testing.B, config Config) {
 	w := newWorld(b, &network{}, config)
 	defer w.close()
 	f := w.attach("w", 1)
-	told := w.submit("")
+	job := w.submit("")
 	f.credit(1)
 	f.plan(planOf(int64(max(b.N, 1))))
 	b.ResetTimer()
@@ -44,14 +44,14 @@ func benchmarkLeases(b *testing.B, config Config) {
 		f.send(emptyOutcomes(m.GetGrants()))
 	}
 	b.StopTimer()
-	for range w.client.Watch(w.ctx, told.GetId()) {
-		continue // until it has ended
+	for range w.client.Watch(w.ctx, job.GetId()) {
+		continue // until the job ends
 	}
 	b.ReportMetric(float64(b.N)/b.Elapsed().Seconds(), "leases/s")
 	b.ReportMetric(float64(b.N)/float64(max(messages, 1)), "leases/message")
 }
 
-// emptyOutcomes says that leases are done, and that as many more may come.
+// emptyOutcomes reports leases as done, and gives credit for as many new ones.
 func emptyOutcomes(leases []*pb.Lease) *pb.SessionRequest {
 	r := &pb.SessionRequest{Credit: &pb.Credit{Leases: uint32(len(leases))}}
 	elapsed, counters := durationpb.New(1e3), &pb.Counters{RecordsIn: 1}

@@ -44,8 +44,8 @@ func (c *Coordinator) leading(ctx context.Context) (*leader, error) {
 	for {
 		s := c.routing.Load()
 		if s.leader != nil || s.reject != nil {
-			who, _ := identity.PeerOf(ctx) // the caller may have connected before its ban was read
-			if err := c.config.Bans.Check(who); err != nil {
+			caller, _ := identity.PeerOf(ctx) // the caller may have connected before its ban was read
+			if err := c.config.Bans.Check(caller); err != nil {
 				return nil, err
 			}
 			return s.leader, s.reject
@@ -98,20 +98,20 @@ const maxQueuedCalls = 64
 
 // try queues f for the owner when the caller's share allows it. It fails if the inbox is full.
 func (l *leader) try(ctx context.Context, f func()) error {
-	who := admission.Caller(ctx)
-	err := l.c.queuedCalls.Take(ctx, who, 1)
+	caller := admission.Caller(ctx)
+	err := l.c.queuedCalls.Take(ctx, caller, 1)
 	if err != nil {
 		return err
 	}
 	select {
-	case l.c.inbox <- inboxItem{l, f, who}:
+	case l.c.inbox <- inboxItem{l, f, caller}:
 		return nil
 	case <-l.ctx.Done():
 		err = context.Cause(l.ctx)
 	default:
 		err = api.Errorf(api.Full, "%d calls wait for the coordinator already; try again in a moment", inboxItems)
 	}
-	l.c.queuedCalls.Give(who, 1)
+	l.c.queuedCalls.Give(caller, 1)
 	return err
 }
 

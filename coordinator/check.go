@@ -23,14 +23,14 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 
 func check(ctx context.Context, s store.Store) (log.Report, error) {
 	var replica dispatch.Replica
-	var wrong error // the first error of the replica
+	var replicaErr error // the first error of the replica
 	report, err := log.Check(ctx, s, func(n log.News) {
 		switch n := n.(type) {
 		case log.Restored:
-			wrong = replica.Restore(n.State)
+			replicaErr = replica.Restore(n.State)
 		case log.Facts:
-			if wrong == nil {
-				wrong = replica.Apply(n)
+			if replicaErr == nil {
+				replicaErr = replica.Apply(n)
 			}
 		}
 	})
@@ -40,21 +40,21 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 	if err != nil {
 		return report, err
 	}
-	if wrong != nil {
+	if replicaErr != nil {
 		report.Readable = false
-		find("log", "its entries are inconsistent: %v", wrong)
+		find("log", "its entries are inconsistent: %v", replicaErr)
 		return report, nil
 	}
-	there := make(map[string]int64)
+	sizes := make(map[string]int64)
 	for object, err := range s.List(ctx, output.Root, "") {
 		if err != nil {
 			return report, fmt.Errorf("list the outputs of jobs: %w", err)
 		}
-		there[object.Name] = object.Size
+		sizes[object.Name] = object.Size
 	}
 	for _, job := range replica.State.Jobs {
 		for o := range job.Objects() {
-			size, found := there[o.Object]
+			size, found := sizes[o.Object]
 			if !found {
 				find(o.Object, "it is gone, and a job needs it")
 			} else if size != o.ObjectBytes {

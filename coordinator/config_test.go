@@ -10,7 +10,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 )
 
-func TestDefaultsAreGood(t *testing.T) {
+func TestDefaultConfigIsValid(t *testing.T) {
 	c, err := New(Config{})
 	if err != nil {
 		t.Fatal(err)
@@ -19,27 +19,27 @@ func TestDefaultsAreGood(t *testing.T) {
 		t.Errorf("the defaults are %+v", c.config)
 	}
 	if short := (Config{Lease: time.Second}).withDefaults(); short.check() != nil {
-		t.Errorf("a short lease alone is refused: %v", short.check())
+		t.Errorf("a config that sets only a short lease is invalid: %v", short.check())
 	}
 }
 
-func TestAllFaultsOfAConfigAreToldAtOnce(t *testing.T) {
+func TestConfigReportsAllErrors(t *testing.T) {
 	_, err := New(Config{
 		Lease: time.Minute, Heartbeat: 40 * time.Second, MaxJobs: -1, MaxMemory: 1,
 		Lasting: true, KeepJobs: 1 << 30, TargetLease: -time.Second,
 	})
 	if err == nil {
-		t.Fatal("it was taken")
+		t.Fatal("got no error for an invalid config")
 	}
 	for _, name := range []string{"Heartbeat", "MaxJobs", "MaxMemory", "Address", "KeepJobs", "TargetLease"} {
 		if !strings.Contains(err.Error(), name) {
-			t.Errorf("%s is not told of in %q", name, err)
+			t.Errorf("the error doesn't name %s: %q", name, err)
 		}
 	}
 }
 
-// What nobody set is not told of as wrong, and nothing is told twice.
-func TestOneFaultIsToldOnce(t *testing.T) {
+// One invalid setting causes no errors about the defaults that depend on it.
+func TestInvalidSettingGivesOneError(t *testing.T) {
 	for name, c := range map[string]Config{
 		"Lease":      {Lease: time.Millisecond},
 		"Heartbeat":  {Lease: time.Second, Heartbeat: 5 * time.Second},
@@ -48,7 +48,7 @@ func TestOneFaultIsToldOnce(t *testing.T) {
 	} {
 		_, err := New(c)
 		if err == nil || strings.Count(err.Error(), "\n") > 0 || !strings.Contains(err.Error(), name) {
-			t.Errorf("%s: %v", name, err)
+			t.Errorf("got %v, want one line that names %s", err, name)
 		}
 	}
 }
@@ -57,19 +57,19 @@ func TestJobNames(t *testing.T) {
 	n := namesOf(log.Name{1, 2, 3, 4})
 	for _, id := range []plan.JobID{1, 9, 10, 1<<64 - 1} {
 		if got, err := n.number(n.name(id)); got != id || err != nil {
-			t.Errorf("%d came back as %d, %v", id, got, err)
+			t.Errorf("job %d is parsed as %d, %v", id, got, err)
 		}
 	}
-	if name := n.name(1); !form.MatchString(name) || name != namesOf(log.Name{1, 2, 3, 4}).name(1) {
-		t.Errorf("the first job is %s", name)
+	if name := n.name(1); !jobIDPattern.MatchString(name) || name != namesOf(log.Name{1, 2, 3, 4}).name(1) {
+		t.Errorf("the first job's ID %s is malformed or not stable", name)
 	}
 	p := n.prefix
 	for _, name := range []string{"", p, p + "x", p + "01", p + "0", p + "+1", p + "-1", p + "18446744073709551616", "other-1", "1"} {
 		if id, err := n.number(name); id != 0 || err == nil || api.CodeOf(err) != api.NotFound {
-			t.Errorf("%q is job %d, %v", name, id, err)
+			t.Errorf("%q: got job %d, %v, want NOT_FOUND", name, id, err)
 		}
 	}
 	if _, err := n.number("other-17"); !strings.Contains(err.Error(), "not in the store") {
-		t.Errorf("of another log's job is said: %v", err)
+		t.Errorf("a job of another log: got %v, want \"not in the store\"", err)
 	}
 }

@@ -22,7 +22,7 @@ func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {
 	return gossip.Member{Name: address, Incarnation: 1, Role: gossip.Coordinator, Opinion: opinion, Term: term, Addresses: []string{address}}
 }
 
-// unreachable is a gated store that can't be read either while it is closed.
+// unreachable is a gated store whose reads also fail while it is closed.
 type unreachable struct{ gated }
 
 func (u *unreachable) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
@@ -78,13 +78,13 @@ func TestClientsLeaveALeaderWithoutItsStore(t *testing.T) {
 		upload, err := pb.NewJobServiceClient(first.conn).UploadFile(first.ctx)
 		first.must(err)
 		first.must(upload.Send(&pb.UploadFileRequest{Id: uploading.GetId()}))
-		pass(time.Second)
+		advance(time.Second)
 
 		own.closed.Store(true)
 		_, err = first.client.List(first.ctx, 0)
-		first.refused("a call", err, api.Unavailable)
-		first.refused("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
-		pass(5 * time.Second)
+		first.wantError("a call", err, api.Unavailable)
+		first.wantError("the upload", upload.RecvMsg(&pb.UploadFileResponse{}), api.Unavailable)
+		advance(5 * time.Second)
 		first.c.Observe(peerAt(two, 2, gossip.Alive))
 		f := second.attach("w1", 1)
 		f.credit(2)
@@ -101,7 +101,7 @@ func TestAnIdleLeaderLearnsThatItIsDeposed(t *testing.T) {
 		first.submit("")
 		second := newWorld(t, &network{}, lasting(s, two)) // it can't reach the first
 		defer second.close()
-		pass(5 * time.Second)
+		advance(5 * time.Second)
 		first.c.Observe(peerAt(two, 2, gossip.Alive))
 		synctest.Wait()
 		if first.c.routing.Load().leader != nil {
@@ -123,15 +123,15 @@ func runAlone(t *testing.T, config Config) (*Coordinator, <-chan error) {
 }
 
 // Containers on two hosts have the same address, and each reaches only itself there.
-func TestOneAddressOnTwoHosts(t *testing.T) {
+func TestDuplicateAddressStopsTheFirstCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		first, ended := runAlone(t, lasting(s, one))
-		pass(time.Second)
+		advance(time.Second)
 		second := newWorld(t, &network{}, lasting(s, one))
 		defer second.close()
 		second.submit("")
-		first.post(func() { first.owner.log.Wake() }) // it writes, as for any call
+		first.post(func() { first.owner.log.Wake() }) // write to the log, as for any call
 		select {
 		case err := <-ended:
 			if err == nil || !strings.Contains(err.Error(), "--advertise") {
@@ -161,14 +161,14 @@ func TestABusyStandbyLeavesTheLeaderAlone(t *testing.T) {
 		})}
 		second, _ := runAlone(t, config)
 		for range 10 {
-			pass(time.Second)
+			advance(time.Second)
 			second.Observe(peerAt(one, 1, gossip.Dead))
 		}
 		first.submit("")
 	})
 }
 
-func TestAStandbySaysWhyItDoesNotTakeOver(t *testing.T) {
+func TestStandbyExplainsWhyItWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		first := newWorld(t, net, lasting(s, one))
@@ -192,12 +192,12 @@ func TestAStandbySaysWhyItDoesNotTakeOver(t *testing.T) {
 		expect(second, false, 1, one+" leads; it takes over when that one stops answering as the leader for 500ms")
 		own.closed.Store(true)
 		first.kill()
-		pass(2 * time.Second)
+		advance(2 * time.Second)
 		expect(second, false, 1, "takes over unless another coordinator leads")
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		expect(second, false, 1, "store fails: the store has not completed a request for 5s; try again later")
 		own.closed.Store(false)
-		pass(time.Minute)
+		advance(time.Minute)
 		expect(second, true, 2, "")
 	})
 }

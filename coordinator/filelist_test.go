@@ -15,10 +15,10 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// attachListing attaches a worker that reads file lists.
-func (w *world) attachListing(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
+// attachListReader attaches a worker that reads file lists.
+func (w *world) attachListReader(name string, session uint64, outcomes ...*pb.Outcome) *fakeWorker {
 	f := w.dial()
-	f.introduce(&pb.Attach{
+	f.handshake(&pb.Attach{
 		Protocol: api.Protocol, Worker: name, Session: session, Slots: 4, Processors: []string{"command:*", api.ListProcessor}, Outcomes: outcomes,
 	})
 	return f
@@ -55,7 +55,7 @@ func (f *fakeWorker) planListedAs(p *pb.Plan, change ...func(*pb.FileList)) (obj
 	return list.GetObject()
 }
 
-func endsOf(l *pb.Lease) (text string) {
+func describeSplits(l *pb.Lease) (text string) {
 	for _, s := range l.GetSplits() {
 		text += fmt.Sprintf("[%d %s %d-%d]", s.GetFragment(), s.GetSource().GetPath(), s.GetFrom(), s.GetTo())
 	}
@@ -68,46 +68,46 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 		w := newWorld(t, net, lasting(s, one))
 		job, err := w.client.Submit(w.ctx, spec(), "")
 		w.must(err)
-		f := w.attachListing("w1", 1)
+		f := w.attachListReader("w1", 1)
 		object := f.planListed()
 		f.credit(2)
 		leases := f.grants(2)
 		f.done(leases[0], "a")
 		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "500" || running[0].GetFiles() != 500 {
-			t.Errorf("running: %v, %v", running, err)
+			t.Errorf("got the running batches %v, %v, want one of 500 files from file 500", running, err)
 		}
 		w.kill()
 		w.close()
 
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
-		f = w.attachListing("w1", 2, outcome(leases[1], "b"))
+		f = w.attachListReader("w1", 2, outcome(leases[1], "b"))
 		f.ack()
 		f.credit(1)
 		last := f.grant()
-		if list := f.contexts[last.GetContext()].GetFileList(); endsOf(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
-			t.Errorf("the last batch reads %s of %v", endsOf(last), list)
+		if list := f.contexts[last.GetContext()].GetFileList(); describeSplits(last) != "[1000  0-10][1499  0-10]" || list.GetObject() != object || list.GetLayout() != nil {
+			t.Errorf("the last batch reads %s of %v", describeSplits(last), list)
 		}
 		f.done(last, "c")
 		if got := w.read(job.GetId()); got != "abc" {
-			t.Errorf("the result is %q", got)
+			t.Errorf("got the result %q, want abc", got)
 		}
 		explained, err := w.client.Explain(w.ctx, job.GetId())
 		if shown := explained.GetPlan().GetFragments(); explained.GetFragments() != 1500 || len(shown) != 100 || shown[99].GetPath() != "/in/99" {
-			t.Errorf("explained: %v, %v", explained, err)
+			t.Errorf("got the explanation %v, %v, want 100 of 1,500 files", explained, err)
 		}
 		for want, request := range map[string]*pb.GetBatchRequest{
 			"[1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"[511 /in/511 5-10][512 /in/512 0-3]": {Id: job.GetId(), Range: &pb.Range{From: 5115, To: 5123}},
 		} {
-			if batch, err := w.client.Batch(w.ctx, request); endsOf(batch.GetLease()) != want {
-				t.Errorf("%v is replayed as %s, %v", request, endsOf(batch.GetLease()), err)
+			if batch, err := w.client.Batch(w.ctx, request); describeSplits(batch.GetLease()) != want {
+				t.Errorf("%v: got the splits %s, %v, want %s", request, describeSplits(batch.GetLease()), err, want)
 			}
 		}
 		w.must(w.client.Remove(w.ctx, job.GetId()))
 		synctest.Wait()
 		if left := w.objects(); len(left) > 0 {
-			t.Errorf("the removed job has left %v", left)
+			t.Errorf("objects of the removed job remain: %v", left)
 		}
 	})
 }
@@ -115,12 +115,12 @@ func TestAListedJobOutlivesItsCoordinator(t *testing.T) {
 func TestAnOlderWorkerGetsNoListedBatch(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		job := w.submit("")
-		f := w.attachListing("new", 1)
+		f := w.attachListReader("new", 1)
 		f.planListed()
 		w.attach("old", 1).credit(3)
-		pass(time.Second)
+		advance(time.Second)
 		if running, err := w.client.Running(w.ctx, job.GetId()); err != nil || len(running) > 0 {
-			t.Errorf("running: %v, %v", running, err)
+			t.Errorf("got the running batches %v, %v, want none", running, err)
 		}
 	})
 }
@@ -128,9 +128,9 @@ func TestAnOlderWorkerGetsNoListedBatch(t *testing.T) {
 func TestAPlanMayNotNameAnotherJobsList(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		job := w.submit("")
-		w.attachListing("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
-		if got := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
-			t.Errorf("it fails with %q", got)
+		w.attachListReader("w1", 1).planListed(func(l *pb.FileList) { l.Object = "jobs/7/files/x" })
+		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "listed in the object jobs/7/files/x") {
+			t.Errorf("got the failure %q, want it to name the list", got)
 		}
 	})
 }
@@ -144,7 +144,7 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 		inWorld(t, Config{}, func(w *world) {
 			job, err := w.client.Submit(w.ctx, spec(), "")
 			w.must(err)
-			f := w.attachListing("w1", 1)
+			f := w.attachListReader("w1", 1)
 			if object := f.planListed(); damaged {
 				w.must(w.store.Delete(w.ctx, object))
 			}
@@ -152,16 +152,16 @@ func TestAFailureNamesListedFiles(t *testing.T) {
 			o := outcome(f.grants(2)[1], "")
 			o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 			f.report(o)
-			watched := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED)
+			watched := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED)
 			got, err := w.client.Get(w.ctx, job.GetId())
 			w.must(err)
 			messages := []string{watched.GetFailure().GetMessage(), got.GetFailure().GetMessage(), fmt.Sprint((<-w.readAll(job.GetId())).err)}
 			if slices.ContainsFunc(messages, func(m string) bool { return !strings.Contains(m, want) }) {
-				t.Errorf("%q, want %q", messages, want)
+				t.Errorf("got %q, want %q in each", messages, want)
 			}
 			batch, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: job.GetId()})
 			if splits := batch.GetLease().GetSplits(); damaged {
-				w.refused("a replay without the list", err, api.Conflict)
+				w.wantError("a replay without the list", err, api.Conflict)
 			} else if len(splits) != 500 || splits[499].GetSource().GetPath() != "/in/999" {
 				t.Errorf("the replay has %d splits, %v", len(splits), err)
 			}
@@ -180,13 +180,13 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		p := planOf(1)
 		p.Stages = append(p.Stages, planOf(2).Stages...)
 		p.Stages[0].Scan, p.Stages[1].Scan = &pb.Scan{Count: 300}, &pb.Scan{First: 300, Count: 1200}
-		f := w.attachListing("w1", 1)
+		f := w.attachListReader("w1", 1)
 		object := f.planListedAs(p)
 		next := func(want string) *pb.Lease {
 			t.Helper()
 			f.credit(1)
 			l := f.grant()
-			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", endsOf(l))
+			got := fmt.Sprint(l.GetRange().GetStage(), l.GetRange().GetFrom(), " ", describeSplits(l))
 			if list := f.contexts[l.GetContext()].GetFileList(); got != want || list.GetObject() != object {
 				t.Errorf("the batch is %s of %v, want %s", got, list, want)
 			}
@@ -195,28 +195,28 @@ func TestALaterScanReadsItsPartOfTheList(t *testing.T) {
 		f.done(next("1 0 [0  0-10][299  0-10]"), "a")
 		second := next("2 0 [300  0-10][899  0-10]")
 		if running, err := w.client.Running(w.ctx, job.GetId()); len(running) != 1 || running[0].GetPlace().GetFile() != "300" || running[0].GetFiles() != 600 {
-			t.Errorf("running: %v, %v", running, err)
+			t.Errorf("got the running batches %v, %v, want one of 600 files from file 300", running, err)
 		}
 		w.kill()
 		w.close()
 
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
-		f = w.attachListing("w1", 2, outcome(second, "b"))
+		f = w.attachListReader("w1", 2, outcome(second, "b"))
 		f.ack()
 		o := outcome(next("2 6000 [900  0-10][1499  0-10]"), "")
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		f.report(o)
-		if got := w.until(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "(input: /in/900, bytes 0 to 10; /in/901,") {
-			t.Errorf("it fails with %q", got)
+		if got := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED).GetFailure().GetMessage(); !strings.Contains(got, "(input: /in/900, bytes 0 to 10; /in/901,") {
+			t.Errorf("got the failure %q, want it to name the files from /in/900", got)
 		}
 		for want, request := range map[string]*pb.GetBatchRequest{
 			"2 [1400 /in/1400 2-10]":                {Id: job.GetId(), Place: &pb.Place{File: "/in/1400", From: 2}},
 			"2 [311 /in/311 5-10][312 /in/312 0-3]": {Id: job.GetId(), Range: &pb.Range{Stage: 2, From: 115, To: 123}},
 		} {
 			batch, err := w.client.Batch(w.ctx, request)
-			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", endsOf(batch.GetLease())); got != want {
-				t.Errorf("%v is replayed as %s, %v", request, got, err)
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
+				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}
 	})

@@ -129,8 +129,8 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 	return &pb.UncordonWorkersResponse{Workers: workers}, err
 }
 
-func (s *fleetService) cordon(ctx context.Context, who *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
-	return s.order(ctx, who, func(l *leader, ids []plan.WorkerID, done func(error)) {
+func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
+	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID, done func(error)) {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
 		request := l.dispatcher.Await(func(a ledger.Answer) { done(cordonError(a)) })
 		l.step(ledger.WorkersCordoned{Request: request, Workers: ids, Cordoned: cordoned})
@@ -145,8 +145,8 @@ func cordonError(a ledger.Answer) error {
 }
 
 // order applies an operator's request to the selected workers, and returns their new views.
-func (s *fleetService) order(ctx context.Context, who *pb.WorkerSelector, step func(l *leader, ids []plan.WorkerID, done func(error))) ([]*pb.Worker, error) {
-	if err := checkSelector(who); err != nil {
+func (s *fleetService) order(ctx context.Context, selector *pb.WorkerSelector, step func(l *leader, ids []plan.WorkerID, done func(error))) ([]*pb.Worker, error) {
+	if err := checkSelector(selector); err != nil {
 		return nil, err
 	}
 	l, err := s.c.leading(ctx)
@@ -154,7 +154,7 @@ func (s *fleetService) order(ctx context.Context, who *pb.WorkerSelector, step f
 		return nil, err
 	}
 	return ask(ctx, l, func(answer func([]*pb.Worker, error)) {
-		ids, err := selected(who, l.ledger.Workers(l.now))
+		ids, err := selected(selector, l.ledger.Workers(l.now))
 		if err != nil || len(ids) == 0 {
 			answer(nil, err)
 			return
@@ -175,32 +175,32 @@ func (l *leader) workersNamed(ids []plan.WorkerID) []*pb.Worker {
 }
 
 // checkSelector validates a selector.
-func checkSelector(who *pb.WorkerSelector) error {
+func checkSelector(selector *pb.WorkerSelector) error {
 	switch {
-	case len(who.GetNames()) == 0 && len(who.GetLabels()) == 0:
+	case len(selector.GetNames()) == 0 && len(selector.GetLabels()) == 0:
 		return api.Errorf(api.Invalid, "the request names no worker: give names, or labels that they carry")
-	case len(who.GetNames()) > maxSelected:
-		return api.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(who.GetNames()), maxSelected)
-	case len(who.GetLabels()) > api.MaxLabels:
-		return api.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(who.GetLabels()), api.MaxLabels)
+	case len(selector.GetNames()) > maxSelected:
+		return api.Errorf(api.Invalid, "the request names %d workers; at most %d are allowed", len(selector.GetNames()), maxSelected)
+	case len(selector.GetLabels()) > api.MaxLabels:
+		return api.Errorf(api.Invalid, "the request names %d labels; at most %d are allowed", len(selector.GetLabels()), api.MaxLabels)
 	}
 	return nil
 }
 
 // selected returns the workers that match a selector, sorted by name.
-func selected(who *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
+func selected(selector *pb.WorkerSelector, workers []why.Worker) ([]plan.WorkerID, error) {
 	named := make(map[plan.WorkerID]bool)
-	for _, name := range who.GetNames() {
+	for _, name := range selector.GetNames() {
 		named[plan.WorkerID(name)] = true
 	}
 	var ids []plan.WorkerID
 	for _, v := range workers {
-		if named[v.Worker.Worker] || carries(v.Labels, who.GetLabels()) {
+		if named[v.Worker.Worker] || carries(v.Labels, selector.GetLabels()) {
 			ids = append(ids, v.Worker.Worker)
 			delete(named, v.Worker.Worker)
 		}
 	}
-	for _, name := range who.GetNames() {
+	for _, name := range selector.GetNames() {
 		if named[plan.WorkerID(name)] {
 			return nil, api.Errorf(api.NotFound, "there is no worker %q; %s", api.Clip(name, maxNameShown), nearest(name, workers))
 		}

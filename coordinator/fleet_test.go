@@ -17,13 +17,13 @@ import (
 	"github.com/millrace/millrace/gossip"
 )
 
-// workers is how all workers are, by name.
+// workers returns all workers by name.
 func (w *world) workers() map[string]*pb.Worker {
 	w.Helper()
 	list, err := w.client.Workers(w.ctx)
 	w.must(err)
 	if !slices.IsSortedFunc(list, func(a, b *pb.Worker) int { return strings.Compare(a.GetName(), b.GetName()) }) {
-		w.Errorf("the workers are not by name: %v", list)
+		w.Errorf("the workers are not sorted by name: %v", list)
 	}
 	byName := make(map[string]*pb.Worker)
 	for _, one := range list {
@@ -38,21 +38,21 @@ func labelled(key, value string) *pb.WorkerSelector {
 	return &pb.WorkerSelector{Labels: map[string]string{key: value}}
 }
 
-func TestHowWorkersAre(t *testing.T) {
+func TestListWorkersCombinesSessionsAndGossip(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.dial()
-		f.introduce(attachOf(func(a *pb.Attach) { a.MemoryBytes = 1 << 30 }))
+		f.handshake(attachOf(func(a *pb.Attach) { a.MemoryBytes = 1 << 30 }))
 		w.submit("")
 		f.credit(1)
 		f.grant()
 		f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}})
-		f.hear(func() bool { return f.said.Heartbeat == 1 })
+		f.receiveUntil(func() bool { return f.received.Heartbeat == 1 })
 		w.c.Observe(gossip.Member{Name: "w", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive, Version: "other"})
 		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Suspect, Slots: 3, Version: "0.9"})
 		w.c.Observe(gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive})
 		all := w.workers()
 		if len(all) != 2 {
-			t.Fatalf("the workers are %v", all)
+			t.Fatalf("got the workers %v, want 2", all)
 		}
 		one := all["w"]
 		if one.GetState() != pb.WorkerState_WORKER_STATE_READY || one.GetSessionOpinion() != pb.SessionOpinion_SESSION_OPINION_ALIVE ||
@@ -60,63 +60,63 @@ func TestHowWorkersAre(t *testing.T) {
 			one.GetMemoryBytes() != 1<<30 || one.GetLabels()["disk"] != "fast" || one.GetZone() != "z" ||
 			one.GetVersion() != "1.0.0" || len(one.GetProcessors()) != 2 ||
 			one.GetDataRoots()[0] != "/data" || one.GetIncarnation() != 1 || one.GetAttached() == nil || one.GetHeard() == nil {
-			t.Errorf("the worker is %v", one)
+			t.Errorf("the attached worker is %v", one)
 		}
 		seen := all["seen"]
 		if seen.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || seen.GetGossipOpinion() != pb.GossipOpinion_GOSSIP_OPINION_SUSPECT ||
 			seen.GetSlots() != 3 || seen.GetIncarnation() != 9 || seen.GetVersion() != "0.9" {
-			t.Errorf("the one that gossip knows is %v", seen)
+			t.Errorf("the worker that only gossip knows is %v", seen)
 		}
 		w.c.Observe(gossip.Member{Name: "seen", Incarnation: 9, Role: gossip.Worker, Opinion: gossip.Alive})
 		if why := w.workers()["seen"].GetReason(); !strings.Contains(why, "its log says why") {
-			t.Errorf("why it has not attached: %q", why)
+			t.Errorf("got the reason %q, want it to point to the worker's log", why)
 		}
 	})
 }
 
-// Where there is another coordinator, a worker that is not here may be there.
-func TestWorkersOfAnotherCoordinator(t *testing.T) {
+// An unattached worker's reason names another leader, if gossip knows one.
+func TestUnattachedWorkerPointsToAnotherLeader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.c.Observe(gossip.Member{Name: "never", Incarnation: 1, Role: gossip.Worker, Opinion: gossip.Alive})
 		before := w.workers()["never"].GetReason()
-		boss := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
-		w.c.Observe(boss)
+		other := gossip.Member{Name: "boss", Incarnation: 9, Role: gossip.Coordinator, Opinion: gossip.Alive, Term: 3, Addresses: []string{"10.0.0.9:7400"}}
+		w.c.Observe(other)
 		if why := w.workers()["never"].GetReason(); !strings.Contains(why, "10.0.0.9:7400") || !strings.Contains(why, "stop one") {
-			t.Errorf("why it is not here: %q", why)
+			t.Errorf("got the reason %q, want it to name the other leader", why)
 		}
-		boss.Opinion = gossip.Left
-		w.c.Observe(boss)
+		other.Opinion = gossip.Left
+		w.c.Observe(other)
 		if why := w.workers()["never"].GetReason(); why != before {
-			t.Errorf("why it is not here: %q, before %q", why, before)
+			t.Errorf("after the other leader left: got the reason %q, want %q", why, before)
 		}
 	})
 }
 
-// A worker that tries again and again does not flood the log.
-func TestRefusalsAreLoggedNowAndThen(t *testing.T) {
+// A refused worker keeps retrying, which must not flood the log.
+func TestRefusalLogIsRateLimited(t *testing.T) {
 	var lines strings.Builder
 	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
 		first := w.dial()
-		first.introduce(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
-		for i := range 30 { // within half a minute, and one long after
+		first.handshake(attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 10, 10 }))
+		for i := range 30 { // 29 attempts a second apart, and one a minute later
 			second := w.dial()
 			second.send(&pb.SessionRequest{Attach: attachOf(func(a *pb.Attach) { a.Session, a.Incarnation = 20, 20 })})
-			w.refused("another process of the name", second.ended(), api.Conflict)
-			if pass(time.Second); i == 28 {
-				pass(time.Minute)
+			w.wantError("a second process with the same name", second.ended(), api.Conflict)
+			if advance(time.Second); i == 28 {
+				advance(time.Minute)
 			}
 			first.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: uint64(i + 1)}})
-			first.hear(func() bool { return first.said.Heartbeat == uint64(i+1) })
+			first.receiveUntil(func() bool { return first.received.Heartbeat == uint64(i+1) })
 		}
 	})
-	said := lines.String()
-	if n := strings.Count(said, "session refused"); n != 2 {
-		t.Errorf("it is logged %d times in\n%s", n, said)
+	logged := lines.String()
+	if n := strings.Count(logged, "session refused"); n != 2 {
+		t.Errorf("got %d refusals, want 2, in\n%s", n, logged)
 	}
 }
 
-// That a worker does not see a job's files is logged once for each of both.
-func TestWhatIsNotSeenIsLogged(t *testing.T) {
+// A missing input is logged once for each worker and job.
+func TestMissingInputIsLoggedOnce(t *testing.T) {
 	var lines strings.Builder
 	inWorld(t, Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))}, func(w *world) {
 		sees, blind := w.attach("sees", 1), w.attach("blind", 1)
@@ -131,13 +131,13 @@ func TestWhatIsNotSeenIsLogged(t *testing.T) {
 			blind.ack()
 		}
 	})
-	if said := lines.String(); strings.Count(said, "input not seen") != 1 || !strings.Contains(said, `worker=blind reason="no file /data/x"`) {
-		t.Errorf("it is logged in\n%s", said)
+	if logged := lines.String(); strings.Count(logged, "input not seen") != 1 || !strings.Contains(logged, `worker=blind reason="no file /data/x"`) {
+		t.Errorf("want one line about the missing input in\n%s", logged)
 	}
 }
 
-// Both witnesses together have leases go back at once.
-func TestGossipIsTheSecondWitness(t *testing.T) {
+// A worker's leases are reassigned at once if its session breaks and gossip calls it dead.
+func TestGossipConfirmsADeadWorker(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("dies", 1)
 		w.submit("")
@@ -151,7 +151,7 @@ func TestGossipIsTheSecondWitness(t *testing.T) {
 		f.hangUp()
 		other.grant()
 		if took := time.Since(began); took > 2*time.Second {
-			t.Errorf("the lease went on after %v", took)
+			t.Errorf("the lease was reassigned after %v, want at most 2s", took)
 		}
 	})
 }
@@ -159,53 +159,53 @@ func TestGossipIsTheSecondWitness(t *testing.T) {
 func TestCordonsAndDrains(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		a := w.dial()
-		a.introduce(attachOf(func(a *pb.Attach) { a.Worker = "rack1-a" }))
+		a.handshake(attachOf(func(a *pb.Attach) { a.Worker = "rack1-a" }))
 		b := w.dial()
-		b.introduce(attachOf(func(a *pb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
+		b.handshake(attachOf(func(a *pb.Attach) { a.Worker, a.Labels = "rack1-b", map[string]string{"disk": "slow", "x": "y"} }))
 
-		told, err := w.client.Cordon(w.ctx, labelled("disk", "fast"))
+		changed, err := w.client.Cordon(w.ctx, labelled("disk", "fast"))
 		w.must(err)
-		if len(told) != 1 || told[0].GetName() != "rack1-a" || told[0].GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
-			t.Errorf("cordoned are %v", told)
+		if len(changed) != 1 || changed[0].GetName() != "rack1-a" || changed[0].GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
+			t.Errorf("Cordon returned %v, want rack1-a as cordoned", changed)
 		}
 		a.credit(1)
 		w.submit("")
 		b.credit(1)
 		b.grant()
 		w.submit("")
-		told, err = w.client.Uncordon(w.ctx, named("rack1-a"))
+		changed, err = w.client.Uncordon(w.ctx, named("rack1-a"))
 		w.must(err)
-		if len(told) != 1 || told[0].GetState() != pb.WorkerState_WORKER_STATE_READY {
-			t.Errorf("uncordoned are %v", told)
+		if len(changed) != 1 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_READY {
+			t.Errorf("Uncordon returned %v, want one ready worker", changed)
 		}
 		a.grant()
 
-		told, err = w.client.Drain(w.ctx, named("rack1-a", "rack1-b"), 7*time.Second)
+		changed, err = w.client.Drain(w.ctx, named("rack1-a", "rack1-b"), 7*time.Second)
 		w.must(err)
-		if len(told) != 2 || told[0].GetState() != pb.WorkerState_WORKER_STATE_DRAINING {
-			t.Errorf("drained are %v", told)
+		if len(changed) != 2 || changed[0].GetState() != pb.WorkerState_WORKER_STATE_DRAINING {
+			t.Errorf("Drain returned %v, want two draining workers", changed)
 		}
 		for _, f := range []*fakeWorker{a, b} {
-			f.hear(func() bool { return f.said.Drain })
-			if d := f.said.DrainWithin.AsDuration(); d > 7*time.Second || d < 6*time.Second {
-				t.Errorf("%s may take %v", f.name, d)
+			f.receiveUntil(func() bool { return f.received.Drain })
+			if d := f.received.DrainWithin.AsDuration(); d > 7*time.Second || d < 6*time.Second {
+				t.Errorf("%s got a drain timeout of %v, want 6s to 7s", f.name, d)
 			}
 		}
-		told, err = w.client.Drain(w.ctx, labelled("no", "such"), -1)
-		if err != nil || len(told) != 0 {
-			t.Errorf("labels that nobody carries mean %v, %v", told, err)
+		changed, err = w.client.Drain(w.ctx, labelled("no", "such"), -1)
+		if err != nil || len(changed) != 0 {
+			t.Errorf("an unknown label selects %v, %v, want no worker", changed, err)
 		}
 	})
 }
 
-func TestWhoIsMeant(t *testing.T) {
+func TestSelectorMatchesNamesAndLabels(t *testing.T) {
 	worker := func(name string, labels map[string]string) why.Worker {
 		return why.Worker{Worker: &workers.Worker{Hello: workers.Hello{Worker: plan.WorkerID(name), Labels: labels}}}
 	}
 	workers := []why.Worker{worker("alpha", map[string]string{"a": "1", "b": "2"}), worker("alpine", map[string]string{"a": "1"}), worker("beta", nil)}
 	for _, c := range []struct {
-		who  *pb.WorkerSelector
-		want string
+		selector *pb.WorkerSelector
+		want     string
 	}{
 		{named("beta"), "beta"},
 		{named("beta", "alpha", "beta"), "alpha beta"},
@@ -215,44 +215,43 @@ func TestWhoIsMeant(t *testing.T) {
 		{labelled("a", "2"), ""},
 		{labelled("", ""), ""},
 	} {
-		ids, err := selected(c.who, workers)
+		ids, err := selected(c.selector, workers)
 		got := strings.Trim(fmt.Sprint(ids), "[]")
 		if err != nil || got != c.want {
-			t.Errorf("%v means %q, %v; want %q", c.who, got, err, c.want)
+			t.Errorf("%v selects %q, %v; want %q", c.selector, got, err, c.want)
 		}
 	}
 	_, err := selected(named("alpin"), workers)
 	if err == nil || api.CodeOf(err) != api.NotFound || !strings.Contains(err.Error(), "alpine, alpha, beta") {
-		t.Errorf("a wrong name: %v", err)
+		t.Errorf("an unknown name: got %v, want NOT_FOUND with the known names", err)
 	}
 	many := make([]why.Worker, 10_000)
 	for i := range many {
 		many[i] = worker(fmt.Sprintf("node-%d", i), nil)
 	}
 	if _, err := selected(named("node-77777"), many); err == nil || !strings.Contains(err.Error(), "node-7777,") || len(err.Error()) > 300 {
-		t.Errorf("a wrong name among many: %v", err)
+		t.Errorf("an unknown name among many: got %v, want a short list of similar names", err)
 	}
 }
 
 func TestSelectorsHaveLimits(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		for what, who := range map[string]*pb.WorkerSelector{
-			"nobody":         {},
-			"10,001 names":   {Names: make([]string, 10_001)},
-			"nothing at all": nil,
+		for what, selector := range map[string]*pb.WorkerSelector{
+			"an empty selector": {},
+			"10,001 names":      {Names: make([]string, 10_001)},
+			"no selector":       nil,
 		} {
-			_, err := w.client.Cordon(w.ctx, who)
-			w.refused(what, err, api.Invalid)
+			_, err := w.client.Cordon(w.ctx, selector)
+			w.wantError(what, err, api.Invalid)
 		}
 		_, err := w.client.Drain(w.ctx, named("x"), 48*time.Hour)
-		w.refused("a drain of two days", err, api.Invalid)
+		w.wantError("a drain of two days", err, api.Invalid)
 		_, err = w.client.Cordon(w.ctx, named("x"))
-		w.refused("an unknown name", err, api.NotFound)
+		w.wantError("an unknown name", err, api.NotFound)
 	})
 }
 
-// Each transition of a worker is one line of the log.
-func TestTransitionsOfWorkersAreLogged(t *testing.T) {
+func TestWorkerStateChangesAreLogged(t *testing.T) {
 	var lines strings.Builder
 	logger := slog.New(slog.NewTextHandler(&lines, &slog.HandlerOptions{ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 		if a.Key == slog.TimeKey {
@@ -290,11 +289,11 @@ func TestTransitionsOfWorkersAreLogged(t *testing.T) {
 	} {
 		i := strings.Index(lines.String()[at:], want)
 		if i < 0 {
-			t.Fatalf("%s is not there, or not in order, in\n%s", want, lines.String())
+			t.Fatalf("%s is missing or out of order in\n%s", want, lines.String())
 		}
 		at += i
 	}
 	if n := strings.Count(lines.String(), "msg=\"worker ready"); n != 2 {
-		t.Errorf("it is ready %d times in\n%s", n, lines.String())
+		t.Errorf("got %d \"worker ready\" lines, want 2, in\n%s", n, lines.String())
 	}
 }

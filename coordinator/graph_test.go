@@ -55,12 +55,12 @@ func TestAReplannedResultIsStreamed(t *testing.T) {
 		table := last.GetTables()[0].GetOutputs()
 		got := fmt.Sprint(f.contexts[last.GetContext()].GetStage().GetName(), " ", last.GetRange().GetFrom(), last.GetInputs()[0].GetBytes(), table[0].GetBytes(), table[1].GetBytes())
 		if got != "join 4 2 1 2" {
-			t.Errorf("the second batch has the name, start and input sizes %s", got)
+			t.Errorf("the second batch's stage, start and input sizes: got %s, want join 4 2 1 2", got)
 		}
 		f.done(last, "y")
 		f.done(leases[0], "x")
 		if r := <-read; r.data != "xy" || r.err != nil {
-			t.Errorf("the result is %q, %v", r.data, r.err)
+			t.Errorf("got the result %q, %v, want xy", r.data, r.err)
 		}
 	})
 }
@@ -73,7 +73,7 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 		o := outcome(f.grant(), "")
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_FATAL
 		f.report(o)
-		w.until(id, pb.JobState_JOB_STATE_FAILED)
+		w.waitForState(id, pb.JobState_JOB_STATE_FAILED)
 		for want, request := range map[string]*pb.GetBatchRequest{
 			"2 [1 /in/1 0-10][2 /in/2 0-10]": {Id: id},
 			"2 [2 /in/2 3-10]":               {Id: id, Place: &pb.Place{File: "/in/2", From: 3}},
@@ -81,12 +81,12 @@ func TestABatchOfALaterScanIsReplayed(t *testing.T) {
 			"1 [0 /in/0 0-10]":               {Id: id, Place: &pb.Place{File: "/in/0"}},
 		} {
 			batch, err := w.client.Batch(w.ctx, request)
-			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", endsOf(batch.GetLease())); got != want {
-				t.Errorf("%v is replayed as %s, %v", request, got, err)
+			if got := fmt.Sprint(batch.GetLease().GetRange().GetStage(), " ", describeSplits(batch.GetLease())); got != want {
+				t.Errorf("%v: got %s, %v, want %s", request, got, err, want)
 			}
 		}
 		_, err := w.client.Batch(w.ctx, &pb.GetBatchRequest{Id: id, Range: &pb.Range{Stage: 1, From: 5, To: 13}})
-		w.refused("a range beyond its scan", err, api.Invalid)
+		w.wantError("a range beyond its scan", err, api.Invalid)
 	})
 }
 
@@ -103,7 +103,7 @@ func TestSharedInputsAreSentOnce(t *testing.T) {
 	} {
 		inWorld(t, Config{}, func(w *world) {
 			f := w.dial()
-			f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 4, Processors: []string{"command:*"}, KeepsInputs: c.keeps})
+			f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 4, Processors: []string{"command:*"}, KeepsInputs: c.keeps})
 			f.credit(10)
 			w.submit("")
 			reader := &pb.StagePlan{

@@ -21,19 +21,18 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// hostile is a worker that says anything: what was granted, with some of it
-// changed, and what nobody ever granted. The leader is stepped by hand, so that a
-// fault shows at the message that made it.
+// hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented
+// ones. It steps the leader directly, so that a failure shows at the message that caused it.
 type hostile struct {
 	t *testing.T
 	*leader
-	dice   []byte
-	number uint64
-	active *session
-	leases []*pb.Lease // ever granted
+	choices []byte
+	number  uint64
+	active  *session
+	leases  []*pb.Lease // all leases granted so far
 }
 
-func newHostile(t *testing.T, dice []byte) *hostile {
+func newHostile(t *testing.T, choices []byte) *hostile {
 	t.Helper()
 	c, err := New(Config{SessionQueue: 1000})
 	if err != nil {
@@ -43,27 +42,27 @@ func newHostile(t *testing.T, dice []byte) *hostile {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { c.owner.close(); close(c.ended); c.work.close() })
-	return &hostile{t: t, leader: c.owner.leader, dice: dice}
+	return &hostile{t: t, leader: c.owner.leader, choices: choices}
 }
 
-// pick is a number below n.
+// pick returns a number below n.
 func (h *hostile) pick(n int) int {
-	if len(h.dice) == 0 {
+	if len(h.choices) == 0 {
 		return 0
 	}
-	b := int(h.dice[0])
-	h.dice = h.dice[1:]
+	b := int(h.choices[0])
+	h.choices = h.choices[1:]
 	return b % n
 }
 
-// number of a sort that might hurt.
-func (h *hostile) any() int64 {
+// edgeValue returns a small or an extreme number.
+func (h *hostile) edgeValue() int64 {
 	return []int64{0, 1, 2, 3, 7, -1, 1 << 20, 1 << 40, -1 << 63, 1<<63 - 1}[h.pick(10)]
 }
 
 func (h *hostile) id() string { return []string{"", "a", "b", "c", "d"}[h.pick(5)] }
 
-// granted is a lease that was granted once, nil if there is none, or now and then.
+// granted returns a lease that was granted earlier, or sometimes nil.
 func (h *hostile) granted() *pb.Lease {
 	if len(h.leases) == 0 || h.pick(4) == 0 {
 		return nil
@@ -75,36 +74,36 @@ func (h *hostile) fence() *pb.Fence {
 	if l := h.granted(); l != nil {
 		return l.GetFence()
 	}
-	return &pb.Fence{Log: uint64(h.leader.fence.Log) + uint64(h.pick(2)), Term: uint64(h.any()), Lease: uint64(h.any())}
+	return &pb.Fence{Log: uint64(h.leader.fence.Log) + uint64(h.pick(2)), Term: uint64(h.edgeValue()), Lease: uint64(h.edgeValue())}
 }
 
-func (h *hostile) where() *pb.Range {
+func (h *hostile) batchRange() *pb.Range {
 	r := &pb.Range{Job: uint64(1 + h.pick(3)), Stage: uint32(h.pick(3)), To: 1}
 	if l := h.granted(); l != nil {
 		r = proto.CloneOf(l.GetRange())
 	}
 	switch h.pick(8) {
 	case 0:
-		r.From, r.To = h.any(), h.any()
+		r.From, r.To = h.edgeValue(), h.edgeValue()
 	case 1:
-		r.Epoch = uint32(h.any())
+		r.Epoch = uint32(h.edgeValue())
 	case 2:
-		r.Stage = uint32(h.any())
+		r.Stage = uint32(h.edgeValue())
 	case 3:
-		r.Job = uint64(h.any())
+		r.Job = uint64(h.edgeValue())
 	}
 	return r
 }
 
 func (h *hostile) held() *pb.HeldLease {
-	held := &pb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.where(), Slots: uint32(h.any()), Started: h.pick(2) == 0}
+	held := &pb.HeldLease{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Slots: uint32(h.edgeValue()), Started: h.pick(2) == 0}
 	h.omit(held)
 	return held
 }
 
-// made is an output, or something like it.
-func (h *hostile) made(r *pb.Range, f *pb.Fence) *pb.Output {
-	o := &pb.Output{Kind: pb.OutputKind(h.any()), Bytes: h.any(), Records: h.any(), Count: h.any(), ObjectBytes: h.any()}
+// output returns an output that may be invalid or nil.
+func (h *hostile) output(r *pb.Range, f *pb.Fence) *pb.Output {
+	o := &pb.Output{Kind: pb.OutputKind(h.edgeValue()), Bytes: h.edgeValue(), Records: h.edgeValue(), Count: h.edgeValue(), ObjectBytes: h.edgeValue()}
 	switch h.pick(5) {
 	case 0:
 		return nil
@@ -121,13 +120,13 @@ func (h *hostile) made(r *pb.Range, f *pb.Fence) *pb.Output {
 }
 
 func (h *hostile) outcome() *pb.Outcome {
-	o := &pb.Outcome{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.where(), Class: pb.OutcomeClass(h.pick(14) - 1)}
+	o := &pb.Outcome{Fence: h.fence(), Kind: pb.LeaseKind(h.pick(6)), Range: h.batchRange(), Class: pb.OutcomeClass(h.pick(14) - 1)}
 	if l := h.granted(); l != nil {
 		o.Fence, o.Kind, o.Range = l.GetFence(), l.GetKind(), l.GetRange()
 	}
-	o.Elapsed = &durationpb.Duration{Seconds: h.any()}
-	o.Counters = &pb.Counters{RecordsIn: h.any(), RecordsSkipped: h.any(), Custom: map[string]int64{h.id(): h.any()}}
-	o.Output = h.made(o.Range, o.Fence)
+	o.Elapsed = &durationpb.Duration{Seconds: h.edgeValue()}
+	o.Counters = &pb.Counters{RecordsIn: h.edgeValue(), RecordsSkipped: h.edgeValue(), Custom: map[string]int64{h.id(): h.edgeValue()}}
+	o.Output = h.output(o.Range, o.Fence)
 	if h.pick(2) == 0 {
 		o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE
 	}
@@ -161,13 +160,13 @@ func (h *hostile) plan() *pb.Plan {
 	h.omit(p.Stages[0])
 	switch h.pick(7) {
 	case 0:
-		p.Fragments[0].Extent = h.any()
+		p.Fragments[0].Extent = h.edgeValue()
 	case 1:
-		p.Fragments[0].Cuts = []int64{h.any(), h.any()}
+		p.Fragments[0].Cuts = []int64{h.edgeValue(), h.edgeValue()}
 	case 2:
-		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule(h.any()), Size: h.any(), MaxFiles: uint32(h.any())}
+		p.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule(h.edgeValue()), Size: h.edgeValue(), MaxFiles: uint32(h.edgeValue())}
 	case 3:
-		p.Stages[0].Output = pb.OutputKind(h.any())
+		p.Stages[0].Output = pb.OutputKind(h.edgeValue())
 	case 4:
 		p.Stages = append(p.Stages, &pb.StagePlan{Input: pb.StageInput(h.pick(4)), Output: pb.OutputKind(h.pick(5)), Commits: h.pick(2) == 0})
 	case 5:
@@ -180,7 +179,7 @@ func (h *hostile) plan() *pb.Plan {
 func (h *hostile) attach() {
 	a := &pb.Attach{Protocol: api.Protocol, Worker: []string{"w", "x"}[h.pick(2)], Slots: uint32(1 + h.pick(8)), Processors: []string{"command:*"}}
 	if h.pick(2) == 0 {
-		a.Incarnation, a.Zone = uint64(h.any()), h.id()
+		a.Incarnation, a.Zone = uint64(h.edgeValue()), h.id()
 	}
 	if h.number++; h.pick(5) > 0 {
 		a.Session = h.number
@@ -192,7 +191,7 @@ func (h *hostile) attach() {
 	if checkAttach(a, "") != nil {
 		return
 	}
-	e := wire.Attached(sentOver(h.t, a))
+	e := wire.Attached(roundTrip(h.t, a))
 	h.active = &session{
 		worker: e.Worker, number: e.Session, end: func(error) {},
 		box: outbox.New(1000), known: make(knownJobs),
@@ -200,29 +199,29 @@ func (h *hostile) attach() {
 	h.leader.attach(h.active, e)
 }
 
-// say has the session say something.
-func (h *hostile) say() {
+// sendRequest sends one message in the active session.
+func (h *hostile) sendRequest() {
 	if h.active == nil {
 		return
 	}
 	r := &pb.SessionRequest{Drain: h.pick(30) == 1}
 	if h.pick(2) == 0 {
-		r.Credit = &pb.Credit{Leases: uint32(h.any()), Ahead: &durationpb.Duration{Seconds: h.any()}}
+		r.Credit = &pb.Credit{Leases: uint32(h.edgeValue()), Ahead: &durationpb.Duration{Seconds: h.edgeValue()}}
 	}
 	if h.pick(3) == 0 {
-		r.Heartbeat = &pb.Heartbeat{Sequence: uint64(h.any()), Progress: []*pb.Progress{{Fence: h.fence(), Records: h.any()}}}
+		r.Heartbeat = &pb.Heartbeat{Sequence: uint64(h.edgeValue()), Progress: []*pb.Progress{{Fence: h.fence(), Records: h.edgeValue()}}}
 		h.omit(r.Heartbeat.Progress[0])
 	}
 	for range h.pick(3) {
 		r.Outcomes = append(r.Outcomes, h.outcome())
 	}
-	for _, e := range wire.Events(h.active.worker, h.active.number, sentOver(h.t, r)) {
+	for _, e := range wire.Events(h.active.worker, h.active.number, roundTrip(h.t, r)) {
 		h.step(e)
 	}
 }
 
-// sentOver is a message as it arrives.
-func sentOver[M any, P interface {
+// roundTrip encodes and decodes a message.
+func roundTrip[M any, P interface {
 	*M
 	proto.Message
 }](t *testing.T, m P) P {
@@ -238,7 +237,7 @@ func sentOver[M any, P interface {
 	return arrived
 }
 
-// act does one thing, and has the leader do what follows.
+// act performs one action, and lets the leader settle.
 func (h *hostile) act() {
 	switch h.pick(10) {
 	case 0:
@@ -249,17 +248,17 @@ func (h *hostile) act() {
 		h.now = h.now.Add(time.Duration(h.pick(20)) * time.Second)
 		h.step(ledger.Ticked{})
 	case 4, 5:
-		h.around()
+		h.outsideEvent()
 	case 6:
 		if h.active != nil && h.pick(4) == 0 {
 			h.detach(h.active)
 			h.active = nil
 		}
 	default:
-		h.say()
+		h.sendRequest()
 	}
 	h.settle()
-	h.hear()
+	h.collectGrants()
 }
 
 func (h *hostile) submit() {
@@ -272,21 +271,21 @@ func (h *hostile) submit() {
 	h.step(e)
 }
 
-// around is what others do meanwhile: gossip, operators, clients and the store.
-func (h *hostile) around() {
+// outsideEvent applies an event from gossip, an operator, a client or a probe.
+func (h *hostile) outsideEvent() {
 	id := plan.JobID(1 + h.pick(3))
 	name := []string{"w", "x", "y"}[h.pick(3)]
 	switch h.pick(7) {
 	case 0, 1:
-		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.any()), Role: gossip.Worker, Opinion: gossip.Opinion(h.pick(6)), Slots: int(h.any())})
+		h.c.owner.observe(gossip.Member{Name: name, Incarnation: uint64(h.edgeValue()), Role: gossip.Worker, Opinion: gossip.Opinion(h.pick(6)), Slots: int(h.edgeValue())})
 	case 2:
 		h.step(ledger.WorkersCordoned{Workers: []plan.WorkerID{plan.WorkerID(name)}, Cordoned: h.pick(2) == 0})
 	case 3:
-		h.step(ledger.WorkersDrained{Workers: []plan.WorkerID{plan.WorkerID(name)}, Within: time.Duration(h.any())})
+		h.step(ledger.WorkersDrained{Workers: []plan.WorkerID{plan.WorkerID(name)}, Within: time.Duration(h.edgeValue())})
 	case 4:
 		h.step(ledger.JobRemoved{Job: id})
 	case 5:
-		h.step(ledger.ResultConsumed{Job: id, To: plan.Position(h.any())})
+		h.step(ledger.ResultConsumed{Job: id, To: plan.Position(h.edgeValue())})
 	case 6:
 		if h.active != nil {
 			h.step(ledger.WorkerPortClosed{Worker: h.active.worker, Session: h.active.number})
@@ -294,8 +293,8 @@ func (h *hostile) around() {
 	}
 }
 
-// hear takes what the session was told.
-func (h *hostile) hear() {
+// collectGrants empties the session's outbox, and keeps its leases.
+func (h *hostile) collectGrants() {
 	if h.active == nil {
 		return
 	}
@@ -310,21 +309,21 @@ func (h *hostile) hear() {
 	}
 }
 
-// Whatever a worker says, the coordinator goes on, and can tell how its jobs are.
+// No message from a worker crashes the coordinator, or breaks its views of jobs and workers.
 func FuzzHostileWorker(f *testing.F) {
 	f.Add([]byte("\x00\x01\x00\x01\x01\x00\x06\x01\x00\x01\x01"))
 	for seed := range byte(40) {
-		dice, x := make([]byte, 1500), uint32(seed)+1
-		for i := range dice {
+		choices, x := make([]byte, 1500), uint32(seed)+1
+		for i := range choices {
 			x = x*1664525 + 1013904223
-			dice[i] = byte(x >> 24)
+			choices[i] = byte(x >> 24)
 		}
-		f.Add(dice)
+		f.Add(choices)
 	}
-	f.Fuzz(func(t *testing.T, dice []byte) {
-		h := newHostile(t, dice)
+	f.Fuzz(func(t *testing.T, choices []byte) {
+		h := newHostile(t, choices)
 		h.submit()
-		for len(h.dice) > 0 {
+		for len(h.choices) > 0 {
 			h.act()
 		}
 		for _, v := range h.ledger.Jobs(100, func(*state.Job) bool { return true }, h.now) {
@@ -332,35 +331,35 @@ func FuzzHostileWorker(f *testing.F) {
 			wire.Explained(v, h.ledger.Explain(v.ID))
 			wire.Running(v.Plan, h.ledger.Leases(v.ID, maxRunning, h.now))
 			if _, err := (&replay{l: h.leader, job: v.Job}).batch(nil); err != nil && api.CodeOf(err) == api.Internal {
-				t.Errorf("its failed batch: %v", err)
+				t.Errorf("replaying the failed batch: %v", err)
 			}
 			r := &reading{l: h.leader, id: v.ID}
 			if _, err := r.find(); err != nil && api.CodeOf(err) == api.Internal {
-				t.Errorf("its result: %v", err)
+				t.Errorf("reading the result: %v", err)
 			}
 		}
 		for _, v := range h.ledger.Workers(h.now) {
 			if _, err := proto.Marshal(h.worker(v)); err != nil {
-				t.Errorf("worker %s can't be told of: %v", v.Worker.Worker, err)
+				t.Errorf("encoding the view of worker %s: %v", v.Worker.Worker, err)
 			}
 		}
-		h.restores()
+		h.checkSnapshot()
 	})
 }
 
-// restores sees that what was said can be kept.
-func (h *hostile) restores() {
+// checkSnapshot checks that the state survives a snapshot and a restore.
+func (h *hostile) checkSnapshot() {
 	before := h.ledger.State().Snapshot()
 	restored, err := state.Restore(before)
 	if err != nil {
-		h.t.Fatalf("what a worker said can't be restored: %v", err)
+		h.t.Fatalf("restoring the snapshot: %v", err)
 	}
 	if !bytes.Equal(before, restored.Snapshot()) {
-		h.t.Error("a snapshot is restored as another one")
+		h.t.Error("the restored state has a different snapshot")
 	}
 }
 
-// Whatever a client submits is refused, or can be kept and told again.
+// A submission is refused as invalid, or its spec is kept unchanged.
 func FuzzSubmission(f *testing.F) {
 	for _, s := range []*pb.JobSpec{spec(), {Labels: map[string]string{"": "a"}}, {Source: &pb.Source{Files: []string{""}}}} {
 		b, err := proto.Marshal(&pb.SubmitJobRequest{Spec: s, Key: "k"})
@@ -376,13 +375,13 @@ func FuzzSubmission(f *testing.F) {
 		}
 		if err := checkSubmission(r, false); err != nil {
 			if api.CodeOf(err) != api.Invalid {
-				t.Errorf("refused by %v", err)
+				t.Errorf("got %v, want an INVALID error", err)
 			}
 			return
 		}
 		e := wire.Submission(r, "u")
 		if !proto.Equal(wire.Spec(e.Spec), r.GetSpec()) {
-			t.Error("the job is not kept as it was")
+			t.Error("the stored spec differs from the submitted one")
 		}
 	})
 }

@@ -55,11 +55,11 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	if err := checkUploads(r.GetUploads(), s.c.config.MaxUpload); err != nil {
 		return nil, err
 	}
-	whose, err := submitter(ctx, r)
+	owned, err := submitter(ctx, r)
 	if err != nil {
 		return nil, err
 	}
-	if who, secured := identity.PeerOf(ctx); secured && r.GetSpec().GetPriority() > 0 && !who.Has(identity.Operator) {
+	if caller, secured := identity.PeerOf(ctx); secured && r.GetSpec().GetPriority() > 0 && !caller.Has(identity.Operator) {
 		return nil, api.Errorf(api.Forbidden, "a priority of %d needs an operator's certificate: use 0 or less", r.GetSpec().GetPriority())
 	}
 	l, old, err := s.replacing(ctx, r)
@@ -68,7 +68,7 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 	}
 	fits, release := s.c.claimSpace(proto.Size(r))
 	defer release()
-	e := wire.Submission(r, whose.user, whose.groups...)
+	e := wire.Submission(r, owned.user, owned.groups...)
 	e.Settings.Replaces = uint64(old)
 	large := wire.Shorten(&e, r)
 	response, err := l.submit(ctx, e, fits)

@@ -18,8 +18,8 @@ import (
 func TestJobRunsToItsEnd(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.runJob(f, 10, func(i int64) string { return fmt.Sprintf("batch %d\n", i) })
-		r, err := w.client.Result(w.ctx, told.GetId())
+		job := w.runJob(f, 10, func(i int64) string { return fmt.Sprintf("batch %d\n", i) })
+		r, err := w.client.Result(w.ctx, job.GetId())
 		w.must(err)
 		defer r.Close()
 		got, err := io.ReadAll(r)
@@ -29,12 +29,12 @@ func TestJobRunsToItsEnd(t *testing.T) {
 			fmt.Fprintf(&want, "batch %d\n", i)
 		}
 		if string(got) != want.String() {
-			t.Errorf("the result is %q", got)
+			t.Errorf("got the result %q, want %q", got, want.String())
 		}
 		if h := r.Header(); h.GetFormat() != pb.Format_FORMAT_LINES || len(h.GetColumns()) != 1 {
 			t.Errorf("the header is %v", h)
 		}
-		done := w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
+		done := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 		if s := done.GetStats(); s.GetBatchesDone() != 10 || s.GetCounters().GetRecordsIn() != 10 || s.GetCounters().GetRecordsOut() != 10 {
 			t.Errorf("the stats are %v", s)
 		}
@@ -44,10 +44,10 @@ func TestJobRunsToItsEnd(t *testing.T) {
 	})
 }
 
-func TestLeasesCarryAllThatAWorkerNeeds(t *testing.T) {
+func TestLeaseCarriesContextSplitsAndLimits(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("", func(s *pb.JobSpec) {
+		job := w.submit("", func(s *pb.JobSpec) {
 			s.Limits = &pb.Limits{BatchTimeout: durationpb.New(time.Minute), MaxBad: "7"}
 		})
 		f.credit(10)
@@ -56,7 +56,7 @@ func TestLeasesCarryAllThatAWorkerNeeds(t *testing.T) {
 		f.plan(p)
 		for i, l := range f.grants(3) {
 			c, s := f.contexts[l.GetContext()], l.GetSplits()
-			if c.GetJobId() != told.GetId() || c.GetStage().GetName() != "cat" || c.GetSpec().GetName() != "test" ||
+			if c.GetJobId() != job.GetId() || c.GetStage().GetName() != "cat" || c.GetSpec().GetName() != "test" ||
 				c.GetPlan().GetResultFormat() != pb.Format_FORMAT_LINES || len(c.GetPlan().GetFragments()) > 0 {
 				t.Errorf("lease %d: the context is %v", i, c)
 			}
@@ -69,7 +69,7 @@ func TestLeasesCarryAllThatAWorkerNeeds(t *testing.T) {
 			}
 		}
 		if len(f.contexts) != 2 {
-			t.Errorf("%d contexts were sent: one for planning and one for the stage are needed", len(f.contexts))
+			t.Errorf("got %d contexts, want 2: one for planning and one for the stage", len(f.contexts))
 		}
 	})
 }
@@ -79,21 +79,21 @@ func TestSubmissionIsIdempotentByItsKey(t *testing.T) {
 		labels := func(s *pb.JobSpec) { s.Labels = map[string]string{"a": "1", "b": "2", "c": "3"} }
 		first, again, other := w.submit("k", labels), w.submit("k", labels), w.submit("", labels)
 		if first.GetId() != again.GetId() || first.GetId() == other.GetId() {
-			t.Errorf("the jobs are %s, %s and %s", first.GetId(), again.GetId(), other.GetId())
+			t.Errorf("got the jobs %s, %s and %s, want only the first two to be equal", first.GetId(), again.GetId(), other.GetId())
 		}
 		_, err := w.client.Submit(w.ctx, spec(), "k")
-		if e := w.refused("another job of the same key", err, api.Invalid); !strings.Contains(e.Message, first.GetId()) {
+		if e := w.wantError("another job with the same key", err, api.Invalid); !strings.Contains(e.Message, first.GetId()) {
 			t.Errorf("the refusal does not name the job: %v", e)
 		}
 		jobs, err := w.client.List(w.ctx, 0)
 		w.must(err)
 		if len(jobs) != 2 || jobs[0].GetId() != other.GetId() {
-			t.Errorf("the jobs are %v", jobs)
+			t.Errorf("got the jobs %v, want 2, newest first", jobs)
 		}
 		one, err := w.client.List(w.ctx, 1)
 		w.must(err)
 		if len(one) != 1 {
-			t.Errorf("%d jobs were listed where 1 was asked for", len(one))
+			t.Errorf("got %d jobs, want 1", len(one))
 		}
 	})
 }
@@ -102,67 +102,67 @@ func TestBadRequestsAreRefused(t *testing.T) {
 	inWorld(t, Config{MaxJobs: 1}, func(w *world) {
 		faulty := func(s *pb.JobSpec) { s.Stages, s.Source = nil, nil }
 		_, err := w.client.Submit(w.ctx, spec(faulty), "")
-		e := w.refused("a job without stages and source", err, api.Invalid)
+		e := w.wantError("a job without stages and source", err, api.Invalid)
 		if !strings.Contains(e.Message, "stages") || !strings.Contains(e.Message, "source") {
-			t.Errorf("not all faults are told: %v", e)
+			t.Errorf("got %v, want it to name stages and source", e)
 		}
 		_, err = w.client.Submit(w.ctx, nil, "")
-		w.refused("no job", err, api.Invalid)
+		w.wantError("no job", err, api.Invalid)
 		_, err = w.client.Submit(w.ctx, spec(), strings.Repeat("k", 201))
-		w.refused("a long key", err, api.Invalid)
+		w.wantError("a long key", err, api.Invalid)
 		_, err = w.client.Submit(w.ctx, spec(func(s *pb.JobSpec) { s.Source = &pb.Source{Stdin: true} }), "")
-		w.refused("standard input", err, api.Invalid)
+		w.wantError("standard input", err, api.Invalid)
 		_, err = w.client.List(w.ctx, 1001)
-		w.refused("a long list", err, api.Invalid)
+		w.wantError("a long list", err, api.Invalid)
 
-		told := w.submit("")
+		job := w.submit("")
 		_, err = w.client.Submit(w.ctx, spec(), "")
-		w.refused("a job too many", err, api.Full)
+		w.wantError("a job over the limit", err, api.Full)
 
-		for _, id := range []string{"", "nonsense", "1", told.GetId() + "1", "0" + told.GetId(), strings.ToUpper(told.GetId())} {
+		for _, id := range []string{"", "nonsense", "1", job.GetId() + "1", "0" + job.GetId(), strings.ToUpper(job.GetId())} {
 			_, err := w.client.Get(w.ctx, id)
-			w.refused("Get of "+id, err, api.NotFound)
+			w.wantError("Get of "+id, err, api.NotFound)
 			_, err = w.client.Cancel(w.ctx, id, "")
-			w.refused("Cancel of "+id, err, api.NotFound)
+			w.wantError("Cancel of "+id, err, api.NotFound)
 			_, err = w.client.Explain(w.ctx, id)
-			w.refused("Explain of "+id, err, api.NotFound)
+			w.wantError("Explain of "+id, err, api.NotFound)
 			_, err = w.client.Result(w.ctx, id)
-			w.refused("Result of "+id, err, api.NotFound)
+			w.wantError("Result of "+id, err, api.NotFound)
 			for _, err := range w.client.Watch(w.ctx, id) {
-				w.refused("Watch of "+id, err, api.NotFound)
+				w.wantError("Watch of "+id, err, api.NotFound)
 			}
 		}
 	})
 }
 
-func TestCancelRevokesAndEnds(t *testing.T) {
+func TestCancelRevokesLeasesAndEndsTheJob(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(10)
 		f.plan(planOf(5))
 		leases := f.grants(5)
 		f.done(leases[0], "x")
-		r, err := w.client.Result(w.ctx, told.GetId())
+		r, err := w.client.Result(w.ctx, job.GetId())
 		w.must(err)
 		defer r.Close()
-		cancelled, err := w.client.Cancel(w.ctx, told.GetId(), "changed my mind")
+		cancelled, err := w.client.Cancel(w.ctx, job.GetId(), "changed my mind")
 		w.must(err)
 		if cancelled.GetState() != pb.JobState_JOB_STATE_CANCELLED || !slices.Contains(cancelled.GetNotes(), "cancelled: changed my mind") {
 			t.Errorf("the job is %v", cancelled)
 		}
-		f.hear(func() bool { return len(f.said.Revokes) == 4 && len(f.said.EndedJobs) == 1 })
+		f.receiveUntil(func() bool { return len(f.received.Revokes) == 4 && len(f.received.EndedJobs) == 1 })
 		_, err = io.ReadAll(r)
-		w.refused("the result of a cancelled job", err, api.Cancelled)
-		_, err = w.client.Result(w.ctx, told.GetId())
-		w.refused("the result of a cancelled job", err, api.Cancelled)
-		_, err = w.client.Cancel(w.ctx, told.GetId(), "")
-		w.must(err) // it is what the client wanted
-		_, err = w.client.Pause(w.ctx, told.GetId())
-		w.refused("a pause after the end", err, api.Conflict)
+		w.wantError("the result of a cancelled job", err, api.Cancelled)
+		_, err = w.client.Result(w.ctx, job.GetId())
+		w.wantError("the result of a cancelled job", err, api.Cancelled)
+		_, err = w.client.Cancel(w.ctx, job.GetId(), "")
+		w.must(err) // cancelling twice is no error
+		_, err = w.client.Pause(w.ctx, job.GetId())
+		w.wantError("a pause after the end", err, api.Conflict)
 		f.report(outcome(leases[1], ""))
 		if a := f.ack(); a.GetRefused() == "" {
-			t.Error("an outcome of a cancelled job was taken")
+			t.Error("an outcome of a cancelled job was accepted")
 		}
 	})
 }
@@ -170,41 +170,41 @@ func TestCancelRevokesAndEnds(t *testing.T) {
 func TestPauseAndResume(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(3)
 		f.plan(planOf(5))
 		f.grants(2)
-		paused, err := w.client.Pause(w.ctx, told.GetId())
+		paused, err := w.client.Pause(w.ctx, job.GetId())
 		w.must(err)
 		if !paused.GetPaused() {
 			t.Error("the job is not paused")
 		}
 		f.credit(2)
-		explained, err := w.client.Explain(w.ctx, told.GetId())
+		explained, err := w.client.Explain(w.ctx, job.GetId())
 		w.must(err)
 		if len(explained.GetWaiting()) == 0 || !strings.Contains(explained.GetWaiting()[0], "paused") {
-			t.Errorf("it waits because of %q", explained.GetWaiting())
+			t.Errorf("got the reasons %q, want the pause first", explained.GetWaiting())
 		}
 		if explained.GetFragments() != 1 || len(explained.GetPlan().GetStages()) != 1 || len(explained.GetCutting()) == 0 {
-			t.Errorf("it is explained as %v", explained)
+			t.Errorf("the explanation is %v", explained)
 		}
-		resumed, err := w.client.Resume(w.ctx, told.GetId())
+		resumed, err := w.client.Resume(w.ctx, job.GetId())
 		w.must(err)
-		if resumed.GetPaused() || len(f.said.Grants) != 0 {
-			t.Errorf("paused: %v; leases granted meanwhile: %v", resumed.GetPaused(), f.said.Grants)
+		if resumed.GetPaused() || len(f.received.Grants) != 0 {
+			t.Errorf("paused: %v; leases granted meanwhile: %v", resumed.GetPaused(), f.received.Grants)
 		}
 		f.grants(2)
 	})
 }
 
-func TestFailureArrivesTyped(t *testing.T) {
+func TestFailureDetailsReachTheClient(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(10)
 		f.plan(planOf(2))
 		l := f.grants(2)[0]
-		r, err := w.client.Result(w.ctx, told.GetId())
+		r, err := w.client.Result(w.ctx, job.GetId())
 		w.must(err)
 		defer r.Close()
 		bad := &pb.BadRecord{File: "/data/a", Offset: 17, Record: "x", Reason: "not a number"}
@@ -212,31 +212,31 @@ func TestFailureArrivesTyped(t *testing.T) {
 		o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "no such column", ExitStatus: 3, BadRecords: []*pb.BadRecord{bad}}
 		f.report(o)
 		var last *pb.Job
-		for told, err := range w.client.Watch(w.ctx, told.GetId()) {
+		for view, err := range w.client.Watch(w.ctx, job.GetId()) {
 			w.must(err)
-			last = told
+			last = view
 		}
 		if last.GetState() != pb.JobState_JOB_STATE_FAILED || last.GetFailureClass() != pb.OutcomeClass_OUTCOME_CLASS_FATAL ||
 			!strings.Contains(last.GetFailure().GetMessage(), "no such column") || last.GetFailure().GetExitStatus() != 3 {
 			t.Errorf("the job is %v", last)
 		}
 		_, err = io.ReadAll(r)
-		e := w.refused("the result of a failed job", err, api.Failed)
+		e := w.wantError("the result of a failed job", err, api.Failed)
 		if got := e.Failure.GetBadRecords(); len(got) != 1 || got[0].GetOffset() != 17 {
 			t.Errorf("the failure is %v", e.Failure)
 		}
 	})
 }
 
-func TestPlanThatMakesNoSenseFailsItsJob(t *testing.T) {
+func TestInvalidPlanFailsItsJob(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(1)
 		p := planOf(3)
 		p.Fragments[0].Cuts = []int64{2, 1}
 		f.plan(p)
-		for last, err := range w.client.Watch(w.ctx, told.GetId()) {
+		for last, err := range w.client.Watch(w.ctx, job.GetId()) {
 			w.must(err)
 			if last.GetState() == pb.JobState_JOB_STATE_FAILED && !strings.Contains(last.GetFailure().GetMessage(), "cut") {
 				t.Errorf("the failure is %v", last.GetFailure())
@@ -248,18 +248,18 @@ func TestPlanThatMakesNoSenseFailsItsJob(t *testing.T) {
 func TestPlanOnlyStopsAtThePlan(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told, err := w.client.Plan(w.ctx, spec())
+		job, err := w.client.Plan(w.ctx, spec())
 		w.must(err)
 		f.credit(1)
 		f.plan(planOf(3))
-		w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
-		explained, err := w.client.Explain(w.ctx, told.GetId())
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		explained, err := w.client.Explain(w.ctx, job.GetId())
 		w.must(err)
 		if len(explained.GetPlan().GetStages()) != 1 {
-			t.Errorf("it is explained as %v", explained)
+			t.Errorf("got the explanation %v, want one stage", explained)
 		}
-		_, err = w.client.Result(w.ctx, told.GetId())
-		w.refused("the result of a plan", err, api.Conflict)
+		_, err = w.client.Result(w.ctx, job.GetId())
+		w.wantError("the result of a plan", err, api.Conflict)
 	})
 }
 
@@ -267,42 +267,42 @@ func TestWatchCoalesces(t *testing.T) {
 	inWorld(t, Config{MaxWatchers: 1}, func(w *world) {
 		const batches = 100
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		leases := f.grants(batches)
 		states := make(chan *pb.Job, 1000)
 		go func() {
 			defer close(states)
-			for told, err := range w.client.Watch(w.ctx, told.GetId()) {
+			for view, err := range w.client.Watch(w.ctx, job.GetId()) {
 				w.must(err)
-				states <- told
+				states <- view
 			}
 		}()
 		synctest.Wait()
 		if len(states) != 1 {
-			t.Errorf("%d states came at once, not the first alone", len(states))
+			t.Errorf("got %d updates at the start, want 1", len(states))
 		}
-		for _, err := range w.client.Watch(w.ctx, told.GetId()) {
-			w.refused("a watcher too many", err, api.Full)
+		for _, err := range w.client.Watch(w.ctx, job.GetId()) {
+			w.wantError("a watcher over the limit", err, api.Full)
 		}
 		started := time.Now()
 		for _, l := range leases[:batches-1] {
 			f.done(l, "")
-			<-time.After(10 * time.Millisecond) // of the bubble
+			<-time.After(10 * time.Millisecond) // fake time
 		}
 		if n, most := len(states), int(time.Since(started)/watchEvery)+2; n < 5 || n > most {
-			t.Errorf("%d states were told in %v", n, time.Since(started))
+			t.Errorf("got %d updates in %v, want 5 to %d", n, time.Since(started), most)
 		}
 		<-time.After(time.Second)
 		f.done(leases[batches-1], "")
 		ended := time.Now()
 		var last *pb.Job
-		for told := range states {
-			last = told
+		for view := range states {
+			last = view
 		}
 		if late := time.Since(ended); late != 0 || last.GetState() != pb.JobState_JOB_STATE_DONE {
-			t.Errorf("%v was told last, %v late", last.GetState(), late)
+			t.Errorf("got the last update %v after %v, want DONE at once", last.GetState(), late)
 		}
 	})
 }

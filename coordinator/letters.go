@@ -24,7 +24,7 @@ type letterReading struct {
 
 	waiting *pb.ReadDeadLettersResponse
 	bytes   int // the size of waiting
-	room    frameBuffer
+	buffer  frameBuffer
 }
 
 // letterPart is an output with dead letters. The first has the number from.
@@ -37,8 +37,8 @@ type letterPart struct {
 func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	r := &letterReading{l: l, id: id, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
 	w := newSubscriber(ctx)
-	r.room.who, r.room.of = w.who, l.c.results
-	defer r.room.close()
+	r.buffer.caller, r.buffer.budget = w.caller, l.c.results
+	defer r.buffer.close()
 	defer l.later(func() { l.unsubscribe(id, w) })
 	parts, err := ask(ctx, l, func(answer func([]letterPart, error)) {
 		if err := l.subscribe(id, w, l.readers); err != nil {
@@ -81,7 +81,7 @@ func (r *letterReading) find() (parts []letterPart, err error) {
 // pass sends the letters of a part, except the retried ones.
 func (r *letterReading) pass(ctx context.Context, p letterPart) error {
 	number := p.from
-	return r.l.c.frames(ctx, p.Output, &r.room, func(frame []byte) error {
+	return r.l.c.frames(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		if frame == nil {
 			return nil
 		}

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// setAside reports a lease as done but for some records, of which the first is n.
+// setAside reports a lease as done with dead letters. Their offsets start at n.
 func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
 	f.Helper()
 	o := outcome(l, "")
@@ -36,34 +36,34 @@ func (f *fakeWorker) setAside(l *pb.Lease, n int, records ...string) {
 	}
 	f.report(o)
 	if a := f.ack(); a.GetRefused() != "" {
-		f.Fatalf("what was set aside is refused: %s", a.GetRefused())
+		f.Fatalf("the outcome with dead letters was refused: %s", a.GetRefused())
 	}
 }
 
-// letters are the records that a job has set aside, by their offsets.
+// letters lists the offset and the first bytes of each dead letter of a job.
 func (w *world) letters(client *api.Client, id string) string {
 	w.Helper()
-	var said strings.Builder
+	var list strings.Builder
 	for letter, err := range client.DeadLetters(w.ctx, id) {
 		w.must(err)
-		fmt.Fprintf(&said, "%d:%.5s ", letter.GetOffset(), letter.GetRecord())
+		fmt.Fprintf(&list, "%d:%.5s ", letter.GetOffset(), letter.GetRecord())
 	}
-	return said.String()
+	return list.String()
 }
 
-func mayBeBad(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "9"} }
+func allowBadRecords(s *pb.JobSpec) { s.Limits = &pb.Limits{MaxBad: "9"} }
 
-// What was set aside is read while the job runs, and however it ends; small letters lie
-// in the ledger, and large ones in the store.
+// Dead letters can be read while the job runs, and after any end. Small ones are in the ledger, and
+// large ones in the store.
 func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 	long := strings.Repeat("x", 600_000)
 	for _, ends := range []pb.JobState{pb.JobState_JOB_STATE_DONE, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
 		t.Run(ends.String(), func(t *testing.T) {
 			inWorld(t, Config{}, func(w *world) {
 				f := w.attach("w1", 1)
-				id := w.submit("", mayBeBad).GetId()
+				id := w.submit("", allowBadRecords).GetId()
 				if got := w.letters(w.client, id); got != "" {
-					t.Errorf("before anything has run it is %s", got)
+					t.Errorf("before the first batch: got the dead letters %q, want none", got)
 				}
 				f.credit(5)
 				f.plan(planOf(4))
@@ -73,24 +73,24 @@ func TestDeadLettersAreKeptWithTheirJob(t *testing.T) {
 				f.setAside(leases[2], 6, "six")
 				const want = "1:one 2:two 3:xxxxx 4:xxxxx 5:xxxxx 6:six "
 				if got := w.letters(w.client, id); got != want {
-					t.Errorf("while the job runs it is %s", got)
+					t.Errorf("while the job runs: got %q, want %q", got, want)
 				}
 				w.end(f, leases[3], id, ends)
 				synctest.Wait()
 				if got := w.letters(w.client, id); got != want {
-					t.Errorf("at its end it is %s", got)
+					t.Errorf("after the job's end: got %q, want %q", got, want)
 				}
 				w.must(w.client.DropDeadLetters(w.ctx, id))
 				synctest.Wait()
 				if got := w.letters(w.client, id); got != "" || len(w.objects()) > 0 {
-					t.Errorf("what was dropped is %s, and there is %v", got, w.objects())
+					t.Errorf("after the drop: got the dead letters %q and the objects %v, want none", got, w.objects())
 				}
 			})
 		})
 	}
 }
 
-// end has a job end by what becomes of its last lease.
+// end ends a job in a given state, by cancelling it or by reporting its last lease.
 func (w *world) end(f *fakeWorker, last *pb.Lease, id string, how pb.JobState) {
 	w.Helper()
 	switch o := outcome(last, ""); how {
@@ -103,15 +103,15 @@ func (w *world) end(f *fakeWorker, last *pb.Lease, id string, how pb.JobState) {
 		fallthrough
 	default:
 		f.report(o)
-		w.until(id, how)
+		w.waitForState(id, how)
 	}
 }
 
-// Those that are tried again are none any more.
-func TestDeadLettersThatAreTriedAgain(t *testing.T) {
+// A retry hides the dead letters that it reruns. Cancelling the retry brings them back.
+func TestRetryHidesItsDeadLetters(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told, err := w.client.Submit(w.ctx, spec(mayBeBad), "")
+		job, err := w.client.Submit(w.ctx, spec(allowBadRecords), "")
 		w.must(err)
 		f.credit(9)
 		f.plan(planOf(2))
@@ -121,56 +121,56 @@ func TestDeadLettersThatAreTriedAgain(t *testing.T) {
 		broken.Class = pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA
 		f.report(broken)
 		f.ack()
-		f.done(f.grant(), "") // it can't be cut
+		f.done(f.grant(), "") // the batch can't be split
 		f.setAside(f.grant(), 2, "breaks the stage")
-		w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.letters(w.client, told.GetId()); got != "1:can't 2:break " {
-			t.Errorf("first it is %s", got)
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " {
+			t.Errorf("before the retry: got the dead letters %q, want both", got)
 		}
 		first := f.contexts[leases[0].GetContext()]
 		clear(f.contexts) // the job had ended
-		begun, err := w.client.Retry(w.ctx, told.GetId())
+		begun, err := w.client.Retry(w.ctx, job.GetId())
 		w.must(err)
 		if got := begun.GetJob(); got.GetState() != pb.JobState_JOB_STATE_RUNNING || begun.GetRecords() != 1 || got.GetStats().GetCounters().GetRecordsSkipped() != 1 {
-			t.Errorf("it begins as %v", begun)
+			t.Errorf("Retry returned %v, want a running job that retries one record", begun)
 		}
 		again := f.grant()
 		if c := f.contexts[again.GetContext()]; c.GetRetry() != 1 || c.GetDigest() == first.GetDigest() {
-			t.Errorf("its context is %v", c)
+			t.Errorf("got the context %v, want a new one for retry 1", c)
 		}
-		repeated, err := w.client.Retry(w.ctx, told.GetId()) // the answer may have been lost
+		repeated, err := w.client.Retry(w.ctx, job.GetId()) // the answer may have been lost
 		if w.must(err); repeated.GetRecords() != 1 {
-			t.Errorf("asked again it is %v", repeated)
+			t.Errorf("the repeated Retry returned %v, want one record", repeated)
 		}
-		if got := w.letters(w.client, told.GetId()); got != "1:can't " {
-			t.Errorf("then it is %s", got)
+		if got := w.letters(w.client, job.GetId()); got != "1:can't " {
+			t.Errorf("during the retry: got the dead letters %q, want only the first", got)
 		}
-		_, err = w.client.Cancel(w.ctx, told.GetId(), "enough")
+		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
 		w.must(err)
-		job := w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.letters(w.client, told.GetId()); got != "1:can't 2:break " || job.GetFailure().GetMessage() != "it was cancelled: enough" {
-			t.Errorf("after a retry that was cancelled it is %s, %v", got, job)
+		ended := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		if got := w.letters(w.client, job.GetId()); got != "1:can't 2:break " || ended.GetFailure().GetMessage() != "it was cancelled: enough" {
+			t.Errorf("after the cancelled retry: got the dead letters %q and the job %v", got, ended)
 		}
 	})
 }
 
-func TestDeadLettersOfNoJob(t *testing.T) {
+func TestDeadLettersOfAnUnknownJob(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		for _, err := range w.client.DeadLetters(w.ctx, "nonsense") {
-			w.refused("reading", err, api.NotFound)
+			w.wantError("reading", err, api.NotFound)
 		}
-		w.refused("dropping", w.client.DropDeadLetters(w.ctx, "nonsense"), api.NotFound)
+		w.wantError("dropping", w.client.DropDeadLetters(w.ctx, "nonsense"), api.NotFound)
 	})
 }
 
-// The next leader has them, also those of a job that has failed, whose other outputs it
-// sweeps away; and who asks a stand-by is led to it.
+// The next leader keeps the dead letters of a failed job, and deletes its other outputs. A standby
+// redirects the client to the leader.
 func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		first := newWorld(t, net, lasting(s, one))
 		f := first.attach("w1", 1)
-		id := first.submit("", mayBeBad).GetId()
+		id := first.submit("", allowBadRecords).GetId()
 		f.credit(4)
 		f.plan(planOf(3))
 		leases := f.grants(3)
@@ -183,33 +183,33 @@ func TestDeadLettersOutliveTheirCoordinator(t *testing.T) {
 
 		second := newWorld(t, net, lasting(s, two))
 		defer second.close()
-		pass(10 * time.Second)
-		client := net.both(t)
+		advance(10 * time.Second)
+		client := net.dialBoth(t)
 		defer client.Close()
 		const want = "1:one 2:xxxxx "
 		if got := second.letters(client, id); got != want {
-			t.Errorf("first it is %s", got)
+			t.Errorf("before the failover: got %q, want %q", got, want)
 		}
 		first.kill()
 		first.close()
 		if got := second.letters(client, id); got != want {
-			t.Errorf("after the change it is %s", got)
+			t.Errorf("after the failover: got %q, want %q", got, want)
 		}
 		synctest.Wait()
 		if got := second.objects(); len(got) != 1 || got[0] == leftover {
-			t.Errorf("there is %v", got)
+			t.Errorf("got the objects %v, want only the dead letters", got)
 		}
 		report, err := Check(second.ctx, s)
 		if second.must(err); len(report.Findings) > 0 {
-			t.Errorf("the store has faults: %v", report.Findings)
+			t.Errorf("Check found %v, want nothing", report.Findings)
 		}
 		second.must(s.Delete(second.ctx, second.objects()[0]))
 		if report, err = Check(second.ctx, s); err != nil || len(report.Findings) != 1 {
-			t.Errorf("a letter that is gone is found as %v, %v", report.Findings, err)
+			t.Errorf("with the object deleted: Check found %v, %v, want one finding", report.Findings, err)
 		}
 		second.must(client.DropDeadLetters(second.ctx, id))
 		if report, err = Check(second.ctx, s); err != nil || len(report.Findings) != 0 {
-			t.Errorf("when they are dropped it has faults: %v, %v", report.Findings, err)
+			t.Errorf("after the drop: Check found %v, %v, want nothing", report.Findings, err)
 		}
 	})
 }

@@ -23,8 +23,8 @@ func (n jobNames) name(id plan.JobID) string {
 	return n.prefix + strconv.FormatUint(uint64(id), 10)
 }
 
-// form matches the job IDs of every log.
-var form = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
+// jobIDPattern matches the job IDs of every log.
+var jobIDPattern = regexp.MustCompile(`^[a-z0-9]{5}-[1-9][0-9]{0,19}$`)
 
 // number parses a job ID of this log.
 func (n jobNames) number(name string) (plan.JobID, error) {
@@ -33,7 +33,7 @@ func (n jobNames) number(name string) (plan.JobID, error) {
 	switch {
 	case ours && err == nil && id > 0 && n.name(plan.JobID(id)) == name:
 		return plan.JobID(id), nil
-	case !ours && form.MatchString(name):
+	case !ours && jobIDPattern.MatchString(name):
 		return 0, api.Errorf(api.NotFound, "there is no job %s: it is not in the store that this coordinator uses; names of its jobs look like %s", name, n.name(1))
 	}
 	return 0, api.Errorf(api.NotFound, "there is no job %s: names of this coordinator's jobs look like %s", api.Clip(strconv.Quote(name), maxNameShown), n.name(1))

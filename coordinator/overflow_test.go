@@ -18,10 +18,10 @@ import (
 	"github.com/millrace/millrace/store/storetest"
 )
 
-// attachReading attaches a worker that reads overflows.
-func (w *world) attachReading(name string) *fakeWorker {
+// attachOverflowReader attaches a worker that reads overflows.
+func (w *world) attachOverflowReader(name string) *fakeWorker {
 	f := w.dial()
-	f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 100, Processors: []string{"command:*", api.OverflowProcessor}})
+	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 100, Processors: []string{"command:*", api.OverflowProcessor}})
 	f.credit(100)
 	return f
 }
@@ -67,15 +67,15 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 		defer w.close()
 		again, err := w.client.Submit(w.ctx, largeSpec(), "k")
 		if w.must(err); again.GetId() != job.GetId() {
-			t.Errorf("the same submission is job %s, and was %s", again.GetId(), job.GetId())
+			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
 		other := largeSpec()
 		other.Source.Files[1_000] = "/other"
 		_, err = w.client.Submit(w.ctx, other, "k")
-		w.refused("another job with the same key", err, api.Invalid)
+		w.wantError("another job with the same key", err, api.Invalid)
 
 		w.attachWithCredit() // an older worker, which would be served first
-		f := w.attachReading("new")
+		f := w.attachOverflowReader("new")
 		p := planOf(1)
 		p.Notes = []string{strings.Repeat("n", overflow.InlineBytes)} // the next context is stored, too
 		f.plan(p)
@@ -89,9 +89,9 @@ func TestALargeSpecIsAnObject(t *testing.T) {
 			t.Error("the spec for a replay differs from the job")
 		}
 		w.must(w.client.Remove(w.ctx, job.GetId()))
-		pass(time.Second)
+		advance(time.Second)
 		if left := w.objects(); len(left) > 0 {
-			t.Errorf("%v are left", left)
+			t.Errorf("objects of the removed job remain: %v", left)
 		}
 	})
 }
@@ -100,14 +100,14 @@ func TestALargeSubmissionIsRepeatedAfterAStoreFailure(t *testing.T) {
 	s := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{Fail: 1})
 	inWorld(t, Config{Store: s}, func(w *world) {
 		_, err := w.client.Submit(w.ctx, largeSpec(), "k")
-		w.refused("a submission", err, api.Unavailable)
+		w.wantError("a submission", err, api.Unavailable)
 		if jobs, err := w.client.List(w.ctx, 0); err != nil || len(jobs) != 1 || !jobs[0].GetUploading() {
-			t.Fatalf("the jobs are %v, %v", jobs, err)
+			t.Fatalf("got the jobs %v, %v, want one that is uploading", jobs, err)
 		}
 		s.Set(storetest.Odds{})
 		_, err = w.client.Submit(w.ctx, largeSpec(), "k")
 		w.must(err)
-		f := w.attachReading("w")
+		f := w.attachOverflowReader("w")
 		if l := f.grant(); l.GetRange().GetJob() != 1 || !proto.Equal(f.completeContext(l).GetSpec(), largeSpec()) {
 			t.Errorf("the lease %v is not for the submitted job", l)
 		}
@@ -134,9 +134,9 @@ func TestALongListOfUploadsIsAnObject(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
 		w.must(err)
-		w.refused("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
+		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
-		f := w.attachReading("w")
+		f := w.attachOverflowReader("w")
 		if got := f.completeContext(f.grant()).GetUploads(); !slices.EqualFunc(got, files, func(a, b *pb.Upload) bool { return proto.Equal(a, b) }) {
 			t.Errorf("the worker gets %d uploads, which differ from the %d submitted", len(got), len(files))
 		}
@@ -154,7 +154,7 @@ func TestTheInputsOfALargeLeaseAreAnObject(t *testing.T) {
 			if name == "older" {
 				f = w.attachWithCredit()
 			} else {
-				f = w.attachReading("w")
+				f = w.attachOverflowReader("w")
 			}
 			if name == "failing" {
 				s.Set(storetest.Odds{Fail: 1})

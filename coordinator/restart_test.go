@@ -28,7 +28,7 @@ func typedPlan(typ string) *pb.Plan {
 
 var zipAsText = &pb.Widening{Column: "zip", Guessed: "BIGINT", Wider: "VARCHAR", Value: "01220", File: "z.csv"}
 
-func (f *fakeWorker) askForTypes(l *pb.Lease, list ...*pb.Widening) {
+func (f *fakeWorker) requestWidening(l *pb.Lease, list ...*pb.Widening) {
 	f.Helper()
 	o := outcome(l, "")
 	o.Class, o.Failure = pb.OutcomeClass_OUTCOME_CLASS_FATAL, &pb.Failure{Message: "misfit", Widenings: list}
@@ -57,10 +57,10 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 		synctest.Wait()
 		f.report(f.stored(first[0], "old"))
 		f.ack()
-		f.askForTypes(first[1], zipAsText)
-		f.hear(func() bool { return len(f.said.Grants) > 0 })
-		if got := f.contexts[f.said.Grants[0].GetContext()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
-			t.Errorf("the planner gets %v", got)
+		f.requestWidening(first[1], zipAsText)
+		f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
+		if got := f.contexts[f.received.Grants[0].GetContext()].GetWidenings(); len(got) != 1 || got[0].GetWider() != "VARCHAR" {
+			t.Errorf("the planner got the widenings %v, want one to VARCHAR", got)
 		}
 		for _, l := range plan("VARCHAR") {
 			if typ := f.contexts[l.GetContext()].GetPlan().GetResultColumns()[0].GetType(); typ != "VARCHAR" || l.GetMayRestart() {
@@ -73,17 +73,17 @@ func TestARestartIsHiddenFromTheReader(t *testing.T) {
 			t.Errorf("the header has the type %s", typ)
 		}
 		const note = `started again: column zip has "01220" in z.csv, so it is VARCHAR, not BIGINT; --types 'zip VARCHAR' avoids the second run`
-		if notes := w.until(id, pb.JobState_JOB_STATE_DONE).GetNotes(); !slices.Contains(notes, note) {
-			t.Errorf("the notes are %q", notes)
+		if notes := w.waitForState(id, pb.JobState_JOB_STATE_DONE).GetNotes(); !slices.Contains(notes, note) {
+			t.Errorf("got the notes %q, want %q among them", notes, note)
 		}
 		synctest.Wait()
 		if left := w.objects(); len(left) > 0 {
-			t.Errorf("left in the store: %v", left)
+			t.Errorf("objects remain in the store: %v", left)
 		}
 	})
 }
 
-func TestARereadingClientIsToldOfARestart(t *testing.T) {
+func TestRereadingClientLearnsOfARestart(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attachWithCredit()
 		job, err := w.client.Submit(w.ctx, spec(sqlOnly), "", api.ReadOnce(), api.Rereading())
@@ -94,15 +94,15 @@ func TestARereadingClientIsToldOfARestart(t *testing.T) {
 		r, err := w.client.Result(w.ctx, job.GetId())
 		w.must(err)
 		defer r.Close()
-		f.askForTypes(first[1], zipAsText)
+		f.requestWidening(first[1], zipAsText)
 		_, err = io.ReadAll(r)
-		w.refused("the first run's result", err, api.Stale)
+		w.wantError("the first run's result", err, api.Stale)
 		f.plan(typedPlan("VARCHAR"))
 		for _, l := range f.grants(2) {
 			f.done(l, "new")
 		}
 		if got := w.read(job.GetId()); got != "newnew" {
-			t.Errorf("the result is %q", got)
+			t.Errorf("got the result %q, want newnew", got)
 		}
 	})
 }
@@ -126,10 +126,10 @@ func TestAWorkerCantForceARestart(t *testing.T) {
 				job, err := w.client.Submit(w.ctx, spec(c.change), "", c.options...)
 				w.must(err)
 				f.plan(typedPlan("BIGINT"))
-				f.askForTypes(f.grant(), &pb.Widening{Column: "zip", Wider: c.wider})
+				f.requestWidening(f.grant(), &pb.Widening{Column: "zip", Wider: c.wider})
 				job, err = w.client.Get(w.ctx, job.GetId())
 				if err != nil || job.GetState() != pb.JobState_JOB_STATE_FAILED {
-					t.Errorf("the job is %s: %v", job.GetState(), err)
+					t.Errorf("got the state %s, %v, want FAILED", job.GetState(), err)
 				}
 			})
 		})

@@ -62,7 +62,7 @@ type reading struct {
 	sent   int64 // bytes of frames
 	parts  int64 // parts sent
 	behind []delivered
-	room   frameBuffer
+	buffer frameBuffer
 }
 
 // delivered is a position in a result, with the bytes and parts sent up to it.
@@ -90,8 +90,8 @@ type found struct {
 // read writes the result of a job, skipping its first outputs.
 func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to resultWriter) error {
 	r := &reading{l: l, id: id, sub: newSubscriber(ctx), to: to, skip: int64(min(skip, 1<<62))}
-	r.room.who, r.room.of = r.sub.who, l.c.results
-	defer r.room.close()
+	r.buffer.caller, r.buffer.budget = r.sub.caller, l.c.results
+	defer r.buffer.close()
 	defer l.later(func() { l.unsubscribe(id, r.sub) })
 	next, err := ask(ctx, l, func(answer func(found, error)) {
 		err := l.readable(id)
@@ -273,7 +273,7 @@ func (r *reading) passPart(ctx context.Context, p part) error {
 		r.skip -= p.GetCount()
 		return nil
 	}
-	return r.l.c.frames(ctx, p.Output, &r.room, func(frame []byte) error {
+	return r.l.c.frames(ctx, p.Output, &r.buffer, func(frame []byte) error {
 		if r.skip > 0 {
 			if frame == nil {
 				r.skip--
@@ -287,10 +287,10 @@ func (r *reading) passPart(ctx context.Context, p part) error {
 
 // frameBuffer holds one frame in transit. It reserves memory for the frame and its messages.
 type frameBuffer struct {
-	of    *admission.Budget
-	who   string
-	has   int64 // bytes reserved
-	bytes []byte
+	budget *admission.Budget
+	caller string
+	has    int64 // bytes reserved
+	bytes  []byte
 }
 
 // read returns the next frame when there is memory for it. Nil ends an output.
@@ -301,7 +301,7 @@ func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, er
 	}
 	if need := n + 2*maxData; need > r.has {
 		r.close()
-		if err := r.of.Take(ctx, r.who, need); err != nil {
+		if err := r.budget.Take(ctx, r.caller, need); err != nil {
 			return nil, err
 		}
 		r.has = need
@@ -312,13 +312,13 @@ func (r *frameBuffer) read(ctx context.Context, from *output.Reader) ([]byte, er
 
 func (r *frameBuffer) close() {
 	if r.has > 0 {
-		r.of.Give(r.who, r.has)
+		r.budget.Give(r.caller, r.has)
 		r.has, r.bytes = 0, nil
 	}
 }
 
 // frames calls take for each frame of an output, and with nil after each batch.
-func (c *Coordinator) frames(ctx context.Context, o *pb.Output, room *frameBuffer, take func(frame []byte) error) error {
+func (c *Coordinator) frames(ctx context.Context, o *pb.Output, buffer *frameBuffer, take func(frame []byte) error) error {
 	content, err := c.content(ctx, o)
 	if err != nil {
 		return err
@@ -330,7 +330,7 @@ func (c *Coordinator) frames(ctx context.Context, o *pb.Output, room *frameBuffe
 	}
 	frames := output.NewReader(from)
 	for n := int64(0); ; {
-		frame, err := room.read(ctx, frames)
+		frame, err := buffer.read(ctx, frames)
 		if err != nil {
 			return ended(o, n, err)
 		}

@@ -21,13 +21,13 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// result is what a reader got.
+// result is the data and the error of one read.
 type result struct {
 	data string
 	err  error
 }
 
-// readAll reads a result in a goroutine of its own.
+// readAll reads a result in the background.
 func (w *world) readAll(id string) <-chan result {
 	read := make(chan result, 1)
 	go func() {
@@ -56,12 +56,12 @@ func TestResultKeepsOrderAndItsOutputs(t *testing.T) {
 		const batches = 20
 		content := func(i int64) string { return strings.Repeat(fmt.Sprintf("%d,", i), 1+int(i)*200) }
 		f := w.attach("w1", 1)
-		told, err := w.client.Submit(w.ctx, spec(), "")
+		job, err := w.client.Submit(w.ctx, spec(), "")
 		w.must(err)
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		leases := f.grants(batches)
-		for i := range leases { // the last is done first, and every other one lies in the store
+		for i := range leases { // in reverse order, and every second output is in the store
 			l := leases[batches-1-i]
 			o := outcome(l, content(l.GetRange().GetFrom()))
 			if i%2 == 0 {
@@ -69,8 +69,8 @@ func TestResultKeepsOrderAndItsOutputs(t *testing.T) {
 			}
 			f.report(o)
 		}
-		for range 2 { // it is kept
-			r, err := w.client.Result(w.ctx, told.GetId())
+		for range 2 { // a kept result can be read twice
+			r, err := w.client.Result(w.ctx, job.GetId())
 			w.must(err)
 			var n int64
 			for out, err := range r.Outputs() {
@@ -84,46 +84,44 @@ func TestResultKeepsOrderAndItsOutputs(t *testing.T) {
 			}
 			w.must(r.Close())
 			if n != batches {
-				t.Errorf("%d outputs came", n)
+				t.Errorf("got %d outputs, want %d", n, batches)
 			}
 		}
 		for skip, want := range map[uint64]string{0: content(0) + content(1), batches - 1: content(batches - 1), batches: ""} {
-			r, err := w.client.ResultFrom(w.ctx, told.GetId(), skip)
+			r, err := w.client.ResultFrom(w.ctx, job.GetId(), skip)
 			w.must(err)
 			got, err := io.ReadAll(r)
 			if err != nil || !strings.HasPrefix(string(got), want) || want == "" && len(got) > 0 {
-				t.Errorf("without %d outputs it is %.40q, %v", skip, got, err)
+				t.Errorf("after skipping %d outputs: got %.40q, %v, want %.40q", skip, got, err, want)
 			}
 		}
-		r, err := w.client.ResultFrom(w.ctx, told.GetId(), batches+1)
+		r, err := w.client.ResultFrom(w.ctx, job.GetId(), batches+1)
 		if err == nil {
 			_, err = io.ReadAll(r)
 		}
-		w.refused("more outputs than there are", err, api.Conflict)
+		w.wantError("skipping past the end", err, api.Conflict)
 	})
 }
 
-// A job may end with nothing in its result.
 func TestAnEmptyResult(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		for _, option := range []api.SubmitOption{api.ReadOnce(), api.KeepFor(time.Minute)} {
-			told := w.runJob(w.attach("w1", uint64(time.Now().UnixNano())), 1, func(int64) string { return "" }, option)
-			if got := w.read(told.GetId()); got != "" {
-				t.Errorf("it is %q", got)
+			job := w.runJob(w.attach("w1", uint64(time.Now().UnixNano())), 1, func(int64) string { return "" }, option)
+			if got := w.read(job.GetId()); got != "" {
+				t.Errorf("got the result %q, want it empty", got)
 			}
-			pass(time.Second)
+			advance(time.Second)
 		}
 	})
 }
 
-// A reader of a kept result that comes early waits for the end.
-func TestAKeptResultIsWaitedFor(t *testing.T) {
+func TestReaderOfAKeptResultWaitsForTheJob(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		submit := func() string {
-			told, err := w.client.Submit(w.ctx, spec(), "")
+			job, err := w.client.Submit(w.ctx, spec(), "")
 			w.must(err)
-			return told.GetId()
+			return job.GetId()
 		}
 		id := submit()
 		read := w.readAll(id)
@@ -133,49 +131,49 @@ func TestAKeptResultIsWaitedFor(t *testing.T) {
 		f.done(leases[0], "a")
 		synctest.Wait()
 		if len(read) > 0 {
-			t.Error("it comes before the job is done")
+			t.Error("the read ended before the job was done")
 		}
 		f.done(leases[1], "b")
 		if r := <-read; r.err != nil || r.data != "ab" {
-			t.Errorf("the result is %q, %v", r.data, r.err)
+			t.Errorf("got the result %q, %v, want ab", r.data, r.err)
 		}
 		id = submit()
 		read = w.readAll(id)
 		synctest.Wait()
 		_, err := w.client.Cancel(w.ctx, id, "")
 		w.must(err)
-		w.refused("the result of a cancelled job", (<-read).err, api.Cancelled)
+		w.wantError("the result of a cancelled job", (<-read).err, api.Cancelled)
 	})
 }
 
-func TestAResultThatIsReadOnceComesWhileTheJobRuns(t *testing.T) {
+func TestReadOnceResultStreamsWhileTheJobRuns(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(3)
 		f.plan(planOf(2))
 		leases := f.grants(2)
 		f.done(leases[0], "a")
-		r, err := w.client.Result(w.ctx, told.GetId())
+		r, err := w.client.Result(w.ctx, job.GetId())
 		w.must(err)
 		first := make([]byte, 1)
 		if _, err = io.ReadFull(r, first); err != nil || string(first) != "a" {
-			t.Errorf("first came %q, %v", first, err)
+			t.Errorf("got the first output %q, %v, want a", first, err)
 		}
 		f.done(leases[1], "b")
 		if rest, err := io.ReadAll(r); err != nil || string(rest) != "b" {
-			t.Errorf("then came %q, %v", rest, err)
+			t.Errorf("got the rest %q, %v, want b", rest, err)
 		}
-		// Its end is there for a while, for a client whose connection broke.
-		if got := w.read(told.GetId()); got != "ab" {
-			t.Errorf("at once it can be read again as %q", got)
+		// The end of the result stays for a while, so that a client can resume.
+		if got := w.read(job.GetId()); got != "ab" {
+			t.Errorf("an immediate second read: got %q, want ab", got)
 		}
-		pass(2 * resumeWithin)
-		w.refused("what was read", (<-w.readAll(told.GetId())).err, api.Conflict)
+		advance(2 * resumeWithin)
+		w.wantError("a late second read", (<-w.readAll(job.GetId())).err, api.Conflict)
 	})
 }
 
-// However small outputs are, and many: none waits until its reader surely has those before.
+// Many tiny outputs don't stall a job whose result is read once.
 func TestManySmallOutputsAreRead(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		const batches = 5_000
@@ -193,23 +191,23 @@ func TestManySmallOutputsAreRead(t *testing.T) {
 	})
 }
 
-// What a client surely has is given up, and what it may not have is not.
-func TestAResultGoesAsItIsRead(t *testing.T) {
+// An output is deleted only when the client must have received it.
+func TestReadOnceResultIsDeletedBehindItsReader(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		const batches, size = 12, 4 << 20
 		f := w.attach("w1", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(batches + 1)
 		f.plan(planOf(batches))
 		for i, l := range f.grants(batches) {
 			f.report(f.stored(l, strings.Repeat(string('a'+rune(i)), size)))
 		}
-		w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
-		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: told.GetId()})
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
 		w.must(err)
 		synctest.Wait()
 		if n := len(w.objects()); n != batches {
-			t.Errorf("%d outputs are left, and nothing was read", n)
+			t.Errorf("before the read: %d outputs remain, want %d", n, batches)
 		}
 		for got := 0; got < 8*size; {
 			m, err := stream.Recv()
@@ -218,26 +216,26 @@ func TestAResultGoesAsItIsRead(t *testing.T) {
 		}
 		synctest.Wait()
 		if n := len(w.objects()); n > batches-1 || n < batches-4 {
-			t.Errorf("%d outputs are left, and 8 were read", n)
+			t.Errorf("after reading 8 outputs: %d remain, want %d to %d", n, batches-4, batches-1)
 		}
-		rest, err := w.client.ResultFrom(w.ctx, told.GetId(), 8)
+		rest, err := w.client.ResultFrom(w.ctx, job.GetId(), 8)
 		w.must(err)
 		if got, err := io.ReadAll(rest); err != nil || len(got) != 4*size || got[0] != 'i' || got[len(got)-1] != 'l' {
-			t.Errorf("it is read on with %d bytes, %v", len(got), err)
+			t.Errorf("the resumed read got %d bytes, %v, want the last 4 outputs", len(got), err)
 		}
-		w.refused("its beginning", (<-w.readAll(told.GetId())).err, api.Conflict)
+		w.wantError("a read from the start", (<-w.readAll(job.GetId())).err, api.Conflict)
 	})
 }
 
-// A result that can't be had is an error that names the object, and never less.
+// A damaged output gives an error that names the object, never a shorter result.
 func TestADamagedResultIsAnError(t *testing.T) {
-	for what, spoil := range map[string]func(w *world, name string, whole []byte){
-		"gone": func(*world, string, []byte) {},
-		"cut off": func(w *world, name string, whole []byte) {
+	for what, damage := range map[string]func(w *world, name string, whole []byte){
+		"missing": func(*world, string, []byte) {},
+		"truncated": func(w *world, name string, whole []byte) {
 			w.must(w.store.Create(w.ctx, name, bytes.NewReader(whole[:9])))
 		},
-		"not whole": func(w *world, name string, _ []byte) { w.must(w.store.Create(w.ctx, name, bytes.NewReader(nil))) },
-		"too much": func(w *world, name string, b []byte) {
+		"empty": func(w *world, name string, _ []byte) { w.must(w.store.Create(w.ctx, name, bytes.NewReader(nil))) },
+		"doubled": func(w *world, name string, b []byte) {
 			w.must(w.store.Create(w.ctx, name, bytes.NewReader(append(b, b...))))
 		},
 		"other data": func(w *world, name string, _ []byte) {
@@ -247,47 +245,47 @@ func TestADamagedResultIsAnError(t *testing.T) {
 		t.Run(what, func(t *testing.T) {
 			inWorld(t, Config{}, func(w *world) {
 				f := w.attach("w1", 1)
-				told, err := w.client.Submit(w.ctx, spec(), "")
+				job, err := w.client.Submit(w.ctx, spec(), "")
 				w.must(err)
 				f.credit(2)
 				f.plan(planOf(1))
 				o := f.stored(f.grant(), "content")
 				f.report(o)
-				w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
+				w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 				name := o.GetOutput().GetObject()
 				w.must(w.store.Delete(w.ctx, name))
-				spoil(w, name, framed("content"))
-				if err := w.refused("it", (<-w.readAll(told.GetId())).err, api.Internal); !strings.Contains(err.Message, name) {
-					t.Errorf("it is told %q", err.Message)
+				damage(w, name, framed("content"))
+				if err := w.wantError("the damaged result", (<-w.readAll(job.GetId())).err, api.Internal); !strings.Contains(err.Message, name) {
+					t.Errorf("got %q, want it to name %s", err.Message, name)
 				}
 			})
 		})
 	}
 }
 
-func TestWhatHasNoResult(t *testing.T) {
+func TestReadResultErrors(t *testing.T) {
 	inWorld(t, Config{MaxReaders: 1}, func(w *world) {
 		files := w.submit("", func(s *pb.JobSpec) { s.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}} })
 		_, err := w.client.Result(w.ctx, files.GetId())
-		if e := w.refused("the result of a file sink", err, api.Conflict); !strings.Contains(e.Message, "/out") {
-			t.Errorf("it is told %q", e.Message)
+		if e := w.wantError("the result of a file sink", err, api.Conflict); !strings.Contains(e.Message, "/out") {
+			t.Errorf("got %q, want it to name the folder", e.Message)
 		}
 		read := w.readAll(w.submit("").GetId())
 		synctest.Wait()
-		w.refused("a reader too many", (<-w.readAll(w.submit("").GetId())).err, api.Full)
+		w.wantError("a reader over the limit", (<-w.readAll(w.submit("").GetId())).err, api.Full)
 		w.stop()
-		w.refused("the reader", (<-read).err, api.Unavailable)
+		w.wantError("the reader", (<-read).err, api.Unavailable)
 	})
 }
 
-func TestAClientThatStopsReadingIsNotSentMore(t *testing.T) {
+func TestStalledReaderBlocksNoOtherCall(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.runJob(f, 8, func(int64) string { return strings.Repeat("x", 60_000) })
-		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: told.GetId()})
+		job := w.runJob(f, 8, func(int64) string { return strings.Repeat("x", 60_000) })
+		stream, err := pb.NewJobServiceClient(w.conn).ReadResult(w.ctx, &pb.ReadResultRequest{Id: job.GetId()})
 		w.must(err)
 		synctest.Wait()
-		_, err = w.client.Get(w.ctx, told.GetId()) // others do not notice
+		_, err = w.client.Get(w.ctx, job.GetId()) // other calls still work
 		w.must(err)
 		got := 0
 		for {
@@ -299,21 +297,21 @@ func TestAClientThatStopsReadingIsNotSentMore(t *testing.T) {
 			got += len(m.GetData())
 		}
 		if got != 8*60_000 {
-			t.Errorf("%d bytes came", got)
+			t.Errorf("got %d bytes, want 480,000", got)
 		}
 	})
 }
 
-// flightData is a message of Arrow Flight, as workers write them.
+// flightData encodes an Arrow Flight message, as workers do.
 func flightData(header, body string) []byte {
 	m := raw.Append(nil, 2, []byte(header))
 	return raw.Append(m, 1000, []byte(body))
 }
 
-// recordsJob is a done job whose outputs are records: a schema and a batch each.
+// recordsJob runs a job whose outputs each have a schema and one record batch.
 func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 	w.Helper()
-	told, err := w.client.Submit(w.ctx, spec(), "")
+	job, err := w.client.Submit(w.ctx, spec(), "")
 	w.must(err)
 	p := planOf(int64(len(schemas)))
 	p.Stages[0].Output, p.ResultFormat = pb.OutputKind_OUTPUT_KIND_ARROW, pb.Format_FORMAT_ARROW
@@ -325,10 +323,10 @@ func (w *world) recordsJob(f *fakeWorker, schemas ...string) *pb.Job {
 		o.Output.Data = output.Append(output.Append(output.Append(nil, flightData(schemas[i], "")), flightData(fmt.Sprint("batch ", i), "12345678")))
 		f.report(o)
 	}
-	return w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
+	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 }
 
-// ipc is a message of an IPC stream.
+// ipc encodes a message of an IPC stream.
 func ipc(header, body string) string {
 	padded := header + strings.Repeat("\x00", (8-len(header)%8)%8)
 	return "\xff\xff\xff\xff" + string(binary.LittleEndian.AppendUint32(nil, uint32(len(padded)))) + padded + body
@@ -336,18 +334,18 @@ func ipc(header, body string) string {
 
 const ipcEnd = "\xff\xff\xff\xff\x00\x00\x00\x00"
 
-func TestRecordsComeAsIPCStreams(t *testing.T) {
+func TestRecordsAreSentAsIPCStreams(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
-		told := w.recordsJob(w.attach("w1", 1), "the schema", "the schema")
+		job := w.recordsJob(w.attach("w1", 1), "the schema", "the schema")
 		want := ipc("the schema", "") + ipc("batch 0", "12345678") + ipcEnd + ipc("the schema", "") + ipc("batch 1", "12345678") + ipcEnd
-		if got := w.read(told.GetId()); got != want {
-			t.Errorf("the result is %q, want %q", got, want)
+		if got := w.read(job.GetId()); got != want {
+			t.Errorf("got the result %q, want %q", got, want)
 		}
 	})
 }
 
-// get reads a result as clients of Arrow Flight do.
-func (w *world) get(id string) (frames []string, err error) {
+// flightGet reads a result with Arrow Flight's DoGet.
+func (w *world) flightGet(id string) (frames []string, err error) {
 	client := []grpc.CallOption{grpc.ForceCodecV2(raw.Codec())}
 	stream, err := w.conn.NewStream(w.ctx, &grpc.StreamDesc{ServerStreams: true}, flight.DoGet, client...)
 	w.must(err)
@@ -368,33 +366,33 @@ func (w *world) get(id string) (frames []string, err error) {
 func TestResultsByArrowFlight(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
-		told := w.recordsJob(f, "schema", "schema")
-		got, err := w.get(told.GetId())
+		job := w.recordsJob(f, "schema", "schema")
+		got, err := w.flightGet(job.GetId())
 		want := []string{string(flightData("schema", "")), string(flightData("batch 0", "12345678")), string(flightData("batch 1", "12345678"))}
 		if err != nil || fmt.Sprint(got) != fmt.Sprint(want) {
-			t.Errorf("%q came, %v", got, err)
+			t.Errorf("got %q, %v, want %q", got, err, want)
 		}
 
-		descriptor := raw.Message(raw.Append(protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), 1), 3, []byte(told.GetId())))
+		descriptor := raw.Message(raw.Append(protowire.AppendVarint(protowire.AppendTag(nil, 1, protowire.VarintType), 1), 3, []byte(job.GetId())))
 		var info raw.Message
 		w.must(w.conn.Invoke(w.ctx, flight.GetFlightInfo, &descriptor, &info, grpc.ForceCodecV2(raw.Codec())))
 		schema, _ := raw.Field(info, 1)
 		endpoint, _ := raw.Field(info, 3)
 		ticket, _ := raw.Field(endpoint, 1)
-		if name, _ := raw.Field(ticket, 1); string(schema) != ipc("schema", "") || string(name) != told.GetId() {
-			t.Errorf("it is told of schema %q and ticket %q", schema, name)
+		if name, _ := raw.Field(ticket, 1); string(schema) != ipc("schema", "") || string(name) != job.GetId() {
+			t.Errorf("GetFlightInfo returned the schema %q and the ticket %q", schema, name)
 		}
 
-		got, err = w.get(w.recordsJob(f, "schema", "another").GetId())
-		if w.refused("what has different columns", err, api.Conflict); len(got) != 2 {
-			t.Errorf("%d frames came before", len(got))
+		got, err = w.flightGet(w.recordsJob(f, "schema", "another").GetId())
+		if w.wantError("outputs with different schemas", err, api.Conflict); len(got) != 2 {
+			t.Errorf("got %d frames before the error, want 2", len(got))
 		}
 		text := w.runJob(f, 1, func(int64) string { return "text" })
-		_, err = w.get(text.GetId())
-		if e := w.refused("text", err, api.Invalid); !strings.Contains(e.Message, "millrace result "+text.GetId()) {
-			t.Errorf("it is told %q", e.Message)
+		_, err = w.flightGet(text.GetId())
+		if e := w.wantError("a text result", err, api.Invalid); !strings.Contains(e.Message, "millrace result "+text.GetId()) {
+			t.Errorf("got %q, want advice to use millrace result", e.Message)
 		}
-		_, err = w.get("nonsense")
-		w.refused("nonsense", err, api.NotFound)
+		_, err = w.flightGet("nonsense")
+		w.wantError("an unknown job", err, api.NotFound)
 	})
 }

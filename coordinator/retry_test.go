@@ -20,16 +20,16 @@ func TestOutputsAreKeptForARetry(t *testing.T) {
 		f.ack()
 		_, err = w.client.Cancel(w.ctx, id, "")
 		w.must(err)
-		f.hear(func() bool { return len(f.said.StoppedJobs) == 1 })
+		f.receiveUntil(func() bool { return len(f.received.StoppedJobs) == 1 })
 		synctest.Wait()
-		if len(f.said.EndedJobs) > 0 || len(w.objects()) != 1 {
-			t.Errorf("ended jobs: %v; objects: %v", f.said.EndedJobs, w.objects())
+		if len(f.received.EndedJobs) > 0 || len(w.objects()) != 1 {
+			t.Errorf("ended jobs: %v; objects: %v", f.received.EndedJobs, w.objects())
 		}
 		w.must(w.client.Remove(w.ctx, id))
-		f.hear(func() bool { return len(f.said.EndedJobs) == 1 })
+		f.receiveUntil(func() bool { return len(f.received.EndedJobs) == 1 })
 		synctest.Wait()
 		if left := w.objects(); len(left) > 0 {
-			t.Errorf("left in the store: %v", left)
+			t.Errorf("objects remain in the store: %v", left)
 		}
 	})
 }

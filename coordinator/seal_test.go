@@ -26,7 +26,7 @@ func keysOf(keys ...string) func() [][]byte {
 func (w *world) attachSealed(name string, held ...*pb.HeldLease) *fakeWorker {
 	w.Helper()
 	f := w.dial()
-	f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, ProvesLeases: true, Leases: held})
+	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: 1, Slots: 4, Processors: []string{"command:*"}, ProvesLeases: true, Leases: held})
 	return f
 }
 
@@ -69,17 +69,17 @@ func TestOnlyTheHolderOfALeaseReportsIt(t *testing.T) {
 		w = newWorld(t, net, config)
 		defer w.close()
 		thief = w.dial()
-		thief.introduce(&pb.Attach{
+		thief.handshake(&pb.Attach{
 			Protocol: api.Protocol, Worker: "thief", Session: 2, Slots: 4, ProvesLeases: true,
 			Leases: []*pb.HeldLease{heldOf(leases[1])}, Outcomes: []*pb.Outcome{outcome(leases[1], "forged")},
 		})
 		honest = w.attachSealed("honest", heldOf(leases[1]))
-		if len(thief.said.Attached.GetKeep()) != 0 || len(honest.said.Attached.GetKeep()) != 1 {
-			t.Errorf("the thief got %v, and the holder %v", thief.said.Attached, honest.said.Attached)
+		if len(thief.received.Attached.GetKeep()) != 0 || len(honest.received.Attached.GetKeep()) != 1 {
+			t.Errorf("the thief got %v, and the holder %v", thief.received.Attached, honest.received.Attached)
 		}
 		honest.done(leases[1], "b")
 		if got := w.read(job.GetId()); got != "ab" {
-			t.Errorf("the result is %q", got)
+			t.Errorf("got the result %q, want ab", got)
 		}
 	})
 }
@@ -96,7 +96,7 @@ func TestALeaseWithARetiredKeyRunsAgain(t *testing.T) {
 		f.done(lease, "first")
 		f.done(f.grant(), "second")
 		if got := w.read(job.GetId()); got != "second" {
-			t.Errorf("the result is %q", got)
+			t.Errorf("got the result %q, want second", got)
 		}
 	})
 }
@@ -105,7 +105,7 @@ func TestSealedLeasesNeedANewWorker(t *testing.T) {
 	inWorld(t, Config{LeaseKeys: keysOf("key")}, func(w *world) {
 		f := w.dial()
 		f.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "old", Session: 1, Slots: 1}})
-		w.refused("an old worker", f.ended(), api.Invalid)
+		w.wantError("an old worker", f.ended(), api.Invalid)
 	})
 }
 
@@ -121,7 +121,7 @@ func TestAnOutcomeWithStoredLettersIsReportedTwice(t *testing.T) {
 		for range 2 {
 			f.report(o)
 			if refused := f.ack().GetRefused(); refused != "" {
-				t.Errorf("refused: %s", refused)
+				t.Errorf("the outcome was refused: %s", refused)
 			}
 		}
 	})
@@ -133,25 +133,25 @@ func TestAWorkerRestartsWithItsClockSetBack(t *testing.T) {
 			return &pb.Attach{Protocol: api.Protocol, Worker: "w1", Incarnation: clock, Session: clock + 1, Slots: 1}
 		}
 		first, twin := w.dial(), w.dial()
-		first.introduce(startedAt(3000))
+		first.handshake(startedAt(3000))
 		twin.send(&pb.SessionRequest{Attach: startedAt(2000)})
-		w.refused("a second process beside a live one", twin.ended(), api.Conflict)
+		w.wantError("a second process beside a live one", twin.ended(), api.Conflict)
 		first.hangUp()
-		pass(4 * time.Second) // more than three heartbeats
-		w.dial().introduce(startedAt(2000))
-		pass(4 * time.Second) // this one falls silent, and its connection stays open
-		w.dial().introduce(startedAt(1000))
+		advance(4 * time.Second) // more than three heartbeats
+		w.dial().handshake(startedAt(2000))
+		advance(4 * time.Second) // this one falls silent, and its connection stays open
+		w.dial().handshake(startedAt(1000))
 	})
 }
 
-func TestARefusedSessionSpeaksForNoWorker(t *testing.T) {
+func TestRefusedSessionCannotDrainTheWorker(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		w.attach("w1", 1)
 		thief := w.dial()
 		thief.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "w1", Session: 1, Slots: 1}, Drain: true})
-		w.refused("a session with the same number", thief.ended(), api.Stale)
+		w.wantError("a session with the same number", thief.ended(), api.Stale)
 		if got := w.workers()["w1"].GetState(); got != pb.WorkerState_WORKER_STATE_READY {
-			t.Errorf("the worker is %v", got)
+			t.Errorf("got the worker state %v, want READY", got)
 		}
 	})
 }

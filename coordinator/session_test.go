@@ -31,15 +31,15 @@ func TestSessionMustBeginWithAnAttach(t *testing.T) {
 		} {
 			f := w.dial()
 			f.send(first)
-			w.refused(what, f.ended(), api.Invalid)
+			w.wantError(what, f.ended(), api.Invalid)
 		}
 		f := w.attach("w", 1)
 		f.send(good(func(*pb.Attach) {}))
-		w.refused("a second attach", f.ended(), api.Invalid)
+		w.wantError("a second attach", f.ended(), api.Invalid)
 	})
 }
 
-// heldOf is a lease in the inventory of its worker, which runs it.
+// heldOf returns a lease as its worker reports it while it runs.
 func heldOf(l *pb.Lease) *pb.HeldLease {
 	return &pb.HeldLease{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Slots: l.GetSlots(), Started: true}
 }
@@ -47,12 +47,12 @@ func heldOf(l *pb.Lease) *pb.HeldLease {
 func TestHeartbeatIsAnswered(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w", 1)
-		if a := f.said.Attached; a.GetLease().AsDuration() != 10*time.Second || a.GetHeartbeat().AsDuration() != time.Second || a.GetTerm() == 0 {
-			t.Errorf("the attach was answered by %v", a)
+		if a := f.received.Attached; a.GetLease().AsDuration() != 10*time.Second || a.GetHeartbeat().AsDuration() != time.Second || a.GetTerm() == 0 {
+			t.Errorf("got %v, want the default lease and heartbeat, and a term", a)
 		}
 		for i := range uint64(3) {
 			f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: i + 1}})
-			f.hear(func() bool { return f.said.Heartbeat == i+1 })
+			f.receiveUntil(func() bool { return f.received.Heartbeat == i+1 })
 		}
 	})
 }
@@ -65,17 +65,17 @@ func TestNewerSessionTakesOver(t *testing.T) {
 		held := old.grant()
 
 		newer := w.dial()
-		newer.introduce(&pb.Attach{
+		newer.handshake(&pb.Attach{
 			Protocol: api.Protocol, Worker: "w", Session: 2, Slots: 1, Processors: []string{"command:*"},
 			Leases: []*pb.HeldLease{heldOf(held)},
 		})
-		w.refused("the session before", old.ended(), api.Stale)
-		if keep := newer.said.Attached.GetKeep(); len(keep) != 1 || keep[0].GetLease() != held.GetFence().GetLease() {
-			t.Errorf("the lease that the worker holds is not kept: %v", newer.said.Attached)
+		w.wantError("the previous session", old.ended(), api.Stale)
+		if keep := newer.received.Attached.GetKeep(); len(keep) != 1 || keep[0].GetLease() != held.GetFence().GetLease() {
+			t.Errorf("the lease that the worker holds is not kept: %v", newer.received.Attached)
 		}
 		stale := w.dial()
 		stale.send(&pb.SessionRequest{Attach: &pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 1, Slots: 1}})
-		w.refused("an older session", stale.ended(), api.Stale)
+		w.wantError("an older session", stale.ended(), api.Stale)
 
 		o := outcome(held, "")
 		o.Plan = planOf(1)
@@ -84,7 +84,7 @@ func TestNewerSessionTakesOver(t *testing.T) {
 			t.Errorf("the plan was refused: %v", a)
 		}
 		newer.credit(1)
-		newer.grant() // with the context, which this session has not been sent
+		newer.grant() // the new session gets the context again
 	})
 }
 
@@ -97,12 +97,12 @@ func TestSilentWorkersLeaseGoesToAnother(t *testing.T) {
 		started := time.Now()
 		other := w.attach("other", 1)
 		other.credit(1)
-		second := other.grant() // no tick but the ledger's own leads here
+		second := other.grant() // only the ledger's timer causes this grant
 		if first.GetAttempt() != 1 || second.GetAttempt() != 2 {
-			t.Errorf("attempt %d follows %d", second.GetAttempt(), first.GetAttempt())
+			t.Errorf("got the attempts %d and %d, want 1 and 2", first.GetAttempt(), second.GetAttempt())
 		}
 		if took := time.Since(started); took < 2*time.Second || took > 5*time.Second {
-			t.Errorf("the lease was taken back after %v", took)
+			t.Errorf("the lease was reassigned after %v, want 2s to 5s", took)
 		}
 	})
 }
@@ -110,19 +110,19 @@ func TestSilentWorkersLeaseGoesToAnother(t *testing.T) {
 func TestWorkerThatDoesNotReadIsDisconnected(t *testing.T) {
 	inWorld(t, Config{SessionQueue: 64}, func(w *world) {
 		f := w.attach("w", 1)
-		told := w.submit("")
+		job := w.submit("")
 		f.credit(1)
 		f.plan(planOf(200_000))
 		f.credit(4_000)
-		// Nothing is read from now on, and more is to be said.
+		// The worker stops reading, and each heartbeat queues another answer.
 		for i := range 200 {
 			if f.stream.Send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: uint64(i)}}) != nil {
 				break
 			}
 			synctest.Wait()
 		}
-		w.refused("a worker that does not read", f.ended(), api.Full)
-		_, err := w.client.Get(w.ctx, told.GetId())
+		w.wantError("a worker that does not read", f.ended(), api.Full)
+		_, err := w.client.Get(w.ctx, job.GetId())
 		w.must(err)
 	})
 }
@@ -133,7 +133,7 @@ func TestHealthAndReflection(t *testing.T) {
 		h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{})
 		w.must(err)
 		if h.GetStatus() != healthpb.HealthCheckResponse_SERVING {
-			t.Errorf("health is %s", h.GetStatus())
+			t.Errorf("got the health %s, want SERVING", h.GetStatus())
 		}
 		stream, err := reflectionpb.NewServerReflectionClient(w.conn).ServerReflectionInfo(w.ctx)
 		w.must(err)
@@ -147,19 +147,19 @@ func TestHealthAndReflection(t *testing.T) {
 			served[s.GetName()] = true
 		}
 		if !served["millrace.v1.JobService"] || !served["millrace.v1.WorkerService"] || !served["grpc.health.v1.Health"] {
-			t.Errorf("reflection tells %v", served)
+			t.Errorf("reflection lists only %v", served)
 		}
 		w.must(stream.CloseSend())
 	})
 }
 
-func TestEndOfRunEndsEverything(t *testing.T) {
+func TestStopEndsSessionsAndCalls(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w", 1)
-		told := w.submit("")
+		job := w.submit("")
 		watched := make(chan error, 1)
 		go func() {
-			stream, err := pb.NewJobServiceClient(w.conn).WatchJob(w.ctx, &pb.WatchJobRequest{Id: told.GetId()})
+			stream, err := pb.NewJobServiceClient(w.conn).WatchJob(w.ctx, &pb.WatchJobRequest{Id: job.GetId()})
 			for err == nil {
 				_, err = stream.Recv()
 			}
@@ -167,22 +167,22 @@ func TestEndOfRunEndsEverything(t *testing.T) {
 		}()
 		read := make(chan error, 1)
 		go func() {
-			_, err := w.client.Result(w.ctx, told.GetId())
+			_, err := w.client.Result(w.ctx, job.GetId())
 			read <- err
 		}()
 		synctest.Wait()
-		w.stop() // returns only when all that it started has ended
+		w.stop() // waits for all of Run's goroutines
 		if n := len(w.c.inbox); n > 0 {
 			t.Logf("%d calls were left", n)
 		}
-		w.refused("the session", f.ended(), api.Unavailable)
-		w.refused("the watcher", <-watched, api.Unavailable)
-		w.refused("the reader", <-read, api.Unavailable)
-		_, err := w.client.Get(w.ctx, told.GetId())
-		w.refused("a call afterwards", err, api.Unavailable)
+		w.wantError("the session", f.ended(), api.Unavailable)
+		w.wantError("the watcher", <-watched, api.Unavailable)
+		w.wantError("the reader", <-read, api.Unavailable)
+		_, err := w.client.Get(w.ctx, job.GetId())
+		w.wantError("a call afterwards", err, api.Unavailable)
 		h, err := healthpb.NewHealthClient(w.conn).Check(w.ctx, &healthpb.HealthCheckRequest{})
 		if err != nil || h.GetStatus() != healthpb.HealthCheckResponse_NOT_SERVING {
-			t.Errorf("health is %v, %v", h, err)
+			t.Errorf("got the health %v, %v, want NOT_SERVING", h, err)
 		}
 	})
 }
@@ -191,15 +191,14 @@ func TestEndOfRunEndsEverything(t *testing.T) {
 func TestMessagesHaveALimit(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		_, err := w.client.Get(w.ctx, string(make([]byte, 1<<20)))
-		w.refused("a message within the limit", err, api.NotFound)
+		w.wantError("a message within the limit", err, api.NotFound)
 		_, err = w.client.Get(w.ctx, string(make([]byte, 2<<20)))
-		w.refused("a message over the limit", err, api.Invalid)
+		w.wantError("a message over the limit", err, api.Invalid)
 	})
 }
 
-// A worker that was away when a job ended is told when it is back, and of those
-// that go on it is not.
-func TestAReturningWorkerIsToldWhatEnded(t *testing.T) {
+// A returning worker learns which of its jobs ended while it was away. Unknown jobs count as ended.
+func TestReturningWorkerLearnsOfEndedJobs(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		old := w.attach("w", 1)
 		ended, lives := w.submit(""), w.submit("")
@@ -212,34 +211,33 @@ func TestAReturningWorkerIsToldWhatEnded(t *testing.T) {
 		_, err := w.client.Cancel(w.ctx, ended.GetId(), "")
 		w.must(err)
 		back := w.dial()
-		back.introduce(&pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
-		back.hear(func() bool { return len(back.said.EndedJobs) > 1 })
-		if got := back.said.EndedJobs; !slices.Equal(got, []uint64{first, 99}) {
-			t.Errorf("told that %v have ended, want %d and 99 (%s goes on)", got, first, lives.GetId())
+		back.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "w", Session: 2, Slots: 1, Jobs: []uint64{first, second, 99}})
+		back.receiveUntil(func() bool { return len(back.received.EndedJobs) > 1 })
+		if got := back.received.EndedJobs; !slices.Equal(got, []uint64{first, 99}) {
+			t.Errorf("got the ended jobs %v, want %d and 99 (%s still runs)", got, first, lives.GetId())
 		}
 	})
 }
 
-// Of the end of a job those are told who keep something of it, also from an
-// earlier session.
-func TestWhoIsToldThatAJobEnded(t *testing.T) {
+// A job's end goes only to the workers that hold its data, also from an earlier session.
+func TestJobEndGoesOnlyToWorkersWithItsData(t *testing.T) {
 	inWorld(t, Config{}, func(w *world) {
 		had := w.attach("had", 1)
-		told := w.submit("")
+		job := w.submit("")
 		had.credit(1)
-		job := had.grant().GetRange().GetJob()
+		number := had.grant().GetRange().GetJob()
 		had.hangUp()
 		synctest.Wait()
 		back := w.dial()
-		back.introduce(&pb.Attach{Protocol: api.Protocol, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{job}})
+		back.handshake(&pb.Attach{Protocol: api.Protocol, Worker: "had", Session: 2, Slots: 1, Jobs: []uint64{number}})
 		idle := w.attach("idle", 1)
-		_, err := w.client.Cancel(w.ctx, told.GetId(), "")
+		_, err := w.client.Cancel(w.ctx, job.GetId(), "")
 		w.must(err)
-		back.hear(func() bool { return slices.Equal(back.said.EndedJobs, []uint64{job}) })
+		back.receiveUntil(func() bool { return slices.Equal(back.received.EndedJobs, []uint64{number}) })
 		idle.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}})
-		idle.hear(func() bool { return idle.said.Heartbeat == 1 })
-		if len(idle.said.EndedJobs) > 0 {
-			t.Errorf("one that never had any of the job is told %v", idle.said.EndedJobs)
+		idle.receiveUntil(func() bool { return idle.received.Heartbeat == 1 })
+		if len(idle.received.EndedJobs) > 0 {
+			t.Errorf("a worker without data of the job got the ended jobs %v", idle.received.EndedJobs)
 		}
 	})
 }

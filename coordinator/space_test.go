@@ -55,7 +55,7 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 		for i := 0; err == nil; i++ {
 			_, err = w.client.Submit(w.ctx, large, fmt.Sprint(i))
 		}
-		w.refused("a submission", err, api.Full)
+		w.wantError("a submission", err, api.Full)
 		_, err = w.client.Submit(w.ctx, large, "0") // the job exists
 		w.must(err)
 		jobs, err := w.client.List(w.ctx, 0)
@@ -65,7 +65,7 @@ func TestAFullStoreRefusesOnlySubmissions(t *testing.T) {
 			w.must(err)
 			w.must(w.client.Remove(w.ctx, job.GetId()))
 		}
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		_, err = w.client.Submit(w.ctx, large, "")
 		w.must(err)
 	})
@@ -78,7 +78,7 @@ func TestCallsDoNotUseUpTheReserve(t *testing.T) {
 		for range 2 * diskReserve / diskBlock {
 			_, err := w.client.List(w.ctx, 0)
 			w.must(err)
-			pass(time.Millisecond)
+			advance(time.Millisecond)
 		}
 	})
 }

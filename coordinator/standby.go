@@ -119,8 +119,8 @@ func (o *owner) checkLeaderGossip(m gossip.Member) {
 
 // DescribeCoordinator returns this coordinator's state, whether it leads or not.
 func (s *fleetService) DescribeCoordinator(ctx context.Context, _ *pb.DescribeCoordinatorRequest) (*pb.DescribeCoordinatorResponse, error) {
-	who, _ := identity.PeerOf(ctx)
-	if err := s.c.config.Bans.Check(who); err != nil {
+	caller, _ := identity.PeerOf(ctx)
+	if err := s.c.config.Bans.Check(caller); err != nil {
 		return nil, err
 	}
 	state, err := inspect(ctx, s.c, (*owner).describe)

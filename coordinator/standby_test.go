@@ -16,13 +16,13 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// lasting is a config of a coordinator whose jobs outlive it.
+// lasting returns the config of a coordinator that keeps its log in a store.
 func lasting(s store.Store, address string) Config {
 	return Config{Store: s, Lasting: true, Address: address}
 }
 
-// both is a client that knows two coordinators.
-func (n *network) both(t *testing.T) *api.Client {
+// dialBoth returns a client that knows both coordinators.
+func (n *network) dialBoth(t *testing.T) *api.Client {
 	client, err := api.Dial(one+","+two, n.options()...)
 	if err != nil {
 		t.Fatal(err)
@@ -30,15 +30,14 @@ func (n *network) both(t *testing.T) *api.Client {
 	return client
 }
 
-// A coordinator that was killed goes on where it was: jobs, what is done of them,
-// keys, cordons and results.
+// A killed coordinator restarts with its jobs, their progress, keys, cordons and results.
 func TestJobsOutliveTheirCoordinator(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		w := newWorld(t, net, lasting(s, one))
 		f := w.attach("w1", 1)
 		done := w.runJob(f, 2, func(i int64) string { return fmt.Sprint("kept ", i, "\n") })
-		told, err := w.client.Submit(w.ctx, spec(), "key")
+		job, err := w.client.Submit(w.ctx, spec(), "key")
 		w.must(err)
 		f.credit(4)
 		f.plan(planOf(3))
@@ -52,39 +51,38 @@ func TestJobsOutliveTheirCoordinator(t *testing.T) {
 		w = newWorld(t, net, lasting(s, one))
 		defer w.close()
 		if got := w.read(done.GetId()); got != "kept 0\nkept 1\n" {
-			t.Errorf("the result of the job that was done is %q", got)
+			t.Errorf("the finished job's result is %q", got)
 		}
-		if again, err := w.client.Submit(w.ctx, spec(), "key"); err != nil || again.GetId() != told.GetId() || again.GetStats().GetBatchesDone() != 1 {
-			t.Errorf("the job of that key is %v, %v", again, err)
+		if again, err := w.client.Submit(w.ctx, spec(), "key"); err != nil || again.GetId() != job.GetId() || again.GetStats().GetBatchesDone() != 1 {
+			t.Errorf("the repeated submission got %v, %v, want the same job with one batch done", again, err)
 		}
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_AWAY {
-			t.Errorf("its worker is %v", got)
+			t.Errorf("got the worker %v, want it away", got)
 		}
-		back := w.dial() // it has finished one lease, and runs the other
-		back.introduce(&pb.Attach{
+		back := w.dial() // the worker has finished one lease, and runs the other
+		back.handshake(&pb.Attach{
 			Protocol: api.Protocol, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"},
 			Leases: []*pb.HeldLease{heldOf(leases[2])}, Outcomes: []*pb.Outcome{outcome(leases[1], "b")},
 		})
-		if kept := back.said.Attached.GetKeep(); len(kept) != 1 {
-			t.Errorf("its lease is answered by %v", back.said.Attached)
+		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
+			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
 		if a := back.ack(); a.GetRefused() != "" {
-			t.Errorf("what it had finished is refused: %s", a.GetRefused())
+			t.Errorf("the finished lease was refused: %s", a.GetRefused())
 		}
 		if got := w.workers()["w1"]; got.GetState() != pb.WorkerState_WORKER_STATE_CORDONED {
-			t.Errorf("it is back as %v", got)
+			t.Errorf("got the worker %v, want it still cordoned", got)
 		}
 		back.done(leases[2], "c")
-		w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
-		if got := w.read(told.GetId()); got != "abc" {
-			t.Errorf("the result is %q", got)
+		w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
+		if got := w.read(job.GetId()); got != "abc" {
+			t.Errorf("got the result %q, want abc", got)
 		}
 	})
 }
 
-// Of two coordinators one leads, and the other one takes over when that is killed.
-// Clients don't notice, and nothing that was done or runs is done again.
-func TestAStandByTakesOver(t *testing.T) {
+// The standby takes over from a killed leader. Clients see no error, and no batch runs twice.
+func TestStandbyTakesOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		first := newWorld(t, net, lasting(s, one))
@@ -92,16 +90,16 @@ func TestAStandByTakesOver(t *testing.T) {
 		f := first.attach("w1", 1)
 		second := newWorld(t, net, lasting(s, two))
 		defer second.close()
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
-		if e := second.refused("a stand-by", err, api.NotLeader); e.Leader != one {
-			t.Errorf("the leader is said to be at %q", e.Leader)
+		if e := second.wantError("a call to the standby", err, api.NotLeader); e.Leader != one {
+			t.Errorf("got the leader %q, want %q", e.Leader, one)
 		}
-		second.refused("a worker at a stand-by", second.dial().ended(), api.NotLeader)
+		second.wantError("a session with the standby", second.dial().ended(), api.NotLeader)
 
-		client := net.both(t)
+		client := net.dialBoth(t)
 		defer client.Close()
-		told, err := client.Submit(first.ctx, spec(), "")
+		job, err := client.Submit(first.ctx, spec(), "")
 		first.must(err)
 		f.credit(3)
 		f.plan(planOf(2))
@@ -110,16 +108,16 @@ func TestAStandByTakesOver(t *testing.T) {
 		states := make(chan *pb.Job, 100)
 		go func() {
 			defer close(states)
-			for told, err := range client.Watch(first.ctx, told.GetId()) {
+			for view, err := range client.Watch(first.ctx, job.GetId()) {
 				if err != nil {
 					t.Errorf("the watch: %v", err)
 				}
-				states <- told
+				states <- view
 			}
 		}()
 		read := make(chan result, 1)
 		go func() {
-			r, err := client.Result(first.ctx, told.GetId())
+			r, err := client.Result(first.ctx, job.GetId())
 			if err != nil {
 				read <- result{"", err}
 				return
@@ -133,30 +131,30 @@ func TestAStandByTakesOver(t *testing.T) {
 		_, err = client.List(second.ctx, 0)
 		second.must(err)
 		if took := time.Since(killed); took > 2*time.Second {
-			t.Errorf("the next one leads after %v", took)
+			t.Errorf("the failover took %v, want at most 2s", took)
 		}
 		back := second.dial()
-		back.introduce(&pb.Attach{
+		back.handshake(&pb.Attach{
 			Protocol: api.Protocol, Worker: "w1", Session: 2, Slots: 4, Processors: []string{"command:*"}, Leases: []*pb.HeldLease{heldOf(leases[1])},
 		})
-		if kept := back.said.Attached.GetKeep(); len(kept) != 1 {
-			t.Errorf("its lease is answered by %v", back.said.Attached)
+		if kept := back.received.Attached.GetKeep(); len(kept) != 1 {
+			t.Errorf("got %v, want one lease kept", back.received.Attached)
 		}
 		back.done(leases[1], "b")
 		if r := <-read; r.err != nil || r.data != "ab" {
-			t.Errorf("the result is %q, %v", r.data, r.err)
+			t.Errorf("got the result %q, %v, want ab", r.data, r.err)
 		}
 		var last *pb.Job
-		for told := range states {
-			last = told
+		for view := range states {
+			last = view
 		}
 		if last.GetState() != pb.JobState_JOB_STATE_DONE || last.GetStats().GetBatchesDone() != 2 || last.GetStats().GetRetries() != 0 {
-			t.Errorf("it ended as %v", last)
+			t.Errorf("got the job %v, want it done with 2 batches and no retries", last)
 		}
 	})
 }
 
-// gated is a store that can be closed, for ever or for a second: whoever writes then waits.
+// gated is a store whose writes block while it is closed, and take a second while it is slow.
 type gated struct {
 	store.Store
 	closed, slow atomic.Bool
@@ -177,12 +175,11 @@ func (g *gated) Create(ctx context.Context, name string, content io.Reader) erro
 	return g.Store.Create(ctx, name, content)
 }
 
-// A coordinator that is told to stop writes down first what it knows, however slow its store
-// is. One whose store fails does not wait for it.
-func TestALeaderStops(t *testing.T) {
+// A stopping leader first writes its facts, even to a slow store. It doesn't wait for a failing store.
+func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	for name, set := range map[string]func(*gated){
-		"and its store is slow": func(s *gated) { s.slow.Store(true) },
-		"and its store fails":   func(s *gated) { s.closed.Store(true) },
+		"slow store":    func(s *gated) { s.slow.Store(true) },
+		"failing store": func(s *gated) { s.closed.Store(true) },
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -190,7 +187,7 @@ func TestALeaderStops(t *testing.T) {
 				first := newWorld(t, net, lasting(s, one))
 				defer first.close()
 				f := first.attach("w1", 1)
-				told, err := first.client.Submit(first.ctx, spec(), "")
+				job, err := first.client.Submit(first.ctx, spec(), "")
 				first.must(err)
 				f.credit(2)
 				f.plan(planOf(3))
@@ -201,32 +198,32 @@ func TestALeaderStops(t *testing.T) {
 				stopped := time.Now()
 				first.kill()
 				if took := time.Since(stopped); took > 10*time.Second {
-					t.Errorf("it has stopped after %v", took)
+					t.Errorf("stopping took %v, want at most 10s", took)
 				}
 				written := !s.closed.Swap(false)
 				second := newWorld(t, net, lasting(s, two))
 				defer second.close()
-				pass(time.Minute)
-				got, err := second.client.Get(second.ctx, told.GetId())
+				advance(time.Minute)
+				got, err := second.client.Get(second.ctx, job.GetId())
 				second.must(err)
 				if done := got.GetStats().GetBatchesDone(); (done == 1) != written {
-					t.Errorf("the next one knows of %d batches that are done", done)
+					t.Errorf("the next leader has %d done batches; the store accepted writes: %v", done, written)
 				}
 			})
 		})
 	}
 }
 
-// A leader that can't write promises nothing, and grants nothing new; another one
-// takes over, and when the first can write again it learns so, and follows.
-func TestALeaderWithoutItsStore(t *testing.T) {
+// A leader that can't write makes no promises and no new grants. A standby takes over, and the old
+// leader becomes a standby when its store recovers.
+func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := store.NewMemory(), &network{}
 		own := &gated{Store: s}
 		first := newWorld(t, net, lasting(own, one))
 		defer first.close()
 		f := first.attach("w1", 1)
-		told, err := first.client.Submit(first.ctx, spec(), "")
+		job, err := first.client.Submit(first.ctx, spec(), "")
 		first.must(err)
 		f.credit(3)
 		f.plan(planOf(3))
@@ -237,41 +234,41 @@ func TestALeaderWithoutItsStore(t *testing.T) {
 		f.credit(1)
 		lost := make(chan error, 1)
 		go func() {
-			_, err := first.client.Cancel(first.ctx, told.GetId(), "")
+			_, err := first.client.Cancel(first.ctx, job.GetId(), "")
 			lost <- err
 		}()
-		pass(7 * time.Second)
-		if len(f.said.Acks) > 0 {
-			t.Errorf("it promises: %v", &f.said)
+		advance(7 * time.Second)
+		if len(f.received.Acks) > 0 {
+			t.Errorf("the leader acknowledged an outcome without its store: %v", &f.received)
 		}
-		if e := first.refused("the cancel", <-lost, api.Unavailable); !strings.Contains(e.Message, "store") || !strings.Contains(e.Message, "may still take effect") {
-			t.Errorf("who waits for a promise is told %q", e.Message)
+		if e := first.wantError("the cancel", <-lost, api.Unavailable); !strings.Contains(e.Message, "store") || !strings.Contains(e.Message, "may still take effect") {
+			t.Errorf("got %q, want it to name the store, and to warn that the cancel may take effect", e.Message)
 		}
-		_, err = first.client.Get(first.ctx, told.GetId())
-		if e := first.refused("a question", err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may still take effect") {
-			t.Errorf("it is told %q", e.Message)
+		_, err = first.client.Get(first.ctx, job.GetId())
+		if e := first.wantError("a read-only call", err, api.Unavailable); !strings.Contains(e.Message, "store") || strings.Contains(e.Message, "may still take effect") {
+			t.Errorf("got %q, want it to name the store, without a warning", e.Message)
 		}
 
 		second := newWorld(t, net, lasting(s, two))
 		defer second.close()
-		pass(2 * time.Second)
-		j, err := second.client.Get(second.ctx, told.GetId())
+		advance(2 * time.Second)
+		j, err := second.client.Get(second.ctx, job.GetId())
 		second.must(err)
 		if j.GetState() != pb.JobState_JOB_STATE_RUNNING {
-			t.Errorf("the cancel that was never promised has made it %v", j.GetState())
+			t.Errorf("after a cancel that was never durable: got the state %v, want RUNNING", j.GetState())
 		}
 		own.closed.Store(false)
-		first.refused("the worker", f.ended(), api.Unavailable)
-		pass(time.Second)
-		_, err = first.client.Get(first.ctx, told.GetId())
-		if e := first.refused("the first one", err, api.NotLeader); e.Leader != two {
-			t.Errorf("the leader is said to be at %q", e.Leader)
+		first.wantError("the worker", f.ended(), api.Unavailable)
+		advance(time.Second)
+		_, err = first.client.Get(first.ctx, job.GetId())
+		if e := first.wantError("a call to the old leader", err, api.NotLeader); e.Leader != two {
+			t.Errorf("got the leader %q, want %q", e.Leader, two)
 		}
 	})
 }
 
-// Who can't take over since the store fails says so, and does it later.
-func TestAnHeirWithoutTheStore(t *testing.T) {
+// A standby that can't take over reports the store's failure, and takes over when the store recovers.
+func TestTakeoverWaitsForTheStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s, net := &gated{Store: store.NewMemory()}, &network{}
 		first, second := newWorld(t, net, lasting(s, one)), newWorld(t, net, lasting(s, two))
@@ -279,20 +276,19 @@ func TestAnHeirWithoutTheStore(t *testing.T) {
 		defer second.close()
 		s.closed.Store(true)
 		first.kill()
-		pass(10 * time.Second)
+		advance(10 * time.Second)
 		_, err := second.client.List(second.ctx, 0)
-		if e := second.refused("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") {
-			t.Errorf("it is told %q", e.Message)
+		if e := second.wantError("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") {
+			t.Errorf("got %q, want it to name the store", e.Message)
 		}
 		s.closed.Store(false)
-		pass(time.Minute)
+		advance(time.Minute)
 		_, err = second.client.List(second.ctx, 0)
 		second.must(err)
 	})
 }
 
-// A coordinator whose store does not answer at its start says so.
-func TestAStartWithoutTheStore(t *testing.T) {
+func TestStartReportsAFailingStore(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		own := &gated{Store: store.NewMemory()}
 		own.closed.Store(true)
@@ -300,11 +296,11 @@ func TestAStartWithoutTheStore(t *testing.T) {
 		defer w.close()
 		began := time.Now()
 		_, err := w.client.List(w.ctx, 0)
-		if e := w.refused("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") || time.Since(began) > 10*time.Second {
-			t.Errorf("it is told %q after %v", e.Message, time.Since(began))
+		if e := w.wantError("a call", err, api.Unavailable); !strings.Contains(e.Message, "store") || time.Since(began) > 10*time.Second {
+			t.Errorf("got %q after %v, want it to name the store within 10s", e.Message, time.Since(began))
 		}
 		own.closed.Store(false)
-		pass(time.Minute)
+		advance(time.Minute)
 		_, err = w.client.List(w.ctx, 0)
 		w.must(err)
 	})

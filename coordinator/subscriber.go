@@ -10,14 +10,14 @@ import (
 // subscriber is a stream that uploads a job's files, or reads its result, dead letters or logs.
 // The owner wakes it when the job changes.
 type subscriber struct {
-	who     string
+	caller  string
 	changed chan struct{}     // holds a token when the job has changed
 	ended   chan struct{}     // holds a token when the job has ended
 	budget  *admission.Budget // the limit that it counts against; set by the owner
 }
 
 func newSubscriber(ctx context.Context) *subscriber {
-	return &subscriber{who: admission.Caller(ctx), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
+	return &subscriber{caller: admission.Caller(ctx), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
 }
 
 // token puts a token into a channel, unless that is full.
@@ -44,7 +44,7 @@ func (l *leader) subscribe(id plan.JobID, s *subscriber, budget *admission.Budge
 	if err != nil {
 		return err
 	}
-	if !budget.Try(s.who, 1) {
+	if !budget.Try(s.caller, 1) {
 		return budget.Full()
 	}
 	s.budget = budget
@@ -56,7 +56,7 @@ func (l *leader) unsubscribe(id plan.JobID, s *subscriber) {
 	if s.budget == nil {
 		return
 	}
-	s.budget.Give(s.who, 1)
+	s.budget.Give(s.caller, 1)
 	if j := l.jobs[id]; j != nil {
 		delete(j.subscribers, s)
 	}

@@ -10,7 +10,7 @@ import (
 func TestUploadNamesHaveNoNUL(t *testing.T) {
 	for _, file := range []*pb.Upload{{Path: "/a\x00--bind", Name: "a"}, {Path: "/a", Name: "a\x00"}} {
 		if err := checkUploads([]*pb.Upload{file}, 1); err == nil || !strings.Contains(err.Error(), "NUL") {
-			t.Errorf("%v: %v", file, err)
+			t.Errorf("%v: got %v, want an error about NUL", file, err)
 		}
 	}
 }

@@ -230,19 +230,19 @@ func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
 
 // arrived returns an error if an upload of a job is missing in the store.
 func (c *Coordinator) arrived(ctx context.Context, id plan.JobID, files []*pb.Upload) error {
-	there, prefix := make([]bool, len(files)), output.UploadPrefix(uint64(id))
+	stored, prefix := make([]bool, len(files)), output.UploadPrefix(uint64(id))
 	if len(files) > 0 {
 		for object, err := range c.config.Store.List(ctx, prefix, "") {
 			if err != nil {
 				return err
 			}
-			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(there) {
-				there[at] = true
+			if at, err := strconv.Atoi(strings.TrimPrefix(object.Name, prefix)); err == nil && at >= 0 && at < len(stored) {
+				stored[at] = true
 			}
 		}
 	}
 	for i, f := range files {
-		if f.GetSameAs() == 0 && !there[i] {
+		if f.GetSameAs() == 0 && !stored[i] {
 			return api.Errorf(api.Conflict, "%s is not uploaded yet", f.GetPath())
 		}
 	}

@@ -18,8 +18,7 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// filesOf makes files, and says how they are to be uploaded. The last is the first once
-// more.
+// filesOf writes files, and returns their uploads. An extra upload at the end repeats the first.
 func filesOf(t *testing.T, texts ...string) []*pb.Upload {
 	t.Helper()
 	var files []*pb.Upload
@@ -38,92 +37,92 @@ func filesOf(t *testing.T, texts ...string) []*pb.Upload {
 	return append(files, again)
 }
 
-// A job waits for its files, gets each once, and they go with it.
-func TestAJobWithUploads(t *testing.T) {
+// A job waits for its files. Each is stored once, and deleted with the job.
+func TestJobWaitsForItsUploads(t *testing.T) {
 	files := filesOf(t, "first", strings.Repeat("second", 100_000), "")
 	inWorld(t, Config{}, func(w *world) {
 		f := w.attach("w1", 1)
 		f.credit(10)
-		told, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
+		job, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
 		w.must(err)
-		if !told.GetUploading() {
-			t.Errorf("it does not wait: %v", told)
+		if !job.GetUploading() {
+			t.Errorf("the job does not wait for its uploads: %v", job)
 		}
-		_, err = pb.NewJobServiceClient(w.conn).StartJob(w.ctx, &pb.StartJobRequest{Id: told.GetId()})
-		w.refused("a start without files", err, api.Conflict)
+		_, err = pb.NewJobServiceClient(w.conn).StartJob(w.ctx, &pb.StartJobRequest{Id: job.GetId()})
+		w.wantError("a start without files", err, api.Conflict)
 		again, err := w.client.Submit(w.ctx, spec(), "k", api.With(files))
-		if w.must(err); again.GetId() != told.GetId() {
-			t.Errorf("submitted again it is %s, and was %s", again.GetId(), told.GetId())
+		if w.must(err); again.GetId() != job.GetId() {
+			t.Errorf("the repeated submission got job %s, want %s", again.GetId(), job.GetId())
 		}
-		w.refused("a start without all files", w.client.Upload(w.ctx, told.GetId(), files[:1], nil), api.Conflict)
+		w.wantError("a start without all files", w.client.Upload(w.ctx, job.GetId(), files[:1], nil), api.Conflict)
 		sent := make(chan int64, 100)
-		w.must(w.client.Upload(w.ctx, told.GetId(), files, func(n int64) { sent <- n }))
-		w.must(w.client.Upload(w.ctx, told.GetId(), nil, nil)) // its answer may have been lost
+		w.must(w.client.Upload(w.ctx, job.GetId(), files, func(n int64) { sent <- n }))
+		w.must(w.client.Upload(w.ctx, job.GetId(), nil, nil)) // the answer may have been lost
 		close(sent)
 		total := int64(0)
 		for n := range sent {
 			total += n
 		}
 		if total != 600_005 {
-			t.Errorf("%d bytes were sent", total)
+			t.Errorf("sent %d bytes, want 600,005", total)
 		}
 		f.plan(planOf(1))
 		f.grants(1)
 		for _, c := range f.contexts {
 			if len(c.GetUploads()) != len(files) || c.GetUploads()[3].GetSameAs() != 1 {
-				t.Errorf("a worker is told of %v", c.GetUploads())
+				t.Errorf("the worker got the uploads %v", c.GetUploads())
 			}
 		}
 		id := "jobs/1/upload/"
 		if got := w.objects(); !slices.Equal(got, []string{id + "0", id + "1", id + "2"}) {
-			t.Errorf("the store has %v", got)
+			t.Errorf("got the objects %v, want 3 uploads", got)
 		}
-		_, err = w.client.Cancel(w.ctx, told.GetId(), "enough")
+		_, err = w.client.Cancel(w.ctx, job.GetId(), "enough")
 		w.must(err)
-		w.refused("a file for a job that has ended", w.client.Upload(w.ctx, told.GetId(), files, nil), api.Conflict)
-		w.must(w.client.Remove(w.ctx, told.GetId()))
-		pass(time.Second)
+		w.wantError("a file for a job that has ended", w.client.Upload(w.ctx, job.GetId(), files, nil), api.Conflict)
+		w.must(w.client.Remove(w.ctx, job.GetId()))
+		advance(time.Second)
 		if got := w.objects(); len(got) > 0 {
-			t.Errorf("left are %v", got)
+			t.Errorf("objects of the removed job remain: %v", got)
 		}
 	})
 }
 
-// What a client has left behind goes, but not while it may still come.
-func TestAnUploadThatBreaksOff(t *testing.T) {
+// A slow upload keeps its job alive. An abandoned one fails the job, and its files are deleted.
+func TestAbandonedUploadFailsItsJob(t *testing.T) {
 	files := filesOf(t, "first", "second")
 	inWorld(t, Config{}, func(w *world) {
-		told, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
 		w.must(err)
 		service := pb.NewJobServiceClient(w.conn)
 		stream, err := service.UploadFile(w.ctx)
 		w.must(err)
 		for range 5 { // slowly
-			w.must(stream.Send(&pb.UploadFileRequest{Id: told.GetId(), Data: []byte("f")}))
-			pass(8 * time.Minute)
+			w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("f")}))
+			advance(8 * time.Minute)
 		}
-		if now, err := w.client.Get(w.ctx, told.GetId()); err != nil || !now.GetUploading() {
-			t.Errorf("after minutes it is %v, %v", now, err)
+		if now, err := w.client.Get(w.ctx, job.GetId()); err != nil || !now.GetUploading() {
+			t.Errorf("after a slow upload: got the job %v, %v, want it still uploading", now, err)
 		}
-		last := w.client.Upload(w.ctx, told.GetId(), files[:1], nil)
-		w.refused("a start without all files", last, api.Conflict)
+		last := w.client.Upload(w.ctx, job.GetId(), files[:1], nil)
+		w.wantError("a start without all files", last, api.Conflict)
 		if len(w.objects()) != 1 {
-			t.Errorf("the store has %v", w.objects())
+			t.Errorf("got the objects %v, want one", w.objects())
 		}
-		pass(20 * time.Minute)
-		failed, err := w.client.Get(w.ctx, told.GetId())
+		advance(20 * time.Minute)
+		failed, err := w.client.Get(w.ctx, job.GetId())
 		if w.must(err); !strings.Contains(failed.GetFailure().GetMessage(), "uploaded nothing for 10m0s") {
-			t.Errorf("it is %v", failed)
+			t.Errorf("got the job %v, want it failed by the upload timeout", failed)
 		}
 		_, err = stream.CloseAndRecv()
-		w.refused("the rest of a file", err, api.Conflict)
+		w.wantError("the rest of a file", err, api.Conflict)
 		if got := w.objects(); len(got) > 0 {
-			t.Errorf("left are %v", got)
+			t.Errorf("objects of the failed job remain: %v", got)
 		}
 	})
 }
 
-func TestUploadsThatAreRefused(t *testing.T) {
+func TestInvalidUploadsAreRefused(t *testing.T) {
 	files := filesOf(t, "first", "second")
 	inWorld(t, Config{MaxUpload: 11}, func(w *world) {
 		for what, change := range map[string]func([]*pb.Upload) []*pb.Upload{
@@ -133,25 +132,25 @@ func TestUploadsThatAreRefused(t *testing.T) {
 			},
 			"a negative size":        func(f []*pb.Upload) []*pb.Upload { f[0].SizeBytes = -1; return f },
 			"a relative path":        func(f []*pb.Upload) []*pb.Upload { f[0].Path = "x"; return f },
-			"the same as one behind": func(f []*pb.Upload) []*pb.Upload { f[0].SameAs = 2; return f },
-			"the same as a same one": func(f []*pb.Upload) []*pb.Upload { f[1].SameAs, f[2].SameAs = 1, 2; return f },
-			"a program above":        func(f []*pb.Upload) []*pb.Upload { f[0].Program, f[0].Name = true, "../x"; return f },
+			"a copy of a later file": func(f []*pb.Upload) []*pb.Upload { f[0].SameAs = 2; return f },
+			"a copy of a copy":       func(f []*pb.Upload) []*pb.Upload { f[1].SameAs, f[2].SameAs = 1, 2; return f },
+			"a program name with ..": func(f []*pb.Upload) []*pb.Upload { f[0].Program, f[0].Name = true, "../x"; return f },
 		} {
 			_, err := pb.NewJobServiceClient(w.conn).SubmitJob(w.ctx, &pb.SubmitJobRequest{Spec: spec(), Uploads: change(filesOf(t, "first", "second"))})
-			w.refused(what, err, api.Invalid)
+			w.wantError(what, err, api.Invalid)
 		}
-		told, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+		job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
 		w.must(err)
 		for what, text := range map[string]string{"a file that grew": "first and more", "a file that shrank": "fir"} {
 			stream, err := pb.NewJobServiceClient(w.conn).UploadFile(w.ctx)
 			w.must(err)
-			w.must(stream.Send(&pb.UploadFileRequest{Id: told.GetId(), Data: []byte(text)}))
+			w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte(text)}))
 			_, err = stream.CloseAndRecv()
-			w.refused(what, err, api.Invalid)
+			w.wantError(what, err, api.Invalid)
 		}
 		w.must(os.WriteFile(files[1].GetPath(), []byte("changed"), 0o600))
-		err = w.client.Upload(w.ctx, told.GetId(), files, nil)
-		if e := w.refused("a file that has changed", err, api.Invalid); !strings.Contains(e.Message, files[1].GetPath()) || errors.Is(err, os.ErrNotExist) {
+		err = w.client.Upload(w.ctx, job.GetId(), files, nil)
+		if e := w.wantError("a file that has changed", err, api.Invalid); !strings.Contains(e.Message, files[1].GetPath()) || errors.Is(err, os.ErrNotExist) {
 			t.Error(e)
 		}
 	})
@@ -166,7 +165,7 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 		w.must(err)
 		w.must(stream.Send(&pb.UploadFileRequest{Id: job.GetId(), Data: []byte("evil")}))
 		_, err = stream.CloseAndRecv()
-		w.refused("another content", err, api.Invalid)
+		w.wantError("different content", err, api.Invalid)
 
 		w.must(w.store.Create(w.ctx, "jobs/1/upload/0", strings.NewReader("evil")))
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
@@ -174,7 +173,7 @@ func TestAnUploadMustMatchItsHash(t *testing.T) {
 		w.must(err)
 		defer object.Close()
 		if got, err := io.ReadAll(object); string(got) != "good" {
-			t.Errorf("the planted upload is now %q, %v", got, err)
+			t.Errorf("got the stored upload %q, %v, want good", got, err)
 		}
 	})
 }
@@ -199,7 +198,7 @@ func TestUploadsAreListedOnce(t *testing.T) {
 		w.must(err)
 		w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
 		if n := lists.n.Load(); n != 1 {
-			t.Errorf("the uploads were listed %d times", n)
+			t.Errorf("the uploads were listed %d times, want once", n)
 		}
 	})
 }

@@ -35,11 +35,11 @@ type watchers struct {
 
 // watch sends a job's updates until the job has ended.
 func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStream) error {
-	who := admission.Caller(ctx)
-	if !l.watchers.Try(who, 1) {
+	caller := admission.Caller(ctx)
+	if !l.watchers.Try(caller, 1) {
 		return l.watchers.Full()
 	}
-	defer l.watchers.Give(who, 1)
+	defer l.watchers.Give(caller, 1)
 	updates := make(chan update, 1)
 	defer l.later(func() {
 		if j := l.jobs[id]; j != nil {

@@ -16,7 +16,7 @@ import (
 
 // At the smallest --max-memory, a caller may have 32 ordinary calls: half of 16 MiB, at 256 KiB
 // each. A watch costs 48 KiB, but only if its client can't fill the window any more.
-func TestWatchersOfOneCaller(t *testing.T) {
+func TestWatchersCountAgainstTheCallersMemory(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		closes  bool
@@ -58,7 +58,7 @@ func (w *world) openWatchers(ctx context.Context, request *pb.WatchJobRequest, c
 		}()
 		synctest.Wait()
 		if len(ended) > 0 {
-			w.refused("a call too many", <-ended, api.Full)
+			w.wantError("a call over the limit", <-ended, api.Full)
 			return n
 		}
 	}
@@ -86,7 +86,7 @@ func TestSlowWatcherSkipsUpdates(t *testing.T) {
 			seen <- n
 		}()
 		for _, l := range f.grants(batches) {
-			pass(2 * watchEvery)
+			advance(2 * watchEvery)
 			f.done(l, "")
 		}
 		if n := <-seen; n <= batches {
@@ -113,6 +113,6 @@ func TestWatchRetriesWhenFull(t *testing.T) {
 		_, err := pb.NewJobServiceClient(w.conn).WatchJob(ctx, &pb.WatchJobRequest{Id: id})
 		w.must(err)
 		synctest.Wait()
-		w.until(id, pb.JobState_JOB_STATE_PLANNING)
+		w.waitForState(id, pb.JobState_JOB_STATE_PLANNING)
 	})
 }

@@ -14,18 +14,18 @@ import (
 	"github.com/millrace/millrace/store/output"
 )
 
-// fakeWorker is a worker's end of a session, driven by a test. What it is told
-// lies in said until the test looks at it.
+// fakeWorker is a worker's end of a session, driven by a test. The coordinator's orders collect in
+// received until the test takes them.
 type fakeWorker struct {
 	*world
 	name     string
 	stream   grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
 	hangUp   func()
-	said     pb.SessionResponse
+	received pb.SessionResponse
 	contexts map[string]*pb.JobContext
 }
 
-// dial opens a session without saying anything.
+// dial opens a session, and sends nothing.
 func (w *world) dial() *fakeWorker {
 	w.Helper()
 	ctx, cancel := context.WithCancel(w.ctx)
@@ -34,19 +34,19 @@ func (w *world) dial() *fakeWorker {
 	return &fakeWorker{world: w, stream: stream, hangUp: cancel, contexts: make(map[string]*pb.JobContext)}
 }
 
-// attach opens a session of a worker that runs anything.
+// attach opens a session for a worker that can run every job.
 func (w *world) attach(name string, session uint64) *fakeWorker {
 	w.Helper()
 	f := w.dial()
-	f.introduce(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
+	f.handshake(&pb.Attach{Protocol: api.Protocol, Worker: name, Session: session, Slots: 4096, MemoryBytes: 1 << 30, Processors: []string{"sql", "command:*"}})
 	return f
 }
 
-func (f *fakeWorker) introduce(a *pb.Attach) {
+func (f *fakeWorker) handshake(a *pb.Attach) {
 	f.Helper()
 	f.name = a.GetWorker()
 	f.send(&pb.SessionRequest{Attach: a})
-	f.hear(func() bool { return f.said.Attached != nil })
+	f.receiveUntil(func() bool { return f.received.Attached != nil })
 }
 
 func (f *fakeWorker) send(r *pb.SessionRequest) {
@@ -59,22 +59,22 @@ func (f *fakeWorker) credit(leases uint32) {
 	f.send(&pb.SessionRequest{Credit: &pb.Credit{Leases: leases}})
 }
 
-// hear takes messages until the test has what it wants.
-func (f *fakeWorker) hear(enough func() bool) {
+// receiveUntil reads messages until a condition holds.
+func (f *fakeWorker) receiveUntil(enough func() bool) {
 	f.Helper()
 	for !enough() {
 		m, err := f.stream.Recv()
 		if err != nil {
 			f.Fatalf("worker %s: the session ended: %v", f.name, err)
 		}
-		f.file(m)
+		f.record(m)
 	}
 }
 
-// file adds a message to what was said.
-func (f *fakeWorker) file(m *pb.SessionResponse) {
+// record merges a message into received.
+func (f *fakeWorker) record(m *pb.SessionResponse) {
 	if m.Attached != nil {
-		f.said.Attached = m.Attached
+		f.received.Attached = m.Attached
 	}
 	for _, j := range m.Jobs {
 		if f.contexts[j.GetDigest()] != nil {
@@ -83,29 +83,29 @@ func (f *fakeWorker) file(m *pb.SessionResponse) {
 		f.contexts[j.GetDigest()] = j
 	}
 	if m.Drain {
-		f.said.Drain, f.said.DrainWithin = true, m.DrainWithin
+		f.received.Drain, f.received.DrainWithin = true, m.DrainWithin
 	}
-	f.said.Heartbeat = max(f.said.Heartbeat, m.Heartbeat)
-	f.said.Grants = append(f.said.Grants, m.Grants...)
-	f.said.Acks = append(f.said.Acks, m.Acks...)
-	f.said.Revokes = append(f.said.Revokes, m.Revokes...)
-	f.said.StoppedJobs = append(f.said.StoppedJobs, m.StoppedJobs...)
-	f.said.EndedJobs = append(f.said.EndedJobs, m.EndedJobs...)
+	f.received.Heartbeat = max(f.received.Heartbeat, m.Heartbeat)
+	f.received.Grants = append(f.received.Grants, m.Grants...)
+	f.received.Acks = append(f.received.Acks, m.Acks...)
+	f.received.Revokes = append(f.received.Revokes, m.Revokes...)
+	f.received.StoppedJobs = append(f.received.StoppedJobs, m.StoppedJobs...)
+	f.received.EndedJobs = append(f.received.EndedJobs, m.EndedJobs...)
 }
 
 // grant takes the next lease.
 func (f *fakeWorker) grant() *pb.Lease {
 	f.Helper()
-	f.hear(func() bool { return len(f.said.Grants) > 0 })
-	l := f.said.Grants[0]
-	f.said.Grants = f.said.Grants[1:]
+	f.receiveUntil(func() bool { return len(f.received.Grants) > 0 })
+	l := f.received.Grants[0]
+	f.received.Grants = f.received.Grants[1:]
 	if f.contexts[l.GetContext()] == nil {
 		f.Fatalf("lease %v came before its context", l.GetFence())
 	}
 	return l
 }
 
-// grants takes so many leases.
+// grants takes the next n leases.
 func (f *fakeWorker) grants(n int) []*pb.Lease {
 	f.Helper()
 	var leases []*pb.Lease
@@ -118,19 +118,18 @@ func (f *fakeWorker) grants(n int) []*pb.Lease {
 // ack takes the next acknowledgement.
 func (f *fakeWorker) ack() *pb.OutcomeAck {
 	f.Helper()
-	f.hear(func() bool { return len(f.said.Acks) > 0 })
-	a := f.said.Acks[0]
-	f.said.Acks = f.said.Acks[1:]
+	f.receiveUntil(func() bool { return len(f.received.Acks) > 0 })
+	a := f.received.Acks[0]
+	f.received.Acks = f.received.Acks[1:]
 	return a
 }
 
-// done reports a lease as done, with an output unless that is empty, and waits until
-// it is taken.
+// done reports a lease as done, and waits for the acknowledgement.
 func (f *fakeWorker) done(l *pb.Lease, content string) {
 	f.Helper()
 	f.report(outcome(l, content))
 	if a := f.ack(); a.GetRefused() != "" {
-		f.Fatalf("what is done was refused: %s", a.GetRefused())
+		f.Fatalf("the outcome was refused: %s", a.GetRefused())
 	}
 }
 
@@ -139,7 +138,7 @@ func (f *fakeWorker) report(o ...*pb.Outcome) {
 	f.send(&pb.SessionRequest{Outcomes: o})
 }
 
-// outcome is that of a lease that is done, with a small output unless that is empty.
+// outcome returns a done outcome. It has an inline output unless content is empty.
 func outcome(l *pb.Lease, content string) *pb.Outcome {
 	o := &pb.Outcome{
 		Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(),
@@ -154,7 +153,7 @@ func outcome(l *pb.Lease, content string) *pb.Outcome {
 	return o
 }
 
-// framed is an output of some frames, of at most 1,000 bytes each.
+// framed encodes an output in frames of at most 1,000 bytes.
 func framed(content string) []byte {
 	var b []byte
 	for len(content) > 1000 {
@@ -164,7 +163,7 @@ func framed(content string) []byte {
 	return output.Append(output.Append(b, []byte(content)))
 }
 
-// stored is outcome for an output that the worker has put into the store.
+// stored is like outcome, but writes the output to the store.
 func (f *fakeWorker) stored(l *pb.Lease, content string) *pb.Outcome {
 	f.Helper()
 	o := outcome(l, content)
@@ -179,7 +178,7 @@ func (f *fakeWorker) plan(p *pb.Plan) {
 	f.Helper()
 	l := f.grant()
 	if l.GetKind() != pb.LeaseKind_LEASE_KIND_PLAN {
-		f.Fatalf("a lease of kind %s came in place of planning", l.GetKind())
+		f.Fatalf("got a lease of kind %s, want a planning lease", l.GetKind())
 	}
 	o := outcome(l, "")
 	o.Plan = p
@@ -189,7 +188,7 @@ func (f *fakeWorker) plan(p *pb.Plan) {
 	}
 }
 
-// ended waits for the end of a session, and is its error.
+// ended waits for the session to end, and returns its error.
 func (f *fakeWorker) ended() error {
 	for {
 		m, err := f.stream.Recv()
@@ -199,14 +198,14 @@ func (f *fakeWorker) ended() error {
 		if err != nil {
 			return err
 		}
-		f.file(m)
+		f.record(m)
 	}
 }
 
-// runJob has one worker do a whole job whose batch i has output(i).
+// runJob runs a whole job on one worker. Batch i yields output(i).
 func (w *world) runJob(f *fakeWorker, batches int64, output func(i int64) string, options ...api.SubmitOption) *pb.Job {
 	w.Helper()
-	told, err := w.client.Submit(w.ctx, spec(), "", options...)
+	job, err := w.client.Submit(w.ctx, spec(), "", options...)
 	w.must(err)
 	f.credit(uint32(batches) + 1)
 	f.plan(planOf(batches))
@@ -214,5 +213,5 @@ func (w *world) runJob(f *fakeWorker, batches int64, output func(i int64) string
 		l := f.grant()
 		f.done(l, output(l.GetRange().GetFrom()))
 	}
-	return w.until(told.GetId(), pb.JobState_JOB_STATE_DONE)
+	return w.waitForState(job.GetId(), pb.JobState_JOB_STATE_DONE)
 }

@@ -19,17 +19,16 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// Addresses of coordinators. They are never used: no test has a network.
+// Addresses of coordinators in the in-memory network.
 const one, two = "10.0.0.1:7400", "10.0.0.2:7400"
 
-// network leads to the coordinators of a test by their addresses: each has a
-// *bufconn.Listener. Connections are made while coordinators come and go.
+// network maps each coordinator's address to its *bufconn.Listener. It is safe for concurrent use.
 type network struct{ listeners sync.Map }
 
 func (n *network) dial(ctx context.Context, address string) (net.Conn, error) {
 	listener, ok := n.listeners.Load(address)
 	if !ok {
-		return nil, fmt.Errorf("nobody listens at %s", address)
+		return nil, fmt.Errorf("no listener at %s", address)
 	}
 	return listener.(*bufconn.Listener).DialContext(ctx)
 }
@@ -41,9 +40,8 @@ func (n *network) options() []grpc.DialOption {
 	}
 }
 
-// world is a coordinator that serves over an in-memory connection. All of it
-// lives in a bubble, so its time is free, and a test fails when anything that
-// was started is still there at its end.
+// world is a coordinator that serves over an in-memory connection. In a synctest bubble, its time is
+// fake, and a leaked goroutine fails the test.
 type world struct {
 	testing.TB
 	ctx    context.Context
@@ -52,12 +50,12 @@ type world struct {
 	conn   *grpc.ClientConn
 	client *api.Client
 	stop   func() // ends Run, and waits for it
-	kill   func() // breaks all connections before that
+	kill   func() // breaks all connections, then stops
 	close  func()
 }
 
-// forever is how long, in the bubble's time, anything may take.
-const forever = 100 * time.Minute
+// worldTimeout is the longest life of a world.
+const worldTimeout = 100 * time.Minute
 
 func inWorld(t *testing.T, config Config, test func(w *world)) {
 	t.Helper()
@@ -83,7 +81,7 @@ func newWorld(t testing.TB, net *network, config Config) *world {
 	}
 	w := &world{c: c, store: config.Store}
 	w.TB = t
-	ctx, cancel := context.WithTimeout(context.Background(), forever)
+	ctx, cancel := context.WithTimeout(context.Background(), worldTimeout)
 	w.ctx = ctx
 	running, ended := make(chan error, 1), false
 	runCtx, stop := context.WithCancel(ctx)
@@ -123,13 +121,12 @@ func newWorld(t testing.TB, net *network, config Config) *world {
 	return w
 }
 
-// submit submits a job of one function over a range, with changes. Its result is
-// read once.
+// submit submits the default spec, with changes. The job's result can be read once.
 func (w *world) submit(key string, change ...func(*pb.JobSpec)) *pb.Job {
 	w.Helper()
-	told, err := w.client.Submit(w.ctx, spec(change...), key, api.ReadOnce())
+	job, err := w.client.Submit(w.ctx, spec(change...), key, api.ReadOnce())
 	w.must(err)
-	return told
+	return job
 }
 
 func spec(change ...func(*pb.JobSpec)) *pb.JobSpec {
@@ -144,7 +141,7 @@ func spec(change ...func(*pb.JobSpec)) *pb.JobSpec {
 	return s
 }
 
-// planOf is a plan of batches of one position each, whose outputs are the result.
+// planOf returns a one-stage plan with one position in each batch.
 func planOf(batches int64) *pb.Plan {
 	return &pb.Plan{
 		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batches, Records: batches}},
@@ -160,8 +157,8 @@ func planOf(batches int64) *pb.Plan {
 	}
 }
 
-// pass lets the bubble's time pass.
-func pass(d time.Duration) { <-time.After(d) }
+// advance lets fake time pass.
+func advance(d time.Duration) { <-time.After(d) }
 
 func (w *world) must(err error) {
 	w.Helper()
@@ -170,35 +167,35 @@ func (w *world) must(err error) {
 	}
 }
 
-// refused checks the code of an error.
-func (w *world) refused(what string, err error, code api.Code) *api.Error {
+// wantError fails the test unless err has the code.
+func (w *world) wantError(what string, err error, code api.Code) *api.Error {
 	w.Helper()
 	if err == nil {
-		w.Fatalf("%s was not refused", what)
+		w.Fatalf("%s: got no error, want %s", what, code)
 	}
 	if got := api.CodeOf(err); got != code {
-		w.Fatalf("%s got %s (%v), want %s", what, got, err, code)
+		w.Fatalf("%s: got %s (%v), want %s", what, got, err, code)
 	}
 	return api.AsError(err)
 }
 
-// until watches a job until it is in a state.
-func (w *world) until(id string, state pb.JobState) *pb.Job {
+// waitForState watches a job until it has a state.
+func (w *world) waitForState(id string, state pb.JobState) *pb.Job {
 	w.Helper()
-	for told, err := range w.client.Watch(w.ctx, id) {
+	for job, err := range w.client.Watch(w.ctx, id) {
 		w.must(err)
-		if told.GetState() == state {
-			return proto.CloneOf(told)
+		if job.GetState() == state {
+			return proto.CloneOf(job)
 		}
-		if api.Ended(told.GetState()) {
-			w.Fatalf("the job ended as %s: %v", told.GetState(), told.GetFailure())
+		if api.Ended(job.GetState()) {
+			w.Fatalf("the job ended as %s: %v", job.GetState(), job.GetFailure())
 		}
 	}
-	w.Fatalf("the job never was %s", state)
+	w.Fatalf("the job never reached %s", state)
 	return nil
 }
 
-// objects are the names of what is in the store, but for the log.
+// objects returns the names of all jobs' objects in the store.
 func (w *world) objects() (names []string) {
 	w.Helper()
 	for o, err := range w.store.List(w.ctx, "jobs/", "") {

@@ -110,7 +110,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 // standby returns the address of another live coordinator, or "" if there is none.
 func (l *leader) standby() string {
 	for _, name := range slices.Sorted(maps.Keys(l.members)) {
-		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && !slices.Contains(m.Addresses, l.c.config.Address) {
+		if m := l.members[name]; m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && len(m.Addresses) > 0 && !slices.Contains(m.Addresses, l.c.config.Address) {
 			return m.Addresses[0]
 		}
 	}

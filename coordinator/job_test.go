@@ -188,6 +188,7 @@ func TestPauseAndResume(t *testing.T) {
 		if explained.GetFragments() != 1 || len(explained.GetPlan().GetStages()) != 1 || len(explained.GetCutting()) == 0 {
 			t.Errorf("the explanation is %v", explained)
 		}
+		f.catchUp()
 		resumed, err := w.client.Resume(w.ctx, job.GetId())
 		w.must(err)
 		if resumed.GetPaused() || len(f.received.Grants) != 0 {
@@ -236,11 +237,8 @@ func TestInvalidPlanFailsItsJob(t *testing.T) {
 		p := planOf(3)
 		p.Fragments[0].Cuts = []int64{2, 1}
 		f.plan(p)
-		for last, err := range w.client.Watch(w.ctx, job.GetId()) {
-			w.must(err)
-			if last.GetState() == pb.JobState_JOB_STATE_FAILED && !strings.Contains(last.GetFailure().GetMessage(), "cut") {
-				t.Errorf("the failure is %v", last.GetFailure())
-			}
+		if failed := w.waitForState(job.GetId(), pb.JobState_JOB_STATE_FAILED); !strings.Contains(failed.GetFailure().GetMessage(), "cut") {
+			t.Errorf("got the failure %v, want it to name the cut", failed.GetFailure())
 		}
 	})
 }

@@ -238,7 +238,7 @@ func TestLeaderWithoutItsStoreIsReplaced(t *testing.T) {
 			lost <- err
 		}()
 		advance(7 * time.Second)
-		if len(f.received.Acks) > 0 {
+		if f.catchUp(); len(f.received.Acks) > 0 {
 			t.Errorf("the leader acknowledged an outcome without its store: %v", &f.received)
 		}
 		if e := first.wantError("the cancel", <-lost, api.Unavailable); !strings.Contains(e.Message, "store") || !strings.Contains(e.Message, "may still take effect") {

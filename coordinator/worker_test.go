@@ -71,6 +71,14 @@ func (f *fakeWorker) receiveUntil(enough func() bool) {
 	}
 }
 
+// catchUp receives everything that the coordinator has sent so far. The answer to a heartbeat comes last.
+func (f *fakeWorker) catchUp() {
+	f.Helper()
+	sequence := f.received.Heartbeat + 1
+	f.send(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: sequence}})
+	f.receiveUntil(func() bool { return f.received.Heartbeat >= sequence })
+}
+
 // record merges a message into received.
 func (f *fakeWorker) record(m *pb.SessionResponse) {
 	if m.Attached != nil {

@@ -29,16 +29,16 @@ func (c *checker) partitionedOutputs(spec *pb.JobSpec) {
 			c.add(field, "has an empty name", "list columns of the result")
 		case slices.ContainsFunc(columns[:i], func(earlier string) bool { return strings.EqualFold(earlier, name) }):
 			c.add(field, "has "+quoted(name)+" twice", "list each column once")
-		case !namesFolder(name):
+		case !validInFolderName(name):
 			c.add(field, "has "+quoted(name), `readers don't find that name in a folder's name; rename the column with AS, `+
 				`without / \ = % ?, without _ or . at the start, and not to filename`)
 		}
 	}
 }
 
-// namesFolder reports whether readers find a column in the name of a folder. They don't unescape the
+// validInFolderName reports whether readers find a column in the name of a folder. They don't unescape the
 // column's name, they skip hidden folders, and `filename` is their own column.
-func namesFolder(column string) bool {
+func validInFolderName(column string) bool {
 	return !strings.ContainsAny(column, `/\=%?`) && !strings.ContainsFunc(column, unicode.IsControl) &&
 		column[0] != '_' && column[0] != '.' && !strings.EqualFold(column, "filename")
 }

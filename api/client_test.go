@@ -20,37 +20,37 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// fake is a coordinator with scripted responses.
-type fake struct {
+// fakeCoordinator is a coordinator with scripted responses.
+type fakeCoordinator struct {
 	pb.UnimplementedJobServiceServer
 	submit  func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error)
 	watch   func(call int, stream grpc.ServerStreamingServer[pb.WatchJobResponse]) error
 	result  []*pb.ReadResultResponse
 	letters func(call int, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error
-	ends    error
+	err     error
 	calls   int
 }
 
-func (f *fake) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+func (f *fakeCoordinator) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 	return f.submit(r)
 }
 
-func (f *fake) WatchJob(_ *pb.WatchJobRequest, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
+func (f *fakeCoordinator) WatchJob(_ *pb.WatchJobRequest, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 	f.calls++
 	return f.watch(f.calls, s)
 }
 
-func (f *fake) ReadResult(_ *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
+func (f *fakeCoordinator) ReadResult(_ *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
 	for _, part := range f.result {
 		if err := s.Send(part); err != nil {
 			return err
 		}
 	}
-	return f.ends
+	return f.err
 }
 
 // client serves the fake and dials it.
-func (f *fake) client(t *testing.T) *Client {
+func (f *fakeCoordinator) client(t *testing.T) *Client {
 	t.Helper()
 	listener := bufconn.Listen(1 << 16)
 	server := grpc.NewServer()
@@ -80,13 +80,13 @@ func TestErrorsCrossProcesses(t *testing.T) {
 			continue // the client follows this error instead of returning it
 		}
 		sent := &Error{Code: code, Message: "why", Leader: "there:1", Failure: failure}
-		f := &fake{submit: func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+		f := &fakeCoordinator{submit: func(*pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 			return nil, fmt.Errorf("wrapped: %w", sent)
 		}}
 		_, err := f.client(t).Submit(t.Context(), &pb.JobSpec{}, "")
 		var got *Error
 		if !errors.As(err, &got) {
-			t.Fatalf("%s: %T is no *Error", code, err)
+			t.Fatalf("%s: got %T, want *Error", code, err)
 		}
 		if got.Code != code || !got.Answered || got.Leader != sent.Leader || !proto.Equal(got.Failure, failure) || !strings.Contains(got.Message, "why") {
 			t.Errorf("sent %+v, got %+v", sent, got)
@@ -94,7 +94,7 @@ func TestErrorsCrossProcesses(t *testing.T) {
 	}
 }
 
-func TestForeignErrors(t *testing.T) {
+func TestForeignErrorsGetACode(t *testing.T) {
 	for c, want := range map[codes.Code]Code{
 		codes.InvalidArgument: Invalid, codes.NotFound: NotFound, codes.Unavailable: Unavailable,
 		codes.ResourceExhausted: Full, codes.Unknown: Internal, codes.Canceled: Cancelled,
@@ -104,16 +104,16 @@ func TestForeignErrors(t *testing.T) {
 		}
 	}
 	if got := CodeOf(fmt.Errorf("call: %w", context.Canceled)); got != Cancelled {
-		t.Errorf("a cancelled context is %s", got)
+		t.Errorf("a cancelled context is %s, want CANCELLED", got)
 	}
 	if AsError(nil) != nil {
-		t.Error("nil is an error")
+		t.Error("AsError(nil) is not nil")
 	}
 }
 
-func TestSubmitHasKeyAndPlan(t *testing.T) {
+func TestSubmitAndPlanSendAKey(t *testing.T) {
 	var got []*pb.SubmitJobRequest
-	f := &fake{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+	f := &fakeCoordinator{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 		got = append(got, r)
 		return &pb.SubmitJobResponse{Job: &pb.Job{Id: "j1"}}, nil
 	}}
@@ -126,7 +126,7 @@ func TestSubmitHasKeyAndPlan(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got[0].GetKey() != "key" || got[0].GetPlanOnly() || !got[1].GetPlanOnly() || len(got[1].GetKey()) < 20 {
-		t.Errorf("sent %v", got)
+		t.Errorf("got the requests %v, want one with the given key and a plan with a random key", got)
 	}
 }
 
@@ -136,7 +136,7 @@ func job(state pb.JobState) *pb.WatchJobResponse {
 
 // Watch reconnects, and ends when the job ends.
 func TestWatchReconnects(t *testing.T) {
-	f := &fake{watch: func(call int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
+	f := &fakeCoordinator{watch: func(call int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 		if call == 1 {
 			s.Send(job(pb.JobState_JOB_STATE_RUNNING))
 			return status.Error(codes.Unavailable, "the leader steps down")
@@ -151,31 +151,31 @@ func TestWatchReconnects(t *testing.T) {
 		states = append(states, job.GetState())
 	}
 	if len(states) != 2 || states[1] != pb.JobState_JOB_STATE_DONE {
-		t.Errorf("states %v", states)
+		t.Errorf("got the states %v, want running and done", states)
 	}
 }
 
 // Watch doesn't retry a coordinator that has never answered, or a permanent error.
 func TestWatchEndsWithAnError(t *testing.T) {
 	for _, c := range []codes.Code{codes.Unavailable, codes.NotFound} {
-		f := &fake{watch: func(int, grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
+		f := &fakeCoordinator{watch: func(int, grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 			return status.Error(c, "no")
 		}}
 		pairs := 0
 		for job, err := range f.client(t).Watch(t.Context(), "j") {
 			pairs++
 			if err == nil || job != nil {
-				t.Errorf("%s: %v, %v", c, job, err)
+				t.Errorf("%s: got %v, %v; want only an error", c, job, err)
 			}
 		}
 		if pairs != 1 || f.calls != 1 {
-			t.Errorf("%s: %d pairs of %d calls", c, pairs, f.calls)
+			t.Errorf("%s: got %d values from %d calls, want 1 from 1", c, pairs, f.calls)
 		}
 	}
 }
 
-func TestWatchEndsWithItsReader(t *testing.T) {
-	f := &fake{watch: func(_ int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
+func TestWatchEndsWhenItsCallerStops(t *testing.T) {
+	f := &fakeCoordinator{watch: func(_ int, s grpc.ServerStreamingServer[pb.WatchJobResponse]) error {
 		for s.Context().Err() == nil {
 			if err := s.Send(job(pb.JobState_JOB_STATE_RUNNING)); err != nil {
 				return err
@@ -188,7 +188,7 @@ func TestWatchEndsWithItsReader(t *testing.T) {
 	}
 }
 
-func parts() []*pb.ReadResultResponse {
+func resultMessages() []*pb.ReadResultResponse {
 	return []*pb.ReadResultResponse{
 		{Header: &pb.ResultHeader{Format: pb.Format_FORMAT_LINES}, Data: []byte("a1"), BeginsOutput: true},
 		{Data: []byte("a2")},
@@ -199,7 +199,7 @@ func parts() []*pb.ReadResultResponse {
 }
 
 func TestResultIsAReader(t *testing.T) {
-	f := &fake{result: parts()}
+	f := &fakeCoordinator{result: resultMessages()}
 	client := f.client(t)
 	for name, read := range map[string]func(r *Result) (string, error){
 		"Read": func(r *Result) (string, error) { b, err := io.ReadAll(iotest.OneByteReader(r)); return string(b), err },
@@ -214,17 +214,17 @@ func TestResultIsAReader(t *testing.T) {
 			t.Fatal(err)
 		}
 		if r.Header().GetFormat() != pb.Format_FORMAT_LINES {
-			t.Errorf("header %v", r.Header())
+			t.Errorf("got the header %v, want the format lines", r.Header())
 		}
 		if got, err := read(r); err != nil || got != "a1a2b1c1" {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: got %q, %v; want a1a2b1c1", name, got, err)
 		}
 		r.Close()
 	}
 }
 
-func TestResultByOutputs(t *testing.T) {
-	f := &fake{result: parts()}
+func TestResultYieldsEachOutput(t *testing.T) {
+	f := &fakeCoordinator{result: resultMessages()}
 	r, err := f.client(t).Result(t.Context(), "j")
 	if err != nil {
 		t.Fatal(err)
@@ -246,13 +246,13 @@ func TestResultByOutputs(t *testing.T) {
 		outputs = append(outputs, string(b))
 	}
 	if got := strings.Join(outputs, " "); got != "a1a2 skipped c1" {
-		t.Errorf("outputs: %s", got)
+		t.Errorf("got the outputs %q, want a1a2, skipped and c1", got)
 	}
 }
 
 // The result of a failed job ends with the job's error, not with io.EOF.
 func TestResultOfAFailedJob(t *testing.T) {
-	f := &fake{result: parts()[:2], ends: &Error{Code: Failed, Message: "a batch failed", Failure: &pb.Failure{Message: "x"}}}
+	f := &fakeCoordinator{result: resultMessages()[:2], err: &Error{Code: Failed, Message: "a batch failed", Failure: &pb.Failure{Message: "x"}}}
 	client := f.client(t)
 	r, err := client.Result(t.Context(), "j")
 	if err != nil {
@@ -260,35 +260,35 @@ func TestResultOfAFailedJob(t *testing.T) {
 	}
 	got, err := io.ReadAll(r)
 	if string(got) != "a1a2" || err == nil || CodeOf(err) != Failed || AsError(err).Failure.GetMessage() != "x" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want a1a2 and the job's failure", got, err)
 	}
 	f.result = nil
 	if _, err := client.Result(t.Context(), "j"); err == nil || CodeOf(err) != Failed {
-		t.Errorf("before any byte: %v", err)
+		t.Errorf("a job that fails before its first byte: got %v, want FAILED", err)
 	}
 }
 
 // A resumed stream starts with a header, which shows whether the job has restarted.
 func TestResultOfARestartedJob(t *testing.T) {
 	second := &pb.ReadResultResponse{Header: &pb.ResultHeader{Restarted: true}, Data: []byte("new"), BeginsOutput: true}
-	r, err := (&fake{result: append(parts()[:2], second)}).client(t).Result(t.Context(), "j")
+	r, err := (&fakeCoordinator{result: append(resultMessages()[:2], second)}).client(t).Result(t.Context(), "j")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got, err := io.ReadAll(r); string(got) != "a1a2" || err == nil || CodeOf(err) != Stale {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want a1a2 and STALE", got, err)
 	}
 }
 
 func TestEmptyResult(t *testing.T) {
-	r, err := (&fake{}).client(t).Result(t.Context(), "j")
+	r, err := (&fakeCoordinator{}).client(t).Result(t.Context(), "j")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got, err := io.ReadAll(r); err != nil || len(got) != 0 {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want an empty result", got, err)
 	}
 	for range r.Outputs() {
-		t.Error("an output")
+		t.Error("an empty result has an output")
 	}
 }

@@ -13,9 +13,9 @@ import (
 
 func TestClipKeepsWholeCharacters(t *testing.T) {
 	for _, test := range []struct {
-		text string
-		most int
-		want string
+		text     string
+		maxBytes int
+		want     string
 	}{
 		{"grain", 10, "grain"},
 		{"grain", 2, "gr"},
@@ -24,8 +24,8 @@ func TestClipKeepsWholeCharacters(t *testing.T) {
 		{"a\xffb", 10, "a\uFFFDb"},
 		{"a\xffb", 3, "a"},
 	} {
-		if got := Clip(test.text, test.most); got != test.want {
-			t.Errorf("Clip(%q, %d) = %q, want %q", test.text, test.most, got, test.want)
+		if got := Clip(test.text, test.maxBytes); got != test.want {
+			t.Errorf("Clip(%q, %d) = %q, want %q", test.text, test.maxBytes, got, test.want)
 		}
 	}
 }
@@ -38,29 +38,29 @@ func TestClipReleasesTheRest(t *testing.T) {
 	}
 }
 
-func TestInvalidLimitsItsFaults(t *testing.T) {
+func TestErrorMessageLimitsItsFaults(t *testing.T) {
 	faults := make(Faults, 100_000)
 	for i := range faults {
 		faults[i] = Fault{Path: "source.files", Problem: "is empty"}
 	}
 	if text := faults.Invalid().Error(); len(text) > 10_000 || !strings.HasSuffix(text, "and 99900 more") {
-		t.Errorf("%d bytes, ending in %q", len(text), text[len(text)-30:])
+		t.Errorf("got %d bytes that end in %q, want a short text that counts the omitted faults", len(text), text[len(text)-30:])
 	}
 }
 
-func TestAClippedFailureCanBeSent(t *testing.T) {
-	odd := strings.Repeat("x\xff", 40<<10)
+func TestClippedFailureCanBeSent(t *testing.T) {
+	invalid := strings.Repeat("x\xff", 40<<10)
 	bad := make([]*pb.BadRecord, 50)
 	for i := range bad {
-		bad[i] = &pb.BadRecord{File: odd, Record: odd, Reason: odd, Offset: 7}
+		bad[i] = &pb.BadRecord{File: invalid, Record: invalid, Reason: invalid, Offset: 7}
 	}
-	f := ClipFailure(&pb.Failure{Message: odd, Signal: odd, Detail: odd, BadRecords: bad, ExitStatus: 3})
+	f := ClipFailure(&pb.Failure{Message: invalid, Signal: invalid, Detail: invalid, BadRecords: bad, ExitStatus: 3})
 	if _, err := proto.Marshal(f); err != nil {
 		t.Error(err)
 	}
 	if len(f.GetMessage()) > MaxFailureBytes || len(f.GetDetail()) > MaxDetailBytes || len(f.GetBadRecords()) != MaxBadRecords ||
 		len(f.GetBadRecords()[0].GetRecord()) > MaxBadRecordBytes || f.GetExitStatus() != 3 || f.GetBadRecords()[0].GetOffset() != 7 {
-		t.Errorf("%d bytes of message, %d of detail, %d records", len(f.GetMessage()), len(f.GetDetail()), len(f.GetBadRecords()))
+		t.Errorf("the clipped failure has %d bytes of message, %d of detail and %d records", len(f.GetMessage()), len(f.GetDetail()), len(f.GetBadRecords()))
 	}
 }
 

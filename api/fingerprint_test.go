@@ -7,9 +7,9 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// alike holds messages of DuckDB, Python and other programs. Each group is one failure in
+// failureGroups holds messages of DuckDB, Python and other programs. Each group is one failure in
 // several records, and different groups are different failures.
-var alike = [][]string{
+var failureGroups = [][]string{
 	{
 		"Conversion Error: Could not convert string 'lots' to INT32 when casting from source column v (input: /data/a.csv)\n\nLINE 1: SELECT",
 		"Conversion Error: Could not convert string 'it's O'Neil's' to INT32 when casting from source column v (input: /data/b.csv)\n\nLINE 1: SELECT",
@@ -64,15 +64,15 @@ var alike = [][]string{
 
 func TestFingerprintGroupsFailures(t *testing.T) {
 	groups := map[string]int{}
-	for i, messages := range alike {
+	for i, messages := range failureGroups {
 		first := Fingerprint(&pb.Failure{Message: messages[0]})
 		for _, message := range messages {
 			if got := Fingerprint(&pb.Failure{Message: message}); got != first {
-				t.Errorf("%q\nis not like\n%q", got, first)
+				t.Errorf("got the fingerprint\n%q, want\n%q", got, first)
 			}
 		}
 		if other, known := groups[first]; known {
-			t.Errorf("%q\nis like\n%q", messages[0], alike[other][0])
+			t.Errorf("different failures share a fingerprint:\n%q\n%q", messages[0], failureGroups[other][0])
 		}
 		groups[first] = i
 	}
@@ -80,6 +80,6 @@ func TestFingerprintGroupsFailures(t *testing.T) {
 
 func TestFingerprintIsShort(t *testing.T) {
 	if n := len(Fingerprint(&pb.Failure{Message: strings.Repeat("a word ", 1000)})); n > maxFingerprintBytes {
-		t.Errorf("it has %d bytes", n)
+		t.Errorf("got %d bytes, want at most %d", n, maxFingerprintBytes)
 	}
 }

@@ -24,46 +24,46 @@ type fakeFleet struct {
 	cordoned *pb.WorkerSelector
 	removed  string
 	skipped  uint64
-	ends     error
+	err      error
 }
 
 var someWorkers = []*pb.Worker{{Name: "a"}, {Name: "b"}}
 
-func (o *fakeFleet) ListWorkers(context.Context, *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
-	return &pb.ListWorkersResponse{Workers: someWorkers}, o.ends
+func (f *fakeFleet) ListWorkers(context.Context, *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
+	return &pb.ListWorkersResponse{Workers: someWorkers}, f.err
 }
 
-func (o *fakeFleet) DrainWorkers(_ context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
-	o.drained = r
+func (f *fakeFleet) DrainWorkers(_ context.Context, r *pb.DrainWorkersRequest) (*pb.DrainWorkersResponse, error) {
+	f.drained = r
 	return &pb.DrainWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *fakeFleet) CordonWorkers(_ context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
-	o.cordoned = r.GetWorkers()
+func (f *fakeFleet) CordonWorkers(_ context.Context, r *pb.CordonWorkersRequest) (*pb.CordonWorkersResponse, error) {
+	f.cordoned = r.GetWorkers()
 	return &pb.CordonWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *fakeFleet) UncordonWorkers(_ context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
-	o.cordoned = nil
+func (f *fakeFleet) UncordonWorkers(_ context.Context, r *pb.UncordonWorkersRequest) (*pb.UncordonWorkersResponse, error) {
+	f.cordoned = nil
 	return &pb.UncordonWorkersResponse{Workers: someWorkers[:1]}, nil
 }
 
-func (o *fakeFleet) RemoveJob(_ context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	o.removed = r.GetId()
+func (f *fakeFleet) RemoveJob(_ context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
+	f.removed = r.GetId()
 	return &pb.RemoveJobResponse{}, nil
 }
 
-func (o *fakeFleet) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
-	o.skipped = r.GetSkipOutputs()
+func (f *fakeFleet) ReadResult(r *pb.ReadResultRequest, s grpc.ServerStreamingServer[pb.ReadResultResponse]) error {
+	f.skipped = r.GetSkipOutputs()
 	return s.Send(&pb.ReadResultResponse{Data: []byte("rest")})
 }
 
-func (o *fakeFleet) client(t *testing.T) *Client {
+func (f *fakeFleet) client(t *testing.T) *Client {
 	t.Helper()
 	listener := bufconn.Listen(1 << 16)
 	server := grpc.NewServer()
-	pb.RegisterFleetServiceServer(server, o)
-	pb.RegisterJobServiceServer(server, o)
+	pb.RegisterFleetServiceServer(server, f)
+	pb.RegisterJobServiceServer(server, f)
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	client, err := Dial("passthrough:///fake", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -75,60 +75,60 @@ func (o *fakeFleet) client(t *testing.T) *Client {
 	return client
 }
 
-func TestWorkers(t *testing.T) {
-	o := &fakeFleet{}
-	client, ctx := o.client(t), t.Context()
+func TestFleetCallsSendTheirArguments(t *testing.T) {
+	f := &fakeFleet{}
+	client, ctx := f.client(t), t.Context()
 	if all, err := client.Workers(ctx); err != nil || len(all) != 2 || all[1].GetName() != "b" {
-		t.Errorf("%v, %v", all, err)
+		t.Errorf("Workers: got %v, %v; want a and b", all, err)
 	}
 	selector := &pb.WorkerSelector{Names: []string{"a"}}
 	for within, want := range map[time.Duration]bool{-1: false, 0: true, time.Minute: true} {
-		meant, err := client.Drain(ctx, selector, within)
-		if err != nil || len(meant) != 1 || (o.drained.Within != nil) != want || want && o.drained.Within.AsDuration() != within {
-			t.Errorf("within %v: %v, %v, %v", within, o.drained, meant, err)
+		selected, err := client.Drain(ctx, selector, within)
+		if err != nil || len(selected) != 1 || (f.drained.Within != nil) != want || want && f.drained.Within.AsDuration() != within {
+			t.Errorf("Drain within %v: sent %v, got %v, %v", within, f.drained, selected, err)
 		}
 	}
-	if _, err := client.Cordon(ctx, selector); err != nil || o.cordoned.GetNames()[0] != "a" {
-		t.Errorf("%v, %v", o.cordoned, err)
+	if _, err := client.Cordon(ctx, selector); err != nil || f.cordoned.GetNames()[0] != "a" {
+		t.Errorf("Cordon: sent %v, got %v", f.cordoned, err)
 	}
-	if _, err := client.Uncordon(ctx, selector); err != nil || o.cordoned != nil {
-		t.Errorf("%v, %v", o.cordoned, err)
+	if _, err := client.Uncordon(ctx, selector); err != nil || f.cordoned != nil {
+		t.Errorf("Uncordon: %v is still cordoned, %v", f.cordoned, err)
 	}
-	if err := client.Remove(ctx, "j"); err != nil || o.removed != "j" {
-		t.Errorf("%q, %v", o.removed, err)
+	if err := client.Remove(ctx, "j"); err != nil || f.removed != "j" {
+		t.Errorf("Remove: sent %q, got %v", f.removed, err)
 	}
 }
 
 func TestForbiddenErrors(t *testing.T) {
-	for _, ends := range []error{
-		status.Error(codes.PermissionDenied, "no"), status.Error(codes.Unauthenticated, "who?"),
+	for _, sent := range []error{
+		status.Error(codes.PermissionDenied, "no"), status.Error(codes.Unauthenticated, "no certificate"),
 		&Error{Code: Forbidden, Message: "no"},
 	} {
-		_, err := (&fakeFleet{ends: ends}).client(t).Workers(t.Context())
+		_, err := (&fakeFleet{err: sent}).client(t).Workers(t.Context())
 		if err == nil || CodeOf(err) != Forbidden {
-			t.Errorf("%v came as %v", ends, err)
+			t.Errorf("sent %v, got %v, want FORBIDDEN", sent, err)
 		}
 	}
 	if got := (&Error{Code: Forbidden}).GRPCStatus().Code(); got != codes.PermissionDenied {
-		t.Errorf("sent as %v", got)
+		t.Errorf("got the gRPC code %v, want PermissionDenied", got)
 	}
 }
 
-func TestResultFrom(t *testing.T) {
-	o := &fakeFleet{}
-	result, err := o.client(t).ResultFrom(t.Context(), "j", 7)
+func TestResultFromSkipsOutputs(t *testing.T) {
+	f := &fakeFleet{}
+	result, err := f.client(t).ResultFrom(t.Context(), "j", 7)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer result.Close()
-	if got, err := io.ReadAll(result); err != nil || string(got) != "rest" || o.skipped != 7 {
-		t.Errorf("%q, %v, %d skipped", got, err, o.skipped)
+	if got, err := io.ReadAll(result); err != nil || string(got) != "rest" || f.skipped != 7 {
+		t.Errorf("got %q, %v after %d skipped outputs; want rest after 7", got, err, f.skipped)
 	}
 }
 
 func TestSubmitOptions(t *testing.T) {
 	var got *pb.SubmitJobRequest
-	f := &fake{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
+	f := &fakeCoordinator{submit: func(r *pb.SubmitJobRequest) (*pb.SubmitJobResponse, error) {
 		got = r
 		return &pb.SubmitJobResponse{Job: &pb.Job{Id: "j"}}, nil
 	}}
@@ -145,7 +145,7 @@ func TestSubmitOptions(t *testing.T) {
 			t.Fatal(err)
 		}
 		if (got.KeepFor != nil) != test.kept || got.GetKeepFor().AsDuration() != test.keep || got.GetUser() != test.user {
-			t.Errorf("sent %v", got)
+			t.Errorf("got the request %v, want %+v", got, test)
 		}
 	}
 }

@@ -44,8 +44,8 @@ func firstDifference(want, got string) string {
 	return "the end is missing"
 }
 
-// each runs a test for every file that matches a pattern in testdata.
-func each(t *testing.T, pattern string, test func(t *testing.T, path string, data []byte)) {
+// eachFile runs a test for every file that matches a pattern in testdata.
+func eachFile(t *testing.T, pattern string, test func(t *testing.T, path string, data []byte)) {
 	t.Helper()
 	paths, err := filepath.Glob("testdata/" + pattern)
 	if err != nil || len(paths) == 0 {
@@ -62,18 +62,18 @@ func each(t *testing.T, pattern string, test func(t *testing.T, path string, dat
 	}
 }
 
-func TestFaults(t *testing.T) {
-	each(t, "faults/*.yaml", func(t *testing.T, path string, data []byte) {
+func TestInvalidJobFiles(t *testing.T) {
+	eachFile(t, "faults/*.yaml", func(t *testing.T, path string, data []byte) {
 		_, err := ParseJob(data, filepath.Base(path))
 		if err == nil {
-			t.Fatal("no faults")
+			t.Fatal("the file has no faults")
 		}
 		golden(t, strings.TrimSuffix(path, ".yaml")+".txt", err.Error()+"\n")
 	})
 }
 
-func TestJobs(t *testing.T) {
-	each(t, "jobs/*.yaml", func(t *testing.T, path string, data []byte) {
+func TestValidJobFiles(t *testing.T) {
+	eachFile(t, "jobs/*.yaml", func(t *testing.T, path string, data []byte) {
 		spec, err := ParseJob(data, path)
 		if err != nil {
 			t.Fatal(err)
@@ -82,7 +82,7 @@ func TestJobs(t *testing.T) {
 	})
 }
 
-// jsonOf is a job as JSON; protojson varies its spaces on purpose.
+// jsonOf returns a job as stable JSON; protojson varies its spaces on purpose.
 func jsonOf(t *testing.T, spec *pb.JobSpec) string {
 	t.Helper()
 	data, err := protojson.MarshalOptions{UseProtoNames: true}.Marshal(spec)
@@ -101,7 +101,7 @@ func jsonOf(t *testing.T, spec *pb.JobSpec) string {
 }
 
 // A job file in JSON yields the same job and the same faults.
-func TestJSON(t *testing.T) {
+func TestJobFileInJSON(t *testing.T) {
 	const asYAML = "source: {files: [a.csv]}\nstages:\n- sql: SELECT 1 FROM input\n"
 	const asJSON = `{"source": {"files": ["a.csv"]}, "stages": [{"sql": "SELECT 1 FROM input"}]}`
 	fromYAML, err := ParseJob([]byte(asYAML), "y")
@@ -117,15 +117,15 @@ func TestJSON(t *testing.T) {
 	}
 }
 
-func TestManyFaults(t *testing.T) {
+func TestParseJobLimitsItsFaults(t *testing.T) {
 	_, err := ParseJob([]byte("source: {files: ["+strings.Repeat("1, ", 5000)+"]}\nstages: []\n"), "f")
 	lines := strings.Split(err.Error(), "\n")
 	if len(lines) != maxFileFaults || !strings.Contains(lines[maxFileFaults-1], "more faults") {
-		t.Errorf("%d lines, the last: %s", len(lines), lines[len(lines)-1])
+		t.Errorf("got %d lines that end in %q, want %d that end in a count", len(lines), lines[len(lines)-1], maxFileFaults)
 	}
 }
 
-func TestHostileFiles(t *testing.T) {
+func TestHostileFilesAreRejected(t *testing.T) {
 	for name, data := range map[string]string{
 		"brackets":    strings.Repeat("[", 1<<20),
 		"braces":      strings.Repeat("{a: ", 1<<18),
@@ -159,17 +159,17 @@ func FuzzParseJob(f *testing.F) {
 		if err != nil {
 			faults, ok := err.(Faults)
 			if !ok || len(faults) == 0 {
-				t.Fatalf("not faults: %v", err)
+				t.Fatalf("got %v, want Faults", err)
 			}
 			for _, fault := range faults {
 				if fault.Line < 1 || fault.Column < 1 {
-					t.Errorf("no place: %+v", fault)
+					t.Errorf("the fault has no position: %+v", fault)
 				}
 			}
 			return
 		}
 		if faults := Check(spec); len(faults) > 0 {
-			t.Errorf("parsed, and yet: %v", faults)
+			t.Errorf("ParseJob accepts a job that Check rejects: %v", faults)
 		}
 	})
 }

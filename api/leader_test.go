@@ -23,14 +23,14 @@ import (
 // cluster is a set of fake coordinators, one of which is the leader.
 type cluster struct {
 	pb.UnimplementedJobServiceServer
-	listeners map[string]*bufconn.Listener
-	leader    string
-	later     string    // the next leader
-	from      time.Time // when it takes over
-	keys      []string
-	breaks    int // submissions whose response is lost
-	result    []*pb.ReadResultResponse
-	cut       int // messages of a result that are sent before the connection breaks
+	listeners     map[string]*bufconn.Listener
+	leader        string
+	nextLeader    string    // the next leader
+	takeover      time.Time // when it takes over
+	keys          []string
+	lostResponses int // submissions whose response is lost
+	result        []*pb.ReadResultResponse
+	cut           int // messages of a result that are sent before the connection breaks
 }
 
 // member is the coordinator at one address.
@@ -40,14 +40,14 @@ type member struct {
 }
 
 func (o *member) checkLeader() error {
-	if o.later != "" && time.Now().After(o.from) {
-		o.leader, o.later = o.later, ""
+	if o.nextLeader != "" && time.Now().After(o.takeover) {
+		o.leader, o.nextLeader = o.nextLeader, ""
 	}
 	if o.leader == "" {
-		return status.Error(codes.Unavailable, "nobody leads")
+		return status.Error(codes.Unavailable, "there is no leader")
 	}
 	if o.leader != o.address {
-		return &Error{Code: NotLeader, Message: "another one leads", Leader: "passthrough:///" + o.leader}
+		return &Error{Code: NotLeader, Message: "this is a standby", Leader: "passthrough:///" + o.leader}
 	}
 	return nil
 }
@@ -57,9 +57,9 @@ func (o *member) SubmitJob(_ context.Context, r *pb.SubmitJobRequest) (*pb.Submi
 		return nil, err
 	}
 	o.keys = append(o.keys, r.GetKey())
-	if o.breaks > 0 {
-		o.breaks--
-		o.leader, o.later, o.from = "", "b", time.Now().Add(time.Second)
+	if o.lostResponses > 0 {
+		o.lostResponses--
+		o.leader, o.nextLeader, o.takeover = "", "b", time.Now().Add(time.Second)
 		return nil, status.Error(codes.Unavailable, "killed")
 	}
 	return &pb.SubmitJobResponse{Job: &pb.Job{Id: o.address}}, nil
@@ -118,51 +118,51 @@ func (s *cluster) client(t *testing.T, addresses string) *Client {
 	return client
 }
 
-const all = "passthrough:///a, passthrough:///b"
+const twoAddresses = "passthrough:///a, passthrough:///b"
 
 func TestCallsGoToTheLeader(t *testing.T) {
-	for _, addresses := range []string{all, "passthrough:///a", "passthrough:///gone,passthrough:///a"} {
+	for _, addresses := range []string{twoAddresses, "passthrough:///a", "passthrough:///gone,passthrough:///a"} {
 		s := &cluster{leader: "c"}
 		job, err := s.client(t, addresses).Submit(t.Context(), &pb.JobSpec{}, "k")
 		if err != nil || job.GetId() != "c" {
-			t.Errorf("by %s: %v, %v", addresses, job, err)
+			t.Errorf("dialing %s: got %v, %v; want a job from c", addresses, job, err)
 		}
 	}
 	began := time.Now()
 	if _, err := (&cluster{}).client(t, "passthrough:///gone").Submit(t.Context(), &pb.JobSpec{}, "k"); CodeOf(err) != Unavailable || time.Since(began) > 20*time.Second {
-		t.Errorf("a coordinator that never answers: %v after %v", err, time.Since(began))
+		t.Errorf("an unreachable coordinator: got %v after %v, want UNAVAILABLE without retries", err, time.Since(began))
 	}
 	if _, err := Dial("a,\x00:1"); CodeOf(err) != Invalid {
-		t.Errorf("an address that makes no sense: %v", err)
+		t.Errorf("a malformed address: got %v, want INVALID", err)
 	}
 }
 
 // The leader is gone, and the standby hasn't noticed yet.
 func TestCallsWaitForFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &cluster{leader: "gone", later: "b", from: time.Now().Add(time.Second)}
+		s := &cluster{leader: "gone", nextLeader: "b", takeover: time.Now().Add(time.Second)}
 		job, err := s.client(t, "passthrough:///gone,passthrough:///b").Submit(t.Context(), &pb.JobSpec{}, "k")
 		if err != nil || job.GetId() != "b" {
-			t.Errorf("%v, %v", job, err)
+			t.Errorf("got %v, %v; want a job from b", job, err)
 		}
 	})
 }
 
 // If the leader dies before it responds, the submission is retried with the same key.
-func TestASubmissionOutlivesItsLeader(t *testing.T) {
+func TestSubmissionSurvivesFailover(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &cluster{leader: "a"}
-		client := s.client(t, all)
+		client := s.client(t, twoAddresses)
 		if _, err := client.Submit(t.Context(), &pb.JobSpec{}, ""); err != nil {
 			t.Fatal(err)
 		}
-		s.breaks = 1
+		s.lostResponses = 1
 		job, err := client.Submit(t.Context(), &pb.JobSpec{}, "")
 		if err != nil || job.GetId() != "b" {
-			t.Errorf("%v, %v", job, err)
+			t.Errorf("got %v, %v; want a job from b", job, err)
 		}
 		if k := s.keys; len(k) != 3 || k[0] == k[1] || k[1] != k[2] || k[1] == "" {
-			t.Errorf("the keys were %q", k)
+			t.Errorf("got the keys %q, want one per submission, and the second twice", k)
 		}
 	})
 }
@@ -178,7 +178,7 @@ func TestResultResumes(t *testing.T) {
 	for cut := range len(messages) {
 		synctest.Test(t, func(t *testing.T) {
 			s := &cluster{leader: "a", result: messages, cut: cut}
-			r, err := s.client(t, all).Result(t.Context(), "j")
+			r, err := s.client(t, twoAddresses).Result(t.Context(), "j")
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -195,7 +195,7 @@ func TestResultResumes(t *testing.T) {
 				got = append(got, string(b))
 			}
 			if want := "[aaa bbb ccc  ddd   eee fff]"; fmt.Sprint(got) != want {
-				t.Errorf("broken after %d messages it is %q", cut, got)
+				t.Errorf("a break after %d messages: got %q, want %s", cut, got, want)
 			}
 		})
 	}

@@ -11,12 +11,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func (f *fake) ReadDeadLetters(_ *pb.ReadDeadLettersRequest, s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
+func (f *fakeCoordinator) ReadDeadLetters(_ *pb.ReadDeadLettersRequest, s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	f.calls++
 	return f.letters(f.calls, s)
 }
 
-// sendLetters sends letters with the offsets from to to-1.
+// sendLetters sends dead letters with the offsets [from, to).
 func sendLetters(s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse], from, to int64) error {
 	m := &pb.ReadDeadLettersResponse{}
 	for at := from; at < to; at++ {
@@ -26,8 +26,8 @@ func sendLetters(s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse], from,
 }
 
 // A reconnect neither loses nor repeats a letter.
-func TestDeadLettersComeOnceOverBrokenConnections(t *testing.T) {
-	f := &fake{letters: func(call int, s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
+func TestDeadLettersResumeAfterReconnect(t *testing.T) {
+	f := &fakeCoordinator{letters: func(call int, s grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 		if err := sendLetters(s, 0, 3); err != nil || call == 1 {
 			return status.Error(codes.Unavailable, "the leader steps down")
 		}
@@ -42,7 +42,7 @@ func TestDeadLettersComeOnceOverBrokenConnections(t *testing.T) {
 		got = append(got, letter.GetOffset())
 	}
 	if fmt.Sprint(got) != "[0 1 2 3 4]" || f.calls != 2 {
-		t.Errorf("%v came in %d calls", got, f.calls)
+		t.Errorf("got the offsets %v in %d calls, want 0 to 4 in 2", got, f.calls)
 	}
 	for range client.DeadLetters(t.Context(), "j") {
 		break
@@ -50,7 +50,7 @@ func TestDeadLettersComeOnceOverBrokenConnections(t *testing.T) {
 }
 
 func TestDeadLettersEndWithTheirError(t *testing.T) {
-	f := &fake{letters: func(int, grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
+	f := &fakeCoordinator{letters: func(int, grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 		return status.Error(codes.NotFound, "there is no such job")
 	}}
 	var last error
@@ -58,6 +58,6 @@ func TestDeadLettersEndWithTheirError(t *testing.T) {
 		last = err
 	}
 	if CodeOf(last) != NotFound {
-		t.Errorf("it ended with %v", last)
+		t.Errorf("got %v, want NOT_FOUND", last)
 	}
 }

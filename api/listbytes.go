@@ -13,7 +13,7 @@ const (
 
 // ListBytes estimates the memory that the lists and maps of an encoded message take once it is
 // decoded. That can be a hundred times the message's size, since an empty entry is encoded in
-// two bytes. The count ends at malformed data, and at the depth that the decoder refuses.
+// two bytes. The count ends at malformed data, and at the depth that the decoder rejects.
 func ListBytes(data []byte, message protoreflect.MessageDescriptor) int64 {
 	return listBytes(data, message, protowire.DefaultRecursionLimit)
 }

@@ -19,7 +19,7 @@ func TestOutputName(t *testing.T) {
 		{"{dir}/{stem}", "{name}", "{ext}.c", "{name}/{ext}"},
 	} {
 		if got := OutputName(test.pattern, test.dir, test.file); got != test.want {
-			t.Errorf("%s of %s in %q: %s, want %s", test.pattern, test.file, test.dir, got, test.want)
+			t.Errorf("%s of %s in %q: got %s, want %s", test.pattern, test.file, test.dir, got, test.want)
 		}
 	}
 }

@@ -68,8 +68,7 @@ func TestCommentsAreCurrent(t *testing.T) {
 	}
 }
 
-// Everything that the schema describes has a description.
-func TestEveryFieldHasAComment(t *testing.T) {
+func TestEveryJobFieldHasAComment(t *testing.T) {
 	comments := readComments()
 	var visit func(m protoreflect.MessageDescriptor)
 	seen := map[protoreflect.FullName]bool{} // a stage can contain stages
@@ -92,32 +91,31 @@ func TestSchema(t *testing.T) {
 	golden(t, "testdata/schema.json", string(Schema()))
 }
 
-// Every bound names an existing field.
-func TestBoundsNameFields(t *testing.T) {
+func TestBoundsNameExistingFields(t *testing.T) {
 	file := (&pb.JobSpec{}).ProtoReflect().Descriptor().ParentFile()
 	for name := range bounds() {
 		message := file.Messages().ByName(name.Parent().Name())
 		if message == nil || message.Fields().ByName(name.Name()) == nil {
-			t.Errorf("%s is no field", name)
+			t.Errorf("the bound %s names no field", name)
 		}
 	}
 }
 
-func TestSchemaPatternsMatchWhatIsRead(t *testing.T) {
+func TestSchemaPatternsMatchTheParsers(t *testing.T) {
 	durations, sizes := regexp.MustCompile(durationPattern), regexp.MustCompile(bytesPattern)
 	for _, s := range []string{"5s", "1m30s", "2d", "1d12h", "1.5h", "0", "250ms", "5", "x", "d", "1 s", ""} {
 		if _, err := ParseDuration(s); (err == nil) != durations.MatchString(s) {
-			t.Errorf("duration %q: %v, and yet the pattern says %v", s, err, durations.MatchString(s))
+			t.Errorf("duration %q: the parser returns %v, but the pattern's match is %v", s, err, durations.MatchString(s))
 		}
 	}
 	for _, s := range []string{"1", "64MiB", "1.5GB", "2 kB", "7B", "1e3", "MiB", "0x10", "x", ""} {
 		if _, err := ParseBytes(s); (err == nil) != sizes.MatchString(s) {
-			t.Errorf("size %q: %v, and yet the pattern says %v", s, err, sizes.MatchString(s))
+			t.Errorf("size %q: the parser returns %v, but the pattern's match is %v", s, err, sizes.MatchString(s))
 		}
 	}
 }
 
-func TestUnits(t *testing.T) {
+func TestParseDurationsAndSizes(t *testing.T) {
 	for s, want := range map[string]time.Duration{
 		"5s": 5 * time.Second, "1d": 24 * time.Hour, "1.5d": 36 * time.Hour, "2d1m": 48*time.Hour + time.Minute,
 	} {
@@ -126,7 +124,7 @@ func TestUnits(t *testing.T) {
 			t.Errorf("%q is %v (%v), want %v", s, got, err, want)
 		}
 		if again, err := ParseDuration(FormatDuration(got)); err != nil || again != got {
-			t.Errorf("%v is written %q", got, FormatDuration(got))
+			t.Errorf("%v is formatted as %q, which doesn't parse back", got, FormatDuration(got))
 		}
 	}
 	for s, want := range map[string]int64{
@@ -140,14 +138,14 @@ func TestUnits(t *testing.T) {
 		_, errDuration := ParseDuration(s)
 		_, errBytes := ParseBytes(s)
 		if errDuration == nil || errBytes == nil {
-			t.Errorf("%q: %v, %v", s, errDuration, errBytes)
+			t.Errorf("%q: got %v and %v, want two errors", s, errDuration, errBytes)
 		}
 	}
 }
 
 func TestSchemaIsJSON(t *testing.T) {
 	if !json.Valid(Schema()) {
-		t.Error("not JSON")
+		t.Error("the schema is not valid JSON")
 	}
 }
 
@@ -175,12 +173,12 @@ func TestSchemaAcceptsEveryProcessorAndSource(t *testing.T) {
 	processors := (&pb.Stage{}).ProtoReflect().Descriptor().Oneofs().ByName("processor").Fields()
 	for i := range processors.Len() {
 		if name := string(processors.Get(i).Name()); !satisfies(stage, []string{name}) {
-			t.Errorf("a stage with %s is refused", name)
+			t.Errorf("the schema rejects a stage with %s", name)
 		}
 	}
 	for fields, want := range map[string]bool{"files": true, "kafka": true, "files kafka": true, "range": true, "": false, "stdin kafka": false} {
 		if got := satisfies(source, strings.Fields(fields)); got != want {
-			t.Errorf("a source with %q: accepted is %t", fields, got)
+			t.Errorf("a source with %q: got valid = %t, want %t", fields, got, want)
 		}
 	}
 }

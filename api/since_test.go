@@ -24,7 +24,7 @@ func TestParseUntil(t *testing.T) {
 	} {
 		got, err := ParseUntil(text, now)
 		if want.IsZero() != (err != nil) || err == nil && !got.Equal(want) {
-			t.Errorf("%q: %v, %v; want %v", text, got, err, want)
+			t.Errorf("%q: got %v, %v; want %v", text, got, err, want)
 		}
 	}
 }

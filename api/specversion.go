@@ -11,7 +11,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// A job is planned only by a worker that understands its spec. A worker with GraphProcessor refuses
+// A job is planned only by a worker that understands its spec. A worker with GraphProcessor rejects
 // a spec with an UnknownPart. An older worker ignores such parts, so it gets only jobs that are Basic.
 // A new field or enum value therefore needs no rule here.
 

@@ -36,7 +36,7 @@ func TestBasicJobs(t *testing.T) {
 		`stages {name: "a" command: "cat"} stages {command: "cat"} stages {sql: "FROM A x"}`: false,
 	} {
 		if got := Basic(specOfText(t, text)); got != want {
-			t.Errorf("%s: basic is %t", text, got)
+			t.Errorf("Basic(%s) = %t, want %t", text, got, want)
 		}
 	}
 }

@@ -58,9 +58,9 @@ func tokenize(query string) (tokens []sqlToken) {
 	return tokens
 }
 
-// wordSize returns the length of the word at the start of a text. The word may contain the byte also.
-func wordSize(text string, also byte) (n int) {
-	for n < len(text) && (isWordByte(text[n]) || text[n] == also) {
+// wordSize returns the length of the word at the start of a text. The word may contain the extra byte.
+func wordSize(text string, extra byte) (n int) {
+	for n < len(text) && (isWordByte(text[n]) || text[n] == extra) {
 		n++
 	}
 	return n

@@ -40,7 +40,7 @@ func FirstTables(spec *pb.JobSpec, tables []*pb.Table) []*pb.Table {
 	return TablesIn(refs, tables)
 }
 
-// IsInputName reports whether queries read their input by a name.
+// IsInputName reports whether a name in a query means the stage's input.
 func IsInputName(name string) bool {
 	return strings.EqualFold(name, "input") || strings.EqualFold(name, "batch")
 }

@@ -34,12 +34,12 @@ func TestAdvertisedHost(t *testing.T) {
 		{"", "[::]:0", []string{"127.0.0.1:7"}, "127.0.0.1"},
 	} {
 		if got, err := resolve.advertisedHost(t.Context(), c.advertise, c.bind, c.join, nil); err != nil || got != c.want {
-			t.Errorf("%q on %s to %v: %s, %v; want %s", c.advertise, c.bind, c.join, got, err, c.want)
+			t.Errorf("%q on %s to %v: got %s, %v; want %s", c.advertise, c.bind, c.join, got, err, c.want)
 		}
 	}
 	for _, bad := range [][2]string{{":7", ":0"}, {"", "nowhere"}, {"h:99999", ":0"}} {
 		if got, err := resolve.advertisedHost(t.Context(), bad[0], bad[1], nil, nil); err == nil {
-			t.Errorf("%v gives %s", bad, got)
+			t.Errorf("%v: got %s, want an error", bad, got)
 		}
 	}
 }
@@ -47,19 +47,19 @@ func TestAdvertisedHost(t *testing.T) {
 func TestAdvertisedHostRejectsBadSeeds(t *testing.T) {
 	_, err := AdvertisedHost(t.Context(), "", ":0", []string{"127.0.0.1:7", "foo"})
 	if err == nil || !strings.Contains(err.Error(), `join "foo" is not HOST:PORT`) {
-		t.Errorf("the error is: %v", err)
+		t.Errorf("got %v, want an error about the seed foo", err)
 	}
 }
 
 // Without any hint, AdvertisedHost returns an address that this machine can listen on.
-func TestOwnAddress(t *testing.T) {
+func TestDefaultHostIsLocal(t *testing.T) {
 	host, err := AdvertisedHost(t.Context(), "", ":0", nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	l, err := net.Listen("tcp", net.JoinHostPort(host, "0"))
 	if err != nil {
-		t.Fatalf("%s is not of this machine: %v", host, err)
+		t.Fatalf("this machine can't listen on %s: %v", host, err)
 	}
 	l.Close()
 }
@@ -68,12 +68,12 @@ func TestPrivateIPv4RanksFirst(t *testing.T) {
 	order := []string{"::1", "2001:db8::1", "fd00::1", "203.0.113.5", "10.0.0.1"}
 	for i := range order[1:] {
 		if rank(netip.MustParseAddr(order[i])) >= rank(netip.MustParseAddr(order[i+1])) {
-			t.Errorf("%s comes before %s", order[i], order[i+1])
+			t.Errorf("%s ranks at least as high as %s", order[i], order[i+1])
 		}
 	}
 }
 
-func TestAdvertisedHostsAreOfBothFamilies(t *testing.T) {
+func TestAdvertisedHostsCoverIPv4AndIPv6(t *testing.T) {
 	own := []netip.Addr{}
 	for _, a := range []string{"127.0.0.1", "::1", "fe80::1", "2001:db8::1", "fd00::1", "203.0.113.5", "10.0.0.1"} {
 		own = append(own, netip.MustParseAddr(a))
@@ -98,7 +98,7 @@ func TestAdvertisedHostsAreOfBothFamilies(t *testing.T) {
 	} {
 		got, err := Resolver(nil).advertisedHosts(t.Context(), c.advertise, c.bind, c.join, c.own)
 		if err != nil || fmt.Sprint(got) != c.want {
-			t.Errorf("%q on %s to %v: %v, %v; want %s", c.advertise, c.bind, c.join, got, err, c.want)
+			t.Errorf("%q on %s to %v: got %v, %v; want %s", c.advertise, c.bind, c.join, got, err, c.want)
 		}
 	}
 }
@@ -115,12 +115,12 @@ func TestAdvertisedAddresses(t *testing.T) {
 	} {
 		got, err := AdvertisedAddresses(t.Context(), c.advertise, c.bind, nil)
 		if err != nil || len(got) != 1 || got[0] != c.want {
-			t.Errorf("%q on %s is advertised as %v, %v", c.advertise, c.bind, got, err)
+			t.Errorf("%q on %s: got %v, %v; want %s", c.advertise, c.bind, got, err, c.want)
 		}
 	}
 	for _, c := range [][2]string{{"", "nowhere"}, {"example.org:https", ":70"}, {":443", ":70"}} {
 		if got, err := AdvertisedAddresses(t.Context(), c[0], c[1], nil); err == nil {
-			t.Errorf("%q is advertised as %v", c, got)
+			t.Errorf("%q: got %v, want an error", c, got)
 		}
 	}
 }
@@ -130,22 +130,22 @@ func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
 	for listen, most := range map[string]int{"[::]:7": 2, "0.0.0.0:7": 1, "127.0.0.1:7": 1, "[::1]:7": 1} {
 		got, err := AdvertisedAddresses(t.Context(), "", listen, []string{"192.0.2.77:7401"})
 		if err != nil || len(got) < 1 || len(got) > most {
-			t.Errorf("on %s it is reached at %q, %v", listen, got, err)
+			t.Errorf("on %s: got %q, %v; want 1 to %d addresses", listen, got, err, most)
 		}
 		for _, address := range got {
 			a, err := netip.ParseAddrPort(address)
 			if err != nil || a.Addr().IsUnspecified() || a.Port() != 7 {
-				t.Errorf("on %s it is reached at %q", listen, got)
+				t.Errorf("on %s: got %q, want specific addresses with port 7", listen, got)
 			}
 		}
 	}
 }
 
-func TestProfileGoesWithTheAddress(t *testing.T) {
-	for address, fast := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false} {
+func TestDefaultProfileDependsOnTheAddress(t *testing.T) {
+	for address, isLocal := range map[string]bool{"127.0.0.1": true, "::1": true, "10.0.0.1": false} {
 		p, err := profileOf("", net.ParseIP(address))
-		if err != nil || (p.maxRetry == local().maxRetry) != fast {
-			t.Errorf("%s is on loopback: %v, %v", address, !fast, err)
+		if err != nil || (p.maxRetry == local().maxRetry) != isLocal {
+			t.Errorf("%s: got the error %v or the wrong profile; want local = %v", address, err, isLocal)
 		}
 	}
 	for _, name := range []string{"lan", "wan", "local"} {

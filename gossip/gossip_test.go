@@ -18,8 +18,8 @@ import (
 	"google.golang.org/grpc"
 )
 
-// patience is the timeout for an event that must happen eventually.
-const patience = 30 * time.Second
+// eventTimeout limits the wait for an event that must happen eventually.
+const eventTimeout = 30 * time.Second
 
 // node is a member in a test.
 type node struct {
@@ -63,7 +63,7 @@ func join(addresses ...string) func(*Config) {
 // await waits for a matching change and returns it.
 func (n *node) await(what string, want func(Member) bool) Member {
 	n.t.Helper()
-	deadline := time.NewTimer(patience)
+	deadline := time.NewTimer(eventTimeout)
 	defer deadline.Stop()
 	for {
 		select {
@@ -72,7 +72,7 @@ func (n *node) await(what string, want func(Member) bool) Member {
 				return m
 			}
 		case <-deadline.C:
-			n.t.Fatalf("%s never heard that %s; it knows %v", n.config.Name, what, n.Members())
+			n.t.Fatalf("%s timed out waiting until %s; its members are %v", n.config.Name, what, n.Members())
 		}
 	}
 }
@@ -82,27 +82,27 @@ func (n *node) awaitOpinion(name string, o Opinion) Member {
 	return n.await(fmt.Sprintf("%s is %v", name, o), func(m Member) bool { return m.Name == name && m.Opinion == o })
 }
 
-// logged collects log lines.
-type logged struct {
-	mu    sync.Mutex
-	lines []string
-	news  chan struct{}
+// logBuffer collects log lines.
+type logBuffer struct {
+	mu      sync.Mutex
+	lines   []string
+	changed chan struct{}
 }
 
-func newLogged() *logged { return &logged{news: make(chan struct{}, 1)} }
+func newLogBuffer() *logBuffer { return &logBuffer{changed: make(chan struct{}, 1)} }
 
 // Write records a line.
-func (l *logged) Write(b []byte) (int, error) {
+func (l *logBuffer) Write(b []byte) (int, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, string(b))
-	wake(l.news)
+	wake(l.changed)
 	return len(b), nil
 }
 
-func (l *logged) await(t *testing.T, text string) {
+func (l *logBuffer) await(t *testing.T, text string) {
 	t.Helper()
-	deadline := time.After(patience)
+	deadline := time.After(eventTimeout)
 	for {
 		l.mu.Lock()
 		found := slices.ContainsFunc(l.lines, func(line string) bool { return strings.Contains(line, text) })
@@ -111,16 +111,16 @@ func (l *logged) await(t *testing.T, text string) {
 			return
 		}
 		select {
-		case <-l.news:
+		case <-l.changed:
 		case <-deadline:
-			t.Fatalf("nothing logged has %q in it; the log:\n%s", text, strings.Join(l.lines, ""))
+			t.Fatalf("%q is not in the log:\n%s", text, strings.Join(l.lines, ""))
 		}
 	}
 }
 
-func testLog(t *testing.T, also *logged) *slog.Logger {
-	if also != nil {
-		return slog.New(slog.NewTextHandler(also, nil))
+func testLog(t *testing.T, buffer *logBuffer) *slog.Logger {
+	if buffer != nil {
+		return slog.New(slog.NewTextHandler(buffer, nil))
 	}
 	if testing.Verbose() {
 		return slog.New(slog.NewTextHandler(t.Output(), &slog.HandlerOptions{Level: slog.LevelDebug})).With("test", t.Name())
@@ -144,13 +144,13 @@ func TestMembersFindEachOther(t *testing.T) {
 	if fmt.Sprint(got) != fmt.Sprint(want) {
 		t.Errorf("a knows c as %+v, want %+v", got, want)
 	}
-	b.await("a and c are there", func(Member) bool { return len(b.Members()) == 2 })
+	b.await("a and c are known", func(Member) bool { return len(b.Members()) == 2 })
 	members := b.Members()
 	if m := members[0]; m.Name != "a" || m.Slots != 7 || m.Incarnation != 42 {
-		t.Errorf("b, which never called a, knows it as %+v", m)
+		t.Errorf("b learned of a through c as %+v, want 7 slots and incarnation 42", m)
 	}
 	if m := members[1]; m.Name != "c" {
-		t.Errorf("b's other member is %+v", m)
+		t.Errorf("b's second member is %+v, want c", m)
 	}
 	c.awaitOpinion("b", Alive)
 }
@@ -170,10 +170,10 @@ func TestLateWatcherGetsKnownMembers(t *testing.T) {
 	c := start(t, "c", nil)
 	a := start(t, "a", join(c.Addr()))
 	a.awaitOpinion("c", Alive)
-	heard := make(chan Member, 1000) // changes may follow at any time
-	a.Watch(func(m Member) { heard <- m })
-	if len(heard) == 0 || (<-heard).Name != "c" {
-		t.Error("it doesn't hear of c at once")
+	reported := make(chan Member, 1000) // changes may follow at any time
+	a.Watch(func(m Member) { reported <- m })
+	if len(reported) == 0 || (<-reported).Name != "c" {
+		t.Error("Watch didn't report c before it returned")
 	}
 }
 
@@ -197,12 +197,12 @@ func TestCrashAndLeave(t *testing.T) {
 	}
 	again.awaitOpinion("b", Alive)
 	b.await("a is back", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 })
-	if err := again.Leave(patience); err != nil {
+	if err := again.Leave(eventTimeout); err != nil {
 		t.Error(err)
 	}
 	m := c.await("a ends", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.Opinion > Suspect })
 	if m.Opinion != Left {
-		t.Errorf("one that left is %v", m.Opinion)
+		t.Errorf("after Leave the member is %v, want left", m.Opinion)
 	}
 	b.await("a left", func(m Member) bool { return m.Name == "a" && m.Incarnation == 2 && m.Opinion == Left })
 	if err := again.Leave(0); err != nil {
@@ -214,23 +214,23 @@ func TestCrashAndLeave(t *testing.T) {
 func TestSeedsAreResolvedAgain(t *testing.T) {
 	t.Parallel()
 	var mu sync.Mutex
-	var now []netip.Addr
+	var resolved []netip.Addr
 	asked := make(chan struct{}, 1)
 	resolve := func(_ context.Context, host string) ([]netip.Addr, error) {
 		mu.Lock()
 		defer mu.Unlock()
 		wake(asked)
-		if host != "fleet.example" || len(now) == 0 {
+		if host != "fleet.example" || len(resolved) == 0 {
 			return nil, errors.New("no such host")
 		}
-		return slices.Clone(now), nil
+		return slices.Clone(resolved), nil
 	}
-	point := func(addresses ...string) {
+	resolveTo := func(addresses ...string) {
 		mu.Lock()
 		defer mu.Unlock()
-		now = nil
+		resolved = nil
 		for _, a := range addresses {
-			now = append(now, netip.MustParseAddr(a))
+			resolved = append(resolved, netip.MustParseAddr(a))
 		}
 	}
 	first := start(t, "c1", func(c *Config) { c.Bind = "127.0.0.1:0" })
@@ -241,14 +241,14 @@ func TestSeedsAreResolvedAgain(t *testing.T) {
 	for range 3 { // while the name doesn't resolve
 		<-asked
 	}
-	point("127.0.0.1", "127.0.0.2")
-	a.await("both are there", func(Member) bool { return len(a.Members()) == 2 })
+	resolveTo("127.0.0.1", "127.0.0.2")
+	a.await("both seeds are known", func(Member) bool { return len(a.Members()) == 2 })
 	first.stop()
 	second.stop()
 	a.awaitOpinion("c2", Dead)
 
 	third := start(t, "c3", func(c *Config) { c.Bind = "127.0.0.3:" + port })
-	point("127.0.0.3")
+	resolveTo("127.0.0.3")
 	a.awaitOpinion("c3", Alive)
 	third.awaitOpinion("a", Alive)
 }
@@ -267,10 +267,10 @@ func TestRestartedSeedIsRejoined(t *testing.T) {
 	again.awaitOpinion("a", Alive)
 }
 
-// An unreachable seed is logged once.
+// Each unreachable seed is logged once.
 func TestUnreachableSeedIsLogged(t *testing.T) {
 	t.Parallel()
-	log := newLogged()
+	log := newLogBuffer()
 	a := start(t, "a", func(c *Config) { c.Join, c.Logger = []string{"127.0.0.1:2", "127.0.0.1:1"}, testLog(t, log) })
 	log.await(t, "cannot join")
 	log.await(t, "127.0.0.1:1: dial tcp 127.0.0.1:1: connect: connection refused")
@@ -278,7 +278,7 @@ func TestUnreachableSeedIsLogged(t *testing.T) {
 	log.mu.Lock()
 	defer log.mu.Unlock()
 	if len(log.lines) != 2 {
-		t.Errorf("said in %d lines: %q", len(log.lines), log.lines)
+		t.Errorf("got %d log lines, want 2: %q", len(log.lines), log.lines)
 	}
 }
 
@@ -292,7 +292,7 @@ func TestWrongPortIsLogged(t *testing.T) {
 	server := grpc.NewServer()
 	t.Cleanup(server.Stop)
 	go server.Serve(l) //nolint:errcheck // it ends with the test
-	log := newLogged()
+	log := newLogBuffer()
 	start(t, "a", func(c *Config) { c.Join, c.Logger = []string{l.Addr().String()}, testLog(t, log) })
 	log.await(t, "use the coordinator's --gossip address")
 }
@@ -315,7 +315,7 @@ func TestKeysRotate(t *testing.T) {
 	dir := t.TempDir()
 	files := []string{filepath.Join(dir, "a"), filepath.Join(dir, "b")}
 	old, next := NewKey(), NewKey()
-	logs := []*logged{newLogged(), newLogged()}
+	logs := []*logBuffer{newLogBuffer(), newLogBuffer()}
 	for _, f := range files {
 		writeKeys(t, f, old)
 	}
@@ -325,7 +325,7 @@ func TestKeysRotate(t *testing.T) {
 	})
 	b.awaitOpinion("a", Alive)
 	a.awaitOpinion("b", Alive)
-	rotated := func(step string, keys ...string) {
+	rotate := func(step string, keys ...string) {
 		t.Helper()
 		for i, f := range files {
 			logs[i].clear()
@@ -333,9 +333,9 @@ func TestKeysRotate(t *testing.T) {
 			logs[i].await(t, "gossip keys changed")
 		}
 	}
-	rotated("both", old, next)
-	rotated("new first", next, old)
-	rotated("new only", next)
+	rotate("both", old, next)
+	rotate("new first", next, old)
+	rotate("new only", next)
 
 	fresh := filepath.Join(dir, "fresh")
 	writeKeys(t, fresh, next)
@@ -348,15 +348,15 @@ func TestKeysRotate(t *testing.T) {
 	})
 	stale := filepath.Join(dir, "stale")
 	writeKeys(t, stale, old)
-	log := newLogged()
+	log := newLogBuffer()
 	start(t, "stale", func(c *Config) { c.KeyFile, c.Join, c.Logger = stale, []string{b.Addr()}, testLog(t, log) })
 	log.await(t, "give both the same file")
 	if len(a.Members()) != 2 {
-		t.Errorf("a knows %v", a.Members())
+		t.Errorf("a knows %v, want b and fresh", a.Members())
 	}
 }
 
-func (l *logged) clear() {
+func (l *logBuffer) clear() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = nil
@@ -370,36 +370,36 @@ func TestWrongKeysAreLogged(t *testing.T) {
 	writeKeys(t, right, NewKey())
 	writeKeys(t, wrong, NewKey())
 	for name, files := range map[string][2]string{
-		"two keys":           {right, wrong},
-		"the caller has one": {"", right},
-		"the called has one": {right, ""},
+		"two keys":                {right, wrong},
+		"only the joiner has one": {"", right},
+		"only the seed has one":   {right, ""},
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
-			called, caller := newLogged(), newLogged()
-			c := start(t, "c", func(c *Config) { c.KeyFile, c.Logger = files[0], testLog(t, called) })
+			seedLog, joinerLog := newLogBuffer(), newLogBuffer()
+			c := start(t, "c", func(c *Config) { c.KeyFile, c.Logger = files[0], testLog(t, seedLog) })
 			start(t, "a", func(cfg *Config) {
-				cfg.KeyFile, cfg.Logger, cfg.Join = files[1], testLog(t, caller), []string{c.Addr()}
+				cfg.KeyFile, cfg.Logger, cfg.Join = files[1], testLog(t, joinerLog), []string{c.Addr()}
 			})
-			called.await(t, "gossip refused")
-			caller.await(t, "gossip refused")
+			seedLog.await(t, "gossip refused")
+			joinerLog.await(t, "gossip refused")
 			if m := c.Members(); len(m) != 0 {
-				t.Errorf("it was let in: %v", m)
+				t.Errorf("a member joined despite the key mismatch: %v", m)
 			}
 		})
 	}
 }
 
-func TestBrokenKeyFileChangesNothing(t *testing.T) {
+func TestInvalidKeyFileKeepsTheOldKeys(t *testing.T) {
 	t.Parallel()
 	file := filepath.Join(t.TempDir(), "keys")
 	writeKeys(t, file, NewKey())
-	log := newLogged()
+	log := newLogBuffer()
 	a := start(t, "a", func(c *Config) { c.KeyFile, c.Logger = file, testLog(t, log) })
 	writeKeys(t, file, "not a key!")
 	log.await(t, "gossip keys not changed")
 	start(t, "b", func(c *Config) { c.Join = []string{a.Addr()} })
-	log.await(t, "gossip refused") // it still has a key
+	log.await(t, "gossip refused") // a still has its key
 }
 
 func TestIPv6(t *testing.T) {
@@ -413,7 +413,7 @@ func TestIPv6(t *testing.T) {
 	a := start(t, "a", func(cfg *Config) { cfg.Bind, cfg.Join = "[::]:0", []string{c.Addr()} })
 	m := c.awaitOpinion("a", Alive)
 	if host, _, _ := net.SplitHostPort(m.Gossip); host != "::1" {
-		t.Errorf("a, which is reached from ::1, is at %s", m.Gossip)
+		t.Errorf("a advertises %s, want the host ::1", m.Gossip)
 	}
 	a.awaitOpinion("c", Alive)
 }
@@ -427,18 +427,18 @@ func TestAdvertisedAddressIsGossiped(t *testing.T) {
 	})
 	_, port, _ := net.SplitHostPort(a.Addr())
 	if m := c.awaitOpinion("a", Alive); m.Gossip != "127.0.0.7:"+port || a.Addr() != m.Gossip {
-		t.Errorf("a is at %s and says %s", m.Gossip, a.Addr())
+		t.Errorf("c sees a at %s and a reports %s, want the host 127.0.0.7", m.Gossip, a.Addr())
 	}
 }
 
 func TestStartReportsAllErrors(t *testing.T) {
 	_, err := Start(t.Context(), Config{Role: "cook", Bind: "127.0.0.1:0", Slots: -1, Join: []string{"here", ":7", "a:0"}})
 	if err == nil {
-		t.Fatal("it started")
+		t.Fatal("Start accepted an invalid configuration")
 	}
 	for _, want := range []string{"the name", `the role "cook"`, "-1 slots", `"here" is not HOST:PORT`, `":7"`, `"a:0"`} {
 		if !strings.Contains(err.Error(), want) {
-			t.Errorf("%q is not in: %v", want, err)
+			t.Errorf("got %v, want an error with %q", err, want)
 		}
 	}
 	for want, c := range map[string]Config{
@@ -452,7 +452,7 @@ func TestStartReportsAllErrors(t *testing.T) {
 	} {
 		c.Name, c.Role, c.Logger = "a", Worker, testLog(t, nil)
 		if _, err := Start(t.Context(), c); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("want an error with %q, got: %v", want, err)
+			t.Errorf("got %v, want an error with %q", err, want)
 		}
 	}
 }

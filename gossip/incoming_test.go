@@ -32,7 +32,7 @@ func TestIncomingStreamsAreLimited(t *testing.T) {
 		conns, open := make([]net.Conn, c.calls), int64(0)
 		for i := range conns {
 			if conns[i], err = call(c.bytes); err != nil {
-				t.Fatalf("call %d is locked out: %v", i, err)
+				t.Fatalf("call %d failed: %v", i, err)
 			}
 		}
 		for _, conn := range conns {
@@ -45,6 +45,6 @@ func TestIncomingStreamsAreLimited(t *testing.T) {
 		}
 	}
 	if _, err := call(maxStreamBytes + 1); !errors.Is(err, errStreamTooLarge) {
-		t.Errorf("a message that is too large: %v", err)
+		t.Errorf("an oversized message: got %v, want errStreamTooLarge", err)
 	}
 }

@@ -14,7 +14,7 @@ import (
 	"pgregory.net/rapid"
 )
 
-func TestKeysInTheirFormats(t *testing.T) {
+func TestKeysParseAsHexAndBase64(t *testing.T) {
 	for _, size := range []int{16, 24, 32} {
 		key := bytes.Repeat([]byte{0xa7}, size)
 		for name, line := range map[string]string{
@@ -23,13 +23,13 @@ func TestKeysInTheirFormats(t *testing.T) {
 		} {
 			keys, err := parseKeys([]byte("# a comment\n\n  " + line + "  \r\n"))
 			if err != nil || len(keys) != 1 || !bytes.Equal(keys[0], key) {
-				t.Errorf("%d bytes in %s are %x, %v", size, name, keys, err)
+				t.Errorf("%d bytes in %s: got %x, %v; want %x", size, name, keys, err, key)
 			}
 		}
 	}
 	a, b := NewKey(), NewKey()
 	if keys, err := parseKeys([]byte(a + "\n" + b)); err != nil || len(keys) != 2 || a == b {
-		t.Errorf("two fresh ones are %x, %v", keys, err)
+		t.Errorf("got %x, %v; want two different keys", keys, err)
 	}
 }
 
@@ -45,7 +45,7 @@ func TestKeyErrorsNameTheLine(t *testing.T) {
 	} {
 		_, err := parseKeys([]byte(text))
 		if err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("want %q, got: %v", want, err)
+			t.Errorf("got %v, want an error with %q", err, want)
 		}
 		if err != nil && strings.Contains(err.Error(), "secret") {
 			t.Errorf("the error repeats the key: %v", err)
@@ -61,7 +61,7 @@ func freshKeys(n int) (keys []string) {
 }
 
 // After any change, the ring has exactly the file's keys, and the first one is primary.
-func TestRingFollowsItsFile(t *testing.T) {
+func TestKeyringFollowsItsFile(t *testing.T) {
 	all := freshKeys(5)
 	file := filepath.Join(t.TempDir(), "keys")
 	rapid.Check(t, func(r *rapid.T) {

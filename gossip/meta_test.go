@@ -8,12 +8,12 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-func TestMetadataSurvives(t *testing.T) {
+func TestMetadataRoundTrip(t *testing.T) {
 	for _, want := range []Member{
 		{Role: Coordinator},
 		{Role: Coordinator, Term: 1 << 63},
 		{Role: Worker, Addresses: []string{"10.0.0.1:7", "[fd00::1]:7"}, Slots: 4096, Zone: "rack 7, łódź", Version: "v1.2.3"},
-		{Role: Worker, Addresses: many(MaxAddresses), Slots: 1},
+		{Role: Worker, Addresses: manyAddresses(MaxAddresses), Slots: 1},
 	} {
 		b, err := encodeMeta(want)
 		if err != nil {
@@ -26,7 +26,7 @@ func TestMetadataSurvives(t *testing.T) {
 	}
 }
 
-func many(n int) (addresses []string) {
+func manyAddresses(n int) (addresses []string) {
 	for i := range n {
 		addresses = append(addresses, fmt.Sprintf("192.168.100.%d:54321", i+100))
 	}
@@ -36,31 +36,31 @@ func many(n int) (addresses []string) {
 func TestOversizedMetadata(t *testing.T) {
 	_, err := encodeMeta(Member{Role: Worker, Zone: strings.Repeat("z", 300), Version: strings.Repeat("v", 300)})
 	if err == nil || !strings.Contains(err.Error(), "zone (300 bytes)") || !strings.Contains(err.Error(), "512 bytes") {
-		t.Errorf("the error is: %v", err)
+		t.Errorf("got %v, want an error with the zone's size and the limit", err)
 	}
-	if _, err := encodeMeta(Member{Role: Worker, Addresses: many(MaxAddresses), Zone: strings.Repeat("z", 63)}); err != nil {
-		t.Errorf("as many addresses as can be, and a long zone: %v", err)
+	if _, err := encodeMeta(Member{Role: Worker, Addresses: manyAddresses(MaxAddresses), Zone: strings.Repeat("z", 63)}); err != nil {
+		t.Errorf("MaxAddresses addresses and a long zone don't fit: %v", err)
 	}
 }
 
 // Unknown fields are ignored, and malformed metadata is rejected.
 func TestForeignMetadata(t *testing.T) {
-	later, err := encodeMeta(Member{Role: Worker, Slots: 3})
+	newer, err := encodeMeta(Member{Role: Worker, Slots: 3})
 	if err != nil {
 		t.Fatal(err)
 	}
-	later = protowire.AppendTag(later, 99, protowire.BytesType)
-	later = protowire.AppendString(later, "something new")
+	newer = protowire.AppendTag(newer, 99, protowire.BytesType)
+	newer = protowire.AppendString(newer, "something new")
 	var m Member
-	if err := decodeMeta(later, &m); err != nil || m.Slots != 3 {
-		t.Errorf("a later one is %+v, %v", m, err)
+	if err := decodeMeta(newer, &m); err != nil || m.Slots != 3 {
+		t.Errorf("metadata with an unknown field: got %+v, %v; want 3 slots", m, err)
 	}
 	for name, b := range map[string][]byte{
-		"nothing": nil, "another format": {2, 10, 1, 'x'}, "no role": {1}, "cut short": {1, 10, 9, 'x'},
+		"empty": nil, "another format": {2, 10, 1, 'x'}, "no role": {1}, "truncated": {1, 10, 9, 'x'},
 		"not text": {1, 10, 1, 0xff}, "not a number": {1, 10, 1, 'x', 26, 1, 'x'}, "not a term": {1, 10, 1, 'x', 48, 1}, "many slots": append([]byte{1, 10, 1, 'x', 24}, protowire.AppendVarint(nil, 1<<40)...),
 	} {
 		if err := decodeMeta(b, &Member{}); err == nil {
-			t.Errorf("%s is taken", name)
+			t.Errorf("%s: got no error", name)
 		}
 	}
 }
@@ -74,14 +74,14 @@ func TestGossipNames(t *testing.T) {
 	}
 	for _, bad := range []string{"", "a", "/1", "a/", "a/-1", "a/x", strings.Repeat("n", MaxName+1) + "/1"} {
 		if _, _, err := splitName(bad); err == nil {
-			t.Errorf("%q is taken", bad)
+			t.Errorf("%q: got no error", bad)
 		}
 	}
 }
 
 // Any metadata that decodes survives a round trip.
 func FuzzMetadata(f *testing.F) {
-	b, _ := encodeMeta(Member{Role: Worker, Addresses: many(2), Slots: 3, Zone: "z", Version: "v"})
+	b, _ := encodeMeta(Member{Role: Worker, Addresses: manyAddresses(2), Slots: 3, Zone: "z", Version: "v"})
 	f.Add(b)
 	f.Add([]byte{1, 10, 1, 'x', 24, 3})
 	f.Fuzz(func(t *testing.T, b []byte) {

@@ -17,8 +17,8 @@ type proxy struct {
 	tcp *net.TCPListener
 	udp *net.UDPConn
 	cut atomic.Bool
-	// refused gets a signal for each connection that arrives while the proxy is cut.
-	refused chan struct{}
+	// dropped gets a signal for each connection that arrives while the proxy is cut.
+	dropped chan struct{}
 }
 
 // newProxy returns a proxy on a free port.
@@ -31,7 +31,7 @@ func newProxy(t *testing.T) *proxy {
 		}
 		u, err := net.ListenUDP("udp", &net.UDPAddr{IP: net.IPv4(127, 0, 0, 1), Port: l.Addr().(*net.TCPAddr).Port})
 		if err == nil {
-			return &proxy{tcp: l, udp: u, refused: make(chan struct{}, 1000)}
+			return &proxy{tcp: l, udp: u, dropped: make(chan struct{}, 1000)}
 		}
 		l.Close()
 	}
@@ -62,7 +62,7 @@ func (p *proxy) forward(t *testing.T, to string) {
 }
 
 func (p *proxy) forwardPackets(to string) {
-	there := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(to))
+	member := net.UDPAddrFromAddrPort(netip.MustParseAddrPort(to))
 	buffer := make([]byte, 1<<16)
 	for {
 		n, _, err := p.udp.ReadFrom(buffer)
@@ -70,7 +70,7 @@ func (p *proxy) forwardPackets(to string) {
 			return
 		}
 		if !p.cut.Load() {
-			p.udp.WriteTo(buffer[:n], there) //nolint:errcheck // UDP may lose packets
+			p.udp.WriteTo(buffer[:n], member) //nolint:errcheck // UDP may lose packets
 		}
 	}
 }
@@ -78,27 +78,27 @@ func (p *proxy) forwardPackets(to string) {
 func (p *proxy) forwardStream(c net.Conn, to string) {
 	defer c.Close()
 	if p.cut.Load() {
-		p.refused <- struct{}{}
+		p.dropped <- struct{}{}
 		return
 	}
-	there, err := net.Dial("tcp", to)
+	member, err := net.Dial("tcp", to)
 	if err != nil {
 		return
 	}
-	defer there.Close()
+	defer member.Close()
 	go func() {
-		io.Copy(there, c) //nolint:errcheck // either side may close
-		there.(*net.TCPConn).CloseWrite()
+		io.Copy(member, c) //nolint:errcheck // either side may close
+		member.(*net.TCPConn).CloseWrite()
 	}()
-	io.Copy(c, there) //nolint:errcheck // either side may close
+	io.Copy(c, member) //nolint:errcheck // either side may close
 }
 
 func await(t *testing.T, c <-chan struct{}) {
 	t.Helper()
 	select {
 	case <-c:
-	case <-time.After(patience):
-		t.Fatal("the dead are not called")
+	case <-time.After(eventTimeout):
+		t.Fatal("no member contacted the dead one")
 	}
 }
 
@@ -137,7 +137,7 @@ func TestPartitionHealsWithoutSeeds(t *testing.T) {
 	w.awaitOpinion("c", Dead)
 	for _, p := range proxies {
 		for range 5 { // until the death is no longer gossiped
-			await(t, p.refused)
+			await(t, p.dropped)
 		}
 	}
 	cut(false)

@@ -11,10 +11,10 @@ import (
 
 // A token's ban covers the workers that joined with it, also after they have renewed.
 // Another token can't be used to take a banned name.
-func TestBanningAToken(t *testing.T) {
-	dir := authority(t)
-	address, server := signing(t, dir, time.Hour)
-	leaked, other := holder(t, dir, "leaked", nil, Worker), holder(t, dir, "other", nil, Worker)
+func TestTokenBanCoversItsWorkers(t *testing.T) {
+	dir := newCA(t)
+	address, server := startSigner(t, dir, time.Hour)
+	leaked, other := ownWithToken(t, dir, "leaked", nil, Worker), ownWithToken(t, dir, "other", nil, Worker)
 	for range 2 {
 		refresh(t, leaked, address, "w1")
 	}
@@ -27,8 +27,8 @@ func TestBanningAToken(t *testing.T) {
 }
 
 // An operator who relies on a revocation list must learn that it has no effect.
-func TestCoordinatorsRefuseRevocationLists(t *testing.T) {
-	dir := authority(t)
+func TestCoordinatorsRejectRevocationLists(t *testing.T) {
+	dir := newCA(t)
 	coordinator, client := issue(t, dir, "c", Coordinator), issue(t, dir, "anna", Client)
 	if err := os.WriteFile(client.CA, append(read(t, client.CA), "-----BEGIN X509 CRL-----\nAAAA\n-----END X509 CRL-----\n"...), 0o600); err != nil {
 		t.Fatal(err)

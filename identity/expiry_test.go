@@ -17,35 +17,35 @@ import (
 // earlier.
 func TestExpiryWarnings(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		dir := authority(t)
-		f := sealed(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
+		dir := newCA(t)
+		f := issueBetween(t, dir, "short", -time.Hour, 26*time.Hour, Worker)
 		k, err := Open(f)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var log strings.Builder
 		k.LogTo(slog.New(slog.NewTextHandler(&log, nil)))
-		said := func(after time.Duration, soon, over int) {
+		wantWarnings := func(after time.Duration, soon, expired int) {
 			t.Helper()
 			<-time.After(after)
 			synctest.Wait()
 			k.mu.Lock()
 			defer k.mu.Unlock()
 			text := log.String()
-			if a, b := strings.Count(text, "expires soon"), strings.Count(text, "has expired"); a != soon || b != over {
-				t.Errorf("it is said %d times that it ends soon, want %d, and %d that it has, want %d:\n%s", a, soon, b, over, text)
+			if a, b := strings.Count(text, "expires soon"), strings.Count(text, "has expired"); a != soon || b != expired {
+				t.Errorf("got %d warnings before the expiry, want %d; got %d after it, want %d:\n%s", a, soon, b, expired, text)
 			}
 		}
-		said(time.Minute, 0, 0)
-		said(3*time.Hour, 2, 0)
-		said(23*time.Hour, 24, 1)
-		said(time.Hour, 24, 2)
+		wantWarnings(time.Minute, 0, 0)
+		wantWarnings(3*time.Hour, 2, 0)
+		wantWarnings(23*time.Hour, 24, 1)
+		wantWarnings(time.Hour, 24, 2)
 		fresh := issue(t, dir, "fresh", Worker)
 		move(t, fresh.Cert, f.Cert)
 		move(t, fresh.Key, f.Key)
-		said(10*time.Hour, 24, 2)
+		wantWarnings(10*time.Hour, 24, 2)
 		if k.Name() != "fresh" {
-			t.Errorf("the new one is not read: %s", k.Name())
+			t.Errorf("got the certificate of %s, want fresh", k.Name())
 		}
 	})
 }
@@ -58,7 +58,7 @@ func TestRejectionsAreRateLimited(t *testing.T) {
 		t.Helper()
 		unlogged, log := r.Allow(rejectionKey(from(ip, 1_000+int(at/time.Second)), err), start.Add(at))
 		if got := fmt.Sprint(unlogged, log); got != want {
-			t.Errorf("%s after %v, %v: %s, want %s", ip, at, err, got, want)
+			t.Errorf("%s after %v, %v: got %s, want %s", ip, at, err, got, want)
 		}
 	}
 	expired := func(at int) error {

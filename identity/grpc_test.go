@@ -27,8 +27,8 @@ import (
 
 const year = 365 * 24 * time.Hour
 
-// authority makes a CA in a new folder.
-func authority(t *testing.T) string {
+// newCA makes a CA in a new folder.
+func newCA(t *testing.T) string {
 	t.Helper()
 	dir := filepath.Join(t.TempDir(), "ca")
 	if err := MakeCA(dir, 2*year); err != nil {
@@ -94,7 +94,7 @@ func (s *syncBuffer) await(t *testing.T, words ...string) {
 	}
 }
 
-func logged(k *Keeper) *syncBuffer {
+func captureLog(k *Keeper) *syncBuffer {
 	b := &syncBuffer{change: make(chan struct{})}
 	k.LogTo(slog.New(slog.NewTextHandler(b, nil)))
 	return b
@@ -148,13 +148,13 @@ func wantError(t *testing.T, err error, words ...string) {
 	t.Helper()
 	for _, w := range words {
 		if err == nil || !strings.Contains(err.Error(), w) {
-			t.Errorf("want an error with %q, got: %v", w, err)
+			t.Errorf("got %v, want an error with %q", err, w)
 		}
 	}
 }
 
 func TestCallsRequireTheirRole(t *testing.T) {
-	dir := authority(t)
+	dir := newCA(t)
 	var mu sync.Mutex
 	var seen Peer
 	server := open(t, issue(t, dir, "c", Coordinator))
@@ -172,16 +172,16 @@ func TestCallsRequireTheirRole(t *testing.T) {
 	} {
 		err := call(t, address, open(t, issue(t, dir, name, c.roles...)).ClientCredentials(Coordinator))
 		if c.allowed && err != nil {
-			t.Errorf("%s is refused: %v", name, err)
+			t.Errorf("%s was refused: %v", name, err)
 		}
 		if !c.allowed {
 			wantError(t, err, name, "has the role "+string(c.roles[0]), "takes client or operator")
 			if api.CodeOf(err) != api.Forbidden {
-				t.Errorf("the code is %v", api.CodeOf(err))
+				t.Errorf("got the code %v, want FORBIDDEN", api.CodeOf(err))
 			}
 		}
 		if mu.Lock(); seen.Name != name || !slices.Equal(seen.Roles, c.roles) {
-			t.Errorf("%s is seen as %+v", name, seen)
+			t.Errorf("the server sees %s as %+v", name, seen)
 		}
 		mu.Unlock()
 	}
@@ -189,7 +189,7 @@ func TestCallsRequireTheirRole(t *testing.T) {
 
 // The organizational units of a company's own CA are not roles.
 func TestOtherUnitsAreNotRoles(t *testing.T) {
-	dir := authority(t)
+	dir := newCA(t)
 	c, err := newCertificate("staff", []Role{Client}, nil, year)
 	if err != nil {
 		t.Fatal(err)
@@ -203,8 +203,8 @@ func TestOtherUnitsAreNotRoles(t *testing.T) {
 	wantError(t, call(t, address, open(t, f).ClientCredentials(Coordinator)), "staff", "no role", "millrace:ROLE")
 }
 
-func TestClientWantsARole(t *testing.T) {
-	dir := authority(t)
+func TestClientChecksTheServersRole(t *testing.T) {
+	dir := newCA(t)
 	address := serve(t, open(t, issue(t, dir, "w", Worker)).ServerCredentials(), nil, Client)
 	client := open(t, issue(t, dir, "me", Client))
 	wantError(t, call(t, address, client.ClientCredentials(Coordinator)), `w has the role worker`, "needs the role coordinator")
@@ -212,14 +212,14 @@ func TestClientWantsARole(t *testing.T) {
 		t.Error(err)
 	}
 	// A client certificate can't be used by a server.
-	poser := serve(t, open(t, issue(t, dir, "poser", Client)).ServerCredentials(), nil, Client)
-	wantError(t, call(t, poser, client.ClientCredentials(Client)), "poser", "key usage")
+	impostor := serve(t, open(t, issue(t, dir, "impostor", Client)).ServerCredentials(), nil, Client)
+	wantError(t, call(t, impostor, client.ClientCredentials(Client)), "impostor", "key usage")
 }
 
 func TestOtherCAsAreRejectedOnBothSides(t *testing.T) {
-	ours, theirs := authority(t), authority(t)
+	ours, theirs := newCA(t), newCA(t)
 	server := open(t, issue(t, ours, "c", Coordinator))
-	log := logged(server)
+	log := captureLog(server)
 	address := serve(t, server.ServerCredentials(), nil, Client)
 
 	stranger := issue(t, theirs, "stranger", Client)
@@ -228,49 +228,49 @@ func TestOtherCAsAreRejectedOnBothSides(t *testing.T) {
 	trusting.loaded.cas = server.loaded.cas // it trusts the server, but the server doesn't trust it
 	wantError(t, call(t, address, trusting.ClientCredentials(Coordinator)), "tls: bad certificate")
 	log.await(t, "connection refused", "the certificate of stranger was signed by")
-	nobody := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
-	wantError(t, call(t, address, nobody), "certificate required")
+	anonymous := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true})
+	wantError(t, call(t, address, anonymous), "certificate required")
 	log.await(t, "didn't provide a certificate")
 	old := credentials.NewTLS(&tls.Config{InsecureSkipVerify: true, MaxVersion: tls.VersionTLS12})
 	wantError(t, call(t, address, old), "protocol version")
 }
 
-func TestPlainAndTLSDoNotMix(t *testing.T) {
-	dir := authority(t)
+func TestTLSMismatchIsExplained(t *testing.T) {
+	dir := newCA(t)
 	server := open(t, issue(t, dir, "c", Coordinator))
-	log := logged(server)
+	log := captureLog(server)
 	secured := serve(t, server.ServerCredentials(), nil, Client)
 	wantError(t, call(t, secured, insecure.NewCredentials()), plaintextHint)
 	log.await(t, "it does not use TLS")
 	plain := serve(t, insecure.NewCredentials(), nil, Client)
 	wantError(t, call(t, plain, open(t, issue(t, dir, "me", Client)).ClientCredentials(Coordinator)), "does not use TLS", "leave out --tls-cert")
 	if err := call(t, plain, insecure.NewCredentials()); err != nil {
-		t.Errorf("without TLS everybody may call: %v", err)
+		t.Errorf("a plaintext call to a plaintext server failed: %v", err)
 	}
 }
 
-func TestTimesAreChecked(t *testing.T) {
-	dir := authority(t)
+func TestValidityPeriodIsChecked(t *testing.T) {
+	dir := newCA(t)
 	address := serve(t, open(t, issue(t, dir, "c", Coordinator)).ServerCredentials(), nil, Client)
 	for name, c := range map[string]struct {
 		from, to time.Duration
-		says     []string
+		want     []string
 	}{
 		"old":   {-2 * time.Hour, -time.Hour, []string{`old expired at`, "issue a new one"}},
 		"early": {time.Hour, 2 * time.Hour, []string{`early is not valid before`, "check the clocks"}},
 	} {
-		f := sealed(t, dir, name, c.from, c.to, Coordinator)
+		f := issueBetween(t, dir, name, c.from, c.to, Coordinator)
 		_, err := Open(f)
-		wantError(t, err, append(c.says, f.Cert)...)
+		wantError(t, err, append(c.want, f.Cert)...)
 		stale := open(t, issue(t, dir, name+" later", Client))
 		stale.loaded.cert = *pair(t, f)
 		server := serve(t, stale.ServerCredentials(), nil, Client)
-		wantError(t, call(t, server, open(t, issue(t, dir, name+"'s client", Client)).ClientCredentials(Coordinator)), c.says...)
+		wantError(t, call(t, server, open(t, issue(t, dir, name+"'s client", Client)).ClientCredentials(Coordinator)), c.want...)
 		wantError(t, call(t, address, stale.ClientCredentials(Coordinator)), "tls: bad certificate")
 	}
 }
 
-func sealed(t *testing.T, dir, name string, from, to time.Duration, roles ...Role) Files {
+func issueBetween(t *testing.T, dir, name string, from, to time.Duration, roles ...Role) Files {
 	t.Helper()
 	c, err := newCertificate(name, roles, nil, year)
 	if err != nil {
@@ -311,11 +311,11 @@ func move(t *testing.T, from, to string) {
 // When a server's files change, open connections continue and new ones get the new
 // certificate. While the files don't match, the old certificate stays in use.
 func TestCertificatesRotate(t *testing.T) {
-	dir := authority(t)
+	dir := newCA(t)
 	f := issue(t, dir, "before", Coordinator)
 	next := issue(t, dir, "after", Coordinator)
 	server := open(t, f)
-	log := logged(server)
+	log := captureLog(server)
 	address := serve(t, server.ServerCredentials(), nil, Client)
 	client := open(t, issue(t, dir, "me", Client))
 
@@ -327,22 +327,22 @@ func TestCertificatesRotate(t *testing.T) {
 	if err := check(); err != nil {
 		t.Fatal(err)
 	}
-	shows := func() string { return servedName(t, address, client) }
-	if name := shows(); name != "before" {
-		t.Errorf("it shows %s at first", name)
+	served := func() string { return servedName(t, address, client) }
+	if name := served(); name != "before" {
+		t.Errorf("before the rotation: got the certificate %q, want the old one", name)
 	}
 	move(t, next.Cert, f.Cert)
-	if name := shows(); name != "before" {
-		t.Errorf("it shows %s while the key does not fit", name)
+	if name := served(); name != "before" {
+		t.Errorf("with a mismatched key: got the certificate %q, want the old one", name)
 	}
 	log.await(t, "do not match")
 	move(t, next.Key, f.Key)
-	if name := shows(); name != "after" {
-		t.Errorf("it shows %s in the end", name)
+	if name := served(); name != "after" {
+		t.Errorf("after the rotation: got the certificate %q, want the new one", name)
 	}
 	log.await(t, "certificate changed")
 	if err := check(); err != nil {
-		t.Errorf("the connection that stood: %v", err)
+		t.Errorf("the established connection broke: %v", err)
 	}
 }
 
@@ -359,7 +359,7 @@ func servedName(t *testing.T, address string, as *Keeper) string {
 
 // During a CA rotation, the CA file holds both CAs.
 func TestCAsRotate(t *testing.T) {
-	before, after := authority(t), authority(t)
+	before, after := newCA(t), newCA(t)
 	f := issue(t, before, "c", Coordinator)
 	address := serve(t, open(t, f).ServerCredentials(), nil, Client)
 	newcomer := issue(t, after, "me", Client)
@@ -369,7 +369,7 @@ func TestCAsRotate(t *testing.T) {
 	}
 	client := open(t, newcomer).ClientCredentials(Coordinator)
 	if err := call(t, address, client); err == nil {
-		t.Error("a stranger is let in")
+		t.Error("the server accepted a certificate of an unknown CA")
 	}
 	move(t, newcomer.CA, f.CA)
 	if err := call(t, address, client); err != nil {
@@ -388,7 +388,7 @@ func read(t *testing.T, path string) []byte {
 
 // A member's certificate can't sign other certificates.
 func TestMembersCannotSign(t *testing.T) {
-	dir := authority(t)
+	dir := newCA(t)
 	w := issue(t, dir, "w", Worker)
 	c, err := newCertificate("root", []Role{Operator}, nil, year/2)
 	if err != nil {
@@ -408,6 +408,6 @@ func TestMembersCannotSign(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := Open(f); err == nil {
-		t.Error("a worker's word is taken for a CA's")
+		t.Error("Open accepted a certificate that a worker signed")
 	}
 }

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-func TestFilesOfACA(t *testing.T) {
-	dir := authority(t)
+func TestKeysArePrivateAndNeverOverwritten(t *testing.T) {
+	dir := newCA(t)
 	f := issue(t, dir, "w 1", Worker, Client)
 	for path, mode := range map[string]os.FileMode{f.Key: 0o600, filepath.Join(dir, caKey): 0o600, f.Cert: 0o644, f.CA: 0o644} {
 		info, err := os.Stat(path)
@@ -17,11 +17,11 @@ func TestFilesOfACA(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := info.Mode().Perm(); got&^mode != 0 {
-			t.Errorf("%s has mode %v", path, got)
+			t.Errorf("%s has the mode %v, want at most %v", path, got, mode)
 		}
 	}
 	if k := open(t, f); k.Name() != "w 1" {
-		t.Errorf("the name is %s", k.Name())
+		t.Errorf("got the name %q, want \"w 1\"", k.Name())
 	}
 	wantError(t, MakeCA(dir, year), "ca.crt already exists")
 	_, err := Issue(dir, "w 1", []Role{Worker}, nil, year)
@@ -33,12 +33,12 @@ func TestFilesOfACA(t *testing.T) {
 	wantError(t, err, "w 1.key already exists")
 }
 
-func TestBadRequestsAreRefused(t *testing.T) {
-	dir := authority(t)
+func TestIssueRejectsInvalidArguments(t *testing.T) {
+	dir := newCA(t)
 	for name, c := range map[string]struct {
 		roles    []Role
 		validity time.Duration
-		says     string
+		want     string
 	}{
 		"":                      {[]Role{Worker}, year, "the name"},
 		"../w":                  {[]Role{Worker}, year, "can't be a path"},
@@ -51,14 +51,14 @@ func TestBadRequestsAreRefused(t *testing.T) {
 		"older than its CA":     {[]Role{Worker}, 3 * year, "outlive the CA"},
 	} {
 		_, err := Issue(dir, name, c.roles, nil, c.validity)
-		wantError(t, err, c.says)
+		wantError(t, err, c.want)
 	}
 	_, err := Issue(t.TempDir(), "w", []Role{Worker}, nil, year)
 	wantError(t, err, "the CA in")
 }
 
 func TestOpenErrors(t *testing.T) {
-	dir, other := authority(t), authority(t)
+	dir, other := newCA(t), newCA(t)
 	f, stranger := issue(t, dir, "w", Worker), issue(t, other, "s", Worker)
 	for want, files := range map[string]Files{
 		"--tls-key is missing":       {Cert: f.Cert, CA: f.CA},
@@ -76,8 +76,8 @@ func TestOpenErrors(t *testing.T) {
 }
 
 // A CA and its certificates can be created with the same validity, one after the other.
-func TestCertificatesEndWithTheirCA(t *testing.T) {
-	dir := authority(t)
+func TestCertificateMayHaveTheValidityOfItsCA(t *testing.T) {
+	dir := newCA(t)
 	f, err := Issue(dir, "w", []Role{Worker}, nil, 2*year)
 	if err != nil {
 		t.Fatal(err)
@@ -86,14 +86,14 @@ func TestCertificatesEndWithTheirCA(t *testing.T) {
 }
 
 func TestHostsBecomeAlternativeNames(t *testing.T) {
-	dir := authority(t)
+	dir := newCA(t)
 	f, err := Issue(dir, "c", []Role{Coordinator}, []string{"mill.example", "10.0.0.1", "::1"}, year)
 	if err != nil {
 		t.Fatal(err)
 	}
 	leaf := open(t, f).loaded.cert.Leaf
 	if len(leaf.DNSNames) != 1 || len(leaf.IPAddresses) != 2 {
-		t.Errorf("names %v, addresses %v", leaf.DNSNames, leaf.IPAddresses)
+		t.Errorf("got the names %v and the addresses %v, want 1 and 2", leaf.DNSNames, leaf.IPAddresses)
 	}
 }
 
@@ -101,7 +101,7 @@ func TestExposure(t *testing.T) {
 	for _, c := range []struct {
 		listen             string
 		tls, key, insecure bool
-		says               []string
+		want               []string
 	}{
 		{"127.0.0.1:7", false, false, false, nil},
 		{"localhost:7", false, false, false, nil},
@@ -117,13 +117,13 @@ func TestExposure(t *testing.T) {
 		err := CheckExposure(Coordinator, c.tls, c.key, c.insecure, c.listen)
 		if open := Exposure(Coordinator, c.tls, c.key, c.listen); err != nil && c.listen != "7" && !strings.HasPrefix(err.Error(), open+": ") ||
 			err == nil && (open != "") != c.insecure {
-			t.Errorf("on %s there is open: %q", c.listen, open)
+			t.Errorf("on %s, Exposure returns %q, which disagrees with CheckExposure", c.listen, open)
 		}
-		if c.says == nil && err != nil {
-			t.Errorf("%s is refused: %v", c.listen, err)
+		if c.want == nil && err != nil {
+			t.Errorf("%s was rejected: %v", c.listen, err)
 		}
-		if c.says != nil {
-			wantError(t, err, c.says...)
+		if c.want != nil {
+			wantError(t, err, c.want...)
 		}
 	}
 }

@@ -26,11 +26,11 @@ func tryRefresh(t *testing.T, o *Own, address, name string) error {
 
 // A token is exchanged for a certificate. The certificate is renewed with a new key, only
 // after two thirds of its lifetime.
-func TestAnOwnCertificateRenewsItself(t *testing.T) {
-	dir := authority(t)
-	short, _ := signing(t, dir, time.Minute) // due at once, because it is backdated by an hour
-	long, _ := signing(t, dir, 24*time.Hour)
-	o := holder(t, dir, "token-1", nil, Worker)
+func TestRefreshRenewsWhenDue(t *testing.T) {
+	dir := newCA(t)
+	short, _ := startSigner(t, dir, time.Minute) // due at once, because it is backdated by an hour
+	long, _ := startSigner(t, dir, 24*time.Hour)
+	o := ownWithToken(t, dir, "token-1", nil, Worker)
 	serial := func() string {
 		leaf, err := o.leaf()
 		if err != nil {
@@ -42,25 +42,25 @@ func TestAnOwnCertificateRenewsItself(t *testing.T) {
 	for _, address := range []string{short, short, long} {
 		refresh(t, o, address, "w1")
 		if now := serial(); seen[now] {
-			t.Errorf("it is still %s", now)
+			t.Errorf("the certificate %s was not renewed", now)
 		} else {
 			seen[now] = true
 		}
 	}
 	refresh(t, o, long, "w1")
 	if !seen[serial()] {
-		t.Error("it is renewed though it has time")
+		t.Error("the certificate was renewed before it was due")
 	}
 	info, err := os.Stat(o.Files().Key)
 	if err != nil || info.Mode().Perm() != 0o600 {
-		t.Errorf("the key has mode %v, %v", info.Mode(), err)
+		t.Errorf("the key has the mode %v, %v; want 0600", info.Mode(), err)
 	}
 }
 
 // A certificate outlives its token, and a newer token replaces it.
 func TestExpiredToken(t *testing.T) {
-	dir := authority(t)
-	address, _ := signing(t, dir, 24*time.Hour)
+	dir := newCA(t)
+	address, _ := startSigner(t, dir, 24*time.Hour)
 	read := func(valid time.Duration) *Token {
 		tok, err := ReadToken(token(t, dir, valid))
 		if err != nil {
@@ -68,8 +68,8 @@ func TestExpiredToken(t *testing.T) {
 		}
 		return tok
 	}
-	over, home := read(1), t.TempDir()
-	_, err := OpenOwn(home, over)
+	expired, home := read(1), t.TempDir()
+	_, err := OpenOwn(home, expired)
 	wantError(t, err, "the token anna expired at", "create another one")
 	o, err := OpenOwn(home, read(time.Hour))
 	if err != nil {
@@ -80,13 +80,13 @@ func TestExpiredToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := OpenOwn(home, over); err != nil {
-		t.Errorf("with a certificate: %v", err)
+	if _, err := OpenOwn(home, expired); err != nil {
+		t.Errorf("an expired token beside a valid certificate: %v", err)
 	}
 	if now, err := o.leaf(); err != nil || !now.Equal(mine) {
-		t.Errorf("an old token takes its place: %v", err)
+		t.Errorf("an expired token replaced the certificate: %v", err)
 	}
-	other, err := ReadToken(token(t, authority(t), time.Hour))
+	other, err := ReadToken(token(t, newCA(t), time.Hour))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,20 +94,20 @@ func TestExpiredToken(t *testing.T) {
 		t.Fatal(err)
 	}
 	if now, err := o.leaf(); err != nil || !peerOf(now).Has(Newcomer) {
-		t.Errorf("another fleet's token does not: %v", err)
+		t.Errorf("another fleet's token didn't replace the certificate: %v", err)
 	}
 	wantError(t, tryRefresh(t, o, address, ""), "was signed by", "use certificates of one CA")
 }
 
 // A failed renewal is an error for a token, but not for a valid certificate.
 func TestRenewalWithoutACoordinator(t *testing.T) {
-	dir := authority(t)
-	short, _ := signing(t, dir, time.Minute)
-	o := holder(t, dir, "anna", nil, Client)
-	nobody := func() (Conn, error) { return nil, api.Errorf(api.Unavailable, "nobody is there") }
-	wantError(t, o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), nobody), "nobody is there")
+	dir := newCA(t)
+	short, _ := startSigner(t, dir, time.Minute)
+	o := ownWithToken(t, dir, "anna", nil, Client)
+	unreachable := func() (Conn, error) { return nil, api.Errorf(api.Unavailable, "no coordinator answers") }
+	wantError(t, o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable), "no coordinator answers")
 	refresh(t, o, short, "")
-	if err := o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), nobody); err != nil {
+	if err := o.Refresh(t.Context(), "", slog.New(slog.DiscardHandler), unreachable); err != nil {
 		t.Error(err)
 	}
 }

@@ -37,8 +37,8 @@ func (s signerService) RenewCertificate(ctx context.Context, r *pb.RenewCertific
 	return &pb.RenewCertificateResponse{Certificate: der, Authorities: s.authorities()}, nil
 }
 
-// signing starts a server that signs with the CA in a folder.
-func signing(t *testing.T, dir string, valid time.Duration) (address string, k *Keeper) {
+// startSigner starts a server that signs with the CA in a folder.
+func startSigner(t *testing.T, dir string, valid time.Duration) (address string, k *Keeper) {
 	t.Helper()
 	k = open(t, issue(t, dir, "c-"+rand.Text(), Coordinator))
 	signer, err := k.Signer(filepath.Join(dir, caKey), valid)
@@ -74,8 +74,8 @@ func freshKey(t testing.TB) *ecdsa.PrivateKey {
 	return key
 }
 
-// holder returns an Own that holds a new token.
-func holder(t *testing.T, dir, name string, groups []string, roles ...Role) *Own {
+// ownWithToken returns an Own that holds a new token.
+func ownWithToken(t *testing.T, dir, name string, groups []string, roles ...Role) *Own {
 	t.Helper()
 	text, err := NewToken(AuthorityIn(dir), TokenSpec{Name: name, Roles: roles, Groups: groups, Valid: time.Hour})
 	if err != nil {
@@ -94,8 +94,8 @@ func holder(t *testing.T, dir, name string, groups []string, roles ...Role) *Own
 
 // A request can't add roles or groups, and only a worker can choose its name.
 func TestRequestsCannotEscalate(t *testing.T) {
-	dir := authority(t)
-	address, _ := signing(t, dir, time.Hour)
+	dir := newCA(t)
+	address, _ := startSigner(t, dir, time.Hour)
 	greedy := pkix.Name{CommonName: "greedy", OrganizationalUnit: []string{
 		"millrace:operator", "millrace:coordinator", "millrace:worker", "millrace-promise:operator", "millrace-group:admins",
 	}}
@@ -105,9 +105,9 @@ func TestRequestsCannotEscalate(t *testing.T) {
 		roles  []Role
 		groups []string
 	}{
-		"a client's token":       {holder(t, dir, "anna", []string{"data"}, Client).Files(), "anna", []Role{Client}, []string{"data"}},
-		"a worker's token":       {holder(t, dir, "token-1", nil, Worker).Files(), "greedy", []Role{Worker}, nil},
-		"a token for both":       {holder(t, dir, "bob", nil, Worker, Client).Files(), "bob", []Role{Worker, Client}, nil},
+		"a client's token":       {ownWithToken(t, dir, "anna", []string{"data"}, Client).Files(), "anna", []Role{Client}, []string{"data"}},
+		"a worker's token":       {ownWithToken(t, dir, "token-1", nil, Worker).Files(), "greedy", []Role{Worker}, nil},
+		"a token for both":       {ownWithToken(t, dir, "bob", nil, Worker, Client).Files(), "bob", []Role{Worker, Client}, nil},
 		"a client's certificate": {issue(t, dir, "carla", Client), "carla", []Role{Client}, nil},
 		"a worker's certificate": {issue(t, dir, "w1", Worker), "w1", []Role{Worker}, nil},
 	} {
@@ -122,32 +122,32 @@ func TestRequestsCannotEscalate(t *testing.T) {
 			t.Fatal(err)
 		}
 		if p := peerOf(cert); p.Name != c.name || !slices.Equal(p.Roles, c.roles) || !slices.Equal(p.Groups, c.groups) || cert.IsCA {
-			t.Errorf("%s becomes %+v", what, p)
+			t.Errorf("%s: got %+v, want %s with the roles %v and the groups %v", what, p, c.name, c.roles, c.groups)
 		}
 	}
 }
 
 func TestBadSigningRequests(t *testing.T) {
-	dir := authority(t)
-	address, _ := signing(t, dir, time.Hour)
-	conn := connect(t, address, open(t, holder(t, dir, "token-1", nil, Worker).Files()).ClientCredentials(Coordinator))
-	slow, err := rsa.GenerateKey(rand.Reader, 2048)
+	dir := newCA(t)
+	address, _ := startSigner(t, dir, time.Hour)
+	conn := connect(t, address, open(t, ownWithToken(t, dir, "token-1", nil, Worker).Files()).ClientCredentials(Coordinator))
+	rsaKey, err := rsa.GenerateKey(rand.Reader, 2048)
 	if err != nil {
 		t.Fatal(err)
 	}
 	stolen := csr(t, freshKey(t), pkix.Name{CommonName: "w"})
 	stolen[len(stolen)-1] ^= 1 // an invalid signature: the sender doesn't hold the key
-	for says, request := range map[string][]byte{
+	for want, request := range map[string][]byte{
 		"asn1":            []byte("what"),
 		"may have 4096":   make([]byte, maxRequestBytes+1),
-		"RSA":             csr(t, slow, pkix.Name{CommonName: "w"}),
+		"RSA":             csr(t, rsaKey, pkix.Name{CommonName: "w"}),
 		"can't be a path": csr(t, freshKey(t), pkix.Name{CommonName: "../w"}),
 		"verification":    stolen,
 	} {
 		_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: request})
-		wantError(t, err, says)
+		wantError(t, err, want)
 		if api.CodeOf(err) != api.Invalid {
-			t.Errorf("%s: the code is %v", says, api.CodeOf(err))
+			t.Errorf("%s: got the code %v, want INVALID", want, api.CodeOf(err))
 		}
 	}
 }
@@ -158,24 +158,24 @@ func FuzzSigningRequest(f *testing.F) {
 		f.Fatal(err)
 	}
 	f.Add(der)
-	shown := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{promisePrefix + "worker", unitPrefix + "newcomer"}}}
+	presented := &x509.Certificate{Subject: pkix.Name{CommonName: "token-1", OrganizationalUnit: []string{promisePrefix + "worker", unitPrefix + "newcomer"}}}
 	f.Fuzz(func(t *testing.T, der []byte) {
 		r, err := readRequest(der)
 		if err != nil {
 			return
 		}
-		c, err := successor(shown, r.Subject.CommonName, time.Hour)
+		c, err := successor(presented, r.Subject.CommonName, time.Hour)
 		if err != nil {
 			return
 		}
 		if p := peerOf(c); !slices.Equal(p.Roles, []Role{Worker}) || p.token != "token-1" || strings.Contains(p.Name, "/") {
-			t.Errorf("it becomes %+v", p)
+			t.Errorf("got %+v, want a worker of token-1 with a valid name", p)
 		}
 	})
 }
 
-func TestACoordinatorRenewsItsOwnCertificate(t *testing.T) {
-	dir := authority(t)
+func TestCoordinatorRenewsItsOwnCertificate(t *testing.T) {
+	dir := newCA(t)
 	c, err := newCertificate("c", []Role{Coordinator}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
@@ -187,7 +187,7 @@ func TestACoordinatorRenewsItsOwnCertificate(t *testing.T) {
 	}
 	_, err = Open(files)
 	wantError(t, err, "expired")
-	stranger := AuthorityIn(authority(t))
+	stranger := AuthorityIn(newCA(t))
 	wantError(t, RenewOwn(Files{files.Cert, files.Key, stranger.Cert}, stranger.Key), "was not signed with")
 	var versions [2]string
 	for i := range versions {

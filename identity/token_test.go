@@ -19,20 +19,20 @@ func token(t testing.TB, dir string, valid time.Duration) string {
 	return text
 }
 
-func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
-	dir := authority(t)
+func TestReadTokenRejectsMalformedText(t *testing.T) {
+	dir := newCA(t)
 	text := token(t, dir, time.Hour)
 	if got, err := ReadToken(" " + text + "\n"); err != nil || got.Name() != "anna" || len(got.gossipKeys) != 0 {
-		t.Errorf("%+v, %v", got, err)
+		t.Errorf("got %+v, %v; want anna's token without gossip keys", got, err)
 	}
 	for n := range len(text) {
 		if _, err := ReadToken(text[:n]); err == nil {
-			t.Errorf("%d of %d bytes are taken for a token", n, len(text))
+			t.Errorf("ReadToken accepted the first %d of %d bytes", n, len(text))
 		}
 	}
 	got, err := ReadToken(text)
 	if err != nil || got.For(Operator, Client) != nil {
-		t.Errorf("%v, %v", got, err)
+		t.Errorf("got %v, %v; want a token for a client", got, err)
 	}
 	wantError(t, got.For(Worker), "the token anna is for a client", "a worker token is needed")
 	_, err = ReadToken(text[:len(text)-9])
@@ -44,25 +44,25 @@ func TestTokensAreReadWholeOrNotAtAll(t *testing.T) {
 }
 
 // A token can't be assembled from parts of other tokens.
-func TestForgedTokens(t *testing.T) {
-	ours, theirs := parts(t, token(t, authority(t), time.Hour)), parts(t, token(t, authority(t), time.Hour))
-	for says, w := range map[string]encodedToken{
+func TestForgedTokensAreRejected(t *testing.T) {
+	ours, theirs := decodeToken(t, token(t, newCA(t), time.Hour)), decodeToken(t, token(t, newCA(t), time.Hour))
+	for want, w := range map[string]encodedToken{
 		"does not match":  {theirs.Seed, ours.Certificate, ours.Authorities, nil, Addresses{}},
 		"none of its CAs": {ours.Seed, ours.Certificate, theirs.Authorities, nil, Addresses{}},
 		"wrong size":      {ours.Seed[1:], ours.Certificate, ours.Authorities, nil, Addresses{}},
 	} {
-		_, err := ReadToken(whole(t, w))
-		wantError(t, err, says)
+		_, err := ReadToken(encodeToken(t, w))
+		wantError(t, err, want)
 	}
-	bent := bytes.Replace(ours.Certificate, []byte("client"), []byte("worker"), 1)
-	if bytes.Equal(bent, ours.Certificate) {
+	tampered := bytes.Replace(ours.Certificate, []byte("client"), []byte("worker"), 1)
+	if bytes.Equal(tampered, ours.Certificate) {
 		t.Fatal("the certificate does not name its role")
 	}
-	_, err := ReadToken(whole(t, encodedToken{ours.Seed, bent, ours.Authorities, nil, Addresses{}}))
+	_, err := ReadToken(encodeToken(t, encodedToken{ours.Seed, tampered, ours.Authorities, nil, Addresses{}}))
 	wantError(t, err, "none of its CAs signed it")
 }
 
-func parts(t *testing.T, text string) (w encodedToken) {
+func decodeToken(t *testing.T, text string) (w encodedToken) {
 	t.Helper()
 	der, err := base64.RawURLEncoding.DecodeString(strings.TrimPrefix(text, TokenPrefix))
 	if err == nil {
@@ -74,7 +74,7 @@ func parts(t *testing.T, text string) (w encodedToken) {
 	return w
 }
 
-func whole(t *testing.T, w encodedToken) string {
+func encodeToken(t *testing.T, w encodedToken) string {
 	t.Helper()
 	der, err := asn1.Marshal(w)
 	if err != nil {
@@ -83,9 +83,9 @@ func whole(t *testing.T, w encodedToken) string {
 	return TokenPrefix + base64.RawURLEncoding.EncodeToString(der)
 }
 
-func TestBadTokensAreNotMade(t *testing.T) {
-	dir := authority(t)
-	for says, c := range map[string]struct {
+func TestNewTokenRejectsInvalidSpecs(t *testing.T) {
+	dir := newCA(t)
+	for want, c := range map[string]struct {
 		role  Role
 		group string
 		keys  int
@@ -96,7 +96,7 @@ func TestBadTokensAreNotMade(t *testing.T) {
 		"but the limit is":    {Worker, "g", maxTokenBytes},
 	} {
 		_, err := NewToken(AuthorityIn(dir), TokenSpec{Name: "x", Roles: []Role{c.role}, Groups: []string{c.group}, GossipKeys: make([]byte, c.keys), Valid: time.Hour})
-		wantError(t, err, says)
+		wantError(t, err, want)
 	}
 }
 
@@ -113,7 +113,7 @@ func FuzzReadToken(f *testing.F) {
 	f.Fuzz(func(t *testing.T, der []byte) {
 		read, err := ReadToken(TokenPrefix + base64.RawURLEncoding.EncodeToString(der))
 		if err == nil && (!read.signed(read.cert.Leaf) || len(read.authorities()) == 0) {
-			t.Errorf("a token of nobody is taken: %s", read.Name())
+			t.Errorf("ReadToken accepted the token %s, which none of its CAs signed", read.Name())
 		}
 	})
 }

@@ -68,7 +68,7 @@ func (k *Keeper) accept(chain []*x509.Certificate, usage x509.ExtKeyUsage) error
 	return k.bans.Check(peerOf(chain[0]))
 }
 
-// verify checks a certificate's chain. Its errors tell the operator what to do.
+// verify checks a certificate's chain. Its errors name the fix.
 func (m *keyMaterial) verify(c *x509.Certificate, usage x509.ExtKeyUsage, intermediates []*x509.Certificate) error {
 	pool := x509.NewCertPool()
 	for _, b := range intermediates {

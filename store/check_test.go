@@ -15,39 +15,39 @@ import (
 	"github.com/millrace/millrace/store/storetest"
 )
 
-// liar is a store that violates one guarantee.
-type liar struct {
+// unfitStore is a store that violates one guarantee.
+type unfitStore struct {
 	*store.Memory
-	overwrites  bool // Create replaces an existing object
-	checksFirst bool // Create checks for the name, and writes later
-	forgets     bool // Create loses the object
+	overwrites   bool // Create replaces an existing object
+	checksFirst  bool // Create checks for the name, and writes later
+	losesObjects bool // Create loses the object
 }
 
-func (l liar) Create(ctx context.Context, name string, content io.Reader) error {
-	_, err := l.Memory.Read(ctx, name, 0, 0)
+func (s unfitStore) Create(ctx context.Context, name string, content io.Reader) error {
+	_, err := s.Memory.Read(ctx, name, 0, 0)
 	free := errors.Is(err, store.ErrMissing)
 	<-time.After(20 * time.Millisecond)
-	if l.overwrites || l.checksFirst && free {
-		l.Memory.Delete(ctx, name) //nolint:errcheck // it can't fail
+	if s.overwrites || s.checksFirst && free {
+		s.Memory.Delete(ctx, name) //nolint:errcheck // it can't fail
 	}
-	if err := l.Memory.Create(ctx, name, content); err != nil || !l.forgets {
+	if err := s.Memory.Create(ctx, name, content); err != nil || !s.losesObjects {
 		return err
 	}
-	return l.Memory.Delete(ctx, name)
+	return s.Memory.Delete(ctx, name)
 }
 
-func TestCheckFindsLiars(t *testing.T) {
-	for _, l := range []liar{{overwrites: true}, {checksFirst: true}, {forgets: true}} {
+func TestCheckFindsUnfitStores(t *testing.T) {
+	for _, s := range []unfitStore{{overwrites: true}, {checksFirst: true}, {losesObjects: true}} {
 		synctest.Test(t, func(t *testing.T) {
-			l.Memory = store.NewMemory()
-			if err := store.Check(t.Context(), l); !errors.Is(err, store.ErrUnfit) {
-				t.Errorf("%+v: %v", l, err)
+			s.Memory = store.NewMemory()
+			if err := store.Check(t.Context(), s); !errors.Is(err, store.ErrUnfit) {
+				t.Errorf("%+v: got %v, want ErrUnfit", s, err)
 			}
 		})
 	}
 }
 
-// Check deletes the old objects of interrupted checks.
+// An interrupted Check leaves its objects behind.
 func TestCheckDeletesStaleObjects(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := store.NewMemory()
@@ -65,7 +65,7 @@ func TestCheckDeletesStaleObjects(t *testing.T) {
 			left = append(left, o.Name)
 		}
 		if !slices.Equal(left, []string{"check/young/one", "log/1"}) {
-			t.Errorf("%v are left", left)
+			t.Errorf("got %v, want check/young/one and log/1", left)
 		}
 	})
 }
@@ -80,53 +80,52 @@ func race(ctx context.Context, a, b store.Store) error {
 	return errors.Join(errs...)
 }
 
-// split makes Create atomic only within one process, as gocloud's folder store does.
-type split struct {
+// localCreate makes Create atomic only within one process, as gocloud's folder store does.
+type localCreate struct {
 	store.Store
-	mine map[string]bool
-	mu   sync.Mutex
+	created map[string]bool
+	mu      sync.Mutex
 }
 
-func (s *split) Create(ctx context.Context, name string, content io.Reader) error {
+func (s *localCreate) Create(ctx context.Context, name string, content io.Reader) error {
 	if !strings.Contains(name, "/object/") {
 		return s.Store.Create(ctx, name, content)
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.mine[name] {
+	if s.created[name] {
 		return store.ErrExists
 	}
-	s.mine[name] = true
+	s.created[name] = true
 	return nil
 }
 
-func TestRaceFindsLiars(t *testing.T) {
+func TestRaceFindsNonAtomicCreate(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		m := store.NewMemory()
-		a, b := &split{Store: m, mine: map[string]bool{}}, &split{Store: m, mine: map[string]bool{}}
+		a, b := &localCreate{Store: m, created: map[string]bool{}}, &localCreate{Store: m, created: map[string]bool{}}
 		if err := store.Check(t.Context(), a); err != nil {
-			t.Errorf("one process sees what only two can: %v", err)
+			t.Errorf("Check found a fault that needs two processes: %v", err)
 		}
 		if err := race(t.Context(), a, b); !errors.Is(err, store.ErrUnfit) {
-			t.Errorf("%v", err)
+			t.Errorf("got %v, want ErrUnfit", err)
 		}
 	})
 }
 
-func TestRaceAlone(t *testing.T) {
+func TestRaceTimesOutWithoutAPeer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
 		err := store.Race(ctx, store.NewMemory(), "ab")
 		if !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, store.ErrUnfit) {
-			t.Error(err)
+			t.Errorf("got %v, want a timeout that is not ErrUnfit", err)
 		}
 	})
 }
 
-// Transient errors never make a store unfit.
 func TestTransientErrorsAreNotUnfit(t *testing.T) {
-	ended := map[bool]int{}
+	runs := map[bool]int{}
 	for seed := range uint64(50) {
 		synctest.Test(t, func(t *testing.T) {
 			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -136,10 +135,10 @@ func TestTransientErrorsAreNotUnfit(t *testing.T) {
 			if errors.Is(err, store.ErrUnfit) {
 				t.Errorf("seed %d: %v", seed, err)
 			}
-			ended[err == nil]++
+			runs[err == nil]++
 		})
 	}
-	if ended[true] == 0 || ended[false] == 0 {
-		t.Errorf("with and without faults: %v", ended)
+	if runs[true] == 0 || runs[false] == 0 {
+		t.Errorf("got the runs %v by success, want both successes and failures", runs)
 	}
 }

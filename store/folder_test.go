@@ -7,7 +7,7 @@ import (
 )
 
 // Linking the same file again succeeds, as after a lost NFS reply. Linking another file fails.
-func TestLinkedTwice(t *testing.T) {
+func TestPublishIsIdempotent(t *testing.T) {
 	f, err := OpenFolder(t.TempDir())
 	if err != nil {
 		t.Fatal(err)
@@ -25,6 +25,6 @@ func TestLinkedTwice(t *testing.T) {
 		}
 	}
 	if err := f.publish(files[1], "a/b"); !errors.Is(err, ErrExists) {
-		t.Errorf("%v, want %v", err, ErrExists)
+		t.Errorf("got %v, want %v", err, ErrExists)
 	}
 }

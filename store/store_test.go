@@ -42,7 +42,7 @@ func TestFolder(t *testing.T) {
 }
 
 // Opening a folder removes old temporary files and keeps recent ones. List ignores both.
-func TestTemporaryFiles(t *testing.T) {
+func TestOpenRemovesOldTemporaryFiles(t *testing.T) {
 	where := t.TempDir()
 	s, err := store.OpenFolder(where)
 	if err != nil {
@@ -66,15 +66,15 @@ func TestTemporaryFiles(t *testing.T) {
 	defer again.Close()
 	left, _ := os.ReadDir(filepath.Dir(old))
 	if len(left) != 1 || left[0].Name() != "young" {
-		t.Errorf("%v are left", left)
+		t.Errorf("got the files %v, want only young", left)
 	}
 	for o := range again.List(t.Context(), "", "") {
-		t.Errorf("%s is listed", o.Name)
+		t.Errorf("List returns the temporary file %s", o.Name)
 	}
 }
 
 // Delete removes empty folders without breaking concurrent creates.
-func TestEmptyFolders(t *testing.T) {
+func TestDeleteRemovesEmptyFolders(t *testing.T) {
 	where := t.TempDir()
 	s, err := store.OpenScratch(where)
 	if err != nil {
@@ -95,12 +95,12 @@ func TestEmptyFolders(t *testing.T) {
 	}
 	group.Wait()
 	if left, _ := os.ReadDir(where); len(left) != 1 {
-		t.Errorf("%v are left", left)
+		t.Errorf("got the entries %v, want only the folder for temporary files", left)
 	}
 }
 
 // A symbolic link can't lead out of the folder.
-func TestNoEscape(t *testing.T) {
+func TestSymlinksCannotEscape(t *testing.T) {
 	where, outside := t.TempDir(), t.TempDir()
 	s, err := store.OpenFolder(where)
 	if err != nil {
@@ -111,6 +111,6 @@ func TestNoEscape(t *testing.T) {
 		t.Skip(err)
 	}
 	if err := s.Create(t.Context(), "out/x", strings.NewReader("x")); err == nil {
-		t.Error("an object was created outside")
+		t.Error("Create followed a link out of the store")
 	}
 }

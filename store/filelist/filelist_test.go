@@ -14,27 +14,27 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// watched is a store that counts the bytes requested from it, and can fail.
-type watched struct {
+// countingStore is a store that counts the bytes requested from it, and can fail.
+type countingStore struct {
 	store.Store
 	requested int64
 	err       error
 }
 
-func (w *watched) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (w *countingStore) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	if w.requested += length; w.err != nil {
 		return nil, w.err
 	}
 	return w.Store.Read(ctx, name, offset, length)
 }
 
-// written stores a list of files of 10 bytes, whose paths are a prefix and their index.
-func written(t *testing.T, files int, prefix string) (*watched, *pb.FileList) {
+// writeList stores a list of files of 10 bytes, whose paths are a prefix and their index.
+func writeList(t *testing.T, files int, prefix string) (*countingStore, *pb.FileList) {
 	fragments := make([]*pb.Fragment, files)
 	for i := range fragments {
 		fragments[i] = &pb.Fragment{Path: fmt.Sprint(prefix, i), Extent: 10}
 	}
-	s := &watched{Store: store.NewMemory()}
+	s := &countingStore{Store: store.NewMemory()}
 	list, err := Write(t.Context(), s, "list", fragments)
 	if err != nil {
 		t.Fatal(err)
@@ -58,7 +58,7 @@ func split(fragment uint32, from, to int64) *pb.Split {
 }
 
 func TestSplits(t *testing.T) {
-	s, list := written(t, 2*blockFiles+1, "/")
+	s, list := writeList(t, 2*blockFiles+1, "/")
 	for _, test := range []struct {
 		ends []*pb.Split
 		want string // empty if the list lacks the splits
@@ -71,13 +71,13 @@ func TestSplits(t *testing.T) {
 		{[]*pb.Split{split(7, 0, 11)}, ""},
 	} {
 		if got, err := splitsOf(t, NewReader(s), list, test.ends...); got != test.want || errors.Is(err, ErrDamaged) != (got == "") {
-			t.Errorf("%v: %q, %v; want %q", test.ends, got, err, test.want)
+			t.Errorf("%v: got %q, %v; want %q", test.ends, got, err, test.want)
 		}
 	}
 }
 
-func TestAReaderFetchesOneBlockOnce(t *testing.T) {
-	s, list := written(t, 20*blockFiles, "/")
+func TestReaderFetchesABlockOnce(t *testing.T) {
+	s, list := writeList(t, 20*blockFiles, "/")
 	r := NewReader(s)
 	for i := range uint32(100) {
 		if _, err := splitsOf(t, r, list, split(5*blockFiles+i, 0, 10)); err != nil {
@@ -89,8 +89,8 @@ func TestAReaderFetchesOneBlockOnce(t *testing.T) {
 	}
 }
 
-func TestTheCacheIsBounded(t *testing.T) {
-	s, list := written(t, 5*blockFiles, strings.Repeat("x", 4000))
+func TestCacheIsBounded(t *testing.T) {
+	s, list := writeList(t, 5*blockFiles, strings.Repeat("x", 4000))
 	r := NewReader(s)
 	if _, err := splitsOf(t, r, list, split(0, 0, 10), split(5*blockFiles-1, 0, 10)); err != nil {
 		t.Fatal(err)
@@ -104,8 +104,8 @@ func TestTheCacheIsBounded(t *testing.T) {
 	}
 }
 
-func TestDamageIsFound(t *testing.T) {
-	s, list := written(t, blockFiles+1, "/")
+func TestReaderDetectsDamage(t *testing.T) {
+	s, list := writeList(t, blockFiles+1, "/")
 	good, err := store.ReadAll(t.Context(), s, "list", 0, list.GetObjectBytes())
 	if err != nil {
 		t.Fatal(err)
@@ -124,11 +124,11 @@ func TestDamageIsFound(t *testing.T) {
 			}
 		}
 		if got, err := splitsOf(t, NewReader(other), list, split(512, 0, 10)); !errors.Is(err, ErrDamaged) {
-			t.Errorf("%s: %q, %v", name, got, err)
+			t.Errorf("%s: got %q, %v; want ErrDamaged", name, got, err)
 		}
 	}
 	s.err = io.ErrClosedPipe
 	if _, err := splitsOf(t, NewReader(s), list, split(0, 0, 10)); errors.Is(err, ErrDamaged) || !errors.Is(err, s.err) {
-		t.Errorf("an outage of the store gives %v", err)
+		t.Errorf("a store outage: got %v, want the store's error", err)
 	}
 }

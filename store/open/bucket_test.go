@@ -18,7 +18,7 @@ import (
 )
 
 // Create reports the right outcome although responses are lost.
-func TestLostReplies(t *testing.T) {
+func TestCreateSurvivesLostResponses(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
 			s := store.Under(&bucket{client: &lossy{
@@ -30,7 +30,7 @@ func TestLostReplies(t *testing.T) {
 					t.Fatal(err)
 				}
 				if err := s.Create(t.Context(), name, strings.NewReader("other")); !errors.Is(err, store.ErrExists) {
-					t.Errorf("create %s again: %v", name, err)
+					t.Errorf("create %s again: got %v, want ErrExists", name, err)
 				}
 				r, err := s.Read(t.Context(), name, 0, -1)
 				if err != nil {
@@ -47,10 +47,10 @@ func TestLostReplies(t *testing.T) {
 	}
 }
 
-// jumbled lists objects out of order.
-type jumbled struct{ client }
+// unsorted lists objects out of order.
+type unsorted struct{ client }
 
-func (jumbled) list(_ context.Context, _, after string) iter.Seq2[store.Object, error] {
+func (unsorted) list(_ context.Context, _, after string) iter.Seq2[store.Object, error] {
 	return func(yield func(store.Object, error) bool) {
 		for _, name := range []string{"a", "c", "b", "d"} {
 			if name > after && !yield(store.Object{Name: name}, nil) {
@@ -60,17 +60,17 @@ func (jumbled) list(_ context.Context, _, after string) iter.Seq2[store.Object, 
 	}
 }
 
-func (jumbled) classify(error) errorClass { return transient }
+func (unsorted) classify(error) errorClass { return transient }
 
 // A listing that is out of order is an error: resuming after a name would miss objects.
-func TestUnsortedListing(t *testing.T) {
+func TestUnsortedListingFails(t *testing.T) {
 	var got []string
 	var lastErr error
-	for o, err := range (&bucket{client: jumbled{}}).List(t.Context(), "", "") {
+	for o, err := range (&bucket{client: unsorted{}}).List(t.Context(), "", "") {
 		got, lastErr = append(got, o.Name), err
 	}
 	if lastErr == nil || !slices.Equal(got, []string{"a", "c", ""}) {
-		t.Errorf("%q, %v", got, lastErr)
+		t.Errorf("got %q, %v; want a, c and an error", got, lastErr)
 	}
 }
 
@@ -116,7 +116,7 @@ func (l *lossy) get(ctx context.Context, name string, offset, length int64) (io.
 	return struct {
 		io.Reader
 		io.Closer
-	}{io.MultiReader(io.LimitReader(r, 3), lost{}), r}, nil
+	}{io.MultiReader(io.LimitReader(r, 3), lostReader{}), r}, nil
 }
 
 // dying fails in the middle of its first read, and rejects all later ones.
@@ -130,28 +130,27 @@ func (d *dying) get(context.Context, string, int64, int64) (io.ReadCloser, error
 		return nil, errLost
 	}
 	d.dead = true
-	return io.NopCloser(io.MultiReader(strings.NewReader("some"), lost{})), nil
+	return io.NopCloser(io.MultiReader(strings.NewReader("some"), lostReader{})), nil
 }
 
 func (*dying) classify(error) errorClass { return permanent }
 
-// A read fails with an error if the provider goes down in the middle of it.
-func TestDiesWhileRead(t *testing.T) {
+func TestReadFailsIfTheProviderGoesDown(t *testing.T) {
 	r, err := (&bucket{client: &dying{}}).Read(t.Context(), "name", 0, -1)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if got, err := io.ReadAll(r); string(got) != "some" || !errors.Is(err, errLost) {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want the first bytes and errLost", got, err)
 	}
 	if err := r.Close(); err != nil {
 		t.Error(err)
 	}
 }
 
-type lost struct{}
+type lostReader struct{}
 
-func (lost) Read([]byte) (int, error) { return 0, errLost }
+func (lostReader) Read([]byte) (int, error) { return 0, errLost }
 
 type lossyUpload struct {
 	upload
@@ -201,7 +200,7 @@ func TestClassify(t *testing.T) {
 		{google{}, httpError{401, "Invalid Credentials"}, permanent},
 	} {
 		if got := c.client.classify(c.err); got != c.want {
-			t.Errorf("%T: %v: %d, want %d", c.client, c.err, got, c.want)
+			t.Errorf("%T: %v: got the class %d, want %d", c.client, c.err, got, c.want)
 		}
 	}
 }

@@ -21,16 +21,16 @@ func TestMain(m *testing.M) {
 }
 
 // eachStore runs a test with a store of each kind.
-func eachStore(t *testing.T, test func(t *testing.T, where string)) {
+func eachStore(t *testing.T, test func(t *testing.T, location string)) {
 	t.Run("folder", func(t *testing.T) { test(t, filepath.Join(t.TempDir(), "store")) })
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) { test(t, bucketURL(t, scheme)) })
 	}
 }
 
-func open(t testing.TB, where string) store.Store {
+func open(t testing.TB, location string) store.Store {
 	t.Helper()
-	s, err := Store(context.Background(), where)
+	s, err := Store(context.Background(), location)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -39,13 +39,13 @@ func open(t testing.TB, where string) store.Store {
 }
 
 func TestStores(t *testing.T) {
-	eachStore(t, func(t *testing.T, where string) { storetest.Run(t, open(t, where), partBytes+12345) })
+	eachStore(t, func(t *testing.T, location string) { storetest.Run(t, open(t, location), partBytes+12345) })
 }
 
-func TestMisspelt(t *testing.T) {
+func TestInvalidLocations(t *testing.T) {
 	t.Setenv("AWS_ACCESS_KEY_ID", "user")
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "hunter2")
-	for where, want := range map[string]string{
+	for location, want := range map[string]string{
 		"":                                    "no name",
 		"/nowhere/at/all":                     "no such file",
 		"s4://bucket":                         "s3://, gs:// or azblob://",
@@ -57,21 +57,21 @@ func TestMisspelt(t *testing.T) {
 		"s3://bucket?endpoint=localhost:9000": "an endpoint is a URL",
 		"azblob://bucket":                     "AZURE_STORAGE_ACCOUNT",
 	} {
-		_, err := Store(t.Context(), where)
+		_, err := Store(t.Context(), location)
 		if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hunter2") {
-			t.Errorf("%s: %v, want %q", where, err, want)
+			t.Errorf("%s: got %v, want %q and no secret", location, err, want)
 		}
 	}
 }
 
 // A missing bucket is an error, not an empty store.
-func TestNoBucket(t *testing.T) {
+func TestMissingBucketFails(t *testing.T) {
 	for _, scheme := range storetest.Schemes {
 		t.Run(scheme, func(t *testing.T) {
-			where := strings.Replace(bucketURL(t, scheme), "://bucket", "://nobucket", 1)
-			_, err := Store(t.Context(), where)
+			location := strings.Replace(bucketURL(t, scheme), "://bucket", "://nobucket", 1)
+			_, err := Store(t.Context(), location)
 			if err == nil {
-				t.Error("it can be opened")
+				t.Error("a missing bucket was opened")
 			}
 			t.Log(err)
 		})

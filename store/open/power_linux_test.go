@@ -9,7 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// disk is a file system in a file, which can lose its power.
+// disk is a file system in an image file. It can simulate a power failure.
 type disk struct {
 	t           *testing.T
 	image, path string
@@ -40,8 +40,8 @@ func (d disk) mount() ([]byte, error) {
 	return exec.Command("mount", "-o", "loop", d.image, d.path).CombinedOutput()
 }
 
-// fail takes the power away: what isn't on the disk is lost.
-func (d disk) fail() {
+// cutPower shuts the file system down, and drops all unsynced data.
+func (d disk) cutPower() {
 	root, err := os.Open(d.path)
 	if err != nil {
 		d.t.Fatal(err)
@@ -49,7 +49,7 @@ func (d disk) fail() {
 	defer root.Close()
 	const shutdown, withoutJournal = 0x8004587d, 2 // EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH
 	if err := unix.IoctlSetPointerInt(int(root.Fd()), shutdown, withoutJournal); err != nil {
-		d.t.Skip("this kernel can't take the power away:", err)
+		d.t.Skip("this kernel can't simulate a power failure:", err)
 	}
 }
 
@@ -69,22 +69,22 @@ func (d disk) restart() {
 	}
 }
 
-// What was created is there after a power failure, and whole.
-func TestPowerFailure(t *testing.T) {
+// Acknowledged objects are complete after a power failure.
+func TestObjectsSurvivePowerFailure(t *testing.T) {
 	d := newDisk(t)
-	where := filepath.Join(d.path, "store")
-	c := start(t, "fill", where)
-	promised := c.promises(50)
-	d.fail()
-	promised = append(promised, c.promises(-1)...)
+	location := filepath.Join(d.path, "store")
+	c := start(t, "fill", location)
+	acked := c.readAcks(50)
+	d.cutPower()
+	acked = append(acked, c.readAcks(-1)...)
 	if c.Wait() == nil {
-		t.Error("it went on without a disk")
+		t.Error("the writer succeeded after the power failure")
 	}
 	d.restart()
-	s, err := Store(t.Context(), where)
+	s, err := Store(t.Context(), location)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	checkFilled(t, s, promised)
+	checkFilled(t, s, acked)
 }

@@ -45,17 +45,17 @@ func child(job string) int {
 	return 0
 }
 
-// worker is a child process. It prints the objects that it has created.
-type worker struct {
+// childProcess prints the objects that it has created.
+type childProcess struct {
 	*exec.Cmd
 	in    io.Writer
 	lines *bufio.Scanner
 }
 
-func start(t *testing.T, job, where string) worker {
+func start(t *testing.T, job, location string) childProcess {
 	t.Helper()
 	c := exec.CommandContext(t.Context(), os.Args[0])
-	c.Env = append(os.Environ(), childJob+"="+job, childStore+"="+where)
+	c.Env = append(os.Environ(), childJob+"="+job, childStore+"="+location)
 	c.Stderr = t.Output()
 	in, err := c.StdinPipe()
 	if err != nil {
@@ -68,10 +68,10 @@ func start(t *testing.T, job, where string) worker {
 	if err := c.Start(); err != nil {
 		t.Fatal(err)
 	}
-	return worker{c, in, bufio.NewScanner(out)}
+	return childProcess{c, in, bufio.NewScanner(out)}
 }
 
-const prizes = 100
+const contestedObjects = 100
 
 // win competes with another process for the same objects, and prints the names that it won. It
 // starts when it reads a byte.
@@ -80,8 +80,8 @@ func win(ctx context.Context, s store.Store) error {
 	if _, err := os.Stdin.Read(make([]byte, 1)); err != nil {
 		return err
 	}
-	for i := range prizes {
-		name := fmt.Sprintf("prize/%d", i)
+	for i := range contestedObjects {
+		name := fmt.Sprintf("contested/%d", i)
 		switch err := s.Create(ctx, name, strings.NewReader("")); {
 		case err == nil:
 			fmt.Println(name)
@@ -93,9 +93,9 @@ func win(ctx context.Context, s store.Store) error {
 }
 
 // Exactly one of two processes creates each object.
-func TestTwoProcesses(t *testing.T) {
-	eachStore(t, func(t *testing.T, where string) {
-		sides := []worker{start(t, "win", where), start(t, "win", where)}
+func TestOneOfTwoProcessesCreatesEachObject(t *testing.T) {
+	eachStore(t, func(t *testing.T, location string) {
+		sides := []childProcess{start(t, "win", location), start(t, "win", location)}
 		for _, side := range sides {
 			if !side.lines.Scan() {
 				t.Fatal(side.Wait())
@@ -113,24 +113,23 @@ func TestTwoProcesses(t *testing.T) {
 			if err := side.Wait(); err != nil {
 				t.Fatal(err)
 			}
-			t.Logf("process %d won %d", i, len(won)-before)
+			t.Logf("process %d created %d objects", i, len(won)-before)
 		}
 		for name, times := range won {
 			if times != 1 {
-				t.Errorf("%s was won %d times", name, times)
+				t.Errorf("%s was created %d times, want once", name, times)
 			}
 		}
-		if len(won) != prizes {
-			t.Errorf("%d of %d objects were won", len(won), prizes)
+		if len(won) != contestedObjects {
+			t.Errorf("%d of %d objects were created", len(won), contestedObjects)
 		}
 	})
 }
 
-// Race succeeds between two real processes.
-func TestRaceOfProcesses(t *testing.T) {
-	eachStore(t, func(t *testing.T, where string) {
-		other := start(t, "race", where)
-		if err := jobs["race"](t.Context(), open(t, where)); err != nil {
+func TestRacePassesBetweenProcesses(t *testing.T) {
+	eachStore(t, func(t *testing.T, location string) {
+		other := start(t, "race", location)
+		if err := jobs["race"](t.Context(), open(t, location)); err != nil {
 			t.Error(err)
 		}
 		if err := other.Wait(); err != nil {
@@ -159,9 +158,9 @@ func fill(ctx context.Context, s store.Store) error {
 	return group.Wait()
 }
 
-// promises reads the names of n objects that the process has created. A negative n reads until
+// readAcks reads the names of n objects that the process has created. A negative n reads until
 // it exits.
-func (w worker) promises(n int) (names []string) {
+func (w childProcess) readAcks(n int) (names []string) {
 	for (n < 0 || len(names) < n) && w.lines.Scan() {
 		names = append(names, w.lines.Text())
 	}
@@ -169,14 +168,14 @@ func (w worker) promises(n int) (names []string) {
 }
 
 // checkFilled checks that every acknowledged object exists, and that every object is complete.
-func checkFilled(t *testing.T, s store.Store, promised []string) {
+func checkFilled(t *testing.T, s store.Store, acked []string) {
 	t.Helper()
-	there := map[string]bool{}
+	listed := map[string]bool{}
 	for o, err := range s.List(t.Context(), "", "") {
 		if err != nil {
 			t.Fatal(err)
 		}
-		there[o.Name] = true
+		listed[o.Name] = true
 		r, err := s.Read(t.Context(), o.Name, 0, -1)
 		if err != nil {
 			t.Fatal(err)
@@ -186,26 +185,26 @@ func checkFilled(t *testing.T, s store.Store, promised []string) {
 		}
 		r.Close()
 	}
-	lost := slices.DeleteFunc(slices.Clone(promised), func(name string) bool { return there[name] })
-	if len(lost) > 0 || len(promised) == 0 {
-		t.Errorf("%d of %d objects are lost", len(lost), len(promised))
+	lost := slices.DeleteFunc(slices.Clone(acked), func(name string) bool { return listed[name] })
+	if len(lost) > 0 || len(acked) == 0 {
+		t.Errorf("%d of %d objects are lost", len(lost), len(acked))
 	}
-	t.Logf("%d objects were promised, %d are there", len(promised), len(there))
+	t.Logf("%d objects were acknowledged, %d exist", len(acked), len(listed))
 }
 
 // A killed process leaves only complete objects, including all that it acknowledged.
-func TestKilled(t *testing.T) {
-	where := filepath.Join(t.TempDir(), "store")
-	s := open(t, where)
-	var promised []string
+func TestObjectsSurviveAKilledWriter(t *testing.T) {
+	location := filepath.Join(t.TempDir(), "store")
+	s := open(t, location)
+	var acked []string
 	for round := range 10 {
-		c := start(t, "fill", where)
-		promised = append(promised, c.promises(3+round)...)
+		c := start(t, "fill", location)
+		acked = append(acked, c.readAcks(3+round)...)
 		if err := c.Process.Kill(); err != nil {
 			t.Fatal(err)
 		}
-		promised = append(promised, c.promises(-1)...)
+		acked = append(acked, c.readAcks(-1)...)
 		c.Wait() //nolint:errcheck // it was killed
 	}
-	checkFilled(t, s, promised)
+	checkFilled(t, s, acked)
 }

@@ -30,20 +30,20 @@ func TestFrames(t *testing.T) {
 	two := Append(one, []byte("e"))
 	two = Append(two)
 	if got, err := read(t, two); got != "abcd|e|" || err != nil {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v; want abcd|e|", got, err)
 	}
 	if n, err := Count(two); n != 2 || err != nil {
-		t.Errorf("%d outputs, %v", n, err)
+		t.Errorf("got %d outputs, %v; want 2", n, err)
 	}
 	for cut := 1; cut < len(one); cut++ {
 		if _, err := read(t, one[:cut]); !errors.Is(err, ErrDamaged) {
-			t.Errorf("cut at %d: %v", cut, err)
+			t.Errorf("read of the first %d bytes: got %v, want ErrDamaged", cut, err)
 		}
 		if _, err := Count(one[:cut]); !errors.Is(err, ErrDamaged) {
-			t.Errorf("cut at %d it is counted: %v", cut, err)
+			t.Errorf("Count of the first %d bytes: got %v, want ErrDamaged", cut, err)
 		}
 	}
 	if _, err := read(t, []byte{0x7f, 0xff, 0xff, 0xff, 1}); !errors.Is(err, ErrDamaged) {
-		t.Errorf("a frame that is not there: %v", err)
+		t.Errorf("a length beyond the data: got %v, want ErrDamaged", err)
 	}
 }

@@ -51,7 +51,7 @@ type Reader struct {
 // entry is an object in the cache.
 type entry struct {
 	bytes   int64
-	turn    chan struct{} // full while a caller reads or sets message
+	lock    chan struct{} // full while a caller reads or sets message
 	message proto.Message // nil until it is read
 }
 
@@ -113,8 +113,8 @@ func overlay[M proto.Message](base, top M) M {
 func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty M) (M, error) {
 	e := r.entry(o)
 	select {
-	case e.turn <- struct{}{}:
-		defer func() { <-e.turn }()
+	case e.lock <- struct{}{}:
+		defer func() { <-e.lock }()
 	case <-ctx.Done():
 		return empty, context.Cause(ctx)
 	}
@@ -143,7 +143,7 @@ func (r *Reader) entry(o *pb.Overflow) *entry {
 				delete(r.cache, object)
 			}
 		}
-		r.cache[o.GetObject()] = &entry{bytes: o.GetObjectBytes(), turn: make(chan struct{}, 1)}
+		r.cache[o.GetObject()] = &entry{bytes: o.GetObjectBytes(), lock: make(chan struct{}, 1)}
 	}
 	return r.cache[o.GetObject()]
 }

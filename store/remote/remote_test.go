@@ -25,11 +25,11 @@ type coordinator struct {
 	conn *grpc.ClientConn
 }
 
-func start(t *testing.T, of store.Store) coordinator {
+func start(t *testing.T, s store.Store) coordinator {
 	t.Helper()
 	listener := bufconn.Listen(1 << 20)
 	server := grpc.NewServer()
-	remote.Register(server, of, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
+	remote.Register(server, s, func(context.Context, remote.Op, string, *pb.LeaseProof) error { return nil })
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	conn, err := grpc.NewClient("passthrough:///store", grpc.WithTransportCredentials(insecure.NewCredentials()),
@@ -41,10 +41,9 @@ func start(t *testing.T, of store.Store) coordinator {
 	return coordinator{server, conn}
 }
 
-// client returns a client of a store.
-func client(t *testing.T, of store.Store) *remote.Client {
+func client(t *testing.T, s store.Store) *remote.Client {
 	c := remote.New(t.TempDir())
-	c.Use(start(t, of).conn)
+	c.Use(start(t, s).conn)
 	return c
 }
 
@@ -64,7 +63,7 @@ func read(t *testing.T, s store.Store, name string, offset, length int64) string
 	return string(data)
 }
 
-func TestObjectsCross(t *testing.T) {
+func TestCreateReadAndDelete(t *testing.T) {
 	m := store.NewMemory()
 	c := client(t, m)
 	for name, size := range map[string]int{"jobs/1/empty": 0, "jobs/1/small": 10, "jobs/1/piece": 256 << 10, "jobs/1/large": 3<<20 + 1} {
@@ -73,26 +72,26 @@ func TestObjectsCross(t *testing.T) {
 			t.Fatal(err)
 		}
 		if read(t, m, name, 0, -1) != want || read(t, c, name, 0, -1) != want {
-			t.Errorf("%s is not what was sent", name)
+			t.Errorf("%s differs from the sent content", name)
 		}
 		from, to := size/3, size/2
 		if got := read(t, c, name, int64(from), int64(to-from)); got != want[from:to] {
-			t.Errorf("%s from %d to %d has %d bytes", name, from, to, len(got))
+			t.Errorf("%s from %d to %d: got %d bytes that differ from the sent ones", name, from, to, len(got))
 		}
 		if err := c.Create(t.Context(), name, strings.NewReader("other")); !errors.Is(err, store.ErrExists) {
-			t.Errorf("%s is made again: %v", name, err)
+			t.Errorf("create %s again: got %v, want ErrExists", name, err)
 		}
 		if err := c.Delete(t.Context(), name); err != nil {
 			t.Error(err)
 		}
 		if _, err := c.Read(t.Context(), name, 0, -1); !errors.Is(err, store.ErrMissing) {
-			t.Errorf("%s is read once it is gone: %v", name, err)
+			t.Errorf("read %s after Delete: got %v, want ErrMissing", name, err)
 		}
 	}
 }
 
 // The log is in the same store as the outputs.
-func TestOnlyOutputsAreReached(t *testing.T) {
+func TestOnlyJobObjectsAreAccessible(t *testing.T) {
 	m := store.NewMemory()
 	if err := m.Create(t.Context(), "log/1", strings.NewReader("fact")); err != nil {
 		t.Fatal(err)
@@ -102,12 +101,12 @@ func TestOnlyOutputsAreReached(t *testing.T) {
 		_, err := c.Read(t.Context(), name, 0, -1)
 		for _, err := range []error{err, c.Create(t.Context(), name, strings.NewReader("x")), c.Delete(t.Context(), name)} {
 			if api.CodeOf(err) != api.Forbidden {
-				t.Errorf("%.20q: %v", name, err)
+				t.Errorf("%.20q: got %v, want FORBIDDEN", name, err)
 			}
 		}
 	}
 	if got := read(t, m, "log/1", 0, -1); got != "fact" {
-		t.Errorf("the log has %q", got)
+		t.Errorf("the log's object changed to %q", got)
 	}
 }
 
@@ -127,7 +126,6 @@ func (a *trigger) Read(into []byte) (int, error) {
 	return n, err
 }
 
-// A transfer survives a failover.
 func TestTransfersSurviveFailover(t *testing.T) {
 	m, want := store.NewMemory(), text(5<<20)
 	first, second, third := start(t, m), start(t, m), start(t, m)
@@ -143,34 +141,34 @@ func TestTransfersSurviveFailover(t *testing.T) {
 	}
 	got, err := io.ReadAll(&trigger{r, 2 << 20, func() { second.Stop(); c.Use(third.conn) }})
 	if err != nil || string(got) != want[1:len(want)-1] {
-		t.Errorf("%d bytes are read, %v", len(got), err)
+		t.Errorf("got %d bytes, %v; want the sent content", len(got), err)
 	}
 }
 
-// mute is a store whose coordinator stops after a Create, before it responds.
-type mute struct {
+// stoppingStore is a store whose coordinator stops after a Create, before it responds.
+type stoppingStore struct {
 	*store.Memory
 	end func()
 }
 
-func (m mute) Create(ctx context.Context, name string, content io.Reader) error {
+func (m stoppingStore) Create(ctx context.Context, name string, content io.Reader) error {
 	err := m.Memory.Create(ctx, name, content)
 	m.end()
 	return err
 }
 
-func TestLostResponse(t *testing.T) {
+func TestCreateSurvivesALostResponse(t *testing.T) {
 	m := store.NewMemory()
 	next := start(t, m)
 	c := remote.New(t.TempDir())
 	var first coordinator
-	first = start(t, mute{m, func() { go first.Stop(); c.Use(next.conn) }})
+	first = start(t, stoppingStore{m, func() { go first.Stop(); c.Use(next.conn) }})
 	c.Use(first.conn)
 	if err := c.Create(t.Context(), "jobs/1/o", strings.NewReader("text")); err != nil {
 		t.Error(err)
 	}
 	if got := read(t, m, "jobs/1/o", 0, -1); got != "text" {
-		t.Errorf("the object has %q", got)
+		t.Errorf("got %q, want the sent content", got)
 	}
 }
 
@@ -180,32 +178,32 @@ var errAbandoned = errors.New("abandoned")
 func TestInterruptedCreateLeavesNoObject(t *testing.T) {
 	m := store.NewMemory()
 	c := client(t, m)
-	half := io.MultiReader(bytes.NewReader(make([]byte, 1<<20)), broken{})
+	half := io.MultiReader(bytes.NewReader(make([]byte, 1<<20)), failingReader{})
 	if err := c.Create(t.Context(), "jobs/1/o", half); !errors.Is(err, errAbandoned) {
-		t.Errorf("the writer gives up: %v", err)
+		t.Errorf("failing content: got %v, want its error", err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	if err := c.Create(ctx, "jobs/1/o", &trigger{strings.NewReader(text(1 << 20)), 1 << 19, cancel}); !errors.Is(err, context.Canceled) && api.CodeOf(err) != api.Cancelled {
-		t.Errorf("its time is over: %v", err)
+		t.Errorf("a cancelled context: got %v, want a cancellation", err)
 	}
 	for o := range m.List(t.Context(), "", "") {
-		t.Errorf("there is %v", o)
+		t.Errorf("the object %v was left behind", o)
 	}
 	if _, err := remote.New("").Read(ctx, "jobs/1/o", 0, -1); err == nil {
-		t.Error("nowhere is something")
+		t.Error("Read succeeded without a coordinator")
 	}
 }
 
-type broken struct{}
+type failingReader struct{}
 
-func (broken) Read([]byte) (int, error) { return 0, errAbandoned }
+func (failingReader) Read([]byte) (int, error) { return 0, errAbandoned }
 
 func TestUploadsAreReadOnly(t *testing.T) {
 	c := client(t, store.NewMemory())
 	for _, name := range []string{"jobs/1/upload/0", "jobs/1/upload", "jobs/1/Upload/0"} {
 		for _, err := range []error{c.Create(t.Context(), name, strings.NewReader("x")), c.Delete(t.Context(), name)} {
 			if api.CodeOf(err) != api.Forbidden {
-				t.Errorf("%s: %v", name, err)
+				t.Errorf("%s: got %v, want FORBIDDEN", name, err)
 			}
 		}
 	}

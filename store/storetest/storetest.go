@@ -56,7 +56,7 @@ func (t tester) ok(err error) {
 func (t tester) is(err, want error) {
 	t.Helper()
 	if !errors.Is(err, want) {
-		t.Errorf("%v, want %v", err, want)
+		t.Errorf("got %v, want %v", err, want)
 	}
 }
 
@@ -90,12 +90,12 @@ func (t tester) wantList(prefix, after string, want ...string) {
 	for o, err := range t.List(t.Context(), prefix, after) {
 		t.ok(err)
 		if o.Size != int64(len("of "+o.Name)) || o.Changed.IsZero() {
-			t.Errorf("%+v", o)
+			t.Errorf("the object has a wrong size or no time: %+v", o)
 		}
 		got = append(got, o.Name)
 	}
 	if !slices.Equal(got, want) {
-		t.Errorf("list %q after %q: %q, want %q", prefix, after, got, want)
+		t.Errorf("list %q after %q: got %q, want %q", prefix, after, got, want)
 	}
 }
 
@@ -114,7 +114,7 @@ func (t tester) empty() {
 	t.ok(t.Create(t.Context(), "a", strings.NewReader("")))
 	t.wantContent("a", "")
 	if got := t.read("a", 0, 5) + t.read("a", 5, -1); got != "" {
-		t.Errorf("%q", got)
+		t.Errorf("got %q from an empty object", got)
 	}
 	t.is(t.Create(t.Context(), "a", strings.NewReader("x")), store.ErrExists)
 }
@@ -126,7 +126,7 @@ func (t tester) ranges() {
 		want           string
 	}{{0, -1, "0123456789"}, {3, 4, "3456"}, {3, -1, "3456789"}, {8, 5, "89"}, {0, 0, ""}, {4, 0, ""}, {10, -1, ""}, {10, 5, ""}, {99, -1, ""}, {99, 1, ""}} {
 		if got := t.read("a", r.offset, r.length); got != r.want {
-			t.Errorf("%d bytes from %d: %q, want %q", r.length, r.offset, got, r.want)
+			t.Errorf("%d bytes from %d: got %q, want %q", r.length, r.offset, got, r.want)
 		}
 	}
 }
@@ -177,7 +177,7 @@ func (t tester) names() {
 	for _, name := range []string{"", "/", "a/", "/a", "a//b", ".", "..", "a/../b", "../../a", ".a", "a.", "a b", "a\\b", "a\x00", "ä", "a:b", "%41", long + "x", strings.Repeat("x/", 300) + "x"} {
 		t.is(t.Create(t.Context(), name, strings.NewReader("")), store.ErrName)
 		if _, err := t.Read(t.Context(), name, 0, -1); err == nil {
-			t.Errorf("%q can be read", name)
+			t.Errorf("Read accepts the invalid name %q", name)
 		}
 	}
 }
@@ -201,7 +201,7 @@ func (f failing) Read([]byte) (int, error) { return 0, f.error }
 // read the object as soon as they get ErrExists.
 func (t tester) concurrentCreates(n, size int) {
 	for round := range 5 {
-		name := fmt.Sprint("rivals/", round)
+		name := fmt.Sprint("contested/", round)
 		contents, errs := make([][]byte, n), make([]error, n)
 		var group sync.WaitGroup
 		for i := range n {
@@ -231,7 +231,7 @@ func (t tester) large(size int) {
 	t.ok(t.Create(t.Context(), "large", bytes.NewReader(content)))
 	t.wantContent("large", string(content))
 	if got := t.read("large", int64(size)-1000, 10); got != string(content[size-1000:][:10]) {
-		t.Error("a range of it has other bytes")
+		t.Error("a range of the large object has wrong bytes")
 	}
 	t.is(t.Create(t.Context(), "large", bytes.NewReader(content[1:])), store.ErrExists)
 	t.wantContent("large", string(content))

@@ -1,4 +1,4 @@
-# Names that nobody knows, and names that stand twice.
+# Unknown and duplicate field names.
 nmae: words
 name: a
 name: b

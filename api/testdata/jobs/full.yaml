@@ -1,4 +1,4 @@
-# Everything that a job can say.
+# A job with many options.
 name: everything
 source:
   files: ["logs/*.csv", -]

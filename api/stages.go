@@ -96,7 +96,7 @@ func (c *checker) stageName(spec *pb.JobSpec, all []placedStage, i int) {
 	case first < i:
 		c.add(at, "is "+quoted(name), all[first].at+" has that name already")
 	case spec.GetFollow() != nil: // its queries can't name stages
-	case strings.EqualFold(name, SourceName), strings.EqualFold(name, "batch"):
+	case IsInputName(name):
 		c.add(at, "is "+quoted(name), "queries use that name for their input; choose another")
 	case hasTable(spec, name):
 		c.add(at, "is "+quoted(name), "a table has that name already")

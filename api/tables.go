@@ -42,7 +42,7 @@ func FirstTables(spec *pb.JobSpec, tables []*pb.Table) []*pb.Table {
 
 // IsInputName reports whether a name in a query means the stage's input.
 func IsInputName(name string) bool {
-	return strings.EqualFold(name, "input") || strings.EqualFold(name, "batch")
+	return strings.EqualFold(name, SourceName) || strings.EqualFold(name, "batch")
 }
 
 // Tables returns a job's named tables, and then the files that its queries name. Each has only its

@@ -186,10 +186,10 @@ func (c *checker) duration(path string, m protoreflect.Message, limit bound, bou
 	}
 	v := float64(d.GetSeconds())*1e9 + float64(d.GetNanos())
 	switch {
-	case v < limit.min && limit.min > 0 && v == 0:
-		c.add(path, "is 0s", "leave it out, or give more than 0s")
+	case v < limit.min && limit.min == 1 && v <= 0:
+		c.add(path, "is "+FormatDuration(d.AsDuration()), "leave it out, or give more than 0s")
 	case v < limit.min:
-		c.add(path, "is "+FormatDuration(d.AsDuration()), "not less than 0s")
+		c.add(path, "is "+FormatDuration(d.AsDuration()), "at least "+FormatDuration(durationOf(limit.min)))
 	case v > limit.max:
 		c.add(path, "is "+FormatDuration(d.AsDuration()), "at most "+FormatDuration(durationOf(limit.max)))
 	}

@@ -28,8 +28,8 @@ func ParseSince(text string, now time.Time) (time.Time, error) {
 }
 
 // ParseUntil parses a future time: a timestamp, a date, a duration after now, or a time of day
-// such as 07:00. A time of day means its next occurrence in now's time zone. A past timestamp
-// or date is an error.
+// such as 07:00. A time of day means its next occurrence in now's time zone. A past time
+// is an error.
 func ParseUntil(text string, now time.Time) (time.Time, error) {
 	for _, layout := range []string{time.RFC3339, time.DateTime, "2006-01-02 15:04", "2006-01-02T15:04:05", "2006-01-02T15:04", time.DateOnly} {
 		t, err := time.ParseInLocation(layout, text, now.Location())
@@ -50,6 +50,9 @@ func ParseUntil(text string, now time.Time) (time.Time, error) {
 	span, err := ParseDuration(text)
 	if err != nil {
 		return time.Time{}, errors.New("expected a time, such as 07:00, 2h or 2030-12-31T07:00:00Z")
+	}
+	if span < 0 {
+		return time.Time{}, fmt.Errorf("%s is in the past", text)
 	}
 	return now.Add(span), nil
 }

@@ -19,6 +19,7 @@ func TestParseUntil(t *testing.T) {
 		"2030-05-06T10:01:00Z": now.Add(time.Minute),
 		"2030-05-06":           {},
 		"2030-05-06T11:59":     {},
+		"-2h":                  {},
 		"noon":                 {},
 		"25:00":                {},
 	} {

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
-	"errors"
 	"io"
 	"os"
 
@@ -154,8 +153,8 @@ func (u *upload) once(ctx context.Context, content io.Reader) (n int64, err erro
 	}
 	message, chunk := &pb.UploadFileRequest{Id: u.job, Upload: u.index}, make([]byte, uploadChunkBytes)
 	for {
-		read, err := io.ReadFull(content, chunk)
-		last := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		read, err := ReadChunk(content, chunk)
+		last := err == io.EOF
 		if err != nil && !last {
 			return n, Errorf(Invalid, "upload: %v", err)
 		}

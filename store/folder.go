@@ -235,7 +235,9 @@ func (f *Folder) sync(open func(string) (*os.File, error), name string) error {
 func (f *Folder) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	file, err := f.open(name)
 	if err == nil {
-		_, err = file.Seek(offset, io.SeekStart)
+		if _, err = file.Seek(offset, io.SeekStart); err != nil {
+			file.Close()
+		}
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read %s: %w", name, err)

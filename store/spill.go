@@ -89,7 +89,7 @@ func (s *Spill) buffer(content io.Reader) (head chunks, fits bool, err error) {
 		n, err = io.CopyN(&head, content, bufferStepBytes)
 		s.free.Add(-n)
 	}
-	if errors.Is(err, io.EOF) {
+	if err == io.EOF {
 		return head, s.free.Load() >= 0, nil
 	}
 	return head, false, err

@@ -107,8 +107,8 @@ func send(ctx context.Context, client pb.StoreServiceClient, name string, conten
 	}
 	message, chunk := &pb.CreateObjectRequest{Name: name, Lease: leaseOf(ctx)}, make([]byte, chunkBytes)
 	for {
-		n, err := io.ReadFull(content, chunk)
-		last := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+		n, err := api.ReadChunk(content, chunk)
+		last := err == io.EOF
 		if err != nil && !last {
 			return err
 		}

@@ -8,6 +8,7 @@ import (
 	"net"
 	"strings"
 	"testing"
+	"testing/iotest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -206,5 +207,27 @@ func TestUploadsAreReadOnly(t *testing.T) {
 				t.Errorf("%s: got %v, want FORBIDDEN", name, err)
 			}
 		}
+	}
+}
+
+// breaking is a store whose reads break after the content, as a bucket's connection may.
+type breaking struct{ store.Store }
+
+func (breaking) Read(context.Context, string, int64, int64) (io.ReadCloser, error) {
+	return io.NopCloser(io.MultiReader(strings.NewReader("half"), iotest.ErrReader(io.ErrUnexpectedEOF))), nil
+}
+
+func TestBrokenReadsAndWritesAreErrors(t *testing.T) {
+	m := store.NewMemory()
+	c := client(t, breaking{m})
+	if data, err := store.ReadAll(t.Context(), c, "jobs/1/a", 0, -1); err == nil {
+		t.Errorf("got %q, want an error", data)
+	}
+	content, _ := breaking{}.Read(t.Context(), "", 0, 0)
+	if err := c.Create(t.Context(), "jobs/1/b", content); err == nil {
+		t.Error("broken content was accepted")
+	}
+	if data, err := store.ReadAll(t.Context(), m, "jobs/1/b", 0, -1); !errors.Is(err, store.ErrMissing) {
+		t.Errorf("the store has %q, %v; want no object", data, err)
 	}
 }

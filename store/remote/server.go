@@ -106,14 +106,14 @@ func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamin
 	defer object.Close()
 	chunk := make([]byte, chunkBytes)
 	for {
-		n, err := io.ReadFull(object, chunk)
+		n, err := api.ReadChunk(object, chunk)
 		if n > 0 {
 			if err := stream.Send(&pb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
 				return err
 			}
 		}
 		switch {
-		case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
+		case err == io.EOF:
 			return nil
 		case err != nil:
 			return rpcError(err)

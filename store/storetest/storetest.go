@@ -182,9 +182,10 @@ func (t tester) names() {
 	}
 }
 
-// failedContent checks that a Create whose content fails leaves no object.
+// failedContent checks that a Create whose content fails leaves no object. The error is that of a
+// broken connection, which is easily taken for the end.
 func (t tester) failedContent(size int) {
-	broken := errors.New("broken")
+	broken := io.ErrUnexpectedEOF
 	name := fmt.Sprint("half/", size)
 	content := io.MultiReader(bytes.NewReader(random(size)), failing{broken})
 	t.is(t.Create(t.Context(), name, content), broken)

@@ -7,6 +7,7 @@ import (
 	"io"
 	"slices"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/reader"
@@ -23,10 +24,10 @@ func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o O
 	defer in.Close()
 	buf := make([]byte, 0, max(n, 1<<10)+1)
 	for {
-		m, err := io.ReadFull(in, buf[len(buf):cap(buf)])
+		m, err := api.ReadChunk(in, buf[len(buf):cap(buf)])
 		buf = buf[:len(buf)+m]
 		switch {
-		case err == io.EOF || err == io.ErrUnexpectedEOF:
+		case err == io.EOF:
 			return reader.Sample{Text: buf, Whole: true}, nil
 		case err != nil:
 			return reader.Sample{}, err

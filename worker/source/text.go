@@ -8,6 +8,7 @@ import (
 	"slices"
 	"sync"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
@@ -54,9 +55,9 @@ func tooLong(f *pb.Fragment, at, limit int64) error {
 // that it has read, in the buffer if that is large enough, and the length of the head in it.
 func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
 	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
-		n, err := io.ReadFull(in, text[len(text):cap(text)])
+		n, err := api.ReadChunk(in, text[len(text):cap(text)])
 		text = text[:len(text)+n]
-		last := err == io.EOF || err == io.ErrUnexpectedEOF
+		last := err == io.EOF
 		if err != nil && !last {
 			return nil, 0, err
 		}

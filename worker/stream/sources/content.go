@@ -8,6 +8,7 @@ import (
 	"math"
 	"os"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/worker/source"
 )
@@ -51,8 +52,8 @@ func (c *content) read(from, n int64) ([]byte, error) {
 	if _, err := io.CopyN(io.Discard, c.unpacked, from-c.at); err != nil && err != io.EOF {
 		return nil, err
 	}
-	got, err := io.ReadFull(c.unpacked, text)
-	if c.at = from + int64(got); err == io.EOF || err == io.ErrUnexpectedEOF {
+	got, err := api.ReadChunk(c.unpacked, text)
+	if c.at = from + int64(got); err == io.EOF {
 		err = nil
 	}
 	return text[:got], err

@@ -65,14 +65,14 @@ func (g *Gate) admit(ctx context.Context, method string) (context.Context, error
 	if trusted(method) {
 		return ctx, nil
 	}
-	who := Caller(ctx)
-	if !g.calls.Try(who, callBytes) {
+	caller := Caller(ctx)
+	if !g.calls.Try(caller, callBytes) {
 		return ctx, g.calls.Full()
 	}
-	c := &openCall{release: sync.OnceFunc(func() { g.calls.Give(who, callBytes-watchBytes) })}
+	c := &openCall{release: sync.OnceFunc(func() { g.calls.Give(caller, callBytes-watchBytes) })}
 	context.AfterFunc(ctx, func() {
 		c.release()
-		g.calls.Give(who, watchBytes)
+		g.calls.Give(caller, watchBytes)
 	})
 	ctx, c.cancel = context.WithCancel(ctx)
 	return context.WithValue(ctx, callKey{}, c), nil

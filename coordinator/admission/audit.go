@@ -37,11 +37,11 @@ func (g *Gate) audit(ctx context.Context, method string, request, answer any, er
 	if err != nil {
 		result = api.CodeOf(err).String()
 	}
-	who := "" // unknown without TLS
+	caller := "" // unknown without TLS
 	if p, ok := identity.PeerOf(ctx); ok {
-		who = p.Name
+		caller = p.Name
 	}
-	g.log.Info("audit", "who", who, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
+	g.log.Info("audit", "who", caller, "call", path.Base(method), "what", api.Clip(subject(request, answer), maxAudited), "from", origin(ctx), "result", result)
 }
 
 // subject returns the job, the workers or the name that a call is about.

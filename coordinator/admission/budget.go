@@ -30,9 +30,9 @@ type Budget struct {
 
 // waiter is a call of Take that waits.
 type waiter struct {
-	who   string
-	n     int64
-	ready chan struct{} // closed when it has its amount
+	caller string
+	n      int64
+	ready  chan struct{} // closed when it has its amount
 }
 
 // NewBudget returns a budget. Shortage starts the error message when it is used up.
@@ -41,25 +41,25 @@ func NewBudget(size int64, shortage string) *Budget {
 }
 
 // Try takes an amount for a caller, if it is available now.
-func (b *Budget) Try(who string, n int64) bool {
+func (b *Budget) Try(caller string, n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return b.take(who, b.capped(n))
+	return b.take(caller, b.capped(n))
 }
 
 // Take waits until an amount is available, and takes it for a caller. After maxWait it returns an
 // *api.Error with code Full.
-func (b *Budget) Take(ctx context.Context, who string, n int64) error {
-	a, err := b.ask(who, b.capped(n))
+func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
+	a, err := b.ask(caller, b.capped(n))
 	if a == nil {
 		return err
 	}
-	enough := time.NewTimer(maxWait)
-	defer enough.Stop()
+	timeout := time.NewTimer(maxWait)
+	defer timeout.Stop()
 	select {
 	case <-a.ready:
 		return nil
-	case <-enough.C:
+	case <-timeout.C:
 		err = b.Full()
 	case <-ctx.Done():
 		err = context.Cause(ctx)
@@ -71,17 +71,17 @@ func (b *Budget) Take(ctx context.Context, who string, n int64) error {
 }
 
 // Give returns an amount to the budget.
-func (b *Budget) Give(who string, n int64) {
+func (b *Budget) Give(caller string, n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	n = b.capped(n)
 	b.all -= n
-	if b.taken[who] -= n; b.taken[who] == 0 {
-		delete(b.taken, who)
+	if b.taken[caller] -= n; b.taken[caller] == 0 {
+		delete(b.taken, caller)
 	}
 	still := b.waiting[:0]
 	for _, a := range b.waiting {
-		if b.take(a.who, a.n) {
+		if b.take(a.caller, a.n) {
 			close(a.ready)
 		} else {
 			still = append(still, a)
@@ -94,26 +94,26 @@ func (b *Budget) Give(who string, n int64) {
 // capped limits an amount to the whole budget, so that a huge request can still run alone.
 func (b *Budget) capped(n int64) int64 { return min(n, b.size) }
 
-func (b *Budget) take(who string, n int64) bool {
-	fair := plan.Fair(b.taken[who], b.all, n, b.size)
+func (b *Budget) take(caller string, n int64) bool {
+	fair := plan.Fair(b.taken[caller], b.all, n, b.size)
 	if fair {
 		b.all += n
-		b.taken[who] += n
+		b.taken[caller] += n
 	}
 	return fair
 }
 
 // ask takes an amount, or queues a waiter for it.
-func (b *Budget) ask(who string, n int64) (*waiter, error) {
+func (b *Budget) ask(caller string, n int64) (*waiter, error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.take(who, n) {
+	if b.take(caller, n) {
 		return nil, nil
 	}
 	if len(b.waiting) >= maxWaiting {
 		return nil, b.Full()
 	}
-	a := &waiter{who, n, make(chan struct{})}
+	a := &waiter{caller, n, make(chan struct{})}
 	b.waiting = append(b.waiting, a)
 	return a, nil
 }

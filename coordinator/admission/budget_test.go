@@ -11,39 +11,38 @@ import (
 	"github.com/millrace/millrace/api"
 )
 
-// However much some take, nobody has more than there is, and whoever comes finds some.
-func TestBudgetLeavesSome(t *testing.T) {
+// Greedy callers never exceed the budget, and they leave a share for a new caller.
+func TestBudgetLeavesAShareForANewCaller(t *testing.T) {
 	for seed := range uint64(200) {
 		r := rand.New(rand.NewPCG(seed, 0))
-		b, has := NewBudget(1000, ""), map[string]int64{}
+		b, held := NewBudget(1000, ""), map[string]int64{}
 		greedy := 1 + r.IntN(5)
 		for range 500 {
-			who, n := fmt.Sprint("greedy", r.IntN(greedy)), int64(1+r.IntN(20))
-			if r.IntN(3) == 0 && has[who] >= n {
-				b.Give(who, n)
-				has[who] -= n
-			} else if b.Try(who, n) {
-				has[who] += n
+			caller, n := fmt.Sprint("greedy", r.IntN(greedy)), int64(1+r.IntN(20))
+			if r.IntN(3) == 0 && held[caller] >= n {
+				b.Give(caller, n)
+				held[caller] -= n
+			} else if b.Try(caller, n) {
+				held[caller] += n
 			}
 		}
 		all := int64(0)
-		for _, n := range has {
+		for _, n := range held {
 			all += n
 		}
 		if least := int64(1000/(greedy+1) - 20); all > 1000 || 1000-all < least || !b.Try("new", least) {
-			t.Fatalf("seed %d: %d who take what they can have %d of 1000", seed, greedy, all)
+			t.Fatalf("seed %d: %d greedy callers hold %d of 1000", seed, greedy, all)
 		}
 	}
 }
 
-// Who waits gets memory in turn, one whose own share is used up holds up nobody, and who
-// waits too long is told so.
+// A caller that has used its share blocks no other caller. A wait that times out returns Full.
 func TestBudgetWaits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := NewBudget(100, "")
-		take := func(who string, n int64) <-chan error {
+		take := func(caller string, n int64) <-chan error {
 			done := make(chan error, 1)
-			go func() { done <- b.Take(t.Context(), who, n) }()
+			go func() { done <- b.Take(t.Context(), caller, n) }()
 			synctest.Wait()
 			return done
 		}
@@ -54,28 +53,28 @@ func TestBudgetWaits(t *testing.T) {
 		b.Give("a", 40)
 		synctest.Wait()
 		if err := <-other; err != nil {
-			t.Errorf("b waits behind a, who has his share: %v", err)
+			t.Errorf("b is blocked by a, which has used its share: %v", err)
 		}
 		if err := <-more; api.CodeOf(err) != api.Full {
-			t.Errorf("a gets more than he leaves: %v", err)
+			t.Errorf("a, beyond its share: got %v, want Full", err)
 		}
 		if err := <-large; api.CodeOf(err) != api.Full {
-			t.Errorf("c gets more than there is: %v", err)
+			t.Errorf("c, beyond the free memory: got %v, want Full", err)
 		}
 		b.Give("a", 50)
 		b.Give("b", 20)
 		if err := <-take("c", 1000); err != nil {
-			t.Errorf("c does not get all that there is: %v", err)
+			t.Errorf("c does not get the whole budget: %v", err)
 		}
 		ctx, cancel := context.WithCancelCause(t.Context())
-		enough := errors.New("enough")
-		cancel(enough)
-		if err := b.Take(ctx, "d", 1); !errors.Is(err, enough) {
-			t.Errorf("who has gone waits on: %v", err)
+		cause := errors.New("cancelled")
+		cancel(cause)
+		if err := b.Take(ctx, "d", 1); !errors.Is(err, cause) {
+			t.Errorf("a cancelled Take: got %v, want the context's cause", err)
 		}
 		b.Give("c", 1000)
 		if b.all != 0 || len(b.taken) != 0 || len(b.waiting) != 0 {
-			t.Errorf("in the end there is %+v", b)
+			t.Errorf("got %+v, want an empty budget", b)
 		}
 	})
 }

@@ -44,13 +44,13 @@ type incoming interface {
 
 // inbound reads the messages of a call, and reserves memory for each.
 type inbound struct {
-	gate  *Gate
-	ctx   context.Context
-	from  incoming
-	codec encoding.CodecV2
-	who   string
-	limit int // of a message, in bytes
-	head  [5]byte
+	gate   *Gate
+	ctx    context.Context
+	from   incoming
+	codec  encoding.CodecV2
+	caller string
+	limit  int // of a message, in bytes
+	head   [5]byte
 
 	mu   sync.Mutex
 	has  int64 // bytes reserved for the last message
@@ -63,7 +63,7 @@ func (g *Gate) newInbound(ctx context.Context) *inbound {
 	if !ok {
 		return nil
 	}
-	in := &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), who: Caller(ctx), limit: maxRequest}
+	in := &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), caller: Caller(ctx), limit: maxRequest}
 	if method, _ := grpc.Method(ctx); method == pb.JobService_SubmitJob_FullMethodName {
 		in.limit = api.MaxMessageBytes
 	}
@@ -83,7 +83,7 @@ func (i *inbound) read(m any) error {
 	case size > i.limit:
 		return api.Errorf(api.Invalid, "the request has %d bytes; at most %d are allowed", size, i.limit)
 	case size > smallMessage:
-		if err := i.gate.messages.Take(i.ctx, i.who, copies*int64(size)); err != nil {
+		if err := i.gate.messages.Take(i.ctx, i.caller, copies*int64(size)); err != nil {
 			return api.AsError(err)
 		}
 		if !i.hold(copies * int64(size)) {
@@ -121,7 +121,7 @@ func (i *inbound) reserveLists(data []byte, m any) error {
 		return nil
 	}
 	i.hold(0)
-	if !i.gate.messages.Try(i.who, reserved+lists) {
+	if !i.gate.messages.Try(i.caller, reserved+lists) {
 		return i.gate.messages.Full()
 	}
 	if !i.hold(reserved + lists) {
@@ -168,7 +168,7 @@ func (i *inbound) hold(taken int64) bool {
 		back, i.has = back+taken, 0
 	}
 	if back > 0 {
-		i.gate.messages.Give(i.who, back)
+		i.gate.messages.Give(i.caller, back)
 	}
 	return !i.over
 }

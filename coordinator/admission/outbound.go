@@ -14,9 +14,9 @@ import (
 // outbound is the memory reserved for a call's answer. A client may read the answer late or never.
 // So the memory is released when the last byte is written or the connection ends.
 type outbound struct {
-	gate *Gate
-	who  string
-	has  int64
+	gate   *Gate
+	caller string
+	has    int64
 }
 
 type outboundKey struct{}
@@ -32,7 +32,7 @@ func Reserve(ctx context.Context, bytes int) error {
 }
 
 func (o *outbound) take(ctx context.Context, bytes int64) error {
-	if err := o.gate.messages.Take(ctx, o.who, bytes); err != nil {
+	if err := o.gate.messages.Take(ctx, o.caller, bytes); err != nil {
 		return api.AsError(err)
 	}
 	o.has = bytes
@@ -50,7 +50,7 @@ func (o *outbound) send(ctx context.Context, answer any) (any, error) {
 	if !ok || o.has == 0 {
 		return answer, nil
 	}
-	give := sync.OnceFunc(func() { o.gate.messages.Give(o.who, o.has) })
+	give := sync.OnceFunc(func() { o.gate.messages.Give(o.caller, o.has) })
 	data, err := proto.Marshal(m)
 	if err != nil {
 		give()

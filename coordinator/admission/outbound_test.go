@@ -17,73 +17,72 @@ import (
 	"github.com/millrace/millrace/coordinator/raw"
 )
 
-// generous is a service whose answers are large.
-type generous struct {
+// largeAnswers is a service whose answers are large.
+type largeAnswers struct {
 	pb.UnimplementedJobServiceServer
 }
 
 const answerBytes = 1 << 20
 
-func (generous) GetJob(context.Context, *pb.GetJobRequest) (*pb.GetJobResponse, error) {
+func (largeAnswers) GetJob(context.Context, *pb.GetJobRequest) (*pb.GetJobResponse, error) {
 	return &pb.GetJobResponse{Job: &pb.Job{Name: strings.Repeat("x", answerBytes)}}, nil
 }
 
 // GetBatch reserves much memory for a small answer.
-func (generous) GetBatch(ctx context.Context, _ *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
+func (largeAnswers) GetBatch(ctx context.Context, _ *pb.GetBatchRequest) (*pb.GetBatchResponse, error) {
 	return &pb.GetBatchResponse{}, Reserve(ctx, answerBytes)
 }
 
-// deaf is a connection that is not read from any more once deaf is closed.
-type deaf struct {
+// stallingConn stops reading when stall is closed.
+type stallingConn struct {
 	net.Conn
-	is, over chan struct{}
-	once     sync.Once
+	stall, closed chan struct{}
+	once          sync.Once
 }
 
-func (d *deaf) Read(b []byte) (int, error) {
+func (c *stallingConn) Read(b []byte) (int, error) {
 	select {
-	case <-d.is:
-		<-d.over
+	case <-c.stall:
+		<-c.closed
 		return 0, net.ErrClosed
 	default:
-		return d.Conn.Read(b)
+		return c.Conn.Read(b)
 	}
 }
 
-func (d *deaf) Close() error {
-	d.once.Do(func() { close(d.over) })
-	return d.Conn.Close()
+func (c *stallingConn) Close() error {
+	c.once.Do(func() { close(c.closed) })
+	return c.Conn.Close()
 }
 
-// Answers that nobody reads take from the budget until their connection ends, so that nobody
-// piles them up; those that are read take nothing.
-func TestAnswersThatNobodyReads(t *testing.T) {
-	d := New(slog.New(slog.DiscardHandler), 8*answerBytes)
-	server := grpc.NewServer(append(d.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
-	pb.RegisterJobServiceServer(d.Guard(server), generous{})
+// An answer counts against the budget until it is read or its connection ends.
+func TestUnreadAnswersHoldMemory(t *testing.T) {
+	gate := New(slog.New(slog.DiscardHandler), 8*answerBytes)
+	server := grpc.NewServer(append(gate.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
+	pb.RegisterJobServiceServer(gate.Guard(server), largeAnswers{})
 	listener := bufconn.Listen(1 << 10)
 	go server.Serve(listener) //nolint:errcheck // it ends with the test
 	t.Cleanup(server.Stop)
-	stops := make(chan struct{})
+	stall := make(chan struct{})
 	conn, err := grpc.NewClient("passthrough:///x", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
 			to, err := listener.DialContext(ctx)
-			return &deaf{Conn: to, is: stops, over: make(chan struct{})}, err
+			return &stallingConn{Conn: to, stall: stall, closed: make(chan struct{})}, err
 		}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	client := pb.NewJobServiceClient(conn)
-	taken := func() int64 {
-		d.messages.mu.Lock()
-		defer d.messages.mu.Unlock()
-		return d.messages.all
+	reserved := func() int64 {
+		gate.messages.mu.Lock()
+		defer gate.messages.mu.Unlock()
+		return gate.messages.all
 	}
-	until := func(what string, is func() bool) {
+	until := func(what string, done func() bool) {
 		t.Helper()
-		for began := time.Now(); !is(); <-time.After(time.Millisecond) {
+		for began := time.Now(); !done(); <-time.After(time.Millisecond) {
 			if time.Since(began) > time.Minute {
-				t.Fatalf("%s: %d bytes are taken", what, taken())
+				t.Fatalf("timed out waiting until %s: %d bytes are reserved", what, reserved())
 			}
 		}
 	}
@@ -95,15 +94,15 @@ func TestAnswersThatNobodyReads(t *testing.T) {
 	if _, err := client.GetBatch(t.Context(), &pb.GetBatchRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	until("all is read", func() bool { return taken() == 0 })
-	close(stops)
+	until("all answers are read", func() bool { return reserved() == 0 })
+	close(stall)
 	for range 20 {
 		go client.GetJob(t.Context(), &pb.GetJobRequest{}) //nolint:errcheck // it is never read
 	}
-	until("the budget is used up", func() bool { return taken() > 3*answerBytes })
-	if taken() > 5*answerBytes {
-		t.Errorf("one who reads nothing has %d bytes", taken())
+	until("the budget is used up", func() bool { return reserved() > 3*answerBytes })
+	if reserved() > 5*answerBytes {
+		t.Errorf("a client that reads nothing holds %d bytes, want at most %d", reserved(), 5*answerBytes)
 	}
 	conn.Close()
-	until("the connection has ended", func() bool { return taken() == 0 })
+	until("the connection has ended", func() bool { return reserved() == 0 })
 }

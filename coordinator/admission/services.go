@@ -42,7 +42,7 @@ func (s *Services) RegisterService(desc *grpc.ServiceDesc, server any) {
 func fullName(desc *grpc.ServiceDesc, method string) string {
 	name := "/" + desc.ServiceName + "/" + method
 	if len(roles[name]) == 0 {
-		panic(fmt.Sprintf("admission: %s is in no table, so that everybody could call it", name))
+		panic(fmt.Sprintf("admission: %s has no roles, so any caller could call it", name))
 	}
 	return name
 }
@@ -56,7 +56,7 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 			decode = in.read
 			defer in.close()
 		}
-		out := &outbound{gate: g, who: Caller(ctx)}
+		out := &outbound{gate: g, caller: Caller(ctx)}
 		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return decode(m) }, next)
 		if changing[name] {
 			g.audit(ctx, name, request, answer, err)
@@ -64,7 +64,7 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 		if err == nil {
 			answer, err = out.send(ctx, answer)
 		} else if out.has > 0 {
-			g.messages.Give(out.who, out.has)
+			g.messages.Give(out.caller, out.has)
 		}
 		if err != nil && api.CodeOf(err) == api.Full {
 			hold(ctx)
@@ -77,10 +77,10 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 const holdFor = 500 * time.Millisecond
 
 func hold(ctx context.Context) {
-	enough := time.NewTimer(holdFor)
-	defer enough.Stop()
+	timeout := time.NewTimer(holdFor)
+	defer timeout.Stop()
 	select {
-	case <-enough.C:
+	case <-timeout.C:
 	case <-ctx.Done():
 	}
 }

@@ -9,17 +9,17 @@ import (
 	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
-func TestPiecesOfABrokenFactAreForgotten(t *testing.T) {
+func TestPiecesOfAnIncompleteFactAreDropped(t *testing.T) {
 	large := &facts.JobAdded{Settings: &facts.Settings{}, Spec: bytes.Repeat([]byte("x"), 2*consensus.MaxFact)}
 	whole := encode([]state.Fact{large})
 	term := encode([]state.Fact{&facts.TermBegan{Term: 2}})
-	f := Replica{State: state.New()}
+	replica := Replica{State: state.New()}
 	for _, entry := range [][][]byte{whole[:1], term, whole} { // the leader dies; the next one writes it again
-		if err := f.Apply(entry); err != nil {
+		if err := replica.Apply(entry); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if !bytes.Equal(f.State.Jobs[0].Spec, large.Spec) {
-		t.Error("the spec is not what was submitted")
+	if !bytes.Equal(replica.State.Jobs[0].Spec, large.Spec) {
+		t.Error("the replica's spec differs from the submitted one")
 	}
 }

@@ -12,8 +12,8 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// synced is a store that takes as long as a folder on a local disk: what is
-// created is also written aside, synced, linked, and synced with its folder.
+// synced is a memory store with the latency of a local folder. Create also writes, syncs and links
+// a temporary file, and syncs the folder.
 type synced struct {
 	*store.Memory
 	folder string
@@ -24,18 +24,18 @@ func (s synced) Create(ctx context.Context, name string, content io.Reader) erro
 	if err != nil {
 		return err
 	}
-	aside, err := os.CreateTemp(s.folder, "new")
+	temp, err := os.CreateTemp(s.folder, "new")
 	if err != nil {
 		return err
 	}
-	_, err = aside.Write(data)
-	err = errors.Join(err, aside.Sync(), aside.Close(), os.Link(aside.Name(), filepath.Join(s.folder, filepath.Base(name))))
+	_, err = temp.Write(data)
+	err = errors.Join(err, temp.Sync(), temp.Close(), os.Link(temp.Name(), filepath.Join(s.folder, filepath.Base(name))))
 	folder, openErr := os.Open(s.folder)
 	if err = errors.Join(err, openErr); err != nil {
 		return err
 	}
 	defer folder.Close()
-	if err := errors.Join(folder.Sync(), os.Remove(aside.Name())); err != nil {
+	if err := errors.Join(folder.Sync(), os.Remove(temp.Name())); err != nil {
 		return err
 	}
 	return s.Memory.Create(ctx, name, bytes.NewReader(data))
@@ -89,7 +89,7 @@ func (l *leader) await(mark Mark) {
 	}
 }
 
-// BenchmarkAppend: facts come one by one, and nobody waits for a single one.
+// BenchmarkAppend appends single facts, and waits only for the last.
 func BenchmarkAppend(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
 		l, fact := lead(b, s), make([]byte, 100)
@@ -107,7 +107,7 @@ func BenchmarkAppend(b *testing.B) {
 	})
 }
 
-// BenchmarkPromise: each fact is waited for.
+// BenchmarkPromise waits for each fact.
 func BenchmarkPromise(b *testing.B) {
 	eachStore(b, func(b *testing.B, s store.Store) {
 		l, fact := lead(b, s), make([]byte, 100)

@@ -22,7 +22,7 @@ type node struct {
 	facts   []string
 	leads   bool
 	durable Mark
-	news    []News // all but facts
+	news    []News // all news except Facts
 }
 
 func openNode(t *testing.T, s store.Store, name string) *node {
@@ -35,15 +35,15 @@ func openNode(t *testing.T, s store.Store, name string) *node {
 	return &node{Log: l, t: t}
 }
 
-// until turns until something is so. In a bubble that takes no time.
-func (n *node) until(so func() bool) {
+// until turns the log until done returns true. Under synctest, this takes no real time.
+func (n *node) until(done func() bool) {
 	n.t.Helper()
-	late := time.After(time.Hour)
-	for !so() {
+	timeout := time.After(time.Hour)
+	for !done() {
 		select {
 		case <-n.Ready():
 			n.turn()
-		case <-late:
+		case <-timeout:
 			n.t.Fatalf("after an hour: %d facts, durable up to %d, news %+v", len(n.facts), n.durable, n.news)
 		}
 	}
@@ -86,17 +86,17 @@ func (n *node) add(facts ...string) {
 	}
 }
 
-// promised adds facts and waits until they are durable.
-func (n *node) promised(facts ...string) {
+// commit adds facts and waits until they are durable.
+func (n *node) commit(facts ...string) {
 	n.add(facts...)
 	mark := n.Promise()
 	n.until(func() bool { return n.durable >= mark })
 }
 
-func (n *node) holds(t *testing.T, facts ...string) {
+func (n *node) wantFacts(t *testing.T, facts ...string) {
 	t.Helper()
 	if !n.reaches(facts) {
-		t.Errorf("it holds %v, want %v", n.facts, facts)
+		t.Errorf("got facts %v, want %v", n.facts, facts)
 	}
 }
 
@@ -105,7 +105,7 @@ func (n *node) reaches(facts []string) bool {
 	return slices.Equal(n.facts, facts)
 }
 
-func heard[T News](n *node) bool {
+func received[T News](n *node) bool {
 	return slices.ContainsFunc(n.news, func(news News) bool { _, ok := news.(T); return ok })
 }
 
@@ -120,50 +120,48 @@ func count(t *testing.T, s store.Store, prefix string) (n int) {
 	return n
 }
 
-// TestFactsOutliveTheirWriter: what was promised is there for the next one.
 func TestFactsOutliveTheirWriter(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a := openNode(t, s, "a")
 		a.lead()
-		a.promised("1", "2")
-		a.promised("3")
-		a.promised()
+		a.commit("1", "2")
+		a.commit("3")
+		a.commit()
 		a.Close()
 
 		b := openNode(t, s, "b")
-		b.holds(t, "1", "2", "3")
+		b.wantFacts(t, "1", "2", "3")
 		b.lead()
-		b.promised("4")
-		openNode(t, s, "c").holds(t, "1", "2", "3", "4")
+		b.commit("4")
+		openNode(t, s, "c").wantFacts(t, "1", "2", "3", "4")
 	})
 }
 
-// TestTakeOver: a stand-by leads while the old leader believes that it does.
+// A standby takes over while the old leader still believes that it leads.
 func TestTakeOver(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a, b := openNode(t, s, "a"), openNode(t, s, "b")
 		a.lead()
-		a.promised("1")
-		b.holds(t, "1")
+		a.commit("1")
+		b.wantFacts(t, "1")
 		b.lead()
-		b.promised("2")
+		b.commit("2")
 
 		a.add("lost")
 		a.Promise()
 		a.until(func() bool { return !a.leads })
 		a.Append([]byte("dropped"))
 		a.until(func() bool { led, ok := a.news[len(a.news)-1].(Led); return ok && led.Leader == "b" })
-		a.holds(t, "1", "2")
-		b.promised("3")
+		a.wantFacts(t, "1", "2")
+		b.commit("3")
 		a.Wake()
-		a.holds(t, "1", "2", "3")
+		a.wantFacts(t, "1", "2", "3")
 	})
 }
 
-// TestWake: a leader with nothing to write finds out that it is deposed.
-func TestWake(t *testing.T) {
+func TestWakeDeposesAnIdleLeader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a, b := openNode(t, s, "a"), openNode(t, s, "b")
@@ -174,29 +172,27 @@ func TestWake(t *testing.T) {
 	})
 }
 
-// TestTermIsTaken: who asks for a term that has begun follows.
-func TestTermIsTaken(t *testing.T) {
+func TestCandidateForATakenTermFollows(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a, b := openNode(t, s, "a"), openNode(t, s, "b")
 		a.Lead(7)
 		a.until(func() bool { return a.leads })
 		b.Lead(7)
-		b.until(func() bool { return heard[Deposed](b) })
-		a.promised("1")
-		b.holds(t, "1")
+		b.until(func() bool { return received[Deposed](b) })
+		a.commit("1")
+		b.wantFacts(t, "1")
 	})
 }
 
-// TestSnapshots: entries behind the last snapshot but one are deleted, but for
-// those that begin a term.
-func TestSnapshots(t *testing.T) {
+// Entries before the second newest snapshot are deleted, except those that begin a term.
+func TestSnapshotsShortenTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		a := openNode(t, s, "a")
 		a.lead()
 		for range 300 {
-			a.promised("fact")
+			a.commit("fact")
 			synctest.Wait() // for snapshots and sweeps
 		}
 		if snapshots, entries := count(t, s, "log/snapshot-"), count(t, s, "log/"); snapshots != 2 || entries > 100 {
@@ -206,16 +202,16 @@ func TestSnapshots(t *testing.T) {
 			t.Error("the entry that began the first term:", err)
 		}
 		b := openNode(t, s, "b")
-		b.holds(t, a.facts...)
+		b.wantFacts(t, a.facts...)
 		b.lead()
 		report, err := Check(t.Context(), s, func(News) {})
 		if err != nil || !report.Readable || len(report.Findings) > 0 || report.Term != 2 || report.Leader != "b" {
-			t.Errorf("%+v, %v", report, err)
+			t.Errorf("got %+v, %v, want an intact log that b leads in term 2", report, err)
 		}
 	})
 }
 
-// failing is a store whose creates fail, before the object was made or after.
+// failing is a store whose creates fail, before or after the object is written.
 type failing struct {
 	store.Store
 	fault atomic.Pointer[fault]
@@ -229,68 +225,65 @@ type fault struct {
 
 func (f *failing) Create(ctx context.Context, name string, content io.Reader) error {
 	f.tries.Add(1)
-	switch now := f.fault.Load(); {
-	case now.hangs:
+	switch current := f.fault.Load(); {
+	case current.hangs:
 		<-ctx.Done()
 		return ctx.Err()
-	case now.before != nil:
-		return now.before
+	case current.before != nil:
+		return current.before
 	default:
-		return errors.Join(f.Store.Create(ctx, name, content), now.after)
+		return errors.Join(f.Store.Create(ctx, name, content), current.after)
 	}
 }
 
-func newFailing(now fault) *failing {
+func newFailing(current fault) *failing {
 	f := &failing{Store: store.NewMemory()}
-	f.fault.Store(&now)
+	f.fault.Store(&current)
 	return f
 }
 
-// TestFailingStore: it is told of after a while, and all goes on once it works.
-func TestFailingStore(t *testing.T) {
-	for _, now := range []fault{{before: errors.New("no space")}, {hangs: true}} {
+func TestFailingStoreStallsAndResumes(t *testing.T) {
+	for _, current := range []fault{{before: errors.New("no space")}, {hangs: true}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newFailing(fault{})
 			a := openNode(t, s, "a")
 			a.lead()
-			s.fault.Store(&now)
+			s.fault.Store(&current)
 			began := time.Now()
 			a.add("1")
-			a.until(func() bool { return heard[Stalled](a) })
+			a.until(func() bool { return received[Stalled](a) })
 			if took := time.Since(began); took < 5*time.Second || took > 8*time.Second {
-				t.Errorf("it stalled after %v", took)
+				t.Errorf("Stalled came after %v, want 5s to 8s", took)
 			}
 			if n := s.tries.Load(); n > 50 {
-				t.Errorf("it tried %d times", n)
+				t.Errorf("got %d attempts, want at most 50", n)
 			}
 			s.fault.Store(&fault{})
-			a.promised("2")
-			if !heard[Resumed](a) {
-				t.Error("it didn't say that the store works again")
+			a.commit("2")
+			if !received[Resumed](a) {
+				t.Error("no Resumed after the store recovered")
 			}
-			openNode(t, s, "b").holds(t, "1", "2")
+			openNode(t, s, "b").wantFacts(t, "1", "2")
 		})
 	}
 }
 
-// TestLostReplies: an object that was made, with an error for an answer, is
-// one's own.
+// A leader recognizes its own entry although the create returned an error.
 func TestLostReplies(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFailing(fault{after: errors.New("connection reset")})
 		a := openNode(t, s, "a")
 		a.lead()
-		a.promised("1")
-		a.promised("2")
-		if heard[Deposed](a) {
-			t.Error("it was deposed by itself")
+		a.commit("1")
+		a.commit("2")
+		if received[Deposed](a) {
+			t.Error("the leader was deposed by its own entry")
 		}
-		openNode(t, s, "b").holds(t, "1", "2")
+		openNode(t, s, "b").wantFacts(t, "1", "2")
 	})
 }
 
-// TestLargeFacts: what doesn't fit in one entry goes into several, and a bucket
-// takes each in one request.
+// Large facts are spread over entries that each fit into one request to a bucket.
 func TestLargeFacts(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
@@ -300,14 +293,14 @@ func TestLargeFacts(t *testing.T) {
 		facts := []string{"1", large, "2", large[1:], large[:consensus.MaxFact/2]}
 		a.facts = facts
 		a.Append([]byte(facts[0]), []byte(facts[1]), []byte(facts[2]), []byte(facts[3]), []byte(facts[4]))
-		a.promised()
+		a.commit()
 		for o := range s.List(t.Context(), "log/", "") {
 			if o.Size > 5_000_000 {
 				t.Errorf("%s has %d bytes", o.Name, o.Size)
 			}
 		}
 		if b := openNode(t, s, "b"); !b.reaches(facts) {
-			t.Errorf("it holds %d other facts", len(b.facts))
+			t.Errorf("the follower's %d facts differ from the leader's", len(b.facts))
 		}
 	})
 }
@@ -316,11 +309,11 @@ func TestRename(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()
 		if _, err := Rename(t.Context(), s); err == nil {
-			t.Error("a log that isn't there has a new name")
+			t.Error("Rename succeeds without a log")
 		}
 		a := openNode(t, s, "a")
 		a.lead()
-		a.promised("1")
+		a.commit("1")
 		a.Close()
 		name, err := Rename(t.Context(), s)
 		if err != nil {
@@ -329,9 +322,9 @@ func TestRename(t *testing.T) {
 		b := openNode(t, s, "b")
 		b.lead()
 		if led := b.news[len(b.news)-1]; led != any(Leading{Log: name, Term: 3}) {
-			t.Errorf("%+v, want the log %v in term 3", led, name)
+			t.Errorf("got %+v, want the log %v in term 3", led, name)
 		}
-		b.promised("2")
-		openNode(t, s, "c").holds(t, "1", "2")
+		b.commit("2")
+		openNode(t, s, "c").wantFacts(t, "1", "2")
 	})
 }

@@ -16,9 +16,9 @@ import (
 )
 
 const (
-	entryPatience    = 30 * time.Second // the timeout for entries
-	snapshotPatience = 10 * time.Minute // the timeout for a snapshot or a sweep
-	requestsAtOnce   = 16
+	entryTimeout    = 30 * time.Second
+	snapshotTimeout = 10 * time.Minute // also for a sweep
+	requestsAtOnce  = 16
 	// lowSpace is the free space above the reserve, in bytes, below which the log is kept
 	// short. It is the size of the largest submission.
 	lowSpace = 64 << 20
@@ -35,12 +35,12 @@ type objects struct {
 
 // do carries out an order and returns its answer, or nil if it has none.
 func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
-	patience := entryPatience
+	timeout := entryTimeout
 	switch o.(type) {
 	case consensus.Load, consensus.Save, consensus.Sweep:
-		patience = snapshotPatience
+		timeout = snapshotTimeout
 	}
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	switch o := o.(type) {
 	case consensus.Create:

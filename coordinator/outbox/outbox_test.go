@@ -13,19 +13,19 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-func TestWhatGathersGoesOutInOneMessage(t *testing.T) {
+func TestQueuedOrdersShareOneMessage(t *testing.T) {
 	b := New(100)
 	put(t, b, &pb.SessionResponse{Grants: leases(0, 2), Heartbeat: 3})
 	put(t, b, &pb.SessionResponse{Grants: leases(2, 3), Acks: []*pb.OutcomeAck{{}}, Heartbeat: 4})
 	put(t, b, &pb.SessionResponse{Drain: true, DrainWithin: durationpb.New(5), EndedJobs: []uint64{7}})
 	m := take(t, b)
-	if got := numbers(m); !slices.Equal(got, []uint64{0, 1, 2}) || len(m.Acks) != 1 ||
+	if got := leaseNumbers(m); !slices.Equal(got, []uint64{0, 1, 2}) || len(m.Acks) != 1 ||
 		m.Heartbeat != 4 || !m.Drain || m.DrainWithin.GetNanos() != 5 || !slices.Equal(m.EndedJobs, []uint64{7}) {
-		t.Fatalf("took %v", m)
+		t.Fatalf("got %v, want all queued orders", m)
 	}
 }
 
-func TestLoneOrderIsTakenAtOnce(t *testing.T) {
+func TestSingleOrderIsTakenAtOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		b := New(100)
 		taken := make(chan *pb.SessionResponse, 1)
@@ -37,12 +37,12 @@ func TestLoneOrderIsTakenAtOnce(t *testing.T) {
 		put(t, b, &pb.SessionResponse{Grants: leases(0, 1)})
 		synctest.Wait()
 		if len(taken) != 1 {
-			t.Fatal("a lone lease is held back")
+			t.Fatal("a single lease is held back")
 		}
 	})
 }
 
-func TestFloodIsCutIntoMessagesAndKeepsItsOrder(t *testing.T) {
+func TestManyGrantsAreSplitInOrder(t *testing.T) {
 	const n = 10_000
 	b := New(2 * n)
 	jobs := []*pb.JobContext{{Digest: "a"}}
@@ -50,7 +50,7 @@ func TestFloodIsCutIntoMessagesAndKeepsItsOrder(t *testing.T) {
 	var got []uint64
 	for i := 0; ; i++ {
 		m := take(t, b)
-		got = append(got, numbers(m)...)
+		got = append(got, leaseNumbers(m)...)
 		if first := i == 0; first != (m.Heartbeat == 9) || first != (len(m.Jobs) == 1) {
 			t.Fatalf("message %d: %d contexts, heartbeat %d", i, len(m.Jobs), m.Heartbeat)
 		}
@@ -62,18 +62,18 @@ func TestFloodIsCutIntoMessagesAndKeepsItsOrder(t *testing.T) {
 		}
 	}
 	if len(got) != n || !slices.IsSorted(got) {
-		t.Fatalf("%d leases came, sorted: %v", len(got), slices.IsSorted(got))
+		t.Fatalf("got %d leases (sorted: %v), want %d in order", len(got), slices.IsSorted(got), n)
 	}
 }
 
-func TestBoxOfASlowWorkerEnds(t *testing.T) {
+func TestSlowWorkerGetsErrSlow(t *testing.T) {
 	b := New(16)
 	put(t, b, &pb.SessionResponse{Grants: leases(0, 100)})
 	if err := b.Put(&pb.SessionResponse{Grants: leases(100, 101)}); !errors.Is(err, ErrSlow) {
-		t.Fatalf("an item more got %v", err)
+		t.Fatalf("Put over the limit: got %v, want ErrSlow", err)
 	}
 	if _, err := b.Take(t.Context()); !errors.Is(err, ErrSlow) {
-		t.Fatalf("the writer got %v", err)
+		t.Fatalf("Take: got %v, want ErrSlow", err)
 	}
 }
 
@@ -85,18 +85,17 @@ func TestTakenItemsMakeRoom(t *testing.T) {
 	}
 }
 
-func TestTakeEnds(t *testing.T) {
+func TestTakeEndsWithItsContext(t *testing.T) {
 	b := New(2)
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := b.Take(ctx); !errors.Is(err, context.Canceled) {
-		t.Errorf("Take got %v", err)
+		t.Errorf("got %v, want context.Canceled", err)
 	}
 }
 
-// Answers to heartbeats that gather become one: they must not add up until the
-// worker seems slow.
-func TestGatheredHeartbeatsCountOnce(t *testing.T) {
+// Otherwise the answers to heartbeats would add up until the worker seems slow.
+func TestQueuedHeartbeatsCountOnce(t *testing.T) {
 	b := New(16)
 	for i := range uint64(1000) {
 		put(t, b, &pb.SessionResponse{Heartbeat: 2*i + 1})
@@ -129,7 +128,7 @@ func leases(from, to uint64) []*pb.Lease {
 	return ls
 }
 
-func numbers(m *pb.SessionResponse) []uint64 {
+func leaseNumbers(m *pb.SessionResponse) []uint64 {
 	var ids []uint64
 	for _, l := range m.Grants {
 		ids = append(ids, l.GetFence().GetLease())
@@ -137,17 +136,16 @@ func numbers(m *pb.SessionResponse) []uint64 {
 	return ids
 }
 
-// The end of a job is told before anything of its next life, however much gathers.
-func TestAJobThatLivesAgainHasEndedFirst(t *testing.T) {
+func TestJobEndIsSentBeforeItsNewContext(t *testing.T) {
 	b := New(100)
 	one, two := &pb.JobContext{Job: 7, Digest: "one"}, &pb.JobContext{Job: 7, Digest: "two"}
 	put(t, b, &pb.SessionResponse{Jobs: []*pb.JobContext{one}, Grants: leases(0, 1)})
 	put(t, b, &pb.SessionResponse{EndedJobs: []uint64{7}})
 	put(t, b, &pb.SessionResponse{Jobs: []*pb.JobContext{two}, Grants: leases(1, 2)})
 	if m := take(t, b); len(m.Jobs) != 1 || m.Jobs[0] != one || len(m.EndedJobs) != 1 {
-		t.Errorf("first it takes %v", m)
+		t.Errorf("first message: got %v, want the old context and the job's end", m)
 	}
 	if m := take(t, b); len(m.Jobs) != 1 || m.Jobs[0] != two || len(m.EndedJobs) != 0 {
-		t.Errorf("then it takes %v", m)
+		t.Errorf("second message: got %v, want the new context and no end", m)
 	}
 }

@@ -17,14 +17,14 @@ func TestField(t *testing.T) {
 	for field, want := range map[protowire.Number]string{1: "id", 2: "name", 10: "first", 4: "", 99: ""} {
 		got, found := Field(m, field)
 		if string(got) != want || found != (want != "") {
-			t.Errorf("field %d is %q, %v", field, got, found)
+			t.Errorf("field %d: got %q (found: %v), want %q", field, got, found, want)
 		}
 	}
-	for cut := range m { // whatever comes, it ends
+	for cut := range m { // a truncated message causes no panic or endless loop
 		Field(m[:cut], 99)
 	}
 	if got, _ := Field(Append(m, 99, []byte("more")), 99); string(got) != "more" {
-		t.Errorf("what was appended is %q", got)
+		t.Errorf("appended field: got %q, want %q", got, "more")
 	}
 }
 
@@ -36,7 +36,7 @@ func TestCodec(t *testing.T) {
 	}
 	var got Message
 	if err := Codec().Unmarshal(data, &got); err != nil || string(got) != "anything" {
-		t.Errorf("%q, %v", got, err)
+		t.Errorf("got %q, %v, want %q", got, err, sent)
 	}
 	data, err = Codec().Marshal(&pb.Job{Id: "id"})
 	if err != nil {
@@ -44,6 +44,6 @@ func TestCodec(t *testing.T) {
 	}
 	job := &pb.Job{}
 	if err := Codec().Unmarshal(data, job); err != nil || job.GetId() != "id" {
-		t.Errorf("%v, %v", job, err)
+		t.Errorf("got %v, %v, want the job with its ID", job, err)
 	}
 }

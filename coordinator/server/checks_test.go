@@ -40,11 +40,11 @@ func TestASecuredStoreStaysSecured(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	s, dir := secured(t, func(c *Config) { c.Store, c.OpenStore = original, openFull })
-	_, err := api.NewClient(people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(within(t), 0)
+	s, dir := startSecured(t, func(c *Config) { c.Store, c.OpenStore = original, openFull })
+	_, err := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(testContext(t), 0)
 	must(err)
-	if report, err := coordinator.Check(within(t), s.store); err != nil || len(report.Findings) > 0 {
-		t.Errorf("the check finds %v, %v", report.Findings, err)
+	if report, err := coordinator.Check(testContext(t), s.store); err != nil || len(report.Findings) > 0 {
+		t.Errorf("Check: got %v, %v, want no findings", report.Findings, err)
 	}
 	must(os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))
 	must(os.Mkdir(filepath.Join(old, "secured"), 0o700))
@@ -53,7 +53,7 @@ func TestASecuredStoreStaysSecured(t *testing.T) {
 	for what, folder := range map[string]string{"the store": original, "a backup": backup, "an earlier version's store": old} {
 		c.Store, c.OpenStore = folder, openFull
 		if _, err := New(c); err == nil || !strings.Contains(err.Error(), "--insecure") {
-			t.Errorf("%s without TLS: %v", what, err)
+			t.Errorf("%s without TLS: got %v, want an error that names --insecure", what, err)
 		}
 	}
 	c.Store, c.Insecure = backup, true
@@ -64,12 +64,12 @@ func TestTwoCoordinatorsWithOneAddress(t *testing.T) {
 	c := loopback()
 	c.Store = t.TempDir()
 	first, stop := start(t, c)
-	if _, err := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials())).List(within(t), 0); err != nil {
+	if _, err := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials())).List(testContext(t), 0); err != nil {
 		t.Fatal(err)
 	}
 	c.Advertise = first.Addr()
 	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "--advertise") {
-		t.Fatalf("the second coordinator: %v", err)
+		t.Fatalf("the second coordinator: got %v, want an error that names --advertise", err)
 	}
 	stop()
 	c.Advertise = "127.0.0.1:1" // no coordinator answers there, as after a crash

@@ -23,9 +23,9 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer syscall.Setrlimit(syscall.RLIMIT_NOFILE, &files)
-	log := logged{"too many open handshakes", make(chan string, 100)}
-	s, dir := secured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
-	ann := people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]
+	log := logFilter{"too many open handshakes", make(chan string, 100)}
+	s, dir := startSecured(t, func(c *Config) { c.Logger = slog.New(slog.NewTextHandler(log, nil)) })
+	ann := dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]
 	for range 300 { // both ends are in this process: 600 files without a limit
 		idle, err := net.Dial("tcp", s.Addr())
 		if err != nil {
@@ -33,17 +33,17 @@ func TestIdleConnectionsLockNoClientOut(t *testing.T) {
 		}
 		defer idle.Close()
 	}
-	if _, err := api.NewClient(ann).List(within(t), 0); err != nil {
+	if _, err := api.NewClient(ann).List(testContext(t), 0); err != nil {
 		t.Error(err)
 	}
 	if len(log.lines) != 1 {
-		t.Errorf("%d warnings, want 1", len(log.lines))
+		t.Errorf("got %d warnings, want 1", len(log.lines))
 	}
 }
 
 func TestOneCertificateHasLimitedConnections(t *testing.T) {
-	const most = 128
-	s, dir := secured(t, func(c *Config) { c.Coordinator.MaxMemory = most * connectionBytes })
+	const limit = 128
+	s, dir := startSecured(t, func(c *Config) { c.Coordinator.MaxMemory = limit * connectionBytes })
 	files, err := identity.Issue(dir, "ben", []identity.Role{identity.Client}, nil, time.Hour)
 	if err != nil {
 		t.Fatal(err)
@@ -52,7 +52,7 @@ func TestOneCertificateHasLimitedConnections(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx := within(t)
+	ctx := testContext(t)
 	connect := func() *grpc.ClientConn { return dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator)) }
 	works := func(conn *grpc.ClientConn) bool {
 		_, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
@@ -62,7 +62,7 @@ func TestOneCertificateHasLimitedConnections(t *testing.T) {
 		return err == nil
 	}
 	var last *grpc.ClientConn
-	for i := range most {
+	for i := range limit {
 		if last = connect(); !works(last) {
 			t.Fatalf("connection %d fails", i)
 		}
@@ -70,7 +70,7 @@ func TestOneCertificateHasLimitedConnections(t *testing.T) {
 	if works(connect()) {
 		t.Error("a connection over the limit works")
 	}
-	if !works(people(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]) {
+	if !works(dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]) {
 		t.Error("another client is locked out")
 	}
 	last.Close()

@@ -13,8 +13,8 @@ import (
 	"github.com/millrace/millrace/identity"
 )
 
-// signing is a coordinator's config with an authority in a folder, which it signs for.
-func signing(t *testing.T) (c Config, dir string) {
+// signingConfig returns the config of a coordinator that has the CA's key, and the CA's folder.
+func signingConfig(t *testing.T) (c Config, dir string) {
 	t.Helper()
 	dir = t.TempDir()
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
@@ -32,14 +32,14 @@ func signing(t *testing.T) (c Config, dir string) {
 	return c, dir
 }
 
-// newcomer is who has a token for a role, and how they reach a coordinator.
+// newcomer holds a token for a role, and a coordinator's address.
 type newcomer struct {
 	*identity.Own
 	*testing.T
 	coordinator string
 }
 
-func arrive(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
+func withToken(t *testing.T, dir string, role identity.Role, coordinator string) newcomer {
 	t.Helper()
 	text, err := identity.NewToken(identity.AuthorityIn(dir), identity.TokenSpec{Name: "n", Roles: []identity.Role{role}, Valid: time.Hour})
 	if err != nil {
@@ -65,23 +65,23 @@ func (n newcomer) dial() (identity.Conn, error) {
 }
 
 func (n newcomer) refresh(name string) error {
-	return n.Refresh(within(n.T), name, slog.New(slog.DiscardHandler), n.dial)
+	return n.Refresh(testContext(n.T), name, slog.New(slog.DiscardHandler), n.dial)
 }
 
-// A token alone permits nothing. Exchanged, it permits what it promised, a worker under
-// the name of its certificate alone.
-func TestNewcomers(t *testing.T) {
-	c, dir := signing(t)
+// A token alone permits nothing. Its certificate has the token's role, and a worker may attach only
+// under the certificate's name.
+func TestTokenIsExchangedForACertificate(t *testing.T) {
+	c, dir := signingConfig(t)
 	s, _ := start(t, c)
-	ctx := within(t)
-	person, worker := arrive(t, dir, identity.Client, s.Addr()), arrive(t, dir, identity.Worker, s.Addr())
+	ctx := testContext(t)
+	person, worker := withToken(t, dir, identity.Client, s.Addr()), withToken(t, dir, identity.Worker, s.Addr())
 	for name, n := range map[string]newcomer{"person": person, "w1": worker} {
 		conn, err := n.dial()
 		if err != nil {
 			t.Fatal(err)
 		}
 		_, err = api.NewClient(conn).List(ctx, 1)
-		permitted(t, identity.Newcomer, "list jobs", err, false)
+		checkPermission(t, identity.Newcomer, "list jobs", err, false)
 		if err := n.refresh(name); err != nil {
 			t.Fatal(err)
 		}
@@ -90,13 +90,13 @@ func TestNewcomers(t *testing.T) {
 			t.Fatal(err)
 		}
 		_, err = api.NewClient(conn).List(ctx, 1)
-		permitted(t, identity.Role(name), "list jobs", err, name == "person")
+		checkPermission(t, identity.Role(name), "list jobs", err, name == "person")
 	}
 	if person.GossipKeyFile() != "" {
-		t.Error("a client gets the keys of gossip")
+		t.Error("a client gets the gossip keys")
 	}
 	if got, err := os.ReadFile(worker.GossipKeyFile()); err != nil || len(got) == 0 {
-		t.Errorf("a worker has no keys of gossip: %v", err)
+		t.Errorf("a worker has no gossip keys: %v", err)
 	}
 	keeper, err := identity.Open(worker.Files())
 	if err != nil {
@@ -104,25 +104,25 @@ func TestNewcomers(t *testing.T) {
 	}
 	conn := dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator))
 	_, _, err = attach(ctx, conn, "w1")
-	permitted(t, identity.Worker, "lease", err, true)
+	checkPermission(t, identity.Worker, "lease", err, true)
 	_, _, err = attach(ctx, conn, "w2")
-	permitted(t, identity.Worker, "call itself otherwise", err, false)
+	checkPermission(t, identity.Worker, "attach under another name", err, false)
 }
 
-func TestWhoCantSign(t *testing.T) {
-	c, dir := signing(t)
+func TestSigningNeedsTheCAKeyAndTLS(t *testing.T) {
+	c, dir := signingConfig(t)
 	key := c.CAKey
 	c.CAKey = ""
 	s, _ := start(t, c)
-	if err := arrive(t, dir, identity.Client, s.Addr()).refresh(""); err == nil || api.CodeOf(err) != api.Unavailable || !strings.Contains(err.Error(), "--tls-ca-key") {
-		t.Errorf("without a key: %v", err)
+	if err := withToken(t, dir, identity.Client, s.Addr()).refresh(""); err == nil || api.CodeOf(err) != api.Unavailable || !strings.Contains(err.Error(), "--tls-ca-key") {
+		t.Errorf("without a key: got %v, want Unavailable that names --tls-ca-key", err)
 	}
 	c.CAKey = c.TLS.Key
 	if _, err := New(c); err == nil {
-		t.Error("a key of no authority is taken")
+		t.Error("a key that belongs to no CA is accepted")
 	}
 	c.CAKey, c.TLS = key, identity.Files{}
 	if _, err := New(c); err == nil {
-		t.Error("a key without TLS is taken")
+		t.Error("a CA key without TLS is accepted")
 	}
 }

@@ -24,16 +24,16 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-// patience is how long anything may take that must happen at all.
-const patience = 30 * time.Second
+// testTimeout limits every wait in a test.
+const testTimeout = 30 * time.Second
 
-// loopback is a config of a coordinator of this machine alone. The gossip profile for loopback
-// would call members dead on a busy machine.
+// loopback returns a config that listens only on this machine. It uses the lan gossip profile,
+// because the local one declares members dead on a busy machine.
 func loopback() Config {
 	return Config{Listen: "127.0.0.1:0", Version: "4.5.6", GossipProfile: "lan", Logger: slog.New(slog.DiscardHandler)}
 }
 
-// start runs a server until the test ends; stop ends it before.
+// start runs a server until the test ends or stop is called.
 func start(t *testing.T, c Config) (s *Server, stop func()) {
 	t.Helper()
 	if c.TLS.Set() && c.LeaseKeyFile == "" {
@@ -58,7 +58,7 @@ func start(t *testing.T, c Config) (s *Server, stop func()) {
 			if err != nil {
 				t.Errorf("Run: %v", err)
 			}
-		case <-time.After(patience):
+		case <-time.After(testTimeout):
 			t.Error("Run does not end")
 		}
 	}
@@ -77,28 +77,28 @@ func dial(t *testing.T, address string, creds credentials.TransportCredentials) 
 	return conn
 }
 
-func within(t *testing.T) context.Context {
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+func testContext(t *testing.T) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), testTimeout)
 	t.Cleanup(cancel)
 	return ctx
 }
 
-// attach opens a session, and says how that went.
+// attach opens a session, and returns the coordinator's first answer.
 func attach(ctx context.Context, conn *grpc.ClientConn, name string) (grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse], *pb.Attached, error) {
 	stream, err := pb.NewWorkerServiceClient(conn).Session(ctx)
 	if err != nil {
 		return nil, nil, err
 	}
-	_ = stream.Send(&pb.SessionRequest{Attach: &pb.Attach{ // the answer says what was wrong
+	_ = stream.Send(&pb.SessionRequest{Attach: &pb.Attach{ // Recv returns the error
 		Worker: name, Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true,
 	}})
 	answer, err := stream.Recv()
 	return stream, answer.GetAttached(), err
 }
 
-func TestWhatIsServedOnLoopback(t *testing.T) {
+func TestServesHealthSessionsAndClients(t *testing.T) {
 	s, stop := start(t, loopback())
-	ctx := within(t)
+	ctx := testContext(t)
 	conn := dial(t, s.Addr(), insecure.NewCredentials())
 	health, err := healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{}, grpc.WaitForReady(true))
 	if err != nil || health.GetStatus() != healthpb.HealthCheckResponse_SERVING {
@@ -127,14 +127,14 @@ func TestWhatIsServedOnLoopback(t *testing.T) {
 		_, err = session.Recv()
 	}
 	if api.CodeOf(err) != api.Unavailable {
-		t.Errorf("the session ended with %v", err)
+		t.Errorf("the session ended with %v, want Unavailable", err)
 	}
 }
 
 // A worker finds its coordinator by gossip, and is seen before it attaches.
-func TestGossipTellsOfBoth(t *testing.T) {
+func TestWorkerAndCoordinatorMeetByGossip(t *testing.T) {
 	s, stop := start(t, loopback())
-	ctx := within(t)
+	ctx := testContext(t)
 	member, err := gossip.Start(ctx, gossip.Config{
 		Name: "w1", Incarnation: 7, Role: gossip.Worker, Bind: "127.0.0.1:0", Join: []string{s.GossipAddr()},
 		Slots: 3, Version: "1.2.3", Profile: "lan", Logger: slog.New(slog.DiscardHandler),
@@ -148,7 +148,7 @@ func TestGossipTellsOfBoth(t *testing.T) {
 	gossipCtx, leave := context.WithCancel(ctx)
 	go func() { running <- member.Run(gossipCtx) }()
 	defer func() { leave(); <-running }()
-	until(t, found, func(m gossip.Member) bool {
+	awaitMember(t, found, func(m gossip.Member) bool {
 		return m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && m.Addresses[0] == s.Addr() && m.Version == "4.5.6"
 	})
 	client := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
@@ -158,7 +158,7 @@ func TestGossipTellsOfBoth(t *testing.T) {
 			t.Fatal(err)
 		}
 		if len(workers) == 0 {
-			continue // each question is a round trip; it will be told soon
+			continue // gossip has not arrived yet; the round trip paces the loop
 		}
 		w := workers[0]
 		if w.GetName() != "w1" || w.GetState() != pb.WorkerState_WORKER_STATE_UNATTACHED || w.GetIncarnation() != 7 || w.GetSlots() != 3 ||
@@ -168,26 +168,25 @@ func TestGossipTellsOfBoth(t *testing.T) {
 		break
 	}
 	stop()
-	until(t, found, func(m gossip.Member) bool { return m.Role == gossip.Coordinator && m.Opinion == gossip.Left })
+	awaitMember(t, found, func(m gossip.Member) bool { return m.Role == gossip.Coordinator && m.Opinion == gossip.Left })
 }
 
-// logged are the lines of a log that have a word.
-type logged struct {
-	word  string
+// logFilter collects the log lines that contain a text.
+type logFilter struct {
+	text  string
 	lines chan string
 }
 
-func (l logged) Write(line []byte) (int, error) {
-	if strings.Contains(string(line), l.word) {
+func (l logFilter) Write(line []byte) (int, error) {
+	if strings.Contains(string(line), l.text) {
 		l.lines <- string(line)
 	}
 	return len(line), nil
 }
 
-// Two coordinators with one store: one leads, and the other one names it, and takes
-// over when it stops.
+// The standby names the leader, and takes over when the leader stops.
 func TestTwoCoordinatorsWithOneStore(t *testing.T) {
-	ctx, folder := within(t), t.TempDir()
+	ctx, folder := testContext(t), t.TempDir()
 	c := loopback()
 	c.Store = folder
 	first, stop := start(t, c)
@@ -200,9 +199,9 @@ func TestTwoCoordinatorsWithOneStore(t *testing.T) {
 	}
 	c.Join = []string{first.GossipAddr()}
 	second, _ := start(t, c)
-	stands := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
-	if _, err := stands.Get(ctx, job.GetId()); api.CodeOf(err) != api.NotLeader || api.AsError(err).Leader != first.Addr() {
-		t.Errorf("the stand-by says %v", err)
+	standby := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
+	if _, err := standby.Get(ctx, job.GetId()); api.CodeOf(err) != api.NotLeader || api.AsError(err).Leader != first.Addr() {
+		t.Errorf("the standby: got %v, want NotLeader with the leader's address", err)
 	}
 	both, err := api.Dial(second.Addr() + "," + first.Addr())
 	if err != nil {
@@ -218,13 +217,13 @@ func TestTwoCoordinatorsWithOneStore(t *testing.T) {
 	}
 }
 
-// hesitant is a store that tells who writes an entry of the log, and writes it a moment later.
-type hesitant struct {
+// slowLog is a store that announces each log entry on a channel, and then delays its write.
+type slowLog struct {
 	store.Store
 	entries chan string
 }
 
-func (h hesitant) Create(ctx context.Context, name string, content io.Reader) error {
+func (h slowLog) Create(ctx context.Context, name string, content io.Reader) error {
 	if strings.HasPrefix(name, "log/") {
 		select {
 		case h.entries <- name:
@@ -235,16 +234,15 @@ func (h hesitant) Create(ctx context.Context, name string, content io.Reader) er
 	return h.Store.Create(ctx, name, content)
 }
 
-// A leader that stops writes down what it knows before another one takes over.
-func TestALeaderLeavesNothingUnwritten(t *testing.T) {
-	ctx, folder := within(t), t.TempDir()
+func TestStoppingLeaderFlushesItsLog(t *testing.T) {
+	ctx, folder := testContext(t), t.TempDir()
 	c, slow := loopback(), loopback()
 	c.Store, slow.Store = folder, folder
 	entries := make(chan string, 1)
 	entries <- "" // while the channel is full, the store is fast
 	slow.OpenStore = func(_ context.Context, folder string) (store.Store, error) {
 		opened, err := store.OpenFolder(folder)
-		return hesitant{opened, entries}, err
+		return slowLog{opened, entries}, err
 	}
 	first, stop := start(t, slow)
 	client := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials()))
@@ -253,18 +251,18 @@ func TestALeaderLeavesNothingUnwritten(t *testing.T) {
 	}
 	c.Join = []string{first.GossipAddr()}
 	second, _ := start(t, c)
-	heir := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
-	for api.AsError(func() error { _, err := heir.List(ctx, 0); return err }()).Leader != first.Addr() {
+	successor := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
+	for api.AsError(func() error { _, err := successor.List(ctx, 0); return err }()).Leader != first.Addr() {
 		<-time.After(10 * time.Millisecond)
 	}
 	<-entries
-	go client.Submit(ctx, waits(), "key") // its answer may be lost, and the job is not
+	go client.Submit(ctx, catJob(), "key") // the answer may be lost, but not the job
 	<-entries
 	stop()
 	for {
-		jobs, err := heir.List(ctx, 0)
+		jobs, err := successor.List(ctx, 0)
 		if err == nil && len(jobs) != 1 {
-			t.Errorf("the heir knows of %d jobs", len(jobs))
+			t.Errorf("the new leader has %d jobs, want 1", len(jobs))
 		}
 		if err == nil {
 			return
@@ -275,9 +273,9 @@ func TestALeaderLeavesNothingUnwritten(t *testing.T) {
 	}
 }
 
-// A coordinator that is drained ends, if another one can take over: with all jobs.
+// A drained coordinator exits only if another one can take over its jobs.
 func TestCoordinatorIsDrained(t *testing.T) {
-	ctx := within(t)
+	ctx := testContext(t)
 	c := loopback()
 	c.Store = t.TempDir()
 	first, err := New(c)
@@ -291,19 +289,19 @@ func TestCoordinatorIsDrained(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer both.Close()
-	job, err := both.Submit(ctx, waits(), "key")
+	job, err := both.Submit(ctx, catJob(), "key")
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, _, err := both.DrainCoordinator(ctx); err == nil || api.CodeOf(err) != api.Conflict {
-		t.Errorf("the only coordinator is drained: %v", err)
+		t.Errorf("draining the only coordinator: got %v, want Conflict", err)
 	}
 	c.Join = []string{first.GossipAddr()}
 	second, _ := start(t, c)
 	for {
 		_, next, err := both.DrainCoordinator(ctx)
 		if err == nil && next != second.Addr() {
-			t.Errorf("%s is to take over", next)
+			t.Errorf("got successor %s, want %s", next, second.Addr())
 		}
 		if err == nil {
 			break
@@ -314,11 +312,11 @@ func TestCoordinatorIsDrained(t *testing.T) {
 		<-time.After(50 * time.Millisecond) // gossip takes a moment
 	}
 	if err := <-ended; err != nil {
-		t.Errorf("it ended with %v", err)
+		t.Errorf("Run: %v", err)
 	}
-	heir := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
+	successor := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
 	for {
-		again, err := heir.Get(ctx, job.GetId())
+		again, err := successor.Get(ctx, job.GetId())
 		if err == nil && again.GetId() == job.GetId() {
 			return
 		}
@@ -328,17 +326,17 @@ func TestCoordinatorIsDrained(t *testing.T) {
 	}
 }
 
-func until(t *testing.T, found <-chan gossip.Member, good func(gossip.Member) bool) {
+func awaitMember(t *testing.T, found <-chan gossip.Member, match func(gossip.Member) bool) {
 	t.Helper()
-	deadline := time.After(patience)
+	deadline := time.After(testTimeout)
 	for {
 		select {
 		case m := <-found:
-			if good(m) {
+			if match(m) {
 				return
 			}
 		case <-deadline:
-			t.Fatal("gossip never tells it")
+			t.Fatal("gossip never reported the expected member")
 		}
 	}
 }
@@ -353,57 +351,56 @@ func TestIPv6(t *testing.T) {
 	c.Listen = "[::1]:0"
 	s, _ := start(t, c)
 	if !strings.HasPrefix(s.Addr(), "[::1]:") || !strings.HasPrefix(s.GossipAddr(), "[::1]:") {
-		t.Errorf("it listens at %s and %s", s.Addr(), s.GossipAddr())
+		t.Errorf("got addresses %s and %s, want both on [::1]", s.Addr(), s.GossipAddr())
 	}
-	if _, err := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials())).List(within(t), 1); err != nil {
+	if _, err := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials())).List(testContext(t), 1); err != nil {
 		t.Error(err)
 	}
 }
 
-func TestWhatIsRefusedAtTheStart(t *testing.T) {
-	of := certificates(t)
+func TestInvalidConfigIsRejected(t *testing.T) {
+	certFor := certificates(t)
 	taken, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer taken.Close()
-	for what, c := range map[string]struct {
+	for name, c := range map[string]struct {
 		change func(*Config)
 		want   string
 	}{
-		"no port":          {func(c *Config) { c.Listen = "127.0.0.1" }, "HOST:PORT"},
-		"open to all":      {func(c *Config) { c.Listen = "0.0.0.0:0" }, "insecure"},
-		"a port in use":    {func(c *Config) { c.Listen = taken.Addr().String() }, "in use"},
-		"a worker's":       {func(c *Config) { c.TLS = of(identity.Worker) }, "has the role worker"},
-		"no certificate":   {func(c *Config) { c.TLS.Cert = "/nowhere.crt" }, "tls"},
-		"no gossip key":    {func(c *Config) { c.GossipKeyFile = "/nowhere.key" }, "nowhere"},
-		"a wrong setting":  {func(c *Config) { c.Coordinator.MaxJobs = -1 }, "MaxJobs"},
-		"a wrong profile":  {func(c *Config) { c.GossipProfile = "moon" }, "moon"},
-		"a strange gossip": {func(c *Config) { c.Gossip = "x" }, "Gossip"},
+		"no port":                {func(c *Config) { c.Listen = "127.0.0.1" }, "HOST:PORT"},
+		"open to all":            {func(c *Config) { c.Listen = "0.0.0.0:0" }, "insecure"},
+		"a port in use":          {func(c *Config) { c.Listen = taken.Addr().String() }, "in use"},
+		"a worker's certificate": {func(c *Config) { c.TLS = certFor(identity.Worker) }, "has the role worker"},
+		"no certificate":         {func(c *Config) { c.TLS.Cert = "/nowhere.crt" }, "tls"},
+		"no gossip key":          {func(c *Config) { c.GossipKeyFile = "/nowhere.key" }, "nowhere"},
+		"a wrong setting":        {func(c *Config) { c.Coordinator.MaxJobs = -1 }, "MaxJobs"},
+		"a wrong profile":        {func(c *Config) { c.GossipProfile = "moon" }, "moon"},
+		"a bad gossip address":   {func(c *Config) { c.Gossip = "x" }, "Gossip"},
 	} {
 		config := loopback()
 		c.change(&config)
 		if _, err := New(config); err == nil || !strings.Contains(strings.ToLower(err.Error()), strings.ToLower(c.want)) {
-			t.Errorf("%s: %v", what, err)
+			t.Errorf("%s: got %v, want an error with %q", name, err, c.want)
 		}
 	}
 }
 
-// What --insecure leaves open is said in the log, in the same words.
-func TestWhatIsOpenIsLogged(t *testing.T) {
+func TestInsecureAddressIsLogged(t *testing.T) {
 	for listen, want := range map[string]int{"127.0.0.1:0": 0, "0.0.0.0:0": 1} {
-		c, log := loopback(), logged{"lets anyone who can reach it", make(chan string, 100)}
+		c, log := loopback(), logFilter{"lets anyone who can reach it", make(chan string, 100)}
 		c.Listen, c.Gossip, c.Insecure, c.Logger = listen, listen, true, slog.New(slog.NewTextHandler(log, nil))
 		_, stop := start(t, c)
 		stop()
 		if len(log.lines) != want {
-			t.Errorf("on %s it is said %d times", listen, len(log.lines))
+			t.Errorf("%s: got %d warnings, want %d", listen, len(log.lines), want)
 		}
 	}
 }
 
-// certificates are those of a small cluster, one for each role.
-func certificates(t *testing.T) (of func(identity.Role) identity.Files) {
+// certificates issues one certificate for each role, from one CA.
+func certificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 	t.Helper()
 	dir := t.TempDir()
 	if err := identity.MakeCA(dir, 2*time.Hour); err != nil {
@@ -426,14 +423,13 @@ func certificates(t *testing.T) (of func(identity.Role) identity.Files) {
 	}
 }
 
-// Each role may do what is its own, and nothing else.
-func TestRoles(t *testing.T) {
-	of := certificates(t)
+func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
+	certFor := certificates(t)
 	c := loopback()
-	c.TLS = of(identity.Coordinator)
+	c.TLS = certFor(identity.Coordinator)
 	s, _ := start(t, c)
-	ctx := within(t)
-	who := &pb.WorkerSelector{Labels: map[string]string{"no": "such"}}
+	ctx := testContext(t)
+	selector := &pb.WorkerSelector{Labels: map[string]string{"no": "such"}}
 	spec := &pb.JobSpec{
 		Source: &pb.Source{Range: &pb.IntegerRange{To: 1}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
 	}
@@ -444,41 +440,41 @@ func TestRoles(t *testing.T) {
 		identity.Coordinator: {},
 		identity.Monitor:     {},
 	} {
-		keeper, err := identity.Open(of(role))
+		keeper, err := identity.Open(certFor(role))
 		if err != nil {
 			t.Fatal(err)
 		}
 		conn := dial(t, s.Addr(), keeper.ClientCredentials(identity.Coordinator))
 		client := api.NewClient(conn)
-		job, err := client.Submit(ctx, spec, "", api.As("somebody-else"))
-		permitted(t, role, "submit a job", err, may.submit)
+		job, err := client.Submit(ctx, spec, "", api.As("another-user"))
+		checkPermission(t, role, "submit a job", err, may.submit)
 		if err == nil && job.GetUser() != "some-"+string(role) {
-			t.Errorf("the %s's job is that of %q", role, job.GetUser())
+			t.Errorf("the %s's job belongs to %q", role, job.GetUser())
 		}
 		_, err = client.List(ctx, 1)
-		permitted(t, role, "list jobs", err, may.submit)
+		checkPermission(t, role, "list jobs", err, may.submit)
 		_, err = client.Workers(ctx)
-		permitted(t, role, "look at the workers", err, may.submit)
-		_, err = client.Drain(ctx, who, time.Second)
-		permitted(t, role, "drain workers", err, may.drain)
-		_, err = client.Cordon(ctx, who)
-		permitted(t, role, "cordon workers", err, may.drain)
-		_, err = client.Uncordon(ctx, who)
-		permitted(t, role, "uncordon workers", err, may.drain)
+		checkPermission(t, role, "list workers", err, may.submit)
+		_, err = client.Drain(ctx, selector, time.Second)
+		checkPermission(t, role, "drain workers", err, may.drain)
+		_, err = client.Cordon(ctx, selector)
+		checkPermission(t, role, "cordon workers", err, may.drain)
+		_, err = client.Uncordon(ctx, selector)
+		checkPermission(t, role, "uncordon workers", err, may.drain)
 		_, _, err = attach(ctx, conn, "w-"+string(role))
-		permitted(t, role, "lease", err, may.lease)
+		checkPermission(t, role, "lease", err, may.lease)
 		_, err = pb.NewStoreServiceClient(conn).DeleteObject(ctx, &pb.DeleteObjectRequest{Name: "jobs/1/x"})
-		permitted(t, role, "delete an output without a lease", err, false)
+		checkPermission(t, role, "delete an output without a lease", err, false)
 		object, err := pb.NewStoreServiceClient(conn).ReadObject(ctx, &pb.ReadObjectRequest{Name: "jobs/9/x"})
 		if err == nil {
 			_, err = object.Recv()
 		}
-		if status.Code(err) == codes.NotFound { // it was looked for
+		if status.Code(err) == codes.NotFound { // the read was permitted
 			err = nil
 		}
-		permitted(t, role, "read an output without a lease", err, may.submit)
+		checkPermission(t, role, "read an output without a lease", err, may.submit)
 		_, err = healthpb.NewHealthClient(conn).Check(ctx, &healthpb.HealthCheckRequest{})
-		permitted(t, role, "ask for the health", err, role != identity.Monitor)
+		checkPermission(t, role, "check health", err, role != identity.Monitor)
 	}
 	plain := api.NewClient(dial(t, s.Addr(), insecure.NewCredentials()))
 	if _, err := plain.List(ctx, 1); err == nil {
@@ -486,14 +482,14 @@ func TestRoles(t *testing.T) {
 	}
 }
 
-func permitted(t *testing.T, role identity.Role, what string, err error, may bool) {
+func checkPermission(t *testing.T, role identity.Role, action string, err error, may bool) {
 	t.Helper()
 	switch {
 	case may && err != nil:
-		t.Errorf("a %s can't %s: %v", role, what, err)
+		t.Errorf("a %s can't %s: %v", role, action, err)
 	case !may && err == nil:
-		t.Errorf("a %s may %s", role, what)
+		t.Errorf("a %s may %s", role, action)
 	case !may && api.CodeOf(err) != api.Forbidden:
-		t.Errorf("a %s that wants to %s gets %s: %v", role, what, api.CodeOf(err), err)
+		t.Errorf("a %s tries to %s: got %s (%v), want Forbidden", role, action, api.CodeOf(err), err)
 	}
 }

@@ -35,20 +35,22 @@ func TestTLSNeedsALeaseKey(t *testing.T) {
 	c := loopback()
 	c.TLS = certificates(t)(identity.Coordinator)
 	if _, err := New(c); err == nil || !strings.Contains(err.Error(), "millrace certs") || !strings.Contains(err.Error(), "--lease-key-file") {
-		t.Errorf("got %v", err)
+		t.Errorf("got %v, want an error that names millrace certs and --lease-key-file", err)
 	}
 }
 
-// patient gives leases that last without heartbeats for as long as a test may take.
-func patient(c *Config) { c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*patience, patience }
+// longLeases makes leases outlast a test without heartbeats.
+func longLeases(c *Config) {
+	c.Coordinator.Lease, c.Coordinator.Heartbeat = 10*testTimeout, testTimeout
+}
 
 func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
-	c, ctx := loopback(), within(t)
+	c, ctx := loopback(), testContext(t)
 	c.TLS, c.Store = certificates(t)(identity.Coordinator), t.TempDir()
-	patient(&c)
+	longLeases(&c)
 	s, stop := start(t, c)
 	as := func(name string, role identity.Role) *grpc.ClientConn {
-		return people(t, s, filepath.Dir(c.TLS.CA), map[string]identity.Role{name: role})[name]
+		return dialAs(t, s, filepath.Dir(c.TLS.CA), map[string]identity.Role{name: role})[name]
 	}
 	refused := func(thief string) {
 		t.Helper()
@@ -64,7 +66,7 @@ func TestAWorkersNameBelongsToOneCertificate(t *testing.T) {
 	_, _, err := attach(ctx, as("honest", identity.Worker), "w1")
 	noError(t, err)
 	refused("thief")
-	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, waits(), "") // makes all earlier facts durable
+	_, err = api.NewClient(as("anna", identity.Client)).Submit(ctx, catJob(), "") // makes all earlier facts durable
 	noError(t, err)
 	stop()
 	s, _ = start(t, c)
@@ -115,11 +117,11 @@ func callStore(ctx context.Context, t *testing.T, conn *grpc.ClientConn, op remo
 }
 
 func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
-	s, dir := secured(t, patient)
-	ctx := within(t)
-	conns := people(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
+	s, dir := startSecured(t, longLeases)
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker, "thief": identity.Worker})
 	anna := api.NewClient(conns["anna"])
-	job, err := anna.Submit(ctx, waits(), "")
+	job, err := anna.Submit(ctx, catJob(), "")
 	noError(t, err)
 	session, err := pb.NewWorkerServiceClient(conns["honest"]).Session(ctx)
 	noError(t, err)
@@ -127,10 +129,10 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 		Worker: "w1", Session: 1, Slots: 1, Protocol: api.Protocol, ProvesLeases: true, Processors: []string{"command:*"},
 	}}))
 	lease := nextLease(t, session)
-	try := func(who string, may bool, name string, ops ...remote.Op) {
+	try := func(user string, may bool, name string, ops ...remote.Op) {
 		t.Helper()
 		for _, op := range ops {
-			permitted(t, identity.Role(who), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[who], op, name), may)
+			checkPermission(t, identity.Role(user), string(op)+" "+name, callStore(remote.WithLease(ctx, lease), t, conns[user], op, name), may)
 		}
 	}
 	list := output.FileListName(lease.Range, lease.Fence)
@@ -163,10 +165,10 @@ func TestAWorkerReachesOnlyTheObjectsOfItsLease(t *testing.T) {
 
 // The checkpoint that an updated stream starts from is an object of the replaced job.
 func TestAWorkerReadsTheReplacedJobsObjects(t *testing.T) {
-	s, dir := secured(t, patient)
-	ctx := within(t)
-	conns := people(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker})
-	anna, spec := api.NewClient(conns["anna"]), waits()
+	s, dir := startSecured(t, longLeases)
+	ctx := testContext(t)
+	conns := dialAs(t, s, dir, map[string]identity.Role{"anna": identity.Client, "honest": identity.Worker})
+	anna, spec := api.NewClient(conns["anna"]), catJob()
 	spec.Source, spec.Follow = &pb.Source{Files: []string{"/in"}}, &pb.Follow{}
 	spec.Sink = &pb.Sink{Files: &pb.FileSink{Folder: "/out"}}
 	old, err := anna.Submit(ctx, spec, "")

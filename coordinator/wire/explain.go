@@ -85,8 +85,8 @@ func cutting(v why.Job) []string {
 	}
 	parts := []string{rule(v.Plan.Stages[0].Cut)}
 	for n := range v.Scans() {
-		if said := rule(v.StagePlan(n).Cut); said != parts[0] && len(parts) < MaxShown {
-			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, said))
+		if text := rule(v.StagePlan(n).Cut); text != parts[0] && len(parts) < MaxShown {
+			parts = append(parts, fmt.Sprintf("Stage %d: %s", n, text))
 		}
 	}
 	if s := v.Stats; s.BatchTime > 0 {

@@ -15,8 +15,8 @@ import (
 	"github.com/millrace/millrace/store/filelist"
 )
 
-// bothWays returns a random plan with inline fragments, and the same with a file list.
-func bothWays(t *testing.T, seed uint64) (inline, listed *pb.Plan) {
+// randomPlans returns a random plan with inline fragments, and the same with a file list.
+func randomPlans(t *testing.T, seed uint64) (inline, listed *pb.Plan) {
 	rng := rand.New(rand.NewPCG(seed, 0))
 	m := &pb.Plan{Stages: []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule(1 + rng.IntN(5)), Size: 1 + rng.Int64N(60)}}}}
 	unit := pb.Unit(1 + rng.IntN(3))
@@ -36,17 +36,17 @@ func bothWays(t *testing.T, seed uint64) (inline, listed *pb.Plan) {
 
 func TestAListIsCutLikeInlineFragments(t *testing.T) {
 	for seed := range uint64(300) {
-		inline, listed := bothWays(t, seed)
+		inline, listed := randomPlans(t, seed)
 		if err := plan.Check(listed); err != nil {
 			t.Fatalf("seed %d: %v", seed, err)
 		}
 		if got, want := cut.New(listed, listed.Stages[0]), cut.New(inline, inline.Stages[0]); !reflect.DeepEqual(got, want) {
-			t.Fatalf("seed %d: %+v, want %+v", seed, got, want)
+			t.Fatalf("seed %d: got %+v, want %+v", seed, got, want)
 		}
 	}
 }
 
-func TestAMalformedListIsRefused(t *testing.T) {
+func TestMalformedListIsRejected(t *testing.T) {
 	for name, change := range map[string]func(*pb.Plan){
 		"a truncated layout": func(p *pb.Plan) { p.FileList.Layout = p.FileList.Layout[:len(p.FileList.Layout)-1] },
 		"too many files":     func(p *pb.Plan) { p.FileList.Files++ },
@@ -58,7 +58,7 @@ func TestAMalformedListIsRefused(t *testing.T) {
 		"missing cuts":       func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, []byte{5, 5, 0xfe, 0xff, 0xff, 0x7f} },
 		"a varint too long":  func(p *pb.Plan) { p.FileList.Files, p.FileList.Layout = 1, slices.Repeat([]byte{0xff}, 12) },
 	} {
-		_, p := bothWays(t, 1)
+		_, p := randomPlans(t, 1)
 		if change(p); plan.Check(p) == nil {
 			t.Errorf("%s is accepted", name)
 		}

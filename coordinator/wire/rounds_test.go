@@ -16,10 +16,10 @@ func TestProgressCountsLaterRounds(t *testing.T) {
 		job := &state.Job{Plan: &pb.Plan{Stages: []*pb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
 		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 20 * time.Second}})
 		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
-			t.Errorf("round 200 of 300 is %d%%", percent)
+			t.Errorf("round 200 of 300: got %d%%, want 66%%", percent)
 		}
 		if left := s.GetRemaining(); (left == nil) != until || !until && left.GetSeconds() != 10 {
-			t.Errorf("until is %t, and %v is left", until, left)
+			t.Errorf("until %t: got %v remaining, want 10s, or nil with until", until, left)
 		}
 	}
 }

@@ -14,37 +14,36 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/why"
 )
 
-// What was said once and for all needs no words of the ledger before it.
-func TestFailuresAreSaidSimply(t *testing.T) {
-	said := &pb.Failure{Message: "no such file"}
+func TestFailureJoinsReasonAndDetail(t *testing.T) {
+	detail := &pb.Failure{Message: "no such file"}
 	for _, test := range []struct {
 		reason  string
 		failure *pb.Failure
 		want    string
 	}{
-		{ledger.FailedForGood, said, "no such file"},
+		{ledger.FailedForGood, detail, "no such file"},
 		{ledger.FailedForGood, nil, ledger.FailedForGood},
-		{"a batch failed 4 times", said, "a batch failed 4 times: no such file"},
+		{"a batch failed 4 times", detail, "a batch failed 4 times: no such file"},
 	} {
 		if got := failure(&facts.Fault{Reason: test.reason, Detail: test.failure}); got.GetMessage() != test.want {
-			t.Errorf("%s: %q, want %q", test.reason, got.GetMessage(), test.want)
+			t.Errorf("%s: got %q, want %q", test.reason, got.GetMessage(), test.want)
 		}
 	}
 }
 
-// What made a job fail is named where no worker could say it.
-func TestFailuresNameTheirInput(t *testing.T) {
-	on := []*pb.Split{
+// The input is added only if no worker has reported the failure.
+func TestFailureNamesItsInput(t *testing.T) {
+	inputs := []*pb.Split{
 		{Source: &pb.Fragment{Path: "/data/a.csv", Unit: pb.Unit_UNIT_BYTES}, From: 10, To: 20},
 		{Source: &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS}, From: 3, To: 4},
 	}
-	v := &facts.Fault{Reason: "its worker was lost", Inputs: on}
-	if got := failure(v).GetMessage(); got != "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)" {
-		t.Errorf("it is told %q", got)
+	v := &facts.Fault{Reason: "its worker was lost", Inputs: inputs}
+	if got, want := failure(v).GetMessage(), "its worker was lost (input: /data/a.csv, bytes 10 to 20; records 3 to 4)"; got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 	v.Detail = &pb.Failure{Message: "no such file"}
-	if got := failure(v).GetMessage(); got != "its worker was lost: no such file" {
-		t.Errorf("it is told %q", got)
+	if got, want := failure(v).GetMessage(), "its worker was lost: no such file"; got != want {
+		t.Errorf("got %q, want %q", got, want)
 	}
 }
 
@@ -57,36 +56,36 @@ func TestRunningBatchesNameStagesAsThePlanDoes(t *testing.T) {
 	}
 }
 
-func TestTimesAreToldRoughly(t *testing.T) {
+func TestDurationsAreRoundedToTwoDigits(t *testing.T) {
 	for d, want := range map[time.Duration]string{
 		361366500: "360ms", 94361366: "94ms", 1261366500: "1.3s", 7: "7ns", 250100: "250µs", 0: "0s",
 	} {
 		if got := roughly(d).String(); got != want {
-			t.Errorf("%s is told as %s", d, got)
+			t.Errorf("%s: got %s, want %s", d, got, want)
 		}
 	}
 }
 
-func TestWhichResultsAreKept(t *testing.T) {
+func TestResultRetention(t *testing.T) {
 	files := &pb.JobSpec{Name: "n", Sink: &pb.Sink{Format: pb.Format_FORMAT_CSV, Files: &pb.FileSink{Folder: "/out"}}}
-	for what, c := range map[string]struct {
-		r    *pb.SubmitJobRequest
-		kept bool
-		long time.Duration
+	for name, c := range map[string]struct {
+		r       *pb.SubmitJobRequest
+		kept    bool
+		keepFor time.Duration
 	}{
-		"as the coordinator says": {&pb.SubmitJobRequest{}, true, 0},
-		"for a time":              {&pb.SubmitJobRequest{KeepFor: durationpb.New(time.Minute)}, true, time.Minute},
-		"read once":               {&pb.SubmitJobRequest{KeepFor: durationpb.New(0)}, false, 0},
-		"files":                   {&pb.SubmitJobRequest{Spec: files, KeepFor: durationpb.New(time.Minute)}, false, time.Minute},
-		"a plan":                  {&pb.SubmitJobRequest{PlanOnly: true}, false, 0},
+		"the default": {&pb.SubmitJobRequest{}, true, 0},
+		"for a time":  {&pb.SubmitJobRequest{KeepFor: durationpb.New(time.Minute)}, true, time.Minute},
+		"read once":   {&pb.SubmitJobRequest{KeepFor: durationpb.New(0)}, false, 0},
+		"files":       {&pb.SubmitJobRequest{Spec: files, KeepFor: durationpb.New(time.Minute)}, false, time.Minute},
+		"a plan":      {&pb.SubmitJobRequest{PlanOnly: true}, false, 0},
 	} {
 		if c.r.Spec == nil {
 			c.r.Spec = &pb.JobSpec{}
 		}
-		e := Submission(c.r, "somebody")
-		told := Job(view(func(j *state.Job) { j.Spec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
-		if told.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.long || told.GetUser() != "somebody" {
-			t.Errorf("%s: kept for %v, told as %v", what, e.Settings.KeepFor.AsDuration(), told)
+		e := Submission(c.r, "anna")
+		job := Job(view(func(j *state.Job) { j.Spec, j.Settings, j.PlanOnly = e.Spec, e.Settings, e.PlanOnly }), "id")
+		if job.GetKept() != c.kept || e.Settings.KeepFor.AsDuration() != c.keepFor || job.GetUser() != "anna" {
+			t.Errorf("%s: got KeepFor %v and job %v, want KeepFor %v and kept %v", name, e.Settings.KeepFor.AsDuration(), job, c.keepFor, c.kept)
 		}
 	}
 }

@@ -56,17 +56,17 @@ func TestSettings(t *testing.T) {
 }
 
 func TestPlanOfNewerWorkerIsFatal(t *testing.T) {
-	for what, spoil := range map[string]func(*pb.Plan){
+	for name, change := range map[string]func(*pb.Plan){
 		"unit":   func(p *pb.Plan) { p.Fragments[0].Unit = 257 },
 		"input":  func(p *pb.Plan) { p.Stages[0].Input = 257 },
 		"output": func(p *pb.Plan) { p.Stages[0].Output = 77 },
 		"rule":   func(p *pb.Plan) { p.Stages[0].Cut.Rule = -1 },
 	} {
-		p := goodPlan()
-		spoil(p)
+		p := validPlan()
+		change(p)
 		o := checked(&pb.Outcome{Kind: pb.LeaseKind_LEASE_KIND_PLAN, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: p})
 		if o.Class != plan.ClassFatal || o.Plan != nil || !strings.Contains(o.Failure.GetMessage(), "newer") {
-			t.Errorf("%s: the outcome is %+v", what, o)
+			t.Errorf("%s: got %+v, want a fatal outcome without a plan", name, o)
 		}
 	}
 }
@@ -76,7 +76,7 @@ func checked(o *pb.Outcome) *pb.Outcome {
 	return o
 }
 
-func goodPlan() *pb.Plan {
+func validPlan() *pb.Plan {
 	return &pb.Plan{
 		Fragments: []*pb.Fragment{
 			{Path: "/a", Extent: 1, Whole: true, Compression: pb.Compression_COMPRESSION_GZIP, Records: -1},
@@ -93,7 +93,7 @@ func goodPlan() *pb.Plan {
 	}
 }
 
-func TestWhatRenewsLeasesCountsFirst(t *testing.T) {
+func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	events := Events("w", 3, &pb.SessionRequest{
 		Credit:    &pb.Credit{Leases: 2, Ahead: durationpb.New(time.Second)},
 		Outcomes:  []*pb.Outcome{{Class: 99}, {Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}},
@@ -101,43 +101,43 @@ func TestWhatRenewsLeasesCountsFirst(t *testing.T) {
 		Drain:     true,
 	})
 	if len(events) != 5 {
-		t.Fatalf("the events are %+v", events)
+		t.Fatalf("got %+v, want 5 events", events)
 	}
 	if h, ok := events[0].(ledger.Heartbeat); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.Lease != 5 {
-		t.Errorf("first came %+v", events[0])
+		t.Errorf("event 0: got %+v, want the heartbeat", events[0])
 	}
 	if _, ok := events[1].(ledger.WorkerDraining); !ok {
-		t.Errorf("before its outcomes comes %+v", events[1])
+		t.Errorf("event 1: got %+v, want the drain", events[1])
 	}
 	if o, ok := events[2].(ledger.OutcomeReported); !ok || o.Outcome.Class != plan.ClassRetryable {
-		t.Errorf("a class that nobody knows is %+v", events[2])
+		t.Errorf("event 2: got %+v, want a retryable outcome for the unknown class", events[2])
 	}
 	if c, ok := events[4].(ledger.CreditGranted); !ok || c.Leases != 2 || c.Ahead != time.Second {
-		t.Errorf("the credit is %+v", events[4])
+		t.Errorf("event 4: got %+v, want the credit", events[4])
 	}
 }
 
-func TestWhatAnAttemptHasMade(t *testing.T) {
+func TestOutputsAreChecked(t *testing.T) {
 	r, f := &pb.Range{Job: 1, Stage: 1, To: 5}, &pb.Fence{Log: 1, Term: 2, Lease: 3}
 	one := output.Append(output.Append(nil, []byte("x")))
-	for what, c := range map[string]struct {
-		checkedOutput *pb.Output
-		want          *pb.Output
-		good          bool
+	for name, c := range map[string]struct {
+		output *pb.Output
+		want   *pb.Output
+		valid  bool
 	}{
-		"nothing":            {nil, nil, true},
-		"an empty one":       {&pb.Output{Kind: 1, Count: 1}, nil, true},
-		"a small one":        {&pb.Output{Kind: 1, Records: -1, Data: one}, &pb.Output{Kind: 1, Count: 1, Data: one}, true},
-		"two":                {&pb.Output{Data: append(one, one...)}, &pb.Output{Count: 2, Data: append(one, one...)}, true},
-		"an object":          {&pb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &pb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
-		"another's object":   {&pb.Output{Object: output.Name(r, &pb.Fence{})}, nil, false},
-		"an entry of a log":  {&pb.Output{Object: "log/0000000000000001"}, nil, false},
-		"what is broken off": {&pb.Output{Data: one[:5]}, nil, false},
-		"too much":           {&pb.Output{Data: make([]byte, 1<<20)}, nil, false},
+		"nothing":                {nil, nil, true},
+		"an empty output":        {&pb.Output{Kind: 1, Count: 1}, nil, true},
+		"an inline output":       {&pb.Output{Kind: 1, Records: -1, Data: one}, &pb.Output{Kind: 1, Count: 1, Data: one}, true},
+		"two inline outputs":     {&pb.Output{Data: append(one, one...)}, &pb.Output{Count: 2, Data: append(one, one...)}, true},
+		"an object":              {&pb.Output{Object: output.Name(r, f), ObjectBytes: 9}, &pb.Output{Count: 1, Object: output.Name(r, f), ObjectBytes: 9}, true},
+		"another lease's object": {&pb.Output{Object: output.Name(r, &pb.Fence{})}, nil, false},
+		"a log entry":            {&pb.Output{Object: "log/0000000000000001"}, nil, false},
+		"truncated data":         {&pb.Output{Data: one[:5]}, nil, false},
+		"too much data":          {&pb.Output{Data: make([]byte, 1<<20)}, nil, false},
 	} {
-		o := checked(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.checkedOutput})
-		if c.good != plan.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
-			t.Errorf("%s is %+v of class %d (%s)", what, o.Output, o.Class, o.Failure)
+		o := checked(&pb.Outcome{Fence: f, Range: r, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Output: c.output})
+		if c.valid != plan.Succeeded(o.Class) || !proto.Equal(o.Output, c.want) {
+			t.Errorf("%s: got %+v of class %d (%s), want %+v and success %v", name, o.Output, o.Class, o.Failure, c.want, c.valid)
 		}
 	}
 }
@@ -170,8 +170,8 @@ func TestJobView(t *testing.T) {
 	}
 }
 
-// What a worker says is kept, so it must be within its limits.
-func TestOutcomesAreHeldToTheirLimits(t *testing.T) {
+// The ledger keeps outcomes, so their size must be limited.
+func TestOutcomesAreClipped(t *testing.T) {
 	long := strings.Repeat("x", 1<<20)
 	custom := map[string]int64{long: 1}
 	for i := range 1000 {
@@ -191,7 +191,7 @@ func TestOutcomesAreHeldToTheirLimits(t *testing.T) {
 		t.Errorf("the counters are %+v", c)
 	}
 	if known(pb.OutputKind(257)) != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED || known(plan.Kind(257)) != plan.KindUnspecified {
-		t.Error("an enum of a later version is taken for another")
+		t.Error("an unknown enum value is not mapped to the unspecified one")
 	}
 }
 
@@ -212,8 +212,8 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 	}
 }
 
-func FuzzSaid(f *testing.F) {
-	f.Add(plan.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: goodPlan()}}}))
+func FuzzSessionRequest(f *testing.F) {
+	f.Add(plan.Marshal(&pb.SessionRequest{Outcomes: []*pb.Outcome{{Class: 1, Plan: validPlan()}}}))
 	f.Add(plan.Marshal(&pb.SessionRequest{Heartbeat: &pb.Heartbeat{Sequence: 1}, Drain: true}))
 	f.Add(plan.Marshal(&pb.SessionRequest{Attach: &pb.Attach{Worker: "w", Leases: []*pb.HeldLease{{}}, Outcomes: []*pb.Outcome{{}}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -226,7 +226,7 @@ func FuzzSaid(f *testing.F) {
 		}
 		for _, e := range Events("w", 1, r) {
 			if o, ok := e.(ledger.OutcomeReported); ok && o.Outcome.Plan != nil {
-				_ = shown(o.Outcome.Plan) // what was taken can be shown
+				_ = shown(o.Outcome.Plan) // an accepted plan causes no panic
 			}
 		}
 	})
@@ -234,10 +234,10 @@ func FuzzSaid(f *testing.F) {
 
 func TestAMergeReportsOneOutputAndNoPlan(t *testing.T) {
 	o := checked(&pb.Outcome{
-		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: goodPlan(),
+		Kind: pb.LeaseKind_LEASE_KIND_MERGE, Class: pb.OutcomeClass_OUTCOME_CLASS_DONE, Plan: validPlan(),
 		Output: &pb.Output{Object: output.Name(nil, nil), Count: 1 << 40},
 	})
 	if o.Plan != nil || o.Output.Count != 1 {
-		t.Errorf("the outcome is %+v", o)
+		t.Errorf("got %+v, want one output and no plan", o)
 	}
 }

@@ -10,8 +10,8 @@ import (
 	"testing"
 )
 
-// written are objects of format 1, as testdata/v1.txt has them.
-var written = []struct {
+// v1Objects are the objects in testdata/v1.txt.
+var v1Objects = []struct {
 	name     string
 	entry    *Entry
 	snapshot *Snapshot
@@ -34,15 +34,14 @@ func encode(e *Entry) []byte {
 	return d.data
 }
 
-// TestFormat: what format 1 wrote is read for ever. A later format gets a file of
-// its own; this one stays.
+// Format 1 must stay readable. A later format gets its own file in testdata.
 func TestFormat(t *testing.T) {
 	file, err := os.ReadFile("testdata/v1.txt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	lines := strings.Split(strings.TrimSpace(string(file)), "\n")
-	for i, w := range written {
+	for i, w := range v1Objects {
 		name, text, _ := strings.Cut(lines[i], " ")
 		data, err := hex.DecodeString(text)
 		if err != nil || name != w.name {
@@ -66,33 +65,32 @@ func TestFormat(t *testing.T) {
 		if err != nil || !reflect.DeepEqual(s, w.snapshot) {
 			t.Errorf("%s is read as %+v, %v", name, s, err)
 		}
-		if now, _ := io.ReadAll(w.snapshot.Content()); !bytes.Equal(now, data) {
-			t.Errorf("%s is written as\n%x", name, now)
+		if got, _ := io.ReadAll(w.snapshot.Content()); !bytes.Equal(got, data) {
+			t.Errorf("%s is written as\n%x", name, got)
 		}
 		if ref, ok := ParseRef(name); !ok || ref != s.Ref() {
-			t.Errorf("%s names %v", name, ref)
+			t.Errorf("ParseRef(%q): got %v, want %v", name, ref, s.Ref())
 		}
 	}
 }
 
-// TestLaterFormat: what a later program wrote isn't damaged, and says what to do.
-func TestLaterFormat(t *testing.T) {
-	data := encode(written[1].entry)
+func TestNewerFormatAsksForANewerProgram(t *testing.T) {
+	data := encode(v1Objects[1].entry)
 	data = data[:len(data)-len(Sum{})]
 	data[len(entryMagic)]++
 	sum := digest(data)
 	if _, err := DecodeEntry(append(data, sum[:]...)); err == nil || !strings.Contains(err.Error(), "use a newer one") {
-		t.Error(err)
+		t.Errorf("got %v, want an error that asks for a newer program", err)
 	}
 }
 
-// FuzzDecode: no bytes make a decoder panic, whatever their checksum is.
+// No input makes a decoder panic, even with a valid checksum.
 func FuzzDecode(f *testing.F) {
-	for _, w := range written[:3] {
+	for _, w := range v1Objects[:3] {
 		data := encode(w.entry)
 		f.Add(data[:len(data)-len(Sum{})])
 	}
-	f.Add(written[3].snapshot.head())
+	f.Add(v1Objects[3].snapshot.head())
 	f.Fuzz(func(t *testing.T, data []byte) {
 		sum := digest(data)
 		data = append(data, sum[:]...)
@@ -102,11 +100,11 @@ func FuzzDecode(f *testing.F) {
 				size += len(f)
 			}
 			if size > len(data) {
-				t.Errorf("%d bytes of facts in %d", size, len(data))
+				t.Errorf("got %d bytes of facts from an entry of %d", size, len(data))
 			}
 		}
 		if s, err := DecodeSnapshot(data); err == nil && len(s.State) > len(data) {
-			t.Errorf("a state of %d bytes in %d", len(s.State), len(data))
+			t.Errorf("got %d bytes of state from a snapshot of %d", len(s.State), len(data))
 		}
 	})
 }

@@ -172,9 +172,9 @@ func (m *Machine) made() {
 // lost handles an entry that another coordinator wrote first.
 func (m *Machine) lost() {
 	m.served()
-	stood := m.phase == campaigning
+	wasCandidate := m.phase == campaigning
 	m.giveUp()
-	if stood {
+	if wasCandidate {
 		m.phase = following // it applied no facts of its own, so its replica is valid
 		return
 	}

@@ -10,13 +10,13 @@ import (
 
 var errFault = errors.New("fault")
 
-// obey carries out an order, sooner or later, and answers if the process lives.
-func (w *world) obey(p *proc, o Order) {
-	life := p.life
-	answer := func(a Answer) { p.awake(life, func() { p.step(a) }) }
+// execute carries out an order after a delay, and answers unless the process has crashed.
+func (w *world) execute(p *proc, o Order) {
+	incarnation := p.incarnation
+	answer := func(a Answer) { p.whenRunning(incarnation, func() { p.step(a) }) }
 	switch o := o.(type) {
 	case Create:
-		w.say("p%d creates %d", p.id, o.Number)
+		w.logf("p%d creates %d", p.id, o.Number)
 		w.create(o, func(err error) { answer(Created{Err: err}) })
 	case Fetch:
 		w.fetch(o, func(a Fetched) { answer(a) })
@@ -29,18 +29,18 @@ func (w *world) obey(p *proc, o Order) {
 				answer(Loaded{Err: errFault})
 				return
 			}
-			w.book.seen.restored++
+			w.checker.seen.restored++
 			answer(Loaded{Data: data})
 		})
 	case Save:
 		s := o.Snapshot()
 		w.save(s, func(err error) { answer(s.Saved(err)) })
 	case Sweep:
-		w.later(func() { p.awake(life, func() { w.sweep(o) }) })
+		w.later(func() { p.whenRunning(incarnation, func() { w.sweep(o) }) })
 	}
 }
 
-// later is when the store gets to something.
+// later runs a function after the store's random latency.
 func (w *world) later(do func()) {
 	d := 60 * time.Millisecond
 	if w.fails(30) {
@@ -49,30 +49,30 @@ func (w *world) later(do func()) {
 	w.after(w.upTo(d), do)
 }
 
-// create makes an entry, before or after or without telling so, and perhaps twice.
+// create writes an entry. The request or its answer may be lost, and the request may arrive twice.
 func (w *world) create(o Create, answer func(error)) {
-	land := func() error {
+	write := func() error {
 		if _, ok := w.store[o.Number.Object()]; ok {
 			return errFault
 		}
 		w.store[o.Number.Object()] = o.Data
-		w.book.made(o.Number, o.Data)
+		w.checker.created(o.Number, o.Data)
 		return nil
 	}
 	switch {
-	case w.fails(20): // it never arrives
+	case w.fails(20): // the request is lost
 		w.later(func() { answer(errFault) })
-	case w.fails(20): // the answer is lost, and it may yet arrive
-		w.later(func() { land() })
+	case w.fails(20): // the request fails, but arrives anyway
+		w.later(func() { write() })
 		w.later(func() { answer(errFault) })
-	case w.fails(20): // a client in between tries twice
-		w.later(func() { land(); w.later(func() { answer(land()) }) })
+	case w.fails(20): // the store's client retries
+		w.later(func() { write(); w.later(func() { answer(write()) }) })
 	default:
-		w.later(func() { err := land(); w.later(func() { answer(err) }) })
+		w.later(func() { err := write(); w.later(func() { answer(err) }) })
 	}
 }
 
-// fetch reads each entry at a time of its own.
+// fetch reads each entry at a different time.
 func (w *world) fetch(o Fetch, answer func(Fetched)) {
 	entries, left := make([][]byte, o.Count), o.Count
 	for i := range entries {
@@ -133,27 +133,26 @@ func (w *world) save(s *Snapshot, answer func(error)) {
 	w.later(func() {
 		data, _ := io.ReadAll(s.Content())
 		w.store[s.Ref().Object()] = data
-		w.book.kept(s)
+		w.checker.saved(s)
 		w.later(func() { answer(nil) })
 	})
 }
 
-// sweep lists what is to go, and then deletes it, each when the store gets to it.
+// sweep lists the obsolete objects, and deletes each after its own delay.
 func (w *world) sweep(o Sweep) {
-	w.say("sweep through %d", o.Through)
+	w.logf("sweep through %d", o.Through)
 	for _, name := range slices.DeleteFunc(w.names(""), func(name string) bool { return !o.Needless(name) }) {
 		w.later(func() {
 			delete(w.store, name)
-			w.book.seen.deleted++
+			w.checker.seen.deleted++
 		})
 	}
 }
 
-// harm damages an object: a bit turns, its end is lost, or all of it. Two things
-// must not be lost, or nobody could tell: the newest entry, and those that begin
-// terms.
-func (w *world) harm() {
-	w.after(w.upTo(time.Minute), w.harm)
+// corrupt flips a bit of an object, truncates it, or deletes it. It never deletes the newest entry
+// or one that begins a term, because that loss can't be detected.
+func (w *world) corrupt() {
+	w.after(w.upTo(time.Minute), w.corrupt)
 	names := w.names("")
 	if len(names) == 0 || w.calm {
 		return
@@ -167,13 +166,13 @@ func (w *world) harm() {
 	switch e, _ := DecodeEntry(data); {
 	case w.IntN(3) == 0:
 		data = data[:w.IntN(len(data))]
-	case w.IntN(2) == 0 && e != nil && e.Kind != TermBegan && int(n) < len(w.book.entries):
-		w.say("%s is lost", name)
+	case w.IntN(2) == 0 && e != nil && e.Kind != TermBegan && int(n) < len(w.checker.entries):
+		w.logf("%s is lost", name)
 		delete(w.store, name)
 		return
 	default:
 		data[w.IntN(len(data))] ^= 1 << w.IntN(8)
 	}
-	w.say("%s is damaged", name)
+	w.logf("%s is damaged", name)
 	w.store[name] = data
 }

@@ -5,16 +5,16 @@ import (
 	"time"
 )
 
-// TestStrayed: one that had slept begins a term where entries were deleted, and
-// follows when it finds out. Another one that had slept reads that entry, and
-// leads from the snapshot, since what it held lacks a fact.
-func TestStrayed(t *testing.T) {
+// The paused coordinator c begins a term in the place of a deleted entry, notices that, and follows.
+// The paused coordinator b reads this stale entry. Its replica lacks a fact, so it leads from the
+// snapshot.
+func TestStaleTermEntry(t *testing.T) {
 	w := emptyWorld(1, func(line string) { t.Log(line) })
 	a, b, c := w.join(), w.join(), w.join()
-	await := func(what string, so func() bool) {
+	await := func(what string, done func() bool) {
 		t.Helper()
-		if !w.until(w.now+time.Minute, so) {
-			t.Fatalf("%s: it didn't come to that; %s", what, w.book.fault)
+		if !w.until(w.now+time.Minute, done) {
+			t.Fatalf("never reached %q; fault: %s", what, w.checker.fault)
 		}
 	}
 	lead := func(p *proc) {
@@ -32,25 +32,25 @@ func TestStrayed(t *testing.T) {
 	await("a leads", func() bool { return a.leads })
 	promise(a)
 	await("all follow", func() bool { return w.agree() && !b.m.asked && !c.m.asked })
-	b.asleep, c.asleep = true, true
+	b.paused, c.paused = true, true
 	a.add(1)
-	a.m.Snapshot(frozen(a.facts))
+	a.m.Snapshot(snapshotOf(a.facts))
 	a.step(nil)
 	await("a snapshot", func() bool { return len(w.names(SnapshotPrefix)) == 1 })
-	a.asleep = true
-	last := Number(len(w.book.entries))
+	a.paused = true
+	last := Number(len(w.checker.entries))
 	delete(w.store, last.Object())
 
-	c.wake()
+	c.resume()
 	lead(c)
-	await("c begins a term in the past", func() bool { return w.book.seen.strayed == 1 })
+	await("c writes a stale entry", func() bool { return w.checker.seen.staleEntries == 1 })
 	await("c follows", func() bool { return len(c.facts) == 2 })
-	b.wake()
+	b.resume()
 	lead(b)
 	await("b leads", func() bool { return b.leads })
 	promise(b)
 	await("c follows b", func() bool { return len(c.facts) == 3 })
-	if w.book.fault != "" {
-		t.Error(w.book.fault)
+	if w.checker.fault != "" {
+		t.Error(w.checker.fault)
 	}
 }

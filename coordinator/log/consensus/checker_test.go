@@ -1,0 +1,105 @@
+package consensus
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"slices"
+)
+
+// checker is an independent model of the log. It sees every created object, and knows nothing of
+// how machines decide.
+type checker struct {
+	w        *world
+	entries  [][]byte     // the history: the first entry created under each number
+	facts    []uint64     // of all entries
+	ends     []int        // how many facts there are up to each entry
+	fact     uint64       // the last fact that was generated
+	promised Number       // the highest mark of a kept promise
+	term     Term         // the highest term that had a leader
+	leaders  map[Term]int // the ID of each term's leader
+	seen     counts
+	fault    string
+}
+
+// counts has the events that must occur for some seed, or the simulation proves little.
+type counts struct{ leaders, deposed, staleEntries, deleted, restored, damaged int }
+
+func (c *checker) fail(format string, args ...any) {
+	if c.fault == "" {
+		c.fault = fmt.Sprintf(format, args...)
+		c.w.logf("FAULT: %s", c.fault)
+	}
+}
+
+// created checks an entry that the store has created.
+func (c *checker) created(n Number, data []byte) {
+	e, err := DecodeEntry(data)
+	switch last := Number(len(c.entries)); {
+	case err != nil:
+		c.fail("entry %d was written and can't be read: %v", n, err)
+	case n == last+1:
+		c.entries = append(c.entries, data)
+		for _, f := range e.Facts {
+			if e.Kind != TermBegan {
+				c.facts = append(c.facts, binary.BigEndian.Uint64(f))
+			}
+		}
+		c.ends = append(c.ends, len(c.facts))
+	case n > last:
+		c.fail("entry %d was written, but the last one is %d", n, last)
+	case bytes.Equal(data, c.entries[n-1]): // a delayed duplicate
+	case e.Kind != TermBegan:
+		c.fail("facts were written in the place of deleted entry %d of %d", n, last)
+	default:
+		c.seen.staleEntries++
+	}
+}
+
+// leads checks that a term has one leader, because fences rely on that.
+func (c *checker) leads(p *proc, t Term) {
+	if other, ok := c.leaders[t]; ok {
+		c.fail("p%d leads in term %d, which p%d already led", p.id, t, other)
+	}
+	c.leaders[t] = p.id
+	c.term = max(c.term, t)
+	c.seen.leaders++
+}
+
+// follows checks that a replica's facts are a prefix of the history.
+func (c *checker) follows(p *proc) {
+	if len(p.facts) > len(c.facts) || !slices.Equal(p.facts, c.facts[:len(p.facts)]) {
+		c.fail("p%d holds facts that differ from the history", p.id)
+	}
+}
+
+// durable checks that only a leader keeps promises, and that their facts are in the history.
+func (c *checker) durable(p *proc, mark Number) {
+	if !p.leads {
+		c.fail("p%d promises up to entry %d, but doesn't lead", p.id, mark)
+	}
+	for len(p.waiting) > 0 && p.waiting[0].mark <= mark {
+		c.checkPromise(p, p.waiting[0])
+		p.waiting = p.waiting[1:]
+		c.promised = max(c.promised, mark)
+	}
+}
+
+func (c *checker) checkPromise(p *proc, w promise) {
+	switch {
+	case w.mark >= Number(len(c.ends)) || c.ends[w.mark] < w.facts:
+		c.fail("p%d promises %d facts up to entry %d, but the log lacks them", p.id, w.facts, w.mark)
+	case !slices.Equal(p.facts[:w.facts], c.facts[:w.facts]):
+		c.fail("p%d promises facts up to entry %d that differ from the history", p.id, w.mark)
+	case w.mark < w.promised:
+		c.fail("p%d promises a stale state: entry %d was already promised", p.id, w.promised)
+	}
+}
+
+// saved checks that a snapshot matches the history.
+func (c *checker) saved(s *Snapshot) {
+	facts := decodeFacts(s.State)
+	if s.Number >= Number(len(c.ends)) || !slices.Equal(facts, c.facts[:c.ends[s.Number]]) {
+		c.fail("the snapshot of entry %d differs from the history", s.Number)
+	}
+}

@@ -203,7 +203,7 @@ func (a *audit) begin(s *consensus.Snapshot) {
 func (a *audit) compare() {
 	for _, s := range a.snapshots {
 		if s.Number == a.place.Number && s.Sum != a.place.Sum {
-			a.find(consensus.Ref{Number: s.Number, Sum: s.Sum}.Object(), errors.New("it does not match the log's entries"))
+			a.find(s.Ref().Object(), errors.New("it does not match the log's entries"))
 		}
 	}
 }

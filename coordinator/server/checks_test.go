@@ -34,21 +34,15 @@ func openFull(_ context.Context, folder string) (store.Store, error) {
 
 func TestASecuredStoreStaysSecured(t *testing.T) {
 	original, backup, old := t.TempDir(), t.TempDir(), t.TempDir()
-	must := func(err error) {
-		t.Helper()
-		if err != nil {
-			t.Fatal(err)
-		}
-	}
 	s, dir := startSecured(t, func(c *Config) { c.Store, c.OpenStore = original, openFull })
 	_, err := api.NewClient(dialAs(t, s, dir, map[string]identity.Role{"ann": identity.Client})["ann"]).List(testContext(t), 0)
-	must(err)
+	noError(t, err)
 	if report, err := coordinator.Check(testContext(t), s.store); err != nil || len(report.Findings) > 0 {
 		t.Errorf("Check: got %v, %v, want no findings", report.Findings, err)
 	}
-	must(os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))
-	must(os.Mkdir(filepath.Join(old, "secured"), 0o700))
-	must(os.WriteFile(filepath.Join(old, "secured", "by-certificates"), nil, 0o600))
+	noError(t, os.CopyFS(filepath.Join(backup, "log"), os.DirFS(filepath.Join(original, "log"))))
+	noError(t, os.Mkdir(filepath.Join(old, "secured"), 0o700))
+	noError(t, os.WriteFile(filepath.Join(old, "secured", "by-certificates"), nil, 0o600))
 	c := loopback()
 	for what, folder := range map[string]string{"the store": original, "a backup": backup, "an earlier version's store": old} {
 		c.Store, c.OpenStore = folder, openFull

@@ -5,7 +5,6 @@ import (
 	"io"
 	"log/slog"
 	"net"
-	"path/filepath"
 	"strings"
 	"testing"
 	"time"
@@ -191,9 +190,7 @@ func TestTwoCoordinatorsWithOneStore(t *testing.T) {
 	c.Store = folder
 	first, stop := start(t, c)
 	client := api.NewClient(dial(t, first.Addr(), insecure.NewCredentials()))
-	job, err := client.Submit(ctx, &pb.JobSpec{
-		Source: &pb.Source{Range: &pb.IntegerRange{To: 1}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
-	}, "key")
+	job, err := client.Submit(ctx, catJob(), "key")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -414,13 +411,7 @@ func certificates(t *testing.T) (certFor func(identity.Role) identity.Files) {
 		}
 		files[role] = f
 	}
-	return func(r identity.Role) identity.Files {
-		f := files[r]
-		if f.CA == "" {
-			f.CA = filepath.Join(dir, "ca.crt")
-		}
-		return f
-	}
+	return func(r identity.Role) identity.Files { return files[r] }
 }
 
 func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
@@ -430,9 +421,7 @@ func TestEachRoleMayCallOnlyItsMethods(t *testing.T) {
 	s, _ := start(t, c)
 	ctx := testContext(t)
 	selector := &pb.WorkerSelector{Labels: map[string]string{"no": "such"}}
-	spec := &pb.JobSpec{
-		Source: &pb.Source{Range: &pb.IntegerRange{To: 1}}, Stages: []*pb.Stage{{Processor: &pb.Stage_Command{Command: "cat"}}},
-	}
+	spec := catJob()
 	for role, may := range map[identity.Role]struct{ submit, drain, lease bool }{
 		identity.Client:      {submit: true},
 		identity.Operator:    {submit: true, drain: true},

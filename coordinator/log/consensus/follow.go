@@ -154,7 +154,7 @@ func (m *Machine) follow(data []byte) error {
 // whether this replica has diverged.
 func (m *Machine) mark() {
 	r := &m.reading
-	r.marks = append(r.marks, Ref{m.place.Number, m.place.Sum})
+	r.marks = append(r.marks, m.place.Ref())
 	r.marks = r.marks[max(0, len(r.marks)-keptMarks):]
 	m.keeping.grown, m.keeping.entries = 0, 0
 }

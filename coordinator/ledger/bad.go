@@ -154,11 +154,11 @@ func (l *Ledger) retrySuspects(k *work) {
 // settleSuspects decides about the suspects once no other batch can run. They are set aside, unless
 // the stage has no success at all.
 func (l *Ledger) settleSuspects(k *work) {
-	goesOn := func(x cut.Span[*task]) bool {
+	active := func(x cut.Span[*task]) bool {
 		t := x.Value
 		return t.lease != nil || t.retryAt > l.now || !t.parked && l.leasable(t)
 	}
-	if _, _, more := l.uncut(k); !k.suspects || more || slices.ContainsFunc(k.tasks.List, goesOn) {
+	if _, _, more := l.uncut(k); !k.suspects || more || slices.ContainsFunc(k.tasks.List, active) {
 		return
 	}
 	for _, x := range slices.Clone(k.tasks.List) {

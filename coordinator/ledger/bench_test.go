@@ -15,7 +15,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// BenchmarkBatch is what one batch costs the ledger, from grant to grant.
+// BenchmarkBatch measures the ledger's time for one batch, from grant to grant.
 func BenchmarkBatch(b *testing.B) {
 	for _, size := range []int{1, 100, 10_000} {
 		b.Run(fmt.Sprintf("workers=%d", size), func(b *testing.B) { benchmarkBatch(b, size, 1) })
@@ -23,7 +23,7 @@ func BenchmarkBatch(b *testing.B) {
 	b.Run("stages=900", func(b *testing.B) { benchmarkBatch(b, 100, 900) })
 }
 
-// benchmarkBatch runs the last of some stages. The other stages are empty.
+// benchmarkBatch runs the last stage of a plan. The other stages are empty.
 func benchmarkBatch(b *testing.B, size, stages int) {
 	l := ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)
 	at, granted := plan.Time(0), []ledger.Grant{}
@@ -57,7 +57,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 	b.ReportAllocs()
 	for i := 0; i < b.N; i++ {
 		if len(granted) == 0 {
-			b.Fatal("nothing was granted")
+			b.Fatal("no lease was granted")
 		}
 		g := granted[0]
 		granted = granted[1:]

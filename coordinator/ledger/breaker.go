@@ -13,21 +13,21 @@ import (
 // then allows one trial batch at a time, at growing intervals, until one succeeds (a circuit
 // breaker: M. Nygard, Release It!).
 type breaker struct {
-	mark     string              // the error that the failures have in common
-	reason   string              // the message of the failure that opened the breaker
-	failed   cut.Spans[struct{}] // ranges with that error since the last success
-	tried    int                 // failed trials
-	wait     time.Duration
-	until    plan.Time // the time of the next trial; 0 while the breaker is closed
-	began    plan.Time // when the last trial started
-	origin   uint32    // the last trial's original batch; 0 once its failure is counted
-	disabled bool      // the longest wait has passed, and failures are handled as usual
+	fingerprint string              // the error that the failures have in common
+	reason      string              // the message of the failure that opened the breaker
+	failed      cut.Spans[struct{}] // ranges with that error since the last success
+	tried       int                 // failed trials
+	wait        time.Duration
+	until       plan.Time // the time of the next trial; 0 while the breaker is closed
+	began       plan.Time // when the last trial started
+	origin      uint32    // the last trial's original batch; 0 once its failure is counted
+	disabled    bool      // the longest wait has passed, and failures are handled as usual
 }
 
 // add counts a failed range. A different error starts a new count.
-func (b *breaker) add(from, to plan.Position, mark string) {
-	if mark != b.mark {
-		*b = breaker{mark: mark}
+func (b *breaker) add(from, to plan.Position, fingerprint string) {
+	if fingerprint != b.fingerprint {
+		*b = breaker{fingerprint: fingerprint}
 	}
 	b.failed.RemoveOverlapping(from, to)
 	b.failed.Put(from, to, struct{}{})
@@ -52,7 +52,7 @@ func (t *task) countsForBreaker() bool {
 
 // updateBreaker counts a failure. It opens the breaker after many equal errors, and doubles the
 // wait after a failed trial. A job without any success fails instead of waiting.
-func (l *Ledger) updateBreaker(t *task, mark string) {
+func (l *Ledger) updateBreaker(t *task, fingerprint string) {
 	k, b := t.work, &t.work.breaker
 	b.origin = 0
 	if b.until == 0 {
@@ -60,7 +60,7 @@ func (l *Ledger) updateBreaker(t *task, mark string) {
 		if !k.noSuccess() && (t.inherited > 0 || failures[t.lastErr.class].certain || k.doneAt() > t.firstFailure) {
 			return
 		}
-		b.add(t.from, t.to, mark)
+		b.add(t.from, t.to, fingerprint)
 	}
 	switch {
 	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.job.leases):

@@ -96,7 +96,7 @@ func (l *Ledger) Explain(id plan.JobID) []why.Reason {
 }
 
 func (l *Ledger) explain(k *work) (reasons []why.Reason) {
-	leased, failed, suspects, first, said := 0, 0, 0, plan.Never, ""
+	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
 	for _, x := range k.tasks.List {
 		switch t := x.Value; {
 		case t.lease != nil:
@@ -107,7 +107,7 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 		case t.retryAt > l.now:
 			failed++
 			if t.retryAt < first {
-				first, said = t.retryAt, t.lastErr.reason
+				first, lastError = t.retryAt, t.lastErr.reason
 			}
 		}
 	}
@@ -115,7 +115,7 @@ func (l *Ledger) explain(k *work) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Gathering, N: n, For: l.awaitBy.Sub(l.now)})
 	}
 	if failed > 0 {
-		reasons = append(reasons, why.Reason{Kind: why.Backoff, Name: said, N: failed, For: first.Sub(l.now)})
+		reasons = append(reasons, why.Reason{Kind: why.Backoff, Name: lastError, N: failed, For: first.Sub(l.now)})
 	}
 	if suspects > 0 {
 		reasons = append(reasons, why.Reason{Kind: why.Suspect, N: suspects})
@@ -197,11 +197,11 @@ func describeUnfit(list []why.Unfit) string {
 	}
 	parts := make([]string, 0, maxNamed+1)
 	for _, reason := range reasons[:min(len(reasons), maxNamed)] {
-		who := names[reason]
-		if more := len(who) - maxNamed; more > 0 {
-			who = append(who[:maxNamed:maxNamed], fmt.Sprintf("%d more", more))
+		named := names[reason]
+		if more := len(named) - maxNamed; more > 0 {
+			named = append(named[:maxNamed:maxNamed], fmt.Sprintf("%d more", more))
 		}
-		parts = append(parts, strings.Join(who, ", ")+": "+reason)
+		parts = append(parts, strings.Join(named, ", ")+": "+reason)
 	}
 	if more := len(reasons) - maxNamed; more > 0 {
 		parts = append(parts, fmt.Sprintf("and %d reasons more", more))

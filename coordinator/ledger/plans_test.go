@@ -8,11 +8,12 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// makePlan makes a plan of fragments=EXTENT[r][w][:CUT…][?], where ? marks an end that an
-// older planner has not indexed, and stages=late, one,
-// batches:N, records:N, bytes:N, collect; a stage ends in + when its outputs may be
-// merged, in ! when it commits files, and in ^N when the first N records of its
-// outputs are enough; in > when it is serial. See graphOf for the rest.
+// makePlan builds a plan from two arguments:
+//
+//	fragments=EXTENT[r][w][:CUT…][?]  r: records; w: whole; ?: not indexed by an older planner
+//	stages=RULE[^N][!][>][+]          ^N: LIMIT N; !: commits; >: serial; +: may be merged
+//
+// RULE is late, one, batches:N, records:N, bytes:N, collect or replan. See graphOf for inputs.
 func makePlan(a args) *pb.Plan {
 	made := &pb.Plan{}
 	for _, word := range a.list("fragments") {

@@ -17,8 +17,8 @@ import (
 )
 
 const (
-	slotsEach   = 4   // of a worker
-	batchesEach = 100 // of a job
+	workerSlots = 4
+	jobBatches  = 100
 	batchTime   = time.Second
 )
 
@@ -37,13 +37,13 @@ type cluster struct {
 func newCluster(size, withGPU int) *cluster {
 	c := &cluster{ledger: ledger.New(ledger.DefaultConfig(), state.New(), 1, 1, 0)}
 	for i := range size {
-		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: slotsEach}
+		hello := workers.Hello{Worker: plan.WorkerID(fmt.Sprint("w", i)), Session: 1, Slots: workerSlots}
 		if i < withGPU {
 			hello.Labels = gpu
 		}
 		c.workers = append(c.workers, hello.Worker)
 		c.step(ledger.WorkerAttached{Hello: hello})
-		c.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: 2 * slotsEach, Ahead: batchTime / 100})
+		c.step(ledger.CreditGranted{Worker: hello.Worker, Session: 1, Leases: 2 * workerSlots, Ahead: batchTime / 100})
 	}
 	return c
 }
@@ -78,10 +78,10 @@ func (c *cluster) finish(flaky bool) {
 	switch {
 	case x.Kind == plan.KindPlan:
 		o.Plan = &pb.Plan{
-			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: batchesEach}},
+			Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: jobBatches}},
 			Stages:    []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}}},
 		}
-	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%batchesEach):
+	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
 		o.Class = plan.ClassRetryable
 	}
 	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
@@ -123,7 +123,7 @@ func BenchmarkManyJobs(b *testing.B) {
 				for b.Loop() {
 					runJobs(b, size, 10*size, kind == "mixed")
 				}
-				b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N*10*size*batchesEach), "cpu-ns/batch")
+				b.ReportMetric(float64(cpuTime(b)-start)/float64(b.N*10*size*jobBatches), "cpu-ns/batch")
 			})
 		}
 	}
@@ -136,9 +136,9 @@ func runJobs(b *testing.B, size, jobs int, mixed bool) {
 	}
 	c := newCluster(size, busy)
 	c.submit(jobs, gpu)
-	perSecond := busy * slotsEach
+	perSecond := busy * workerSlots
 	for i := 0; c.ended < jobs; i++ {
-		if i > 2*jobs*batchesEach {
+		if i > 2*jobs*jobBatches {
 			b.Fatalf("only %d of %d jobs are done", c.ended, jobs)
 		}
 		c.now = c.now.Add(batchTime / time.Duration(perSecond))

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-// A worker is offered exactly the jobs that it can run, in the order that a sort gives.
+// A worker is offered exactly the jobs that it can run, by priority and then by virtual time.
 func TestTurnsSkipOtherPools(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 1))
 	l := New(DefaultConfig(), state.New(), 1, 1, 0)

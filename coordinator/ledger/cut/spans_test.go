@@ -2,6 +2,7 @@ package cut
 
 import (
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -10,7 +11,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// TestSet compares a set with a list of yes and no.
+// TestSet compares a set with a slice of booleans.
 func TestSet(t *testing.T) {
 	const width = 40
 	for seed := range uint64(300) {
@@ -40,7 +41,7 @@ func compare(t *testing.T, seed uint64, set *Set, model []bool) {
 	for i, in := range model {
 		at := plan.Position(i)
 		if set.Overlaps(at, at+1) != in {
-			t.Fatalf("seed %d: %d is in: %v, want %v: %v", seed, i, !in, in, set.List)
+			t.Fatalf("seed %d: position %d: got Overlaps %v, want %v; set %v", seed, i, !in, in, set.List)
 		}
 		if in {
 			size++
@@ -60,18 +61,17 @@ func TestSpans(t *testing.T) {
 	s.Put(30, 40, "c")
 	s.Put(0, 10, "a")
 	if s.Size != 30 || s.Get(10, 20).Value != "b" || s.Get(10, 19) != nil || s.Overlaps(20, 30) || !s.Overlaps(19, 30) {
-		t.Errorf("%v", s)
+		t.Errorf("got %v, want a, b and c in [0,20) and [30,40)", s)
 	}
 	s.Remove(0, 1)
 	s.Remove(1, 2)
 	if len(s.List) != 1 || s.List[0].Value != "b" || s.Size != 10 {
-		t.Errorf("%v", s)
+		t.Errorf("got %v after Remove, want only b", s)
 	}
 }
 
-// TestFixedCuts: whatever rule a user gives, the batches tile the source, keep to
-// the places where files may be cut, and are as many as asked for where that can be.
-func TestFixedCuts(t *testing.T) {
+// Under every rule, the batches cover the source, and start only where a file may be cut.
+func TestBatchesCoverSourceAtAllowedCuts(t *testing.T) {
 	for seed := range uint64(500) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		fragments := make([]*pb.Fragment, 1+rng.IntN(6))
@@ -91,12 +91,12 @@ func TestFixedCuts(t *testing.T) {
 		for at < y.Total() {
 			end := y.End(at, y.Total(), sizes, Ask{Left: y.Total() - at, Slots: 2})
 			if end <= at || end > y.Total() {
-				t.Fatalf("seed %d: a batch from %d to %d of %d", seed, at, end, y.Total())
+				t.Fatalf("seed %d: the batch [%d,%d) is empty or exceeds the total of %d", seed, at, end, y.Total())
 			}
 			splits, ends := y.Splits(at, end), y.Ends(at, end)
 			checkSplits(t, seed, fragments, splits)
 			if len(ends) != min(len(splits), 2) || !proto.Equal(ends[0], splits[0]) || !proto.Equal(ends[len(ends)-1], splits[len(splits)-1]) {
-				t.Fatalf("seed %d: the ends of %v are %v", seed, splits, ends)
+				t.Fatalf("seed %d: got ends %v, want the first and the last of %v", seed, ends, splits)
 			}
 			at, batches = end, batches+1
 		}
@@ -115,21 +115,12 @@ func checkSplits(t *testing.T, seed uint64, fragments []*pb.Fragment, splits []*
 		f := fragments[s.Fragment]
 		whole := s.From == 0 && s.To == f.Extent
 		for _, at := range []int64{s.From, s.To} {
-			if at != 0 && at != f.Extent && (f.Whole || len(f.Cuts) > 0 && !contains(f.Cuts, at)) {
-				t.Fatalf("seed %d: fragment %d is cut at %d, and may be at %v only (whole: %v)", seed, s.Fragment, at, f.Cuts, f.Whole)
+			if at != 0 && at != f.Extent && (f.Whole || len(f.Cuts) > 0 && !slices.Contains(f.Cuts, at)) {
+				t.Fatalf("seed %d: fragment %d is cut at %d, want one of %v (whole: %v)", seed, s.Fragment, at, f.Cuts, f.Whole)
 			}
 		}
 		if len(splits) > 1 && !whole {
-			t.Fatalf("seed %d: a batch of %v has a part of fragment %d", seed, splits, s.Fragment)
+			t.Fatalf("seed %d: the batch %v has several splits, but only part of fragment %d", seed, splits, s.Fragment)
 		}
 	}
-}
-
-func contains(list []int64, x int64) bool {
-	for _, y := range list {
-		if x == y {
-			return true
-		}
-	}
-	return false
 }

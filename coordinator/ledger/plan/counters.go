@@ -8,7 +8,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Plus returns the sum of two counters. Nil stands for zeros, also in the result.
+// Plus returns the sum of two counters. Nil means all zeros, also in the result.
 func Plus(a, b *pb.Counters) *pb.Counters {
 	c := &pb.Counters{
 		RecordsIn: a.GetRecordsIn() + b.GetRecordsIn(), BytesIn: a.GetBytesIn() + b.GetBytesIn(),

@@ -13,7 +13,7 @@ import (
 )
 
 // Names from certificates can have any bytes.
-func TestFactsNeedNoUTF8(t *testing.T) {
+func TestFactsAcceptInvalidUTF8(t *testing.T) {
 	const name = "a\xff"
 	s := New()
 	for _, f := range []Fact{
@@ -23,14 +23,14 @@ func TestFactsNeedNoUTF8(t *testing.T) {
 		&facts.JobEnded{Job: 1, Phase: pb.JobState_JOB_STATE_CANCELLED, Fault: &facts.Fault{Reason: name}},
 	} {
 		if got, err := Decode(Encode(f)); err != nil || !proto.Equal(got, f) {
-			t.Errorf("%v is decoded as %v, %v", f, got, err)
+			t.Errorf("got %v, %v, want %v", got, err, f)
 		}
 		if err := s.Apply(f); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if restored, err := Restore(s.Snapshot()); err != nil || restored.Job(1).Settings.User != name || restored.Job(1).Phase != PhaseCancelled {
-		t.Errorf("the state is restored as %+v, %v", restored, err)
+		t.Errorf("got %+v, %v, want a cancelled job of user %q", restored, err, name)
 	}
 }
 
@@ -45,8 +45,8 @@ func BenchmarkEncode(b *testing.B) {
 	}
 }
 
-// BenchmarkRestore restores ten million done batches: small outputs, of which a
-// thousand lie in each object, and, a tenth as many, outputs with an object each.
+// BenchmarkRestore restores ten million batches that are packed 1,000 to an object, and one
+// million batches with an object each.
 func BenchmarkRestore(b *testing.B) {
 	b.Run("packed", func(b *testing.B) { benchmarkRestore(b, 10_000, 1000) })
 	b.Run("apart", func(b *testing.B) { benchmarkRestore(b, 1_000_000, 1) })

@@ -65,7 +65,7 @@ func merge(stored any, into protoreflect.Message) {
 		if err := (proto.UnmarshalOptions{Merge: true}).Unmarshal(v, into.Interface()); err != nil {
 			panic(err)
 		}
-	case []any: // some plans were the last item of a list, so that earlier versions refused them
+	case []any: // some plans were the last item of a list, so that earlier versions could not read them
 		merge(v[len(v)-1], into)
 	case map[string]any:
 		if rest := v["Payload"]; rest != nil { // the fields that the ledger didn't interpret

@@ -148,7 +148,7 @@ func TestOldUnindexedFragmentsStayWhole(t *testing.T) {
 	} {
 		p := oldFact(t, 8, m{"Plan": m{"Fragments": []m{fragment}}}).(*facts.RangeDone).Plan
 		if at := cut.New(p, &pb.StagePlan{}).Start(4); at != 9 {
-			t.Errorf("with the mark %s, a batch may start at %d", where, at)
+			t.Errorf("Unindexed %s: got a batch start at %d, want 9", where, at)
 		}
 	}
 }
@@ -173,7 +173,7 @@ func TestOldJobWithoutSettings(t *testing.T) {
 	}
 }
 
-// A damaged fact is an error, and a fact that is read can be applied or refused.
+// A damaged fact is an error, and applying a decoded fact never panics.
 func FuzzFact(f *testing.F) {
 	oldRecords(f, oldLogs(f)[0], func(kind byte, data []byte) {
 		if fact, err := Decode(data); kind == 'F' && err == nil {

@@ -131,12 +131,12 @@ func (j *Job) rangeDone(f *facts.RangeDone) error {
 	g.Sum = plan.Plus(g.Sum, f.Counters)
 	g.Batches++
 	g.Elapsed += f.Elapsed.AsDuration()
-	said := &j.Skips
+	reports := &j.Skips
 	if f.Kind == plan.KindSetAside {
-		said = &j.Breaks
+		reports = &j.Breaks
 	}
-	if f.Skips != nil && len(*said) < maxSkips {
-		*said = append(*said, f.Skips)
+	if f.Skips != nil && len(*reports) < maxSkips {
+		*reports = append(*reports, f.Skips)
 	}
 	if r.Stage > 0 && j.StagePlan(r.Stage).Cut.GetSerial() {
 		g.dropOutputsTo(r.From) // the new checkpoint replaces the earlier ones

@@ -8,9 +8,9 @@ import (
 )
 
 // A worker that missed its acknowledgement must not delete an output that a failed retry restores.
-func TestResultsOfBeforeARetryAreHeld(t *testing.T) {
+func TestRetryKeepsEarlierResults(t *testing.T) {
 	const object = "result"
-	of := func(object string) *Stage {
+	stageWith := func(object string) *Stage {
 		g := &Stage{Width: 1}
 		g.Done.Put(0, 1, &pb.Output{Object: object})
 		return g
@@ -19,10 +19,10 @@ func TestResultsOfBeforeARetryAreHeld(t *testing.T) {
 	s.jobs[1] = &Job{ID: 1, Stages: []*Stage{{Width: 1}}}
 	r := plan.Range{Job: 1, To: 1}
 	if s.Holds(r, object) {
-		t.Error("what was never done is held")
+		t.Error("Holds is true for a range that was never done")
 	}
-	s.jobs[1].Before = &Before{Stages: []*Stage{of(object)}}
+	s.jobs[1].Before = &Before{Stages: []*Stage{stageWith(object)}}
 	if !s.Holds(r, object) || s.Holds(r, "other") || s.Holds(r, "") {
-		t.Error("not exactly the result of before is held")
+		t.Error("Holds must be true only for the result from before the retry")
 	}
 }

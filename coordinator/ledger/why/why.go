@@ -124,11 +124,11 @@ func (r Reason) String() string {
 
 // Sentence joins reasons.
 func Sentence(reasons []Reason) string {
-	said := make([]string, len(reasons))
+	parts := make([]string, len(reasons))
 	for i, r := range reasons {
-		said[i] = r.String()
+		parts[i] = r.String()
 	}
-	return strings.Join(said, ", ")
+	return strings.Join(parts, ", ")
 }
 
 // workers describes a reason that applies to N of M workers.

@@ -61,7 +61,7 @@ type Hello struct {
 	Slots       int
 	Memory      int64
 	Labels      map[string]string
-	// Processors are what it can run. "command:*" stands for every program.
+	// Processors are what it can run. "command:*" matches every program.
 	Processors []string
 	// Zone is its location, for display.
 	Zone string

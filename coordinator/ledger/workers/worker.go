@@ -53,7 +53,7 @@ func meansDead(o pb.GossipOpinion) bool {
 	return o == pb.GossipOpinion_GOSSIP_OPINION_DEAD || o == pb.GossipOpinion_GOSSIP_OPINION_LEFT
 }
 
-// rumour is what gossip says of a process that has not attached.
+// rumour is gossip's opinion of a process that has not attached.
 type rumour struct {
 	incarnation uint64
 	opinion     pb.GossipOpinion
@@ -187,7 +187,7 @@ func (w *Worker) LivenessReason(at plan.Time) string {
 	return "its session broke"
 }
 
-// Opinion returns what gossip says of a worker.
+// Opinion returns gossip's opinion of a worker.
 func (w *Worker) Opinion() pb.GossipOpinion {
 	if w.Session == 0 {
 		return w.rumour.opinion
@@ -224,7 +224,7 @@ func (w *Worker) FailingSince() plan.Time { return w.health.since }
 
 // Fail records a failed batch. It quarantines a worker that fails several batches in a row while
 // others succeed, and reports whether it did.
-func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
+func (f *Fleet) Fail(w *Worker, batch any, othersSucceed bool, at plan.Time) bool {
 	t := &w.health
 	w.Failed++
 	f.failing[w] = true
@@ -237,7 +237,7 @@ func (f *Fleet) Fail(w *Worker, batch any, othersDo bool, at plan.Time) bool {
 	switch {
 	case t.quarantined && t.trial:
 		t.wait = min(2*t.wait, f.cfg.PauseMax)
-	case t.quarantined || !othersDo || len(t.failed) < f.cfg.PauseAfter:
+	case t.quarantined || !othersSucceed || len(t.failed) < f.cfg.PauseAfter:
 		return false
 	default:
 		t.wait = f.cfg.PauseMin

@@ -11,8 +11,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-// say writes an order as a line of a script. It returns "" for orders that scripts omit.
-func (p *play) say(o ledger.Order) string {
+// format returns an order as a line of a script. It returns "" for orders that scripts omit.
+func (h *harness) format(o ledger.Order) string {
 	switch o := o.(type) {
 	case ledger.Answer:
 		s := fmt.Sprintf("answer: job %d, %s", o.Job, codes[o.Code])
@@ -21,21 +21,21 @@ func (p *play) say(o ledger.Order) string {
 		}
 		return s
 	case ledger.Attached:
-		return fmt.Sprintf("attached %s: keep %s, drop %s", o.Worker, p.fences(o.Keep), p.fences(o.Drop))
+		return fmt.Sprintf("attached %s: keep %s, drop %s", o.Worker, h.fences(o.Keep), h.fences(o.Drop))
 	case ledger.RefuseSession:
 		return fmt.Sprintf("refuse session %d of %s: %s", o.Session, o.Worker, o.Reason)
 	case ledger.Grant:
-		return p.sayGrant(o)
+		return h.formatGrant(o)
 	case ledger.Revoke:
 		if o.IfWaiting {
-			return fmt.Sprintf("ask %s of %s back: %s", p.fence(o.Fence), o.Worker, o.Reason)
+			return fmt.Sprintf("ask %s of %s back: %s", h.fence(o.Fence), o.Worker, o.Reason)
 		}
-		return fmt.Sprintf("revoke %s of %s: %s", p.fence(o.Fence), o.Worker, o.Reason)
+		return fmt.Sprintf("revoke %s of %s: %s", h.fence(o.Fence), o.Worker, o.Reason)
 	case ledger.Acknowledge:
 		if o.Refused != "" {
-			return fmt.Sprintf("refuse %s of %s: %s", p.fence(o.Fence), o.Worker, o.Refused)
+			return fmt.Sprintf("refuse %s of %s: %s", h.fence(o.Fence), o.Worker, o.Refused)
 		}
-		return fmt.Sprintf("acknowledge %s of %s", p.fence(o.Fence), o.Worker)
+		return fmt.Sprintf("acknowledge %s of %s", h.fence(o.Fence), o.Worker)
 	case ledger.DrainWorker:
 		return fmt.Sprintf("drain %s within %v", o.Worker, o.Within)
 	case ledger.Pack:
@@ -64,11 +64,11 @@ var (
 	sessions = [...]string{"none", "alive", "silent", "broken"}
 )
 
-func (p *play) sayGrant(o ledger.Grant) string {
+func (h *harness) formatGrant(o ledger.Grant) string {
 	x := o.Lease
 	batch := fmt.Sprintf("%d/%d", x.Range.Job, x.Batch)
 	name := fmt.Sprintf("%s#%d", batch, x.Attempt)
-	p.leases[name], p.leases[batch] = x, x
+	h.leases[name], h.leases[batch] = x, x
 	s := fmt.Sprintf("grant %s to %s: %s", name, o.Worker, kinds[x.Kind])
 	if x.Kind != plan.KindPlan {
 		s += fmt.Sprintf(" stage %d [%d,%d)", x.Range.Stage, x.Range.From, x.Range.To)
@@ -113,8 +113,8 @@ func outputs(list []*pb.Output) (s string) {
 }
 
 // fence names a lease by its batch and attempt.
-func (p *play) fence(f plan.Fence) string {
-	for name, x := range p.leases {
+func (h *harness) fence(f plan.Fence) string {
+	for name, x := range h.leases {
 		if plan.FenceOf(x.Fence) == f && strings.Contains(name, "#") {
 			return name
 		}
@@ -122,29 +122,29 @@ func (p *play) fence(f plan.Fence) string {
 	return fmt.Sprint(f)
 }
 
-func (p *play) fences(list []plan.Fence) string {
+func (h *harness) fences(list []plan.Fence) string {
 	if len(list) == 0 {
 		return "none"
 	}
 	var s []string
 	for _, f := range list {
-		s = append(s, p.fence(f))
+		s = append(s, h.fence(f))
 	}
 	return strings.Join(s, " ")
 }
 
-// describe prints a job's state.
-func (p *play) describe(id plan.JobID) string {
-	v, ok := p.l.Job(id, p.at)
+// describe returns a job's state as one line.
+func (h *harness) describe(id plan.JobID) string {
+	v, ok := h.l.Job(id, h.at)
 	if !ok {
 		return "there is no such job"
 	}
 	c := v.Stats.Counters
 	s := fmt.Sprintf("%s: %d batches done, %d running, %d of %d positions, %d records in, %d out, %d retries",
 		phases[v.Phase], v.Stats.Batches, v.Stats.Running, v.Stats.Done, v.Stats.Total, c.RecordsIn, c.RecordsOut, v.Retries)
-	for what, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.Merges, "wasted": v.Stats.Wasted} {
+	for name, n := range map[string]int64{"skipped": c.RecordsSkipped, "merges": v.Stats.Merges, "wasted": v.Stats.Wasted} {
 		if n > 0 {
-			s += fmt.Sprintf(", %d %s", n, what)
+			s += fmt.Sprintf(", %d %s", n, name)
 		}
 	}
 	if v.Paused {
@@ -162,25 +162,25 @@ func (p *play) describe(id plan.JobID) string {
 	return s
 }
 
-func (p *play) sayDone(g *state.Stage) {
+func (h *harness) printDone(g *state.Stage) {
 	for _, x := range g.Done.List {
-		p.said = append(p.said, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
+		h.output = append(h.output, fmt.Sprintf("[%d,%d) %d outputs: %s%s", x.From, x.To, x.Value.GetCount(), x.Value.GetObject(), x.Value.GetData()))
 	}
-	p.said = append(p.said, fmt.Sprintf("complete up to %d", g.Front))
+	h.output = append(h.output, fmt.Sprintf("complete up to %d", g.Front))
 }
 
-func (p *play) sayWorkers() {
-	for _, w := range p.l.Workers(p.at) {
+func (h *harness) printWorkers() {
+	for _, w := range h.l.Workers(h.at) {
 		s := fmt.Sprintf("%s is %s: session %s, gossip %s; %d running, %d waiting, %d done, %d failed",
-			w.Worker.Worker, states[w.State], sessions[w.Session], word(w.Opinion()), w.Running, w.Waiting, w.Done, w.Failed)
+			w.Worker.Worker, states[w.State], sessions[w.Session], opinionName(w.Opinion()), w.Running, w.Waiting, w.Done, w.Failed)
 		if w.Reason != "" {
 			s += "; " + w.Reason
 		}
-		p.said = append(p.said, s)
+		h.output = append(h.output, s)
 	}
 }
 
-func word(o pb.GossipOpinion) string {
+func opinionName(o pb.GossipOpinion) string {
 	for name, x := range opinions {
 		if x == o {
 			return name

@@ -23,7 +23,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-var update = flag.Bool("update", false, "write what the ledger does into the scripts")
+var update = flag.Bool("update", false, "rewrite the scripts with the ledger's responses")
 
 // TestScripts runs the scripts in testdata. A line has a time and an event. The lines after it
 // that start with > are the ledger's response.
@@ -38,20 +38,20 @@ func TestScripts(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			got := act(t, string(script))
+			got := runScript(t, string(script))
 			if *update {
 				if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
 					t.Fatal(err)
 				}
 			} else if got != string(script) {
-				t.Errorf("it went otherwise (see it with -update):\n%s", got)
+				t.Errorf("the responses differ from the script (-update rewrites it); got:\n%s", got)
 			}
 		})
 	}
 }
 
-func act(t *testing.T, script string) string {
-	p, out := newPlay(t), &strings.Builder{}
+func runScript(t *testing.T, script string) string {
+	h, out := newHarness(t), &strings.Builder{}
 	defer func() {
 		if t.Failed() {
 			t.Log(out)
@@ -66,77 +66,77 @@ func act(t *testing.T, script string) string {
 		if line == "" || line[0] == '#' {
 			continue
 		}
-		for _, said := range p.play(line) {
-			fmt.Fprintln(out, ">  "+said)
+		for _, response := range h.run(line) {
+			fmt.Fprintln(out, ">  "+response)
 		}
 	}
 	return out.String()
 }
 
-// play is the workers, the clients and the log of a script.
-type play struct {
-	t       *testing.T
-	cfg     ledger.Config
-	l       *ledger.Ledger
-	replica *state.State // reads the log
-	term    plan.Term
-	at      plan.Time
-	seed    uint64
-	leases  map[string]*pb.Lease // by their batch, the last also without the attempt
-	session map[plan.WorkerID]plan.SessionID
-	asked   plan.RequestID
-	said    []string
-	wakes   bool // print the wake times
+// harness simulates the workers, the clients and the log for a script.
+type harness struct {
+	t           *testing.T
+	cfg         ledger.Config
+	l           *ledger.Ledger
+	replica     *state.State // reads the log
+	term        plan.Term
+	at          plan.Time
+	seed        uint64
+	leases      map[string]*pb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
+	session     map[plan.WorkerID]plan.SessionID
+	lastRequest plan.RequestID
+	output      []string
+	wakes       bool // print the wake times
 }
 
-func newPlay(t *testing.T) *play {
-	p := &play{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*pb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
-	p.cfg.StandStill = 0 // scripts leave out ticks
-	p.begin(state.New())
-	return p
+func newHarness(t *testing.T) *harness {
+	h := &harness{t: t, cfg: ledger.DefaultConfig(), leases: map[string]*pb.Lease{}, session: map[plan.WorkerID]plan.SessionID{}}
+	h.cfg.StandStill = 0 // scripts leave out ticks
+	h.begin(state.New())
+	return h
 }
 
-func (p *play) begin(s *state.State) {
-	p.term++
+func (h *harness) begin(s *state.State) {
+	h.term++
 	var err error
-	if p.replica, err = state.Restore(s.Snapshot()); err != nil {
-		p.t.Fatal(err)
+	if h.replica, err = state.Restore(s.Snapshot()); err != nil {
+		h.t.Fatal(err)
 	}
-	p.l = ledger.New(p.cfg, s, 1, p.term, p.at)
+	h.l = ledger.New(h.cfg, s, 1, h.term, h.at)
 }
 
 // step passes an event to the ledger, prints the response, and checks that a replica that reads
 // the log reaches the same state.
-func (p *play) step(e ledger.Event) {
-	p.seed++
-	d := p.l.Step(p.at, p.seed, e)
+func (h *harness) step(e ledger.Event) {
+	h.seed++
+	d := h.l.Step(h.at, h.seed, e)
 	for _, f := range d.Facts {
 		read, err := state.Decode(state.Encode(f))
 		if err == nil {
-			err = p.replica.Apply(read)
+			err = h.replica.Apply(read)
 		}
 		if err != nil {
-			p.t.Fatalf("a replica can't follow: %v", err)
+			h.t.Fatalf("the replica can't apply a fact: %v", err)
 		}
 	}
-	if leader, other := p.l.State().Snapshot(), p.replica.Snapshot(); !bytes.Equal(leader, other) {
-		p.t.Fatalf("a replica differs after %T:\n%q\n%q", e, leader, other)
+	if leader, replica := h.l.State().Snapshot(), h.replica.Snapshot(); !bytes.Equal(leader, replica) {
+		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
 	for _, o := range append(slices.Clone(d.Orders), d.Promises...) {
-		if s := p.say(o); s != "" {
-			p.said = append(p.said, s)
+		if s := h.format(o); s != "" {
+			h.output = append(h.output, s)
 		}
 	}
-	if p.wakes && d.Wake != plan.Never {
-		p.said = append(p.said, fmt.Sprintf("wake at %v", time.Duration(d.Wake)))
+	if h.wakes && d.Wake != plan.Never {
+		h.output = append(h.output, fmt.Sprintf("wake at %v", time.Duration(d.Wake)))
 	}
 }
 
-// args is a command with its arguments: those without a name, and the others.
+// args is a command with its positional and its name=value arguments.
 type args struct {
-	verb  string
-	plain []string
-	named map[string]string
+	verb       string
+	positional []string
+	named      map[string]string
 }
 
 func parse(words []string) args {
@@ -145,7 +145,7 @@ func parse(words []string) args {
 		if name, value, ok := strings.Cut(w, "="); ok {
 			a.named[name] = value
 		} else {
-			a.plain = append(a.plain, w)
+			a.positional = append(a.positional, w)
 		}
 	}
 	return a
@@ -168,54 +168,54 @@ func (a args) list(name string) []string {
 	return strings.Split(a.named[name], ",")
 }
 
-func (a args) has(word string) bool { return slices.Contains(a.plain, word) }
+func (a args) has(word string) bool { return slices.Contains(a.positional, word) }
 
-// play does one line, and returns what the ledger did.
-func (p *play) play(line string) []string {
+// run runs one line of a script, and returns the ledger's response.
+func (h *harness) run(line string) []string {
 	words := strings.Fields(line)
 	d, err := time.ParseDuration(words[0])
 	if err != nil {
-		p.t.Fatalf("%q: %v", line, err)
+		h.t.Fatalf("%q: %v", line, err)
 	}
-	p.at, p.said = max(p.at, plan.Time(d)), nil
+	h.at, h.output = max(h.at, plan.Time(d)), nil
 	a := parse(words[1:])
 	switch a.verb {
 	case "config":
-		p.configure(a)
+		h.configure(a)
 	case "wakes":
-		p.wakes = true
-	case "restart": // another leader, that has read the log
-		p.begin(p.replica)
-	case "dead": // its session broke, and its port is closed
-		w, s := p.worker(a)
-		p.step(ledger.SessionLost{Worker: w, Session: s})
-		p.step(ledger.WorkerPortClosed{Worker: w, Session: s})
+		h.wakes = true
+	case "restart": // a failover: a new leader starts from the log
+		h.begin(h.replica)
+	case "dead": // the worker's session broke, and its port is closed
+		w, s := h.worker(a)
+		h.step(ledger.SessionLost{Worker: w, Session: s})
+		h.step(ledger.WorkerPortClosed{Worker: w, Session: s})
 	case "explain":
-		for _, r := range p.l.Explain(p.job(a)) {
-			p.said = append(p.said, r.String())
+		for _, r := range h.l.Explain(h.job(a)) {
+			h.output = append(h.output, r.String())
 		}
 	case "leases":
-		for _, x := range p.l.Leases(p.job(a), 100, p.at) {
-			p.said = append(p.said, fmt.Sprintf("%s has batch %d#%d for %v, usually %v, and will for %v", x.Worker, x.Batch, x.Attempt, x.Age, x.Usual, x.Left))
+		for _, x := range h.l.Leases(h.job(a), 100, h.at) {
+			h.output = append(h.output, fmt.Sprintf("%s has batch %d#%d for %v, usually %v, and will for %v", x.Worker, x.Batch, x.Attempt, x.Age, x.Usual, x.Left))
 		}
 	case "workers":
-		p.sayWorkers()
+		h.printWorkers()
 	case "wanted":
-		p.said = append(p.said, fmt.Sprintf("%d slots", p.l.Wanted(p.at)))
+		h.output = append(h.output, fmt.Sprintf("%d slots", h.l.Wanted(h.at)))
 	case "job":
-		p.said = append(p.said, p.describe(p.job(a)))
+		h.output = append(h.output, h.describe(h.job(a)))
 	case "result":
-		p.sayDone(p.l.State().Job(p.job(a)).Result())
+		h.printDone(h.l.State().Job(h.job(a)).Result())
 	case "letters":
-		p.sayDone(&p.l.State().Job(p.job(a)).Letters)
+		h.printDone(&h.l.State().Job(h.job(a)).Letters)
 	default:
-		p.step(p.event(a))
+		h.step(h.event(a))
 	}
-	return p.said
+	return h.output
 }
 
-func (p *play) configure(a args) {
-	c := &p.cfg
+func (h *harness) configure(a args) {
+	c := &h.cfg
 	for name := range a.named {
 		switch name {
 		case "target":
@@ -265,73 +265,73 @@ func (p *play) configure(a args) {
 		case "still":
 			c.StandStill = a.time(name)
 		default:
-			p.t.Fatalf("config knows no %s", name)
+			h.t.Fatalf("unknown config setting %q", name)
 		}
 	}
-	p.term = 0
-	p.begin(state.New())
+	h.term = 0
+	h.begin(state.New())
 }
 
-func (p *play) job(a args) plan.JobID {
-	n, err := strconv.ParseUint(a.plain[0], 10, 64)
+func (h *harness) job(a args) plan.JobID {
+	n, err := strconv.ParseUint(a.positional[0], 10, 64)
 	if err != nil {
-		p.t.Fatalf("%s %v: %v", a.verb, a.plain, err)
+		h.t.Fatalf("%s %v: %v", a.verb, a.positional, err)
 	}
 	return plan.JobID(n)
 }
 
-func (p *play) worker(a args) (plan.WorkerID, plan.SessionID) {
-	w := plan.WorkerID(a.plain[0])
-	return w, p.session[w]
+func (h *harness) worker(a args) (plan.WorkerID, plan.SessionID) {
+	w := plan.WorkerID(a.positional[0])
+	return w, h.session[w]
 }
 
-func (p *play) lease(name string) *pb.Lease {
-	x := p.leases[name]
+func (h *harness) lease(name string) *pb.Lease {
+	x := h.leases[name]
 	if x == nil {
-		p.t.Fatalf("no lease %s was granted", name)
+		h.t.Fatalf("no lease %s was granted", name)
 	}
 	return x
 }
 
-func (p *play) ask() plan.RequestID {
-	p.asked++
-	return p.asked
+func (h *harness) nextRequest() plan.RequestID {
+	h.lastRequest++
+	return h.lastRequest
 }
 
-// event makes the event that a command stands for.
-func (p *play) event(a args) ledger.Event {
+// event converts a command to a ledger event.
+func (h *harness) event(a args) ledger.Event {
 	switch a.verb {
 	case "submit":
-		return p.submitted(a)
+		return h.submitted(a)
 	case "arriving":
-		return ledger.FileArriving{Job: p.job(a)}
+		return ledger.FileArriving{Job: h.job(a)}
 	case "uploaded":
-		return ledger.FilesUploaded{Request: p.ask(), Job: p.job(a)}
+		return ledger.FilesUploaded{Request: h.nextRequest(), Job: h.job(a)}
 	case "cancel":
-		return ledger.JobCancelled{Request: p.ask(), Job: p.job(a), Reason: a.named["reason"]}
+		return ledger.JobCancelled{Request: h.nextRequest(), Job: h.job(a), Reason: a.named["reason"]}
 	case "pause", "resume":
-		return ledger.JobPaused{Request: p.ask(), Job: p.job(a), Paused: a.verb == "pause"}
+		return ledger.JobPaused{Request: h.nextRequest(), Job: h.job(a), Paused: a.verb == "pause"}
 	case "forget":
-		return ledger.LettersDropped{Request: p.ask(), Job: p.job(a)}
+		return ledger.LettersDropped{Request: h.nextRequest(), Job: h.job(a)}
 	case "remove":
-		return ledger.JobRemoved{Request: p.ask(), Job: p.job(a)}
+		return ledger.JobRemoved{Request: h.nextRequest(), Job: h.job(a)}
 	case "again":
-		return ledger.JobRetried{Request: p.ask(), Job: p.job(a), Spec: []byte(a.named["spec"])}
+		return ledger.JobRetried{Request: h.nextRequest(), Job: h.job(a), Spec: []byte(a.named["spec"])}
 	case "sent":
-		return ledger.ResultSent{Job: p.job(a), To: plan.Position(a.num("to"))}
+		return ledger.ResultSent{Job: h.job(a), To: plan.Position(a.num("to"))}
 	case "consume":
-		return ledger.ResultConsumed{Job: p.job(a), To: plan.Position(a.num("to"))}
+		return ledger.ResultConsumed{Job: h.job(a), To: plan.Position(a.num("to"))}
 	case "packed":
-		r := plan.Range{Job: p.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
-		return ledger.OutputPacked{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(p.l.State().Job(r.Job).Inline(r))))}
+		r := plan.Range{Job: h.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
+		return ledger.OutputPacked{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
-		return ledger.WorkersCordoned{Request: p.ask(), Workers: workerIDs(a.plain), Cordoned: a.verb == "cordon"}
+		return ledger.WorkersCordoned{Request: h.nextRequest(), Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "empty":
-		return ledger.WorkersDrained{Workers: workerIDs(a.plain), Within: a.time("within")}
+		return ledger.WorkersDrained{Workers: workerIDs(a.positional), Within: a.time("within")}
 	case "tick":
 		return ledger.Ticked{}
 	}
-	return p.workerEvent(a)
+	return h.workerEvent(a)
 }
 
 func workerIDs(names []string) (list []plan.WorkerID) {
@@ -345,18 +345,18 @@ var opinions = map[string]pb.GossipOpinion{
 	"alive": pb.GossipOpinion_GOSSIP_OPINION_ALIVE, "suspect": pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, "dead": pb.GossipOpinion_GOSSIP_OPINION_DEAD, "left": pb.GossipOpinion_GOSSIP_OPINION_LEFT, "unknown": pb.GossipOpinion_GOSSIP_OPINION_UNSPECIFIED,
 }
 
-func (p *play) workerEvent(a args) ledger.Event {
-	w, s := p.worker(a)
+func (h *harness) workerEvent(a args) ledger.Event {
+	w, s := h.worker(a)
 	switch a.verb {
 	case "attach":
-		return p.attached(a)
+		return h.attached(a)
 	case "credit":
-		n, _ := strconv.Atoi(a.plain[1])
+		n, _ := strconv.Atoi(a.positional[1])
 		return ledger.CreditGranted{Worker: w, Session: s, Leases: n, Ahead: a.time("ahead")}
 	case "beat":
-		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: p.seed}
+		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &pb.Progress{Fence: p.lease(name).Fence, Bytes: a.num("read")})
+			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read")})
 		}
 		return e
 	case "silent":
@@ -364,11 +364,11 @@ func (p *play) workerEvent(a args) ledger.Event {
 	case "closed":
 		return ledger.WorkerPortClosed{Worker: w, Session: s}
 	case "gossip":
-		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.plain[1]]}
+		return ledger.Gossiped{Worker: w, Incarnation: uint64(a.num("inc")), Opinion: opinions[a.positional[1]]}
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
 	}
-	return ledger.OutcomeReported{Worker: w, Session: s, Outcome: p.outcome(a, a.plain[1])}
+	return ledger.OutcomeReported{Worker: w, Session: s, Outcome: h.outcome(a, a.positional[1])}
 }
 
 func labels(words []string) map[string]string {
@@ -380,10 +380,10 @@ func labels(words []string) map[string]string {
 	return out
 }
 
-func (p *play) submitted(a args) ledger.Event {
+func (h *harness) submitted(a args) ledger.Event {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
-		Request: p.ask(), Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		Request: h.nextRequest(), Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},
@@ -398,10 +398,10 @@ func (p *play) submitted(a args) ledger.Event {
 	}
 }
 
-func (p *play) attached(a args) ledger.Event {
-	w, _ := p.worker(a)
-	p.session[w]++
-	session := p.session[w]
+func (h *harness) attached(a args) ledger.Event {
+	w, _ := h.worker(a)
+	h.session[w]++
+	session := h.session[w]
 	if a.named["session"] != "" {
 		session = plan.SessionID(a.num("session"))
 	}
@@ -411,12 +411,12 @@ func (p *play) attached(a args) ledger.Event {
 	}}
 	for _, state := range []string{"runs", "waits"} {
 		for _, name := range a.list(state) {
-			x := p.lease(name)
+			x := h.lease(name)
 			e.Leases = append(e.Leases, &pb.HeldLease{Fence: x.Fence, Kind: x.Kind, Range: x.Range, Slots: x.Slots, Started: state == "runs"})
 		}
 	}
 	for _, name := range a.list("done") {
-		e.Outcomes = append(e.Outcomes, p.outcome(args{verb: "done", named: a.named}, name))
+		e.Outcomes = append(e.Outcomes, h.outcome(args{verb: "done", named: a.named}, name))
 	}
 	return e
 }
@@ -427,12 +427,12 @@ var classes = map[string]plan.Class{
 	"gone": plan.ClassInputGone, "unable": plan.ClassUnable, "broken": plan.ClassBadData, "halved": plan.ClassDone, "aside": plan.ClassDone, "killed": plan.ClassKilledTime, "return": plan.ClassReturned, "stopped": plan.ClassCancelled,
 }
 
-func (p *play) outcome(a args, lease string) *pb.Outcome {
+func (h *harness) outcome(a args, lease string) *pb.Outcome {
 	class, known := classes[a.verb]
 	if !known {
-		p.t.Fatalf("no command %s", a.verb)
+		h.t.Fatalf("unknown command %q", a.verb)
 	}
-	x := p.lease(lease)
+	x := h.lease(lease)
 	records := x.Range.To - x.Range.From
 	if a.named["records"] != "" {
 		records = a.num("records")
@@ -447,12 +447,12 @@ func (p *play) outcome(a args, lease string) *pb.Outcome {
 			o.Failure.Widenings = []*pb.Widening{{Wider: wider}}
 		}
 	}
-	if said := a.named["output"]; said != "" {
+	if value := a.named["output"]; value != "" {
 		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: max(a.num("bytes"), 1), Records: records}
-		if strings.HasPrefix(said, "/") {
-			o.Output.Object = said
+		if strings.HasPrefix(value, "/") {
+			o.Output.Object = value
 		} else {
-			o.Output.Data = []byte(said)
+			o.Output.Data = []byte(value)
 		}
 		o.Counters.BytesOut = o.Output.Bytes
 	}
@@ -460,10 +460,10 @@ func (p *play) outcome(a args, lease string) *pb.Outcome {
 		o.Plan, o.Counters = makePlan(a), nil
 	}
 	o.Last = a.has("last")
-	if said := a.named["letters"]; said != "" {
-		o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(said)}
-		if strings.HasPrefix(said, "/") {
-			o.Letters.Object, o.Letters.Data = said, nil
+	if value := a.named["letters"]; value != "" {
+		o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: max(a.num("skipped"), 1), Data: []byte(value)}
+		if strings.HasPrefix(value, "/") {
+			o.Letters.Object, o.Letters.Data = value, nil
 		}
 	}
 	for _, word := range a.list("cuts") {

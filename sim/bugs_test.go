@@ -10,9 +10,9 @@ import (
 	"testing"
 )
 
-var planted = flag.String("planted", "", "plant the bugs whose names contain this, or all, and see whether worlds find them")
+var planted = flag.String("planted", "", "plant the bugs whose names contain this text, or \"all\", and check that the simulation finds them")
 
-// bug is a fault that somebody might make.
+// bug is a deliberate mistake: an edit of one source file.
 type bug struct{ name, file, old, new string }
 
 // plantedBugs reads testdata/bugs.txt.
@@ -43,7 +43,7 @@ func (b *bug) plant(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if n := strings.Count(string(source), b.old); n != 1 {
-		t.Fatalf("%s has the lines that go %d times: adapt testdata/bugs.txt", b.file, n)
+		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
 	}
 	from, err := filepath.Abs(b.file)
 	if err != nil {
@@ -64,8 +64,8 @@ func (b *bug) plant(t *testing.T) string {
 	return overlay
 }
 
-// TestPlantedBugs tests the checker: with -planted each bug must be found
-// within some worlds. Without it only the edits are checked.
+// TestPlantedBugs tests the checker: with -planted, 300 seeds must find each bug. Without the flag,
+// it checks only that the edits apply.
 func TestPlantedBugs(t *testing.T) {
 	for _, b := range plantedBugs(t) {
 		t.Run(b.name, func(t *testing.T) {
@@ -75,7 +75,7 @@ func TestPlantedBugs(t *testing.T) {
 			}
 			out, err := exec.Command("go", "test", "-overlay", overlay, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".").CombinedOutput()
 			if !strings.Contains(string(out), "replay:") {
-				t.Fatalf("no world finds it: %v\n%s", err, out)
+				t.Fatalf("no seed finds the bug: %v\n%s", err, out)
 			}
 			t.Logf("%s", strings.Split(string(out), "\n")[1])
 		})

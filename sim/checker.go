@@ -20,33 +20,33 @@ import (
 // checker is an independent, simple model. It reads the log in the store and knows the data, but
 // none of the ledger's rules.
 type checker struct {
-	w       *world
-	fault   error
-	truth   *state.State // the state after all entries in the store
-	last    consensus.Number
-	entries [][]byte
-	sums    map[consensus.Number][]byte // encodings of truth, at entries that may get a snapshot
-	writer  string                      // the coordinator that began the last term
-	terms   []state.Term                // each term, with the number of facts at its start
-	jobs    map[plan.JobID]*record
-	runs    map[plan.JobID][]*run
-	ran     map[plan.Fence]bool
-	grants  map[plan.Fence]grant
-	yielded map[plan.Fence]bool           // leases that were revoked when they could be preempted
-	reports map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
-	inputs  map[uint64][][]piece          // of each attempt, by read
+	w         *world
+	fault     error
+	durable   *state.State // the state after all entries in the store
+	last      consensus.Number
+	entries   [][]byte
+	snapshots map[consensus.Number][]byte // encodings of durable, at entries that may get a snapshot
+	writer    string                      // the coordinator that began the last term
+	terms     []state.Term                // each term, with the number of facts at its start
+	jobs      map[plan.JobID]*jobModel
+	runs      map[plan.JobID][]*run
+	ran       map[plan.Fence]bool
+	grants    map[plan.Fence]grant
+	preempted map[plan.Fence]bool           // leases that were revoked when they could be preempted
+	reports   map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
+	inputs    map[uint64][][]piece          // of each attempt, by read
 }
 
-// record is the checker's model of a job.
-type record struct {
-	def        *def
+// jobModel is the checker's model of a job.
+type jobModel struct {
+	def        *jobDef
 	plan       *pb.Plan
-	stages     []tally                // one for each stage of the plan
+	stages     []stageModel           // one for each stage of the plan
 	halves     map[plan.Position]bool // the positions among all files where failed batches were split
 	over       bool
 	done       bool // it succeeded
 	took       time.Duration
-	before     []tally // the stages before a retry of dead letters
+	before     []stageModel // the stages before a retry of dead letters
 	planBefore *pb.Plan
 	restarted  bool
 }
@@ -67,25 +67,25 @@ type run struct {
 	read  int64      // bytes read
 }
 
-// tally holds the done ranges of a stage, sorted by position.
-type tally struct {
+// stageModel holds the done ranges of a stage, sorted by position.
+type stageModel struct {
 	width plan.Position
-	won   []win
+	done  []doneRange
 }
 
-// win is a done range and its output.
-type win struct {
+// doneRange is a done range and its output.
+type doneRange struct {
 	from, to plan.Position
-	left     []piece
+	pieces   []piece
 	records  int64
 	aside    bool // its records were set aside
 }
 
 func newChecker(w *world) *checker {
 	return &checker{
-		w: w, truth: state.New(), sums: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*record{}, runs: map[plan.JobID][]*run{},
+		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
-		grants: map[plan.Fence]grant{}, yielded: map[plan.Fence]bool{},
+		grants: map[plan.Fence]grant{}, preempted: map[plan.Fence]bool{},
 	}
 }
 
@@ -97,8 +97,8 @@ func (b *checker) fail(format string, args ...any) {
 	}
 }
 
-// written checks an entry that the store has just created.
-func (b *checker) written(n consensus.Number, data []byte) {
+// checkEntry checks an entry that the store has just created.
+func (b *checker) checkEntry(n consensus.Number, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
 	case err != nil:
@@ -107,100 +107,100 @@ func (b *checker) written(n consensus.Number, data []byte) {
 	case n <= b.last && (e.Kind == consensus.TermBegan || bytes.Equal(data, b.entries[n-1])):
 		return // a stale candidate's entry, or a repeated write
 	case n != b.last+1:
-		b.fail("entry %d is written, and the last one is %d", n, b.last)
+		b.fail("entry %d is written after entry %d", n, b.last)
 	}
 	b.last, b.entries = n, append(b.entries, data)
 	if e.Kind == consensus.TermBegan {
-		b.writer, b.terms = e.Writer, append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.truth.Facts})
+		b.writer, b.terms = e.Writer, append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.durable.Facts})
 		b.w.announceLeader(e)
 		return
 	}
 	b.w.note("entry", uint64(n), uint64(len(e.Facts)))
 	for _, data := range e.Facts {
-		if f := apply(b, b.truth, data); b.fault == nil {
-			b.fact(f)
+		if f := apply(b, b.durable, data); b.fault == nil {
+			b.checkFact(f)
 		}
 	}
-	b.stored()
+	b.checkStored()
 	if e.Kind == consensus.StateKept {
-		b.sums[n] = b.truth.Snapshot()
+		b.snapshots[n] = b.durable.Snapshot()
 	}
 }
 
-// kept checks a snapshot against the log.
-func (b *checker) kept(s *consensus.Snapshot) {
-	if !bytes.Equal(s.State, b.sums[s.Number]) {
+// checkSnapshot checks a snapshot against the log.
+func (b *checker) checkSnapshot(s *consensus.Snapshot) {
+	if !bytes.Equal(s.State, b.snapshots[s.Number]) {
 		b.fail("the snapshot of entry %d differs from the log", s.Number)
 	}
-	delete(b.sums, s.Number)
+	delete(b.snapshots, s.Number)
 }
 
-// same checks that a new leader's state equals the log's. It skips a leader that is already
-// deposed.
-func (b *checker) same(c *coordinator) {
-	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.truth.Snapshot()) {
+// checkLeaderState checks that a new leader's state equals the log's. It skips a leader that is
+// already deposed.
+func (b *checker) checkLeaderState(c *coordinator) {
+	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.durable.Snapshot()) {
 		b.fail("%s leads from a state that differs from the log", c.name)
 	}
 }
 
-func (b *checker) fact(f state.Fact) {
+func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
 	switch f := f.(type) {
 	case *facts.JobAdded:
-		b.jobs[b.truth.LastJob] = &record{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
+		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
 	case *facts.RangeDone:
-		b.done(b.jobs[id], f)
-		b.look(id)
+		b.checkDone(b.jobs[id], f)
+		b.checkEnd(id)
 	case *facts.RangeSplit:
 		if j := b.jobs[id]; scans(j.plan, int(f.Range.Stage)) {
 			start, _ := boundsOf(j.plan, int(f.Range.Stage))
 			for _, at := range f.Cuts {
-				j.halves[start+plan.Position(at)] = at%b.w.params.grain == 0
+				j.halves[start+plan.Position(at)] = at%b.w.params.recordWidth == 0
 			}
 		}
 	case *facts.JobReopened:
 		b.reopened(b.jobs[id], len(f.Spec) > 0)
-		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
+		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
 	case *facts.JobRestarted:
-		b.restarted(id)
+		b.checkRestart(id)
 	case *facts.JobEnded:
 		if j := b.jobs[id]; j.before != nil {
 			j.stages, j.plan = j.before, j.planBefore
 		}
-		b.look(id)
+		b.checkEnd(id)
 	}
 }
 
-// done checks that a range is done only once, by an attempt that read the winning inputs.
-func (b *checker) done(j *record, f *facts.RangeDone) {
+// checkDone checks that a range is done only once, by an attempt that read the winning inputs.
+func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
 	r := plan.RangeOf(f.Range)
 	if r.Stage == 0 {
 		b.planned(j, f)
 		return
 	}
 	if scans(j.plan, r.Stage) && (!j.mayCut(r.Stage, r.From) || !j.mayCut(r.Stage, r.To)) {
-		b.fail("%v is done, and its files can't be cut there", r)
+		b.fail("%v is done, but its files can't be cut there", r)
 	}
-	t, left := &j.stages[r.Stage-1], b.piecesOf(f.Output)
+	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
 	if f.Kind == plan.KindMerge {
-		if want := t.between(r.From, r.To); !slices.Equal(left, want) {
-			b.fail("%v was merged to %v, and is %v", r, left, want)
+		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
+			b.fail("merge of %v: got %v, want %v", r, pieces, want)
 		}
 		return
 	}
 	if f.Kind == plan.KindSetAside {
-		b.aside(j, r, left)
-	} else if j.plan.Stages[r.Stage-1].Output != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(left) != 1 || !b.fits(j, r, left[0])) {
-		b.fail("%v was made of something else than what won before: %+v", r, left)
+		b.checkSetAside(j, r, pieces)
+	} else if j.plan.Stages[r.Stage-1].Output != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
+		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
 	}
-	i, _ := slices.BinarySearchFunc(t.won, r.From, func(x win, at plan.Position) int { return int(x.to - at - 1) })
-	if i < len(t.won) && t.won[i].from < r.To {
-		b.fail("%v is done, and %d to %d was", r, t.won[i].from, t.won[i].to)
+	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at plan.Position) int { return int(x.to - at - 1) })
+	if i < len(t.done) && t.done[i].from < r.To {
+		b.fail("%v is done twice: it overlaps [%d,%d)", r, t.done[i].from, t.done[i].to)
 	}
-	t.won = slices.Insert(t.won, i, win{r.From, r.To, left, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
-	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t tally) bool { return !t.complete() }) {
-		b.fail("%v is done, and an earlier stage is not", r)
+	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
+	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t stageModel) bool { return !t.complete() }) {
+		b.fail("%v is done before an earlier stage", r)
 	}
 	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
 	case f.Plan != nil:
@@ -211,35 +211,35 @@ func (b *checker) done(j *record, f *facts.RangeDone) {
 	case f.Last:
 		t.width = r.To
 	default:
-		b.counted(j, r.Job)
+		b.checkCounters(j, r.Job)
 	}
 	if t.complete() {
-		b.completed(j, r)
+		b.checkStageEnd(j, r)
 	}
 }
 
-// aside checks that set-aside records are flawed, or have used all their attempts.
-func (b *checker) aside(j *record, r plan.Range, left []piece) {
+// checkSetAside checks that set-aside records are flawed, or have used all their attempts.
+func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	from, to := b.records(j, r.Stage, r.From, r.To)
 	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
 		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
 	}), plan.KindProcess, b.w.params)
 	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.params.ledger.MaxLost)
-	if len(left) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
-		b.fail("%v is set aside, with %d failures, and leaves %v", r, tried, left)
+	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
+		b.fail("%v is wrongly set aside after %d failures, with output %v", r, tried, pieces)
 	}
 }
 
 // attempts returns how many attempts a job's batch may have.
 func (b *checker) attempts(job plan.JobID) int {
-	if most := int(b.truth.Job(job).Settings.MaxAttempts); most > 0 {
+	if most := int(b.durable.Job(job).Settings.MaxAttempts); most > 0 {
 		return most
 	}
 	return 4
 }
 
 // fileAt returns the file and the offset of a source position. The file is nil at the end.
-func (j *record) fileAt(at plan.Position) (*pb.Fragment, int64) {
+func (j *jobModel) fileAt(at plan.Position) (*pb.Fragment, int64) {
 	for i := range j.plan.Fragments {
 		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
 			return f, int64(at)
@@ -251,7 +251,7 @@ func (j *record) fileAt(at plan.Position) (*pb.Fragment, int64) {
 }
 
 // mayCut reports whether a position of a scanning stage may be the boundary of a batch.
-func (j *record) mayCut(stage int, at plan.Position) bool {
+func (j *jobModel) mayCut(stage int, at plan.Position) bool {
 	start, _ := boundsOf(j.plan, stage)
 	at += start
 	f, offset := j.fileAt(at)
@@ -263,8 +263,8 @@ func (j *record) mayCut(stage int, at plan.Position) bool {
 	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
 }
 
-// fits reports whether a piece was computed from the right input for its range.
-func (b *checker) fits(j *record, r plan.Range, p piece) bool {
+// hasRightInput reports whether a piece was computed from the right input for its range.
+func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
 	read := j.inputHash(r.Stage)
 	if !scans(j.plan, r.Stage) {
 		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
@@ -273,24 +273,24 @@ func (b *checker) fits(j *record, r plan.Range, p piece) bool {
 	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
 		read = sumOf(j.stages[0].between(r.From-1, r.From))
 	}
-	old := b.jobs[plan.JobID(b.truth.Job(r.Job).Settings.Replaces)]
-	goesOn := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].won, func(x win) bool { return p.Read == sumOf(x.left) })
-	return (p.Read == read || goesOn) && int(p.From) == from && int(p.To) == to
+	old := b.jobs[plan.JobID(b.durable.Job(r.Job).Settings.Replaces)]
+	continues := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
+	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
 }
 
 // between returns the winning outputs of a range, in order.
-func (t *tally) between(from, to plan.Position) (list []piece) {
-	for _, x := range t.won {
+func (t *stageModel) between(from, to plan.Position) (list []piece) {
+	for _, x := range t.done {
 		if x.from >= from && x.to <= to {
-			list = append(list, x.left...)
+			list = append(list, x.pieces...)
 		}
 	}
 	return list
 }
 
-func (t *tally) complete() bool {
+func (t *stageModel) complete() bool {
 	at := plan.Position(0)
-	for _, x := range t.won {
+	for _, x := range t.done {
 		if x.from != at {
 			return false
 		}
@@ -300,42 +300,42 @@ func (t *tally) complete() bool {
 }
 
 // cutOff drops the ranges after the prefix that reaches the limit.
-func (t *tally) cutOff(limit int64) {
+func (t *stageModel) cutOff(limit int64) {
 	at, records, i := plan.Position(0), int64(0), 0
-	for ; i < len(t.won) && t.won[i].from == at; i++ {
-		at, records = t.won[i].to, records+t.won[i].records
+	for ; i < len(t.done) && t.done[i].from == at; i++ {
+		at, records = t.done[i].to, records+t.done[i].records
 	}
 	if records >= limit {
-		t.won, t.width = t.won[:i], at
+		t.done, t.width = t.done[:i], at
 	}
 }
 
 func (b *checker) piecesOf(o *pb.Output) []piece {
-	list, there := b.w.store.read(o)
-	if !there {
+	list, exists := b.w.store.read(o)
+	if !exists {
 		b.fail("%s is not in the store", o.Object)
 	}
 	return list
 }
 
-// look checks a job that may have just ended.
-func (b *checker) look(id plan.JobID) {
-	j, now := b.jobs[id], b.truth.Job(id)
-	if j.over || !now.Phase.Over() {
+// checkEnd checks a job that may have just ended.
+func (b *checker) checkEnd(id plan.JobID) {
+	j, job := b.jobs[id], b.durable.Job(id)
+	if j.over || !job.Phase.Over() {
 		return
 	}
-	j.over, j.done, j.took = true, now.Phase == state.PhaseDone, now.Ended.Sub(now.Submitted)
-	b.w.note(fmt.Sprint("phase ", now.Phase), uint64(id))
-	switch now.Phase {
+	j.over, j.done, j.took = true, job.Phase == state.PhaseDone, job.Ended.Sub(job.Submitted)
+	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
+	switch job.Phase {
 	case state.PhaseDone:
 		for i := range j.stages {
 			if !j.stages[i].complete() && !j.def.planOnly {
-				b.fail("job %d is done, and its stage %d is not", id, i+1)
+				b.fail("job %d is done, but its stage %d is not", id, i+1)
 			}
 		}
 	case state.PhaseFailed:
-		if class := now.Fault.Class; class != plan.ClassInputGone && class != plan.ClassUnable && !b.mayFail(j, now) {
-			b.fail("job %d fails for no reason: %+v", id, now.Fault)
+		if class := job.Fault.Class; class != plan.ClassInputGone && class != plan.ClassUnable && !b.mayFail(j, job) {
+			b.fail("job %d fails for no reason: %+v", id, job.Fault)
 		}
 	case state.PhaseCancelled:
 		if j.def.cancelAt == 0 && !b.replaced(id) {
@@ -346,9 +346,9 @@ func (b *checker) look(id plan.JobID) {
 
 // replaced reports whether a later job has replaced a job.
 func (b *checker) replaced(id plan.JobID) bool {
-	writer := cmp.Or(b.truth.Job(id).Settings.Writer, uint64(id))
+	writer := cmp.Or(b.durable.Job(id).Settings.Writer, uint64(id))
 	for by, j := range b.jobs {
-		if now := b.truth.Job(by); by > id && now != nil && now.Settings.Writer == writer && j.stages != nil && len(j.stages[0].won) > 0 {
+		if job := b.durable.Job(by); by > id && job != nil && job.Settings.Writer == writer && j.stages != nil && len(j.stages[0].done) > 0 {
 			return true
 		}
 	}
@@ -356,47 +356,47 @@ func (b *checker) replaced(id plan.JobID) bool {
 }
 
 // mayFail reports whether a job has a reason to fail.
-func (b *checker) mayFail(j *record, now *state.Job) bool {
-	d, s := j.def, now.Settings
+func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
+	d, s := j.def, job.Settings
 	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
-	stage, records, badHere := int(now.Fault.Range.GetStage()), d.records, bad
+	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
 	var c *pb.Cut
-	if scans(now.Plan, stage) {
+	if scans(job.Plan, stage) {
 		start, end := boundsOf(j.plan, stage)
 		from, to := b.w.recordsOf(start, end)
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
-		c, records, badHere = now.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
+		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
 	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && maxBad(s).None()) {
 		return true // its batches can't be split
 	}
 	switch {
-	case now.Fault.Detail.GetMessage() == "gone":
+	case job.Fault.Detail.GetMessage() == "gone":
 		return false
-	case now.Fault.Detail.GetMessage() == "misfit" && now.Fault.Reason == ledger.FailedForGood:
+	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedForGood:
 		return j.streamed(stage) || j.before != nil
-	case d.runsOnce() && now.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
+	case d.runsOnce() && job.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
 		return true
-	case s.Limits.GetDeadline() != nil && now.Ended >= now.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
+	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
 	case uint64(bad) > maxBad(s).Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
 		return true
 	case badHere >= records, // no batch of the stage can succeed
-		now.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
+		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
 		return true
 	}
-	runs := b.validRuns(now.ID)
+	runs := b.validRuns(job.ID)
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].won) == 0 && len(failed) > b.w.params.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].done) == 0 && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
-	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(now.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
+	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
 }
 
 // streamed reports whether the client gets rows while a stage runs.
-func (j *record) streamed(stage int) bool {
+func (j *jobModel) streamed(stage int) bool {
 	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
 }
 
@@ -449,23 +449,23 @@ func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) 
 	return most
 }
 
-// gone checks that a forgotten job had ended.
-func (b *checker) gone(c *client) {
+// checkForgotten checks that a forgotten job had ended.
+func (b *checker) checkForgotten(c *client) {
 	j := b.jobs[c.id]
 	if j == nil || !j.over {
-		b.fail("job %d was accepted, and is gone", c.id)
+		b.fail("job %d was accepted, but is forgotten before its end", c.id)
 	}
 	c.over = true
 }
 
-// ended checks that a client's result equals the winning outputs.
-func (b *checker) ended(c *client) {
-	now := b.truth.Job(c.id)
-	if now == nil || now.Phase != state.PhaseDone || now.Result() == nil {
+// checkResult checks that a client's result equals the winning outputs.
+func (b *checker) checkResult(c *client) {
+	job := b.durable.Job(c.id)
+	if job == nil || job.Phase != state.PhaseDone || job.Result() == nil {
 		return
 	}
-	t := &b.jobs[c.id].stages[now.ResultStage()-1]
+	t := &b.jobs[c.id].stages[job.ResultStage()-1]
 	if want := t.between(0, t.width); !slices.Equal(c.result, want) {
-		b.fail("the result of job %d is %v, and should be %v", c.id, c.result, want)
+		b.fail("the result of job %d is %v, want %v", c.id, c.result, want)
 	}
 }

@@ -12,19 +12,19 @@ import (
 
 // client submits one job, and repeats every request that gets no answer.
 type client struct {
-	w      *world
-	def    *def
-	id     plan.JobID // 0 before it is accepted
-	over   bool
-	again  bool // it was submitted once more
-	retry  bool // it was retried
-	asks   bool // its retry, removal or second submission is not answered yet
-	got    plan.Position
-	result []piece
+	w           *world
+	def         *jobDef
+	id          plan.JobID // 0 before it is accepted
+	over        bool
+	resubmitted bool
+	retried     bool
+	pending     bool // its retry, removal or second submission is not answered yet
+	readTo      plan.Position
+	result      []piece
 }
 
 // defOf returns the job for an encoded spec.
-func (w *world) defOf(spec []byte) *def { return w.clients[binary.BigEndian.Uint32(spec)].def }
+func (w *world) defOf(spec []byte) *jobDef { return w.clients[binary.BigEndian.Uint32(spec)].def }
 
 func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
 
@@ -59,7 +59,7 @@ func (c *client) submit() {
 	if c.uploads() {
 		e.Uploads = c.spec()
 	}
-	if old := c.w.checker.truth.Job(c.replaces()); old != nil {
+	if old := c.w.checker.durable.Job(c.replaces()); old != nil {
 		e.Settings.Replaces, e.Settings.Writer = uint64(old.ID), cmp.Or(old.Settings.Writer, uint64(old.ID))
 	}
 	c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
@@ -83,7 +83,7 @@ func (c *client) uploaded() {
 	if c.def.settings.Overflow != nil {
 		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
 	}
-	c.request(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.obeyed)
+	c.request(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.checkFound)
 }
 
 func (c *client) submitted(a ledger.Answer) {
@@ -97,7 +97,7 @@ func (c *client) submitted(a ledger.Answer) {
 		return
 	case ledger.AnswerForgotten:
 		if j := c.w.checker.jobs[a.Job]; j == nil || j.def != c.def || !j.over {
-			c.w.checker.fail("%s is forgotten, and was not over", c.def.key)
+			c.w.checker.fail("%s is forgotten before its end", c.def.key)
 		}
 		c.over = true
 		return
@@ -105,9 +105,9 @@ func (c *client) submitted(a ledger.Answer) {
 		c.w.checker.fail("the submission of %s is answered with code %d", c.def.key, a.Code)
 	}
 	if c.id != 0 && c.id != a.Job {
-		c.w.checker.fail("%s is job %d, and was job %d", c.def.key, a.Job, c.id)
+		c.w.checker.fail("key %s: got job %d, want job %d", c.def.key, a.Job, c.id)
 	}
-	if c.id = a.Job; c.again {
+	if c.id = a.Job; c.resubmitted {
 		c.over = true
 		return
 	}
@@ -119,50 +119,50 @@ func (c *client) submitted(a ledger.Answer) {
 		c.w.after(at, func() {
 			c.request(func(q plan.RequestID) ledger.Event {
 				return ledger.JobCancelled{Request: q, Job: c.id, Reason: "enough"}
-			}, c.obeyed)
+			}, c.checkFound)
 		})
 	}
 	if at := c.def.pauseAt; at > 0 {
 		c.w.after(at, func() { c.pause(true) })
 	}
-	c.look()
+	c.poll()
 }
 
-func (c *client) obeyed(a ledger.Answer) {
+func (c *client) checkFound(a ledger.Answer) {
 	if a.Code == ledger.AnswerNotFound && !c.w.checker.jobs[c.id].over {
-		c.w.checker.fail("job %d is not known", c.id)
+		c.w.checker.fail("live job %d is not found", c.id)
 	}
 }
 
 func (c *client) pause(on bool) {
 	c.request(func(q plan.RequestID) ledger.Event { return ledger.JobPaused{Request: q, Job: c.id, Paused: on} }, func(a ledger.Answer) {
-		c.obeyed(a)
+		c.checkFound(a)
 		if on {
 			c.w.after(c.w.between(0, 10*time.Second), func() { c.pause(false) })
 		}
 	})
 }
 
-// look polls the job until it ends, and reads its result. The client acts only on promised state.
-func (c *client) look() {
-	if leader := c.w.leader(); leader != nil && !c.asks {
+// poll checks the job until it ends, and reads its result. The client acts only on promised state.
+func (c *client) poll() {
+	if leader := c.w.leader(); leader != nil && !c.pending {
 		if j := leader.leader.ledger.State().Job(c.id); j == nil {
-			leader.promise(func() { c.w.checker.gone(c) })
+			leader.promise(func() { c.w.checker.checkForgotten(c) })
 		} else {
-			if j.Settings.Once && j.Read < c.got {
-				leader.step(ledger.ResultConsumed{Job: c.id, To: c.got}) // repeated, because an earlier leader may have lost it
+			if j.Settings.Once && j.Read < c.readTo {
+				leader.step(ledger.ResultConsumed{Job: c.id, To: c.readTo}) // repeated, because an earlier leader may have lost it
 			}
 			c.read(leader, j)
 		}
 	}
 	if !c.over {
-		c.w.after(c.w.between(100*time.Millisecond, 3*time.Second), c.look)
+		c.w.after(c.w.between(100*time.Millisecond, 3*time.Second), c.poll)
 	}
 }
 
 // read reads the new part of a result.
 func (c *client) read(leader *coordinator, j *state.Job) {
-	over, from, to := j.Phase.Over(), c.got, c.got
+	over, from, to := j.Phase.Over(), c.readTo, c.readTo
 	var list []piece
 	if g := j.Result(); g != nil && (j.Phase == state.PhaseDone || j.Settings.Once) {
 		for _, x := range g.Done.List {
@@ -173,10 +173,10 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 				continue
 			}
 			if x.From < from && x.Value != nil {
-				c.w.checker.fail("job %d has the result of %d to %d, of which some was read", c.id, x.From, x.To)
+				c.w.checker.fail("job %d joined the outputs [%d,%d) after some of them were read", c.id, x.From, x.To)
 			}
-			pieces, there := c.w.store.read(x.Value)
-			if !there {
+			pieces, exists := c.w.store.read(x.Value)
+			if !exists {
 				return // try again later: the leader may be deposed
 			}
 			list, to = append(list, pieces...), x.To
@@ -185,38 +185,38 @@ func (c *client) read(leader *coordinator, j *state.Job) {
 	if to == from && !over {
 		return
 	}
-	retry := c.retry
+	retried := c.retried
 	leader.promise(func() {
-		if c.got != from || c.over || c.asks || c.retry != retry {
+		if c.readTo != from || c.over || c.pending || c.retried != retried {
 			return // another poll has read it
 		}
-		c.got, c.result = to, append(c.result, list...)
+		c.readTo, c.result = to, append(c.result, list...)
 		if over {
-			c.w.checker.ended(c)
+			c.w.checker.checkResult(c)
 			c.finish()
 		}
 	})
 }
 
-// finish sometimes retries the job, removes it, or submits it again, which must change nothing.
-// The client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
+// finish sometimes retries the job, removes it, or submits it again, which must change nothing. The
+// client doesn't poll until the answer arrives, so it makes only one of these requests at a time.
 func (c *client) finish() {
-	c.asks = true
-	switch j := c.w.checker.truth.Job(c.id); {
-	case j != nil && j.CanReopen() && !c.retry && c.w.chance(0.7):
-		c.retry, c.got, c.result = true, 0, nil
+	c.pending = true
+	switch j := c.w.checker.durable.Job(c.id); {
+	case j != nil && j.CanReopen() && !c.retried && c.w.chance(0.7):
+		c.retried, c.readTo, c.result = true, 0, nil
 		if c.w.chance(0.7) {
-			c.def.flaws, c.def.mended = nil, true
+			c.def.flaws, c.def.fixed = nil, true
 		}
 		e := ledger.JobRetried{Job: c.id}
 		if j.Phase == state.PhaseDone && j.ResultStage() == 0 {
 			e.Spec = c.spec()
 		}
-		c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.asks = false })
+		c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.pending = false })
 	case c.w.chance(0.2):
 		c.request(func(q plan.RequestID) ledger.Event { return ledger.JobRemoved{Request: q, Job: c.id} }, func(ledger.Answer) { c.over = true })
 	case c.w.chance(0.3):
-		c.again = true
+		c.resubmitted = true
 		c.submit()
 	default:
 		c.over = true

@@ -30,9 +30,9 @@ func (k *worker) duration(a *attempt) time.Duration {
 		from, to := a.records(k.w)
 		n += to - from
 	}
-	lasts := time.Duration(float64(a.def.slow) * float64(n) / k.speed * (0.5 + k.w.Float64()))
+	lasts := time.Duration(float64(a.def.perRecord) * float64(n) / k.speed * (0.5 + k.w.Float64()))
 	a.lasts, a.reads = lasts, int64(a.Range.To-a.Range.From)
-	if f := a.flaw(k.w); f != nil && f.how == hangs {
+	if f := a.flaw(k.w); f != nil && f.kind == hangs {
 		from, to := a.records(k.w)
 		done := float64(f.record-from) / float64(to-from)
 		a.lasts, a.reads = time.Duration(done*float64(lasts)), int64(done*float64(a.reads))
@@ -55,7 +55,7 @@ func (a *attempt) flaw(w *world) *flaw {
 // dies reports whether an attempt kills its worker's process.
 func (k *worker) dies(a *attempt) bool {
 	f := a.flaw(k.w)
-	return f != nil && f.how == kills
+	return f != nil && f.kind == kills
 }
 
 // compute returns the outcome of an attempt.
@@ -73,7 +73,7 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		return failure(plan.ClassKilledTime, "it takes too long")
 	case k.w.down && d.remote && a.Kind == plan.KindProcess:
 		return failure(plan.ClassRetryable, "the service is down")
-	case k.sick || k.w.chance(d.flaky):
+	case k.broken || k.w.chance(d.flaky):
 		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
 	case a.Kind == plan.KindPlan:
 		p := d.planned(k.w, a.attemptID(), a.widened)
@@ -86,26 +86,26 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 	case !scans(a.plan, a.Range.Stage):
 		return k.collect(a)
 	}
-	return k.digest(a)
+	return k.scan(a)
 }
 
 // failure returns a failed outcome with a message.
-func failure(class plan.Class, what string) *pb.Outcome {
-	return &pb.Outcome{Class: class, Failure: &pb.Failure{Message: what}}
+func failure(class plan.Class, message string) *pb.Outcome {
+	return &pb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
 }
 
 // halve finds where to split a batch: around the flawed record if it is known, or in the middle.
 func (k *worker) halve(a *attempt) *pb.Outcome {
-	if k.misses(a) {
+	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := a.records(k.w)
 	o, cuts := &pb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
-	if f := a.def.flawIn(from, to); f != nil && f.how <= isWrong && a.def.number%2 == 0 {
+	if f := a.def.flawIn(from, to); f != nil && f.kind <= badData && a.def.number%2 == 0 {
 		cuts = []int{f.record, f.record + 1}
 	}
 	for _, record := range cuts {
-		if at := int64(record)*k.w.params.grain + int64(a.Range.From-a.start()); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
+		if at := int64(record)*k.w.params.recordWidth + int64(a.Range.From-a.start()); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
 			o.Cuts = append(o.Cuts, at)
 		}
 	}
@@ -114,7 +114,7 @@ func (k *worker) halve(a *attempt) *pb.Outcome {
 
 // setAside turns all records of a batch into dead letters.
 func (k *worker) setAside(a *attempt) *pb.Outcome {
-	if k.misses(a) {
+	if k.lacksInput(a) {
 		return failure(plan.ClassInputGone, "there is no such file")
 	}
 	from, to := a.records(k.w)
@@ -123,12 +123,12 @@ func (k *worker) setAside(a *attempt) *pb.Outcome {
 	}
 	n := int64(to - from)
 	o := &pb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
-	k.letters(a, o, from, to)
+	k.addDeadLetters(a, o, from, to)
 	return o
 }
 
-// letters adds dead letters to an outcome.
-func (k *worker) letters(a *attempt, o *pb.Outcome, from, to int) {
+// addDeadLetters adds dead letters to an outcome.
+func (k *worker) addDeadLetters(a *attempt, o *pb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
 	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
 }
@@ -136,13 +136,13 @@ func (k *worker) letters(a *attempt, o *pb.Outcome, from, to int) {
 // attemptID encodes the lease's term and number.
 func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
 
-// digest processes a range of the source.
-func (k *worker) digest(a *attempt) *pb.Outcome {
+// scan processes a range of the source.
+func (k *worker) scan(a *attempt) *pb.Outcome {
 	d := a.def
 	from, to := a.records(k.w)
 	bad := d.skipped[to] - d.skipped[from]
 	switch {
-	case k.misses(a):
+	case k.lacksInput(a):
 		return failure(plan.ClassInputGone, "there is no such file")
 	case k.full:
 		return failure(plan.ClassNoRoom, "the disk is full")
@@ -157,9 +157,9 @@ func (k *worker) digest(a *attempt) *pb.Outcome {
 	case uint64(bad) > a.MaySkip:
 		return failure(plan.ClassFatal, "too many bad records")
 	}
-	if f := d.flawIn(from, to); f != nil && (f.how != hogs || a.Slots < 2) {
-		class := [harms]plan.Class{fails: plan.ClassRetryable, isWrong: plan.ClassBadData, hogs: plan.ClassKilledMemory}
-		return failure(class[f.how], fmt.Sprint("it breaks by harm", f.how))
+	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
+		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
+		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
 	}
 	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
 		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
@@ -167,19 +167,19 @@ func (k *worker) digest(a *attempt) *pb.Outcome {
 	}}
 	if bad > 0 {
 		o.Class, o.Failure = plan.ClassDoneWithSkips, &pb.Failure{Message: "skipped"}
-		k.letters(a, o, from, to)
+		k.addDeadLetters(a, o, from, to)
 	}
-	read, there := k.readInputs(a)
-	if !there {
+	read, exists := k.readInputs(a)
+	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
 	if len(a.Inputs) > 0 { // the previous batch's checkpoint
-		before, there := k.w.store.read(a.Inputs[0])
-		if !there && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
+		before, exists := k.w.store.read(a.Inputs[0])
+		if !exists && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
 			return failure(plan.ClassRetryable, "the checkpoint is gone")
 		}
-		if !there {
-			k.w.checker.missing(a, a.Inputs[0].Object)
+		if !exists {
+			k.w.checker.checkMissingInput(a, a.Inputs[0].Object)
 			return failure(plan.ClassFatal, "gone")
 		}
 		read = sumOf(before)
@@ -192,9 +192,9 @@ func (k *worker) digest(a *attempt) *pb.Outcome {
 // read returns the pieces of some outputs, and whether all of them exist.
 func (k *worker) read(a *attempt, outputs []*pb.Output) (all []piece, _ bool) {
 	for i := range outputs {
-		list, there := k.w.store.read(outputs[i])
-		if !there {
-			k.w.checker.missing(a, outputs[i].Object)
+		list, exists := k.w.store.read(outputs[i])
+		if !exists {
+			k.w.checker.checkMissingInput(a, outputs[i].Object)
 			return nil, false
 		}
 		all = append(all, list...)
@@ -202,8 +202,8 @@ func (k *worker) read(a *attempt, outputs []*pb.Output) (all []piece, _ bool) {
 	return all, true
 }
 
-// readInputs reads the outputs of other stages. It returns the hash that record.inputHash expects,
-// and whether all outputs exist.
+// readInputs reads the outputs of other stages. It returns the hash that jobModel.inputHash
+// expects, and whether all outputs exist.
 func (k *worker) readInputs(a *attempt) (uint64, bool) {
 	h, tables := stageHash(a.plan, a.Range.Stage), a.Tables
 	var inputs [][]piece
@@ -212,8 +212,8 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 		if r.Table != "" {
 			outputs, tables = tables[0].Outputs, tables[1:]
 		}
-		list, there := k.read(a, outputs)
-		if !there {
+		list, exists := k.read(a, outputs)
+		if !exists {
 			return 0, false
 		}
 		if inputs = append(inputs, list); r.Mode != pb.ReadMode_READ_MODE_FORWARD {
@@ -226,8 +226,8 @@ func (k *worker) readInputs(a *attempt) (uint64, bool) {
 
 // merge concatenates neighbouring outputs.
 func (k *worker) merge(a *attempt) *pb.Outcome {
-	list, there := k.read(a, a.Inputs)
-	if !there {
+	list, exists := k.read(a, a.Inputs)
+	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
 	o := &pb.Outcome{Class: plan.ClassDone}
@@ -235,13 +235,14 @@ func (k *worker) merge(a *attempt) *pb.Outcome {
 	return o
 }
 
-// collect runs a batch of a stage that reads only outputs. A partition takes the memory of a record.
+// collect runs a batch of a stage that reads only outputs. A partition takes the memory of a
+// record.
 func (k *worker) collect(a *attempt) *pb.Outcome {
 	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
 		return failure(plan.ClassKilledMemory, "it is too large")
 	}
-	read, there := k.readInputs(a)
-	if !there {
+	read, exists := k.readInputs(a)
+	if !exists {
 		return failure(plan.ClassFatal, "gone")
 	}
 	o := &pb.Outcome{Class: plan.ClassDone}
@@ -252,8 +253,8 @@ func (k *worker) collect(a *attempt) *pb.Outcome {
 	return o
 }
 
-// inline is the size of the largest output that is sent in its outcome.
-const inline = 64 << 10
+// maxInline is the size of the largest output that is sent in its outcome.
+const maxInline = 64 << 10
 
 // output stores an attempt's output, inline or as an object.
 func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
@@ -272,7 +273,7 @@ func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
 			out.Records += in.Records
 		}
 	}
-	if len(data) > inline || k.w.chance(k.w.params.large) {
+	if len(data) > maxInline || k.w.chance(k.w.params.large) {
 		out.Object = fmt.Sprintf("%s%d-%d-%d", stageName(a.Range), a.Range.From, a.Range.To, a.attemptID())
 		out.ObjectBytes = int64(len(data))
 		k.w.store.outputs[out.Object] = data
@@ -282,10 +283,10 @@ func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
 	o.Output = out
 }
 
-// blind reports whether a worker can't see a job's last file.
-func (k *worker) blind(d *def) bool { return d.hidden > 0 && d.hidden == k.index%4 }
+// lacksLastFile reports whether a worker can't see a job's last file.
+func (k *worker) lacksLastFile(d *jobDef) bool { return d.hidden > 0 && d.hidden == k.index%4 }
 
-// misses reports whether a lease reads a file that the worker can't see.
-func (k *worker) misses(a *attempt) bool {
-	return k.blind(a.def) && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
+// lacksInput reports whether a lease reads a file that the worker can't see.
+func (k *worker) lacksInput(a *attempt) bool {
+	return k.lacksLastFile(a.def) && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
 }

@@ -17,15 +17,15 @@ import (
 // ledger.
 type coordinator struct {
 	process
-	offset   time.Duration // of its clock
-	born     moment
-	log      *consensus.Machine
-	answers  []consensus.Answer // queued for the log
-	turning  bool
-	replica  dispatch.Replica // follows the log while it doesn't lead
-	leader   *leader          // nil while it doesn't lead
-	led      consensus.Term
-	opinions []ledger.Gossiped // gossip's opinion of each worker
+	offset      time.Duration // of its clock
+	started     moment
+	log         *consensus.Machine
+	answers     []consensus.Answer // queued for the log
+	steppingLog bool
+	replica     dispatch.Replica // follows the log while it doesn't lead
+	leader      *leader          // nil while it doesn't lead
+	led         consensus.Term
+	opinions    []ledger.Gossiped // gossip's opinion of each worker
 }
 
 func (c *coordinator) clock() plan.Time {
@@ -35,12 +35,12 @@ func (c *coordinator) clock() plan.Time {
 // start starts the process.
 func (c *coordinator) start() {
 	c.begin()
-	c.born, c.leader, c.led, c.answers, c.turning = c.w.now, nil, 0, nil, false
+	c.started, c.leader, c.led, c.answers, c.steppingLog = c.w.now, nil, 0, nil, false
 	config := consensus.Config{Writer: c.name, SnapshotBytes: c.w.params.snapshotBytes}
 	binary.BigEndian.PutUint64(config.Nonce[:], c.w.Uint64())
 	binary.BigEndian.PutUint64(config.Fresh[:], c.w.Uint64())
 	c.log = consensus.New(config)
-	c.turn(nil)
+	c.stepLog(nil)
 	c.watch()
 }
 
@@ -50,31 +50,31 @@ func (c *coordinator) kill() {
 	c.resign()
 }
 
-// turn steps the log with an answer, or with nil.
-func (c *coordinator) turn(a consensus.Answer) {
+// stepLog steps the log with an answer, or with nil.
+func (c *coordinator) stepLog(a consensus.Answer) {
 	c.answers = append(c.answers, a)
-	if c.turning {
+	if c.steppingLog {
 		return
 	}
-	c.turning = true
+	c.steppingLog = true
 	life := c.life
 	for len(c.answers) > 0 && c.w.checker.fault == nil {
 		a, c.answers = c.answers[0], c.answers[1:]
-		orders, news := c.log.Step(c.w.now-c.born, a)
+		orders, news := c.log.Step(c.w.now-c.started, a)
 		for _, n := range news {
 			c.handleNews(n)
 		}
 		for _, o := range orders {
-			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.turn(a) }) })
+			c.w.store.do(o, func(a consensus.Answer) { c.run(life, func() { c.stepLog(a) }) })
 		}
 		if c.log.WantsSnapshot() {
 			c.log.Snapshot(c.leader.ledger.State().Freeze())
 			c.answers = append(c.answers, nil)
 		}
 	}
-	c.turning = false
+	c.steppingLog = false
 	if due, is := c.log.Due(); is {
-		c.later(c.born+due-c.w.now, func() { c.turn(nil) })
+		c.later(c.started+due-c.w.now, func() { c.stepLog(nil) })
 	}
 }
 
@@ -104,7 +104,7 @@ func (c *coordinator) handleNews(n consensus.News) {
 			c.leader.dispatcher.Stalled = stalled
 		}
 	case consensus.Damaged:
-		c.w.checker.fail("%s calls the log damaged: %v", c.name, n.Err)
+		c.w.checker.fail("%s reports a damaged log: %v", c.name, n.Err)
 	}
 }
 
@@ -115,7 +115,7 @@ func apply(b *checker, s *state.State, data []byte) state.Fact {
 		err = s.Apply(f)
 	}
 	if err != nil {
-		b.fail("the log has a fact that does not fit: %v", err)
+		b.fail("a fact in the log can't be applied: %v", err)
 	}
 	return f
 }
@@ -140,7 +140,7 @@ func (c *coordinator) watch() {
 	c.later(c.w.between(200*time.Millisecond, 3*time.Second), func() {
 		if c.leader == nil && (c.w.leader() == nil || c.w.fails(c.w.params.wrongTakeovers)) {
 			c.log.Lead(c.led + 1)
-			c.turn(nil)
+			c.stepLog(nil)
 		}
 		c.watch()
 	})
@@ -156,8 +156,8 @@ func (w *world) leader() *coordinator {
 	return nil
 }
 
-// hear records gossip's opinion of a worker.
-func (c *coordinator) hear(g ledger.Gossiped) {
+// recordGossip records gossip's opinion of a worker.
+func (c *coordinator) recordGossip(g ledger.Gossiped) {
 	i := slices.IndexFunc(c.opinions, func(o ledger.Gossiped) bool { return o.Worker == g.Worker && o.Incarnation == g.Incarnation })
 	if i < 0 {
 		i, c.opinions = len(c.opinions), append(c.opinions, g)

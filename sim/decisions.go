@@ -15,33 +15,33 @@ import (
 
 // This file checks the leader's decisions, and the messages that workers receive.
 
-// stepped checks a decision.
-func (b *checker) stepped(l *leader, d *ledger.Decision) {
+// checkDecision checks a decision.
+func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	for _, f := range d.Facts {
 		if f, is := f.(*facts.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
-			b.hopeless(l, f)
+			b.checkUnrunnable(l, f)
 		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
 			if !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
-				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), shown{f})
+				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), printable{f})
 			}
 		}
 	}
 	for _, o := range d.Orders {
-		if r, is := o.(ledger.Revoke); is && !r.IfWaiting && b.mayYield(l, r.Fence) {
-			b.yielded[r.Fence] = true
+		if r, is := o.(ledger.Revoke); is && !r.IfWaiting && b.mayPreempt(l, r.Fence) {
+			b.preempted[r.Fence] = true
 		}
 	}
 	if b.w.params.steady && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
-		b.fail("%s counts an attempt as lost, and no worker has failed", l.name)
+		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
-	b.idle(l)
+	b.checkIdle(l)
 }
 
-// mayYield reports whether a lease may be preempted: it is old enough, and another user has a live
-// job.
-func (b *checker) mayYield(l *leader, f plan.Fence) bool {
+// mayPreempt reports whether a lease may be preempted: it is old enough, and another user has a
+// live job.
+func (b *checker) mayPreempt(l *leader, f plan.Fence) bool {
 	g := b.grants[f]
 	other := func(j *state.Job) bool { return !j.Phase.Over() && j.Settings.User != g.user }
 	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
@@ -58,44 +58,44 @@ func jobOf(f state.Fact) plan.JobID {
 	return 0
 }
 
-// restarted checks that a job starts again only once, and only if its client has no rows. All of
+// checkRestart checks that a job starts again only once, and only if its client has no rows. All of
 // its work is forgotten here, so an old output that counts later is a fault.
-func (b *checker) restarted(id plan.JobID) {
+func (b *checker) checkRestart(id plan.JobID) {
 	j := b.jobs[id]
-	if j.restarted || j.def.misfit == 0 || j.before != nil || j.streamed(1+slices.IndexFunc(j.stages, func(t tally) bool { return !t.complete() })) || b.w.clients[j.def.number].got > 0 {
-		b.fail("job %d starts again, and may not", id)
+	if j.restarted || j.def.misfit == 0 || j.before != nil || j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0 {
+		b.fail("job %d restarts, but is not allowed to", id)
 	}
 	j.restarted, j.stages = true, nil
-	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.truth.Facts })
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
 }
 
-// hopeless checks that a job fails as unrunnable only if no attached worker can run it.
-func (b *checker) hopeless(l *leader, f *facts.JobEnded) {
+// checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
+func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
 	d := b.w.defOf(l.ledger.State().Job(jobOf(f)).Spec)
 	for _, k := range b.w.workers {
 		to := l.links[k.id]
-		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.can(d) {
+		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.canRun(d) {
 			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
 		}
 	}
 }
 
-// can reports whether a worker has everything that a job needs.
-func (k *worker) can(d *def) bool {
-	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.blind(d) &&
+// canRun reports whether a worker has everything that a job needs.
+func (k *worker) canRun(d *jobDef) bool {
+	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d) &&
 		(!k.old || d.settings.Overflow == nil && !d.listed)
 }
 
-// idle checks that no worker has a free slot while work that it could run waits. A busy worker may
-// get a lease in advance, but doesn't have to.
-func (b *checker) idle(l *leader) {
-	busy, seats := 0, ""
+// checkIdle checks that no worker has a free slot while work that it could run waits. A busy worker
+// may get a lease in advance, but doesn't have to.
+func (b *checker) checkIdle(l *leader) {
+	busy, details := 0, ""
 	for _, k := range l.ledger.Workers(0) {
 		if k.State == pb.WorkerState_WORKER_STATE_READY && k.Free() == 0 && k.Credit > 0 {
 			busy++
 		}
-		if b.w.text != nil {
-			seats += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.Worker, k.State, k.Taken, k.Slots, k.Credit)
+		if b.w.tracer != nil {
+			details += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.Worker, k.State, k.Taken, k.Slots, k.Credit)
 		}
 	}
 	for _, j := range l.ledger.State().Jobs {
@@ -104,7 +104,7 @@ func (b *checker) idle(l *leader) {
 		}
 		reasons := l.ledger.Explain(j.ID)
 		if len(reasons) == 0 {
-			b.fail("job %d waits without a reason%s", j.ID, seats)
+			b.fail("job %d waits without a reason%s", j.ID, details)
 		}
 		unfit, all := 0, 0
 		for _, r := range reasons {
@@ -113,14 +113,14 @@ func (b *checker) idle(l *leader) {
 			}
 		}
 		if unfit+busy < all {
-			b.fail("job %d waits, and of %d workers %d do not fit, and %d are busy: %v%s", j.ID, all, unfit, busy, reasons, seats)
+			b.fail("job %d waits beside a free worker (%d workers, %d unfit, %d busy): %v%s", j.ID, all, unfit, busy, reasons, details)
 		}
 	}
 }
 
-// granting checks that a grant's range is not done, its job is not held up, and its worker may get
-// leases.
-func (b *checker) granting(l *leader, g ledger.Grant) {
+// checkGrant checks that a grant's range is not done, its job is not blocked, and its worker may
+// get leases.
+func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
 	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
@@ -128,23 +128,23 @@ func (b *checker) granting(l *leader, g ledger.Grant) {
 	w, _ := l.ledger.Worker(g.Worker, 0)
 	switch limit := int64(j.Settings.Limits.GetMaxConcurrency()); {
 	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
-		b.fail("%v is leased, and its job is held up", r)
+		b.fail("%v is leased while its job is uploading, paused or delayed", r)
 	case limit > 0 && v.Stats.Running > limit:
-		b.fail("job %d has %d leases, and may have %d", r.Job, v.Stats.Running, limit)
+		b.fail("job %d has %d leases, want at most %d", r.Job, v.Stats.Running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
-		b.fail("%s gets a lease, and is cordoned, or leaves", g.Worker)
+		b.fail("%s gets a lease while cordoned or draining", g.Worker)
 	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
-	case j.Basis > b.truth.Facts: // the job's restart is not in the log yet
-	case b.truth.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
-		b.fail("%v is done, and given away again", r)
+	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet
+	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
+		b.fail("%v is leased again after it is done", r)
 	}
 }
 
-// received checks that grants respect a worker's credit and labels, and that acknowledged outcomes
-// are in the log.
-func (b *checker) received(k *worker, r session.Response) {
+// checkResponse checks that grants respect a worker's credit and labels, and that acknowledged
+// outcomes are in the log.
+func (b *checker) checkResponse(k *worker, r session.Response) {
 	if o := k.twin; r.Attached != nil && k.link.leader != nil && k.link.leader.links[k.id] == k.link && o != nil && o.alive && !o.frozen && !o.link.broken && o.link.leader == k.link.leader && o.machine.Attached() {
-		b.fail("%s and %s are attached by one name", k.name, o.name)
+		b.fail("%s and %s are attached under the same name", k.name, o.name)
 	}
 	for _, g := range r.Grants {
 		m := g.Work.(work)
@@ -152,7 +152,7 @@ func (b *checker) received(k *worker, r session.Response) {
 		case b.ran[m.Fence]:
 			b.fail("lease %v is granted twice", m.Fence)
 		case k.machine.Attached() && k.machine.Unspent() == 0:
-			b.fail("%s gets more leases than it wants", k.name)
+			b.fail("%s gets a lease without credit", k.name)
 		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
 			b.fail("%s gets a lease of a job whose label it lacks", k.name)
 		case k.old && (m.def.settings.Overflow != nil || m.def.listed && len(m.Splits) > 0):
@@ -161,71 +161,71 @@ func (b *checker) received(k *worker, r session.Response) {
 		b.ran[m.Fence] = true
 	}
 	for _, a := range r.Acks {
-		if o := b.reports[a.Fence]; o != nil && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.truth.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.truth.Job(plan.JobID(o.Range.Job)).Basis {
-			b.fail("%v is acknowledged, and not in the log", o.Range)
+		if o := b.reports[a.Fence]; o != nil && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
+			b.fail("%v is acknowledged before it is in the log", o.Range)
 		}
 		delete(b.reports, a.Fence)
 	}
 }
 
-// started records an attempt. It checks that a commit starts only when its inputs are in the log.
-// In a steady world, it checks that only merges and preempted batches run twice, however often the
-// leader changes.
-func (b *checker) started(k *worker, a *attempt) {
+// checkStart records an attempt. It checks that a commit starts only when its inputs are in the
+// log. In a steady world, it checks that only merges and preempted batches run twice, however often
+// the leader changes.
+func (b *checker) checkStart(k *worker, a *attempt) {
 	n, job := a.Range.Stage, a.Range.Job
-	now := b.truth.Job(job)
-	before := now != nil && a.Fence.Basis < now.Basis // the job was reopened
+	logged := b.durable.Job(job)
+	before := logged != nil && a.Fence.Basis < logged.Basis // the job was reopened
 	if j := b.jobs[job]; n > 1 && a.plan.Stages[n-2].Commits && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
-		b.fail("%s places files of job %d, and what it does is not in the log", k.name, job)
+		b.fail("%s commits files of job %d before their list is in the log", k.name, job)
 	}
 	again := func(r *run) bool {
-		gone := now != nil && now.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
-		retried := r.fence.Basis < b.grants[a.Fence].basis                                                // the retry may not be in the log yet
+		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
+		retried := r.fence.Basis < b.grants[a.Fence].basis                                                      // the retry may not be in the log yet
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
-	needless := func(r *run) bool { return again(r) && !b.yielded[r.fence] }
+	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] }
 	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
-		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= now.Basis && r.class != plan.ClassInputGone
+		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && r.class != plan.ClassInputGone
 	}
-	if a.def.runsOnce() && maxBad(a.def.settings).None() && n == 1 && now != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
-		b.fail("%v runs twice, and has no retries", a.Range)
+	if a.def.runsOnce() && maxBad(a.def.settings).None() && n == 1 && logged != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0}
 	b.runs[job] = append(b.runs[job], a.run)
 }
 
 // steady reports whether every attempt at a job succeeds.
-func (d *def) steady() bool {
-	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.mended && d.bad == 0 && d.hidden == 0 && d.needs == ""
+func (d *jobDef) steady() bool {
+	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.fixed && d.bad == 0 && d.hidden == 0 && d.needs == ""
 }
 
 // runsOnce reports whether the job's first stage is a program without retries.
-func (d *def) runsOnce() bool {
+func (d *jobDef) runsOnce() bool {
 	first := d.plan.Stages[0]
 	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.GetSerial()
 }
 
-// missing reports a fault if a valid attempt finds its input deleted.
-func (b *checker) missing(a *attempt, object string) {
-	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.truth.Term() && !b.void(a.Fence) && b.truth.WhyObsolete(a.Kind, a.Range) == "" &&
-		a.Fence.Basis >= b.truth.Job(a.Range.Job).Basis {
-		b.fail("%s is gone, and %v needs it", object, a.Range)
+// checkMissingInput reports a fault if a valid attempt finds its input deleted.
+func (b *checker) checkMissingInput(a *attempt, object string) {
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.Term() && !b.void(a.Fence) && b.durable.WhyObsolete(a.Kind, a.Range) == "" &&
+		a.Fence.Basis >= b.durable.Job(a.Range.Job).Basis {
+		b.fail("%s is deleted, but %v needs it", object, a.Range)
 	}
 }
 
-// promised checks that an accepted job is in the log.
-func (b *checker) promised(a ledger.Answer) {
-	if a.Code == ledger.AnswerOK && a.Job != 0 && b.truth.LastJob < a.Job {
-		b.fail("job %d is promised, and not in the log", a.Job)
+// checkAnswer checks that an accepted job is in the log.
+func (b *checker) checkAnswer(a ledger.Answer) {
+	if a.Code == ledger.AnswerOK && a.Job != 0 && b.durable.LastJob < a.Job {
+		b.fail("job %d is accepted before it is in the log", a.Job)
 	}
 }
 
-// settled checks the final state: every worker is attached, holds nothing, and agrees with the
-// leader about its credit.
-func (b *checker) settled() {
+// checkFinalState checks the final state: every worker is attached, holds nothing, and agrees with
+// the leader about its credit.
+func (b *checker) checkFinalState() {
 	l := b.w.leader()
 	for _, k := range b.w.workers {
 		if k.lost {
@@ -235,11 +235,11 @@ func (b *checker) settled() {
 		v, _ := l.leader.ledger.Worker(k.id, 0)
 		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
 		case !m.Attached() || !v.Attached:
-			b.fail("%s is not attached, without any fault", k.name)
+			b.fail("%s is not attached after the faults have ended", k.name)
 		case held+v.Leases > 0:
-			b.fail("%s holds %d leases and outcomes, and the leader knows of %d, after all jobs are over", k.name, held, v.Leases)
+			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.Leases)
 		case v.Credit != m.Unspent():
-			b.fail("%s gives credit for %d leases, and the leader has credit for %d", k.name, m.Unspent(), v.Credit)
+			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.Unspent(), v.Credit)
 		}
 	}
 }

@@ -9,17 +9,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// TestFairness lets hungry jobs share some workers for a minute: of those with the
-// highest priority each gets time by its weight, and the others nothing. Before that
-// all have come, and whoever had too much has paid it back.
-func TestFairness(t *testing.T) {
+// The jobs with the highest priority get slot time by weight, and the others get none. The first
+// 30 seconds are a warm-up.
+func TestJobsShareByPriorityAndWeight(t *testing.T) {
 	for seed := range uint64(20) {
-		w := hungryWorld(seed)
+		w := saturatedWorld(seed)
 		w.begin()
 		w.faulty = false
 		w.run(30*time.Second, func() bool { return false })
 		for _, c := range w.clients {
-			c.def.worked = 0
+			c.def.slotTime = 0
 		}
 		w.run(90*time.Second, func() bool { return false })
 		if w.checker.fault != nil {
@@ -27,15 +26,15 @@ func TestFairness(t *testing.T) {
 		}
 		var all, weights float64
 		for _, c := range w.clients[1:] {
-			all, weights = all+c.def.worked.Seconds(), weights+c.def.settings.Weight
+			all, weights = all+c.def.slotTime.Seconds(), weights+c.def.settings.Weight
 		}
-		if low := w.clients[0].def.worked.Seconds(); low > all/100 {
-			t.Errorf("seed %d: the job of low priority had %.1f s, the others %.1f s", seed, low, all)
+		if low := w.clients[0].def.slotTime.Seconds(); low > all/100 {
+			t.Errorf("seed %d: the low-priority job got %.1f s, want at most 1%% of the others' %.1f s", seed, low, all)
 		}
 		for i, c := range w.clients[1:] {
-			due := all * c.def.settings.Weight / weights
-			if had := c.def.worked.Seconds(); math.Abs(had-due) > 0.1*due+8 { // what runs at the edges counts when it ends
-				t.Errorf("seed %d: job %d of weight %.1f had %.1f s, and %.1f s are due to it", seed, i+2, c.def.settings.Weight, had, due)
+			want := all * c.def.settings.Weight / weights
+			if got := c.def.slotTime.Seconds(); math.Abs(got-want) > 0.1*want+8 { // an attempt counts only when it ends
+				t.Errorf("seed %d: job %d of weight %.1f got %.1f s, want %.1f s", seed, i+2, c.def.settings.Weight, got, want)
 			}
 		}
 	}
@@ -44,7 +43,7 @@ func TestFairness(t *testing.T) {
 // A user with one light job gets as much time as a user with several heavy ones.
 func TestUsersShareEqually(t *testing.T) {
 	for seed := range uint64(10) {
-		w := hungryWorld(seed)
+		w := saturatedWorld(seed)
 		for _, c := range w.clients {
 			c.def.settings = &facts.Settings{User: "ann", Weight: 1000}
 		}
@@ -55,27 +54,27 @@ func TestUsersShareEqually(t *testing.T) {
 		w.run(120*time.Second, func() bool { return false })
 		var all time.Duration
 		for _, c := range w.clients {
-			all += c.def.worked
+			all += c.def.slotTime
 		}
-		if share := ben.worked.Seconds() / all.Seconds(); w.checker.fault != nil || !(share > 0.4 && share < 0.6) {
-			t.Errorf("seed %d: ben had %v of %v (%v)", seed, ben.worked, all, w.checker.fault)
+		if share := ben.slotTime.Seconds() / all.Seconds(); w.checker.fault != nil || !(share > 0.4 && share < 0.6) {
+			t.Errorf("seed %d: ben got %v of %v, want about half (fault: %v)", seed, ben.slotTime, all, w.checker.fault)
 		}
 	}
 }
 
-// hungryWorld has no faults, and more to do than can be done. The first job has a low
-// priority.
-func hungryWorld(seed uint64) *world {
+// saturatedWorld has no faults, and more work than its workers can finish. The first job has a
+// low priority.
+func saturatedWorld(seed uint64) *world {
 	w := emptyWorld(seed)
-	w.params = params{ledger: w.drawConfig(1), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
+	w.params = params{ledger: w.drawConfig(1), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
 	w.params.ledger.Quotas, w.params.ledger.DefaultQuota, w.params.ledger.MaxJobs = nil, 0, 10
 	w.populate(1, w.pick(1, 4), 0)
 	const plenty = 200_000
 	none := make([]int, plenty+1)
 	for n := range w.pick(3, 5) {
 		d := w.drawJob(n)
-		*d = def{
-			number: n, key: d.key, records: plenty, slow: w.between(10*time.Millisecond, 40*time.Millisecond),
+		*d = jobDef{
+			number: n, key: d.key, records: plenty, perRecord: w.between(10*time.Millisecond, 40*time.Millisecond),
 			passed: none, skipped: none,
 			plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: plenty}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 		}

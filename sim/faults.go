@@ -23,49 +23,49 @@ func (w *world) begin() {
 		w.after(c.def.submitAt, c.submit)
 	}
 	l := &w.params
-	w.often(l.cuts, func() {
+	w.repeat(l.cuts, func() {
 		if k := one(w, w.workers); k.link != nil {
 			k.link.cut()
 		}
 	})
-	w.often(l.crashes, func() {
+	w.repeat(l.crashes, func() {
 		if k := one(w, w.workers); k.alive {
 			k.stop(pb.GossipOpinion_GOSSIP_OPINION_DEAD)
 		}
 	})
-	w.often(l.freezes, w.freezeWorker)
-	w.often(l.drains, w.drainWorker)
-	w.often(l.leaders, w.killLeader)
-	w.often(l.sleepers, w.freezeLeader)
-	w.often(l.falseGossip, w.lie)
-	w.often(l.cordons, w.cordon)
-	w.often(l.disks, func() {
+	w.repeat(l.freezes, w.freezeWorker)
+	w.repeat(l.drains, w.drainWorker)
+	w.repeat(l.leaderCrashes, w.killLeader)
+	w.repeat(l.leaderFreezes, w.freezeLeader)
+	w.repeat(l.falseGossip, w.spreadFalseGossip)
+	w.repeat(l.cordons, w.cordon)
+	w.repeat(l.disks, func() {
 		k := one(w, w.workers)
-		k.full, k.sick = w.chance(0.5), w.chance(0.5)
-		w.after(w.between(0, 10*time.Second), func() { k.full, k.sick = false, false })
+		k.full, k.broken = w.chance(0.5), w.chance(0.5)
+		w.after(w.between(0, 10*time.Second), func() { k.full, k.broken = false, false })
 	})
-	w.often(l.outages, func() {
+	w.repeat(l.outages, func() {
 		w.down = true
 		w.after(w.between(0, 15*time.Second), func() { w.down = false })
 	})
-	w.after(l.calm, w.calmDown)
+	w.after(l.faultsEnd, w.endFaults)
 }
 
-// often repeats a fault at random intervals, until the faults end.
-func (w *world) often(mean time.Duration, do func()) {
+// repeat repeats a fault at random intervals, until the faults end.
+func (w *world) repeat(mean time.Duration, do func()) {
 	if mean == 0 {
 		return
 	}
 	w.after(time.Duration(w.ExpFloat64()*float64(mean)), func() {
 		if w.faulty {
 			do()
-			w.often(mean, do)
+			w.repeat(mean, do)
 		}
 	})
 }
 
-// calmDown ends the faults.
-func (w *world) calmDown() {
+// endFaults ends the faults.
+func (w *world) endFaults() {
 	w.faulty, w.down = false, false
 	w.note("calm")
 	w.trace("from now on there are no faults")
@@ -77,7 +77,7 @@ func (w *world) calmDown() {
 		}
 	}
 	for _, k := range w.workers {
-		k.full, k.sick = false, false
+		k.full, k.broken = false, false
 		if k.twin != nil && k.twin.index < k.index {
 			k.lost = true
 			if k.alive {
@@ -86,14 +86,14 @@ func (w *world) calmDown() {
 			continue
 		}
 		if k.frozen && k.index > 0 && w.chance(0.5) {
-			k.lost = true // frozen for good, while gossip calls it alive
+			k.lost = true // frozen permanently, while gossip reports it alive
 			k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)
 			continue
 		}
 		if k.frozen {
 			k.thaw()
 		}
-		w.after(w.between(0, time.Second), func() { k.revive(); k.truth() })
+		w.after(w.between(0, time.Second), func() { k.revive(); k.correctGossip() })
 	}
 	w.operate(func(plan.RequestID) ledger.Event { return ledger.WorkersCordoned{Workers: w.names()} })
 }
@@ -112,11 +112,11 @@ func (w *world) freezeWorker() {
 	}
 	k.freeze()
 	life := k.life
-	w.after(w.between(0, 5*time.Second), func() { k.truth() })
+	w.after(w.between(0, 5*time.Second), func() { k.correctGossip() })
 	w.after(w.between(0, 3*w.params.ledger.Fleet.Lease), func() {
 		if k.frozen && k.life == life && !k.lost {
 			k.thaw()
-			k.truth()
+			k.correctGossip()
 		}
 	})
 }
@@ -152,7 +152,7 @@ func (w *world) freezeLeader() {
 	}
 	c.freeze()
 	lasts, l := w.between(0, 20*time.Second), &w.params.ledger
-	if w.params.steady && lasts > l.Fleet.Lease/2 { // a leader that thaws just as a lease ends can't tell that it slept
+	if w.params.steady && lasts > l.Fleet.Lease/2 { // a leader that thaws just as a lease ends can't detect the freeze
 		lasts += l.Fleet.Lease/2 + 2*l.StandStill
 	}
 	w.after(lasts, func() {
@@ -162,11 +162,11 @@ func (w *world) freezeLeader() {
 	})
 }
 
-// lie gives gossip a wrong opinion of a worker for a while.
-func (w *world) lie() {
+// spreadFalseGossip gives gossip a wrong opinion of a worker for a while.
+func (w *world) spreadFalseGossip() {
 	k := one(w, w.workers)
 	k.gossip(one(w, []pb.GossipOpinion{pb.GossipOpinion_GOSSIP_OPINION_SUSPECT, pb.GossipOpinion_GOSSIP_OPINION_DEAD, pb.GossipOpinion_GOSSIP_OPINION_ALIVE}))
-	w.after(w.between(0, 10*time.Second), k.truth)
+	w.after(w.between(0, 10*time.Second), k.correctGossip)
 }
 
 func (w *world) cordon() {
@@ -197,7 +197,7 @@ func (w *world) announceLeader(e *consensus.Entry) {
 	for _, c := range w.coordinators {
 		c.later(w.between(0, 2*time.Second), func() {
 			if c.leader != nil && c.leader.term < plan.Term(e.Term) {
-				c.promise(func() {}) // the write shows it that it is deposed
+				c.promise(func() {}) // the failed write deposes the old leader
 			}
 		})
 	}

@@ -13,11 +13,11 @@ import (
 // This file draws plans that are graphs. Their scans divide the job's files, so each record is
 // still read once.
 
-// mostStages limits a plan that grows by replanning.
-const mostStages = 16
+// maxStages limits a plan that grows by replanning.
+const maxStages = 16
 
 // makeGraph turns a chain of stages into a graph. It keeps the first stage and the commit.
-func (w *world) makeGraph(d *def) {
+func (w *world) makeGraph(d *jobDef) {
 	chain, files := d.plan.Stages, uint32(len(d.plan.Fragments))
 	list, readable := chain[:1:1], []uint32{1}
 	list[0].Scan, list[0].Output = &pb.Scan{Count: uint32(w.pick(1, int(files)))}, pb.OutputKind_OUTPUT_KIND_KEYED
@@ -55,7 +55,7 @@ func (w *world) drawReader(readable []uint32) *pb.StagePlan {
 	if w.chance(0.7) {
 		s.Input, s.Partitions = pb.StageInput_STAGE_INPUT_PARTITIONS, one(w, []uint32{1, 3, 16, 64})
 		rule := one(w, []pb.CutRule{pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_LATE, pb.CutRule_CUT_RULE_BATCHES})
-		s.Cut = &pb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.atTimes(0.3, 1, 200))}
+		s.Cut = &pb.Cut{Rule: rule, Size: int64(w.pick(1, 8)), LeastBytes: int64(w.maybeNumber(0.3, 1, 200))}
 	}
 	for i := range w.pick(0, 3) {
 		r := &pb.Read{Mode: pb.ReadMode(w.pick(0, 4))}
@@ -74,7 +74,7 @@ func (w *world) drawReader(readable []uint32) *pb.StagePlan {
 // Each attempt makes other stages, and names them in their reasons.
 func (w *world) drawTail(a *attempt) *pb.Plan {
 	n := uint32(a.Range.Stage)
-	if len(a.plan.Stages) >= mostStages || w.chance(0.2) {
+	if len(a.plan.Stages) >= maxStages || w.chance(0.2) {
 		return nil
 	}
 	readable := []uint32{n}

@@ -14,59 +14,60 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// def defines a job and its data. Records have numbers, and the job alone determines what happens
-// to each. A record covers params.grain positions, and belongs to the batch in which it begins.
-type def struct {
+// jobDef defines a job and its data. Records have numbers, and the job alone determines what
+// happens to each. A record covers params.recordWidth positions, and belongs to the batch in which
+// it begins.
+type jobDef struct {
 	number   int
 	key      string
 	settings *facts.Settings
 	planOnly bool
 	plan     *pb.Plan // without its name
 
-	records  int
-	grows    bool   // a file's length differs each time that it is planned
-	listed   bool   // its plan has a file list
-	passing  int    // the percentage of records that reach the output
-	bad      int    // skipped records per thousand
-	flaws    []flaw // records that break their attempt, in order
-	misfit   int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
-	remote   bool   // it needs a service that has outages
-	mended   bool   // its flaws were fixed before a retry
-	memory   int    // the most records that fit in memory; 0 for no limit
-	flaky    float64
-	slow     time.Duration // the time for one record
-	padding  int           // of an output, in bytes
-	needs    string        // a program that only some workers have
-	hidden   int           // workers with this number, modulo 4, don't see the last file; 0 for none
-	passed   []int         // how many of the first n records pass
-	skipped  []int
-	submitAt moment
-	cancelAt moment // 0 for never, as for pauseAt
-	pauseAt  moment
-	ends     int           // the record with which a serial stage ends; 0 for the last one
-	worked   time.Duration // the slot time of all attempts
+	records   int
+	grows     bool   // a file's length differs each time that it is planned
+	listed    bool   // its plan has a file list
+	passing   int    // the percentage of records that reach the output
+	bad       int    // skipped records per thousand
+	flaws     []flaw // records that break their attempt, in order
+	misfit    int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
+	remote    bool   // it needs a service that has outages
+	fixed     bool   // its flaws were fixed before a retry
+	memory    int    // the most records that fit in memory; 0 for no limit
+	flaky     float64
+	perRecord time.Duration
+	padding   int    // of an output, in bytes
+	needs     string // a program that only some workers have
+	hidden    int    // workers with this number, modulo 4, don't see the last file; 0 for none
+	passed    []int  // how many of the first n records pass
+	skipped   []int
+	submitAt  moment
+	cancelAt  moment // 0 for never, as for pauseAt
+	pauseAt   moment
+	ends      int           // the record with which a serial stage ends; 0 for the last one
+	slotTime  time.Duration // of all attempts
 }
 
 // flaw is a record that breaks its attempt.
 type flaw struct {
 	record int
-	how    harm
+	kind   flawKind
 }
 
-// harm is how a flaw breaks an attempt.
-type harm uint8
+// flawKind is how a flaw breaks an attempt.
+type flawKind uint8
 
 const (
-	fails   harm = iota
-	isWrong      // bad data, on every worker
+	fails   flawKind = iota
+	badData          // fails on every worker
 	hangs
-	kills // the worker's process
-	hogs  // runs out of memory with fewer than two slots
-	harms
+	kills       // the worker's process
+	needsMemory // runs out of memory with fewer than two slots
+	flawKinds
 )
 
 // flawIn returns the first flaw in a range of records, or nil.
-func (d *def) flawIn(from, to int) *flaw {
+func (d *jobDef) flawIn(from, to int) *flaw {
 	i := sort.Search(len(d.flaws), func(i int) bool { return d.flaws[i].record >= from })
 	if i < len(d.flaws) && d.flaws[i].record < to {
 		return &d.flaws[i]
@@ -76,15 +77,15 @@ func (d *def) flawIn(from, to int) *flaw {
 
 // drawFlaws draws a job's flaws.
 func (w *world) drawFlaws(records int) (list []flaw) {
-	most := int(harms)
+	most := int(flawKinds)
 	if w.params.steady { // a killed worker would lose other attempts
 		most = int(kills)
 	}
-	how := harm(w.IntN(most))
-	for range w.atTimes(0.3, 1, 5) {
-		list = append(list, flaw{w.IntN(records), how})
+	kind := flawKind(w.IntN(most))
+	for range w.maybeNumber(0.3, 1, 5) {
+		list = append(list, flaw{w.IntN(records), kind})
 		if w.chance(0.3) {
-			how = harm(w.IntN(most))
+			kind = flawKind(w.IntN(most))
 		}
 	}
 	slices.SortFunc(list, func(a, b flaw) int { return a.record - b.record })
@@ -95,13 +96,13 @@ func (w *world) drawFlaws(records int) (list []flaw) {
 const tool = "command:tool"
 
 // drawJob draws a job.
-func (w *world) drawJob(n int) *def {
-	d := &def{
+func (w *world) drawJob(n int) *jobDef {
+	d := &jobDef{
 		number: n, key: fmt.Sprint("key-", n), planOnly: w.chance(0.05),
 		records: w.pick(1, w.params.records), grows: w.chance(0.2), passing: one(w, []int{0, 10, 50, 100, 100}),
-		bad: w.atTimes(0.2, 1, 100), memory: w.atTimes(0.15, 1, 40), remote: w.chance(0.3), hidden: w.atTimes(0.1, 1, 3),
-		slow: w.between(time.Millisecond, 20*time.Millisecond), padding: w.params.padding,
-		submitAt: w.between(0, 20*time.Second), cancelAt: w.sometime(0.1, 30*time.Second), pauseAt: w.sometime(0.2, 20*time.Second),
+		bad: w.maybeNumber(0.2, 1, 100), memory: w.maybeNumber(0.15, 1, 40), remote: w.chance(0.3), hidden: w.maybeNumber(0.1, 1, 3),
+		perRecord: w.between(time.Millisecond, 20*time.Millisecond), padding: w.params.padding,
+		submitAt: w.between(0, 20*time.Second), cancelAt: w.maybeDuration(0.1, 30*time.Second), pauseAt: w.maybeDuration(0.2, 20*time.Second),
 	}
 	d.flaws = w.drawFlaws(d.records)
 	if w.chance(0.2) {
@@ -116,13 +117,13 @@ func (w *world) drawJob(n int) *def {
 	if w.chance(0.4) {
 		w.makeGraph(d)
 	}
-	explored := w.params.explores && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
-	if !explored && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.how == hangs }) {
+	isolated := w.params.isolatesHangs && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
+	if !isolated && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == hangs }) {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
-	} else if explored {
+	} else if isolated {
 		d.settings.Limits.MaxConcurrency = 0
 	}
-	if w.params.grain == 1 && w.chance(0.1) {
+	if w.params.recordWidth == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
 	w.makeLarge(d)
@@ -133,8 +134,8 @@ func (w *world) drawJob(n int) *def {
 
 // addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
 // that needs a wider type.
-func (d *def) addMisfit() {
-	roll := dice(uint64(d.number), uint64(d.records), uint64(d.slow))
+func (d *jobDef) addMisfit() {
+	roll := dice(uint64(d.number), uint64(d.records), uint64(d.perRecord))
 	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.GetSerial()
 	if d.settings.Restartable && roll/2%4 > 0 {
 		d.misfit = 1 + int(roll/8%uint64(d.records))
@@ -142,9 +143,9 @@ func (d *def) addMisfit() {
 }
 
 // makeSerial makes a job process its records one by one, each from the previous checkpoint.
-func (w *world) makeSerial(d *def) {
+func (w *world) makeSerial(d *jobDef) {
 	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
-	d.ends = w.atTimes(0.5, 1, d.records)
+	d.ends = w.maybeNumber(0.5, 1, d.records)
 	d.plan = &pb.Plan{
 		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
 		Stages: []*pb.StagePlan{{
@@ -153,16 +154,16 @@ func (w *world) makeSerial(d *def) {
 	}
 }
 
-// atTimes draws a number with probability p, and otherwise returns 0.
-func (w *world) atTimes(p float64, low, high int) int {
+// maybeNumber draws a number with probability p, and otherwise returns 0.
+func (w *world) maybeNumber(p float64, low, high int) int {
 	if w.chance(p) {
 		return w.pick(low, high)
 	}
 	return 0
 }
 
-// sometime draws a duration with probability p, and otherwise returns 0.
-func (w *world) sometime(p float64, longest time.Duration) time.Duration {
+// maybeDuration draws a duration with probability p, and otherwise returns 0.
+func (w *world) maybeDuration(p float64, longest time.Duration) time.Duration {
 	if w.chance(p) {
 		return w.between(1, longest)
 	}
@@ -170,7 +171,7 @@ func (w *world) sometime(p float64, longest time.Duration) time.Duration {
 }
 
 // count computes the running totals of passed and skipped records.
-func (d *def) count() {
+func (d *jobDef) count() {
 	d.passed, d.skipped = make([]int, 2*d.records+1), make([]int, 2*d.records+1)
 	for r := range 2 * d.records {
 		d.passed[r+1], d.skipped[r+1] = d.passed[r], d.skipped[r]
@@ -205,10 +206,10 @@ func combiner(has bool) *pb.Step {
 
 func (w *world) drawSettings() *facts.Settings {
 	s := &facts.Settings{
-		Priority: int32(w.atTimes(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
-		Delay: plan.Limit(w.sometime(0.2, 10*time.Second)), KeepFor: plan.Limit(w.sometime(0.2, 10*time.Minute)),
-		MaxAttempts: uint32(w.atTimes(0.3, 1, 6)), MaxBad: w.drawAllowance(),
-		Limits: &pb.Limits{Deadline: plan.Limit(w.sometime(0.1, time.Minute)), RetryBudget: uint64(w.atTimes(0.1, 1, 20)), MaxConcurrency: uint32(w.atTimes(0.2, 1, 4))},
+		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
+		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
+		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
+		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), MaxConcurrency: uint32(w.maybeNumber(0.2, 1, 4))},
 	}
 	if w.chance(0.5) {
 		s.Weight = 0.1 + 4*w.Float64()
@@ -225,13 +226,13 @@ func (w *world) drawFragments(records int) (list []*pb.Fragment) {
 	files := w.pick(1, min(records, one(w, []int{1, 1, 5, 5, 60, 60, records})))
 	for i := range files {
 		n := records*(i+1)/files - records*i/files
-		f := &pb.Fragment{Unit: unit, Extent: int64(n) * w.params.grain, Whole: w.chance(0.1)}
+		f := &pb.Fragment{Unit: unit, Extent: int64(n) * w.params.recordWidth, Whole: w.chance(0.1)}
 		if unit != pb.Unit_UNIT_RECORDS {
 			f.SizeBytes = f.Extent
 		}
 		if w.chance(0.1) {
 			for r := w.pick(1, 9); r < n; r += w.pick(1, 9) {
-				f.Cuts = append(f.Cuts, int64(r)*w.params.grain)
+				f.Cuts = append(f.Cuts, int64(r)*w.params.recordWidth)
 			}
 		}
 		list = append(list, f)
@@ -240,12 +241,12 @@ func (w *world) drawFragments(records int) (list []*pb.Fragment) {
 }
 
 // drawScan draws a stage that reads files.
-func (w *world) drawScan(d *def) *pb.StagePlan {
+func (w *world) drawScan(d *jobDef) *pb.StagePlan {
 	s := &pb.StagePlan{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
 	s.Cut = &pb.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
-	s.Cut.LeastBytes = int64(w.atTimes(0.1, 1, 50)) * w.params.grain
+	s.Cut.LeastBytes = int64(w.maybeNumber(0.1, 1, 50)) * w.params.recordWidth
 	if s.Cut.GetRule() >= pb.CutRule_CUT_RULE_RECORDS {
-		s.Cut.Size *= w.params.grain
+		s.Cut.Size *= w.params.recordWidth
 	}
 	if w.chance(0.2) {
 		limit := int64(w.pick(0, d.records))
@@ -255,7 +256,7 @@ func (w *world) drawScan(d *def) *pb.StagePlan {
 }
 
 // drawStages draws a source stage, up to three collect stages, and sometimes a commit.
-func (w *world) drawStages(d *def) []*pb.StagePlan {
+func (w *world) drawStages(d *jobDef) []*pb.StagePlan {
 	first := w.drawScan(d)
 	if d.needs != "" && w.chance(0.5) {
 		first.Requires = []string{d.needs} // otherwise an attempt finds out
@@ -276,13 +277,13 @@ func (w *world) drawStages(d *def) []*pb.StagePlan {
 	return list
 }
 
-// planned returns the plan that one attempt makes. It has a unique name, and says whether it was
+// planned returns the plan that one attempt makes. It has a unique name, and records whether it was
 // made with wider types.
-func (d *def) planned(w *world, attempt uint64, widened bool) *pb.Plan {
+func (d *jobDef) planned(w *world, attempt uint64, widened bool) *pb.Plan {
 	p := plan.Copy(d.plan)
 	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
 		last := plan.Copy(p.Fragments[n])
-		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.grain
+		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.recordWidth
 		p.Fragments = append(p.Fragments[:n:n], last)
 	}
 	p.SinkMarker, p.Mixed = fmt.Sprint(uint64(d.number)<<32|dice(attempt)>>32), widened
@@ -303,7 +304,7 @@ func number(text string) uint64 {
 
 // recordsOf returns the records that begin in a range of the source.
 func (w *world) recordsOf(from, to plan.Position) (int, int) {
-	g := plan.Position(w.params.grain)
+	g := plan.Position(w.params.recordWidth)
 	return int((from + g - 1) / g), int((to + g - 1) / g)
 }
 

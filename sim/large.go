@@ -15,11 +15,11 @@ import (
 
 // This file has the parts of large jobs: stored specs, file lists, and numbers at their limits.
 
-// hugeGrain puts the end of the largest job near the last position that a plan may have.
-const hugeGrain = 1 << 49
+// hugeRecordWidth puts the end of the largest job near the last position that a plan may have.
+const hugeRecordWidth = 1 << 49
 
 // makeLarge sometimes gives a job a stored spec, a file list, or extreme settings.
-func (w *world) makeLarge(d *def) {
+func (w *world) makeLarge(d *jobDef) {
 	s := d.settings
 	if w.chance(0.2) {
 		sum := sha256.Sum256([]byte(d.key))
@@ -39,7 +39,7 @@ func (w *world) makeLarge(d *def) {
 }
 
 // specName returns the name of a job's stored spec.
-func specName(id plan.JobID, d *def) string {
+func specName(id plan.JobID, d *jobDef) string {
 	return output.OverflowName(jobName(id), d.settings.Overflow.Sha256)
 }
 
@@ -74,10 +74,10 @@ func (w *world) unlisted(p *pb.Plan) *pb.Plan {
 	return inline
 }
 
-// stored checks that the store has the spec and the file list of each job that is live, or can be
-// retried.
-func (b *checker) stored() {
-	for _, j := range b.truth.Jobs {
+// checkStored checks that the store has the spec and the file list of each job that is live, or can
+// be retried.
+func (b *checker) checkStored() {
+	for _, j := range b.durable.Jobs {
 		if j.Phase.Over() && !j.CanReopen() {
 			continue
 		}

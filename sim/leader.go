@@ -30,7 +30,7 @@ type leader struct {
 func (c *coordinator) lead(term plan.Term) {
 	c.w.note("lead "+c.name, uint64(term))
 	c.w.trace("%s leads in term %d", c.name, term)
-	c.w.checker.same(c)
+	c.w.checker.checkLeaderState(c)
 	durable := c.replica.State.Facts
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
@@ -43,15 +43,15 @@ func (c *coordinator) lead(term plan.Term) {
 
 // Decide steps the ledger for the dispatcher, and checks the decision.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {
-	l.w.trace("%s < %s", l.name, shown{e})
+	l.w.trace("%s < %s", l.name, printable{e})
 	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
 	for _, f := range d.Facts {
-		l.w.trace("%s   fact %s", l.name, shown{f})
+		l.w.trace("%s   fact %s", l.name, printable{f})
 	}
-	l.w.checker.stepped(l, &d)
+	l.w.checker.checkDecision(l, &d)
 	for _, o := range d.Orders {
 		if g, is := o.(ledger.Grant); is {
-			l.w.checker.granting(l, g)
+			l.w.checker.checkGrant(l, g)
 		}
 	}
 	l.wakeAt(d.Wake)
@@ -61,7 +61,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 // settle starts the log write for new facts and promises.
 func (l *leader) settle() {
 	l.dispatcher.Settle()
-	l.turn(nil)
+	l.stepLog(nil)
 }
 
 func (l *leader) wakeAt(at plan.Time) {
@@ -79,7 +79,7 @@ func (l *leader) wakeAt(at plan.Time) {
 
 // Do carries out an order for the dispatcher.
 func (l *leader) Do(o ledger.Order) {
-	l.w.trace("%s > %s", l.name, shown{o})
+	l.w.trace("%s > %s", l.name, printable{o})
 	l.w.seen[reflect.TypeOf(o).Name()]++
 	switch o := o.(type) {
 	case ledger.Grant:
@@ -116,7 +116,7 @@ func (l *leader) doInStore(o ledger.Order) {
 	case ledger.Pack:
 		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Pack"])
 		data := bytes.Clone(o.Data)
-		l.later(l.w.between(0, l.w.params.writing), func() {
+		l.later(l.w.between(0, l.w.params.storeLatency), func() {
 			if l.leader == l {
 				s.outputs[name] = data
 				l.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
@@ -135,7 +135,7 @@ func (l *leader) doInStore(o ledger.Order) {
 	case ledger.JobForgotten:
 		s.drop(jobName(o.Job))
 	}
-	l.w.checker.stored()
+	l.w.checker.checkStored()
 }
 
 func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
@@ -147,7 +147,7 @@ type work struct {
 	*pb.Lease
 	Fence   plan.Fence
 	Range   plan.Range
-	def     *def
+	def     *jobDef
 	plan    *pb.Plan
 	widened bool
 }
@@ -172,7 +172,7 @@ func (c *coordinator) ask(e func(plan.RequestID) ledger.Event, reply func(ledger
 	d := c.leader.dispatcher
 	c.step(e(d.Await(func(a ledger.Answer) {
 		d.Promise(func() {
-			c.w.checker.promised(a)
+			c.w.checker.checkAnswer(a)
 			reply(a)
 		})
 	})))

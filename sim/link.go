@@ -11,26 +11,26 @@ import (
 // link is a session's connection. Messages arrive in order. When it breaks, messages in transit are
 // lost, and each end notices after its own delay.
 type link struct {
-	w        *world
-	worker   *worker
-	life     int // of the worker
-	leader   *leader
-	reign    int // the life of the leader's process
-	session  session.Number
-	broken   bool
-	up, down moment // when the last message arrives
+	w          *world
+	worker     *worker
+	life       int // of the worker
+	leader     *leader
+	leaderLife int // the life of the leader's process
+	session    session.Number
+	broken     bool
+	up, down   moment // when the last message arrives
 }
 
 // dial opens a link to a coordinator, which answers if it leads.
 func (k *worker) dial(c *coordinator, n session.Number) {
-	l := &link{w: k.w, worker: k, life: k.life, reign: c.life, session: n}
+	l := &link{w: k.w, worker: k, life: k.life, leaderLife: c.life, session: n}
 	k.link = l
 	k.w.after(l.arrival(&l.up), func() {
 		if !c.alive {
 			l.deliver(session.Broken{Session: n})
 			return
 		}
-		c.run(l.reign, func() {
+		c.run(l.leaderLife, func() {
 			if c.leader == nil {
 				l.deliver(session.Broken{Session: n, Why: session.Elsewhere})
 				return
@@ -62,7 +62,7 @@ func (l *link) deliver(e session.Event) {
 func (l *link) send(do func()) {
 	l.w.after(l.arrival(&l.up), func() {
 		if !l.broken {
-			l.leader.run(l.reign, func() {
+			l.leader.run(l.leaderLife, func() {
 				if l.leader.coordinator.leader == l.leader {
 					do()
 				}
@@ -95,7 +95,7 @@ func (l *link) cut() {
 		return
 	}
 	l.w.after(l.notice(), func() {
-		c.run(l.reign, func() {
+		c.run(l.leaderLife, func() {
 			if c.coordinator.leader == c && c.links[k.id] == l {
 				delete(c.links, k.id)
 				c.step(ledger.SessionLost{Worker: k.id, Session: plan.SessionID(l.session)})

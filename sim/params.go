@@ -12,48 +12,48 @@ import (
 // params holds a world's sizes, times and fault rates.
 type params struct {
 	ledger        ledger.Config
-	grain         int64 // positions in a record
+	recordWidth   int64 // positions in a record
 	records       int   // the most records in a job
 	padding       int   // extra bytes in an output
 	large         float64
 	latency       time.Duration // the longest delay of a message
-	writing       time.Duration // the longest usual delay of the store
+	storeLatency  time.Duration // the longest usual delay of the store
 	snapshotBytes int
 
-	explores                                           bool          // hanging records never fill all slots
-	alone                                              bool          // there is one coordinator
+	isolatesHangs                                      bool          // hanging records never fill all slots
+	oneCoordinator                                     bool          // there is one coordinator
 	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong
-	calm                                               time.Duration // when the faults end
+	faultsEnd                                          time.Duration // when the faults end
 	storeFails, storeLags, lags, wrongTakeovers, twins float64
 	cuts, crashes, freezes, drains                     time.Duration // mean times between faults; none when 0
-	leaders, sleepers, falseGossip, cordons            time.Duration
+	leaderCrashes, leaderFreezes, falseGossip, cordons time.Duration
 	disks, outages                                     time.Duration
 }
 
 func (w *world) drawParams() params {
 	l := params{
-		grain: one(w, []int64{1, 1, 1, 3, 1 << 22, hugeGrain}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
-		latency: w.between(200*time.Microsecond, 20*time.Millisecond), writing: w.between(time.Microsecond, 20*time.Millisecond),
-		snapshotBytes: w.pick(0, 20_000), calm: w.between(20*time.Second, 60*time.Second),
+		recordWidth: one(w, []int64{1, 1, 1, 3, 1 << 22, hugeRecordWidth}), records: one(w, []int{30, 200, 200, 900}), large: one(w, []float64{0, 0.1, 1}),
+		latency: w.between(200*time.Microsecond, 20*time.Millisecond), storeLatency: w.between(time.Microsecond, 20*time.Millisecond),
+		snapshotBytes: w.pick(0, 20_000), faultsEnd: w.between(20*time.Second, 60*time.Second),
 	}
 	if w.chance(0.03) {
 		l.padding, l.large = 60<<10, 0
 	}
-	l.ledger = w.drawConfig(l.grain)
-	if l.explores = w.chance(0.3); l.explores {
+	l.ledger = w.drawConfig(l.recordWidth)
+	if l.isolatesHangs = w.chance(0.3); l.isolatesHangs {
 		l.ledger.LoneBytes, l.ledger.Race, l.ledger.Quotas, l.ledger.DefaultQuota = 1<<62, max(l.ledger.Race, 1), nil, 0
 	}
 	if w.chance(0.15) {
 		return l // a world without faults
 	}
 	if l.steady = w.chance(0.2); l.steady {
-		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race, l.explores = time.Minute, time.Minute, 100*time.Millisecond, 0, false
+		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race, l.isolatesHangs = time.Minute, time.Minute, 100*time.Millisecond, 0, false
 		often := w.between(3*time.Second, 20*time.Second)
 		switch w.pick(0, 2) {
 		case 0:
-			l.leaders = often
+			l.leaderCrashes = often
 		case 1:
-			l.alone, l.sleepers = true, often
+			l.oneCoordinator, l.leaderFreezes = true, often
 		case 2:
 			l.falseGossip = often
 		}
@@ -64,7 +64,7 @@ func (w *world) drawParams() params {
 	if w.chance(0.3) {
 		l.wrongTakeovers = 0.1
 	}
-	for _, mean := range []*time.Duration{&l.cuts, &l.crashes, &l.freezes, &l.drains, &l.leaders, &l.sleepers, &l.falseGossip, &l.cordons, &l.disks, &l.outages} {
+	for _, mean := range []*time.Duration{&l.cuts, &l.crashes, &l.freezes, &l.drains, &l.leaderCrashes, &l.leaderFreezes, &l.falseGossip, &l.cordons, &l.disks, &l.outages} {
 		if w.chance(0.5) {
 			*mean = w.between(3*time.Second, 40*time.Second)
 		}
@@ -73,7 +73,7 @@ func (w *world) drawParams() params {
 }
 
 // drawConfig draws ledger settings that are small enough for tiny jobs to reach every limit.
-func (w *world) drawConfig(grain int64) ledger.Config {
+func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	c := ledger.DefaultConfig()
 	c.Fleet.Lease = w.between(2*time.Second, 8*time.Second)
 	c.Fleet.Heartbeat = c.Fleet.Lease / time.Duration(w.pick(4, 10))
@@ -81,7 +81,7 @@ func (w *world) drawConfig(grain int64) ledger.Config {
 	c.Fleet.PauseAfter, c.Fleet.PauseMin, c.Fleet.PauseMax = w.pick(2, 4), w.between(100*time.Millisecond, time.Second), w.between(time.Second, 5*time.Second)
 	s := &c.Sizes
 	s.Target = w.between(100*time.Millisecond, 2*time.Second)
-	s.First, s.Min, s.Max = int64(w.pick(8, 60))*grain, int64(w.pick(1, 8))*grain, int64(w.pick(60, 600))*grain
+	s.First, s.Min, s.Max = int64(w.pick(8, 60))*recordWidth, int64(w.pick(1, 8))*recordWidth, int64(w.pick(60, 600))*recordWidth
 	s.FirstRecords, s.MinRecords, s.MaxRecords = s.First, s.Min, s.Max
 	s.MaxFiles, s.Exchange = w.pick(2, 20), int64(w.pick(20, 500))
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
@@ -91,7 +91,7 @@ func (w *world) drawConfig(grain int64) ledger.Config {
 	c.Stuck, c.StuckPart = w.between(2*time.Second, 20*time.Second), w.between(100*time.Millisecond, 2*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
 	c.PreemptAfter = c.Stuck / 2
-	c.LoneBytes = int64(w.pick(0, 1000)) * grain
+	c.LoneBytes = int64(w.pick(0, 1000)) * recordWidth
 	c.MergeFanIn, c.MergeBytes, c.InlineBytes = w.pick(2, 8), int64(w.pick(0, 2000)), w.pick(0, 2000)
 	if w.chance(0.4) {
 		c.Quotas, c.DefaultQuota = map[string]int{"ann": w.pick(1, 4)}, w.pick(0, 5)
@@ -116,7 +116,7 @@ func newWorld(seed uint64) *world {
 	w := emptyWorld(seed)
 	w.params = w.drawParams()
 	coordinators := w.pick(1, 3)
-	if w.params.alone {
+	if w.params.oneCoordinator {
 		coordinators = 1
 	}
 	w.populate(coordinators, w.pick(1, 6), w.pick(1, 6))
@@ -144,7 +144,7 @@ func (w *world) populate(coordinators, workers, jobs int) {
 func (w *world) drawWorker(i int) *worker {
 	k := &worker{process: process{w: w, name: fmt.Sprint("w", i+1)}, index: i, slots: w.pick(1, 4), speed: 0.3 + w.Float64(), drift: 0.01 * (2*w.Float64() - 1)}
 	k.id = plan.WorkerID(k.name)
-	if i == 0 && w.params.explores {
+	if i == 0 && w.params.isolatesHangs {
 		k.slots += 16 // more than the number of hanging records
 	}
 	if i == 0 || w.chance(0.5) {

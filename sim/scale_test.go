@@ -18,17 +18,17 @@ import (
 	"github.com/millrace/millrace/scripts/longtest"
 )
 
-var manyBatches = flag.Int("batches", 0, "batches in the job of TestScale; 40,000 when 0, or 100,000 in make long")
+var batchCount = flag.Int("batches", 0, "batches in the job of TestScale; 40,000 when 0, or 100,000 in make long")
 
 const (
-	crowdSize  = 10_000 // workers
-	crowdSlots = 2
-	fragments  = 1_000
+	fleetSize   = 10_000 // workers
+	workerSlots = 2
+	fragments   = 1_000
 )
 
-// crowd is ten thousand workers that do one job of very many batches: each takes
-// what it gets, and reports it some time later, in no order.
-type crowd struct {
+// largeFleet simulates ten thousand workers on one job with very many batches. They finish their
+// leases in random order.
+type largeFleet struct {
 	t       *testing.T
 	ledger  *ledger.Ledger
 	now     plan.Time
@@ -38,7 +38,7 @@ type crowd struct {
 	over    bool
 }
 
-func (c *crowd) step(e ledger.Event) {
+func (c *largeFleet) step(e ledger.Event) {
 	c.now++
 	c.dice = dice(c.dice)
 	d := c.ledger.Step(c.now, c.dice, e)
@@ -60,8 +60,8 @@ func (c *crowd) step(e ledger.Event) {
 	}
 }
 
-// report ends some lease.
-func (c *crowd) report(p *pb.Plan) {
+// report finishes a random lease.
+func (c *largeFleet) report(p *pb.Plan) {
 	i := int(c.dice % uint64(len(c.granted)))
 	g := c.granted[i]
 	last := len(c.granted) - 1
@@ -77,8 +77,8 @@ func (c *crowd) report(p *pb.Plan) {
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: g.Session, Leases: 1})
 }
 
-// size is how large a snapshot of the ledger is.
-func (c *crowd) size() int {
+// snapshotBytes returns the size of the ledger's snapshot.
+func (c *largeFleet) snapshotBytes() int {
 	b := c.ledger.State().Snapshot()
 	if _, err := state.Restore(b); err != nil {
 		c.t.Fatal(err)
@@ -86,18 +86,18 @@ func (c *crowd) size() int {
 	return len(b)
 }
 
-// TestScale shows that what the ledger holds follows fragments, leases and holes, and
-// not the batches that are done.
+// TestScale checks that the ledger's state grows with fragments, leases and gaps, but not with
+// finished batches.
 func TestScale(t *testing.T) {
 	config := ledger.DefaultConfig()
 	config.Fleet.Lease, config.Fleet.Gone, config.StandStill = time.Hour, time.Hour, 0
-	c := &crowd{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
-	for i := range crowdSize {
+	c := &largeFleet{t: t, now: 1, ledger: ledger.New(config, state.New(), 1, 1, 1)}
+	for i := range fleetSize {
 		id := plan.WorkerID(fmt.Sprintf("w%05d", i))
-		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: crowdSlots}})
-		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: crowdSlots})
+		c.step(ledger.WorkerAttached{Hello: workers.Hello{Worker: id, Session: 1, Incarnation: 1, Slots: workerSlots}})
+		c.step(ledger.CreditGranted{Worker: id, Session: 1, Leases: workerSlots})
 	}
-	batches := cmp.Or(*manyBatches, longtest.Size(40_000, 100_000))
+	batches := cmp.Or(*batchCount, longtest.Size(40_000, 100_000))
 	each := int64(batches / fragments)
 	p := &pb.Plan{Stages: []*pb.StagePlan{{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}}
 	for range fragments {
@@ -107,14 +107,14 @@ func TestScale(t *testing.T) {
 	most := 0
 	for next := 0; !c.over; {
 		if len(c.granted) == 0 {
-			t.Fatalf("after %d batches nothing is leased: %v", c.done, c.ledger.Explain(1))
+			t.Fatalf("no batch is leased after %d are done: %v", c.done, c.ledger.Explain(1))
 		}
 		if c.report(p); c.done >= next {
-			most, next = max(most, c.size()), next+batches/20
+			most, next = max(most, c.snapshotBytes()), next+batches/20
 		}
 	}
-	t.Logf("%d batches; at most %d bytes, in the end %d", c.done, most, c.size())
-	if limit := 3*state.FullPile + 150*(crowdSize*crowdSlots+fragments); most > limit {
-		t.Errorf("a snapshot has %d bytes, and should have at most %d", most, limit)
+	t.Logf("%d batches; largest snapshot %d bytes, last %d", c.done, most, c.snapshotBytes())
+	if limit := 3*state.FullPile + 150*(fleetSize*workerSlots+fragments); most > limit {
+		t.Errorf("a snapshot has %d bytes, want at most %d", most, limit)
 	}
 }

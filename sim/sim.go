@@ -17,34 +17,34 @@ const settleTime = 20 * time.Minute
 
 // Outcome is the result of one run.
 type Outcome struct {
-	// Marks are hashes of its events. The same seed gives the same marks.
-	Marks []uint64
+	// Hashes identify the run's events. The same seed gives the same hashes.
+	Hashes []uint64
 	// Fault is the first fault that the checker found, or nil.
 	Fault error
 	// Seen counts the events by kind.
 	Seen map[string]int
 }
 
-// Run simulates the world of a seed. It passes a trace to text, unless that is nil.
-func Run(seed uint64, text func(string)) (o Outcome) {
+// Run simulates the world of a seed. It passes a trace to tracer, unless that is nil.
+func Run(seed uint64, tracer func(string)) (o Outcome) {
 	w := newWorld(seed)
-	w.text = text
+	w.tracer = tracer
 	defer func() {
-		if p := recover(); p != nil && text == nil {
-			o = Outcome{w.marks, fmt.Errorf("after %v: panic: %v", w.now, p), w.seen}
+		if p := recover(); p != nil && tracer == nil {
+			o = Outcome{w.hashes, fmt.Errorf("after %v: panic: %v", w.now, p), w.seen}
 		} else if p != nil {
 			panic(p)
 		}
 	}()
 	w.begin()
-	if !w.run(w.params.calm+settleTime+w.hangTime(), w.settled) {
-		w.checker.fail("it does not settle: %s", w.unsettled())
+	if !w.run(w.params.faultsEnd+settleTime+w.hangTime(), w.settled) {
+		w.checker.fail("the world does not settle: %s", w.unsettled())
 	}
 	w.run(w.now+time.Minute, func() bool { return false })
 	if w.checker.fault == nil {
-		w.checker.settled()
+		w.checker.checkFinalState()
 	}
-	return Outcome{w.marks, w.checker.fault, w.seen}
+	return Outcome{w.hashes, w.checker.fault, w.seen}
 }
 
 func emptyWorld(seed uint64) *world {
@@ -62,7 +62,7 @@ func (w *world) hangTime() (total time.Duration) {
 		s := c.def.settings
 		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
 		for _, f := range c.def.flaws {
-			if f.how == hangs {
+			if f.kind == hangs {
 				total += 2 * time.Duration(timeouts) * s.Limits.GetBatchTimeout().AsDuration()
 			}
 		}
@@ -90,7 +90,7 @@ func (w *world) unsettled() string {
 		if !c.over {
 			fmt.Fprintf(&s, "client %d waits for job %d", c.def.number, c.id)
 			if l := w.leader(); l != nil {
-				fmt.Fprintf(&s, ", which waits since %v", l.leader.ledger.Explain(c.id))
+				fmt.Fprintf(&s, ", which is blocked by %v", l.leader.ledger.Explain(c.id))
 			}
 			s.WriteString("; ")
 		}
@@ -98,10 +98,10 @@ func (w *world) unsettled() string {
 	return s.String()
 }
 
-// shown formats an event, an order or a fact.
-type shown struct{ any }
+// printable formats an event, an order or a fact.
+type printable struct{ any }
 
-func (s shown) String() string {
+func (s printable) String() string {
 	switch v := s.any.(type) {
 	case ledger.Grant:
 		return fmt.Sprintf("Grant to %s: %+v", v.Worker, v.Lease)

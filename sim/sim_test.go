@@ -13,7 +13,7 @@ import (
 
 var (
 	firstSeed = flag.Uint64("seed", 1, "the first seed")
-	manySeeds = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
+	seedCount = flag.Int("seeds", 0, "how many seeds; 40 when 0, or 300 in make long")
 	onlyFirst = flag.Bool("first", false, "stop at the first fault")
 )
 
@@ -22,22 +22,22 @@ const alwaysTwice, twiceEvery = 300, 50
 
 // TestSeeds simulates worlds. Two runs of a seed must have the same events.
 func TestSeeds(t *testing.T) {
-	seeds := cmp.Or(*manySeeds, longtest.Size(40, 300))
-	var text func(string)
+	seeds := cmp.Or(*seedCount, longtest.Size(40, 300))
+	var tracer func(string)
 	if seeds == 1 && testing.Verbose() {
-		text = func(line string) { fmt.Println(line) }
+		tracer = func(line string) { fmt.Println(line) }
 	}
 	var lock sync.Mutex
 	failed, seen := 0, map[string]int{}
 	longtest.EachSeed(*firstSeed, seeds, func(seed uint64) bool {
 		got := Run(seed, nil)
-		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Marks, Run(seed, text).Marks) {
+		if twice := seed-*firstSeed < alwaysTwice || seed%twiceEvery == 0; twice && !slices.Equal(got.Hashes, Run(seed, tracer).Hashes) {
 			t.Errorf("seed %d: two runs differ", seed)
 		}
 		lock.Lock()
 		defer lock.Unlock()
-		for what, n := range got.Seen {
-			seen[what] += n
+		for kind, n := range got.Seen {
+			seen[kind] += n
 		}
 		if got.Fault != nil {
 			t.Errorf("%v\nreplay: go test ./sim -run TestSeeds -seed=%d -seeds=1 -v", got.Fault, seed)

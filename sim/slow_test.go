@@ -11,31 +11,30 @@ import (
 	"github.com/millrace/millrace/scripts/longtest"
 )
 
-// TestSlowWorker has four workers do one job, of which one is ten times slower, and three
-// that are alike. The slow one must not hold it up, nor must much be done twice.
-func TestSlowWorker(t *testing.T) {
+// A fourth worker that is ten times slower must not delay a job, or cause much repeated work.
+func TestSlowWorkerDoesNotDelayJob(t *testing.T) {
 	seeds := longtest.Size[float64](20, 100)
 	var ratios, extra float64
 	for seed := range uint64(seeds) {
-		three, _ := slowWorld(seed, 3)
-		four, again := slowWorld(seed, 4)
+		three, _ := runWithSlowWorker(seed, 3)
+		four, repeated := runWithSlowWorker(seed, 4)
 		ratio := four.Seconds() / three.Seconds()
-		if ratio > 1.25 || again > 0.05 {
-			t.Logf("seed %d: %v in place of %v (%.2f), and %.1f%% done twice", seed, four, three, ratio, 100*again)
+		if ratio > 1.25 || repeated > 0.05 {
+			t.Logf("seed %d: %v with the slow worker, %v without (%.2f); %.1f%% of the records read twice", seed, four, three, ratio, 100*repeated)
 		}
-		ratios, extra = ratios+ratio, extra+again
+		ratios, extra = ratios+ratio, extra+repeated
 	}
-	t.Logf("a job takes %.2f times as long, and %.1f%% are done twice", ratios/seeds, 100*extra/seeds)
+	t.Logf("a job takes %.2f times as long, and %.1f%% of its records are read twice", ratios/seeds, 100*extra/seeds)
 	if ratios/seeds > 1.25 || extra/seeds > 0.05 {
-		t.Error("it should be at most 1.25 times, and 5%")
+		t.Error("want at most 1.25 times as long, and at most 5% read twice")
 	}
 }
 
-// slowWorld lets so many workers do a job of some shape, the last of four slowly, and
-// returns how long that takes, and which part of the records is read more than once.
-func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
+// runWithSlowWorker runs a random job on some workers, of which the fourth is slow. It returns the
+// job's duration, and the share of records that are read more than once.
+func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated float64) {
 	w := emptyWorld(seed)
-	w.params = params{ledger: ledger.DefaultConfig(), grain: 1, latency: time.Millisecond, writing: time.Millisecond, calm: time.Hour, records: 1}
+	w.params = params{ledger: ledger.DefaultConfig(), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
 	w.params.ledger.Sizes.First, w.params.ledger.Sizes.Min = 1000, 10 // bytes, of one record each
 	w.populate(1, 4, 0)
 	slots := w.pick(1, 4)
@@ -46,8 +45,8 @@ func slowWorld(seed uint64, workers int) (took time.Duration, again float64) {
 	w.workers = w.workers[:workers]
 	records := w.pick(1000, 50_000)
 	none := make([]int, records+1)
-	d := &def{
-		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, slow: w.between(time.Millisecond, 10*time.Millisecond),
+	d := &jobDef{
+		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, perRecord: w.between(time.Millisecond, 10*time.Millisecond),
 		plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
 	}
 	if w.chance(0.3) {

@@ -11,7 +11,7 @@ import (
 // This file is the checker's model of a plan's stages, and of their inputs.
 
 // planned records a job's stages.
-func (b *checker) planned(j *record, f *facts.RangeDone) {
+func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
 	if j.before != nil {
 		again := plan.Copy(f.Plan)
 		again.Fragments, again.FileList = j.plan.Fragments, nil
@@ -19,19 +19,19 @@ func (b *checker) planned(j *record, f *facts.RangeDone) {
 		return
 	}
 	if planName(f.Plan)>>32 != uint64(j.def.number) {
-		b.fail("job %d has the plan of another one", f.Range.Job)
+		b.fail("job %d has another job's plan", f.Range.Job)
 	}
 	j.plan, j.stages = b.w.unlisted(f.Plan), nil
 	j.setTail(0, f.Plan.Stages)
 }
 
 // setTail replaces the stages after the first n by new ones.
-func (j *record) setTail(n int, tail []*pb.StagePlan) {
+func (j *jobModel) setTail(n int, tail []*pb.StagePlan) {
 	p := plan.Copy(j.plan)
 	p.Stages = slices.Concat(p.Stages[:n], tail)
 	j.plan, j.stages = p, slices.Clone(j.stages[:n])
 	for i, s := range tail {
-		t := tally{width: plan.Position(max(s.Partitions, 1))}
+		t := stageModel{width: plan.Position(max(s.Partitions, 1))}
 		if s.PrefixLimit != nil && *s.PrefixLimit == 0 {
 			t.width = 0
 		} else if scans(p, n+i+1) {
@@ -43,17 +43,17 @@ func (j *record) setTail(n int, tail []*pb.StagePlan) {
 }
 
 // scanned returns the done ranges of all scanning stages.
-func (j *record) scanned() (list []win) {
+func (j *jobModel) scanned() (list []doneRange) {
 	for i, t := range j.stages {
 		if scans(j.plan, i+1) {
-			list = append(list, t.won...)
+			list = append(list, t.done...)
 		}
 	}
 	return list
 }
 
 // reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
-func (b *checker) reopened(j *record, committed bool) {
+func (b *checker) reopened(j *jobModel, committed bool) {
 	j.over = false
 	switch {
 	case j.done:
@@ -61,7 +61,7 @@ func (b *checker) reopened(j *record, committed bool) {
 	case len(j.scanned()) == 0: // it is planned again
 		j.stages = nil
 		return
-	case !slices.ContainsFunc(j.scanned(), func(x win) bool { return x.aside }):
+	case !slices.ContainsFunc(j.scanned(), func(x doneRange) bool { return x.aside }):
 		return
 	}
 	old, beforeCommit := j.stages, 0
@@ -78,10 +78,10 @@ func (b *checker) reopened(j *record, committed bool) {
 		if !scans(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
-		t := tally{old[i].width, slices.DeleteFunc(slices.Clone(old[i].won), func(x win) bool { return x.aside })}
-		for n := range t.won {
+		t := stageModel{old[i].width, slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
-				t.won[n].left = nil
+				t.done[n].pieces = nil
 			}
 		}
 		j.stages[i] = t
@@ -89,7 +89,7 @@ func (b *checker) reopened(j *record, committed bool) {
 }
 
 // outputsOf returns the winning outputs of the stages of a read.
-func (j *record) outputsOf(r *pb.Read) (list []piece) {
+func (j *jobModel) outputsOf(r *pb.Read) (list []piece) {
 	for _, n := range r.Stages {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
 	}
@@ -98,7 +98,7 @@ func (j *record) outputsOf(r *pb.Read) (list []piece) {
 
 // inputHash returns what an attempt at a stage must have read, apart from its files and its
 // forwarded outputs.
-func (j *record) inputHash(stage int) uint64 {
+func (j *jobModel) inputHash(stage int) uint64 {
 	h := stageHash(j.plan, stage)
 	for _, r := range readsOf(j.plan, stage) {
 		if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
@@ -108,9 +108,10 @@ func (j *record) inputHash(stage int) uint64 {
 	return h
 }
 
-// completed checks a stage that has just finished. Each forwarded output must have gone to exactly
-// one batch, in order. Outputs that no later stage reads must be dropped, unless a retry may use them.
-func (b *checker) completed(j *record, r plan.Range) {
+// checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to
+// exactly one batch, in order. Outputs that no later stage reads must be dropped, unless a retry
+// may use them.
+func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 	t := &j.stages[r.Stage-1]
 	for i, read := range readsOf(j.plan, r.Stage) {
 		if read.Mode != pb.ReadMode_READ_MODE_FORWARD || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
@@ -121,7 +122,7 @@ func (b *checker) completed(j *record, r plan.Range) {
 			got = append(got, b.inputs[p.Attempt][i]...)
 		}
 		if want := j.outputsOf(read); !slices.Equal(got, want) {
-			b.fail("stage %d of job %d was forwarded %v in place of %v", r.Stage, r.Job, got, want)
+			b.fail("stage %d of job %d got the forwarded outputs %v, want %v", r.Stage, r.Job, got, want)
 		}
 	}
 	needed := map[int]bool{len(j.stages): true}
@@ -132,7 +133,7 @@ func (b *checker) completed(j *record, r plan.Range) {
 			}
 		}
 	}
-	for n, g := range b.truth.Job(r.Job).Stages[:r.Stage+1] {
+	for n, g := range b.durable.Job(r.Job).Stages[:r.Stage+1] {
 		forRetry := scans(j.plan, n) && !maxBad(j.def.settings).None()
 		if g.Bytes > 0 && !needed[n] && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
@@ -141,14 +142,14 @@ func (b *checker) completed(j *record, r plan.Range) {
 }
 
 // records returns the records that begin in a range of a scanning stage.
-func (b *checker) records(j *record, stage int, from, to plan.Position) (int, int) {
+func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, int) {
 	start, _ := boundsOf(j.plan, stage)
 	return b.w.recordsOf(start+from, start+to)
 }
 
-// counted checks a job's counters and dead letters against the records in its done ranges.
-func (b *checker) counted(j *record, id plan.JobID) {
-	job, bad := b.truth.Job(id), 0
+// checkCounters checks a job's counters and dead letters against the records in its done ranges.
+func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
+	job, bad := b.durable.Job(id), 0
 	for i, t := range j.stages {
 		if !scans(j.plan, i+1) {
 			continue
@@ -157,7 +158,7 @@ func (b *checker) counted(j *record, id plan.JobID) {
 			return
 		}
 		var in, out, skipped int
-		for _, x := range t.won {
+		for _, x := range t.done {
 			from, to := b.records(j, i+1, x.from, x.to)
 			if in += to - from; x.aside {
 				skipped += to - from
@@ -166,11 +167,11 @@ func (b *checker) counted(j *record, id plan.JobID) {
 			out, skipped = out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
 		}
 		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
-			b.fail("job %d has counted %+v, and is %d in, %d out, %d skipped", id, sum, in, out, skipped)
+			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
 		bad += skipped
 	}
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
-		b.fail("job %d has %d dead letters, and has set %d records aside", id, letters, bad)
+		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
 	}
 }

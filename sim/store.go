@@ -24,7 +24,7 @@ var errStore = errors.New("the store fails")
 
 // soon runs a function after the store's delay.
 func (s *store) soon(do func()) {
-	d := s.w.between(0, s.w.params.writing)
+	d := s.w.between(0, s.w.params.storeLatency)
 	if s.w.fails(s.w.params.storeLags) {
 		d = s.w.between(0, 10*time.Second)
 	}
@@ -56,7 +56,7 @@ func (s *store) do(o consensus.Order, answer func(consensus.Answer)) {
 			if !s.fails() {
 				data, _ := io.ReadAll(snapshot.Content())
 				s.log[snapshot.Ref().Object()], err = data, nil
-				s.w.checker.kept(snapshot)
+				s.w.checker.checkSnapshot(snapshot)
 			}
 			s.soon(func() { answer(snapshot.Saved(err)) })
 		})
@@ -73,7 +73,7 @@ func (s *store) create(o consensus.Create, answer func(error)) {
 			return errStore
 		}
 		s.log[name] = o.Data
-		s.w.checker.written(o.Number, o.Data)
+		s.w.checker.checkEntry(o.Number, o.Data)
 		return nil
 	}
 	switch {
@@ -126,6 +126,6 @@ func (s *store) read(o *pb.Output) ([]piece, bool) {
 	if o.GetObject() == "" {
 		return decodePieces(o.GetData()), true
 	}
-	b, there := s.outputs[o.Object]
-	return decodePieces(b), there
+	b, exists := s.outputs[o.Object]
+	return decodePieces(b), exists
 }

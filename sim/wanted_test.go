@@ -9,16 +9,16 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// TestWanted has an operator give a fleet as many workers as are wanted, once a minute. That is
-// right within two steps and stays so, and the job is done in time.
-func TestWanted(t *testing.T) {
+// An autoscaler resizes the fleet to Wanted every 30 seconds. The size is stable after two steps,
+// and the job finishes in time.
+func TestWantedSlotsConverge(t *testing.T) {
 	const end, step = 6 * time.Minute, time.Minute / 2
 	for seed := range uint64(3) {
-		w := hungryWorld(seed)
+		w := saturatedWorld(seed)
 		w.clients = w.clients[:1]
 		d := w.clients[0].def
 		d.settings = &facts.Settings{FinishBy: int64(w.coordinators[0].clock().Add(end))}
-		d.slow = w.between(5*time.Millisecond, 20*time.Millisecond)
+		d.perRecord = w.between(5*time.Millisecond, 20*time.Millisecond)
 		w.workers = w.workers[:0]
 		grow := func() {
 			k := w.drawWorker(len(w.workers))
@@ -56,7 +56,7 @@ func TestWanted(t *testing.T) {
 		settled := float64(history[2])
 		for i, wanted := range history[2:max(len(history)*3/4, 3)] {
 			if math.Abs(float64(wanted)-settled) > 0.2*settled+1 {
-				t.Errorf("seed %d: after step %d %d workers are wanted, and %g were before: %v", seed, i+2, wanted, settled, history)
+				t.Errorf("seed %d: step %d: got %d wanted workers, want about %g: %v", seed, i+2, wanted, settled, history)
 				break
 			}
 		}

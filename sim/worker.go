@@ -18,18 +18,18 @@ import (
 // worker is a simulated machine. Each of its processes runs the real session on simulated data.
 type worker struct {
 	process
-	id         plan.WorkerID
-	index      int
-	slots      int
-	labels     map[string]string
-	processors []string
-	speed      float64
-	drift      float64 // of its clock
-	full, sick bool    // its disk is full; all its attempts fail
-	old        bool    // it can't read stored specs or file lists
-	lost       bool    // it is frozen or dead for good
-	twin       *worker // another worker with the same name
-	opinion    pb.GossipOpinion
+	id           plan.WorkerID
+	index        int
+	slots        int
+	labels       map[string]string
+	processors   []string
+	speed        float64
+	drift        float64 // of its clock
+	full, broken bool    // its disk is full; all its attempts fail
+	old          bool    // it can't read stored specs or file lists
+	lost         bool    // it is frozen or dead permanently
+	twin         *worker // another worker with the same name
+	opinion      pb.GossipOpinion
 
 	incarnation uint64
 	machine     *session.Machine
@@ -67,7 +67,7 @@ func (k *worker) start() {
 	k.step(session.Ticked{})
 }
 
-// stop ends the process. The opinion says whether it left or died.
+// stop ends the process. The opinion is LEFT or DEAD.
 func (k *worker) stop(opinion pb.GossipOpinion) {
 	k.end()
 	if k.link != nil {
@@ -76,7 +76,7 @@ func (k *worker) stop(opinion pb.GossipOpinion) {
 	if opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT {
 		k.gossip(opinion)
 	} else {
-		k.w.after(k.w.between(0, 3*time.Second), k.truth)
+		k.w.after(k.w.between(0, 3*time.Second), k.correctGossip)
 	}
 	k.w.after(k.w.between(0, 15*time.Second), k.revive)
 }
@@ -89,9 +89,9 @@ func (k *worker) revive() {
 
 // step gives the session an event, and carries out its effects.
 func (k *worker) step(e session.Event) {
-	k.w.trace("    %s < %s", k.name, shown{e})
+	k.w.trace("    %s < %s", k.name, printable{e})
 	if r, is := e.(session.Received); is {
-		k.w.checker.received(k, r.Response)
+		k.w.checker.checkResponse(k, r.Response)
 	}
 	life := k.life
 	for _, effect := range k.machine.Step(k.clock(), k.w.Uint64(), e) {
@@ -102,7 +102,7 @@ func (k *worker) step(e session.Event) {
 }
 
 func (k *worker) do(e session.Effect) {
-	k.w.trace("    %s > %s", k.name, shown{e})
+	k.w.trace("    %s > %s", k.name, printable{e})
 	k.w.seen[reflect.TypeOf(e).Name()]++
 	switch e := e.(type) {
 	case session.Connect:
@@ -116,9 +116,9 @@ func (k *worker) do(e session.Effect) {
 		k.dial(c, e.Session)
 	case session.Send:
 		l := k.link
-		l.send(func() { l.heard(e.Message) })
+		l.send(func() { l.receive(e.Message) })
 	case session.SendHeartbeat:
-		k.beat(e)
+		k.sendHeartbeat(e)
 	case session.Start:
 		k.launch(&attempt{work: e.Lease.Work.(work)})
 	case session.Kill:
@@ -142,7 +142,7 @@ func (k *worker) do(e session.Effect) {
 	}
 }
 
-func (k *worker) beat(e session.SendHeartbeat) {
+func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 	b := ledger.Heartbeat{Worker: k.id, Session: plan.SessionID(e.Session), Sequence: e.Sequence}
 	for _, a := range k.attempts {
 		if e.Progress {
@@ -153,8 +153,8 @@ func (k *worker) beat(e session.SendHeartbeat) {
 	l.send(func() { l.leader.step(b) })
 }
 
-// heard converts a worker's message into ledger events.
-func (l *link) heard(m session.Message) {
+// receive converts a worker's message into ledger events.
+func (l *link) receive(m session.Message) {
 	k, c, n := l.worker, l.leader.coordinator, plan.SessionID(l.session)
 	if m.Attach != nil {
 		l.leader.arriving = l
@@ -192,7 +192,7 @@ func outcomeOf(o session.Outcome) *pb.Outcome {
 func (k *worker) launch(a *attempt) {
 	k.attempts = append(k.attempts, a)
 	k.w.note("run", uint64(k.index), a.Fence.Lease)
-	k.w.checker.started(k, a)
+	k.w.checker.checkStart(k, a)
 	a.began = k.w.now
 	k.later(k.duration(a), func() {
 		switch {
@@ -202,7 +202,7 @@ func (k *worker) launch(a *attempt) {
 		default:
 			o := k.compute(a)
 			o.Elapsed = durationpb.New(k.w.now - a.began)
-			a.def.worked += (k.w.now - a.began) * time.Duration(a.Slots)
+			a.def.slotTime += (k.w.now - a.began) * time.Duration(a.Slots)
 			k.finish(a, o)
 		}
 	})
@@ -238,13 +238,13 @@ func (k *worker) gossip(o pb.GossipOpinion) {
 	k.opinion = o
 	for _, c := range k.w.coordinators {
 		c.later(k.w.between(0, 500*time.Millisecond), func() {
-			c.hear(ledger.Gossiped{Worker: k.id, Incarnation: k.incarnation, Opinion: k.opinion})
+			c.recordGossip(ledger.Gossiped{Worker: k.id, Incarnation: k.incarnation, Opinion: k.opinion})
 		})
 	}
 }
 
-// truth spreads the correct opinion.
-func (k *worker) truth() {
+// correctGossip spreads the correct opinion.
+func (k *worker) correctGossip() {
 	switch {
 	case k.alive && (k.lost || !k.frozen):
 		k.gossip(pb.GossipOpinion_GOSSIP_OPINION_ALIVE)

@@ -16,10 +16,10 @@ type world struct {
 	*rand.Rand
 	now    moment
 	agenda agenda
-	marks  []uint64       // hashes of events; equal for two runs of a seed
+	hashes []uint64       // hashes of events; equal for two runs of a seed
 	seen   map[string]int // events counted by kind
 	lost   int            // how many processes died or froze
-	text   func(string)   // gets the trace; nil for none
+	tracer func(string)   // gets the trace; nil for none
 
 	params       params
 	faulty       bool // faults may happen
@@ -32,8 +32,8 @@ type world struct {
 	lists        map[string][]*pb.Fragment // the content of file lists, by object
 }
 
-// planned is a scheduled function.
-type planned struct {
+// scheduled is a scheduled function.
+type scheduled struct {
 	at  moment
 	seq uint64 // orders functions at the same moment
 	do  func()
@@ -41,7 +41,7 @@ type planned struct {
 
 // agenda is a heap of scheduled functions.
 type agenda struct {
-	heap []planned
+	heap []scheduled
 	seq  uint64
 }
 
@@ -52,15 +52,15 @@ func (a *agenda) before(i, j int) bool {
 
 func (a *agenda) add(at moment, do func()) {
 	a.seq++
-	a.heap = append(a.heap, planned{at, a.seq, do})
+	a.heap = append(a.heap, scheduled{at, a.seq, do})
 	for i := len(a.heap) - 1; i > 0 && a.before(i, (i-1)/2); i = (i - 1) / 2 {
 		a.heap[i], a.heap[(i-1)/2] = a.heap[(i-1)/2], a.heap[i]
 	}
 }
 
-func (a *agenda) take() planned {
+func (a *agenda) take() scheduled {
 	first, last := a.heap[0], len(a.heap)-1
-	a.heap[0], a.heap[last] = a.heap[last], planned{}
+	a.heap[0], a.heap[last] = a.heap[last], scheduled{}
 	a.heap = a.heap[:last]
 	for i := 0; 2*i+1 < last; {
 		child := 2*i + 1
@@ -121,20 +121,20 @@ func dice(parts ...uint64) uint64 {
 	return h
 }
 
-// note counts an event, and adds its hash to the marks.
-func (w *world) note(what string, numbers ...uint64) {
-	w.seen[what]++
+// note counts an event, and records its hash.
+func (w *world) note(kind string, numbers ...uint64) {
+	w.seen[kind]++
 	h := uint64(w.now)
-	for i := range len(what) {
-		h = (h ^ uint64(what[i])) * 0x100000001b3
+	for i := range len(kind) {
+		h = (h ^ uint64(kind[i])) * 0x100000001b3
 	}
-	w.marks = append(w.marks, dice(append(numbers, h)...))
+	w.hashes = append(w.hashes, dice(append(numbers, h)...))
 }
 
 // trace writes a line of the trace, if there is a reader.
 func (w *world) trace(format string, args ...any) {
-	if w.text != nil {
-		w.text(fmt.Sprintf("%9.4f ", w.now.Seconds()) + fmt.Sprintf(format, args...))
+	if w.tracer != nil {
+		w.tracer(fmt.Sprintf("%9.4f ", w.now.Seconds()) + fmt.Sprintf(format, args...))
 	}
 }
 

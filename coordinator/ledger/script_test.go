@@ -202,6 +202,9 @@ func (h *harness) run(line string) []string {
 		h.printWorkers()
 	case "wanted":
 		h.output = append(h.output, fmt.Sprintf("%d slots", h.l.Wanted(h.at)))
+	case "remaining":
+		v, _ := h.l.Job(h.job(a), h.at)
+		h.output = append(h.output, v.Stats.Remaining.String())
 	case "job":
 		h.output = append(h.output, h.describe(h.job(a)))
 	case "result":

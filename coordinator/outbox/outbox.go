@@ -41,7 +41,11 @@ func (b *Box) Put(m *pb.SessionResponse) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.wake()
-	if b.slow = b.slow || count(b.waiting) > b.limit; b.slow {
+	queued := count(b.waiting)
+	for _, closed := range b.before {
+		queued += count(closed)
+	}
+	if b.slow = b.slow || queued > b.limit; b.slow {
 		return ErrSlow
 	}
 	if reopens(b.waiting, m) {

@@ -77,6 +77,16 @@ func TestSlowWorkerGetsErrSlow(t *testing.T) {
 	}
 }
 
+func TestRetriedJobsCountTowardTheLimit(t *testing.T) {
+	b := New(16)
+	for range 16 {
+		if b.Put(&pb.SessionResponse{Jobs: []*pb.JobContext{{Job: 1}}, EndedJobs: []uint64{1}}) != nil {
+			return
+		}
+	}
+	t.Error("32 items were queued, want ErrSlow after 16")
+}
+
 func TestTakenItemsMakeRoom(t *testing.T) {
 	b := New(2)
 	for range 10 {

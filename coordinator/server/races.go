@@ -45,7 +45,10 @@ func (r *storeRaces) meet(ctx context.Context, m gossip.Member) {
 		err := store.Race(ctx, r.store, r.self.pair(other))
 		switch {
 		case errors.Is(err, store.ErrUnfit) && other.incarnation < r.self.incarnation:
-			r.unfit <- fmt.Errorf("another coordinator, %s, uses the same store: %w", m.Name, err)
+			select {
+			case r.unfit <- fmt.Errorf("another coordinator, %s, uses the same store: %w", m.Name, err):
+			default: // one error is enough to stop
+			}
 		case errors.Is(err, context.DeadlineExceeded):
 			r.logger.Warn("another coordinator of this fleet seems to use a different store: unless it has just stopped, jobs and "+
 				"workers are split between the two; stop one of them, or give both the same --store", "name", m.Name, "addresses", m.Addresses)

@@ -2,9 +2,11 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/dispatch"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
@@ -39,6 +41,9 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 	}
 	if err != nil {
 		return report, err
+	}
+	if errors.Is(replicaErr, state.ErrNewer) { // the store may be intact
+		return report, replicaErr
 	}
 	if replicaErr != nil {
 		report.Readable = false

@@ -130,7 +130,7 @@ func (s *fleetService) DescribeCoordinator(ctx context.Context, _ *pb.DescribeCo
 // describe says whether this coordinator leads, and if not, why it doesn't take over.
 func (o *owner) describe() *pb.DescribeCoordinatorResponse {
 	s := &o.standby
-	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led))}
+	state := &pb.DescribeCoordinatorResponse{Leads: o.leader != nil, Term: uint64(max(s.term, s.led)), Version: o.c.config.Version}
 	switch {
 	case o.stalled != nil:
 		state.Reason = api.AsError(o.stalled).Message

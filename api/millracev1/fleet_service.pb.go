@@ -909,7 +909,7 @@ type DrainCoordinatorResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The address of the leader that stops.
 	Ends string `protobuf:"bytes,1,opt,name=ends,proto3" json:"ends,omitempty"`
-	// The address of a standby.
+	// The address of a standby. If there are several, another one may take over.
 	Next          string `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1004,7 +1004,9 @@ type DescribeCoordinatorResponse struct {
 	// The latest term that it has read in the log or begun.
 	Term uint64 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// Why it doesn't lead, or why it can't serve as the leader; empty for a healthy leader.
-	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The version of its binary. Older coordinators leave it empty.
+	Version       string `protobuf:"bytes,4,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1056,6 +1058,13 @@ func (x *DescribeCoordinatorResponse) GetTerm() uint64 {
 func (x *DescribeCoordinatorResponse) GetReason() string {
 	if x != nil {
 		return x.Reason
+	}
+	return ""
+}
+
+func (x *DescribeCoordinatorResponse) GetVersion() string {
+	if x != nil {
+		return x.Version
 	}
 	return ""
 }
@@ -1305,11 +1314,12 @@ const file_millrace_v1_fleet_service_proto_rawDesc = "" +
 	"\x18DrainCoordinatorResponse\x12\x12\n" +
 	"\x04ends\x18\x01 \x01(\tR\x04ends\x12\x12\n" +
 	"\x04next\x18\x02 \x01(\tR\x04next\"\x1c\n" +
-	"\x1aDescribeCoordinatorRequest\"_\n" +
+	"\x1aDescribeCoordinatorRequest\"y\n" +
 	"\x1bDescribeCoordinatorResponse\x12\x14\n" +
 	"\x05leads\x18\x01 \x01(\bR\x05leads\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
-	"\x06reason\x18\x03 \x01(\tR\x06reason\"4\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x18\n" +
+	"\aversion\x18\x04 \x01(\tR\aversion\"4\n" +
 	"\n" +
 	"BanRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +

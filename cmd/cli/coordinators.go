@@ -15,6 +15,7 @@ type coordinatorJSON struct {
 	Address string `json:"address"`
 	State   string `json:"state"`
 	Term    uint64 `json:"term"`
+	Version string `json:"version,omitempty"`
 	Reason  string `json:"reason,omitempty"`
 }
 
@@ -31,11 +32,11 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 	}
 	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
 		var list []coordinatorJSON
-		t := &table{columns: []column{{title: "ADDRESS"}, {title: "STATE"}, {title: "TERM", right: true}, {title: "WHY"}}}
+		t := &table{columns: []column{{title: "ADDRESS"}, {title: "STATE"}, {title: "TERM", right: true}, {title: "VERSION"}, {title: "WHY"}}}
 		for address := range strings.SplitSeq(l.server, ",") {
 			c := describeCoordinator(ctx, address, l.tls)
 			list = append(list, c)
-			t.add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Reason)
+			t.add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Version, c.Reason)
 		}
 		if a.json {
 			return a.printJSON(list)
@@ -48,17 +49,17 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 func describeCoordinator(ctx context.Context, address string, tls identity.Files) coordinatorJSON {
 	client, err := dial(address, tls)
 	if err != nil {
-		return coordinatorJSON{address, "unknown", 0, err.Error()}
+		return coordinatorJSON{address, "unknown", 0, "", err.Error()}
 	}
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(ctx, connectWithin)
 	defer cancel()
 	switch c, err := client.DescribeCoordinator(ctx); {
 	case err != nil:
-		return coordinatorJSON{address, "unknown", 0, undressed(err)}
+		return coordinatorJSON{address, "unknown", 0, "", undressed(err)}
 	case c.GetLeads():
-		return coordinatorJSON{address, "leader", c.GetTerm(), c.GetReason()}
+		return coordinatorJSON{address, "leader", c.GetTerm(), c.GetVersion(), c.GetReason()}
 	default:
-		return coordinatorJSON{address, "standby", c.GetTerm(), c.GetReason()}
+		return coordinatorJSON{address, "standby", c.GetTerm(), c.GetVersion(), c.GetReason()}
 	}
 }

@@ -344,7 +344,7 @@ func TestCoordinatorsAreDescribed(t *testing.T) {
 	c := place(t, nil).cluster()
 	c.workers() // waits until it leads
 	got := c.ask("coordinators", "--server", c.coordinator.told["listen"]+",127.0.0.1:1")
-	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
+	if want := regexp.MustCompile(`(?m)^127\S+ +leader +1 +\d\S+ *\n127.0.0.1:1 +unknown +0 .*refused`); got.status != 0 || !want.MatchString(got.stdout) {
 		t.Errorf("%+v", got)
 	}
 }

@@ -207,7 +207,7 @@ func (a *app) tellHandover(ends, next string) error {
 	if a.json {
 		return a.printLine(map[string]string{"ends": ends, "next": next})
 	}
-	return a.print("%s is stopping, and %s takes over\n", ends, next)
+	return a.print("%s is stopping, and %s or another standby takes over\n", ends, next)
 }
 
 func (a *app) cordonCommand() *cobra.Command {

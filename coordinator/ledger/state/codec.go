@@ -2,6 +2,7 @@ package state
 
 import (
 	"bytes"
+	"errors"
 	"fmt"
 	"hash/fnv"
 	"reflect"
@@ -37,6 +38,9 @@ func Encode(f Fact) []byte {
 	return protowire.AppendBytes(tag, body)
 }
 
+// ErrNewer is the error for a fact of an unknown kind.
+var ErrNewer = errors.New("a newer version of Millrace has written this log: use that version")
+
 // Decode undoes Encode. It also reads the facts of older versions.
 func Decode(b []byte) (Fact, error) {
 	m, err := (&facts.Fact{}).ProtoReflect(), error(nil)
@@ -50,7 +54,7 @@ func Decode(b []byte) (Fact, error) {
 	}
 	field := m.WhichOneof(m.Descriptor().Oneofs().Get(0))
 	if field == nil {
-		return nil, fmt.Errorf("a fact of a kind that this version does not know: %.2x", b)
+		return nil, fmt.Errorf("%w (unknown fact %.2x)", ErrNewer, b)
 	}
 	return m.Get(field).Message().Interface(), nil
 }

@@ -1,9 +1,11 @@
 package state
 
 import (
+	"errors"
 	"fmt"
 	"testing"
 
+	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -74,5 +76,12 @@ func benchmarkRestore(b *testing.B, objects, batches int64) {
 		if _, err := Restore(snapshot); err != nil {
 			b.Fatal(err)
 		}
+	}
+}
+
+func TestAnUnknownFactNamesANewerVersion(t *testing.T) {
+	fact := protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil)
+	if _, err := Decode(fact); !errors.Is(err, ErrNewer) {
+		t.Errorf("got %v, want ErrNewer", err)
 	}
 }

@@ -39,7 +39,7 @@ func (s *State) WhyObsolete(kind plan.Kind, r plan.Range) string {
 		return "it is none of that kind"
 	case kind == plan.KindMerge && (current != r.Stage+1 || j.Stages[current].Done.Size > 0):
 		return "it is no longer needed"
-	case kind == plan.KindMerge && !g.tiles(r.From, r.To):
+	case kind == plan.KindMerge && (!g.tiles(r.From, r.To) || g.Done.Get(r.From, r.To) != nil):
 		return "its inputs were merged already"
 	case kind != plan.KindMerge && r.Stage > current:
 		return "what it has read is not complete"

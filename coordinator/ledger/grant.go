@@ -21,6 +21,8 @@ type workerLoad struct {
 	due    plan.Time // the time of its next timer
 	// reservedBy is the job that waits for the whole worker, or nil.
 	reservedBy *job
+	// sharedUntil ends the other batches' turn after a batch that needs the whole worker is preempted.
+	sharedUntil plan.Time
 	// stalled: the worker gets no lease ahead until it has a free slot again.
 	stalled bool
 }
@@ -134,6 +136,9 @@ func (l *Ledger) reservedForOthers(w *workers.Worker, t *task) bool {
 	own := func(x *lease) bool { return x.task.work.job.user == h.reservedBy.user && !x.task.work.isSerial() }
 	if t.work.job.user != h.reservedBy.user && slices.ContainsFunc(h.leases, own) {
 		return false // else one endless batch of the reserving user would block the whole worker
+	}
+	if l.now < h.sharedUntil { // else the preempted batch would take the worker back at once
+		return t.work.job.Settings.Priority < h.reservedBy.Settings.Priority
 	}
 	return t.work.job.Settings.Priority <= h.reservedBy.Settings.Priority
 }

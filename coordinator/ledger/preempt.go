@@ -28,6 +28,9 @@ func (l *Ledger) preempt() {
 		if x != nil {
 			x.task.work.job.time.Refused += l.now.Sub(x.began) * time.Duration(x.slots)
 			x.task.preempted = true
+			if x.task.wantsAll() {
+				l.loads[x.worker].sharedUntil = l.now.Add(l.preemptAfter(x))
+			}
 			l.end(x, preempted, "another user has waited for its slot")
 			l.match()
 		}

@@ -130,6 +130,7 @@ func (l *Ledger) giveUp(t *task) {
 
 // park makes a batch wait for the outcome of the stage's other batches.
 func (l *Ledger) park(t *task) {
+	t.work.unready(t)
 	t.parked, t.work.parked = true, true
 	l.settleSuspects(t.work)
 }

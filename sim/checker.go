@@ -65,6 +65,7 @@ type run struct {
 	kind  plan.Kind
 	class plan.Class // ClassExpired until its outcome is known
 	read  int64      // bytes read
+	hangs bool       // its range has a record that hangs
 }
 
 // stageModel holds the done ranges of a stage, sorted by position.

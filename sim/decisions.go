@@ -21,6 +21,9 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 		if f, is := f.(*facts.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
 			b.checkUnrunnable(l, f)
 		}
+		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
+			b.timeOut(plan.RangeOf(f.Range), d.Orders)
+		}
 		switch f.(type) {
 		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
 			if !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
@@ -37,6 +40,17 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
 	b.checkIdle(l)
+}
+
+// timeOut counts a hanging attempt as timed out if the leader stops it. Its worker reports it only
+// as cancelled.
+func (b *checker) timeOut(failed plan.Range, orders []ledger.Order) {
+	for _, r := range b.runs[failed.Job] {
+		revokes := func(o ledger.Order) bool { x, is := o.(ledger.Revoke); return is && x.Fence == r.fence }
+		if r.hangs && r.Range == failed && slices.ContainsFunc(orders, revokes) {
+			r.class = plan.ClassKilledTime
+		}
+	}
 }
 
 // mayPreempt reports whether a lease may be preempted: it is old enough, and another user has a
@@ -193,7 +207,8 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	if a.def.runsOnce() && maxBad(a.def.settings).None() && n == 1 && logged != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
-	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0}
+	f := a.flaw(b.w)
+	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0, f != nil && f.kind == hangs}
 	b.runs[job] = append(b.runs[job], a.run)
 }
 

@@ -229,7 +229,10 @@ func (k *worker) kill(e session.Kill) {
 func (k *worker) finish(a *attempt, o *pb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence, o.Kind, o.Range = a.Lease.Fence, a.Kind, a.Lease.Range
-	k.w.checker.reports[fence(a.Fence)], a.run.class, a.run.read = o, o.Class, a.read(k.w.now)
+	k.w.checker.reports[fence(a.Fence)], a.run.read = o, a.read(k.w.now)
+	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
+		a.run.class = o.Class
+	}
 	k.step(session.Finished{Fence: fence(a.Fence), Result: o, Bytes: int64(len(o.Output.GetData()))})
 }
 

@@ -346,6 +346,7 @@ func (l *Ledger) unpark(k *work) {
 	if i := k.tasks.After(k.durable.Front); i < len(k.tasks.List) {
 		if t := k.tasks.List[i].Value; t.parked && !t.suspect && t.from == k.durable.Front {
 			l.makeReady(t)
+			l.checkExcluded(t)
 		}
 	}
 }

@@ -74,7 +74,9 @@ func (l *Ledger) loadOf(w *workers.Worker) *workerLoad {
 func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	fence, r := plan.FenceOf(h.Fence), plan.RangeOf(h.Range)
 	if x := l.leases[fence]; x != nil {
-		x.started = x.started || h.Started
+		if h.Started && !x.started {
+			x.started, x.progressAt = true, l.now
+		}
 		return x.worker == w
 	}
 	if l.whyStale(fence, h.Kind, r) != "" || l.state.HasFailed(fence, r) {
@@ -95,7 +97,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
 	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
-	x.started, x.readopted = h.Started, fence.Term == l.term
+	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	return true
 }
 

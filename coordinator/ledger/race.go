@@ -232,13 +232,17 @@ func (l *Ledger) estimatePace(x *lease) {
 func (l *Ledger) stuckAfter(t *task) time.Duration {
 	usual := t.slowDuration()
 	switch last := t.spent+1 >= t.work.job.attempts(); {
-	case t.kind != plan.KindProcess, t.work.partitioned(), usual == 0 && !t.alone: // a batch with a whole worker blocks others, so it gets a limit
+	case t.kind != plan.KindProcess, t.work.partitioned(), usual == 0 && !t.blocksOthers():
 		return 0
 	case t.timedOut && !(t.indivisible && last):
 		return max(stuckTimes*usual, l.cfg.StuckPart)
 	}
 	return max(stuckTimes*usual, l.cfg.Stuck)
 }
+
+// blocksOthers reports whether a batch needs a limit even if its duration is unknown: it has a whole
+// worker, or suspects wait for it and it can't be halved.
+func (t *task) blocksOthers() bool { return t.alone || t.indivisible && t.work.suspects }
 
 // stuckTimes is the multiple of its slow duration after which a batch is stuck.
 const stuckTimes = 10

@@ -210,7 +210,11 @@ func (l *Ledger) progress(x *lease, p *pb.Progress) {
 	t := x.task
 	patience, still := l.stuckAfter(t), l.now.Sub(x.progressAt)
 	if patience > 0 && still > patience && !x.duplicate && t.work.job.Settings.Limits.GetBatchTimeout().AsDuration() == 0 {
-		l.end(x, stuck, fmt.Sprintf("the batch has read nothing for %v, while batches of its size take %v (--timeout allows more time)", why.Shown(still), why.Shown(t.slowDuration())))
+		reason := fmt.Sprintf("the batch has read nothing for %v", why.Shown(still))
+		if usual := t.slowDuration(); usual > 0 {
+			reason += fmt.Sprintf(", while batches of its size take %v", why.Shown(usual))
+		}
+		l.end(x, stuck, reason+" (--timeout allows more time)")
 	}
 }
 

@@ -1,6 +1,7 @@
 package state
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"reflect"
@@ -36,6 +37,9 @@ func readOldFact(b []byte, into protoreflect.Message) error {
 	field := into.Descriptor().Fields().ByNumber(100 + protoreflect.FieldNumber(b[0]))
 	if field == nil {
 		return nil
+	}
+	if err := msgpack.NewDecoder(bytes.NewReader(b[1:])).Skip(); err != nil { // decoding would allocate a list by its claimed length
+		return err
 	}
 	var stored any
 	if err := msgpack.Unmarshal(b[1:], &stored); err != nil {

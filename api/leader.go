@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/peer"
+	"google.golang.org/grpc/stats"
 )
 
 // leaderConn is a gRPC connection that follows the leader. Calls go to the current address. If
@@ -19,6 +22,7 @@ import (
 type leaderConn struct {
 	options  []grpc.DialOption
 	answered atomic.Bool // a coordinator has answered at least once
+	secured  handshakes
 
 	mu        sync.Mutex
 	addresses []string // as given to Dial
@@ -28,7 +32,8 @@ type leaderConn struct {
 
 // newLeaderConn checks the comma-separated addresses. It doesn't connect.
 func newLeaderConn(addresses string, options []grpc.DialOption) (*leaderConn, error) {
-	l := &leaderConn{options: options, conns: make(map[string]*grpc.ClientConn)}
+	l := &leaderConn{conns: make(map[string]*grpc.ClientConn)}
+	l.options = append(options, grpc.WithStatsHandler(&l.secured))
 	for address := range strings.SplitSeq(addresses, ",") {
 		address = strings.TrimSpace(address)
 		if _, err := l.conn(address); err != nil {
@@ -103,15 +108,36 @@ func (l *leaderConn) Invoke(ctx context.Context, method string, in, out any, opt
 
 // retryable reports whether a retry could succeed. Once a coordinator has answered, an outage
 // is assumed to be a restart or a failover. Until then, each address gets one try.
+//
+// A connection that breaks after its TLS handshake is retried too. A new ban closes connections
+// without a reason, and only the next handshake reports it.
 func (l *leaderConn) retryable(err error, r *backoff) bool {
-	switch CodeOf(err) {
+	switch e := AsError(err); e.Code {
 	case NotLeader:
 		return true
 	case Unavailable:
-		return l.answered.Load() || r.tries+1 < len(l.addresses)
+		return l.answered.Load() || l.secured.Load() && !e.Answered || r.tries+1 < len(l.addresses)
 	}
 	return false
 }
+
+// handshakes is a gRPC stats handler. It is true once a TLS handshake has succeeded.
+type handshakes struct{ atomic.Bool }
+
+func (h *handshakes) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {
+	if p, ok := peer.FromContext(ctx); ok {
+		if _, secured := p.AuthInfo.(credentials.TLSInfo); secured {
+			h.Store(true)
+		}
+	}
+	return ctx
+}
+
+func (*handshakes) HandleConn(context.Context, stats.ConnStats) {}
+
+func (*handshakes) TagRPC(ctx context.Context, _ *stats.RPCTagInfo) context.Context { return ctx }
+
+func (*handshakes) HandleRPC(context.Context, stats.RPCStats) {}
 
 // NewStream opens a stream. If it fails, the next stream may go to another coordinator.
 func (l *leaderConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {

@@ -2,10 +2,15 @@ package identity
 
 import (
 	"crypto/x509/pkix"
+	"net"
 	"os"
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -24,6 +29,55 @@ func TestTokenBanCoversItsWorkers(t *testing.T) {
 	_, err := pb.NewIdentityServiceClient(conn).RenewCertificate(t.Context(), &pb.RenewCertificateRequest{SigningRequest: csr(t, freshKey(t), pkix.Name{CommonName: "w2"})})
 	wantError(t, err, "w2 is banned")
 	refresh(t, other, address, "w3")
+}
+
+// afterHandshake calls a function with each connection that has passed the handshake.
+type afterHandshake struct {
+	credentials.TransportCredentials
+	do func(net.Conn)
+}
+
+func (a afterHandshake) ServerHandshake(c net.Conn) (net.Conn, credentials.AuthInfo, error) {
+	c, info, err := a.TransportCredentials.ServerHandshake(c)
+	if err == nil {
+		a.do(c)
+	}
+	return c, info, err
+}
+
+// A ban closes a connection without a reason. The client must connect again to learn it.
+func TestClientLearnsOfABanThatClosesItsFirstConnection(t *testing.T) {
+	for _, moment := range []string{"after the handshake", "during the call"} {
+		t.Run(moment, func(t *testing.T) {
+			dir := newCA(t)
+			k := open(t, issue(t, dir, "c", Coordinator))
+			creds := afterHandshake{k.ServerCredentials(), func(c net.Conn) {
+				if moment == "after the handshake" {
+					k.Bans().Set([]string{"anna"})
+					c.Close() // Set closes it too, but may do so after gRPC has begun
+				}
+			}}
+			server := grpc.NewServer(grpc.Creds(creds), grpc.UnknownServiceHandler(func(_ any, call grpc.ServerStream) error {
+				k.Bans().Set([]string{"anna"})
+				<-call.Context().Done()
+				return nil
+			}))
+			l, err := net.Listen("tcp", "127.0.0.1:0")
+			if err != nil {
+				t.Fatal(err)
+			}
+			go server.Serve(l) //nolint:errcheck // it ends with the test
+			defer server.Stop()
+			anna := open(t, issue(t, dir, "anna", Client))
+			client, err := api.Dial(l.Addr().String(), grpc.WithTransportCredentials(anna.ClientCredentials(Coordinator)))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer client.Close()
+			_, err = client.List(t.Context(), 0)
+			wantError(t, err, "banned")
+		})
+	}
 }
 
 // An operator who relies on a revocation list must learn that it has no effect.

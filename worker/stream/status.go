@@ -60,7 +60,7 @@ func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
 		if high != clock.Never {
 			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
 		}
-		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", fragment, at))
+		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", k.buffer.Name(fragment), at))
 	}
 	return strings.Join(parts, "; ")
 }

@@ -3,6 +3,7 @@
 package sources
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -110,11 +111,15 @@ type Buffer struct {
 	room      chan struct{} // something was taken
 
 	fingerprints map[string]Fingerprint
+	names        map[string]string // see Name
 }
 
 // NewBuffer returns an empty buffer.
 func NewBuffer() *Buffer {
-	return &Buffer{Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, news: make(chan struct{}, 1), room: make(chan struct{}, 1)}
+	return &Buffer{
+		Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, names: map[string]string{},
+		news: make(chan struct{}, 1), room: make(chan struct{}, 1),
+	}
 }
 
 // Put adds a piece as soon as there is room. A time in the future counts as now.
@@ -167,6 +172,20 @@ func (b *Buffer) Expect(fragment string) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	b.fragments[fragment] = time.Time{}
+}
+
+// SetName records the name of a fragment's file.
+func (b *Buffer) SetName(fragment, name string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.names[fragment] = name
+}
+
+// Name returns a fragment's name for messages. A partition or a pipe is its own name.
+func (b *Buffer) Name(fragment string) string {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return cmp.Or(b.names[fragment], fragment)
 }
 
 // Rest notes that there is nothing more to read in a fragment now.

@@ -17,13 +17,15 @@ func (b *Buffer) Deleted(among Positions) (deleted []string, known bool) {
 	b.lock.Lock()
 	defer b.lock.Unlock()
 	for fragment := range among {
-		isFile := fragment != filled && !strings.Contains(fragment, "/") // see partition
-		if isFile && !b.listed[keyOf(fragment)] {
+		if isFile(fragment) && !b.listed[keyOf(fragment)] {
 			deleted = append(deleted, fragment)
 		}
 	}
 	return deleted, len(b.listed) > 0
 }
+
+// isFile reports whether a fragment is a file. A partition's name has a slash, and so has a pipe's.
+func isFile(fragment string) bool { return fragment != filled && !strings.Contains(fragment, "/") }
 
 // Forget frees what the buffer and the source keep for a deleted file.
 func (b *Buffer) Forget(fragment string) {
@@ -31,5 +33,6 @@ func (b *Buffer) Forget(fragment string) {
 	defer b.lock.Unlock()
 	delete(b.fragments, fragment)
 	delete(b.fingerprints, fragment)
+	delete(b.names, fragment)
 	b.forgotten = append(b.forgotten, fragment)
 }

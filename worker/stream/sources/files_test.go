@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -91,6 +92,30 @@ func (f *following) rename(from, to string) {
 	if err := os.Rename(filepath.Join(f.folder, from), filepath.Join(f.folder, to)); err != nil {
 		f.Fatal(err)
 	}
+}
+
+func TestFragmentsHaveTheNamesOfTheirFiles(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := follow(t, t.TempDir(), Positions{"1-2": 5})
+		wantNames := func(file string) {
+			t.Helper()
+			synctest.Wait()
+			var got []string
+			for fragment := range f.buffer.Fragments() {
+				got = append(got, filepath.Base(f.buffer.Name(fragment)))
+			}
+			if !slices.Contains(got, file) || !slices.Contains(got, "a file that is gone") {
+				t.Errorf("got the names %q, want %s and a file that is gone", got, file)
+			}
+		}
+		f.write("app.log", 0, "a\n")
+		f.gives("a")
+		wantNames("app.log")
+		f.rename("app.log", "app.log.1")
+		f.write("app.new", 0, "b\n")
+		f.gives("b")
+		wantNames("app.log.1")
+	})
 }
 
 // Whatever is done to log files, each line comes once.

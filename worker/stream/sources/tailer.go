@@ -97,6 +97,7 @@ func (r *tailer) look(ctx context.Context) error {
 			t = r.add(key, t.emptied+1, fragment)
 		}
 		t.of, t.size = fragment, size
+		r.to.SetName(t.id, fragment.GetName()) // it may have been renamed
 	}
 	if r.files.Ends {
 		if err := r.matchArchives(); err != nil {
@@ -129,6 +130,9 @@ func (r *tailer) restMissing() {
 		delete(missing, t.id)
 	}
 	for id := range missing {
+		if isFile(id) {
+			r.to.SetName(id, "a file that is gone")
+		}
 		r.to.Rest(id)
 	}
 }
@@ -148,6 +152,7 @@ func (r *tailer) begin(t *tail, id string) {
 	if at > 0 && !r.files.Ends {
 		t.before = []byte{r.text.Newline()} // a position follows a line end
 	}
+	r.to.SetName(id, t.name)
 	r.to.Expect(id)
 }
 

@@ -1145,9 +1145,11 @@ func (x *FilesUploaded) GetJob() uint64 {
 
 // PauseSet: a job was paused or resumed.
 type PauseSet struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Job           uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
-	Paused        bool                   `protobuf:"varint,2,opt,name=paused" json:"paused,omitempty"`
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Job    uint64                 `protobuf:"varint,1,opt,name=job" json:"job,omitempty"`
+	Paused bool                   `protobuf:"varint,2,opt,name=paused" json:"paused,omitempty"`
+	// 0 in the logs of older versions.
+	At            int64 `protobuf:"varint,3,opt,name=at" json:"at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1194,6 +1196,13 @@ func (x *PauseSet) GetPaused() bool {
 		return x.Paused
 	}
 	return false
+}
+
+func (x *PauseSet) GetAt() int64 {
+	if x != nil {
+		return x.At
+	}
+	return 0
 }
 
 // HandedOut: leases of a stage may be granted up to the end of a range.
@@ -2219,10 +2228,11 @@ const file_millrace_facts_v1_facts_proto_rawDesc = "" +
 	"\vstage_bytes\x18\x04 \x01(\x03R\n" +
 	"stageBytes\"!\n" +
 	"\rFilesUploaded\x12\x10\n" +
-	"\x03job\x18\x01 \x01(\x04R\x03job\"4\n" +
+	"\x03job\x18\x01 \x01(\x04R\x03job\"D\n" +
 	"\bPauseSet\x12\x10\n" +
 	"\x03job\x18\x01 \x01(\x04R\x03job\x12\x16\n" +
-	"\x06paused\x18\x02 \x01(\bR\x06paused\"5\n" +
+	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x0e\n" +
+	"\x02at\x18\x03 \x01(\x03R\x02at\"5\n" +
 	"\tHandedOut\x12(\n" +
 	"\x05range\x18\x01 \x01(\v2\x12.millrace.v1.RangeR\x05range\"\xc7\x03\n" +
 	"\tRangeDone\x12\x0e\n" +

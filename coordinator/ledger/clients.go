@@ -152,7 +152,7 @@ func (l *Ledger) jobCancelled(e JobCancelled) {
 
 func (l *Ledger) jobPaused(e JobPaused) {
 	if j := l.liveJob(e.Request, e.Job); j != nil {
-		l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused})
+		l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
 		l.requeue(j)
 		l.notifyJob(e.Job)
 		l.answer(e.Request, AnswerOK, e.Job)

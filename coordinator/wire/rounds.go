@@ -1,8 +1,6 @@
 package wire
 
 import (
-	"time"
-
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -22,7 +20,7 @@ func withRounds(v why.Job) why.Stats {
 	s.Done = max(positions(planned*float64(step.GetRound()))-1, 0) // the round's end is still to run
 	s.Total, s.Remaining = positions(float64(step.GetMaxRounds())), -1
 	if s.Done > 0 && !step.GetUntil() {
-		s.Remaining = time.Duration(float64(s.Elapsed) * float64(s.Total-s.Done) / float64(s.Done))
+		s.Remaining = s.TimeFor(float64(s.Total-s.Done) / float64(s.Done))
 	}
 	return s
 }

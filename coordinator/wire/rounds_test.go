@@ -14,7 +14,7 @@ func TestProgressCountsLaterRounds(t *testing.T) {
 		step := &pb.Step{Processor: &pb.Step_Repeat{Repeat: &pb.RepeatStep{Round: 200, MaxRounds: 300, Until: until}}}
 		end := &pb.StagePlan{Replans: true, Steps: []*pb.Step{step}}
 		job := &state.Job{Plan: &pb.Plan{Stages: []*pb.StagePlan{end}}, Stages: []*state.Stage{{}, {Width: 1}}}
-		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 20 * time.Second}})
+		s := stats(why.Job{Job: job, Stats: why.Stats{Done: 9, Total: 9, Elapsed: 80 * time.Second, Paused: time.Minute}})
 		if percent := 100 * s.GetPositionsDone() / s.GetPositionsTotal(); percent != 66 {
 			t.Errorf("round 200 of 300: got %d%%, want 66%%", percent)
 		}

@@ -72,7 +72,7 @@ func (s *State) applyToJob(f Fact) error {
 	case *facts.FilesUploaded:
 		return s.updateLiveJob(f.Job, func(j *Job) error { j.Uploading = false; return nil })
 	case *facts.PauseSet:
-		return s.updateLiveJob(f.Job, func(j *Job) error { j.Paused = f.Paused; return nil })
+		return s.updateLiveJob(f.Job, func(j *Job) error { j.setPaused(f.Paused, plan.Time(f.At)); return nil })
 	case *facts.HandedOut:
 		return s.updateLiveJob(f.Range.GetJob(), func(j *Job) error { return j.handedOut(f) })
 	case *facts.RangeDone:
@@ -219,7 +219,8 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if why != nil && why.Spent {
 		j.Retries-- // the last failure was not retried
 	}
-	j.Phase, j.Ended, j.Fault, j.Paused, j.Uploading = p, max(at, j.Submitted), why, false, false
+	j.setPaused(false, at)
+	j.Phase, j.Ended, j.Fault, j.Uploading = p, max(at, j.Submitted), why, false
 	if j.Before != nil && p != PhaseDone {
 		j.restore()
 	}

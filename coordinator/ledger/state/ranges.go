@@ -129,6 +129,7 @@ func (j *Job) rangeDone(f *facts.RangeDone) error {
 		g.AsideSum = plan.Plus(g.AsideSum, f.Counters)
 	}
 	g.Sum = plan.Plus(g.Sum, f.Counters)
+	j.Pauses.worked(plan.Time(f.At))
 	g.Batches++
 	g.Elapsed += f.Elapsed.AsDuration()
 	reports := &j.Skips

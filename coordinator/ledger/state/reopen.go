@@ -23,6 +23,7 @@ type Before struct {
 	Breaks []*pb.Failure
 	Ended  plan.Time
 	Rested plan.Duration
+	Pauses Pauses
 }
 
 // Retriable reports whether the job has dead letters that can be retried. Such a job keeps the
@@ -51,7 +52,7 @@ func (j *Job) reopen(f *facts.JobReopened) error {
 		j.Again++
 		j.Before = &Before{
 			Spec: j.Spec, Plan: j.Plan, Stages: slices.Clone(j.Stages), Gone: j.Gone, Width: j.Letters.Width,
-			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested,
+			Breaks: j.Breaks, Ended: j.Ended, Rested: j.Rested, Pauses: j.Pauses,
 		}
 	}
 	at := plan.Time(f.At)
@@ -126,7 +127,7 @@ func (j *Job) restore() {
 	b := j.Before
 	j.setPlan(b.Plan)
 	j.Phase, j.Spec, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Gone, b.Breaks
-	j.Rested = b.Rested + j.Ended.Sub(b.Ended)
+	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
 	j.Gone.Add(b.Width, j.Letters.Width) // the retry set these aside again

@@ -31,7 +31,7 @@ func (j *Job) restart(f *facts.JobRestarted, basis uint64) error {
 	spent.Useful, spent.Refused = 0, spent.Refused+spent.Useful
 	*j = Job{
 		ID: j.ID, Key: j.Key, Settings: j.Settings, Spec: j.Spec, Uploads: j.Uploads, Paused: j.Paused,
-		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Replanned: j.Replanned,
+		Submitted: j.Submitted, Reopened: j.Reopened, Rested: j.Rested, Pauses: j.Pauses, Replanned: j.Replanned,
 		Retries: j.Retries, EarlierRetries: j.Retries, Time: spent,
 		RestartedBy: f.Cause, Numbered: f.Numbered, Basis: basis,
 		Phase: PhasePlanning, Stages: []*Stage{{Width: 1, HandedOut: 1}},

@@ -96,7 +96,9 @@ type Job struct {
 	// EarlierRetries is Retries at the last retry.
 	EarlierRetries int64
 	// Rested is the total time between the job's ends and its retries.
-	Rested    plan.Duration
+	Rested plan.Duration
+	// Pauses is the time that the job has spent paused.
+	Pauses    Pauses
 	Basis     uint64 // the number of facts at the last retry or restart; leases with a lower basis are void
 	Phase     Phase
 	Paused    bool

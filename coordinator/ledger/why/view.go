@@ -57,7 +57,9 @@ type Stats struct {
 	BatchTime    plan.Duration
 	// Elapsed is the time from submission to the end, without the pauses before retries.
 	Elapsed plan.Duration
-	// Remaining is estimated from the speed so far; negative while unknown.
+	// Paused is the part of Elapsed in which the job was paused.
+	Paused plan.Duration
+	// Remaining is estimated from the speed so far, without pauses; negative while unknown.
 	Remaining plan.Duration
 	// Status is the status text of a serial stage's lease.
 	Status string
@@ -68,7 +70,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 	if j.Phase.Over() {
 		at = j.Ended
 	}
-	s := Stats{Elapsed: at.Sub(j.Submitted) - j.Rested, Remaining: -1, Time: j.Time, Counters: &pb.Counters{}}
+	s := Stats{Elapsed: at.Sub(j.Submitted) - j.Rested, Paused: j.Pauses.Until(at), Remaining: -1, Time: j.Time, Counters: &pb.Counters{}}
 	if j.Plan == nil {
 		return s
 	}
@@ -121,7 +123,12 @@ func remaining(j *state.Job, s *Stats) plan.Duration {
 			left = min(left, float64(*limit-g.Records)/float64(g.Records))
 		}
 	}
-	return plan.Duration(float64(s.Elapsed) * left)
+	return s.TimeFor(left)
+}
+
+// TimeFor estimates the time for a multiple of the work that is done.
+func (s *Stats) TimeFor(multiple float64) plan.Duration {
+	return plan.Duration(float64(max(s.Elapsed-s.Paused, 0)) * multiple)
 }
 
 // Worker is a view of a worker.

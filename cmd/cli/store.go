@@ -126,9 +126,16 @@ func (a *app) tellStore(r log.Report) error {
 }
 
 // restoredStore renames the log of a copy. Its jobs would be lost to their clients if it
-// were the one that a coordinator uses.
+// were the one that a coordinator uses. A log that can't be read stays unchanged, even with force.
 func (a *app) restoredStore(ctx context.Context, s store.Store, force bool) error {
-	if report, err := log.Check(ctx, s, func(log.News) {}); err == nil && !force && report.Leader != "" {
+	report, err := coordinator.Check(ctx, s)
+	if err != nil {
+		return failed(err)
+	}
+	if !report.Readable {
+		return failed(errors.New("a coordinator can't start with this store: use another backup; millrace store check lists the damage"))
+	}
+	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
 			conn.Close()
 			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", plain(report.Leader)))

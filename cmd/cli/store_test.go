@@ -4,8 +4,16 @@ import (
 	"encoding/json"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"testing"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	facts "github.com/millrace/millrace/api/factsv1"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/store"
 )
 
 // A job outlives its coordinator, and a copy of the store is a backup of it.
@@ -47,6 +55,56 @@ func TestStoreIsChecked(t *testing.T) {
 	got := w.run("", "store", "check", "--json", backup)
 	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.status != 1 || !found.Readable || len(found.Findings) != 1 {
 		t.Errorf("%v: %+v", err, got)
+	}
+}
+
+// writeLog creates a store whose log has one fact.
+func writeLog(t *testing.T, folder string, fact []byte) {
+	t.Helper()
+	s, err := store.OpenFolder(folder)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	l, err := log.Open(s, log.Options{Writer: "gone"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	l.Lead(0)
+	var written log.Mark
+	for range l.Ready() {
+		for _, n := range l.Turn() {
+			switch n := n.(type) {
+			case log.Leading:
+				l.Append(fact)
+				written = l.Promise()
+			case log.Durable:
+				if n.Mark >= written {
+					return
+				}
+			case log.Stalled:
+				t.Fatal(n.Err)
+			}
+		}
+	}
+}
+
+// A log that no coordinator of this version can read stays unchanged, also with --force.
+func TestUnreadableBackupIsRefused(t *testing.T) {
+	w := place(t, nil)
+	for want, fact := range map[string][]byte{
+		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
+		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // there is no such job
+	} {
+		backup := t.TempDir()
+		writeLog(t, backup, fact)
+		before, _ := filepath.Glob(filepath.Join(backup, "log", "*"))
+		w.want(w.run("", "store", "restored", backup), 1, "", want)
+		w.want(w.run("", "store", "restored", "--force", backup), 1, "", want)
+		if after, _ := filepath.Glob(filepath.Join(backup, "log", "*")); !slices.Equal(before, after) {
+			t.Errorf("the log has %v, want %v", after, before)
+		}
 	}
 }
 

@@ -7,7 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
+	"testing/synctest"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
@@ -56,7 +56,9 @@ func (c *stallingConn) Close() error {
 }
 
 // An answer counts against the budget until it is read or its connection ends.
-func TestUnreadAnswersHoldMemory(t *testing.T) {
+func TestUnreadAnswersHoldMemory(t *testing.T) { synctest.Test(t, unreadAnswersHoldMemory) }
+
+func unreadAnswersHoldMemory(t *testing.T) {
 	gate := New(slog.New(slog.DiscardHandler), 8*answerBytes)
 	server := grpc.NewServer(append(gate.Options(), grpc.ForceServerCodecV2(raw.Codec()))...)
 	pb.RegisterJobServiceServer(gate.Guard(server), largeAnswers{})
@@ -74,17 +76,10 @@ func TestUnreadAnswersHoldMemory(t *testing.T) {
 	}
 	client := pb.NewJobServiceClient(conn)
 	reserved := func() int64 {
+		synctest.Wait()
 		gate.messages.mu.Lock()
 		defer gate.messages.mu.Unlock()
 		return gate.messages.all
-	}
-	until := func(what string, done func() bool) {
-		t.Helper()
-		for began := time.Now(); !done(); <-time.After(time.Millisecond) {
-			if time.Since(began) > time.Minute {
-				t.Fatalf("timed out waiting until %s: %d bytes are reserved", what, reserved())
-			}
-		}
 	}
 	for range 20 {
 		if _, err := client.GetJob(t.Context(), &pb.GetJobRequest{}); err != nil {
@@ -94,15 +89,18 @@ func TestUnreadAnswersHoldMemory(t *testing.T) {
 	if _, err := client.GetBatch(t.Context(), &pb.GetBatchRequest{}); err != nil {
 		t.Fatal(err)
 	}
-	until("all answers are read", func() bool { return reserved() == 0 })
+	if got := reserved(); got != 0 {
+		t.Errorf("answers that were read hold %d bytes", got)
+	}
 	close(stall)
 	for range 20 {
 		go client.GetJob(t.Context(), &pb.GetJobRequest{}) //nolint:errcheck // it is never read
 	}
-	until("the budget is used up", func() bool { return reserved() > 3*answerBytes })
-	if reserved() > 5*answerBytes {
-		t.Errorf("a client that reads nothing holds %d bytes, want at most %d", reserved(), 5*answerBytes)
+	if got := reserved(); got <= 3*answerBytes || got > 5*answerBytes {
+		t.Errorf("a client that reads nothing holds %d bytes, want over %d and at most %d", got, 3*answerBytes, 5*answerBytes)
 	}
 	conn.Close()
-	until("the connection has ended", func() bool { return reserved() == 0 })
+	if got := reserved(); got != 0 {
+		t.Errorf("a connection that has ended holds %d bytes", got)
+	}
 }

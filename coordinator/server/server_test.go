@@ -5,6 +5,7 @@ import (
 	"io"
 	"log/slog"
 	"net"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -249,8 +250,8 @@ func TestStoppingLeaderFlushesItsLog(t *testing.T) {
 	c.Join = []string{first.GossipAddr()}
 	second, _ := start(t, c)
 	successor := api.NewClient(dial(t, second.Addr(), insecure.NewCredentials()))
-	for api.AsError(func() error { _, err := successor.List(ctx, 0); return err }()).Leader != first.Addr() {
-		<-time.After(10 * time.Millisecond)
+	if _, err := successor.List(ctx, 0); err == nil || api.AsError(err).Leader != first.Addr() { // a call waits until the leader is known
+		t.Fatalf("the standby: got %v, want NotLeader with the leader's address", err)
 	}
 	<-entries
 	go client.Submit(ctx, catJob(), "key") // the answer may be lost, but not the job
@@ -294,8 +295,11 @@ func TestCoordinatorIsDrained(t *testing.T) {
 		t.Errorf("draining the only coordinator: got %v, want Conflict", err)
 	}
 	c.Join = []string{first.GossipAddr()}
+	found := make(chan gossip.Member, 100)
+	first.gossip.Watch(func(m gossip.Member) { found <- m })
 	second, _ := start(t, c)
-	for {
+	awaitMember(t, found, func(m gossip.Member) bool { return slices.Contains(m.Addresses, second.Addr()) })
+	for { // the leader may still have gossip's news in its queue
 		_, next, err := both.DrainCoordinator(ctx)
 		if err == nil && next != second.Addr() {
 			t.Errorf("got successor %s, want %s", next, second.Addr())
@@ -306,7 +310,6 @@ func TestCoordinatorIsDrained(t *testing.T) {
 		if api.CodeOf(err) != api.Conflict {
 			t.Fatal(err)
 		}
-		<-time.After(50 * time.Millisecond) // gossip takes a moment
 	}
 	if err := <-ended; err != nil {
 		t.Errorf("Run: %v", err)

@@ -3,10 +3,7 @@ package ledger_test
 import (
 	"bytes"
 	"cmp"
-	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
@@ -21,56 +18,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/scripts/scripttest"
 )
 
-var update = flag.Bool("update", false, "rewrite the scripts with the ledger's responses")
-
-// TestScripts runs the scripts in testdata. A line has a time and an event. The lines after it
-// that start with > are the ledger's response.
+// TestScripts runs the scripts in testdata. A line has a time and an event.
 func TestScripts(t *testing.T) {
-	files, err := filepath.Glob("testdata/*.txt")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("no scripts: %v", err)
-	}
-	for _, path := range files {
-		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
-			script, err := os.ReadFile(path)
-			if err != nil {
-				t.Fatal(err)
-			}
-			got := runScript(t, string(script))
-			if *update {
-				if err := os.WriteFile(path, []byte(got), 0o644); err != nil {
-					t.Fatal(err)
-				}
-			} else if got != string(script) {
-				t.Errorf("the responses differ from the script (-update rewrites it); got:\n%s", got)
-			}
-		})
-	}
-}
-
-func runScript(t *testing.T, script string) string {
-	h, out := newHarness(t), &strings.Builder{}
-	defer func() {
-		if t.Failed() {
-			t.Log(out)
-		}
-	}()
-	for line := range strings.Lines(script) {
-		line = strings.TrimSpace(line)
-		if strings.HasPrefix(line, ">") {
-			continue
-		}
-		fmt.Fprintln(out, line)
-		if line == "" || line[0] == '#' {
-			continue
-		}
-		for _, response := range h.run(line) {
-			fmt.Fprintln(out, ">  "+response)
-		}
-	}
-	return out.String()
+	scripttest.Run(t, ">  ", func(t *testing.T) scripttest.Player { return newHarness(t).run })
 }
 
 // harness simulates the workers, the clients and the log for a script.

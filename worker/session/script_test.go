@@ -1,73 +1,36 @@
 package session
 
 import (
-	"bytes"
-	"flag"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/millrace/millrace/scripts/scripttest"
 )
 
-var update = flag.Bool("update", false, "rewrite the scripts in testdata")
+// TestScripts runs the scripts in testdata. A line has a time in seconds and an event.
+func TestScripts(t *testing.T) { scripttest.Run(t, "> ", newPlayer) }
 
-// TestScripts acts out testdata/*.txt. A line that begins with a number is an
-// event at that second; lines that begin with > are the effects it had.
-func TestScripts(t *testing.T) {
-	files, err := filepath.Glob("testdata/*.txt")
-	if err != nil || len(files) == 0 {
-		t.Fatalf("no scripts: %v", err)
-	}
-	for _, file := range files {
-		t.Run(strings.TrimSuffix(filepath.Base(file), ".txt"), func(t *testing.T) {
-			old, err := os.ReadFile(file)
-			if err != nil {
-				t.Fatal(err)
-			}
-			got := act(t, string(old))
-			if *update {
-				if err := os.WriteFile(file, []byte(got), 0o644); err != nil {
-					t.Fatal(err)
-				}
-			} else if !bytes.Equal([]byte(got), old) {
-				t.Errorf("the story has changed; see the difference with -update. Now:\n%s", got)
-			}
-		})
-	}
-}
-
-// act plays a script and returns it with the effects that it had.
-func act(t *testing.T, script string) string {
-	var out strings.Builder
+func newPlayer(t *testing.T) scripttest.Player {
 	var m *Machine
-	for line := range strings.Lines(script) {
-		line = strings.TrimRight(line, "\n")
-		if strings.HasPrefix(line, ">") {
-			continue
-		}
-		fmt.Fprintln(&out, line)
+	return func(line string) (effects []string) {
 		words := strings.Fields(line)
-		if len(words) == 0 || words[0] == "#" {
-			continue
-		}
 		if words[0] == "config" {
 			m = New(Config{Slots: int(number(t, strings.TrimPrefix(words[1], "slots=")))})
-			continue
+			return nil
 		}
 		seconds, err := strconv.ParseFloat(words[0], 64)
 		if err != nil {
 			t.Fatalf("%q: begin with the second", line)
 		}
-		at := Time(seconds * float64(time.Second))
-		for _, e := range m.Step(at, 1, eventOf(t, m, words[1:])) {
-			fmt.Fprintf(&out, "> %s\n", told(e))
+		for _, e := range m.Step(Time(seconds*float64(time.Second)), 1, eventOf(t, m, words[1:])) {
+			effects = append(effects, told(e))
 		}
+		return effects
 	}
-	return out.String()
 }
 
 // number is 0 for nothing.

@@ -1,0 +1,58 @@
+// Package scripttest runs the scripts in a package's testdata folder. A script has one event per
+// line, followed by the responses in lines that start with >. Lines that start with # are comments.
+package scripttest
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var update = flag.Bool("update", false, "rewrite the responses in the scripts")
+
+// Player handles a script's line and returns the responses.
+type Player func(line string) []string
+
+// Run plays each of testdata/*.txt with a new player, and compares the responses with those in the
+// script. Prefix starts each response's line.
+func Run(t *testing.T, prefix string, newPlayer func(*testing.T) Player) {
+	files, err := filepath.Glob("testdata/*.txt")
+	if err != nil || len(files) == 0 {
+		t.Fatalf("no scripts: %v", err)
+	}
+	for _, path := range files {
+		t.Run(strings.TrimSuffix(filepath.Base(path), ".txt"), func(t *testing.T) {
+			script, err := os.ReadFile(path)
+			if err != nil {
+				t.Fatal(err)
+			}
+			play, got := newPlayer(t), &strings.Builder{}
+			defer func() {
+				if t.Failed() {
+					t.Logf("got:\n%s", got)
+				}
+			}()
+			for line := range strings.Lines(string(script)) {
+				if line = strings.TrimSpace(line); strings.HasPrefix(line, ">") {
+					continue
+				}
+				fmt.Fprintln(got, line)
+				if line != "" && line[0] != '#' {
+					for _, response := range play(line) {
+						fmt.Fprintln(got, prefix+response)
+					}
+				}
+			}
+			if *update {
+				if err := os.WriteFile(path, []byte(got.String()), 0o644); err != nil {
+					t.Fatal(err)
+				}
+			} else if got.String() != string(script) {
+				t.Error("the responses differ from the script; -update rewrites it")
+			}
+		})
+	}
+}

@@ -185,7 +185,8 @@ func TestCandidateForATakenTermFollows(t *testing.T) {
 	})
 }
 
-// Entries before the second newest snapshot are deleted, except those that begin a term.
+// The log keeps its last two snapshots, and the entries after the older one. It also keeps the
+// first entry of each term.
 func TestSnapshotsShortenTheLog(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := store.NewMemory()

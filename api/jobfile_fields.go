@@ -269,8 +269,8 @@ func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.Fi
 		d.positions[at] = d.valuePosition(pair)
 		if key := protoreflect.ValueOfString(name).MapKey(); field.MapValue().Message() != nil {
 			d.message(at, m.Mutable(key).Message(), pair.Value)
-		} else if s, ok := d.text(at, d.resolve(pair.Value)); ok {
-			m.Set(key, protoreflect.ValueOfString(s))
+		} else if v, ok := d.scalar(at, field.MapValue(), d.resolve(pair.Value)); ok {
+			m.Set(key, v)
 		}
 	}
 }

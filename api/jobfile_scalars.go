@@ -13,26 +13,42 @@ import (
 
 // scalar decodes a single value. Durations count as scalars, although they are messages.
 func (d *decoder) scalar(path string, field protoreflect.FieldDescriptor, node ast.Node) (protoreflect.Value, bool) {
+	given, isText := text(node)
+	plain, isPlain := plainText(node)
+	if isPlain && (isBytes(field) || isMaxBad(field)) { // both may be numbers
+		given, isText = plain, true
+	}
+	var value protoreflect.Value
+	var valid bool
+	var hint string
 	switch {
 	case isDuration(field):
-		return d.duration(path, node)
+		v, err := ParseDuration(given)
+		value, valid, hint = protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect()), err == nil, durationHint
 	case isBytes(field):
-		return d.bytes(path, node)
-	case isMaxBad(field):
-		return d.maxBad(path, node)
-	}
-	switch field.Kind() {
-	case protoreflect.StringKind:
-		s, ok := d.text(path, node)
-		return protoreflect.ValueOfString(s), ok
-	case protoreflect.BoolKind:
+		v, err := ParseBytes(given)
+		value, valid, hint = protoreflect.ValueOfInt64(v), err == nil, bytesHint
+	case field.Enum() != nil:
+		v, known := ParseEnum(field.Enum(), given)
+		value, valid, hint = protoreflect.ValueOfEnum(v), known, enumHint(field.Enum())
+	case field.Kind() == protoreflect.StringKind:
+		if !isText {
+			d.notText(path, node)
+		}
+		return protoreflect.ValueOfString(given), isText
+	case field.Kind() == protoreflect.BoolKind:
 		return d.boolean(path, node)
-	case protoreflect.EnumKind:
-		return d.enum(path, field.Enum(), node)
-	case protoreflect.DoubleKind:
+	case field.Kind() == protoreflect.DoubleKind:
 		return d.float(path, node)
+	default:
+		return d.integer(path, field, node)
 	}
-	return d.integer(path, field, node)
+	if !isText {
+		d.wrongType(path, node, hint)
+	} else if !valid {
+		d.valueFault(positionOf(node), path, "is "+quoted(given), hint)
+	}
+	return value, isText && valid
 }
 
 // isBytes reports whether a field is a size, by its name.
@@ -44,15 +60,6 @@ func isBytes(field protoreflect.FieldDescriptor) bool {
 // isMaxBad reports whether a field has the syntax of ParseMaxBad.
 func isMaxBad(field protoreflect.FieldDescriptor) bool {
 	return field.FullName() == "millrace.v1.Limits.max_bad"
-}
-
-// maxBad decodes a number or a string. Check validates it later.
-func (d *decoder) maxBad(path string, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := plainText(node)
-	if !ok {
-		given, ok = d.text(path, node)
-	}
-	return protoreflect.ValueOfString(given), ok
 }
 
 // text returns the value of a string node: quoted, plain, a block or tagged !!str.
@@ -93,21 +100,16 @@ func plainText(node ast.Node) (string, bool) {
 	return "", false
 }
 
-func (d *decoder) text(path string, node ast.Node) (string, bool) {
-	if s, ok := text(node); ok {
-		return s, true
-	}
-	switch n := node.(type) {
+// notText records the fault of a node that should be a string.
+func (d *decoder) notText(path string, node ast.Node) {
+	switch node.(type) {
 	case *ast.IntegerNode, *ast.FloatNode, *ast.BoolNode:
-		d.wrongType(path, node, "expected text, "+strconv.Quote(n.GetToken().Value)+" in quotes")
+		d.wrongType(path, node, "expected text, "+strconv.Quote(node.GetToken().Value)+" in quotes")
+	case *ast.NullNode, nil:
+		d.valueFault(positionOf(node), path, "has no value", `give one; empty text is ""`)
 	default:
-		if isNull(node) {
-			d.valueFault(positionOf(node), path, "has no value", `give one; empty text is ""`)
-			break
-		}
 		d.wrongType(path, node, "expected text")
 	}
-	return "", false
 }
 
 func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool) {
@@ -119,19 +121,6 @@ func (d *decoder) boolean(path string, node ast.Node) (protoreflect.Value, bool)
 	return protoreflect.ValueOfBool(b.Value), true
 }
 
-func (d *decoder) enum(path string, enum protoreflect.EnumDescriptor, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := text(node)
-	if !ok {
-		d.wrongType(path, node, enumHint(enum))
-		return protoreflect.Value{}, false
-	}
-	if number, ok := ParseEnum(enum, given); ok {
-		return protoreflect.ValueOfEnum(number), true
-	}
-	d.valueFault(positionOf(node), path, "is "+quoted(given), enumHint(enum))
-	return protoreflect.Value{}, false
-}
-
 // ParseEnum returns the enum value that has a short name. See ShortName.
 func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.EnumNumber, bool) {
 	for i := range enum.Values().Len() {
@@ -141,37 +130,6 @@ func ParseEnum(enum protoreflect.EnumDescriptor, name string) (protoreflect.Enum
 		}
 	}
 	return 0, false
-}
-
-func (d *decoder) duration(path string, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := text(node)
-	if !ok {
-		d.wrongType(path, node, durationHint)
-		return protoreflect.Value{}, false
-	}
-	v, err := ParseDuration(given)
-	if err != nil {
-		d.valueFault(positionOf(node), path, "is "+quoted(given), durationHint)
-		return protoreflect.Value{}, false
-	}
-	return protoreflect.ValueOfMessage(durationpb.New(v).ProtoReflect()), true
-}
-
-func (d *decoder) bytes(path string, node ast.Node) (protoreflect.Value, bool) {
-	given, ok := plainText(node)
-	if !ok {
-		given, ok = text(node)
-	}
-	if !ok {
-		d.wrongType(path, node, bytesHint)
-		return protoreflect.Value{}, false
-	}
-	n, err := ParseBytes(given)
-	if err != nil {
-		d.valueFault(positionOf(node), path, "is "+quoted(given), bytesHint)
-		return protoreflect.Value{}, false
-	}
-	return protoreflect.ValueOfInt64(n), true
 }
 
 func (d *decoder) float(path string, node ast.Node) (protoreflect.Value, bool) {

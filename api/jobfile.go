@@ -72,7 +72,6 @@ func (d *decoder) job(data []byte) *pb.JobSpec {
 	if root == nil {
 		return nil
 	}
-	d.gatherAnchors(root)
 	spec := &pb.JobSpec{}
 	d.positions[""] = positionOf(root)
 	d.message("", spec.ProtoReflect(), root)
@@ -142,7 +141,14 @@ func (d *decoder) parse(data []byte) (root ast.Node) {
 		d.syntax(err)
 		return nil
 	}
-	return d.document(file)
+	if root = d.document(file); root == nil {
+		return nil
+	}
+	for _, node := range ast.Filter(ast.AnchorType, root) {
+		anchor := node.(*ast.AnchorNode)
+		d.anchors[anchor.Name.GetToken().Value] = anchor.Value
+	}
+	return root
 }
 
 // maxNesting limits the depth of brackets. A job needs five levels.
@@ -165,13 +171,7 @@ func tooDeep(data []byte) bool {
 		default:
 			indicators = 0
 		}
-		if open > maxNesting {
-			return true
-		}
-		if c == '\n' {
-			indicators = 0
-		}
-		if indicators > maxNesting*10 {
+		if open > maxNesting || indicators > maxNesting*10 {
 			return true
 		}
 	}
@@ -227,39 +227,11 @@ func (d *decoder) document(file *ast.File) ast.Node {
 	return root
 }
 
-// gatherAnchors records the anchors in a tree, for aliases to refer to.
-func (d *decoder) gatherAnchors(node ast.Node) {
-	switch n := node.(type) {
-	case *ast.AnchorNode:
-		if n.Name != nil && n.Value != nil {
-			d.anchors[n.Name.GetToken().Value] = n.Value
-		}
-		d.gatherAnchors(n.Value)
-	case *ast.TagNode:
-		d.gatherAnchors(n.Value)
-	case *ast.MappingNode:
-		for _, pair := range n.Values {
-			d.gatherAnchors(pair.Value)
-		}
-	case *ast.MappingValueNode:
-		d.gatherAnchors(n.Value)
-	case *ast.SequenceNode:
-		for _, value := range n.Values {
-			d.gatherAnchors(value)
-		}
-	}
-}
-
 // positionOf returns where a node starts. A block mapping starts at its first key, although
 // its own token is the first colon.
 func positionOf(node ast.Node) position {
-	switch n := node.(type) {
-	case *ast.MappingNode:
-		if !n.IsFlowStyle && len(n.Values) > 0 {
-			return positionOf(n.Values[0])
-		}
-	case *ast.MappingValueNode:
-		return positionOf(n.Key)
+	if n, ok := node.(*ast.MappingNode); ok && !n.IsFlowStyle && len(n.Values) > 0 {
+		return positionOf(n.Values[0].Key)
 	}
 	if node == nil || node.GetToken() == nil || node.GetToken().Position == nil {
 		return position{1, 1}

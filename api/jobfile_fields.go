@@ -34,35 +34,27 @@ func aliasName(n *ast.AliasNode) string {
 	return n.Value.GetToken().Value
 }
 
-// pairs returns the entries of a mapping, or false for any other node.
-func pairs(node ast.Node) ([]*ast.MappingValueNode, bool) {
-	switch n := node.(type) {
-	case *ast.MappingNode:
-		return n.Values, true
-	case *ast.MappingValueNode:
-		return []*ast.MappingValueNode{n}, true
-	}
-	return nil, false
-}
-
 // message fills m from a mapping.
 func (d *decoder) message(path string, m protoreflect.Message, node ast.Node) {
-	node = d.resolve(node)
-	fields, ok := pairs(node)
+	hint := "expected fields, such as " + string(m.Descriptor().Fields().Get(0).Name()) + ": …"
+	d.entries(path, d.resolve(node), hint, func(name string, pair *ast.MappingValueNode) {
+		d.member(path, name, m, pair)
+	})
+}
+
+// entries visits each entry of a mapping that has a valid key. The hint is for any other node.
+func (d *decoder) entries(path string, node ast.Node, hint string, visit func(name string, pair *ast.MappingValueNode)) {
+	mapping, ok := node.(*ast.MappingNode)
 	if !ok {
-		d.wrongType(path, node, "expected fields, such as "+exampleField(m.Descriptor()))
+		d.wrongType(path, node, hint)
 		return
 	}
 	seen := map[string]int{}
-	for _, pair := range fields {
+	for _, pair := range mapping.Values {
 		if name, ok := d.key(path, pair, seen); ok {
-			d.member(path, name, m, pair)
+			visit(name, pair)
 		}
 	}
-}
-
-func exampleField(m protoreflect.MessageDescriptor) string {
-	return string(m.Fields().Get(0).Name()) + ": …"
 }
 
 // key returns an entry's key. It records a fault if the key is not a string or is a duplicate.
@@ -102,8 +94,9 @@ func (d *decoder) member(path, name string, m protoreflect.Message, pair *ast.Ma
 	}
 	at := join(path, name)
 	d.positions[at] = d.valuePosition(pair)
-	if other := d.otherOfOneof(m, field); other != "" {
-		d.fault(positionOf(pair.Key), at, "can't be used with "+other, "only one of "+oneofNames(field.ContainingOneof()))
+	if oneof := field.ContainingOneof(); oneof != nil && m.WhichOneof(oneof) != nil {
+		d.fault(positionOf(pair.Key), at, "can't be used with "+string(m.WhichOneof(oneof).Name()),
+			"only one of "+strings.Join(fieldNames(oneof.Fields()), ", "))
 		return
 	}
 	d.value(at, m, field, pair.Value)
@@ -120,7 +113,7 @@ func (d *decoder) valuePosition(pair *ast.MappingValueNode) position {
 }
 
 func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescriptor, pair *ast.MappingValueNode) {
-	known := fieldNames(m)
+	known := fieldNames(m.Fields())
 	hint := DidYouMean(name, known, "the fields are "+strings.Join(known, ", "))
 	if parents := parentsOf(name, m); len(parents) > 0 {
 		hint = "it belongs under " + strings.Join(parents, " or ")
@@ -133,32 +126,12 @@ func (d *decoder) unknownField(path, name string, m protoreflect.MessageDescript
 	d.fault(positionOf(pair.Key), path, "has an unknown field "+quoted(name), hint)
 }
 
-func fieldNames(m protoreflect.MessageDescriptor) []string {
-	names := make([]string, m.Fields().Len())
+func fieldNames(fields protoreflect.FieldDescriptors) []string {
+	names := make([]string, fields.Len())
 	for i := range names {
-		names[i] = string(m.Fields().Get(i).Name())
+		names[i] = string(fields.Get(i).Name())
 	}
 	return names
-}
-
-// otherOfOneof returns the name of the field that is already set in the same oneof, or "".
-func (d *decoder) otherOfOneof(m protoreflect.Message, field protoreflect.FieldDescriptor) string {
-	oneof := field.ContainingOneof()
-	if oneof == nil || oneof.IsSynthetic() {
-		return ""
-	}
-	if other := m.WhichOneof(oneof); other != nil {
-		return string(other.Name())
-	}
-	return ""
-}
-
-func oneofNames(oneof protoreflect.OneofDescriptor) string {
-	var names []string
-	for i := range oneof.Fields().Len() {
-		names = append(names, string(oneof.Fields().Get(i).Name()))
-	}
-	return strings.Join(names, ", ")
 }
 
 // value fills a field of any kind.
@@ -205,7 +178,7 @@ func (d *decoder) wrongType(path string, node ast.Node, hint string) {
 // describe names a node's type for an error message.
 func describe(node ast.Node) string {
 	switch n := node.(type) {
-	case *ast.MappingNode, *ast.MappingValueNode:
+	case *ast.MappingNode:
 		return "a mapping"
 	case *ast.SequenceNode:
 		return "a list"
@@ -254,17 +227,7 @@ func exampleList(node ast.Node) string {
 }
 
 func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.FieldDescriptor, node ast.Node) {
-	fields, ok := pairs(node)
-	if !ok {
-		d.wrongType(path, node, "expected a mapping, such as NAME: value")
-		return
-	}
-	seen := map[string]int{}
-	for _, pair := range fields {
-		name, ok := d.key(path, pair, seen)
-		if !ok {
-			continue
-		}
+	d.entries(path, node, "expected a mapping, such as NAME: value", func(name string, pair *ast.MappingValueNode) {
 		at := join(path, name)
 		d.positions[at] = d.valuePosition(pair)
 		if key := protoreflect.ValueOfString(name).MapKey(); field.MapValue().Message() != nil {
@@ -272,7 +235,7 @@ func (d *decoder) mapping(path string, m protoreflect.Map, field protoreflect.Fi
 		} else if v, ok := d.scalar(at, field.MapValue(), d.resolve(pair.Value)); ok {
 			m.Set(key, v)
 		}
-	}
+	})
 }
 
 // parentsOf lists the fields of m that contain a field with the given name.

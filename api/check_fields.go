@@ -40,7 +40,7 @@ func (c *checker) message(path string, m protoreflect.Message) {
 }
 
 func (c *checker) field(path string, field protoreflect.FieldDescriptor, value protoreflect.Value) {
-	limit, bounded := bounds()[field.FullName()]
+	limit := boundOf(field)
 	switch {
 	case isNestedRepeat(path):
 		c.add(path, nestedRepeat, nestedRepeatHint)
@@ -49,33 +49,29 @@ func (c *checker) field(path string, field protoreflect.FieldDescriptor, value p
 	case field.IsList():
 		c.list(path, field, value.List(), limit)
 	case isDuration(field):
-		c.duration(path, value.Message(), limit, bounded)
+		c.duration(path, value.Message(), limit)
 	case field.Message() != nil:
 		c.message(path, value.Message())
 	default:
-		c.scalar(path, field, value, limit, bounded)
+		c.scalar(path, field, value, limit)
 	}
 }
 
-func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value protoreflect.Value, limit bound, bounded bool) {
+func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value protoreflect.Value, limit bound) {
 	switch v := value.Interface().(type) {
 	case string:
-		c.text(path, v, limit, bounded)
+		c.text(path, v, limit)
 	case float64:
-		c.number(path, v, strconv.FormatFloat(v, 'g', -1, 64), limit, bounded)
-	case int32:
-		c.number(path, float64(v), strconv.Itoa(int(v)), limit, bounded)
-	case int64:
-		c.number(path, float64(v), strconv.FormatInt(v, 10), limit, bounded)
-	case uint32:
-		c.number(path, float64(v), strconv.FormatUint(uint64(v), 10), limit, bounded)
-	case uint64:
+		c.number(path, v, value, limit)
+	case int32, int64:
+		c.number(path, float64(value.Int()), value, limit)
+	case uint32, uint64:
 		// The value must fit an int64. A float64 can't distinguish values near that limit, so
 		// lower the bound.
-		if v > math.MaxInt64 {
-			limit, bounded = bound{0, min(orInf(limit.max), inf-2048), 0}, true
+		if value.Uint() > math.MaxInt64 {
+			limit.max = min(limit.max, inf-2048)
 		}
-		c.number(path, float64(v), strconv.FormatUint(v, 10), limit, bounded)
+		c.number(path, float64(value.Uint()), value, limit)
 	case protoreflect.EnumNumber:
 		if field.Enum().Values().ByNumber(v) == nil {
 			c.add(path, fmt.Sprintf("is %d", v), enumHint(field.Enum()))
@@ -83,12 +79,9 @@ func (c *checker) scalar(path string, field protoreflect.FieldDescriptor, value 
 	}
 }
 
-func (c *checker) number(path string, v float64, shown string, limit bound, bounded bool) {
-	if !bounded {
-		limit = bound{0, inf, 0}
-	}
+func (c *checker) number(path string, v float64, shown fmt.Stringer, limit bound) {
 	if !(v >= limit.min && v <= limit.max) {
-		c.add(path, "is "+shown, numberHint(limit))
+		c.add(path, "is "+shown.String(), numberHint(limit))
 	}
 }
 
@@ -102,13 +95,12 @@ func numberHint(limit bound) string {
 
 func formatNumber(v float64) string { return strconv.FormatFloat(v, 'f', -1, 64) }
 
-func (c *checker) text(path, v string, limit bound, bounded bool) {
+func (c *checker) text(path, v string, limit bound) {
 	switch size := float64(len(v)); {
 	case !utf8.ValidString(v):
 		c.add(path, "is not valid UTF-8", "text in UTF-8")
 	case strings.ContainsRune(v, 0):
 		c.add(path, "contains a NUL byte", "remove it; only input files may contain one")
-	case !bounded:
 	case size > limit.max && limit.max == 1:
 		c.add(path, "is "+quoted(v), "one byte")
 	case size > limit.max:
@@ -136,20 +128,13 @@ func (c *checker) list(path string, field protoreflect.FieldDescriptor, list pro
 		case field.Message() != nil:
 			c.message(at, list.Get(i).Message())
 		case field.Kind() == protoreflect.StringKind:
-			c.text(at, list.Get(i).String(), bound{0, orInf(limit.each), 0}, true)
+			c.text(at, list.Get(i).String(), limit.entry())
 		}
 	}
 }
 
-func orInf(v float64) float64 {
-	if v == 0 {
-		return inf
-	}
-	return v
-}
-
 func (c *checker) entries(path string, n int, limit bound) {
-	if limit.max > 0 && float64(n) > limit.max {
+	if float64(n) > limit.max {
 		c.add(path, fmt.Sprintf("has %d entries", n), fmt.Sprintf("at most %s", formatNumber(limit.max)))
 	}
 }
@@ -161,12 +146,12 @@ func (c *checker) mapping(path string, m protoreflect.Map, limit bound) {
 		if key == "" {
 			c.add(path, "has an empty name", "give it one")
 		}
-		c.text(at, key, bound{0, orInf(limit.each), 0}, true)
+		c.text(at, key, limit.entry())
 		value := m.Get(protoreflect.ValueOfString(key).MapKey())
 		if inner, ok := value.Interface().(protoreflect.Message); ok {
 			c.message(at, inner)
 		} else {
-			c.text(at, value.String(), bound{0, orInf(limit.each), 0}, true)
+			c.text(at, value.String(), limit.entry())
 		}
 	}
 }
@@ -175,14 +160,11 @@ func isDuration(field protoreflect.FieldDescriptor) bool {
 	return field.Message() != nil && field.Message().FullName() == "google.protobuf.Duration"
 }
 
-func (c *checker) duration(path string, m protoreflect.Message, limit bound, bounded bool) {
+func (c *checker) duration(path string, m protoreflect.Message, limit bound) {
 	d, ok := m.Interface().(*durationpb.Duration)
 	if !ok || !d.IsValid() {
 		c.add(path, "is not a duration", "seconds and nanoseconds must have the same sign")
 		return
-	}
-	if !bounded {
-		limit = bound{0, inf, 0}
 	}
 	v := float64(d.GetSeconds())*1e9 + float64(d.GetNanos())
 	switch {

@@ -180,9 +180,9 @@ func parseInteger(kind protoreflect.Kind, s string) (protoreflect.Value, bool) {
 
 // integerBound returns a field's bound, narrowed to the range of its type.
 func integerBound(field protoreflect.FieldDescriptor) bound {
-	limit, bounded := bounds()[field.FullName()]
-	if !bounded || field.IsList() {
-		limit = bound{0, inf, 0}
+	limit := boundOf(field)
+	if field.IsList() {
+		limit = unbounded
 	}
 	switch field.Kind() {
 	case protoreflect.Int32Kind:

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"math"
 	"sync"
 	"time"
@@ -63,8 +64,18 @@ type bound struct {
 
 const inf = math.MaxInt64
 
-// bounds returns the limits by field name. A field without an entry is limited only by its
-// type, except that numbers must not be negative.
+// unbounded allows all values of a field's type, except negative numbers.
+var unbounded = bound{0, inf, 0}
+
+// boundOf returns a field's limits.
+func boundOf(field protoreflect.FieldDescriptor) bound {
+	return cmp.Or(bounds()[field.FullName()], unbounded)
+}
+
+// entry returns the limits of each string in a list or map.
+func (b bound) entry() bound { return bound{0, cmp.Or(b.each, inf), 0} }
+
+// bounds returns the limits by field name. A field without an entry is unbounded.
 var bounds = sync.OnceValue(func() map[protoreflect.FullName]bound {
 	const day30 = float64(MaxDelay)
 	return map[protoreflect.FullName]bound{

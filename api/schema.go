@@ -95,7 +95,7 @@ func requireEach(names ...string) []object {
 }
 
 func (s *schema) field(field protoreflect.FieldDescriptor) object {
-	limit, bounded := bounds()[field.FullName()]
+	limit := boundOf(field)
 	switch {
 	case field.IsMap():
 		o := object{"type": "object", "additionalProperties": s.entry(field.MapValue(), limit)}
@@ -107,14 +107,7 @@ func (s *schema) field(field protoreflect.FieldDescriptor) object {
 		addCount(o, "maxItems", limit.max)
 		return o
 	}
-	return s.single(field, limit, bounded)
-}
-
-// stringSchema returns the schema of a string with a maximum length. 0 means no limit.
-func stringSchema(maxLength float64) object {
-	o := object{"type": "string"}
-	addCount(o, "maxLength", maxLength)
-	return o
+	return s.single(field, limit)
 }
 
 // addCount sets a keyword, unless n means no limit.
@@ -127,24 +120,24 @@ func addCount(o object, keyword string, n float64) {
 // entry returns the schema of a list's entries, or of a map's values.
 func (s *schema) entry(field protoreflect.FieldDescriptor, limit bound) object {
 	if field.FullName() == "millrace.v1.CommandOptions.ok_exit" {
-		return s.single(field, bound{0, MaxExitStatus, 0}, true)
+		return s.single(field, bound{0, MaxExitStatus, 0})
 	}
-	return s.single(field, bound{0, limit.each, 0}, limit.each > 0)
+	return s.single(field, limit.entry())
 }
 
 // single returns the schema of a single value.
-func (s *schema) single(field protoreflect.FieldDescriptor, limit bound, bounded bool) object {
+func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object {
 	switch {
 	case isDuration(field):
 		return object{"type": "string", "pattern": durationPattern, "examples": []string{"5s", "1m30s", "2d"}}
 	case isBytes(field):
 		return object{"anyOf": []object{
-			number("integer", limit, bounded),
+			number("integer", limit),
 			{"type": "string", "pattern": bytesPattern, "examples": []string{"64MiB", "1.5GB"}},
 		}}
 	case isMaxBad(field):
 		return object{"anyOf": []object{
-			number("integer", bound{}, false),
+			number("integer", unbounded),
 			{"type": "string", "pattern": maxBadPattern, "examples": []string{"100", "1%"}},
 		}}
 	case field.Message() != nil:
@@ -154,15 +147,16 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound, bounded
 	}
 	switch field.Kind() {
 	case protoreflect.StringKind:
-		o := stringSchema(limit.max)
+		o := object{"type": "string"}
+		addCount(o, "maxLength", limit.max)
 		addCount(o, "minLength", limit.min)
 		return o
 	case protoreflect.BoolKind:
 		return object{"type": "boolean"}
 	case protoreflect.DoubleKind:
-		return number("number", limit, bounded)
+		return number("number", limit)
 	}
-	return number("integer", limit, bounded)
+	return number("integer", limit)
 }
 
 // The syntax of ParseDuration, ParseBytes and ParseMaxBad.
@@ -172,11 +166,8 @@ const (
 	maxBadPattern   = `^[0-9]+$|^[0-9]*\.?[0-9]+%$`
 )
 
-func number(kind string, limit bound, bounded bool) object {
+func number(kind string, limit bound) object {
 	o := object{"type": kind}
-	if !bounded {
-		limit = bound{0, inf, 0}
-	}
 	if limit.min > math.MinInt64 {
 		o["minimum"] = limit.min
 	}

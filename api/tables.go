@@ -117,7 +117,7 @@ func (c *checker) tables(spec *pb.JobSpec) {
 		at := join("tables", name)
 		if _, named := spec.GetTables()[name]; !named {
 			at = "the file " + quoted(path) + " in the query"
-			c.text(at, path, bound{1, MaxPathBytes, 0}, true)
+			c.text(at, path, bound{1, MaxPathBytes, 0})
 		}
 		c.url(at, path, downloadHint)
 		if i := slices.IndexFunc(names, func(other string) bool { return strings.EqualFold(other, name) }); i >= 0 {

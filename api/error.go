@@ -192,27 +192,20 @@ func (e *Error) addInfo(info *errdetails.ErrorInfo) {
 }
 
 // statusCode maps a status without Millrace's details, from gRPC itself or another server, to
-// a Code.
+// a Code. If several codes share the status, it returns the first.
 func statusCode(c codes.Code) Code {
 	switch c {
-	case codes.InvalidArgument, codes.OutOfRange, codes.Unimplemented:
+	case codes.OutOfRange, codes.Unimplemented:
 		return Invalid
-	case codes.NotFound:
-		return NotFound
-	case codes.FailedPrecondition, codes.AlreadyExists:
+	case codes.AlreadyExists:
 		return Conflict
-	case codes.Aborted:
-		return Stale
-	case codes.ResourceExhausted:
-		return Full
-	case codes.Unavailable:
-		return Unavailable
-	case codes.Canceled:
-		return Cancelled
-	case codes.DeadlineExceeded:
-		return Timeout
-	case codes.PermissionDenied, codes.Unauthenticated:
+	case codes.Unauthenticated:
 		return Forbidden
+	}
+	for code, info := range codeInfos {
+		if info.grpc == c {
+			return Code(code)
+		}
 	}
 	return Internal
 }

@@ -9,7 +9,6 @@ import (
 	"io"
 	"net"
 	"strconv"
-	"strings"
 	"time"
 
 	"golang.org/x/net/http2"
@@ -180,7 +179,7 @@ func (c *clientCredentials) ClientHandshake(ctx context.Context, authority strin
 	if err == nil {
 		return secured, info, nil
 	}
-	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok || strings.Contains(err.Error(), "first record does not look like a TLS handshake") {
+	if _, ok := errors.AsType[tls.RecordHeaderError](err); ok {
 		err = fmt.Errorf("the server at %s does not use TLS: leave out --tls-cert, --tls-key and --tls-ca, or start it with them", addrText(conn.RemoteAddr()))
 	}
 	return nil, nil, err

@@ -10,7 +10,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"math/big"
 	"net"
 	"os"
 	"path/filepath"
@@ -164,17 +163,14 @@ func checkName(name string) error {
 	return nil
 }
 
+// template returns an unsigned certificate. Signing gives it a random serial number.
 func template(name string, validity time.Duration) (*x509.Certificate, error) {
 	if validity <= 0 {
 		return nil, fmt.Errorf("a validity of %v: it must be positive", validity)
 	}
-	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
-	if err != nil {
-		return nil, err
-	}
 	now := time.Now()
 	return &x509.Certificate{
-		SerialNumber: serial, Subject: pkix.Name{CommonName: name},
+		Subject:   pkix.Name{CommonName: name},
 		NotBefore: now.Add(-backdate), NotAfter: now.Add(validity),
 	}, nil
 }

@@ -186,7 +186,11 @@ func (f Files) parse(cert, key, ca []byte) (*keyMaterial, error) {
 	for _, c := range cas {
 		m.cas.AddCert(c)
 	}
-	if err := m.verify(pair.Leaf, x509.ExtKeyUsageAny, parseCertificates(pair.Certificate[1:])); err != nil {
+	intermediates, err := x509.ParseCertificates(bytes.Join(pair.Certificate[1:], nil))
+	if err == nil {
+		err = m.verify(pair.Leaf, x509.ExtKeyUsageAny, intermediates)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("certificate %s: %w", f.Cert, err)
 	}
 	return m, nil
@@ -218,13 +222,4 @@ func keyHint(text []byte) string {
 		return ", but a private key: name ca.crt, and keep ca.key to yourself"
 	}
 	return ""
-}
-
-func parseCertificates(ders [][]byte) (certs []*x509.Certificate) {
-	for _, der := range ders {
-		if c, err := x509.ParseCertificate(der); err == nil {
-			certs = append(certs, c)
-		}
-	}
-	return certs
 }

@@ -155,7 +155,7 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 	if err := o.save(keyDER, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
-	if err := replaceFile(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n")), 0o600); err != nil {
+	if err := replaceFile(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n"))); err != nil {
 		return nil, err
 	}
 	return o.leaf()
@@ -174,23 +174,23 @@ func (o *Own) save(key, cert, authorities, gossipKeys []byte) error {
 		if err := os.Remove(keys); err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return err
 		}
-	} else if err := replaceFile(keys, gossipKeys, 0o600); err != nil {
+	} else if err := replaceFile(keys, gossipKeys); err != nil {
 		return err
 	}
-	if err := replaceFile(f.CA, authorities, 0o600); err != nil {
+	if err := replaceFile(f.CA, authorities); err != nil {
 		return err
 	}
-	return replaceFile(f.Cert, pair, 0o600)
+	return replaceFile(f.Cert, pair)
 }
 
-// replaceFile writes a file atomically.
-func replaceFile(path string, text []byte, mode fs.FileMode) error {
+// replaceFile writes a file atomically. Only its owner can read it.
+func replaceFile(path string, text []byte) error {
 	f, err := os.CreateTemp(filepath.Dir(path), "."+filepath.Base(path)+"-")
 	if err != nil {
 		return err
 	}
 	_, err = f.Write(text)
-	if err = errors.Join(err, f.Chmod(mode), f.Sync(), f.Close()); err == nil {
+	if err = errors.Join(err, f.Sync(), f.Close()); err == nil {
 		err = os.Rename(f.Name(), path)
 	}
 	if err != nil {

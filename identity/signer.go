@@ -158,7 +158,7 @@ func RenewOwn(f Files, caKeyFile string) error {
 		}
 		text = append(text, pem.EncodeToMemory(block)...)
 	}
-	return replaceFile(f.Cert, text, 0o600)
+	return replaceFile(f.Cert, text)
 }
 
 // dueForRenewal reports whether two thirds of a certificate's lifetime are over.

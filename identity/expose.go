@@ -48,33 +48,22 @@ func Exposure(role Role, hasTLS, hasKey bool, addresses ...string) string {
 	if hasTLS && hasKey || i < 0 {
 		return ""
 	}
-	r := riskOf(role, addresses[i])
+	subject := "listening on " + addresses[i]
+	withoutTLS := "act as a client or a worker: submit jobs, which run programs and read files, and read their results"
+	withoutKey := "join the fleet's gossip and impersonate any worker"
+	if role == Worker {
+		subject = "a worker on " + cmp.Or(hostOf(addresses[i]), "all addresses")
+		withoutTLS = "impersonate a coordinator, and make workers run programs and read and write files"
+		withoutKey = "join the fleet's gossip and impersonate any member"
+	}
 	var risks []string
 	if !hasTLS {
-		risks = append(risks, r.withoutTLS)
+		risks = append(risks, withoutTLS)
 	}
 	if !hasKey {
-		risks = append(risks, r.withoutKey)
+		risks = append(risks, withoutKey)
 	}
-	return fmt.Sprintf("%s lets anyone who can reach it %s", r.subject, strings.Join(risks, ", and "))
-}
-
-// risk holds the parts of Exposure's message.
-type risk struct{ subject, withoutTLS, withoutKey string }
-
-func riskOf(role Role, listen string) risk {
-	if role == Worker {
-		return risk{
-			subject:    "a worker on " + cmp.Or(hostOf(listen), "all addresses"),
-			withoutTLS: "impersonate a coordinator, and make workers run programs and read and write files",
-			withoutKey: "join the fleet's gossip and impersonate any member",
-		}
-	}
-	return risk{
-		subject:    "listening on " + listen,
-		withoutTLS: "act as a client or a worker: submit jobs, which run programs and read files, and read their results",
-		withoutKey: "join the fleet's gossip and impersonate any worker",
-	}
+	return fmt.Sprintf("%s lets anyone who can reach it %s", subject, strings.Join(risks, ", and "))
 }
 
 func hostOf(listen string) string {

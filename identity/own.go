@@ -2,6 +2,7 @@ package identity
 
 import (
 	"context"
+	"crypto"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -67,11 +68,7 @@ func OpenOwn(dir string, token *Token) (*Own, error) {
 	if errExpired != nil {
 		return nil, errExpired
 	}
-	key, err := x509.MarshalPKCS8PrivateKey(token.cert.PrivateKey)
-	if err != nil {
-		return nil, err
-	}
-	return o, o.save(key, token.cert.Certificate[0], token.authorities(), token.gossipKeys)
+	return o, o.save(token.cert.PrivateKey, token.cert.Leaf.Raw, token.authorities(), token.gossipKeys)
 }
 
 // Files returns the paths of the certificate, its key and the CAs.
@@ -148,11 +145,7 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 	if err != nil {
 		return nil, api.AsError(err)
 	}
-	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		return nil, err
-	}
-	if err := o.save(keyDER, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
+	if err := o.save(key, got.GetCertificate(), got.GetAuthorities(), got.GetGossipKeys()); err != nil {
 		return nil, fmt.Errorf("the new certificate: %w", err)
 	}
 	if err := replaceFile(filepath.Join(o.dir, ownServers), []byte(strings.Join(got.GetCoordinators(), "\n"))); err != nil {
@@ -162,8 +155,12 @@ func (o *Own) renew(ctx context.Context, name string, dial func() (Conn, error))
 }
 
 // save validates and writes the files, the certificate last.
-func (o *Own) save(key, cert, authorities, gossipKeys []byte) error {
-	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
+func (o *Own) save(key crypto.PrivateKey, cert, authorities, gossipKeys []byte) error {
+	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return err
+	}
+	pair := append(pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
 		pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})...)
 	f := o.Files()
 	if _, err := f.parse(pair, pair, authorities); err != nil {

@@ -123,12 +123,11 @@ func quoted(v string) string {
 func (c *checker) list(path string, field protoreflect.FieldDescriptor, list protoreflect.List, limit bound) {
 	c.entries(path, list.Len(), limit)
 	for i := range list.Len() {
-		at := fmt.Sprintf("%s[%d]", path, i)
 		switch {
 		case field.Message() != nil:
-			c.message(at, list.Get(i).Message())
+			c.message(fmt.Sprintf("%s[%d]", path, i), list.Get(i).Message())
 		case field.Kind() == protoreflect.StringKind:
-			c.text(at, list.Get(i).String(), limit.entry())
+			c.text(fmt.Sprintf("%s[%d]", path, i), list.Get(i).String(), limit.entry())
 		}
 	}
 }

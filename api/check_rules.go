@@ -181,7 +181,8 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 	if _, ok := stage.GetProcessor().(*pb.Stage_Command); !ok && stage.GetProcessor() != nil {
 		c.add(at, "can't be used without "+strings.Replace(at, "_options", "", 1), "only programs have options")
 	}
-	for i, status := range options.GetOkExit() {
+	statuses := options.GetOkExit()
+	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // more are a fault already
 		if status > MaxExitStatus {
 			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}

@@ -9,6 +9,7 @@ import (
 const (
 	messageEntryBytes = 256
 	scalarEntryBytes  = 32
+	packedEntryBytes  = 8 // the decoder allocates a packed list at its exact size
 )
 
 // ListBytes estimates the memory that the lists and maps of an encoded message take once it is
@@ -43,10 +44,20 @@ func fieldListBytes(content []byte, field protoreflect.FieldDescriptor, depthLef
 		return messageEntryBytes + listBytes(content, field.Message(), depthLeft)
 	case field.Message() != nil:
 		return listBytes(content, field.Message(), depthLeft)
-	case field.IsPacked(): // each byte can be an entry
-		return scalarEntryBytes * int64(max(len(content), 1))
+	case field.IsPacked():
+		return scalarEntryBytes + packedEntryBytes*countVarints(content)
 	case repeated:
 		return scalarEntryBytes
 	}
 	return 0
+}
+
+// countVarints counts the numbers in a packed list. Only the last byte of each is below 0x80.
+func countVarints(packed []byte) (n int64) {
+	for _, b := range packed {
+		if b < 0x80 {
+			n++
+		}
+	}
+	return n
 }

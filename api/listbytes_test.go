@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -24,5 +25,18 @@ func TestListBytesLimitsItsDepth(t *testing.T) {
 	slices.Reverse(reversed)
 	if stages, want := ListBytes(reversed, stage)/messageEntryBytes, int64(protowire.DefaultRecursionLimit/2); stages != want {
 		t.Errorf("%d nested stages were counted, want %d", stages, want)
+	}
+}
+
+func TestListBytesChargesPackedNumbersTheirMemory(t *testing.T) {
+	const cuts = 1000
+	for _, cut := range []int64{0, 1 << 40, -1} {
+		data, err := proto.Marshal(&pb.Fragment{Cuts: slices.Repeat([]int64{cut}, cuts)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if got := ListBytes(data, (&pb.Fragment{}).ProtoReflect().Descriptor()); got < 8*cuts || got > 9*cuts {
+			t.Errorf("%d cuts at %d are charged %d bytes, want about 8 each", cuts, cut, got)
+		}
 	}
 }

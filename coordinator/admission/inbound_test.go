@@ -86,7 +86,7 @@ func TestListsAreCountedBeforeDecoding(t *testing.T) {
 	}
 	for name, spec := range map[string]*pb.JobSpec{
 		"messages": {Stages: slices.Repeat([]*pb.Stage{{}}, 300_000)},
-		"numbers":  {Stages: []*pb.Stage{{CommandOptions: &pb.CommandOptions{OkExit: make([]uint32, 2<<20)}}}},
+		"numbers":  {Stages: []*pb.Stage{{CommandOptions: &pb.CommandOptions{OkExit: make([]uint32, maxListBytes/8)}}}},
 	} {
 		if err := read(name, spec, 0); err == nil || api.CodeOf(err) != api.Invalid {
 			t.Errorf("too many %s: got %v, want Invalid", name, err)

@@ -3,6 +3,8 @@ package ledger
 import (
 	"time"
 
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
@@ -52,7 +54,7 @@ func (t *task) countsForBreaker() bool {
 
 // updateBreaker counts a failure. It opens the breaker after many equal errors, and doubles the
 // wait after a failed trial. A job without any success fails instead of waiting.
-func (l *Ledger) updateBreaker(t *task, fingerprint string) {
+func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 	k, b := t.work, &t.work.breaker
 	b.origin = 0
 	if b.until == 0 {
@@ -60,7 +62,7 @@ func (l *Ledger) updateBreaker(t *task, fingerprint string) {
 		if !k.noSuccess() && (t.inherited > 0 || failures[t.lastErr.class].certain || k.doneAt() > t.firstFailure) {
 			return
 		}
-		b.add(t.from, t.to, fingerprint)
+		b.add(t.from, t.to, api.Fingerprint(failure))
 	}
 	switch {
 	case b.until == 0 && len(b.failed.List) < max(l.cfg.Alike, k.job.leases):

@@ -94,7 +94,7 @@ func (l *Ledger) fail(x *lease, e attemptError, took time.Duration) {
 	l.exclude(t, x.worker, e)
 	counted, kind := row.outage && t.countsForBreaker(), t.kind
 	if counted {
-		l.updateBreaker(t, api.Fingerprint(e.failure))
+		l.updateBreaker(t, e.failure)
 	}
 	switch {
 	case !counted || k.breaker.until == 0:

@@ -98,19 +98,20 @@ func (f *Folder) Create(ctx context.Context, name string, content io.Reader) err
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	if err := f.create(ctx, name, content); err != nil {
+	if _, err := f.create(ctx, name, content); err != nil {
 		return fmt.Errorf("create %s: %w", name, err)
 	}
 	return nil
 }
 
-func (f *Folder) create(ctx context.Context, name string, content io.Reader) error {
+// create creates an object and returns its size in bytes.
+func (f *Folder) create(ctx context.Context, name string, content io.Reader) (int64, error) {
 	file, err := f.writeTemp(ctx, f.guard(name, content))
 	if err != nil {
-		return err
+		return 0, err
 	}
 	defer f.root.Remove(file.name) //nolint:errcheck // prepare removes leftovers
-	return f.publish(file, name)
+	return file.info.Size(), f.publish(file, name)
 }
 
 // publish links a temporary file to an object's name and syncs the folder. It also syncs

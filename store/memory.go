@@ -4,25 +4,33 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"io"
 	"iter"
+	"math"
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
-// Memory is a store in the memory of one process.
+// Memory is a store for one process. It keeps objects in memory up to a budget, and spills the
+// content of the rest to a folder.
 type Memory struct {
+	folder *Folder      // nil if the budget is unlimited
+	free   atomic.Int64 // the unused budget, in bytes
+
 	mu      sync.Mutex
 	objects map[string]memoryObject
 }
 
 type memoryObject struct {
-	data    chunks
-	changed time.Time
+	Object
+	data chunks
+	file string // the random name of the spilled content, or ""
 }
 
 // chunks holds an object's content as it was written, because joining it would copy it again.
@@ -32,13 +40,6 @@ type chunks [][]byte
 func (s *chunks) Write(p []byte) (int, error) {
 	*s = append(*s, bytes.Clone(p))
 	return len(p), nil
-}
-
-func (s chunks) size() (n int64) {
-	for _, p := range s {
-		n += int64(len(p))
-	}
-	return n
 }
 
 func (s chunks) reader() io.Reader {
@@ -51,39 +52,85 @@ func (s chunks) reader() io.Reader {
 
 var _ Store = (*Memory)(nil)
 
-// NewMemory returns an empty store.
-func NewMemory() *Memory { return &Memory{objects: map[string]memoryObject{}} }
+// NewMemory returns an empty store that never spills.
+func NewMemory() *Memory { return NewSpill(math.MaxInt64, nil) }
+
+// NewSpill returns an empty store with a memory budget in bytes. The store owns the folder.
+func NewSpill(memory int64, folder *Folder) *Memory {
+	m := &Memory{folder: folder, objects: map[string]memoryObject{}}
+	m.free.Store(memory)
+	return m
+}
 
 // Create implements Store.
 func (m *Memory) Create(ctx context.Context, name string, content io.Reader) error {
 	if err := CheckName(name); err != nil {
 		return fmt.Errorf("create %w", err)
 	}
-	var data chunks
-	_, err := io.Copy(&data, content)
-	if err = cmp.Or(err, ctx.Err()); err != nil {
-		return fmt.Errorf("create %s: %w", name, err)
+	o, err := m.write(ctx, content)
+	if err = cmp.Or(err, ctx.Err()); err == nil {
+		err = m.insert(name, o)
 	}
-	return m.insert(name, data)
+	if err != nil {
+		return fmt.Errorf("create %s: %w", name, errors.Join(err, m.release(ctx, o)))
+	}
+	return nil
 }
 
-func (m *Memory) insert(name string, data chunks) error {
+// bufferStepBytes is how much is read between two checks of the memory budget.
+const bufferStepBytes = 256 << 10
+
+// write keeps content in memory, or in a file once it exceeds the budget. It charges the budget
+// as it reads, because other Creates run concurrently. The result needs release after an error, too.
+func (m *Memory) write(ctx context.Context, content io.Reader) (o memoryObject, err error) {
+	for err == nil && m.free.Load() >= 0 {
+		var n int64
+		n, err = io.CopyN(&o.data, content, bufferStepBytes)
+		o.Size += n
+		m.free.Add(-n)
+	}
+	switch {
+	case err != nil && err != io.EOF:
+		return o, err
+	case err == io.EOF && m.free.Load() >= 0:
+		return o, nil
+	}
+	defer m.free.Add(o.Size)
+	file := rand.Text()
+	size, err := m.folder.create(ctx, file, io.MultiReader(o.data.reader(), content))
+	return memoryObject{Object: Object{Size: size}, file: file}, err
+}
+
+// release frees an object's memory or file.
+func (m *Memory) release(ctx context.Context, o memoryObject) error {
+	if o.file != "" {
+		return m.folder.Delete(ctx, o.file)
+	}
+	m.free.Add(o.Size)
+	return nil
+}
+
+func (m *Memory) insert(name string, o memoryObject) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if _, ok := m.objects[name]; ok {
-		return fmt.Errorf("create %s: %w", name, ErrExists)
+		return ErrExists
 	}
-	m.objects[name] = memoryObject{data, time.Now()}
+	o.Name, o.Changed = name, time.Now()
+	m.objects[name] = o
 	return nil
 }
 
 // Read implements Store.
-func (m *Memory) Read(_ context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+func (m *Memory) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
 	m.mu.Lock()
-	defer m.mu.Unlock()
 	o, ok := m.objects[name]
+	m.mu.Unlock()
 	if !ok {
 		return nil, fmt.Errorf("read %s: %w", name, ErrMissing)
+	}
+	if o.file != "" {
+		return m.folder.Read(ctx, o.file, offset, length)
 	}
 	from := o.data.reader()
 	if _, err := io.CopyN(io.Discard, from, offset); err != nil && !errors.Is(err, io.EOF) {
@@ -112,7 +159,7 @@ func (m *Memory) list(prefix, after string) []Object {
 	var found []Object
 	for name, o := range m.objects {
 		if strings.HasPrefix(name, prefix) && name > after {
-			found = append(found, Object{name, o.data.size(), o.changed})
+			found = append(found, o.Object)
 		}
 	}
 	slices.SortFunc(found, func(a, b Object) int { return strings.Compare(a.Name, b.Name) })
@@ -120,19 +167,18 @@ func (m *Memory) list(prefix, after string) []Object {
 }
 
 // Delete implements Store.
-func (m *Memory) Delete(_ context.Context, name string) error {
-	m.drop(name)
-	return nil
-}
-
-// drop removes an object and returns its size in bytes.
-func (m *Memory) drop(name string) int64 {
+func (m *Memory) Delete(ctx context.Context, name string) error {
 	m.mu.Lock()
-	defer m.mu.Unlock()
-	size := m.objects[name].data.size()
+	o := m.objects[name]
 	delete(m.objects, name)
-	return size
+	m.mu.Unlock()
+	return m.release(ctx, o)
 }
 
-// Close does nothing.
-func (m *Memory) Close() error { return nil }
+// Close closes the folder.
+func (m *Memory) Close() error {
+	if m.folder == nil {
+		return nil
+	}
+	return m.folder.Close()
+}

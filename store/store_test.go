@@ -28,6 +28,34 @@ func TestSpill(t *testing.T) {
 	}
 }
 
+// A failed Create and a Delete free the memory or the file of their content.
+func TestSpillFreesItsSpace(t *testing.T) {
+	where := t.TempDir()
+	folder, err := store.OpenScratch(where)
+	if err != nil {
+		t.Fatal(err)
+	}
+	s := store.NewSpill(10, folder)
+	defer s.Close()
+	check := func(what string, err, want error, spilled int) {
+		t.Helper()
+		entries, _ := os.ReadDir(where) // one is the folder for temporary files
+		if !errors.Is(err, want) || len(entries)-1 != spilled {
+			t.Errorf("%s: got %v and %d files, want %v and %d", what, err, len(entries)-1, want, spilled)
+		}
+	}
+	create := func(name string, size int) error {
+		return s.Create(t.Context(), name, strings.NewReader(strings.Repeat("x", size)))
+	}
+	check("create in memory", create("a", 5), nil, 0)
+	check("repeat in memory", create("a", 5), store.ErrExists, 0)
+	check("create a file", create("b", 6), nil, 1)
+	check("repeat in a file", create("b", 6), store.ErrExists, 1)
+	check("delete", store.DeleteAll(t.Context(), s, ""), nil, 0)
+	check("use the whole budget", create("c", 10), nil, 0)
+	check("exceed it", create("d", 1), nil, 1)
+}
+
 func TestFolder(t *testing.T) {
 	for name, open := range map[string]func(string) (*store.Folder, error){"synced": store.OpenFolder, "scratch": store.OpenScratch} {
 		t.Run(name, func(t *testing.T) {

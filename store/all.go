@@ -27,13 +27,20 @@ const deletesAtOnce = 16
 
 // DeleteAll deletes all objects whose names begin with a prefix.
 func DeleteAll(ctx context.Context, s Store, prefix string) error {
+	return DeleteIf(ctx, s, prefix, func(Object) bool { return true })
+}
+
+// DeleteIf deletes the objects whose names begin with a prefix and that meet a condition.
+func DeleteIf(ctx context.Context, s Store, prefix string, obsolete func(Object) bool) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(deletesAtOnce)
 	for object, err := range s.List(ctx, prefix, "") {
 		if err != nil {
 			return errors.Join(err, group.Wait())
 		}
-		group.Go(func() error { return s.Delete(ctx, object.Name) })
+		if obsolete(object) {
+			group.Go(func() error { return s.Delete(ctx, object.Name) })
+		}
 	}
 	return group.Wait()
 }

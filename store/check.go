@@ -101,14 +101,7 @@ func deleteStale(ctx context.Context, s Store) error {
 			now = o.Changed
 		}
 	}
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(deletesAtOnce)
-	for _, o := range all {
-		if now.Sub(o.Changed) >= staleAfter {
-			group.Go(func() error { return s.Delete(ctx, checkFolder+"/"+o.Name) })
-		}
-	}
-	return group.Wait()
+	return DeleteIf(ctx, s, checkFolder+"/", func(o Object) bool { return now.Sub(o.Changed) >= staleAfter })
 }
 
 // deleteAndVerify deletes all objects and checks that they are gone.

@@ -9,8 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 )
@@ -58,7 +56,8 @@ func (s *objects) do(ctx context.Context, o consensus.Order) consensus.Answer {
 		snapshot := o.Snapshot()
 		return snapshot.Saved(s.save(ctx, snapshot))
 	case consensus.Sweep:
-		s.warn(ctx, "can't delete obsolete log objects after a snapshot", s.sweep(ctx, o))
+		err := store.DeleteIf(ctx, s.store, consensus.Prefix, func(object store.Object) bool { return o.Needless(object.Name) })
+		s.warn(ctx, "can't delete obsolete log objects after a snapshot", err) // the next sweep retries
 		return nil
 	}
 	panic(fmt.Sprintf("log: unknown order %T", o))
@@ -146,19 +145,4 @@ func (s *objects) save(ctx context.Context, snapshot *consensus.Snapshot) error 
 	}
 	s.warn(ctx, "can't write a snapshot of the ledger", err)
 	return err
-}
-
-// sweep deletes obsolete objects. The next sweep retries any failures.
-func (s *objects) sweep(ctx context.Context, o consensus.Sweep) error {
-	group, ctx := errgroup.WithContext(ctx)
-	group.SetLimit(requestsAtOnce)
-	for object, err := range s.store.List(ctx, consensus.Prefix, "") {
-		if err != nil {
-			return errors.Join(err, group.Wait())
-		}
-		if o.Needless(object.Name) {
-			group.Go(func() error { return s.store.Delete(ctx, object.Name) })
-		}
-	}
-	return group.Wait()
 }

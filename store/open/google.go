@@ -107,52 +107,48 @@ func createQuery(uploadType, name string) url.Values {
 	return url.Values{"uploadType": {uploadType}, "name": {name}, "ifGenerationMatch": {"0"}, "fields": {"name"}}
 }
 
-// objectResource is the part of an object's JSON description that we use.
-type objectResource struct {
-	Metadata map[string]string `json:"metadata"`
+// getJSON sends a GET request and decodes the response.
+func (g google) getJSON(ctx context.Context, target string, q url.Values, into any) error {
+	resp, err := g.request(ctx, http.MethodGet, target, q, nil, nil)
+	if err != nil {
+		return err
+	}
+	defer resp.Body.Close()
+	if err := json.NewDecoder(resp.Body).Decode(into); err != nil {
+		return fmt.Errorf("the bucket's response can't be read: %w", err)
+	}
+	return nil
 }
 
-func encodeResource(writerID string) ([]byte, error) {
-	return json.Marshal(objectResource{map[string]string{writerKey: writerID}})
+// describe returns a new object's description in JSON. A writer ID needs no escaping.
+func describe(writerID string) []byte {
+	return fmt.Appendf(nil, `{"metadata":{%q:%q}}`, writerKey, writerID)
 }
 
 // put sends the object's metadata and data in one multipart request.
 func (g google) put(ctx context.Context, name, writerID string, data []byte) error {
 	var body bytes.Buffer
 	parts := multipart.NewWriter(&body)
-	description, err := encodeResource(writerID)
-	for _, part := range []struct {
-		kind string
-		data []byte
-	}{{"application/json", description}, {"application/octet-stream", data}} {
-		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {part.kind}}) //nolint:errcheck // writing to a buffer never fails
-		w.Write(part.data)                                                          //nolint:errcheck // as above
+	add := func(kind string, data []byte) {
+		w, _ := parts.CreatePart(textproto.MIMEHeader{"Content-Type": {kind}}) //nolint:errcheck // writing to a buffer never fails
+		w.Write(data)                                                          //nolint:errcheck // as above
 	}
+	add("application/json", describe(writerID))
+	add("application/octet-stream", data)
 	parts.Close()
 	header := http.Header{"Content-Type": {"multipart/related; boundary=" + parts.Boundary()}}
-	if err == nil {
-		_, err = g.do(ctx, http.MethodPost, g.uploads, createQuery("multipart", name), header, body.Bytes())
-	}
+	_, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("multipart", name), header, body.Bytes())
 	return err
 }
 
 func (g google) writerID(ctx context.Context, name string) (string, error) {
-	resp, err := g.request(ctx, http.MethodGet, g.objects+"/"+url.PathEscape(name), url.Values{"fields": {"metadata"}}, nil, nil)
-	if err != nil {
-		return "", err
-	}
-	defer resp.Body.Close()
-	var found objectResource
-	err = json.NewDecoder(resp.Body).Decode(&found)
+	var found struct{ Metadata map[string]string }
+	err := g.getJSON(ctx, g.objects+"/"+url.PathEscape(name), url.Values{"fields": {"metadata"}}, &found)
 	return found.Metadata[writerKey], err
 }
 
 func (g google) begin(ctx context.Context, name, writerID string) (upload, error) {
-	description, err := encodeResource(writerID)
-	if err != nil {
-		return nil, err
-	}
-	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", name), http.Header{"Content-Type": {"application/json"}}, description)
+	resp, err := g.do(ctx, http.MethodPost, g.uploads, createQuery("resumable", name), http.Header{"Content-Type": {"application/json"}}, describe(writerID))
 	if err != nil {
 		return nil, err
 	}
@@ -205,45 +201,32 @@ func (g google) list(ctx context.Context, prefix, after string) iter.Seq2[store.
 	return func(yield func(store.Object, error) bool) {
 		q := url.Values{"prefix": {prefix}, "startOffset": {after}, "fields": {"items(name,size,updated),nextPageToken"}}
 		for {
-			objects, next, err := g.page(ctx, q)
-			if err != nil {
+			var page googlePage
+			if err := g.getJSON(ctx, g.objects, q, &page); err != nil {
 				yield(store.Object{}, err)
 				return
 			}
-			for _, o := range objects {
-				if !yield(o, nil) {
+			for _, o := range page.Items {
+				if !yield(store.Object{Name: o.Name, Size: o.Size, Changed: o.Updated}, nil) {
 					return
 				}
 			}
-			if next == "" {
+			if page.NextPageToken == "" {
 				return
 			}
-			q.Set("pageToken", next)
+			q.Set("pageToken", page.NextPageToken)
 		}
 	}
 }
 
-func (g google) page(ctx context.Context, q url.Values) (objects []store.Object, next string, err error) {
-	resp, err := g.request(ctx, http.MethodGet, g.objects, q, nil, nil)
-	if err != nil {
-		return nil, "", err
+// googlePage is one response of a listing.
+type googlePage struct {
+	Items []struct {
+		Name    string
+		Size    int64 `json:",string"`
+		Updated time.Time
 	}
-	defer resp.Body.Close()
-	var response struct {
-		Items []struct {
-			Name    string
-			Size    int64 `json:",string"`
-			Updated time.Time
-		}
-		NextPageToken string
-	}
-	if err := json.NewDecoder(resp.Body).Decode(&response); err != nil {
-		return nil, "", fmt.Errorf("the bucket's list of objects can't be read: %w", err)
-	}
-	for _, o := range response.Items {
-		objects = append(objects, store.Object{Name: o.Name, Size: o.Size, Changed: o.Updated})
-	}
-	return objects, response.NextPageToken, nil
+	NextPageToken string
 }
 
 func (g google) remove(ctx context.Context, name string) error {

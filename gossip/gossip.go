@@ -28,12 +28,8 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-const (
-	// label is in every packet. It keeps other programs that use memberlist out of the fleet.
-	label = "millrace/1"
-	// keyCheckInterval is how often the key file is checked for changes.
-	keyCheckInterval = time.Second
-)
+// label is in every packet. It keeps other programs that use memberlist out of the fleet.
+const label = "millrace/1"
 
 // Gossip is this process's membership in the fleet.
 type Gossip struct {
@@ -147,36 +143,30 @@ func (g *Gossip) Run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	defer context.AfterFunc(ctx, g.cancelDials)() // don't wait for the TCP timeout
-	var joining sync.WaitGroup
-	joining.Go(func() { g.joiner().run(ctx, g.ended) })
+	var work sync.WaitGroup
+	work.Go(func() { g.joiner().run(ctx, g.ended) })
+	if g.keys != nil {
+		work.Go(func() { g.keys.Follow(ctx) })
+	}
 	g.watchList(ctx)
 	cancel()
-	joining.Wait()
+	work.Wait()
 	return g.close()
 }
 
 // watchList refreshes the table until ctx is done or the membership ends. It does so after
 // each memberlist event, and periodically, because suspicions have no event.
 func (g *Gossip) watchList(ctx context.Context) {
-	keys, poll := time.NewTicker(keyCheckInterval), time.NewTimer(g.refreshInterval())
-	defer keys.Stop()
-	defer poll.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-g.done:
 			return
-		case <-keys.C:
-			if g.keys != nil {
-				g.keys.refresh()
-			}
-			continue
 		case <-g.changed:
-		case <-poll.C:
+		case <-time.After(g.refreshInterval()):
 		}
 		g.refresh()
-		poll.Reset(g.refreshInterval())
 	}
 }
 

@@ -1,7 +1,6 @@
 package gossip
 
 import (
-	"bufio"
 	"bytes"
 	"context"
 	"crypto/rand"
@@ -18,8 +17,10 @@ import (
 	"github.com/hashicorp/memberlist"
 )
 
-// maxKeys is how many keys a file may hold.
-const maxKeys = 16
+const (
+	maxKeys          = 16 // in a file
+	keyCheckInterval = time.Second
+)
 
 // NewKey returns a random key of 32 bytes, as a line for a key file.
 func NewKey() string {
@@ -31,9 +32,8 @@ func NewKey() string {
 // parseKeys returns the keys of a key file in order.
 func parseKeys(text []byte) ([][]byte, error) {
 	var keys [][]byte
-	lines := bufio.NewScanner(bytes.NewReader(text))
-	for n := 1; lines.Scan(); n++ {
-		line := strings.TrimSpace(lines.Text())
+	for i, line := range strings.Split(string(text), "\n") {
+		n, line := i+1, strings.TrimSpace(line)
 		if line == "" || strings.HasPrefix(line, "#") {
 			continue
 		}
@@ -46,9 +46,7 @@ func parseKeys(text []byte) ([][]byte, error) {
 		}
 		keys = append(keys, key)
 	}
-	switch err := lines.Err(); {
-	case err != nil:
-		return nil, err
+	switch {
 	case len(keys) == 0:
 		return nil, errors.New("no key in it: put one on a line, in base64 or hex, of 16, 24 or 32 bytes")
 	case len(keys) > maxKeys:
@@ -80,24 +78,14 @@ type KeyFile struct {
 	purpose string // "gossip" or "lease", for messages
 	path    string
 	ring    *memberlist.Keyring
-	read    stamp
 	log     *slog.Logger
-}
-
-// stamp detects that a file has changed without reading it.
-type stamp struct {
-	changed time.Time
-	size    int64
+	last    string // the content and the error of the last read
 }
 
 // OpenKeys reads a key file. The purpose names the file in messages.
 func OpenKeys(purpose, path string, log *slog.Logger) (*KeyFile, error) {
-	f := &KeyFile{purpose: purpose, path: path, log: log}
-	keys, err := f.load()
-	if err == nil {
-		f.ring, err = memberlist.NewKeyring(keys, keys[0])
-	}
-	if err != nil {
+	f := &KeyFile{purpose: purpose, path: path, ring: &memberlist.Keyring{}, log: log}
+	if _, err := f.load(); err != nil {
 		return nil, fmt.Errorf("%s key file %s: %w", purpose, path, err)
 	}
 	return f, nil
@@ -121,44 +109,32 @@ func (f *KeyFile) Follow(ctx context.Context) {
 	}
 }
 
-// load reads the file. It takes the stamp first, so that the next refresh sees a concurrent
-// change.
-func (f *KeyFile) load() ([][]byte, error) {
-	info, err := os.Stat(f.path)
-	if err != nil {
-		return nil, err
+// refresh reloads the file. If the file is invalid, the old keys stay in use.
+func (f *KeyFile) refresh() {
+	switch changed, err := f.load(); {
+	case changed && err != nil:
+		f.log.Error(f.purpose+" keys not changed", "file", f.path, "error", err)
+	case changed:
+		f.log.Info(f.purpose+" keys changed", "file", f.path, "keys", len(f.Keys()))
 	}
-	f.read = stamp{info.ModTime(), info.Size()}
-	if info.Mode().Perm()&0o077 != 0 {
-		f.log.Warn(f.purpose+" key file can be read by others: chmod 600", "file", f.path)
-	}
-	text, err := os.ReadFile(f.path)
-	if err != nil {
-		return nil, err
-	}
-	return parseKeys(text)
 }
 
-// refresh reloads the file if it has changed. If the file is invalid, the old keys stay in
-// use.
-func (f *KeyFile) refresh() {
-	info, err := os.Stat(f.path)
-	if err == nil && (stamp{info.ModTime(), info.Size()}) == f.read {
-		return
+// load installs the file's keys if its content has changed. It compares the content, because
+// reordering the keys changes neither the size nor, on some file systems, the time.
+func (f *KeyFile) load() (changed bool, err error) {
+	text, err := os.ReadFile(f.path)
+	read := fmt.Sprint(string(text), err)
+	if changed, f.last = read != f.last, read; !changed || err != nil {
+		return changed, err
 	}
-	if err != nil && f.read == (stamp{}) {
-		return // already logged
+	if info, err := os.Stat(f.path); err == nil && info.Mode().Perm()&0o077 != 0 {
+		f.log.Warn(f.purpose+" key file can be read by others: chmod 600", "file", f.path)
 	}
-	f.read = stamp{}
-	keys, err := f.load()
-	if err == nil {
-		err = f.install(keys)
-	}
+	keys, err := parseKeys(text)
 	if err != nil {
-		f.log.Error(f.purpose+" keys not changed", "file", f.path, "error", err)
-		return
+		return true, err
 	}
-	f.log.Info(f.purpose+" keys changed", "file", f.path, "keys", len(keys))
+	return true, f.install(keys)
 }
 
 // install replaces the keys in the ring, and makes the first one primary. It adds before it

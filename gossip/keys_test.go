@@ -6,10 +6,12 @@ import (
 	"encoding/hex"
 	"fmt"
 	"log/slog"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"pgregory.net/rapid"
 )
@@ -69,6 +71,9 @@ func TestKeyringFollowsItsFile(t *testing.T) {
 			keys := rapid.Permutation(all).Draw(r, "keys")
 			keys = keys[:rapid.IntRange(1, len(keys)).Draw(r, "how many")]
 			writeKeys(t, file, keys...)
+			if err := os.Chtimes(file, time.Time{}, time.Unix(1, 0)); err != nil { // as with coarse timestamps
+				r.Fatal(err)
+			}
 			return keys
 		}
 		write()
@@ -78,7 +83,6 @@ func TestKeyringFollowsItsFile(t *testing.T) {
 		}
 		for range rapid.IntRange(1, 5).Draw(r, "changes") {
 			keys := write()
-			f.read = stamp{size: -1} // force a reload, even within one clock tick
 			f.refresh()
 			r.Log(keys)
 			if got := ringKeys(f); len(got) != len(keys) || got[0] != keys[0] || fmt.Sprint(sorted(got)) != fmt.Sprint(sorted(keys)) {

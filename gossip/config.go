@@ -69,33 +69,26 @@ func (c Config) member(term uint64) Member {
 	return Member{Role: c.Role, Term: term, Addresses: c.Addresses, Slots: c.Slots, Zone: c.Zone, Version: c.Version}
 }
 
-// endpoint holds the addresses that a member listens on and advertises.
-type endpoint struct {
-	bind, advertised         netip.Addr // bind is the zero Addr for all addresses
-	bindPort, advertisedPort uint16     // 0 means any free port, and the bound port
-}
-
-func (c Config) endpoint(ctx context.Context) (p endpoint, err error) {
+// addresses resolves Bind and Advertise. The zero Addr in bind means all addresses. Port 0 means
+// any free port in bind, and the bound port in advertised.
+func (c Config) addresses(ctx context.Context) (bind, advertised netip.AddrPort, err error) {
 	host, port, err := splitAddress(c.Bind)
 	if err != nil {
-		return p, fmt.Errorf("gossip on %w", err)
+		return bind, advertised, fmt.Errorf("gossip on %w", err)
 	}
-	p.bindPort = port
+	var ip netip.Addr
 	if !isWildcard(host) {
-		if p.bind, err = c.Resolve.resolveOne(ctx, host, netip.Addr{}); err != nil {
-			return p, fmt.Errorf("gossip on %s: %w", c.Bind, err)
+		if ip, err = c.Resolve.resolveOne(ctx, host, netip.Addr{}); err != nil {
+			return bind, advertised, fmt.Errorf("gossip on %s: %w", c.Bind, err)
 		}
 	}
-	if c.Advertise != "" {
-		if _, p.advertisedPort, err = splitAdvertise(c.Advertise); err != nil {
-			return p, fmt.Errorf("advertise %w", err)
-		}
-	}
+	bind = netip.AddrPortFrom(ip, port)
 	if host, err = c.Resolve.advertisedHost(ctx, c.Advertise, c.Bind, c.Join, ownAddresses()); err != nil {
-		return p, fmt.Errorf("advertise %w", err)
+		return bind, advertised, fmt.Errorf("advertise %w", err)
 	}
-	if p.advertised, err = c.Resolve.resolveOne(ctx, host, p.bind); err != nil {
-		return p, fmt.Errorf("advertise %s: %w", host, err)
+	if ip, err = c.Resolve.resolveOne(ctx, host, ip); err != nil {
+		return bind, advertised, fmt.Errorf("advertise %s: %w", host, err)
 	}
-	return p, nil
+	_, port, _ = splitAdvertise(c.Advertise) // advertisedHost has checked it
+	return bind, netip.AddrPortFrom(ip, port), nil
 }

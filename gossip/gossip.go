@@ -14,18 +14,21 @@
 package gossip
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"log/slog"
 	"math"
 	"net/netip"
-	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
 
 	"github.com/hashicorp/memberlist"
+
+	"github.com/millrace/millrace/connlimit"
 )
 
 // label is in every packet. It keeps other programs that use memberlist out of the fleet.
@@ -33,20 +36,21 @@ const label = "millrace/1"
 
 // Gossip is this process's membership in the fleet.
 type Gossip struct {
-	config      Config
-	profile     profile
-	list        *memberlist.Memberlist
-	listReader  *listReader
-	delegate    delegate
-	table       *table
-	keys        *KeyFile // nil without keys
-	warnings    *warnLimiter
-	log         *slog.Logger
-	own         []netip.AddrPort // the advertised address, then the bound one
-	changed     chan struct{}    // signals that a member joined, left or changed
-	ended       chan struct{}    // signals that a member died or left
-	cancelDials context.CancelFunc
-	done        chan struct{} // closed by close
+	config     Config
+	profile    profile
+	list       *memberlist.Memberlist
+	listReader *listReader
+	meta       atomic.Pointer[[]byte] // this member's encoded metadata
+	table      table
+	keys       *KeyFile // nil without keys
+	warnings   connlimit.LogLimit
+	log        *slog.Logger
+	own        []netip.AddrPort // the advertised address, then the bound one
+	changed    chan struct{}    // signals that a member joined, left or changed
+	ended      chan struct{}    // signals that a member died or left
+
+	alive context.Context // its end stops Run and closes outgoing connections
+	end   context.CancelFunc
 
 	mu     sync.Mutex // held while list is read, updated, left or shut down
 	closed bool
@@ -54,9 +58,6 @@ type Gossip struct {
 
 // Start binds the ports and answers other members. Run joins the fleet.
 func Start(ctx context.Context, c Config) (*Gossip, error) {
-	if c.Logger == nil {
-		c.Logger = slog.Default()
-	}
 	if err := c.check(); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
@@ -64,69 +65,50 @@ func Start(ctx context.Context, c Config) (*Gossip, error) {
 	if err != nil {
 		return nil, err
 	}
-	g := &Gossip{
-		config: c, log: c.Logger, warnings: &warnLimiter{},
-		changed: make(chan struct{}, 1), ended: make(chan struct{}, 1), done: make(chan struct{}),
-		table: &table{self: gossipName(c.Name, c.Incarnation), log: c.Logger},
-	}
-	g.delegate.meta.Store(&meta)
+	g := &Gossip{config: c, log: cmp.Or(c.Logger, slog.Default()), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
+	g.meta.Store(&meta)
 	if c.KeyFile != "" {
 		if g.keys, err = OpenKeys("gossip", c.KeyFile, g.log); err != nil {
 			return nil, err
 		}
 	}
+	g.alive, g.end = context.WithCancel(context.WithoutCancel(ctx))
 	if err := g.start(ctx); err != nil {
+		g.end()
 		return nil, err
 	}
 	return g, nil
 }
 
 func (g *Gossip) start(ctx context.Context) error {
-	endpoint, err := g.config.endpoint(ctx)
+	bind, advertised, err := g.config.addresses(ctx)
 	if err != nil {
 		return err
 	}
-	if g.profile, err = profileOf(g.config.Profile, endpoint.advertised.AsSlice()); err != nil {
+	if g.profile, err = profileOf(g.config.Profile, advertised.Addr().AsSlice()); err != nil {
 		return err
 	}
-	logger := newLibraryLog(g.log, g.warnings)
-	dials, cancelDials := context.WithCancel(context.WithoutCancel(ctx))
-	g.cancelDials = cancelDials
-	t, port, err := listen(dials, endpoint.bind, endpoint.bindPort, logger, g.log)
-	if err != nil {
-		cancelDials()
-		return err
-	}
-	endpoint.bindPort = port
-	if endpoint.advertisedPort == 0 {
-		endpoint.advertisedPort = port
-	}
-	g.own = []netip.AddrPort{
-		netip.AddrPortFrom(endpoint.advertised, endpoint.advertisedPort), netip.AddrPortFrom(endpoint.bind, port),
-	}
-	if err := g.create(t, endpoint); err != nil {
-		cancelDials()
-		t.Shutdown() //nolint:errcheck // it never fails
-		return err
-	}
-	return nil
-}
-
-func (g *Gossip) create(t *transport, p endpoint) (err error) {
 	c := *g.profile.base
-	c.Name = g.table.self
+	c.Logger = log.New(libraryLog{g}, "", 0)
+	t, port, err := listen(g.alive, bind.Addr(), bind.Port(), c.Logger, g.log)
+	if err != nil {
+		return err
+	}
+	advertised = netip.AddrPortFrom(advertised.Addr(), cmp.Or(advertised.Port(), port))
+	g.own = []netip.AddrPort{advertised, netip.AddrPortFrom(bind.Addr(), port)}
+	c.Name = gossipName(g.config.Name, g.config.Incarnation)
 	c.Label = label
 	c.Transport = t
-	c.BindPort = int(p.bindPort)
-	c.AdvertiseAddr, c.AdvertisePort = p.advertised.String(), int(p.advertisedPort)
+	c.BindPort = int(port)
+	c.AdvertiseAddr, c.AdvertisePort = advertised.Addr().String(), int(advertised.Port())
 	c.EnableCompression = false // it costs more than it saves on packets this small
-	c.Delegate = &g.delegate
-	c.Events = events{g}
-	c.Logger = newLibraryLog(g.log, g.warnings)
+	c.Delegate, c.Events = delegate{g}, delegate{g}
 	if g.keys != nil {
 		c.Keyring = g.keys.ring
 	}
 	if g.list, err = memberlist.Create(&c); err != nil {
+		g.end()      // Shutdown waits for the accepted connections, which this drops
+		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}
 	if g.listReader, err = newListReader(t, c.Keyring); err != nil {
@@ -140,28 +122,25 @@ func (g *Gossip) create(t *transport, p endpoint) (err error) {
 // done or after Leave, once its goroutines have ended. To leave gracefully, call Leave before
 // cancelling ctx. Otherwise the other members consider this one dead.
 func (g *Gossip) Run(ctx context.Context) error {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	defer context.AfterFunc(ctx, g.cancelDials)() // don't wait for the TCP timeout
+	defer context.AfterFunc(ctx, g.end)()
+	j := &joiner{Gossip: g, answered: make(map[netip.AddrPort]time.Time)}
+	j.targets, _ = parseTargets(g.config.Join) // Start has checked it
 	var work sync.WaitGroup
-	work.Go(func() { g.joiner().run(ctx, g.ended) })
+	work.Go(func() { j.run(g.alive) })
 	if g.keys != nil {
-		work.Go(func() { g.keys.Follow(ctx) })
+		work.Go(func() { g.keys.Follow(g.alive) })
 	}
-	g.watchList(ctx)
-	cancel()
+	g.watchList()
 	work.Wait()
 	return g.close()
 }
 
-// watchList refreshes the table until ctx is done or the membership ends. It does so after
-// each memberlist event, and periodically, because suspicions have no event.
-func (g *Gossip) watchList(ctx context.Context) {
+// watchList refreshes the table until the membership ends. It does so after each memberlist
+// event, and periodically, because suspicions have no event.
+func (g *Gossip) watchList() {
 	for {
 		select {
-		case <-ctx.Done():
-			return
-		case <-g.done:
+		case <-g.alive.Done():
 			return
 		case <-g.changed:
 		case <-time.After(g.refreshInterval()):
@@ -186,22 +165,27 @@ func (g *Gossip) refresh() {
 	}
 	nodes, err := g.listReader.read()
 	if err != nil {
-		g.warnings.warn(g.log, "can't read the gossip member list", "error", err.Error())
+		g.warn("can't read the gossip member list", "error", err.Error())
 		return
 	}
-	if g.table.update(nodes) {
+	if g.table.update(g.decode(nodes), g.log) {
 		wake(g.ended)
 	}
 }
 
-func (g *Gossip) joiner() *joiner {
-	targets, _ := parseTargets(g.config.Join) // Start has checked it
-	return &joiner{
-		role: g.config.Role, targets: targets, resolve: g.config.Resolve, profile: g.profile, table: g.table,
-		warnings: g.warnings, log: g.log, answered: make(map[netip.AddrPort]time.Time),
-		pushPull: g.pushPull,
-		isSelf:   func(a netip.AddrPort) bool { return slices.Contains(g.own, a) },
+// decode returns memberlist's nodes by gossipName, except this process. It skips nodes with
+// invalid metadata.
+func (g *Gossip) decode(nodes []*memberlist.Node) map[string]Member {
+	members := make(map[string]Member, len(nodes))
+	for _, n := range nodes {
+		if m, err := memberOf(n); err == nil {
+			members[n.Name] = m
+		} else {
+			g.warn("member ignored: its metadata is missing or from a newer version", "member", n.Name+" at "+n.Address())
+		}
 	}
+	delete(members, gossipName(g.config.Name, g.config.Incarnation))
+	return members
 }
 
 // pushPull exchanges member lists with the member at a.
@@ -235,7 +219,7 @@ func (g *Gossip) Lead(term uint64) {
 	if err != nil {
 		panic("gossip: " + err.Error()) // the term has a fixed size, and Start has checked that it fits
 	}
-	g.delegate.meta.Store(&meta)
+	g.meta.Store(&meta)
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	if !g.closed {
@@ -267,36 +251,31 @@ func (g *Gossip) close() error {
 		return nil
 	}
 	g.closed = true
-	g.cancelDials()
+	g.end()
 	g.listReader.close()
-	err := g.list.Shutdown()
-	close(g.done)
-	return err
+	return g.list.Shutdown()
 }
 
-// delegate implements memberlist.Delegate. Only the metadata is used.
-type delegate struct{ meta atomic.Pointer[[]byte] }
+// delegate gives memberlist the metadata and takes its events. Memberlist holds its lock during
+// an event, so the event only wakes watchList.
+type delegate struct{ g *Gossip }
 
 // NodeMeta returns this member's encoded metadata.
-func (d *delegate) NodeMeta(int) []byte { return *d.meta.Load() }
+func (d delegate) NodeMeta(int) []byte { return *d.g.meta.Load() }
 
-func (d *delegate) NotifyMsg([]byte) {}
+func (d delegate) NotifyJoin(*memberlist.Node) { wake(d.g.changed) }
 
-func (d *delegate) GetBroadcasts(int, int) [][]byte { return nil }
+func (d delegate) NotifyLeave(*memberlist.Node) { wake(d.g.changed) }
 
-func (d *delegate) LocalState(bool) []byte { return nil }
+func (d delegate) NotifyUpdate(*memberlist.Node) { wake(d.g.changed) }
 
-func (d *delegate) MergeRemoteState([]byte, bool) {}
+func (d delegate) NotifyMsg([]byte) {}
 
-// events implements memberlist.EventDelegate. Memberlist holds its lock during these calls, so
-// they only wake watchList.
-type events struct{ g *Gossip }
+func (d delegate) GetBroadcasts(int, int) [][]byte { return nil }
 
-func (e events) NotifyJoin(*memberlist.Node) { wake(e.g.changed) }
+func (d delegate) LocalState(bool) []byte { return nil }
 
-func (e events) NotifyLeave(*memberlist.Node) { wake(e.g.changed) }
-
-func (e events) NotifyUpdate(*memberlist.Node) { wake(e.g.changed) }
+func (d delegate) MergeRemoteState([]byte, bool) {}
 
 // wake signals a channel without blocking.
 func wake(c chan struct{}) {

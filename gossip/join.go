@@ -4,13 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net/netip"
 	"slices"
-	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 )
 
 const (
@@ -25,16 +25,8 @@ const (
 // The joiner also contacts dead members until gossip forgets them. A member that was wrongly
 // declared dead may not have noticed a short partition. The contact lets it refute its death.
 type joiner struct {
-	role     Role
+	*Gossip
 	targets  []target
-	resolve  Resolver
-	profile  profile
-	pushPull func(netip.AddrPort) error
-	isSelf   func(netip.AddrPort) bool
-	table    *table
-	warnings *warnLimiter
-	log      *slog.Logger
-
 	answered map[netip.AddrPort]time.Time
 	pause    time.Duration // the previous backoff
 }
@@ -62,19 +54,13 @@ func parseTargets(join []string) ([]target, error) {
 	return targets, errors.Join(errs...)
 }
 
-// run repeats round until ctx is done. A signal on ended, that a member died or left, starts
-// the next round early.
-func (j *joiner) run(ctx context.Context, ended <-chan struct{}) {
-	for {
-		wait := time.NewTimer(j.round(ctx))
+// run repeats round until ctx is done. The next round starts early if a member dies or leaves.
+func (j *joiner) run(ctx context.Context) {
+	for ctx.Err() == nil {
 		select {
+		case <-time.After(j.round(ctx)):
+		case <-j.ended:
 		case <-ctx.Done():
-		case <-wait.C:
-		case <-ended:
-		}
-		wait.Stop()
-		if ctx.Err() != nil {
-			return
 		}
 	}
 }
@@ -87,7 +73,7 @@ func (j *joiner) round(ctx context.Context) time.Duration {
 	alive := j.table.aliveByAddress()
 	connected := slices.Contains(slices.Collect(maps.Values(alive)), true) || len(j.targets) == 0
 	missing := slices.ContainsFunc(seeds, func(a netip.AddrPort) bool { return j.missing(a, alive) })
-	if connected && resolved && !missing && len(j.table.deadAddresses(j.role)) == 0 {
+	if connected && resolved && !missing && len(j.table.deadAddresses(j.config.Role)) == 0 {
 		j.pause = 0
 		return jitter(j.profile.rejoin)
 	}
@@ -101,7 +87,7 @@ func (j *joiner) round(ctx context.Context) time.Duration {
 // deadToContact returns a random sample of the dead members that matter to this one. It omits
 // the seeds, which are contacted anyway.
 func (j *joiner) deadToContact(seeds []netip.AddrPort) []netip.AddrPort {
-	dead := slices.DeleteFunc(j.table.deadAddresses(j.role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
+	dead := slices.DeleteFunc(j.table.deadAddresses(j.config.Role), func(a netip.AddrPort) bool { return slices.Contains(seeds, a) })
 	rand.Shuffle(len(dead), func(i, k int) { dead[i], dead[k] = dead[k], dead[i] })
 	return dead[:min(len(dead), maxConcurrentJoins)]
 }
@@ -114,13 +100,13 @@ func jitter(d time.Duration) time.Duration { return d/2 + rand.N(d/2+1) }
 func (j *joiner) resolveSeeds(ctx context.Context) (seeds []netip.AddrPort, resolved bool) {
 	resolved = true
 	for _, t := range j.targets {
-		addrs, err := j.resolve.Resolve(ctx, t.host)
+		addrs, err := j.config.Resolve.Resolve(ctx, t.host)
 		if err != nil || len(addrs) == 0 {
 			resolved = false
-			j.warnings.warn(j.log, "cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
+			j.warn("cannot resolve a member to join", "host", fmt.Sprintf("%s: %v", t.host, err))
 		}
 		for _, a := range addrs {
-			if to := netip.AddrPortFrom(a, t.port); !j.isSelf(to) && !slices.Contains(seeds, to) {
+			if to := netip.AddrPortFrom(a, t.port); !slices.Contains(j.own, to) && !slices.Contains(seeds, to) {
 				seeds = append(seeds, to)
 			}
 		}
@@ -153,16 +139,12 @@ func (j *joiner) missing(a netip.AddrPort, alive map[string]bool) bool {
 // the failures.
 func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool) {
 	errs := make([]error, len(due))
-	var group sync.WaitGroup
-	slots := make(chan struct{}, maxConcurrentJoins)
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentJoins)
 	for i, a := range due {
-		slots <- struct{}{}
-		group.Go(func() {
-			errs[i] = j.pushPull(a)
-			<-slots
-		})
+		group.Go(func() error { errs[i] = j.pushPull(a); return nil })
 	}
-	group.Wait()
+	group.Wait() //nolint:errcheck // errs has the errors
 	for i, err := range errs {
 		if err == nil {
 			j.answered[due[i]] = time.Now()
@@ -177,8 +159,8 @@ func (j *joiner) contactAll(ctx context.Context, due []netip.AddrPort, warn bool
 
 func (j *joiner) warnFailed(a netip.AddrPort, err error) {
 	if why := explainKeyError(err.Error()); why != "" {
-		j.warnings.warn(j.log, why, "from", a.Addr().String())
+		j.warn(why, "from", a.Addr().String())
 		return
 	}
-	j.warnings.warn(j.log, "cannot join", "member", fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())))
+	j.warn("cannot join", "member", fmt.Sprintf("%s: %s", a, explainJoinError(a.String(), err.Error())))
 }

@@ -2,27 +2,16 @@ package gossip
 
 import (
 	"bytes"
-	"log"
-	"log/slog"
 	"strings"
 	"time"
-
-	"github.com/millrace/millrace/connlimit"
 )
 
 // libraryLog receives memberlist's log. Key mismatches become warnings, and all other lines
 // become debug messages.
-type libraryLog struct {
-	log      *slog.Logger
-	warnings *warnLimiter
-}
-
-func newLibraryLog(l *slog.Logger, w *warnLimiter) *log.Logger {
-	return log.New(&libraryLog{log: l, warnings: w}, "", 0)
-}
+type libraryLog struct{ *Gossip }
 
 // Write handles one log line.
-func (l *libraryLog) Write(line []byte) (int, error) {
+func (l libraryLog) Write(line []byte) (int, error) {
 	text := string(bytes.TrimSpace(line))
 	if _, after, ok := strings.Cut(text, "memberlist: "); ok {
 		text = after
@@ -31,7 +20,7 @@ func (l *libraryLog) Write(line []byte) (int, error) {
 		return len(line), nil // about our own listReader
 	}
 	if why := explainKeyError(text); why != "" {
-		l.warnings.warn(l.log, why, "from", sender(text))
+		l.warn(why, "from", sender(text))
 	} else {
 		l.log.Debug("gossip", "says", text)
 	}
@@ -76,11 +65,9 @@ func explainJoinError(member, why string) string {
 	return why
 }
 
-// warnLimiter logs each warning at most once a minute for each peer.
-type warnLimiter struct{ connlimit.LogLimit }
-
-func (w *warnLimiter) warn(log *slog.Logger, message, key, peer string) {
-	if _, ok := w.Allow(message+peer, time.Now()); ok {
-		log.Warn(message, key, peer)
+// warn logs each warning at most once a minute for each peer.
+func (g *Gossip) warn(message, key, peer string) {
+	if _, ok := g.warnings.Allow(message+peer, time.Now()); ok {
+		g.log.Warn(message, key, peer)
 	}
 }

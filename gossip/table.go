@@ -4,10 +4,8 @@ import (
 	"cmp"
 	"log/slog"
 	"maps"
-	"net"
 	"net/netip"
 	"slices"
-	"strconv"
 	"sync"
 
 	"github.com/hashicorp/memberlist"
@@ -15,37 +13,17 @@ import (
 
 // table holds the known members and the watchers of their changes.
 type table struct {
-	self string // this process's gossipName
-	log  *slog.Logger
-
-	mu       sync.Mutex
+	mu       sync.Mutex        // also held while watchers are called
 	members  map[string]Member // by gossipName
-	invalid  map[string]bool   // members with invalid metadata that have been logged
 	watchers []func(Member)
-
-	notifying sync.Mutex // serializes the calls of watchers
 }
 
-// update replaces the members with memberlist's current list and notifies the watchers of
-// changes. It reports whether a member died or left.
-func (t *table) update(nodes []*memberlist.Node) (someEnded bool) {
-	t.notifying.Lock()
-	defer t.notifying.Unlock()
-	changes, watchers := t.merge(nodes)
-	for _, m := range changes {
-		someEnded = someEnded || m.ended()
-		t.log.Info("member "+m.Opinion.String(), "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.Gossip)
-		for _, f := range watchers {
-			f(m)
-		}
-	}
-	return someEnded
-}
-
-func (t *table) merge(nodes []*memberlist.Node) (changes []Member, watchers []func(Member)) {
+// update replaces the members, logs the changes and notifies the watchers. It reports whether a
+// member died or left.
+func (t *table) update(now map[string]Member, log *slog.Logger) (someEnded bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	now := t.read(nodes)
+	var changes []Member
 	for name, old := range t.members {
 		if _, ok := now[name]; !ok {
 			old.Opinion = Unknown
@@ -59,7 +37,14 @@ func (t *table) merge(nodes []*memberlist.Node) (changes []Member, watchers []fu
 	}
 	t.members = now
 	slices.SortFunc(changes, byName)
-	return changes, t.watchers
+	for _, m := range changes {
+		someEnded = someEnded || m.ended()
+		log.Info("member "+m.Opinion.String(), "name", m.Name, "incarnation", m.Incarnation, "role", m.Role, "gossip", m.Gossip)
+		for _, f := range t.watchers {
+			f(m)
+		}
+	}
+	return someEnded
 }
 
 func (m Member) ended() bool { return m.Opinion == Dead || m.Opinion == Left }
@@ -73,27 +58,6 @@ func byName(a, b Member) int {
 	return cmp.Or(cmp.Compare(a.Name, b.Name), cmp.Compare(a.Incarnation, b.Incarnation))
 }
 
-// read decodes memberlist's nodes, except this process. It skips nodes with invalid metadata.
-func (t *table) read(nodes []*memberlist.Node) map[string]Member {
-	members := make(map[string]Member, len(nodes))
-	invalid := make(map[string]bool)
-	for _, n := range nodes {
-		if n.Name == t.self {
-			continue
-		}
-		m, err := memberOf(n)
-		if err == nil {
-			members[n.Name] = m
-			continue
-		}
-		if invalid[n.Name] = true; !t.invalid[n.Name] {
-			t.log.Warn("member ignored: its metadata is missing or from a newer version", "name", n.Name, "gossip", n.Address())
-		}
-	}
-	t.invalid = invalid
-	return members
-}
-
 func memberOf(n *memberlist.Node) (m Member, err error) {
 	if m.Name, m.Incarnation, err = splitName(n.Name); err != nil {
 		return Member{}, err
@@ -101,7 +65,7 @@ func memberOf(n *memberlist.Node) (m Member, err error) {
 	if err := decodeMeta(n.Meta, &m); err != nil {
 		return Member{}, err
 	}
-	m.Gossip = net.JoinHostPort(n.Addr.String(), strconv.Itoa(int(n.Port)))
+	m.Gossip = n.Address()
 	m.Opinion = opinionOf(n.State)
 	return m, nil
 }
@@ -120,13 +84,10 @@ func opinionOf(s memberlist.NodeStateType) Opinion {
 
 // watch adds a watcher and calls it for every known member.
 func (t *table) watch(f func(Member)) {
-	t.notifying.Lock()
-	defer t.notifying.Unlock()
-	known := t.list()
 	t.mu.Lock()
-	t.watchers = append(slices.Clone(t.watchers), f)
-	t.mu.Unlock()
-	for _, m := range known {
+	defer t.mu.Unlock()
+	t.watchers = append(t.watchers, f)
+	for _, m := range slices.SortedFunc(maps.Values(t.members), byName) {
 		f(m)
 	}
 }

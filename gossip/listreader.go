@@ -79,10 +79,6 @@ func (p *pipe) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 
 func (p *pipe) WriteTo([]byte, string) (time.Time, error) { return time.Now(), nil }
 
-func (p *pipe) WriteToAddress([]byte, memberlist.Address) (time.Time, error) {
-	return time.Now(), nil
-}
-
 func (p *pipe) PacketCh() <-chan *memberlist.Packet { return nil }
 
 func (p *pipe) StreamCh() <-chan net.Conn { return nil }
@@ -92,10 +88,6 @@ func (p *pipe) DialTimeout(string, time.Duration) (net.Conn, error) {
 	here, there := net.Pipe()
 	go func() { p.to.streams <- there }() // bypasses the limits of limitStreams
 	return here, nil
-}
-
-func (p *pipe) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
-	return p.DialTimeout(a.Addr, timeout)
 }
 
 func (p *pipe) Shutdown() error { return nil }

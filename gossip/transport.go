@@ -50,7 +50,7 @@ func listen(ctx context.Context, bind netip.Addr, port uint16, logger *log.Logge
 	return nil, 0, fmt.Errorf("gossip on %s: %w", net.JoinHostPort(host, strconv.Itoa(int(port))), err)
 }
 
-// DialAddressTimeout connects to another member.
+// DialAddressTimeout connects to another member. Memberlist dials only with this method.
 func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Duration) (net.Conn, error) {
 	d := net.Dialer{Timeout: timeout}
 	c, err := d.DialContext(t.ctx, "tcp", a.Addr)
@@ -58,11 +58,6 @@ func (t *transport) DialAddressTimeout(a memberlist.Address, timeout time.Durati
 		return nil, err
 	}
 	return &outgoing{Conn: c, stop: context.AfterFunc(t.ctx, func() { c.Close() })}, nil
-}
-
-// DialTimeout connects to another member.
-func (t *transport) DialTimeout(addr string, timeout time.Duration) (net.Conn, error) {
-	return t.DialAddressTimeout(memberlist.Address{Addr: addr}, timeout)
 }
 
 // outgoing is a connection that is closed when the transport's context ends.

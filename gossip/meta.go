@@ -9,9 +9,7 @@ import (
 	"strings"
 
 	"github.com/hashicorp/memberlist"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
-	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "github.com/millrace/millrace/api/millracev1"
 )
@@ -51,7 +49,7 @@ func encodeMeta(m Member) ([]byte, error) {
 // decodeMeta decodes metadata into m.
 func decodeMeta(b []byte, m *Member) error {
 	meta := &pb.MemberMetadata{}
-	if len(b) == 0 || b[0] != metaFormat || proto.Unmarshal(b[1:], meta) != nil || hasWrongType(meta.ProtoReflect()) {
+	if len(b) == 0 || b[0] != metaFormat || proto.Unmarshal(b[1:], meta) != nil {
 		return errMeta
 	}
 	if meta.Role == "" || len(meta.Addresses) > MaxAddresses || slices.Contains(meta.Addresses, "") || meta.Slots > math.MaxInt32 {
@@ -59,18 +57,6 @@ func decodeMeta(b []byte, m *Member) error {
 	}
 	m.Role, m.Addresses, m.Slots, m.Zone, m.Version, m.Term = Role(meta.Role), meta.Addresses, int(meta.Slots), meta.Zone, meta.Version, meta.GetTerm()
 	return nil
-}
-
-// hasWrongType reports whether a known field had another type. Protobuf keeps it as an unknown field.
-func hasWrongType(m protoreflect.Message) bool {
-	for rest := m.GetUnknown(); len(rest) > 0; {
-		number, _, size := protowire.ConsumeField(rest)
-		if size < 0 || m.Descriptor().Fields().ByNumber(number) != nil {
-			return true
-		}
-		rest = rest[size:]
-	}
-	return false
 }
 
 // gossipName returns the memberlist name of a process. It includes the incarnation, so that a

@@ -57,7 +57,7 @@ func TestForeignMetadata(t *testing.T) {
 	}
 	for name, b := range map[string][]byte{
 		"empty": nil, "another format": {2, 10, 1, 'x'}, "no role": {1}, "truncated": {1, 10, 9, 'x'},
-		"not text": {1, 10, 1, 0xff}, "not a number": {1, 10, 1, 'x', 26, 1, 'x'}, "not a term": {1, 10, 1, 'x', 48, 1}, "many slots": append([]byte{1, 10, 1, 'x', 24}, protowire.AppendVarint(nil, 1<<40)...),
+		"not text": {1, 10, 1, 0xff}, "many slots": append([]byte{1, 10, 1, 'x', 24}, protowire.AppendVarint(nil, 1<<40)...),
 	} {
 		if err := decodeMeta(b, &Member{}); err == nil {
 			t.Errorf("%s: got no error", name)

@@ -2,7 +2,6 @@ package gossip
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"net"
 	"net/netip"
@@ -52,10 +51,7 @@ func splitAddress(address string) (host string, port uint16, err error) {
 
 // splitAdvertise parses "host:port" or "host". Port 0 means the listening port.
 func splitAdvertise(advertise string) (host string, port uint16, err error) {
-	if _, err := netip.ParseAddr(advertise); err == nil {
-		return advertise, 0, nil
-	}
-	if _, _, err := net.SplitHostPort(advertise); err != nil {
+	if HostOf(advertise) == advertise {
 		return advertise, 0, nil
 	}
 	return splitAddress(advertise)
@@ -105,12 +101,15 @@ func (r Resolver) advertisedHost(ctx context.Context, advertise, bind string, jo
 // The first host is AdvertisedHost. If the server listens on both IPv4 and IPv6, a routable
 // address of the other family follows, for peers that have only that family. The port is that
 // of advertise if it has one, and otherwise that of bind.
-func AdvertisedAddresses(ctx context.Context, advertise, bind string, join []string) ([]string, error) {
-	hosts, err := Resolver(nil).advertisedHosts(ctx, advertise, bind, join, ownAddresses())
+func AdvertisedAddresses(ctx context.Context, advertise, bind string) ([]string, error) {
+	hosts, err := advertisedHosts(ctx, advertise, bind, ownAddresses())
 	if err != nil {
 		return nil, fmt.Errorf("find the address to advertise: %w", err)
 	}
-	port, err := advertisedPort(advertise, bind)
+	_, port, err := splitAdvertise(advertise)
+	if port == 0 {
+		_, port, err = splitAddress(bind)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("find the port to advertise: %w", err)
 	}
@@ -118,14 +117,6 @@ func AdvertisedAddresses(ctx context.Context, advertise, bind string, join []str
 		hosts[i] = net.JoinHostPort(host, strconv.Itoa(int(port)))
 	}
 	return hosts, nil
-}
-
-func advertisedPort(advertise, bind string) (uint16, error) {
-	if _, port, err := splitAdvertise(advertise); err != nil || port > 0 {
-		return port, err
-	}
-	_, port, err := splitAddress(bind)
-	return port, err
 }
 
 // HostOf returns the host of "host:port" or "host".
@@ -136,17 +127,16 @@ func HostOf(address string) string {
 	return address
 }
 
-func (r Resolver) advertisedHosts(ctx context.Context, advertise, bind string, join []string, own []netip.Addr) ([]string, error) {
-	host, err := r.advertisedHost(ctx, advertise, bind, join, own)
+func advertisedHosts(ctx context.Context, advertise, bind string, own []netip.Addr) ([]string, error) {
+	host, err := Resolver(nil).advertisedHost(ctx, advertise, bind, nil, own)
 	if err != nil {
 		return nil, err
 	}
-	listened, _, err := splitAddress(bind)
-	bound, _ := netip.ParseAddr(listened)
-	best, bad := netip.ParseAddr(host)
-	if advertise != "" || errors.Join(err, bad) != nil || !isWildcard(listened) || bound.Is4() || best.IsLoopback() {
+	listened := HostOf(bind)
+	if bound, _ := netip.ParseAddr(listened); advertise != "" || !isWildcard(listened) || bound.Is4() {
 		return []string{host}, nil
 	}
+	best := bestAddress(own)
 	others := slices.DeleteFunc(slices.Clone(own), func(a netip.Addr) bool { return a.Is4() == best.Is4() })
 	if other := bestAddress(others); rank(other) > 0 {
 		return []string{host, other.String()}, nil

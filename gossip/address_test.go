@@ -81,24 +81,22 @@ func TestAdvertisedHostsCoverIPv4AndIPv6(t *testing.T) {
 	four, six := own[5:], own[1:5]
 	for _, c := range []struct {
 		advertise, bind string
-		join            []string
 		own             []netip.Addr
 		want            string
 	}{
-		{"", ":0", nil, own, "[10.0.0.1 fd00::1]"},
-		{"", "[::]:0", nil, own, "[10.0.0.1 fd00::1]"},
-		{"", "0.0.0.0:0", nil, own, "[10.0.0.1]"},
-		{"", "10.0.0.1:0", nil, own, "[10.0.0.1]"},
-		{"", "[fd00::1]:0", nil, own, "[fd00::1]"},
-		{"mill.example", ":0", nil, own, "[mill.example]"},
-		{"", ":0", []string{"127.0.0.1:7"}, own, "[127.0.0.1]"},
-		{"", ":0", nil, four, "[10.0.0.1]"},
-		{"", ":0", nil, six, "[fd00::1]"},
-		{"", ":0", nil, own[:3], "[127.0.0.1]"},
+		{"", ":0", own, "[10.0.0.1 fd00::1]"},
+		{"", "[::]:0", own, "[10.0.0.1 fd00::1]"},
+		{"", "0.0.0.0:0", own, "[10.0.0.1]"},
+		{"", "10.0.0.1:0", own, "[10.0.0.1]"},
+		{"", "[fd00::1]:0", own, "[fd00::1]"},
+		{"mill.example", ":0", own, "[mill.example]"},
+		{"", ":0", four, "[10.0.0.1]"},
+		{"", ":0", six, "[fd00::1]"},
+		{"", ":0", own[:3], "[127.0.0.1]"},
 	} {
-		got, err := Resolver(nil).advertisedHosts(t.Context(), c.advertise, c.bind, c.join, c.own)
+		got, err := advertisedHosts(t.Context(), c.advertise, c.bind, c.own)
 		if err != nil || fmt.Sprint(got) != c.want {
-			t.Errorf("%q on %s to %v: got %v, %v; want %s", c.advertise, c.bind, c.join, got, err, c.want)
+			t.Errorf("%q on %s: got %v, %v; want %s", c.advertise, c.bind, got, err, c.want)
 		}
 	}
 }
@@ -113,13 +111,13 @@ func TestAdvertisedAddresses(t *testing.T) {
 		{"[fd00::1]:443", "[::]:70", "[fd00::1]:443"},
 		{"", "127.0.0.5:70", "127.0.0.5:70"},
 	} {
-		got, err := AdvertisedAddresses(t.Context(), c.advertise, c.bind, nil)
+		got, err := AdvertisedAddresses(t.Context(), c.advertise, c.bind)
 		if err != nil || len(got) != 1 || got[0] != c.want {
 			t.Errorf("%q on %s: got %v, %v; want %s", c.advertise, c.bind, got, err, c.want)
 		}
 	}
 	for _, c := range [][2]string{{"", "nowhere"}, {"example.org:https", ":70"}, {":443", ":70"}} {
-		if got, err := AdvertisedAddresses(t.Context(), c[0], c[1], nil); err == nil {
+		if got, err := AdvertisedAddresses(t.Context(), c[0], c[1]); err == nil {
 			t.Errorf("%q: got %v, want an error", c, got)
 		}
 	}
@@ -128,7 +126,7 @@ func TestAdvertisedAddresses(t *testing.T) {
 // A wildcard listener advertises at most one address per IP family.
 func TestAdvertisedAddressesOfThisMachine(t *testing.T) {
 	for listen, most := range map[string]int{"[::]:7": 2, "0.0.0.0:7": 1, "127.0.0.1:7": 1, "[::1]:7": 1} {
-		got, err := AdvertisedAddresses(t.Context(), "", listen, []string{"192.0.2.77:7401"})
+		got, err := AdvertisedAddresses(t.Context(), "", listen)
 		if err != nil || len(got) < 1 || len(got) > most {
 			t.Errorf("on %s: got %q, %v; want 1 to %d addresses", listen, got, err, most)
 		}

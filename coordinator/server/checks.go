@@ -32,7 +32,7 @@ func (s *Server) checkAdvertised(peers []grpc.DialOption) error {
 		return nil // it advertises the port that it binds
 	}
 	ctx := context.Background()
-	addresses, err := gossip.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen, nil)
+	addresses, err := gossip.AdvertisedAddresses(ctx, s.config.Advertise, s.config.Listen)
 	if err != nil {
 		return nil // reported later, when the port is known
 	}

@@ -138,7 +138,7 @@ func (s *Server) open() error {
 	if s.listener, err = net.Listen("tcp", s.config.Listen); err != nil {
 		return fmt.Errorf("listen for clients and workers: %w", err)
 	}
-	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String(), nil)
+	addresses, err := gossip.AdvertisedAddresses(context.Background(), s.config.Advertise, s.listener.Addr().String())
 	if err != nil {
 		return err
 	}

@@ -99,10 +99,9 @@ func (s *objects) fetch(ctx context.Context, o consensus.Fetch) ([][]byte, error
 func (s *objects) readAll(ctx context.Context, names []string) ([][]byte, []error) {
 	entries, errs := make([][]byte, len(names)), make([]error, len(names))
 	var group sync.WaitGroup
-	for i, name := range names[1:] {
-		group.Go(func() { entries[i+1], errs[i+1] = store.ReadAll(ctx, s.store, name, 0, consensus.MaxEntry) })
+	for i, name := range names {
+		group.Go(func() { entries[i], errs[i] = store.ReadAll(ctx, s.store, name, 0, consensus.MaxEntry) })
 	}
-	entries[0], errs[0] = store.ReadAll(ctx, s.store, names[0], 0, consensus.MaxEntry)
 	group.Wait()
 	return entries, errs
 }

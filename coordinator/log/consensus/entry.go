@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
 )
 
 type (
@@ -143,10 +142,6 @@ func (d *draft) finish(header *Entry) {
 }
 
 func digest(parts ...[]byte) (s Sum) {
-	if len(parts) == 1 {
-		full := sha256.Sum256(parts[0])
-		return Sum(full[:len(s)])
-	}
 	h := sha256.New()
 	for _, p := range parts {
 		h.Write(p)
@@ -155,9 +150,7 @@ func digest(parts ...[]byte) (s Sum) {
 }
 
 // then extends the checksum of all earlier entries by one entry.
-func (s Sum) then(entry Sum) Sum {
-	return digest(slices.Concat(s[:], entry[:]))
-}
+func (s Sum) then(entry Sum) Sum { return digest(s[:], entry[:]) }
 
 func appendString(b []byte, s string) []byte {
 	return append(append(b, byte(len(s))), s...)

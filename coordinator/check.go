@@ -8,6 +8,7 @@ import (
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
 )
@@ -26,11 +27,11 @@ func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 func check(ctx context.Context, s store.Store) (log.Report, error) {
 	var replica dispatch.Replica
 	var replicaErr error // the first error of the replica
-	report, err := log.Check(ctx, s, func(n log.News) {
+	report, err := log.Check(ctx, s, func(n consensus.News) {
 		switch n := n.(type) {
-		case log.Restored:
+		case consensus.Restored:
 			replicaErr = replica.Restore(n.State)
-		case log.Facts:
+		case consensus.Facts:
 			if replicaErr == nil {
 				replicaErr = replica.Apply(n)
 			}

@@ -16,7 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/gossip"
 )
 
@@ -55,7 +55,7 @@ type leader struct {
 	watchers, readers, uploaders *admission.Budget
 }
 
-func newLeader(o *owner, n log.Leading) *leader {
+func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
 		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), jobOwners: jobOwners{jobs: map[plan.JobID]ownership{}},
 		calls:    make(map[*func(error)]bool),

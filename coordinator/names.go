@@ -8,14 +8,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 )
 
 // jobNames converts between job numbers and the IDs that users see. The prefix comes from the log's
 // name, so an ID from another log never finds the wrong job.
 type jobNames struct{ prefix string }
 
-func namesOf(log log.Name) jobNames {
+func namesOf(log consensus.Name) jobNames {
 	return jobNames{strings.ToLower(base32.StdEncoding.EncodeToString(log[:])[:5]) + "-"}
 }
 

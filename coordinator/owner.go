@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/gossip"
 )
 
@@ -44,7 +45,7 @@ func newOwner(c *Coordinator) *owner {
 // coordinator leads at once.
 func (o *owner) begin() (news <-chan struct{}, err error) {
 	if !o.c.config.Lasting {
-		one := log.Leading{Term: 1}
+		one := consensus.Leading{Term: 1}
 		rand.Read(one.Log[:])
 		o.lead(one)
 		return nil, nil
@@ -153,33 +154,33 @@ func (o *owner) follow() error {
 	return nil
 }
 
-func (o *owner) handleNews(n log.News) error {
+func (o *owner) handleNews(n consensus.News) error {
 	switch n := n.(type) {
-	case log.Restored:
+	case consensus.Restored:
 		if len(n.State) == 0 { // the log may be empty
 			o.log.Lead(1)
 		}
 		return o.replica.Restore(n.State)
-	case log.Facts:
+	case consensus.Facts:
 		return o.replica.Apply(n)
-	case log.Led:
+	case consensus.Led:
 		return o.led(n)
-	case log.Leading:
+	case consensus.Leading:
 		o.lead(n)
-	case log.Durable:
+	case consensus.Durable:
 		o.leader.dispatcher.Reached(n.Mark)
-	case log.Deposed:
+	case consensus.Deposed:
 		o.resign(errDeposed)
 		if o.standby.leader != "" { // the last known leader may be dead by now
 			o.watch()
 		}
-	case log.Stalled:
+	case consensus.Stalled:
 		o.logger.Error("the store fails: no new batches or jobs start until it recovers", "error", n.Err)
 		o.stall(api.Errorf(api.Unavailable, "the coordinator's store fails: %v; try again later", n.Err))
-	case log.Resumed:
+	case consensus.Resumed:
 		o.logger.Info("the store works again")
 		o.stall(nil)
-	case log.Damaged:
+	case consensus.Damaged:
 		o.logger.Error("the log is damaged; later entries are not read", "error", n.Err)
 		o.stall(api.Errorf(api.Internal, "the coordinator's log is damaged: %v; check the store", n.Err))
 	}
@@ -190,7 +191,7 @@ func (o *owner) handleNews(n log.News) error {
 var errDeposed = api.Errorf(api.Unavailable, "another coordinator has taken over; ask again")
 
 // lead begins a term.
-func (o *owner) lead(n log.Leading) {
+func (o *owner) lead(n consensus.Leading) {
 	o.unwatch()
 	o.standby.led = n.Term
 	o.leader = newLeader(o, n)

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/gossip"
 	"github.com/millrace/millrace/identity"
 )
@@ -27,20 +27,20 @@ const (
 
 // standby is what a coordinator knows about the leadership.
 type standby struct {
-	term          log.Term // the latest term in the log
+	term          consensus.Term // the latest term in the log
 	leader        string
 	since         time.Time
 	takeoverDelay time.Duration
 	stop          context.CancelFunc // stops watching the leader; nil while none is watched
 	suspected     chan struct{}      // holds a token when gossip calls the watched leader dead
 
-	led   log.Term // the last term in which this process led
-	asked log.Term // the highest term that this process has tried to take over
+	led   consensus.Term // the last term in which this process led
+	asked consensus.Term // the highest term that this process has tried to take over
 }
 
 // led records the leader of a term. The error says that another live coordinator has this
 // one's address: each would take the other for its own dead predecessor, and depose it.
-func (o *owner) led(n log.Led) error {
+func (o *owner) led(n consensus.Led) error {
 	s := &o.standby
 	s.term, s.leader, s.since, s.takeoverDelay = n.Term, n.Leader, time.Now(), max(s.takeoverDelay, takeoverDelay)
 	switch {
@@ -91,7 +91,7 @@ func (o *owner) watch() {
 }
 
 // leaderLost takes over, unless a later term has begun.
-func (o *owner) leaderLost(term log.Term, why string) {
+func (o *owner) leaderLost(term consensus.Term, why string) {
 	s := &o.standby
 	if s.stop == nil || s.term != term {
 		return

@@ -9,6 +9,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 )
 
@@ -50,7 +51,7 @@ func eachStore(b *testing.B, run func(*testing.B, store.Store)) {
 type leader struct {
 	*Log
 	leads   bool
-	durable Mark
+	durable consensus.Number
 }
 
 func lead(b *testing.B, s store.Store) *leader {
@@ -71,9 +72,9 @@ func lead(b *testing.B, s store.Store) *leader {
 func (l *leader) turn() {
 	for _, n := range l.Turn() {
 		switch n := n.(type) {
-		case Leading:
+		case consensus.Leading:
 			l.leads = true
-		case Durable:
+		case consensus.Durable:
 			l.durable = n.Mark
 		}
 	}
@@ -82,7 +83,7 @@ func (l *leader) turn() {
 	}
 }
 
-func (l *leader) await(mark Mark) {
+func (l *leader) await(mark consensus.Number) {
 	for l.durable < mark {
 		<-l.Ready()
 		l.turn()

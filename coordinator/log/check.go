@@ -13,10 +13,10 @@ import (
 
 // Report is the result of Check.
 type Report struct {
-	Log       Name
-	Term      Term
-	Leader    string // the coordinator that began the term
-	Last      Mark   // the last entry that can be read
+	Log       consensus.Name
+	Term      consensus.Term
+	Leader    string           // the coordinator that began the term
+	Last      consensus.Number // the last entry that can be read
 	Entries   int
 	Snapshots int
 	Findings  []Finding
@@ -37,7 +37,7 @@ var errChanged = errors.New("the log was shortened while it was checked; check i
 // Check reads a whole log and its snapshots, and changes nothing. Coordinators may keep running. It
 // calls emit with the Restored and Facts news that a coordinator would get. An error means that the
 // store could not be read.
-func Check(ctx context.Context, s store.Store, emit func(News)) (Report, error) {
+func Check(ctx context.Context, s store.Store, emit func(consensus.News)) (Report, error) {
 	var a audit
 	for range 3 { // sweeps are rare, so a retry usually succeeds
 		a = audit{objects: objects{store: s}, emit: emit}
@@ -56,9 +56,9 @@ func Check(ctx context.Context, s store.Store, emit func(News)) (Report, error) 
 type audit struct {
 	objects
 	report    Report
-	emit      func(News)
+	emit      func(consensus.News)
 	snapshots []*consensus.Snapshot // the undamaged ones
-	newest    Mark                  // the last entry in a snapshot's name
+	newest    consensus.Number      // the last entry in a snapshot's name
 	place     consensus.Place
 	broken    bool // the entries after place can't be reached
 }
@@ -102,7 +102,7 @@ func (a *audit) readSnapshots(ctx context.Context, names []string) error {
 	if len(a.snapshots) > 0 {
 		a.begin(a.snapshots[0])
 	} else {
-		a.emit(Restored{})
+		a.emit(consensus.Restored{})
 	}
 	return nil
 }
@@ -145,7 +145,7 @@ func (a *audit) readEntries(ctx context.Context, names []string) error {
 
 // reach advances to entry n over entries that the listing lacks. Each was written during the
 // listing, is covered by a snapshot, or is missing.
-func (a *audit) reach(ctx context.Context, n Mark) error {
+func (a *audit) reach(ctx context.Context, n consensus.Number) error {
 	for a.place.Number < n && !a.broken {
 		next := a.place.Number + 1
 		data, err := store.ReadAll(ctx, a.store, next.Object(), 0, consensus.MaxEntry)
@@ -164,7 +164,7 @@ func (a *audit) reach(ctx context.Context, n Mark) error {
 }
 
 // entry checks the next existing entry.
-func (a *audit) entry(n Mark, data []byte) {
+func (a *audit) entry(n consensus.Number, data []byte) {
 	e, err := consensus.DecodeEntry(data)
 	switch {
 	case err != nil:
@@ -174,7 +174,7 @@ func (a *audit) entry(n Mark, data []byte) {
 		err = a.place.Follow(e)
 		a.compare()
 		if err == nil && e.Kind != consensus.TermBegan {
-			a.emit(Facts(e.Facts))
+			a.emit(consensus.Facts(e.Facts))
 		}
 	}
 	if err != nil {
@@ -184,7 +184,7 @@ func (a *audit) entry(n Mark, data []byte) {
 }
 
 // resume continues from the first snapshot at or after entry n, unless n is already reached.
-func (a *audit) resume(n Mark) {
+func (a *audit) resume(n consensus.Number) {
 	if n <= a.place.Number {
 		return
 	}
@@ -196,7 +196,7 @@ func (a *audit) resume(n Mark) {
 
 func (a *audit) begin(s *consensus.Snapshot) {
 	a.place = s.Place
-	a.emit(Restored{State: s.State})
+	a.emit(consensus.Restored{State: s.State})
 }
 
 // compare checks a snapshot at the current place against the entries' checksum.

@@ -22,7 +22,7 @@ type testLog struct {
 	t         *testing.T
 	facts     []string
 	snapshots []string
-	last      Mark
+	last      consensus.Number
 	unlisted  string // an object that was created during the listing
 }
 
@@ -105,7 +105,7 @@ func TestCheck(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				l := newTestLog(t)
 				c.damage(l)
-				report, err := Check(t.Context(), l, func(News) {})
+				report, err := Check(t.Context(), l, func(consensus.News) {})
 				if err != nil || report.Readable != c.readable || !strings.Contains(fmt.Sprint(report.Findings), c.finding) || c.finding == "" != (len(report.Findings) == 0) {
 					t.Errorf("got %+v, %v, want finding %q and readable %v", report, err, c.finding, c.readable)
 				}
@@ -126,7 +126,7 @@ func (l *testLog) checkOpen(readable bool) {
 		}
 		return
 	}
-	b.until(func() bool { return received[Damaged](b) })
+	b.until(func() bool { return received[consensus.Damaged](b) })
 	for end := time.After(time.Minute); ; {
 		select {
 		case <-b.Ready():
@@ -163,7 +163,7 @@ func TestCheckRetriesAfterASweep(t *testing.T) {
 		a.Close()
 		for times, works := range map[int]bool{2: true, 3: false} {
 			s.times = times
-			if _, err := Check(t.Context(), s, func(News) {}); (err == nil) != works {
+			if _, err := Check(t.Context(), s, func(consensus.News) {}); (err == nil) != works {
 				t.Errorf("an entry vanished %d times: got %v, want success %v", times, err, works)
 			}
 		}

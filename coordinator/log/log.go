@@ -17,15 +17,15 @@
 //		}
 //		for _, n := range l.Turn() {
 //			switch n := n.(type) {
-//			case log.Restored:
+//			case consensus.Restored:
 //				ledger = decode(n.State)
-//			case log.Facts:
+//			case consensus.Facts:
 //				ledger.apply(n)
-//			case log.Leading:
+//			case consensus.Leading:
 //				ledger.lead(n.Log, n.Term)
-//			case log.Durable:
+//			case consensus.Durable:
 //				waiting.keep(n.Mark)
-//			case log.Deposed:
+//			case consensus.Deposed:
 //				waiting.fail()
 //			}
 //		}
@@ -50,36 +50,6 @@ import (
 	"github.com/millrace/millrace/store"
 )
 
-type (
-	// News is one of the types below. Turn returns them.
-	News = consensus.News
-	// Restored replaces the ledger's state.
-	Restored = consensus.Restored
-	// Facts come from another leader, and must be applied.
-	Facts = consensus.Facts
-	// Led names the coordinator that began a term.
-	Led = consensus.Led
-	// Leading means that this coordinator leads.
-	Leading = consensus.Leading
-	// Durable means that the promises up to a mark may be kept.
-	Durable = consensus.Durable
-	// Deposed means that another coordinator writes. Waiting promises must be dropped.
-	Deposed = consensus.Deposed
-	// Stalled means that the store fails. A leader sends no new grants.
-	Stalled = consensus.Stalled
-	// Resumed means that the store works again.
-	Resumed = consensus.Resumed
-	// Damaged names an object that this coordinator can't read past.
-	Damaged = consensus.Damaged
-
-	// Term counts leaders.
-	Term = consensus.Term
-	// Mark is the entry that a promise waits for. Marks become durable in order.
-	Mark = consensus.Number
-	// Name is a log's random name.
-	Name = consensus.Name
-)
-
 // Options are a coordinator's settings for the log.
 type Options struct {
 	Writer        string // the coordinator's address; at most 255 bytes
@@ -93,7 +63,7 @@ type Log struct {
 	machine *consensus.Machine
 	objects objects
 	born    time.Time
-	news    []News
+	news    []consensus.News
 
 	alive context.Context
 	end   context.CancelFunc
@@ -152,7 +122,7 @@ func (l *Log) signal() {
 
 // Turn starts writing the appended facts, unless a write is running. It returns the news in order.
 // They are valid until the next call.
-func (l *Log) Turn() []News {
+func (l *Log) Turn() []consensus.News {
 	l.news = l.news[:0]
 	for {
 		select {
@@ -195,7 +165,7 @@ func (l *Log) do(o consensus.Order) {
 
 // Lead asks to lead once the log is read to its end: in a term, or in the next one for 0. The
 // answer is Leading, or Deposed if another coordinator writes or has begun that term.
-func (l *Log) Lead(term Term) {
+func (l *Log) Lead(term consensus.Term) {
 	l.machine.Lead(term)
 	l.signal()
 }
@@ -209,7 +179,7 @@ func (l *Log) Append(facts ...[]byte) {
 
 // Promise returns a mark. When the mark is durable, so are all facts appended before, and this
 // coordinator still led after the call.
-func (l *Log) Promise() Mark {
+func (l *Log) Promise() consensus.Number {
 	defer l.signal()
 	return l.machine.Promise()
 }

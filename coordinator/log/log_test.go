@@ -21,8 +21,8 @@ type node struct {
 	t       *testing.T
 	facts   []string
 	leads   bool
-	durable Mark
-	news    []News // all news except Facts
+	durable consensus.Number
+	news    []consensus.News // all news except Facts
 }
 
 func openNode(t *testing.T, s store.Store, name string) *node {
@@ -52,18 +52,18 @@ func (n *node) until(done func() bool) {
 func (n *node) turn() {
 	for _, news := range n.Turn() {
 		switch news := news.(type) {
-		case Facts:
+		case consensus.Facts:
 			for _, f := range news {
 				n.facts = append(n.facts, string(f))
 			}
 			continue
-		case Restored:
+		case consensus.Restored:
 			n.facts = strings.Fields(string(news.State))
-		case Leading:
+		case consensus.Leading:
 			n.leads = true
-		case Deposed:
+		case consensus.Deposed:
 			n.leads = false
-		case Durable:
+		case consensus.Durable:
 			n.durable = news.Mark
 		}
 		n.news = append(n.news, news)
@@ -105,8 +105,8 @@ func (n *node) reaches(facts []string) bool {
 	return slices.Equal(n.facts, facts)
 }
 
-func received[T News](n *node) bool {
-	return slices.ContainsFunc(n.news, func(news News) bool { _, ok := news.(T); return ok })
+func received[T consensus.News](n *node) bool {
+	return slices.ContainsFunc(n.news, func(news consensus.News) bool { _, ok := news.(T); return ok })
 }
 
 func count(t *testing.T, s store.Store, prefix string) (n int) {
@@ -153,7 +153,7 @@ func TestTakeOver(t *testing.T) {
 		a.Promise()
 		a.until(func() bool { return !a.leads })
 		a.Append([]byte("dropped"))
-		a.until(func() bool { led, ok := a.news[len(a.news)-1].(Led); return ok && led.Leader == "b" })
+		a.until(func() bool { led, ok := a.news[len(a.news)-1].(consensus.Led); return ok && led.Leader == "b" })
 		a.wantFacts(t, "1", "2")
 		b.commit("3")
 		a.Wake()
@@ -179,7 +179,7 @@ func TestCandidateForATakenTermFollows(t *testing.T) {
 		a.Lead(7)
 		a.until(func() bool { return a.leads })
 		b.Lead(7)
-		b.until(func() bool { return received[Deposed](b) })
+		b.until(func() bool { return received[consensus.Deposed](b) })
 		a.commit("1")
 		b.wantFacts(t, "1")
 	})
@@ -205,7 +205,7 @@ func TestSnapshotsShortenTheLog(t *testing.T) {
 		b := openNode(t, s, "b")
 		b.wantFacts(t, a.facts...)
 		b.lead()
-		report, err := Check(t.Context(), s, func(News) {})
+		report, err := Check(t.Context(), s, func(consensus.News) {})
 		if err != nil || !report.Readable || len(report.Findings) > 0 || report.Term != 2 || report.Leader != "b" {
 			t.Errorf("got %+v, %v, want an intact log that b leads in term 2", report, err)
 		}
@@ -252,7 +252,7 @@ func TestFailingStoreStallsAndResumes(t *testing.T) {
 			s.fault.Store(&current)
 			began := time.Now()
 			a.add("1")
-			a.until(func() bool { return received[Stalled](a) })
+			a.until(func() bool { return received[consensus.Stalled](a) })
 			if took := time.Since(began); took < 5*time.Second || took > 8*time.Second {
 				t.Errorf("Stalled came after %v, want 5s to 8s", took)
 			}
@@ -261,7 +261,7 @@ func TestFailingStoreStallsAndResumes(t *testing.T) {
 			}
 			s.fault.Store(&fault{})
 			a.commit("2")
-			if !received[Resumed](a) {
+			if !received[consensus.Resumed](a) {
 				t.Error("no Resumed after the store recovered")
 			}
 			openNode(t, s, "b").wantFacts(t, "1", "2")
@@ -277,7 +277,7 @@ func TestLostReplies(t *testing.T) {
 		a.lead()
 		a.commit("1")
 		a.commit("2")
-		if received[Deposed](a) {
+		if received[consensus.Deposed](a) {
 			t.Error("the leader was deposed by its own entry")
 		}
 		openNode(t, s, "b").wantFacts(t, "1", "2")
@@ -322,7 +322,7 @@ func TestRename(t *testing.T) {
 		}
 		b := openNode(t, s, "b")
 		b.lead()
-		if led := b.news[len(b.news)-1]; led != any(Leading{Log: name, Term: 3}) {
+		if led := b.news[len(b.news)-1]; led != any(consensus.Leading{Log: name, Term: 3}) {
 			t.Errorf("got %+v, want the log %v in term 3", led, name)
 		}
 		b.commit("2")

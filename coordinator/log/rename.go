@@ -12,13 +12,13 @@ import (
 // Rename gives a log a new random name. A restored backup needs this before a coordinator uses it:
 // the name is part of every lease, and workers may hold leases from after the backup that new
 // leases could collide with. No coordinator may use the store meanwhile.
-func Rename(ctx context.Context, s store.Store) (Name, error) {
+func Rename(ctx context.Context, s store.Store) (consensus.Name, error) {
 	next, snapshots, err := (&objects{store: s}).look(ctx, consensus.Look{})
 	if err == nil && next == 0 && len(snapshots) == 0 {
 		err = errors.New("there is none in this store")
 	}
 	if err != nil {
-		return Name{}, fmt.Errorf("rename the log: %w", err)
+		return consensus.Name{}, fmt.Errorf("rename the log: %w", err)
 	}
 	l := open(s, Options{Writer: "restored"}, true)
 	defer l.Close()
@@ -26,13 +26,13 @@ func Rename(ctx context.Context, s store.Store) (Name, error) {
 	for {
 		select {
 		case <-ctx.Done():
-			return Name{}, fmt.Errorf("rename the log: %w", ctx.Err())
+			return consensus.Name{}, fmt.Errorf("rename the log: %w", ctx.Err())
 		case <-l.Ready():
 		}
 		for _, n := range l.Turn() {
 			if name, err := renamed(n); err != nil {
-				return Name{}, fmt.Errorf("rename the log: %w", err)
-			} else if name != (Name{}) {
+				return consensus.Name{}, fmt.Errorf("rename the log: %w", err)
+			} else if name != (consensus.Name{}) {
 				return name, nil
 			}
 		}
@@ -40,16 +40,16 @@ func Rename(ctx context.Context, s store.Store) (Name, error) {
 }
 
 // renamed returns the new name if the news has it, or an error if the rename has failed.
-func renamed(n News) (Name, error) {
+func renamed(n consensus.News) (consensus.Name, error) {
 	switch n := n.(type) {
-	case Leading:
+	case consensus.Leading:
 		return n.Log, nil
-	case Deposed:
-		return Name{}, errors.New("a coordinator uses it; stop all that use this store, and try again")
-	case Stalled:
-		return Name{}, n.Err
-	case Damaged:
-		return Name{}, n.Err
+	case consensus.Deposed:
+		return consensus.Name{}, errors.New("a coordinator uses it; stop all that use this store, and try again")
+	case consensus.Stalled:
+		return consensus.Name{}, n.Err
+	case consensus.Damaged:
+		return consensus.Name{}, n.Err
 	}
-	return Name{}, nil
+	return consensus.Name{}, nil
 }

@@ -90,7 +90,7 @@ func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
 	owned, known := l.jobOwners.of(id)
 	if !known {
-		_, err := ask(ctx, l, func(answer func(struct{}, error)) { answer(struct{}{}, l.unknown(id)) })
+		_, err := ask(ctx, l, func() (any, error) { return nil, l.unknown(id) })
 		return err
 	}
 	if l.c.config.Access.allows(ctx, owned, act) {

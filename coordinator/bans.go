@@ -24,31 +24,22 @@ func (s *fleetService) Ban(ctx context.Context, r *pb.BanRequest) (*pb.BanRespon
 	case !r.GetLift() && slices.Contains(caller.Names(), name):
 		return nil, api.Errorf(api.Conflict, "banning %s would lock you out: use another operator's certificate", name)
 	}
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return ask(ctx, l, func(answer func(*pb.BanResponse, error)) {
+	return askLeader(ctx, s.c, func(l *leader) (*pb.BanResponse, error) {
 		switch banned := l.ledger.State().Banned; {
 		case r.GetLift() && !slices.Contains(banned, name):
-			answer(nil, api.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name))
+			return nil, api.Errorf(api.NotFound, "%s is not banned; millrace ban --list shows the banned names", name)
 		case !r.GetLift() && len(banned) >= maxBans:
-			answer(nil, api.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans))
-		default:
-			l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
-			answer(&pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil)
+			return nil, api.Errorf(api.Full, "%d names are banned already: unban names whose certificates have expired", maxBans)
 		}
+		l.step(ledger.NameBanned{Name: name, Banned: !r.GetLift()})
+		return &pb.BanResponse{Closed: uint32(s.c.config.Bans.Set(l.ledger.State().Banned))}, nil
 	})
 }
 
 // ListBans returns the banned names.
 func (s *fleetService) ListBans(ctx context.Context, _ *pb.ListBansRequest) (*pb.ListBansResponse, error) {
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return ask(ctx, l, func(answer func(*pb.ListBansResponse, error)) {
-		answer(&pb.ListBansResponse{Names: slices.Clone(l.ledger.State().Banned)}, nil)
+	return askLeader(ctx, s.c, func(l *leader) (*pb.ListBansResponse, error) {
+		return &pb.ListBansResponse{Names: slices.Clone(l.ledger.State().Banned)}, nil
 	})
 }
 

@@ -9,6 +9,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/identity"
 )
 
@@ -132,38 +134,56 @@ func (l *leader) later(f func()) {
 	_ = l.post(context.Background(), f) // it fails only when the term is over
 }
 
-// ask calls f in the owner's goroutine. F calls answer once, at once or later. Ask returns when all
-// facts up to the answer are durable, or when the store fails.
-func ask[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
-	return answered(ctx, l, func(g func()) error { return l.try(ctx, g) }, f)
+// ask calls f in the owner's goroutine. It returns f's result when all facts so far are durable, or
+// an error when the store fails.
+func ask[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
+	return answered(ctx, l, l.try, f)
 }
 
 // askAgain is ask for a stream that is already admitted. It waits if the inbox is full.
-func askAgain[T any](ctx context.Context, l *leader, f func(answer func(T, error))) (T, error) {
-	return answered(ctx, l, func(g func()) error { return l.post(ctx, g) }, f)
+func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, error) {
+	return answered(ctx, l, l.post, f)
 }
 
-func answered[T any](ctx context.Context, l *leader, send func(func()) error, f func(answer func(T, error))) (T, error) {
+// askLeader is ask for a call that is about no single job.
+func askLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
+	l, err := c.leading(ctx)
+	if err != nil {
+		return none, err
+	}
+	return ask(ctx, l, func() (T, error) { return f(l) })
+}
+
+// askJob is ask for a call about a job. It fails if the ledger doesn't know the job.
+func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.Job) (T, error)) (T, error) {
+	return ask(ctx, l, func() (none T, err error) {
+		if sj := l.ledger.State().Job(id); sj != nil {
+			return f(sj)
+		}
+		return none, l.unknown(id)
+	})
+}
+
+func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
 	type result struct {
 		value T
 		err   error
 	}
 	var none T
 	done := make(chan result, 1)
-	err := send(func() {
+	err := send(ctx, func() {
 		if l.stalled != nil {
 			done <- result{none, l.stalled}
 			return
 		}
 		fail := func(why error) { done <- result{none, why} }
 		l.calls[&fail] = true
-		f(func(value T, err error) {
-			l.dispatcher.Promise(func() {
-				if l.calls[&fail] {
-					delete(l.calls, &fail)
-					done <- result{value, err}
-				}
-			})
+		value, err := f()
+		l.dispatcher.Promise(func() {
+			if l.calls[&fail] {
+				delete(l.calls, &fail)
+				done <- result{value, err}
+			}
 		})
 	})
 	if err != nil {

@@ -33,11 +33,7 @@ type fleetService struct {
 
 // ListWorkers lists all workers that the coordinator or gossip knows.
 func (s *fleetService) ListWorkers(ctx context.Context, _ *pb.ListWorkersRequest) (*pb.ListWorkersResponse, error) {
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return ask(ctx, l, func(answer func(*pb.ListWorkersResponse, error)) {
+	return askLeader(ctx, s.c, func(l *leader) (*pb.ListWorkersResponse, error) {
 		list := &pb.ListWorkersResponse{}
 		workers := l.ledger.Workers(l.now)
 		for _, v := range workers {
@@ -45,7 +41,7 @@ func (s *fleetService) ListWorkers(ctx context.Context, _ *pb.ListWorkersRequest
 		}
 		slots, count := l.wanted(workers)
 		list.WantedSlots, list.WantedWorkers = uint32(slots), uint32(count)
-		answer(list, nil)
+		return list, nil
 	})
 }
 
@@ -70,10 +66,10 @@ func (s *fleetService) DrainWorkers(ctx context.Context, r *pb.DrainWorkersReque
 	if err != nil {
 		return nil, err
 	}
-	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []plan.WorkerID, done func(error)) {
+	workers, err := s.order(ctx, r.GetWorkers(), func(l *leader, ids []plan.WorkerID) error {
 		l.logger.Info("workers are drained", "workers", ids, "within", within)
 		l.step(ledger.WorkersDrained{Workers: ids, Within: within})
-		done(nil)
+		return nil
 	})
 	return &pb.DrainWorkersResponse{Workers: workers}, err
 }
@@ -91,20 +87,16 @@ func drainTime(d *durationpb.Duration) (time.Duration, error) {
 
 // DrainCoordinator ends this coordinator's process, if another one can take over.
 func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordinatorRequest) (*pb.DrainCoordinatorResponse, error) {
-	l, err := s.c.leading(ctx)
+	next, err := askLeader(ctx, s.c, func(l *leader) (string, error) { return l.standby(), nil })
 	if err != nil {
 		return nil, err
 	}
-	return ask(ctx, l, func(answer func(*pb.DrainCoordinatorResponse, error)) {
-		next := l.standby()
-		if next == "" {
-			answer(nil, api.Errorf(api.Conflict, "no other coordinator can take over: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts"))
-			return
-		}
-		l.logger.Info("this coordinator is drained", "next", next)
-		answer(&pb.DrainCoordinatorResponse{Ends: s.c.config.Address, Next: next}, nil)
-		l.dispatcher.Promise(s.c.config.Leave)
-	})
+	if next == "" {
+		return nil, api.Errorf(api.Conflict, "no other coordinator can take over: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts")
+	}
+	s.c.config.Logger.Info("this coordinator is drained", "next", next)
+	s.c.config.Leave() // running calls may finish, so the answer still leaves
+	return &pb.DrainCoordinatorResponse{Ends: s.c.config.Address, Next: next}, nil
 }
 
 // standby returns the address of another live coordinator, or "" if there is none.
@@ -130,48 +122,35 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 }
 
 func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
-	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID, done func(error)) {
+	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		request := l.dispatcher.Await(func(a ledger.Answer) { done(cordonError(a)) })
-		l.step(ledger.WorkersCordoned{Request: request, Workers: ids, Cordoned: cordoned})
+		a := l.request(func(q plan.RequestID) ledger.Event {
+			return ledger.WorkersCordoned{Request: q, Workers: ids, Cordoned: cordoned}
+		})
+		if a.Code == ledger.AnswerFull {
+			return api.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
+		}
+		return nil
 	})
-}
-
-func cordonError(a ledger.Answer) error {
-	if a.Code == ledger.AnswerFull {
-		return api.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
-	}
-	return nil
 }
 
 // order applies an operator's request to the selected workers, and returns their new views.
-func (s *fleetService) order(ctx context.Context, selector *pb.WorkerSelector, step func(l *leader, ids []plan.WorkerID, done func(error))) ([]*pb.Worker, error) {
+func (s *fleetService) order(ctx context.Context, selector *pb.WorkerSelector, step func(*leader, []plan.WorkerID) error) ([]*pb.Worker, error) {
 	if err := checkSelector(selector); err != nil {
 		return nil, err
 	}
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
-	return ask(ctx, l, func(answer func([]*pb.Worker, error)) {
+	return askLeader(ctx, s.c, func(l *leader) (views []*pb.Worker, err error) {
 		ids, err := selected(selector, l.ledger.Workers(l.now))
-		if err != nil || len(ids) == 0 {
-			answer(nil, err)
-			return
+		if len(ids) > 0 {
+			err = step(l, ids)
 		}
-		step(l, ids, func(err error) { answer(l.workersNamed(ids), err) })
+		for _, id := range ids {
+			if v, ok := l.ledger.Worker(id, l.now); ok {
+				views = append(views, l.worker(v))
+			}
+		}
+		return views, err
 	})
-}
-
-// workersNamed returns the views of workers.
-func (l *leader) workersNamed(ids []plan.WorkerID) []*pb.Worker {
-	workers := make([]*pb.Worker, 0, len(ids))
-	for _, id := range ids {
-		if v, ok := l.ledger.Worker(id, l.now); ok {
-			workers = append(workers, l.worker(v))
-		}
-	}
-	return workers
 }
 
 // checkSelector validates a selector.

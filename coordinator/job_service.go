@@ -87,26 +87,26 @@ func (s *jobService) SubmitJob(ctx context.Context, r *pb.SubmitJobRequest) (*pb
 
 // submit adds a job to the ledger. Fits means that the store has room for it.
 func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (*pb.SubmitJobResponse, error) {
-	return ask(ctx, l, func(answer func(*pb.SubmitJobResponse, error)) {
+	return ask(ctx, l, func() (*pb.SubmitJobResponse, error) {
 		if !fits && l.ledger.State().Key(e.Settings.User, e.Key) == nil { // a repeated submission takes no space
-			answer(nil, errStoreFull)
-			return
+			return nil, errStoreFull
 		}
 		writer, err := l.replaced(e.Settings)
 		if err != nil {
-			answer(nil, err)
-			return
+			return nil, err
 		}
 		e.Settings.Writer = uint64(writer)
-		e.Request = l.dispatcher.Await(func(a ledger.Answer) {
-			view, err := l.answered(a, e.Key)
-			if err == nil && !a.Existed {
-				l.jobOwners.set(a.Job, e.Settings)
-				l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
-			}
-			answer(&pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err)
-		})
-		l.traced(ctx, func() { l.step(e) })
+		var a ledger.Answer
+		l.traced(ctx, func() { a = l.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }) })
+		if err := l.refusal(a, e.Key); err != nil {
+			return nil, err
+		}
+		view, err := l.view(a.Job)
+		if err == nil && !a.Existed {
+			l.jobOwners.set(a.Job, e.Settings)
+			l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
+		}
+		return &pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err
 	})
 }
 
@@ -165,14 +165,7 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 	return nil
 }
 
-// answered converts the ledger's answer into a job's view or an error.
-func (l *leader) answered(a ledger.Answer, key string) (*pb.Job, error) {
-	if err := l.refusal(a, key); err != nil {
-		return nil, err
-	}
-	return l.view(a.Job)
-}
-
+// refusal converts the ledger's answer into an error, or nil.
 func (l *leader) refusal(a ledger.Answer, key string) error {
 	name := l.names.name(a.Job)
 	switch a.Code {
@@ -208,7 +201,7 @@ func (s *jobService) GetJob(ctx context.Context, r *pb.GetJobRequest) (*pb.GetJo
 	if err != nil {
 		return nil, err
 	}
-	view, err := ask(ctx, l, func(answer func(func() *pb.Job, error)) { answer(l.namedView(id)) })
+	view, err := ask(ctx, l, func() (func() *pb.Job, error) { return l.namedView(id) })
 	if err != nil {
 		return nil, err
 	}
@@ -220,15 +213,11 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 	if r.GetLimit() > maxListed {
 		return nil, api.Errorf(api.Invalid, "the limit is %d; at most %d jobs are listed", r.GetLimit(), maxListed)
 	}
-	l, err := s.c.leading(ctx)
-	if err != nil {
-		return nil, err
-	}
 	match := func(j *state.Job) bool {
 		return (!r.GetLive() || !j.Phase.Over()) && (r.GetUser() == "" || r.GetUser() == j.Settings.User) &&
 			(!r.GetChangeable() || s.c.config.Access.allows(ctx, ownershipOf(j.Settings), toChange))
 	}
-	return ask(ctx, l, func(answer func(*pb.ListJobsResponse, error)) {
+	return askLeader(ctx, s.c, func(l *leader) (*pb.ListJobsResponse, error) {
 		list := &pb.ListJobsResponse{}
 		for _, v := range l.ledger.Jobs(int(cmp.Or(r.GetLimit(), defaultListed)), match, l.now) {
 			view := wire.Job(v, l.names.name(v.ID))
@@ -237,7 +226,7 @@ func (s *jobService) ListJobs(ctx context.Context, r *pb.ListJobsRequest) (*pb.L
 			}
 			list.Jobs = append(list.Jobs, view)
 		}
-		answer(list, nil)
+		return list, nil
 	})
 }
 
@@ -255,7 +244,7 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxReason {
 		return nil, api.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
-	view, err := order(ctx, s.c, r.GetId(), (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	view, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.JobCancelled{Request: q, Job: id, Reason: r.GetReason()}
 	})
 	return &pb.CancelJobResponse{Job: view}, err
@@ -274,32 +263,33 @@ func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb
 }
 
 func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.Job, error) {
-	return order(ctx, s.c, name, (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	return s.order(ctx, name, func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.JobPaused{Request: q, Job: id, Paused: paused}
 	})
 }
 
 // RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	removed := func(l *leader, a ledger.Answer, _ string) (*pb.RemoveJobResponse, error) {
-		return &pb.RemoveJobResponse{}, l.refusal(a, "")
-	}
-	return order(ctx, s.c, r.GetId(), removed, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	_, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.JobRemoved{Request: q, Job: id}
 	})
+	return &pb.RemoveJobResponse{}, err
 }
 
-// order gives the ledger a client's request about a job, and waits for the answer.
-func order[T any](ctx context.Context, c *Coordinator, name string,
-	answered func(*leader, ledger.Answer, string) (T, error), event func(plan.RequestID, plan.JobID) ledger.Event) (T, error) {
-	l, id, err := c.jobOf(ctx, name, toChange)
+// order gives the ledger a client's request about a job. It returns the job's new view, or nil if
+// the request has removed the job.
+func (s *jobService) order(ctx context.Context, name string, event func(plan.RequestID, plan.JobID) ledger.Event) (*pb.Job, error) {
+	l, id, err := s.c.jobOf(ctx, name, toChange)
 	if err != nil {
-		var none T
-		return none, err
+		return nil, err
 	}
-	return ask(ctx, l, func(answer func(T, error)) {
-		request := l.dispatcher.Await(func(a ledger.Answer) { answer(answered(l, a, "")) })
-		l.step(event(request, id))
+	return ask(ctx, l, func() (*pb.Job, error) {
+		var e ledger.Event
+		err := l.refusal(l.request(func(q plan.RequestID) ledger.Event { e = event(q, id); return e }), "")
+		if _, removed := e.(ledger.JobRemoved); err != nil || removed {
+			return nil, err
+		}
+		return l.view(id)
 	})
 }
 
@@ -311,11 +301,10 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 	}
 	var list *pb.FileList
 	var running []why.Lease
-	explained, err := ask(ctx, l, func(answer func(*pb.ExplainJobResponse, error)) {
+	explained, err := ask(ctx, l, func() (*pb.ExplainJobResponse, error) {
 		v, ok := l.ledger.Job(id, l.now)
 		if !ok {
-			answer(nil, l.unknown(id))
-			return
+			return nil, l.unknown(id)
 		}
 		explained := wire.Explained(v, l.ledger.Explain(id))
 		if r.GetRunning() {
@@ -323,7 +312,7 @@ func (s *jobService) ExplainJob(ctx context.Context, r *pb.ExplainJobRequest) (*
 			explained.Running = wire.Running(v.Plan, running)
 		}
 		list = wire.FileList(v.Plan)
-		answer(explained, nil)
+		return explained, nil
 	})
 	if err == nil && list != nil {
 		s.c.nameFiles(ctx, explained, list, running)
@@ -351,10 +340,8 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	dropped := func(l *leader, a ledger.Answer, _ string) (*pb.DropDeadLettersResponse, error) {
-		return &pb.DropDeadLettersResponse{}, l.refusal(a, "")
-	}
-	return order(ctx, s.c, r.GetId(), dropped, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	_, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.LettersDropped{Request: q, Job: id}
 	})
+	return &pb.DropDeadLettersResponse{}, err
 }

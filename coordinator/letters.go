@@ -40,13 +40,12 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerS
 	r.buffer.caller, r.buffer.budget = w.caller, l.c.results
 	defer r.buffer.close()
 	defer l.later(func() { l.unsubscribe(id, w) })
-	parts, err := ask(ctx, l, func(answer func([]letterPart, error)) {
+	parts, err := ask(ctx, l, func() ([]letterPart, error) {
 		if err := l.subscribe(id, w, l.readers); err != nil {
-			answer(nil, err)
-			return
+			return nil, err
 		}
 		r.end = l.ledger.State().Job(id).Letters.Width
-		answer(r.find())
+		return r.find()
 	})
 	for err == nil && len(parts) > 0 {
 		for _, part := range parts {
@@ -54,7 +53,7 @@ func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerS
 				return err
 			}
 		}
-		parts, err = askAgain(ctx, l, func(answer func([]letterPart, error)) { answer(r.find()) })
+		parts, err = askAgain(ctx, l, r.find)
 	}
 	if err != nil {
 		return err

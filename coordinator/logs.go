@@ -38,12 +38,11 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass func(*pb.ReadLogsResponse) error) error {
 	w := newSubscriber(ctx)
 	defer l.later(func() { l.unsubscribe(id, w) })
-	over, err := ask(ctx, l, func(answer func(bool, error)) {
+	over, err := ask(ctx, l, func() (bool, error) {
 		if err := l.subscribe(id, w, l.readers); err != nil {
-			answer(false, err)
-			return
+			return false, err
 		}
-		answer(l.ledger.State().Job(id).Phase.Over(), nil)
+		return l.ledger.State().Job(id).Phase.Over(), nil
 	})
 	passed := make(map[string]bool)
 	for last := over || !follow; err == nil; {

@@ -97,7 +97,7 @@ func (s *flightService) Info(ctx context.Context, name string) (flight.Info, err
 	if err := l.readRecords(ctx, id, first); first.schema == nil {
 		return flight.Info{}, err
 	}
-	view, err := ask(ctx, l, func(answer func(*pb.Job, error)) { answer(l.view(id)) })
+	view, err := ask(ctx, l, func() (*pb.Job, error) { return l.view(id) })
 	return flight.Info{Schema: first.schema, Ticket: name, Records: view.GetStats().GetCounters().GetRecordsOut(), Bytes: view.GetResultBytes()}, err
 }
 

@@ -22,13 +22,9 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 		return nil, err
 	}
 	var files sourceFiles
-	size, err := ask(ctx, l, func(answer func(int, error)) {
-		if sj := l.ledger.State().Job(id); sj != nil {
-			files = l.sourceFiles(sj)
-			answer(2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes()))+batchBytes, nil) // the spec is held decoded and encoded
-			return
-		}
-		answer(0, l.unknown(id))
+	size, err := askJob(ctx, l, id, func(sj *state.Job) (int, error) {
+		files = l.sourceFiles(sj)
+		return 2*(len(sj.Spec)+int(sj.StoredSpec().GetObjectBytes())) + batchBytes, nil // the spec is held decoded and encoded
 	})
 	if err == nil {
 		err = admission.Reserve(ctx, size)
@@ -41,14 +37,9 @@ func (s *jobService) GetBatch(ctx context.Context, r *pb.GetBatchRequest) (*pb.G
 		return nil, err
 	}
 	var uploadsKept bool
-	batch, err := ask(ctx, l, func(answer func(*pb.GetBatchResponse, error)) {
-		sj := l.ledger.State().Job(id)
-		if sj == nil {
-			answer(nil, l.unknown(id))
-			return
-		}
+	batch, err := askJob(ctx, l, id, func(sj *state.Job) (*pb.GetBatchResponse, error) {
 		files, uploadsKept = l.sourceFiles(sj), !sj.Phase.Over() || sj.Resumable || sj.Retriable()
-		answer((&replay{l, sj, l.names.name(id)}).batch(wanted))
+		return (&replay{l, sj, l.names.name(id)}).batch(wanted)
 	})
 	if err != nil {
 		return nil, err

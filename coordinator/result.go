@@ -93,16 +93,15 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to result
 	r.buffer.caller, r.buffer.budget = r.sub.caller, l.c.results
 	defer r.buffer.close()
 	defer l.later(func() { l.unsubscribe(id, r.sub) })
-	next, err := ask(ctx, l, func(answer func(found, error)) {
+	next, err := ask(ctx, l, func() (found, error) {
 		err := l.readable(id)
 		if err == nil {
 			err = l.subscribe(id, r.sub, l.readers)
 		}
 		if err != nil {
-			answer(found{}, err)
-			return
+			return found{}, err
 		}
-		answer(r.find())
+		return r.find()
 	})
 	for err == nil {
 		if next.failed != nil {
@@ -118,14 +117,14 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to result
 				break
 			}
 		}
-		next, err = askAgain(ctx, l, func(answer func(found, error)) { answer(r.find()) })
+		next, err = askAgain(ctx, l, r.find)
 	}
 	return err
 }
 
 // orRestarted replaces a read error if the job has started again: a restart deletes the outputs.
 func (r *reading) orRestarted(ctx context.Context, err error) error {
-	restarted, _ := askAgain(ctx, r.l, func(answer func(bool, error)) { answer(r.restarted(), nil) })
+	restarted, _ := askAgain(ctx, r.l, func() (bool, error) { return r.restarted(), nil })
 	if restarted {
 		return api.Restarted(r.l.names.name(r.id))
 	}

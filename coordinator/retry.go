@@ -21,12 +21,11 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 	for err == nil {
 		var response *pb.RetryJobResponse
 		var cleanedUp <-chan struct{}
-		response, err = ask(ctx, l, func(answer func(*pb.RetryJobResponse, error)) {
+		response, err = askJob(ctx, l, id, func(sj *state.Job) (*pb.RetryJobResponse, error) {
 			if cleanedUp = l.cleanedUp(id); cleanedUp != nil {
-				answer(nil, nil)
-				return
+				return nil, nil
 			}
-			l.retry(id, answer)
+			return l.retry(sj)
 		})
 		if err != nil || response != nil {
 			return response, err
@@ -55,38 +54,29 @@ func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
 }
 
 // retry has the ledger reopen a job. Asking again while the retry runs changes nothing.
-func (l *leader) retry(id plan.JobID, answer func(*pb.RetryJobResponse, error)) {
-	sj := l.ledger.State().Job(id)
-	if sj == nil {
-		answer(nil, l.unknown(id))
-		return
-	}
-	e, response := ledger.JobRetried{Job: id}, &pb.RetryJobResponse{}
+func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
+	var spec []byte
 	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
-		e.Spec = wire.RetrySpec(sj.Spec, sj.Again+1)
+		spec = wire.RetrySpec(sj.Spec, sj.Again+1)
 	}
-	e.Request = l.dispatcher.Await(func(a ledger.Answer) {
-		var err error
-		switch {
-		case a.Code == ledger.AnswerNothing:
-			err = l.nothingToRetry(sj)
-		case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
-			err = api.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(id))
-		case a.Code == ledger.AnswerOK, a.Code == ledger.AnswerRunning:
-			response.Job, err = l.view(id)
-			if sj.Before != nil {
-				response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
-				response.Whole = response.GetFolder() != "" && sj.Combines()
-				for _, g := range sj.Before.Stages {
-					response.Records += g.AsideSum.GetRecordsSkipped()
-				}
-			}
-		default:
-			err = l.refusal(a, "")
+	switch a := l.request(func(q plan.RequestID) ledger.Event { return ledger.JobRetried{Request: q, Job: sj.ID, Spec: spec} }); {
+	case a.Code == ledger.AnswerNothing:
+		return nil, l.nothingToRetry(sj)
+	case a.Code == ledger.AnswerRunning && sj.Reopened == 0:
+		return nil, api.Errorf(api.Conflict, "job %s has not ended: millrace watch %[1]s waits for it", l.names.name(sj.ID))
+	case a.Code != ledger.AnswerOK && a.Code != ledger.AnswerRunning:
+		return nil, l.refusal(a, "")
+	}
+	view, err := l.view(sj.ID)
+	response := &pb.RetryJobResponse{Job: view}
+	if sj.Before != nil {
+		response.Folder = wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder()
+		response.Whole = response.GetFolder() != "" && sj.Combines()
+		for _, g := range sj.Before.Stages {
+			response.Records += g.AsideSum.GetRecordsSkipped()
 		}
-		answer(response, err)
-	})
-	l.step(e)
+	}
+	return response, err
 }
 
 // keepsFiles says whether an ended job has uncommitted output files that a retry needs.

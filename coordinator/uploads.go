@@ -16,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
 	"github.com/millrace/millrace/store/overflow"
@@ -185,16 +186,12 @@ func (u *upload) changed() error {
 // uploads returns the files that a job waits for, or nil if it doesn't wait. The owner calls first
 // before it looks at the job.
 func (l *leader) uploads(ctx context.Context, id plan.JobID, first func() error) ([]*pb.Upload, error) {
-	listed, err := ask(ctx, l, func(answer func(*pb.JobContext, error)) {
-		switch sj, err := l.ledger.State().Job(id), first(); {
-		case sj == nil:
-			answer(nil, l.unknown(id))
-		case err != nil || !sj.Uploading:
-			answer(nil, err)
-		default:
-			l.job(id).learnUploads(sj)
-			answer(&pb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil)
+	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*pb.JobContext, error) {
+		if err := first(); err != nil || !sj.Uploading {
+			return nil, err
 		}
+		l.job(id).learnUploads(sj)
+		return &pb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil
 	})
 	if err != nil {
 		return nil, err
@@ -223,7 +220,7 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 }
 
 func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
-	return order(ctx, s.c, name, (*leader).answered, func(q plan.RequestID, id plan.JobID) ledger.Event {
+	return s.order(ctx, name, func(q plan.RequestID, id plan.JobID) ledger.Event {
 		return ledger.FilesUploaded{Request: q, Job: id}
 	})
 }

@@ -46,11 +46,11 @@ func (l *leader) watch(ctx context.Context, id plan.JobID, stream grpc.ServerStr
 			delete(j.watchers.streams, updates)
 		}
 	})
-	u, err := ask(ctx, l, func(answer func(update, error)) {
+	u, err := ask(ctx, l, func() (update, error) {
 		if j, err := l.find(id); err == nil {
 			j.watchers.add(updates, l.now)
 		}
-		answer(l.update(id), nil)
+		return l.update(id), nil
 	})
 	for err == nil {
 		if err = u.send(ctx, stream); err != nil || u.last {

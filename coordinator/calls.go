@@ -165,35 +165,31 @@ func askJob[T any](ctx context.Context, l *leader, id plan.JobID, f func(*state.
 }
 
 func answered[T any](ctx context.Context, l *leader, send func(context.Context, func()) error, f func() (T, error)) (T, error) {
-	type result struct {
-		value T
-		err   error
+	var none, value T
+	var refusal error
+	up := l.uptime.Load().ctx
+	if up.Err() != nil {
+		return none, clientError(context.Cause(up))
 	}
-	var none T
-	done := make(chan result, 1)
+	durable := make(chan struct{})
 	err := send(ctx, func() {
-		if l.stalled != nil {
-			done <- result{none, l.stalled}
-			return
+		if up.Err() == nil {
+			value, refusal = f()
+			l.dispatcher.Promise(func() { close(durable) })
 		}
-		fail := func(why error) { done <- result{none, why} }
-		l.calls[&fail] = true
-		value, err := f()
-		l.dispatcher.Promise(func() {
-			if l.calls[&fail] {
-				delete(l.calls, &fail)
-				done <- result{value, err}
-			}
-		})
 	})
 	if err != nil {
 		return none, clientError(err)
 	}
 	select {
-	case r := <-done:
-		return r.value, r.err
-	case <-l.ctx.Done():
-		return none, clientError(context.Cause(l.ctx))
+	case <-durable:
+		return value, refusal
+	case <-up.Done():
+		why := *api.AsError(context.Cause(up))
+		if l.ctx.Err() == nil { // the store fails, and f's facts may still become durable
+			why.Message += "; the request may still take effect, so check before you repeat it"
+		}
+		return none, &why
 	case <-ctx.Done():
 		return none, clientError(context.Cause(ctx))
 	}
@@ -233,12 +229,15 @@ func (g *gate) close() {
 }
 
 // host runs each part of a stream's handler in a goroutine. It returns when a part returns, the
-// stream ends or the term ends. The handler must return then, because only that unblocks a part in
-// Send or Recv.
-func (l *leader) host(stream context.Context, parts ...func(ctx context.Context) error) error {
+// stream ends or the period ends. The handler must return then, because only that unblocks a part in
+// Send or Recv. The period is the term for a worker, and the uptime for a client.
+func (l *leader) host(stream, period context.Context, parts ...func(ctx context.Context) error) error {
+	if period.Err() != nil {
+		return clientError(context.Cause(period))
+	}
 	ctx, cancel := context.WithCancelCause(stream)
 	defer cancel(nil)
-	defer context.AfterFunc(l.ctx, func() { cancel(context.Cause(l.ctx)) })()
+	defer context.AfterFunc(period, func() { cancel(context.Cause(period)) })()
 	ended := make(chan error, len(parts))
 	for _, part := range parts {
 		if !l.c.work.run(func() { ended <- part(ctx) }) {

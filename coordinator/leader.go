@@ -40,8 +40,6 @@ type leader struct {
 	wake   plan.Time // when the timer fires
 
 	dispatcher *dispatch.Dispatcher
-	stalled    error                 // the error for clients while the store fails
-	calls      map[*func(error)]bool // for each call that waits for the log, the function that fails it
 
 	sessions map[plan.WorkerID]*session
 	arriving *session   // the session whose attach the ledger is handling
@@ -58,7 +56,6 @@ type leader struct {
 func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
 		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), jobOwners: jobOwners{jobs: map[plan.JobID]ownership{}},
-		calls:    make(map[*func(error)]bool),
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
 		fleet:    workerTable{},
@@ -74,7 +71,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}
 	l.chores = newChores(l)
-	l.uptime.Store(newUptime())
+	l.uptime.Store(newUptime(l.ctx))
 	l.tick()
 	durable := o.replica.State.Facts
 	l.ledger = ledger.New(o.c.config.ledger(), o.replica.State, l.fence.Log, l.fence.Term, l.now)

@@ -35,7 +35,7 @@ func (s *workerService) Session(stream grpc.BidiStreamingServer[pb.SessionReques
 	if err != nil {
 		return err
 	}
-	return l.host(stream.Context(), func(ctx context.Context) error { return l.session(ctx, stream) })
+	return l.host(stream.Context(), l.ctx, func(ctx context.Context) error { return l.session(ctx, stream) })
 }
 
 // session is one worker's session. The last group of fields belongs to the owner.
@@ -121,7 +121,7 @@ func (l *leader) session(ctx context.Context, stream sessionStream) error {
 	if err := l.handleRequest(ctx, s, first); err != nil {
 		return err
 	}
-	return l.host(ctx,
+	return l.host(ctx, l.ctx,
 		func(ctx context.Context) error { return l.readSession(ctx, s, stream) },
 		func(ctx context.Context) error { return l.writeSession(ctx, s, stream) })
 }

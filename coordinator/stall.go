@@ -11,46 +11,34 @@ import (
 // keeps no client waiting: calls and streams end with UNAVAILABLE, and the clients retry.
 // Workers keep their sessions until gossip names a new leader.
 
-// uptime is a period in which the store works. Its context ends with the store's error.
+// uptime is a period of a term in which the store works. Its context ends with the store's error, or
+// with the term.
 type uptime struct {
 	ctx context.Context
 	end context.CancelCauseFunc
 }
 
-func newUptime() *uptime {
-	ctx, end := context.WithCancelCause(context.Background())
+func newUptime(term context.Context) *uptime {
+	ctx, end := context.WithCancelCause(term)
 	return &uptime{ctx, end}
 }
 
 // hostClient is host for a client's stream, which also ends when the store fails.
 func (l *leader) hostClient(stream context.Context, parts ...func(ctx context.Context) error) error {
-	up := l.uptime.Load().ctx
-	if up.Err() != nil {
-		return context.Cause(up)
-	}
-	ctx, cancel := context.WithCancelCause(stream)
-	defer cancel(nil)
-	defer context.AfterFunc(up, func() { cancel(context.Cause(up)) })()
-	return l.host(ctx, parts...)
+	return l.host(stream, l.uptime.Load().ctx, parts...)
 }
 
-// stall records that the store fails, or with nil that it works again. The requests of the
-// calls that it ends are in the ledger, and may still become durable.
+// stall records that the store fails, or with nil that it works again.
 func (l *leader) stall(why error) {
-	l.stalled, l.dispatcher.Stalled = why, why != nil
-	next := newUptime()
-	if why == nil {
-		l.uptime.Store(next)
+	if why == nil && !l.dispatcher.Stalled {
 		return
 	}
-	next.end(why)
-	l.uptime.Swap(next).end(why)
-	unsure := *api.AsError(why)
-	unsure.Message += "; the request may still take effect, so check before you repeat it"
-	for fail := range l.calls {
-		(*fail)(&unsure)
+	l.dispatcher.Stalled = why != nil
+	next := newUptime(l.ctx)
+	if why != nil {
+		next.end(why)
 	}
-	clear(l.calls)
+	l.uptime.Swap(next).end(why)
 }
 
 // stall records that the store fails, or with nil that it works again.

@@ -236,7 +236,7 @@ func (s *jobService) WatchJob(r *pb.WatchJobRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.watch(ctx, id, stream) })
+	return l.host(stream.Context(), l.uptime.Load().ctx, func(ctx context.Context) error { return l.watch(ctx, id, stream) })
 }
 
 // CancelJob ends a job.
@@ -326,7 +326,7 @@ func (s *jobService) ReadResult(r *pb.ReadResultRequest, stream grpc.ServerStrea
 	if err != nil {
 		return err
 	}
-	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.read(ctx, id, r.GetSkipOutputs(), &messages{stream: stream}) })
+	return l.read(stream.Context(), id, r.GetSkipOutputs(), &messages{stream: stream})
 }
 
 // ReadDeadLetters streams the records that a job has set aside.
@@ -335,7 +335,7 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 	if err != nil {
 		return err
 	}
-	return l.hostClient(stream.Context(), func(ctx context.Context) error { return l.letters(ctx, id, stream) })
+	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, _ *subscriber) error { return l.letters(ctx, id, stream) })
 }
 
 // DropDeadLetters deletes a job's dead letters.

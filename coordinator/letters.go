@@ -10,6 +10,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
 // letterReading is one client's read of a job's dead letters. It covers the letters that existed
@@ -36,15 +37,10 @@ type letterPart struct {
 // letters streams a job's dead letters.
 func (l *leader) letters(ctx context.Context, id plan.JobID, stream grpc.ServerStreamingServer[pb.ReadDeadLettersResponse]) error {
 	r := &letterReading{l: l, id: id, stream: stream, waiting: &pb.ReadDeadLettersResponse{}}
-	w := newSubscriber(ctx)
-	r.buffer.caller, r.buffer.budget = w.caller, l.c.results
+	r.buffer = l.c.newFrameBuffer(ctx)
 	defer r.buffer.close()
-	defer l.later(func() { l.unsubscribe(id, w) })
-	parts, err := ask(ctx, l, func() ([]letterPart, error) {
-		if err := l.subscribe(id, w, l.readers); err != nil {
-			return nil, err
-		}
-		r.end = l.ledger.State().Job(id).Letters.Width
+	parts, err := askJob(ctx, l, id, func(sj *state.Job) ([]letterPart, error) {
+		r.end = sj.Letters.Width
 		return r.find()
 	})
 	for err == nil && len(parts) > 0 {

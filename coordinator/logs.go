@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
 )
@@ -28,22 +29,15 @@ func (s *jobService) ReadLogs(r *pb.ReadLogsRequest, stream grpc.ServerStreaming
 	if err != nil {
 		return err
 	}
-	return l.hostClient(stream.Context(), func(ctx context.Context) error {
-		return l.readLogs(ctx, id, r.GetFollow(), stream.Send)
+	return l.subscribe(stream.Context(), id, l.readers, func(ctx context.Context, w *subscriber) error {
+		return l.readLogs(ctx, id, w, r.GetFollow(), stream.Send)
 	})
 }
 
 // readLogs sends the log pages that workers have stored. Workers' clocks differ, so a new page may
 // sort before an old one, and sent pages are remembered by name.
-func (l *leader) readLogs(ctx context.Context, id plan.JobID, follow bool, pass func(*pb.ReadLogsResponse) error) error {
-	w := newSubscriber(ctx)
-	defer l.later(func() { l.unsubscribe(id, w) })
-	over, err := ask(ctx, l, func() (bool, error) {
-		if err := l.subscribe(id, w, l.readers); err != nil {
-			return false, err
-		}
-		return l.ledger.State().Job(id).Phase.Over(), nil
-	})
+func (l *leader) readLogs(ctx context.Context, id plan.JobID, w *subscriber, follow bool, pass func(*pb.ReadLogsResponse) error) error {
+	over, err := askJob(ctx, l, id, func(sj *state.Job) (bool, error) { return sj.Phase.Over(), nil })
 	passed := make(map[string]bool)
 	for last := over || !follow; err == nil; {
 		if err = l.passLogs(ctx, id, passed, pass); err != nil || last {

@@ -49,10 +49,9 @@ type resultWriter interface {
 
 // reading is one client's read of a result.
 type reading struct {
-	l   *leader
-	id  plan.JobID
-	sub *subscriber
-	to  resultWriter
+	l  *leader
+	id plan.JobID
+	to resultWriter
 
 	opened bool          // at and skip are set; belongs to the owner
 	basis  uint64        // the job's Basis at that time
@@ -89,16 +88,14 @@ type found struct {
 
 // read writes the result of a job, skipping its first outputs.
 func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to resultWriter) error {
-	r := &reading{l: l, id: id, sub: newSubscriber(ctx), to: to, skip: int64(min(skip, 1<<62))}
-	r.buffer.caller, r.buffer.budget = r.sub.caller, l.c.results
+	r := &reading{l: l, id: id, to: to, skip: int64(min(skip, 1<<62)), buffer: l.c.newFrameBuffer(ctx)}
+	return l.subscribe(ctx, id, l.readers, r.run)
+}
+
+func (r *reading) run(ctx context.Context, sub *subscriber) error {
 	defer r.buffer.close()
-	defer l.later(func() { l.unsubscribe(id, r.sub) })
-	next, err := ask(ctx, l, func() (found, error) {
-		err := l.readable(id)
-		if err == nil {
-			err = l.subscribe(id, r.sub, l.readers)
-		}
-		if err != nil {
+	next, err := askJob(ctx, r.l, r.id, func(sj *state.Job) (found, error) {
+		if err := r.l.readable(sj); err != nil {
 			return found{}, err
 		}
 		return r.find()
@@ -113,11 +110,11 @@ func (l *leader) read(ctx context.Context, id plan.JobID, skip uint64, to result
 			break
 		}
 		if len(next.parts) == 0 {
-			if err = r.sub.wait(ctx); err != nil {
+			if err = sub.wait(ctx); err != nil {
 				break
 			}
 		}
-		next, err = askAgain(ctx, l, r.find)
+		next, err = askAgain(ctx, r.l, r.find)
 	}
 	return err
 }
@@ -148,15 +145,12 @@ func (r *reading) report(e ledger.Event) {
 }
 
 // readable returns an error if a job has no result that a client can read.
-func (l *leader) readable(id plan.JobID) error {
-	sj := l.ledger.State().Job(id)
+func (l *leader) readable(sj *state.Job) error {
 	switch {
-	case sj == nil:
-		return l.unknown(id)
 	case sj.PlanOnly:
-		return api.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(id))
+		return api.Errorf(api.Conflict, "job %s was only planned: it has no result", l.names.name(sj.ID))
 	case wire.HasFiles(sj.Spec):
-		return api.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(id), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
+		return api.Errorf(api.Conflict, "the result of job %s goes to files in %s; read them there", l.names.name(sj.ID), wire.Spec(sj.Spec).GetSink().GetFiles().GetFolder())
 	}
 	return nil
 }
@@ -290,6 +284,10 @@ type frameBuffer struct {
 	caller string
 	has    int64 // bytes reserved
 	bytes  []byte
+}
+
+func (c *Coordinator) newFrameBuffer(ctx context.Context) frameBuffer {
+	return frameBuffer{budget: c.results, caller: admission.Caller(ctx)}
 }
 
 // read returns the next frame when there is memory for it. Nil ends an output.

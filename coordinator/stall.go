@@ -23,11 +23,6 @@ func newUptime(term context.Context) *uptime {
 	return &uptime{ctx, end}
 }
 
-// hostClient is host for a client's stream, which also ends when the store fails.
-func (l *leader) hostClient(stream context.Context, parts ...func(ctx context.Context) error) error {
-	return l.host(stream, l.uptime.Load().ctx, parts...)
-}
-
 // stall records that the store fails, or with nil that it works again.
 func (l *leader) stall(why error) {
 	if why == nil && !l.dispatcher.Stalled {

@@ -10,14 +10,8 @@ import (
 // subscriber is a stream that uploads a job's files, or reads its result, dead letters or logs.
 // The owner wakes it when the job changes.
 type subscriber struct {
-	caller  string
-	changed chan struct{}     // holds a token when the job has changed
-	ended   chan struct{}     // holds a token when the job has ended
-	budget  *admission.Budget // the limit that it counts against; set by the owner
-}
-
-func newSubscriber(ctx context.Context) *subscriber {
-	return &subscriber{caller: admission.Caller(ctx), changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
+	changed chan struct{} // holds a token when the job has changed
+	ended   chan struct{} // holds a token when the job has ended
 }
 
 // token puts a token into a channel, unless that is full.
@@ -38,26 +32,31 @@ func (s *subscriber) wait(ctx context.Context) error {
 	}
 }
 
-// subscribe adds a subscriber to a job, unless its caller has used its share of the budget.
-func (l *leader) subscribe(id plan.JobID, s *subscriber, budget *admission.Budget) error {
-	j, err := l.find(id)
-	if err != nil {
-		return err
-	}
-	if !budget.Try(s.caller, 1) {
+// subscribe runs the parts of a client's stream about a job, as host does. The stream counts against
+// its caller's share of a budget. Questions that the parts ask reach the owner after the subscription.
+func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
+	caller := admission.Caller(stream)
+	if !budget.Try(caller, 1) {
 		return budget.Full()
 	}
-	s.budget = budget
-	j.subscribers[s] = struct{}{}
-	return nil
-}
-
-func (l *leader) unsubscribe(id plan.JobID, s *subscriber) {
-	if s.budget == nil {
-		return
+	defer budget.Give(caller, 1)
+	s := &subscriber{changed: make(chan struct{}, 1), ended: make(chan struct{}, 1)}
+	err := l.try(stream, func() {
+		if j, err := l.find(id); err == nil {
+			j.subscribers[s] = struct{}{}
+		}
+	})
+	if err != nil {
+		return clientError(err)
 	}
-	s.budget.Give(s.caller, 1)
-	if j := l.jobs[id]; j != nil {
-		delete(j.subscribers, s)
+	defer l.later(func() {
+		if j := l.jobs[id]; j != nil {
+			delete(j.subscribers, s)
+		}
+	})
+	bound := make([]func(context.Context) error, len(parts))
+	for i, part := range parts {
+		bound[i] = func(ctx context.Context) error { return part(ctx, s) }
 	}
+	return l.host(stream, l.uptime.Load().ctx, bound...)
 }

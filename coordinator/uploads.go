@@ -64,8 +64,8 @@ func (s *jobService) UploadFile(stream grpc.ClientStreamingServer[pb.UploadFileR
 	if err != nil {
 		return err
 	}
-	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData(), sub: newSubscriber(stream.Context()), heard: time.Now()}
-	if err := l.hostClient(stream.Context(), u.take, u.jobEnds); err != nil {
+	u := &upload{l: l, job: id, at: first.GetUpload(), stream: stream, rest: first.GetData()}
+	if err := l.subscribe(stream.Context(), id, l.uploaders, u.take, u.jobEnds); err != nil {
 		return err
 	}
 	return stream.SendAndClose(&pb.UploadFileResponse{})
@@ -81,19 +81,12 @@ type upload struct {
 	rest   []byte // received, and not yet read
 	read   int64
 	heard  time.Time // the last report to the ledger
-	sub    *subscriber
 }
 
 // take stores the file.
-func (u *upload) take(ctx context.Context) error {
-	defer u.l.later(func() { u.l.unsubscribe(u.job, u.sub) }) // here, so that it follows subscribe
-	files, err := u.l.uploads(ctx, u.job, func() error {
-		if err := u.l.subscribe(u.job, u.sub, u.l.uploaders); err != nil {
-			return err
-		}
-		u.l.step(ledger.FileArriving{Job: u.job})
-		return nil
-	})
+func (u *upload) take(ctx context.Context, _ *subscriber) error {
+	u.reportAlive()
+	files, err := u.l.uploads(ctx, u.job)
 	switch {
 	case err != nil:
 		return err
@@ -146,9 +139,9 @@ func (u *upload) stored(ctx context.Context, name string) (bool, error) {
 }
 
 // jobEnds returns an error when the job ends.
-func (u *upload) jobEnds(ctx context.Context) error {
+func (u *upload) jobEnds(ctx context.Context, sub *subscriber) error {
 	select {
-	case <-u.sub.ended:
+	case <-sub.ended:
 		return api.Errorf(api.Conflict, "job %s has ended, and takes no more files", u.l.names.name(u.job))
 	case <-ctx.Done():
 		return context.Cause(ctx)
@@ -167,8 +160,7 @@ func (u *upload) Read(into []byte) (int, error) {
 			return 0, err
 		}
 		if u.rest = next.GetData(); time.Since(u.heard) >= progressEvery {
-			u.heard = time.Now()
-			u.l.later(func() { u.l.step(ledger.FileArriving{Job: u.job}) })
+			u.reportAlive()
 		}
 	}
 	n := copy(into, u.rest)
@@ -179,16 +171,20 @@ func (u *upload) Read(into []byte) (int, error) {
 	return n, nil
 }
 
+func (u *upload) reportAlive() {
+	u.heard = time.Now()
+	u.l.later(func() { u.l.step(ledger.FileArriving{Job: u.job}) })
+}
+
 func (u *upload) changed() error {
 	return api.Errorf(api.Invalid, "%s does not have the %d bytes that it had when the job was submitted", u.file.GetPath(), u.file.GetSizeBytes())
 }
 
-// uploads returns the files that a job waits for, or nil if it doesn't wait. The owner calls first
-// before it looks at the job.
-func (l *leader) uploads(ctx context.Context, id plan.JobID, first func() error) ([]*pb.Upload, error) {
+// uploads returns the files that a job waits for, or nil if it doesn't wait.
+func (l *leader) uploads(ctx context.Context, id plan.JobID) ([]*pb.Upload, error) {
 	listed, err := askJob(ctx, l, id, func(sj *state.Job) (*pb.JobContext, error) {
-		if err := first(); err != nil || !sj.Uploading {
-			return nil, err
+		if !sj.Uploading {
+			return nil, nil
 		}
 		l.job(id).learnUploads(sj)
 		return &pb.JobContext{Uploads: l.job(id).uploads, Overflow: sj.StoredSpec()}, nil
@@ -208,7 +204,7 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 	if err != nil {
 		return nil, err
 	}
-	files, err := l.uploads(ctx, id, func() error { return nil })
+	files, err := l.uploads(ctx, id)
 	if err == nil {
 		err = s.c.arrived(ctx, id, files)
 	}

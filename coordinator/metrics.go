@@ -3,6 +3,7 @@ package coordinator
 import (
 	"context"
 	"errors"
+	"strings"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -15,131 +16,94 @@ import (
 // metricsWithin is how long a scrape waits for the owner.
 const metricsWithin = 5 * time.Second
 
-// The metrics. Totals start when this coordinator becomes the leader.
-var (
-	metricLeads    = metric("leads", "Whether this coordinator leads: 0 for one that stands by.")
-	metricStalled  = metric("store_failing", "Whether the store fails, so that nothing new is leased or promised.")
-	metricInbox    = metric("inbox_calls", "Calls that wait for the coordinator's one goroutine.")
-	metricJobs     = metric("jobs", "Jobs that are known, by state.", "state")
-	metricEnded    = metric("jobs_ended_total", "Jobs that have ended, by state.", "state")
-	metricBatches  = metric("batches", "Batches that are ready for a worker, or leased to one.", "state")
-	metricDone     = metric("batches_done_total", "Batches that are done.")
-	metricFailed   = metric("batch_failures_total", "Failed attempts, by outcome.", "outcome")
-	metricHungry   = metric("longest_wait_seconds", "The longest time that a job with waiting batches has had no new lease.")
-	metricWorkers  = metric("workers", "Workers that are known, by state.", "state")
-	metricSlots    = metric("slots", "Slots of all attached workers.")
-	metricUsed     = metric("slots_used", "Slots in use.")
-	metricWanted   = metric("workers_wanted", "Workers needed to finish all jobs in time.")
-	metricSlotTime = metric("slot_seconds_total", "Slot time, by use.", "use")
-	metricRecords  = metric("read_records_total", "Records read from the sources of jobs.")
-	metricBytes    = metric("read_bytes_total", "Bytes read from the sources of jobs.")
-)
-
-func metric(name, help string, labels ...string) *prometheus.Desc {
-	return prometheus.NewDesc("millrace_"+name, help, labels, nil)
-}
-
 // Metrics is a Prometheus collector. It asks the owner at each scrape.
 type Metrics struct{ Coordinator *Coordinator }
 
 // Describe sends nothing, because the set of metrics depends on who leads.
 func (f Metrics) Describe(chan<- *prometheus.Desc) {}
 
-// readings are the values for one scrape.
-type readings struct {
-	leads, stalled bool
-	ledger         ledger.Figures
-	workers        [pb.WorkerState_WORKER_STATE_UNATTACHED + 1]int
-	slots, used    int
-	wanted         int // workers
-}
-
 // Collect sends the current metrics.
 func (f Metrics) Collect(to chan<- prometheus.Metric) {
 	ctx, cancel := context.WithTimeoutCause(context.Background(), metricsWithin, errBusy)
 	defer cancel()
-	now, err := inspect(ctx, f.Coordinator, (*owner).readings)
+	all, err := inspect(ctx, f.Coordinator, (*owner).metrics)
 	if err != nil {
-		to <- prometheus.NewInvalidMetric(metricLeads, err)
-		return
+		to <- prometheus.NewInvalidMetric(prometheus.NewInvalidDesc(err), err)
 	}
-	t := metricWriter{to}
-	t.gauge(metricLeads, oneIf(now.leads))
-	t.gauge(metricStalled, oneIf(now.stalled))
-	t.gauge(metricInbox, float64(len(f.Coordinator.inbox)))
-	if now.leads {
-		t.fleet(&now)
-		t.jobs(&now.ledger)
+	for _, m := range all {
+		to <- m
 	}
 }
 
 var errBusy = errors.New("the coordinator is too busy to report its metrics")
 
-func (o *owner) readings() readings {
-	l := o.leader
-	f := readings{leads: l != nil, stalled: o.stalled != nil}
-	if l == nil {
-		return f
+// scrape holds the metrics of one scrape.
+type scrape []prometheus.Metric
+
+// add adds a value. Label is empty, or a name and its value. A name that ends in _total is a
+// counter, and starts when this coordinator becomes the leader.
+func (s *scrape) add(name, help string, value float64, label ...string) {
+	kind := prometheus.GaugeValue
+	if strings.HasSuffix(name, "_total") {
+		kind = prometheus.CounterValue
 	}
-	f.ledger = l.ledger.Figures(l.now)
-	workers := l.ledger.Workers(l.now)
+	names, values := label[:len(label)/2], label[len(label)/2:]
+	*s = append(*s, prometheus.MustNewConstMetric(prometheus.NewDesc("millrace_"+name, help, names, nil), kind, value, values...))
+}
+
+func (o *owner) metrics() (s scrape) {
+	s.add("leads", "Whether this coordinator leads: 0 for one that stands by.", oneIf(o.leader != nil))
+	s.add("store_failing", "Whether the store fails, so that nothing new is leased or promised.", oneIf(o.stalled != nil))
+	s.add("inbox_calls", "Calls that wait for the coordinator's one goroutine.", float64(len(o.c.inbox)))
+	if l := o.leader; l != nil {
+		s.addFleet(l)
+		s.addJobs(l.ledger.Figures(l.now))
+	}
+	return s
+}
+
+func (s *scrape) addFleet(l *leader) {
+	var states [pb.WorkerState_WORKER_STATE_UNATTACHED + 1]int
+	workers, slots, used := l.ledger.Workers(l.now), 0, 0
 	for _, w := range workers {
-		f.workers[w.State]++
+		states[w.State]++
 		if w.Attached {
-			f.slots += w.Slots
-			f.used += min(w.Taken, w.Slots)
+			slots, used = slots+w.Slots, used+min(w.Taken, w.Slots)
 		}
 	}
-	_, f.wanted = l.wanted(workers)
-	return f
-}
-
-// metricWriter sends values to Prometheus.
-type metricWriter struct{ to chan<- prometheus.Metric }
-
-func (t metricWriter) gauge(what *prometheus.Desc, value float64, labels ...string) {
-	t.to <- prometheus.MustNewConstMetric(what, prometheus.GaugeValue, value, labels...)
-}
-
-func (t metricWriter) total(what *prometheus.Desc, value float64, labels ...string) {
-	t.to <- prometheus.MustNewConstMetric(what, prometheus.CounterValue, value, labels...)
-}
-
-func (t metricWriter) fleet(f *readings) {
-	for state, n := range f.workers[1:] {
-		t.gauge(metricWorkers, float64(n), shown(pb.WorkerState(state+1)))
+	for state, n := range states[1:] {
+		s.add("workers", "Workers that are known, by state.", float64(n), "state", shown(pb.WorkerState(state+1)))
 	}
-	t.gauge(metricSlots, float64(f.slots))
-	t.gauge(metricUsed, float64(f.used))
-	t.gauge(metricWanted, float64(f.wanted))
+	_, wanted := l.wanted(workers)
+	s.add("slots", "Slots of all attached workers.", float64(slots))
+	s.add("slots_used", "Slots in use.", float64(used))
+	s.add("workers_wanted", "Workers needed to finish all jobs in time.", float64(wanted))
 }
 
-func (t metricWriter) jobs(f *ledger.Figures) {
+func (s *scrape) addJobs(f ledger.Figures) {
 	for phase, n := range f.Jobs[1:] {
-		t.gauge(metricJobs, float64(n), shown(pb.JobState(phase+1)))
+		s.add("jobs", "Jobs that are known, by state.", float64(n), "state", shown(pb.JobState(phase+1)))
 	}
 	for _, over := range []pb.JobState{pb.JobState_JOB_STATE_DONE, pb.JobState_JOB_STATE_FAILED, pb.JobState_JOB_STATE_CANCELLED} {
-		t.total(metricEnded, float64(f.Ended[over]), shown(over))
+		s.add("jobs_ended_total", "Jobs that have ended, by state.", float64(f.Ended[over]), "state", shown(over))
 	}
-	t.gauge(metricBatches, float64(f.Ready), "ready")
-	t.gauge(metricBatches, float64(f.Leased), "leased")
-	t.gauge(metricHungry, f.Hungry.Seconds())
-	t.total(metricDone, float64(f.Done))
-	t.total(metricRecords, float64(f.Records))
-	t.total(metricBytes, float64(f.Bytes))
+	for state, n := range map[string]float64{"ready": float64(f.Ready), "leased": float64(f.Leased)} {
+		s.add("batches", "Batches that are ready for a worker, or leased to one.", n, "state", state)
+	}
+	s.add("longest_wait_seconds", "The longest time that a job with waiting batches has had no new lease.", f.Hungry.Seconds())
+	s.add("batches_done_total", "Batches that are done.", float64(f.Done))
+	s.add("read_records_total", "Records read from the sources of jobs.", float64(f.Records))
+	s.add("read_bytes_total", "Bytes read from the sources of jobs.", float64(f.Bytes))
 	for class, n := range f.Failed {
 		if class := plan.Class(class); class > plan.ClassDoneWithSkips && class != plan.ClassReturned && class != plan.ClassCancelled {
-			t.total(metricFailed, float64(n), shown(class))
+			s.add("batch_failures_total", "Failed attempts, by outcome.", float64(n), "outcome", shown(class))
 		}
 	}
-	for _, spent := range []struct {
-		use string
-		on  time.Duration
-	}{
-		{"useful", f.Time.Useful}, {"retried", f.Time.Retried}, {"bisected", f.Time.Bisected},
-		{"raced", f.Time.Raced}, {"refused", f.Time.Refused}, {"idle", f.Time.Idle},
+	for use, spent := range map[string]time.Duration{
+		"useful": f.Time.Useful, "retried": f.Time.Retried, "bisected": f.Time.Bisected,
+		"raced": f.Time.Raced, "refused": f.Time.Refused, "idle": f.Time.Idle,
 	} {
-		t.total(metricSlotTime, spent.on.Seconds(), spent.use)
+		s.add("slot_seconds_total", "Slot time, by use.", spent.Seconds(), "use", use)
 	}
 }
 

@@ -4,7 +4,6 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 
 	"github.com/millrace/millrace/api"
 	facts "github.com/millrace/millrace/api/factsv1"
@@ -40,12 +39,6 @@ const (
 	toChange               // cancel, pause, retry or remove it
 )
 
-// jobOwners holds the ownership of every job. Calls read it from their own goroutines.
-type jobOwners struct {
-	mu   sync.RWMutex
-	jobs map[plan.JobID]ownership
-}
-
 // ownership says who owns a job.
 type ownership struct {
 	user   string
@@ -54,25 +47,6 @@ type ownership struct {
 }
 
 func ownershipOf(s *facts.Settings) ownership { return ownership{s.User, s.Groups, s.Once} }
-
-func (o *jobOwners) set(id plan.JobID, s *facts.Settings) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	o.jobs[id] = ownershipOf(s)
-}
-
-func (o *jobOwners) forget(id plan.JobID) {
-	o.mu.Lock()
-	defer o.mu.Unlock()
-	delete(o.jobs, id)
-}
-
-func (o *jobOwners) of(id plan.JobID) (ownership, bool) {
-	o.mu.RLock()
-	defer o.mu.RUnlock()
-	p, known := o.jobs[id]
-	return p, known
-}
 
 // allows reports whether the caller may perform an action on a job. Without TLS, every caller may.
 func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
@@ -88,11 +62,12 @@ func (a Access) allows(ctx context.Context, owned ownership, act action) bool {
 
 // permit returns an error unless the caller may perform an action on a job.
 func (l *leader) permit(ctx context.Context, id plan.JobID, act action) error {
-	owned, known := l.jobOwners.of(id)
+	value, known := l.jobOwners.Load(id)
 	if !known {
 		_, err := ask(ctx, l, func() (any, error) { return nil, l.unknown(id) })
 		return err
 	}
+	owned := value.(ownership)
 	if l.c.config.Access.allows(ctx, owned, act) {
 		return nil
 	}

@@ -103,7 +103,7 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (
 		}
 		view, err := l.view(a.Job)
 		if err == nil && !a.Existed {
-			l.jobOwners.set(a.Job, e.Settings)
+			l.jobOwners.Store(a.Job, ownershipOf(e.Settings))
 			l.logger.Info("job submitted", "job", view.GetId(), "name", view.GetName(), "key", e.Key, "user", e.Settings.User)
 		}
 		return &pb.SubmitJobResponse{Job: view, Existed: a.Existed}, err

@@ -6,6 +6,7 @@ import (
 	"log/slog"
 	"math/rand/v2"
 	"slices"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -28,7 +29,7 @@ type leader struct {
 	ctx       context.Context // ends with the term; its cause is the error for calls
 	end       context.CancelCauseFunc
 	names     jobNames
-	jobOwners jobOwners
+	jobOwners sync.Map // the ownership of each plan.JobID
 	chores    *chores
 	fence     plan.Fence // the log and the term, without a lease
 	uptime    atomic.Pointer[uptime]
@@ -55,7 +56,7 @@ type leader struct {
 
 func newLeader(o *owner, n consensus.Leading) *leader {
 	l := &leader{
-		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log), jobOwners: jobOwners{jobs: map[plan.JobID]ownership{}},
+		c: o.c, logger: o.logger, timer: o.timer, names: namesOf(n.Log),
 		sessions: make(map[plan.WorkerID]*session),
 		jobs:     make(map[plan.JobID]*job),
 		fleet:    workerTable{},
@@ -66,7 +67,7 @@ func newLeader(o *owner, n consensus.Leading) *leader {
 		uploaders: admission.NewBudget(int64(o.c.config.MaxReaders), "too many calls upload files"),
 	}
 	for _, j := range o.replica.State.Jobs {
-		l.jobOwners.set(j.ID, j.Settings)
+		l.jobOwners.Store(j.ID, ownershipOf(j.Settings))
 	}
 	l.ctx, l.end = context.WithCancelCause(context.Background())
 	l.fence = plan.Fence{Log: plan.LogID(binary.BigEndian.Uint64(n.Log[:])), Term: plan.Term(n.Term)}

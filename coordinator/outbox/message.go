@@ -9,11 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// count returns the number of items in a message, or 0 for nil.
+// count returns the number of items in a message.
 func count(m *pb.SessionResponse) int {
-	if m == nil {
-		return 0
-	}
 	n := len(m.Jobs) + len(m.Grants) + len(m.Acks) + len(m.Revokes) + len(m.EndedJobs) + len(m.StoppedJobs)
 	if m.Attached != nil || m.Heartbeat != 0 || m.Drain || m.Warning != "" {
 		n++
@@ -24,16 +21,13 @@ func count(m *pb.SessionResponse) int {
 // reopens reports whether a later message has the context of a job that m ends. The two can't be
 // joined, because a worker handles a message's ended jobs last.
 func reopens(m, later *pb.SessionResponse) bool {
-	return m != nil && len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *pb.JobContext) bool {
+	return len(m.EndedJobs) > 0 && slices.ContainsFunc(later.Jobs, func(c *pb.JobContext) bool {
 		return slices.Contains(m.EndedJobs, c.GetJob())
 	})
 }
 
 // join appends a later message to m.
-func join(m, later *pb.SessionResponse) *pb.SessionResponse {
-	if m == nil {
-		return later
-	}
+func join(m, later *pb.SessionResponse) {
 	if later.Attached != nil {
 		m.Attached = later.Attached
 	}
@@ -49,7 +43,6 @@ func join(m, later *pb.SessionResponse) *pb.SessionResponse {
 	m.Revokes = append(m.Revokes, later.Revokes...)
 	m.StoppedJobs = append(m.StoppedJobs, later.StoppedJobs...)
 	m.EndedJobs = append(m.EndedJobs, later.EndedJobs...)
-	return m
 }
 
 // Estimated sizes of items in bytes, without their variable parts.
@@ -61,37 +54,27 @@ const (
 
 // split takes about room bytes off the front of a message. Contexts go before their grants, grants
 // before their revocations, and the ends of jobs last.
-func split(m *pb.SessionResponse, room int) (first, rest *pb.SessionResponse) {
-	if m == nil {
-		return nil, nil
-	}
-	c := cutter{room: room}
+func split(m *pb.SessionResponse, room int) (first *pb.SessionResponse) {
 	first = &pb.SessionResponse{Attached: m.Attached, Heartbeat: m.Heartbeat, Drain: m.Drain, DrainWithin: m.DrainWithin}
 	m.Attached, m.Heartbeat, m.Drain, m.DrainWithin = nil, 0, false, nil
 	first.Warning, m.Warning = m.Warning, ""
-	first.Acks, m.Acks = cut(&c, m.Acks, ackSize)
-	first.StoppedJobs, m.StoppedJobs = cut(&c, m.StoppedJobs, jobSize) // before the grants of a retry
-	first.Jobs, m.Jobs = cut(&c, m.Jobs, contextSize)
-	first.Grants, m.Grants = cut(&c, m.Grants, leaseSize)
-	first.Revokes, m.Revokes = cut(&c, m.Revokes, revokeSize)
-	first.EndedJobs, m.EndedJobs = cut(&c, m.EndedJobs, jobSize)
-	if count(m) == 0 {
-		m = nil
-	}
-	return first, m
+	first.Acks, m.Acks = cut(&room, m.Acks, ackSize)
+	first.StoppedJobs, m.StoppedJobs = cut(&room, m.StoppedJobs, jobSize) // before the grants of a retry
+	first.Jobs, m.Jobs = cut(&room, m.Jobs, contextSize)
+	first.Grants, m.Grants = cut(&room, m.Grants, leaseSize)
+	first.Revokes, m.Revokes = cut(&room, m.Revokes, revokeSize)
+	first.EndedJobs, m.EndedJobs = cut(&room, m.EndedJobs, jobSize)
+	return first
 }
-
-// cutter holds the remaining room, in bytes.
-type cutter struct{ room int }
 
 // cut takes items from the front of a list while there is room. After a list is cut, no later list
 // gets any.
-func cut[T any](c *cutter, list []T, size func(T) int) (first, rest []T) {
+func cut[T any](room *int, list []T, size func(T) int) (first, rest []T) {
 	for i := range list {
-		if c.room <= 0 {
+		if *room <= 0 {
 			return list[:i:i], list[i:]
 		}
-		c.room -= size(list[i])
+		*room -= size(list[i])
 	}
 	return list, nil
 }

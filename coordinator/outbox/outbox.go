@@ -6,6 +6,7 @@ package outbox
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
@@ -22,10 +23,9 @@ const MessageBytes = 256 << 10
 type Box struct {
 	limit int
 
-	mu      sync.Mutex
-	before  []*pb.SessionResponse // closed messages that go before waiting
-	waiting *pb.SessionResponse
-	slow    bool // the limit was exceeded; never reset
+	mu    sync.Mutex
+	queue []*pb.SessionResponse // new orders join the last message
+	slow  bool                  // the limit was exceeded; never reset
 
 	signal chan struct{} // holds a token when Take should look again
 }
@@ -40,26 +40,23 @@ func New(limit int) *Box {
 func (b *Box) Put(m *pb.SessionResponse) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.wake()
-	queued := count(b.waiting)
-	for _, closed := range b.before {
-		queued += count(closed)
-	}
-	if b.slow = b.slow || queued > b.limit; b.slow {
-		return ErrSlow
-	}
-	if reopens(b.waiting, m) {
-		b.before, b.waiting = append(b.before, b.waiting), nil
-	}
-	b.waiting = join(b.waiting, m)
-	return nil
-}
-
-func (b *Box) wake() {
 	select {
 	case b.signal <- struct{}{}:
 	default:
 	}
+	queued := 0
+	for _, waiting := range b.queue {
+		queued += count(waiting)
+	}
+	if b.slow = b.slow || queued > b.limit; b.slow {
+		return ErrSlow
+	}
+	if n := len(b.queue); n > 0 && !reopens(b.queue[n-1], m) {
+		join(b.queue[n-1], m)
+	} else {
+		b.queue = append(b.queue, m)
+	}
+	return nil
 }
 
 // Take waits for the next message.
@@ -83,13 +80,12 @@ func (b *Box) take() (*pb.SessionResponse, error) {
 	if b.slow {
 		return nil, ErrSlow
 	}
-	next := &b.waiting
-	if len(b.before) > 0 {
-		next = &b.before[0]
+	if len(b.queue) == 0 {
+		return nil, nil
 	}
-	var m *pb.SessionResponse
-	if m, *next = split(*next, MessageBytes); len(b.before) > 0 && *next == nil {
-		b.before = b.before[1:]
+	m := split(b.queue[0], MessageBytes)
+	if count(b.queue[0]) == 0 {
+		b.queue = slices.Delete(b.queue, 0, 1)
 	}
 	return m, nil
 }

@@ -54,12 +54,10 @@ func (b *Budget) Take(ctx context.Context, caller string, n int64) error {
 	if a == nil {
 		return err
 	}
-	timeout := time.NewTimer(maxWait)
-	defer timeout.Stop()
 	select {
 	case <-a.ready:
 		return nil
-	case <-timeout.C:
+	case <-time.After(maxWait):
 		err = b.Full()
 	case <-ctx.Done():
 		err = context.Cause(ctx)

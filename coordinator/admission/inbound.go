@@ -57,12 +57,8 @@ type inbound struct {
 	over bool  // the call has ended, though a read may still run
 }
 
-// newInbound returns nil if the transport doesn't give the lengths of messages.
 func (g *Gate) newInbound(ctx context.Context) *inbound {
-	from, ok := grpc.ServerTransportStreamFromContext(ctx).(incoming)
-	if !ok {
-		return nil
-	}
+	from := grpc.ServerTransportStreamFromContext(ctx).(incoming)
 	in := &inbound{gate: g, ctx: ctx, from: from, codec: raw.Codec(), caller: Caller(ctx), limit: maxRequest}
 	if method, _ := grpc.Method(ctx); method == pb.JobService_SubmitJob_FullMethodName {
 		in.limit = api.MaxMessageBytes

@@ -49,15 +49,12 @@ func fullName(desc *grpc.ServiceDesc, method string) string {
 
 // unary adds memory reservations and the audit log to a method.
 func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler {
-	return func(server any, ctx context.Context, decode func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
+	return func(server any, ctx context.Context, _ func(any) error, next grpc.UnaryServerInterceptor) (any, error) {
 		var request any
 		in := g.newInbound(ctx)
-		if in != nil {
-			decode = in.read
-			defer in.close()
-		}
+		defer in.close()
 		out := &outbound{gate: g, caller: Caller(ctx)}
-		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return decode(m) }, next)
+		answer, err := handle(server, context.WithValue(ctx, outboundKey{}, out), func(m any) error { request = m; return in.read(m) }, next)
 		if changing[name] {
 			g.audit(ctx, name, request, answer, err)
 		}
@@ -77,10 +74,8 @@ func (g *Gate) unary(name string, handle grpc.MethodHandler) grpc.MethodHandler 
 const holdFor = 500 * time.Millisecond
 
 func hold(ctx context.Context) {
-	timeout := time.NewTimer(holdFor)
-	defer timeout.Stop()
 	select {
-	case <-timeout.C:
+	case <-time.After(holdFor):
 	case <-ctx.Done():
 	}
 }
@@ -89,9 +84,6 @@ func hold(ctx context.Context) {
 func (g *Gate) stream(handle grpc.StreamHandler) grpc.StreamHandler {
 	return func(server any, stream grpc.ServerStream) error {
 		in := g.newInbound(stream.Context())
-		if in == nil {
-			return handle(server, stream)
-		}
 		defer in.close()
 		return handle(server, &metered{stream, in})
 	}

@@ -11,7 +11,7 @@ import (
 // latest change of each process.
 type members struct {
 	self    string // this coordinator's name
-	observe func(context.Context, gossip.Member)
+	observe func(gossip.Member)
 
 	mu      sync.Mutex
 	waiting map[process]gossip.Member
@@ -26,7 +26,7 @@ type process struct {
 	incarnation uint64
 }
 
-func newMembers(self string, observe func(context.Context, gossip.Member)) *members {
+func newMembers(self string, observe func(gossip.Member)) *members {
 	return &members{self: self, observe: observe, waiting: make(map[process]gossip.Member), signal: make(chan struct{}, 1)}
 }
 
@@ -55,7 +55,7 @@ func (m *members) run(ctx context.Context) error {
 		}
 		for _, member := range m.take() {
 			if member.Name != m.self { // skip earlier runs of this coordinator
-				m.observe(ctx, member)
+				m.observe(member)
 			}
 		}
 	}

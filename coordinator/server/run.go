@@ -8,8 +8,10 @@ import (
 	"runtime"
 	"time"
 
+	"golang.org/x/sync/errgroup"
 	"google.golang.org/grpc"
 
+	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/gossip"
 )
 
@@ -31,31 +33,38 @@ func (s *Server) Run(ctx context.Context) error {
 	leading, stopLeading := context.WithCancel(serving)
 	defer stopLeading()
 	led := make(chan struct{})
-	storeRaces := newStoreRaces(s)
-	members := newMembers(s.self.name, func(ctx context.Context, m gossip.Member) {
-		s.coordinator.Observe(m)
-		storeRaces.meet(ctx, m)
-	})
-	parts := []struct {
-		name string
-		run  func() error
-	}{
-		{"coordinator", func() error { defer close(led); return s.coordinator.Run(leading) }},
-		{"server", func() error { return s.grpc.Serve(s.listener) }},
-		{"gossip", func() error { return s.gossip.Run(serving) }},
-		{"lease keys", func() error { return s.followLeaseKeys(serving) }},
-		{"members", func() error { return members.run(serving) }},
-		{"store", func() error { return storeRaces.run(serving) }},
-		{"certificate", func() error { return s.keepRenewing(serving) }},
-		{"telemetry", func() error { return s.serveTelemetry(serving) }},
+	var parts errgroup.Group
+	start := func(name string, run func() error) {
+		parts.Go(func() error {
+			err := run()
+			cancel(fmt.Errorf("%s has ended: %w", name, cmp.Or(err, errStopping)))
+			return unlessStopped(err)
+		})
 	}
-	ended := make(chan error, len(parts))
-	for _, part := range parts {
-		go func() {
-			err := part.run()
-			cancel(fmt.Errorf("%s has ended: %w", part.name, cmp.Or(err, errStopping)))
-			ended <- err
-		}()
+	met := make(map[process]bool)
+	members := newMembers(s.self.name, func(m gossip.Member) {
+		s.coordinator.Observe(m)
+		if other := (process{m.Name, m.Incarnation}); m.Role == gossip.Coordinator && m.Opinion == gossip.Alive && !met[other] {
+			met[other] = true
+			parts.Go(func() error {
+				err := s.raceStore(serving, m)
+				if err != nil {
+					cancel(err)
+				}
+				return err
+			})
+		}
+	})
+	start("coordinator", func() error { defer close(led); return s.coordinator.Run(leading) })
+	start("server", func() error { return s.grpc.Serve(s.listener) })
+	start("gossip", func() error { return s.gossip.Run(serving) })
+	start("members", func() error { return members.run(serving) })
+	start("certificate", func() error { return s.keepRenewing(serving) })
+	start("telemetry", func() error {
+		return s.watched.Run(serving, coordinator.Metrics{Coordinator: s.coordinator}, s.calls, s.logTimes)
+	})
+	if s.leaseKeys != nil {
+		parts.Go(func() error { s.leaseKeys.Follow(serving); return nil })
 	}
 	s.gossip.Watch(members.record)
 	s.config.warnExposed()
@@ -63,14 +72,12 @@ func (s *Server) Run(ctx context.Context) error {
 	<-ctx.Done()
 	stopLeading() // ends the streams, so that the other parts can stop
 	<-led         // a standby must not take over before all facts are durable
-	faults := []error{s.gossip.Leave(leaveWithin)}
+	leaveErr := s.gossip.Leave(leaveWithin)
 	stopServing()
 	s.stopGRPC()
-	for range parts {
-		faults = append(faults, unlessStopped(<-ended))
-	}
+	err := parts.Wait()
 	s.config.Logger.Info("coordinator stopped", "cause", context.Cause(ctx))
-	return errors.Join(append(faults, s.close())...)
+	return errors.Join(leaveErr, err, s.close())
 }
 
 // stopGRPC gives running calls stopWithin to finish.

@@ -9,7 +9,6 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 
-	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/telemetry"
@@ -24,11 +23,6 @@ func countCalls(calls *grpcprometheus.ServerMetrics) []grpc.ServerOption {
 	return []grpc.ServerOption{
 		grpc.ChainUnaryInterceptor(calls.UnaryServerInterceptor()), grpc.ChainStreamInterceptor(calls.StreamServerInterceptor()),
 	}
-}
-
-// serveTelemetry serves metrics and profiles.
-func (s *Server) serveTelemetry(ctx context.Context) error {
-	return s.watched.Run(ctx, coordinator.Metrics{Coordinator: s.coordinator}, s.calls, s.logTimes)
 }
 
 // Watched returns the server for metrics and profiles.

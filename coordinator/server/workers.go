@@ -2,7 +2,6 @@ package server
 
 import (
 	"cmp"
-	"context"
 	"errors"
 	"fmt"
 	"io/fs"
@@ -29,14 +28,5 @@ func (s *Server) restrictWorkers() (err error) {
 		return err
 	}
 	c.Coordinator.LeaseKeys, c.Coordinator.PrivateStore = s.leaseKeys.Keys, !c.ShareStore
-	return nil
-}
-
-// followLeaseKeys picks up changes of the lease key file until the context ends.
-func (s *Server) followLeaseKeys(ctx context.Context) error {
-	if s.leaseKeys != nil {
-		s.leaseKeys.Follow(ctx)
-	}
-	<-ctx.Done()
 	return nil
 }

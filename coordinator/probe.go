@@ -59,11 +59,9 @@ func (c *Coordinator) waitForRefusal(ctx context.Context, address string) bool {
 		if refused {
 			return true
 		}
-		again := time.NewTimer(pause)
 		select {
-		case <-again.C:
+		case <-time.After(pause):
 		case <-ctx.Done():
-			again.Stop()
 			return false
 		}
 	}

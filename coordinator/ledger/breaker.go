@@ -82,7 +82,7 @@ func (l *Ledger) updateBreaker(t *task, failure *pb.Failure) {
 		b.wait = min(2*b.wait, l.cfg.BreakerMax)
 	}
 	b.until = l.now.Add(b.wait)
-	l.schedule(b.until, jobDue{k.job.ID})
+	l.scheduleJob(k.job, b.until, l.jobDue)
 }
 
 // trialsWithoutSuccess is how many failed trials a stage without any success survives.

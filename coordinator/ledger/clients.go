@@ -209,7 +209,7 @@ func (l *Ledger) expires(j *state.Job) plan.Time {
 func (l *Ledger) expireAt(when plan.Time) {
 	if when < l.expiry {
 		l.expiry = when
-		l.schedule(when, expiryDue{})
+		l.schedule(when, l.expiryDue)
 	}
 }
 

@@ -171,14 +171,3 @@ type (
 
 // Ticked: the Wake time of a [Decision] has come.
 type Ticked struct{}
-
-// Events from the ledger's own timers.
-type (
-	workerDue   struct{ worker *workers.Worker } // a lease, a quarantine or an absence may have run out
-	taskDue     struct{ task *task }             // a backoff or an exclusion has ended
-	jobDue      struct{ job plan.JobID }         // a delay, a deadline or a breaker's wait has ended
-	uploadDue   struct{ job plan.JobID }         // the uploading client may be gone
-	runnableDue struct{ job plan.JobID }         // the job may have waited too long for a worker
-	graceDue    struct{}                         // the wait for the previous leader's workers has ended
-	expiryDue   struct{}                         // an ended job may have expired
-)

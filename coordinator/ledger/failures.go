@@ -251,7 +251,7 @@ func (l *Ledger) excludeFromTask(t *task, x exclusion) {
 	t.excluded.add(x)
 	l.excluding[t.work.job.ID] = true
 	if x.until != plan.Never {
-		l.schedule(x.until, taskDue{t})
+		l.schedule(x.until, func() { l.taskDue(t) })
 	}
 }
 
@@ -384,7 +384,7 @@ func (l *Ledger) backOff(t *task) {
 // waitFor schedules taskDue after a delay.
 func (l *Ledger) waitFor(t *task, d time.Duration) {
 	t.retryAt = l.now.Add(d)
-	l.schedule(t.retryAt, taskDue{t})
+	l.schedule(t.retryAt, func() { l.taskDue(t) })
 }
 
 // jitter returns a random duration up to d. It uses the step's seed and the SplitMix64 finalizer.

@@ -169,7 +169,7 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 	}
 	if k.breaker.until > 0 {
 		k.breaker.began, k.breaker.origin = l.now, t.origin()
-		l.schedule(l.now.Add(l.cfg.Stuck), jobDue{k.job.ID})
+		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
 	w.Credit--
 	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
@@ -481,7 +481,7 @@ func (l *Ledger) recall() {
 	for w := range l.fleet.WithDemand(workers.Idle) {
 		if l.recallAt <= l.now {
 			l.recallAt = l.now.Add(l.cfg.RecallAfter/2 + 1)
-			l.schedule(l.recallAt, Ticked{})
+			l.tickAt(l.recallAt)
 		}
 		for ; from < len(l.crowded); from++ {
 			if l.recallFor(w, l.crowded[from]) {

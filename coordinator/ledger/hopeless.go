@@ -15,16 +15,12 @@ const runnableChecks = 4
 
 // checkRunnableLater schedules the job's next runnableDue.
 func (l *Ledger) checkRunnableLater(j *job) {
-	l.schedule(l.now.Add(l.cfg.WaitForWorker/runnableChecks), runnableDue{j.ID})
+	l.scheduleJob(j, l.now.Add(l.cfg.WaitForWorker/runnableChecks), l.runnableDue)
 }
 
 // runnableDue fails a job that no worker could run for WaitForWorker.
-func (l *Ledger) runnableDue(id plan.JobID) {
-	j := l.jobs[id]
-	if j == nil {
-		return
-	}
-	reasons := l.Hopeless(id)
+func (l *Ledger) runnableDue(j *job) {
+	reasons := l.Hopeless(j.ID)
 	if reasons == nil || l.fleet.Attached() == 0 { // a fleet may still be started
 		j.runnableAt = l.now
 	}

@@ -151,14 +151,14 @@ func (l *Ledger) startJob(sj *state.Job) *job {
 		}
 	}
 	if d := sj.Settings.Delay.AsDuration(); d > 0 {
-		l.schedule(max(sj.Submitted.Add(d), l.now), jobDue{j.ID})
+		l.scheduleJob(j, max(sj.Submitted.Add(d), l.now), l.jobDue)
 	}
 	if d := sj.Settings.Limits.GetDeadline().AsDuration(); d > 0 {
-		l.schedule(sj.Began().Add(d), jobDue{j.ID})
+		l.scheduleJob(j, sj.Began().Add(d), l.jobDue)
 	}
 	if j.Uploading {
 		l.fileArriving(FileArriving{j.ID})
-		l.schedule(j.arriving.Add(l.cfg.UploadGone), uploadDue{j.ID})
+		l.scheduleJob(j, j.arriving.Add(l.cfg.UploadGone), l.uploadDue)
 	}
 	j.runnableAt = l.now
 	l.checkRunnableLater(j)
@@ -332,11 +332,7 @@ func (k *work) begun() bool {
 }
 
 // jobDue fails a job at its deadline, and otherwise checks whether it can run again.
-func (l *Ledger) jobDue(id plan.JobID) {
-	j := l.jobs[id]
-	if j == nil {
-		return
-	}
+func (l *Ledger) jobDue(j *job) {
 	if d := j.Settings.Limits.GetDeadline().AsDuration(); d > 0 && l.now >= j.Began().Add(d) && !j.placing() {
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassKilledTime, Reason: "the job was not done " + d.String() + " after its submission"})
 		return

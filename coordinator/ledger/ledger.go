@@ -106,7 +106,7 @@ func New(cfg Config, s *state.State, log plan.LogID, term plan.Term, at plan.Tim
 		}
 	}
 	if len(l.awaited) > 0 {
-		l.schedule(l.awaitBy, graceDue{})
+		l.schedule(l.awaitBy, l.endGrace)
 	}
 	l.record(&facts.TermBegan{Term: uint64(term)}) // last, so that the leases of existing jobs don't depend on it
 	l.initial, l.decision = l.decision, Decision{}
@@ -122,9 +122,7 @@ func (l *Ledger) State() *state.State { return l.state }
 // Step handles an event at a time, with a fresh random seed, and returns what to do.
 func (l *Ledger) Step(at plan.Time, seed uint64, e Event) Decision {
 	l.begin(at, seed)
-	for d := l.timers.due(l.now); d != nil; d = l.timers.due(l.now) {
-		l.handle(d) // due timers come before the event
-	}
+	l.fireTimers()
 	l.handle(e)
 	l.match()
 	l.preempt()
@@ -216,28 +214,6 @@ func (l *Ledger) handle(e Event) {
 	case WorkerDraining:
 		l.workerDraining(e)
 	case Ticked:
-	default:
-		l.handleDue(e)
-	}
-}
-
-// handleDue handles a timer's event.
-func (l *Ledger) handleDue(e Event) {
-	switch e := e.(type) {
-	case workerDue:
-		l.workerDue(e.worker)
-	case taskDue:
-		l.taskDue(e.task)
-	case jobDue:
-		l.jobDue(e.job)
-	case uploadDue:
-		l.uploadDue(e.job)
-	case runnableDue:
-		l.runnableDue(e.job)
-	case graceDue:
-		l.endGrace()
-	case expiryDue:
-		l.expiryDue()
 	default:
 		panic(fmt.Sprintf("ledger: unknown event %T", e))
 	}

@@ -29,7 +29,7 @@ func (l *Ledger) race() {
 		return
 	}
 	l.raceAt = l.now.Add(l.raceIn())
-	l.schedule(l.raceAt, Ticked{})
+	l.tickAt(l.raceAt)
 	if l.fleet.Free == 0 && l.duplicated == 0 {
 		return
 	}

@@ -50,7 +50,7 @@ func (l *Ledger) measureInputs(k *work) {
 		for _, x := range k.job.outputs(r) {
 			if count++; count > maxOutputs {
 				k.reads, k.tooManyInputs = nil, true
-				l.schedule(l.now, jobDue{k.job.ID})
+				l.scheduleJob(k.job, l.now, l.jobDue)
 				return
 			}
 			*sum += min(x.Value.GetBytes(), maxOutputBytes)

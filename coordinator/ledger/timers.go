@@ -7,11 +7,12 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
 
-// timer is an event that is due at a time. Its handler checks whether it still applies.
+// timer calls a function at a time. The function checks whether it still applies.
 type timer struct {
-	at    plan.Time
-	seq   uint64 // orders timers with the same time
-	event Event
+	at  plan.Time
+	seq uint64     // orders timers with the same time
+	job plan.JobID // the job that must be live, or 0
+	do  func()
 }
 
 func (a timer) before(b timer) bool { return a.at < b.at || a.at == b.at && a.seq < b.seq }
@@ -31,21 +32,37 @@ func (t *timers) next() plan.Time {
 	return t.list[0].at
 }
 
-// due removes and returns the first due event, or nil.
-func (t *timers) due(now plan.Time) Event {
-	if t.next() > now {
-		return nil
+func (t *timers) add(x timer) {
+	if x.at != plan.Never {
+		t.seq++
+		x.seq = t.seq
+		heap.Push(t, x)
 	}
-	return heap.Pop(t).(timer).event
 }
 
-// schedule sets a timer for an event.
-func (l *Ledger) schedule(when plan.Time, e Event) {
-	if when != plan.Never {
-		l.timers.seq++
-		heap.Push(&l.timers, timer{when, l.timers.seq, e})
+// fireTimers runs the timers that are due.
+func (l *Ledger) fireTimers() {
+	for l.timers.next() <= l.now {
+		if x := heap.Pop(&l.timers).(timer); !l.orphaned(x) {
+			x.do()
+		}
 	}
 }
+
+// orphaned reports whether a timer's job has ended.
+func (l *Ledger) orphaned(x timer) bool { return x.job != 0 && l.jobs[x.job] == nil }
+
+// schedule calls do in the first step at or after a time, before that step's event.
+func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
+
+// scheduleJob is schedule for a job that is still live then. The timer keeps only the job's ID.
+func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
+	id := j.ID
+	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})
+}
+
+// tickAt asks for a step at a time.
+func (l *Ledger) tickAt(when plan.Time) { l.schedule(when, func() {}) }
 
 // sweepTimers is called when a job ends. Now and then it removes the timers of ended jobs,
 // whose deadlines may be years ahead.
@@ -55,14 +72,6 @@ func (l *Ledger) sweepTimers() {
 	if t.ended++; t.ended*timersPerJob < len(t.list) {
 		return
 	}
-	t.ended, t.list = 0, slices.DeleteFunc(t.list, func(x timer) bool {
-		switch e := x.event.(type) {
-		case jobDue:
-			return l.jobs[e.job] == nil
-		case runnableDue:
-			return l.jobs[e.job] == nil
-		}
-		return false
-	})
+	t.ended, t.list = 0, slices.DeleteFunc(t.list, l.orphaned)
 	heap.Init(t)
 }

@@ -30,13 +30,12 @@ func (l *Ledger) filesUploaded(e FilesUploaded) {
 }
 
 // uploadDue fails a job whose client has uploaded nothing for UploadGone.
-func (l *Ledger) uploadDue(id plan.JobID) {
-	j := l.jobs[id]
-	if j == nil || !j.Uploading {
+func (l *Ledger) uploadDue(j *job) {
+	if !j.Uploading {
 		return
 	}
 	if due := j.arriving.Add(l.cfg.UploadGone); due > l.now {
-		l.schedule(due, uploadDue{id})
+		l.scheduleJob(j, due, l.uploadDue)
 		return
 	}
 	reason := "its client uploaded nothing for " + l.cfg.UploadGone.String() + ", and had not uploaded all files: submit it again"

@@ -208,7 +208,7 @@ func (l *Ledger) scheduleCheck(w *workers.Worker) {
 	}
 	if next < h.due {
 		h.due = next
-		l.schedule(next, workerDue{w})
+		l.schedule(next, func() { l.workerDue(w) })
 	}
 }
 

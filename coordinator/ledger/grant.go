@@ -326,7 +326,7 @@ var endings = [...]struct {
 // a reported outcome, which the caller handles.
 func (l *Ledger) end(x *lease, how ending, reason string) {
 	t, w, j := x.task, x.worker, x.task.work.job
-	waited := x.waited || l.waits(x)
+	waited := x.waits()
 	delete(l.leases, x.fence)
 	l.loads[w].remove(x)
 	l.fillSlots(w)
@@ -367,17 +367,20 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.notifyJob(j.ID)
 }
 
-// waits reports whether a lease probably waits for a slot. Workers start leases in grant order.
-func (l *Ledger) waits(x *lease) bool {
-	taken := 0
-	for _, o := range l.loads[x.worker].leases {
-		if x.started || o == x || taken >= x.worker.Slots {
-			break
+// endAll ends the leases of a worker that match. The waiting ones end first, because the end of a
+// running one would give them its slot.
+func (l *Ledger) endAll(w *workers.Worker, match func(*lease) bool, end func(*lease)) {
+	for _, waiting := range []bool{true, false} {
+		for _, x := range slices.Clone(l.loads[w].leases) {
+			if x.waits() == waiting && l.leases[x.fence] == x && match(x) { // an earlier end may have ended its job
+				end(x)
+			}
 		}
-		taken += o.slots
 	}
-	return taken >= x.worker.Slots
 }
+
+// waits reports whether a lease probably waits for a slot. Workers start leases in grant order.
+func (x *lease) waits() bool { return !x.running && !x.started }
 
 // slotTime returns an attempt's elapsed time, multiplied by its slots.
 func (x *lease) slotTime(elapsed time.Duration) time.Duration {
@@ -416,14 +419,6 @@ func (l *Ledger) settle(x *lease) {
 	}
 	j.pendingCost -= x.cost
 	j.charge(int64(l.now.Sub(x.granted))*int64(x.slots) - x.cost)
-}
-
-// noteWaiting marks the leases that wait for a slot. Call it before ending several leases, because
-// each end moves the others forward.
-func (l *Ledger) noteWaiting(w *workers.Worker) {
-	for _, x := range l.loadOf(w).leases {
-		x.waited = l.waits(x)
-	}
 }
 
 func (l *Ledger) revoke(x *lease, reason string) {

@@ -122,7 +122,6 @@ type lease struct {
 	began      plan.Time     // when it got the slot
 	started    bool          // the worker has reported its start
 	duplicate  bool          // other tasks also process its range
-	waited     bool          // it had no slot when noteWaiting ran
 	read       *pb.Progress  // the last reported progress, or nil
 	progressAt plan.Time     // when read last changed
 	recalled   bool

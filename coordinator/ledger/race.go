@@ -149,7 +149,7 @@ const raceDivisor = 2
 // timeSaved returns how much sooner w would finish a running batch, or 0 if the gain is too small.
 func (l *Ledger) timeSaved(t *task, w *workers.Worker) time.Duration {
 	x := t.lease
-	if t.work.isSerial() || t.work.job.Settings.Stream || t.firstFailure > 0 || x == nil || x.worker == w || l.waits(x) || t.work.raced.Overlaps(t.from, t.to) {
+	if t.work.isSerial() || t.work.job.Settings.Stream || t.firstFailure > 0 || x == nil || x.worker == w || x.waits() || t.work.raced.Overlaps(t.from, t.to) {
 		return 0
 	}
 	if age := l.now.Sub(x.granted); t.kind == plan.KindPlan && age > l.cfg.Stuck && l.fit(t, w).Kind == why.Nothing {

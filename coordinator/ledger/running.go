@@ -21,7 +21,7 @@ func (l *Ledger) Leases(id plan.JobID, limit int, at plan.Time) []why.Lease {
 		t := x.task
 		list[i] = why.Lease{
 			Worker: x.worker.Worker, Kind: t.kind, Range: t.rangeOf(), Batch: t.number, Attempt: t.tries,
-			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: l.waits(x), Read: x.read,
+			Age: max(at, l.now).Sub(x.granted), Usual: t.estimate(x.worker), Left: l.timeLeft(x), Waits: x.waits(), Read: x.read,
 		}
 		if t.ofSource() {
 			list[i].Ends = t.work.layout.Ends(t.from, t.to)

@@ -45,12 +45,7 @@ func (l *Ledger) workerAttached(e WorkerAttached) {
 		held[plan.FenceOf(o.Fence)] = true
 		l.outcome(w, o)
 	}
-	l.noteWaiting(w)
-	for _, x := range slices.Clone(l.loadOf(w).leases) {
-		if !held[x.fence] && l.leases[x.fence] == x {
-			l.end(x, unheld, "")
-		}
-	}
+	l.endAll(w, func(x *lease) bool { return !held[x.fence] }, func(x *lease) { l.end(x, unheld, "") })
 	if w.DrainBy > 0 {
 		l.drain(w)
 	}
@@ -154,13 +149,10 @@ func (l *Ledger) gossiped(e Gossiped) {
 func (l *Ledger) checkLiveness(w *workers.Worker) {
 	l.notifyWorker(w)
 	if w.Dead(l.now) {
-		l.noteWaiting(w)
-		for _, x := range slices.Clone(l.loads[w].leases) {
-			if l.leases[x.fence] == x { // else an earlier lease's end has ended its job
-				l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
-				l.end(x, lost, "")
-			}
-		}
+		l.endAll(w, func(*lease) bool { return true }, func(x *lease) {
+			l.revoke(x, "the worker is silent, and gossip reports it dead") // it may only be suspended
+			l.end(x, lost, "")
+		})
 		l.stopAwaiting(w.Worker)
 	}
 	if w.Left() {
@@ -219,11 +211,10 @@ func (l *Ledger) workerDue(w *workers.Worker) {
 		return
 	}
 	h.due = plan.Never
-	l.noteWaiting(w)
-	for len(h.leases) > 0 && l.deadline(h.leases[0]) <= l.now {
-		l.end(h.leases[0], expired, "the lease has run out")
+	l.endAll(w, func(x *lease) bool { return l.deadline(x) <= l.now }, func(x *lease) {
+		l.end(x, expired, "the lease has run out")
 		l.notifyWorker(w)
-	}
+	})
 	if w.TrialAt() <= l.now {
 		l.fleet.StartTrial(w)
 		l.wake(w)

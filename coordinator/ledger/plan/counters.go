@@ -1,44 +1,61 @@
 package plan
 
 import (
-	"maps"
+	"slices"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
-// Plus returns the sum of two counters. Nil means all zeros, also in the result.
-func Plus(a, b *pb.Counters) *pb.Counters {
-	c := &pb.Counters{
-		RecordsIn: a.GetRecordsIn() + b.GetRecordsIn(), BytesIn: a.GetBytesIn() + b.GetBytesIn(),
-		RecordsOut: a.GetRecordsOut() + b.GetRecordsOut(), BytesOut: a.GetBytesOut() + b.GetBytesOut(),
-		RecordsSkipped: a.GetRecordsSkipped() + b.GetRecordsSkipped(), Custom: AddCounts(a.GetCustom(), b.GetCustom()),
+// Add adds c to sum in place and returns sum, as append does. Nil means all zeros, also in the
+// result.
+func Add(sum, c *pb.Counters) *pb.Counters {
+	if c == nil {
+		return sum
 	}
-	if c.RecordsIn|c.BytesIn|c.RecordsOut|c.BytesOut|c.RecordsSkipped == 0 && len(c.Custom) == 0 {
+	if sum == nil {
+		sum = &pb.Counters{}
+	}
+	sum.RecordsIn, sum.BytesIn = sum.RecordsIn+c.RecordsIn, sum.BytesIn+c.BytesIn
+	sum.RecordsOut, sum.BytesOut = sum.RecordsOut+c.RecordsOut, sum.BytesOut+c.BytesOut
+	sum.RecordsSkipped += c.RecordsSkipped
+	AddCustom(sum, c.Custom)
+	if sum.RecordsIn|sum.BytesIn|sum.RecordsOut|sum.BytesOut|sum.RecordsSkipped == 0 && len(sum.Custom) == 0 {
 		return nil
 	}
-	return c
+	return sum
 }
 
-// Minus returns a minus b, with the custom counters of a.
+// Minus returns a minus b, with the custom counters of a. It changes neither.
 func Minus(a, b *pb.Counters) *pb.Counters {
-	return Plus(a, &pb.Counters{
+	return Add(proto.CloneOf(a), &pb.Counters{
 		RecordsIn: -b.GetRecordsIn(), BytesIn: -b.GetBytesIn(), RecordsOut: -b.GetRecordsOut(), BytesOut: -b.GetBytesOut(),
 		RecordsSkipped: -b.GetRecordsSkipped(),
 	})
 }
 
-// AddCounts returns the sum of two sets of custom counters. It changes neither.
-func AddCounts(a, b map[string]int64) map[string]int64 {
-	if len(b) == 0 {
-		return a
+// AddCustom adds custom counters to sum. It ignores new names once sum has api.MaxCounters.
+func AddCustom(sum *pb.Counters, custom map[string]int64) {
+	var added []string
+	for name, n := range custom {
+		if _, known := sum.Custom[name]; known {
+			sum.Custom[name] += n
+		} else {
+			added = append(added, name)
+		}
 	}
-	sum := maps.Clone(b)
-	for name, n := range a {
-		sum[name] += n
+	if sum.Custom == nil && len(added) > 0 {
+		sum.Custom = map[string]int64{}
 	}
-	return sum
+	slices.Sort(added) // every replica must keep the same names
+	for _, name := range added {
+		if len(sum.Custom) < api.MaxCounters {
+			sum.Custom[name] = custom[name]
+		}
+	}
 }
 
 // SlotTime is a pb.SlotTime as a value that can be added to.

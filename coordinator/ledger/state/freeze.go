@@ -1,10 +1,14 @@
 package state
 
-import "slices"
+import (
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+)
 
 // Freeze returns a function that encodes the state as it is now. Another goroutine may call that
-// function while facts are applied. Freeze copies only what facts change in place: messages and
-// specs are shared, so its cost doesn't depend on their sizes.
+// function while facts are applied. Freeze copies only what facts change in place: plans, outputs
+// and specs are shared, so its cost doesn't depend on their sizes.
 func (s *State) Freeze() (snapshot func() []byte) {
 	c := *s
 	c.Terms, c.Certified = slices.Clone(s.Terms), slices.Clone(s.Certified)
@@ -38,5 +42,5 @@ func (j *Job) unshare() {
 
 func (g *Stage) unshare() {
 	g.Done.List, g.Failed.List, g.Aside.List = slices.Clone(g.Done.List), slices.Clone(g.Failed.List), slices.Clone(g.Aside.List)
-	g.Letters.List = slices.Clone(g.Letters.List)
+	g.Letters.List, g.Sum, g.AsideSum = slices.Clone(g.Letters.List), proto.CloneOf(g.Sum), proto.CloneOf(g.AsideSum)
 }

@@ -126,9 +126,9 @@ func (j *Job) rangeDone(f *facts.RangeDone) error {
 	case plan.KindSetAside:
 		j.Broken.Add(letters, j.Letters.Width)
 		g.Aside.Add(r.From, r.To)
-		g.AsideSum = plan.Plus(g.AsideSum, f.Counters)
+		g.AsideSum = plan.Add(g.AsideSum, f.Counters)
 	}
-	g.Sum = plan.Plus(g.Sum, f.Counters)
+	g.Sum = plan.Add(g.Sum, f.Counters)
 	j.Pauses.worked(plan.Time(f.At))
 	g.Batches++
 	g.Elapsed += f.Elapsed.AsDuration()

@@ -158,7 +158,7 @@ type Stage struct {
 	// Letters marks the job's dead letters that come from this stage.
 	Letters cut.Set
 
-	Sum     *pb.Counters // of winning attempts
+	Sum     *pb.Counters // of winning attempts; it changes in place, as AsideSum does
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration

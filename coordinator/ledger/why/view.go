@@ -81,7 +81,7 @@ func StatsOf(j *state.Job, at plan.Time) Stats {
 		}
 		s.Merges += g.Merges
 		s.Counters.RecordsSkipped += g.Sum.GetRecordsSkipped()
-		s.Counters.Custom = plan.AddCounts(s.Counters.Custom, g.Sum.GetCustom())
+		plan.AddCustom(s.Counters, g.Sum.GetCustom())
 	}
 	c, last := s.Counters, written(j, stages)
 	c.RecordsOut, c.BytesOut = last.Sum.GetRecordsOut(), last.Sum.GetBytesOut()

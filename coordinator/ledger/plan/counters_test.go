@@ -1,0 +1,24 @@
+package plan
+
+import (
+	"fmt"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// A program may report a new counter name in every batch.
+func TestAddLimitsCustomCounters(t *testing.T) {
+	const batches = 2 * api.MaxCounters
+	var sum *pb.Counters
+	for i := range batches {
+		sum = Add(sum, &pb.Counters{Custom: map[string]int64{"rows": 1, fmt.Sprint("a", i): 1, fmt.Sprint("b", i): 1}})
+	}
+	if len(sum.Custom) != api.MaxCounters || sum.Custom["rows"] != batches {
+		t.Errorf("got %d counters and %d rows, want %d and %d", len(sum.Custom), sum.Custom["rows"], api.MaxCounters, batches)
+	}
+	if last := api.MaxCounters/2 - 1; sum.Custom[fmt.Sprint("a", last)] != 1 {
+		t.Errorf("got %v, want a%d, which sorts before b%[2]d", sum.Custom, last)
+	}
+}

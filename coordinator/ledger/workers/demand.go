@@ -49,28 +49,26 @@ func (f *Fleet) reindex(w *Worker) {
 	}
 	f.Free, w.free = f.Free+free-w.free, free
 	h := w.Demand()
-	if h == NoDemand {
-		w.place.leave()
-		return
+	if w.place != nil {
+		if w.listed == h {
+			return
+		}
+		f.byDemand[w.listed].Remove(w.place)
 	}
-	in := &f.byDemand[h]
-	if w.place.in == in {
-		return
-	}
-	w.place.leave()
-	w.place.worker = w
-	if h == Idle && w.Done > 0 && w.health.streak == 0 {
-		in.insert(&w.place, nil)
-	} else {
-		in.insert(&w.place, in.tail)
+	switch w.listed = h; {
+	case h == NoDemand:
+		w.place = nil
+	case h == Idle && w.Done > 0 && w.health.streak == 0:
+		w.place = f.byDemand[h].PushFront(w)
+	default:
+		w.place = f.byDemand[h].PushBack(w)
 	}
 }
 
 // MoveToBack puts a worker behind the others with the same demand.
 func (f *Fleet) MoveToBack(w *Worker) {
-	if in := w.place.in; in != nil && in.tail != &w.place {
-		w.place.leave()
-		in.insert(&w.place, in.tail)
+	if w.place != nil {
+		f.byDemand[w.listed].MoveToBack(w.place)
 	}
 }
 
@@ -78,58 +76,14 @@ func (f *Fleet) MoveToBack(w *Worker) {
 // iteration.
 func (f *Fleet) WithDemand(h Demand) iter.Seq[*Worker] {
 	return func(yield func(*Worker) bool) {
-		in := &f.byDemand[h]
-		for n := in.head; n != nil; {
-			next := n.next
-			if !yield(n.worker) {
+		for e := f.byDemand[h].Front(); e != nil; {
+			next := e.Next()
+			if !yield(e.Value.(*Worker)) {
 				return
 			}
-			if next != nil && next.in != in {
-				next = in.head // the next worker has left the list
+			if e = next; e != nil && e.Value.(*Worker).place != e {
+				e = f.byDemand[h].Front() // the next worker has left the list
 			}
-			n = next
 		}
 	}
-}
-
-// list is an intrusive linked list. Removal takes constant time, and nothing is allocated.
-type list struct{ head, tail *node }
-
-type node struct {
-	prev, next *node
-	in         *list
-	worker     *Worker
-}
-
-// insert adds an unlinked node after another one, or at the front if after is nil.
-func (l *list) insert(n, after *node) {
-	n.in, n.prev = l, after
-	if after != nil {
-		n.next, after.next = after.next, n
-	} else {
-		n.next, l.head = l.head, n
-	}
-	if n.next != nil {
-		n.next.prev = n
-	} else {
-		l.tail = n
-	}
-}
-
-func (n *node) leave() {
-	l := n.in
-	if l == nil {
-		return
-	}
-	if n.prev != nil {
-		n.prev.next = n.next
-	} else {
-		l.head = n.next
-	}
-	if n.next != nil {
-		n.next.prev = n.prev
-	} else {
-		l.tail = n.prev
-	}
-	n.prev, n.next, n.in = nil, nil, nil
 }

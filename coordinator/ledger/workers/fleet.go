@@ -7,6 +7,8 @@
 package workers
 
 import (
+	"cmp"
+	"container/list"
 	"fmt"
 	"maps"
 	"slices"
@@ -40,7 +42,7 @@ type Fleet struct {
 	workers  map[plan.WorkerID]*Worker
 	failing  map[*Worker]bool // workers whose last batch failed
 	attached int
-	byDemand [Demands]list
+	byDemand [Demands]list.List
 	// Version increases when the set of ready workers, or their slots, may have changed.
 	Version uint64
 	// Free is the number of free slots on ready workers.
@@ -92,12 +94,7 @@ func (f *Fleet) Of(id plan.WorkerID, session plan.SessionID) *Worker {
 
 // All returns all workers by name.
 func (f *Fleet) All() []*Worker {
-	return slices.SortedFunc(maps.Values(f.workers), func(a, b *Worker) int {
-		if a.Worker < b.Worker {
-			return -1
-		}
-		return 1
-	})
+	return slices.SortedFunc(maps.Values(f.workers), func(a, b *Worker) int { return cmp.Compare(a.Worker, b.Worker) })
 }
 
 // Some reports whether any worker satisfies a condition.

@@ -1,6 +1,7 @@
 package workers
 
 import (
+	"container/list"
 	"fmt"
 	"slices"
 	"time"
@@ -36,9 +37,10 @@ type Worker struct {
 	portClosed bool   // its address has refused a connection since its session broke
 	silent     bool   // a lease expired, and no message has come since
 	health     health
-	ready      bool // as of the last reindex
-	free       int  // slots, as of the last reindex
-	place      node
+	ready      bool          // as of the last reindex
+	free       int           // slots, as of the last reindex
+	listed     Demand        // as of the last reindex
+	place      *list.Element // in the list for that demand, or nil
 }
 
 var opinions = [...]string{

@@ -75,16 +75,25 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Demand() == workers.NoDemand {
 		return false
 	}
+	var whole *task // needs the whole worker, and lets other batches of its priority go first
 	for j := range l.turns(w) {
-		t, busy := l.choose(j.work, w)
-		if t != nil {
-			l.grant(t, w)
+		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
+			break
 		}
-		if t != nil || busy {
-			return t != nil
+		switch t, busy := l.choose(j.work, w); {
+		case t != nil && t.wantsAll() && l.now < l.loads[w].sharedUntil:
+			whole = cmp.Or(whole, t)
+		case t != nil:
+			l.grant(t, w)
+			return true
+		case busy:
+			return false
 		}
 	}
-	return false
+	if whole != nil {
+		l.grant(whole, w)
+	}
+	return whole != nil
 }
 
 // choose returns the stage's first batch that fits a worker: a ready one, or else a new one. It

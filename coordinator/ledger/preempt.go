@@ -33,6 +33,9 @@ func (l *Ledger) preempt() {
 			}
 			l.end(x, preempted, "another user has waited for its slot")
 			l.match()
+			if l.canEmpty(s, x.worker) {
+				s.preemptAt = l.now
+			}
 		}
 	}
 }
@@ -47,7 +50,7 @@ func (l *Ledger) victim(s *share) (found *lease) {
 				best = x
 			}
 		}
-		if best != found && l.canUse(s, w) {
+		if best != found && (l.canUse(s, w) || l.canEmpty(s, w)) {
 			found = best
 		}
 	}
@@ -84,6 +87,16 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 	return slices.ContainsFunc(s.queues, func(q *queue) bool {
 		return q.pool.missing(w).Kind == why.Nothing && slices.ContainsFunc(q.list, needsSlot)
 	})
+}
+
+// canEmpty reports whether a worker is reserved for a job of the share, and all its leases may be
+// preempted. Their users must then be at most one slot behind, or they would take it back.
+func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
+	h := l.loads[w]
+	stays := func(x *lease) bool {
+		return !l.mustYield(x, s) || x.task.work.job.user.running-w.Taken+1 < s.user.running+w.Slots
+	}
+	return h.reservedBy != nil && h.reservedBy.share == s && l.now >= h.sharedUntil && l.occupied(w) && !slices.ContainsFunc(h.leases, stays)
 }
 
 // recallStalled recalls leases that have waited at a worker for long, behind batches that may never

@@ -84,7 +84,7 @@ func (l *Ledger) Worker(id plan.WorkerID, at plan.Time) (why.Worker, bool) {
 
 // Explain returns why a job's batches are waiting, the most immediate reason first. The list is
 // empty if the job has ended or no batch waits.
-func (l *Ledger) Explain(id plan.JobID) []why.Reason {
+func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 	j := l.jobs[id]
 	if j == nil {
 		return nil
@@ -92,10 +92,7 @@ func (l *Ledger) Explain(id plan.JobID) []why.Reason {
 	if r := l.blocked(j); r.Kind != why.Nothing {
 		return []why.Reason{r}
 	}
-	return l.explain(j.work)
-}
-
-func (l *Ledger) explain(k *work) (reasons []why.Reason) {
+	k := j.work
 	leased, failed, suspects, first, lastError := 0, 0, 0, plan.Never, ""
 	for _, x := range k.tasks.List {
 		switch t := x.Value; {

@@ -340,7 +340,6 @@ func (l *Ledger) end(x *lease, how ending, reason string) {
 	l.loads[w].remove(x)
 	l.fillSlots(w)
 	if x.duplicate {
-		l.duplicated--
 		t.work.duplicates = without(t.work.duplicates, x)
 	} else {
 		t.lease = nil

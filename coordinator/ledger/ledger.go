@@ -50,7 +50,6 @@ type Ledger struct {
 	excluding  map[plan.JobID]bool // jobs whose current stage has excluded a worker
 	leases     map[plan.Fence]*lease
 	lastGrant  plan.Time
-	duplicated int    // leases whose ranges other batches also process
 	lastLease  uint64 // the number of the last lease
 
 	timers   timers

@@ -30,9 +30,6 @@ func (l *Ledger) race() {
 	}
 	l.raceAt = l.now.Add(l.raceIn())
 	l.tickAt(l.raceAt)
-	if l.fleet.Free == 0 && l.duplicated == 0 {
-		return
-	}
 	jobs, slots := l.racing(), 0
 	for w := range l.loads {
 		slots += w.Slots
@@ -97,7 +94,6 @@ func (l *Ledger) speculate(t *task, w *workers.Worker) {
 // detachLease separates a lease from its task. Its outcome still counts if it comes first.
 func (l *Ledger) detachLease(t *task) {
 	t.lease.duplicate = true
-	l.duplicated++
 	t.work.duplicates = append(t.work.duplicates, t.lease)
 	t.lease = nil
 }

@@ -45,9 +45,6 @@ func (y *Layout) bounds(s *Sizes) bounds {
 	return bounds{float64(s.First) * per, float64(s.Min) * per, float64(s.Max) * per}
 }
 
-// Largest returns the maximum size of a batch.
-func (y *Layout) Largest(s *Sizes) plan.Position { return plan.Position(y.bounds(s).most) }
-
 // Ask holds the inputs for sizing the next batch.
 type Ask struct {
 	// Left is the number of free positions. Slots is how many batches could run at a time.

@@ -233,20 +233,18 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 			g.dropOutputs()
 		}
 	}
-	if again {
-		return
+	if !again {
+		j.Uploads = nil
 	}
-	j.Uploads = nil
-	if j.Plan != nil {
-		j.setPlan(forDisplay(j.Plan))
-	}
+	j.setPlan(j.Plan) // trims it
 }
 
-// forDisplay returns a plan without the bulk that only cutting needs.
+// forDisplay returns a plan without the bulk that only cutting and retries need.
 func forDisplay(p *pb.Plan) *pb.Plan {
 	p = plan.Copy(p)
-	if len(p.Fragments) > keptFragments {
-		p.Fragments = slices.Clone(p.Fragments[:keptFragments])
+	p.Fragments, p.Original = slices.Clone(p.Fragments[:min(len(p.Fragments), keptFragments)]), nil
+	for i, f := range p.Fragments {
+		p.Fragments[i] = plan.WithoutCuts(f)
 	}
 	if p.FileList != nil {
 		p.FileList = plan.Copy(p.FileList)

@@ -125,8 +125,7 @@ func (g *Stage) undo(committed bool) *Stage {
 // restore undoes a failed retry of dead letters. Only the retry's fault and end time remain.
 func (j *Job) restore() {
 	b := j.Before
-	j.setPlan(b.Plan)
-	j.Phase, j.Spec, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Gone, b.Breaks
+	j.Phase, j.Spec, j.Plan, j.Gone, j.Breaks = PhaseDone, b.Spec, b.Plan, b.Gone, b.Breaks
 	j.Rested, j.Pauses = b.Rested+j.Ended.Sub(b.Ended), b.Pauses
 	j.Stages = b.Stages
 	j.Gone.List = slices.Clone(j.Gone.List)
@@ -165,6 +164,7 @@ func (j *Job) dropLetters() error {
 				g.dropOutputs()
 			}
 		}
+		j.setPlan(j.Plan) // trims it
 	}
 	return nil
 }

@@ -237,8 +237,11 @@ func (j *Job) MaxBad() api.MaxBad {
 // Planned is about how much memory the job's plan takes, in bytes.
 func (j *Job) Planned() int64 { return j.planBytes }
 
-// setPlan replaces the job's plan. It may be nil.
+// setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only a part.
 func (j *Job) setPlan(p *pb.Plan) {
+	if p != nil && j.Phase.Over() && !j.Resumable && !j.Retriable() {
+		p = forDisplay(p)
+	}
 	encoded := plan.Marshal(p)
 	j.Plan, j.planBytes = p, int64(len(encoded))+api.ListBytes(encoded, p.ProtoReflect().Descriptor())
 	if list := p.GetFileList(); list.GetLayout() != nil {

@@ -1,0 +1,32 @@
+package state
+
+import (
+	"testing"
+
+	facts "github.com/millrace/millrace/api/factsv1"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+func TestAnEndedJobKeepsNoCuts(t *testing.T) {
+	const cuts = 100_000
+	file := &pb.Fragment{Path: "/a", Extent: cuts + 1}
+	for at := range int64(cuts) {
+		file.Cuts = append(file.Cuts, at+1)
+	}
+	s := New()
+	for _, f := range []Fact{
+		&facts.JobAdded{Settings: &facts.Settings{}},
+		&facts.RangeDone{Range: &pb.Range{Job: 1, To: 1}, Plan: &pb.Plan{Fragments: []*pb.Fragment{file}, Stages: []*pb.StagePlan{{}}}},
+		&facts.RangeDone{Range: &pb.Range{Job: 1, Stage: 1, To: file.Extent}},
+	} {
+		if err := s.Apply(f); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if j := s.Job(1); j.Planned() > 1000 || j.Plan.Fragments[0].Path != file.Path {
+		t.Errorf("the plan takes %d bytes and names %q, want at most 1000 and %q", j.Planned(), j.Plan.Fragments[0].Path, file.Path)
+	}
+	if len(file.Cuts) != cuts {
+		t.Error("the fact's plan has changed")
+	}
+}

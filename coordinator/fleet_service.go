@@ -124,10 +124,7 @@ func (s *fleetService) UncordonWorkers(ctx context.Context, r *pb.UncordonWorker
 func (s *fleetService) cordon(ctx context.Context, selector *pb.WorkerSelector, cordoned bool) ([]*pb.Worker, error) {
 	return s.order(ctx, selector, func(l *leader, ids []plan.WorkerID) error {
 		l.logger.Info("workers are cordoned or uncordoned", "workers", ids, "cordoned", cordoned)
-		a := l.request(func(q plan.RequestID) ledger.Event {
-			return ledger.WorkersCordoned{Request: q, Workers: ids, Cordoned: cordoned}
-		})
-		if a.Code == ledger.AnswerFull {
+		if l.step(ledger.WorkersCordoned{Workers: ids, Cordoned: cordoned}).Code == ledger.AnswerFull {
 			return api.Errorf(api.Full, "too many workers are cordoned; uncordon the ones that no longer exist")
 		}
 		return nil

@@ -96,8 +96,8 @@ func (l *leader) submit(ctx context.Context, e ledger.JobSubmitted, fits bool) (
 			return nil, err
 		}
 		e.Settings.Writer = uint64(writer)
-		var a ledger.Answer
-		l.traced(ctx, func() { a = l.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }) })
+		var a *ledger.Answer
+		l.traced(ctx, func() { a = l.step(e) })
 		if err := l.refusal(a, e.Key); err != nil {
 			return nil, err
 		}
@@ -166,7 +166,7 @@ func checkSubmission(r *pb.SubmitJobRequest, alone bool) error {
 }
 
 // refusal converts the ledger's answer into an error, or nil.
-func (l *leader) refusal(a ledger.Answer, key string) error {
+func (l *leader) refusal(a *ledger.Answer, key string) error {
 	name := l.names.name(a.Job)
 	switch a.Code {
 	case ledger.AnswerOK:
@@ -244,9 +244,7 @@ func (s *jobService) CancelJob(ctx context.Context, r *pb.CancelJobRequest) (*pb
 	if len(r.GetReason()) > maxReason {
 		return nil, api.Errorf(api.Invalid, "the reason has %d bytes; at most %d are allowed", len(r.GetReason()), maxReason)
 	}
-	view, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
-		return ledger.JobCancelled{Request: q, Job: id, Reason: r.GetReason()}
-	})
+	view, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobCancelled{Job: id, Reason: r.GetReason()} })
 	return &pb.CancelJobResponse{Job: view}, err
 }
 
@@ -263,29 +261,25 @@ func (s *jobService) ResumeJob(ctx context.Context, r *pb.ResumeJobRequest) (*pb
 }
 
 func (s *jobService) pause(ctx context.Context, name string, paused bool) (*pb.Job, error) {
-	return s.order(ctx, name, func(q plan.RequestID, id plan.JobID) ledger.Event {
-		return ledger.JobPaused{Request: q, Job: id, Paused: paused}
-	})
+	return s.order(ctx, name, func(id plan.JobID) ledger.Event { return ledger.JobPaused{Job: id, Paused: paused} })
 }
 
 // RemoveJob forgets an ended job and deletes its result.
 func (s *jobService) RemoveJob(ctx context.Context, r *pb.RemoveJobRequest) (*pb.RemoveJobResponse, error) {
-	_, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
-		return ledger.JobRemoved{Request: q, Job: id}
-	})
+	_, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.JobRemoved{Job: id} })
 	return &pb.RemoveJobResponse{}, err
 }
 
 // order gives the ledger a client's request about a job. It returns the job's new view, or nil if
 // the request has removed the job.
-func (s *jobService) order(ctx context.Context, name string, event func(plan.RequestID, plan.JobID) ledger.Event) (*pb.Job, error) {
+func (s *jobService) order(ctx context.Context, name string, event func(plan.JobID) ledger.Event) (*pb.Job, error) {
 	l, id, err := s.c.jobOf(ctx, name, toChange)
 	if err != nil {
 		return nil, err
 	}
 	return ask(ctx, l, func() (*pb.Job, error) {
-		var e ledger.Event
-		err := l.refusal(l.request(func(q plan.RequestID) ledger.Event { e = event(q, id); return e }), "")
+		e := event(id)
+		err := l.refusal(l.step(e), "")
 		if _, removed := e.(ledger.JobRemoved); err != nil || removed {
 			return nil, err
 		}
@@ -340,8 +334,6 @@ func (s *jobService) ReadDeadLetters(r *pb.ReadDeadLettersRequest, stream grpc.S
 
 // DropDeadLetters deletes a job's dead letters.
 func (s *jobService) DropDeadLetters(ctx context.Context, r *pb.DropDeadLettersRequest) (*pb.DropDeadLettersResponse, error) {
-	_, err := s.order(ctx, r.GetId(), func(q plan.RequestID, id plan.JobID) ledger.Event {
-		return ledger.LettersDropped{Request: q, Job: id}
-	})
+	_, err := s.order(ctx, r.GetId(), func(id plan.JobID) ledger.Event { return ledger.LettersDropped{Job: id} })
 	return &pb.DropDeadLettersResponse{}, err
 }

@@ -98,17 +98,7 @@ func (l *leader) tick() {
 }
 
 // step is the only way into the ledger. An order must not call it.
-func (l *leader) step(e ledger.Event) { l.dispatcher.Step(e) }
-
-// request steps the ledger with a client's request, and returns the answer. The ledger answers
-// every request in the same step.
-func (l *leader) request(event func(plan.RequestID) ledger.Event) (answer ledger.Answer) {
-	l.step(event(l.dispatcher.Await(func(a ledger.Answer) { answer = a })))
-	if answer.Request == 0 {
-		panic("coordinator: the ledger did not answer a request")
-	}
-	return answer
-}
+func (l *leader) step(e ledger.Event) *ledger.Answer { return l.dispatcher.Step(e) }
 
 // Decide steps the ledger for the dispatcher, and sets the timer for the next tick.
 func (l *leader) Decide(e ledger.Event) ledger.Decision {

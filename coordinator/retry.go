@@ -59,7 +59,7 @@ func (l *leader) retry(sj *state.Job) (*pb.RetryJobResponse, error) {
 	if sj.Phase == state.PhaseDone && wire.HasFiles(sj.Spec) {
 		spec = wire.RetrySpec(sj.Spec, sj.Again+1)
 	}
-	switch a := l.request(func(q plan.RequestID) ledger.Event { return ledger.JobRetried{Request: q, Job: sj.ID, Spec: spec} }); {
+	switch a := l.step(ledger.JobRetried{Job: sj.ID, Spec: spec}); {
 	case a.Code == ledger.AnswerNothing:
 		return nil, l.nothingToRetry(sj)
 	case a.Code == ledger.AnswerRunning && sj.Reopened == 0:

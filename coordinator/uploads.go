@@ -216,9 +216,7 @@ func (s *jobService) StartJob(ctx context.Context, r *pb.StartJobRequest) (*pb.S
 }
 
 func (s *jobService) start(ctx context.Context, name string) (*pb.Job, error) {
-	return s.order(ctx, name, func(q plan.RequestID, id plan.JobID) ledger.Event {
-		return ledger.FilesUploaded{Request: q, Job: id}
-	})
+	return s.order(ctx, name, func(id plan.JobID) ledger.Event { return ledger.FilesUploaded{Job: id} })
 }
 
 // arrived returns an error if an upload of a job is missing in the store.

@@ -29,7 +29,7 @@ func (w *world) defOf(spec []byte) *jobDef { return w.clients[binary.BigEndian.U
 func (c *client) spec() []byte { return binary.BigEndian.AppendUint32(nil, uint32(c.def.number)) }
 
 // request sends a request to the leader until it is answered.
-func (c *client) request(e func(plan.RequestID) ledger.Event, done func(ledger.Answer)) {
+func (c *client) request(e ledger.Event, done func(ledger.Answer)) {
 	w, answered := c.w, false
 	if leader := w.leader(); leader != nil && !w.fails(0.1) {
 		leader.later(w.between(0, w.params.latency), func() {
@@ -62,7 +62,7 @@ func (c *client) submit() {
 	if old := c.w.checker.durable.Job(c.replaces()); old != nil {
 		e.Settings.Replaces, e.Settings.Writer = uint64(old.ID), cmp.Or(old.Settings.Writer, uint64(old.ID))
 	}
-	c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, c.submitted)
+	c.request(e, c.submitted)
 }
 
 // replaces returns the newest serial job of another client if this job is serial too, or else 0.
@@ -83,7 +83,7 @@ func (c *client) uploaded() {
 	if c.def.settings.Overflow != nil {
 		c.w.store.outputs[specName(c.id, c.def)] = c.spec()
 	}
-	c.request(func(q plan.RequestID) ledger.Event { return ledger.FilesUploaded{Request: q, Job: c.id} }, c.checkFound)
+	c.request(ledger.FilesUploaded{Job: c.id}, c.checkFound)
 }
 
 func (c *client) submitted(a ledger.Answer) {
@@ -117,9 +117,7 @@ func (c *client) submitted(a ledger.Answer) {
 	}
 	if at := c.def.cancelAt; at > 0 {
 		c.w.after(at, func() {
-			c.request(func(q plan.RequestID) ledger.Event {
-				return ledger.JobCancelled{Request: q, Job: c.id, Reason: "enough"}
-			}, c.checkFound)
+			c.request(ledger.JobCancelled{Job: c.id, Reason: "enough"}, c.checkFound)
 		})
 	}
 	if at := c.def.pauseAt; at > 0 {
@@ -135,7 +133,7 @@ func (c *client) checkFound(a ledger.Answer) {
 }
 
 func (c *client) pause(on bool) {
-	c.request(func(q plan.RequestID) ledger.Event { return ledger.JobPaused{Request: q, Job: c.id, Paused: on} }, func(a ledger.Answer) {
+	c.request(ledger.JobPaused{Job: c.id, Paused: on}, func(a ledger.Answer) {
 		c.checkFound(a)
 		if on {
 			c.w.after(c.w.between(0, 10*time.Second), func() { c.pause(false) })
@@ -212,9 +210,9 @@ func (c *client) finish() {
 		if j.Phase == state.PhaseDone && j.ResultStage() == 0 {
 			e.Spec = c.spec()
 		}
-		c.request(func(q plan.RequestID) ledger.Event { e.Request = q; return e }, func(ledger.Answer) { c.pending = false })
+		c.request(e, func(ledger.Answer) { c.pending = false })
 	case c.w.chance(0.2):
-		c.request(func(q plan.RequestID) ledger.Event { return ledger.JobRemoved{Request: q, Job: c.id} }, func(ledger.Answer) { c.over = true })
+		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Answer) { c.over = true })
 	case c.w.chance(0.3):
 		c.resubmitted = true
 		c.submit()

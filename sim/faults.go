@@ -95,7 +95,7 @@ func (w *world) endFaults() {
 		}
 		w.after(w.between(0, time.Second), func() { k.revive(); k.correctGossip() })
 	}
-	w.operate(func(plan.RequestID) ledger.Event { return ledger.WorkersCordoned{Workers: w.names()} })
+	w.operate(ledger.WorkersCordoned{Workers: w.names()})
 }
 
 func (w *world) names() (list []plan.WorkerID) {
@@ -172,13 +172,11 @@ func (w *world) spreadFalseGossip() {
 func (w *world) cordon() {
 	on := w.chance(0.5)
 	k := one(w, w.workers)
-	w.operate(func(q plan.RequestID) ledger.Event {
-		return ledger.WorkersCordoned{Request: q, Workers: []plan.WorkerID{k.id}, Cordoned: on}
-	})
+	w.operate(ledger.WorkersCordoned{Workers: []plan.WorkerID{k.id}, Cordoned: on})
 }
 
 // operate repeats an operator's request until it is answered.
-func (w *world) operate(e func(plan.RequestID) ledger.Event) {
+func (w *world) operate(e ledger.Event) {
 	(&client{w: w}).request(e, func(ledger.Answer) {})
 }
 

@@ -165,17 +165,15 @@ func fence(f plan.Fence) session.Fence {
 }
 
 // ask sends a client's request to the ledger, if this coordinator leads.
-func (c *coordinator) ask(e func(plan.RequestID) ledger.Event, reply func(ledger.Answer)) {
-	if c.leader == nil {
+func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
+	if c.leader == nil || c.w.checker.fault != nil {
 		return
 	}
-	d := c.leader.dispatcher
-	c.step(e(d.Await(func(a ledger.Answer) {
-		d.Promise(func() {
-			c.w.checker.checkAnswer(a)
-			reply(a)
-		})
-	})))
+	a := *c.leader.dispatcher.Step(e)
+	c.promise(func() {
+		c.w.checker.checkAnswer(a)
+		reply(a)
+	})
 }
 
 // promise calls a function once all facts so far are durable.

@@ -103,7 +103,7 @@ func TestScale(t *testing.T) {
 	for range fragments {
 		p.Fragments = append(p.Fragments, &pb.Fragment{Unit: pb.Unit_UNIT_RECORDS, Extent: each})
 	}
-	c.step(ledger.JobSubmitted{Request: 1, Settings: &facts.Settings{}})
+	c.step(ledger.JobSubmitted{Settings: &facts.Settings{}})
 	most := 0
 	for next := 0; !c.over; {
 		if len(c.granted) == 0 {

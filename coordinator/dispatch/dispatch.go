@@ -41,9 +41,6 @@ type Dispatcher struct {
 	waiting  []batch                // by rising mark
 	held     map[plan.Fence]bool    // grants that wait for the log
 	refunds  []ledger.CreditGranted // for held grants that were revoked
-
-	requests    map[plan.RequestID]func(ledger.Answer)
-	lastRequest plan.RequestID
 }
 
 // batch is the promises that wait for one mark of the log.
@@ -56,15 +53,13 @@ type batch struct {
 // New returns the dispatcher of a term. Durable is the number of facts at its start. Without a
 // log, every fact counts as durable at once.
 func New(l *ledger.Ledger, durable uint64, log Log, shell Shell) *Dispatcher {
-	return &Dispatcher{
-		ledger: l, log: log, shell: shell, durable: durable,
-		held: map[plan.Fence]bool{}, requests: map[plan.RequestID]func(ledger.Answer){},
-	}
+	return &Dispatcher{ledger: l, log: log, shell: shell, durable: durable, held: map[plan.Fence]bool{}}
 }
 
 // Step gives the ledger an event, logs its facts and dispatches its orders. Call Settle after
-// one or more steps.
-func (d *Dispatcher) Step(e ledger.Event) {
+// one or more steps. If the event is a request, Step returns the answer, and the caller must send
+// its reply through Promise.
+func (d *Dispatcher) Step(e ledger.Event) *ledger.Answer {
 	decision := d.shell.Decide(e)
 	if d.log == nil {
 		d.durable = d.ledger.State().Facts
@@ -74,33 +69,13 @@ func (d *Dispatcher) Step(e ledger.Event) {
 	for _, order := range decision.Orders {
 		d.dispatch(order)
 	}
-	for _, order := range decision.Promises {
-		if a, ok := order.(ledger.Answer); ok {
-			d.answer(a)
-		} else {
-			d.promised = append(d.promised, order)
-		}
-	}
+	d.promised = append(d.promised, decision.Promises...)
 	for len(d.refunds) > 0 {
 		credit := d.refunds[0]
 		d.refunds = d.refunds[1:]
 		d.Step(credit)
 	}
-}
-
-// Await returns a new request ID. The function gets the ledger's answer during the step, so that
-// it sees the matching state. It must reply to the client through Promise.
-func (d *Dispatcher) Await(then func(ledger.Answer)) plan.RequestID {
-	d.lastRequest++
-	d.requests[d.lastRequest] = then
-	return d.lastRequest
-}
-
-func (d *Dispatcher) answer(a ledger.Answer) {
-	if then := d.requests[a.Request]; then != nil {
-		delete(d.requests, a.Request)
-		then(a)
-	}
+	return decision.Answer
 }
 
 // Promise calls f once all facts so far are durable, and the log has confirmed this leader.

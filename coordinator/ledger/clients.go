@@ -10,28 +10,20 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
-func (l *Ledger) answer(q plan.RequestID, code AnswerCode, id plan.JobID) {
-	if q != 0 {
-		l.promise(Answer{Request: q, Code: code, Job: id})
-	}
-}
-
-func (l *Ledger) jobSubmitted(e JobSubmitted) {
+func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {
 	added := &facts.JobAdded{At: int64(l.now), Key: e.Key, Settings: e.Settings, Spec: e.Spec, PlanOnly: e.PlanOnly, Uploads: e.Uploads}
 	if k := l.state.Key(e.Settings.User, e.Key); e.Key != "" && k != nil {
-		l.answerKnown(e.Request, state.SumOf(added), k)
-		return
+		return answerKnown(state.SumOf(added), k)
 	}
 	if code := l.checkRoom(&e); code != AnswerOK {
-		l.answer(e.Request, code, 0)
-		return
+		return &Answer{Code: code}
 	}
 	l.record(added)
 	l.pruneKeys()
 	j := l.startJob(l.state.Job(l.state.LastJob))
 	l.memory.add(j.Job, 1)
-	l.answer(e.Request, AnswerOK, j.ID)
 	l.notifyJob(j.ID)
+	return &Answer{Job: j.ID}
 }
 
 // checkRoom checks a submission against the limits on the number and the memory of jobs.
@@ -110,7 +102,7 @@ func (h *memoryUse) add(j *state.Job, n int64) {
 }
 
 // answerKnown answers a submission whose key is in use. It succeeds if the job is the same.
-func (l *Ledger) answerKnown(q plan.RequestID, sum uint64, k *state.Key) {
+func answerKnown(sum uint64, k *state.Key) *Answer {
 	code := AnswerOK
 	switch {
 	case k.Sum != sum:
@@ -118,75 +110,66 @@ func (l *Ledger) answerKnown(q plan.RequestID, sum uint64, k *state.Key) {
 	case k.Gone != 0:
 		code = AnswerForgotten
 	}
-	l.promise(Answer{Request: q, Code: code, Job: k.Job, Existed: true})
+	return &Answer{Code: code, Job: k.Job, Existed: true}
 }
 
-// liveJob returns the job that a request names. If the job is unknown or has ended, liveJob answers
-// the request and returns nil.
-func (l *Ledger) liveJob(q plan.RequestID, id plan.JobID) *job {
-	j := l.jobs[id]
-	switch {
-	case j != nil:
-	case l.state.Job(id) != nil:
-		l.answer(q, AnswerEnded, id)
-	default:
-		l.answer(q, AnswerNotFound, id)
-	}
-	return j
-}
-
-func (l *Ledger) jobCancelled(e JobCancelled) {
-	if j := l.state.Job(e.Job); j != nil && j.Phase == state.PhaseCancelled {
-		l.answer(e.Request, AnswerOK, e.Job)
-		return
-	}
-	switch j := l.liveJob(e.Request, e.Job); {
+func (l *Ledger) jobCancelled(e JobCancelled) AnswerCode {
+	switch sj, j := l.state.Job(e.Job), l.jobs[e.Job]; {
+	case sj == nil:
+		return AnswerNotFound
+	case sj.Phase == state.PhaseCancelled:
 	case j == nil:
+		return AnswerEnded
 	case j.placing():
-		l.answer(e.Request, AnswerPlacing, e.Job)
+		return AnswerPlacing
 	default:
 		l.endJob(j, state.PhaseCancelled, &facts.Fault{Class: plan.ClassCancelled, Reason: e.Reason})
-		l.answer(e.Request, AnswerOK, e.Job)
 	}
+	return AnswerOK
 }
 
-func (l *Ledger) jobPaused(e JobPaused) {
-	if j := l.liveJob(e.Request, e.Job); j != nil {
-		l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
-		l.requeue(j)
-		l.notifyJob(e.Job)
-		l.answer(e.Request, AnswerOK, e.Job)
+func (l *Ledger) jobPaused(e JobPaused) AnswerCode {
+	j := l.jobs[e.Job]
+	switch {
+	case l.state.Job(e.Job) == nil:
+		return AnswerNotFound
+	case j == nil:
+		return AnswerEnded
 	}
+	l.record(&facts.PauseSet{Job: uint64(e.Job), Paused: e.Paused, At: int64(l.now)})
+	l.requeue(j)
+	l.notifyJob(e.Job)
+	return AnswerOK
 }
 
-func (l *Ledger) jobRemoved(e JobRemoved) {
+func (l *Ledger) jobRemoved(e JobRemoved) AnswerCode {
 	switch j := l.state.Job(e.Job); {
 	case j == nil:
-		l.answer(e.Request, AnswerNotFound, e.Job)
+		return AnswerNotFound
 	case !j.Phase.Over():
-		l.answer(e.Request, AnswerRunning, e.Job)
+		return AnswerRunning
 	default:
 		l.forget(j)
-		l.answer(e.Request, AnswerOK, e.Job)
+		return AnswerOK
 	}
 }
 
-func (l *Ledger) jobRetried(e JobRetried) {
+func (l *Ledger) jobRetried(e JobRetried) AnswerCode {
 	switch j := l.state.Job(e.Job); {
 	case j == nil:
-		l.answer(e.Request, AnswerNotFound, e.Job)
+		return AnswerNotFound
 	case !j.Phase.Over():
-		l.answer(e.Request, AnswerRunning, e.Job)
+		return AnswerRunning
 	case !j.CanReopen():
-		l.answer(e.Request, AnswerNothing, e.Job)
+		return AnswerNothing
 	case !l.roomForLive(j.Settings.User):
-		l.answer(e.Request, AnswerFull, e.Job)
+		return AnswerFull
 	default:
 		l.record(&facts.JobReopened{At: int64(l.now), Job: uint64(e.Job), Spec: e.Spec})
 		l.countEnded(j, -1)
 		l.startJob(j)
-		l.answer(e.Request, AnswerOK, e.Job)
 		l.notifyJob(e.Job)
+		return AnswerOK
 	}
 }
 
@@ -307,10 +290,9 @@ func (l *Ledger) prune() {
 // pruneDivisor makes prune go a twentieth below the limit, so that it runs rarely.
 const pruneDivisor = 20
 
-func (l *Ledger) workersCordoned(e WorkersCordoned) {
+func (l *Ledger) workersCordoned(e WorkersCordoned) AnswerCode {
 	if e.Cordoned && len(l.state.Cordoned)+len(e.Workers) > l.cfg.MaxCordoned {
-		l.answer(e.Request, AnswerFull, 0)
-		return
+		return AnswerFull
 	}
 	set := &facts.CordonSet{Cordoned: e.Cordoned}
 	for _, id := range e.Workers {
@@ -325,7 +307,7 @@ func (l *Ledger) workersCordoned(e WorkersCordoned) {
 		}
 	}
 	l.checkAllExcluded()
-	l.answer(e.Request, AnswerOK, 0)
+	return AnswerOK
 }
 
 func (l *Ledger) workersDrained(e WorkersDrained) {

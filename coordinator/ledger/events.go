@@ -16,7 +16,6 @@ type Event any
 type (
 	// JobSubmitted: a client submitted a job.
 	JobSubmitted struct {
-		Request plan.RequestID
 		// Key makes the submission idempotent, unless it is empty. The same key with another Spec
 		// is refused.
 		Key      string
@@ -31,38 +30,26 @@ type (
 	// FileArriving: a client is uploading files of a job.
 	FileArriving struct{ Job plan.JobID }
 	// FilesUploaded: a client has uploaded all files of a job.
-	FilesUploaded struct {
-		Request plan.RequestID
-		Job     plan.JobID
-	}
+	FilesUploaded struct{ Job plan.JobID }
 	// JobCancelled: a client cancelled a job.
 	JobCancelled struct {
-		Request plan.RequestID
-		Job     plan.JobID
-		Reason  string
+		Job    plan.JobID
+		Reason string
 	}
 	// JobPaused: a client paused or resumed a job.
 	JobPaused struct {
-		Request plan.RequestID
-		Job     plan.JobID
-		Paused  bool
+		Job    plan.JobID
+		Paused bool
 	}
 	// JobRemoved: a client asked to delete an ended job and its result.
-	JobRemoved struct {
-		Request plan.RequestID
-		Job     plan.JobID
-	}
+	JobRemoved struct{ Job plan.JobID }
 	// LettersDropped: a client asked to delete a job's dead letters.
-	LettersDropped struct {
-		Request plan.RequestID
-		Job     plan.JobID
-	}
+	LettersDropped struct{ Job plan.JobID }
 	// JobRetried: a client wants an ended job to continue. Spec names another output
 	// folder for a job whose files were committed.
 	JobRetried struct {
-		Request plan.RequestID
-		Job     plan.JobID
-		Spec    []byte
+		Job  plan.JobID
+		Spec []byte
 	}
 	// ResultSent: a read-once result was sent to its client up to a position.
 	ResultSent struct {
@@ -87,7 +74,6 @@ type OutputPacked struct {
 type (
 	// WorkersCordoned: an operator stopped or resumed new leases for workers.
 	WorkersCordoned struct {
-		Request  plan.RequestID
 		Workers  []plan.WorkerID
 		Cordoned bool
 	}

@@ -70,6 +70,9 @@ type Decision struct {
 	Facts []state.Fact
 	// Promises are carried out when the facts of this step and all earlier steps are durable.
 	Promises []Order
+	// Answer is set if the event was a request. It is a promise too, but the shell may read the
+	// state for its reply at once.
+	Answer *Answer
 	// Wake is when to step with [Ticked] if nothing else happens before.
 	Wake plan.Time
 }
@@ -158,6 +161,10 @@ func (l *Ledger) record(f state.Fact) {
 func (l *Ledger) order(o Order)   { l.decision.Orders = append(l.decision.Orders, o) }
 func (l *Ledger) promise(o Order) { l.decision.Promises = append(l.decision.Promises, o) }
 
+func (l *Ledger) answer(id plan.JobID, code AnswerCode) {
+	l.decision.Answer = &Answer{Code: code, Job: id}
+}
+
 // notifyJob notifies a job's watchers. Consecutive calls for one job in a step count once.
 func (l *Ledger) notifyJob(id plan.JobID) {
 	if l.changed != id {
@@ -169,21 +176,21 @@ func (l *Ledger) notifyJob(id plan.JobID) {
 func (l *Ledger) handle(e Event) {
 	switch e := e.(type) {
 	case JobSubmitted:
-		l.jobSubmitted(e)
+		l.decision.Answer = l.jobSubmitted(e)
 	case FileArriving:
 		l.fileArriving(e)
 	case FilesUploaded:
-		l.filesUploaded(e)
+		l.answer(e.Job, l.filesUploaded(e))
 	case JobCancelled:
-		l.jobCancelled(e)
+		l.answer(e.Job, l.jobCancelled(e))
 	case JobPaused:
-		l.jobPaused(e)
+		l.answer(e.Job, l.jobPaused(e))
 	case JobRemoved:
-		l.jobRemoved(e)
+		l.answer(e.Job, l.jobRemoved(e))
 	case LettersDropped:
-		l.lettersDropped(e)
+		l.answer(e.Job, l.lettersDropped(e))
 	case JobRetried:
-		l.jobRetried(e)
+		l.answer(e.Job, l.jobRetried(e))
 	case ResultSent:
 		l.resultSent(e)
 	case ResultConsumed:
@@ -193,7 +200,7 @@ func (l *Ledger) handle(e Event) {
 	case NameBanned:
 		l.record(&facts.BanSet{Name: e.Name, Banned: e.Banned})
 	case WorkersCordoned:
-		l.workersCordoned(e)
+		l.answer(0, l.workersCordoned(e))
 	case WorkersDrained:
 		l.workersDrained(e)
 	case WorkerAttached:

@@ -68,19 +68,20 @@ type (
 
 // Orders for clients.
 type (
-	// Answer answers a client's request.
-	Answer struct {
-		Request plan.RequestID
-		Code    AnswerCode
-		Job     plan.JobID
-		// Existed: the submission's key was known.
-		Existed bool
-	}
 	// Changed notifies watchers that a job has changed.
 	Changed struct{ Job plan.JobID }
 	// WorkerChanged reports that a worker's state may have changed.
 	WorkerChanged struct{ Worker plan.WorkerID }
 )
+
+// Answer is the ledger's answer to the event of a client or an operator.
+type Answer struct {
+	Code AnswerCode
+	// Job is the job that the request names, or that a submission has added or found.
+	Job plan.JobID
+	// Existed: the submission's key was known.
+	Existed bool
+}
 
 // AnswerCode says what the client can do next.
 type AnswerCode uint8

@@ -99,11 +99,10 @@ func stillNeeds(j *state.Job, r plan.Range) bool {
 
 // lettersDropped deletes a job's dead letters. It names the objects, because workers may be writing
 // new ones.
-func (l *Ledger) lettersDropped(e LettersDropped) {
+func (l *Ledger) lettersDropped(e LettersDropped) AnswerCode {
 	j := l.state.Job(e.Job)
 	if j == nil {
-		l.answer(e.Request, AnswerNotFound, e.Job)
-		return
+		return AnswerNotFound
 	}
 	if len(j.Letters.Done.List) > 0 {
 		l.dropOutputs(j.Letters.Done.List, 0, endOfInput)
@@ -115,7 +114,7 @@ func (l *Ledger) lettersDropped(e LettersDropped) {
 		}
 		l.record(&facts.LettersDropped{Job: uint64(j.ID)})
 	}
-	l.answer(e.Request, AnswerOK, e.Job)
+	return AnswerOK
 }
 
 // dropOutputs deletes the objects between two positions, once this step's facts are durable.

@@ -28,18 +28,17 @@ func TestScripts(t *testing.T) {
 
 // harness simulates the workers, the clients and the log for a script.
 type harness struct {
-	t           *testing.T
-	cfg         ledger.Config
-	l           *ledger.Ledger
-	replica     *state.State // reads the log
-	term        plan.Term
-	at          plan.Time
-	seed        uint64
-	leases      map[string]*pb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
-	session     map[plan.WorkerID]plan.SessionID
-	lastRequest plan.RequestID
-	output      []string
-	wakes       bool // print the wake times
+	t       *testing.T
+	cfg     ledger.Config
+	l       *ledger.Ledger
+	replica *state.State // reads the log
+	term    plan.Term
+	at      plan.Time
+	seed    uint64
+	leases  map[string]*pb.Lease // by "job/batch#attempt"; the latest also by "job/batch"
+	session map[plan.WorkerID]plan.SessionID
+	output  []string
+	wakes   bool // print the wake times
 }
 
 func newHarness(t *testing.T) *harness {
@@ -75,7 +74,11 @@ func (h *harness) step(e ledger.Event) {
 	if leader, replica := h.l.State().Snapshot(), h.replica.Snapshot(); !bytes.Equal(leader, replica) {
 		h.t.Fatalf("after %T, the replica's state is\n%q, want\n%q", e, replica, leader)
 	}
-	for _, o := range append(slices.Clone(d.Orders), d.Promises...) {
+	all := slices.Concat(d.Orders, d.Promises)
+	if d.Answer != nil {
+		all = append(all, *d.Answer)
+	}
+	for _, o := range all {
 		if s := h.format(o); s != "" {
 			h.output = append(h.output, s)
 		}
@@ -249,11 +252,6 @@ func (h *harness) lease(name string) *pb.Lease {
 	return x
 }
 
-func (h *harness) nextRequest() plan.RequestID {
-	h.lastRequest++
-	return h.lastRequest
-}
-
 // event converts a command to a ledger event.
 func (h *harness) event(a args) ledger.Event {
 	switch a.verb {
@@ -262,17 +260,17 @@ func (h *harness) event(a args) ledger.Event {
 	case "arriving":
 		return ledger.FileArriving{Job: h.job(a)}
 	case "uploaded":
-		return ledger.FilesUploaded{Request: h.nextRequest(), Job: h.job(a)}
+		return ledger.FilesUploaded{Job: h.job(a)}
 	case "cancel":
-		return ledger.JobCancelled{Request: h.nextRequest(), Job: h.job(a), Reason: a.named["reason"]}
+		return ledger.JobCancelled{Job: h.job(a), Reason: a.named["reason"]}
 	case "pause", "resume":
-		return ledger.JobPaused{Request: h.nextRequest(), Job: h.job(a), Paused: a.verb == "pause"}
+		return ledger.JobPaused{Job: h.job(a), Paused: a.verb == "pause"}
 	case "forget":
-		return ledger.LettersDropped{Request: h.nextRequest(), Job: h.job(a)}
+		return ledger.LettersDropped{Job: h.job(a)}
 	case "remove":
-		return ledger.JobRemoved{Request: h.nextRequest(), Job: h.job(a)}
+		return ledger.JobRemoved{Job: h.job(a)}
 	case "again":
-		return ledger.JobRetried{Request: h.nextRequest(), Job: h.job(a), Spec: []byte(a.named["spec"])}
+		return ledger.JobRetried{Job: h.job(a), Spec: []byte(a.named["spec"])}
 	case "sent":
 		return ledger.ResultSent{Job: h.job(a), To: plan.Position(a.num("to"))}
 	case "consume":
@@ -281,7 +279,7 @@ func (h *harness) event(a args) ledger.Event {
 		r := plan.Range{Job: h.job(a), Stage: int(a.num("stage")), From: plan.Position(a.num("from")), To: plan.Position(a.num("to"))}
 		return ledger.OutputPacked{Range: r, Object: a.named["as"], Data: []byte(cmp.Or(a.named["of"], string(h.l.State().Job(r.Job).Inline(r))))}
 	case "cordon", "uncordon":
-		return ledger.WorkersCordoned{Request: h.nextRequest(), Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
+		return ledger.WorkersCordoned{Workers: workerIDs(a.positional), Cordoned: a.verb == "cordon"}
 	case "empty":
 		return ledger.WorkersDrained{Workers: workerIDs(a.positional), Within: a.time("within")}
 	case "tick":
@@ -339,7 +337,7 @@ func labels(words []string) map[string]string {
 func (h *harness) submitted(a args) ledger.Event {
 	weight, _ := strconv.ParseFloat(a.named["weight"], 64)
 	return ledger.JobSubmitted{
-		Request: h.nextRequest(), Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
+		Key: a.named["key"], Spec: []byte(a.named["spec"]), PlanOnly: a.has("plan-only"), Uploads: []byte(a.named["uploads"]),
 		Settings: &facts.Settings{
 			Priority: int32(a.num("priority")), Weight: weight, Delay: plan.Limit(a.time("delay")),
 			MaxAttempts: uint32(a.num("attempts")), MaxBad: &facts.Allowance{Records: uint64(a.num("bad")), Share: float64(a.num("share")) / 100},

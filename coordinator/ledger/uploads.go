@@ -16,17 +16,16 @@ func (l *Ledger) fileArriving(e FileArriving) {
 	}
 }
 
-func (l *Ledger) filesUploaded(e FilesUploaded) {
+func (l *Ledger) filesUploaded(e FilesUploaded) AnswerCode {
 	if l.state.Job(e.Job) == nil {
-		l.answer(e.Request, AnswerNotFound, e.Job)
-		return
+		return AnswerNotFound
 	}
 	if j := l.jobs[e.Job]; j != nil && j.Uploading {
 		l.record(&facts.FilesUploaded{Job: uint64(e.Job)})
 		l.requeue(j)
 		l.notifyJob(e.Job)
 	}
-	l.answer(e.Request, AnswerOK, e.Job) // also for a repeated request
+	return AnswerOK // also for a repeated request
 }
 
 // uploadDue fails a job whose client has uploaded nothing for UploadGone.

@@ -49,9 +49,6 @@ type WorkerID string
 // SessionID is a session's number; a worker's later session has a higher one.
 type SessionID uint64
 
-// RequestID identifies a client's request to the shell. 0 means that no answer is wanted.
-type RequestID uint64
-
 // Position is a place in a stage's input. In a scanning stage, positions run through its fragments,
 // each as wide as its extent. In a partitioned stage they are partitions. Planning and collecting
 // stages have the single position 0.

@@ -111,6 +111,9 @@ func (f *KeyFile) Follow(ctx context.Context) {
 
 // refresh reloads the file. If the file is invalid, the old keys stay in use.
 func (f *KeyFile) refresh() {
+	if info, err := os.Stat(f.path); err == nil && !info.Mode().IsRegular() {
+		return // a pipe can be read only once
+	}
 	switch changed, err := f.load(); {
 	case changed && err != nil:
 		f.log.Error(f.purpose+" keys not changed", "file", f.path, "error", err)

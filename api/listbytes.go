@@ -1,6 +1,8 @@
 package api
 
 import (
+	"slices"
+
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
@@ -15,11 +17,18 @@ const (
 // ListBytes estimates the memory that the lists and maps of an encoded message take once it is
 // decoded. That can be a hundred times the message's size, since an empty entry is encoded in
 // two bytes. The count ends at malformed data, and at the depth that the decoder rejects.
+//
+// A packed list or a message may be encoded in pieces. The decoder can then copy a whole list for
+// each piece, which takes quadratic time. So each further piece counts as the longest possible list.
 func ListBytes(data []byte, message protoreflect.MessageDescriptor) int64 {
-	return listBytes(data, message, protowire.DefaultRecursionLimit)
+	return listMeter{pieceBytes: packedEntryBytes * int64(len(data))}.message(data, message, protowire.DefaultRecursionLimit)
 }
 
-func listBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64) {
+// listMeter measures the parts of one encoded message.
+type listMeter struct{ pieceBytes int64 }
+
+func (m listMeter) message(data []byte, message protoreflect.MessageDescriptor, depthLeft int) (total int64) {
+	seen := make([]protowire.Number, 0, 16) // the packed lists and single messages so far
 	for len(data) > 0 && depthLeft > 0 {
 		number, wireType, size := protowire.ConsumeField(data)
 		if size < 0 {
@@ -30,20 +39,29 @@ func listBytes(data []byte, message protoreflect.MessageDescriptor, depthLeft in
 			_, _, tag := protowire.ConsumeTag(data)
 			content, _ = protowire.ConsumeBytes(data[tag:])
 		}
-		if field := message.Fields().ByNumber(number); field != nil {
-			total += fieldListBytes(content, field, depthLeft-1)
-		}
 		data = data[size:]
+		field := message.Fields().ByNumber(number)
+		if field == nil {
+			continue
+		}
+		total += m.field(content, field, depthLeft-1)
+		switch merges := field.IsPacked() || field.Message() != nil && field.Cardinality() != protoreflect.Repeated; {
+		case !merges || wireType != protowire.BytesType:
+		case slices.Contains(seen, number):
+			total += m.pieceBytes
+		default:
+			seen = append(seen, number)
+		}
 	}
 	return total
 }
 
-func fieldListBytes(content []byte, field protoreflect.FieldDescriptor, depthLeft int) int64 {
+func (m listMeter) field(content []byte, field protoreflect.FieldDescriptor, depthLeft int) int64 {
 	switch repeated := field.Cardinality() == protoreflect.Repeated; {
 	case field.Message() != nil && repeated:
-		return messageEntryBytes + listBytes(content, field.Message(), depthLeft)
+		return messageEntryBytes + m.message(content, field.Message(), depthLeft)
 	case field.Message() != nil:
-		return listBytes(content, field.Message(), depthLeft)
+		return m.message(content, field.Message(), depthLeft)
 	case field.IsPacked():
 		return scalarEntryBytes + packedEntryBytes*countVarints(content)
 	case repeated:

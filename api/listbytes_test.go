@@ -40,3 +40,19 @@ func TestListBytesChargesPackedNumbersTheirMemory(t *testing.T) {
 		}
 	}
 }
+
+// The decoder copies a packed list for each of its pieces.
+func TestListBytesChargesEachPieceOfAList(t *testing.T) {
+	const pieces = 1000
+	options := &pb.CommandOptions{OkExit: []uint32{1}}
+	for name, piece := range map[string]proto.Message{"list": options, "message around it": &pb.Stage{CommandOptions: options}} {
+		data, err := proto.Marshal(piece)
+		if err != nil {
+			t.Fatal(err)
+		}
+		const copied = 4 * pieces * pieces / 2
+		if got := ListBytes(slices.Repeat(data, pieces), piece.ProtoReflect().Descriptor()); got < copied {
+			t.Errorf("%d pieces of the %s are charged %d bytes, but the decoder copies %d", pieces, name, got, copied)
+		}
+	}
+}

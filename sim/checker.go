@@ -368,7 +368,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
 		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
 	}
-	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && maxBad(s).None()) {
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
 		return true // its batches can't be split
 	}
 	switch {
@@ -380,7 +380,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
 		return true
-	case uint64(bad) > maxBad(s).Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
+	case uint64(bad) > job.MaxBad().Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
 		return true
 	case badHere >= records, // no batch of the stage can succeed
 		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):

@@ -204,7 +204,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
 		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && r.class != plan.ClassInputGone
 	}
-	if a.def.runsOnce() && maxBad(a.def.settings).None() && n == 1 && logged != nil && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+	if a.def.runsOnce() && n == 1 && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)

@@ -8,7 +8,6 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/millrace/millrace/api"
 	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
@@ -189,11 +188,6 @@ func (w *world) drawAllowance() *facts.Allowance {
 		return &facts.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
 	}
 	return &facts.Allowance{Records: uint64(w.pick(0, 100))}
-}
-
-// maxBad returns a job's limit on bad records.
-func maxBad(s *facts.Settings) api.MaxBad {
-	return api.MaxBad{Records: s.MaxBad.GetRecords(), Share: s.MaxBad.GetShare()}
 }
 
 // combiner returns a stage's combine step, or nil if it has none.

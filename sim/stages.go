@@ -133,8 +133,9 @@ func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
 			}
 		}
 	}
-	for n, g := range b.durable.Job(r.Job).Stages[:r.Stage+1] {
-		forRetry := scans(j.plan, n) && !maxBad(j.def.settings).None()
+	job := b.durable.Job(r.Job)
+	for n, g := range job.Stages[:r.Stage+1] {
+		forRetry := scans(j.plan, n) && !job.MaxBad().None()
 		if g.Bytes > 0 && !needed[n] && !forRetry {
 			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
 		}

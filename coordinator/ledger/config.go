@@ -46,6 +46,8 @@ type Config struct {
 	// InlineBytes is the largest result that stays in the ledger instead of the store. MaxInline is
 	// the most input bytes that a lease carries.
 	InlineBytes, MaxInline int
+	// MaxOutputs limits the outputs that a stage reads, so that a lease fits into a message.
+	MaxOutputs int
 	// UnreadBytes and UnreadOutputs limit the unread part of a read-once result. At either limit,
 	// the job waits for its reader.
 	UnreadBytes   int64
@@ -97,7 +99,7 @@ func DefaultConfig() Config {
 		LoneBytes: 4 << 20, MaxLost: 3, Stuck: time.Minute, StuckPart: time.Second, Race: 1.5, Alike: 4, BreakerMax: time.Minute,
 		PreemptAfter: 30 * time.Second, PlanTime: 10 * time.Minute,
 		MergeFanIn: 64, MergeBytes: 8 << 20,
-		InlineBytes: 16 << 10, MaxInline: 8 << 20, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,
+		InlineBytes: 16 << 10, MaxInline: 8 << 20, MaxOutputs: 500_000, UnreadBytes: 1 << 30, UnreadOutputs: 2_000,
 		KeepFor: time.Hour, KeepKey: 24 * time.Hour, KeepJobs: 1_000, MaxJobs: 20_000, MaxCordoned: 100_000,
 		MaxHeld: 256 << 20, WaitForWorker: 24 * time.Hour, UploadGone: 10 * time.Minute,
 	}

@@ -67,7 +67,7 @@ type work struct {
 	basis         uint64              // the number of facts that its leases depend on
 	packing       map[plan.Range]bool // the starts of piles that are being packed
 	unpacked      bool                // its inputs are too large for a lease until they are packed
-	tooManyInputs bool                // it reads more than maxOutputs
+	tooManyInputs bool                // it reads more than MaxOutputs
 	pace          pace
 	breaker       breaker
 	parked        bool       // a task is or was parked
@@ -337,7 +337,7 @@ func (l *Ledger) jobDue(j *job) {
 		return
 	}
 	if k := j.work; k.tooManyInputs {
-		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", plan.Label(k.job.Plan, k.stage), maxOutputs)
+		reason := fmt.Sprintf("stage %s reads more than %d outputs: make fewer with --batches or --batch-bytes", plan.Label(k.job.Plan, k.stage), l.cfg.MaxOutputs)
 		l.endJob(j, state.PhaseFailed, &facts.Fault{Class: plan.ClassFatal, Reason: reason})
 		return
 	}

@@ -12,10 +12,7 @@ import (
 // A stage reads the outputs of complete stages. Packing moves those outputs into objects, but their
 // order and sizes stay the same. So every leader gives a range the same inputs.
 
-// maxOutputs limits the outputs that a stage reads, so that a lease fits into a message.
-const maxOutputs = 500_000
-
-// maxOutputBytes caps a size that a worker reports, so that the sum of maxOutputs can't overflow.
+// maxOutputBytes caps a size that a worker reports, so that the sum of MaxOutputs can't overflow.
 const maxOutputBytes = 1 << 40
 
 // scans reports whether the stage's batches read fragments.
@@ -48,7 +45,7 @@ func (l *Ledger) measureInputs(k *work) {
 			sum = &k.input.Divided
 		}
 		for _, x := range k.job.outputs(r) {
-			if count++; count > maxOutputs {
+			if count++; count > l.cfg.MaxOutputs {
 				k.reads, k.tooManyInputs = nil, true
 				l.scheduleJob(k.job, l.now, l.jobDue)
 				return

@@ -283,6 +283,8 @@ func (l *Ledger) exhausted(t *task) bool {
 		return t.spent >= max(most, leastCommits)
 	case t.kind == plan.KindPlan && t.lastErr.class == plan.ClassKilledTime:
 		return t.spent >= timedPlans
+	case t.kind >= plan.KindHalve: // lastErr is the failure of processing, not of this lease
+		return t.spent >= most
 	case t.work.partitioned():
 		return row.certain || t.spent >= own
 	case !t.ofSource():

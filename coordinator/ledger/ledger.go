@@ -139,7 +139,7 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	clear(l.decision.Promises)
 	l.decision = Decision{Orders: append(l.decision.Orders[:0], l.initial.Orders...), Promises: l.decision.Promises[:0], Facts: l.initial.Facts} // the log still uses the previous Facts slice
 	l.initial, l.changed = Decision{}, 0
-	if wake := l.timers.next(); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill {
+	if wake := max(l.timers.next(), l.now); l.cfg.StandStill > 0 && at.Sub(wake) > l.cfg.StandStill { // a timer may be set in the past
 		l.resumedAt = at // the workers' heartbeats are still unread
 	}
 	if at > l.now { // a new leader's clock may lag the old one's

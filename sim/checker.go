@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"cmp"
 	"fmt"
+	"maps"
 	"reflect"
 	"slices"
 	"time"
@@ -28,6 +29,7 @@ type checker struct {
 	snapshots map[consensus.Number][]byte // encodings of durable, at entries that may get a snapshot
 	writer    string                      // the coordinator that began the last term
 	terms     []state.Term                // each term, with the number of facts at its start
+	workers   map[plan.WorkerID]bool      // that have joined, and are not forgotten
 	jobs      map[plan.JobID]*jobModel
 	runs      map[plan.JobID][]*run
 	ran       map[plan.Fence]bool
@@ -49,6 +51,7 @@ type jobModel struct {
 	before     []stageModel // the stages before a retry of dead letters
 	planBefore *pb.Plan
 	restarted  bool
+	overlong   bool // when it ended, its current stage read more than MaxOutputs outputs
 }
 
 // grant is a lease that a leader has sent.
@@ -66,12 +69,15 @@ type run struct {
 	class plan.Class // ClassExpired until its outcome is known
 	read  int64      // bytes read
 	hangs bool       // its range has a record that hangs
+	began moment
+	ended moment // 0 until its outcome is known
 }
 
 // stageModel holds the done ranges of a stage, sorted by position.
 type stageModel struct {
-	width plan.Position
-	done  []doneRange
+	width   plan.Position
+	done    []doneRange
+	earlier int // how many ranges were done before the job's last retry
 }
 
 // doneRange is a done range and its output.
@@ -86,7 +92,7 @@ func newChecker(w *world) *checker {
 	return &checker{
 		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
 		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
-		grants: map[plan.Fence]grant{}, preempted: map[plan.Fence]bool{},
+		grants: map[plan.Fence]grant{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
 	}
 }
 
@@ -122,7 +128,9 @@ func (b *checker) checkEntry(n consensus.Number, data []byte) {
 			b.checkFact(f)
 		}
 	}
-	b.checkStored()
+	if b.fault == nil { // else the model has skipped facts
+		b.checkStored()
+	}
 	if e.Kind == consensus.StateKept {
 		b.snapshots[n] = b.durable.Snapshot()
 	}
@@ -148,6 +156,12 @@ func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
 	switch f := f.(type) {
+	case *facts.WorkerJoined:
+		b.workers[plan.WorkerID(f.Worker)] = true
+		b.checkWorkers()
+	case *facts.WorkerForgotten:
+		delete(b.workers, plan.WorkerID(f.Worker))
+		b.checkWorkers()
 	case *facts.JobAdded:
 		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
 	case *facts.RangeDone:
@@ -162,14 +176,27 @@ func (b *checker) checkFact(f state.Fact) {
 		}
 	case *facts.JobReopened:
 		b.reopened(b.jobs[id], len(f.Spec) > 0)
+		for i, t := range b.jobs[id].stages {
+			b.jobs[id].stages[i].earlier = len(t.done)
+		}
 		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
 	case *facts.JobRestarted:
 		b.checkRestart(id)
 	case *facts.JobEnded:
-		if j := b.jobs[id]; j.before != nil {
+		j := b.jobs[id]
+		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
+		if j.before != nil {
 			j.stages, j.plan = j.before, j.planBefore
 		}
 		b.checkEnd(id)
+	}
+}
+
+// checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
+// because all of them apply facts with the same code.
+func (b *checker) checkWorkers() {
+	if want := slices.Sorted(maps.Keys(b.workers)); !slices.Equal(b.durable.Workers, want) {
+		b.fail("the state has the workers %v, want %v", b.durable.Workers, want)
 	}
 }
 
@@ -228,6 +255,34 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.params.ledger.MaxLost)
 	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
 		b.fail("%v is wrongly set aside after %d failures, with output %v", r, tried, pieces)
+	}
+	if b.w.params.onlyOutages && j.def.flawIn(from, to) == nil && !j.def.runsOnce() {
+		b.checkOutage(r)
+	}
+}
+
+// checkOutage checks a good record that is set aside. If no batch succeeded while it failed, the
+// cause may be an outage, so the next success must give it another attempt.
+func (b *checker) checkOutage(r plan.Range) {
+	runs, delay := b.validRuns(r.Job), b.w.params.latency // the leader learns of an outcome up to delay later
+	first, last := b.w.now, moment(0)
+	for _, x := range runs {
+		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From || x.kind == plan.KindSetAside {
+			continue
+		}
+		if last = max(last, cmp.Or(x.ended, b.w.now)); x.class == plan.ClassRetryable {
+			first = min(first, x.ended)
+		} else {
+			first = min(first, x.began)
+		}
+	}
+	succeeded := func(from, to moment) bool {
+		return slices.ContainsFunc(runs, func(x *run) bool {
+			return x.Stage == r.Stage && x.kind == plan.KindProcess && plan.Succeeded(x.class) && from <= x.ended && x.ended <= to
+		})
+	}
+	if !succeeded(first-delay, last+delay) && succeeded(last+delay, b.w.now) {
+		b.fail("%v failed only during an outage, and is set aside without another attempt", r)
 	}
 }
 
@@ -376,6 +431,8 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 		return false
 	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedForGood:
 		return j.streamed(stage) || j.before != nil
+	case j.overlong && job.Fault.Class == plan.ClassFatal:
+		return true
 	case d.runsOnce() && job.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
 		return true
 	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
@@ -390,7 +447,7 @@ func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
 	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
 		return true // planning timed out
 	}
-	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].done) == 0 && len(failed) > b.w.params.ledger.Alike {
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
 		return true // many attempts failed, and none succeeded
 	}
 	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())

@@ -65,6 +65,8 @@ func (k *worker) compute(a *attempt) *pb.Outcome {
 		return failure(plan.ClassUnable, "there is no "+d.needs)
 	}
 	switch {
+	case a.Kind >= plan.KindHalve && k.w.fails(0.03):
+		return failure(plan.ClassRetryable, "by chance")
 	case a.Kind == plan.KindHalve:
 		return k.halve(a)
 	case a.Kind == plan.KindSetAside:

@@ -39,7 +39,35 @@ func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
 	if b.w.params.steady && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
 		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
 	}
-	b.checkIdle(l)
+	workers := l.ledger.Workers(0)
+	b.checkExpiry(l, workers)
+	b.checkIdle(l, workers)
+}
+
+// checkExpiry checks that a silent worker has no leases. A leader that was frozen extends them.
+func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
+	lease := b.w.params.ledger.Fleet.Lease
+	if b.w.now <= l.thawed+lease+skew {
+		return
+	}
+	for _, k := range workers {
+		if silent := l.ledger.Now().Sub(l.renewed[k.Worker.Worker]); k.Leases > 0 && silent > lease {
+			b.fail("%s keeps its leases after %v of silence, want at most %v", k.Worker.Worker, silent, lease)
+		}
+	}
+}
+
+// checkReplacedLink checks that a process takes over another's name only after a sign of death: the
+// other process is silent, or gossip reports it gone.
+func (b *checker) checkReplacedLink(l *leader, old *link) {
+	k := old.worker
+	gone := func(g ledger.Gossiped) bool {
+		return g.Worker == k.id && g.Incarnation == k.incarnation && (g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+	}
+	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.Heartbeat
+	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.opinions, gone) {
+		b.fail("%s takes the name of %s, which is alive", l.arriving.worker.name, k.name)
+	}
 }
 
 // timeOut counts a hanging attempt as timed out if the leader stops it. Its worker reports it only
@@ -102,9 +130,9 @@ func (k *worker) canRun(d *jobDef) bool {
 
 // checkIdle checks that no worker has a free slot while work that it could run waits. A busy worker
 // may get a lease in advance, but doesn't have to.
-func (b *checker) checkIdle(l *leader) {
+func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 	busy, details := 0, ""
-	for _, k := range l.ledger.Workers(0) {
+	for _, k := range workers {
 		if k.State == pb.WorkerState_WORKER_STATE_READY && k.Free() == 0 && k.Credit > 0 {
 			busy++
 		}
@@ -132,14 +160,18 @@ func (b *checker) checkIdle(l *leader) {
 	}
 }
 
-// checkGrant checks that a grant's range is not done, its job is not blocked, and its worker may
-// get leases.
+// checkGrant checks that a grant's range is not done, its job is not blocked, its inputs are within
+// their limit, and its worker may get leases.
 func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
 	j := s.Job(r.Job)
 	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
 	v, _ := l.ledger.Job(r.Job, 0)
 	w, _ := l.ledger.Worker(g.Worker, 0)
+	inputs := len(g.Lease.Inputs)
+	for _, t := range g.Lease.Tables {
+		inputs += len(t.Outputs)
+	}
 	switch limit := int64(j.Settings.Limits.GetMaxConcurrency()); {
 	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
 		b.fail("%v is leased while its job is uploading, paused or delayed", r)
@@ -147,6 +179,10 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 		b.fail("job %d has %d leases, want at most %d", r.Job, v.Stats.Running, limit)
 	case s.HasCordoned(g.Worker) || w.Draining:
 		b.fail("%s gets a lease while cordoned or draining", g.Worker)
+	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None():
+		b.fail("%v is to be set aside, but its job allows no bad records", r)
+	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs:
+		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
 	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
 	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet
 	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
@@ -157,9 +193,6 @@ func (b *checker) checkGrant(l *leader, g ledger.Grant) {
 // checkResponse checks that grants respect a worker's credit and labels, and that acknowledged
 // outcomes are in the log.
 func (b *checker) checkResponse(k *worker, r session.Response) {
-	if o := k.twin; r.Attached != nil && k.link.leader != nil && k.link.leader.links[k.id] == k.link && o != nil && o.alive && !o.frozen && !o.link.broken && o.link.leader == k.link.leader && o.machine.Attached() {
-		b.fail("%s and %s are attached under the same name", k.name, o.name)
-	}
 	for _, g := range r.Grants {
 		m := g.Work.(work)
 		switch {
@@ -198,7 +231,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
 	}
 	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] }
-	if b.w.params.steady && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
+	if b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
 		b.fail("%v runs twice", a.Range)
 	}
 	rerun := func(r *run) bool { // by the same leader, in the same run of the job
@@ -208,7 +241,7 @@ func (b *checker) checkStart(k *worker, a *attempt) {
 		b.fail("%v runs twice in a job without retries", a.Range)
 	}
 	f := a.flaw(b.w)
-	a.run = &run{a.Range, a.Fence, a.Kind, plan.ClassExpired, 0, f != nil && f.kind == hangs}
+	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
 	b.runs[job] = append(b.runs[job], a.run)
 }
 
@@ -249,7 +282,7 @@ func (b *checker) checkFinalState() {
 		m := k.machine
 		v, _ := l.leader.ledger.Worker(k.id, 0)
 		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
-		case !m.Attached() || !v.Attached:
+		case !m.Attached() || !v.Attached || k.link.broken:
 			b.fail("%s is not attached after the faults have ended", k.name)
 		case held+v.Leases > 0:
 			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.Leases)

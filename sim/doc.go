@@ -10,7 +10,9 @@
 //     outputs in order;
 //   - everything promised, acknowledged or committed is in the log and is not repeated; if only
 //     leaders die, only merges and preempted batches run twice;
-//   - a frozen leader or wrong gossip alone loses no attempt;
+//   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
+//   - a live worker keeps its name, and each request gets an answer;
+//   - bad records stay within their limit, and a record that failed in an outage is retried;
 //   - a job keeps its stored spec and its file list while it is live or can be retried;
 //   - replicas and snapshots equal the log's state, byte for byte;
 //   - no worker idles while it could run waiting work, and every wait has a reason;

@@ -24,7 +24,9 @@ func (w *world) begin() {
 	}
 	l := &w.params
 	w.repeat(l.cuts, func() {
-		if k := one(w, w.workers); k.link != nil {
+		if k := one(w, w.workers); k.link != nil && w.chance(0.3) {
+			k.link.broken = true // neither end is informed
+		} else if k.link != nil {
 			k.link.cut()
 		}
 	})
@@ -48,6 +50,9 @@ func (w *world) begin() {
 		w.down = true
 		w.after(w.between(0, 15*time.Second), func() { w.down = false })
 	})
+	if l.onlyOutages {
+		w.repeat(500*time.Millisecond, func() { w.down = !w.down })
+	}
 	w.after(l.faultsEnd, w.endFaults)
 }
 

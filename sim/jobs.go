@@ -113,7 +113,9 @@ func (w *world) drawJob(n int) *jobDef {
 	d.settings = w.drawSettings()
 	d.plan = &pb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
 	c := d.plan.Stages[0].Cut
-	if w.chance(0.4) {
+	if w.params.isolatesHangs && w.chance(0.15) {
+		w.makeHang(d)
+	} else if w.chance(0.4) {
 		w.makeGraph(d)
 	}
 	isolated := w.params.isolatesHangs && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
@@ -125,10 +127,25 @@ func (w *world) drawJob(n int) *jobDef {
 	if w.params.recordWidth == 1 && w.chance(0.1) {
 		w.makeSerial(d)
 	}
+	if w.params.onlyOutages {
+		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
+	}
 	w.makeLarge(d)
 	d.addMisfit()
 	d.count()
 	return d
+}
+
+// makeHang gives a job one record that hangs, in input that may be cut anywhere. Half of these jobs
+// are so small that the first batch may be the only one.
+func (w *world) makeHang(d *jobDef) {
+	d.records = max(d.records, 2)
+	if w.chance(0.5) {
+		d.records = w.pick(2, 4)
+	}
+	d.flaws, d.plan.Fragments = []flaw{{w.IntN(d.records), hangs}}, w.drawFragments(d.records)
+	c := d.plan.Stages[0].Cut
+	c.Rule, c.WholeFiles, c.Seen = pb.CutRule_CUT_RULE_LATE, false, false
 }
 
 // addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
@@ -187,7 +204,7 @@ func (w *world) drawAllowance() *facts.Allowance {
 	if w.chance(0.2) {
 		return &facts.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
 	}
-	return &facts.Allowance{Records: uint64(w.pick(0, 100))}
+	return &facts.Allowance{Records: uint64(w.pick(0, one(w, []int{0, 3, 100, 100, 100})))}
 }
 
 // combiner returns a stage's combine step, or nil if it has none.

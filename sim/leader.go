@@ -22,8 +22,9 @@ type leader struct {
 	dispatcher *dispatch.Dispatcher
 	term       plan.Term
 	links      map[plan.WorkerID]*link
-	arriving   *link // the link whose attach the ledger is handling
-	wakes      int   // counts timers; only the last one fires
+	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
+	arriving   *link                       // the link whose attach the ledger is handling
+	wakes      int                         // counts timers; only the last one fires
 }
 
 // lead begins a term.
@@ -33,6 +34,7 @@ func (c *coordinator) lead(term plan.Term) {
 	c.w.checker.checkLeaderState(c)
 	durable := c.replica.State.Facts
 	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
+	l.renewed = map[plan.WorkerID]plan.Time{}
 	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
 	c.leader = l
 	c.step(ledger.Ticked{})
@@ -48,6 +50,7 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	for _, f := range d.Facts {
 		l.w.trace("%s   fact %s", l.name, printable{f})
 	}
+	l.noteRenewals(d.Orders)
 	l.w.checker.checkDecision(l, &d)
 	for _, o := range d.Orders {
 		if g, is := o.(ledger.Grant); is {
@@ -56,6 +59,20 @@ func (l *leader) Decide(e ledger.Event) ledger.Decision {
 	}
 	l.wakeAt(d.Wake)
 	return d
+}
+
+// noteRenewals records the orders that start or extend a worker's leases.
+func (l *leader) noteRenewals(orders []ledger.Order) {
+	for _, o := range orders {
+		switch o := o.(type) {
+		case ledger.Attached:
+			l.renewed[o.Worker] = l.ledger.Now()
+		case ledger.Renewed:
+			l.renewed[o.Worker] = l.ledger.Now()
+		case ledger.Grant:
+			l.renewed[o.Worker] = l.ledger.Now()
+		}
+	}
 }
 
 // settle starts the log write for new facts and promises.
@@ -88,6 +105,7 @@ func (l *leader) Do(o ledger.Order) {
 		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.IfWaiting}}})
 	case ledger.Attached:
 		if old := l.links[o.Worker]; old != nil {
+			l.w.checker.checkReplacedLink(l, old)
 			old.cut()
 		}
 		l.links[o.Worker] = l.arriving
@@ -169,10 +187,17 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 	if c.leader == nil || c.w.checker.fault != nil {
 		return
 	}
-	a := *c.leader.dispatcher.Step(e)
+	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty { // a late request must not outlast the faults
+		e = ledger.WorkersCordoned{Workers: cordon.Workers}
+	}
+	a := c.leader.dispatcher.Step(e)
+	if a == nil {
+		c.w.checker.fail("%s does not answer %s", c.name, printable{e})
+		return
+	}
 	c.promise(func() {
-		c.w.checker.checkAnswer(a)
-		reply(a)
+		c.w.checker.checkAnswer(*a)
+		reply(*a)
 	})
 }
 

@@ -9,7 +9,7 @@ import (
 )
 
 // link is a session's connection. Messages arrive in order. When it breaks, messages in transit are
-// lost, and each end notices after its own delay.
+// lost, and each end notices after its own delay, or never.
 type link struct {
 	w          *world
 	worker     *worker
@@ -19,6 +19,7 @@ type link struct {
 	session    session.Number
 	broken     bool
 	up, down   moment // when the last message arrives
+	heard      moment // when the leader got the last heartbeat
 }
 
 // dial opens a link to a coordinator, which answers if it leads.

@@ -22,7 +22,8 @@ type params struct {
 
 	isolatesHangs                                      bool          // hanging records never fill all slots
 	oneCoordinator                                     bool          // there is one coordinator
-	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong
+	steady                                             bool          // the only fault is one of: leaders die, leaders freeze, gossip is wrong, outages
+	onlyOutages                                        bool          // the only fault is short outages of a service that all jobs need
 	faultsEnd                                          time.Duration // when the faults end
 	storeFails, storeLags, lags, wrongTakeovers, twins float64
 	cuts, crashes, freezes, drains                     time.Duration // mean times between faults; none when 0
@@ -43,19 +44,21 @@ func (w *world) drawParams() params {
 	if l.isolatesHangs = w.chance(0.3); l.isolatesHangs {
 		l.ledger.LoneBytes, l.ledger.Race, l.ledger.Quotas, l.ledger.DefaultQuota = 1<<62, max(l.ledger.Race, 1), nil, 0
 	}
-	if w.chance(0.15) {
+	if w.chance(0.1) {
 		return l // a world without faults
 	}
-	if l.steady = w.chance(0.2); l.steady {
+	if l.steady = w.chance(0.28); l.steady {
 		l.ledger.Grace, l.ledger.Fleet.Gone, l.ledger.StandStill, l.ledger.Race, l.isolatesHangs = time.Minute, time.Minute, 100*time.Millisecond, 0, false
 		often := w.between(3*time.Second, 20*time.Second)
-		switch w.pick(0, 2) {
+		switch w.pick(0, 3) {
 		case 0:
 			l.leaderCrashes = often
 		case 1:
 			l.oneCoordinator, l.leaderFreezes = true, often
 		case 2:
 			l.falseGossip = often
+		case 3:
+			l.onlyOutages = true
 		}
 		return l
 	}
@@ -98,6 +101,9 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	}
 	if w.chance(0.2) {
 		c.KeepFor, c.KeepKey = w.between(10*time.Second, time.Minute), w.between(time.Minute, 2*time.Minute)
+	}
+	if w.chance(0.1) {
+		c.MaxOutputs = w.pick(2, 20)
 	}
 	if w.chance(0.3) {
 		c.UnreadBytes = int64(w.pick(1, 1000))

@@ -15,6 +15,10 @@ import (
 // settleTime is how long a world may take to finish after its faults end, apart from hangTime.
 const settleTime = 20 * time.Minute
 
+// stuckTime stands in for the timeout of a job that has none. The ledger then derives one from the
+// job's pace, and a slow store makes that pace look slow.
+const stuckTime = 3 * time.Minute
+
 // Outcome is the result of one run.
 type Outcome struct {
 	// Hashes identify the run's events. The same seed gives the same hashes.
@@ -63,7 +67,7 @@ func (w *world) hangTime() (total time.Duration) {
 		timeouts := int(cmp.Or(s.MaxAttempts, 4)) + bits.Len(uint(c.def.records)) + 2
 		for _, f := range c.def.flaws {
 			if f.kind == hangs {
-				total += 2 * time.Duration(timeouts) * s.Limits.GetBatchTimeout().AsDuration()
+				total += 2 * time.Duration(timeouts) * cmp.Or(s.Limits.GetBatchTimeout().AsDuration(), stuckTime)
 			}
 		}
 	}

@@ -6,6 +6,7 @@ import (
 	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
 )
 
 // This file is the checker's model of a plan's stages, and of their inputs.
@@ -78,7 +79,7 @@ func (b *checker) reopened(j *jobModel, committed bool) {
 		if !scans(j.plan, i+1) || len(s.Reads) > 0 {
 			continue
 		}
-		t := stageModel{old[i].width, slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
 		for n := range t.done {
 			if committed && (beforeCommit == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
 				t.done[n].pieces = nil
@@ -94,6 +95,16 @@ func (j *jobModel) outputsOf(r *pb.Read) (list []piece) {
 		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
 	}
 	return list
+}
+
+// inputCount returns how many outputs the current stage reads, before any are joined or merged.
+func (j *jobModel) inputCount() (n int) {
+	if i := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() }); i >= 0 {
+		for _, r := range readsOf(j.plan, i+1) {
+			n += len(j.outputsOf(r))
+		}
+	}
+	return n
 }
 
 // inputHash returns what an attempt at a stage must have read, apart from its files and its
@@ -148,9 +159,10 @@ func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, 
 	return b.w.recordsOf(start+from, start+to)
 }
 
-// checkCounters checks a job's counters and dead letters against the records in its done ranges.
+// checkCounters checks a job's counters and dead letters against the records in its done ranges,
+// and the dead letters against the job's limit.
 func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
-	job, bad := b.durable.Job(id), 0
+	job, bad, read := b.durable.Job(id), 0, 0
 	for i, t := range j.stages {
 		if !scans(j.plan, i+1) {
 			continue
@@ -170,9 +182,13 @@ func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
 		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
 			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
 		}
-		bad += skipped
+		bad, read = bad+skipped, read+in
 	}
 	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
 		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
+	}
+	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone // a share refers to all records
+	if most := job.MaxBad().Of(float64(read)); known && uint64(bad) > most {
+		b.fail("job %d has %d bad records, want at most %d", id, bad, most)
 	}
 }

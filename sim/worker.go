@@ -150,7 +150,10 @@ func (k *worker) sendHeartbeat(e session.SendHeartbeat) {
 		}
 	}
 	l := k.link
-	l.send(func() { l.leader.step(b) })
+	l.send(func() {
+		l.heard = k.w.now
+		l.leader.step(b)
+	})
 }
 
 // receive converts a worker's message into ledger events.
@@ -229,7 +232,7 @@ func (k *worker) kill(e session.Kill) {
 func (k *worker) finish(a *attempt, o *pb.Outcome) {
 	k.attempts = slices.DeleteFunc(k.attempts, func(x *attempt) bool { return x == a })
 	o.Fence, o.Kind, o.Range = a.Lease.Fence, a.Kind, a.Lease.Range
-	k.w.checker.reports[fence(a.Fence)], a.run.read = o, a.read(k.w.now)
+	k.w.checker.reports[fence(a.Fence)], a.run.read, a.run.ended = o, a.read(k.w.now), k.w.now
 	if a.run.class == plan.ClassExpired { // the leader may have timed it out already
 		a.run.class = o.Class
 	}

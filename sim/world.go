@@ -145,6 +145,7 @@ type process struct {
 	life          int
 	alive, frozen bool
 	backlog       []func() // functions to run when it thaws
+	thawed        moment   // when it last thawed
 }
 
 // begin starts a process.
@@ -188,7 +189,7 @@ func (p *process) freeze() {
 
 func (p *process) thaw() {
 	p.w.trace("%s thaws", p.name)
-	p.frozen = false
+	p.frozen, p.thawed = false, p.w.now
 	backlog := p.backlog
 	p.backlog = nil
 	for _, do := range backlog {

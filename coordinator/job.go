@@ -36,6 +36,7 @@ type decoded struct {
 	uploads []*pb.Upload
 	stage   int
 	latest  *pb.JobContext   // the context of that stage
+	encoded *pb.JobContext   // the same for sending; a small one is encoded only once for all workers
 	warned  map[warning]bool // the warnings that were logged
 }
 
@@ -82,6 +83,9 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	return view, nil
 }
 
+// maxEncodedContext limits the memory for a job's encoded context, in bytes.
+const maxEncodedContext = 4 << 10
+
 // context returns the message that all leases of a stage share. Stage 0 is planning. Old is the job
 // that this one replaces, or nil.
 func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
@@ -115,9 +119,14 @@ func (j *job) context(stage int, sj, old *state.Job) *pb.JobContext {
 	if c.GetStage().GetReplans() {
 		c.Plan.Stages = sj.Plan.Stages
 	}
-	c.Digest = digest(c)
-	c.Trace, c.Supersedes = j.trace.name, true
-	j.stage, j.latest = stage, c
+	body := plan.Marshal(c)
+	sum := sha256.Sum256(body)
+	c.Digest, c.Trace, c.Supersedes = hex.EncodeToString(sum[:]), j.trace.name, true
+	j.stage, j.latest, j.encoded = stage, c, c
+	if len(body) <= maxEncodedContext { // protobuf copies unknown fields into a message as they are
+		j.encoded = &pb.JobContext{Job: c.Job, Digest: c.Digest, Trace: c.Trace, Supersedes: true}
+		j.encoded.ProtoReflect().SetUnknown(body)
+	}
 	return c
 }
 
@@ -126,11 +135,6 @@ func (j *job) learnUploads(sj *state.Job) {
 	if j.uploads == nil && len(sj.Uploads) > 0 {
 		j.uploads = wire.Uploads(sj.Uploads)
 	}
-}
-
-func digest(c *pb.JobContext) string {
-	sum := sha256.Sum256(plan.Marshal(c))
-	return hex.EncodeToString(sum[:])
 }
 
 // changed logs a job's new phase, and wakes its watchers and subscribers.
@@ -241,8 +245,11 @@ var warnings = map[plan.Class]string{plan.ClassUnable: "worker can't run the job
 // the problem would otherwise be invisible.
 func (l *leader) warn(worker plan.WorkerID, o *pb.Outcome) {
 	what := warnings[o.Class]
+	if what == "" || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
+		return
+	}
 	j, w := l.jobs[plan.JobID(o.Range.GetJob())], warning{worker, o.Class}
-	if what == "" || j == nil || j.warned[w] || l.c.config.LoneWorker { // a lone worker's job fails with the same reason
+	if j == nil || j.warned[w] {
 		return
 	}
 	if j.warned == nil {

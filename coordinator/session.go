@@ -159,10 +159,10 @@ func (l *leader) handleRequest(ctx context.Context, s *session, request *pb.Sess
 		}
 		s.left = s.left || request.GetDrain()
 		l.noteFullDisk(s.worker, request.GetOutcomes())
+		for _, o := range request.GetOutcomes() {
+			l.warn(s.worker, o)
+		}
 		for _, e := range events {
-			if r, ok := e.(ledger.OutcomeReported); ok {
-				l.warn(s.worker, r.Outcome)
-			}
 			l.step(e)
 		}
 	})

@@ -7,6 +7,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store/output"
 )
 
 // start returns the position among all files at which an attempt's first split begins. A serial
@@ -132,7 +133,7 @@ func (k *worker) setAside(a *attempt) *pb.Outcome {
 // addDeadLetters adds dead letters to an outcome.
 func (k *worker) addDeadLetters(a *attempt, o *pb.Outcome, from, to int) {
 	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
-	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
+	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
 }
 
 // attemptID encodes the lease's term and number.
@@ -268,15 +269,15 @@ func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
 	for _, p := range list {
 		data = append(data, p.encode()...)
 	}
-	out := &pb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut(), Count: 1}
+	out := &pb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
 	if a.Kind == plan.KindMerge {
-		out.Records, out.Count = 0, int64(len(list))
+		out.Records = 0
 		for _, in := range a.Inputs {
 			out.Records += in.Records
 		}
 	}
 	if len(data) > maxInline || k.w.chance(k.w.params.large) {
-		out.Object = fmt.Sprintf("%s%d-%d-%d", stageName(a.Range), a.Range.From, a.Range.To, a.attemptID())
+		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
 		out.ObjectBytes = int64(len(data))
 		k.w.store.outputs[out.Object] = data
 	} else {

@@ -11,6 +11,7 @@ import (
 	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/store/output"
 )
 
 // jobDef defines a job and its data. Records have numbers, and the job alone determines what
@@ -329,6 +330,7 @@ type piece struct {
 
 const pieceSize = 32
 
+// encode returns a piece as an output of one frame.
 func (p piece) encode() []byte {
 	b := make([]byte, pieceSize+p.Padding)
 	binary.BigEndian.PutUint64(b, p.Read)
@@ -336,16 +338,18 @@ func (p piece) encode() []byte {
 	binary.BigEndian.PutUint32(b[12:], p.To)
 	binary.BigEndian.PutUint64(b[16:], p.Attempt)
 	binary.BigEndian.PutUint64(b[24:], p.Padding)
-	return b
+	return output.Append(output.Append(nil, b))
 }
 
 func decodePieces(b []byte) (list []piece) {
+	const header = 4 // bytes, before each frame and at the end of each output
 	for len(b) > 0 {
+		b = b[header:]
 		p := piece{
 			binary.BigEndian.Uint64(b), binary.BigEndian.Uint32(b[8:]), binary.BigEndian.Uint32(b[12:]),
 			binary.BigEndian.Uint64(b[16:]), binary.BigEndian.Uint64(b[24:]),
 		}
-		list, b = append(list, p), b[pieceSize+p.Padding:]
+		list, b = append(list, p), b[pieceSize+p.Padding+header:]
 	}
 	return list
 }

@@ -3,7 +3,6 @@ package sim
 import (
 	"crypto/sha256"
 	"encoding/binary"
-	"fmt"
 	"math"
 
 	"github.com/millrace/millrace/api"
@@ -58,7 +57,7 @@ func (w *world) storeList(a *attempt, p *pb.Plan) {
 			layout = binary.AppendUvarint(layout, uint64(n))
 		}
 	}
-	name, sum := fmt.Sprint(jobName(a.Range.Job), "files/", a.attemptID()), sha256.Sum256(layout)
+	name, sum := output.FileListName(a.Lease.Range, a.Lease.Fence), sha256.Sum256(layout)
 	w.store.outputs[name], w.lists[name] = layout, p.Fragments
 	p.FileList = &pb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
 	p.Fragments = nil

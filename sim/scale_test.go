@@ -73,7 +73,7 @@ func (c *largeFleet) report(p *pb.Plan) {
 		o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: 10, Records: 1, Count: 1, Data: make([]byte, 20)}
 		c.done++
 	}
-	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: g.Session, Outcome: o})
+	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: g.Session, Outcomes: []*pb.Outcome{o}})
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: g.Session, Leases: 1})
 }
 

@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/worker/session"
 )
 
@@ -173,14 +174,15 @@ func (l *link) receive(m session.Message) {
 	if l.leader.links[k.id] != l {
 		return
 	}
+	request := &pb.SessionRequest{Drain: m.Drain}
 	if m.Credit > 0 {
-		c.step(ledger.CreditGranted{Worker: k.id, Session: n, Leases: m.Credit, Ahead: m.Ahead})
+		request.Credit = &pb.Credit{Leases: uint32(m.Credit), Ahead: durationpb.New(m.Ahead)}
 	}
 	for _, o := range m.Outcomes {
-		c.step(ledger.OutcomeReported{Worker: k.id, Session: n, Outcome: outcomeOf(o)})
+		request.Outcomes = append(request.Outcomes, outcomeOf(o))
 	}
-	if m.Drain {
-		c.step(ledger.WorkerDraining{Worker: k.id, Session: n})
+	for _, e := range wire.Events(k.id, n, request) {
+		c.step(e)
 	}
 }
 

@@ -50,7 +50,7 @@ func benchmarkBatch(b *testing.B, size, stages int) {
 		} else {
 			o.Output = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Count: 1, Bytes: 10, Data: []byte("0123456789")}
 		}
-		step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
+		step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*pb.Outcome{o}})
 		step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: 1e9})
 	}
 	b.ResetTimer()

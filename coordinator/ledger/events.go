@@ -142,11 +142,11 @@ type (
 		// Unsent: the credit is that of grants that were revoked before they were sent.
 		Unsent bool
 	}
-	// OutcomeReported: a worker reported how an attempt ended.
-	OutcomeReported struct {
-		Worker  plan.WorkerID
-		Session plan.SessionID
-		Outcome *pb.Outcome
+	// OutcomesReported: a worker reported how attempts ended.
+	OutcomesReported struct {
+		Worker   plan.WorkerID
+		Session  plan.SessionID
+		Outcomes []*pb.Outcome
 	}
 	// WorkerDraining: a worker wants no more leases.
 	WorkerDraining struct {

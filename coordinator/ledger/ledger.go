@@ -215,8 +215,8 @@ func (l *Ledger) handle(e Event) {
 		l.heartbeat(e)
 	case CreditGranted:
 		l.creditGranted(e)
-	case OutcomeReported:
-		l.outcomeReported(e)
+	case OutcomesReported:
+		l.outcomesReported(e)
 	case WorkerDraining:
 		l.workerDraining(e)
 	case Ticked:

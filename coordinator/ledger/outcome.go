@@ -13,13 +13,15 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 )
 
-func (l *Ledger) outcomeReported(e OutcomeReported) {
+func (l *Ledger) outcomesReported(e OutcomesReported) {
 	w := l.fleet.Of(e.Worker, e.Session)
 	if w == nil {
-		return // the worker repeats it when it attaches
+		return // the worker repeats them when it attaches
 	}
 	l.fleet.Hear(w, l.now)
-	l.outcome(w, e.Outcome)
+	for _, o := range e.Outcomes {
+		l.outcome(w, o)
+	}
 	l.wake(w)
 }
 

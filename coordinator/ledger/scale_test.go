@@ -84,7 +84,7 @@ func (c *cluster) finish(flaky bool) {
 	case flaky && x.Attempt == 1 && x.Range.From == int64(x.Range.Job%jobBatches):
 		o.Class = plan.ClassRetryable
 	}
-	c.step(ledger.OutcomeReported{Worker: g.Worker, Session: 1, Outcome: o})
+	c.step(ledger.OutcomesReported{Worker: g.Worker, Session: 1, Outcomes: []*pb.Outcome{o}})
 	c.step(ledger.CreditGranted{Worker: g.Worker, Session: 1, Leases: 1, Ahead: batchTime / 100})
 }
 

@@ -322,7 +322,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "drain":
 		return ledger.WorkerDraining{Worker: w, Session: s}
 	}
-	return ledger.OutcomeReported{Worker: w, Session: s, Outcome: h.outcome(a, a.positional[1])}
+	return ledger.OutcomesReported{Worker: w, Session: s, Outcomes: []*pb.Outcome{h.outcome(a, a.positional[1])}}
 }
 
 func labels(words []string) map[string]string {

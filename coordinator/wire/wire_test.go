@@ -100,8 +100,8 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 		Heartbeat: &pb.Heartbeat{Sequence: 4, Progress: []*pb.Progress{{Fence: &pb.Fence{Lease: 5}}}},
 		Drain:     true,
 	})
-	if len(events) != 5 {
-		t.Fatalf("got %+v, want 5 events", events)
+	if len(events) != 4 {
+		t.Fatalf("got %+v, want 4 events", events)
 	}
 	if h, ok := events[0].(ledger.Heartbeat); !ok || h.Sequence != 4 || h.Worker != "w" || h.Session != 3 || h.Progress[0].Fence.Lease != 5 {
 		t.Errorf("event 0: got %+v, want the heartbeat", events[0])
@@ -109,11 +109,11 @@ func TestHeartbeatIsTheFirstEvent(t *testing.T) {
 	if _, ok := events[1].(ledger.WorkerDraining); !ok {
 		t.Errorf("event 1: got %+v, want the drain", events[1])
 	}
-	if o, ok := events[2].(ledger.OutcomeReported); !ok || o.Outcome.Class != plan.ClassRetryable {
+	if o, ok := events[2].(ledger.OutcomesReported); !ok || len(o.Outcomes) != 2 || o.Outcomes[0].Class != plan.ClassRetryable {
 		t.Errorf("event 2: got %+v, want a retryable outcome for the unknown class", events[2])
 	}
-	if c, ok := events[4].(ledger.CreditGranted); !ok || c.Leases != 2 || c.Ahead != time.Second {
-		t.Errorf("event 4: got %+v, want the credit", events[4])
+	if c, ok := events[3].(ledger.CreditGranted); !ok || c.Leases != 2 || c.Ahead != time.Second {
+		t.Errorf("event 3: got %+v, want the credit", events[3])
 	}
 }
 
@@ -206,7 +206,7 @@ func TestUnknownFieldsAreNotKept(t *testing.T) {
 		m.ProtoReflect().SetUnknown(protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), make([]byte, 1000)))
 	}
 	events := Events("w", 1, &pb.SessionRequest{Outcomes: []*pb.Outcome{o}, Heartbeat: &pb.Heartbeat{Progress: []*pb.Progress{p}}})
-	o, p = events[1].(ledger.OutcomeReported).Outcome, events[0].(ledger.Heartbeat).Progress[0]
+	o, p = events[1].(ledger.OutcomesReported).Outcomes[0], events[0].(ledger.Heartbeat).Progress[0]
 	if size := proto.Size(o) + proto.Size(p); size > 200 || o.Class != plan.ClassDoneWithSkips {
 		t.Errorf("%d bytes are kept of an outcome of class %v", size, o.Class)
 	}
@@ -224,9 +224,10 @@ func FuzzSessionRequest(f *testing.F) {
 		if r.GetAttach() != nil {
 			Attached(r.GetAttach())
 		}
-		for _, e := range Events("w", 1, r) {
-			if o, ok := e.(ledger.OutcomeReported); ok && o.Outcome.Plan != nil {
-				_ = shown(o.Outcome.Plan) // an accepted plan causes no panic
+		Events("w", 1, r)
+		for _, o := range r.Outcomes {
+			if o.Plan != nil {
+				_ = shown(o.Plan) // an accepted plan causes no panic
 			}
 		}
 	})

@@ -47,8 +47,7 @@ const maxCredit = 100_000
 // Events converts a worker's message into ledger events, and changes it. The heartbeat comes first,
 // to renew the leases. A drain comes before the outcomes, so that the work they free goes to other
 // workers.
-func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) []ledger.Event {
-	events := make([]ledger.Event, 0, len(r.GetOutcomes())+3)
+func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) (events []ledger.Event) {
 	if h := r.GetHeartbeat(); h != nil {
 		for i, p := range h.Progress {
 			h.Progress[i] = &pb.Progress{Fence: plan.FenceOf(p.Fence).Proto(), Records: p.Records, Bytes: p.Bytes, Status: api.Clip(p.Status, api.MaxProgressBytes)}
@@ -60,7 +59,9 @@ func Events(worker plan.WorkerID, session plan.SessionID, r *pb.SessionRequest) 
 	}
 	for _, o := range r.GetOutcomes() {
 		checkOutcome(o)
-		events = append(events, ledger.OutcomeReported{Worker: worker, Session: session, Outcome: o})
+	}
+	if len(r.GetOutcomes()) > 0 {
+		events = append(events, ledger.OutcomesReported{Worker: worker, Session: session, Outcomes: r.GetOutcomes()})
 	}
 	if c := r.GetCredit(); c != nil {
 		events = append(events, ledger.CreditGranted{

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"errors"
 	"sync"
 
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
@@ -186,7 +187,7 @@ func answered[T any](ctx context.Context, l *leader, send func(context.Context, 
 		return value, refusal
 	case <-up.Done():
 		why := *api.AsError(context.Cause(up))
-		if l.ctx.Err() == nil { // the store fails, and f's facts may still become durable
+		if !errors.Is(context.Cause(up), context.Cause(l.ctx)) { // the store failed, and f's facts may still become durable
 			why.Message += "; the request may still take effect, so check before you repeat it"
 		}
 		return none, &why

@@ -1,0 +1,28 @@
+package coordinator
+
+import (
+	"context"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator/dispatch"
+)
+
+// A leader whose store fails may be deposed before a waiting call wakes up. The call's facts may be
+// in the log all the same.
+func TestCallIsUnsureAfterAStoreFailureThatEndsTheTerm(t *testing.T) {
+	l := &leader{dispatcher: &dispatch.Dispatcher{}}
+	l.ctx, l.end = context.WithCancelCause(t.Context())
+	l.uptime.Store(newUptime(l.ctx))
+	owner := func(_ context.Context, call func()) error {
+		call()
+		l.stall(api.Errorf(api.Unavailable, "the store fails"))
+		l.end(errDeposed)
+		return nil
+	}
+	_, err := answered(t.Context(), l, owner, func() (bool, error) { return true, nil })
+	if err == nil || !strings.Contains(err.Error(), "may still take effect") {
+		t.Errorf("got %v, want an error that says that the request may still take effect", err)
+	}
+}

@@ -182,7 +182,7 @@ func (c *checker) command(at string, stage *pb.Stage, options *pb.CommandOptions
 		c.add(at, "can't be used without "+strings.Replace(at, "_options", "", 1), "only programs have options")
 	}
 	statuses := options.GetOkExit()
-	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // more are a fault already
+	for i, status := range statuses[:min(len(statuses), MaxOkExits)] { // a longer list has its own fault
 		if status > MaxExitStatus {
 			c.add(fmt.Sprintf("%s.ok_exit[%d]", at, i), fmt.Sprintf("is %d", status), fmt.Sprintf("it must be from 0 to %d", MaxExitStatus))
 		}

@@ -121,7 +121,7 @@ func (l *leaderConn) retryable(err error, r *backoff) bool {
 	return false
 }
 
-// handshakes is a gRPC stats handler. It is true once a TLS handshake has succeeded.
+// handshakes is a gRPC stats handler that records whether any TLS handshake has succeeded.
 type handshakes struct{ atomic.Bool }
 
 func (h *handshakes) TagConn(ctx context.Context, _ *stats.ConnTagInfo) context.Context {

@@ -146,7 +146,7 @@ func askAgain[T any](ctx context.Context, l *leader, f func() (T, error)) (T, er
 	return answered(ctx, l, l.post, f)
 }
 
-// askLeader is ask for a call that is about no single job.
+// askLeader finds the leader and calls ask. It is for calls that name no job.
 func askLeader[T any](ctx context.Context, c *Coordinator, f func(*leader) (T, error)) (none T, err error) {
 	l, err := c.leading(ctx)
 	if err != nil {

@@ -95,7 +95,7 @@ func (s *fleetService) DrainCoordinator(ctx context.Context, _ *pb.DrainCoordina
 		return nil, api.Errorf(api.Conflict, "no other coordinator can take over: start one with the same store (--store, --join), or stop this one, and its jobs will wait until it restarts")
 	}
 	s.c.config.Logger.Info("this coordinator is drained", "next", next)
-	s.c.config.Leave() // running calls may finish, so the answer still leaves
+	s.c.config.Leave() // the server lets running calls finish, so the client still gets the answer
 	return &pb.DrainCoordinatorResponse{Ends: s.c.config.Address, Next: next}, nil
 }
 

@@ -36,7 +36,7 @@ type decoded struct {
 	uploads []*pb.Upload
 	stage   int
 	latest  *pb.JobContext   // the context of that stage
-	encoded *pb.JobContext   // the same for sending; a small one is encoded only once for all workers
+	encoded *pb.JobContext   // latest for sending; if it is small, only Job, Digest and Trace can be read
 	warned  map[warning]bool // the warnings that were logged
 }
 
@@ -83,7 +83,8 @@ func (l *leader) view(id plan.JobID) (*pb.Job, error) {
 	return view, nil
 }
 
-// maxEncodedContext limits the memory for a job's encoded context, in bytes.
+// maxEncodedContext is the size of the largest context that is encoded once for all workers, in
+// bytes. It must stay below overflow.InlineBytes, because shorten reads a context's fields.
 const maxEncodedContext = 4 << 10
 
 // context returns the message that all leases of a stage share. Stage 0 is planning. Old is the job

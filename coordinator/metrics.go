@@ -40,8 +40,8 @@ var errBusy = errors.New("the coordinator is too busy to report its metrics")
 // scrape holds the metrics of one scrape.
 type scrape []prometheus.Metric
 
-// add adds a value. Label is empty, or a name and its value. A name that ends in _total is a
-// counter, and starts when this coordinator becomes the leader.
+// add adds a metric. Label is empty, or a label's name and value. A metric whose name ends in _total
+// is a counter, and starts at 0 when this coordinator becomes the leader.
 func (s *scrape) add(name, help string, value float64, label ...string) {
 	kind := prometheus.GaugeValue
 	if strings.HasSuffix(name, "_total") {

@@ -33,7 +33,7 @@ func (s *subscriber) wait(ctx context.Context) error {
 }
 
 // subscribe runs the parts of a client's stream about a job, as host does. The stream counts against
-// its caller's share of a budget. Questions that the parts ask reach the owner after the subscription.
+// its caller's share of a budget. The owner adds the subscriber before it serves any call of a part.
 func (l *leader) subscribe(stream context.Context, id plan.JobID, budget *admission.Budget, parts ...func(context.Context, *subscriber) error) error {
 	caller := admission.Caller(stream)
 	if !budget.Try(caller, 1) {

@@ -49,7 +49,7 @@ type Gossip struct {
 	changed    chan struct{}    // signals that a member joined, left or changed
 	ended      chan struct{}    // signals that a member died or left
 
-	alive context.Context // its end stops Run and closes outgoing connections
+	alive context.Context // when it ends, Run stops and outgoing connections are closed
 	end   context.CancelFunc
 
 	mu     sync.Mutex // held while list is read, updated, left or shut down
@@ -107,7 +107,7 @@ func (g *Gossip) start(ctx context.Context) error {
 		c.Keyring = g.keys.ring
 	}
 	if g.list, err = memberlist.Create(&c); err != nil {
-		g.end()      // Shutdown waits for the accepted connections, which this drops
+		g.end()      // drops the accepted connections, because Shutdown waits for them
 		t.Shutdown() //nolint:errcheck // it never fails
 		return fmt.Errorf("gossip: %w", err)
 	}

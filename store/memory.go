@@ -81,7 +81,8 @@ func (m *Memory) Create(ctx context.Context, name string, content io.Reader) err
 const bufferStepBytes = 256 << 10
 
 // write keeps content in memory, or in a file once it exceeds the budget. It charges the budget
-// as it reads, because other Creates run concurrently. The result needs release after an error, too.
+// as it reads, because other Creates run concurrently. After an error, the caller must release
+// the object.
 func (m *Memory) write(ctx context.Context, content io.Reader) (o memoryObject, err error) {
 	for err == nil && m.free.Load() >= 0 {
 		var n int64

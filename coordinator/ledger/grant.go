@@ -75,7 +75,7 @@ func (l *Ledger) feed(w *workers.Worker) bool {
 	if w.Demand() == workers.NoDemand {
 		return false
 	}
-	var whole *task // needs the whole worker, and lets other batches of its priority go first
+	var whole *task // a batch that needs the whole worker; other batches of its priority go first
 	for j := range l.turns(w) {
 		if whole != nil && j.Settings.Priority < whole.work.job.Settings.Priority {
 			break

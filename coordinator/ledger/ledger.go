@@ -70,8 +70,8 @@ type Decision struct {
 	Facts []state.Fact
 	// Promises are carried out when the facts of this step and all earlier steps are durable.
 	Promises []Order
-	// Answer is set if the event was a request. It is a promise too, but the shell may read the
-	// state for its reply at once.
+	// Answer is set if the event was a request. The shell builds its reply at once, and sends it
+	// when the promises are carried out.
 	Answer *Answer
 	// Wake is when to step with [Ticked] if nothing else happens before.
 	Wake plan.Time

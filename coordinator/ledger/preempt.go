@@ -90,7 +90,8 @@ func (l *Ledger) canUse(s *share, w *workers.Worker) bool {
 }
 
 // canEmpty reports whether a worker is reserved for a job of the share, and all its leases may be
-// preempted. Their users must then be at most one slot behind, or they would take it back.
+// preempted. Afterwards each lease's user must have at most one slot fewer than the share's user.
+// Otherwise that user would preempt in turn.
 func (l *Ledger) canEmpty(s *share, w *workers.Worker) bool {
 	h := l.loads[w]
 	stays := func(x *lease) bool {

@@ -55,7 +55,8 @@ func (l *Ledger) orphaned(x timer) bool { return x.job != 0 && l.jobs[x.job] == 
 // schedule calls do in the first step at or after a time, before that step's event.
 func (l *Ledger) schedule(when plan.Time, do func()) { l.timers.add(timer{at: when, do: do}) }
 
-// scheduleJob is schedule for a job that is still live then. The timer keeps only the job's ID.
+// scheduleJob is schedule for a job. If the job has ended by then, do is not called. The timer
+// keeps only the job's ID.
 func (l *Ledger) scheduleJob(j *job, when plan.Time, do func(*job)) {
 	id := j.ID
 	l.timers.add(timer{at: when, job: id, do: func() { do(l.jobs[id]) }})

@@ -236,7 +236,7 @@ func (j *Job) end(p Phase, at plan.Time, why *facts.Fault) {
 	if !again {
 		j.Uploads = nil
 	}
-	j.setPlan(j.Plan) // trims it
+	j.setPlan(j.Plan) // trims the plan if the job can't run again
 }
 
 // forDisplay returns a plan without the bulk that only cutting and retries need.

@@ -164,7 +164,7 @@ func (j *Job) dropLetters() error {
 				g.dropOutputs()
 			}
 		}
-		j.setPlan(j.Plan) // trims it
+		j.setPlan(j.Plan) // trims the plan, because the job can't run again
 	}
 	return nil
 }

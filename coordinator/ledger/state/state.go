@@ -158,7 +158,7 @@ type Stage struct {
 	// Letters marks the job's dead letters that come from this stage.
 	Letters cut.Set
 
-	Sum     *pb.Counters // of winning attempts; it changes in place, as AsideSum does
+	Sum     *pb.Counters // of winning attempts; facts change Sum and AsideSum in place
 	Batches int64
 	Merges  int64
 	Elapsed plan.Duration
@@ -237,7 +237,8 @@ func (j *Job) MaxBad() api.MaxBad {
 // Planned is about how much memory the job's plan takes, in bytes.
 func (j *Job) Planned() int64 { return j.planBytes }
 
-// setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only a part.
+// setPlan replaces the job's plan. It may be nil. A job that can't run again keeps only the part
+// for display.
 func (j *Job) setPlan(p *pb.Plan) {
 	if p != nil && j.Phase.Over() && !j.Resumable && !j.Retriable() {
 		p = forDisplay(p)

@@ -111,7 +111,7 @@ type Buffer struct {
 	room      chan struct{} // something was taken
 
 	fingerprints map[string]Fingerprint
-	names        map[string]string // see Name
+	names        map[string]string // the file name of each fragment, for messages
 }
 
 // NewBuffer returns an empty buffer.

@@ -13,6 +13,7 @@ import (
 	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/store"
 )
 
@@ -72,18 +73,18 @@ func writeLog(t *testing.T, folder string, fact []byte) {
 	}
 	defer l.Close()
 	l.Lead(0)
-	var written log.Mark
+	var written consensus.Number
 	for range l.Ready() {
 		for _, n := range l.Turn() {
 			switch n := n.(type) {
-			case log.Leading:
+			case consensus.Leading:
 				l.Append(fact)
 				written = l.Promise()
-			case log.Durable:
+			case consensus.Durable:
 				if n.Mark >= written {
 					return
 				}
-			case log.Stalled:
+			case consensus.Stalled:
 				t.Fatal(n.Err)
 			}
 		}

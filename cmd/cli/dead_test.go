@@ -179,6 +179,18 @@ func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
 	c.want(c.ask("submit", "--command", "cat", "--dead-letters", "bad.jsonl", "/a.csv"), 2, "", "--wait")
 }
 
+func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
+	c := place(t, books).cluster()
+	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
+	waited := make(chan outcome, 1)
+	go func() { waited <- c.ask("result", "-q", id) }()
+	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	const warning = "3 bad records were set aside"
+	c.want(<-waited, 1, "", warning, "--allow-bad")
+	c.want(c.ask("result", "-q", id), 1, "", warning, "--allow-bad")
+	c.want(c.ask("result", "--allow-bad", id), 0, "", warning)
+}
+
 // Of a record whose end was not kept nothing is exported, and that is said.
 func TestRecordsThatWereCutAreNotExported(t *testing.T) {
 	c := place(t, books).cluster()

@@ -16,11 +16,12 @@ read the result again as long as the job is kept.
 
 Records are printed as a table on a terminal, and as CSV in a pipe. A program's
 output is passed on unchanged. If the job was submitted with the output format
-lines, csv or json, its result is available in that format only.`
+lines, csv or json, its result is available in that format only.
+
+The exit status is 1 if the job failed, was cancelled or set records aside.`
 
 func (a *app) resultCommand() *cobra.Command {
-	var asked string
-	var quiet bool
+	var options runOptions
 	var file outputFile
 	cmd := &cobra.Command{
 		Use: "result ID", Short: "Print or save a job's result", Long: resultLong,
@@ -28,16 +29,16 @@ func (a *app) resultCommand() *cobra.Command {
   millrace result k3x9a-7 -o result.parquet`,
 		Args: exactlyOne(whichJob),
 	}
-	addFormatFlag(cmd, &asked)
+	addFormatFlag(cmd, &options.format)
 	cmd.Flags().StringVarP(&file.path, "output", "o", "", "write the result to this `file`, in the format of its extension")
 	cmd.Flags().BoolVar(&file.overwrite, "overwrite", false, "replace the output file if it exists")
-	cmd.Flags().BoolVarP(&quiet, "quiet", "q", false, "hide progress while waiting")
+	cmd.Flags().BoolVarP(&options.quiet, "quiet", "q", false, "hide progress while waiting")
+	cmd.Flags().BoolVar(&options.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		options := &runOptions{format: asked, quiet: quiet, allowBad: true}
 		if file.path != "" && file.path != stdoutName {
 			options.file = &file
 		}
-		return a.result(ctx, l, args[0], options)
+		return a.result(ctx, l, args[0], &options)
 	})
 }
 
@@ -60,7 +61,14 @@ func (a *app) result(ctx context.Context, l *link, id string, o *runOptions) err
 		r.started = job.GetSubmitted().AsTime()
 		return r.wait(ctx, id)
 	}
-	return a.printResult(ctx, l, job, form, out)
+	if err := a.printResult(ctx, l, job, form, out); err != nil || isClosedPipe(out.err) {
+		return err
+	}
+	a.jobOnCluster(l, o).tellBad(job)
+	if o.hasBad(job) {
+		return &failure{status: statusFailed}
+	}
+	return nil
 }
 
 func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, form outputForm, out *output) error {

@@ -50,7 +50,7 @@ func TestRetriedRecordsTakeTheirPlaces(t *testing.T) {
 	id := c.submitPicky()
 	c.write("broken", "n0321\n")
 	c.want(c.ask("retry", id), 1, "2 records were retried: 1 succeeded, 1 set aside again; for the full result, run: millrace result "+id+"\n", "1 bad record was set aside", "n0321")
-	c.want(c.ask("result", id), 0, strings.Replace(numbers(400), "n0321\n", "", 1))
+	c.want(c.ask("result", id), 1, strings.Replace(numbers(400), "n0321\n", "", 1), "1 bad record was set aside")
 	c.write("broken", "none\n")
 	c.want(c.ask("retry", "--json", id), 0, `{"id":"`+id+`","state":"done","records":1,"succeeded":1}`+"\n")
 	c.want(c.ask("result", id), 0, numbers(400))
@@ -70,7 +70,7 @@ func TestRetriedRecordsAreAddedUp(t *testing.T) {
 		"  - command: /bin/sh "+filepath.Join(c.dir, "picky.sh")+"\n  - sql: SELECT count(*) AS n, max(line) AS last FROM input\n")
 	id := c.submit("sum.yaml", "--output-format", "csv")
 	c.want(c.ask("watch", id), 1, "", "2 bad records were set aside")
-	c.want(c.ask("result", id), 0, "n,last\n398,n0399\n")
+	c.want(c.ask("result", id), 1, "n,last\n398,n0399\n", "2 bad records were set aside")
 	c.write("broken", "none\n")
 	c.restart("--store", "jobs")
 	c.want(c.ask("retry", id), 0, "2 records were retried: 2 succeeded, 0 set aside again; for the full result, run: millrace result "+id+"\n")
@@ -137,7 +137,7 @@ func TestARetryThatFailsChangesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.want(c.ask("retry", id), 1, "", "the retry failed", "a.txt", "is unchanged")
-	c.want(c.ask("result", id), 0, before.stdout)
+	c.want(c.ask("result", id), 1, before.stdout, "2 bad records were set aside")
 	if got := c.ask("get", id); !strings.Contains(got.stdout, "done") || !strings.Contains(got.stdout, "the result is unchanged") {
 		t.Errorf("it is told as %+v", got)
 	}

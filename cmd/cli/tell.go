@@ -26,12 +26,7 @@ func (r *job) tell(last *pb.Job) error {
 			fmt.Fprintln(r.app.stderr, "  fix the cause, then run the same command again to continue; if you change the flags, the Python file or the input, the job starts over")
 		}
 	}
-	if !r.options.quiet || r.options.hasBad(last) {
-		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last.GetId()))
-	}
-	if r.options.hasBad(last) && last.GetState() == pb.JobState_JOB_STATE_DONE {
-		fmt.Fprintln(r.app.stderr, "  the exit status is 1; --allow-bad makes it 0")
-	}
+	r.tellBad(last)
 	if !r.options.quiet {
 		if err := r.tellSummary(s); err != nil {
 			return err
@@ -45,6 +40,16 @@ func (r *job) tell(last *pb.Job) error {
 		return err
 	}
 	return os.WriteFile(r.options.stats, append(data, '\n'), 0o644)
+}
+
+// tellBad warns about the records that an ended job has set aside.
+func (r *job) tellBad(last *pb.Job) {
+	if !r.options.quiet || r.options.hasBad(last) {
+		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last.GetId()))
+	}
+	if r.options.hasBad(last) && last.GetState() == pb.JobState_JOB_STATE_DONE {
+		fmt.Fprintln(r.app.stderr, "  the exit status is 1; --allow-bad makes it 0")
+	}
 }
 
 // tellSummary writes the one line, or JSON: on standard output unless the result

@@ -111,7 +111,7 @@ func (l *leader) nothingToRetry(sj *state.Job) error {
 		return api.Errorf(api.Conflict, "job %s can't be continued (it ended during its upload or its commit, or was only to be planned): submit it again", name)
 	case sj.Letters.Width == 0:
 		return api.Errorf(api.Conflict, "job %s has set no record aside: there is nothing to try again", name)
-	case len(sj.Letters.Done.List) == 0:
+	case sj.LettersDropped():
 		return api.Errorf(api.Conflict, "the records that job %s had set aside were dropped: submit it again", name)
 	case sj.Settings.Once:
 		return api.Errorf(api.Conflict, "the result of job %s was streamed and is not kept (--keep 0), so a retry can't add to it: save the bad "+

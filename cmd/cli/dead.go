@@ -178,11 +178,23 @@ func (l *link) letter(ctx context.Context, id string, number int) (found *pb.Dea
 	case found != nil:
 		return found, nil
 	case err == nil && last == 0:
-		return nil, failed(fmt.Errorf("job %s has set no record aside", id))
+		return nil, l.noLetters(ctx, id)
 	case err == nil:
 		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, count(int64(last), "record", "records")))
 	}
 	return nil, err
+}
+
+// noLetters returns the error that says why a job has no dead letters.
+func (l *link) noLetters(ctx context.Context, id string) error {
+	job, err := l.Get(ctx, id)
+	switch {
+	case err != nil:
+		return l.told(ctx, err)
+	case lettersDropped(job):
+		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
+	}
+	return failed(fmt.Errorf("job %s has set no record aside", id))
 }
 
 func (a *app) showLetter(ctx context.Context, l *link, id string, number int) error {
@@ -360,6 +372,6 @@ func (a *app) deadDropCommand() *cobra.Command {
 			if a.json {
 				return a.printLine(map[string]any{"id": id, "dropped": true})
 			}
-			return a.print("%s dropped\n", id)
+			return a.print("dropped the dead letters of job %s\n", id)
 		})
 }

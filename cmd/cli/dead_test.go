@@ -139,7 +139,11 @@ record    8 B
 		t.Errorf("the file has %q, %v", got, err)
 	}
 	c.want(c.ask("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
-	c.want(c.ask("dead", "drop", id), 0, id+" dropped\n")
+	c.want(c.ask("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
+	if got := c.ask("get", id).stdout; !strings.Contains(got, "set aside; the dead letters were dropped") || strings.Contains(got, "dead list") {
+		t.Errorf("after the drop, get prints %s", got)
+	}
+	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
 	c.want(c.ask("dead", "export", id), 0, "")
 	c.want(c.ask("dead", "drop", "nonsense"), 1, "", "nonsense")
 }

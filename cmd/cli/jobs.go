@@ -263,7 +263,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 		tellFailure(&b, job.GetFailure(), nil)
 		suggestRetry(&b, job, nil)
 	}
-	tellSetAside(&b, job.GetStats(), seeLetters(job.GetId()))
+	tellSetAside(&b, job.GetStats(), seeLetters(job))
 	return b.String()
 }
 

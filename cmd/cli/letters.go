@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
 	"unicode/utf8"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 )
 
@@ -107,14 +109,22 @@ func (o *runOptions) hasBad(last *pb.Job) bool {
 }
 
 // whereLetters says where there is more of what a job has set aside.
-func (r *job) whereLetters(id string) string {
+func (r *job) whereLetters(last *pb.Job) string {
 	switch {
 	case r.options.letters != "":
 		return "see " + r.options.letters
 	case r.options.slots > 0: // which ends with this process
 		return "use --dead-letters FILE to save bad records"
 	}
-	return seeLetters(id)
+	return seeLetters(last)
 }
 
-func seeLetters(id string) string { return "for details, run: millrace dead list " + id }
+// seeLetters names the command that lists a job's dead letters, or says that they were dropped.
+func seeLetters(job *pb.Job) string {
+	if lettersDropped(job) {
+		return api.LettersDroppedNote
+	}
+	return "for details, run: millrace dead list " + job.GetId()
+}
+
+func lettersDropped(job *pb.Job) bool { return slices.Contains(job.GetNotes(), api.LettersDroppedNote) }

@@ -105,7 +105,7 @@ func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 		err = a.print("%s\n", v)
 	}
 	if again > 0 && !a.json && v.Failure == nil {
-		tellSetAside(a.stderr, last.GetStats(), seeLetters(id))
+		tellSetAside(a.stderr, last.GetStats(), seeLetters(last))
 	}
 	if err == nil && (again > 0 || last.GetState() != pb.JobState_JOB_STATE_DONE) {
 		return &failure{status: statusFailed}

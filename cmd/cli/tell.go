@@ -45,7 +45,7 @@ func (r *job) tell(last *pb.Job) error {
 // tellBad warns about the records that an ended job has set aside.
 func (r *job) tellBad(last *pb.Job) {
 	if !r.options.quiet || r.options.hasBad(last) {
-		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last.GetId()))
+		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last))
 	}
 	if r.options.hasBad(last) && last.GetState() == pb.JobState_JOB_STATE_DONE {
 		fmt.Fprintln(r.app.stderr, "  the exit status is 1; --allow-bad makes it 0")

@@ -108,7 +108,7 @@ func ranges(v *facts.Fault) string {
 }
 
 // notes returns the reason for a restart, the planner's notes, the workers that can't run the job,
-// and the reason for a cancellation.
+// whether its dead letters were dropped, and the reason for a cancellation.
 func notes(v why.Job) []string {
 	parts := slices.Clip(v.Plan.GetNotes())
 	if v.RestartedBy != nil {
@@ -119,6 +119,9 @@ func notes(v why.Job) []string {
 	}
 	if more := len(v.Unable) - maxUnable; more > 0 {
 		parts = append(parts, fmt.Sprintf("and %d more workers", more))
+	}
+	if v.LettersDropped() {
+		parts = append(parts, api.LettersDroppedNote)
 	}
 	switch {
 	case v.Fault == nil:

@@ -152,6 +152,9 @@ func (j *Job) SamePlan(p *pb.Plan) bool {
 	return len(had) == 0 && plan.SameGraph(j.Plan, p)
 }
 
+// LettersDropped reports whether the job had dead letters, and all of them were dropped.
+func (j *Job) LettersDropped() bool { return j.Letters.Width > 0 && len(j.Letters.Done.List) == 0 }
+
 // dropLetters forgets all dead letters. Their numbers are not reused, because a pile of them may
 // still be being packed.
 func (j *Job) dropLetters() error {

@@ -64,8 +64,9 @@ func (a *app) deadListCommand() *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list ID", Short: "List the errors, most frequent first", Aliases: []string{"ls"},
 		Long: `List the errors of a job's bad records, most frequent first, each with its first
-record. Pass a record's number to millrace dead show for details. With --json,
-every record is printed as one line of JSON.`,
+record. Errors that differ only in numbers, paths or quoted text share a row.
+Pass a record's number to millrace dead show for details. With --json, every
+record is printed as one line of JSON.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
@@ -77,7 +78,13 @@ every record is printed as one line of JSON.`,
 		if err != nil {
 			return err
 		}
-		return lettersTable(groups).write(a.stdout, terminalWidth(a.stdout))
+		if err := lettersTable(groups).write(a.stdout, terminalWidth(a.stdout)); err != nil {
+			return err
+		}
+		if len(groups) > 0 && groups[0].count > 1 {
+			fmt.Fprintln(a.stderr, "similar errors share a row, which shows the first of them; --json lists every record")
+		}
+		return nil
 	})
 }
 

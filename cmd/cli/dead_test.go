@@ -112,7 +112,7 @@ func TestDeadLettersAreSeenTo(t *testing.T) {
 	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
       2      2  /a.csv   4  could not convert "lots"
       1      1  /a.csv  30  exit status 3: jq: error (at <stdin>:1)
-`)
+`, "similar errors share a row")
 	c.want(c.ask("dead", "show", id), 0, `file      /a.csv
 at        30
 error     exit status 3: jq: error (at <stdin>:1)

@@ -162,7 +162,7 @@ func (s *schema) single(field protoreflect.FieldDescriptor, limit bound) object 
 // The syntax of ParseDuration, ParseBytes and ParseMaxBad.
 const (
 	durationPattern = `^[+-]?([0-9]*\.?[0-9]+(d|h|ms|m|s|us|µs|ns))+$|^0$`
-	bytesPattern    = `^[0-9]+(\.[0-9]+)? ?([KMGT]iB|[kKMGT]B|B)?$`
+	bytesPattern    = `^[0-9]+((\.[0-9]+)? ?([KMGT]iB|[kKMGT]B)|(\.0+)? ?B?)$`
 	maxBadPattern   = `^[0-9]+$|^[0-9]*\.?[0-9]+%$`
 )
 

@@ -108,7 +108,7 @@ func TestSchemaPatternsMatchTheParsers(t *testing.T) {
 			t.Errorf("duration %q: the parser returns %v, but the pattern's match is %v", s, err, durations.MatchString(s))
 		}
 	}
-	for _, s := range []string{"1", "64MiB", "1.5GB", "2 kB", "7B", "1e3", "MiB", "0x10", "x", ""} {
+	for _, s := range []string{"1", "64MiB", "1.5GB", "2 kB", "7B", "0.5", "1.5B", "2.0", "0.5kB", "1e3", "MiB", "0x10", "x", ""} {
 		if _, err := ParseBytes(s); (err == nil) != sizes.MatchString(s) {
 			t.Errorf("size %q: the parser returns %v, but the pattern's match is %v", s, err, sizes.MatchString(s))
 		}
@@ -134,7 +134,7 @@ func TestParseDurationsAndSizes(t *testing.T) {
 			t.Errorf("%q is %d (%v), want %d", s, got, err, want)
 		}
 	}
-	for _, s := range []string{"999999999999999999d", "1d-5h", "9999999TiB", "infB", "1e400"} {
+	for _, s := range []string{"999999999999999999d", "1d-5h", "9999999TiB", "infB", "1e400", "0.5", "1.5B"} {
 		_, errDuration := ParseDuration(s)
 		_, errBytes := ParseBytes(s)
 		if errDuration == nil || errBytes == nil {

@@ -76,7 +76,7 @@ var byteUnits = [...]struct {
 	{"B", 1},
 }
 
-const bytesHint = "a size such as 64MiB, 1.5GB or a number of bytes"
+const bytesHint = "a size such as 64MiB, 1.5GB or a whole number of bytes"
 
 // ParseBytes parses a size such as "64MiB" (powers of 1,024), "1.5GB" (powers of 1,000) or
 // "4096".
@@ -93,7 +93,7 @@ func ParseBytes(s string) (int64, error) {
 	}
 	n, err := strconv.ParseFloat(number, 64)
 	size := math.Round(n * unit)
-	if err != nil || !decimal(number) || !(math.Abs(size) < math.MaxInt64) {
+	if err != nil || !decimal(number) || unit == 1 && size != n || !(math.Abs(size) < math.MaxInt64) {
 		return 0, fmt.Errorf("%s is not %s", strconv.Quote(s), bytesHint)
 	}
 	return int64(size), nil

@@ -81,3 +81,11 @@ func TestSortBetweenOtherStages(t *testing.T) {
 		w.want(w.run("", "run", "-q", "job.yaml"), 0, want)
 	}
 }
+
+func TestMemoryErrorsNameTheSortOrTheQuery(t *testing.T) {
+	needSQL(t)
+	w := place(t, map[string]string{"a.txt": "b\na\n"})
+	job := []string{"run", "-q", "--slots", "2", "--max-memory", "1MiB", "--retries", "0", "a.txt"}
+	w.want(w.run("", append(job, "--mapper", "cat", "--reducer", "wc -l")...), 1, "", "the sort for the reducers", "--max-memory")
+	w.want(w.run("", append(job, "--sql", "SELECT line, count(*) FROM input GROUP BY line ORDER BY line")...), 1, "", "the query needs more memory", "--max-memory")
+}

@@ -11,6 +11,7 @@ import (
 	"github.com/millrace/millrace/worker/duckdb"
 	"github.com/millrace/millrace/worker/format"
 	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/worker/processor/sql"
 	"github.com/millrace/millrace/worker/processor/sql/derive"
 	"github.com/millrace/millrace/worker/sink"
 )
@@ -22,7 +23,7 @@ func (b *builder) sortBy(ctx context.Context, keys []string, label string) error
 	if err := b.openSQL(ctx); err != nil {
 		return err
 	}
-	query, columns := "SELECT * FROM batch ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
+	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
 	if require(b.open(), api.GraphProcessor); !b.lone {
 		keyed, err := withKey(query, keys, columns)
 		if err != nil {

@@ -13,6 +13,10 @@ import (
 	"github.com/millrace/millrace/worker/processor"
 )
 
+// SortAlias names the table in the query with which the planner sorts records by key. The user didn't
+// write that query, so an error calls it a sort.
+const SortAlias = "__sort_input"
+
 // failure gives an error its class.
 func (r *run) failure(ctx context.Context, err error) error {
 	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
@@ -32,7 +36,11 @@ func (r *run) failure(ctx context.Context, err error) error {
 	switch kind {
 	case duckdb.KindMemory:
 		message, _, _ = strings.Cut(message, "\n") // DuckDB goes on to suggest settings that a job can't change
-		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "the query needs more memory than it may use (--max-memory): %s", message)
+		what := "the query"
+		if strings.Contains(r.q.sql, SortAlias) {
+			what = "the sort for the reducers or for --partition-by"
+		}
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s needs more memory than one slot has (raise --max-memory, or lower --slots): %s", what, message)
 	case duckdb.KindQuery, duckdb.KindPermission:
 		return processor.Fatal("%s", message)
 	case duckdb.KindData:

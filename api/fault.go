@@ -17,7 +17,7 @@ type Fault struct {
 	// Meant describes a valid value or a fix: "at most 1000".
 	Meant string
 	// File, Line and Column locate the field in a job file, counted from 1. Line is 0 if the
-	// job is not from a file.
+	// job is not from a file, or if the field's place is unknown.
 	File         string
 	Line, Column int
 }
@@ -27,6 +27,8 @@ func (f Fault) String() string {
 	var b strings.Builder
 	if f.Line > 0 {
 		fmt.Fprintf(&b, "%s:%d:%d: ", f.File, f.Line, f.Column)
+	} else if f.File != "" {
+		b.WriteString(f.File + ": ")
 	}
 	b.WriteString(cmp.Or(f.Path, "the job"))
 	b.WriteString(" ")

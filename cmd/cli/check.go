@@ -37,8 +37,8 @@ type faultJSON struct {
 func (a *app) check(paths []string) error {
 	var told api.Faults
 	for _, path := range paths {
-		_, err := a.readJob(path)
-		var faults api.Faults
+		spec, err := a.readJob(path)
+		faults := checkZone(spec.GetTimeZone(), path)
 		if err != nil && !errors.As(err, &faults) {
 			return err
 		}

@@ -183,7 +183,7 @@ func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
 	if spec.GetTimeZone() == "" {
 		spec.TimeZone = localZone()
 	}
-	if faults := api.Check(spec); len(faults) > 0 {
+	if faults := append(api.Check(spec), checkZone(spec.GetTimeZone(), "")...); len(faults) > 0 {
 		return nil, &failure{statusUsage, flags.inFlags(faults)}
 	}
 	return spec, nil

@@ -1,10 +1,15 @@
 package cli
 
 import (
+	"context"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/worker/duckdb"
 )
 
 // zoneFolder is what comes before a time zone's name in the path of its file.
@@ -25,4 +30,21 @@ func localZone() string {
 		return "UTC"
 	}
 	return name
+}
+
+// checkZone returns a fault if neither the system nor DuckDB knows a job's time zone. A build without
+// SQL accepts every name. The file is empty unless the fault should name it.
+func checkZone(name, file string) api.Faults {
+	if _, err := time.LoadLocation(name); err == nil { // this is faster than opening DuckDB
+		return nil
+	}
+	db, err := duckdb.Open()
+	if err != nil {
+		return nil
+	}
+	defer db.Close()
+	if db.Exec(context.Background(), "SET TimeZone = "+duckdb.QuoteString(name)) == nil {
+		return nil
+	}
+	return api.Faults{{File: file, Path: "time_zone", Problem: "is " + strconv.Quote(name), Meant: "a known time zone, such as Europe/Vienna or UTC"}}
 }

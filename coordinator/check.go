@@ -4,17 +4,21 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
+	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	"github.com/millrace/millrace/coordinator/wire"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/overflow"
 )
 
-// Check verifies the log, its snapshots, and that every output that a job needs exists. It changes
-// nothing. An error means that the store could not be read.
+// Check verifies the log, its snapshots, and that every object that a job needs exists and has its
+// size. It changes nothing. An error means that the store could not be read.
 func Check(ctx context.Context, s store.Store) (report log.Report, err error) {
 	for range 3 { // a running coordinator may delete objects during the check
 		if report, err = check(ctx, s); err != nil || len(report.Findings) == 0 {
@@ -59,14 +63,36 @@ func check(ctx context.Context, s store.Store) (log.Report, error) {
 		sizes[object.Name] = object.Size
 	}
 	for _, job := range replica.State.Jobs {
-		for o := range job.Objects() {
+		uploads, err := neededUploads(ctx, s, job)
+		damaged := errors.Is(err, overflow.ErrDamaged)
+		if err != nil && !damaged {
+			return report, fmt.Errorf("read the spec of job %d: %w", job.ID, err)
+		}
+		for _, o := range slices.AppendSeq(uploads, job.Objects()) {
 			size, found := sizes[o.Object]
 			if !found {
 				find(o.Object, "it is gone, and a job needs it")
 			} else if size != o.ObjectBytes {
 				find(o.Object, "it has %d bytes, and was written with %d", size, o.ObjectBytes)
+			} else if damaged && o.Object == job.StoredSpec().GetObject() {
+				find(o.Object, "its content differs from its checksum")
 			}
 		}
 	}
 	return report, nil
+}
+
+// neededUploads returns the objects of the uploads that a job needs. A long list of uploads is read
+// from the job's stored spec.
+func neededUploads(ctx context.Context, s store.Store, job *state.Job) (objects []*pb.Output, err error) {
+	if !job.NeedsUploads() {
+		return nil, nil
+	}
+	listed, err := overflow.NewReader(s).Context(ctx, &pb.JobContext{Uploads: wire.Uploads(job.Uploads), Overflow: job.StoredSpec()})
+	for i, f := range listed.GetUploads() {
+		if f.GetSameAs() == 0 {
+			objects = append(objects, &pb.Output{Object: output.UploadName(uint64(job.ID), i), ObjectBytes: f.GetSizeBytes()})
+		}
+	}
+	return objects, err
 }

@@ -1,8 +1,10 @@
 package state
 
 import (
+	"slices"
 	"testing"
 
+	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 )
@@ -25,4 +27,32 @@ func TestRetryKeepsEarlierResults(t *testing.T) {
 	if !s.Holds(r, object) || s.Holds(r, "other") || s.Holds(r, "") {
 		t.Error("Holds must be true only for the result from before the retry")
 	}
+}
+
+// A done job needs its spec and its file list for a replay, and its scans for a retry of dead letters.
+func TestObjectsOfADoneJob(t *testing.T) {
+	scan, result := &Stage{Width: 2}, &Stage{Width: 1}
+	scan.Done.Put(0, 1, &pb.Output{Object: "scan"})
+	result.Done.Put(0, 1, &pb.Output{Object: "result"})
+	j := &Job{
+		ID: 1, Phase: PhaseDone, Settings: &facts.Settings{Overflow: &facts.StoredSpec{Sha256: make([]byte, 32)}},
+		Plan: &pb.Plan{
+			FileList: &pb.FileList{Object: "list"},
+			Stages:   []*pb.StagePlan{{}, {Input: pb.StageInput_STAGE_INPUT_PARTITIONS}},
+		},
+		Stages: []*Stage{{Width: 1}, scan, result},
+	}
+	check := func(want ...string) {
+		t.Helper()
+		var got []string
+		for o := range j.Objects() {
+			got = append(got, o.Object)
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("got the objects %v, want %v", got, want)
+		}
+	}
+	check(j.StoredSpec().Object, "list", "result")
+	scan.Aside.Add(1, 2)
+	check(j.StoredSpec().Object, "list", "scan", "result")
 }

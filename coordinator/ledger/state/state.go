@@ -310,14 +310,19 @@ func (j *Job) Keeps() (result, letters bool) {
 	return j.Resumable || done || j.Checkpoint() != nil, len(j.Letters.Done.List) > 0
 }
 
-// Objects yields the objects in the store that a job still needs: its spec, its file list, its
-// result, its dead letters, and the inputs of its unfinished stages.
+// NeedsUploads reports whether the job's uploads are complete, and a batch may still read them.
+func (j *Job) NeedsUploads() bool {
+	return !j.Uploading && (!j.Phase.Over() || j.Resumable || j.Retriable())
+}
+
+// Objects yields the objects in the store that a job still needs, except its uploads: its spec, its
+// file list, its result, its dead letters, and the inputs of the stages that may still run.
 func (j *Job) Objects() iter.Seq[*pb.Output] {
 	return func(yield func(*pb.Output) bool) {
-		if o := j.StoredSpec(); o != nil && !j.Uploading && (!j.Phase.Over() || j.CanReopen()) && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
+		if o := j.StoredSpec(); o != nil && (j.NeedsUploads() || j.Plan != nil) && !yield(&pb.Output{Object: o.Object, ObjectBytes: o.ObjectBytes}) {
 			return
 		}
-		if list := j.Plan.GetFileList(); list.GetLayout() != nil && !yield(&pb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
+		if list := j.Plan.GetFileList(); list != nil && !yield(&pb.Output{Object: list.Object, ObjectBytes: list.ObjectBytes}) {
 			return
 		}
 		for _, x := range j.Letters.Done.List {
@@ -328,7 +333,8 @@ func (j *Job) Objects() iter.Seq[*pb.Output] {
 		for i, g := range j.Stages {
 			result := i == j.ResultStage()
 			dropped := j.Phase.Over() && !j.Resumable && (j.Phase != PhaseDone || !result) && j.Checkpoint() == nil
-			if dropped || g.Dropped {
+			reused := j.Phase == PhaseDone && j.Retriable() && j.Combines() && reusable(j.StagePlan(i))
+			if dropped && !reused || g.Dropped {
 				continue
 			}
 			for _, x := range g.Done.List {

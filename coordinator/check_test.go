@@ -1,0 +1,75 @@
+package coordinator
+
+import (
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/store/output"
+)
+
+// wantFindings fails the test unless Check names exactly these objects.
+func (w *world) wantFindings(when string, objects ...string) {
+	w.Helper()
+	synctest.Wait()
+	report, err := Check(w.ctx, w.store)
+	w.must(err)
+	var got []string
+	for _, f := range report.Findings {
+		got = append(got, f.Object)
+	}
+	if !slices.Equal(got, objects) {
+		w.Errorf("%s: Check found %v, want %v", when, report.Findings, objects)
+	}
+}
+
+func TestCheckFindsLostUploads(t *testing.T) {
+	short := filesOf(t, "first", "second")
+	long := append(slices.Clone(short), slices.Repeat(short[2:], 2_000)...) // this list is in the stored spec
+	for _, files := range [][]*pb.Upload{short, long} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+			defer w.close()
+			abandoned, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+			w.must(err)
+			w.wantFindings("before the upload")
+			_, err = w.client.Cancel(w.ctx, abandoned.GetId(), "")
+			w.must(err)
+			job, err := w.client.Submit(w.ctx, spec(), "", api.With(files))
+			w.must(err)
+			w.must(w.client.Upload(w.ctx, job.GetId(), files, nil))
+			w.wantFindings("after the upload")
+
+			missing, shrunk := output.UploadName(2, 0), output.UploadName(2, 1)
+			w.must(w.store.Delete(w.ctx, missing))
+			w.must(w.store.Delete(w.ctx, shrunk))
+			w.must(w.store.Create(w.ctx, shrunk, strings.NewReader("sec")))
+			w.wantFindings("a live job", missing, shrunk)
+			_, err = w.client.Cancel(w.ctx, job.GetId(), "")
+			w.must(err)
+			w.wantFindings("a job that can be retried", missing, shrunk)
+			w.must(w.client.Remove(w.ctx, job.GetId()))
+			w.wantFindings("a removed job")
+		})
+	}
+}
+
+func TestCheckFindsADamagedSpec(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, &network{}, lasting(store.NewMemory(), one))
+		defer w.close()
+		_, err := w.client.Submit(w.ctx, largeSpec(), "")
+		w.must(err)
+		name := w.objects()[0]
+		content, err := store.ReadAll(w.ctx, w.store, name, 0, -1)
+		w.must(err)
+		w.must(w.store.Delete(w.ctx, name))
+		w.wantFindings("a missing spec", name)
+		w.must(w.store.Create(w.ctx, name, strings.NewReader(strings.Repeat("x", len(content)))))
+		w.wantFindings("a changed spec", name)
+	})
+}

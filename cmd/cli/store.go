@@ -38,9 +38,14 @@ with leases granted after the backup. This changes the job IDs. Run this command
 before any coordinator uses the copy.`, func(ctx context.Context, s store.Store) error { return a.restoredStore(ctx, s, force) })
 	restored.Flags().BoolVar(&force, "force", false, "confirm that this store is a copy, although its original coordinator is running")
 	cmd.AddCommand(
-		a.storeTask("check URL", "Check a store for damaged or missing data", `Check the log, its snapshots and the list of outputs for damaged or missing
-data. The check only reads, so coordinators can keep running. The exit status is
-1 if it finds a problem.`, a.checkStore),
+		a.storeTask("check URL", "Check a store's log, and look for missing objects", `Verify the checksums of the log and its snapshots. Check that the objects that
+kept jobs need, such as outputs and uploads, exist and have the right size.
+
+Outputs have no checksum, and rely on the integrity of the file system or
+bucket. The check doesn't notice changed bytes in an output of the right size.
+
+The check only reads, so coordinators can keep running. The exit status is 1 if
+it finds a problem.`, a.checkStore),
 		restored,
 	)
 	return cmd
@@ -119,7 +124,7 @@ func (a *app) tellStore(r log.Report) error {
 	case !r.Readable:
 		state = "a coordinator can't start with this store: restore a backup"
 	case len(r.Findings) > 0:
-		state = "a coordinator can still start with this store, but jobs with missing outputs will fail"
+		state = "a coordinator can still start with this store, but jobs with missing objects will fail"
 	}
 	return a.print("log %s: %d entries up to %d, %d snapshots, term %d of %s: %s\n",
 		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(plain(r.Leader), "nobody"), state)

@@ -9,6 +9,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"strings"
 	"sync"
 	"time"
@@ -36,6 +37,9 @@ const (
 	writeWithin, closeWithin = 30 * time.Second, 2 * time.Second
 )
 
+// lostNotice is the line that marks a gap in a job's log.
+const lostNotice = "millrace: log incomplete: some output on this worker was lost, because the store failed or was too slow\n"
+
 // Writer collects the logs of a worker's jobs. It is safe for concurrent use. A nil Writer discards
 // everything.
 type Writer struct {
@@ -60,6 +64,7 @@ type jobLog struct {
 	kept    int
 	waiting *pb.LogPage
 	size    int
+	lost    *pb.LogEntry // the notice of a gap; it starts the next page
 	due     *time.Timer
 }
 
@@ -94,10 +99,16 @@ func (w *Writer) Append(lease *pb.LeaseProof, stage string, batch uint64, attemp
 		text = fmt.Appendf(nil, "millrace: log truncated: the job's programs wrote over %d MiB on this worker\n", maxKept>>20)
 	}
 	c.add(&pb.LogEntry{Time: timestamppb.Now(), Worker: w.worker, Stage: stage, Batch: batch, Attempt: attempt}, text)
-	switch {
-	case c.size > maxWaiting:
+	if c.size > maxWaiting {
 		w.write(c)
-	case c.due == nil:
+	} else {
+		w.writeSoon(c)
+	}
+}
+
+// writeSoon schedules a flush, unless one is scheduled. The caller holds mu.
+func (w *Writer) writeSoon(c *jobLog) {
+	if c.due == nil {
 		c.due = time.AfterFunc(max(soonest, time.Since(c.began)/ageShare), func() {
 			w.mu.Lock()
 			defer w.mu.Unlock()
@@ -128,8 +139,8 @@ func (w *Writer) End(job uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if c := w.jobs[job]; c != nil {
-		w.write(c)
 		delete(w.jobs, job)
+		w.write(c)
 	}
 }
 
@@ -139,7 +150,8 @@ func (w *Writer) Close() {
 		return
 	}
 	w.mu.Lock()
-	for _, c := range w.jobs {
+	for job, c := range w.jobs {
+		delete(w.jobs, job) // so that lose schedules no flush
 		w.write(c)
 	}
 	w.jobs = nil
@@ -155,31 +167,51 @@ func (w *Writer) write(c *jobLog) {
 		c.due.Stop()
 		c.due = nil
 	}
-	if c.size == 0 {
+	if c.lost != nil {
+		c.waiting.Entries = slices.Insert(c.waiting.Entries, 0, c.lost)
+	}
+	if len(c.waiting.Entries) == 0 {
 		return
 	}
 	page, err := proto.Marshal(c.waiting)
-	c.waiting, c.size = &pb.LogPage{}, 0
+	first, hasText := c.waiting.Entries[0], c.size > 0
+	c.waiting, c.size, c.lost = &pb.LogPage{}, 0, nil
 	if err == nil && w.bytes+len(page) > maxWriting {
 		err = errors.New("the store is too slow")
 	}
 	if err != nil { // Marshal fails if a stage's name is not UTF-8
-		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+		w.lose(c, first, hasText, err)
 		return
 	}
 	name := output.LogName(c.job, time.Now(), strings.ToLower(rand.Text()[:8]))
 	w.bytes += len(page)
 	ctx := remote.WithLease(w.ctx, c.lease)
 	w.writing.Go(func() {
-		defer func() {
-			w.mu.Lock()
-			defer w.mu.Unlock()
-			w.bytes -= len(page)
-		}()
 		ctx, cancel := context.WithTimeout(ctx, writeWithin)
 		defer cancel()
-		if err := w.store.Create(ctx, name, bytes.NewReader(page)); err != nil {
-			w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+		err := w.store.Create(ctx, name, bytes.NewReader(page))
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		w.bytes -= len(page)
+		if err != nil {
+			w.lose(c, first, hasText, err)
 		}
 	})
+}
+
+// lose replaces a page that was not stored by a notice, with the time and the batch of the page's
+// first entry. The notice is retried until the job ends, and gets one try after that. A page without
+// text has only an earlier notice. The caller holds mu.
+func (w *Writer) lose(c *jobLog, first *pb.LogEntry, hasText bool, err error) {
+	if hasText {
+		w.log.Warn("part of a job's log is lost", "job", c.job, "error", err)
+	}
+	if c.lost == nil {
+		c.lost, first.Text = first, []byte(lostNotice)
+	}
+	if w.jobs[c.job] == c {
+		w.writeSoon(c)
+	} else if hasText {
+		w.write(c)
+	}
 }

@@ -1,10 +1,12 @@
 package joblog
 
 import (
+	"context"
 	"fmt"
 	"io"
 	"log/slog"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -14,6 +16,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/store"
 	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/store/storetest"
 )
 
 // said is what a store has of a job's programs, and in how many objects.
@@ -88,3 +91,61 @@ func TestWhoSpeaksTooMuch(t *testing.T) {
 }
 
 func leaseOf(job uint64) *pb.LeaseProof { return &pb.LeaseProof{Range: &pb.Range{Job: job}} }
+
+// The log has one notice for an outage, even if the program writes nothing afterwards.
+func TestLostOutputLeavesANotice(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		in := storetest.NewFaults(store.NewMemory(), 1, storetest.Odds{})
+		b := New("w1", in, slog.New(slog.DiscardHandler))
+		defer b.Close()
+		b.Append(leaseOf(1), "1", 1, 1, []byte("before\n"))
+		<-time.After(10 * time.Second)
+		in.Set(storetest.Odds{Fail: 1})
+		for batch := range uint64(4) {
+			b.Append(leaseOf(1), "1", 2+batch, 1, []byte("lost\n"))
+			<-time.After(5 * time.Second)
+		}
+		in.Set(storetest.Odds{})
+		<-time.After(10 * time.Second)
+		want := "w1 1/1#1: before\nw1 1/2#1: " + lostNotice
+		if text, _ := said(t, in, 1); text != want {
+			t.Errorf("after the outage: got %q, want %q", text, want)
+		}
+		b.Append(leaseOf(1), "1", 6, 1, []byte("after\n"))
+		b.End(1)
+		synctest.Wait()
+		if text, _ := said(t, in, 1); text != want+"w1 1/6#1: after\n" {
+			t.Errorf("at the end: got %q, want one more line", text)
+		}
+	})
+}
+
+// failing is a store that fails a number of writes.
+type failing struct {
+	store.Store
+	left atomic.Int64
+}
+
+func (f *failing) Create(ctx context.Context, name string, content io.Reader) error {
+	if f.left.Add(-1) >= 0 {
+		return storetest.ErrFault
+	}
+	return f.Store.Create(ctx, name, content)
+}
+
+func TestTheNoticeOfAnEndedJobIsTriedOnce(t *testing.T) {
+	for failures, want := range map[int64]string{1: "w1 1/1#1: " + lostNotice, 2: ""} {
+		synctest.Test(t, func(t *testing.T) {
+			in := &failing{Store: store.NewMemory()}
+			in.left.Store(failures)
+			b := New("w1", in, slog.New(slog.DiscardHandler))
+			defer b.Close()
+			b.Append(leaseOf(1), "1", 1, 1, []byte("lost\n"))
+			b.End(1)
+			<-time.After(time.Hour)
+			if text, _ := said(t, in, 1); text != want {
+				t.Errorf("after %d failures: got %q, want %q", failures, text, want)
+			}
+		})
+	}
+}

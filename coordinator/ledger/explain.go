@@ -51,7 +51,10 @@ func (l *Ledger) view(sj *state.Job, at plan.Time) why.Job {
 			v.Unable = append(v.Unable, l.unfit(&task{work: k})...)
 		}
 		if k.isSerial() && len(k.tasks.List) > 0 && k.tasks.List[0].Value.lease != nil {
-			v.Stats.Status = k.tasks.List[0].Value.lease.read.GetStatus()
+			t := k.tasks.List[0].Value
+			if v.Stats.Status = t.lease.read.GetStatus(); t.tries == 1 { // a retry doesn't show the failed attempt's status
+				v.Stats.Status = k.status
+			}
 		}
 	}
 	return v
@@ -123,7 +126,7 @@ func (l *Ledger) Explain(id plan.JobID) (reasons []why.Reason) {
 		reasons = append(reasons, why.Reason{Kind: why.Packing})
 	} else if k.free.Size+plan.Position(len(k.ready)) > 0 && k.withheld == 0 && !k.isSerial() {
 		reasons = append(reasons, why.Reason{Kind: why.Reader})
-	} else if leased > 0 {
+	} else if leased > 0 && !k.isSerial() { // a stream with a lease is running
 		reasons = append(reasons, why.Reason{Kind: why.Leased, N: leased})
 	}
 	if n := k.stage; n > 0 && n < len(k.job.Plan.Stages) && !plan.Scans(k.job.Plan.Stages[n]) {

@@ -150,6 +150,9 @@ func (h *harness) describe(id plan.JobID) string {
 	if v.Paused {
 		s += ", paused"
 	}
+	if v.Stats.Status != "" {
+		s += ", status " + v.Stats.Status
+	}
 	if v.RestartedBy != nil {
 		s += fmt.Sprintf(", started again with %s", v.RestartedBy.Widenings[0].Wider)
 	}

@@ -73,6 +73,7 @@ type work struct {
 	parked        bool       // a task is or was parked
 	suspects      bool       // a task may be a suspect
 	recent        [2]success // of two different workers, the latest first
+	status        string     // of a stream, as last reported by any of its leases
 }
 
 // success is the time at which a worker finished a batch.

@@ -195,8 +195,9 @@ func (l *Ledger) timeLeft(x *lease) time.Duration {
 
 // progress records a lease's progress, and ends the lease if it is stuck.
 func (l *Ledger) progress(x *lease, p *pb.Progress) {
-	if p.Status != x.read.GetStatus() && x.task.work.isSerial() {
-		l.notifyJob(x.task.work.job.ID)
+	if k := x.task.work; k.isSerial() && p.Status != x.read.GetStatus() { // a new lease has no status at first
+		k.status = p.Status
+		l.notifyJob(k.job.ID)
 	}
 	if !x.started || p.Records != x.read.GetRecords() || p.Bytes != x.read.GetBytes() || p.Status != x.read.GetStatus() {
 		x.started, x.read, x.progressAt = true, p, l.now

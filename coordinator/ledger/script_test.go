@@ -310,7 +310,7 @@ func (h *harness) workerEvent(a args) ledger.Event {
 	case "beat":
 		e := ledger.Heartbeat{Worker: w, Session: s, Sequence: h.seed}
 		for _, name := range a.list("runs") {
-			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read")})
+			e.Progress = append(e.Progress, &pb.Progress{Fence: h.lease(name).Fence, Bytes: a.num("read"), Status: a.named["status"]})
 		}
 		return e
 	case "silent":

@@ -31,8 +31,11 @@ func (k *keeper) measure(now time.Time) {
 
 // status describes the latency, its cost, the backlog, and the fragment that holds windows open.
 func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
-	if k.age == 0 {
+	switch {
+	case k.age == 0 && k.Epoch == 0:
 		return "no record has come yet"
+	case k.age == 0:
+		return "no new record has come since the stream resumed"
 	}
 	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
 	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second {

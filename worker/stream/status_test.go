@@ -18,3 +18,16 @@ func TestStatusNamesTheFileThatWindowsWaitFor(t *testing.T) {
 		t.Errorf("got %q, want the file's path", got)
 	}
 }
+
+func TestStatusOfAResumedStream(t *testing.T) {
+	k := newKeeper(&pb.StreamStep{}, &pb.JobContext{Spec: &pb.JobSpec{Source: &pb.Source{}}})
+	if got, want := k.status(0, time.Time{}, time.Now()), "no record has come yet"; got != want {
+		t.Errorf("at the start: got %q, want %q", got, want)
+	}
+	if err := k.load(t.Context(), &checkpoint{head: &progress{Epoch: 7}}); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := k.status(0, time.Time{}, time.Now()), "no new record has come since the stream resumed"; got != want {
+		t.Errorf("after a checkpoint: got %q, want %q", got, want)
+	}
+}

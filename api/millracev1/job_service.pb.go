@@ -1592,7 +1592,8 @@ func (x *ExplainJobRequest) GetRunning() bool {
 // ExplainJobResponse answers ExplainJob.
 type ExplainJobResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The plan, once made, with at most 100 of its fragments.
+	// The plan, once made, with at most 100 of its fragments. For a stream, the fragments only name
+	// the patterns and topics that it follows.
 	Plan *Plan `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
 	// How many fragments the plan has.
 	Fragments int64 `protobuf:"varint,2,opt,name=fragments,proto3" json:"fragments,omitempty"`

@@ -132,6 +132,8 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	switch {
 	case !read:
 		return
+	case len(plan.GetStages()) > 0 && plan.GetStages()[0].GetCut().GetSerial():
+		fmt.Fprintln(to, "source: a stream of", streamLine(plan, shown, fragments))
 	case len(shown) > 0 && shown[0].GetPath() == "":
 		fmt.Fprintln(to, "source: inline records")
 	case plan.GetTable() != nil:
@@ -140,6 +142,20 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
 	}
 	writeColumns(to, plan.GetColumns())
+}
+
+// streamLine returns a stream's format and the names of its inputs.
+func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
+	line, before := api.ShortName(plan.GetFormat()), " from "
+	for _, input := range shown {
+		if input.GetName() != "" {
+			line, before = line+before+plain(input.GetName()), ", "
+		}
+	}
+	if more := inputs - int64(len(shown)); more > 0 {
+		line += fmt.Sprintf(", and %d more", more)
+	}
+	return line
 }
 
 // maxColumns is how many columns are told.
@@ -210,6 +226,9 @@ func called(name string) string {
 
 // cutLine says how the source is cut.
 func cutLine(cut *pb.Cut) string {
+	if cut.GetSerial() {
+		return "continuously, on one worker"
+	}
 	var line string
 	switch cut.GetRule() {
 	case pb.CutRule_CUT_RULE_ONE:
@@ -244,6 +263,16 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 			each = "batch"
 		}
 		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, plain(p.Python.GetFunction()), each)
+	case *pb.Step_Stream:
+		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
+			writeStep(to, what, s)
+		}
+		if combine := p.Stream.GetCombine(); combine != nil {
+			writeStep(to, "merges its state with", combine)
+		}
+		for _, s := range p.Stream.GetMerge() {
+			writeStep(to, "makes results with", s)
+		}
 	case *pb.Step_Repeat:
 		fmt.Fprintf(to, "  %s: repeat stages %d to %d, with stage %d in place of stage %d\n", what,
 			p.Repeat.GetFirst(), p.Repeat.GetLast(), p.Repeat.GetAfter(), p.Repeat.GetBefore())

@@ -24,6 +24,22 @@ stage 2: collects all outputs of the previous stage in one batch
     merge
 result: in the last stage's format
 `},
+		"a stream": {`fragments: 3 plan {
+			fragments {name: "data/app.jsonl"} fragments {name: "topic orders"} format: FORMAT_JSON
+			stages {cut {rule: CUT_RULE_RECORDS size: 1 serial: true} steps {stream {
+				rows {sql {query: "rows"}} partial {sql {query: "partial"}} combine {sql {query: "combine"}} merge {sql {query: "merge"}}}}}}`, `
+source: a stream of json from data/app.jsonl, topic orders, and 1 more
+stage 1: reads the source, continuously, on one worker
+  step: sql
+    rows
+  step: sql
+    partial
+  merges its state with: sql
+    combine
+  makes results with: sql
+    merge
+result: in the last stage's format
+`},
 		"a graph": {`fragments: 203 plan {
 			fragments {path: "/a" size_bytes: 10} fragments {path: "/b" size_bytes: 20} format: FORMAT_LINES
 			table {name: "users"} scans {count: 1} scans {first: 1 count: 2} scans {first: 3 count: 200}

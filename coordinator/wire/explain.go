@@ -21,11 +21,30 @@ func Explained(v why.Job, waits []why.Reason) *pb.ExplainJobResponse {
 	if v.Plan != nil {
 		m.Fragments = int64(v.Fragments)
 		m.Plan = shown(v.Plan)
+		if stages := v.Plan.Stages; len(stages) > 0 && stages[0].Cut.GetSerial() { // its only fragment stands for the checkpoints
+			inputs := followed(Spec(v.Spec).GetSource())
+			m.Fragments, m.Plan.Fragments, m.Cutting = int64(len(inputs)), inputs[:min(len(inputs), MaxShown)], nil
+		}
 	}
 	for _, w := range waits {
 		m.Waiting = append(m.Waiting, sentence(w.String()))
 	}
 	return m
+}
+
+// followed returns a fragment with only a name for each input of a stream. A shortened spec has no
+// source, and gives none.
+func followed(s *pb.Source) (inputs []*pb.Fragment) {
+	for _, pattern := range s.GetFiles() {
+		inputs = append(inputs, &pb.Fragment{Name: pattern})
+	}
+	for _, topic := range s.GetKafka().GetTopics() {
+		inputs = append(inputs, &pb.Fragment{Name: "topic " + topic})
+	}
+	if s.GetStdin() {
+		inputs = append(inputs, &pb.Fragment{Name: "standard input"})
+	}
+	return inputs
 }
 
 // Running describes a job's leased batches. It leaves out the names of files in a file list.

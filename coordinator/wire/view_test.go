@@ -89,3 +89,15 @@ func TestResultRetention(t *testing.T) {
 		}
 	}
 }
+
+func TestAStreamIsExplainedByItsInputs(t *testing.T) {
+	source := &pb.Source{Files: []string{"data/*.json"}, Kafka: &pb.Kafka{Topics: []string{"orders"}}}
+	m := Explained(view(func(j *state.Job) {
+		j.Spec = plan.Marshal(&pb.JobSpec{Source: source})
+		j.Plan = &pb.Plan{Fragments: []*pb.Fragment{{}}, Stages: []*pb.StagePlan{{Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Serial: true}}}}
+	}), nil)
+	inputs := m.GetPlan().GetFragments()
+	if len(inputs) != 2 || inputs[0].GetName() != "data/*.json" || inputs[1].GetName() != "topic orders" || m.GetFragments() != 2 || len(m.GetCutting()) > 0 {
+		t.Errorf("got %v, want the pattern, the topic, and no batch size", m)
+	}
+}

@@ -180,7 +180,7 @@ sink: {format: csv, files: {folder: out, every: 1s}}
 	if len(lines) != 100 || lines[0] != "00:00:00,60" || lines[99] != "01:39:00,60" || len(slices.Compact(lines)) != 100 {
 		t.Errorf("%d windows: %q", len(lines), lines)
 	}
-	w.fails(c.run("update", next.stdout[:5]+"-99", "--follow", "--sql", "SELECT 1", "log.json"), "there is no job")
+	w.fails(c.run("update", next.stdout[:5]+"-99", "new.yaml"), "there is no job")
 }
 
 // A worker without --allow-connect opens no connection for a job, not even to plan it.

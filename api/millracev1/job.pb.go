@@ -1755,7 +1755,7 @@ type FileSink struct {
 	Single bool `protobuf:"varint,3,opt,name=single,proto3" json:"single,omitempty"`
 	// Write one file per input file, with a name such as `{stem}.txt`.
 	Name string `protobuf:"bytes,4,opt,name=name,proto3" json:"name,omitempty"`
-	// How often a stream finishes a file; 1s to 10m. Default: 1m.
+	// How often a stream finishes a file; 1s to 10m. Default: 20s.
 	Every *durationpb.Duration `protobuf:"bytes,5,opt,name=every,proto3" json:"every,omitempty"`
 	// Write one file for each value of these columns, in folders such as `country=AT/year=2026`.
 	PartitionBy   []string `protobuf:"bytes,6,rep,name=partition_by,json=partitionBy,proto3" json:"partition_by,omitempty"`

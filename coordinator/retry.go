@@ -44,8 +44,7 @@ func (s *jobService) RetryJob(ctx context.Context, r *pb.RetryJobRequest) (*pb.R
 // cleanedUp returns a channel that closes when the cleanup after a job's end is complete, or nil if
 // it is. A retry must wait for that, or the cleanup would delete its outputs.
 func (l *leader) cleanedUp(id plan.JobID) <-chan struct{} {
-	ended := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
-	if l.dispatcher.Pending(ended) { // the cleanup starts before the caller's answer leaves
+	if l.dispatcher.Ending(id) { // the cleanup starts before the caller's answer leaves
 		now := make(chan struct{})
 		close(now)
 		return now

@@ -190,6 +190,9 @@ func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
 	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty { // a late request must not outlast the faults
 		e = ledger.WorkersCordoned{Workers: cordon.Workers}
 	}
+	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
+		return // the coordinator holds a retry until the job's cleanup is done; here the client repeats it
+	}
 	a := c.leader.dispatcher.Step(e)
 	if a == nil {
 		c.w.checker.fail("%s does not answer %s", c.name, printable{e})

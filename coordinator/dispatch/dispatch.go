@@ -114,8 +114,10 @@ func (d *Dispatcher) Reached(mark consensus.Number) {
 	}
 }
 
-// Pending reports whether a matching promise still waits for the log.
-func (d *Dispatcher) Pending(match func(ledger.Order) bool) bool {
+// Ending reports whether a job's end, and so its cleanup, still waits for the log. The shell must not
+// retry the job then, because the cleanup would delete the retry's outputs.
+func (d *Dispatcher) Ending(id plan.JobID) bool {
+	match := func(o ledger.Order) bool { e, ok := o.(ledger.JobEnded); return ok && e.Job == id }
 	return slices.ContainsFunc(d.promised, match) ||
 		slices.ContainsFunc(d.waiting, func(b batch) bool { return slices.ContainsFunc(b.promised, match) })
 }

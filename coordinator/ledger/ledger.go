@@ -149,6 +149,12 @@ func (l *Ledger) begin(at plan.Time, seed uint64) {
 	l.seed = seed
 }
 
+// catchingUp reports whether the leader was just suspended, so that the workers' progress and
+// outcomes may still be unread.
+func (l *Ledger) catchingUp() bool {
+	return l.resumedAt > 0 && l.now < l.resumedAt.Add(l.cfg.Fleet.Lease)
+}
+
 // record applies a fact, and adds it to the decision for the log.
 func (l *Ledger) record(f state.Fact) {
 	if err := l.state.Apply(f); err != nil {

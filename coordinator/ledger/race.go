@@ -44,9 +44,11 @@ func (l *Ledger) race() {
 			l.fleet.MoveToBack(w)
 		}
 	}
-	for _, j := range jobs {
-		l.splitSilent(j)
-		l.cancelSuperseded(j)
+	if !l.catchingUp() {
+		for _, j := range jobs {
+			l.splitSilent(j)
+			l.cancelSuperseded(j)
+		}
 	}
 	l.match()
 }
@@ -206,7 +208,7 @@ func (l *Ledger) progress(x *lease, p *pb.Progress) {
 	}
 	t := x.task
 	patience, still := l.stuckAfter(t), l.now.Sub(x.progressAt)
-	if patience > 0 && still > patience && !x.duplicate && t.work.job.Settings.Limits.GetBatchTimeout().AsDuration() == 0 {
+	if patience > 0 && still > patience && !l.catchingUp() && !x.duplicate && t.work.job.Settings.Limits.GetBatchTimeout().AsDuration() == 0 {
 		reason := fmt.Sprintf("the batch has read nothing for %v", why.Shown(still))
 		if usual := t.slowDuration(); usual > 0 {
 			reason += fmt.Sprintf(", while batches of its size take %v", why.Shown(usual))

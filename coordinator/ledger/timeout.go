@@ -36,8 +36,8 @@ func (l *Ledger) timeout(t *task) time.Duration {
 // endOverdue ends the leases that a worker should have stopped itself. The ledger knows only
 // roughly when an attempt began, so it allows twice the limit and the time of a lease.
 func (l *Ledger) endOverdue(w *workers.Worker) {
-	if l.now < l.resumedAt.Add(l.cfg.Fleet.Lease) {
-		return // the leader was suspended, and the outcomes may still be unread
+	if l.catchingUp() {
+		return
 	}
 	overdue := func(x *lease) bool {
 		return x.running && x.limit > 0 && l.now > x.began.Add(x.limit).Add(x.limit).Add(l.cfg.Fleet.Lease)

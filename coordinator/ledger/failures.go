@@ -223,9 +223,8 @@ func (k *work) othersSucceed(w *workers.Worker) bool {
 // recallWaiting asks a worker to return all leases that it has not started.
 func (l *Ledger) recallWaiting(w *workers.Worker, reason string) {
 	for _, x := range l.loads[w].leases {
-		if !x.started && !x.recalled && w.Attached {
-			x.recalled = true
-			l.order(Revoke{w.Worker, w.Session, x.fence, true, reason})
+		if l.mayRecall(x) && w.Attached {
+			l.recallLease(x, reason)
 		}
 	}
 }

@@ -502,10 +502,18 @@ func (l *Ledger) recall() {
 func (l *Ledger) recallFor(w, from *workers.Worker) bool {
 	list := l.loads[from].leases
 	x := list[len(list)-1]
-	if x.started || x.recalled || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
+	if !l.mayRecall(x) || l.now.Sub(x.granted) < l.cfg.RecallAfter || l.fit(x.task, w).Kind != why.Nothing {
 		return false
 	}
-	x.recalled = true
-	l.order(Revoke{from.Worker, from.Session, x.fence, true, "another worker is idle"})
+	l.recallLease(x, "another worker is idle")
 	return true
+}
+
+func (l *Ledger) mayRecall(x *lease) bool { return !x.started && l.now >= x.recallAt }
+
+// recallLease asks a worker to return a lease unless it has started. The request may be repeated
+// later, because it is lost if the session breaks, or if the grant still waits for the log.
+func (l *Ledger) recallLease(x *lease, reason string) {
+	x.recallAt = l.now.Add(l.cfg.Fleet.Lease)
+	l.order(Revoke{x.worker.Worker, x.worker.Session, x.fence, true, reason})
 }

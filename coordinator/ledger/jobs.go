@@ -125,8 +125,8 @@ type lease struct {
 	duplicate  bool          // other tasks also process its range
 	read       *pb.Progress  // the last reported progress, or nil
 	progressAt plan.Time     // when read last changed
-	recalled   bool
-	readopted  bool // it had ended in this term, so its failure is counted already
+	recallAt   plan.Time     // when it may next be recalled
+	readopted  bool          // it had ended in this term, so its failure is counted already
 }
 
 // startJob makes a job live: a new one, a retried one, or one that a new leader finds.

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
@@ -244,8 +245,11 @@ func (l *Ledger) stuckAfter(t *task) time.Duration {
 }
 
 // blocksOthers reports whether a batch needs a limit even if its duration is unknown: it has a whole
-// worker, or suspects wait for it and it can't be halved.
-func (t *task) blocksOthers() bool { return t.alone || t.indivisible && t.work.suspects }
+// worker, or parked batches wait for it and it can't be halved.
+func (t *task) blocksOthers() bool {
+	parked := func(x cut.Span[*task]) bool { return x.Value.parked }
+	return t.alone || t.indivisible && slices.ContainsFunc(t.work.tasks.List, parked)
+}
 
 // stuckTimes is the multiple of its slow duration after which a batch is stuck.
 const stuckTimes = 10

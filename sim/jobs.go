@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"encoding/binary"
 	"fmt"
 	"slices"
@@ -120,7 +121,7 @@ func (w *world) drawJob(n int) *jobDef {
 		w.makeGraph(d)
 	}
 	isolated := w.params.isolatesHangs && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
-	if !isolated && slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == hangs }) {
+	if !isolated && d.hangs() {
 		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
 	} else if isolated {
 		d.settings.Limits.MaxConcurrency = 0
@@ -132,9 +133,17 @@ func (w *world) drawJob(n int) *jobDef {
 		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
 	}
 	w.makeLarge(d)
+	if s := d.settings; d.hangs() && d.runsOnce() && s.MaxBad.GetRecords() == 0 && s.MaxBad.GetShare() == 0 {
+		s.Limits.BatchTimeout = cmp.Or(s.Limits.BatchTimeout, plan.Limit(20*time.Second)) // splitting its first batch would start the program twice
+	}
 	d.addMisfit()
 	d.count()
 	return d
+}
+
+// hangs reports whether one of the job's records hangs.
+func (d *jobDef) hangs() bool {
+	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == hangs })
 }
 
 // makeHang gives a job one record that hangs, in input that may be cut anywhere. Half of these jobs

@@ -165,11 +165,16 @@ func (l *Ledger) chooseNew(k *work, w *workers.Worker) (t *task, busy bool) {
 	return l.addTask(k, next.from, next.to), false
 }
 
+// spreads reports whether a batch covers its stage, and is large enough to use several slots.
+func (l *Ledger) spreads(t *task) bool {
+	return t.lone() && (t.work.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes)
+}
+
 // grant leases a batch to a worker. Every new lease starts here; adopt takes over existing leases.
 func (l *Ledger) grant(t *task, w *workers.Worker) {
 	l.lastLease++
 	k, slots := t.work, 1
-	if t.wantsAll() || t.lone() && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) && (k.partitioned() || l.bytesOf(t) >= l.cfg.LoneBytes) {
+	if t.wantsAll() || l.spreads(t) && !t.preempted && (!t.runsOnce() || l.cfg.LoneWorker) {
 		slots = w.Free()
 		if u := k.job.user; u.quota > 0 && !t.wantsAll() {
 			slots = min(slots, u.quota-u.slots)

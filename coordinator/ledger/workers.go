@@ -91,6 +91,7 @@ func (l *Ledger) adopt(w *workers.Worker, h *pb.HeldLease) bool {
 	if t.kind != h.Kind {
 		t.processFailures, t.kind = max(t.spent, t.processFailures), h.Kind
 	}
+	t.alone = t.alone || h.Slots > 1 && !l.spreads(t) // the log doesn't say which batches need a whole worker
 	x := l.assign(t, w, fence, int(min(max(h.Slots, 1), uint32(w.Slots))))
 	x.started, x.progressAt, x.readopted = h.Started, l.now, fence.Term == l.term
 	return true

@@ -145,7 +145,8 @@ func (b *checker) checkIdle(l *leader, workers []why.Worker) {
 			continue
 		}
 		reasons := l.ledger.Explain(j.ID)
-		if len(reasons) == 0 {
+		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
+		if len(reasons) == 0 && !streams {
 			b.fail("job %d waits without a reason%s", j.ID, details)
 		}
 		unfit, all := 0, 0

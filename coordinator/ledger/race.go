@@ -248,7 +248,7 @@ func (l *Ledger) stuckAfter(t *task) time.Duration {
 // worker, or parked batches wait for it and it can't be halved.
 func (t *task) blocksOthers() bool {
 	parked := func(x cut.Span[*task]) bool { return x.Value.parked }
-	return t.alone || t.indivisible && slices.ContainsFunc(t.work.tasks.List, parked)
+	return t.alone || t.indivisible && t.work.parked && slices.ContainsFunc(t.work.tasks.List, parked)
 }
 
 // stuckTimes is the multiple of its slow duration after which a batch is stuck.

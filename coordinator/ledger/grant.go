@@ -185,6 +185,9 @@ func (l *Ledger) grant(t *task, w *workers.Worker) {
 		k.breaker.began, k.breaker.origin = l.now, t.origin()
 		l.scheduleJob(k.job, l.now.Add(l.cfg.Stuck), l.jobDue)
 	}
+	if j := k.job; j.Settings.Replaces != 0 && j.Checkpoint() == nil {
+		k.basis = l.state.Facts // the lease depends on the replaced job's plan or latest checkpoint
+	}
 	w.Credit--
 	x := l.assign(t, w, plan.Fence{Log: l.log, Term: l.term, Lease: l.lastLease, Basis: k.basis}, slots)
 	g := Grant{Worker: w.Worker, Session: w.Session, Lease: l.describe(x)}

@@ -32,6 +32,7 @@ type harness struct {
 	cfg     ledger.Config
 	l       *ledger.Ledger
 	replica *state.State // reads the log
+	logged  []byte       // the log's state at a stall, or nil
 	term    plan.Term
 	at      plan.Time
 	seed    uint64
@@ -140,7 +141,15 @@ func (h *harness) run(line string) []string {
 		h.configure(a)
 	case "wakes":
 		h.wakes = true
+	case "stall": // the next restart loses all facts from here on
+		h.logged = h.replica.Snapshot()
 	case "restart": // a failover: a new leader starts from the log
+		if h.logged != nil {
+			if h.replica, err = state.Restore(h.logged); err != nil {
+				h.t.Fatal(err)
+			}
+			h.logged = nil
+		}
 		h.begin(h.replica)
 	case "dead": // the worker's session broke, and its port is closed
 		w, s := h.worker(a)
@@ -348,6 +357,7 @@ func (h *harness) submitted(a args) ledger.Event {
 				RetryBudget: uint64(a.num("budget")), MaxConcurrency: uint32(a.num("limit")),
 			},
 			Stream: a.has("stream"), Restartable: a.has("sql"), Rereads: a.has("rereads"),
+			Replaces: uint64(a.num("replaces")), Writer: uint64(a.num("replaces")),
 		},
 	}
 }

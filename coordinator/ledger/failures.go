@@ -144,6 +144,8 @@ func (t *task) remember(e attemptError, now plan.Time) {
 			e.failure, e.attempt = t.lastErr.failure, t.lastErr.attempt // the earlier error names the record
 		}
 		t.lastErr = e
+	} else if row.spends && failures[t.lastErr.class].fallback == failJob { // the earlier error describes only its worker
+		t.lastErr = e
 	}
 	t.timedOut = t.timedOut || e.class == plan.ClassKilledTime
 	t.firstFailure = cmp.Or(t.firstFailure, now)

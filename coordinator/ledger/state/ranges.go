@@ -300,7 +300,8 @@ func (j *Job) rangeFailed(f *facts.RangeFailed) error {
 			known.Reported = append(slices.Clip(known.Reported), plan.FenceOf(f.Fence))
 		}
 	}
-	if known.Detail == nil {
+	lacking := known.Class == plan.ClassInputGone || known.Class == plan.ClassUnable // it describes one worker, not the batch
+	if known.Detail == nil || lacking && f.Spends {
 		known.Class, known.Detail = f.Class, f.Detail
 	}
 	g.Failed.Put(from, to, known)

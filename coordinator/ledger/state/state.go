@@ -174,7 +174,7 @@ type Failure struct {
 	Spent    uint32       // attempts
 	Reported []plan.Fence `msgpack:",alias:Told"` // the spent attempts that workers reported
 	Class    plan.Class
-	Detail   *pb.Failure // the first error that had any detail
+	Detail   *pb.Failure // the first error that had any detail; a spent attempt replaces a missing input or program
 }
 
 // Complete reports whether every position is done.

@@ -262,12 +262,17 @@ func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
 }
 
 // checkOutage checks a good record that is set aside. If no batch succeeded while it failed, the
-// cause may be an outage, so the next success must give it another attempt.
+// cause may be an outage, so the next success must give it another attempt. A success after the
+// start of the lease that sets it aside is too late: a LIMIT's later batches wait for that lease.
 func (b *checker) checkOutage(r plan.Range) {
 	runs, delay := b.validRuns(r.Job), b.w.params.latency // the leader learns of an outcome up to delay later
-	first, last := b.w.now, moment(0)
+	first, last, aside := b.w.now, moment(0), moment(0)
 	for _, x := range runs {
-		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From || x.kind == plan.KindSetAside {
+		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
+			continue
+		}
+		if x.kind == plan.KindSetAside {
+			aside = max(aside, x.began)
 			continue
 		}
 		if last = max(last, cmp.Or(x.ended, b.w.now)); x.class == plan.ClassRetryable {
@@ -281,7 +286,7 @@ func (b *checker) checkOutage(r plan.Range) {
 			return x.Stage == r.Stage && x.kind == plan.KindProcess && plan.Succeeded(x.class) && from <= x.ended && x.ended <= to
 		})
 	}
-	if !succeeded(first-delay, last+delay) && succeeded(last+delay, b.w.now) {
+	if !succeeded(first-delay, last+delay) && succeeded(last+delay, aside) {
 		b.fail("%v failed only during an outage, and is set aside without another attempt", r)
 	}
 }

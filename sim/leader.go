@@ -87,7 +87,7 @@ func (l *leader) wakeAt(at plan.Time) {
 		return
 	}
 	wakes := l.wakes
-	l.later(time.Duration(at-l.clock())+l.w.between(0, time.Millisecond), func() {
+	l.later(time.Duration(at-l.clock())+l.w.between(0, timerLag), func() {
 		if l.leader == l && l.wakes == wakes {
 			l.step(ledger.Ticked{})
 		}

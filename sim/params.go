@@ -89,7 +89,7 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	s.MaxFiles, s.Exchange = w.pick(2, 20), int64(w.pick(20, 500))
 	c.MaxInline = one(w, []int{100, 10_000, c.MaxInline})
 	c.Grace = w.between(c.Fleet.Lease/2, 2*c.Fleet.Lease)
-	c.StandStill = w.between(0, 3*time.Second)
+	c.StandStill = max(w.between(0, 3*time.Second), timerLag) // or a late timer would count as a suspension
 	c.BackoffMax = w.between(time.Second, 4*time.Second)
 	c.Stuck, c.StuckPart = w.between(2*time.Second, 20*time.Second), w.between(100*time.Millisecond, 2*time.Second)
 	c.Race, c.Alike, c.BreakerMax = one(w, []float64{0, 1, 1.5, 3}), w.pick(2, 8), w.between(c.BackoffMax, 10*time.Second)
@@ -113,6 +113,9 @@ func (w *world) drawConfig(recordWidth int64) ledger.Config {
 	}
 	return c
 }
+
+// timerLag is the longest delay of a running leader's timer.
+const timerLag = time.Millisecond
 
 // skew is the largest difference between clocks.
 const skew = 3 * time.Second

@@ -51,7 +51,9 @@ type jobModel struct {
 	before     []stageModel // the stages before a retry of dead letters
 	planBefore *pb.Plan
 	restarted  bool
-	overlong   bool // when it ended, its current stage read more than MaxOutputs outputs
+	expires    plan.Time // the end of its keep time
+	removed    bool      // its client has asked to remove it
+	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
 }
 
 // grant is a lease that a leader has sent.
@@ -155,6 +157,9 @@ func (b *checker) checkLeaderState(c *coordinator) {
 func (b *checker) checkFact(f state.Fact) {
 	b.w.note(reflect.TypeOf(f).Elem().Name())
 	id := jobOf(f)
+	if job := b.durable.Job(id); job != nil && job.Phase.Over() {
+		b.jobs[id].expires = job.Ended.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
+	}
 	switch f := f.(type) {
 	case *facts.WorkerJoined:
 		b.workers[plan.WorkerID(f.Worker)] = true
@@ -189,6 +194,10 @@ func (b *checker) checkFact(f state.Fact) {
 			j.stages, j.plan = j.before, j.planBefore
 		}
 		b.checkEnd(id)
+	case *facts.JobForgotten:
+		if j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; !pruned && !j.removed && plan.Time(f.At) < j.expires {
+			b.fail("job %d is forgotten before its keep time is over", id)
+		}
 	}
 }
 

@@ -212,6 +212,7 @@ func (c *client) finish() {
 		}
 		c.request(e, func(ledger.Answer) { c.pending = false })
 	case c.w.chance(0.2):
+		c.w.checker.jobs[c.id].removed = true
 		c.request(ledger.JobRemoved{Job: c.id}, func(ledger.Answer) { c.over = true })
 	case c.w.chance(0.3):
 		c.resubmitted = true

@@ -24,24 +24,24 @@ long: ## Run all tests, with fleets, servers (scripts/servers) and large sizes.
 	LONG_TESTS=1 go test -timeout 30m ./...
 
 # The tests of cmd/millrace only start programs that are built without the detector.
-# combos/tpc runs the same code as combos. The other packages in NO_RACE start no goroutines.
-NO_RACE = cmd/millrace|combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|worker/processor/sql/derive
+# internal/tests/combos/tpc runs the same code as combos. The other packages in NO_RACE start no goroutines.
+NO_RACE = cmd/millrace|internal/tests/combos/tpc|sim|coordinator/ledger.*|coordinator/log/consensus|worker/session|internal/engine/planner/derive
 race: ## Run the tests with the race detector.
 	LONG_TESTS=1 go test -race -short -timeout 30m $$(go list ./... | grep -Ev '/($(NO_RACE))$$')
 
 sim: ## Run the simulation over SEEDS seeds.
-	go test ./sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
+	go test ./internal/tests/sim -run TestSeeds -seeds=$(SEEDS) -timeout 0
 	go test ./coordinator/log/consensus -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
 combos: ## Compare SEEDS random jobs with DuckDB.
-	GOGC=400 go test ./combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
+	GOGC=400 go test ./internal/tests/combos -run TestSeeds -seeds=$(SEEDS) -timeout 0
 
 tpc: ## Compare the queries of TPC-H, TPC-DS and ClickBench's shapes with DuckDB.
-	GOGC=400 go test ./combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
+	GOGC=400 go test ./internal/tests/combos/tpc -all -every-way -v -timeout 0 | awk '!/^ *(=== |--- PASS)/; /^FAIL/ {failed = 1} END {exit failed}'
 
 large: ## Compare jobs over 100 MB with DuckDB, and over 40 MB with the race detector.
-	go test ./combos -run TestLarge -large=100
-	go test -race ./combos -run TestLarge -large=40
+	go test ./internal/tests/combos -run TestLarge -large=100
+	go test -race ./internal/tests/combos -run TestLarge -large=40
 
 fuzz: ## Run every fuzz target for a while (FUZZTIME=20s).
 	scripts/fuzz
@@ -61,12 +61,12 @@ generate: ## Generate code from the contract.
 	$(TOOL) buf generate
 	go generate ./api/...
 
-# Only the packages that depend on worker/duckdb differ without cgo.
+# Only the packages that depend on internal/engine/duckdb differ without cgo.
 nocgo: export CGO_ENABLED = 0
 nocgo: ## Test the build without cgo, which has everything but SQL.
 	go vet ./...
-	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... | \
-		sed -n 's|\.test \[.*/worker/duckdb.*||p')
+	LONG_TESTS=1 go test -short $$(go list -test -f '{{.ImportPath}} {{.Deps}}' ./cmd/... ./worker/... ./internal/cli/... ./internal/embedded ./internal/engine/... | \
+		sed -n 's|\.test \[.*/engine/duckdb.*||p')
 
 # Without inlining and debug information, compiling takes half the time.
 macos: ## Compile for macOS, without cgo.

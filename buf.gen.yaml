@@ -1,10 +1,10 @@
 version: v2
 plugins:
   - local: [go, tool, -modfile=scripts/tools/go.mod, protoc-gen-go]
-    out: api
+    out: .
     opt:
-      - module=github.com/millrace/millrace/api
+      - module=github.com/millrace/millrace
   - local: [go, tool, -modfile=scripts/tools/go.mod, protoc-gen-go-grpc]
-    out: api
+    out: .
     opt:
-      - module=github.com/millrace/millrace/api
+      - module=github.com/millrace/millrace

@@ -55,7 +55,7 @@ func TestPurePackagesTouchNothing(t *testing.T) {
 		"context", "sync", "sync/atomic", "net", "os", "log", "log/slog",
 		"math/rand", "math/rand/v2", "crypto/rand", "io/fs", "syscall",
 	}
-	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/log/consensus", "worker/session", "worker/stream/clock", "worker/stream/pace"}
+	pure := []string{"coordinator/dispatch", "coordinator/ledger", "coordinator/log/consensus", "worker/session", "internal/engine/stream/clock", "internal/engine/stream/pace"}
 	seen := 0
 	for _, p := range list(t) {
 		if !slices.Contains(pure, p.ImportPath) {
@@ -111,34 +111,41 @@ func TestCoordinatorLinksNoDataPlane(t *testing.T) {
 // Dependencies point one way: cmd to coordinator and worker, both to store,
 // gossip, telemetry, identity and api.
 func TestImportDirections(t *testing.T) {
+	const commands, engine, tests = "internal/cli", "internal/engine", "internal/tests"
+	const gossip, identity, store, telemetry = "internal/gossip", "internal/identity", "internal/store", "internal/telemetry"
 	never := map[string][]string{
-		"coordinator": {"worker", "cmd", "sim"},
-		"worker":      {"coordinator", "cmd", "sim"},
-		"telemetry":   {"coordinator", "worker", "gossip", "store", "cmd", "sim"},
-		"connlimit":   {"coordinator", "worker", "gossip", "identity", "store", "cmd", "sim"},
-		"api":         {"coordinator", "worker", "gossip", "identity", "telemetry", "cmd", "sim"},
-		"gossip":      {"coordinator", "worker", "identity", "cmd", "sim"},
-		"identity":    {"coordinator", "worker", "gossip", "cmd", "sim"},
-		"store":       {"coordinator", "worker", "gossip", "identity", "cmd", "sim"},
+		"coordinator":        {"worker", engine},
+		"worker":             {"coordinator"},
+		engine:               {"coordinator", "worker"},
+		telemetry:            {"coordinator", "worker", engine, gossip, store},
+		"internal/connlimit": {"coordinator", "worker", engine, gossip, identity, store},
+		"api":                {"coordinator", "worker", engine, gossip, identity, telemetry},
+		gossip:               {"coordinator", "worker", engine, identity},
+		identity:             {"coordinator", "worker", engine, gossip},
+		store:                {"coordinator", "worker", engine, gossip, identity},
 	}
 	for _, p := range list(t) {
-		root, _, _ := strings.Cut(p.ImportPath, "/")
-		for _, dep := range p.Deps {
-			depRoot, _, _ := strings.Cut(strings.TrimPrefix(dep, module), "/")
-			if strings.HasPrefix(dep, module) && slices.Contains(never[root], depRoot) {
-				t.Errorf("%s imports %s", p.ImportPath, dep)
+		for root, banned := range never {
+			for _, dep := range p.Deps {
+				inside := func(folder string) bool { return within(dep, module+folder) }
+				if within(p.ImportPath, root) && (slices.ContainsFunc(banned, inside) || inside(commands) || inside(tests+"/sim")) {
+					t.Errorf("%s imports %s", p.ImportPath, dep)
+				}
 			}
 		}
 	}
 }
 
+// within reports whether path is folder, or lies below it.
+func within(path, folder string) bool { return strings.HasPrefix(path+"/", folder+"/") }
+
 // The text reader can be used and tested alone.
 func TestReaderImportsNothingOfMillrace(t *testing.T) {
 	pkgs := list(t)
-	reader := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "worker/reader" })]
+	reader := pkgs[slices.IndexFunc(pkgs, func(p pkg) bool { return p.ImportPath == "internal/engine/reader" })]
 	for _, dep := range reader.Deps {
 		if strings.HasPrefix(dep, module) {
-			t.Errorf("worker/reader imports %s", dep)
+			t.Errorf("internal/engine/reader imports %s", dep)
 		}
 	}
 }
@@ -166,11 +173,13 @@ func TestNoTestSleeps(t *testing.T) {
 func TestFilesOfJobsAreOpenedThroughRoots(t *testing.T) {
 	opens := []string{"Open", "Openat", "OpenFile", "OpenRoot", "OpenInRoot", "DirFS", "ReadFile", "ReadDir", "Create", "WriteFile"}
 	exempt := []string{ // these open only the worker's own files
-		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "exchange/sorted/run.go",
-		"processor/command/box/group.go", "processor/command/process_linux.go", "source/copy.go",
+		"roots/", "server/", "temp/", "uploads/", "agent/follow.go", "agent/private.go", "processors/function/sorted/run.go",
+		"processors/command/box/group.go", "processors/command/process_linux.go", "source/copy.go",
 	}
-	for _, path := range goFiles(t, "worker", func(name string) bool { return !strings.HasSuffix(name, "_test.go") }) {
-		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(path, "worker/"+start) }) {
+	shipped := func(name string) bool { return !strings.HasSuffix(name, "_test.go") }
+	for _, path := range append(goFiles(t, "worker", shipped), goFiles(t, "internal/engine", shipped)...) {
+		name := strings.TrimPrefix(strings.TrimPrefix(path, "worker/"), "internal/engine/")
+		if slices.ContainsFunc(exempt, func(start string) bool { return strings.HasPrefix(name, start) }) {
 			continue
 		}
 		inspect(t, path, func(n ast.Node) {

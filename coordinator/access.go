@@ -6,10 +6,10 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/api"
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/identity"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // Access says what a client may do with other users' jobs. It applies only with certificates.

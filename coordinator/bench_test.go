@@ -6,7 +6,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // BenchmarkLeases grants empty batches to one worker over an in-memory connection. The worker

@@ -12,7 +12,7 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // leadership is the service name for health checks that only the leader reports as serving.

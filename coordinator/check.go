@@ -12,9 +12,9 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/store/overflow"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
 )
 
 // Check verifies the log, its snapshots, and that every object that a job needs exists and has its

@@ -13,8 +13,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator/ledger"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // Config holds a coordinator's settings. A zero field takes the default that its comment names.

@@ -24,9 +24,9 @@ import (
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/raw"
-	"github.com/millrace/millrace/store/filelist"
-	"github.com/millrace/millrace/store/overflow"
-	"github.com/millrace/millrace/store/remote"
+	"github.com/millrace/millrace/internal/store/filelist"
+	"github.com/millrace/millrace/internal/store/overflow"
+	"github.com/millrace/millrace/internal/store/remote"
 )
 
 // errStopped is the error for calls when the coordinator stops.

@@ -14,8 +14,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/store"
 )
 
 func peerAt(address string, term uint64, opinion gossip.Opinion) gossip.Member {

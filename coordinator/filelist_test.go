@@ -10,9 +10,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/filelist"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/filelist"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // attachListReader attaches a worker that reads file lists.

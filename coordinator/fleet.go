@@ -18,7 +18,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // Observe passes on gossip's view of a member. Call it for every change, in order. It may block.

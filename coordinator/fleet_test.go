@@ -14,7 +14,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // workers returns all workers by name.

@@ -17,8 +17,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // hostile is a worker that sends arbitrary messages: real leases with changed fields, and invented

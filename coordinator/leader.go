@@ -12,13 +12,13 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/connlimit"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/dispatch"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/connlimit"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // leader is the state of one term. Any goroutine may use the first group of fields, and the

@@ -13,8 +13,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // pollEvery is how often the store is checked for new log pages.

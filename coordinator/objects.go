@@ -7,9 +7,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/store/remote"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/remote"
 )
 
 // permitObject authorizes a call of StoreService. A client reads the objects of jobs that

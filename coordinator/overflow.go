@@ -9,8 +9,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/store/overflow"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
 )
 
 // storeSpec writes the large fields of a new job into the store. The job waits for them as for an

@@ -13,9 +13,9 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/overflow"
-	"github.com/millrace/millrace/store/storetest"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/overflow"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // attachOverflowReader attaches a worker that reads overflows.

@@ -13,7 +13,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // callsAtOnce is how many queued calls the owner serves before it sends the resulting messages.

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 func connRefusedError() error {

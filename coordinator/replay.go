@@ -6,13 +6,13 @@ import (
 	"iter"
 
 	"github.com/millrace/millrace/api"
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/admission"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/store/filelist"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/filelist"
 )
 
 // GetBatch returns the lease and the context of a batch, for millrace replay.

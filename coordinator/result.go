@@ -16,8 +16,8 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // A result is the outputs of a job's last stage, in source order. A kept result is read when the

@@ -18,7 +18,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
 	"github.com/millrace/millrace/coordinator/raw"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // result is the data and the error of one read.

@@ -9,7 +9,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // RetryJob continues a job that has ended.

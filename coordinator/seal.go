@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // sealBytes is the length of a seal: the first half of an HMAC-SHA256.

@@ -10,8 +10,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 func keysOf(keys ...string) func() [][]byte {

@@ -20,7 +20,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger/workers"
 	"github.com/millrace/millrace/coordinator/outbox"
 	"github.com/millrace/millrace/coordinator/wire"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // workerService implements the workers' sessions.

@@ -5,7 +5,7 @@ import (
 	"syscall"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 var errStoreFull = api.Errorf(api.Full, "there is no room for this job in the coordinator's store (--store): "+

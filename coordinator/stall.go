@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // A leader whose store fails can't learn from the log that a standby has taken over. So it

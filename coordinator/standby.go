@@ -9,8 +9,8 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // A standby watches the leader's health service, and takes over when that stops confirming the

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/metadata"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/telemetry"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // jobTrace is the span of a job, and the parent of its leases' spans. It lasts from the submission

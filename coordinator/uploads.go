@@ -17,9 +17,9 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/store/overflow"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
 )
 
 // progressEvery is how often an upload reports to the ledger that it is alive.

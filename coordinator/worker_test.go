@@ -11,7 +11,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // fakeWorker is a worker's end of a session, driven by a test. The coordinator's orders collect in

@@ -16,7 +16,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // Addresses of coordinators in the in-memory network.

@@ -52,7 +52,7 @@ package worker
 import (
 	"context"
 
-	"github.com/millrace/millrace/worker/processor/function"
+	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
 // Function is a named function, ready to be given to cli.Main or an agent. A

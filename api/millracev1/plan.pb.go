@@ -660,7 +660,7 @@ func (x *Plan) GetOriginal() []*StagePlan {
 }
 
 // FileList names the store object that holds a plan's fragments. The planning worker writes it, and
-// it is deleted when its job is forgotten. The Go package store/filelist defines its content.
+// it is deleted when its job is forgotten. The Go package internal/store/filelist defines its content.
 type FileList struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The object's name.

@@ -16,8 +16,8 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/millrace/millrace/scripts/longtest"
-	"github.com/millrace/millrace/store/storetest"
+	"github.com/millrace/millrace/internal/store/storetest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // cluster is a coordinator and workers on loopback, each a process.

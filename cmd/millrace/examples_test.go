@@ -18,7 +18,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // atRoot makes a world whose processes run in the repository, as its examples

@@ -24,7 +24,7 @@ import (
 	"time"
 
 	_ "github.com/millrace/millrace/cmd/cli" // a result is no longer good when the program has changed
-	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // The programs that the tests run, built once.

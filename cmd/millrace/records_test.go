@@ -7,7 +7,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // unsampled is how many good records stand before a bad one that no sample of the file

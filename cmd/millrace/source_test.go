@@ -12,7 +12,7 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 func TestSourcesThatAreNotThere(t *testing.T) {

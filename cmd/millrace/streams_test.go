@@ -18,7 +18,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/scripts/testservers"
+	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 var (

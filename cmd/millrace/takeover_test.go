@@ -12,7 +12,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/store/storetest"
+	"github.com/millrace/millrace/internal/store/storetest"
 )
 
 // These tests kill, stop and restart coordinators while a job runs, and see that it

@@ -7,7 +7,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // changing are the methods that are audited.

@@ -8,7 +8,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/flight"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // roles lists the roles that may call each method. It applies only with TLS.

@@ -5,12 +5,12 @@ import (
 	"strings"
 	"testing"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // script is a shell and a log. An event that is an order comes back as the decision's only order.

@@ -4,9 +4,9 @@ import (
 	"bytes"
 	"testing"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/log/consensus"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 func TestPiecesOfAnIncompleteFactAreDropped(t *testing.T) {

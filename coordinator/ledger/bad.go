@@ -5,11 +5,11 @@ import (
 	"slices"
 
 	"github.com/millrace/millrace/api"
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/why"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // A failed batch of the source is retried as two halves. One bad record among n is found with

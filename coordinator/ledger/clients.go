@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 func (l *Ledger) jobSubmitted(e JobSubmitted) *Answer {

@@ -1,10 +1,10 @@
 package ledger
 
 import (
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // Event is something that happened. [Ledger.Step] takes these types, by value. The ledger keeps the

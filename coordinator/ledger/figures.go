@@ -3,9 +3,9 @@ package ledger
 import (
 	"time"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // phases is the number of job phases.

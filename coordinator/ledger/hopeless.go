@@ -3,11 +3,11 @@ package ledger
 import (
 	"fmt"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // runnableChecks is how often a job is checked during WaitForWorker.

@@ -15,10 +15,10 @@ import (
 	"fmt"
 	"time"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // Ledger is a leader's state: the durable State and the volatile scheduling state.

@@ -5,8 +5,8 @@ import (
 	"strings"
 	"time"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // With --retries 0, a user's program is not started twice on the same batch. Every way to

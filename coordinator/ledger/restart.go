@@ -1,8 +1,8 @@
 package ledger
 
 import (
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // mayRestart reports whether an attempt at the task can make its job start again.

@@ -4,9 +4,9 @@ import (
 	"bytes"
 	"cmp"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // Small outputs are stored inline in facts, and neighbours are joined into a pile. A full pile is

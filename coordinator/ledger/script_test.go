@@ -12,13 +12,13 @@ import (
 
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/scripts/scripttest"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/tests/scripttest"
 )
 
 // TestScripts runs the scripts in testdata. A line has a time and an event.

@@ -1,9 +1,9 @@
 package ledger
 
 import (
-	facts "github.com/millrace/millrace/api/factsv1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // A job is created before its client uploads the first file, so every object in the store belongs

@@ -3,10 +3,10 @@ package ledger
 import (
 	"slices"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // workerAttached accepts a worker's session, with its leases and outcomes.

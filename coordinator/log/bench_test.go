@@ -10,7 +10,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // synced is a memory store with the latency of a local folder. Create also writes, syncs and links

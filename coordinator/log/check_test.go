@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // testLog is a log with two snapshots and later entries. Its methods damage it.

@@ -47,7 +47,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // Options are a coordinator's settings for the log.

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // node is an owner whose ledger is a list of facts.

@@ -6,7 +6,7 @@ import (
 	"fmt"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // Rename gives a log a new random name. A restored backup needs this before a coordinator uses it:

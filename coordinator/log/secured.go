@@ -7,7 +7,7 @@ import (
 	"strings"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/store"
 )
 
 const (

@@ -8,7 +8,7 @@ import (
 
 	"github.com/millrace/millrace/coordinator"
 	"github.com/millrace/millrace/coordinator/log"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // checkSecured rejects the store of a fleet with certificates if TLS is off. Otherwise a forgotten

@@ -13,8 +13,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // fullStore has room only for the log.

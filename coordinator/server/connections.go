@@ -8,9 +8,9 @@ import (
 	"google.golang.org/grpc/peer"
 	"google.golang.org/grpc/stats"
 
-	"github.com/millrace/millrace/connlimit"
 	"github.com/millrace/millrace/coordinator/admission"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/connlimit"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 const (

@@ -8,8 +8,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 const (

@@ -9,8 +9,8 @@ import (
 	"time"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // signingConfig returns the config of a coordinator that has the CA's key, and the CA's folder.

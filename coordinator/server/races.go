@@ -6,8 +6,8 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // The store elects the leader, so only one of two concurrent creates may succeed. One process can't

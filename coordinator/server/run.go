@@ -12,7 +12,7 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // errStopping is the cause when Run stops its parts.

@@ -22,10 +22,10 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/telemetry"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // Config holds the settings of a coordinator's process.

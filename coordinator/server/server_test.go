@@ -19,9 +19,9 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // testTimeout limits every wait in a test.

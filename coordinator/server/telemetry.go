@@ -10,8 +10,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/coordinator/log/consensus"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/telemetry"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 func newCalls() *grpcprometheus.ServerMetrics {

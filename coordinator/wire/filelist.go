@@ -3,9 +3,9 @@ package wire
 import (
 	"fmt"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // FileList returns a plan's file list without its layout. It is nil if there is no plan or no list.

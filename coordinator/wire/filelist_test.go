@@ -11,8 +11,8 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/filelist"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/filelist"
 )
 
 // randomPlans returns a random plan with inline fragments, and the same with a file list.

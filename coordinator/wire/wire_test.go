@@ -11,13 +11,13 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/millrace/millrace/api"
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/state"
 	"github.com/millrace/millrace/coordinator/ledger/why"
-	"github.com/millrace/millrace/store/output"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 func TestSettings(t *testing.T) {

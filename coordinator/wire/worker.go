@@ -17,7 +17,7 @@ import (
 	"github.com/millrace/millrace/coordinator/ledger"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
 	"github.com/millrace/millrace/coordinator/ledger/workers"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // Attached converts an attach into a ledger event. It changes the message's leases and outcomes.

@@ -7,7 +7,7 @@ import (
 	"testing"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/cmd/cli/embedded"
+	"github.com/millrace/millrace/internal/embedded"
 )
 
 // client leads to a coordinator with a worker in this process.

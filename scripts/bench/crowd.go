@@ -15,8 +15,8 @@ import (
 	"google.golang.org/grpc"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // quietTime is how long the good client is measured alone.

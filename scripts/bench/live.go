@@ -16,7 +16,7 @@ import (
 	"github.com/twmb/franz-go/pkg/kadm"
 	"github.com/twmb/franz-go/pkg/kgo"
 
-	"github.com/millrace/millrace/scripts/testservers"
+	"github.com/millrace/millrace/internal/tests/testservers"
 )
 
 // flow is a load on a topic, and what is made of it.

@@ -10,7 +10,7 @@ import (
 	"regexp"
 	"strings"
 
-	"github.com/millrace/millrace/combos/tpc"
+	"github.com/millrace/millrace/internal/tests/combos/tpc"
 )
 
 // tableFiles is the number of files of a generated table.

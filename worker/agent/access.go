@@ -14,8 +14,8 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/remote"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/remote"
 )
 
 // access is the worker's store.Store. It uses the coordinator's store directly if the worker can

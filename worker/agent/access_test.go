@@ -12,9 +12,9 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/roots"
 )
 
 // seen is a store that counts what is made in it by one way.

@@ -14,13 +14,13 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/attempt"
-	"github.com/millrace/millrace/worker/processor/command/box"
-	"github.com/millrace/millrace/worker/processor/sql"
-	"github.com/millrace/millrace/worker/processor/sql/derive"
 	"github.com/millrace/millrace/worker/session"
-	"github.com/millrace/millrace/worker/temp"
 )
 
 // Agent is a worker. Its state changes only in post.

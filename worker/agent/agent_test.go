@@ -17,10 +17,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/remote"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/processor/command"
 )
 
 // boss is the coordinator's end of sessions, led by a test.

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store/remote"
+	"github.com/millrace/millrace/internal/store/remote"
 	"github.com/millrace/millrace/worker/attempt"
 	"github.com/millrace/millrace/worker/session"
 )

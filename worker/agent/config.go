@@ -9,14 +9,14 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/worker/processor/command"
-	"github.com/millrace/millrace/worker/processor/command/box"
-	"github.com/millrace/millrace/worker/processor/function"
-	"github.com/millrace/millrace/worker/processor/sql/derive"
-	"github.com/millrace/millrace/worker/roots"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/session"
-	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // DefaultTempBytes is the default of Config.TempBytes.

@@ -9,10 +9,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/processor/command"
-	"github.com/millrace/millrace/worker/roots"
-	"github.com/millrace/millrace/worker/sink"
 )
 
 func TestWhatAWorkerSaysOfItself(t *testing.T) {

@@ -9,12 +9,12 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/planner"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/sql"
-	"github.com/millrace/millrace/worker/stream"
-	"github.com/millrace/millrace/worker/stream/sinks"
-	"github.com/millrace/millrace/worker/stream/sources"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
 )
 
 // Console is the standard input and output of the process that runs a job.

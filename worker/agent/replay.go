@@ -14,14 +14,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/store/output"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
 	"github.com/millrace/millrace/worker/attempt"
-	"github.com/millrace/millrace/worker/exchange"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/reader"
-	"github.com/millrace/millrace/worker/temp"
 )
 
 // Replay runs one batch as a worker with this config would, and passes the outcome and the output to take. It

@@ -14,10 +14,10 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/ipc"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/sql"
-	"github.com/millrace/millrace/worker/source"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // withTables is the step of a program or a function that has small tables beside its input. It reads

@@ -9,9 +9,9 @@ import (
 	"time"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/roots"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/duckdb"
-	"github.com/millrace/millrace/worker/roots"
 )
 
 // A table is what lay below the data roots when it was planned: not where a link leads that

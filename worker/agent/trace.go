@@ -9,7 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/telemetry"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // Limits on the spans of one job.

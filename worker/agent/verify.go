@@ -5,8 +5,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/planner"
-	"github.com/millrace/millrace/worker/source"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // verify checks a lease's steps and files against the job's spec. They come from the

@@ -8,11 +8,11 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/duckdb"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/command"
 )
 
 // The job's spec has the command `cat`, and the plan has something else.

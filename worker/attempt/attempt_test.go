@@ -18,14 +18,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/worker/exchange"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/command"
-	"github.com/millrace/millrace/worker/sink"
-	"github.com/millrace/millrace/worker/temp"
-	"github.com/millrace/millrace/worker/uploads"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/engine/uploads"
+	"github.com/millrace/millrace/internal/store"
 )
 
 // attemptFunc is a step that sees its attempt.

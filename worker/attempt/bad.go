@@ -8,10 +8,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/source"
-	"github.com/millrace/millrace/worker/uploads"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/uploads"
 )
 
 // halve finds where a failed batch can be split. If it can't be split, the outcome names its record.

@@ -17,9 +17,9 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/source"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // letters are the records that an outcome says were set aside.

@@ -6,9 +6,9 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/uploads"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/uploads"
 )
 
 // batch is the state of an attempt that runs a stage's steps. It is one allocation, because

@@ -8,10 +8,10 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/store/filelist"
-	"github.com/millrace/millrace/store/output"
-	"github.com/millrace/millrace/store/overflow"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store/filelist"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/internal/store/overflow"
 )
 
 // storeFiles moves the fragments of a large plan into the store, if the coordinator allows it.

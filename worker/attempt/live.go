@@ -8,8 +8,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // Live is the progress of a running attempt. Its zero value is ready.

@@ -6,8 +6,8 @@ import (
 	"strings"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/temp"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/temp"
 )
 
 // inputMark precedes the input's name at the end of a failure's first line.

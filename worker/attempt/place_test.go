@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 func TestFailuresTellTheirInput(t *testing.T) {

@@ -4,8 +4,8 @@ import (
 	"context"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/exchange"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // reads opens the outputs that a lease lists, in the order of the stage's reads. A merge reads only its

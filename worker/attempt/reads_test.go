@@ -13,7 +13,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // keyedOutput runs a stage that writes one record for each partition number, with the value 10 times that.

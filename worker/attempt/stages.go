@@ -6,10 +6,10 @@ import (
 	"sync"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/exchange"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/chain"
-	"github.com/millrace/millrace/worker/source"
+	"github.com/millrace/millrace/internal/engine/exchange"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/source"
 )
 
 // stages keeps the steps of stages between batches, since some are expensive to make.

@@ -9,8 +9,8 @@ import (
 	"github.com/apache/arrow-go/v18/arrow"
 
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/chain"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
 )
 
 // writer is the output of a stage's last step.

@@ -4,7 +4,7 @@ import (
 	"io"
 	"testing"
 
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // nowhere is an output that forgets.

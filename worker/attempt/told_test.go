@@ -9,8 +9,8 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/worker/format"
-	"github.com/millrace/millrace/worker/processor"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
 )
 
 // Whatever programs and file names hold, it can be encoded, or the session would

@@ -7,9 +7,9 @@ import (
 
 	"go.opentelemetry.io/otel/trace"
 
-	"github.com/millrace/millrace/telemetry"
-	"github.com/millrace/millrace/worker/processor"
-	"github.com/millrace/millrace/worker/processor/chain"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // run runs the steps of a stage. In a traced lease, reading and processing get overlapping spans.

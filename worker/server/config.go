@@ -10,12 +10,12 @@ import (
 	"strings"
 	"time"
 
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
-	"github.com/millrace/millrace/telemetry"
-	"github.com/millrace/millrace/worker/processor/command/box"
-	"github.com/millrace/millrace/worker/processor/function"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/telemetry"
 )
 
 // Config configures a worker process.

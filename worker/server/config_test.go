@@ -3,8 +3,8 @@ package server
 import (
 	"testing"
 
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/worker/processor/command/box"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 func TestAWorkerWithAKeyRequiresTheSandbox(t *testing.T) {

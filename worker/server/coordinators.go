@@ -17,7 +17,7 @@ import (
 	"google.golang.org/grpc/resolver/manual"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 	"github.com/millrace/millrace/worker/agent"
 )
 

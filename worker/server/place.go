@@ -7,8 +7,8 @@ import (
 	"net/netip"
 	"strings"
 
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // place fills in the default gossip address. It fails if that address would be open to other

@@ -8,7 +8,7 @@ import (
 	"runtime"
 	"time"
 
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 const (

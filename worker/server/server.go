@@ -12,12 +12,12 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 
 	"github.com/millrace/millrace/api"
-	"github.com/millrace/millrace/gossip"
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/telemetry"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+	"github.com/millrace/millrace/internal/gossip"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/telemetry"
 	"github.com/millrace/millrace/worker/agent"
-	"github.com/millrace/millrace/worker/roots"
-	"github.com/millrace/millrace/worker/stream/network"
 )
 
 // Server is a worker's process.

@@ -21,7 +21,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
-	"github.com/millrace/millrace/gossip"
+	"github.com/millrace/millrace/internal/gossip"
 )
 
 // boss is a coordinator, led by a test: a server that gossips.

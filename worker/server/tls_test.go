@@ -9,7 +9,7 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // certificates are of everybody who may meet, by name.

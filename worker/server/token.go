@@ -9,8 +9,8 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/millrace/millrace/identity"
-	"github.com/millrace/millrace/store"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/worker/agent"
 )
 

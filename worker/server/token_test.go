@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/identity"
+	"github.com/millrace/millrace/internal/identity"
 )
 
 // Workers of one machine that nobody named have a certificate each, and the one that

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/millrace/millrace/scripts/scripttest"
+	"github.com/millrace/millrace/internal/tests/scripttest"
 )
 
 // TestScripts runs the scripts in testdata. A line has a time in seconds and an event.

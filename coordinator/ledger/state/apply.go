@@ -6,10 +6,10 @@ import (
 	"fmt"
 	"slices"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // Apply applies a fact. A fact that doesn't fit the state is an error and changes nothing. No

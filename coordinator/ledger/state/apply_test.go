@@ -3,8 +3,8 @@ package state
 import (
 	"testing"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 func TestAnEndedJobKeepsNoCuts(t *testing.T) {

@@ -4,8 +4,8 @@ import (
 	"strings"
 	"testing"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // BenchmarkFreeze compares the part of a snapshot that stops the ledger with the encoding, for

@@ -14,10 +14,10 @@ import (
 	"google.golang.org/protobuf/encoding/prototext"
 	"google.golang.org/protobuf/proto"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // oldRecords calls each for the records of a file in testdata. The last version with MessagePack facts

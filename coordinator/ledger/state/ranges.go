@@ -4,11 +4,11 @@ import (
 	"fmt"
 	"slices"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/cut"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
-	"github.com/millrace/millrace/store/output"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/output"
 )
 
 // stage returns a range's stage, or an error if the range is out of bounds.

@@ -4,9 +4,9 @@ import (
 	"slices"
 	"testing"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // A worker that missed its acknowledgement must not delete an output that a failed retry restores.

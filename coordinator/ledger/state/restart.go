@@ -3,9 +3,9 @@ package state
 import (
 	"fmt"
 
-	facts "github.com/millrace/millrace/api/factsv1"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
 )
 
 // MayRestart reports whether the job can start again with wider column types, now or in a later

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/millrace/millrace/scripts/longtest"
+	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
 // planted are edits that break this package. They are compiled together, and MILLRACE_BUG selects

@@ -1,9 +1,0 @@
-// Command millrace is the program with the Go functions that random jobs name.
-package main
-
-import (
-	"github.com/millrace/millrace/cmd/cli"
-	"github.com/millrace/millrace/combos"
-)
-
-func main() { cli.Main(combos.Functions()...) }

@@ -1,0 +1,186 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/identity"
+)
+
+// connectWithin bounds one attempt to reach a coordinator.
+const connectWithin = 5 * time.Second
+
+// clientOptions say which coordinator a command talks to, and as whom.
+type clientOptions struct {
+	server string
+	pki    string
+	tls    identity.Files
+}
+
+// clientFlags are the flags of every command that talks to a coordinator.
+var clientFlags = []string{"server", "pki", "tls-cert", "tls-key", "tls-ca"}
+
+func addClientFlags(cmd *cobra.Command) *clientOptions {
+	o := &clientOptions{}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	addServerFlag(f, o)
+	addPKIFlag(f, &o.pki)
+	addTLSFlags(f, &o.tls)
+	completeFiles(cmd)
+	return o
+}
+
+func addServerFlag(f settings.Flags, o *clientOptions) {
+	f.Text(&o.server, "server", "host:port", "from your login, or "+defaultListen,
+		"coordinator addresses, separated by commas; the port defaults to 7400")
+}
+
+// link leads to a coordinator.
+type link struct {
+	*api.Client
+	server string
+	tls    identity.Files
+}
+
+// isForeign reports whether another person submitted a job. Without certificates, all callers
+// count as one person.
+func (l *link) isForeign(job *pb.Job) bool {
+	if !l.tls.Set() {
+		return false
+	}
+	keeper, err := identity.Open(l.tls)
+	return err != nil || keeper.Name() != job.GetUser()
+}
+
+// connect makes a link. Nothing is sent yet, unless the certificate is to be renewed.
+func (a *app) connect(ctx context.Context, o *clientOptions) (*link, error) {
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
+			return nil, err
+		}
+	}
+	if err := a.useLogin(ctx, o); err != nil {
+		return nil, err
+	}
+	server, err := serverAddresses(cmp.Or(o.server, defaultListen))
+	if err != nil {
+		return nil, err
+	}
+	client, err := dial(server, o.tls)
+	if err != nil {
+		return nil, err
+	}
+	return &link{client, server, o.tls}, nil
+}
+
+// dial makes a client of the coordinators at some addresses.
+func dial(server string, files identity.Files) (*api.Client, error) {
+	options := []grpc.DialOption{
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: backoff.DefaultConfig, MinConnectTimeout: connectWithin}),
+		grpc.WithUserAgent("millrace/" + version().Version),
+	}
+	if files.Set() {
+		keeper, err := identity.Open(files)
+		if err != nil {
+			return nil, usage("%w", err)
+		}
+		options = append(options, grpc.WithTransportCredentials(keeper.ClientCredentials(identity.Coordinator)))
+	}
+	client, err := api.Dial(server, options...)
+	if err != nil {
+		return nil, usage("--server: %w", err)
+	}
+	return client, nil
+}
+
+// serverAddresses are the addresses in --server, each with its port.
+func serverAddresses(said string) (string, error) {
+	servers := strings.Split(said, ",")
+	for i, one := range servers {
+		address, err := serverAddress(strings.TrimSpace(one))
+		if err != nil {
+			return "", usage("--server %q: %w", said, err)
+		}
+		servers[i] = address
+	}
+	return strings.Join(servers, ","), nil
+}
+
+// serverAddress is HOST:PORT of a coordinator, of which the port may be left out.
+func serverAddress(text string) (string, error) {
+	host, port, err := net.SplitHostPort(text)
+	if err != nil {
+		_, port, _ = net.SplitHostPort(defaultListen)
+		host = strings.TrimSuffix(strings.TrimPrefix(text, "["), "]")
+		if strings.Contains(host, ":") && net.ParseIP(host) == nil {
+			return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
+		}
+	}
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil || n == 0 || host == "" || strings.ContainsAny(host, "/ ") {
+		return "", errors.New("expected HOST:PORT, such as coordinator.example:7400")
+	}
+	return net.JoinHostPort(host, port), nil
+}
+
+// told is an error of a call as its user needs it.
+func (l *link) told(ctx context.Context, err error) error {
+	if status, ok := isInterrupted(ctx); ok {
+		return &failure{status, context.Cause(ctx)}
+	}
+	switch text := err.Error(); {
+	case strings.Contains(text, "unknown service millrace."):
+		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", l.server, err))
+	case strings.Contains(text, "error reading server preface"):
+		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", l.server, undressed(err)))
+	}
+	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
+		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER", l.server, undressed(err))
+	}
+	if api.CodeOf(err) == api.Invalid {
+		return &failure{statusUsage, err}
+	}
+	return failed(err)
+}
+
+// undressed is what an error of a connection says, without gRPC's own words
+// around it.
+func undressed(err error) string {
+	_, text, found := strings.Cut(err.Error(), `desc = "transport: `)
+	if !found {
+		return err.Error()
+	}
+	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
+}
+
+// with runs what a command does over a link.
+func (a *app) with(ctx context.Context, o *clientOptions, do func(*link) error) error {
+	l, err := a.connect(ctx, o)
+	if err != nil {
+		return err
+	}
+	defer l.Close()
+	return do(l)
+}
+
+// connected adds the client flags to a command, and makes it run do over a link.
+func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, l *link, args []string) error) *cobra.Command {
+	o := addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return a.with(cmd.Context(), o, func(l *link) error { return do(cmd.Context(), l, args) })
+	}
+	return cmd
+}

@@ -1,0 +1,260 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/coordinator"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/server"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store/open"
+)
+
+const coordinatorName = "coordinator"
+
+// Where a coordinator listens when nobody says, and so where workers and clients
+// look for one.
+const (
+	defaultListen = "127.0.0.1:7400"
+	defaultGossip = "127.0.0.1:7401"
+	sharedListen  = "0.0.0.0:7400"
+)
+
+const coordinatorLong = `Run a coordinator, which accepts jobs and assigns their batches to workers. It
+prints its addresses, logs to standard error, and runs until you stop it.
+
+Clients use the listen address (millrace submit --server), and workers use the
+gossip address (millrace worker --join). To serve other machines, create keys
+with millrace certs and pass their folder to --pki.
+
+Jobs and results are kept in the store. After a restart, jobs continue without
+repeating finished work. If coordinators share a store, one leads and the others
+are standbys. Connect them with --join.`
+
+const coordinatorExample = `  # Serve this machine only
+  millrace coordinator
+
+  # Serve other machines, with keys from millrace certs
+  millrace coordinator --pki pki
+
+  # Pick free ports and print them as JSON
+  millrace coordinator --listen 127.0.0.1:0 --json
+
+  # Add a standby that shares the first coordinator's store
+  millrace coordinator --listen 10.0.0.2:7400 --store /shared/millrace \
+    --join 10.0.0.1:7401 --pki pki
+
+  # Limit anna to 8 slots and every other user to 2
+  millrace coordinator --quota anna=8 --quota '*=2'`
+
+var coordinatorGroups = []flagGroup{
+	{"Addresses", []string{"listen", "gossip", "join", "advertise", "gossip-profile"}},
+	{"Security", append([]string{"pki", "tls-ca-key", "cert-valid", "lease-key-file", "share-store"}, securityFlags...)},
+	{"Jobs", []string{"store", "keep-for", "keep-jobs", "max-jobs", "max-memory", "max-upload", "quota", "max-batch-time", "access", "wait-for-worker"}},
+	{"Workers", []string{"lease", "heartbeat", "worker-gone", "target-lease", "max-workers"}},
+	{"Monitoring", watchFlags},
+	{"Other flags", []string{"help"}},
+}
+
+// coordinatorOptions are the settings of a coordinator.
+type coordinatorOptions struct {
+	config server.Config
+	pki    string
+	quotas map[string]string
+}
+
+func (a *app) coordinatorCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: coordinatorName, Short: "Run a coordinator",
+		Long: coordinatorLong, Example: coordinatorExample, Args: cobra.NoArgs,
+	}
+	o := addCoordinatorFlags(cmd)
+	groupFlags(cmd, coordinatorGroups)
+	completeFiles(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runCoordinator(cmd.Context(), o) }
+	return cmd
+}
+
+func addCoordinatorFlags(cmd *cobra.Command) *coordinatorOptions {
+	o := &coordinatorOptions{}
+	c := &o.config
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	f.Text(&c.Listen, "listen", "host:port", defaultListen+", or "+sharedListen+" with --pki", "the address for clients and workers; port 0 picks a free port")
+	f.Text(&c.Gossip, "gossip", "host:port", "the --listen port plus 1", "the address for gossip, which workers join")
+	f.List(&c.Join, "join", "host:port", "", "the gossip address of a fleet member, such as another coordinator")
+	addPKIFlag(f, &o.pki)
+	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "detected")
+	c.CertValid = server.DefaultCertValid
+	f.Text(&c.CAKey, "tls-ca-key", "file", "", "the private key of --tls-ca, for signing tokens and certificates")
+	f.Duration(&c.CertValid, "cert-valid", "", time.Hour, "how long issued certificates are valid; they renew after two thirds of this time")
+	f.Text(&c.LeaseKeyFile, "lease-key-file", "file", "lease.key beside --tls-key", "with TLS, seal leases with the keys in this file; the same on all coordinators")
+	f.Switch(&c.ShareStore, "share-store", "with TLS, let workers open the store themselves; each can then read and change all jobs")
+	o.jobFlags(f)
+	o.workerFlags(f)
+	addWatchFlags(f, &c.Watch)
+	return o
+}
+
+func (o *coordinatorOptions) jobFlags(f settings.Flags) {
+	f.Text(&o.config.Store, "store", "url", "one folder per port in $XDG_STATE_HOME/millrace", "where to keep jobs and results: a folder, s3://…, gs://… or azblob://…")
+	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.KeepFor, c.KeepJobs, c.MaxJobs, c.MaxUpload = time.Hour, usual.KeepJobs, usual.MaxJobs, coordinator.DefaultMaxUpload
+	c.WaitForWorker = usual.WaitForWorker
+	f.Duration(&c.KeepFor, "keep-for", "", time.Millisecond, "how long to keep an ended job and its result, unless it was submitted with --keep")
+	f.Count(&c.KeepJobs, "keep-jobs", "", 1, "the maximum number of ended jobs to keep, not counting jobs submitted with --keep")
+	f.Count(&c.MaxJobs, "max-jobs", "", 1, "the maximum number of live jobs; a user can take only as many as remain for others")
+	f.Bytes(&c.MaxMemory, "max-memory", "70% of free memory", 64<<20, "memory for requests, jobs and results; a user can take only as much as remains for others")
+	f.Bytes(&c.MaxUpload, "max-upload", "", 1, "the maximum size of a job's uploaded files")
+	f.Choice((*string)(&c.Access), "access", "own", "with TLS, the access that users have to other users' jobs",
+		string(coordinator.AccessOwn), string(coordinator.AccessRead), string(coordinator.AccessAll))
+	f.Duration(&c.WaitForWorker, "wait-for-worker", "", time.Second, "fail a job if no worker is able to run it for this long")
+	f.Duration(&c.MaxBatchTime, "max-batch-time", "no limit", time.Millisecond, "stop any batch that runs longer, regardless of its job's --timeout")
+	f.Pairs(&o.quotas, "quota", "user=slots", "limit the slots that a user can use at once; * means every other user", func(user, slots string) error {
+		if n, err := strconv.Atoi(slots); err != nil || n < 1 {
+			return fmt.Errorf("%s=%s: slots must be a whole number, 1 or more", user, slots)
+		}
+		return nil
+	})
+}
+
+func (o *coordinatorOptions) workerFlags(f settings.Flags) {
+	usual, c := ledger.DefaultConfig(), &o.config.Coordinator
+	c.Lease, c.TargetLease, c.MaxSessions = usual.Fleet.Lease, usual.Sizes.Target, usual.Fleet.MaxWorkers
+	f.Duration(&c.Lease, "lease", "", 100*time.Millisecond, "reassign a batch if its worker is silent for this long")
+	f.Duration(&c.Heartbeat, "heartbeat", "1s, or a third of --lease", 10*time.Millisecond, "how often workers send a heartbeat")
+	f.Duration(&c.WorkerGone, "worker-gone", "30s, or three times --lease", time.Millisecond, "treat a worker as gone after it is disconnected for this long")
+	f.Duration(&c.TargetLease, "target-lease", "", time.Millisecond, "size batches so that each takes about this long")
+	f.Count(&c.MaxSessions, "max-workers", "", 1, "the maximum number of workers")
+}
+
+// finish settles what depends on other settings.
+func (o *coordinatorOptions) finish() error {
+	c := &o.config
+	if o.pki != "" {
+		if err := usePKI(o.pki, identity.Coordinator, &c.TLS); err != nil {
+			return err
+		}
+		c.Listen = cmp.Or(c.Listen, sharedListen)
+		c.GossipKeyFile = cmp.Or(c.GossipKeyFile, filepath.Join(o.pki, "gossip.key"))
+		key := identity.AuthorityIn(o.pki).Key
+		if _, err := os.Stat(key); err == nil { // the CA's key may be kept offline
+			c.CAKey = cmp.Or(c.CAKey, key)
+		}
+	}
+	c.Listen = cmp.Or(c.Listen, defaultListen)
+	if c.Gossip == "" {
+		next, err := portAfter(c.Listen)
+		if err != nil {
+			return usage("--listen %s: %w", c.Listen, err)
+		}
+		c.Gossip = next
+	}
+	if err := o.checkTimes(); err != nil {
+		return err
+	}
+	if c.Coordinator.MaxMemory == 0 {
+		c.Coordinator.MaxMemory = embedded.FreeMemory()
+	}
+	c.Coordinator.Quotas = map[string]int{}
+	for user, slots := range o.quotas {
+		n, _ := strconv.Atoi(slots) // checked with the flag
+		if user == "*" {
+			c.Coordinator.DefaultQuota = n
+		} else {
+			c.Coordinator.Quotas[user] = n
+		}
+	}
+	return nil
+}
+
+// checkTimes tells which times don't fit each other.
+func (o *coordinatorOptions) checkTimes() error {
+	c := &o.config.Coordinator
+	if c.Heartbeat > c.Lease/3 {
+		return usage("--heartbeat %s is more than a third of --lease %s: two lost heartbeats would end a lease",
+			api.FormatDuration(c.Heartbeat), api.FormatDuration(c.Lease))
+	}
+	if c.WorkerGone > 0 && c.WorkerGone < c.Lease {
+		return usage("--worker-gone %s is less than --lease %s", api.FormatDuration(c.WorkerGone), api.FormatDuration(c.Lease))
+	}
+	return nil
+}
+
+// portAfter is the address with the next port; any for any.
+func portAfter(address string) (string, error) {
+	host, port, err := net.SplitHostPort(address)
+	if err != nil {
+		return "", errors.New("expected HOST:PORT, such as 0.0.0.0:7400")
+	}
+	n, err := strconv.ParseUint(port, 10, 16)
+	switch {
+	case err != nil:
+		return "", errors.New("the port must be a number up to 65535")
+	case n == 1<<16-1:
+		return "", errors.New("there is no higher port for gossip: set one with --gossip")
+	case n > 0:
+		n++
+	}
+	return net.JoinHostPort(host, strconv.FormatUint(n, 10)), nil
+}
+
+func (a *app) runCoordinator(ctx context.Context, o *coordinatorOptions) error {
+	a.tellStrangers()
+	if err := o.finish(); err != nil {
+		return err
+	}
+	o.config.Version, o.config.Logger, o.config.OpenStore = version().Version, a.logger(a.stderr), open.Store
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(o.config.Coordinator.MaxMemory)
+	}
+	s, err := server.New(o.config)
+	if err != nil {
+		return notStarted(ctx, err)
+	}
+	err = a.tellProcess([]fact{{"listen", s.Addr()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	if err != nil {
+		return failed(err)
+	}
+	if err := s.Run(ctx); err != nil && ctx.Err() == nil {
+		return failed(err)
+	}
+	return nil
+}
+
+// fact is something that a process tells of itself when it begins.
+type fact struct{ name, value string }
+
+// tellProcess prints what scripts need to know of a process: a line for each
+// fact, or one object on a line. What is empty is none.
+func (a *app) tellProcess(facts []fact) error {
+	facts = slices.DeleteFunc(facts, func(f fact) bool { return f.value == "" })
+	if !a.json {
+		for _, f := range facts {
+			if err := a.print("%s %s\n", f.name, f.value); err != nil {
+				return err
+			}
+		}
+		return nil
+	}
+	all := make(map[string]string, len(facts))
+	for _, f := range facts {
+		all[f.name] = f.value
+	}
+	return a.printLine(all)
+}

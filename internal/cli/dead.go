@@ -1,0 +1,384 @@
+package cli
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	sources "github.com/millrace/millrace/internal/engine/source"
+)
+
+const deadLong = `Inspect dead letters: the bad records that a job set aside because it couldn't
+read or process them. A job sets aside up to --max-bad records and finishes the
+rest. Dead letters are kept as long as the job.`
+
+func (a *app) deadCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "dead", Short: "Inspect the bad records that a job set aside", Long: deadLong, Args: cobra.NoArgs,
+		Example: `  # List the errors, then show one record in full
+  millrace dead list k3x9a-7
+  millrace dead show k3x9a-7 12
+
+  # Fix the program, then retry the records
+  millrace retry k3x9a-7
+
+  # Or export the records, fix them, and run them as a new job
+  millrace dead export k3x9a-7 -o bad.csv
+  millrace run job.yaml bad.csv`,
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(a.deadListCommand(), a.deadShowCommand(), a.deadExportCommand(), a.deadDropCommand())
+	return cmd
+}
+
+// letters has each of the records taken that a job has set aside, with its number.
+func (l *link) letters(ctx context.Context, id string, take func(int, *pb.DeadLetter) error) error {
+	n := 0
+	for letter, err := range l.DeadLetters(ctx, id) {
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		n++
+		if err := take(n, letter); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (a *app) deadListCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "list ID", Short: "List the errors, most frequent first", Aliases: []string{"ls"},
+		Long: `List the errors of a job's bad records, most frequent first, each with its first
+record. Errors that differ only in numbers, paths or quoted text share a row.
+Pass a record's number to millrace dead show for details. With --json, every
+record is printed as one line of JSON.`,
+		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
+		Args:    exactlyOne(whichJob),
+	}
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		if a.json {
+			return l.letters(ctx, args[0], func(n int, letter *pb.DeadLetter) error { return a.printLine(viewLetter(n, letter)) })
+		}
+		groups, err := l.alike(ctx, args[0])
+		if err != nil {
+			return err
+		}
+		if err := lettersTable(groups).write(a.stdout, terminalWidth(a.stdout)); err != nil {
+			return err
+		}
+		if len(groups) > 0 && groups[0].count > 1 {
+			fmt.Fprintln(a.stderr, "similar errors share a row, which shows the first of them; --json lists every record")
+		}
+		return nil
+	})
+}
+
+// alike are records of which the same is wrong.
+type alike struct {
+	count, first int64
+	file         string // of the first
+	offset       int64
+	message      string
+}
+
+// alike groups the records that a job has set aside by what is wrong with them.
+func (l *link) alike(ctx context.Context, id string) ([]*alike, error) {
+	var groups []*alike
+	known := map[string]*alike{}
+	err := l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		mark := api.Fingerprint(letter.GetFailure())
+		g := known[mark]
+		if g == nil {
+			line, _, _ := strings.Cut(letter.GetFailure().GetMessage(), "\n")
+			g = &alike{first: int64(n), file: letter.GetFile(), offset: letter.GetOffset(), message: line}
+			known[mark], groups = g, append(groups, g)
+		}
+		g.count++
+		return nil
+	})
+	slices.SortStableFunc(groups, func(a, b *alike) int { return cmp.Compare(b.count, a.count) })
+	return groups, err
+}
+
+func lettersTable(groups []*alike) *table {
+	t := &table{columns: []column{
+		{title: "RECORDS", right: true}, {title: "FIRST", right: true}, {title: "FILE", spare: 2}, {title: "AT", spare: 3, right: true}, {title: "WHY"},
+	}}
+	for _, g := range groups {
+		t.add(grouped(g.count), strconv.FormatInt(g.first, 10), g.file, placeIn(g.offset), g.message)
+	}
+	return t
+}
+
+// placeIn is where a record begins in its file; empty where that is not known.
+func placeIn(offset int64) string {
+	if offset < 0 {
+		return ""
+	}
+	return strconv.FormatInt(offset, 10)
+}
+
+func (a *app) deadShowCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "show ID [NUMBER]", Short: "Show one bad record and its error",
+		Long: `Show one bad record with its file, its offset, its error, and the stack trace or
+the end of standard error. Without a number, the first record is shown.`,
+		Example: "  millrace dead show k3x9a-7\n  millrace dead show k3x9a-7 12",
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 2 {
+				return nil
+			}
+			return exactlyOne(whichJob)(cmd, args)
+		},
+	}
+	o := addClientFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		number := 1
+		if len(args) > 1 {
+			var err error
+			if number, err = letterNumber(args[1]); err != nil {
+				return err
+			}
+		}
+		return a.with(cmd.Context(), o, func(l *link) error { return a.showLetter(cmd.Context(), l, args[0], number) })
+	}
+	return cmd
+}
+
+func letterNumber(text string) (int, error) {
+	number, err := strconv.Atoi(text)
+	if err != nil || number < 1 {
+		return 0, usage("%q is not a record number: numbers start at 1, and millrace dead list shows them", text)
+	}
+	return number, nil
+}
+
+// errFound ends a search.
+var errFound = errors.New("found")
+
+// letter is the nth record that a job has set aside.
+func (l *link) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
+	last := 0
+	err = l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if last = n; n < number {
+			return nil
+		}
+		found = letter
+		return errFound
+	})
+	switch {
+	case found != nil:
+		return found, nil
+	case err == nil && last == 0:
+		return nil, l.noLetters(ctx, id)
+	case err == nil:
+		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, count(int64(last), "record", "records")))
+	}
+	return nil, err
+}
+
+// noLetters returns the error that says why a job has no dead letters.
+func (l *link) noLetters(ctx context.Context, id string) error {
+	job, err := l.Get(ctx, id)
+	switch {
+	case err != nil:
+		return l.told(ctx, err)
+	case lettersDropped(job):
+		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
+	}
+	return failed(fmt.Errorf("job %s has set no record aside", id))
+}
+
+func (a *app) showLetter(ctx context.Context, l *link, id string, number int) error {
+	found, err := l.letter(ctx, id, number)
+	switch {
+	case err != nil:
+		return err
+	case a.json:
+		return a.printJSON(viewLetter(number, found))
+	}
+	return a.print("%s", letterText(found))
+}
+
+// letterText is a letter for people.
+func letterText(letter *pb.DeadLetter) string {
+	var b strings.Builder
+	f := letter.GetFailure()
+	labelled(&b, "file", letter.GetFile())
+	labelled(&b, "at", placeIn(letter.GetOffset()))
+	labelled(&b, "error", strings.TrimSpace(f.GetMessage()))
+	if f.GetExitStatus() > 0 {
+		labelled(&b, "exit", strconv.Itoa(int(f.GetExitStatus())))
+	}
+	labelled(&b, "signal", f.GetSignal())
+	if letter.GetAttempts() > 0 {
+		labelled(&b, "broke", count(int64(letter.GetAttempts()), "attempt", "attempts"))
+	}
+	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
+		fmt.Fprintf(&b, "said\n%s\n", indented(plainLines(detail), "  | "))
+	}
+	labelled(&b, "record", size(letter.GetRecordBytes())+cutNote(letter))
+	fmt.Fprintf(&b, "%s\n", indented(plainLines(string(letter.GetRecord())), "  | "))
+	return b.String()
+}
+
+// isCut says whether only the start of a record was kept.
+func isCut(letter *pb.DeadLetter) bool {
+	return int64(len(letter.GetRecord())) < letter.GetRecordBytes()
+}
+
+func cutNote(letter *pb.DeadLetter) string {
+	if isCut(letter) {
+		return ", truncated"
+	}
+	return ""
+}
+
+func (a *app) deadExportCommand() *cobra.Command {
+	var file string
+	cmd := &cobra.Command{
+		Use: "export ID", Short: "Export the bad records, so you can fix and rerun them",
+		Long: `Export a job's bad records in the format and encoding of its input, so you can
+fix them and run the same job on the file.
+
+CSV gets a header, after one empty line for each line that the job skips.
+Parquet rows are exported as JSON.`,
+		Example: "  millrace dead export k3x9a-7 -o bad.csv\n  millrace dead export k3x9a-7 | less",
+		Args:    exactlyOne(whichJob),
+	}
+	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
+	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+		job, err := l.Get(ctx, args[0])
+		if err != nil {
+			return l.told(ctx, err)
+		}
+		out := &output{to: a.stdout}
+		out.guard(l, job)
+		return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(ctx, l, args[0], to) })
+	})
+}
+
+// exportLetters writes the records that a job has set aside. Of one whose end was not
+// kept nothing is written: it would be another record.
+func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Writer) error {
+	columns, err := a.columnsOf(ctx, l, id)
+	if err != nil {
+		return err
+	}
+	encoded, err := sources.Encoder(to, columns.encoding)
+	if err != nil {
+		return failed(err)
+	}
+	header, missing := columns.header(), 0
+	err = l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+		if isCut(letter) {
+			missing++
+			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (at %s in %s)\n",
+				n, size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), plain(letter.GetFile()))
+			return nil
+		}
+		line := slices.Concat(header, columns.record(bytes.TrimSuffix(letter.GetRecord(), []byte("\n"))), []byte{columns.dialect.Newline()})
+		header = nil
+		if _, err := encoded.Write(line); err != nil {
+			return failed(err)
+		}
+		return nil
+	})
+	if err == nil {
+		err = encoded.Close()
+	}
+	if err == nil && missing > 0 {
+		return &failure{status: statusFailed}
+	}
+	return err
+}
+
+// csvColumns has the column names of CSV files with a header. For other files it has only the
+// number of skipped lines and the encoding.
+type csvColumns struct {
+	encoding string
+	skip     int
+	dialect  *reader.Dialect
+	names    []string
+}
+
+// columnsOf are the columns of the job's CSV files.
+func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, err error) {
+	told, err := l.Explain(ctx, id)
+	if err != nil {
+		return c, l.told(ctx, err)
+	}
+	plan := told.GetPlan()
+	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
+	if c.dialect, err = format.DialectOf(processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv()}); err != nil {
+		return c, failed(err)
+	}
+	switch {
+	case plan.GetFormat() != pb.Format_FORMAT_CSV || !plan.GetCsv().GetHeader():
+		return c, nil
+	case len(plan.GetHeaders()) > 0:
+		fmt.Fprintln(a.stderr, "millrace: the export has no header, because the input files have different columns")
+		return c, nil
+	}
+	c.names = format.NamesOf(plan.GetColumns())
+	return c, nil
+}
+
+// header is the line that names the columns, below as many as whoever reads it skips.
+func (c csvColumns) header() []byte {
+	skipped := bytes.Repeat([]byte{c.dialect.Newline()}, c.skip)
+	if c.names == nil {
+		return skipped
+	}
+	return c.dialect.AppendRecord(skipped, c.names)
+}
+
+// record is one as its file has it: functions give back the object that they have got.
+func (c csvColumns) record(text []byte) []byte {
+	var object map[string]any
+	numbers := json.NewDecoder(bytes.NewReader(text))
+	numbers.UseNumber()
+	if c.names == nil || !bytes.HasPrefix(text, []byte("{")) || numbers.Decode(&object) != nil {
+		return text
+	}
+	fields := make([]string, len(c.names))
+	for i, name := range c.names {
+		switch value, known := object[name]; {
+		case !known:
+			return text
+		case value != nil:
+			fields[i] = fmt.Sprint(value)
+		}
+	}
+	return bytes.TrimRight(c.dialect.AppendRecord(nil, fields), "\r\n")
+}
+
+func (a *app) deadDropCommand() *cobra.Command {
+	return a.jobCommand("drop", "Delete the bad records of jobs",
+		"Delete the bad records that jobs set aside. The jobs and their results are kept.",
+		"  millrace dead drop k3x9a-7",
+		func(ctx context.Context, l *link, id string) error {
+			if err := l.DropDeadLetters(ctx, id); err != nil {
+				return err
+			}
+			if a.json {
+				return a.printLine(map[string]any{"id": id, "dropped": true})
+			}
+			return a.print("dropped the dead letters of job %s\n", id)
+		})
+}

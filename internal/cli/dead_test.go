@@ -1,0 +1,234 @@
+package cli
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	outputs "github.com/millrace/millrace/internal/store/output"
+)
+
+// clerk is a worker that sets all aside that it gets, as a test says.
+type clerk struct {
+	*cluster
+	stream grpc.BidiStreamingClient[pb.SessionRequest, pb.SessionResponse]
+}
+
+func (c *cluster) clerk() *clerk {
+	c.Helper()
+	conn, err := grpc.NewClient(c.coordinator.told["listen"], grpc.WithTransportCredentials(insecure.NewCredentials()))
+	if err != nil {
+		c.Fatal(err)
+	}
+	c.Cleanup(func() { conn.Close() })
+	stream, err := pb.NewWorkerServiceClient(conn).Session(c.Context())
+	if err != nil {
+		c.Fatal(err)
+	}
+	k := &clerk{c, stream}
+	k.send(&pb.SessionRequest{
+		Attach: &pb.Attach{Worker: "clerk", Protocol: api.Protocol, Session: 1, Slots: 1, Processors: []string{"command:*"}},
+	})
+	return k
+}
+
+func (k *clerk) send(r *pb.SessionRequest) {
+	k.Helper()
+	if err := k.stream.Send(r); err != nil {
+		k.Fatal(err)
+	}
+}
+
+// next takes a lease, and begins what becomes of it.
+func (k *clerk) next() *pb.Outcome {
+	k.Helper()
+	k.send(&pb.SessionRequest{Credit: &pb.Credit{Leases: 1}})
+	for {
+		said, err := k.stream.Recv()
+		if err != nil {
+			k.Fatal(err)
+		}
+		for _, l := range said.GetGrants() {
+			return &pb.Outcome{Fence: l.GetFence(), Kind: l.GetKind(), Range: l.GetRange(), Class: pb.OutcomeClass_OUTCOME_CLASS_DONE}
+		}
+	}
+}
+
+// does does a whole job by setting records of a file aside.
+func (k *clerk) does(plan *pb.Plan, letters ...*pb.DeadLetter) {
+	k.Helper()
+	o := k.next()
+	plan.Fragments = []*pb.Fragment{{Path: "/a.csv", Unit: pb.Unit_UNIT_BYTES, Extent: 100}}
+	plan.Stages = []*pb.StagePlan{{Name: "cat", Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Output: pb.OutputKind_OUTPUT_KIND_BYTES}}
+	o.Plan = plan
+	k.send(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+	o = k.next()
+	o.Class = pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS
+	o.Counters = &pb.Counters{RecordsIn: 10, RecordsSkipped: int64(len(letters))}
+	o.Failure = &pb.Failure{BadRecords: []*pb.BadRecord{{File: "/a.csv", Offset: 4, Record: "x,lots", Reason: "no number"}}}
+	var frames []byte
+	for _, letter := range letters {
+		b, err := proto.Marshal(letter)
+		if err != nil {
+			k.Fatal(err)
+		}
+		frames = outputs.Append(frames, b)
+	}
+	frames = outputs.Append(frames)
+	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Bytes: int64(len(frames)), Records: int64(len(letters)), Count: 1, Data: frames}
+	k.send(&pb.SessionRequest{Outcomes: []*pb.Outcome{o}})
+}
+
+func letter(offset int64, record, message string) *pb.DeadLetter {
+	return &pb.DeadLetter{File: "/a.csv", Offset: offset, Record: []byte(record), RecordBytes: int64(len(record)), Failure: &pb.Failure{Message: message}}
+}
+
+// badLetters are some of two kinds.
+func badLetters() []*pb.DeadLetter {
+	broken := letter(30, "\"y\n\xff\",3\n", `exit status 3: jq: error (at <stdin>:1)`)
+	broken.Attempts, broken.Failure.ExitStatus, broken.Failure.Detail = 4, 3, "jq: error (at <stdin>:1)\nCannot index number"
+	return []*pb.DeadLetter{broken, letter(4, "x,lots", `could not convert "lots"`), letter(44, "x,many\n", `could not convert "many"`)}
+}
+
+func TestDeadLettersAreSeenTo(t *testing.T) {
+	c := place(t, books).cluster()
+	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
+	c.want(c.ask("dead", "list", id), 0, "RECORDS  FIRST  FILE  AT  WHY\n")
+	c.want(c.ask("dead", "show", id), 1, "", "has set no record aside")
+	c.clerk().does(&pb.Plan{
+		Format: pb.Format_FORMAT_CSV, Csv: &pb.Csv{Delimiter: proto.String(";"), Quote: proto.String(`"`), Escape: proto.String(`"`), Header: proto.Bool(true)},
+		Columns: []*pb.Column{{Name: "k;1"}, {Name: "v"}},
+	}, badLetters()...)
+	c.want(c.ask("watch", "-q", id), 1, "", "3 bad records were set aside; for details, run: millrace dead list "+id)
+	c.want(c.ask("watch", "-q", "--allow-bad", id), 0, "")
+	c.want(c.ask("dead", "list", id), 0, `RECORDS  FIRST  FILE    AT  WHY
+      2      2  /a.csv   4  could not convert "lots"
+      1      1  /a.csv  30  exit status 3: jq: error (at <stdin>:1)
+`, "similar errors share a row")
+	c.want(c.ask("dead", "show", id), 0, `file      /a.csv
+at        30
+error     exit status 3: jq: error (at <stdin>:1)
+exit      3
+broke     4 attempts
+said
+  | jq: error (at <stdin>:1)
+  | Cannot index number
+record    8 B
+  | "y
+  | �",3
+`)
+	if got := c.ask("dead", "show", id, "3"); !strings.Contains(got.stdout, "x,many") {
+		t.Errorf("the third is %+v", got)
+	}
+	c.want(c.ask("dead", "show", id, "4"), 1, "", "there is no record 4", "3 records")
+	c.want(c.ask("dead", "show", id, "x"), 2, "", `"x" is not a record number`)
+	c.wantLetters(c.ask("dead", "list", "--json", id).stdout)
+
+	const records = "\"k;1\";v\n\"y\n\xff\",3\nx,lots\nx,many\n"
+	c.want(c.ask("dead", "export", id), 0, records)
+	c.want(c.ask("dead", "export", id, "-o", "bad.csv"), 0, "")
+	if got, err := os.ReadFile(filepath.Join(c.dir, "bad.csv")); err != nil || string(got) != records {
+		t.Errorf("the file has %q, %v", got, err)
+	}
+	c.want(c.ask("dead", "export", id, "-o", "no/bad.csv"), 1, "", "no/bad.csv")
+	c.want(c.ask("dead", "drop", id), 0, "dropped the dead letters of job "+id+"\n")
+	if got := c.ask("get", id).stdout; !strings.Contains(got, "set aside; the dead letters were dropped") || strings.Contains(got, "dead list") {
+		t.Errorf("after the drop, get prints %s", got)
+	}
+	c.want(c.ask("replay", id, "letter", "1"), 1, "", "the dead letters of job "+id+" were dropped")
+	c.want(c.ask("dead", "export", id), 0, "")
+	c.want(c.ask("dead", "drop", "nonsense"), 1, "", "nonsense")
+}
+
+// wantLetters checks the lines that tell of badLetters.
+func (w *world) wantLetters(lines string) {
+	w.Helper()
+	var got []letterJSON
+	for line := range strings.Lines(lines) {
+		var v letterJSON
+		if err := json.Unmarshal([]byte(line), &v); err != nil {
+			w.Fatal(err)
+		}
+		got = append(got, v)
+	}
+	if len(got) != 3 || string(got[0].Base64) != "\"y\n\xff\",3\n" || got[0].Attempts != 4 || got[0].ExitStatus != 3 || *got[1].Record != "x,lots" || got[2].Offset != 44 || got[2].Number != 3 {
+		w.Errorf("it tells %s", lines)
+	}
+}
+
+// Who waits for a job gets its result, the records that were set aside, and a status
+// that tells of them.
+func TestWaitingForAJobThatSetsRecordsAside(t *testing.T) {
+	c := place(t, books).cluster()
+	waited := make(chan outcome, 1)
+	go func() {
+		waited <- c.ask("submit", "--wait", "--command", "cat", "--max-bad", "50%", "--dead-letters", "bad.jsonl", "/a.csv")
+	}()
+	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	c.want(<-waited, 1, "",
+		"3 bad records were set aside; see bad.jsonl", `/a.csv at offset 4: no number (record: "x,lots")`, "and 2 more", "done in")
+	lines, err := os.ReadFile(filepath.Join(c.dir, "bad.jsonl"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.wantLetters(string(lines))
+	c.want(c.ask("submit", "--command", "cat", "--dead-letters", "bad.jsonl", "/a.csv"), 2, "", "--wait")
+}
+
+func TestResultReportsRecordsThatWereSetAside(t *testing.T) {
+	c := place(t, books).cluster()
+	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
+	waited := make(chan outcome, 1)
+	go func() { waited <- c.ask("result", "-q", id) }()
+	c.clerk().does(&pb.Plan{ResultFormat: pb.Format_FORMAT_LINES}, badLetters()...)
+	const warning = "3 bad records were set aside"
+	c.want(<-waited, 1, "", warning, "--allow-bad")
+	c.want(c.ask("result", "-q", id), 1, "", warning, "--allow-bad")
+	c.want(c.ask("result", "--allow-bad", id), 0, "", warning)
+}
+
+// Of a record whose end was not kept nothing is exported, and that is said.
+func TestRecordsThatWereCutAreNotExported(t *testing.T) {
+	c := place(t, books).cluster()
+	id := c.submit("--command", "cat", "--max-bad", "9", "/a.csv")
+	long := letter(4, "the start", "too long")
+	long.RecordBytes = 2_000_009
+	c.clerk().does(&pb.Plan{}, long, letter(5, "whole", "bad"))
+	c.ask("watch", "-q", id)
+	c.want(c.ask("dead", "export", id), 1, "whole\n", "skipped record 1: it was truncated by 2.0 MB (at 4 in /a.csv)")
+}
+
+// What a program breaks on is found, mended and run again, in the encoding that the job reads.
+func TestDeadLettersAreMended(t *testing.T) {
+	needSQL(t)
+	c := place(t, map[string]string{
+		"a.csv": "Title\n(of two lines)\nk;v\n" + strings.Repeat("x;1\n", 500) + "\xe9;-1\n" + strings.Repeat("x;1\n", 500),
+		"no.sh": "#!/bin/sh\nrecords=$(cat)\ncase $records in *-1*) echo 'it is negative' >&2; exit 3;; esac\necho \"$records\"\n",
+	}).cluster()
+	c.worker("w1")
+	job := func(file string, more ...string) []string {
+		return append([]string{"submit", "--csv-delimiter", ";", "--csv-skip", "2", "--encoding", "latin-1", "--max-bad", "1%", "--command", "/bin/sh " + filepath.Join(c.dir, "no.sh"), file}, more...)
+	}
+	id := c.submit(job("a.csv")[1:]...)
+	c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "it is negative", "dead list "+id, "done in")
+	if got := c.ask("dead", "list", id).stdout; !strings.Contains(got, "a.csv  2025") || !strings.Contains(got, "it is negative") {
+		t.Errorf("it lists %s", got)
+	}
+	c.want(c.ask("dead", "export", id, "-o", "bad.csv"), 0, "")
+	mended, err := os.ReadFile(filepath.Join(c.dir, "bad.csv"))
+	if err != nil || string(mended) != "\n\nk;v\n\xe9;-1\n" {
+		t.Fatalf("the file has %q, %v", mended, err)
+	}
+	if err := os.WriteFile(filepath.Join(c.dir, "bad.csv"), []byte("\n\nk;v\n\xe9;2\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	c.want(c.ask(job("bad.csv", "--wait")...), 0, "k,v\né,2\n", "done in")
+}

@@ -1,0 +1,297 @@
+package cli
+
+import (
+	"encoding/json"
+	goflag "flag"
+	"fmt"
+	"os"
+	"path/filepath"
+	"reflect"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+)
+
+// These tests keep the documentation honest: what it lists is what there is.
+
+var update = goflag.Bool("update", false, "write the generated parts of docs/ anew")
+
+const docs = "../../docs/"
+
+// pages are the texts for users, by path.
+func pages(t *testing.T) map[string]string {
+	t.Helper()
+	paths, err := filepath.Glob(docs + "*.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	texts := map[string]string{}
+	for _, path := range append(paths, "../../README.md") {
+		texts[path] = page(t, path)
+	}
+	return texts
+}
+
+func page(t *testing.T, path string) string {
+	t.Helper()
+	data, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(data)
+}
+
+func TestDocsLinksAndAnchorsExist(t *testing.T) {
+	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
+	texts := pages(t)
+	for _, pattern := range []string{docs + "adr/*.md", "../../*.md", "../../deploy/*.md", "../../examples/*.md"} {
+		paths, _ := filepath.Glob(pattern)
+		for _, path := range paths {
+			texts[path] = page(t, path)
+		}
+	}
+	for path, text := range texts {
+		for _, found := range link.FindAllStringSubmatch(prose(text), -1) {
+			target, anchor := path, found[2]
+			if found[1] != "" {
+				target = filepath.Join(filepath.Dir(path), found[1])
+			}
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s links to %s: %v", path, found[1], err)
+			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
+				t.Errorf("%s links to %s#%s: no such heading", path, found[1], anchor)
+			}
+		}
+	}
+}
+
+// prose returns a page without its code blocks.
+func prose(text string) string { return regexp.MustCompile("(?s)```.*?```").ReplaceAllString(text, "") }
+
+// anchors returns the anchors that GitHub gives to the headings of a page.
+func anchors(text string) []string {
+	var all []string
+	punctuation := regexp.MustCompile(`[^\w -]`)
+	for _, found := range regexp.MustCompile(`(?m)^#+ (.*)`).FindAllStringSubmatch(prose(text), -1) {
+		all = append(all, strings.ReplaceAll(punctuation.ReplaceAllString(strings.ToLower(found[1]), ""), " ", "-"))
+	}
+	return all
+}
+
+func TestDocsShowJobFilesThatAreRight(t *testing.T) {
+	block := regexp.MustCompile("(?s)```yaml\n(.*?)```")
+	for path, text := range pages(t) {
+		for _, found := range block.FindAllStringSubmatch(text, -1) {
+			if _, err := api.ParseJob([]byte(found[1]), path); err != nil {
+				t.Error(err)
+			}
+		}
+	}
+}
+
+// The programs in the docs match the files in examples/, which other tests run.
+func TestDocsShowExamplesAsTheyAre(t *testing.T) {
+	block := regexp.MustCompile("(?s)```(?:go|python)\n(.*?)```")
+	var examples strings.Builder
+	for _, pattern := range []string{"*.go", "*.py"} {
+		paths, _ := filepath.Glob("../../examples/*/" + pattern)
+		for _, path := range paths {
+			examples.WriteString(page(t, path))
+		}
+	}
+	for path, text := range pages(t) {
+		for _, found := range block.FindAllStringSubmatch(text, -1) {
+			whole := strings.Contains(found[1], "import ") || strings.Count(found[1], "\n") > 10
+			if whole && !strings.Contains(dense(examples.String()), dense(found[1])) {
+				t.Errorf("%s shows a program that is no example:\n%s", path, found[1])
+			}
+		}
+	}
+}
+
+// dense is a text without its empty lines.
+func dense(text string) string { return regexp.MustCompile(`\n\s*\n`).ReplaceAllString(text, "\n") }
+
+func TestDocsNameFlagsThatAre(t *testing.T) {
+	named := regexp.MustCompile(`\bmillrace [^\n]*`)
+	flags := regexp.MustCompile(`(?:^|[\s` + "`" + `])--([a-z][a-z-]*)`)
+	root := docsApp(t).root()
+	for path, text := range pages(t) {
+		for _, line := range named.FindAllString(text, -1) {
+			for _, found := range flags.FindAllStringSubmatch(ours(line), -1) {
+				if !anyHas(root, found[1]) {
+					t.Errorf("%s names the flag --%s in: %s", path, found[1], line)
+				}
+			}
+		}
+	}
+}
+
+// ours is a line without what it quotes: that is for other programs.
+func ours(line string) string {
+	quoted := regexp.MustCompile(`'[^']*'|"[^"]*"`)
+	return quoted.ReplaceAllString(line, "")
+}
+
+func anyHas(cmd *cobra.Command, name string) bool {
+	if name == "help" || cmd.Flags().Lookup(name) != nil || cmd.PersistentFlags().Lookup(name) != nil {
+		return true
+	}
+	return slices.ContainsFunc(cmd.Commands(), func(c *cobra.Command) bool { return anyHas(c, name) })
+}
+
+func docsApp(t *testing.T) *app {
+	t.Helper()
+	functions, err := function.NewRegistry()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return &app{functions: functions}
+}
+
+// Each field that --stats writes has its place in a table.
+func TestDocsTellTheStats(t *testing.T) {
+	text := page(t, docs+"results.md")
+	for _, field := range reflect.VisibleFields(reflect.TypeFor[summary]()) {
+		name, _, _ := strings.Cut(field.Tag.Get("json"), ",")
+		if name != "" && !strings.Contains(text, "`"+name+"`") {
+			t.Errorf("results.md does not tell of %s", name)
+		}
+	}
+}
+
+const (
+	fieldsBegin = "<!-- fields: begin; go test ./internal/cli -run TestDocs -update -->\n"
+	fieldsEnd   = "<!-- fields: end -->"
+)
+
+// The reference of the job file is made of its schema.
+func TestDocsListEveryField(t *testing.T) {
+	generated(t, docs+"job-file.md", fieldsBegin, reference(t), fieldsEnd)
+}
+
+// part is a schema, as far as the reference tells of it.
+type part struct {
+	Ref         string           `json:"$ref"`
+	Type        string           `json:"type"`
+	Description string           `json:"description"`
+	Properties  map[string]*part `json:"properties"`
+	Defs        map[string]*part `json:"$defs"`
+	Required    []string         `json:"required"`
+	Items       *part            `json:"items"`
+	OneOf       []*part          `json:"oneOf"`
+	AnyOf       []*part          `json:"anyOf"`
+	Const       string           `json:"const"`
+	Pattern     string           `json:"pattern"`
+}
+
+func reference(t *testing.T) string {
+	t.Helper()
+	var root part
+	if err := json.Unmarshal(api.Schema(), &root); err != nil {
+		t.Fatal(err)
+	}
+	r := fieldTables{defs: root.Defs, titles: map[string]string{}}
+	return r.table("Top level", "", &root, (&pb.JobSpec{}).ProtoReflect().Descriptor())
+}
+
+// fieldTables writes one table for each message of the schema.
+type fieldTables struct {
+	defs   map[string]*part
+	titles map[string]string // of the tables so far, by message
+}
+
+// table returns the table of a message, followed by the tables of its nested messages.
+func (r fieldTables) table(title, prefix string, p *part, m protoreflect.MessageDescriptor) string {
+	var b, nested strings.Builder
+	fmt.Fprintf(&b, "### %s\n%s\n\n| field, flag | type | meaning |\n|---|---|---|\n", title, p.Description)
+	for i := range m.Fields().Len() {
+		field := m.Fields().Get(i)
+		name := string(field.Name())
+		f, path := p.Properties[name], prefix+name
+		kind := f.kind()
+		if message := f.target(); message != "" {
+			if field.IsList() {
+				path += "[]"
+			}
+			if r.titles[message] == "" {
+				r.titles[message] = path
+				nested.WriteString(r.table(path, path+".", r.defs[message], field.Message()))
+			}
+			kind = fmt.Sprintf("[%s](#%s)", kind, anchors("# " + r.titles[message])[0])
+		}
+		if slices.Contains(p.Required, name) {
+			kind += ", required"
+		}
+		fmt.Fprintf(&b, "| `%s`%s | %s | %s |\n", name, flagsOfField(path), kind, strings.ReplaceAll(f.Description, "|", `\|`))
+	}
+	return b.String() + "\n" + nested.String()
+}
+
+// flagsOfField returns the flags that set a field, each after a comma.
+func flagsOfField(path string) (flags string) {
+	for _, known := range jobFields() {
+		if known.field == path && known.name != "" {
+			flags += ", `--" + known.name + "`"
+		}
+	}
+	return flags
+}
+
+// target is the definition that a field refers to; empty for none.
+func (p *part) target() string {
+	if p.Items != nil {
+		p = p.Items
+	}
+	return strings.TrimPrefix(p.Ref, "#/$defs/")
+}
+
+// kind is a type in words.
+func (p *part) kind() string {
+	switch {
+	case p.Items != nil:
+		return "list"
+	case p.Ref != "":
+		return "object"
+	case len(p.AnyOf) > 0 && strings.Contains(p.AnyOf[1].Pattern, "%"):
+		return "integer or percentage"
+	case len(p.AnyOf) > 0:
+		return "size"
+	case len(p.OneOf) > 0:
+		return p.choices()
+	case p.Type == "object":
+		return "map"
+	case strings.Contains(p.Pattern, "ms"):
+		return "duration"
+	}
+	return p.Type
+}
+
+func (p *part) choices() string {
+	words := make([]string, len(p.OneOf))
+	for i, value := range p.OneOf {
+		words[i] = "`" + value.Const + "`"
+	}
+	return strings.Join(words, ", ")
+}
+
+func TestDocsArchitectureNamesExist(t *testing.T) {
+	named := regexp.MustCompile("`(\\w+)` in `([\\w/]+\\.go)`")
+	for _, found := range named.FindAllStringSubmatch(page(t, docs+"architecture.md"), -1) {
+		path := "../../" + found[2]
+		if _, err := os.Stat(path); err != nil {
+			path = "../../coordinator/ledger/" + found[2]
+		}
+		if !regexp.MustCompile(`(?m)^(func( \(.*?\))?|type|var) ` + found[1] + `\b`).MatchString(page(t, path)) {
+			t.Errorf("%s does not declare %s", found[2], found[1])
+		}
+	}
+}

@@ -1,0 +1,141 @@
+package cli
+
+import (
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/store/storetest"
+)
+
+// manyFiles is too many files for an inline plan.
+const manyFiles = api.MaxInlineFiles + 100
+
+// ofManyFiles is a world whose files have one line of numbers each. The program picky breaks on
+// one of them.
+func ofManyFiles(t *testing.T) *world {
+	files := map[string]string{"broken": "n1050\n", "picky.sh": picky}
+	for i := range manyFiles {
+		files[fmt.Sprintf("in/%04d.txt", i)] = fmt.Sprintf("n%04d\n", i)
+	}
+	return place(t, files)
+}
+
+func TestManyFilesInOneProcess(t *testing.T) {
+	needSQL(t)
+	w := ofManyFiles(t)
+	w.want(w.run("", "run", "-q", "--output-format", "csv", "--sql", "SELECT line FROM input", "in"), 0, "line\n"+numbers(manyFiles))
+	w.want(w.run("", "run", "-q", "--output-format", "csv", "--sql", "SELECT filename FROM input WHERE line = 'n1077'", "in"), 0, "filename\nin/1077.txt\n")
+	if got := w.run("", "run", "--explain", "--command", "cat", "in"); !strings.Contains(got.stdout, "1,100 files") {
+		t.Errorf("%+v", got)
+	}
+}
+
+// A dead letter of a listed file is replayed and retried by the next coordinator. A file that was
+// added since is left out, and a changed one fails the retry.
+func TestManyFilesAreRetried(t *testing.T) {
+	ports, err := storetest.FreePorts(2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := ofManyFiles(t).cluster("--store", "jobs", "--listen", "127.0.0.1:"+ports[0], "--gossip", "127.0.0.1:"+ports[1])
+	c.worker("w1")
+	submit := func(folder string) string {
+		id := c.submit("--max-bad", "1", "--retries", "0", "--batch-files", "200", "--command", "/bin/sh "+filepath.Join(c.dir, "picky.sh"), "--output", folder, "in")
+		c.want(c.ask("watch", id), 1, "", "1 bad record was set aside", "1050.txt")
+		return id
+	}
+	id, other := submit("out"), submit("other")
+	if got := c.parts(filepath.Join(c.dir, "out")); got != strings.Replace(numbers(manyFiles), "n1050\n", "", 1) {
+		t.Errorf("the output is %q", got)
+	}
+	c.restart("--store", "jobs")
+	c.write("broken", "none\n")
+	c.write("in/0500a.txt", "added\n")
+	c.want(c.ask("replay", id, "letter", "1"), 0, "n1050\n")
+	folder := filepath.Join(c.dir, "out-retry-1")
+	c.want(c.ask("retry", id), 0, "1 record was retried: 1 succeeded, 0 set aside again; their output is in "+folder+"\n")
+	if got := c.parts(folder); got != "n1050\n" {
+		t.Errorf("the retry's output is %q", got)
+	}
+	c.write("in/0700.txt", "changed\n")
+	c.want(c.ask("retry", other), 1, "", "the input has changed")
+}
+
+// The job fails at first over a record, so that a new worker can continue it after the damage.
+func TestADamagedFileListFailsItsJobAlone(t *testing.T) {
+	c := ofManyFiles(t).cluster("--store", "store")
+	first := c.worker("w1", "--slots", "1")
+	job := []string{"--retries", "0", "--batch-files", "600", "--command", "/bin/sh " + filepath.Join(c.dir, "picky.sh"), "in"}
+	id := c.submit(job...)
+	c.want(c.ask("watch", id), 1, "", "it breaks", "/in/10")
+	first.signal(syscall.SIGTERM) // it has cached the list
+	first.wait()
+	lists, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/*/files/*"))
+	if err != nil || len(lists) != 1 {
+		t.Fatalf("the lists are %v, %v", lists, err)
+	}
+	if err := os.Truncate(lists[0], 1000); err != nil {
+		t.Fatal(err)
+	}
+	if got := c.run("", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/files/") {
+		t.Errorf("the check says %+v", got)
+	}
+	c.write("broken", "none\n")
+	c.worker("w2")
+	c.want(c.ask("retry", id), 1, "", "the list of the job's files is missing or damaged", "submit the job again")
+	c.want(c.ask("result", "-q", c.submit(job...)), 0, numbers(manyFiles))
+}
+
+// A restart with a wider type makes a second list.
+func TestManyFilesAreRestarted(t *testing.T) {
+	needSQL(t)
+	files := map[string]string{}
+	for i := range manyFiles {
+		files[fmt.Sprintf("in/%04d.csv", i)] = "note,v\na,1\n"
+	}
+	files["in/1077.csv"] = lateCSV("0", "1.5")
+	w := place(t, files)
+	w.want(w.run("", "run", "--output-format", "csv", "--sql", "SELECT sum(v) AS s FROM input", "in"), 0, fmt.Sprintf("s\n%d.5\n", manyFiles), "the job started again", "1077.csv")
+}
+
+// The job's spec, its first stage's context and its last lease are too large for a message.
+func TestLargeMessagesGoThroughTheStore(t *testing.T) {
+	padding := strings.Repeat("x", 100<<10)
+	env := fmt.Sprintf("{A: %s, B: %[1]s, C: %[1]s, D: %[1]s, E: %[1]s, F: %[1]s}", padding)
+	c := place(t, map[string]string{"job.yaml": "source: {range: {to: 12}}\nbatch: {batches: 12}\nretries: 0\nstages:\n" +
+		"  - {command: 'echo $F | cut -c -49999', command_options: {shell: true, env: " + env + "}}\n" +
+		"  - {command: 'wc -c; test -e mended', command_options: {shell: true}, exchange: collect}\n",
+	}).cluster("--store", "store")
+	first := c.worker("w1")
+	id, other := c.submit("job.yaml"), c.submit("job.yaml")
+	c.want(c.ask("watch", id), 1, "", "exited with status 1")
+	c.want(c.ask("watch", other), 1, "", "exited with status 1")
+	c.write("mended", "")
+	c.want(c.ask("retry", "-q", id), 0, "")
+	c.want(c.ask("result", "-q", id), 0, "600000\n")
+	if leases, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/0-2/overflow-*")); len(leases) != 1 {
+		t.Errorf("the stored leases are %v, %v", leases, err)
+	}
+
+	first.signal(syscall.SIGTERM)
+	first.wait()
+	objects, err := filepath.Glob(filepath.Join(c.dir, "store/jobs/2/overflow-*"))
+	if err != nil || len(objects) != 2 {
+		t.Fatalf("the stored spec and context are %v, %v", objects, err)
+	}
+	for _, object := range objects {
+		if err := os.Truncate(object, 1000); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if got := c.run("", "store", "check", "store"); got.status != 1 || !strings.Contains(got.stdout+got.stderr, "/overflow-") {
+		t.Errorf("the check says %+v", got)
+	}
+	c.worker("w2")
+	c.want(c.ask("retry", other), 1, "", "the stored part of the job is missing or damaged", "submit the job again")
+}

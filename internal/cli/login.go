@@ -1,0 +1,178 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/grpc"
+
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// loginServer is the file beside the certificate that says where it was got.
+const loginServer = "server"
+
+func (a *app) loginCommand() *cobra.Command {
+	o := &clientOptions{}
+	cmd := &cobra.Command{
+		Use: "login token", Short: "Log in to a cluster with a token",
+		Long: `Exchange a token for a certificate. The certificate is kept in
+$XDG_STATE_HOME/millrace and renews itself when you use it. All commands then
+use it and the fleet's coordinators, unless --pki, --tls-cert or --server say
+otherwise.
+
+The argument is the token, or a file that holds it. The token includes the
+coordinators' addresses; give --server if you reach them by another one.`,
+		Example: `  millrace login anna.token
+  millrace login mr1-MIID… --server coordinator.example`,
+		Args: exactlyOne("missing the token: an operator can create one with millrace token create"),
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	addServerFlag(f, o)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error { return a.login(cmd.Context(), o, args[0]) }
+	return cmd
+}
+
+func (a *app) logoutCommand() *cobra.Command {
+	return &cobra.Command{
+		Use: "logout", Short: "Log out and delete the saved certificate", Args: cobra.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			dir, err := loginFolder()
+			if err == nil {
+				err = os.RemoveAll(dir)
+			}
+			if err != nil {
+				return failed(err)
+			}
+			return nil
+		},
+	}
+}
+
+func loginFolder() (string, error) {
+	state, err := store.StateFolder()
+	return filepath.Join(state, "login"), err
+}
+
+// login makes a login in a folder aside, which takes the place of the one before
+// only when it is good.
+func (a *app) login(ctx context.Context, o *clientOptions, said string) error {
+	text, err := tokenIn(said)
+	if err != nil {
+		return err
+	}
+	token, err := identity.ReadToken(text)
+	if err == nil {
+		err = token.For(identity.Client, identity.Operator)
+	}
+	if err != nil {
+		return usage("%w", err)
+	}
+	server, err := serverAddresses(cmp.Or(o.server, strings.Join(token.Addresses().Servers, ","), defaultListen))
+	if err != nil {
+		return err
+	}
+	dir, err := loginFolder()
+	if err == nil {
+		err = os.MkdirAll(filepath.Dir(dir), 0o700)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	aside, err := os.MkdirTemp(filepath.Dir(dir), "login-")
+	if err != nil {
+		return failed(err)
+	}
+	defer os.RemoveAll(aside)
+	own, err := identity.OpenOwn(aside, token)
+	if err != nil {
+		return failed(err)
+	}
+	if err := a.refresh(ctx, own, server); err != nil {
+		return err
+	}
+	err = os.WriteFile(filepath.Join(aside, loginServer), []byte(server+"\n"), 0o600)
+	if err = errors.Join(err, os.RemoveAll(dir)); err == nil {
+		err = os.Rename(aside, dir)
+	}
+	if err != nil {
+		return failed(err)
+	}
+	return a.print("Logged in at %s as %s\n", server, token.Name())
+}
+
+// sharesServer says whether two lists of servers have one in common.
+func sharesServer(a, b string) bool {
+	known := strings.Split(b, ",")
+	return slices.ContainsFunc(strings.Split(a, ","), func(server string) bool { return slices.Contains(known, server) })
+}
+
+// refresh renews the certificate of a login, if that is due.
+func (a *app) refresh(ctx context.Context, own *identity.Own, server string) error {
+	err := own.Refresh(ctx, "", a.logger(a.stderr), func() (identity.Conn, error) {
+		client, err := dial(server, own.Files())
+		if err != nil {
+			return nil, err
+		}
+		return connection{client.Conn(), client}, nil
+	})
+	if err != nil {
+		return (&link{server: server}).told(ctx, err)
+	}
+	return nil
+}
+
+// connection is a client's, which closes it.
+type connection struct {
+	grpc.ClientConnInterface
+	io.Closer
+}
+
+// useLogin has a command that was given no certificate use that of the login, and
+// go to its server where it was told of none. A coordinator on this machine alone
+// needs no login, unless that is where it was made.
+func (a *app) useLogin(ctx context.Context, o *clientOptions) error {
+	dir, err := loginFolder()
+	if err != nil || o.tls.Set() {
+		return nil // without a home there is no login
+	}
+	made, err := os.ReadFile(filepath.Join(dir, loginServer))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	if err != nil {
+		return failed(err)
+	}
+	own, err := identity.OpenOwn(dir, nil)
+	if err != nil {
+		return failed(err)
+	}
+	server := strings.TrimSpace(string(made))
+	for _, other := range own.Servers() {
+		if address, err := serverAddresses(other); err == nil && !sharesServer(address, server) {
+			server += "," + address
+		}
+	}
+	o.server = cmp.Or(o.server, server)
+	at, err := serverAddresses(o.server)
+	if err != nil || identity.IsLocal(at) && !sharesServer(at, server) {
+		return err
+	}
+	if err := a.refresh(ctx, own, at); err != nil {
+		return failed(fmt.Errorf("the login at %s: %w\nAsk an operator for a new token, then run millrace login", server, err))
+	}
+	o.tls = own.Files()
+	return nil
+}

@@ -1,0 +1,128 @@
+package cli
+
+import (
+	"cmp"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// shop has orders in folders of Parquet files, and smaller tables of text.
+func shop(t *testing.T) (w *world, answer func(query string) string) {
+	needSQL(t)
+	w = place(t, map[string]string{
+		"customers.csv": "id,country\n0,AT\n1,DE\n2,AT\n", "lands/a.csv.gz": gzipped("country;name\nAT;Austria\n"), "lands/b.csv": "country;name\nDE;Germany\n",
+		"rates.dat": `{"country": "AT", "rate": 2}` + "\n",
+	})
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+	exec := func(statement string) {
+		if err := db.Exec(t.Context(), statement); err != nil {
+			t.Fatal(err)
+		}
+	}
+	exec(fmt.Sprintf("SET file_search_path = '%s'; COPY (SELECT i AS n, i %% 4 AS id, 2020 + i %% 3 AS year FROM range(300) r(i)) TO '%[1]s/orders' (FORMAT parquet, PARTITION_BY year)", w.dir))
+	return w, func(query string) string {
+		path := filepath.Join(t.TempDir(), "answer.csv")
+		exec("COPY (" + query + ") TO '" + path + "'")
+		text, err := os.ReadFile(path)
+		if err != nil || strings.Count(string(text), "\n") < 2 {
+			t.Fatalf("%s: %q, %v", query, text, err)
+		}
+		return string(text)
+	}
+}
+
+const salesByLand = `SELECT name, year, sum(o.n) AS total FROM 'orders/*/*.parquet' o JOIN 'customers.csv' ON o.id = customers.id
+	JOIN read_csv('lands/*') l USING (country) WHERE year > 2020 GROUP BY ALL ORDER BY ALL`
+
+func TestQueriesNameFiles(t *testing.T) {
+	w, answer := shop(t)
+	for _, c := range []struct {
+		query, duckdb string
+		args          []string
+	}{
+		{query: salesByLand, args: []string{"--batches", "3"}},
+		{query: `SELECT count(*) AS n, max(rate) AS r FROM read_json('rates.dat') FULL JOIN"customers.csv"USING (country)`},
+		{query: salesByLand, args: []string{"--partitions", "3", "--batch-records", "50"}},
+		{query: `PIVOT (FROM 'customers.csv' JOIN 'lands/b.csv' USING (country)) ON name USING sum(id)`},
+		{
+			query: `WITH o AS (FROM o WHERE n > 9) SELECT year, count(*) AS k FROM o JOIN c USING (id) GROUP BY ALL ORDER BY ALL`, args: []string{"--table", "o=orders", "--table", "c=customers.csv", "--table", "unused=missing"},
+			duckdb: `SELECT year, count(*) AS k FROM 'orders/*/*.parquet' JOIN 'customers.csv' USING (id) WHERE n > 9 GROUP BY ALL ORDER BY ALL`,
+		},
+		{
+			query: `SELECT country, min(year) AS y, count(*) AS k FROM input JOIN 'orders/' USING (id) GROUP BY ALL ORDER BY ALL`, args: []string{"customers.csv"},
+			duckdb: `SELECT country, min(year) AS y, count(*) AS k FROM 'customers.csv' JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL`,
+		},
+		{ // the flags are defaults for the tables that they fit
+			query: `SELECT c.id || 'x' AS v, typeof(c.id) AS t, count(*) AS k FROM 'orders/' o, 'customers.csv' c, 'rates.dat' GROUP BY ALL ORDER BY ALL`, args: []string{"--types", "id VARCHAR", "--csv-delimiter", ","},
+			duckdb: `SELECT id || 'x' AS v, 'VARCHAR' AS t, 300 AS k FROM 'customers.csv' ORDER BY ALL`,
+		},
+		{
+			query: `SELECT column1 FROM input, 'lands/b.csv' WHERE id = 0`, args: []string{"customers.csv", "--table-option", "lands/b.csv.csv-header=false"},
+			duckdb: `SELECT column1 FROM read_csv('lands/b.csv', header = false)`,
+		},
+	} {
+		w.want(w.run("", append([]string{"run", "--sql", c.query}, c.args...)...), 0, answer(cmp.Or(c.duckdb, c.query)))
+	}
+	w.want(w.run("", "run", "--sql", "SELECT DISTINCT filename FROM 'lands/*' ORDER BY 1"), 0, "filename\nlands/a.csv.gz\nlands/b.csv\n")
+	w.want(w.run("", "run", "--sql", "FROM 'customers.csv'", "-o", "c.arrow"), 0, "")
+	w.want(w.run("", "run", "--sql", strings.Replace(salesByLand, "'customers.csv'", "'c.arrow' customers", 1)), 0, answer(salesByLand))
+}
+
+func TestMistakesInTables(t *testing.T) {
+	w := place(t, map[string]string{"a.csv": "id\n1\n", "b.csv": "n\n1\n", "job.yaml": "stages: [{sql: FROM t}]\ntables: {t: a.csv}\ntable_options: {t: {files: [x], csv: {quote: ab}}}\n"})
+	needSQL(t)
+	w.wantHelp("no input", "--sql", "SELECT 1")
+	w.wantHelp("no input", "--sql", "FROM input, 'a.csv'")
+	w.wantHelp("no input", "--follow", "--sql", "FROM 'a.csv'")
+	w.wantHelp("s3:// is not supported", "--sql", "FROM 's3://b/a.csv'")
+	w.wantHelp("--table-option 'b.FLAG=VALUE'", "--sql", "FROM input, b", "--table", "b=*.csv", "a.csv")
+	w.wantHelp("only in case", "--sql", "FROM 'a.csv', 'A.csv'")
+	w.wantHelp("names no table", "--sql", "FROM 'a.csv'", "--table-option", "b.types=id INT")
+	w.wantHelp("TABLE.FLAG=VALUE", "--sql", "FROM 'a.csv'", "--table-option", "a.csv.output=x")
+	w.wantHelp("there is no column di", "--sql", "FROM 'a.csv'", "--types", "di INT")
+	w.wantHelp("also an input", "--sql", "FROM 'a.csv'", "-o", "a.csv")
+	w.want(w.run("", "run", "job.yaml"), 2, "", "table_options.t names an input", "table_options.t.csv.quote")
+}
+
+func TestATableRestartsItsJob(t *testing.T) {
+	needSQL(t)
+	const rows = 17_000 // more than a table's sample
+	w := place(t, map[string]string{"a.txt": "x\n", "t.csv": "v,pad\n" + strings.Repeat("1,"+strings.Repeat("x", 1000)+"\n", rows) + "0.5,x\n"})
+	w.want(w.run("", "run", "--sql", "SELECT sum(v) AS s FROM input, 't.csv'", "a.txt"), 0, fmt.Sprintf("s\n%d.5\n", rows), "--table-option 't.csv.types=v DOUBLE'")
+}
+
+func TestNamedFilesOnAFleet(t *testing.T) {
+	w, answer := shop(t)
+	c := w.cluster()
+	c.worker("w")
+	c.want(c.ask("submit", "--wait", "--sql", salesByLand), 0, answer(salesByLand))
+
+	outside := t.TempDir() // of the worker's data root
+	for name, text := range map[string]string{"1.csv": "id,secret\n1,a\n", "k.csv": "id,secret\n2,b\n"} {
+		if err := os.WriteFile(filepath.Join(outside, name), []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := os.Symlink(outside, filepath.Join(w.dir, "link")); err != nil {
+		t.Skip("no links here:", err)
+	}
+	joined := "SELECT secret, count(*) AS k FROM '" + outside + "/*.csv' JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
+	c.want(c.ask("submit", "--wait", "--upload", "--sql", joined), 0, answer(joined))
+	scanned := "SELECT secret, count(n) AS k FROM '" + outside + "/*.csv' FULL JOIN 'orders/*/*.parquet' USING (id) GROUP BY ALL ORDER BY ALL"
+	c.want(c.ask("submit", "--wait", "--upload", "--partitions", "2", "--sql", scanned), 0, answer(scanned))
+	// DuckDB finds no table of the second name, and would read the file. The first has a Kelvin sign.
+	hidden := "SELECT 1 FROM input, \"" + outside + "/\u212a.csv\", (FROM VALUES (1) v(x), \"" + outside + "/k.csv\") WHERE missing"
+	c.want(c.ask("submit", "--wait", "--table", outside+"/\u212a.csv=customers.csv", "--sql", hidden, "customers.csv"), 1, "", "there is no table")
+	for _, query := range []string{joined, "FROM 'link/1.csv'", "FROM 'customers.csv', read_csv('" + outside + "/1.csv')"} {
+		c.want(c.ask("submit", "--wait", "--sql", query), 1, "", "outside")
+	}
+}

@@ -1,0 +1,205 @@
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"regexp"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/temp"
+	far "github.com/millrace/millrace/internal/store/remote"
+	"github.com/millrace/millrace/worker/agent"
+)
+
+const replayLong = `Run one batch of a job on this machine, with the input, code and environment
+that a worker would use. The result goes to standard output, and the exit status
+is 1 if the batch fails. The job and its output are not changed.
+
+BATCH is one of:
+  (nothing)      the batch that failed the job, or that is failing now
+  FILE:FROM-TO   part of a file, as error messages show it; use FILE for a whole
+                 file, or FROM-TO if the job has only one
+  letter N       a bad record, by its number in millrace dead list
+
+Input files must be on this machine and unchanged. Data in the coordinator's
+store is downloaded, and so is a bad record whose file is missing here. The
+job's program runs with your permissions and without a sandbox, so another
+person's job needs --trust.`
+
+// replayed is which batch is to be replayed.
+type replayed struct {
+	request *pb.GetBatchRequest
+	letter  int // 0 for none
+}
+
+func (a *app) replayCommand() *cobra.Command {
+	var asked string
+	var trust bool
+	cmd := &cobra.Command{
+		Use: "replay ID [BATCH]", Short: "Run one batch of a job on this machine, to debug it", Long: replayLong,
+		Example: `  # Run the batch that failed the job
+  millrace replay k3x9a-7
+
+  # Run part of a file, or one bad record
+  millrace replay k3x9a-7 /data/a.csv:1048576-2097152
+  millrace replay k3x9a-7 letter 12`,
+		Args: func(cmd *cobra.Command, args []string) error {
+			if len(args) == 0 || len(args) > 3 {
+				return exactlyOne(whichJob)(cmd, args)
+			}
+			return nil
+		},
+	}
+	o := addClientFlags(cmd)
+	addFormatFlag(cmd, &asked)
+	cmd.Flags().BoolVar(&trust, "trust", false, "run another person's job here, with your permissions")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		which, err := whichBatch(args)
+		if err != nil {
+			return err
+		}
+		return a.with(cmd.Context(), o, func(l *link) error {
+			job, err := l.Get(cmd.Context(), args[0])
+			if err != nil {
+				return l.told(cmd.Context(), err)
+			}
+			if !trust && l.isForeign(job) {
+				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], plain(job.GetUser())))
+			}
+			return a.replay(cmd.Context(), l, which, asked)
+		})
+	}
+	return cmd
+}
+
+// placed is a part of a file, as messages name it.
+var placed = regexp.MustCompile(`^(?s:(.*):)?([0-9]{1,18})-([0-9]{1,18})$`)
+
+// whichBatch understands a job's identifier, and what says which of its batches is meant.
+func whichBatch(args []string) (replayed, error) {
+	which := replayed{request: &pb.GetBatchRequest{Id: args[0]}}
+	rest := args[1:]
+	switch {
+	case len(rest) == 0:
+	case len(rest) == 2 && rest[0] == "letter":
+		var err error
+		which.letter, err = letterNumber(rest[1])
+		return which, err
+	case len(rest) > 1:
+		return which, usage("%q is not a batch: use FILE:FROM-TO or letter N", strings.Join(rest, " "))
+	default:
+		place := &pb.Place{File: rest[0]}
+		if parts := placed.FindStringSubmatch(rest[0]); parts != nil {
+			place.File = parts[1]
+			place.From, _ = strconv.ParseInt(parts[2], 10, 64) // it has digits alone, and few
+			place.To, _ = strconv.ParseInt(parts[3], 10, 64)
+			if place.From >= place.To {
+				return which, usage("the range from %d to %d is empty", place.From, place.To)
+			}
+		}
+		which.request.Place = place
+	}
+	return which, nil
+}
+
+// replay fetches a batch and runs it.
+func (a *app) replay(ctx context.Context, l *link, which replayed, asked string) error {
+	var letter *pb.DeadLetter
+	if which.letter > 0 {
+		var err error
+		if letter, err = l.letter(ctx, which.request.GetId(), which.letter); err != nil {
+			return err
+		}
+		if !isCut(letter) {
+			columns, err := a.columnsOf(ctx, l, which.request.GetId())
+			if err != nil {
+				return err
+			}
+			letter.Record = columns.record(letter.GetRecord())
+			letter.RecordBytes = int64(len(letter.GetRecord()))
+		}
+		which.request.Range = letter.GetRange()
+	}
+	batch, err := l.Batch(ctx, which.request)
+	if err != nil {
+		return l.told(ctx, err)
+	}
+	err = temp.With(func(folder string) error {
+		inputs := far.New(folder)
+		inputs.Use(l.Conn())
+		return agent.Replay(ctx, agent.Config{
+			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
+			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
+		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.tellReplayed(ctx, o, parts, asked) })
+	})
+	if err == nil || errors.As(err, new(*failure)) {
+		return err
+	}
+	return failed(fmt.Errorf("the batch can't be replayed: %w", err))
+}
+
+// tellReplayed writes what a batch has made, or says how it failed.
+func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, asked string) error {
+	if status, ok := isInterrupted(ctx); ok {
+		return &failure{status, context.Cause(ctx)}
+	}
+	done := o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DONE
+	if !done && o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
+		tellWhy(a.stderr, "the batch", o.GetFailure())
+		return &failure{status: statusFailed}
+	}
+	if err := a.writeParts(ctx, parts, asked); err != nil {
+		return err
+	}
+	if !done {
+		bad := o.GetCounters().GetRecordsSkipped()
+		fmt.Fprintf(a.stderr, "millrace: %s skipped\n", count(bad, "bad record was", "bad records were"))
+		tellRecords(a.stderr, o.GetFailure().GetBadRecords())
+		return &failure{status: statusFailed}
+	}
+	return nil
+}
+
+// writeParts writes the output of a batch: bytes as they are, and records as a result
+// would be written.
+func (a *app) writeParts(ctx context.Context, parts []processor.Part, asked string) error {
+	out := &output{to: a.stdout}
+	form, err := outputForm{asked, terminalWidth(a.stdout) > 0}.of(&pb.ResultHeader{Format: pb.Format_FORMAT_ARROW}, nil)
+	if err != nil {
+		return err
+	}
+	records := &recordWriter{format: form.format, to: out}
+	for _, part := range parts {
+		if part.Records != nil {
+			err = records.all(part.Records(ctx))
+		} else {
+			err = copyPart(ctx, part, out)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	if records.encoder != nil {
+		return records.encoder.Close()
+	}
+	return nil
+}
+
+func copyPart(ctx context.Context, part processor.Part, to io.Writer) error {
+	from, err := part.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	_, err = io.Copy(to, from)
+	return err
+}

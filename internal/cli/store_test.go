@@ -1,0 +1,120 @@
+package cli
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"slices"
+	"syscall"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protowire"
+
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// A job outlives its coordinator, and a copy of the store is a backup of it.
+func TestStoreIsChecked(t *testing.T) {
+	w := place(t, books)
+	store := filepath.Join(w.dir, "store")
+	c := w.cluster("--store", store)
+	c.worker("w1")
+	id := c.submit("--command", "cat", "books/a.txt")
+	c.want(c.ask("result", "-q", id), 0, books["books/a.txt"])
+	large := c.submit("--command", "head -c 100000 /dev/zero", "books/a.txt")
+	c.want(c.ask("watch", "-q", large), 0, "")
+	if got := c.run("", "store", "check", store); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+	w.want(w.run("", "store", "restored", store), 1, "", "still running", "--force")
+	c.coordinator.signal(syscall.SIGKILL)
+	c.coordinator.wait()
+	backup := filepath.Join(w.dir, "backup")
+	if err := os.CopyFS(backup, os.DirFS(store)); err != nil {
+		t.Fatal(err)
+	}
+	if got := w.run("", "store", "restored", backup); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+	again := w.cluster("--store", backup)
+	jobs := again.jobs()
+	if len(jobs) != 2 {
+		t.Fatalf("%+v", jobs)
+	}
+	again.want(again.ask("result", "-q", jobs[1].ID), 0, books["books/a.txt"])
+	again.coordinator.signal(syscall.SIGKILL)
+	again.coordinator.wait()
+
+	if err := os.RemoveAll(filepath.Join(backup, "jobs")); err != nil {
+		t.Fatal(err)
+	}
+	var found storeJSON
+	got := w.run("", "store", "check", "--json", backup)
+	if err := json.Unmarshal([]byte(got.stdout), &found); err != nil || got.status != 1 || !found.Readable || len(found.Findings) != 1 {
+		t.Errorf("%v: %+v", err, got)
+	}
+}
+
+// writeLog creates a store whose log has one fact.
+func writeLog(t *testing.T, folder string, fact []byte) {
+	t.Helper()
+	s, err := store.OpenFolder(folder)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	l, err := log.Open(s, log.Options{Writer: "gone"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer l.Close()
+	l.Lead(0)
+	var written consensus.Number
+	for range l.Ready() {
+		for _, n := range l.Turn() {
+			switch n := n.(type) {
+			case consensus.Leading:
+				l.Append(fact)
+				written = l.Promise()
+			case consensus.Durable:
+				if n.Mark >= written {
+					return
+				}
+			case consensus.Stalled:
+				t.Fatal(n.Err)
+			}
+		}
+	}
+}
+
+// A log that no coordinator of this version can read stays unchanged, also with --force.
+func TestUnreadableBackupIsRefused(t *testing.T) {
+	w := place(t, nil)
+	for want, fact := range map[string][]byte{
+		"a newer version":    protowire.AppendBytes(protowire.AppendTag(nil, 999, protowire.BytesType), nil),
+		"use another backup": state.Encode(&facts.PauseSet{Job: 7}), // there is no such job
+	} {
+		backup := t.TempDir()
+		writeLog(t, backup, fact)
+		before, _ := filepath.Glob(filepath.Join(backup, "log", "*"))
+		w.want(w.run("", "store", "restored", backup), 1, "", want)
+		w.want(w.run("", "store", "restored", "--force", backup), 1, "", want)
+		if after, _ := filepath.Glob(filepath.Join(backup, "log", "*")); !slices.Equal(before, after) {
+			t.Errorf("the log has %v, want %v", after, before)
+		}
+	}
+}
+
+func TestNoStore(t *testing.T) {
+	w := place(t, books)
+	w.want(w.run("", "store", "check"), 2, "", "which store?")
+	w.want(w.run("", "store", "check", "nowhere"), 1, "", "nowhere")
+	w.want(w.run("", "store", "check", "books"), 1, "", "no coordinator has ever used")
+	w.want(w.run("", "store", "restored", "books"), 1, "", "there is none in this store")
+	w.want(w.run("", "store", "check", "ftp://x"), 1, "", "s3://")
+	w.want(w.run("", "coordinator", "--listen", "127.0.0.1:0", "--store", "nowhere/at/all"), 2, "", "nowhere/at")
+}

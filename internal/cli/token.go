@@ -1,0 +1,148 @@
+package cli
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/identity"
+)
+
+// Tokens: how long they are valid when nobody says, and how long a file with one
+// may be, in bytes.
+const (
+	tokenValidity = time.Hour
+	maxTokenFile  = 64 << 10
+)
+
+func (a *app) tokenCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "token", Short: "Create tokens that let workers and people join",
+		Args: cobra.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
+	}
+	cmd.AddCommand(a.tokenCreateCommand())
+	return cmd
+}
+
+// tokenOptions are the flags of `token create`.
+type tokenOptions struct {
+	ownerOptions
+	client            *clientOptions
+	ca, gossipKeyFile string
+}
+
+func (a *app) tokenCreateCommand() *cobra.Command {
+	o := &tokenOptions{ownerOptions: ownerOptions{valid: tokenValidity}}
+	cmd := &cobra.Command{
+		Use: "create", Short: "Create a token and print it",
+		Long: `Print a token: a line of text that is exchanged for a certificate. Workers use
+it with --token, people with millrace login. A coordinator signs the token and
+adds the coordinators' addresses. You must be logged in as an operator, or name
+the key folder with --pki.
+
+Treat a token like a password. It can be used any number of times until it
+expires, and a token for workers includes the gossip keys.`,
+		Example: `  millrace token create --pki pki --role worker
+  millrace token create --role client --name anna --group data`,
+		Args: cobra.NoArgs,
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	o.addFlags(cmd, "the person's `name`; for workers, the token's name", "how long the token is valid (default 1h)")
+	o.client = addClientFlags(cmd)
+	f.Text(&o.ca, "ca", "folder", "", "sign without a coordinator, with ca.key in this folder; the token then has no addresses")
+	f.Text(&o.gossipKeyFile, "gossip-key-file", "file", "gossip.key in the --ca folder, if it exists", "with --ca, give workers the keys in this file")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.createToken(cmd.Context(), o) }
+	return cmd
+}
+
+// tokenJSON is what `token create` prints as JSON.
+type tokenJSON struct {
+	Name    string    `json:"name"`
+	Token   string    `json:"token"`
+	Expires time.Time `json:"expires"`
+}
+
+func (a *app) createToken(ctx context.Context, o *tokenOptions) error {
+	isWorker := slices.Contains(o.roles, identity.Worker)
+	switch {
+	case len(o.roles) == 0:
+		return usage("--role is missing: use one or more of worker, client, operator")
+	case o.name == "" && len(o.roles) == 1 && isWorker:
+		o.name = "token-" + strings.ToLower(rand.Text()[:8])
+	case o.name == "":
+		return usage("--name is missing: give the name of the person who will use the token")
+	}
+	token, err := a.signToken(ctx, o)
+	if err != nil {
+		return err
+	}
+	if a.json {
+		return a.printJSON(tokenJSON{o.name, token, time.Now().Add(o.valid).UTC().Truncate(time.Second)})
+	}
+	return a.print("%s\n", token)
+}
+
+// signToken asks a coordinator for the token, or signs it with the key in --ca.
+func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err error) {
+	if o.ca != "" {
+		spec := identity.TokenSpec{Name: o.name, Roles: o.roles, Groups: o.groups, Valid: o.valid}
+		if spec.GossipKeys, err = o.gossipKeys(); err == nil {
+			token, err = identity.NewToken(identity.AuthorityIn(o.ca), spec)
+		}
+		if err != nil {
+			return "", failed(err)
+		}
+		return token, nil
+	}
+	request := &pb.CreateTokenRequest{Name: o.name, Groups: o.groups, Valid: durationpb.New(o.valid)}
+	for _, role := range o.roles {
+		request.Roles = append(request.Roles, string(role))
+	}
+	err = a.with(ctx, o.client, func(l *link) error {
+		if token, err = l.CreateToken(ctx, request); err != nil {
+			return l.told(ctx, err)
+		}
+		return nil
+	})
+	return token, err
+}
+
+// gossipKeys are what workers need for gossip; nil where it is plain.
+func (o *tokenOptions) gossipKeys() ([]byte, error) {
+	if o.gossipKeyFile != "" {
+		return os.ReadFile(o.gossipKeyFile)
+	}
+	keys, err := os.ReadFile(filepath.Join(o.ca, "gossip.key"))
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil, nil
+	}
+	return keys, err
+}
+
+// tokenIn is a token, or what the file of that name holds: so it needn't stand in
+// the list of processes.
+func tokenIn(said string) (string, error) {
+	if said == "" || strings.HasPrefix(said, identity.TokenPrefix) {
+		return said, nil
+	}
+	text, err := os.ReadFile(said)
+	if err != nil {
+		return "", usage("expected a token, which begins with %s, or a file that holds one: %w", identity.TokenPrefix, err)
+	}
+	if len(text) > maxTokenFile {
+		return "", usage("%s has %d bytes, which is too large for a token", said, len(text))
+	}
+	return strings.TrimSpace(string(text)), nil
+}

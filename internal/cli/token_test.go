@@ -1,0 +1,105 @@
+package cli
+
+import (
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/identity"
+)
+
+// guarded is a coordinator with TLS that signs certificates.
+func guarded(t *testing.T) *cluster {
+	t.Helper()
+	w := place(t, books)
+	if got := w.run("", "certs", "pki"); got.status != 0 {
+		t.Fatalf("%+v", got)
+	}
+	return w.cluster("--pki", "pki", "--share-store")
+}
+
+// token makes one, in a file.
+func (c *cluster) token(file string, args ...string) {
+	c.Helper()
+	got := c.ask(append([]string{"token", "create", "--pki", "pki"}, args...)...)
+	if got.status != 0 || !strings.HasPrefix(got.stdout, identity.TokenPrefix) || strings.Count(got.stdout, "\n") != 1 {
+		c.Fatalf("%v: %+v", args, got)
+	}
+	c.write(file, got.stdout)
+}
+
+func (c *cluster) write(file, text string) {
+	c.Helper()
+	if err := os.WriteFile(filepath.Join(c.dir, file), []byte(text), 0o600); err != nil {
+		c.Fatal(err)
+	}
+}
+
+// A worker and a person join by a line each and run a job; the worker comes back when
+// its token is over; and both are thrown out.
+func TestJoiningByToken(t *testing.T) {
+	c := guarded(t)
+	c.token("worker.token", "--role", "worker")
+	c.token("anna.token", "--role", "client", "--name", "anna", "--group", "data")
+	start := func(args ...string) *process {
+		return c.serve(append([]string{"worker", "--token", "worker.token", "--data-root", ".", "--allow-command", "wc", "--sandbox", "auto"}, args...)...)
+	}
+	c.want(c.run("", "login", "anna.token"), 0, "Logged in at "+c.coordinator.told["listen"]+" as anna\n")
+	submit := []string{"submit", "--wait", "-q", "--command", "wc -w", "books/a.txt"}
+	c.want(c.ask("login", "worker.token"), 2, "", "is for a worker, but a client or operator token is needed")
+	first := start()
+	c.want(c.run("", submit...), 0, "3\n") // at the server of the login
+	first.signal(syscall.SIGTERM)
+	if got := first.wait(); got.status != 0 {
+		t.Errorf("%+v", got)
+	}
+
+	over, err := identity.NewToken(identity.AuthorityIn(filepath.Join(c.dir, "pki")), identity.TokenSpec{Name: "old", Roles: []identity.Role{identity.Worker}, Valid: 1})
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.write("worker.token", over)
+	second, name := start("--join", c.coordinator.told["gossip"]), first.told["name"]
+	if second.told["name"] != name {
+		t.Errorf("it was %s, and is %s", name, second.told["name"])
+	}
+	c.want(c.run("", submit...), 0, "3\n")
+	c.want(c.run("", "worker", "--token", "worker.token", "--name", "another"), 2, "", "the token old expired at")
+
+	ready := func(w workerJSON) bool { return w.Name == name && w.State == "ready" }
+	if got := c.ask("ban", "--pki", "pki", name); got.status != 0 {
+		t.Fatalf("%+v", got)
+	}
+	for slices.ContainsFunc(c.workers(), ready) && !t.Failed() {
+		continue // each question is a round trip
+	}
+	if got := second.wait(); got.status != 1 || !strings.Contains(got.stderr, "banned") {
+		t.Errorf("a worker that was banned: %+v", got)
+	}
+	if got := c.ask("ban", "--pki", "pki", "anna"); got.status != 0 {
+		t.Fatalf("%+v", got)
+	}
+	c.want(c.run("", "list"), 1, "", "banned")
+	c.want(c.run("", "logout"), 0, "")
+	c.want(c.ask("list"), 1, "", "this server wants TLS")
+}
+
+func TestTokensThatCantBe(t *testing.T) {
+	w := place(t, map[string]string{"text": "hello"})
+	w.want(w.run("", "token", "create"), 2, "", "--role is missing")
+	w.want(w.run("", "token", "create", "--role", "client"), 2, "", "--name is missing")
+	w.want(w.run("", "token", "create", "--role", "worker", "--ca", "pki"), 1, "", "pki", "no such file")
+	w.want(w.run("", "login", "nowhere"), 2, "", "begins with mr1-")
+	w.want(w.run("", "login", "text"), 2, "", "begin with mr1-")
+	w.want(w.run("", "login", "mr1-AAAA"), 2, "", "was all of it copied")
+	w.want(w.run("", "worker", "--token", "mr1-AAAA"), 2, "", "was all of it copied")
+	w.want(w.run("", "token", "create", "--role", "worker", "--pki", "pki"), 2, "", "millrace certs pki")
+	cmd := w.command("config", "worker")
+	cmd.Env = append(cmd.Env, "MILLRACE_TOKEN=mr1-secret")
+	if got := w.finish(cmd); got.status != 0 || strings.Contains(got.stdout, "secret") || !strings.Contains(got.stdout, "***") {
+		t.Errorf("%+v", got)
+	}
+}

@@ -1,0 +1,86 @@
+package cli
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Who typed flags is answered in flags, and who wrote a file in its fields.
+func TestFaultsAreToldAsTheJobWasTyped(t *testing.T) {
+	written := jobFile(t)
+	for _, test := range []struct{ args, want string }{
+		{"--command=cat --batches=3 --batch-records=5 a", "--batches and --batch-records are given: keep one"},
+		{"--command=cat --batches=99999999 a", "--batches is 99999999: it must be from 0 to 10000000"},
+		{"--command=cat --retries=101 a", "--retries is 101: it must be from 0 to 100"},
+		{"--command=cat --max-record=0 a", "--max-record is 0: it must be from 1 to 1073741824"},
+		{"--command=cat --timeout=0 a", "--timeout is 0s: leave it out, or give more than 0s"},
+		{"--command=echo' a", "--command has a quote that is never closed: close it, or escape it with a backslash"},
+		{"--sql= a", "--sql is empty: leave it out, or give a value"},
+		{"--sql=x --command-format=json a", "--command-format can't be used without --command: only programs have options"},
+		{"--sql=x --env=A=1 --shell a", "--shell and --env can't be used without --command: only programs have options"},
+		{"--command=cat --warm --command-output=csv a", "--command-output is csv: a warm command always uses arrow; leave it out"},
+		{"--command=cat --format=json --csv-delimiter=; --csv-header a", "--csv-delimiter and --csv-header can't be used with --format json: leave one of them out"},
+		{"--sql=x --csv-delimiter=12345678901234567 a", "--csv-delimiter has 17 bytes: at most 16"},
+		{"--sql=x --csv-delimiter=|' --csv-quote=' a", `--csv-quote is "'", which is also in --csv-delimiter: use different bytes`},
+		{`--sql=x --csv-delimiter=whitespace --csv-comment=\t a`, `--csv-comment is "\t", which is also in --csv-delimiter: use different bytes`},
+		{"--sql=x --csv-delimiter=, --csv-quote= --csv-decimal=, a", `--csv-decimal is ",", which is also in --csv-delimiter: use different bytes`},
+		{"--sql=x --csv-quote=' --csv-thousands=' a", `--csv-thousands is "'", which is also --csv-quote: use different bytes`},
+		{"--sql=x --csv-thousands=. a", `--csv-thousands is ".", which is also the decimal mark: set --csv-decimal to another byte`},
+		{"--sql=x --csv-decimal=0 a", `--csv-decimal is "0": use a byte that is not a digit, a sign or an exponent`},
+		{"--sql=x" + strings.Repeat(" --csv-null=NA", 33) + " a", "--csv-null has 33 entries: at most 32"},
+		{"--sql=x --record-start=^(a a", `--record-start is not a regular expression: missing closing ) in "^(a"`},
+		{"--sql=x --record-start=" + strings.Repeat("(", 501) + " a", "--record-start has 501 bytes: at most 500"},
+		{"--sql=x --record-start=^> --format=json a", "--record-start can't be used with --format json: it applies only to lines"},
+		{"--sql=x --record-start=^> --csv-header a", "--record-start can't be used with --csv-header: it applies only to lines"},
+		{"--command=cat --single a", "--single can't be used without --output: name the folder that files go to"},
+		{"--command=cat --output=o --output-name={base} a", "--output-name has {base}: the placeholders are {stem}, {name}, {ext} and {dir}"},
+		{"--command=cat --output=o --output-name={stem} --single a",
+			"--single and --output-name are given: keep one, because each named output file comes from exactly one input file"},
+		{"--command=cat --output=o --output-name={stem} -", "--output-name names files after their inputs, but the input is not a file: leave it out, or name input files"},
+		{"--sql=x --partition-by=k a", "--partition-by can't be used without --output: name the folder that files go to"},
+		{"--sql=x --output=o --partition-by=k --single a", "--single and --partition-by are given: keep one, because each value gets its own file"},
+		{"--sql=x --output=o --partition-by=k --output-name={stem} a", "--output-name and --partition-by are given: keep one, because each value gets its own file"},
+		{"--sql=x --output=o.csv --partition-by=k a", "--partition-by writes many files, so --output must be a folder, such as out/"},
+		{"--sql=x --output=o --partition-by=k --follow a", "--partition-by can't be used with a stream: a value's file is complete only when the input ends; leave it out"},
+		{"--sql=x --output=o --partition-by=k, a", "--partition-by has an empty name: list columns of the result"},
+		{"--sql=x --output=o --partition-by=k,K a", `--partition-by has "K" twice: list each column once`},
+		{"--sql=x --output=o --partition-by=a/b a", `--partition-by has "a/b": readers don't find that name in a folder's name; ` +
+			`rename the column with AS, without / \ = % ?, without _ or . at the start, and not to filename`},
+		{"--reducer=cat --follow a", "--follow can't be used with a reducer (exchange: sort): a stream never ends, so its lines can't be sorted"},
+		{"--mapper=cat --output=o --output-name={stem} a",
+			"--output-name can't be used with a reducer (exchange: sort): a reducer gets lines of all input files; leave it out"},
+		{"--mapper=cat --reducer=cat --sql=x a", "use only one of --sql, --command, --python, --function and --mapper with --reducer; to chain stages, write a job file"},
+		{written + " --format=json --csv-quote=x", "--csv-quote can't be used with --format json: leave one of them out"},
+		{written + " --single", "--single can't be used without sink.files.folder: name the folder that files go to"},
+	} {
+		if _, err := specOf(t, strings.Split(test.args, " ")...); err == nil || err.Error() != test.want {
+			t.Errorf("%s:\n got %v\nwant %s", test.args, err, test.want)
+		}
+	}
+}
+
+// A worker does not know how the job was typed, and a query's own words are left
+// alone.
+func TestWorkersNameFieldsThatHaveFlags(t *testing.T) {
+	err := processor.Fatal("raise the job's source.max_record_bytes, or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch")
+	want := "raise --max-record (source.max_record_bytes), or the job's limits.max_spool_bytes: SELECT batch.bytes FROM batch"
+	if got := withFlags(err.Error()); got != want {
+		t.Errorf("%s, want %s", got, want)
+	}
+}
+
+func TestEveryJobFlagSetsAField(t *testing.T) {
+	taken := map[string]string{}
+	for _, known := range jobFields() {
+		if known.name == "mapper" || known.name == "reducer" {
+			continue // they make whole stages
+		}
+		fieldAt(known.field) // panics for a wrong path
+		if other := taken[known.field]; other != "" {
+			t.Errorf("--%s sets %q, and so does --%s", known.name, known.field, other)
+		}
+		taken[known.field] = known.name
+	}
+}

@@ -1,0 +1,207 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"runtime"
+	"runtime/debug"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/worker/agent"
+	"github.com/millrace/millrace/worker/server"
+	"github.com/millrace/millrace/worker/session"
+)
+
+const workerName = "worker"
+
+const workerLong = `Run a worker, which processes batches for a coordinator. Give --join the gossip
+address of any fleet member, or use a --token. The worker prints its name and
+gossip address, and logs to standard error.
+
+Jobs can use only the files below --data-root and the programs listed with
+--allow-command. All workers should see the same files at the same paths.
+
+The first Ctrl-C or SIGTERM drains the worker: it takes no new batches, waits up
+to --drain-within for running ones, hands back the rest, and exits. A second
+signal stops it immediately.`
+
+const workerExample = `  # Join a coordinator on this machine
+  millrace worker --data-root /data
+
+  # Join from another machine, with a token from millrace token create
+  millrace worker --token mr1-MIID… --data-root /data
+
+  # Join with your own certificate
+  millrace worker --join coordinator.example:7401 --data-root /data \
+    --gossip-key-file pki/gossip.key --tls-cert pki/worker.crt \
+    --tls-key pki/worker.key --tls-ca pki/ca.crt
+
+  # Run four batches at once, and let jobs run wc and jq
+  millrace worker --slots 4 --data-root . --allow-command wc --allow-command jq
+
+  # Add a label that jobs can require
+  millrace worker --label gpu=yes --data-root /data`
+
+var workerGroups = []flagGroup{
+	{"Join a cluster", []string{"join", "token", "name", "label", "zone"}},
+	{"Give jobs access", []string{"data-root", "allow-command", "allow-connect", "allow-env", "allow-read", "sandbox"}},
+	{"Limit resources", []string{"slots", "max-memory", "temp-dir", "temp-bytes"}},
+	{"Addresses", []string{"gossip", "advertise", "gossip-profile"}},
+	{"Security", securityFlags},
+	{"Monitoring", watchFlags},
+	{"Other flags", []string{"drain-within", "help"}},
+}
+
+func (a *app) workerCommand() *cobra.Command {
+	cmd := &cobra.Command{
+		Use: workerName, Short: "Run a worker",
+		Long: workerLong, Example: workerExample, Args: cobra.NoArgs,
+	}
+	config := addWorkerFlags(cmd)
+	groupFlags(cmd, workerGroups)
+	completeFiles(cmd)
+	for _, name := range []string{"data-root", "temp-dir"} {
+		if err := cmd.MarkFlagDirname(name); err != nil {
+			panic(err) // a flag that is not there
+		}
+	}
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error { return a.runWorker(cmd.Context(), config) }
+	return cmd
+}
+
+// addWorkerFlags adds the settings of a worker. They are in the configuration
+// once they are settled; workerConfig fills in the rest.
+func addWorkerFlags(cmd *cobra.Command) *server.Config {
+	c := &server.Config{
+		DrainWithin: session.DefaultDrain, TempBytes: agent.DefaultTempBytes,
+	}
+	f := settings.Flags{FlagSet: cmd.Flags()}
+	f.SortFlags = false
+	f.List(&c.Join, "join", "host:port", "from --token, or "+defaultGossip, "the gossip address of any fleet member; host names are resolved again periodically")
+	f.Text(&c.Name, "name", "name", "the host name plus random letters", "the worker's unique name; cordons apply to this name")
+	f.Pairs(&c.Labels, "label", "name=value", "add a label that jobs can require", checkLabel)
+	f.Text(&c.Zone, "zone", "zone", "", "the worker's location, such as a rack or a building")
+	f.Count(&c.Slots, "slots", "all cores", 1, "run this many batches at once")
+	f.Bytes(&c.MemoryBytes, "max-memory", "70% of free memory", 64<<20, "the memory limit for batches")
+	f.Text(&c.TempDir, "temp-dir", "folder", "TMPDIR, or /tmp", "the folder for temporary files")
+	f.Bytes(&c.TempBytes, "temp-bytes", "", 1<<20, "the disk space limit for queries that don't fit in memory")
+	f.List(&c.DataRoots, "data-root", "folder", "", "let jobs read and write files below this folder; FOLDER:ro for reading only")
+	f.List(&c.AllowCommands, "allow-command", "program", "", "let jobs run this program, spelled as in the job; * allows all")
+	f.List(&c.AllowConnect, "allow-connect", "address", "", "let streams connect to this HOST:PORT; HOST:PORT=VARIABLE takes its password from the environment; * for all")
+	f.List((*[]string)(&c.Programs.Env), "allow-env", "name", "", "pass this environment variable to programs, and let jobs set it; NAME* matches a prefix")
+	f.List(&c.Programs.Read, "allow-read", "path", "", "also let programs read this folder, file or device")
+	f.Choice(&c.Programs.Sandbox, "sandbox", "on with TLS or a token, else auto", "restrict programs to the allowed files (auto: if the system supports it)", box.Sandboxes...)
+	f.Text(&c.Gossip, "gossip", "host:port", "port 7403; a free one if that is taken, or on loopback", "the address for gossip")
+	addExposureFlags(f, exposure{&c.Advertise, &c.GossipKeyFile, &c.GossipProfile, &c.Insecure, &c.TLS}, "the local address that reaches --join")
+	f.Secret(&c.Token, "token", "token", "join with this token or token file instead of a certificate and keys")
+	addWatchFlags(f, &c.Watch)
+	f.Duration(&c.DrainWithin, "drain-within", "", 0, "how long a drain waits for running batches")
+	return c
+}
+
+// checkLabel refuses what no worker can carry.
+func checkLabel(name, v string) error {
+	if len(name) > api.MaxLabelBytes || len(v) > api.MaxLabelBytes {
+		return fmt.Errorf("%s=%s: a label's name and value can have at most %d bytes each", name, v, api.MaxLabelBytes)
+	}
+	return nil
+}
+
+// workerConfig fills in what flags don't say.
+func (a *app) workerConfig(c *server.Config) error {
+	if len(c.Join) == 0 && c.Token == "" {
+		c.Join = []string{defaultGossip}
+	}
+	c.Slots, c.TempDir = cmp.Or(c.Slots, runtime.GOMAXPROCS(0)), cmp.Or(c.TempDir, os.TempDir())
+	if c.MemoryBytes == 0 {
+		c.MemoryBytes = embedded.FreeMemory()
+	}
+	for i, root := range c.DataRoots {
+		folder := strings.TrimSuffix(root, ":ro")
+		absolute, err := filepath.Abs(folder)
+		if err != nil {
+			return failed(err)
+		}
+		c.DataRoots[i] = absolute + root[len(folder):]
+	}
+	if a.configFile != "" {
+		c.Programs.Secrets = []string{a.configFile}
+	}
+	c.OpenStore = open.Store
+	c.Functions, c.Version, c.Logger = a.functions, version().Version, a.logger(a.stderr)
+	return nil
+}
+
+func (a *app) runWorker(ctx context.Context, c *server.Config) error {
+	a.tellStrangers()
+	if err := a.workerConfig(c); err != nil {
+		return err
+	}
+	var err error
+	if c.Token, err = tokenIn(c.Token); err != nil {
+		return err
+	}
+	duckdb.SetCeiling(c.MemoryBytes)
+	if os.Getenv("GOMEMLIMIT") == "" {
+		debug.SetMemoryLimit(max(c.MemoryBytes/2, minGoMemory)) // the rest is for queries
+		if os.Getenv("GOGC") == "" {
+			debug.SetGCPercent(workerGC)
+		}
+	}
+	a.patient.Store(true)
+	s, err := server.New(ctx, *c)
+	if err != nil {
+		return notStarted(ctx, err)
+	}
+	err = a.tellProcess([]fact{{"name", s.Name()}, {"gossip", s.GossipAddr()}, {"metrics", s.Watched().MetricsAddr()}, {"pprof", s.Watched().ProfilesAddr()}})
+	if err != nil {
+		return failed(err)
+	}
+	defer context.AfterFunc(ctx, func() { s.Drain(0) })()
+	err = s.Run(a.hurry)
+	if err != nil || a.hurry.Err() != nil {
+		return a.stoppedOr(a.hurry, err)
+	}
+	return nil
+}
+
+// stoppedOr is how a process ends that was not able to go on: by a signal, if
+// one ended ctx, or with the error.
+func (a *app) stoppedOr(ctx context.Context, err error) error {
+	if status, ok := isInterrupted(ctx); ok {
+		return &failure{status, nil}
+	}
+	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
+		err = errors.New("stopped for an unknown reason")
+	}
+	return failed(err)
+}
+
+// notStarted is why a process could not be made: of a wrong setting, unless it
+// is the network, or a signal.
+func notStarted(ctx context.Context, err error) error {
+	var network *net.OpError
+	var names *net.DNSError
+	var address *net.AddrError
+	switch status, ok := isInterrupted(ctx); {
+	case ok:
+		return &failure{status, nil}
+	case errors.As(err, &address): // no network has it
+	case errors.As(err, &network), errors.As(err, &names):
+		return failed(err)
+	}
+	return &failure{statusUsage, err}
+}

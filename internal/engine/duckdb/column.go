@@ -1,0 +1,110 @@
+//go:build cgo
+
+package duckdb
+
+// #include "arrow.h"
+import "C"
+
+import (
+	"fmt"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/cdata"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	bindings "github.com/duckdb/duckdb-go-bindings"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// column is a column of a stream as DuckDB reads it. Columns are converted one by one, because
+// duckdb_data_chunk_from_arrow lets only the first vector own the memory of all.
+type column struct {
+	name      string
+	conn      bindings.Connection
+	alone     arrow.DataType // a struct of this column, in its plain type
+	converted unsafe.Pointer // DuckDB's form of that struct's schema
+	duck      bindings.LogicalType
+}
+
+// newColumns prepares the columns of a schema. The caller closes them, also after an error.
+func newColumns(conn bindings.Connection, schema *arrow.Schema) ([]*column, error) {
+	columns := make([]*column, 0, schema.NumFields())
+	for i, name := range format.Distinct(schema) {
+		field := schema.Field(i)
+		c := &column{name: name, conn: conn}
+		columns = append(columns, c)
+		if err := c.learn(field); err != nil {
+			return columns, fmt.Errorf("column %q of the records, of Arrow's type %s, can't be read by a query: %w", name, field.Type, err)
+		}
+	}
+	return columns, nil
+}
+
+// learn finds the type that DuckDB gives to the column.
+func (c *column) learn(field arrow.Field) (err error) {
+	defer recovered(&err)
+	field = plainField(field)
+	field.Name, field.Nullable = c.name, true
+	c.alone = arrow.StructOf(field)
+	var schema cdata.CArrowSchema
+	cdata.ExportArrowSchema(arrow.NewSchema([]arrow.Field{field}, nil), &schema)
+	defer cdata.ReleaseCArrowSchema(&schema)
+	failure := C.duckdb_schema_from_arrow(c.conn.Ptr, (*C.struct_ArrowSchema)(unsafe.Pointer(&schema)), &c.converted)
+	if err := takeError(failure); err != nil {
+		return err
+	}
+	none := array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, 0)
+	defer none.Release()
+	return c.convert(none, func(v bindings.Vector) { c.duck = bindings.VectorGetColumnType(v) })
+}
+
+// convert calls use with a vector that shares the memory of some plain values. The memory lives as long
+// as the vector, or one that refers to it.
+func (c *column) convert(values arrow.Array, use func(bindings.Vector)) error {
+	data := array.NewData(c.alone, values.Len(), []*memory.Buffer{nil}, []arrow.ArrayData{values.Data()}, 0, 0)
+	defer data.Release()
+	batch := array.NewStructData(data)
+	defer batch.Release()
+	var out cdata.CArrowArray
+	cdata.ExportArrowArray(batch, &out, nil)
+	defer cdata.ReleaseCArrowArray(&out) // unless DuckDB has taken it
+	var chunk bindings.DataChunk
+	failure := C.duckdb_data_chunk_from_arrow(c.conn.Ptr, (*C.struct_ArrowArray)(unsafe.Pointer(&out)), c.converted, &chunk.Ptr)
+	if err := takeError(failure); err != nil {
+		return err
+	}
+	defer bindings.DestroyDataChunk(&chunk)
+	use(bindings.DataChunkGetVector(chunk, 0))
+	return nil
+}
+
+// copies reports whether values may be copied into the column's vectors as they are.
+func (c *column) copies(values arrow.Array) bool {
+	field := c.alone.(*arrow.StructType).Field(0)
+	return !field.HasMetadata() && field.Type.ID() == values.DataType().ID()
+}
+
+// fill makes a query's vector refer to values.
+func (c *column) fill(out bindings.Vector, values arrow.Array) error {
+	values, err := plain(values)
+	if err != nil {
+		return fmt.Errorf("column %q of the records: %w", c.name, err)
+	}
+	defer values.Release()
+	return c.convert(values, func(v bindings.Vector) { bindings.VectorReferenceVector(out, v) })
+}
+
+func (c *column) close() {
+	C.duckdb_destroy_arrow_converted_schema(&c.converted)
+	bindings.DestroyLogicalType(&c.duck)
+}
+
+// recovered turns a panic into an error. Malformed records must not end the process, and a panic
+// can't cross a callback from C.
+func recovered(err *error) {
+	if p := recover(); p != nil {
+		*err = fmt.Errorf("malformed records: %v", p)
+	}
+}

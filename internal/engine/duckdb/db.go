@@ -1,0 +1,156 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+	"sync"
+
+	bindings "github.com/duckdb/duckdb-go-bindings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb/startup"
+)
+
+// Built reports whether this build has SQL.
+const Built = true
+
+// DB is an instance of DuckDB in memory, with one connection. It runs one query at a time.
+type DB struct {
+	db   bindings.Database
+	conn bindings.Connection
+	// threads is 0 before Lock.
+	threads int
+
+	lock     sync.Mutex // held while a query runs
+	streams  streams
+	prepared map[string]*statement // by query; never nil
+}
+
+// statement is a prepared query.
+type statement struct {
+	bindings.PreparedStatement
+	kept  bool // it is in DB.prepared
+	ran   bool // once at least
+	reads int  // how often it reads an attached stream
+}
+
+// maxPrepared is how many prepared queries an instance keeps.
+const maxPrepared = 8
+
+// Open starts an instance with one thread, which doesn't spill. It may read files until Lock is
+// called. It never installs or loads an extension.
+func Open() (*DB, error) {
+	returnMemory()
+	db, err := startup.Open()
+	if err != nil {
+		return nil, &Error{Kind: KindInternal, Message: err.Error()}
+	}
+	d := &DB{db: db, prepared: map[string]*statement{}}
+	if bindings.Connect(d.db, &d.conn) == bindings.StateError {
+		bindings.Close(&d.db)
+		return nil, &Error{Kind: KindInternal, Message: "DuckDB refused a connection"}
+	}
+	return d, d.Exec(context.Background(), "SET enable_profiling = 'no_output'; SET custom_profiling_settings = '"+profiled+"'")
+}
+
+// Lock applies the options. Afterwards the instance reads only the allowed folders, and
+// no setting can be changed.
+func (d *DB) Lock(ctx context.Context, o Options) error {
+	d.threads = max(o.Threads, 1)
+	var folders []string
+	for _, folder := range o.AllowedFolders {
+		folders = append(folders, QuoteString(folder))
+	}
+	statements := fmt.Sprintf("SET threads = %d; SET temp_directory = %s; SET allowed_directories = [%s]; SET TimeZone = %s; ",
+		d.threads, QuoteString(o.TempDir), strings.Join(folders, ", "), QuoteString(cmp.Or(o.TimeZone, "UTC")))
+	if o.KeepFooters {
+		statements += "SET parquet_metadata_cache = true; "
+	}
+	if o.MemoryBytes > 0 {
+		statements += fmt.Sprintf("SET memory_limit = '%dB'; ", o.MemoryBytes)
+	}
+	if o.MaxTempBytes > 0 {
+		statements += fmt.Sprintf("SET max_temp_directory_size = '%dB'; ", o.MaxTempBytes)
+	}
+	return d.Exec(ctx, statements+"SET enable_external_access = false; SET lock_configuration = true")
+}
+
+// Close ends the instance and frees all that it has. No query may be running.
+func (d *DB) Close() error {
+	d.lock.Lock()
+	defer d.lock.Unlock()
+	d.forget()
+	bindings.Disconnect(&d.conn)
+	bindings.Close(&d.db)
+	d.streams.free()
+	return nil
+}
+
+// Forget drops the prepared queries. Call it after a change to a view over a stream, which DuckDB
+// doesn't notice.
+func (d *DB) Forget() {
+	d.lock.Lock()
+	defer d.lock.Unlock()
+	d.forget()
+}
+
+func (d *DB) forget() {
+	for query, s := range d.prepared {
+		bindings.DestroyPrepare(&s.PreparedStatement)
+		delete(d.prepared, query)
+	}
+}
+
+// Exec runs one or several trusted statements.
+func (d *DB) Exec(ctx context.Context, statements string) error {
+	d.lock.Lock()
+	defer d.lock.Unlock()
+	defer d.interruptOn(ctx)()
+	var result bindings.Result
+	state := bindings.Query(d.conn, statements, &result)
+	defer bindings.DestroyResult(&result)
+	if state == bindings.StateError {
+		return orCancelled(ctx, newError(bindings.ResultError(&result)))
+	}
+	return nil
+}
+
+// Rows returns all rows of a small query as text. The arguments are bound as VARCHAR. NULL is the
+// empty string, and other types are spelled as in Arrow.
+func (d *DB) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+	result, err := d.query(ctx, query, args, len(args) > 0) // queries with arguments are few, and recur
+	if err != nil {
+		return nil, err
+	}
+	defer result.Close()
+	var rows [][]string
+	for batch, err := range result.Records() {
+		if err != nil {
+			return nil, err
+		}
+		for i := range int(batch.NumRows()) {
+			row := make([]string, batch.NumCols())
+			for c, column := range batch.Columns() {
+				if column.IsValid(i) {
+					row[c] = strings.Clone(column.ValueStr(i)) // the batch's memory is DuckDB's
+				}
+			}
+			rows = append(rows, row)
+		}
+	}
+	return rows, nil
+}
+
+// Describe returns the columns of a trusted SELECT, without running it.
+func (d *DB) Describe(ctx context.Context, query string) ([]*pb.Column, error) {
+	rows, err := d.Rows(ctx, "DESCRIBE "+query)
+	var columns []*pb.Column
+	for _, row := range rows {
+		columns = append(columns, &pb.Column{Name: row[0], Type: row[1]})
+	}
+	return columns, err
+}

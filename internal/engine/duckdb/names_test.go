@@ -1,0 +1,36 @@
+//go:build cgo
+
+package duckdb_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// Hints tell users to write api.SQLName's result in queries and in --types.
+func TestSQLNameQuotesExactlyWhenNeeded(t *testing.T) {
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	keywords, err := db.Rows(t.Context(), "SELECT keyword_name FROM duckdb_keywords()")
+	if err != nil {
+		t.Fatal(err)
+	}
+	works := func(name string) bool {
+		query := fmt.Sprintf("SELECT CAST(%s AS VARCHAR) FROM (SELECT unnest(CAST(row(7) AS STRUCT(%[1]s INT))))", name)
+		rows, err := db.Rows(t.Context(), query)
+		return err == nil && fmt.Sprint(rows) == "[[7]]"
+	}
+	for _, row := range append(keywords, []string{"Order"}, []string{"price"}, []string{"unit price"}, []string{`a"b`}) {
+		name, written := row[0], api.SQLName(row[0])
+		if quoted := strings.HasPrefix(written, `"`); !works(written) || quoted && works(name) {
+			t.Errorf("%s is written as %s", name, written)
+		}
+	}
+}

@@ -1,0 +1,74 @@
+//go:build !cgo
+
+package duckdb
+
+import (
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Built reports whether this build has SQL.
+const Built = false
+
+// DB has the methods of an instance. They are never called, because Open fails.
+type DB struct{ instance }
+
+type instance interface {
+	Close() error
+	Lock(context.Context, Options) error
+	Exec(context.Context, string) error
+	Rows(context.Context, string, ...string) ([][]string, error)
+	Describe(context.Context, string) ([]*pb.Column, error)
+	Query(context.Context, string) (Result, error)
+	Again(context.Context, string) (Result, error)
+	Attach(*Stream) error
+	AttachTable(string, *Table) error
+	Forget()
+	Reads(string) (int, error)
+}
+
+// Result is the answer to a query.
+type Result interface {
+	Schema() *arrow.Schema
+	Records() processor.Records
+	Close()
+}
+
+// Open returns ErrNotBuilt.
+func Open() (*DB, error) { return nil, ErrNotBuilt }
+
+// Stream is a stream of records that a query can read.
+type Stream struct{ Rows int64 }
+
+// Table is records that queries may scan several times.
+type Table struct{}
+
+// NewTable returns a table that no query can read.
+func NewTable(int64, *Stream, func() (*Stream, error)) *Table { return &Table{} }
+
+// Close returns ErrNotBuilt.
+func (*Table) Close() error { return ErrNotBuilt }
+
+// NewStream returns ErrNotBuilt.
+func NewStream(context.Context, processor.Records) (*Stream, error) { return nil, ErrNotBuilt }
+
+// NewProjectedStream returns a stream that no query can read.
+func NewProjectedStream(context.Context, *arrow.Schema, func(context.Context, []int) processor.Records) *Stream {
+	return &Stream{}
+}
+
+// Schema is nil.
+func (*Stream) Schema() *arrow.Schema { return nil }
+
+// Err is ErrNotBuilt.
+func (*Stream) Err() error { return ErrNotBuilt }
+
+// Close does nothing.
+func (*Stream) Close() {}
+
+// Statements returns ErrNotBuilt.
+func Statements(context.Context, string, string) ([]string, error) { return nil, ErrNotBuilt }

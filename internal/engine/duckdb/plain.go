@@ -1,0 +1,226 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"context"
+	"errors"
+	"math"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/compute"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// maxDecimalDigits is the precision of DuckDB's widest decimals.
+const maxDecimalDigits = 38
+
+// plainType returns the type to which plain converts values.
+func plainType(t arrow.DataType) arrow.DataType {
+	switch t := t.(type) {
+	case *arrow.DictionaryType:
+		return plainType(t.ValueType)
+	case *arrow.RunEndEncodedType:
+		return plainType(t.Encoded())
+	case *arrow.StringViewType:
+		return arrow.BinaryTypes.String
+	case *arrow.BinaryViewType:
+		return arrow.BinaryTypes.Binary
+	case *arrow.Float16Type:
+		return arrow.PrimitiveTypes.Float32
+	case *arrow.DayTimeIntervalType:
+		return arrow.FixedWidthTypes.MonthDayNanoInterval
+	case *arrow.Decimal256Type:
+		if t.Precision <= maxDecimalDigits {
+			return &arrow.Decimal128Type{Precision: t.Precision, Scale: t.Scale}
+		}
+	case *arrow.MapType:
+		return arrow.MapOfFields(plainField(t.KeyField()), plainField(t.ItemField()))
+	case *arrow.FixedSizeListType:
+		return arrow.FixedSizeListOfField(t.Len(), plainField(t.ElemField()))
+	case arrow.ListLikeType:
+		return arrow.ListOfField(plainField(t.ElemField()))
+	case *arrow.StructType:
+		return arrow.StructOf(plainFields(t)...)
+	case *arrow.SparseUnionType:
+		codes := make([]arrow.UnionTypeCode, t.NumFields())
+		for i := range codes {
+			codes[i] = arrow.UnionTypeCode(i) // DuckDB takes a code for the index of its field
+		}
+		return arrow.SparseUnionOf(plainFields(t), codes)
+	case arrow.ExtensionType:
+		if _, nested := t.StorageType().(arrow.NestedType); nested {
+			return plainType(t.StorageType())
+		}
+	}
+	return t
+}
+
+func plainField(f arrow.Field) arrow.Field {
+	f.Type = plainType(f.Type)
+	if f.Metadata.Equal(reader.JSONText) {
+		f.Metadata = jsonType
+	}
+	return f
+}
+
+func plainFields(t arrow.NestedType) []arrow.Field {
+	fields := make([]arrow.Field, t.NumFields())
+	for i, f := range t.Fields() {
+		fields[i] = plainField(f)
+	}
+	return fields
+}
+
+// plain converts values to a form that DuckDB reads correctly. The caller releases the result.
+// DuckDB ignores the offsets of nested slices, converts a dictionary again for each vector, and
+// misreads views and some numbers and intervals. Only the values of a slice are copied.
+func plain(a arrow.Array) (arrow.Array, error) {
+	t := plainType(a.DataType())
+	switch a := a.(type) {
+	case *array.Dictionary:
+		if _, views := a.Dictionary().DataType().(arrow.BinaryViewDataType); !views {
+			return pick(a.Dictionary(), a.Indices())
+		}
+		return format.Cast(context.Background(), a, t)
+	case *array.StringView, *array.BinaryView, *array.Float16, *array.Decimal256, *array.DayTimeInterval:
+		return format.Cast(context.Background(), a, t)
+	case *array.RunEndEncoded:
+		runs := make([]int64, a.Len())
+		for i := range runs {
+			runs[i] = int64(a.GetPhysicalIndex(i))
+		}
+		return pickAt(a.Values(), runs)
+	case *array.Struct:
+		return nest(a, nil, children(a.NumField(), a.Field)...)
+	case *array.SparseUnion:
+		codes := make([]int8, a.Len())
+		for i := range codes {
+			codes[i] = int8(a.ChildID(i))
+		}
+		return nest(a, arrow.Int8Traits.CastToBytes(codes), children(a.NumFields(), a.Field)...)
+	case array.ListLike:
+		return plainLists(a)
+	case array.ExtensionArray:
+		if !arrow.TypeEqual(t, a.DataType()) {
+			return plain(a.Storage())
+		}
+	}
+	a.Retain()
+	return a, nil
+}
+
+// pick returns the plain values at some indices.
+func pick(values, indices arrow.Array) (arrow.Array, error) {
+	values, err := plain(values)
+	if err != nil {
+		return nil, err
+	}
+	defer values.Release()
+	return compute.TakeArray(context.Background(), values, indices)
+}
+
+func pickAt(values arrow.Array, at []int64) (arrow.Array, error) {
+	b := array.NewInt64Builder(memory.DefaultAllocator)
+	defer b.Release()
+	b.AppendValues(at, nil)
+	indices := b.NewArray()
+	defer indices.Release()
+	return pick(values, indices)
+}
+
+// plainLists converts lists of any kind to lists with consecutive elements.
+func plainLists(a array.ListLike) (arrow.Array, error) {
+	if a.Len() == 0 {
+		return array.MakeArrayOfNull(memory.DefaultAllocator, plainType(a.DataType()), 0), nil
+	}
+	switch a.(type) {
+	case *array.ListView, *array.LargeListView:
+		return plainViews(a)
+	}
+	first, _ := a.ValueOffsets(0)
+	offsets := make([]int32, a.Len()+1)
+	last := first
+	for i := range a.Len() {
+		if _, last = a.ValueOffsets(i); last-first > math.MaxInt32 {
+			return nil, errLongLists
+		}
+		offsets[i+1] = int32(last - first)
+	}
+	elements := array.NewSlice(a.ListValues(), first, last)
+	defer elements.Release()
+	if _, fixed := a.(*array.FixedSizeList); fixed {
+		return nest(a, nil, elements)
+	}
+	return nest(a, arrow.Int32Traits.CastToBytes(offsets), elements)
+}
+
+// errLongLists means that an int32 can't count the elements of one vector's lists.
+var errLongLists = errors.New("the lists of 2048 rows have more than 2^31 elements")
+
+// plainViews copies the elements of list views, which may be in any order.
+func plainViews(a array.ListLike) (arrow.Array, error) {
+	var at []int64
+	offsets := make([]int32, a.Len()+1)
+	for i := range a.Len() {
+		if from, to := a.ValueOffsets(i); a.IsValid(i) {
+			if to-from > int64(math.MaxInt32-len(at)) {
+				return nil, errLongLists
+			}
+			for ; from < to; from++ {
+				at = append(at, from)
+			}
+		}
+		offsets[i+1] = int32(len(at))
+	}
+	elements, err := pickAt(a.ListValues(), at)
+	if err != nil {
+		return nil, err
+	}
+	defer elements.Release()
+	return nest(a, arrow.Int32Traits.CastToBytes(offsets), elements)
+}
+
+func children(n int, child func(int) arrow.Array) []arrow.Array {
+	all := make([]arrow.Array, n)
+	for i := range all {
+		all[i] = child(i)
+	}
+	return all
+}
+
+// nest rebuilds a nested array over plain copies of some children. Second is the buffer after the
+// validity bitmap; nil if the type has none.
+func nest(a arrow.Array, second []byte, children ...arrow.Array) (arrow.Array, error) {
+	parts := make([]arrow.ArrayData, len(children))
+	for i, child := range children {
+		child, err := plain(child)
+		if err != nil {
+			return nil, err
+		}
+		defer child.Release()
+		parts[i] = child.Data()
+	}
+	buffers := []*memory.Buffer{validity(a)}
+	if second != nil {
+		buffers = append(buffers, memory.NewBufferBytes(second))
+	}
+	data := array.NewData(plainType(a.DataType()), a.Len(), buffers, parts, a.NullN(), 0)
+	defer data.Release()
+	return array.MakeFromData(data), nil
+}
+
+// validity returns a's validity bitmap without an offset; nil if a has no NULL.
+func validity(a arrow.Array) *memory.Buffer {
+	if a.NullN() == 0 {
+		return nil
+	}
+	bits := make([]byte, bitutil.BytesForBits(int64(a.Len())))
+	bitutil.CopyBitmap(a.NullBitmapBytes(), a.Data().Offset(), a.Len(), bits, 0)
+	return memory.NewBufferBytes(bits)
+}

@@ -1,0 +1,198 @@
+//go:build cgo
+
+package duckdb
+
+import (
+	"context"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	bindings "github.com/duckdb/duckdb-go-bindings"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Result is the answer to a running query. Its instance runs nothing else until it is closed.
+type Result struct {
+	db        *DB
+	ctx       context.Context
+	release   func()     // stops listening to ctx
+	statement *statement // nil if it could not be prepared
+	result    bindings.Result
+	options   bindings.ArrowOptions
+	schema    *arrow.Schema
+	closed    bool
+}
+
+// Query runs one statement and streams its answer. When ctx ends the query is
+// interrupted, and the stream ends with ctx's error.
+func (d *DB) Query(ctx context.Context, query string) (*Result, error) {
+	return d.query(ctx, query, nil, false)
+}
+
+// Again is Query for a statement that will run again over other records, and so stays prepared.
+func (d *DB) Again(ctx context.Context, query string) (*Result, error) {
+	return d.query(ctx, query, nil, true)
+}
+
+func (d *DB) query(ctx context.Context, query string, args []string, keep bool) (*Result, error) {
+	if ctx.Err() != nil { // a short query would end before the interrupt reaches it
+		return nil, context.Cause(ctx)
+	}
+	d.lock.Lock()
+	r := &Result{db: d, ctx: ctx, release: d.interruptOn(ctx)}
+	if err := r.start(query, args, keep); err != nil {
+		r.Close()
+		return nil, orCancelled(ctx, err)
+	}
+	return r, nil
+}
+
+// start prepares and starts the query, and learns its schema.
+func (r *Result) start(query string, args []string, keep bool) error {
+	statement, err := r.db.prepare(query, keep)
+	if err != nil {
+		return err
+	}
+	r.statement = statement
+	for i, arg := range args {
+		if bindings.BindVarchar(statement.PreparedStatement, bindings.IdxT(i+1), arg) == bindings.StateError {
+			return newError(bindings.PrepareError(statement.PreparedStatement))
+		}
+	}
+	var pending bindings.PendingResult
+	state := bindings.PendingPreparedStreaming(statement.PreparedStatement, &pending)
+	defer bindings.DestroyPending(&pending)
+	if state == bindings.StateError {
+		return newError(bindings.PendingError(pending))
+	}
+	if bindings.ExecutePending(pending, &r.result) == bindings.StateError {
+		return newError(bindings.ResultError(&r.result))
+	}
+	r.options = bindings.ResultGetArrowOptions(&r.result)
+	r.schema, err = r.importSchema()
+	return err
+}
+
+// prepare returns a prepared query. If too many are kept, it drops them all.
+func (d *DB) prepare(query string, keep bool) (*statement, error) {
+	if s := d.prepared[query]; s != nil {
+		return s, nil
+	}
+	s, before := &statement{kept: keep}, d.streams.binds
+	if bindings.Prepare(d.conn, query, &s.PreparedStatement) == bindings.StateError {
+		defer bindings.DestroyPrepare(&s.PreparedStatement)
+		return nil, newError(bindings.PrepareError(s.PreparedStatement))
+	}
+	s.reads = d.streams.binds - before
+	if keep {
+		if len(d.prepared) == maxPrepared {
+			d.forget()
+		}
+		d.prepared[query] = s
+	}
+	return s, nil
+}
+
+// Schema returns the schema of the answer.
+func (r *Result) Schema() *arrow.Schema { return r.schema }
+
+// Records streams the answer. It can be ranged over once.
+func (r *Result) Records() processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for more := true; more; {
+			batch, err := r.next()
+			if more = (batch != nil || err != nil) && yield(batch, err) && err == nil; batch != nil {
+				batch.Release()
+			}
+		}
+	}
+}
+
+// next returns the next batch, which the caller releases; nil at the end.
+func (r *Result) next() (arrow.RecordBatch, error) {
+	var chunk bindings.DataChunk
+	if bindings.StreamFetchChunk(r.result, &chunk) == bindings.StateError {
+		if message := bindings.ResultError(&r.result); message != "" {
+			return nil, orCancelled(r.ctx, newError(message))
+		}
+		return nil, nil
+	}
+	defer bindings.DestroyDataChunk(&chunk)
+	if bindings.DataChunkGetSize(chunk) == 0 {
+		return nil, nil
+	}
+	return r.importChunk(chunk)
+}
+
+// Close ends the query, also before its last row, and frees its instance.
+func (r *Result) Close() {
+	if r.closed {
+		return
+	}
+	r.closed = true
+	bindings.DestroyArrowOptions(&r.options)
+	bindings.DestroyResult(&r.result)
+	switch s := r.statement; {
+	case s == nil:
+	case !s.kept:
+		bindings.DestroyPrepare(&s.PreparedStatement)
+	case !s.ran && joinsRanges(bindings.GetProfilingInfo(r.db.conn)):
+		r.db.forget()
+	default:
+		s.ran = true
+	}
+	r.release()
+	r.db.lock.Unlock()
+}
+
+// interruptAgain is the time between interrupts. A query that is about to start misses one.
+const interruptAgain = 5 * time.Millisecond
+
+// interruptOn interrupts the connection's query when ctx ends, until release is called.
+func (d *DB) interruptOn(ctx context.Context) (release func()) {
+	released, done := make(chan struct{}), make(chan struct{})
+	stop := context.AfterFunc(ctx, func() {
+		defer close(done)
+		for {
+			bindings.Interrupt(d.conn)
+			select {
+			case <-released:
+				return
+			case <-time.After(interruptAgain):
+			}
+		}
+	})
+	return func() {
+		close(released)
+		if !stop() {
+			<-done
+		}
+	}
+}
+
+// orCancelled returns ctx's error in place of an interrupt.
+func orCancelled(ctx context.Context, err error) error {
+	if kind, _ := KindOf(err); kind == KindInterrupt && ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	return err
+}
+
+// errorKinds gives the kind for the words that DuckDB's messages begin with.
+var errorKinds = map[string]Kind{
+	"Out of Memory": KindMemory, "Permission": KindPermission, "INTERRUPT": KindInterrupt, "IO": KindIO,
+	"INTERNAL": KindInternal, "FATAL": KindInternal, "NullPointer": KindInternal,
+	"Parser": KindQuery, "Syntax": KindQuery, "Binder": KindQuery, "Catalog": KindQuery, "Planner": KindQuery, "Invalid": KindQuery,
+	"Not implemented": KindQuery, "Parameter Not Resolved": KindQuery, "Parameter Not Allowed": KindQuery,
+}
+
+// newError returns the error for a message of DuckDB.
+func newError(message string) error {
+	words, _, _ := strings.Cut(message, " Error")
+	if kind, ok := errorKinds[words]; ok {
+		return &Error{kind, message}
+	}
+	return &Error{KindData, message}
+}

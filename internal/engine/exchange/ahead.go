@@ -1,0 +1,107 @@
+package exchange
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+const (
+	// pieceBytes limits one read from the store.
+	pieceBytes = 2 << 20
+	// Up to readsAhead reads run at once, to hide a bucket's latency. No more begin once they have aheadBytes.
+	readsAhead, aheadBytes = 16, 12 << 20
+)
+
+// span is the bytes [from, to) of an output.
+type span struct {
+	of       *pb.Output
+	from, to int64
+}
+
+// sizeOf returns the size of an output's frames.
+func sizeOf(o *pb.Output) int64 {
+	if o.GetObject() == "" {
+		return int64(len(o.GetData()))
+	}
+	return max(o.GetObjectBytes(), 0)
+}
+
+// load returns the span's bytes. The caller must not change them.
+func (s span) load(ctx context.Context, from store.Store) ([]byte, error) {
+	if s.of.GetObject() == "" {
+		return s.of.GetData()[s.from:s.to], nil
+	}
+	object, err := from.Read(ctx, s.of.GetObject(), s.from, s.to-s.from)
+	if err != nil {
+		return nil, fmt.Errorf("open an output: %w", err)
+	}
+	defer object.Close()
+	data, f := make([]byte, s.to-s.from), frames{of: s.of}
+	switch _, err := io.ReadFull(object, data); {
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF):
+		return nil, f.damaged("it is truncated")
+	case err != nil:
+		return nil, f.failed(err)
+	}
+	return data, nil
+}
+
+// ahead reads the concatenated bytes of spans. It loads the next few pieces in the background.
+type ahead struct {
+	ctx     context.Context
+	cancel  context.CancelFunc
+	store   store.Store
+	spans   []span                   // not yet requested
+	pieces  []func() ([]byte, error) // each waits for its piece
+	waiting int64                    // the bytes of these pieces
+	current []byte
+	loading sync.WaitGroup
+}
+
+func readAhead(ctx context.Context, from store.Store, spans []span) *ahead {
+	a := &ahead{store: from, spans: spans}
+	a.ctx, a.cancel = context.WithCancel(ctx)
+	return a
+}
+
+// request starts to load pieces, until enough are waiting.
+func (a *ahead) request() {
+	for len(a.pieces) < readsAhead && a.waiting < aheadBytes && len(a.spans) > 0 {
+		s := a.spans[0]
+		s.to = min(s.to, s.from+pieceBytes)
+		if a.spans[0].from = s.to; s.to == a.spans[0].to {
+			a.spans = a.spans[1:]
+		}
+		piece := sync.OnceValues(func() ([]byte, error) { return s.load(a.ctx, a.store) })
+		a.pieces, a.waiting = append(a.pieces, piece), a.waiting+s.to-s.from
+		a.loading.Go(func() { _, _ = piece() })
+	}
+}
+
+// Read copies from one piece.
+func (a *ahead) Read(p []byte) (_ int, err error) {
+	for len(a.current) == 0 {
+		if a.request(); len(a.pieces) == 0 {
+			return 0, io.EOF
+		}
+		if a.current, err = a.pieces[0](); err != nil {
+			return 0, err
+		}
+		a.pieces[0], a.pieces, a.waiting = nil, a.pieces[1:], a.waiting-int64(len(a.current))
+	}
+	n := copy(p, a.current)
+	a.current = a.current[n:]
+	return n, nil
+}
+
+// close stops the reads, and waits for them.
+func (a *ahead) close() {
+	a.cancel()
+	a.loading.Wait()
+}

@@ -1,0 +1,337 @@
+package exchange
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+const (
+	ofBytes   = pb.OutputKind_OUTPUT_KIND_BYTES
+	ofRecords = pb.OutputKind_OUTPUT_KIND_ARROW
+)
+
+// write makes an output of pieces of text.
+func write(t *testing.T, in store.Store, name string, pieces ...string) *pb.Output {
+	t.Helper()
+	w := Create(t.Context(), in, name, ofBytes)
+	for _, piece := range pieces {
+		if n, err := io.WriteString(w, piece); n != len(piece) || err != nil {
+			t.Fatal(n, err)
+		}
+	}
+	return finish(t, w)
+}
+
+func finish(t *testing.T, w *Writer) *pb.Output {
+	t.Helper()
+	o, err := w.Finish()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return o
+}
+
+// consume reads a part to its end: text, or a line for each record.
+func consume(ctx context.Context, part processor.Part) (string, error) {
+	if part.Open != nil {
+		r, err := part.Open(ctx)
+		if err != nil {
+			return "", err
+		}
+		defer r.Close()
+		text, err := io.ReadAll(r)
+		return string(text), err
+	}
+	var b strings.Builder
+	for batch, err := range part.Records(ctx) {
+		if err != nil {
+			return b.String(), err
+		}
+		fmt.Fprint(&b, batch.Schema().Field(0).Name, ":")
+		for i := range int(batch.NumRows()) {
+			fmt.Fprint(&b, " ", batch.Column(0).ValueStr(i))
+		}
+		b.WriteByte('\n')
+	}
+	return b.String(), nil
+}
+
+// objects are the names of all that a store holds.
+func objects(t *testing.T, in store.Store) (names []string) {
+	t.Helper()
+	for o, err := range in.List(t.Context(), "", "") {
+		if err != nil {
+			t.Fatal(err)
+		}
+		names = append(names, o.Name)
+	}
+	return names
+}
+
+func TestBytesComeBackAsWritten(t *testing.T) {
+	for _, c := range []struct {
+		pieces []string
+		object bool
+	}{
+		{[]string{"a\x00b\r\n", "no end"}, false},
+		{[]string{strings.Repeat("x", maxInline-8)}, false},
+		{[]string{strings.Repeat("x", maxInline-7)}, true},
+		{[]string{"a", strings.Repeat("y", bufferBytes-5)}, true}, // the buffer is just full
+		{[]string{"a", strings.Repeat("0123456789", 200_000), "end"}, true},
+	} {
+		s := store.NewMemory()
+		o, all := write(t, s, "o", c.pieces...), strings.Join(c.pieces, "")
+		got, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+		if err != nil || got != all {
+			t.Errorf("of %d bytes come %d back: %v", len(all), len(got), err)
+		}
+		if o.GetBytes() != int64(len(all)) || o.GetCount() != 1 || (o.GetObject() != "") != c.object || (len(o.GetData()) == 0) != c.object {
+			t.Errorf("%d bytes are told as %d in %q", len(all), o.GetBytes(), o.GetObject())
+		}
+	}
+}
+
+// Whoever writes frames gets them back as they were, in the outcome and in an object.
+func TestFramesComeBackAsWritten(t *testing.T) {
+	for _, size := range []int{1, 300, bufferBytes, 3 * bufferBytes} {
+		s := store.NewMemory()
+		w := Create(t.Context(), s, "frames", pb.OutputKind_OUTPUT_KIND_BYTES)
+		frames := [][]byte{[]byte("first"), bytes.Repeat([]byte("x"), size), []byte("last")}
+		for _, frame := range frames {
+			if err := w.WriteFrame(frame); err != nil {
+				t.Fatal(err)
+			}
+		}
+		o, err := w.Finish()
+		if err != nil {
+			t.Fatal(err)
+		}
+		from := io.Reader(bytes.NewReader(o.GetData()))
+		if o.GetObject() != "" {
+			if from, err = s.Read(t.Context(), "frames", 0, -1); err != nil {
+				t.Fatal(err)
+			}
+		}
+		r := output.NewReader(from)
+		for i, want := range append(frames, nil) {
+			if got, err := r.Next(nil); err != nil || !bytes.Equal(got, want) {
+				t.Errorf("frame %d of %d bytes: got %d, %v", i, len(want), len(got), err)
+			}
+		}
+	}
+}
+
+func TestAnEmptyOutputIsNone(t *testing.T) {
+	s := store.NewMemory()
+	if o := write(t, s, "o", "", ""); o != nil {
+		t.Errorf("the output is %v", o)
+	}
+}
+
+// numbers is a record batch of integers.
+func numbers(from, to int64) arrow.RecordBatch {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil))
+	for n := from; n < to; n++ {
+		b.Field(0).(*array.Int64Builder).Append(n)
+	}
+	return b.NewRecordBatch()
+}
+
+func TestRecordsComeBackAsWritten(t *testing.T) {
+	for _, c := range []struct {
+		batches []arrow.RecordBatch
+		want    string
+	}{
+		{[]arrow.RecordBatch{numbers(0, 0)}, "n:\n"},
+		{[]arrow.RecordBatch{numbers(0, 0), numbers(0, 2), numbers(0, 0), numbers(5, 6)}, "n: 0 1\nn: 5\n"},
+		{[]arrow.RecordBatch{numbers(0, 2), numbers(0, 100_000), numbers(7, 8)}, ""},
+	} {
+		s := store.NewMemory()
+		w := Create(t.Context(), s, "o", ofRecords)
+		for _, batch := range c.batches {
+			if err := w.WriteRecords(batch); err != nil {
+				t.Fatal(err)
+			}
+		}
+		o := finish(t, w)
+		got, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+		if err != nil || c.want != "" && got != c.want || c.want == "" && (!strings.HasSuffix(got, " 99999\nn: 7\n") || o.GetObject() == "") {
+			t.Errorf("%.40q comes back, %v; want %q", got, err, c.want)
+		}
+	}
+}
+
+// Dictionaries that are replaced, and what a program had compressed, cross as they
+// are, and lie in memory so that their reader can use them in place.
+func TestDictionariesAndCompression(t *testing.T) {
+	kind := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int8, ValueType: arrow.BinaryTypes.String}
+	schema := arrow.NewSchema([]arrow.Field{{Name: "w", Type: kind}}, nil)
+	for _, option := range []ipc.Option{ipc.WithZstd(), ipc.WithLZ4(), ipc.WithDictionaryDeltas(true), ipc.WithSchema(schema)} {
+		s := store.NewMemory()
+		w := Create(t.Context(), s, "o", ofRecords)
+		w.stream = ipc.NewWriterWithPayloadWriter(&messages{w: w}, ipc.WithSchema(schema), option)
+		for _, words := range [][]string{{"a", "b", "a"}, {"c", "a"}} {
+			b := array.NewRecordBuilder(memory.DefaultAllocator, schema)
+			for _, word := range words {
+				if err := b.Field(0).(*array.BinaryDictionaryBuilder).AppendString(word); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if err := w.WriteRecords(b.NewRecordBatch()); err != nil {
+				t.Fatal(err)
+			}
+		}
+		got, err := consume(t.Context(), Parts(s, []*pb.Output{finish(t, w)})[0])
+		if err != nil || got != "w: a b a\nw: c a\n" {
+			t.Errorf("%q comes back, %v", got, err)
+		}
+	}
+}
+
+func TestAPackIsManyParts(t *testing.T) {
+	s := store.NewMemory()
+	var pack []byte
+	for _, text := range []string{"a", "b\n", "c"} {
+		pack = append(pack, write(t, s, "", text).GetData()...)
+	}
+	if err := s.Create(t.Context(), "pack", bytes.NewReader(pack)); err != nil {
+		t.Fatal(err)
+	}
+	for _, o := range []*pb.Output{
+		{Kind: ofBytes, Count: 3, Data: pack}, {Kind: ofBytes, Count: 3, Object: "pack", ObjectBytes: int64(len(pack))},
+	} {
+		parts := Parts(s, []*pb.Output{o})
+		for range 2 { // who meets a bad record reads again
+			var got []string
+			for _, i := range []int{2, 0, 1} {
+				text, err := consume(t.Context(), parts[i])
+				if err != nil {
+					t.Fatal(err)
+				}
+				got = append(got, text)
+			}
+			if !slices.Equal(got, []string{"c", "a", "b\n"}) {
+				t.Errorf("the parts are %q", got)
+			}
+		}
+		o.Count = 4
+		if _, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0]); !errors.Is(err, output.ErrDamaged) {
+			t.Errorf("an output is missing: %v", err)
+		}
+	}
+}
+
+// Whatever is wrong with an object, its reader is told, and which it is.
+func TestDamagedObjects(t *testing.T) {
+	s := store.NewMemory()
+	w := Create(t.Context(), s, "records", ofRecords)
+	if err := errors.Join(w.WriteRecords(numbers(0, 3)), w.WriteRecords(numbers(3, 5))); err != nil {
+		t.Fatal(err)
+	}
+	for kind, whole := range map[pb.OutputKind][]byte{
+		ofRecords: finish(t, w).GetData(),
+		ofBytes:   write(t, s, "bytes", "some text").GetData(),
+	} {
+		broken := map[string][]byte{"longer": append(bytes.Clone(whole), 0, 0, 0, 0), "noise": bytes.Repeat([]byte{7}, 40)}
+		for n := range len(whole) {
+			broken[fmt.Sprint("cut-at-", n)] = whole[:n]
+		}
+		for how, data := range broken {
+			if err := s.Create(t.Context(), how, bytes.NewReader(data)); err != nil {
+				t.Fatal(err)
+			}
+			o := &pb.Output{Kind: kind, Count: 1, Object: how, ObjectBytes: int64(len(whole))}
+			_, err := consume(t.Context(), Parts(s, []*pb.Output{o})[0])
+			if !errors.Is(err, output.ErrDamaged) || !strings.Contains(err.Error(), how) {
+				t.Errorf("%s, %s: %v", kind, how, err)
+			}
+			s.Delete(t.Context(), how)
+		}
+		_, err := consume(t.Context(), Parts(s, []*pb.Output{{Kind: kind, Count: 1, Object: "gone"}})[0])
+		if !errors.Is(err, store.ErrMissing) || !strings.Contains(err.Error(), "gone") {
+			t.Errorf("%s that are gone: %v", kind, err)
+		}
+	}
+}
+
+// fussy is a store that takes only so many bytes.
+type fussy struct {
+	*store.Memory
+	room int64
+}
+
+var errFull = errors.New("no room")
+
+func (f fussy) Create(ctx context.Context, name string, content io.Reader) error {
+	data, err := io.ReadAll(io.LimitReader(content, f.room))
+	switch {
+	case err != nil:
+		return err
+	case int64(len(data)) == f.room:
+		return errFull
+	}
+	return f.Memory.Create(ctx, name, bytes.NewReader(data))
+}
+
+// An output that was given up, or that the store does not take, leaves nothing.
+func TestNothingIsLeft(t *testing.T) {
+	s, large := store.NewMemory(), strings.Repeat("x", 1<<20)
+	w := Create(t.Context(), s, "abandoned", ofBytes)
+	io.WriteString(w, large)
+	w.Abandon()
+	w.Abandon()
+	for _, room := range []int64{100, 1<<20 + 24} { // which is full with the end, or before
+		w = Create(t.Context(), fussy{s, room}, "full", ofBytes)
+		_, err := io.WriteString(w, large)
+		if err == nil {
+			_, err = w.Finish()
+		}
+		if !errors.Is(err, errFull) {
+			t.Errorf("with room for %d: %v", room, err)
+		}
+		w.Abandon()
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	w = Create(ctx, s, "cancelled", ofBytes)
+	io.WriteString(w, large)
+	cancel()
+	if _, err := w.Finish(); !errors.Is(err, context.Canceled) {
+		t.Errorf("cancelled: %v", err)
+	}
+	if left := objects(t, s); left != nil {
+		t.Errorf("the store holds %q", left)
+	}
+}
+
+func TestForgedOffsetsAreAnError(t *testing.T) {
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "s", Type: arrow.BinaryTypes.String}}, nil))
+	b.Field(0).(*array.StringBuilder).AppendValues([]string{"ab\xff", "defg"}, nil)
+	w := Create(t.Context(), store.NewMemory(), "o", ofRecords)
+	if err := w.WriteRecords(b.NewRecordBatch()); err != nil {
+		t.Fatal(err)
+	}
+	o := finish(t, w)
+	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); err != nil {
+		t.Fatalf("text that is not UTF-8: %v", err)
+	}
+	o.Data = bytes.Replace(o.Data, []byte{3, 0, 0, 0, 7}, []byte{3, 0, 0, 64, 7}, 1)
+	if _, err := consume(t.Context(), Parts(nil, []*pb.Output{o})[0]); !errors.Is(err, output.ErrDamaged) {
+		t.Errorf("the error is %v", err)
+	}
+}

@@ -1,0 +1,320 @@
+package exchange
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+const (
+	keyed   = pb.OutputKind_OUTPUT_KIND_KEYED
+	byHash  = pb.ReadMode_READ_MODE_HASH
+	byRange = pb.ReadMode_READ_MODE_RANGE
+)
+
+// row is a record with its key. A partition number is a key of four bytes.
+type row struct{ value, key string }
+
+// keyedBatch has the columns value, word (a dictionary) and key.
+func keyedBatch(mode pb.ReadMode, rows ...row) arrow.RecordBatch {
+	fields := []arrow.Field{
+		{Name: "value", Type: arrow.BinaryTypes.String},
+		{Name: "word", Type: &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Uint8, ValueType: arrow.BinaryTypes.String}},
+		{Name: "key", Type: arrow.BinaryTypes.Binary},
+	}
+	if mode == byHash {
+		fields[2].Type = arrow.PrimitiveTypes.Uint32
+	}
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema(fields, nil))
+	for _, r := range rows {
+		b.Field(0).(*array.StringBuilder).Append(r.value)
+		_ = b.Field(1).AppendValueFromString("word")
+		if mode == byHash {
+			b.Field(2).(*array.Uint32Builder).Append(binary.BigEndian.Uint32([]byte(r.key)))
+		} else {
+			b.Field(2).(*array.BinaryBuilder).AppendString(r.key)
+		}
+	}
+	return b.NewRecordBatch()
+}
+
+// writeRows makes a keyed output with frames of up to perFrame rows.
+func writeRows(t *testing.T, in store.Store, name string, mode pb.ReadMode, rows []row, perFrame int) *pb.Output {
+	t.Helper()
+	w := Create(t.Context(), in, name, keyed)
+	for _, frame := range append([][]row{nil}, slices.Collect(slices.Chunk(rows, perFrame))...) {
+		if err := w.WriteRecords(keyedBatch(mode, frame...)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return finish(t, w)
+}
+
+// readShare returns the values of a share.
+func readShare(ctx context.Context, r *Reader, in store.Store, mode pb.ReadMode, outputs []*pb.Output, share Share) (values []string, _ error) {
+	read, err := r.Open(ctx, in, &pb.Read{Mode: mode}, outputs, share)
+	if err != nil {
+		return nil, err
+	}
+	batches := 0
+	for _, part := range read.Parts {
+		for batch, err := range part.Records(ctx) {
+			if err != nil {
+				return nil, err
+			}
+			if batches++; batch.NumCols() != 2 {
+				return nil, fmt.Errorf("the columns are %v", batch.Schema())
+			}
+			for i := range int(batch.NumRows()) {
+				values = append(values, batch.Column(0).ValueStr(i))
+			}
+		}
+	}
+	if batches == 0 && len(outputs) > 0 {
+		return nil, errors.New("no batch carries the columns")
+	}
+	return values, nil
+}
+
+// packNeighbours joins neighbouring inline outputs, as the coordinator does. Some packs become objects.
+func packNeighbours(t *testing.T, in store.Store, random *rand.Rand, outputs []*pb.Output) (packed []*pb.Output) {
+	for _, o := range outputs {
+		if n := len(packed) - 1; n >= 0 && o.GetObject() == "" && packed[n].GetObject() == "" && random.IntN(4) > 0 {
+			packed[n] = &pb.Output{Kind: o.GetKind(), Count: packed[n].GetCount() + 1, Data: slices.Concat(packed[n].GetData(), o.GetData())}
+		} else {
+			packed = append(packed, o)
+		}
+	}
+	for i, o := range packed {
+		if name := fmt.Sprint("pack", random.Uint64()); o.GetCount() > 1 && random.IntN(2) == 0 {
+			if err := in.Create(t.Context(), name, bytes.NewReader(o.GetData())); err != nil {
+				t.Fatal(err)
+			}
+			packed[i] = &pb.Output{Kind: o.GetKind(), Count: o.GetCount(), Object: name, ObjectBytes: int64(len(o.GetData()))}
+		}
+	}
+	return packed
+}
+
+// randomOutputs returns some outputs, and their rows in order.
+func randomOutputs(t *testing.T, in store.Store, random *rand.Rand, mode pb.ReadMode, partitions int64) (outputs []*pb.Output, all []row) {
+	prefixes := []string{"", "", strings.Repeat("p", maxKeyBytes-1), strings.Repeat("q", maxKeyBytes), strings.Repeat("\xff", 2*maxKeyBytes)}
+	for i := range random.IntN(7) {
+		rows := make([]row, []int{0, 1, 5, 60, 400}[random.IntN(5)])
+		for j := range rows {
+			rows[j] = row{fmt.Sprint(i, "-", j, strings.Repeat(" ", 200)), string(numberKey(random.Int64N(partitions)))}
+			if mode == byRange {
+				rows[j].key = prefixes[random.IntN(len(prefixes))] + fmt.Sprint(random.IntN(300))[random.IntN(2):]
+			}
+		}
+		slices.SortFunc(rows, func(a, b row) int { return strings.Compare(a.key, b.key) })
+		outputs, all = append(outputs, writeRows(t, in, fmt.Sprint(i), mode, rows, 10+random.IntN(50))), append(all, rows...)
+	}
+	return outputs, all
+}
+
+// The shares of an exchange have every row once, in ascending ranges of keys, and in the order of the outputs.
+func TestSharesDivideTheRows(t *testing.T) {
+	for seed := range uint64(80) {
+		random, in, mode := rand.New(rand.NewPCG(seed, 0)), store.NewMemory(), []pb.ReadMode{byHash, byRange}[seed%2]
+		partitions := []int64{1, 2, 7, 1000}[random.IntN(4)]
+		outputs, all := randomOutputs(t, in, random, mode, partitions)
+		left := slices.Clone(all)
+		for from := int64(0); from < partitions; {
+			share := Share{from, from + 1 + random.Int64N(partitions-from), partitions}
+			got, err := readShare(t.Context(), &Reader{}, in, mode, packNeighbours(t, in, random, outputs), share)
+			if err != nil {
+				t.Fatal(seed, err)
+			}
+			inShare := func(r row) bool { return r.key < string(numberKey(share.To)) }
+			if mode == byRange { // the share must have the smallest keys that are left
+				sorted := slices.SortedFunc(slices.Values(left), func(a, b row) int { return strings.Compare(a.key, b.key) })
+				inShare = func(r row) bool { return len(got) > 0 && r.key <= sorted[min(len(got), len(sorted))-1].key }
+			}
+			if want := valuesOf(left, inShare); !slices.Equal(got, want) {
+				t.Fatalf("seed %d: %v has %d rows, want %d, or they differ", seed, share, len(got), len(want))
+			}
+			left, from = slices.DeleteFunc(left, inShare), share.To
+		}
+		got, err := readShare(t.Context(), &Reader{}, in, pb.ReadMode_READ_MODE_ALL, packNeighbours(t, in, random, outputs), Share{})
+		if len(left) > 0 || err != nil || !slices.Equal(got, valuesOf(all, func(row) bool { return true })) {
+			t.Fatalf("seed %d: %d rows are in no share, and a whole read has %d of %d: %v", seed, len(left), len(got), len(all), err)
+		}
+	}
+}
+
+// A table of plain outputs has their rows in order, and an error if an object is incomplete.
+func TestTablesReadAhead(t *testing.T) {
+	in := store.NewMemory()
+	var outputs []*pb.Output
+	var want []string
+	for i := range 4 * readsAhead {
+		w, value := Create(t.Context(), in, fmt.Sprint(i), ofRecords), fmt.Sprintf("%*d", []int{1, 1, maxInline}[i%3], i)
+		if err := w.WriteRecords(keyedBatch(byRange, row{value: value})); err != nil {
+			t.Fatal(err)
+		}
+		outputs, want = append(outputs, finish(t, w)), append(want, value)
+	}
+	read := func(outputs []*pb.Output) (got []string, _ error) {
+		table, err := new(Reader).Open(t.Context(), in, &pb.Read{Table: "t"}, outputs, Share{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		for batch, err := range table.Parts[0].Records(t.Context()) {
+			if err != nil {
+				return nil, err
+			}
+			got = append(got, batch.Column(0).ValueStr(0))
+		}
+		return got, nil
+	}
+	if got, err := read(packNeighbours(t, in, rand.New(rand.NewPCG(1, 0)), outputs)); err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %d of %d rows, or others: %v", len(got), len(want), err)
+	}
+	for _, change := range []int64{1, -2} {
+		outputs[5].ObjectBytes += change
+		if _, err := read(outputs); !errors.Is(err, output.ErrDamaged) {
+			t.Errorf("got %v", err)
+		}
+	}
+}
+
+func valuesOf(rows []row, keep func(row) bool) (values []string) {
+	for _, r := range rows {
+		if keep(r) {
+			values = append(values, r.value)
+		}
+	}
+	return values
+}
+
+// numbered returns n rows with distinct keys.
+func numbered(n, valueBytes int) (rows []row) {
+	for i := range n {
+		rows = append(rows, row{fmt.Sprintf("%*d", valueBytes, i), fmt.Sprintf("%060d", i)})
+	}
+	return rows
+}
+
+// meter counts the reads of a store, and their bytes.
+type meter struct {
+	store.Store
+	reads, bytes atomic.Int64
+}
+
+func (m *meter) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	m.reads.Add(1)
+	m.bytes.Add(length)
+	return m.Store.Read(ctx, name, offset, length)
+}
+
+// Ranges have about equal sizes, and all batches together read an object about once.
+func TestRangesAreEven(t *testing.T) {
+	for _, c := range []struct{ rows, valueBytes, perFrame, partitions, slack, reads int }{
+		{2, 1, 2048, 2, 0, 0},
+		{3, 1, 2048, 7, 1, 0},
+		{21, 1, 2048, 7, 0, 0},
+		{1000, 1, 2048, 3, 40, 1 + 3},
+		{3000, 1, 1, 7, 10, 2 + 7},        // blocks of several frames, and an index beyond tailBytes
+		{600, 10_000, 10, 2, 10, 1 + 2*2}, // several pieces
+	} {
+		in, r := &meter{Store: store.NewMemory()}, &Reader{}
+		o := writeRows(t, in, "o", byRange, numbered(c.rows, c.valueBytes), c.perFrame)
+		total := 0
+		for p := range int64(c.partitions) {
+			got, err := readShare(t.Context(), r, in, byRange, []*pb.Output{o}, Share{p, p + 1, int64(c.partitions)})
+			if off := len(got) - c.rows/c.partitions; err != nil || max(off, -off) > c.slack {
+				t.Errorf("%+v: partition %d has %d rows: %v", c, p, len(got), err)
+			}
+			total += len(got)
+		}
+		if total != c.rows || in.reads.Load() != int64(c.reads) || c.perFrame < c.rows && in.bytes.Load() > o.GetObjectBytes()*5/4 {
+			t.Errorf("%+v: %d rows come from %d reads of %d bytes, in an object of %d", c, total, in.reads.Load(), in.bytes.Load(), o.GetObjectBytes())
+		}
+	}
+}
+
+func TestKeyedOutputsRefuseOtherRecords(t *testing.T) {
+	long := strings.Repeat("k", 2*maxKeyBytes)
+	one, two := row{key: string(numberKey(1))}, row{key: string(numberKey(2))}
+	columns := func(c ...arrow.Array) arrow.RecordBatch {
+		var fields []arrow.Field
+		for _, column := range c {
+			fields = append(fields, arrow.Field{Type: column.DataType()})
+		}
+		return array.NewRecordBatch(arrow.NewSchema(fields, nil), c, 1)
+	}
+	null := array.MakeArrayOfNull(memory.DefaultAllocator, arrow.PrimitiveTypes.Uint32, 1)
+	for _, c := range []struct {
+		want    string
+		batches []arrow.RecordBatch
+	}{
+		{"not sorted", []arrow.RecordBatch{keyedBatch(byHash, two, one)}},
+		{"not sorted", []arrow.RecordBatch{keyedBatch(byHash, two), keyedBatch(byHash, one)}},
+		{"not sorted", []arrow.RecordBatch{keyedBatch(byRange, row{key: "b"}, row{key: "a"})}},
+		{"not sorted", []arrow.RecordBatch{keyedBatch(byRange, row{key: long + "b"}), keyedBatch(byRange, row{key: long + "a"})}},
+		{"is NULL", []arrow.RecordBatch{columns(null, null)}},
+		{"a column and a key", []arrow.RecordBatch{columns(null)}},
+		{"not UINTEGER or BLOB", []arrow.RecordBatch{columns(null, array.NewNull(1))}},
+	} {
+		var err error
+		w := Create(t.Context(), nil, "o", keyed)
+		for _, batch := range c.batches {
+			err = w.WriteRecords(batch)
+		}
+		if _, fatal := errors.AsType[*processor.Failure](err); !fatal || !strings.Contains(err.Error(), c.want) {
+			t.Errorf("got %v, want %q", err, c.want)
+		}
+	}
+	outputs := []*pb.Output{writeRows(t, nil, "o", byHash, []row{one, two}, 1)}
+	for _, share := range []Share{{0, 1, 2}, {0, 4, 3}, {-1, 1, 3}, {0, 1, api.MaxPartitions + 1}} {
+		if _, err := readShare(t.Context(), &Reader{}, nil, byHash, outputs, share); err == nil || !strings.Contains(err.Error(), "the plan is invalid") {
+			t.Errorf("%v: %v", share, err)
+		}
+	}
+}
+
+// A damaged index is an error. A forged one, with a fitting checksum, causes no panic.
+func TestDamagedIndexes(t *testing.T) {
+	data := writeRows(t, nil, "o", byRange, []row{{"1", "a"}, {"2", "b"}, {"3", "c"}}, 2).GetData()
+	n, _ := indexLength(data)
+	start, end := len(data)-int(n), len(data)-trailerBytes
+	read := func(data []byte) error {
+		_, err := readShare(t.Context(), &Reader{}, nil, byRange, []*pb.Output{{Kind: keyed, Count: 1, Data: data}}, Share{1, 2, 2})
+		return err
+	}
+	for at := range data {
+		if err := read(data[:at]); !errors.Is(err, output.ErrDamaged) {
+			t.Fatalf("cut at %d: %v", at, err)
+		}
+		if err := read(data[at+1:]); !errors.Is(err, output.ErrDamaged) {
+			t.Fatalf("without the first %d bytes: %v", at+1, err)
+		}
+		changed := bytes.Clone(data)
+		changed[at] ^= 0x81
+		if err := read(changed); at >= start && !errors.Is(err, output.ErrDamaged) {
+			t.Fatalf("changed at %d: %v", at, err)
+		}
+		binary.BigEndian.PutUint32(changed[end:], crc32.ChecksumIEEE(changed[start:end]))
+		_ = read(changed)
+	}
+}

@@ -1,0 +1,55 @@
+package exchange
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"github.com/millrace/millrace/internal/store"
+)
+
+// object is a store object that is being written.
+type object struct {
+	pipe *io.PipeWriter
+	size int64
+	made chan error // the result of the store's Create
+}
+
+// errAbandoned keeps the store from creating an incomplete object.
+var errAbandoned = errors.New("the output was abandoned")
+
+func create(ctx context.Context, in store.Store, name string) *object {
+	from, to := io.Pipe()
+	o := &object{pipe: to, made: make(chan error, 1)}
+	go func() {
+		err := in.Create(ctx, name, content{from})
+		from.CloseWithError(fmt.Errorf("write an output: %w", cmp.Or(err, errors.New("the store created an incomplete object"))))
+		o.made <- err
+	}()
+	return o
+}
+
+// Write returns when the store has read all of p.
+func (o *object) Write(p []byte) (int, error) {
+	if len(p) == 0 {
+		return 0, nil
+	}
+	o.size += int64(len(p))
+	return o.pipe.Write(p)
+}
+
+// finish ends the content and waits for the store. With an end other than io.EOF, no object is created.
+func (o *object) finish(end error) error {
+	o.pipe.CloseWithError(end)
+	return <-o.made
+}
+
+// content is the reader that the store gets.
+type content struct{ io.Reader }
+
+// WriteTo copies in larger pieces than io.Copy does.
+func (c content) WriteTo(to io.Writer) (int64, error) {
+	return io.CopyBuffer(struct{ io.Writer }{to}, c.Reader, make([]byte, bufferBytes))
+}

@@ -1,0 +1,285 @@
+package exchange
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"encoding/hex"
+	"fmt"
+	"io"
+	"slices"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// tailBytes is how much of an object's end is read for its index. A longer index takes a second read.
+const tailBytes = 64 << 10
+
+// Share is a batch's part of an exchange: the partitions [From, To) of Partitions.
+type Share struct{ From, To, Partitions int64 }
+
+// Reader opens the reads of one stage. It keeps the indexes of partitioned reads, because every batch needs
+// them. Its zero value is ready, and it is safe for use by several goroutines.
+type Reader struct {
+	mu    sync.Mutex
+	known map[string]*catalog // by mode, number of partitions and outputs
+}
+
+// catalog has the indexes of some keyed outputs.
+type catalog struct {
+	turn    chan struct{} // full while an attempt loads or reads the fields below
+	indexes [][]index     // for each output; nil until they are loaded
+	bounds  [][]byte      // of the partitions
+}
+
+// Open returns a batch's part of the outputs that its lease lists for a read.
+func (r *Reader) Open(ctx context.Context, from store.Store, read *pb.Read, outputs []*pb.Output, share Share) (processor.Read, error) {
+	opened := Whole(from, outputs)
+	if opened.Table = read.GetTable(); opened.Table != "" && len(outputs) > 0 && !slices.ContainsFunc(outputs, notArrow) {
+		opened.Parts = []processor.Part{joinedPart(from, outputs)}
+	}
+	var err error
+	switch mode := read.GetMode(); mode {
+	case pb.ReadMode_READ_MODE_HASH, pb.ReadMode_READ_MODE_RANGE:
+		opened.Parts, err = r.partition(ctx, from, outputs, mode, share)
+	case pb.ReadMode_READ_MODE_ALL, pb.ReadMode_READ_MODE_UNSPECIFIED:
+		opened.Broadcast = digest(outputs)
+	}
+	return opened, err
+}
+
+// Whole returns a read of all records of some outputs.
+func Whole(from store.Store, outputs []*pb.Output) processor.Read {
+	read := processor.Read{Parts: Parts(from, outputs)}
+	read.Bytes, read.Records = totals(outputs)
+	return read
+}
+
+func totals(outputs []*pb.Output) (bytes, records int64) {
+	for _, o := range outputs {
+		bytes, records = bytes+o.GetBytes(), records+o.GetRecords()
+	}
+	return bytes, records
+}
+
+// digest identifies a list of outputs. An object's name is never used again.
+func digest(outputs []*pb.Output) string {
+	h := sha256.New()
+	for _, o := range outputs {
+		fmt.Fprintf(h, "%q %d ", o.GetObject(), len(o.GetData()))
+		h.Write(o.GetData())
+	}
+	return hex.EncodeToString(h.Sum(nil))
+}
+
+func isKeyed(o *pb.Output) bool { return o.GetKind() == pb.OutputKind_OUTPUT_KIND_KEYED }
+
+func notArrow(o *pb.Output) bool { return o.GetKind() != pb.OutputKind_OUTPUT_KIND_ARROW }
+
+// partition returns the records of a share as one part.
+func (r *Reader) partition(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, share Share) ([]processor.Part, error) {
+	switch {
+	case share.From < 0 || share.From >= share.To || share.To > share.Partitions || share.Partitions > api.MaxPartitions:
+		return nil, processor.Fatal("the plan is invalid: a batch reads the partitions %d to %d of %d", share.From, share.To, share.Partitions)
+	case slices.ContainsFunc(outputs, func(o *pb.Output) bool { return !isKeyed(o) }):
+		return nil, processor.Fatal("the plan is invalid: a stage reads partitions of outputs that have no keys")
+	case len(outputs) == 0:
+		return nil, nil
+	}
+	indexes, bounds, err := r.catalog(fmt.Sprint(mode, share.Partitions, " ", digest(outputs))).load(ctx, from, outputs, mode, share.Partitions)
+	if err != nil {
+		return nil, err
+	}
+	keys := keyRange{bounds[share.From], bounds[share.To]}
+	segments, spans := keys.segments(outputs, indexes)
+	part := processor.Part{Whole: true, Records: func(ctx context.Context) processor.Records { return keys.records(ctx, from, segments, spans) }}
+	size, rows := totals(outputs)
+	part.Bytes, part.Rows = share.of(size), share.of(rows)
+	return []processor.Part{part}, nil
+}
+
+// of returns the share's part of a total. The parts of all shares add up to the total.
+func (s Share) of(total int64) int64 {
+	before := func(p int64) int64 { return total/s.Partitions*p + total%s.Partitions*p/s.Partitions }
+	return before(s.To) - before(s.From)
+}
+
+func (r *Reader) catalog(key string) *catalog {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.known == nil {
+		r.known = map[string]*catalog{}
+	}
+	if r.known[key] == nil {
+		r.known[key] = &catalog{turn: make(chan struct{}, 1)}
+	}
+	return r.known[key]
+}
+
+// load returns the outputs' indexes, and the bounds of their partitions. After a failure, the next attempt
+// tries again.
+func (c *catalog) load(ctx context.Context, from store.Store, outputs []*pb.Output, mode pb.ReadMode, partitions int64) (_ [][]index, _ [][]byte, err error) {
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-ctx.Done():
+		return nil, nil, context.Cause(ctx)
+	}
+	if c.indexes != nil {
+		return c.indexes, c.bounds, nil
+	}
+	indexes, err := loadIndexes(ctx, from, outputs)
+	if err != nil {
+		return nil, nil, err
+	}
+	if mode == pb.ReadMode_READ_MODE_RANGE {
+		c.bounds = quantiles(indexes, partitions)
+	} else if c.bounds, err = numberBounds(indexes, partitions); err != nil {
+		return nil, nil, err
+	}
+	c.indexes = indexes
+	return c.indexes, c.bounds, nil
+}
+
+// numberBounds returns the bounds of n numbered partitions. It fails if records would be in none of them.
+func numberBounds(indexes [][]index, n int64) (bounds [][]byte, err error) {
+	for p := range n + 1 {
+		bounds = append(bounds, numberKey(p))
+	}
+	for _, x := range slices.Concat(indexes...) {
+		x.each(func(_ int64, b block) {
+			if last := b.keys[len(b.keys)-1]; len(last) != len(bounds[n]) || !below(last, bounds[n]) {
+				err = processor.Fatal("the plan is invalid: a stage has %d partitions, but its input has the key 0x%x", n, last)
+			}
+		})
+	}
+	return bounds, err
+}
+
+// loadIndexes reads the indexes of several outputs at once.
+func loadIndexes(ctx context.Context, from store.Store, outputs []*pb.Output) ([][]index, error) {
+	indexes := make([][]index, len(outputs))
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(readsAhead)
+	for i, o := range outputs {
+		load := loadIndex
+		if o.GetCount() > 1 {
+			load = loadPackIndexes
+		}
+		group.Go(func() (err error) {
+			indexes[i], err = load(ctx, from, o)
+			return err
+		})
+	}
+	return indexes, group.Wait()
+}
+
+// loadIndex reads the index of one batch's output.
+func loadIndex(ctx context.Context, from store.Store, o *pb.Output) ([]index, error) {
+	size := sizeOf(o)
+	tail, err := span{o, max(size-tailBytes, 0), size}.load(ctx, from)
+	if n, _ := indexLength(tail); n > int64(len(tail)) && n <= size {
+		tail, err = span{o, size - n, size}.load(ctx, from)
+	}
+	if err != nil {
+		return nil, err
+	}
+	x, err := parseIndex(tail, 0, size)
+	if err != nil {
+		return nil, (&frames{of: o}).damaged(err.Error())
+	}
+	return []index{x}, nil
+}
+
+// loadPackIndexes reads the indexes of a pack's outputs.
+func loadPackIndexes(ctx context.Context, from store.Store, o *pb.Output) (indexes []index, err error) {
+	pack, err := open(ctx, from, o)
+	if err != nil {
+		return nil, err
+	}
+	defer pack.Close()
+	each, err := readPack(o, pack)
+	if err != nil {
+		return nil, err
+	}
+	offset := int64(0)
+	for _, one := range each {
+		x, err := parseIndex(one, offset, offset+int64(len(one)))
+		if err != nil {
+			return nil, (&frames{of: o}).damaged(err.Error())
+		}
+		indexes, offset = append(indexes, x), offset+int64(len(one))
+	}
+	return indexes, nil
+}
+
+// keyedPart returns all records of keyed outputs as one part.
+func keyedPart(from store.Store, outputs []*pb.Output) processor.Part {
+	part, all := processor.Part{Whole: true}, keyRange{nil, afterAll}
+	part.Bytes, part.Rows = totals(outputs)
+	part.Records = func(ctx context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			indexes, err := loadIndexes(ctx, from, outputs)
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			segments, spans := all.segments(outputs, indexes)
+			all.records(ctx, from, segments, spans)(yield)
+		}
+	}
+	return part
+}
+
+// joinedPart returns outputs of records as one part, which reads ahead over their objects.
+func joinedPart(from store.Store, outputs []*pb.Output) processor.Part {
+	part := processor.Part{Whole: true}
+	part.Bytes, part.Rows = totals(outputs)
+	part.Records = func(ctx context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) {
+			spans := make([]span, len(outputs))
+			for i, o := range outputs {
+				spans[i] = span{o, 0, sizeOf(o)}
+			}
+			all := readAhead(ctx, from, spans)
+			defer all.close()
+			for _, o := range outputs {
+				if !yieldOutput(ctx, o, io.LimitReader(all, sizeOf(o)), yield) {
+					return
+				}
+			}
+		}
+	}
+	return part
+}
+
+// yieldOutput reads the records of an output or a pack from its content. It reports whether to go on.
+func yieldOutput(ctx context.Context, o *pb.Output, content io.Reader, yield func(arrow.RecordBatch, error) bool) bool {
+	readers := []io.Reader{content}
+	if o.GetCount() > 1 {
+		each, err := readPack(o, content)
+		if err != nil {
+			yield(nil, err)
+			return false
+		}
+		readers = nil
+		for _, data := range each {
+			readers = append(readers, bytes.NewReader(data))
+		}
+	}
+	for _, one := range readers {
+		for batch, err := range records(ctx, o, func(context.Context) (io.ReadCloser, error) { return io.NopCloser(one), nil }) {
+			if !yield(batch, err) || err != nil {
+				return false
+			}
+		}
+	}
+	return true
+}

@@ -1,0 +1,24 @@
+package exchange
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// Spill moves an inline output into the object with the given name, if it is too large for an outcome.
+// The list of a batch's partition files can be. After an error, the caller drops the output.
+func Spill(ctx context.Context, to store.Store, name string, o *pb.Output) error {
+	data := o.GetData()
+	if len(data) <= maxInline {
+		return nil
+	}
+	o.Data, o.Object, o.ObjectBytes = nil, name, int64(len(data))
+	if err := to.Create(ctx, name, bytes.NewReader(data)); err != nil {
+		return fmt.Errorf("write an output: %w", err)
+	}
+	return nil
+}

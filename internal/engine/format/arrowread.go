@@ -1,0 +1,190 @@
+package format
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// The Arrow library allocates whatever sizes its input declares, and a failed allocation
+// ends the process. The readers here check those sizes first.
+const (
+	// maxArrowMetadata is the largest message header, footer or decoded schema, in bytes.
+	maxArrowMetadata = 64 << 20
+	// maxArrowBody is the largest record batch, in bytes.
+	maxArrowBody = math.MaxInt32
+)
+
+var errArrowSize = errors.New("the Arrow data declares an impossible size, or a record batch over 2 GiB")
+
+// ReadArrowStream reads an untrusted Arrow IPC stream, and nothing after its end. Pass its
+// records through Checked or CheckBounds.
+func ReadArrowStream(from io.Reader) (*ipc.Reader, error) {
+	var c arrowChecker
+	return arrowMessages(func() (*ipc.Message, error) {
+		header, err := c.readHeader(from)
+		if err != nil {
+			return nil, err
+		}
+		body, err := readDeclared(from, ipc.NewMessage(header, memory.NewBufferBytes(nil)).BodyLen(), maxArrowBody)
+		if err != nil {
+			return nil, err
+		}
+		return ipc.NewMessage(header, memory.NewBufferBytes(body)), nil
+	}).reader()
+}
+
+// ArrowRecords reads the records of an untrusted Arrow IPC stream, and checks their bounds. A stream
+// without a record batch gives an empty one, which carries the schema.
+func ArrowRecords(from io.Reader) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		stream, err := ReadArrowStream(from)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		defer stream.Release()
+		none := true
+		for ; stream.Next(); none = false {
+			if err := CheckBounds(stream.RecordBatch()); !yield(stream.RecordBatch(), err) || err != nil {
+				return
+			}
+		}
+		if none || stream.Err() != nil {
+			yield(processor.None(stream.Schema()), stream.Err())
+		}
+	}
+}
+
+// ReadArrowMessages is ReadArrowStream for messages in another framing. next returns io.EOF
+// after the last message.
+func ReadArrowMessages(next func() (header, body []byte, err error)) (*ipc.Reader, error) {
+	var c arrowChecker
+	return arrowMessages(func() (_ *ipc.Message, err error) {
+		defer recoverMalformed(&err)
+		header, body, err := next()
+		if err != nil {
+			return nil, err
+		}
+		c.checkMessage(header)
+		return ipc.NewMessage(memory.NewBufferBytes(header), memory.NewBufferBytes(body)), nil
+	}).reader()
+}
+
+// ReadArrowFile is ReadArrowStream for Arrow's file format. It also returns the number of rows in
+// each record batch.
+func ReadArrowFile(from *io.SectionReader) (_ *ipc.FileReader, rows []int64, err error) {
+	defer recoverMalformed(&err)
+	var tail [10]byte // the footer's length, and ARROW1
+	end := from.Size() - int64(len(tail))
+	if _, err := from.ReadAt(tail[:], end); err != nil || string(tail[4:]) != "ARROW1" {
+		return nil, nil, errors.Join(errors.New("not a complete Arrow file"), err)
+	}
+	size := int64(binary.LittleEndian.Uint32(tail[:]))
+	footer, err := readDeclared(io.NewSectionReader(from, end-size, size), size, maxArrowMetadata)
+	if err != nil {
+		return nil, nil, err
+	}
+	var c arrowChecker
+	err = c.checkFooter(footer, func(at int64) (*ipc.Message, error) {
+		header, err := c.readHeader(io.NewSectionReader(from, at, end-at))
+		if err != nil {
+			return nil, err
+		}
+		m := ipc.NewMessage(header, memory.NewBufferBytes(nil))
+		if m.Type() == ipc.MessageRecordBatch {
+			batch := rootTable(header.Bytes()).child(messageHeader)
+			rows = append(rows, batch.GetInt64Slot(slot(batchLength), 0))
+		}
+		return m, nil
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+	r, err := ipc.NewFileReader(from, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+	return r, rows, err
+}
+
+// arrowMessages returns the next checked message of a stream; io.EOF at the end.
+type arrowMessages func() (*ipc.Message, error)
+
+func (next arrowMessages) reader() (*ipc.Reader, error) {
+	return ipc.NewReaderFromMessageReader(next, ipc.WithAllocator(boundedAllocator{memory.DefaultAllocator}))
+}
+
+// Message reads the next message.
+func (next arrowMessages) Message() (*ipc.Message, error) { return next() }
+
+// Retain does nothing: the garbage collector frees messages.
+func (arrowMessages) Retain() {}
+
+// Release does nothing.
+func (arrowMessages) Release() {}
+
+// readHeader reads and checks the metadata of one message.
+func (c *arrowChecker) readHeader(from io.Reader) (_ *memory.Buffer, err error) {
+	defer recoverMalformed(&err)
+	var size int32
+	if err = binary.Read(from, binary.LittleEndian, &size); size == -1 { // the marker, since Arrow 0.15
+		err = unexpectedEOF(binary.Read(from, binary.LittleEndian, &size))
+	}
+	if err != nil {
+		return nil, err
+	}
+	if size == 0 {
+		return nil, io.EOF
+	}
+	header, err := readDeclared(from, int64(size), maxArrowMetadata)
+	if err != nil {
+		return nil, err
+	}
+	c.checkMessage(header)
+	return memory.NewBufferBytes(header), nil
+}
+
+// readDeclared reads size bytes. Its buffer grows with the bytes that really arrive.
+func readDeclared(from io.Reader, size, limit int64) (data []byte, err error) {
+	if size < 0 || size > limit {
+		return nil, errArrowSize
+	}
+	for have := 0; have < int(size) && err == nil; have = len(data) {
+		more := min(int(size)-have, max(7*have, 1<<20))
+		data = slices.Grow(data, more)[:have+more]
+		_, err = io.ReadFull(from, data[have:])
+	}
+	return data, unexpectedEOF(err)
+}
+
+func unexpectedEOF(err error) error {
+	if err == io.EOF {
+		return io.ErrUnexpectedEOF
+	}
+	return err
+}
+
+// boundedAllocator limits the size that a compressed buffer may declare.
+type boundedAllocator struct{ memory.Allocator }
+
+// Allocate panics above the limit, which Arrow's readers return as an error.
+func (a boundedAllocator) Allocate(size int) []byte {
+	if size > maxArrowBody {
+		panic(errArrowSize)
+	}
+	return a.Allocator.Allocate(size)
+}
+
+// recoverMalformed turns a panic over malformed Arrow data into an error.
+func recoverMalformed(err *error) {
+	if p := recover(); p != nil {
+		*err = fmt.Errorf("malformed Arrow data: %v", p)
+	}
+}

@@ -1,0 +1,103 @@
+package format
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// NamesOf returns the names of columns.
+func NamesOf(columns []*pb.Column) []string {
+	names := make([]string, len(columns))
+	for i, c := range columns {
+		names[i] = c.GetName()
+	}
+	return names
+}
+
+// Distinct returns the names of a schema's columns, made distinct as DuckDB does. A column
+// without a name is named after its position.
+func Distinct(schema *arrow.Schema) []string {
+	names := make([]string, schema.NumFields())
+	for i, field := range schema.Fields() {
+		if names[i] = field.Name; field.Name == "" {
+			names[i] = fmt.Sprintf("v%d", i)
+		}
+	}
+	return reader.Distinct(names)
+}
+
+// FieldIndex finds a column by its exact name, or else in any case; -1 if there is none.
+func FieldIndex(schema *arrow.Schema, name string) int {
+	if exact := schema.FieldIndices(name); len(exact) > 0 {
+		return exact[0]
+	}
+	return slices.IndexFunc(schema.Fields(), func(f arrow.Field) bool { return strings.EqualFold(f.Name, name) })
+}
+
+// SchemaOf returns the schema in which DuckDB exports columns.
+func SchemaOf(columns []*pb.Column) *arrow.Schema {
+	fields := make([]arrow.Field, len(columns))
+	for i, c := range columns {
+		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
+	}
+	return arrow.NewSchema(fields, nil)
+}
+
+func widened[From int8 | int16 | int32 | int64 | uint8 | uint16 | uint32 | float32 | float64, To int64 | float64](col arrow.Array) func(int) To {
+	values := arrow.GetValues[From](col.Data(), 1)
+	return func(row int) To { return To(values[row]) }
+}
+
+var integers = map[arrow.Type]func(arrow.Array) func(int) int64{
+	arrow.INT8: widened[int8, int64], arrow.INT16: widened[int16, int64], arrow.INT32: widened[int32, int64], arrow.INT64: widened[int64, int64],
+	arrow.UINT8: widened[uint8, int64], arrow.UINT16: widened[uint16, int64], arrow.UINT32: widened[uint32, int64],
+}
+
+// Integers returns a function that reads the rows of a column; nil unless an int64 holds its type.
+func Integers(col arrow.Array) func(row int) int64 {
+	if read := integers[col.DataType().ID()]; read != nil {
+		return read(col)
+	}
+	return nil
+}
+
+// Floats is Integers for floating-point numbers.
+func Floats(col arrow.Array) func(row int) float64 {
+	switch c := col.(type) {
+	case *array.Float16:
+		return func(row int) float64 { return float64(c.Value(row).Float32()) }
+	case *array.Float32:
+		return widened[float32, float64](c)
+	case *array.Float64:
+		return widened[float64, float64](c)
+	}
+	return nil
+}
+
+// Times is Integers for dates and timestamps, in UTC. Times of day and durations count from 1970.
+func Times(col arrow.Array) func(row int) time.Time {
+	switch c := col.(type) {
+	case *array.Date32:
+		return func(row int) time.Time { return time.Unix(int64(c.Value(row))*secondsPerDay, 0).UTC() }
+	case *array.Date64:
+		return func(row int) time.Time { return c.Value(row).ToTime() }
+	}
+	t, ok := col.DataType().(arrow.TemporalWithUnit)
+	if !ok {
+		return nil
+	}
+	read, unit := widened[int64, int64], t.TimeUnit()
+	if t.BitWidth() == 32 {
+		read = widened[int32, int64]
+	}
+	ticks := read(col)
+	return func(row int) time.Time { return arrow.Timestamp(ticks(row)).ToTime(unit) }
+}

@@ -1,0 +1,46 @@
+package format
+
+import (
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+func TestCounter(t *testing.T) {
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: ",", Quote: '"', MaxRecord: 100}
+	headed := csv
+	headed.Skip, headed.Header = 1, true
+	fasta := reader.Dialect{RecordStart: regexp.MustCompile("^>"), MaxRecord: 100}
+	endless := strings.Repeat("\x00\xff", 5000)
+	for _, c := range []struct {
+		dialect reader.Dialect
+		text    string
+		want    int64
+	}{
+		{reader.Dialect{}, "", 0},
+		{reader.Dialect{}, "a\n\nb", 3},
+		{reader.Dialect{}, endless + "\n", 1},
+		{csv, "1,\"a\nb\"\n2,c", 2},
+		{csv, "1,\"a\n" + strings.Repeat("2,b\n", 500), 501},
+		{csv, "1\n" + endless + "\n2\n", 3},
+		{headed, "title\n\"a\nb\",c\n1,2\n", 1},
+		{headed, endless, 0},
+		{fasta, ">a\nAC\nGT\n>b\nAC\n", 2},
+		{fasta, ">a\n" + endless + "\n>b\n", 2},
+	} {
+		for _, size := range []int{1, 7, 1 << 20} {
+			counter, got := NewCounter(c.dialect), int64(0)
+			for piece := range slices.Chunk([]byte(c.text), size) {
+				if got += counter.Count(piece, false); len(counter.rest) > 500 {
+					t.Fatalf("%.20q: it keeps %d bytes", c.text, len(counter.rest))
+				}
+			}
+			if got += counter.Count(nil, true); got != c.want {
+				t.Errorf("%.20q in pieces of %d: got %d, want %d", c.text, size, got, c.want)
+			}
+		}
+	}
+}

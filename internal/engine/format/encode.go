@@ -1,0 +1,230 @@
+package format
+
+import (
+	"bytes"
+	"cmp"
+	"io"
+	"slices"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Encoder writes records in a format.
+type Encoder interface {
+	// Write writes the rows of batch. It may retain the batch until Close.
+	Write(batch arrow.RecordBatch) error
+	// Close writes the rest and the format's end. It doesn't close the underlying writer.
+	Close() error
+}
+
+// EncoderOptions says how records are written.
+type EncoderOptions struct {
+	// Header begins CSV with the names of the columns.
+	Header bool
+	// Delimiter of CSV; a comma when 0.
+	Delimiter byte
+	// ArrowFile selects the Arrow IPC file format instead of the stream format.
+	ArrowFile bool
+	// Threads is how many row groups of Parquet are encoded in the background at a time.
+	Threads int
+}
+
+// NewEncoder makes an encoder for records of one schema: CSV, JSON lines, PARQUET, ARROW or LINES
+// (with tabs between columns).
+//
+// Values are written as DuckDB writes them. NULL is an empty field in CSV and lines. In JSON, NaN
+// and the infinities are null, and times, bytes and the keys of maps are strings. An empty schema
+// gives empty CSV, and one column in Parquet and Arrow, because DuckDB reads no file without any.
+func NewEncoder(f pb.Format, w io.Writer, schema *arrow.Schema, o EncoderOptions) (Encoder, error) {
+	if schema.NumFields() == 0 && (f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW) {
+		e, err := NewEncoder(f, w, SchemaOf([]*pb.Column{{Name: "json", Type: "JSON"}}), o)
+		return noRecords{e}, err
+	}
+	switch f {
+	case pb.Format_FORMAT_CSV:
+		return newCSVEncoder(w, schema, o), nil
+	case pb.Format_FORMAT_JSON:
+		return &rowEncoder{w: w, style: asJSON, row: jsonRow(schema)}, nil
+	case pb.Format_FORMAT_LINES:
+		return &rowEncoder{w: w, row: lineRow}, nil
+	case pb.Format_FORMAT_PARQUET:
+		return newParquetEncoder(w, schema, o.Threads), nil
+	case pb.Format_FORMAT_ARROW:
+		if o.ArrowFile {
+			return ipc.NewFileWriter(w, ipc.WithSchema(schema))
+		}
+		return ipc.NewWriter(w, ipc.WithSchema(schema)), nil
+	}
+	return nil, processor.Fatal("records can't be written as %s", f)
+}
+
+// noRecords writes an empty table whose columns are unknown.
+type noRecords struct{ Encoder }
+
+// Write has nothing to write: there are no records without columns.
+func (noRecords) Write(arrow.RecordBatch) error { return nil }
+
+// flushSize is how much text is gathered before it is written.
+const flushSize = 256 << 10
+
+// column writes one column of a batch.
+type column struct {
+	values arrow.Array
+	text   appender
+	nulls  bool
+	// quotes means that values may need quotes in CSV.
+	quotes bool
+}
+
+func columnsOf(batch arrow.RecordBatch, s style) []column {
+	columns := make([]column, batch.NumCols())
+	for k, col := range batch.Columns() {
+		columns[k] = column{values: col, text: text(col, s.of(batch.Schema().Field(k))), nulls: col.NullN() > 0 || col.DataType().ID() == arrow.NULL, quotes: mayNeedQuotes(col.DataType())}
+	}
+	return columns
+}
+
+// ValueTexts returns a function that appends one of the batch's values as in CSV, but unquoted.
+func ValueTexts(batch arrow.RecordBatch) func(to []byte, row, column int) (text []byte, null bool) {
+	columns := columnsOf(batch, plain)
+	return func(to []byte, row, column int) ([]byte, bool) {
+		if columns[column].null(row) {
+			return to, true
+		}
+		return columns[column].text(to, row), false
+	}
+}
+
+func (c *column) null(i int) bool { return c.nulls && isNull(c.values, i) }
+
+// isNull is IsNull, but also right for Arrow's type Null.
+func isNull(col arrow.Array, i int) bool { return col.IsNull(i) || col.DataType().ID() == arrow.NULL }
+
+// mayNeedQuotes is false for types whose text never holds a usual delimiter.
+func mayNeedQuotes(t arrow.DataType) bool {
+	return !arrow.IsPrimitive(t.ID()) && t.ID() != arrow.DECIMAL128 && t.ID() != arrow.DECIMAL256
+}
+
+// rowEncoder writes rows as text, gathered in one buffer.
+type rowEncoder struct {
+	w     io.Writer
+	buf   []byte
+	style style
+	row   func(b []byte, columns []column, i int) []byte
+}
+
+// Write writes the rows of batch.
+func (e *rowEncoder) Write(batch arrow.RecordBatch) error {
+	columns := columnsOf(batch, e.style)
+	for i := range int(batch.NumRows()) {
+		e.buf = e.row(e.buf, columns, i)
+		if len(e.buf) >= flushSize {
+			if err := e.flush(); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (e *rowEncoder) flush() error {
+	if len(e.buf) == 0 {
+		return nil
+	}
+	_, err := e.w.Write(e.buf)
+	e.buf = e.buf[:0]
+	return err
+}
+
+// Close writes what is left.
+func (e *rowEncoder) Close() error { return e.flush() }
+
+// lineRow writes a row as a line.
+func lineRow(b []byte, columns []column, i int) []byte {
+	for k := range columns {
+		if k > 0 {
+			b = append(b, '\t')
+		}
+		if !columns[k].null(i) {
+			b = columns[k].text(b, i)
+		}
+	}
+	return append(b, '\n')
+}
+
+func newCSVEncoder(w io.Writer, schema *arrow.Schema, o EncoderOptions) *rowEncoder {
+	d := csvWriter{cmp.Or(o.Delimiter, ',')}
+	e := &rowEncoder{w: w, row: d.row}
+	if o.Header && schema.NumFields() > 0 {
+		var names []string
+		for _, f := range schema.Fields() {
+			names = append(names, f.Name)
+		}
+		e.buf = (&reader.Dialect{Format: reader.CSV, Delimiter: string([]byte{d.delimiter}), Quote: '"'}).AppendRecord(e.buf, names)
+	}
+	return e
+}
+
+// csvWriter writes CSV by the rules of RFC 4180, with any delimiter.
+type csvWriter struct{ delimiter byte }
+
+// row writes a row as a record of CSV.
+func (d csvWriter) row(b []byte, columns []column, i int) []byte {
+	odd := d.delimiter != ',' && d.delimiter != ';' && d.delimiter != '\t' && d.delimiter != '|'
+	for k := range columns {
+		c := &columns[k]
+		if k > 0 {
+			b = append(b, d.delimiter)
+		}
+		if c.null(i) {
+			continue
+		}
+		start := len(b)
+		b = c.text(b, i)
+		if c.quotes || odd {
+			b = d.quoteFrom(b, start)
+		}
+	}
+	return append(b, '\n')
+}
+
+// special has the bytes that need quotes, beside the delimiter.
+var special = [256]bool{'"': true, '\n': true, '\r': true}
+
+// quoteFrom puts the field at the end of b in quotes if it needs them. An empty text does, because
+// an empty field is NULL.
+func (d csvWriter) quoteFrom(b []byte, start int) []byte {
+	if len(b) > start && !slices.ContainsFunc(b[start:], func(c byte) bool { return special[c] || c == d.delimiter }) {
+		return b
+	}
+	if bytes.IndexByte(b[start:], '"') >= 0 {
+		b = append(b[:start], bytes.ReplaceAll(b[start:], []byte(`"`), []byte(`""`))...)
+	}
+	return append(slices.Insert(b, start, '"'), '"')
+}
+
+// jsonRow returns the function that writes a row as a line of JSON.
+func jsonRow(schema *arrow.Schema) func(b []byte, columns []column, i int) []byte {
+	keys := make([]string, schema.NumFields())
+	for k, name := range Distinct(schema) {
+		if keys[k] = string(AppendJSONString(nil, name)) + ":"; k > 0 {
+			keys[k] = "," + keys[k]
+		}
+	}
+	return func(b []byte, columns []column, i int) []byte {
+		b = append(b, '{')
+		for k := range columns {
+			if b = append(b, keys[k]...); columns[k].null(i) {
+				b = append(b, "null"...)
+			} else {
+				b = columns[k].text(b, i)
+			}
+		}
+		return append(b, '}', '\n')
+	}
+}

@@ -1,0 +1,9 @@
+// Package format connects a step's input to package reader, and writes Arrow records as CSV, JSON
+// lines, Parquet, Arrow, lines or a table. It also checks Arrow data from untrusted writers. It
+// doesn't decide where the bytes come from or go, or what a bad record leads to.
+package format
+
+import "github.com/millrace/millrace/internal/engine/processor"
+
+// Skip takes a bad record, as Attempt.Skip does. It returns nil if the record may be left out.
+type Skip func(bad *processor.BadRecord) error

@@ -1,0 +1,103 @@
+package format
+
+import (
+	"bytes"
+	"context"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// PairColumns returns the columns of a split line: the bytes before the first tab, and all other bytes.
+func PairColumns() []*pb.Column {
+	return []*pb.Column{{Name: "key", Type: "BLOB"}, {Name: "rest", Type: "BLOB"}}
+}
+
+// NewPairStep makes the step that splits lines into records of PairColumns, or joins them again. A line
+// keeps all its bytes, also carriage returns and invalid UTF-8.
+func NewPairStep(step *pb.PairStep) processor.StepFunc {
+	if step.GetJoin() {
+		return joinPairs
+	}
+	return splitLines
+}
+
+func splitLines(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	pairs := array.NewRecordBuilder(memory.DefaultAllocator, SchemaOf(PairColumns()))
+	defer pairs.Release()
+	if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil { // it carries the schema
+		return err
+	}
+	keys, rests := pairs.Field(0).(*array.BinaryBuilder), pairs.Field(1).(*array.BinaryBuilder)
+	buffer, dialect := make([]byte, chunkBytes), &reader.Dialect{MaxRecord: in.MaxRecordBytes}
+	for _, part := range in.Parts {
+		if part.Open == nil {
+			return processor.Fatal("the plan gives records to a step that needs lines")
+		}
+		for block, err := range Blocks(ctx, part, dialect, func() []byte { return buffer }) {
+			if err != nil {
+				return err
+			}
+			for line := range bytes.Lines(block.Text) {
+				if !bytes.HasSuffix(line, newline) {
+					line = append(bytes.Clone(line), '\n')
+				}
+				end := bytes.IndexByte(line, '\t')
+				if end < 0 {
+					end = len(line) - 1
+				}
+				keys.Append(line[:end])
+				rests.Append(line[end:])
+			}
+			a.Read(int64(keys.Len()), int64(len(block.Text)))
+			if err := out.WriteRecords(pairs.NewRecordBatch()); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func joinPairs(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	var lines []byte
+	for batch, err := range InputRecords(ctx, a, in) {
+		if err != nil {
+			return err
+		}
+		if batch.NumRows() == 0 {
+			continue
+		}
+		keys, rests, ok := pairsOf(batch)
+		if !ok {
+			return processor.Fatal("the plan gives the columns %s to a step that needs keys and values", fieldList(batch.Schema().Fields()))
+		}
+		lines = lines[:0]
+		for i := range keys.Len() {
+			lines = append(append(lines, keys.Value(i)...), rests.Value(i)...)
+		}
+		if _, err := out.Write(lines); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// blobs is a column of bytes in any of Arrow's layouts.
+type blobs interface {
+	Len() int
+	Value(row int) []byte
+}
+
+func pairsOf(batch arrow.RecordBatch) (keys, rests blobs, ok bool) {
+	if batch.NumCols() != 2 {
+		return nil, nil, false
+	}
+	keys, hasKeys := batch.Column(0).(blobs)
+	rests, hasRests := batch.Column(1).(blobs)
+	return keys, rests, hasKeys && hasRests
+}

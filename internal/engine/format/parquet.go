@@ -1,0 +1,331 @@
+package format
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"io"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/compress"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/metadata"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/klauspost/compress/s2"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// A row group ends when it has rowGroupRows rows or rowGroupBytes of uncompressed data.
+const (
+	rowGroupRows  = 122_880
+	rowGroupBytes = 32 << 20
+)
+
+// dictionaryBytes limits a column's dictionary in a row group. Hashing pays only where few values
+// repeat: with 64 KiB, mixed columns are written twice as fast as with the usual 1 MiB.
+const dictionaryBytes = 64 << 10
+
+// dictionaryWords limits the dictionary of a text column, so that a row group's indices fit one
+// page. Arrow's writer counts the NULLs of all such indices in the first page's statistics.
+const dictionaryWords = 1 << 13
+
+// pageBytes is the size of a data page. It is small enough to stay in the processor's cache.
+const pageBytes = 256 << 10
+
+// fastSnappy is Arrow's Snappy codec with a faster encoder. A column of log lines is written in 55 %
+// of the time, and short keys and numbers in 90 %. Files are about 5 % larger.
+type fastSnappy struct{ compress.Codec }
+
+// EncodeLevel compresses a page. Snappy has no levels.
+func (fastSnappy) EncodeLevel(dst, src []byte, _ int) []byte { return s2.EncodeSnappy(dst, src) }
+
+func init() {
+	usual, _ := compress.GetCodec(compress.Codecs.Snappy) // it is built in
+	compress.RegisterCodec(compress.Codecs.Snappy, fastSnappy{usual})
+}
+
+// parquetMagic begins and ends a Parquet file.
+const parquetMagic = "PAR1"
+
+// parquetEncoder writes a Parquet file. Types that Parquet lacks, such as intervals, become text.
+//
+// Arrow's writer has one thread. To use several, each row group is encoded as a file of its own
+// in memory, and these files are joined.
+type parquetEncoder struct {
+	w       io.Writer
+	schema  *arrow.Schema
+	asText  []bool
+	threads int
+
+	batches  []arrow.RecordBatch // of the next row group
+	rows     int64               // in batches
+	bytes    uint64              // of memory in batches
+	encoding []func() (*bytes.Buffer, error)
+	footer   *metadata.FileMetaData // nil until the first row group is written
+	written  int64                  // bytes
+}
+
+func newParquetEncoder(w io.Writer, schema *arrow.Schema, threads int) *parquetEncoder {
+	e := &parquetEncoder{w: w, asText: make([]bool, schema.NumFields()), threads: threads}
+	fields := schema.Fields()
+	for k, name := range Distinct(schema) {
+		fields[k].Name = name
+		if e.asText[k] = !parquetHas(fields[k].Type); e.asText[k] {
+			fields[k].Type = arrow.BinaryTypes.String
+		}
+		fields[k].Type = withLists(fields[k].Type)
+	}
+	e.schema = arrow.NewSchema(fields, nil)
+	return e
+}
+
+// Write adds the rows of batch to the next row group.
+func (e *parquetEncoder) Write(batch arrow.RecordBatch) (err error) {
+	if batch.NumRows() == 0 {
+		return nil
+	}
+	columns := make([]arrow.Array, batch.NumCols())
+	for k, col := range batch.Columns() {
+		if e.asText[k] {
+			columns[k] = textColumn(col)
+		} else if columns[k], err = Cast(context.Background(), col, e.schema.Field(k).Type); err != nil {
+			return err
+		}
+		defer columns[k].Release()
+	}
+	if e.rows > 0 && (e.rows+batch.NumRows() > rowGroupRows || e.bytes > rowGroupBytes) {
+		e.startRowGroup()
+	}
+	e.batches = append(e.batches, array.NewRecordBatch(e.schema, columns, batch.NumRows()))
+	e.rows += batch.NumRows()
+	for _, col := range columns {
+		e.bytes += max(col.Data().SizeInBytes(), 1<<10) // small arrays cost more than their data
+	}
+	return e.drain(e.threads)
+}
+
+// startRowGroup starts to encode the collected batches.
+func (e *parquetEncoder) startRowGroup() {
+	batches := e.batches
+	encoded := sync.OnceValues(func() (*bytes.Buffer, error) { return encodeParquet(e.schema, batches) })
+	if e.threads > 0 {
+		go func() {
+			defer func() { _ = recover() }() // drain gets the same panic
+			_, _ = encoded()
+		}()
+	}
+	e.encoding, e.batches, e.rows, e.bytes = append(e.encoding, encoded), nil, 0, 0
+}
+
+// drain writes the oldest row groups until only keep are being encoded.
+func (e *parquetEncoder) drain(keep int) error {
+	for ; len(e.encoding) > keep; e.encoding = e.encoding[1:] {
+		file, err := e.encoding[0]()
+		if err != nil {
+			return err
+		}
+		if err := e.appendFile(file.Bytes()); err != nil {
+			return err
+		}
+		file.Reset()
+		spareFiles.Put(file)
+	}
+	return nil
+}
+
+var spareFiles = sync.Pool{New: func() any { return new(bytes.Buffer) }}
+
+// encodeParquet returns a whole Parquet file with the batches, and releases them.
+func encodeParquet(schema *arrow.Schema, batches []arrow.RecordBatch) (*bytes.Buffer, error) {
+	table := array.NewTableFromRecords(schema, batches)
+	defer table.Release()
+	for _, batch := range batches {
+		batch.Release()
+	}
+	properties := []parquet.WriterProperty{
+		parquet.WithCompression(compress.Codecs.Snappy), parquet.WithDictionaryPageSizeLimit(dictionaryBytes),
+		parquet.WithDataPageSize(pageBytes), parquet.WithCreatedBy("millrace"),
+	}
+	columns := make([]*arrow.Chunked, schema.NumFields())
+	for k, field := range schema.Fields() {
+		if columns[k] = table.Column(k).Data(); field.Type.ID() == arrow.STRING {
+			var ok bool
+			columns[k], ok = withDictionary(columns[k])
+			properties = append(properties, parquet.WithDictionaryFor(field.Name, ok))
+		}
+	}
+	out := spareFiles.Get().(*bytes.Buffer)
+	w, err := pqarrow.NewFileWriter(schema, out, parquet.NewWriterProperties(properties...), pqarrow.NewArrowWriterProperties(pqarrow.WithStoreSchema()))
+	for from := int64(0); from < table.NumRows() && err == nil; from += rowGroupRows {
+		err = w.NewRowGroupChecked()
+		for k := 0; k < len(columns) && err == nil; k++ {
+			err = w.WriteColumnChunked(columns[k], from, min(rowGroupRows, table.NumRows()-from))
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	return out, w.Close()
+}
+
+// withDictionary encodes a text column with a dictionary. It returns the column and false if that is
+// empty or too large. Arrow's writer could find the dictionary, but allocates memory for each row.
+func withDictionary(column *arrow.Chunked) (*arrow.Chunked, bool) {
+	known, words := map[string]int32{}, array.NewStringBuilder(memory.DefaultAllocator)
+	indices := array.NewInt32Builder(memory.DefaultAllocator)
+	indices.Reserve(column.Len())
+	for _, chunk := range column.Chunks() {
+		texts := chunk.(*array.String)
+		for i := range texts.Len() {
+			if texts.IsNull(i) {
+				indices.AppendNull()
+				continue
+			}
+			text := texts.Value(i)
+			index, ok := known[text]
+			if !ok {
+				if len(known) == dictionaryWords || words.DataLen()+len(text) > dictionaryBytes {
+					return column, false
+				}
+				index, known[text] = int32(len(known)), int32(len(known))
+				words.Append(text)
+			}
+			indices.UnsafeAppend(index)
+		}
+	}
+	if len(known) == 0 {
+		return column, false
+	}
+	typ := &arrow.DictionaryType{IndexType: arrow.PrimitiveTypes.Int32, ValueType: arrow.BinaryTypes.String}
+	return arrow.NewChunked(typ, []arrow.Array{array.NewDictionaryArray(typ, indices.NewArray(), words.NewArray())}), true
+}
+
+// appendFile writes the row groups of a Parquet file, and adds them to the footer.
+func (e *parquetEncoder) appendFile(file []byte) error {
+	end := len(file) - 4 - len(parquetMagic) // of the footer; its size and the magic follow
+	start := end - int(binary.LittleEndian.Uint32(file[end:]))
+	footer, err := metadata.NewFileMetaData(file[start:end], nil)
+	if err != nil {
+		return err
+	}
+	data := file[:start]
+	if e.footer == nil {
+		e.footer = footer
+	} else {
+		data = data[len(parquetMagic):]
+		moveRowGroups(footer, e.written-int64(len(parquetMagic)))
+		err = e.footer.AppendRowGroups(footer)
+	}
+	n, failed := e.w.Write(data)
+	e.written += int64(n)
+	return cmp.Or(err, failed)
+}
+
+// moveRowGroups adds a distance in bytes to all file offsets of a footer.
+func moveRowGroups(footer *metadata.FileMetaData, distance int64) {
+	move := func(offset *int64) {
+		if offset != nil && *offset != 0 {
+			*offset += distance
+		}
+	}
+	for _, group := range footer.RowGroups {
+		group.Ordinal = nil // only encrypted files need it
+		move(group.FileOffset)
+		for _, column := range group.Columns {
+			move(&column.FileOffset)
+			move(&column.MetaData.DataPageOffset)
+			move(column.MetaData.DictionaryPageOffset)
+		}
+	}
+}
+
+// Close writes the remaining row groups and the footer.
+func (e *parquetEncoder) Close() error {
+	e.startRowGroup()
+	if err := e.drain(0); err != nil {
+		return err
+	}
+	var footer bytes.Buffer
+	size, err := e.footer.WriteTo(&footer, nil)
+	_, failed := e.w.Write(append(binary.LittleEndian.AppendUint32(footer.Bytes(), uint32(size)), parquetMagic...))
+	return errors.Join(err, failed)
+}
+
+// ParquetFloats returns the names, in lower case, of a Parquet file's FLOAT and DOUBLE columns; none
+// if the file can't be read.
+func ParquetFloats(in parquet.ReaderAtSeeker) (names []string) {
+	f, err := file.NewParquetReader(in)
+	if err != nil {
+		return nil
+	}
+	schema := f.MetaData().Schema
+	for k := range schema.NumColumns() {
+		c := schema.Column(k)
+		if t := c.PhysicalType(); len(c.ColumnPath()) == 1 && (t == parquet.Types.Float || t == parquet.Types.Double) {
+			names = append(names, reader.Lower(c.Name()))
+		}
+	}
+	return names
+}
+
+// parquetHas reports whether a type can be written to Parquet.
+func parquetHas(t arrow.DataType) bool {
+	switch t := t.(type) {
+	case *arrow.MonthIntervalType, *arrow.DayTimeIntervalType, *arrow.MonthDayNanoIntervalType, *arrow.DurationType,
+		*arrow.Decimal256Type, *arrow.RunEndEncodedType, arrow.UnionType, *arrow.NullType, *arrow.StringViewType, *arrow.BinaryViewType:
+		return false
+	case arrow.NestedType:
+		for _, f := range t.Fields() {
+			if !parquetHas(f.Type) {
+				return false
+			}
+		}
+		return t.NumFields() > 0
+	case *arrow.DictionaryType:
+		return parquetHas(t.ValueType)
+	}
+	return true
+}
+
+// withLists replaces the fixed-size arrays in a type with lists. The writer can't write a NULL array.
+func withLists(t arrow.DataType) arrow.DataType {
+	switch t := t.(type) {
+	case *arrow.FixedSizeListType:
+		return arrow.ListOf(withLists(t.Elem()))
+	case *arrow.ListType:
+		field := t.ElemField()
+		field.Type = withLists(field.Type)
+		return arrow.ListOfField(field)
+	case *arrow.StructType:
+		fields := t.Fields()
+		for i := range fields {
+			fields[i].Type = withLists(fields[i].Type)
+		}
+		return arrow.StructOf(fields...)
+	}
+	return t
+}
+
+// textColumn converts a column to text.
+func textColumn(col arrow.Array) arrow.Array {
+	b := array.NewStringBuilder(memory.DefaultAllocator)
+	defer b.Release()
+	value := text(col, plain)
+	var buf []byte
+	for i := range col.Len() {
+		if isNull(col, i) {
+			b.AppendNull()
+			continue
+		}
+		buf = value(buf[:0], i)
+		b.BinaryBuilder.Append(buf)
+	}
+	return b.NewArray()
+}

@@ -1,0 +1,255 @@
+package format
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"iter"
+	"slices"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// chunkBytes is how much text a thread converts at a time. It fits a processor's cache.
+const chunkBytes = 512 << 10
+
+// Read converts the text of an input into record batches, in source order. The batches are
+// processor.Placed, and none is empty. A record that is too long is a failure of class FATAL.
+func Read(ctx context.Context, in processor.Input, r Request) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		options, err := r.options(in)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		decode := decodeInTurn
+		if r.Threads > 1 {
+			decode = r.decodeInParallel
+		}
+		for d := range decode(options, r.chunks(ctx, in, &options.Dialect)) {
+			if d.err != nil {
+				yield(nil, d.err)
+				return
+			}
+			if err := r.account(ctx, in, d); err != nil {
+				yield(nil, err)
+				return
+			}
+			if d.batch.NumRows() > 0 && !yield(d.batch, nil) {
+				return
+			}
+			if r.Reuse {
+				d.batch.Recycle()
+			}
+		}
+	}
+}
+
+// account counts a batch and reports its bad records.
+func (r Request) account(ctx context.Context, in processor.Input, d decoded) error {
+	skip := r.Skip
+	if skip == nil {
+		skip = fatal
+	}
+	for _, bad := range d.batch.Bad {
+		if err := skip(&processor.BadRecord{File: bad.File, Offset: bad.Offset, Record: bad.Record, Reason: Reason(bad.Err), Cause: bad.Err}); err != nil {
+			return cmp.Or(corruption(ctx, in, bad.File), err)
+		}
+	}
+	if r.Count != nil {
+		r.Count(d.batch.NumRows(), d.bytes)
+	}
+	return nil
+}
+
+// corruptionBytes is how much of a compressed file's text is read to find damage.
+const corruptionBytes = 256 << 20
+
+// corruption returns the error of a compressed file that is damaged. Damage first shows as bad
+// records, and only the checksum at the end tells their cause.
+func corruption(ctx context.Context, in processor.Input, file string) error {
+	i := slices.IndexFunc(in.Parts, func(p processor.Part) bool { return p.Name == file && p.Compressed })
+	if i < 0 {
+		return nil
+	}
+	text, err := in.Parts[i].Open(ctx)
+	if err != nil {
+		return nil
+	}
+	defer text.Close()
+	_, err = io.Copy(io.Discard, io.LimitReader(text, corruptionBytes))
+	return err
+}
+
+// chunk is the text that one thread converts at a time: a block of a large file, or several
+// small files.
+type chunk struct {
+	buffer *[chunkBytes]byte
+	used   int // of the buffer
+	blocks []reader.Block
+	files  []*reader.File // one for each block
+	bytes  int64          // of input, for progress
+	err    error          // ends the input after these blocks
+}
+
+var chunkBuffers = sync.Pool{New: func() any { return new([chunkBytes]byte) }}
+
+func newChunk() *chunk { return &chunk{buffer: chunkBuffers.Get().(*[chunkBytes]byte)} }
+
+// chunks reads the parts of an input.
+func (r Request) chunks(ctx context.Context, in processor.Input, dialect *reader.Dialect) iter.Seq[*chunk] {
+	return func(yield func(*chunk) bool) {
+		c := newChunk()
+		for _, part := range in.Parts {
+			file, left := r.file(part), part.Bytes
+			for block, err := range Blocks(ctx, part, dialect, func() []byte { return c.buffer[c.used:] }) {
+				if c.err = err; err != nil {
+					yield(c)
+					return
+				}
+				counted := int64(len(block.Text))
+				if part.Bytes > 0 { // which is less than the text if that is compressed
+					counted = min(counted, left)
+					left -= counted
+				}
+				c.blocks, c.files = append(c.blocks, block), append(c.files, file)
+				c.used, c.bytes = c.used+len(block.Text), c.bytes+counted
+				if c.used < chunkBytes*3/4 {
+					continue
+				}
+				if !yield(c) {
+					return
+				}
+				c = newChunk()
+			}
+			c.bytes += left
+		}
+		yield(c)
+	}
+}
+
+// Blocks reads the text of a part as blocks of whole records. It calls buffer for the memory
+// of each. A record that is too long is a failure of class FATAL.
+func Blocks(ctx context.Context, part processor.Part, dialect *reader.Dialect, buffer func() []byte) iter.Seq2[reader.Block, error] {
+	return func(yield func(reader.Block, error) bool) {
+		text, start, err := Open(ctx, part)
+		if err != nil {
+			yield(reader.Block{}, err)
+			return
+		}
+		defer text.Close()
+		for scanner := reader.NewScanner(dialect, text, start); ; {
+			block, err := scanner.Next(buffer())
+			if err == io.EOF {
+				return
+			}
+			if err = cmp.Or(ScanFailure(err, part.Name), ctx.Err()); !yield(block, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
+// ScanFailure turns a *reader.TooLong or a *reader.BrokenJSON into a failure that names the
+// file, which may be empty. Other errors stay as they are.
+func ScanFailure(err error, file string) error {
+	if file != "" {
+		file += ": "
+	}
+	if broken, ok := errors.AsType[*reader.BrokenJSON](err); ok {
+		return processor.Fatal("%s%v", file, broken)
+	}
+	long, ok := errors.AsType[*reader.TooLong](err)
+	if !ok {
+		return err
+	}
+	return processor.Fatal("%s%v: if the format is right, raise the job's source.max_record_bytes", file, long)
+}
+
+// decoded is a batch, or the error that ends the input.
+type decoded struct {
+	batch *reader.Batch
+	bytes int64 // of input, for progress
+	err   error
+}
+
+// decode converts a chunk. It returns false if yield does.
+func (c *chunk) decode(decoder *reader.Decoder, yield func(decoded) bool) bool {
+	defer chunkBuffers.Put(c.buffer)
+	for i, block := range c.blocks {
+		for block = decoder.Add(block, c.files[i]); len(block.Text) > 0; block = decoder.Add(block, c.files[i]) {
+			if !yield(decoded{batch: decoder.Take()}) {
+				return false
+			}
+		}
+	}
+	return yield(decoded{batch: decoder.Take(), bytes: c.bytes}) && (c.err == nil || yield(decoded{err: c.err}))
+}
+
+func decodeInTurn(options reader.Options, chunks iter.Seq[*chunk]) iter.Seq[decoded] {
+	return func(yield func(decoded) bool) {
+		decoder := reader.NewDecoder(options)
+		for c := range chunks {
+			if !c.decode(decoder, yield) {
+				return
+			}
+		}
+	}
+}
+
+// decodeInParallel converts as many chunks at once as there are threads, and keeps their order.
+func (r Request) decodeInParallel(options reader.Options, chunks iter.Seq[*chunk]) iter.Seq[decoded] {
+	return func(yield func(decoded) bool) {
+		var running sync.WaitGroup
+		defer running.Wait()
+		stop := make(chan struct{})
+		defer close(stop)
+		idle, ordered := make(chan *reader.Decoder, r.Threads), make(chan chan decoded, 2*r.Threads)
+		for range r.Threads {
+			idle <- reader.NewDecoder(options)
+		}
+		running.Go(func() {
+			defer close(ordered)
+			for c := range chunks {
+				results := make(chan decoded, 1)
+				if !send(ordered, results, stop) {
+					return
+				}
+				decoder := <-idle
+				running.Go(func() {
+					defer func() {
+						if p := recover(); p != nil { // a bug must fail the batch, not the worker
+							send(results, decoded{err: fmt.Errorf("the text reader panicked: %v", p)}, stop)
+						}
+						close(results)
+						idle <- decoder
+					}()
+					c.decode(decoder, func(d decoded) bool { return send(results, d, stop) })
+				})
+			}
+		})
+		for results := range ordered {
+			for d := range results {
+				if !yield(d) {
+					return
+				}
+			}
+		}
+	}
+}
+
+// send sends an item, unless stop is closed first.
+func send[T any](to chan<- T, item T, stop <-chan struct{}) bool {
+	select {
+	case to <- item:
+		return true
+	case <-stop:
+		return false
+	}
+}

@@ -1,0 +1,113 @@
+package format
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// NewReadStep makes the step that converts the source's text, or a program's output, to records.
+func NewReadStep(step *pb.ReadStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		r := Request{Columns: step.GetColumns(), Members: step.GetMembers(), TimeZone: a.TimeZone, Threads: a.Threads, Skip: a.Skip, Count: a.Read}
+		if !step.GetProgram() {
+			return r.Copy(ctx, in, out)
+		}
+		in.Columns = step.GetColumns()
+		r.Skip = func(bad *processor.BadRecord) error {
+			bad.Reason = "in a program's output: " + bad.Cause.Error() // without the hints, which name the source's flags
+			return a.Skip(bad)
+		}
+		if len(in.Parts) == 0 {
+			return r.Copy(ctx, in, out)
+		}
+		for _, part := range in.Parts {
+			if err := r.copyOutput(ctx, in, part, out); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+}
+
+// Copy writes an empty record batch, which carries the schema, and then the input's records.
+func (r Request) Copy(ctx context.Context, in processor.Input, out processor.Output) error {
+	decoder, err := r.Decoder(in)
+	if err == nil {
+		err = out.WriteRecords(processor.None(decoder.Schema()))
+	}
+	if err != nil {
+		return err
+	}
+	for batch, err := range Read(ctx, in, r) {
+		if err == nil {
+			err = out.WriteRecords(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// copyOutput converts what a program wrote for one batch. In CSV, a first record with the names
+// of all columns is a header, and gives their order.
+func (r Request) copyOutput(ctx context.Context, in processor.Input, part processor.Part, out processor.Output) error {
+	text := processor.Part{Offset: -1, Bytes: part.Bytes, Open: part.Open} // it lies in no file
+	if in.Format == pb.Format_FORMAT_CSV {
+		output, err := part.Open(ctx)
+		if err != nil {
+			return err
+		}
+		defer output.Close()
+		start, size, names, err := firstRecord(output, in.MaxRecordBytes)
+		if err != nil {
+			return err
+		}
+		if names != nil && slices.Equal(sortedKeys(names), sortedKeys(NamesOf(in.Columns))) {
+			text.Fields, start = names, start[size:]
+		} else {
+			start = bytes.TrimPrefix(start, []byte(reader.BOM))
+		}
+		text.Open = func(context.Context) (io.ReadCloser, error) {
+			return io.NopCloser(io.MultiReader(bytes.NewReader(start), output)), nil
+		}
+	}
+	in.Parts = []processor.Part{text}
+	return r.Copy(ctx, in, out)
+}
+
+// sortedKeys returns names in lower case, and sorted.
+func sortedKeys(names []string) (keys []string) {
+	for _, name := range names {
+		keys = append(keys, reader.Lower(name))
+	}
+	slices.Sort(keys)
+	return keys
+}
+
+// firstRecord reads a program's CSV until its first record is complete. It returns the text that
+// it has read, the length of that record, and its values.
+func firstRecord(text io.Reader, maxRecord int64) (start []byte, size int, names []string, err error) {
+	dialect := &reader.Dialect{Format: reader.CSV, MaxRecord: maxRecord, Delimiter: ",", Quote: '"', Header: true}
+	var header []byte
+	for size = -1; size < 0 && err == nil && int64(len(start)) <= maxRecord; {
+		more := make([]byte, max(len(start), 4<<10))
+		var n int
+		n, err = text.Read(more)
+		start = append(start, more[:n]...)
+		size, header = dialect.Head(start, err != nil)
+	}
+	if len(header) > 0 {
+		names, _ = dialect.Fields(header)
+	}
+	if err == io.EOF {
+		err = nil
+	}
+	return start, size, names, err
+}

@@ -1,0 +1,160 @@
+package format
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"iter"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// LineColumns returns the columns of text lines; `*` stands for the first.
+func LineColumns() []*pb.Column { return lineColumns }
+
+var lineColumns = []*pb.Column{{Name: "line", Type: "VARCHAR"}, {Name: "filename", Type: "VARCHAR"}, {Name: "offset", Type: "BIGINT"}}
+
+var newline = []byte{'\n'}
+
+// Rows is a record batch that knows the places of its rows.
+type Rows struct {
+	arrow.RecordBatch
+	File  string
+	First int64 // the first row's number in the file; -1 if that is unknown
+}
+
+// Place returns a row's file, and its offset there: -1 if that is unknown.
+func (r Rows) Place(row int) (file string, offset int64) {
+	if placed, ok := r.RecordBatch.(processor.Placed); ok {
+		return placed.Place(row)
+	}
+	if r.First < 0 {
+		return r.File, -1
+	}
+	return r.File, r.First + int64(row)
+}
+
+// Bad describes a row as a bad record.
+func (r Rows) Bad(row int, reason string) *processor.BadRecord {
+	file, offset := r.Place(row)
+	return NewBadRecord(file, offset, RowText(r.RecordBatch, row), reason)
+}
+
+// PlacedRecords reads an input of records or lines. Lines get the columns of LineColumns. It counts
+// the bytes as read, and leaves counting the records to the caller.
+func PlacedRecords(ctx context.Context, a *processor.Attempt, in processor.Input) iter.Seq2[Rows, error] {
+	return func(yield func(Rows, error) bool) {
+		for _, part := range in.Parts {
+			first := int64(-1)
+			if part.Name != "" {
+				first = part.Offset
+			}
+			for batch, err := range partRecords(ctx, in, part, a.Skip) {
+				if !yield(Rows{batch, part.Name, first}, err) || err != nil {
+					return
+				}
+				if first >= 0 {
+					first += batch.NumRows()
+				}
+			}
+			a.Read(0, part.Bytes)
+		}
+	}
+}
+
+// InputRecords is PlacedRecords, but counts the records too. For an input without any it gives an
+// empty batch, which carries the schema.
+func InputRecords(ctx context.Context, a *processor.Attempt, in processor.Input) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		none, columns := true, in.Columns
+		for rows, err := range PlacedRecords(ctx, a, in) {
+			if none = false; err == nil {
+				a.Read(rows.NumRows(), 0)
+			}
+			if !yield(rows.RecordBatch, err) {
+				return
+			}
+		}
+		if in.Format == pb.Format_FORMAT_LINES {
+			columns = lineColumns
+		}
+		if none {
+			yield(processor.None(SchemaOf(columns)), nil)
+		}
+	}
+}
+
+// partRecords reads one part. The planner puts a ReadStep before steps that need CSV or JSON as records.
+func partRecords(ctx context.Context, in processor.Input, part processor.Part, skip Skip) processor.Records {
+	if part.Open == nil {
+		return part.Records(ctx)
+	}
+	if in.Format == pb.Format_FORMAT_LINES {
+		in.Parts = []processor.Part{part}
+		return Read(ctx, in, Request{Columns: lineColumns, Skip: skip})
+	}
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		yield(nil, processor.Fatal("the plan gives %s text to a step that needs records", api.ShortName(in.Format)))
+	}
+}
+
+// fatal is the Skip that allows no bad record.
+func fatal(bad *processor.BadRecord) error {
+	f := processor.Fatal("a bad record%s: %s", Where(bad.File, bad.Offset), bad.Reason)
+	f.Detail.BadRecords = []*pb.BadRecord{ReportOf(bad)}
+	return f
+}
+
+// NewBadRecord describes a bad record. It keeps a copy of the text, without the line end.
+func NewBadRecord(file string, offset int64, record []byte, reason string) *processor.BadRecord {
+	return &processor.BadRecord{File: file, Offset: offset, Record: bytes.Clone(reader.TrimLineEnd(record)), Reason: reason}
+}
+
+// ReportOf converts a bad record for a message, with only the start of its text.
+func ReportOf(bad *processor.BadRecord) *pb.BadRecord {
+	return api.ClipBadRecord(&pb.BadRecord{File: bad.File, Offset: bad.Offset, Record: Excerpt(bad.Record, api.MaxBadRecordBytes), Reason: bad.Reason})
+}
+
+// RowText returns a row as a JSON object.
+func RowText(batch arrow.RecordBatch, row int) []byte {
+	return bytes.TrimSuffix(jsonRow(batch.Schema())(nil, columnsOf(batch, asJSON), row), newline)
+}
+
+// JSONLines returns each row as a line of JSON.
+func JSONLines(batch arrow.RecordBatch) (lines []byte) {
+	row, columns := jsonRow(batch.Schema()), columnsOf(batch, asJSON)
+	for i := range int(batch.NumRows()) {
+		lines = row(lines, columns, i)
+	}
+	return lines
+}
+
+// Excerpt returns the start of a record as valid UTF-8. Most limits its length, in bytes.
+func Excerpt(record []byte, most int) string {
+	record = bytes.TrimRight(record[:min(len(record), most)], "\r\n")
+	text := strings.ToValidUTF8(string(record), "\ufffd")
+	for len(text) > most { // a replacement is longer than what it replaces
+		_, n := utf8.DecodeLastRuneInString(text)
+		text = text[:len(text)-n]
+	}
+	return text
+}
+
+// Where describes a record's place, to follow words such as "a bad record". An empty file and an
+// offset of -1 are unknown.
+func Where(file string, offset int64) string {
+	switch {
+	case file == "":
+		return ""
+	case offset < 0:
+		return " in " + file
+	}
+	return fmt.Sprintf(" in %s at offset %d", file, offset)
+}

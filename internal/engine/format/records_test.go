@@ -1,0 +1,269 @@
+package format
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// part is a part of text.
+func part(name string, offset int64, text string) processor.Part {
+	return processor.Part{Name: name, Given: name, Offset: offset, Bytes: int64(len(text)), Open: func(context.Context) (io.ReadCloser, error) {
+		return io.NopCloser(strings.NewReader(text)), nil
+	}}
+}
+
+func input(f pb.Format, columns string, parts ...processor.Part) processor.Input {
+	in := processor.Input{Format: f, MaxRecordBytes: 1 << 20, Parts: parts}
+	if f == pb.Format_FORMAT_CSV {
+		in.Csv = &pb.Csv{Delimiter: new(","), Quote: new(`"`), Escape: new(`"`), Header: new(true)}
+	}
+	for c := range strings.SplitSeq(columns, ",") {
+		if name, kind, ok := strings.Cut(c, " "); ok {
+			in.Columns = append(in.Columns, &pb.Column{Name: name, Type: kind})
+		}
+	}
+	return in
+}
+
+// rows are the records of an input as CSV, and its bad records.
+func rows(t *testing.T, in processor.Input) (string, []string, error) {
+	t.Helper()
+	var b strings.Builder
+	var bad []string
+	skip := func(r *processor.BadRecord) error {
+		bad = append(bad, fmt.Sprintf("%s@%d %q: %s", r.File, r.Offset, r.Record, r.Reason))
+		return nil
+	}
+	for _, p := range in.Parts {
+		for batch, err := range partRecords(t.Context(), in, p, skip) {
+			if err != nil {
+				return b.String(), bad, err
+			}
+			b.WriteString(encodedAs(t, pb.Format_FORMAT_CSV, EncoderOptions{}, batch))
+		}
+	}
+	return b.String(), bad, nil
+}
+
+func TestToRecords(t *testing.T) {
+	for _, c := range []struct {
+		in   processor.Input
+		want string
+		bad  []string
+	}{
+		{input(pb.Format_FORMAT_LINES, "", part("f", 10, "a\r\n\nx,\"\xff\nb")),
+			"a,f,10\n\"\",f,13\nb,f,19\n", []string{`f@14 "x,\"\xff": invalid UTF-8 (if the text has another encoding, name it, as in --encoding latin-1)`}},
+		{input(pb.Format_FORMAT_LINES, "", part("f", 0, strings.Repeat("a line that makes several batches\n", 40_000))), "", nil},
+	} {
+		got, bad, err := rows(t, c.in)
+		if c.want == "" && strings.Count(got, "\n") == 40_000 {
+			got = ""
+		}
+		if got != c.want || !slices.Equal(bad, c.bad) || err != nil {
+			t.Errorf("got %q, %q, %v\nwant %q, %q", got, bad, err, c.want, c.bad)
+		}
+	}
+}
+
+// An input without a record has the columns that one with records would have.
+func TestInputRecordsOfNone(t *testing.T) {
+	for _, in := range []processor.Input{
+		input(pb.Format_FORMAT_LINES, "", part("", 0, "x\n")),
+		input(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(people(1, 3))),
+	} {
+		var schemas []string
+		for _, parts := range [][]processor.Part{in.Parts, nil} {
+			in.Parts = parts
+			for batch, err := range InputRecords(t.Context(), uncounted, in) {
+				if err != nil || (batch.NumRows() == 0) != (parts == nil) {
+					t.Errorf("%d rows of %d parts, %v", batch.NumRows(), len(parts), err)
+				}
+				schemas = append(schemas, TypeName(arrow.StructOf(batch.Schema().Fields()...)))
+			}
+		}
+		if len(schemas) != 2 || schemas[0] != schemas[1] {
+			t.Errorf("got %q", schemas)
+		}
+	}
+}
+
+func TestBadRecordWithoutSkips(t *testing.T) {
+	in := input(pb.Format_FORMAT_LINES, "", part("some/file", 100, "1\n2\n\xff\n"))
+	var failure *processor.Failure
+	for _, err := range partRecords(t.Context(), in, in.Parts[0], nil) {
+		errors.As(err, &failure)
+	}
+	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_FATAL || len(failure.Detail.BadRecords) != 1 ||
+		failure.Error() != `a bad record in some/file at offset 104: invalid UTF-8 (if the text has another encoding, name it, as in --encoding latin-1)` {
+		t.Errorf("got %v", failure)
+	}
+}
+
+func TestTooLongNamesTheFile(t *testing.T) {
+	_, _, err := rows(t, input(pb.Format_FORMAT_LINES, "", part("some/file", 5, "{}\n"+strings.Repeat("x", 3<<20))))
+	if err == nil || !strings.Contains(err.Error(), "some/file: the record at byte 8 is longer than 1048576 bytes") {
+		t.Errorf("got %v", err)
+	}
+}
+
+func textOf(t *testing.T, in processor.Input, want pb.Format, header bool) string {
+	t.Helper()
+	var b strings.Builder
+	if err := Encode(t.Context(), uncounted, in, want, header, &b); err != nil {
+		t.Fatal(err)
+	}
+	return b.String()
+}
+
+var uncounted = &processor.Attempt{Read: func(int64, int64) {}}
+
+func TestText(t *testing.T) {
+	csv := input(pb.Format_FORMAT_CSV, "a BIGINT,b c VARCHAR", part("f", 0, "1,\"x\"\n2,y"), part("g", 0, "3,z\n"))
+	csv.Columns[1].Name = "b,c"
+	lines := input(pb.Format_FORMAT_LINES, "", part("f", 0, "x\r\ny"), part("g", 3, "z\n"))
+	arrows := input(pb.Format_FORMAT_ARROW, "", recordsPart(people(1, 3)), recordsPart(people(3, 4)))
+	for _, c := range []struct {
+		in     processor.Input
+		want   pb.Format
+		header bool
+		text   string
+	}{
+		{csv, pb.Format_FORMAT_CSV, true, "a,\"b,c\"\n1,\"x\"\n2,y\n3,z\n"},
+		{csv, pb.Format_FORMAT_CSV, false, "1,\"x\"\n2,y\n3,z\n"},
+		{csv, pb.Format_FORMAT_LINES, true, "1,\"x\"\n2,y\n3,z\n"},
+		{lines, pb.Format_FORMAT_LINES, false, "x\r\ny\nz\n"},
+		{lines, pb.Format_FORMAT_CSV, true, "line,filename,offset\nx,f,0\ny,f,3\nz,g,3\n"},
+		{arrows, pb.Format_FORMAT_CSV, true, "name,n\nname 1,100\n,200\nname 3,300\n"},
+		{arrows, pb.Format_FORMAT_JSON, true, "{\"name\":\"name 1\",\"n\":100}\n{\"name\":null,\"n\":200}\n{\"name\":\"name 3\",\"n\":300}\n"},
+		{input(pb.Format_FORMAT_ARROW, "a BIGINT"), pb.Format_FORMAT_CSV, true, "a\n"},
+	} {
+		if got := textOf(t, c.in, c.want, c.header); got != c.text {
+			t.Errorf("%v to %v: got %q, want %q", c.in.Format, c.want, got, c.text)
+		}
+	}
+}
+
+// Parts are joined by a line end, wherever the buffer ends.
+func TestPartsAreJoined(t *testing.T) {
+	for _, size := range []int{1, copyBytes - 2, copyBytes - 1, copyBytes, copyBytes + 1} {
+		in, long := input(pb.Format_FORMAT_LINES, ""), strings.Repeat("a", size)
+		for _, text := range []string{"", long, "", "longer line\n", "x", "last", ""} {
+			in.Parts = append(in.Parts, part("", 0, text))
+		}
+		if got := textOf(t, in, pb.Format_FORMAT_LINES, false); got != long+"\nlonger line\nx\nlast" {
+			t.Errorf("after %d bytes: got %q", size, strings.TrimPrefix(got, long))
+		}
+	}
+}
+
+// Values must not end up under the name of another column.
+func TestEncodeRefusesOtherColumns(t *testing.T) {
+	table := func(name, typ string) processor.Part {
+		return recordsPart(processor.None(SchemaOf([]*pb.Column{{Name: name, Type: typ}})))
+	}
+	for _, c := range []struct {
+		second processor.Part
+		want   pb.Format
+		fails  bool
+	}{{table("b", "BIGINT"), pb.Format_FORMAT_CSV, true}, {table("a", "DOUBLE"), pb.Format_FORMAT_CSV, false}, {table("a", "DOUBLE"), pb.Format_FORMAT_PARQUET, true}} {
+		err := Encode(t.Context(), uncounted, input(pb.Format_FORMAT_ARROW, "", table("a", "BIGINT"), c.second), c.want, true, io.Discard)
+		if (err != nil) != c.fails {
+			t.Errorf("%v: got %v", c.want, err)
+		}
+	}
+}
+
+func recordsPart(batch arrow.RecordBatch) processor.Part {
+	return processor.Part{Records: func(context.Context) processor.Records {
+		return func(yield func(arrow.RecordBatch, error) bool) { yield(batch, nil) }
+	}}
+}
+
+// output gathers what a step writes.
+type output struct{ bytes.Buffer }
+
+func (o *output) WriteRecords(arrow.RecordBatch) error { return errors.New("not bytes") }
+
+func TestEncodeStep(t *testing.T) {
+	arrows := input(pb.Format_FORMAT_ARROW, "name VARCHAR,n BIGINT", recordsPart(people(1, 3)))
+	bare := func(f pb.Format, text string) processor.Input { return input(f, "", part("", 0, text)) }
+	for _, c := range []struct {
+		in   processor.Input
+		step *pb.EncodeStep
+		want string
+		read int64
+	}{
+		{arrows, &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "name,n\nname 1,100\n,200\n", 2},
+		{arrows, &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "name 1\t100\n\t200\n", 2},
+		{bare(pb.Format_FORMAT_LINES, "a\nb"), &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "a\nb", 2},
+		{bare(pb.Format_FORMAT_CSV, "1,\"x\ny\"\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV}, "1,\"x\ny\"\n", 1},
+		{bare(pb.Format_FORMAT_CSV, "1,x\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "1,x\n", 1},
+		{input(pb.Format_FORMAT_CSV, "a BIGINT,b VARCHAR", part("", 0, "1,x")), &pb.EncodeStep{Format: pb.Format_FORMAT_CSV, Header: true}, "a,b\n1,x", 1},
+		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"a\":1}\n", 1},
+		{bare(pb.Format_FORMAT_JSON, "{\"a\":1}"), &pb.EncodeStep{Format: pb.Format_FORMAT_LINES}, "{\"a\":1}\n", 1},
+		{bare(pb.Format_FORMAT_LINES, "a\n"), &pb.EncodeStep{Format: pb.Format_FORMAT_JSON}, "{\"line\":\"a\",\"filename\":\"\",\"offset\":0}\n", 1},
+	} {
+		var out output
+		var read int64
+		a := &processor.Attempt{Read: func(records, _ int64) { read += records }}
+		step := NewEncodeStep(c.step)
+		if err := step.Run(t.Context(), a, c.in, &out); err != nil || out.String() != c.want || read != c.read {
+			t.Errorf("%v: got %q, %d records, %v, want %q", c.step, out.String(), read, err, c.want)
+		}
+		if err := step.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+func TestEncodeStepToArrow(t *testing.T) {
+	var out output
+	in := input(pb.Format_FORMAT_LINES, "", part("", 0, "1\n2\n"))
+	if err := NewEncodeStep(&pb.EncodeStep{Format: pb.Format_FORMAT_ARROW}).Run(t.Context(), uncounted, in, &out); err != nil {
+		t.Fatal(err)
+	}
+	r, err := ipc.NewReader(&out)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer r.Release()
+	if !r.Next() || r.RecordBatch().NumRows() != 2 || r.Schema().Field(0).Name != "line" {
+		t.Errorf("got %v", r.Schema())
+	}
+}
+
+func TestTypes(t *testing.T) {
+	for _, name := range []string{"BOOLEAN", "TINYINT", "UBIGINT", "DOUBLE", "VARCHAR", "DATE", "TIMESTAMP", "TIMESTAMP WITH TIME ZONE", "TIME", "DECIMAL(10,2)"} {
+		if got := TypeName(reader.TypeOf(name)); got != name {
+			t.Errorf("%s becomes %s", name, got)
+		}
+	}
+	for _, name := range []string{
+		"BLOB", "INTERVAL", "TIMESTAMP_NS", "TIME_NS", "INTEGER[]", "DECIMAL(4,1)[3][]", `MAP(VARCHAR, DATE[])`,
+		`STRUCT("a" INTEGER, "b, ""c(" STRUCT("d" MAP(BIGINT, VARCHAR))[])`,
+	} {
+		if got := TypeName(reader.TypeOf(name)); got != name {
+			t.Errorf("%s becomes %s", name, got)
+		}
+	}
+	if got := reader.TypeOf("STRUCT(a INTEGER, b TIMESTAMP WITH TIME ZONE)").String(); got != "struct<a: int32 nullable, b: timestamp[us, tz=UTC] nullable>" {
+		t.Errorf("got %s", got)
+	}
+	nested := arrow.StructOf(arrow.Field{Name: "a\"b", Type: arrow.ListOf(arrow.PrimitiveTypes.Int32)}, arrow.Field{Name: "m", Type: arrow.MapOf(arrow.BinaryTypes.String, arrow.BinaryTypes.Binary)})
+	if got := TypeName(nested); got != `STRUCT("a""b" INTEGER[], "m" MAP(VARCHAR, BLOB))` {
+		t.Errorf("got %s", got)
+	}
+}

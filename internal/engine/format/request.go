@@ -1,0 +1,217 @@
+package format
+
+import (
+	"cmp"
+	"errors"
+	"fmt"
+	"net/url"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Request says which columns of a text are wanted, and how they are read.
+type Request struct {
+	// Columns are the wanted columns, in the wanted types. Beside the input's own there are
+	// filename, offset, and the columns that come from folder names.
+	Columns []*pb.Column
+	// Members are the JSON columns that are read whole: a field that their type lacks makes a
+	// record bad. The empty name stands for the record itself.
+	Members []string
+	// TimeZone is the zone of times without an offset; UTC if empty.
+	TimeZone string
+	// Fallback is that of reader.Options.
+	Fallback func(typ string, text []byte, quoted bool) ([]byte, bool)
+	// Threads convert text at once; one if 0.
+	Threads int
+	// Reuse lets later batches overwrite a batch that has not been retained. Rows then have no places.
+	Reuse bool
+	// Skip gets the bad records. If it is nil, the first one is a failure of class FATAL.
+	Skip Skip
+	// Count gets the records and bytes that were read since its last call. It may be nil.
+	Count func(records, bytes int64)
+}
+
+// Decoder returns a decoder for the request, which knows the schema and whether it is exact.
+func (r Request) Decoder(in processor.Input) (*reader.Decoder, error) {
+	options, err := r.options(in)
+	return reader.NewDecoder(options), err
+}
+
+func (r Request) options(in processor.Input) (o reader.Options, err error) {
+	dialect, err := DialectOf(in)
+	if err != nil {
+		return o, err
+	}
+	o = reader.Options{Dialect: *dialect, Closed: slices.Contains(r.Members, ""), Fallback: r.Fallback}
+	if o.Zone, err = time.LoadLocation(r.TimeZone); err != nil {
+		return o, processor.Fatal("time_zone: %v", err)
+	}
+	own := ownColumns(in)
+	for _, c := range own {
+		o.Fields, o.AnyValues = append(o.Fields, keyOf(c)), o.AnyValues || c.GetWhole()
+	}
+	for _, wanted := range r.Columns {
+		c := reader.Column{Name: wanted.GetName(), Type: cmp.Or(wanted.GetType(), "VARCHAR"), Source: reader.Constant}
+		if found := Find(own, c.Name); found != nil {
+			c.Source, c.Key, c.TimeFormat = reader.Field, keyOf(found), found.GetTimeFormat()
+			c.Guessed, c.Closed = found.GetGuessed() && found.GetType() == c.Type, slices.Contains(r.Members, c.Name)
+			c.Empty = c.Guessed && found.GetEmpty() && c.Type == "VARCHAR"
+			if found.GetWhole() || dialect.Format == reader.Lines {
+				c.Source = reader.Record
+			}
+		} else if strings.EqualFold(c.Name, "offset") && !slices.ContainsFunc(in.Parts, inFolder(c.Name)) {
+			c.Source, c.Type = reader.Offset, "BIGINT"
+		}
+		o.Columns = append(o.Columns, c)
+	}
+	return o, nil
+}
+
+// ownColumns returns the columns that the input's text has itself.
+func ownColumns(in processor.Input) []*pb.Column {
+	if in.Format == pb.Format_FORMAT_LINES {
+		return lineColumns[:1]
+	}
+	return in.Columns
+}
+
+// keyOf returns a column's name in the text.
+func keyOf(c *pb.Column) string {
+	if c.Member != nil {
+		return c.GetMember()
+	}
+	return c.GetName()
+}
+
+// Find returns the column of a name, in any case of ASCII's letters; nil if there is none.
+func Find(columns []*pb.Column, name string) *pb.Column {
+	for _, c := range columns {
+		if len(c.GetName()) == len(name) && (c.GetName() == name || reader.Lower(c.GetName()) == reader.Lower(name)) {
+			return c
+		}
+	}
+	return nil
+}
+
+// file describes a part to the reader.
+func (r Request) file(part processor.Part) *reader.File {
+	file := &reader.File{Name: part.Name, Fields: part.Fields}
+	if !strings.Contains(part.Name, "=") && Find(r.Columns, "filename") == nil {
+		return file
+	}
+	file.Constants = map[string]string{}
+	for _, c := range r.Columns {
+		if value, ok := PlaceValue(part, c.GetName()); ok {
+			file.Constants[c.GetName()] = value
+		}
+	}
+	return file
+}
+
+// PlaceValue returns a part's value of the column filename, or of a column that a folder is
+// named after: AT for country in /data/country=AT/x.csv. It returns false for NULL.
+func PlaceValue(part processor.Part, column string) (string, bool) {
+	if strings.EqualFold(column, "filename") {
+		return part.Given, true
+	}
+	for folder := range strings.SplitSeq(part.Name, "/") {
+		if name, value, found := strings.Cut(folder, "="); found && strings.EqualFold(name, column) {
+			null := IsNullFolder(value)
+			if text, err := url.PathUnescape(value); err == nil {
+				value = text
+			}
+			return value, !null
+		}
+	}
+	return "", false
+}
+
+// NullFolder is the value in the name of a folder that stands for NULL.
+const NullFolder = "__HIVE_DEFAULT_PARTITION__"
+
+// IsNullFolder reports whether the value in a folder's name, still escaped, stands for NULL.
+func IsNullFolder(value string) bool { return value == NullFolder || strings.EqualFold(value, "NULL") }
+
+func inFolder(column string) func(processor.Part) bool {
+	return func(part processor.Part) bool { return strings.Contains(part.Name, "/"+column+"=") }
+}
+
+// DialectOf returns the dialect of an input's text. Absent CSV options follow RFC 4180.
+// A dialect that can't be read is a failure of class FATAL.
+func DialectOf(in processor.Input) (*reader.Dialect, error) {
+	d := &reader.Dialect{MaxRecord: in.MaxRecordBytes}
+	switch c := in.Csv; {
+	case in.Format == pb.Format_FORMAT_JSON:
+		d.Format, d.Documents = reader.JSON, in.Documents
+	case in.Format == pb.Format_FORMAT_CSV:
+		d.Format, d.Delimiter, d.Quote = reader.CSV, cmp.Or(c.GetDelimiter(), ","), '"'
+		if c != nil && c.Quote != nil {
+			d.Quote = firstByte(c.GetQuote())
+		}
+		d.Escape, d.Comment, d.CarriageReturn = firstByte(c.GetEscape()), firstByte(c.GetComment()), c.GetNewLine() == "\r"
+		d.Skip, d.Header, d.Lenient = int(c.GetSkip()), c.GetHeader(), c != nil && c.Strict != nil && !c.GetStrict()
+		d.NullPadding, d.Nulls, d.CheckComments = c.GetNullPadding(), c.GetNulls(), c.GetCheckComments()
+		d.DecimalMark, d.Thousands = firstByte(c.GetDecimal()), firstByte(c.GetThousands())
+		if strings.ContainsAny(d.Delimiter+c.GetQuote(), "\r\n") || d.Quote != 0 && strings.IndexByte(d.Delimiter, d.Quote) >= 0 {
+			return nil, processor.Fatal("the CSV delimiter, the quote and the line end must differ")
+		}
+	case in.RecordStart != "":
+		var err error
+		if d.RecordStart, err = regexp.Compile(in.RecordStart); err != nil {
+			return nil, processor.Fatal("source.record_start: %v", err)
+		}
+	}
+	return d, nil
+}
+
+func firstByte(s string) byte {
+	if s == "" {
+		return 0
+	}
+	return s[0]
+}
+
+// Reason describes why the reader found a record bad, and names the flag that helps.
+func Reason(err error) string {
+	misfits, _ := errors.AsType[reader.Misfits](err)
+	count, _ := errors.AsType[reader.FieldCount](err)
+	hint := ""
+	switch {
+	case errors.Is(err, reader.ErrEncoding), misfits != nil && !utf8.ValidString(misfits[0].Value):
+		hint = "if the text has another encoding, name it, as in --encoding latin-1"
+	case misfits != nil && misfits[0].Column.Empty:
+		name := api.SQLName(misfits[0].Column.Name)
+		hint = fmt.Sprintf("the column is empty in the first records; give its type, as in --types '%s %s' or '%[1]s VARCHAR'", name, misfits[0].Wider)
+	case misfits != nil && misfits[0].Column.Guessed:
+		m := misfits[0]
+		wider := cmp.Or(m.Wider, "VARCHAR")
+		if m.Type != m.Column.Type && m.Wider == "" { // the value is a part of a nested one
+			wider = "JSON"
+		} else if _, err := strconv.ParseFloat(m.Value, 64); err == nil && m.Column.Type == "VARCHAR" {
+			wider = "DOUBLE"
+		}
+		hint = fmt.Sprintf("the type was guessed from the first records; to change it, use --types '%s %s'", api.SQLName(m.Column.Name), wider)
+	case errors.As(err, new(reader.UnknownField)):
+		hint = "declare it, as in --types 'NAME VARCHAR', or select only the columns that you need"
+	case count.Has < count.Wanted:
+		hint = "--csv-null-padding reads missing fields as NULL"
+	case errors.Is(err, reader.ErrComment):
+		hint = "--csv-comment '#' skips such lines, and --csv-comment '' reads them"
+	case errors.Is(err, reader.ErrStrayQuote):
+		hint = "--csv-strict=false accepts that"
+	case errors.Is(err, reader.ErrOpenQuote):
+		hint = `if quotes have no meaning here, use --csv-quote ''; for very long values, raise --max-record`
+	default:
+		return err.Error()
+	}
+	return fmt.Sprintf("%v (%s)", err, hint)
+}

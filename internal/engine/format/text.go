@@ -1,0 +1,169 @@
+package format
+
+import (
+	"context"
+	"io"
+	"slices"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// NewEncodeStep makes the step that writes its input in a format, as Encode does.
+func NewEncodeStep(step *pb.EncodeStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		if !passesAsText(in, step.GetFormat()) || in.Format == step.GetFormat() {
+			return Encode(ctx, a, in, step.GetFormat(), step.GetHeader(), out)
+		}
+		unfinished, err := copyText(ctx, a, in, step.GetFormat(), false, out)
+		if unfinished && err == nil { // the lines of another batch may follow
+			_, err = out.Write(newline)
+		}
+		return err
+	})
+}
+
+// Encode writes a whole input in a format, and counts it as read. Text in the wanted format passes
+// as it is, with a line end between parts, and so does any text if lines are wanted. With header,
+// CSV begins with the names of the columns, if they are known.
+func Encode(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) error {
+	if passesAsText(in, want) {
+		_, err := copyText(ctx, a, in, want, header, to)
+		return err
+	}
+	var encoder Encoder
+	var first *arrow.Schema
+	for batch, err := range InputRecords(ctx, a, in) {
+		if err == nil && first == nil {
+			first = batch.Schema()
+			encoder, err = NewEncoder(want, to, first, EncoderOptions{Header: header})
+		}
+		if err != nil {
+			return err
+		}
+		if !sameColumns(first, batch.Schema(), want) {
+			return processor.Fatal("the columns change from %s to %s: declare the stage's columns", fieldList(first.Fields()), fieldList(batch.Schema().Fields()))
+		}
+		if err := encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return encoder.Close()
+}
+
+// sameColumns reports whether records of two schemas fit into one file. Text has no types.
+func sameColumns(a, b *arrow.Schema, file pb.Format) bool {
+	return a == b || slices.EqualFunc(a.Fields(), b.Fields(), func(x, y arrow.Field) bool {
+		return x.Name == y.Name && (holdsText(file) || arrow.TypeEqual(x.Type, y.Type))
+	})
+}
+
+func passesAsText(in processor.Input, want pb.Format) bool {
+	return holdsText(in.Format) && (in.Format == want || want == pb.Format_FORMAT_LINES)
+}
+
+func holdsText(f pb.Format) bool {
+	return f == pb.Format_FORMAT_LINES || f == pb.Format_FORMAT_CSV || f == pb.Format_FORMAT_JSON
+}
+
+// copyBytes is how much text is copied at once.
+const copyBytes = 128 << 10
+
+var copyBuffers = sync.Pool{New: func() any { return new([copyBytes]byte) }}
+
+// copyText writes the text of all parts, and reports whether its last line lacks an end.
+func copyText(ctx context.Context, a *processor.Attempt, in processor.Input, want pb.Format, header bool, to io.Writer) (unfinished bool, err error) {
+	dialect, err := DialectOf(in)
+	if err != nil {
+		return false, err
+	}
+	if want == pb.Format_FORMAT_CSV && header && len(in.Columns) > 0 {
+		if _, err := to.Write(dialect.AppendRecord(nil, NamesOf(in.Columns))); err != nil {
+			return false, err
+		}
+	}
+	buffer := copyBuffers.Get().(*[copyBytes]byte)
+	defer copyBuffers.Put(buffer)
+	j := joiner{to: to, count: a.Read, newline: dialect.Newline(), text: buffer[:0]}
+	if in.Format != want {
+		dialect, _ = DialectOf(processor.Input{Format: want})
+	}
+	dialect.Skip, dialect.Header = 0, false // parts begin with a record
+	j.counter = NewCounter(*dialect)
+	for _, part := range in.Parts {
+		if err := j.add(ctx, part); err != nil {
+			return false, err
+		}
+	}
+	return j.unfinished, j.flush(true)
+}
+
+// joiner gathers the text of parts into large writes.
+type joiner struct {
+	to         io.Writer
+	counter    *Counter
+	count      func(records, bytes int64)
+	newline    byte
+	text       []byte // not yet written; it always has room for two bytes
+	unfinished bool   // the last line so far has no end
+}
+
+// add appends a part. If that has any text, an unfinished line is ended first.
+func (j *joiner) add(ctx context.Context, part processor.Part) error {
+	from, err := part.Open(ctx)
+	if err != nil {
+		return err
+	}
+	defer from.Close()
+	var gap []byte
+	if j.unfinished {
+		gap = []byte{j.newline}
+	}
+	for err == nil {
+		var n int
+		before := append(j.text, gap...)
+		if n, err = from.Read(before[len(before):cap(before)]); n > 0 {
+			j.text, gap = before[:len(before)+n], nil
+			j.unfinished = j.text[len(j.text)-1] != j.newline
+		}
+		if cap(j.text)-len(j.text) < 2 {
+			if err := j.flush(false); err != nil {
+				return err
+			}
+		}
+	}
+	if err == io.EOF {
+		return nil
+	}
+	return err
+}
+
+func (j *joiner) flush(last bool) (err error) {
+	if j.count(j.counter.Count(j.text, last), int64(len(j.text))); len(j.text) > 0 {
+		_, err = j.to.Write(j.text)
+	}
+	j.text = j.text[:0]
+	return err
+}
+
+// Open opens the text of a part, and returns its offset in the decompressed file, or -1. The text
+// begins after a byte order mark, a header, or a record that belongs to the previous part.
+func Open(ctx context.Context, part processor.Part) (text io.ReadCloser, start int64, err error) {
+	if text, err = part.Open(ctx); err != nil {
+		return nil, 0, err
+	}
+	if t, ok := text.(Text); ok {
+		return text, t.Start, nil
+	}
+	return text, part.Offset, nil
+}
+
+// Text is the opened text of a part, with its offset for Open.
+type Text struct {
+	io.Reader
+	io.Closer
+	Start int64
+}

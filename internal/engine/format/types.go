@@ -1,0 +1,75 @@
+package format
+
+import (
+	"fmt"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// typeNames are DuckDB's names of the plain types.
+var typeNames = map[arrow.Type]string{
+	arrow.NULL: `"NULL"`, arrow.BOOL: "BOOLEAN",
+	arrow.INT8: "TINYINT", arrow.INT16: "SMALLINT", arrow.INT32: "INTEGER", arrow.INT64: "BIGINT",
+	arrow.UINT8: "UTINYINT", arrow.UINT16: "USMALLINT", arrow.UINT32: "UINTEGER", arrow.UINT64: "UBIGINT",
+	arrow.FLOAT16: "FLOAT", arrow.FLOAT32: "FLOAT", arrow.FLOAT64: "DOUBLE",
+	arrow.STRING: "VARCHAR", arrow.LARGE_STRING: "VARCHAR", arrow.STRING_VIEW: "VARCHAR",
+	arrow.BINARY: "BLOB", arrow.LARGE_BINARY: "BLOB", arrow.BINARY_VIEW: "BLOB", arrow.FIXED_SIZE_BINARY: "BLOB",
+	arrow.DATE32: "DATE", arrow.DATE64: "DATE", arrow.TIME32: "TIME",
+	arrow.DURATION: "INTERVAL", arrow.INTERVAL_MONTHS: "INTERVAL",
+	arrow.INTERVAL_DAY_TIME: "INTERVAL", arrow.INTERVAL_MONTH_DAY_NANO: "INTERVAL",
+}
+
+// TypeName is DuckDB's name of an Arrow type.
+func TypeName(t arrow.DataType) string {
+	switch t := t.(type) {
+	case *arrow.TimestampType:
+		if t.TimeZone != "" {
+			return reader.TimestampTZ
+		}
+		return "TIMESTAMP" + map[arrow.TimeUnit]string{arrow.Second: "_S", arrow.Millisecond: "_MS", arrow.Nanosecond: "_NS"}[t.Unit]
+	case *arrow.Time64Type:
+		if t.Unit == arrow.Nanosecond {
+			return "TIME_NS"
+		}
+		return "TIME"
+	case arrow.DecimalType:
+		if t.GetPrecision() > 38 {
+			return "DOUBLE"
+		}
+		return fmt.Sprintf("DECIMAL(%d,%d)", t.GetPrecision(), t.GetScale())
+	case *arrow.DictionaryType:
+		return TypeName(t.ValueType)
+	case *arrow.MapType:
+		return fmt.Sprintf("MAP(%s, %s)", TypeName(t.KeyType()), TypeName(t.ItemType()))
+	case *arrow.FixedSizeListType:
+		return fmt.Sprintf("%s[%d]", TypeName(t.Elem()), t.Len())
+	case arrow.ListLikeType:
+		return TypeName(t.Elem()) + "[]"
+	case *arrow.StructType:
+		return "STRUCT" + fieldList(t.Fields())
+	case *arrow.RunEndEncodedType:
+		return TypeName(t.Encoded())
+	case arrow.UnionType:
+		return "UNION" + fieldList(t.Fields())
+	case *extensions.UUIDType:
+		return "UUID"
+	case arrow.ExtensionType:
+		return TypeName(t.StorageType())
+	}
+	if name, ok := typeNames[t.ID()]; ok {
+		return name
+	}
+	return strings.ToUpper(t.Name())
+}
+
+func fieldList(fields []arrow.Field) string {
+	parts := make([]string, len(fields))
+	for i, f := range fields {
+		parts[i] = `"` + strings.ReplaceAll(f.Name, `"`, `""`) + `" ` + TypeName(f.Type)
+	}
+	return "(" + strings.Join(parts, ", ") + ")"
+}

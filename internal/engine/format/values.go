@@ -1,0 +1,212 @@
+package format
+
+import (
+	"bytes"
+	"math"
+	"slices"
+	"strconv"
+	"unicode/utf8"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// appender appends the text of one row of a column. The row must not be NULL.
+type appender = func(b []byte, row int) []byte
+
+// style is a way to write values.
+type style int
+
+const (
+	plain   style = iota // as DuckDB casts to text
+	asJSON               // as JSON
+	rawJSON              // for strings that are JSON already
+)
+
+// of returns the style for a field's values.
+func (s style) of(f arrow.Field) style {
+	if s == asJSON && f.Metadata.Equal(reader.JSONText) {
+		return rawJSON
+	}
+	return s
+}
+
+// Texts returns a function that appends a row that isn't NULL, as DuckDB casts it to text.
+func Texts(col arrow.Array) func(b []byte, row int) []byte { return text(col, plain) }
+
+// text makes the appender of a column.
+func text(col arrow.Array, s style) appender {
+	if a := numbers(col, s); a != nil {
+		return a
+	}
+	switch c := col.(type) {
+	case array.StringLike:
+		switch s {
+		case asJSON:
+			return func(b []byte, i int) []byte { return AppendJSONString(b, c.Value(i)) }
+		case rawJSON:
+			return func(b []byte, i int) []byte { return appendJSONLine(b, c.Value(i)) }
+		}
+		return func(b []byte, i int) []byte { return append(b, c.Value(i)...) }
+	case interface{ Value(int) []byte }:
+		if s == asJSON {
+			return func(b []byte, i int) []byte { return AppendJSONBytes(b, c.Value(i)) }
+		}
+		return func(b []byte, i int) []byte { return appendBlob(b, c.Value(i), `\x`) }
+	}
+	if a := nested(col, s); a != nil {
+		return a
+	}
+	a := times(col)
+	if a == nil {
+		a = func(b []byte, i int) []byte { return append(b, col.ValueStr(i)...) }
+	}
+	if s == asJSON {
+		return func(b []byte, i int) []byte { return append(a(append(b, '"'), i), '"') }
+	}
+	return a
+}
+
+// numbers makes the appender of numbers and booleans; nil for other types.
+func numbers(col arrow.Array, s style) appender {
+	if integer := Integers(col); integer != nil {
+		return func(b []byte, i int) []byte { return strconv.AppendInt(b, integer(i), 10) }
+	}
+	if float := Floats(col); float != nil {
+		bits := max(32, col.DataType().(arrow.FixedWidthDataType).BitWidth())
+		return func(b []byte, i int) []byte { return appendFloat(b, float(i), bits, s) }
+	}
+	switch c := col.(type) {
+	case *array.Uint64:
+		return func(b []byte, i int) []byte { return strconv.AppendUint(b, c.Value(i), 10) }
+	case *array.Boolean:
+		return func(b []byte, i int) []byte { return strconv.AppendBool(b, c.Value(i)) }
+	case *array.Decimal128:
+		return decimals(c)
+	case *array.Decimal256:
+		scale := c.DataType().(arrow.DecimalType).GetScale()
+		return func(b []byte, i int) []byte { return append(b, c.Value(i).ToString(scale)...) }
+	}
+	return nil
+}
+
+// decimals avoids big numbers for values that fit an int64.
+func decimals(c *array.Decimal128) appender {
+	scale := c.DataType().(arrow.DecimalType).GetScale()
+	return func(b []byte, i int) []byte {
+		v := c.Value(i)
+		low := int64(v.LowBits())
+		switch small := v.HighBits() == low>>63 && low != math.MinInt64; {
+		case !small && scale == 0:
+			return v.BigInt().Append(b, 10)
+		case !small || scale < 0:
+			return append(b, v.ToString(scale)...)
+		case low < 0:
+			b, low = append(b, '-'), -low
+		}
+		if b = appendPadded(b, low, int(scale)+1); scale == 0 {
+			return b
+		}
+		return slices.Insert(b, len(b)-int(scale), '.')
+	}
+}
+
+// AppendJSONFloat appends a number as JSON. NaN and the infinities become null.
+func AppendJSONFloat(b []byte, f float64) []byte { return appendFloat(b, f, 64, asJSON) }
+
+// appendFloat appends the shortest text that reads back as f, as DuckDB does.
+func appendFloat(b []byte, f float64, bits int, s style) []byte {
+	switch a := math.Abs(f); {
+	case s == asJSON && !(a <= math.MaxFloat64):
+		return append(b, "null"...)
+	case math.IsNaN(f):
+		return append(b, "nan"...)
+	case math.IsInf(f, 1):
+		return append(b, "inf"...)
+	case math.IsInf(f, -1):
+		return append(b, "-inf"...)
+	case a >= 1e16 || a < 1e-4 && a != 0:
+		return strconv.AppendFloat(b, f, 'e', -1, bits)
+	case f == math.Trunc(f):
+		return append(strconv.AppendFloat(b, f, 'f', -1, bits), ".0"...)
+	}
+	return strconv.AppendFloat(b, f, 'f', -1, bits)
+}
+
+// AppendJSONBytes appends bytes as a JSON string that a cast to BLOB reads back.
+func AppendJSONBytes(b, v []byte) []byte { return append(appendBlob(append(b, '"'), v, `\\x`), '"') }
+
+// appendBlob appends bytes as DuckDB does: printable ones as they are, and others in hexadecimal.
+func appendBlob(b, value []byte, escape string) []byte {
+	const digits = "0123456789ABCDEF"
+	for _, v := range value {
+		if v >= ' ' && v <= '~' && v != '\\' && v != '\'' && v != '"' {
+			b = append(b, v)
+		} else {
+			b = append(append(b, escape...), digits[v>>4], digits[v&15])
+		}
+	}
+	return b
+}
+
+// ParseBlob replaces each \xFF in a text with its byte.
+func ParseBlob(text []byte) []byte {
+	blob := make([]byte, 0, len(text))
+	for i := 0; i < len(text); i++ {
+		c := text[i]
+		if len(text)-i >= 4 && bytes.HasPrefix(text[i:], []byte(`\x`)) {
+			if v, err := strconv.ParseUint(string(text[i+2:i+4]), 16, 8); err == nil {
+				c, i = byte(v), i+3
+			}
+		}
+		blob = append(blob, c)
+	}
+	return blob
+}
+
+// AppendJSONString appends text as JSON. Invalid UTF-8 becomes the replacement character.
+func AppendJSONString(b []byte, v string) []byte {
+	const digits = "0123456789abcdef"
+	b = append(b, '"')
+	done := 0
+	for i := 0; i < len(v); i++ {
+		c := v[i]
+		if c >= ' ' && c != '"' && c != '\\' && c < utf8.RuneSelf {
+			continue
+		}
+		if _, n := utf8.DecodeRuneInString(v[i:]); n > 1 {
+			i += n - 1
+			continue
+		}
+		b, done = append(b, v[done:i]...), i+1
+		switch {
+		case c == '"' || c == '\\':
+			b = append(b, '\\', c)
+		case c == '\n':
+			b = append(b, `\n`...)
+		case c == '\r':
+			b = append(b, `\r`...)
+		case c == '\t':
+			b = append(b, `\t`...)
+		case c < ' ':
+			b = append(b, '\\', 'u', '0', '0', digits[c>>4], digits[c&15])
+		default:
+			b = append(b, "\ufffd"...)
+		}
+	}
+	return append(append(b, v[done:]...), '"')
+}
+
+// appendJSONLine appends JSON with spaces in place of its line ends.
+func appendJSONLine(b []byte, v string) []byte {
+	start := len(b)
+	b = append(b, v...)
+	for i, c := range b[start:] {
+		if c == '\n' || c == '\r' {
+			b[start+i] = ' '
+		}
+	}
+	return b
+}

@@ -1,0 +1,198 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+// A stage passes its output straight to the next one if nothing else reads it. Otherwise the output
+// is kept as a stored table, and each reader begins a new branch of the plan.
+
+// output describes the records of a node that has been planned.
+type output struct {
+	// bytes is the estimated size.
+	bytes int64
+	// text is the format in which programs get the records; unspecified if they never were text.
+	text pb.Format
+	// columns are nil until the output is kept.
+	columns []*pb.Column
+	// lone means that one batch makes all records. United is as in builder.
+	lone, united bool
+}
+
+// storedName returns the name of a stage's stored table.
+func (n *node) storedName() string { return cmp.Or(n.stage.GetName(), "__stage "+n.name) }
+
+// asTable stands for the readers of a kept output. Like a query, they need records in their true types.
+var asTable = &pb.Stage{Processor: &pb.Stage_Sql{Sql: sql.Table}}
+
+// The result of a merge in one batch is guessed to be mergeShrinks times smaller than its input, and at
+// most mergedBytes.
+const (
+	mergeShrinks = 10
+	mergedBytes  = 1 << 20
+)
+
+// addNodes adds a list of stages. After is the reader of the last one; nil for the sink.
+func (b *builder) addNodes(ctx context.Context, nodes []*node, after *pb.Stage) error {
+	for i, n := range nodes {
+		next := after
+		if i+1 < len(nodes) {
+			next = asTable
+			if f := nodes[i+1]; n.readers == 1 && slices.Contains(f.inputs, n) && f.round == nil {
+				next = f.stage
+			}
+		}
+		if err := b.addNode(ctx, n, next); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// addNode adds the steps of one of the user's stages. Next is the reader of its output.
+func (b *builder) addNode(ctx context.Context, n *node, next *pb.Stage) (err error) {
+	in := slices.MaxFunc(n.inputs, func(x, y *node) int { return cmp.Compare(b.sizeOf(x), b.sizeOf(y)) })
+	if err := b.turnTo(ctx, in, n); err != nil {
+		return err
+	}
+	b.last, b.input, b.next = n, in, next
+	switch n.stage.GetExchange() {
+	case pb.Exchange_EXCHANGE_COLLECT:
+		b.collect("one batch: all outputs of the previous stage are collected")
+	case pb.Exchange_EXCHANGE_SORT:
+		if err := b.sortLines(ctx); err != nil {
+			return err
+		}
+	}
+	switch s := n.stage; {
+	case s.GetRepeat() != nil:
+		n.bytes = b.sizeOf(in)
+		return b.addRepeat(ctx, n)
+	case n.byName:
+		err = b.addQuery(ctx, &pb.Stage{Processor: &pb.Stage_Sql{Sql: renameTables(s.GetSql(), in.name)}})
+	case s.GetSql() != "":
+		err = b.addQuery(ctx, s)
+	case s.GetCommand() != "":
+		err = b.addCommand(ctx, s)
+	case s.GetPython() != "":
+		err = b.addPython(ctx, s)
+	default:
+		err = b.addFunction(ctx, s)
+	}
+	if n.bytes = b.sizeOf(in); b.lone && n.merges {
+		n.bytes = min(n.bytes/mergeShrinks, mergedBytes)
+	}
+	return err
+}
+
+// sizeOf estimates the size of a node.
+func (b *builder) sizeOf(n *node) int64 {
+	switch {
+	case n.table != nil:
+		return estimate(n.table.GetFiles().GetFragments())
+	case n.stage != nil:
+		return n.bytes
+	}
+	return estimate(b.plan.GetFragments())
+}
+
+// turnTo makes the flow the output of in, as the stage of reader needs it.
+func (b *builder) turnTo(ctx context.Context, in, reader *node) error {
+	switch last := b.last; {
+	case last.columns != nil: // it is already kept
+	case in == last && (last.readers == 1 || last.stage == nil):
+		b.name = reader.name
+		return nil
+	case last.stage != nil:
+		if err := b.keep(ctx, last); err != nil {
+			return err
+		}
+	}
+	b.name = reader.name
+	return b.branch(ctx, in, reader.stage)
+}
+
+// branch begins a stage that reads the source, a table or a kept output. Reader is nil for the sink.
+func (b *builder) branch(ctx context.Context, in *node, reader *pb.Stage) error {
+	text := in.text
+	switch {
+	case in == b.graph.source:
+		b.scanInput()
+		b.members = nil // the stage finds its own
+		return nil
+	case in.table != nil:
+		if err := b.openSQL(ctx); err != nil {
+			return err
+		}
+		if b.scanTable(in.table); b.flow.isText() {
+			text = b.flow.format
+		}
+	default:
+		read := &pb.Read{Stages: slices.Clone(b.stored[strings.ToLower(in.storedName())].stages), Mode: pb.ReadMode_READ_MODE_FORWARD}
+		b.begin(b.partitioned(read), records(in.columns))
+		if in.lone && (in.bytes < b.large() || b.deps.FleetSlots == 0 && b.large() > 0) { // no exchange would help
+			b.collect("")
+		}
+		b.united = in.united
+	}
+	if reader.GetSql() != "" {
+		return nil
+	}
+	if err := b.copyAll(reader.GetRepeat() != nil); err != nil {
+		return err
+	}
+	if text == pb.Format_FORMAT_LINES || text != 0 && (reader == nil || reader.GetCommand() != "") {
+		b.encode(flow{format: text, columns: b.flow.columns}, true)
+	}
+	return nil
+}
+
+// copyAll adds a query that passes on all records: for other queries if carry is set, and otherwise
+// for programs, functions and the sink.
+func (b *builder) copyAll(carry bool) (err error) {
+	step := &pb.SqlStep{Columns: b.flow.columns}
+	step.Query, step.Result = derive.Show(sql.Table, step.Columns)
+	seen := step.Result
+	if carry {
+		if step.Query, seen, step.Result, err = derive.Carry(sql.Table, step.Columns); err != nil {
+			return processor.Fatal("stage %s: its input can't be kept: %v", b.name, err)
+		}
+	}
+	b.addSQL(step, records(seen))
+	return nil
+}
+
+// keep ends the current branch, and makes the flow the stored table of a node.
+func (b *builder) keep(ctx context.Context, n *node) error {
+	if b.name = n.name; b.flow.isText() {
+		n.text = b.flow.format
+	}
+	if err := b.queryable(ctx); err != nil {
+		return reword(err, func(message string) string { return "stage " + n.name + ": " + message })
+	}
+	if len(b.flow.columns) == 0 {
+		return processor.Fatal("stage %s is kept as a table for later stages, so its columns must be known: "+
+			"declare them (columns: id BIGINT, name VARCHAR), or list the values of a PIVOT", n.name)
+	}
+	err := b.table(ctx, nil)
+	if err == nil && len(b.current.GetSteps()) == 0 {
+		err = b.copyAll(true)
+	}
+	if err != nil {
+		return err
+	}
+	for _, c := range b.flow.columns {
+		n.columns = append(n.columns, &pb.Column{Name: c.GetName(), Type: c.GetType()})
+	}
+	n.lone, n.united = b.lone, b.united
+	b.end()
+	return b.store(ctx, n.storedName(), n.columns, stored{[]uint32{uint32(len(b.stages))}, n.bytes})
+}

@@ -1,0 +1,184 @@
+package planner
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// typeColumns finds the source's columns and their types, once. Text needs no DuckDB for that.
+func (p *planner) typeColumns(ctx context.Context) (err error) {
+	if p.columns != nil {
+		return nil
+	}
+	switch p.sniffed.Format {
+	case pb.Format_FORMAT_CSV:
+		err = p.textFault
+	case pb.Format_FORMAT_JSON:
+		err = p.readJSON(ctx)
+	case pb.Format_FORMAT_LINES:
+		p.plan.Columns = format.LineColumns()[:1]
+	default:
+		err = p.uniteShapes(ctx)
+	}
+	if err == nil {
+		err = p.retype(ctx)
+	}
+	switch {
+	case err != nil:
+		return err
+	case len(p.plan.Columns) == 0:
+		return processor.Fatal("the input has no columns to query: no file holds a record")
+	}
+	err = p.refineGuesses(ctx)
+	p.addFolders()
+	return err
+}
+
+// uniteShapes finds DuckDB's types for the columns of Parquet or Arrow files.
+func (p *planner) uniteShapes(ctx context.Context) error {
+	err := p.openSQL(ctx)
+	if err != nil {
+		return err
+	}
+	var tables [][]*pb.Column
+	for _, shape := range p.sniffed.Shapes {
+		tables = append(tables, shape.Columns)
+	}
+	if p.sniffed.Format == pb.Format_FORMAT_PARQUET {
+		p.plan.Columns, err = p.describeParquet(ctx)
+	} else if p.sniffed.Mixed {
+		p.plan.Columns, err = p.queries.Unite(ctx, tables)
+	}
+	// DuckDB would round the integers and decimals of other files to FLOAT.
+	for _, c := range slices.Concat(tables...) {
+		united, own := format.Find(p.plan.GetColumns(), c.GetName()), c.GetType()
+		if united.GetType() == "FLOAT" && own != "FLOAT" && own != sql.NoType {
+			united.Type = "DOUBLE"
+		}
+		if united.GetType() == "DOUBLE" && (strings.HasSuffix(own, "BIGINT") || strings.HasPrefix(own, "DECIMAL")) {
+			united.Rounds = true
+		}
+	}
+	return err
+}
+
+// describeParquet lets DuckDB read one file of each shape, unless its answer is known.
+func (p *planner) describeParquet(ctx context.Context) ([]*pb.Column, error) {
+	var paths []string
+	for _, shape := range p.sniffed.Shapes {
+		path, err := p.source.Path(shape.Path)
+		if err == nil && len(p.source.Uploads.Inputs()) == 0 {
+			path, err = p.pins.add(p.source.Roots, path)
+		}
+		if err != nil {
+			return nil, err
+		}
+		paths = append(paths, path)
+	}
+	if shapes := p.sniffed.Shapes; len(shapes) == 1 && shapes[0].Plain {
+		return shapes[0].Columns, nil
+	}
+	columns, err := p.queries.DescribeParquet(ctx, paths, p.sniffed.Mixed)
+	for _, c := range columns { // in files that differ, a column without its own name would be NULL
+		if p.sniffed.Mixed && format.Find(p.sniffed.Columns, c.GetName()) == nil {
+			return nil, processor.Fatal("%s: its column %q needs a unique name, because the files differ", p.sniffed.Shapes[0].Path, c.GetName())
+		}
+	}
+	return columns, err
+}
+
+// readJSON finds the columns of JSON files.
+func (p *planner) readJSON(ctx context.Context) error {
+	starts, err := p.starts(ctx)
+	if err != nil {
+		return err
+	}
+	samples := make([][]byte, len(starts))
+	for i, s := range starts {
+		samples[i] = s.Text
+	}
+	columns, err := reader.DetectJSON(p.plan.GetDocuments(), samples...)
+	if err != nil && api.MaxBadOf(p.spec).None() {
+		return processor.Fatal("%s begins with no valid record: %v (--format lines reads it as text)", p.nameOf(starts[0].fragment), err)
+	}
+	p.plan.Columns = guessedColumns(columns)
+	for _, c := range p.plan.GetColumns() { // Only streams need Empty: see checksMembers for other jobs.
+		c.Empty = c.GetEmpty() && p.spec.GetFollow() != nil
+	}
+	return nil
+}
+
+// guessedColumns converts the columns that the reader has detected.
+func guessedColumns(columns []reader.Column) []*pb.Column {
+	list := make([]*pb.Column, len(columns))
+	for i, c := range columns {
+		list[i] = &pb.Column{Name: c.Name, Type: c.Type, Guessed: true, Empty: c.Empty, Whole: c.Source == reader.Record}
+		if c.Source == reader.Field && c.Key != c.Name {
+			list[i].Member = &c.Key
+		}
+		if c.TimeFormat != "" {
+			list[i].TimeFormat = &c.TimeFormat
+		}
+	}
+	return list
+}
+
+// retype replaces detected types with the job's declared types. A column without one takes its
+// type from the job that this job replaces.
+func (p *planner) retype(ctx context.Context) error {
+	if p.before.GetFormat() == p.plan.GetFormat() {
+		for _, c := range p.plan.Columns {
+			i := slices.IndexFunc(p.before.GetColumns(), func(had *pb.Column) bool { return had.GetName() == c.GetName() })
+			if i >= 0 && c.GetType() != "" {
+				had := p.before.GetColumns()[i]
+				c.Type, c.TimeFormat = had.GetType(), had.TimeFormat
+			}
+		}
+	}
+	declared, err := p.declaring(ctx, "source.types", p.spec.GetSource().GetTypes())
+	if f := p.plan.GetFormat(); len(declared) > 0 && f != pb.Format_FORMAT_CSV && f != pb.Format_FORMAT_JSON {
+		return processor.Fatal("source.types is for CSV and JSON, and the input is %s", api.ShortName(f))
+	}
+	for _, c := range declared {
+		i := slices.IndexFunc(p.plan.Columns, func(known *pb.Column) bool { return strings.EqualFold(known.GetName(), c.GetName()) })
+		folder := func(f *pb.Fragment) bool {
+			return strings.Contains(strings.ToLower("/"+f.GetPath()), strings.ToLower("/"+c.GetName()+"="))
+		}
+		switch {
+		case p.inFolders() && slices.ContainsFunc(p.plan.GetFragments(), folder):
+			return processor.Fatal("source.types: the column %s comes from folder names, and its type is inferred: CAST it in the query", c.GetName())
+		case i >= 0:
+			p.declare(p.plan.Columns[i], c.GetType())
+		case p.defaults.GetTypes() == p.spec.GetSource().GetTypes(): // the column may be another table's
+		case p.plan.GetFormat() == pb.Format_FORMAT_JSON: // records may have it later
+			p.plan.Columns = append(p.plan.Columns, c)
+		default:
+			return processor.Fatal("source.types: there is no column %s", c.GetName())
+		}
+	}
+	return err
+}
+
+// declare gives a detected column the job's type. Times keep the format that the sample showed, or
+// else have the job's.
+func (p *planner) declare(c *pb.Column, typ string) {
+	isTime := func(typ string) bool { return typ == "DATE" || strings.HasPrefix(typ, "TIMESTAMP") }
+	switch csv := p.spec.GetSource().GetCsv(); {
+	case isTime(c.GetType()) && isTime(typ):
+	case typ == "DATE" && csv.GetDateFormat() != "":
+		c.TimeFormat = csv.DateFormat
+	case typ != "DATE" && isTime(typ) && csv.GetTimestampFormat() != "":
+		c.TimeFormat = csv.TimestampFormat
+	default:
+		c.TimeFormat = nil
+	}
+	c.Type, c.Guessed = typ, false
+}

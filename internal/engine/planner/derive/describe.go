@@ -1,0 +1,170 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// describe returns the columns of a query's answer, if input and batch have the columns over.
+func (d *deriver) describe(ctx context.Context, root node, over []*pb.Column) ([]*pb.Column, error) {
+	query, err := d.overNoRows(ctx, root, over)
+	if err != nil {
+		return nil, err
+	}
+	columns, err := d.q.Describe(ctx, "("+query+")")
+	if err != nil {
+		return nil, refusal(err)
+	}
+	return columns, nil
+}
+
+// checkTyped returns an unsplittable if a subquery has a column of bare NULLs. The outer query may give it
+// any type, but DuckDB would store it as an INTEGER.
+func (d *deriver) checkTyped(ctx context.Context, subquery node, columns []*pb.Column) error {
+	if !slices.ContainsFunc(columns, func(c *pb.Column) bool { return strings.Contains(c.GetType(), "INTEGER") }) {
+		return nil
+	}
+	query, err := d.overNoRows(ctx, subquery, d.columns)
+	if err != nil {
+		return err
+	}
+	types, err := d.q.Rows(ctx, "SELECT typeof(COLUMNS(*)) FROM (SELECT 1) LEFT JOIN (FROM ("+query+") LIMIT 0) ON false")
+	if err != nil || strings.Contains(strings.Join(types[0], ""), `"NULL"`) {
+		return cmp.Or(ctx.Err(), error(unsplittable("a subquery has a NULL without a type: write NULL::VARCHAR, for example")))
+	}
+	return nil
+}
+
+// overNoRows returns a query's text with empty tables in place of its data.
+func (d *deriver) overNoRows(ctx context.Context, root node, over []*pb.Column) (string, error) {
+	return printOver(ctx, d.q, root, func(_ int, table node) string {
+		if r := d.relations[tableName(table)]; r != nil {
+			return "(" + emptyTable(r.Columns) + ")"
+		} else if isData(table) {
+			return "(" + emptyTable(over) + ")"
+		}
+		return ""
+	})
+}
+
+// printOver returns a query's text with other SQL in place of its tables, which keep their aliases. StandIn
+// gets a copy of each table with its index in tablesBelow, and returns "" to keep it. The SQL is pasted into
+// the text, because it is often larger than the query, and trees are slow to parse and print.
+func printOver(ctx context.Context, q Querier, root node, standIn func(i int, table node) string) (string, error) {
+	root = copyOf(root)
+	var pairs []string
+	for i, table := range tablesBelow(root) {
+		if sql := standIn(i, table); sql != "" {
+			marker := "t" + fold(rand.Text()) // no string in the query can contain it
+			table["alias"], table["table_name"] = alias(table), marker
+			pairs = append(pairs, marker, sql)
+		}
+	}
+	printed, err := printOne(ctx, q, root)
+	return strings.NewReplacer(pairs...).Replace(printed), err
+}
+
+// describeText is describe for a query's text.
+func (d *deriver) describeText(ctx context.Context, query string, over []*pb.Column) ([]*pb.Column, error) {
+	root, err := parseOne(ctx, d.q, query)
+	if err != nil {
+		return nil, err
+	}
+	return d.describe(ctx, root, over)
+}
+
+func emptyTable(columns []*pb.Column) string { return duckdb.SelectNulls(columns) + " WHERE false" }
+
+// isData reports whether n is the table input or batch.
+func isData(n node) bool {
+	return isTable(n) && (tableName(n) == wholeInput || tableName(n) == microBatch)
+}
+
+// alias returns the name by which a query refers to a table.
+func alias(n node) string { return cmp.Or(text(n, "alias"), text(n, "table_name")) }
+
+// overBatch makes a query read batch in place of input, and returns it.
+func overBatch(root node) node {
+	for n := range objects(root) {
+		if isData(n) {
+			n["alias"], n["table_name"] = alias(n), microBatch
+		}
+	}
+	return root
+}
+
+// refusal turns DuckDB's error about a query into a *Refusal, unless the context has ended.
+func refusal(err error) error {
+	if errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) {
+		return err
+	}
+	message, _, _ := strings.Cut(err.Error(), "\n\nLINE ")
+	return refuse("%s", strings.TrimSpace(message))
+}
+
+// bind returns the columns of a query as it is written, or DuckDB's own error. Here `*` wrongly
+// includes the virtual columns.
+func (d *deriver) bind(ctx context.Context, query string) ([]*pb.Column, error) {
+	before := fmt.Sprintf("WITH input AS (%s), batch AS (%[1]s) SELECT * FROM (\n", emptyTable(d.columns))
+	columns, err := d.q.Describe(ctx, before+strings.TrimRight(query, "; \t\r\n")+"\n)")
+	if err != nil && ctx.Err() == nil {
+		return nil, refuse("%s", moved(err.Error(), strings.Count(before, "\n")))
+	}
+	return columns, err
+}
+
+// moved corrects the line number in DuckDB's message about a query that had some lines above it.
+func moved(message string, lines int) string {
+	before, after, found := strings.Cut(message, "\nLINE ")
+	line, rest, _ := strings.Cut(after, ":")
+	n, err := strconv.Atoi(line)
+	if !found || err != nil {
+		return message
+	}
+	now := strconv.Itoa(n - lines)
+	quoted, caret, _ := strings.Cut(rest, "\n")
+	return before + "\nLINE " + now + ":" + quoted + "\n" + strings.TrimPrefix(caret, strings.Repeat(" ", len(line)-len(now)))
+}
+
+// nameAsWritten gives columns the names that the query's text gives them. The tree prints lambdas and
+// subqueries differently. It reports whether a name has changed.
+func (d *deriver) nameAsWritten(columns, written []*pb.Column) (renamed bool) {
+	written = d.unstarred(columns, written)
+	if len(columns) != len(written) {
+		return false // the tree's names will do
+	}
+	seen, names := map[string]bool{}, map[string]string{}
+	for i, c := range columns {
+		name := c.GetName()
+		if !seen[fold(name)] && !d.isVirtual(name) {
+			names[name] = written[i].GetName() // DuckDB numbers repeated names
+		}
+		seen[fold(name)] = true
+		if now, ok := names[name]; ok {
+			c.Name, renamed = now, renamed || now != name
+		}
+	}
+	return renamed
+}
+
+// unstarred removes the virtual columns that `*` has added to written.
+func (d *deriver) unstarred(columns, written []*pb.Column) []*pb.Column {
+	var out []*pb.Column
+	for _, c := range written {
+		next := len(out)
+		added := next == len(columns) || !d.isVirtual(columns[next].GetName())
+		if !added || !d.isVirtual(strings.TrimRight(c.GetName(), "_0123456789")) {
+			out = append(out, c)
+		}
+	}
+	return out
+}

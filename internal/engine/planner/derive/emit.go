@@ -1,0 +1,131 @@
+package derive
+
+import (
+	"context"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// division is the part of a table that each batch reads.
+type division struct {
+	Read
+	// key has the columns of a hash key, each in the type in which it is hashed.
+	key []*pb.Column
+	// needed means that the answer has only key values that this table has.
+	needed bool
+	// alone means that the choice divides no other table.
+	alone bool
+}
+
+// standFor returns the name of a new table that stands for a division.
+func (s *spreader) standFor(d division) string {
+	name := s.newName()
+	s.divided[name], s.relations[name] = d, d.Relation
+	return name
+}
+
+// mark renames the tables that a choice divides, so that emit finds them in the rewritten query.
+func (s *spreader) mark(query node, w way) {
+	c, tables := w.choice, tablesBelow(query)
+	relations := make([]*Relation, len(tables))
+	for i, t := range tables {
+		relations[i] = s.relations[tableName(t)]
+	}
+	for i, t := range tables {
+		key, divided := c.Tables[i]
+		if !divided {
+			continue
+		}
+		d := division{Read: Read{Relation: relations[i], Mode: forward}, needed: slices.Contains(w.needed, i), alone: len(c.Tables) == 1}
+		for k, index := range key {
+			typ := relations[c.Types[k].Table].Columns[c.Types[k].Index].GetType()
+			d.Mode, d.key = hashed, append(d.key, &pb.Column{Name: d.Columns[index].GetName(), Type: typ})
+		}
+		if d.Key = strings.Join(format.NamesOf(d.key), ", "); d.partial {
+			d.Key = "the group key"
+		}
+		t["alias"], t["table_name"] = alias(t), s.standFor(d)
+	}
+}
+
+// oneBatch returns a stage that answers a query in one batch.
+func (s *spreader) oneBatch(ctx context.Context, query node, reason string) (*Stage, error) {
+	var input *Relation
+	for _, t := range tablesBelow(query) { // only the stage's input need not be readable as a table
+		if r := s.relations[tableName(t)]; input == nil || input.Whole && !r.Whole || input.Whole == r.Whole && r.Bytes > input.Bytes {
+			input = r
+		}
+	}
+	if input == nil {
+		return nil, unsplittable("a subquery without a table must run only once")
+	}
+	name := s.standFor(division{Read: Read{Relation: input, Mode: all}})
+	for _, t := range tablesBelow(query) {
+		if s.relations[tableName(t)] == input {
+			t["alias"], t["table_name"] = alias(t), name
+		}
+	}
+	return s.emit(ctx, query, "one batch: "+reason)
+}
+
+// emit returns the stage for a query whose divided tables are marked. It first adds the stages that
+// exchange them.
+func (s *spreader) emit(ctx context.Context, query node, reason string) (stage *Stage, err error) {
+	stage = &Stage{Reason: reason}
+	if stage.Result, err = s.describe(ctx, query, nil); err != nil {
+		return nil, err
+	}
+	if err := s.exchange(ctx, query); err != nil {
+		return nil, err
+	}
+	tables, input := tablesBelow(query), ""
+	for _, t := range tables {
+		if d, ok := s.divided[tableName(t)]; ok && (input == "" || d.Bytes > stage.Input.Bytes) {
+			input, stage.Input = tableName(t), d.Read
+		}
+	}
+	for _, t := range tables {
+		read := Read{Relation: s.relations[tableName(t)], Mode: all}
+		if d, ok := s.divided[tableName(t)]; ok {
+			read = d.Read
+		}
+		name := microBatch
+		if tableName(t) != input {
+			if name = read.Name; !slices.Contains(stage.Tables, read) {
+				stage.Tables = append(stage.Tables, read)
+			}
+			if read.Mode == all {
+				stage.RepeatedBytes += read.Bytes
+			}
+		}
+		t["alias"], t["table_name"] = alias(t), name
+	}
+	stage.One = stage.Input.Mode == all // a batch that gets all of the input is the only one
+	if !stage.One {
+		stage.Reason = divisionReason(stage, reason)
+	}
+	stage.Query, err = printOne(ctx, s.q, query)
+	return stage, err
+}
+
+// divisionReason explains why a stage of several batches is right. More is a further sentence, or empty.
+func divisionReason(stage *Stage, more string) string {
+	var sentences []string
+	switch joins := slices.ContainsFunc(stage.Tables, func(r Read) bool { return r.Mode == hashed }); {
+	case joins:
+		sentences = append(sentences, "rows that can match have the same key, and so are in one batch")
+	case stage.Input.Mode == hashed:
+		sentences = append(sentences, "all rows of a group have the same key, and so are in one batch")
+	case len(stage.Tables) > 0:
+		sentences = append(sentences, "one table is split, and each batch has all rows of the others")
+	case more == "":
+		sentences = append(sentences, "rows are filtered and projected")
+	}
+	if more != "" {
+		sentences = append(sentences, more)
+	}
+	return strings.Join(sentences, "; ")
+}

@@ -1,0 +1,193 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// extract is the rows and columns that a query needs of one table.
+type extract struct {
+	division   // its Relation is nil if the table is read whole
+	ref        node
+	table      *Relation
+	number     int // in the order of tablesBelow
+	conditions []node
+	used       []int
+}
+
+func (e *extract) bytes() int64 { return e.table.sizeOf(e.used) }
+
+// exchange adds a stage for each table of a query that is divided by a key, or that can't be read
+// whole. The query then reads that stage's output, which has only the rows and columns that it needs.
+//
+// The smallest table goes first. If it is filtered, and the answer needs its rows, the larger tables keep
+// only the rows with its keys (a semi-join reduction).
+func (s *spreader) exchange(ctx context.Context, query node) error {
+	extracts, err := s.extracts(ctx, query)
+	if err != nil {
+		return err
+	}
+	var keys string // a query for the hashes of the keys that can be in the answer
+	var keyBytes int64
+	for _, e := range extracts {
+		filtered := len(e.conditions) > 0
+		if keys != "" && e.Mode == hashed && e.bytes() > 2*keyBytes {
+			reduction, err := expression(ctx, s.q, fmt.Sprintf("%s IN (%s)", e.table.hash(e.key), keys))
+			if err != nil {
+				return err
+			}
+			e.conditions = append(e.conditions, reduction)
+		}
+		stored, err := s.copyTable(ctx, e.table, e.used, alias(e.ref), e.conditions)
+		if err != nil {
+			return err
+		}
+		name := stored.Name
+		if e.Mode == hashed {
+			s.hashBy(stored, e.key, e.alone)
+			name = s.standFor(division{Read: Read{stored, hashed, e.Key}})
+		}
+		if keys == "" && e.Mode == hashed && e.needed && filtered && e.bytes() <= s.fleet.MemoryBytes && !s.fleet.Once {
+			keys, keyBytes = "SELECT "+stored.hash(e.key)+" FROM "+quote(stored.Name), e.bytes()
+		}
+		if err := s.readCopy(ctx, e.ref, e.table, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// extracts returns the tables of a query that need a stage of their own, the smallest first. It moves their
+// conditions out of the query. Partials need no such stage, and get their key here.
+func (s *spreader) extracts(ctx context.Context, query node) (extracts []*extract, err error) {
+	for i, at := range find(query, isTable) {
+		d, divided := s.divided[tableName(at.node)]
+		switch table := s.relations[tableName(at.node)]; {
+		case d.Mode == hashed && d.partial:
+			s.hashBy(table, d.key, false)
+		case d.Mode == hashed || !divided && !table.Whole:
+			extracts = append(extracts, &extract{division: d, ref: at.node, table: table, number: i, conditions: s.takeFilters(at)})
+		}
+	}
+	if len(extracts) == 0 {
+		return nil, nil
+	}
+	plan, err := s.bind(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	for _, e := range extracts {
+		e.used = plan.Used(e.number)
+		for _, c := range e.key {
+			if at := slices.Index(format.NamesOf(e.table.Columns), c.GetName()); !slices.Contains(e.used, at) {
+				e.used = append(e.used, at)
+			}
+		}
+	}
+	slices.SortStableFunc(extracts, func(a, b *extract) int { return cmp.Compare(a.bytes(), b.bytes()) })
+	return extracts, nil
+}
+
+// copyTable adds a stage that stores some columns of a table's rows that meet all conditions.
+func (s *spreader) copyTable(ctx context.Context, table *Relation, used []int, alias string, conditions []node) (*Relation, error) {
+	if len(used) == 0 {
+		used = []int{0} // rows need a column
+	}
+	var items []any
+	for _, i := range used {
+		items = append(items, column(table.Columns[i].GetName()))
+	}
+	query := selectNode(items, tableRef(s.standFor(division{Read: Read{Relation: table, Mode: forward}}), alias))
+	if len(conditions) > 0 {
+		query["where_clause"] = conjunction(conditions)
+	}
+	stage, err := s.emit(ctx, query, "")
+	if err != nil {
+		return nil, err
+	}
+	stored, err := s.carry(stage.Result, stage)
+	if err == nil {
+		stored.Bytes = table.sizeOf(used)
+	}
+	return stored, err
+}
+
+// readCopy makes a query read a table's copy. The columns that the copy lacks are NULL.
+func (s *spreader) readCopy(ctx context.Context, ref node, table *Relation, name string) error {
+	items := make([]string, len(table.Columns))
+	for i, c := range table.Columns {
+		if items[i] = quote(c.GetName()); !hasColumn(s.relations[name].Columns, c.GetName()) {
+			items[i] = fmt.Sprintf("CAST(NULL AS %s) AS %s", c.GetType(), items[i])
+		}
+	}
+	padded, err := parseOne(ctx, s.q, fmt.Sprintf("SELECT %s FROM %s", strings.Join(items, ", "), quote(name)))
+	if err == nil {
+		replaceTable(ref, padded)
+	}
+	return err
+}
+
+// hash returns an expression for the hash of a key, which is never NULL. A value that can't be cast
+// matches no other, so any hash will do.
+func (r *Relation) hash(key []*pb.Column) string {
+	values := make([]string, len(key))
+	for i, c := range key {
+		values[i] = fmt.Sprintf("TRY_CAST(%s AS %s)", r.restored(c.GetName()), c.GetType())
+	}
+	return "hash(" + strings.Join(values, ", ") + ")"
+}
+
+// hashBy makes a table's stage write the number of each row's partition. The key is hashed twice,
+// because DuckDB's hash tables use the low bits of the first hash. A stable sort keeps the source order,
+// which functions such as list and first see.
+func (s *spreader) hashBy(r *Relation, key []*pb.Column, stable bool) {
+	r.keyBy(fmt.Sprintf("CAST(hash(%s) %% %d AS UINTEGER)", r.hash(key), s.fleet.Partitions), "UINTEGER")
+	if stable {
+		r.Stages[0].Query += ", row_number() OVER ()"
+	}
+}
+
+// sortBy makes a table's stage write each row's sort key. Terms are as in ORDER BY, over plain columns.
+func (s *spreader) sortBy(r *Relation, terms []string) {
+	var arguments []string
+	for _, term := range terms {
+		name, _, _ := strings.Cut(term, " ")
+		order, nulls := "ASC", "NULLS LAST"
+		if strings.Contains(term, " DESC") {
+			order = "DESC"
+		}
+		if strings.HasSuffix(term, "NULLS FIRST") {
+			nulls = "NULLS FIRST"
+		}
+		arguments = append(arguments, r.restored(strings.Trim(name, `"`)), quoteText(order+" "+nulls))
+	}
+	r.keyBy(SortKey(arguments...), "BLOB")
+}
+
+// SortKey returns an expression for a BLOB that sorts like some values. The arguments are pairs of a
+// value and a quoted order, such as 'ASC NULLS LAST'. The empty string at the end keeps DuckDB from
+// returning a short key as an integer.
+func SortKey(arguments ...string) string {
+	return "create_sort_key(" + strings.Join(arguments, ", ") + ", '', 'ASC NULLS LAST')"
+}
+
+// restored returns an expression for a column of a stage's output, in its own type.
+func (r *Relation) restored(name string) string {
+	return fmt.Sprintf("CAST(%s AS %s)", quote(name), format.Find(r.Columns, name).GetType())
+}
+
+// keyBy appends a key to the rows of a table's only stage, and sorts them by it.
+func (r *Relation) keyBy(key, typ string) {
+	const name = "__key"
+	stage := r.Stages[0]
+	*stage = r.unkeyed
+	stage.Result = append(slices.Clip(stage.Result), &pb.Column{Name: name, Type: typ})
+	stage.Query = fmt.Sprintf("SELECT *, %s AS %s FROM (%s) ORDER BY %d", key, name, stage.Query, len(stage.Result))
+	stage.Keyed = true
+}

@@ -1,0 +1,108 @@
+//go:build cgo
+
+package derive
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// TestOtherQueries answers what DuckDB calls a SELECT and gives no tree of, or no
+// text that means the same.
+func TestOtherQueries(t *testing.T) {
+	w := openWorld(t)
+	for _, query := range []string{
+		"PIVOT input ON k USING sum(a) GROUP BY g ORDER BY g",
+		"PIVOT input ON k, g % 2 IN (0, 1) USING count(*) AS n, max(b) GROUP BY bo ORDER BY bo",
+		"FROM (PIVOT input ON g USING count(*) GROUP BY k) ORDER BY ALL",
+		"WITH p AS (PIVOT input ON g USING count(*) GROUP BY k) SELECT * FROM p ORDER BY ALL",
+		"FROM (PIVOT (SELECT g, k, current_date = today() AS now FROM input) ON g) ORDER BY ALL",
+		"SELECT * FROM (SELECT k, a FROM input) PIVOT (sum(a) FOR k IN ('a', 'b'))",
+		"UNPIVOT (SELECT id, a, g FROM input) ON a, g ORDER BY ALL",
+		"FROM (SUMMARIZE SELECT id, a FROM input)",
+		"FROM (DESCRIBE input)",
+		"TABLE input",
+		"FROM input SELECT en::ENUM('lo', 'hi', 'it''s')[] WHERE false",
+		"SELECT 1e400 AS x, -1e400 AS y, '\"value\":Infinity' AS s FROM input WHERE a < 1e400",
+		"SELECT 1e3, a * 1e3 AS x, 1e3 AS y FROM input",
+		"SELECT ['lo']::ENUM('lo', 'hi')[] AS e, id FROM input ORDER BY id",
+	} {
+		w.fill(11, 40)
+		if err := w.db.Exec(t.Context(), "CREATE OR REPLACE TABLE want AS "+query); err != nil {
+			t.Errorf("%s: DuckDB: %v", query, err)
+			continue
+		}
+		want, err := w.ask(t.Context(), "FROM want")
+		if err != nil {
+			t.Fatal(err)
+		}
+		d, err := Derive(t.Context(), w.db, query, w.table())
+		if err != nil {
+			t.Errorf("%s: %v", query, err)
+			continue
+		}
+		w.verify(d)
+		if unknown := d.ResultColumns == nil; unknown != (len(d.Before) > 0 && strings.Contains(query, "PIVOT")) {
+			t.Errorf("%s: columns %v", query, d.ResultColumns)
+		}
+		if err := w.batch("FROM input"); err != nil {
+			t.Fatal(err)
+		}
+		err = w.db.Exec(t.Context(), strings.Join(append(d.Before, "CREATE OR REPLACE TABLE got AS "+d.Whole), ";"))
+		if err != nil {
+			t.Errorf("%s: %v\nin %s", query, err, d.Whole)
+			continue
+		}
+		got, err := w.ask(t.Context(), "FROM got")
+		if err != nil {
+			t.Fatal(err)
+		}
+		if diff := differ(want, got, strings.Contains(query, "ORDER BY")); diff != "" {
+			t.Errorf("%s: %s\nin %s", query, diff, d.Whole)
+		}
+		w.exec("DROP VIEW IF EXISTS temp.input; DROP TABLE want; DROP TABLE got")
+	}
+}
+
+// illiterate is a DuckDB that can't write a query anew.
+type illiterate struct{ *duckdb.DB }
+
+func (q illiterate) Rows(ctx context.Context, query string, args ...string) ([][]string, error) {
+	if strings.Contains(query, "json_deserialize_sql") {
+		return nil, errors.New("no text for this tree")
+	}
+	return q.DB.Rows(ctx, query, args...)
+}
+
+// TestAsItStands runs what can't be written anew as it is, in one batch.
+func TestAsItStands(t *testing.T) {
+	w := openWorld(t)
+	w.fill(3, 10)
+	d, err := Derive(t.Context(), illiterate{w.db}, "SELECT input.id, h FROM input WHERE a > 0;", Table{Columns: w.columns})
+	if err != nil {
+		t.Fatal(err)
+	}
+	w.verify(d)
+	if d.Kind != One || len(d.ResultColumns) != 2 {
+		t.Errorf("%v of %v", d.Kind, d.ResultColumns)
+	}
+	want, err := w.ask(t.Context(), "SELECT id, h FROM input WHERE a > 0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := w.batch("SELECT " + castList(w.columns, d.BatchColumns) + " FROM input"); err != nil {
+		t.Fatal(err)
+	}
+	w.exec(strings.Join(append(d.Before, "CREATE TABLE got AS "+d.Whole), ";"))
+	got, err := w.ask(t.Context(), "FROM got")
+	if err != nil {
+		t.Fatal(err)
+	}
+	if diff := differ(want, got, false); diff != "" {
+		t.Error(diff)
+	}
+}

@@ -1,0 +1,362 @@
+//go:build cgo
+
+package derive
+
+import (
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+var spreadSeeds = flag.Int("spread-seeds", 8, "how many random joins TestSpreadRandomJoins tries")
+
+// fleet runs the stages of spread queries in one DuckDB, batch after batch.
+type fleet struct {
+	*world
+	tables []*Relation // the first is the input
+}
+
+// openFleet makes the tables input, b and c, and the empty table e. Their keys have different types,
+// NULLs, repeated values, one frequent value, and values that the other tables lack.
+func openFleet(t *testing.T) *fleet {
+	f := &fleet{world: openWorld(t)}
+	f.exec(`CREATE TABLE input AS SELECT i::INTEGER AS id, nullif(hash(i) % 13, 0)::INTEGER - 4 AS k, nullif(i % 4, 3)::INTEGER AS g,
+			'v' || (hash(i, 1) % 9) AS s, nullif(hash(i, 2) % 50, 7)::INTEGER AS v FROM range(60) t(i);
+		CREATE TABLE b AS SELECT i AS id, if(i % 3 = 0, 2, nullif(hash(i, 3) % 11, 1)::BIGINT - 2) AS k, nullif(i % 3, 2) AS g,
+			'v' || (hash(i, 4) % 12) AS s, (hash(i, 5) % 50)::INTEGER AS w FROM range(40) t(i);
+		CREATE TABLE c AS SELECT i AS id, ((hash(i, 6) % 24)::INTEGER / 2 - 3)::DECIMAL(9, 1) AS k, (i % 5)::DOUBLE AS g,
+			to_days((i % 2 * 30)::INTEGER) + to_months((1 - i % 2)::INTEGER) AS iv, i::HUGEINT % 6 AS h FROM range(25) t(i);
+		CREATE TABLE e AS FROM b LIMIT 0`)
+	f.use(map[string]int64{"input": 60000, "b": 9000, "c": 2500, "e": 1000}, "input", "b", "c", "e")
+	return f
+}
+
+// use makes tables of the database the job's tables.
+func (f *fleet) use(bytes map[string]int64, names ...string) {
+	f.tables = nil
+	for _, name := range names {
+		r := &Relation{Name: name, Columns: f.types(name), Bytes: bytes[name], Whole: name != "input", Columnar: true}
+		f.tables = append(f.tables, r)
+	}
+}
+
+func (f *fleet) derive(query string) *Derivation {
+	f.t.Helper()
+	table := Table{Columns: f.tables[0].Columns}
+	for _, r := range f.tables[1:] {
+		table.Others = append(table.Others, r.Name)
+	}
+	d, err := Derive(f.t.Context(), f.db, query, table)
+	if err != nil {
+		f.t.Fatalf("%s: %v", query, err)
+	}
+	return d
+}
+
+func (f *fleet) spread(d *Derivation, on Fleet) ([]*Stage, string) {
+	f.t.Helper()
+	on.Slots, on.MemoryBytes, on.Prefix = 32, 1<<30, "__t"
+	stages, reason, err := d.Spread(f.t.Context(), f.db, f.tables, on)
+	if err != nil {
+		f.t.Fatalf("%s: %v", d.Whole, err)
+	}
+	return stages, reason
+}
+
+// everyWay runs a query with each valid choice of each of its SELECTs in turn, and compares the answers
+// with DuckDB's. It returns the number of plans.
+func (f *fleet) everyWay(query string, partitions ...uint32) (plans int) {
+	f.t.Helper()
+	want, err := f.ask(f.t.Context(), query)
+	if err != nil {
+		f.t.Fatalf("%s: %v", query, err)
+	}
+	d := f.derive(query)
+	for force := new(Force); plans == 0 || force.Next(); plans++ {
+		n := partitions[plans%len(partitions)]
+		stages, _ := f.spread(d, Fleet{Partitions: n, Once: len(query)%4 == 0, Force: force})
+		if len(stages) == 0 {
+			break
+		}
+		if diff := differ(want, f.run(stages, int(n)), endsSorted(query)); diff != "" {
+			f.t.Errorf("%s\nwith %d partitions: %s\n%s", query, n, diff, showStages(stages))
+			break
+		}
+	}
+	return plans
+}
+
+func endsSorted(query string) bool {
+	at := strings.LastIndex(query, "ORDER BY")
+	return at >= 0 && strings.Count(query[at:], ")") == strings.Count(query[at:], "(")
+}
+
+func showStages(stages []*Stage) (text string) {
+	for _, s := range stages {
+		text += fmt.Sprintf("%s: %s\n", shape([]*Stage{s}), s.Query)
+	}
+	return text
+}
+
+// run runs stages in n batches each, and returns the last one's answer.
+func (f *fleet) run(stages []*Stage, n int) *answer {
+	f.t.Helper()
+	output := func(s *Stage) string { return fmt.Sprint("output", slices.Index(stages, s)) }
+	for _, s := range stages {
+		step := &pb.SqlStep{Query: s.Query}
+		for p := range n {
+			if s.One && p > 0 {
+				break
+			}
+			with := "batch AS (" + f.part(s.Input, p, n, output) + ")"
+			for _, r := range s.Tables {
+				with += ", " + quote(r.Name) + " AS (" + f.part(r, p, n, output) + ")"
+				step.Tables = append(step.Tables, &pb.Table{Name: r.Name})
+			}
+			statement := "INSERT INTO " + output(s)
+			if p == 0 {
+				statement = "CREATE OR REPLACE TABLE " + output(s) + " AS"
+			}
+			f.exec(fmt.Sprintf("%s WITH %s FROM (%s)", statement, with, s.Query))
+		}
+		if got := f.types(output(s)); !sameTypes(got, s.Result) {
+			f.t.Errorf("%s gives %v, and not %v", s.Query, got, s.Result)
+		}
+		if err := Verify(f.t.Context(), f.db, step); err != nil {
+			f.t.Errorf("%s: %v", s.Query, err)
+		}
+	}
+	last := stages[len(stages)-1]
+	got, err := f.ask(f.t.Context(), "FROM "+output(last))
+	if err != nil {
+		f.t.Fatal(err)
+	}
+	for i, name := range format.NamesOf(last.Result) {
+		got.columns[i][0] = name // a table has no repeated names
+	}
+	return got
+}
+
+// part returns a query for the rows of a table that batch p of n reads.
+func (f *fleet) part(r Read, p, n int, output func(*Stage) string) string {
+	var outputs, items []string
+	for _, s := range r.Stages {
+		outputs = append(outputs, "FROM "+output(s))
+	}
+	if len(outputs) == 0 {
+		outputs = []string{"FROM main." + r.Name}
+	}
+	for _, c := range r.Columns {
+		items = append(items, r.restored(c.GetName())+" AS "+quote(c.GetName()))
+	}
+	from := "(" + outputs[0] + ")"
+	if len(outputs) > 1 { // only a table keeps their order
+		from = "united" + r.Name
+		f.exec("CREATE OR REPLACE TABLE " + from + " AS " + strings.Join(outputs, " UNION ALL "))
+	}
+	number := map[pb.ReadMode]string{
+		all:     fmt.Sprint(p),
+		forward: fmt.Sprintf("(row_number() OVER () - 1) * %d // (SELECT count(*) FROM %s)", n, from),
+		hashed:  "__key",
+		ranged:  fmt.Sprintf("(SELECT count(*) FROM %[2]s o WHERE o.__key < t.__key) * %[1]d // (SELECT count(*) FROM %[2]s)", n, from),
+	}[r.Mode]
+	return fmt.Sprintf("SELECT %s FROM (SELECT *, %s AS __batch FROM %s t) WHERE __batch = %d", strings.Join(items, ", "), number, from, p)
+}
+
+// shape describes stages by what they read.
+func shape(stages []*Stage) string {
+	var list []string
+	for _, s := range stages {
+		var reads []string
+		for _, r := range append([]Read{s.Input}, s.Tables...) {
+			name := r.Name
+			if r.isStored() {
+				name = "_"
+			}
+			reads = append(reads, fmt.Sprintf(map[pb.ReadMode]string{all: "%s%s", forward: "split %s%s", hashed: "%.0shash(%s)", ranged: "%.0srange(%s)"}[r.Mode], name, r.Key))
+		}
+		list = append(list, strings.Join(reads, " + "))
+	}
+	return strings.Join(list, "; ")
+}
+
+// TestSpreadShapes checks which way is taken, and why a query is one batch.
+func TestSpreadShapes(t *testing.T) {
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 2e9, "b": 1e9, "c": 1e3}, "input", "b", "c")
+	for query, want := range map[string]string{
+		"SELECT count(*) FROM input JOIN c USING (k)":                                        "split input + c; _",
+		"SELECT input.v, b.w FROM input JOIN b USING (k, g)":                                 "split b; split input; hash(k, g) + hash(k, g)",
+		"SELECT v, s, g FROM input LEFT JOIN b USING (k, s, g) WHERE v = 1":                  "split b; split input; hash(k, s, g) + hash(k, s, g)",
+		"SELECT input.* FROM input JOIN b USING (k) WHERE w = 1":                             "split b; split input + _; hash(k) + hash(k)",
+		"SELECT k, sum(v) FROM input GROUP BY k":                                             "split input; hash(the group key)",
+		"SELECT k, sum(v) FROM input GROUP BY k ORDER BY 2 LIMIT 3":                          "split input; hash(the group key); _",
+		"SELECT k, median(v) FROM input GROUP BY k":                                          "split input; hash(k)",
+		"FROM (SELECT id, rank() OVER (PARTITION BY s ORDER BY v) r FROM input) WHERE r = 1": "split input; hash(s)",
+		"SELECT id, v FROM input ORDER BY v DESC, -id":                                       "split input; range(v DESC, an expression)",
+		"SELECT id FROM input WHERE v > (SELECT avg(w) FROM b)":                              "split b; _; split input + _",
+		"SELECT c.id FROM c LEFT JOIN input USING (k)":                                       "split c; split input; hash(k) + hash(k)",
+		"SELECT k FROM input UNION SELECT k FROM b":                                          "split input; split b; split _; hash(the group key)",
+		"SELECT count(DISTINCT s) FROM input":                                                "split input; hash(the group key); _; _",
+		"SELECT x, median(v) FROM (SELECT k % 7 AS x, v FROM input) GROUP BY x":              "split input; split _; hash(x)",
+		"SELECT median(v) FROM input":                                                        "input",
+		"SELECT rank() OVER (ORDER BY v) FROM input":                                         "input",
+		"SELECT max(s COLLATE NOCASE) FROM input":                                            "one batch: a collation can't be carried from batch to batch",
+	} {
+		stages, reason := f.spread(f.derive(query), Fleet{Partitions: 4, Large: 1 << 20})
+		if got := shape(stages) + reason; got != want {
+			t.Errorf("%s:\n got %s\nwant %s\n%s", query, got, want, showStages(stages))
+		}
+	}
+}
+
+// TestSpreadUsesMeasuredSizes broadcasts a subquery's result while it is small, and exchanges it if it is large.
+func TestSpreadUsesMeasuredSizes(t *testing.T) {
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 9e9, "b": 4e9}, "input", "b")
+	d := f.derive("SELECT id FROM input WHERE k IN (SELECT k FROM b GROUP BY k HAVING sum(w) > 9)")
+	const subquery = "split b; hash(the group key); "
+	for size, want := range map[int64]string{1e3: "split input + _", 3e9: "split _; split input; hash(k) + hash(k)"} {
+		stages, _ := f.spread(d, Fleet{Partitions: 4, Large: 1 << 20, Measures: true, Measured: []int64{size}})
+		if got := shape(stages); got != subquery+want || stages[1].Measure == nil {
+			t.Errorf("with %d bytes: got %s, want %s", size, got, subquery+want)
+		}
+	}
+}
+
+// TestSpreadEveryWay runs the cases in which distributed engines have gone wrong.
+func TestSpreadEveryWay(t *testing.T) {
+	f := openFleet(t)
+	for _, query := range []string{
+		"SELECT a.id, b.id FROM input a JOIN b ON a.k = b.k AND b.w > 9 WHERE a.v > 5 AND a.s <> 'v1'",
+		"SELECT a.id, b.id FROM input a LEFT JOIN b ON a.k = b.k AND b.w > 20 AND a.v > 10 WHERE b.w IS NULL OR b.w < 40",
+		"SELECT a.id, b.id FROM input a RIGHT JOIN b ON a.k IS NOT DISTINCT FROM b.k AND a.v > 30 WHERE a.v IS NULL",
+		"SELECT b.k, count(*) FROM input a FULL JOIN b ON a.k = b.k GROUP BY b.k",
+		"SELECT b.k, median(a.v) FROM input a LEFT JOIN b ON a.k = b.k GROUP BY b.k",
+		"SELECT k, count(*) OVER (PARTITION BY k) FROM input FULL JOIN c USING (k)",
+		"SELECT a.id FROM input a SEMI JOIN b USING (k) ANTI JOIN c USING (g)",
+		"SELECT a.id, b.id, c.id FROM input a, c, b WHERE a.k = b.k AND c.k = b.k AND a.g = c.g",
+		"SELECT a.id, e.id FROM input a LEFT JOIN e USING (k)",
+		"SELECT count(*), max(a.id) FROM e JOIN input a USING (k)",
+		"SELECT id FROM input WHERE k NOT IN (SELECT k FROM b)",
+		"SELECT id FROM input WHERE k NOT IN (SELECT k FROM c)",
+		"SELECT id, k IN (SELECT k FROM b) AS has FROM input",
+		"SELECT id FROM input WHERE k IN (SELECT k FROM b WHERE w > 20)",
+		"SELECT id FROM input a WHERE v NOT IN (SELECT nullif(w, 3) FROM b WHERE b.k = a.k)",
+		"SELECT id FROM input a WHERE NOT EXISTS (FROM b WHERE b.k = a.k AND b.w > a.v)",
+		"SELECT id, (SELECT count(*) FROM b WHERE b.k = a.k) AS n FROM input a",
+		"SELECT id, (SELECT count(*) FROM b WHERE b.w > a.v) AS n FROM input a",
+		"SELECT id, (SELECT w FROM b WHERE b.k = a.k ORDER BY w LIMIT 1) AS w FROM input a",
+		"SELECT a.id, n FROM input a, LATERAL (SELECT count(*) AS n FROM b WHERE b.k = a.k)",
+		"SELECT sum(u) FROM input a JOIN b USING (k), range(a.g) r(u)",
+		"SELECT id FROM input a WHERE v > (SELECT avg(v) FROM input WHERE k = a.k) AND v < (SELECT max(w) FROM b)",
+		"SELECT a.id, b.w FROM input a ASOF LEFT JOIN (SELECT DISTINCT k, w FROM b) b ON a.k = b.k AND a.v >= b.w",
+		"SELECT k, g, sum(v) FROM input GROUP BY ROLLUP (k, g)",
+		"SELECT k, g, s, sum(v) FROM input GROUP BY k, CUBE (g, s)",
+		"SELECT k, count(DISTINCT g), count(DISTINCT s), list(id) FROM input GROUP BY k",
+		"SELECT k, count(DISTINCT s) AS n FROM input GROUP BY k HAVING count(*) > (SELECT count(*) / 10 FROM b) ORDER BY n, k LIMIT 5 OFFSET 1",
+		"SELECT count(DISTINCT s), avg(v) FROM input",
+		"SELECT k FROM input INTERSECT SELECT k FROM b",
+		"SELECT k + 1 FROM input INTERSECT SELECT b.k * c.g FROM b JOIN c USING (id) INTERSECT SELECT v - 9 FROM input",
+		"SELECT k, g FROM input EXCEPT ALL SELECT k, g FROM b ORDER BY ALL",
+		"SELECT k, s FROM input UNION SELECT k, s FROM b UNION ALL SELECT 1, 'one'",
+		"SELECT id, v FROM input UNION ALL BY NAME SELECT w, id FROM b ORDER BY id DESC, v NULLS FIRST, w",
+		"SELECT g, count(*) FROM (SELECT g FROM input UNION ALL SELECT g FROM b UNION ALL SELECT g FROM c) GROUP BY g",
+		"SELECT id, sum(v) OVER (PARTITION BY k, g ORDER BY id), rank() OVER (PARTITION BY g ORDER BY v) FROM input",
+		"SELECT id FROM input QUALIFY row_number() OVER (PARTITION BY s ORDER BY v, id) = 1 ORDER BY v DESC NULLS FIRST, id",
+		"SELECT DISTINCT ON (k) k, id FROM input ORDER BY k, v, id",
+		"SELECT DISTINCT g, s FROM input ORDER BY s DESC, g",
+		"SELECT count(*), h FROM input JOIN c USING (k) GROUP BY iv, h",
+		"SELECT a.id, c.id FROM input a JOIN c ON a.g = c.g WHERE c.k::VARCHAR <> '1.0'",
+		"SELECT a.id, b.id FROM input a JOIN b ON TRY_CAST(a.k * 100 AS TINYINT) IS NOT DISTINCT FROM TRY_CAST(b.k AS TINYINT)",
+		"SELECT x, y FROM input a(x) JOIN b t(y) USING (k) WHERE x < 30",
+		"WITH q(key, n) AS (SELECT k, count(*) FROM input GROUP BY k) SELECT key, b.id FROM q JOIN b ON key = k WHERE n = (SELECT max(n) FROM q)",
+		"WITH b AS (SELECT * FROM b WHERE w > 9) SELECT count(*) FROM input JOIN b USING (k) JOIN b AS again ON again.s = input.s",
+		"SELECT coalesce(n, '07') FROM (SELECT DISTINCT NULL AS n, k FROM input) JOIN b USING (k)",
+		`WITH "Ä" AS (FROM input), "ä" AS (FROM b) SELECT count(*) FROM "Ä"`,
+		// Each of these subqueries could have other rows in each batch.
+		"WITH r AS (SELECT id, random() AS x FROM input) SELECT count(*) FROM r a JOIN r b USING (id) WHERE a.x = b.x",
+		"SELECT count(DISTINCT x) FROM input, (SELECT random() AS x FROM c WHERE id = 0)",
+		"SELECT count(DISTINCT x) FROM input, (SELECT random() AS x)",
+		"SELECT count(DISTINCT t.id), count(*) FROM input, (SELECT id FROM b ORDER BY random() LIMIT 3) t",
+		"SELECT count(DISTINCT t.id) FROM input, (SELECT id FROM b ORDER BY g LIMIT 5) t",
+		"SELECT count(DISTINCT b.id) FROM input, b TABLESAMPLE 4",
+	} {
+		f.everyWay(query, 3, 2, 7, 1)
+	}
+}
+
+// TestSpreadRandomJoins runs random joins with a random SELECT above them.
+func TestSpreadRandomJoins(t *testing.T) {
+	f, plans := openFleet(t), 0
+	for seed := range *spreadSeeds {
+		plans += f.everyWay(randomJoin(newRand(uint64(seed))), 3, 2)
+	}
+	if plans < *spreadSeeds {
+		t.Errorf("%d queries have only %d plans", *spreadSeeds, plans)
+	}
+}
+
+func randomJoin(r *rand.Rand) string {
+	one := func(options ...string) string { return options[r.IntN(len(options))] }
+	aliases := []string{"t0"}
+	key := func() string { return one(aliases...) + one(".k", ".k", ".k", ".g") }
+	on := func(alias string) string {
+		return alias + one(".k", ".k", ".k", ".g") + one(" = ", " = ", " = ", " IS NOT DISTINCT FROM ") + key() +
+			one("", "", " AND "+alias+".g = "+key(), " AND "+alias+".id % 3 = 0", " AND t0.id % 2 = 0", " AND "+alias+".id < t0.id")
+	}
+	table := func() string {
+		return fmt.Sprintf(one("%s", "%s", "%s", "(SELECT k, g, min(id) AS id FROM %s GROUP BY ALL)",
+			"(SELECT k, g, rank() OVER (PARTITION BY k ORDER BY id) AS id FROM %s)"), one("input", "b", "b", "c", "c", "e"))
+	}
+	from := "input t0"
+	for i := range 1 + r.IntN(2) {
+		alias, join := fmt.Sprint("t", i+1), one("", "", "LEFT", "RIGHT", "FULL", "SEMI", "ANTI")
+		if from += fmt.Sprintf(" %s JOIN %s %s ON %s", join, table(), alias, on(alias)); join != "SEMI" && join != "ANTI" {
+			aliases = append(aliases, alias)
+		}
+	}
+	from += " WHERE " + one("true", key()+" IS NULL", key()+" = "+key(), one(aliases...)+".id % 2 = 1",
+		key()+one(" IN", " NOT IN")+" (SELECT k FROM "+table()+" s)",
+		one("", "NOT ")+"EXISTS (FROM "+table()+" s WHERE "+on("s")+")",
+		"t0.id % 4 > (SELECT "+one("count(*)", "min(s.g)")+" FROM "+table()+" s WHERE "+on("s")+")")
+	group := key()
+	return fmt.Sprintf(one("SELECT %s, t0.id FROM %s", "SELECT %s, count(*) FROM %s GROUP BY 1", "SELECT %s, median(t0.id) FROM %s GROUP BY 1",
+		"SELECT DISTINCT %s FROM %s ORDER BY 1", "SELECT count(*) OVER (PARTITION BY %s), t0.id FROM %s"), group, from)
+}
+
+// During an upgrade, workers of two versions write the same exchange. If a new DuckDB changes these
+// values, api.GraphProcessor needs a new name.
+func TestKeysKeepTheirValues(t *testing.T) {
+	const key = "hash(hash(1::BIGINT, 'a', 1.5::DOUBLE, DATE '2026-01-01', NULL::INTEGER))"
+	rows, err := openWorld(t).db.Rows(t.Context(), "SELECT concat("+key+", ' ', hex("+SortKey("1", "'DESC NULLS LAST'")+"))")
+	if want := "10384953747984904712 017FFFFFFE0100"; err != nil || rows[0][0] != want {
+		t.Errorf("got %v (%v), want %s", rows, err, want)
+	}
+}
+
+func TestMaterialized(t *testing.T) {
+	f := openFleet(t)
+	f.use(map[string]int64{"input": 2e9}, "input")
+	for query, stored := range map[string]bool{
+		"SELECT k, s AS k, sum(v), NULL FROM input GROUP BY ALL": true, "SELECT DISTINCT g FROM input": true,
+		"select k, sum(v) from input group by k order by k": false, "SELECT sum(v) FROM input": false,
+		"SELECT k, 'ORDER BY' AS \"ORDER BY\" FROM input GROUP BY k": true, "FROM (SELECT k FROM input GROUP BY k order /**/ by k)": false,
+	} {
+		d := f.derive(query)
+		got, err := f.ask(t.Context(), "WITH batch AS (FROM input) FROM ("+d.Materialized()+")")
+		want, failed := f.ask(t.Context(), "FROM ("+query+")")
+		if err != nil || failed != nil || stored != (d.Materialized() != d.Whole) {
+			t.Fatalf("%s became %s: %v, %v", query, d.Materialized(), err, failed)
+		}
+		if diff := differ(want, got, false); diff != "" {
+			t.Errorf("%s: %s", query, diff)
+		}
+	}
+}

@@ -1,0 +1,298 @@
+package derive
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// node is an object in DuckDB's parse tree, as json_serialize_sql writes it. Numbers stay
+// json.Number, since some need all 64 bits.
+type node = map[string]any
+
+// errNoTree is the refusal for a statement that DuckDB can't serialize.
+var errNoTree = refuse("only a SELECT statement can be run: to write its result to files, use --output")
+
+// parse returns the query nodes of one or several SELECT statements. It refuses other statements.
+func parse(ctx context.Context, q Querier, query string) ([]any, error) {
+	if strings.IndexByte(query, 0) >= 0 {
+		return nil, refuse("the query holds a NUL byte")
+	}
+	document, err := serialize(ctx, q, query)
+	if err == nil && text(document, "error_type") == "serialization" {
+		// A cast to an ENUM has a tree only in DuckDB's newer format.
+		const form = "SET storage_compatibility_version = "
+		if _, err = q.Rows(ctx, form+"'v1.5.0'"); err == nil {
+			document, err = serialize(ctx, q, query)
+			_, failed := q.Rows(ctx, form+"'v0.10.2'")
+			err = cmp.Or(err, failed)
+		}
+	}
+	if err != nil {
+		return nil, err
+	}
+	switch {
+	case text(document, "error_type") == "not implemented": // PIVOT, and statements other than SELECT
+		return nil, errNoTree
+	case document["error"] == true:
+		return nil, &Refusal{Message: "Parser Error: " + text(document, "error_message"), Position: number(document["position"])}
+	case len(list(document, "statements")) == 0:
+		return nil, refuse("the query is empty: write a SELECT over input or batch")
+	}
+	var queries []any
+	for _, statement := range nodes(document, "statements") {
+		queries = append(queries, rewrite(statement["node"], keepDouble))
+	}
+	return queries, nil
+}
+
+// parseOne parses a SELECT that this package has written.
+func parseOne(ctx context.Context, q Querier, query string) (node, error) {
+	queries, err := parse(ctx, q, query)
+	if err != nil {
+		return nil, err
+	}
+	return queries[0].(node), nil
+}
+
+// quoteInfinity makes valid JSON of a number like 1e400.
+var quoteInfinity = strings.NewReplacer(`"value":Infinity`, `"value":"Infinity"`, `"value":-Infinity`, `"value":"-Infinity"`)
+
+func serialize(ctx context.Context, q Querier, query string) (document node, err error) {
+	rows, err := q.Rows(ctx, "SELECT json_serialize_sql(CAST(? AS VARCHAR))", query)
+	if err != nil {
+		return nil, refusal(err)
+	}
+	decoder := json.NewDecoder(strings.NewReader(quoteInfinity.Replace(rows[0][0])))
+	decoder.UseNumber()
+	if err := decoder.Decode(&document); err != nil {
+		return nil, fmt.Errorf("read the parse tree: %w", err)
+	}
+	return document, nil
+}
+
+// keepDouble casts a number like 1e3, which DuckDB would print as a DECIMAL.
+func keepDouble(n node) (node, bool) {
+	double := node{"id": "DOUBLE", "type_info": nil}
+	if class(n) != "CONSTANT" || text(child(child(n, "value"), "type"), "id") != "DOUBLE" {
+		return n, false
+	}
+	if value := child(n, "value"); text(value, "value") != "" { // infinity
+		child(value, "type")["id"] = "VARCHAR"
+	}
+	cast := node{"class": "CAST", "type": "OPERATOR_CAST", "alias": n["alias"], "child": n, "cast_type": double, "try_cast": false}
+	n["alias"] = ""
+	return cast, true
+}
+
+// number returns an integer of a tree; -1 if v is none.
+func number(v any) int {
+	n, err := strconv.Atoi(fmt.Sprint(v))
+	if err != nil {
+		return -1
+	}
+	return n
+}
+
+func encode(n node) string {
+	document, err := json.Marshal(n)
+	if err != nil {
+		panic(fmt.Sprintf("a parse tree holds what JSON can't: %v", err))
+	}
+	return string(document)
+}
+
+// printAll turns query nodes back into SQL, with one call of DuckDB.
+func printAll(ctx context.Context, q Querier, queries ...node) ([]string, error) {
+	if len(queries) == 0 {
+		return nil, nil
+	}
+	documents := make([]string, len(queries))
+	for i, query := range queries {
+		documents[i] = encode(node{"error": false, "statements": []any{node{"node": query, "named_param_map": []any{}}}})
+	}
+	rows, err := q.Rows(ctx, "SELECT "+repeated("json_deserialize_sql(CAST(? AS JSON))", len(queries)), documents...)
+	if err != nil {
+		return nil, fmt.Errorf("print the query: %w", err)
+	}
+	return rows[0], nil
+}
+
+// repeated returns a SQL list of n equal items.
+func repeated(item string, n int) string { return strings.Join(slices.Repeat([]string{item}, n), ", ") }
+
+func printOne(ctx context.Context, q Querier, query node) (string, error) {
+	texts, err := printAll(ctx, q, query)
+	if err != nil {
+		return "", err
+	}
+	return texts[0], nil
+}
+
+// printExpressions turns expressions into SQL.
+func printExpressions(ctx context.Context, q Querier, expressions []node) ([]string, error) {
+	queries := make([]node, len(expressions))
+	for i, e := range expressions {
+		bare := copyOf(e)
+		if class(bare) != "LAMBDA" {
+			bare["alias"] = ""
+		}
+		queries[i] = selectNode([]any{bare}, node{"type": "EMPTY", "alias": "", "sample": nil})
+	}
+	texts, err := printAll(ctx, q, queries...)
+	for i := range texts {
+		texts[i] = strings.TrimPrefix(texts[i], "SELECT ")
+	}
+	return texts, err
+}
+
+func selectNode(items []any, from node) node {
+	return node{
+		"type": "SELECT_NODE", "modifiers": []any{}, "cte_map": node{"map": []any{}},
+		"select_list": items, "from_table": from, "where_clause": nil,
+		"group_expressions": []any{}, "group_sets": []any{},
+		"aggregate_handling": "STANDARD_HANDLING", "having": nil, "sample": nil, "qualify": nil,
+	}
+}
+
+func column(names ...string) node {
+	return node{"class": "COLUMN_REF", "type": "COLUMN_REF", "alias": "", "column_names": listOf(names)}
+}
+
+// aliased gives an expression an alias, and returns it.
+func aliased(e node, alias any) node {
+	e["alias"] = alias
+	return e
+}
+
+// listOf converts a slice to a list of a tree.
+func listOf[T any](items []T) []any {
+	out := make([]any, len(items))
+	for i, item := range items {
+		out[i] = item
+	}
+	return out
+}
+
+// star returns the expression `*`.
+func star() node {
+	return node{
+		"class": "STAR", "type": "STAR", "alias": "", "relation_name": "", "exclude_list": []any{},
+		"replace_list": []any{}, "columns": false, "expr": nil, "qualified_exclude_list": []any{}, "rename_list": []any{},
+	}
+}
+
+func integer(n int) node {
+	return node{
+		"class": "CONSTANT", "type": "VALUE_CONSTANT", "alias": "",
+		"value": node{
+			"type": node{"id": "INTEGER", "type_info": nil}, "is_null": false,
+			"value": json.Number(strconv.Itoa(n)),
+		},
+	}
+}
+
+func subqueryRef(query node, alias string) node {
+	return node{
+		"type": "SUBQUERY", "alias": alias, "sample": nil, "column_name_alias": []any{},
+		"subquery": node{"node": query, "named_param_map": []any{}},
+	}
+}
+
+func child(n node, key string) node {
+	c, _ := n[key].(node)
+	return c
+}
+
+func list(n node, key string) []any {
+	l, _ := n[key].([]any)
+	return l
+}
+
+// elements returns the elements of a list that have the type T.
+func elements[T any](n node, key string) (out []T) {
+	for _, v := range list(n, key) {
+		if e, ok := v.(T); ok {
+			out = append(out, e)
+		}
+	}
+	return out
+}
+
+func nodes(n node, key string) []node { return elements[node](n, key) }
+
+func text(n node, key string) string {
+	s, _ := n[key].(string)
+	return s
+}
+
+func class(n node) string { return text(n, "class") }
+
+func kind(n node) string { return text(n, "type") }
+
+// names returns the parts of a column reference.
+func names(ref node) []string { return elements[string](ref, "column_names") }
+
+// fold returns a name in lower case as DuckDB compares it: only ASCII letters change. With any other
+// rule, a name could pass for a table here, and for a file in DuckDB.
+var fold = reader.Lower
+
+func sameName(a, b string) bool { return fold(a) == fold(b) }
+
+// lower returns a name in lower case.
+func lower(n node, key string) string { return fold(text(n, key)) }
+
+// withQueries returns the entries of a query's WITH clause.
+func withQueries(n node) []node { return nodes(child(n, "cte_map"), "map") }
+
+// prependWith puts copies of WITH queries before those of a query, and returns the query.
+func prependWith(query node, entries []node) node {
+	query["cte_map"] = node{"map": append(copyValue(listOf(entries)).([]any), list(child(query, "cte_map"), "map")...)}
+	return query
+}
+
+// overwrite replaces an object in its tree.
+func overwrite(n, with node) {
+	clear(n)
+	maps.Copy(n, with)
+}
+
+func copyOf(n node) node { return copyValue(n).(node) }
+
+func copyValue(v any) any {
+	switch v := v.(type) {
+	case node:
+		c := make(node, len(v))
+		for k, e := range v {
+			c[k] = copyValue(e)
+		}
+		return c
+	case []any:
+		c := make([]any, len(v))
+		for i, e := range v {
+			c[i] = copyValue(e)
+		}
+		return c
+	default:
+		return v
+	}
+}
+
+var quote, quoteText = duckdb.QuoteName, duckdb.QuoteString
+
+// expression parses an expression.
+func expression(ctx context.Context, q Querier, sql string) (node, error) {
+	query, err := parseOne(ctx, q, "SELECT "+sql)
+	if err != nil {
+		return nil, err
+	}
+	return nodes(query, "select_list")[0], nil
+}

@@ -1,0 +1,119 @@
+package derive
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// plainTypes are the types that Arrow carries unchanged.
+var plainTypes = map[string]bool{
+	"BOOLEAN": true, "TINYINT": true, "SMALLINT": true, "INTEGER": true, "BIGINT": true,
+	"UTINYINT": true, "USMALLINT": true, "UINTEGER": true, "UBIGINT": true,
+	"FLOAT": true, "DOUBLE": true, "VARCHAR": true, "BLOB": true, "DATE": true,
+	"TIMESTAMP": true, "TIMESTAMP WITH TIME ZONE": true, "TIMESTAMP_S": true,
+	"TIMESTAMP_MS": true, "TIMESTAMP_NS": true,
+}
+
+// textTypes are the types that Arrow lacks, and whose text gives the same value back.
+var textTypes = map[string]bool{
+	"HUGEINT": true, "UHUGEINT": true, "BIGNUM": true, "UUID": true, "BIT": true,
+	"TIME": true, "TIME_NS": true, "TIME WITH TIME ZONE": true, "INTERVAL": true, "JSON": true,
+}
+
+// mapType replaces each type in t that is no list, struct or map. A struct's field without a name
+// keeps none, so no cast can spell such a type.
+func mapType(t string, change func(string) string) string {
+	n := reader.ParseNested(t)
+	if n.Kind == "" {
+		return change(t)
+	}
+	for i, part := range n.Types {
+		n.Types[i] = mapType(part, change)
+	}
+	return n.String()
+}
+
+// wired returns columns in types that Arrow carries unchanged from one query to another.
+func wired(columns []*pb.Column) (out []*pb.Column, err error) {
+	for _, c := range columns {
+		out = append(out, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+			if textTypes[t] || strings.HasPrefix(t, "ENUM(") && t == c.GetType() { // DuckDB can't print a cast to a nested ENUM
+				return "VARCHAR"
+			}
+			if !plainTypes[t] && !strings.HasPrefix(t, "DECIMAL(") {
+				err = fmt.Errorf("values of type %s can't be carried from batch to batch", c.GetType())
+			}
+			return t
+		})})
+	}
+	return out, err
+}
+
+// Carry adapts a query whose answer another query reads. It returns the columns as the next query
+// declares them, with distinct names, and as Arrow carries them.
+func Carry(query string, columns []*pb.Column) (carrying string, seen, wire []*pb.Column, err error) {
+	seen = distinctNames(columns)
+	if wire, err = wired(seen); !sameTypes(columns, wire) || !sameNames(columns, wire) {
+		query = cast(query, columns, wire)
+	}
+	return query, seen, wire, err
+}
+
+// Show adapts a query whose answer leaves DuckDB: values of types that Arrow lacks become text.
+func Show(query string, columns []*pb.Column) (showing string, shown []*pb.Column) {
+	for _, c := range columns {
+		shown = append(shown, &pb.Column{Name: c.GetName(), Type: mapType(c.GetType(), func(t string) string {
+			if t == "BIT" || t == "BIGNUM" || t == "TIME WITH TIME ZONE" || strings.HasPrefix(t, "UNION(") {
+				return "VARCHAR"
+			}
+			return t
+		})})
+	}
+	if sameTypes(columns, shown) {
+		return query, columns
+	}
+	return cast(query, columns, shown), shown
+}
+
+// distinctNames numbers repeated column names, as DuckDB does.
+func distinctNames(columns []*pb.Column) (distinct []*pb.Column) {
+	for i, name := range reader.Distinct(format.NamesOf(columns)) {
+		distinct = append(distinct, &pb.Column{Name: name, Type: columns[i].GetType()})
+	}
+	return distinct
+}
+
+// cast gives a query's answer the names and types that are wanted.
+func cast(query string, got, want []*pb.Column) string {
+	inner, items := make([]string, len(got)), make([]string, len(got))
+	for i, c := range want {
+		inner[i] = quote(rowName(i, len(got)))
+		items[i] = inner[i] + " AS " + quote(c.GetName())
+		if got[i].GetType() != c.GetType() {
+			items[i] = fmt.Sprintf("CAST(%s AS %s) AS %s", inner[i], c.GetType(), quote(c.GetName()))
+		}
+	}
+	return fmt.Sprintf("SELECT %s FROM (%s) AS made(%s)", strings.Join(items, ", "), query, strings.Join(inner, ", "))
+}
+
+// castList returns a select list that casts columns to other types.
+func castList(from, to []*pb.Column) string {
+	items := make([]string, len(from))
+	for i, c := range from {
+		name := quote(c.GetName())
+		items[i] = name
+		if to[i].GetType() != c.GetType() {
+			items[i] = fmt.Sprintf("CAST(%s AS %s) AS %s", name, to[i].GetType(), name)
+		}
+	}
+	return strings.Join(items, ", ")
+}
+
+func sameTypes(a, b []*pb.Column) bool {
+	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetType() == b.GetType() })
+}

@@ -1,0 +1,58 @@
+package derive
+
+import (
+	"context"
+	"regexp"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// enumStatement matches the statements that run before a PIVOT. The group is the query inside.
+var enumStatement = regexp.MustCompile(`(?s)^CREATE (?:OR REPLACE )?(?:TEMP |TEMPORARY )?TYPE (?:\w+|"[\w-]+") AS ENUM \((.*)\)$`)
+
+// Verify applies the rules for a user's query to a step that another worker has derived.
+// It returns a *Refusal if the step does more than select from its batch and its tables.
+func Verify(ctx context.Context, q Querier, step *pb.SqlStep) error {
+	var tables []string
+	for _, t := range step.GetTables() {
+		tables = append(tables, t.GetName())
+	}
+	queries := []string{step.GetQuery()}
+	for _, statement := range step.GetBefore() {
+		if match := enumStatement.FindStringSubmatch(statement); match != nil {
+			queries = append(queries, match[1])
+		} else if statement != inputView {
+			return refuse("the statement %.200q is not allowed", statement)
+		}
+	}
+	for _, query := range queries {
+		parsed, err := parse(ctx, q, query)
+		if err != nil {
+			return err
+		}
+		if len(parsed) > 1 {
+			return refuse("a query has several statements")
+		}
+		// Unlike a user's query, a derived one may define `input`.
+		if err := checkNodes(parsed, cteNames(parsed, tables...)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+var (
+	// quotedText matches a quoted name, or a string without a prefix such as E, which would
+	// change its escapes.
+	quotedText = regexp.MustCompile(`"[^"\x00]*"|\B'[^'\x00]*'`)
+	typeText   = regexp.MustCompile(`^[\w ,()\[\]]*$`)
+)
+
+// IsTypeName reports whether a text is safe to put into SQL as a type: it can't end the
+// expression or statement around it.
+func IsTypeName(name string) bool {
+	bare := quotedText.ReplaceAllString(name, " ")
+	types, balanced := reader.SplitTypes(bare)
+	return balanced && len(types) == 1 && typeText.MatchString(bare)
+}

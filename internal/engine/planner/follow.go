@@ -1,0 +1,239 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// checkpoints is how many checkpoints a stream may have.
+const checkpoints = 1 << 40
+
+// The last two columns of a windowed query's rows: the record's time, and its window's start.
+const (
+	timeColumn   = "__time"
+	windowColumn = "__window"
+)
+
+// follow plans a stream. It plans a job over the first records, and puts its steps into one StreamStep.
+func (p *planner) follow(ctx context.Context) (err error) {
+	switch files := p.spec.GetSink().GetFiles(); {
+	case p.deps.Begin == nil:
+		return processor.Unable("this worker can't follow an input")
+	case files.GetName() != "" || files.GetSingle() || files.GetOverwrite():
+		return processor.Fatal("a job that follows its input keeps adding files and names them itself: leave out name, single and overwrite " +
+			"under sink.files (--output-name, --single, --overwrite)")
+	}
+	of := p.spec.GetSource()
+	if text, err := source.Decoded(strings.NewReader("\n"), of); err == nil {
+		if line, err := io.ReadAll(text); err != nil || string(line) != "\n" {
+			return processor.Fatal("text in %s can't be followed, because its newline has several bytes: pipe it through iconv -f %[1]s -t utf-8", of.GetEncoding())
+		}
+	}
+	start, err := p.deps.Begin(ctx, p.spec)
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(filepath.Dir(start.Path))
+	rename := strings.NewReplacer(start.Path, start.Name).Replace // messages must not name the temporary file
+	defer func() { err = reword(failure(err), rename) }()
+	p.spec = proto.CloneOf(p.spec)
+	p.spec.Source = &pb.Source{
+		Files: []string{start.Path}, Format: of.GetFormat(), Csv: of.GetCsv(), MaxRecordBytes: of.MaxRecordBytes, Encoding: of.GetEncoding(), Types: of.GetTypes(),
+		RecordStart: of.GetRecordStart(),
+	}
+	note := p.source.Note
+	p.source = source.Options{Threads: p.deps.Threads, Note: func(sentence string) { note(rename(sentence)) }}
+	if p.spec.GetLimits().GetMaxBad() == "" { // a stream has no limit by default
+		proto.Merge(p.spec, &pb.JobSpec{Limits: &pb.Limits{MaxBad: "100%"}})
+	}
+	if err := p.readSource(ctx); err != nil {
+		return err
+	}
+	if p.plan.GetDocuments() {
+		return processor.Fatal("only JSON with one record per line can be followed: pipe it through jq -c")
+	}
+	if f := p.plan.GetFormat(); f > pb.Format_FORMAT_JSON {
+		return processor.Fatal("only lines, CSV or JSON lines can be followed, but the input is %s", api.ShortName(f))
+	}
+	b, err := p.build(ctx)
+	if err != nil {
+		return err
+	}
+	format, err := b.results(ctx)
+	if err != nil {
+		return err
+	}
+	stage := b.streamStage()
+	stage.Steps[0].GetStream().Start = start.Positions
+	if !start.Since.IsZero() {
+		stage.Steps[0].GetStream().Since = new(start.Since.UnixMicro())
+	}
+	p.plan.Stages = []*pb.StagePlan{stage}
+	p.plan.ResultColumns, p.plan.ResultFormat = b.flow.columns, format
+	p.plan.Fragments = []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: checkpoints, Records: -1}}
+	return nil
+}
+
+// results returns the format of a stream's results. It converts the last stage's text to records,
+// unless the sink takes it unchanged.
+func (b *builder) results(ctx context.Context) (want pb.Format, err error) {
+	python := lastOf(b.spec.GetStages()).GetPython() != ""
+	if python && (b.lone || len(b.flow.columns) > 0) { // it returns records, not text
+		err = b.table(ctx, nil)
+	}
+	want = b.resultFormat(b.spec.GetSink().GetFiles() != nil)
+	asItIs := want == b.flow.format && len(b.flow.columns) == 0 || want == pb.Format_FORMAT_LINES && !python
+	if err == nil && !asItIs {
+		err = b.table(ctx, nil)
+	}
+	return want, err
+}
+
+func lastOf[T any](list []T) T { return list[len(list)-1] }
+
+// streamStage returns the one stage that has the steps of all stages.
+func (b *builder) streamStage() *pb.StagePlan {
+	first, rest := b.stages[0], b.stages[1:]
+	step := &pb.StreamStep{Rows: first.GetSteps()}
+	stage := &pb.StagePlan{
+		Name: first.GetName(), Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_BYTES,
+		Cut:    &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+		Steps:  []*pb.Step{{Processor: &pb.Step_Stream{Stream: step}}},
+		Reason: "records are processed as they come",
+	}
+	if len(rest) > 0 {
+		step.Rows, step.Partial = first.GetSteps()[:b.timed], first.GetSteps()[b.timed:]
+		step.Combine, step.Kept = first.GetCombine(), b.kept
+		step.Keys, step.Window = uint32(b.groups.Keys), b.window
+		step.Changes = b.spec.GetFollow().GetResults() == pb.Results_RESULTS_CHANGES || b.window == nil && b.spec.GetFollow().GetResults() != pb.Results_RESULTS_FINAL
+		stage.Reason = "a window's groups are emitted when the window closes"
+		if step.Changes {
+			stage.Reason = "groups are emitted whenever they change"
+		}
+	}
+	for _, s := range b.stages {
+		if s != first {
+			step.Merge = append(step.Merge, s.GetSteps()...)
+		}
+		for _, name := range s.GetRequires() {
+			require(stage, name)
+		}
+	}
+	return stage
+}
+
+// followed is a builder's state for a stream's query.
+type followed struct {
+	groups *derive.Groups
+	window *pb.Window
+	timed  int          // how many steps of the first stage make rows
+	kept   []*pb.Column // the columns of the stream's state
+	beside []*pb.Column // the virtual columns that the query reads
+}
+
+// addEndless adds a query that groups the records of a stream.
+func (b *builder) addEndless(ctx context.Context, s *pb.Stage, d *derive.Derivation) error {
+	switch {
+	case b.lone:
+		return processor.Fatal("stage %s: in a stream, a stage can filter and change the groups of an earlier query, but not group them again", b.name)
+	case d.Groups == nil:
+		return processor.Fatal("the query needs the complete input (%s), but a stream never ends: group by time, as in GROUP BY time_bucket(INTERVAL '1 minute', ts), without a LIMIT", d.Reason)
+	case d.Groups.Window == nil && d.Kind == derive.One:
+		return processor.Fatal("%s: in a stream, it needs a time window: GROUP BY time_bucket(INTERVAL '1 minute', ts)", d.Reason)
+	}
+	var err error
+	if b.flow.source {
+		if err := b.rows(ctx, d.BatchColumns); err != nil {
+			return err
+		}
+		if d, err = b.derive(ctx, s.GetSql(), false); err != nil {
+			return b.queryError(s, err)
+		}
+	}
+	if d, err = b.narrow(ctx, d); err != nil {
+		return err
+	}
+	b.groups = d.Groups
+	if w := b.groups.Window; w != nil {
+		b.addTime(w)
+	}
+	b.timed = len(b.open().GetSteps())
+	if d.Kind == derive.PartialMerge {
+		b.kept = d.PartialColumns
+		return b.addSplit(d)
+	}
+	b.window.Start = windowColumn
+	b.kept = append(slices.Clone(b.flow.columns), &pb.Column{Name: windowColumn, Type: "BIGINT"})
+	b.collect(d.Reason)
+	return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
+}
+
+// rows converts the source to records, with the virtual columns that a query reads.
+func (b *builder) rows(ctx context.Context, read []*pb.Column) error {
+	if b.flow.format != pb.Format_FORMAT_LINES {
+		for _, c := range b.virtual() {
+			if slices.ContainsFunc(read, func(r *pb.Column) bool { return r.GetName() == c.GetName() }) {
+				b.beside = append(b.beside, c)
+			}
+		}
+	}
+	if err := b.queryable(ctx); err != nil {
+		return err
+	}
+	return b.selectAll(ctx, b.flow.columns)
+}
+
+// narrow drops the columns that a windowed query doesn't read, unless late records are set aside with
+// all their columns.
+func (b *builder) narrow(ctx context.Context, d *derive.Derivation) (*derive.Derivation, error) {
+	if b.spec.GetFollow().GetKeepLate() || d.Groups.Window == nil {
+		return d, nil
+	}
+	query, narrow := cmp.Or(d.Partial, d.Whole), *d // d may be shared
+	read, err := b.queries.Members(ctx, query, d.BatchColumns)
+	if err != nil || slices.Contains(read, "") { // it may read all columns
+		return d, err
+	}
+	unread := func(c *pb.Column) bool {
+		return !slices.Contains(read, c.GetName()) && slices.Contains(plainTypes, c.GetType())
+	}
+	narrow.BatchColumns = slices.DeleteFunc(slices.Clone(d.BatchColumns), unread)
+	// The plan may spell names differently, so check that the query still binds.
+	if read, err = b.queries.Members(ctx, query, narrow.BatchColumns); err != nil || slices.Contains(read, "") || len(narrow.BatchColumns) == 0 {
+		return d, err
+	}
+	b.flow.columns = slices.DeleteFunc(slices.Clone(b.flow.columns), unread)
+	return &narrow, nil
+}
+
+// plainTypes are the types without fields.
+var plainTypes = []string{"VARCHAR", "BIGINT", "DOUBLE", "BOOLEAN", "DATE", "TIMESTAMP"}
+
+// addTime adds timeColumn and windowColumn to the rows.
+func (b *builder) addTime(w *derive.Window) {
+	b.window = &pb.Window{Start: w.Start, Of: w.Of}
+	query := fmt.Sprintf("SELECT %s, %s AS %s, %s AS %s FROM batch", duckdb.NameList(b.flow.columns), w.Time, timeColumn, w.In, windowColumn)
+	timed := append(slices.Clone(b.flow.columns), &pb.Column{Name: timeColumn, Type: "BIGINT"}, &pb.Column{Name: windowColumn, Type: "BIGINT"})
+	steps := b.open().GetSteps()
+	if n := len(steps); n > 0 && steps[n-1].GetSql().GetQuery() == sql.Table {
+		steps[n-1].GetSql().Query, steps[n-1].GetSql().Result = query, timed
+		return
+	}
+	b.addSQL(&pb.SqlStep{Query: query, Columns: b.flow.columns, Result: timed}, b.flow)
+}

@@ -1,0 +1,162 @@
+package planner
+
+import (
+	"cmp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// node is the source, a table or a stage in the graph of a job file.
+type node struct {
+	// name is for messages. A stage without a name has its number.
+	name  string
+	stage *pb.Stage // nil for the source and for a table
+	table *pb.Table // nil unless the node is a table of files
+	// inputs are the nodes that can be the stage's input. The largest one is.
+	inputs []*node
+	// byName means that the query calls its input by name, and not `input`.
+	byName bool
+	// merges means that the query aggregates or limits its input.
+	merges bool
+	// readers counts the reads of the node by later stages.
+	readers int
+	// round and until are the stages of a repeat. Until may be nil.
+	round []*node
+	until *node
+	output
+}
+
+// graph connects the stages of a job with the nodes that they read.
+type graph struct {
+	source *node
+	// stages are the top-level stages, in order.
+	stages []*node
+	// branches means that the stages are more than a chain from the source.
+	branches bool
+	// repeats means that a stage is an iteration.
+	repeats bool
+
+	known  map[string]*node // the tables and the stages so far, by lower-case name
+	names  []string         // of all stages, in lower case
+	stream bool
+}
+
+// newGraph resolves the names that a job's stages read. The spec has passed api.Check.
+func newGraph(spec *pb.JobSpec, tables []*pb.Table) (*graph, error) {
+	g := &graph{source: &node{name: api.SourceName}, known: map[string]*node{}, stream: spec.GetFollow() != nil}
+	for _, t := range tables {
+		g.known[strings.ToLower(t.GetName())] = &node{name: t.GetName(), table: t}
+	}
+	for _, s := range api.Stages(spec) {
+		g.names = append(g.names, strings.ToLower(s.GetName()))
+	}
+	var err error
+	if g.stages, err = g.addAll(spec.GetStages(), g.source, ""); err != nil {
+		return nil, err
+	}
+	if g.source.readers == 0 {
+		return nil, processor.Fatal("no stage reads the job's input: write FROM input in the first query, add `reads: input` to a stage, or leave the input out")
+	}
+	return g, checkRead(g.stages)
+}
+
+// addAll adds a list of stages. Prefix begins the numbers of stages without a name.
+func (g *graph) addAll(stages []*pb.Stage, previous *node, prefix string) (nodes []*node, err error) {
+	for i, s := range stages {
+		if previous, err = g.add(s, cmp.Or(s.GetName(), prefix+strconv.Itoa(i+1)), previous); err != nil {
+			return nil, err
+		}
+		nodes = append(nodes, previous)
+	}
+	return nodes, nil
+}
+
+// add adds one stage, with its round if it repeats.
+func (g *graph) add(s *pb.Stage, name string, previous *node) (n *node, err error) {
+	n = &node{name: name, stage: s}
+	if err := g.connect(n, previous); err != nil {
+		return nil, err
+	}
+	if s.GetName() != "" && !g.stream {
+		g.known[strings.ToLower(name)] = n
+	}
+	if s.GetRepeat() == nil {
+		return n, nil
+	}
+	if n.round, err = g.addAll(s.GetRepeat().GetStages(), n, name+"."); err != nil {
+		return nil, err
+	}
+	if query := s.GetRepeat().GetUntil(); query != "" {
+		if n.until, err = g.add(&pb.Stage{Processor: &pb.Stage_Sql{Sql: query}}, name+".until", lastOf(n.round)); err != nil {
+			return nil, err
+		}
+	}
+	g.branches, g.repeats = true, true
+	n.readers = 0 // the final state needs a reader of its own
+	return n, checkRead(n.round)
+}
+
+// connect finds the nodes that a stage reads.
+func (g *graph) connect(n, previous *node) error {
+	named, readsInput, err := g.namedBy(n)
+	if err != nil {
+		return err
+	}
+	input, reads := previous, strings.ToLower(n.stage.GetReads())
+	if reads == api.SourceName {
+		input = g.source
+	} else if known := g.known[reads]; known != nil && !g.stream {
+		input = known
+	}
+	n.inputs, n.byName = []*node{input}, !readsInput && !g.stream && len(named) > 0
+	switch {
+	case !n.byName:
+		input.readers++
+	case reads == "":
+		n.inputs = named
+	case !slices.Contains(named, input):
+		return processor.Fatal("stage %s reads %s, but its query doesn't: write FROM input, or leave out `reads`", n.name, input.name)
+	}
+	for _, other := range named {
+		other.readers++
+		g.branches = g.branches || other.stage != nil
+	}
+	g.branches = g.branches || n.byName || input != previous
+	return nil
+}
+
+// namedBy returns the stages and tables that a stage's query names, and whether it names its input.
+// Deriving the query reports unknown names.
+func (g *graph) namedBy(n *node) (named []*node, readsInput bool, err error) {
+	for _, ref := range api.TableRefs(n.stage.GetSql()) {
+		name := strings.ToLower(ref.Name)
+		switch known := g.known[name]; {
+		case api.IsInputName(name):
+			readsInput = true
+		case slices.Contains(named, known):
+		case known != nil:
+			named = append(named, known)
+		case name == "" || !slices.Contains(g.names, name):
+		case g.stream:
+			return nil, false, processor.Fatal("stage %s: in a stream, a query can't name the stage %s: FROM input reads the previous stage", n.name, ref.Name)
+		default:
+			return nil, false, processor.Fatal("stage %s: its query names the stage %s, which has not run yet: a stage can read only earlier stages", n.name, ref.Name)
+		}
+	}
+	return named, readsInput, nil
+}
+
+// checkRead checks that each stage of a list has a reader, except the last.
+func checkRead(nodes []*node) error {
+	for _, n := range nodes[:max(len(nodes)-1, 0)] {
+		if n.readers == 0 {
+			return processor.Fatal("nothing reads stage %s, and only the last stage gives the result: read it in a later stage, or remove it", n.name)
+		}
+	}
+	return nil
+}

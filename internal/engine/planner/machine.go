@@ -1,0 +1,91 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+)
+
+// On one machine, partials and their merge are sometimes slower than one query with all threads.
+
+const (
+	// quickParquetBytes is the size up to which a query over Parquet takes only seconds. It then needs no
+	// batches for its progress and its retries.
+	quickParquetBytes = 4 << 30
+	// trialBytes is the input size from which a partial query is tried on trialRows records first.
+	trialBytes = 256 << 20
+	trialRows  = 20_000
+	// leastShrinking is how many records a partial must turn into one row to be worth its merge.
+	leastShrinking = 3
+)
+
+// whyOneQuery returns why a query with partials should be one batch; empty if it should be split.
+// Tables are its input and the other tables.
+func (b *builder) whyOneQuery(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) string {
+	switch reason := b.whyOneQueryBySize(tables); {
+	case b.isSmall():
+		return "one batch, since the input is small"
+	case d.PrefixLimit != nil || !b.mayBeOneBatch():
+		return ""
+	case reason != "":
+		return reason
+	case tables[0].Bytes > trialBytes && len(tables) == 1 && b.trial(ctx, d) > trialRows/leastShrinking:
+		return "one batch: partial results would hardly be smaller than the input, and there is one machine"
+	}
+	return ""
+}
+
+// whyOneQueryBySize is the part of whyOneQuery that is known before the query is derived.
+func (b *builder) whyOneQueryBySize(tables []*derive.Relation) string {
+	switch {
+	case !b.mayBeOneBatch():
+		return ""
+	case bytesOf(tables[1:]) > largeBytes:
+		return "one batch: on one machine, all threads share the hash tables of its joins"
+	case tables[0].Columnar && tables[0].Bytes > largeBytes && tables[0].Bytes < quickParquetBytes:
+		return "one batch: on one machine, one query reads this much Parquet fastest"
+	}
+	return ""
+}
+
+// mayBeOneBatch reports whether the source is unread, there is one machine, and the job asks for nothing that
+// needs several batches.
+func (b *builder) mayBeOneBatch() bool {
+	return b.flow.source && len(b.current.GetSteps()) == 0 && b.deps.FleetSlots == 0 && !b.deps.Resumable &&
+		proto.Equal(b.cut(), &pb.Cut{Rule: pb.CutRule_CUT_RULE_LATE}) && api.MaxBadOf(b.spec).None()
+}
+
+// trial returns the number of rows that a partial query gives for the first records. It returns 0 if the
+// query fails, which the job then reports.
+func (b *builder) trial(ctx context.Context, d *derive.Derivation) int64 {
+	if b.deps.Try == nil || !d.MergesRows() {
+		return 0
+	}
+	var splits []*pb.Split
+	fragments := b.plan.GetFragments()
+	for i, f := range fragments[:min(len(fragments), api.MaxInlineFiles/10)] {
+		splits = append(splits, &pb.Split{Fragment: uint32(i), To: f.GetExtent(), Source: f})
+	}
+	var rows rowCounter
+	step := &pb.SqlStep{Query: fmt.Sprintf("WITH batch AS (FROM batch LIMIT %d) FROM (%s)", trialRows, d.Partial), Columns: d.BatchColumns}
+	if b.deps.Try(ctx, step, b.reader().Input(splits), &rows) != nil {
+		return 0
+	}
+	return int64(rows)
+}
+
+// rowCounter is an output that only counts records.
+type rowCounter int64
+
+func (*rowCounter) Write(p []byte) (int, error) { return len(p), nil }
+
+func (c *rowCounter) WriteRecords(batch arrow.RecordBatch) error {
+	*c += rowCounter(batch.NumRows())
+	return nil
+}

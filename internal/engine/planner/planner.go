@@ -1,0 +1,285 @@
+// Package planner makes a job's plan: it lists and samples the source, and decides which stages
+// run and how their inputs are cut. Package derive decides how a query is split, and the
+// coordinator where each batch ends.
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/uploads"
+)
+
+// Deps is what planning needs of its worker.
+type Deps struct {
+	// Functions of the worker's binary; none when nil.
+	Functions *function.Registry
+	// Threads that listing and indexing may use; all cores when 0.
+	Threads int
+	// FleetSlots is the number of slots that may run the job; 0 if there is only this machine.
+	FleetSlots int
+	// Resumable means that the user wants finished batches to survive a failure of this process.
+	Resumable bool
+	// SlotBytes is the memory of one of this worker's slots for the job.
+	SlotBytes int64
+	// Try runs a query over some input, on one machine. It may be nil.
+	Try func(ctx context.Context, step *pb.SqlStep, in processor.Input, out processor.Output) error
+	// Queries opens the SQL engine; sql.OpenPlanner if nil.
+	Queries func() (*sql.Planner, error)
+	// Derived remembers queries; nil for none.
+	Derived *derive.Memo
+	// Force chooses how queries are divided. It is nil except in tests.
+	Force *derive.Force
+	// Warm is called early if several batches will run queries. It may be nil.
+	Warm func()
+	// Roots are the folders whose files may be read and written; all when nil.
+	Roots *roots.Roots
+	// TempDir is the folder for temporary files; the system's when empty.
+	TempDir string
+	// Uploads are the files that the job's client has uploaded.
+	Uploads *uploads.Files
+	// Begin waits for the first records of an input that never ends.
+	Begin func(ctx context.Context, of *pb.JobSpec) (*Beginning, error)
+}
+
+// Beginning is the start of a stream's input.
+type Beginning struct {
+	// Path is a file with the first records, which the caller removes. Name is for messages.
+	Path, Name string
+	// Positions are the first positions of fragments that are not read from their start.
+	Positions map[string]int64
+	// Since is the time before which windows are left out; zero if none are.
+	Since time.Time
+}
+
+// Plan makes a job's plan, and marks its output folder. A failure is of class FATAL if a retry would
+// meet it again, and of class INPUT_GONE if a worker that sees other files may not.
+func Plan(ctx context.Context, job *pb.JobContext, deps Deps) (*pb.Plan, error) {
+	return newPlanner(job, deps).run(ctx)
+}
+
+func newPlanner(job *pb.JobContext, deps Deps) *planner {
+	if deps.Queries == nil {
+		deps.Queries = sql.OpenPlanner
+	}
+	p := &planner{
+		spec: job.GetSpec(), before: job.GetPlan(), widenings: job.GetWidenings(), planOnly: job.GetPlanOnly(), deps: deps, plan: &pb.Plan{Encoding: job.GetSpec().GetSource().GetEncoding()},
+		source: source.Options{Roots: deps.Roots, Uploads: deps.Uploads, Threads: deps.Threads},
+		pins:   pins{temp: deps.TempDir},
+	}
+	p.source.Note = func(sentence string) { p.plan.Notes = append(p.plan.Notes, sentence) }
+	if p.spec.GetSink().GetFiles() != nil {
+		p.folder = sink.In(deps.Roots, job)
+	}
+	return p
+}
+
+func (p *planner) run(ctx context.Context) (*pb.Plan, error) {
+	defer p.close()
+	if err := api.UnknownPart(p.spec); err != nil {
+		return nil, processor.Unable("%v: this worker is older than its coordinator, so upgrade it", err)
+	}
+	if err := p.make(ctx); err != nil {
+		return nil, cmp.Or(context.Cause(ctx), p.pins.restorePaths(failure(err)))
+	}
+	if ctx.Err() != nil { // an interrupted query may have been taken for an answer
+		return nil, context.Cause(ctx)
+	}
+	markFiles(p.plan)
+	return p.plan, nil
+}
+
+const (
+	// sampleBytes is how much of the source gives the types of its columns.
+	sampleBytes = 2 << 20
+	// warmBytes is the size from which a source has batches for several slots.
+	warmBytes = 16 << 20
+)
+
+// planner holds the state of planning one job.
+type planner struct {
+	spec      *pb.JobSpec
+	before    *pb.Plan       // of the job that this one replaces; nil if there is none
+	widenings []*pb.Widening // of a job that has started again
+	planOnly  bool           // the job will not run
+	measured  []int64        // the sizes of results, in a job that is planned again
+	deps      Deps
+	plan      *pb.Plan
+
+	source  source.Options
+	folder  *sink.Folder // nil without a file sink
+	queries *sql.Planner // nil before the first query
+	pins    pins         // the files that queries reads
+	tables  []*pb.Table  // that the job reads; openSQL finds their columns
+
+	graph *graph // of the job's stages; nil if this planner describes a table
+
+	named     []*pb.Table // the tables that the job's spec names
+	tableName string      // of the table that this planner describes; empty for the job's source
+	defaults  *pb.Source  // the format options that several tables share; nil if there are none
+
+	sniffed   *source.Sniffed
+	columns   []*pb.Column // of the source's files and folders; nil before typeColumns
+	folders   []*pb.Column // that folders are named after
+	sample    int64        // bytes; sampleBytes if 0
+	seen      bool         // the sample is all of the source
+	textFault error        // why only programs can read the source's CSV
+}
+
+func (p *planner) close() {
+	defer p.pins.close()
+	if p.source.Uploads != p.deps.Uploads {
+		defer p.source.Uploads.Close()
+	}
+	if p.queries != nil {
+		_ = p.queries.Close()
+	}
+}
+
+// openSQL opens p.queries on first use, and gives it the job's tables.
+func (p *planner) openSQL(ctx context.Context) error {
+	if p.queries != nil {
+		return nil
+	}
+	opened, err := p.deps.Queries()
+	if err != nil {
+		return processor.Fatal("the job needs SQL, but %v", err)
+	}
+	// The next job gets this instance, so the statement is not interrupted.
+	if err := opened.Exec(context.WithoutCancel(ctx), "SET TimeZone = "+duckdb.QuoteString(cmp.Or(p.spec.GetTimeZone(), "UTC"))); err != nil {
+		return errors.Join(processor.Fatal("time_zone: %v", err), opened.Close())
+	}
+	p.queries = opened
+	for _, t := range p.tables {
+		if err := p.describeTable(ctx, t); err != nil {
+			return ofTable(t, err)
+		}
+		if err := p.queries.Know(ctx, t); err != nil {
+			return ofTable(t, err)
+		}
+	}
+	return nil
+}
+
+// failure converts a source's problem to a failure.
+func failure(err error) error {
+	if known, ok := errors.AsType[*processor.Failure](err); ok {
+		return known
+	}
+	switch problem, ok := errors.AsType[*source.Problem](err); {
+	case !ok:
+		return err
+	case problem.Elsewhere():
+		return processor.InputGone("%v", problem)
+	default:
+		return processor.Fatal("%v", problem)
+	}
+}
+
+// reword changes the message of a failure. It leaves other errors unchanged.
+func reword(err error, change func(message string) string) error {
+	if f, ok := errors.AsType[*processor.Failure](err); ok {
+		f.Detail.Message = change(f.Detail.GetMessage())
+	}
+	return err
+}
+
+// make makes the plan. The cheap checks come first. The spec has passed api.Check.
+func (p *planner) make(ctx context.Context) (err error) {
+	for _, s := range api.Stages(p.spec) {
+		if _, err := p.function(s.GetFunction()); s.GetFunction() != "" && err != nil {
+			return err
+		}
+	}
+	if err := p.findTables(ctx); err != nil {
+		return err
+	}
+	if p.graph, err = newGraph(p.spec, p.tables); err != nil {
+		return err
+	}
+	if p.spec.GetFollow() != nil {
+		return p.follow(ctx)
+	}
+	if p.folder != nil {
+		if err := p.folder.Check(); err != nil {
+			return err
+		}
+	}
+	if err := p.readSource(ctx); err != nil {
+		return err
+	}
+	b, err := p.build(ctx)
+	if err == nil {
+		err = b.sink(ctx)
+	}
+	if err == nil {
+		err = cmp.Or(checkRounds(b.stages), b.placeScans(ctx))
+	}
+	if err == nil && p.folder != nil && !p.planOnly { // last, so that a failed planning leaves nothing behind
+		p.plan.SinkMarker, err = p.folder.Mark()
+	}
+	return err
+}
+
+func (p *planner) reader() *source.Reader {
+	return source.NewReader(p.spec.GetSource(), p.plan, p.source)
+}
+
+// readSource lists and sniffs the source. A table is already listed.
+func (p *planner) readSource(ctx context.Context) (err error) {
+	fragments := p.plan.GetFragments()
+	if fragments == nil {
+		if fragments, err = source.ListNames(ctx, p.spec.GetSource(), p.source); err != nil {
+			return err
+		}
+	}
+	options, stages := p.source, p.spec.GetStages()
+	options.AnyText = len(stages) > 0 && stages[0].GetCommand() != "" && p.spec.GetFollow() == nil
+	if p.sniffed, err = source.Sniff(ctx, p.spec.GetSource(), fragments, options); err != nil {
+		return err
+	}
+	p.plan.Fragments = fragments
+	p.plan.Format, p.plan.Columns, p.plan.Documents = p.sniffed.Format, p.sniffed.Columns, p.sniffed.Documents
+	p.plan.Mixed = p.sniffed.Mixed
+	if err := p.placeOutputs(fragments); err != nil {
+		return err
+	}
+	if p.plan.GetFormat() == pb.Format_FORMAT_CSV && p.sniffed.Packed == nil {
+		return p.readCSV(ctx)
+	}
+	return nil
+}
+
+// placeOutputs checks that output files can be named after the inputs, and don't overwrite them.
+func (p *planner) placeOutputs(fragments []*pb.Fragment) (err error) {
+	if p.folder == nil {
+		return nil
+	}
+	if p.spec.GetSink().GetFiles().GetName() != "" {
+		if p.plan.InputFolder, err = p.folder.NameAfter(fragments); err != nil {
+			return err
+		}
+	}
+	var read []*pb.Fragment
+	if len(p.source.Uploads.Inputs()) == 0 { // uploaded files come from another machine
+		read = append(read, fragments...)
+	}
+	for _, t := range p.tables {
+		if p.deps.Uploads.Table(t) == nil {
+			read = append(read, t.GetFiles().GetFragments()...)
+		}
+	}
+	return p.folder.CheckInputs(read)
+}

@@ -1,0 +1,219 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/engine/processors/python"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+// addCommand adds a program to the current stage.
+func (b *builder) addCommand(ctx context.Context, s *pb.Stage) (err error) {
+	b.gather()
+	options := commandOptions(s.GetCommandOptions(), b.flow.format)
+	want := options.GetInputFormat()
+	asItIs := want == pb.Format_FORMAT_LINES || want == b.flow.format && want != pb.Format_FORMAT_ARROW
+	switch {
+	case !asItIs:
+		err = b.table(ctx, nil)
+	case b.flow.source && (len(b.plan.GetHeaders()) > 0 || b.spec.GetSource().GetCsv().GetSkip() > 0):
+		err = b.rewriteCSV(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	columns, err := b.declared(ctx, s)
+	if err != nil {
+		return err
+	}
+	argv, err := argvOf(s)
+	if err != nil {
+		return processor.Fatal("stage %s: %v", b.name, err)
+	}
+	step := &pb.CommandStep{Argv: argv, Options: options}
+	program := command.Program(step)
+	if b.deps.Uploads.HasPrograms() {
+		program = command.Any // the program may be an upload, or run one
+	}
+	b.add(&pb.Step{Processor: &pb.Step_Command{Command: step}}, "command:"+program, flow{format: options.GetOutputFormat(), columns: columns})
+	b.visible = b.visible || !b.lone && scansInput(b.current) // other stages don't see how the source is cut
+	return b.addSideTables(ctx, false)
+}
+
+// argvOf returns the program and arguments of a stage's command.
+func argvOf(s *pb.Stage) ([]string, error) {
+	if s.GetCommandOptions().GetShell() {
+		return []string{"/bin/sh", "-c", s.GetCommand()}, nil
+	}
+	return api.SplitCommand(s.GetCommand())
+}
+
+// rewriteCSV adds steps that make uniform CSV of files that differ or have a preamble. The values keep
+// their text.
+func (b *builder) rewriteCSV(ctx context.Context) error {
+	err := b.table(ctx, func(*pb.Column) string { return "VARCHAR" })
+	if err == nil {
+		b.encode(flow{format: pb.Format_FORMAT_CSV}, b.plan.GetCsv().GetHeader())
+	}
+	return err
+}
+
+// commandOptions returns the options with both formats set. A warm program reads and writes Arrow.
+func commandOptions(given *pb.CommandOptions, input pb.Format) *pb.CommandOptions {
+	if input == pb.Format_FORMAT_PARQUET || input == pb.Format_FORMAT_ARROW {
+		input = pb.Format_FORMAT_CSV
+	}
+	o := &pb.CommandOptions{
+		InputFormat: cmp.Or(given.GetInputFormat(), input), OutputFormat: cmp.Or(given.GetOutputFormat(), pb.Format_FORMAT_LINES),
+		OkExit: given.GetOkExit(), Shell: given.GetShell(), Warm: given.GetWarm(), Env: given.GetEnv(),
+	}
+	if o.GetWarm() {
+		o.InputFormat, o.OutputFormat = pb.Format_FORMAT_ARROW, pb.Format_FORMAT_ARROW
+	}
+	return o
+}
+
+// addPython adds a Python function to the current stage.
+func (b *builder) addPython(ctx context.Context, s *pb.Stage) error {
+	step := &pb.PythonStep{Function: s.GetPython(), Options: s.GetPythonOptions()}
+	if err := python.Check(step); err != nil {
+		return processor.Fatal("stage %s: %v", b.name, err)
+	}
+	if s.GetPythonOptions().GetBatches() {
+		b.gather()
+	}
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	columns, err := b.declared(ctx, s)
+	if err != nil {
+		return err
+	}
+	out := flow{format: pb.Format_FORMAT_ARROW, columns: columns, python: !s.GetPythonOptions().GetBatches()}
+	b.open() // which decides b.lone
+	step.Columns, b.whole = columns, b.whole || !out.python && !b.lone
+	if out.ununited() && b.nextReadsJSON() {
+		step.Json, out.format = true, pb.Format_FORMAT_JSON
+	}
+	b.add(&pb.Step{Processor: &pb.Step_Python{Python: step}}, "command:"+command.Program(python.Command(step)), out)
+	if err := b.addSideTables(ctx, true); err != nil {
+		return err
+	}
+	if !python.Converts(columns) {
+		b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, out)
+	}
+	if out.python && len(columns) > 0 && b.next != nil && b.nextReadsJSON() {
+		out.format = pb.Format_FORMAT_JSON
+		b.encode(out, false)
+	}
+	return nil
+}
+
+// nextReadsJSON reports whether the results of a Python function go on as JSON lines: to a
+// program, to a Go function, or to the sink of a stream, which can't wait for all batches.
+func (b *builder) nextReadsJSON() bool {
+	if b.next.GetExchange() == pb.Exchange_EXCHANGE_SORT {
+		return false // a key needs tabs between the columns
+	}
+	if b.next.GetCommand() != "" {
+		want := commandOptions(b.next.GetCommandOptions(), pb.Format_FORMAT_JSON).GetInputFormat()
+		return want == pb.Format_FORMAT_JSON || want == pb.Format_FORMAT_LINES
+	}
+	return b.next.GetFunction() != "" || b.next == nil && b.spec.GetFollow() != nil && !b.lone
+}
+
+// ununited reports whether the flow is the undeclared results of a Python function.
+func (f flow) ununited() bool {
+	return f.python && f.format == pb.Format_FORMAT_ARROW && len(f.columns) == 0
+}
+
+// unite gives undeclared results of a Python function one schema in each batch of the current stage.
+func (b *builder) unite() {
+	if b.flow.ununited() {
+		b.add(&pb.Step{Processor: &pb.Step_Unite{Unite: &pb.UniteStep{}}}, "", records(nil))
+	}
+}
+
+// declared returns the columns that a stage declares; nil if there are none.
+func (b *builder) declared(ctx context.Context, s *pb.Stage) ([]*pb.Column, error) {
+	return b.declaring(ctx, "stage "+b.name+": its columns", s.GetColumns())
+}
+
+// declaring parses column definitions as in CREATE TABLE. What names the setting in errors.
+func (p *planner) declaring(ctx context.Context, what, text string) ([]*pb.Column, error) {
+	if text == "" {
+		return nil, nil
+	}
+	if err := p.openSQL(ctx); err != nil {
+		return nil, err
+	}
+	found, err := derive.Derive(ctx, p.queries, "SELECT unnest(CAST(NULL AS STRUCT("+text+"))) FROM input", derive.Table{Columns: format.LineColumns()})
+	if err != nil {
+		return nil, processor.Fatal("%s should be like \"id BIGINT, seen TIMESTAMP\", with SQL keywords in double quotes: %v", what, err)
+	}
+	return found.ResultColumns, nil
+}
+
+// function finds a function of the worker's binary.
+func (p *planner) function(name string) (function.Info, error) {
+	var known []string
+	if p.deps.Functions != nil {
+		if info, ok := p.deps.Functions.Lookup(name); ok {
+			return info, nil
+		}
+		known = p.deps.Functions.Names()
+	}
+	if len(known) == 0 {
+		return function.Info{}, processor.Fatal("there is no function %q: this binary has no functions of its own, run the job with the one that has it", name)
+	}
+	return function.Info{}, processor.Fatal("there is no function %q: this binary has %s", name, strings.Join(known, ", "))
+}
+
+// addFunction adds a Go function. A keyed function also gets a stage that merges its values.
+func (b *builder) addFunction(ctx context.Context, s *pb.Stage) error {
+	info, err := b.function(s.GetFunction())
+	if err != nil {
+		return err
+	}
+	if info.Record != nil && b.flow.format != pb.Format_FORMAT_JSON || b.flow.source && (b.plan.GetDocuments() || len(b.plan.GetHeaders()) > 0) {
+		if err := b.table(ctx, info.Wants); err != nil {
+			return err
+		}
+	}
+	result := flow{format: pb.Format_FORMAT_LINES}
+	if len(info.Columns) > 0 {
+		result = records(info.Columns)
+	}
+	b.open() // which decides b.lone
+	b.whole = b.whole || info.Batches && !b.lone
+	requires := "function:" + s.GetFunction()
+	if !info.Keyed {
+		b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, result)
+		if info.Batches { // only such a function can ask for a table
+			return b.addSideTables(ctx, true)
+		}
+		return nil
+	}
+	mapping := b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_MAP), requires, flow{format: pb.Format_FORMAT_ARROW, sorted: true})
+	if !b.lone {
+		explain(mapping, fmt.Sprintf("the values that %s emits are sorted and combined in each batch, and merged once", s.GetFunction()))
+		mapping.Combine = phase(s, pb.FunctionPhase_FUNCTION_PHASE_COMBINE)
+		b.collect("one batch: the sorted outputs are merged")
+	}
+	b.add(phase(s, pb.FunctionPhase_FUNCTION_PHASE_REDUCE), requires, result)
+	return nil
+}
+
+func phase(s *pb.Stage, p pb.FunctionPhase) *pb.Step {
+	return &pb.Step{Processor: &pb.Step_Function{Function: &pb.FunctionStep{Name: s.GetFunction(), Phase: p}}}
+}

@@ -1,0 +1,314 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+// addQuery adds the stages of a query.
+func (b *builder) addQuery(ctx context.Context, s *pb.Stage) error {
+	tables := b.relations(&derive.Derivation{Whole: s.GetSql()})
+	oneQuery := b.whyOneQueryBySize(tables) != ""
+	if b.flow.source && b.sniffed.Packed == nil {
+		if err := b.openSQL(ctx); err != nil {
+			return err
+		}
+		if b.deps.Warm != nil && !oneQuery && total(b.plan.GetFragments()) > warmBytes {
+			b.deps.Warm()
+		}
+	}
+	if err := b.queryable(ctx); err != nil {
+		return err
+	}
+	if b.flow.isProgramTable() {
+		b.read(b.flow.columns)
+	}
+	exchanges := b.deps.FleetSlots > 0 && bytesOf(tables) > largeBytes
+	d, err := b.derive(ctx, s.GetSql(), (oneQuery || exchanges) && b.spec.GetFollow() == nil)
+	if err != nil {
+		return b.queryError(s, b.explainRefusal(ctx, s.GetSql(), err))
+	}
+	if err := b.findMembers(ctx, s.GetSql()); err != nil {
+		return err
+	}
+	if b.flow.source && d.FileCondition != "" && !d.PerMicroBatch && b.graph.source.readers == 1 { // otherwise each file has an answer or another reader
+		if err := b.leaveOut(ctx, d.FileCondition); err != nil {
+			return err
+		}
+	}
+	for _, name := range d.PerBatch {
+		b.plan.Notes = append(b.plan.Notes, "stage "+b.name+": "+name+"() is evaluated again for each batch and each retry")
+	}
+	if b.spec.GetFollow() != nil && d.Kind != derive.Direct {
+		return b.addEndless(ctx, s, d)
+	}
+	b.last.merges = d.Kind == derive.PartialMerge
+	return b.addDerived(ctx, d)
+}
+
+// addDerived adds a query over a bounded input: with exchanges, over each batch, as partials and a
+// merge, or as one batch.
+func (b *builder) addDerived(ctx context.Context, d *derive.Derivation) error {
+	if d.PerMicroBatch {
+		b.gather()
+	}
+	tables := b.relations(d)
+	stages, reason, err := b.spread(ctx, d, tables)
+	switch {
+	case err != nil:
+		return err
+	case len(stages) > 0:
+		return b.addSpread(ctx, d, stages, tables[0])
+	case b.lone:
+		return b.answer(d.Whole, d.BatchColumns, d, "")
+	case d.Kind == derive.Direct:
+		b.visible = b.visible || d.PerMicroBatch
+		b.repeat(bytesOf(tables[1:]))
+		return b.answer(d.Whole, d.BatchColumns, d, d.Reason)
+	case b.whyOneQueryBySize(tables) == "":
+		if d, err = d.WithPartials(ctx, b.queries); err != nil {
+			return err
+		}
+	}
+	if d.Kind == derive.One {
+		b.collect("")
+		return b.answer(d.Whole, d.BatchColumns, d, cmp.Or(reason, d.Reason))
+	}
+	whole := d.Whole
+	if reason = b.whyOneQuery(ctx, d, tables); reason == "" {
+		b.repeat(bytesOf(tables[1:]))
+		return b.addSplit(d)
+	} else if tables[0].Bytes > trialBytes {
+		whole = d.Materialized()
+	}
+	b.collect("")
+	return b.answer(whole, d.BatchColumns, d, reason)
+}
+
+// queryable finds the flow's columns, if planning can know them.
+func (b *builder) queryable(ctx context.Context) error {
+	switch {
+	case b.flow.source && b.sniffed.Packed != nil:
+		return b.sniffed.Packed
+	case b.flow.source:
+		if err := b.typeColumns(ctx); err != nil {
+			return err
+		}
+		b.flow.columns = slices.Concat(b.columns, b.beside)
+	case b.flow.format == pb.Format_FORMAT_LINES:
+		b.flow.columns = format.LineColumns()[:1]
+	case len(b.flow.columns) > 0:
+	case b.spec.GetFollow() != nil && !b.lone:
+		return processor.Fatal("in a stream, the output columns of a program or Python function can't be inferred: declare them, %s", columnsHint)
+	case b.flow.isProgramTable():
+		return processor.Fatal("a program's %s output is text until its columns are declared, and records are needed here: declare them, %s",
+			strings.ToUpper(api.ShortName(b.flow.format)), columnsHint)
+	}
+	return nil
+}
+
+const columnsHint = "as in --columns 'id BIGINT, name VARCHAR' (in a job file, add to the stage: columns: id BIGINT, name VARCHAR)"
+
+// checksMembers reports whether a JSON field that was not in the sample makes a record bad. A
+// stream will always meet such fields, and ignores them.
+func (b *builder) checksMembers() bool {
+	return b.flow.source && b.plan.GetFormat() == pb.Format_FORMAT_JSON && !b.seen && b.spec.GetFollow() == nil
+}
+
+// findMembers finds the JSON objects of which a checked query reads all fields. It also lets empty
+// columns that the query ignores have any value, since a stream converts them all the same.
+func (b *builder) findMembers(ctx context.Context, query string) error {
+	if !b.checksMembers() && !(b.flow.source && slices.ContainsFunc(b.plan.GetColumns(), (*pb.Column).GetEmpty)) {
+		return nil
+	}
+	read, err := b.queries.Members(ctx, query, b.flow.columns)
+	for _, c := range b.plan.GetColumns() {
+		c.Empty = c.GetEmpty() && (slices.Contains(read, c.GetName()) || b.graph.source.readers > 1)
+	}
+	if b.checksMembers() {
+		b.members, b.sourceMembers = read, read
+	}
+	return err
+}
+
+// isRecords reports whether steps that read records can take the flow unchanged: lines of files, and
+// Arrow with the same columns in all files.
+func (b *builder) isRecords() bool {
+	switch b.flow.format {
+	case pb.Format_FORMAT_LINES:
+		return b.flow.source
+	case pb.Format_FORMAT_ARROW:
+		return !b.flow.source || !b.plan.GetMixed() && !b.inFolders()
+	}
+	return false
+}
+
+// table converts the flow to records, for a step or a sink that needs them. Wanted returns the
+// type in which a column is wanted; it is nil for the column's own.
+func (b *builder) table(ctx context.Context, wanted func(*pb.Column) string) error {
+	switch {
+	case b.flow.source && b.sniffed.Packed != nil:
+		return b.sniffed.Packed
+	case b.flow.ununited():
+		if err := b.queryable(ctx); err != nil {
+			return err
+		}
+		b.collect("one batch: the columns of all batches are united (`columns` declares them)")
+		b.unite()
+		return nil
+	case b.isRecords(), !duckdb.Built && !b.flow.isText():
+		return nil
+	}
+	if err := b.queryable(ctx); err != nil {
+		return err
+	}
+	columns := make([]*pb.Column, len(b.flow.columns))
+	for i, c := range b.flow.columns {
+		columns[i] = proto.CloneOf(c)
+		if wanted != nil {
+			columns[i].Type = wanted(c)
+		}
+	}
+	exact := b.flow.isText() && readsExactly(b.flow.format, columns)
+	if exact || !b.flow.source {
+		b.read(columns)
+	}
+	if exact {
+		return nil
+	}
+	return b.selectAll(ctx, columns)
+}
+
+// readsExactly reports whether the text reader gives all columns their types. It leaves rare
+// types, such as UUID, as text for DuckDB to cast.
+func readsExactly(f pb.Format, columns []*pb.Column) bool {
+	decoder, err := format.Request{Columns: columns}.Decoder(processor.Input{Format: f, Columns: columns})
+	return err == nil && decoder.Exact()
+}
+
+// read adds the step that converts text to records without DuckDB.
+func (b *builder) read(columns []*pb.Column) {
+	step := &pb.ReadStep{Columns: columns, Program: !b.flow.source}
+	if b.checksMembers() {
+		step.Members = append(format.NamesOf(columns), "")
+	}
+	b.add(&pb.Step{Processor: &pb.Step_Read{Read: step}}, "", records(columns))
+}
+
+// selectAll adds a query that converts the flow to records of these columns.
+func (b *builder) selectAll(ctx context.Context, columns []*pb.Column) error {
+	if err := b.openSQL(ctx); err != nil {
+		return err
+	}
+	if err := b.findMembers(ctx, sql.Table); err != nil {
+		return err
+	}
+	b.addSQL(&pb.SqlStep{Query: sql.Table, Columns: columns, Result: columns}, records(columns))
+	return nil
+}
+
+// derive derives a query over the flow. NoPartials is as in derive.Table.
+func (b *builder) derive(ctx context.Context, query string, noPartials bool) (*derive.Derivation, error) {
+	if err := b.openSQL(ctx); err != nil {
+		return nil, err
+	}
+	table := derive.Table{Columns: b.flow.columns, Endless: b.spec.GetFollow() != nil, NoPartials: noPartials}
+	for _, t := range b.tables {
+		table.Others = append(table.Others, t.GetName())
+	}
+	if b.flow.source {
+		others := api.TablesIn(api.TableRefs(query), b.tables)
+		table.Virtual = slices.DeleteFunc(slices.Clone(b.virtual()), func(c *pb.Column) bool { // another table's real column keeps its name
+			return slices.ContainsFunc(others, func(t *pb.Table) bool { return format.Find(t.GetColumns(), c.GetName()) != nil })
+		})
+		if table.PerFile = format.NamesOf(b.folders); format.Find(table.Virtual, "filename") != nil {
+			table.PerFile = append(table.PerFile, "filename")
+		}
+	}
+	return b.deps.Derived.Derive(ctx, b.queries, query, table)
+}
+
+// virtual returns the source's columns that a query may name, though `*` leaves them out. Only
+// text has offsets.
+func (p *planner) virtual() []*pb.Column {
+	if f := p.plan.GetFormat(); f == pb.Format_FORMAT_PARQUET || f == pb.Format_FORMAT_ARROW {
+		return format.LineColumns()[1:2]
+	}
+	return format.LineColumns()[1:]
+}
+
+func (b *builder) queryError(s *pb.Stage, err error) error {
+	if refused, ok := errors.AsType[*derive.Refusal](err); ok {
+		hint := ""
+		if b.spec.GetFollow() != nil && strings.Contains(refused.Message, "VARCHAR)") {
+			hint = "\nThe type was inferred from the first records: declare it, as in --types 'ts TIMESTAMP' (source.types)"
+		}
+		err = processor.Fatal("%s%s", refused.Message, hint)
+	}
+	if known, ok := errors.AsType[*processor.Failure](err); ok && len(api.Stages(b.spec)) > 1 {
+		return processor.Fatal("stage %s: %s", b.name, known.Error())
+	}
+	return err
+}
+
+// answer adds a query over a table of these columns. Its result is adapted for the next query, or for
+// other readers.
+func (b *builder) answer(query string, columns []*pb.Column, d *derive.Derivation, reason string) (err error) {
+	step := &pb.SqlStep{Columns: columns, Before: d.Before}
+	step.Query, step.Result = derive.Show(query, d.ResultColumns)
+	seen := step.Result
+	if b.nextIsQuery() && len(d.ResultColumns) > 0 {
+		if step.Query, seen, step.Result, err = derive.Carry(query, d.ResultColumns); err != nil {
+			return processor.Fatal("stage %s: its answer can't be queried again: %v", b.name, err)
+		}
+	}
+	b.unite()
+	explain(b.addSQL(step, records(seen)), reason)
+	return nil
+}
+
+// addSQL adds a query with the tables that it names.
+func (b *builder) addSQL(step *pb.SqlStep, out flow) *pb.StagePlan {
+	for _, t := range api.TablesIn(api.TableRefs(strings.Join(append([]string{step.GetQuery()}, step.GetBefore()...), "\n;")), b.tables) {
+		step.Tables = append(step.Tables, t)
+		require(b.open(), api.GraphProcessor)
+		if t.GetOfStages() {
+			b.broadcast(t.GetName())
+		}
+	}
+	step.Members, b.members = b.members, nil
+	return b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: step}}, "sql", out)
+}
+
+// addSplit adds a stage of partials and one that merges them.
+func (b *builder) addSplit(d *derive.Derivation) error {
+	stage := b.addSQL(&pb.SqlStep{Query: d.Partial, Columns: d.BatchColumns, Result: d.PartialColumns}, records(d.PartialColumns))
+	explain(stage, d.Reason)
+	b.mergeable(d.Combine, d.PrefixLimit)
+	b.end()
+	return b.answer(d.Merge, d.PartialColumns, d, "one batch: the partial results are merged")
+}
+
+// mergeable gives the current stage the query that combines its partials, and the number of rows that are
+// enough. Both are optional.
+func (b *builder) mergeable(combine string, enough *int64) {
+	if b.current.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE { // a stage over partitions can't end early
+		b.current.PrefixLimit = enough
+	}
+	if combine != "" {
+		b.current.Combine = &pb.Step{Processor: &pb.Step_Sql{Sql: &pb.SqlStep{Query: combine, Columns: b.flow.columns, Result: b.flow.columns}}}
+	}
+}

@@ -1,0 +1,93 @@
+package planner
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// The size of a subquery's result is unknown until it has run. A plan assumes that it is small, and
+// has a stage after it that measures it. If it is large, that stage plans the whole job again with
+// the measured size. Planning is deterministic, so the stages that have run stay the same.
+
+// addReplan adds the stage that measures the outputs of a read.
+func (b *builder) addReplan(read *pb.Read) {
+	measured := make([]int64, b.measures)
+	copy(measured, b.measured)
+	b.measures++
+	b.begin(&pb.StagePlan{
+		Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE}, Reads: []*pb.Read{read}, Replans: true,
+		Reason: "one batch: if this result is large, the later stages are planned again",
+	}, b.flow)
+	step := &pb.ReplanStep{Stage: uint32(len(b.stages)), Measured: measured, FleetSlots: uint32(b.deps.FleetSlots), SlotBytes: b.deps.SlotBytes}
+	b.add(&pb.Step{Processor: &pb.Step_Replan{Replan: step}}, "sql", b.flow).Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+}
+
+// markFiles gives each ReplanStep of a finished plan the hash of its files. A later plan that finds other
+// files then has other stages.
+func markFiles(plan *pb.Plan) {
+	var sum []byte
+	for _, stage := range plan.GetStages() {
+		step := stage.GetSteps()[0].GetReplan()
+		if step != nil && sum == nil {
+			hash := sha256.New()
+			for _, f := range plan.GetFragments() {
+				fmt.Fprintln(hash, f.GetSizeBytes(), f.GetModifiedUnixNanos(), f.GetPath())
+			}
+			sum = hash.Sum(nil)
+		}
+		if step != nil {
+			step.Files = sum
+		}
+	}
+}
+
+// Replan is the processor of a ReplanStep.
+type Replan struct {
+	Step *pb.ReplanStep
+	// Job has the plan with all of its stages.
+	Job *pb.JobContext
+	// Deps returns what planning needs. Run closes its uploads.
+	Deps func(context.Context) Deps
+}
+
+// Run plans the job again if the measured outputs are large. The old plan is right in any case, so it
+// stays if the new one fails, or differs in the stages that have run.
+func (r Replan) Run(ctx context.Context, a *processor.Attempt, _ processor.Input, _ processor.Output) error {
+	if len(a.Reads) != 1 {
+		return Forged("it measures %d tables", len(a.Reads))
+	}
+	deps := r.Deps(ctx)
+	defer deps.Uploads.Close()
+	deps.FleetSlots, deps.SlotBytes = int(r.Step.GetFleetSlots()), r.Step.GetSlotBytes()
+	p, done, old := newPlanner(r.Job, deps), int(r.Step.GetStage()), r.Job.GetPlan()
+	p.planOnly, p.measured = true, append(slices.Clone(r.Step.GetMeasured()), a.Reads[0].Bytes)
+	if a.Reads[0].Bytes <= p.large() {
+		return nil
+	}
+	plan, err := p.run(ctx)
+	if err != nil || done >= min(len(plan.GetStages()), len(old.GetStages())) || !sameColumns(plan.GetColumns(), old.GetColumns()) {
+		return context.Cause(ctx)
+	}
+	for _, stage := range plan.GetStages() {
+		stage.Requires = append(stage.Requires, api.PlanVersion)
+	}
+	if slices.EqualFunc(plan.Stages[:done], old.Stages[:done], func(a, b *pb.StagePlan) bool { return proto.Equal(a, b) }) {
+		a.Replan(plan.Stages[done:])
+	}
+	return nil
+}
+
+// Close does nothing.
+func (Replan) Close() error { return nil }
+
+func sameColumns(a, b []*pb.Column) bool {
+	return slices.EqualFunc(a, b, func(a, b *pb.Column) bool { return a.GetName() == b.GetName() && a.GetType() == b.GetType() })
+}

@@ -1,0 +1,112 @@
+package planner
+
+import (
+	"context"
+	"slices"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// scanTable begins a stage that splits a table of files into batches.
+func (b *builder) scanTable(t *pb.Table) *pb.StagePlan {
+	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut(), Scan: &pb.Scan{Table: withoutFragments(t)}}
+	b.begin(stage, flow{format: t.GetFiles().GetFormat(), columns: t.GetColumns(), table: true})
+	if b.members = nil; b.flow.format == pb.Format_FORMAT_JSON { // as in a table that is read whole
+		b.members = append(format.NamesOf(t.GetColumns()), "")
+	}
+	return stage
+}
+
+// scanInput begins a stage that splits the job's source into batches.
+func (b *builder) scanInput() *pb.StagePlan {
+	stage := &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_SOURCE, Cut: b.cut()}
+	in := flow{format: b.plan.GetFormat(), columns: b.plan.GetColumns(), source: true}
+	if b.columns != nil {
+		in.columns = b.columns
+	}
+	b.begin(stage, in)
+	b.members = b.sourceMembers
+	return stage
+}
+
+func withoutFragments(t *pb.Table) *pb.Table {
+	bare := proto.CloneOf(t)
+	bare.Files.Fragments = nil
+	return bare
+}
+
+// scansInput reports whether a stage splits the job's source.
+func scansInput(stage *pb.StagePlan) bool {
+	return stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable() == nil
+}
+
+// placeScans appends the fragments of the scanned tables to the plan's, and tells each scanning stage
+// where its fragments are. The source's fragments can't change after it.
+func (b *builder) placeScans(ctx context.Context) error {
+	if i := slices.IndexFunc(b.stages, scansInput); i >= 0 {
+		if err := b.index(ctx, b.reader(), b.plan, b.stages[i].GetCut()); err != nil {
+			return err
+		}
+	}
+	replans := slices.ContainsFunc(b.stages, (*pb.StagePlan).GetReplans)
+	scans := []*pb.Scan{{Count: uint32(len(b.plan.GetFragments()))}}
+	for _, t := range b.tables {
+		fragments := t.GetFiles().GetFragments()
+		scanned := func(s *pb.StagePlan) bool { return s.GetScan().GetTable().GetName() == t.GetName() }
+		if !slices.ContainsFunc(b.stages, scanned) && (!replans || t.GetOfStages()) {
+			continue
+		}
+		options := b.source
+		options.Uploads = b.deps.Uploads.Table(t)
+		if err := b.index(ctx, source.NewReader(t.GetSource(), t.GetFiles(), options), t.GetFiles(), b.cut()); err != nil {
+			return ofTable(t, err)
+		}
+		scans = append(scans, &pb.Scan{First: uint32(len(b.plan.GetFragments())), Count: uint32(len(fragments)), Table: withoutFragments(t)})
+		b.plan.Fragments = slices.Concat(b.plan.GetFragments(), proto.CloneOf(t.GetFiles()).GetFragments())
+	}
+	for _, t := range b.tables { // steps have copies of the tables, and read them whole
+		dropCuts(t.GetFiles().GetFragments())
+	}
+	if len(scans) > 1 {
+		b.plan.Scans = scans
+	}
+	pointAtScans(b.stages, b.plan)
+	return nil
+}
+
+// pointAtScans gives scanning stages the place of their fragments in a plan.
+func pointAtScans(stages []*pb.StagePlan, plan *pb.Plan) {
+	for _, stage := range stages {
+		if plan.GetTable() != nil || len(plan.GetScans()) > 0 { // older workers know neither
+			require(stage, api.GraphProcessor)
+		}
+		for _, scan := range plan.GetScans() {
+			if stage.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && stage.GetScan().GetTable().GetName() == scan.GetTable().GetName() {
+				stage.Scan = scan
+			}
+		}
+	}
+}
+
+// index finds where the fragments of a table's files may be cut, if the job sets the size of batches.
+func (p *planner) index(ctx context.Context, r *source.Reader, files *pb.Plan, cut *pb.Cut) error {
+	fragments := files.GetFragments()
+	if files.GetFormat() == pb.Format_FORMAT_PARQUET && cut.GetRule() != pb.CutRule_CUT_RULE_LATE {
+		dropCuts(fragments) // the job's size counts, and not the row groups
+	}
+	if p.planOnly || cut.GetRule() != pb.CutRule_CUT_RULE_RECORDS || cut.GetWholeFiles() {
+		return nil
+	}
+	return r.Index(ctx, fragments, cut.GetSize())
+}
+
+func dropCuts(fragments []*pb.Fragment) {
+	for _, f := range fragments {
+		f.Cuts = nil
+	}
+}

@@ -1,0 +1,68 @@
+package planner
+
+import (
+	"context"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// The limits of the tables beside the input of a program or a function, in bytes of files.
+const (
+	// maxSideBytes applies to a table that no query reads.
+	maxSideBytes = 1 << 30
+	// maxSharedBytes applies to the other tables, which are left out if they are larger.
+	maxSharedBytes = 16 << 20
+)
+
+// addSideTables gives the job's named tables to the last step: a program, or a function that needs
+// their records.
+func (b *builder) addSideTables(ctx context.Context, records bool) error {
+	if err := b.listTables(ctx, b.named); err != nil {
+		return err
+	}
+	step := lastOf(b.current.GetSteps())
+	for _, t := range b.named {
+		fragments := t.GetFiles().GetFragments()
+		size, many := total(fragments), len(fragments) > api.MaxInlineFiles
+		if queried := slices.Contains(b.tables, t) || t.GetName() == b.plan.GetTable().GetName(); queried && (size > maxSharedBytes || many) {
+			continue
+		}
+		if size > maxSideBytes || many {
+			return processor.Fatal("the table %s has %d bytes in %s, but programs and functions get at most 1 GiB in %d files: join it in a query",
+				t.GetName(), size, plural(int64(len(fragments)), "file"), api.MaxInlineFiles)
+		}
+		if err := b.prepareSideTable(ctx, t, records); err != nil {
+			return err
+		}
+		step.Tables = append(step.Tables, t)
+		require(b.current, api.GraphProcessor)
+	}
+	return nil
+}
+
+func (b *builder) prepareSideTable(ctx context.Context, t *pb.Table, records bool) error {
+	if b.folder != nil && b.spec.GetFollow() == nil && b.deps.Uploads.Table(t) == nil {
+		if err := b.folder.CheckInputs(t.GetFiles().GetFragments()); err != nil {
+			return err
+		}
+	}
+	if !records {
+		return nil
+	}
+	if duckdb.Built {
+		if err := b.openSQL(ctx); err != nil {
+			return err
+		}
+	}
+	if err := b.describeTable(ctx, t); err != nil {
+		return ofTable(t, err)
+	}
+	if !(flow{format: t.GetFiles().GetFormat()}).isText() {
+		require(b.current, "sql")
+	}
+	return nil
+}

@@ -1,0 +1,99 @@
+package planner
+
+import (
+	"context"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// sink adds the steps that convert and commit the results, and settles the source's cut.
+func (b *builder) sink(ctx context.Context) error {
+	files := b.spec.GetSink().GetFiles()
+	if lastOf(b.spec.GetStages()).GetPython() != "" { // it returns records, not text
+		if err := b.table(ctx, nil); err != nil {
+			return err
+		}
+	}
+	want := b.resultFormat(files != nil)
+	if b.flow.format == pb.Format_FORMAT_PARQUET {
+		return processor.Fatal("stage %s writes Parquet, which can't be passed on: let it write Arrow, CSV or JSON", b.name)
+	}
+	if err := b.partitionBy(ctx, files.GetPartitionBy()); err != nil {
+		return err
+	}
+	// A program may write a CSV header for each batch, and a result with declared columns has it once.
+	headers := (files == nil || files.GetSingle()) && !b.lone && want == pb.Format_FORMAT_CSV && b.flow.format == want
+	if want != b.flow.format && want != pb.Format_FORMAT_LINES || headers && len(b.flow.columns) > 0 {
+		if err := b.table(ctx, nil); err != nil {
+			return err
+		}
+	}
+	// The client can't write the header of columns that are unknown until the job runs.
+	unnamed := want == pb.Format_FORMAT_CSV && b.flow.format == pb.Format_FORMAT_ARROW && len(b.flow.columns) == 0 && b.spec.GetFollow() == nil
+	whole := unnamed || want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW && b.flow.format != want
+	if (files.GetSingle() || files == nil && whole) && !b.lone {
+		b.end()
+		b.name = lastOf(b.stages).GetName()
+		explain(b.open(), "one batch: the results become one file")
+	}
+	if files.GetName() != "" && (len(b.stages) > 1 || b.lone) {
+		return processor.Fatal("there can't be a file for each input, because stage %s combines all inputs (%s): write FROM batch to query "+
+			"each file separately, or leave out the job's sink.files.name", b.name, lastOf(b.stages).GetReason())
+	}
+	b.plan.ResultColumns, b.plan.ResultFormat = b.flow.columns, want
+	asItIs := want == b.flow.format && (files == nil || want != pb.Format_FORMAT_ARROW && b.current != nil && len(b.current.GetSteps()) > 0)
+	if !asItIs {
+		b.encode(flow{format: want}, files != nil || len(b.flow.columns) == 0) // a client writes the header of known columns
+		lastOf(b.current.GetSteps()).GetEncode().PartitionBy = files.GetPartitionBy()
+	}
+	if last := lastOf(b.stages); files != nil {
+		last.Output = pb.OutputKind_OUTPUT_KIND_FILES
+		b.stages = append(b.stages,
+			commit(pb.CommitPhase_COMMIT_PHASE_LIST, pb.OutputKind_OUTPUT_KIND_BYTES, "one batch: the output files are checked and listed"),
+			commit(pb.CommitPhase_COMMIT_PHASE_PLACE, pb.OutputKind_OUTPUT_KIND_UNSPECIFIED, "one batch: the output files are put in place as listed"))
+	} else if want == pb.Format_FORMAT_ARROW {
+		last.Output = pb.OutputKind_OUTPUT_KIND_ARROW
+	}
+	for _, stage := range b.stages {
+		if scansInput(stage) {
+			b.settleCut(stage)
+		}
+	}
+	b.plan.Stages = b.stages
+	return nil
+}
+
+// commit returns a stage for one phase of the commit of files.
+func commit(phase pb.CommitPhase, output pb.OutputKind, reason string) *pb.StagePlan {
+	return &pb.StagePlan{
+		Name: "commit", Input: pb.StageInput_STAGE_INPUT_COLLECT, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_ONE},
+		Steps:  []*pb.Step{{Processor: &pb.Step_Commit{Commit: &pb.CommitStep{Phase: phase}}}},
+		Output: output, Reason: reason, Commits: true,
+	}
+}
+
+// encode adds the step that writes records in a format.
+func (b *builder) encode(out flow, header bool) {
+	step := &pb.EncodeStep{Format: out.format, Header: header && out.format == pb.Format_FORMAT_CSV}
+	b.add(&pb.Step{Processor: &pb.Step_Encode{Encode: step}}, "", out)
+}
+
+// resultFormat returns the format that the job asks for, or else the last stage's. Records that become
+// files have the format of their name, or else the source's, or else CSV.
+func (b *builder) resultFormat(files bool) pb.Format {
+	if want := b.spec.GetSink().GetFormat(); want != pb.Format_FORMAT_UNSPECIFIED {
+		return want
+	}
+	if !files || b.flow.format != pb.Format_FORMAT_ARROW {
+		return b.flow.format
+	}
+	if f := source.FormatCalled(b.spec.GetSink().GetFiles().GetName()); f > pb.Format_FORMAT_LINES {
+		return f
+	}
+	if f := b.plan.GetFormat(); f != pb.Format_FORMAT_LINES {
+		return f
+	}
+	return pb.Format_FORMAT_CSV
+}

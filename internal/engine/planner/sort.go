@@ -1,0 +1,107 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/sink"
+)
+
+// sortBy sorts the flow's records by SQL expressions, with a range exchange unless the current stage is one
+// batch. Records with equal keys end up in one batch, and keep their order. Label names the keys for the
+// user.
+func (b *builder) sortBy(ctx context.Context, keys []string, label string) error {
+	if err := b.openSQL(ctx); err != nil {
+		return err
+	}
+	query, columns := "SELECT * FROM batch AS "+sql.SortAlias+" ORDER BY "+strings.Join(keys, ", ")+", row_number() OVER ()", b.flow.columns
+	if require(b.open(), api.GraphProcessor); !b.lone {
+		keyed, err := withKey(query, keys, columns)
+		if err != nil {
+			return processor.Fatal("stage %s: its records can't be sorted by %s: %v", b.name, label, err)
+		}
+		b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: keyed}}, "sql", records(columns)).Output = pb.OutputKind_OUTPUT_KIND_KEYED
+		b.begin(b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_RANGE, Key: label}), b.flow)
+	}
+	sorted := &pb.SqlStep{Columns: columns}
+	sorted.Query, sorted.Result = derive.Show(query, columns)
+	b.add(&pb.Step{Processor: &pb.Step_Sql{Sql: sorted}}, "sql", records(sorted.GetResult()))
+	return nil
+}
+
+// withKey appends the exchange's key to the records of a query that sorts them. The sort then doesn't hold
+// it in memory. Columns is nil if they are unknown.
+func withKey(query string, keys []string, columns []*pb.Column) (step *pb.SqlStep, err error) {
+	const direction = ", 'ASC NULLS LAST'"
+	key := derive.SortKey(strings.Join(keys, direction+", ") + direction)
+	step = &pb.SqlStep{Query: "SELECT *, " + key + " AS __sort_key FROM (" + query + ")", Columns: columns}
+	if len(columns) > 0 {
+		step.Query, _, step.Result, err = derive.Carry(step.GetQuery(), append(slices.Clone(columns), &pb.Column{Name: "__sort_key", Type: "BLOB"}))
+	}
+	return step, err
+}
+
+// nextIsQuery reports whether a query reads the current stage's records: the user's next stage, or the sort
+// for partitioned files.
+func (b *builder) nextIsQuery() bool {
+	if b.next == nil {
+		return len(b.spec.GetSink().GetFiles().GetPartitionBy()) > 0
+	}
+	return b.next.GetSql() != ""
+}
+
+// sortLines sorts the flow as lines, by the bytes before the first tab. Records become lines with tabs
+// between their columns.
+func (b *builder) sortLines(ctx context.Context) error {
+	reducer := b.name
+	b.name = lastOf(b.stages).GetName() // the mapper's logs and errors keep its name
+	defer func() { b.name = reducer }()
+	lines := flow{format: pb.Format_FORMAT_LINES}
+	if !b.flow.isText() {
+		if err := b.table(ctx, nil); err != nil {
+			return err
+		}
+		b.encode(lines, false)
+	}
+	b.add(&pb.Step{Processor: &pb.Step_Pair{Pair: &pb.PairStep{}}}, "", records(format.PairColumns()))
+	if err := b.sortBy(ctx, []string{`"key"`}, "the text before the first tab"); err != nil {
+		return err
+	}
+	explain(b.add(&pb.Step{Processor: &pb.Step_Pair{Pair: &pb.PairStep{Join: true}}}, "", lines), "lines are sorted by key, and equal keys are in one batch")
+	return nil
+}
+
+// partitionBy sorts the result by the columns that name its folders, if there are any. The key is the bytes
+// of each value's text, because 0.0 and -0.0, or a and A in a collation, are equal but get different folders.
+func (b *builder) partitionBy(ctx context.Context, names []string) error {
+	if len(names) == 0 {
+		return nil
+	}
+	if err := b.table(ctx, nil); err != nil {
+		return err
+	}
+	if len(b.flow.columns) > 0 { // otherwise the step that writes the files checks them
+		if _, err := sink.PartitionColumns(format.NamesOf(b.flow.columns), names); err != nil {
+			return err
+		}
+	}
+	keys := make([]string, len(names))
+	for i, name := range names {
+		keys[i] = fmt.Sprintf("encode(CAST(%s AS VARCHAR))", duckdb.QuoteName(name))
+	}
+	label := strings.Join(names, ", ")
+	if err := b.sortBy(ctx, keys, label); err != nil {
+		return err
+	}
+	explain(b.current, "records are sorted by "+label+", so that each value gets one file")
+	return nil
+}

@@ -1,0 +1,38 @@
+//go:build cgo
+
+package planner
+
+import (
+	"os"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+// Workers with TLS verify each stage, so they must accept the queries that the planner adds.
+func TestWorkersAcceptTheStagesOfSorts(t *testing.T) {
+	t.Chdir(t.TempDir())
+	if err := os.WriteFile("a.txt", []byte("a\n"), 0o644); err != nil {
+		t.Fatal(err)
+	}
+	spec, err := api.ParseJob([]byte(`
+source: {files: [a.txt]}
+stages:
+  - command: cat
+  - {command: cat, exchange: sort}
+  - sql: SELECT line, uuid() AS id FROM input
+sink: {files: {folder: out, partition_by: [line]}}`), "job.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	deps := Deps{Queries: sql.OpenPlanner}
+	plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec, JobId: "job"}, deps)
+	if err != nil || len(plan.GetStages()) != 5 {
+		t.Fatalf("want two exchanges and a commit: %v, %v", plan, err)
+	}
+	if err := Verify(t.Context(), &pb.JobContext{Spec: spec, Plan: plan}, deps); err != nil {
+		t.Error(err)
+	}
+}

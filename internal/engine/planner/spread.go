@@ -1,0 +1,244 @@
+package planner
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+const (
+	// largeBytes is the estimated size from which a table is worth an exchange.
+	largeBytes = 32 << 20
+	// repeatFactor is how many times larger than its broadcast tables a batch should be, since each
+	// batch builds their hash tables again.
+	repeatFactor = 10
+	// manySlots is the least size of the fleet for which a job that sets its partitions is planned.
+	manySlots = 64
+)
+
+// estimate returns the size of the values in fragments.
+func estimate(fragments []*pb.Fragment) (bytes int64) {
+	for _, f := range fragments {
+		switch {
+		case f.GetPath() == "":
+			bytes += 8 * min(f.GetExtent(), 1<<40)
+		case f.GetUnit() == pb.Unit_UNIT_ROWS || f.GetCompression() > pb.Compression_COMPRESSION_NONE:
+			bytes += sql.Expansion * f.GetSizeBytes()
+		default:
+			bytes += f.GetSizeBytes()
+		}
+	}
+	return bytes
+}
+
+// relations returns a query's input, and then the other tables that it reads.
+func (b *builder) relations(d *derive.Derivation) []*derive.Relation {
+	list := []*derive.Relation{{
+		Columns: d.BatchColumns, Bytes: b.sizeOf(b.input),
+		Columnar: b.flow.format == pb.Format_FORMAT_PARQUET, Earlier: !b.flow.source,
+	}}
+	for _, t := range api.TablesIn(api.TableRefs(d.Whole), b.tables) {
+		fragments := t.GetFiles().GetFragments()
+		list = append(list, &derive.Relation{
+			Name: t.GetName(), Columns: t.GetColumns(), Bytes: estimate(fragments) + b.stored[strings.ToLower(t.GetName())].bytes,
+			Columnar: t.GetFiles().GetFormat() == pb.Format_FORMAT_PARQUET, Whole: len(fragments) <= api.MaxInlineFiles, Earlier: t.GetOfStages(),
+		})
+	}
+	return list
+}
+
+func bytesOf(tables []*derive.Relation) (bytes int64) {
+	for _, t := range tables {
+		bytes += t.Bytes
+	}
+	return bytes
+}
+
+// large returns the size from which the job's tables are exchanged.
+func (p *planner) large() int64 {
+	if p.spec.GetBatch().GetPartitions() > 0 {
+		return 0
+	}
+	return largeBytes
+}
+
+// spread returns the stages with exchanges for a query. There are none if the derivation is as good: on
+// one machine, over small tables, or if each record is processed on its own. The reason is then
+// empty, or says why the query is one batch.
+func (b *builder) spread(ctx context.Context, d *derive.Derivation, tables []*derive.Relation) (stages []*derive.Stage, reason string, err error) {
+	needed := slices.ContainsFunc(tables[1:], func(t *derive.Relation) bool { return !t.Whole })
+	wanted := (b.deps.FleetSlots > 0 || b.large() == 0) && !b.lone && bytesOf(tables) > b.large()
+	if d.Kind == derive.Direct {
+		wanted = wanted && bytesOf(tables[1:]) > b.large() && b.spec.GetSink().GetFiles().GetName() == ""
+	}
+	if !needed && !wanted || d.PerMicroBatch || b.spec.GetFollow() != nil {
+		return nil, "", nil
+	}
+	lenient := !api.MaxBadOf(b.spec).None()
+	if !lenient {
+		b.offerSourceAsTable(tables[0])
+	}
+	slots := b.deps.FleetSlots
+	if b.spec.GetBatch().GetPartitions() > 0 {
+		slots = max(slots, manySlots)
+	}
+	measures := !lenient && !b.graph.repeats && b.deps.Force == nil // a forced plan must be the plan that runs
+	stages, reason, err = d.Spread(ctx, b.queries, tables, derive.Fleet{
+		Slots: slots, MemoryBytes: b.deps.SlotBytes, Partitions: b.partitions(), Large: b.large(), Once: lenient, Force: b.deps.Force,
+		Measures: measures, Measured: b.measured[min(b.measures, len(b.measured)):], Prefix: fmt.Sprintf("__t%d_", len(b.stages)),
+	})
+	if len(stages) == 1 && stages[0].One && stages[0].Input.Relation == tables[0] {
+		return nil, stages[0].Reason, err
+	}
+	return stages, reason, err
+}
+
+// offerSourceAsTable lets stages read a query's input whole, if that is a table of Parquet files. DuckDB then
+// skips what a batch doesn't need, which often beats an exchange.
+func (b *builder) offerSourceAsTable(input *derive.Relation) {
+	t, fragments := b.plan.GetTable(), b.plan.GetFragments()
+	if t == nil || !b.flow.source || !input.Columnar || len(fragments) > api.MaxInlineFiles || len(input.Columns) != len(b.columns) {
+		return
+	}
+	input.Name, input.Whole = t.GetName(), true
+	if !slices.ContainsFunc(b.tables, func(known *pb.Table) bool { return known.GetName() == t.GetName() }) {
+		files := &pb.Plan{Fragments: fragments, Format: b.plan.GetFormat(), Columns: b.plan.GetColumns(), Mixed: b.plan.GetMixed()}
+		b.tables = append(b.tables, &pb.Table{Name: t.GetName(), Source: t.GetSource(), Columns: b.columns, Files: proto.CloneOf(files)})
+	}
+}
+
+// spreading is the state of adding the stages of one spread query.
+type spreading struct {
+	*builder
+	numbers map[*derive.Stage]uint32
+	// input is the query's input. Reader is the stage, without steps, from which each scan of it is
+	// copied; nil for the job's source.
+	input   flow
+	reader  *pb.StagePlan
+	members []string
+}
+
+// addSpread adds the stages of a spread query. Input is its table `batch`.
+func (b *builder) addSpread(ctx context.Context, d *derive.Derivation, stages []*derive.Stage, input *derive.Relation) error {
+	s := &spreading{builder: b, numbers: map[*derive.Stage]uint32{}, input: b.flow, members: b.members}
+	first := stages[0]
+	readsInput := func(stage *derive.Stage) bool { return stage.Input.Relation == input }
+	fused := len(b.current.GetSteps()) > 0 && readsInput(first) && !first.One && !slices.ContainsFunc(stages[1:], readsInput)
+	switch {
+	case fused, b.flow.source && b.current == nil:
+	case b.current != nil && len(b.current.GetSteps()) == 0:
+		s.reader, b.stages = b.current, b.stages[:len(b.stages)-1]
+	default:
+		s.reader = b.partitioned(&pb.Read{Stages: []uint32{uint32(len(b.stages))}, Mode: pb.ReadMode_READ_MODE_FORWARD})
+	}
+	for i, stage := range stages {
+		if i > 0 || !fused {
+			s.begin(stage, readsInput(stage))
+		}
+		if err := s.readTables(ctx, stage); err != nil {
+			return err
+		}
+		if s.numbers[stage] = uint32(len(b.stages)); i < len(stages)-1 {
+			s.addPart(stage)
+		}
+	}
+	last := lastOf(stages)
+	b.united = d.Kind != derive.Direct
+	return b.answer(last.Query, last.Input.Columns, d, last.Reason)
+}
+
+// gather gives a query's answer as one batch to code that sees batches, however the query was spread.
+func (b *builder) gather() {
+	if b.united {
+		b.collect("one batch: the stage gets the whole answer of the query before it")
+	}
+}
+
+// begin begins a stage over its input.
+func (s *spreading) begin(stage *derive.Stage, ofInput bool) {
+	b, in := s.builder, stage.Input
+	b.members = nil
+	switch {
+	case ofInput && s.reader == nil:
+		b.scanInput()
+	case ofInput:
+		b.begin(proto.CloneOf(s.reader), s.input)
+		b.members = s.members
+	case len(in.Stages) > 0 || in.Earlier:
+		b.begin(b.partitioned(s.read(in)), records(in.Columns))
+	default:
+		b.scanTable(b.tables[slices.IndexFunc(b.tables, func(t *pb.Table) bool { return t.GetName() == in.Name })])
+	}
+	if stage.One {
+		s.collectInput()
+	}
+}
+
+// collectInput makes the current stage one batch. If it reads just the previous stage, the coordinator
+// may combine its outputs first.
+func (s *spreading) collectInput() {
+	s.makeOneBatch()
+	if reads := s.current.GetReads(); len(reads) == 1 && reads[0].GetTable() == "" && slices.Equal(reads[0].GetStages(), []uint32{uint32(len(s.stages) - 1)}) {
+		s.current.Reads = nil
+	}
+}
+
+// read returns the Read of a table that stages have made.
+func (s *spreading) read(r derive.Read) *pb.Read {
+	read := &pb.Read{Stages: slices.Clone(s.stored[strings.ToLower(r.Name)].stages), Mode: r.Mode, Key: r.Key}
+	if len(r.Stages) > 0 {
+		read.Stages = nil
+	}
+	for _, stage := range r.Stages {
+		read.Stages = append(read.Stages, s.numbers[stage])
+	}
+	return read
+}
+
+// readTables makes the tables of the current stage known, and adds the reads of their partitions. addSQL
+// adds the broadcasts.
+func (s *spreading) readTables(ctx context.Context, stage *derive.Stage) error {
+	for _, r := range stage.Tables {
+		read := s.read(r)
+		if _, known := s.stored[r.Name]; len(r.Stages) > 0 && !known {
+			if err := s.store(ctx, r.Name, r.Columns, stored{read.GetStages(), r.Bytes}); err != nil {
+				return err
+			}
+		}
+		if read.Table = r.Name; r.Mode != pb.ReadMode_READ_MODE_ALL {
+			s.current.Reads = append(s.current.Reads, read)
+		}
+	}
+	if !stage.One {
+		s.repeat(stage.RepeatedBytes)
+	}
+	return nil
+}
+
+// repeat notes that each batch of the current stage reads tables of some size.
+func (b *builder) repeat(bytes int64) {
+	if bytes > smallSource {
+		b.open().Cut.LeastBytes += repeatFactor * bytes
+	}
+}
+
+// addPart adds the query of a stage other than the last, and ends the stage.
+func (s *spreading) addPart(part *derive.Stage) {
+	stage := s.addSQL(&pb.SqlStep{Query: part.Query, Columns: part.Input.Columns, Result: part.Result}, records(part.Result))
+	if explain(stage, part.Reason); part.Keyed {
+		stage.Output = pb.OutputKind_OUTPUT_KIND_KEYED
+	}
+	s.mergeable(part.Combine, part.PrefixLimit)
+	if part.Measure != nil {
+		s.addReplan(s.read(derive.Read{Relation: part.Measure, Mode: pb.ReadMode_READ_MODE_ALL}))
+	}
+	s.end()
+}

@@ -1,0 +1,156 @@
+//go:build cgo
+
+package planner
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+)
+
+// graphOf describes stages by their inputs and the modes of their reads.
+func graphOf(stages []*pb.StagePlan) string {
+	var list []string
+	for _, s := range stages {
+		text := api.ShortName(s.GetInput())
+		if s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && s.GetCut().GetRule() == pb.CutRule_CUT_RULE_ONE {
+			text = "one"
+		}
+		if s.GetReplans() {
+			text = "replan"
+		}
+		for _, r := range s.GetReads() {
+			text += fmt.Sprint(" ", api.ShortName(r.GetMode()), r.GetStages())
+		}
+		list = append(list, text)
+	}
+	return strings.Join(list, ", ")
+}
+
+// largeCSV writes a file of a size. Only its start, which planning reads, has records.
+func largeCSV(t *testing.T, name string, bytes int64) {
+	writeFile(t, name, "id,few,text\n"+repeated(40_000, "", func(i int) string { return fmt.Sprintf("%d,%d,%s\n", i, i%3, strings.Repeat("x", 500)) }))
+	if err := os.Truncate(name, bytes); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func jobOf(t *testing.T, text string) *pb.JobContext {
+	spec, err := api.ParseJob([]byte("source: {files: [a.csv]}\ntables: {b: b.csv}\n"+text), "job.yaml")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return &pb.JobContext{Spec: spec}
+}
+
+func TestLargeQueries(t *testing.T) {
+	t.Chdir(t.TempDir())
+	largeCSV(t, "a.csv", 2<<30)
+	largeCSV(t, "b.csv", 2<<30)
+	engine := sql.NewEngine(sql.Options{})
+	defer engine.Close()
+	try := func(ctx context.Context, query *pb.SqlStep, in processor.Input, out processor.Output) error {
+		step := engine.Step(query, nil)
+		defer step.Close()
+		skip := func(*processor.BadRecord) error { return nil }
+		return step.Run(ctx, &processor.Attempt{Threads: 1, MemoryBytes: 1 << 30, Read: func(int64, int64) {}, Skip: skip}, in, out)
+	}
+	const join, exchanged = "SELECT count(*) FROM input JOIN b USING (id)", "source, source, partitions hash[1] hash[2], collect"
+	for _, c := range []struct{ job, machine, fleet string }{
+		{"stages: [{sql: 'SELECT few, count(*) FROM input GROUP BY few'}]", "source, collect", "source, partitions hash[1]"},
+		{"stages: [{sql: 'SELECT id, count(*) FROM input GROUP BY id'}]", "one", "source, partitions hash[1]"},
+		{"stages: [{sql: 'SELECT id FROM input ORDER BY few'}, {sql: FROM batch}]", "one", "source, partitions range[1], collect"},
+		{"stages: [{sql: '" + join + "'}]", "one", exchanged},
+		{"stages: [{command: cat, command_options: {output_format: csv}, columns: id BIGINT}, {sql: '" + join + "'}]", "source, collect",
+			"source, source, partitions forward[1], partitions hash[3] hash[2], collect"},
+		// A bad record must be met once, and so the input is stored for its two readers.
+		{"limits: {max_bad: 1}\nstages: [{sql: 'SELECT a.id FROM input a JOIN input USING (id)'}]", "one",
+			"source, partitions forward[1], partitions forward[1], partitions hash[2] hash[3]"},
+	} {
+		for slots, want := range map[int]string{0: c.machine, 8: c.fleet} {
+			plan, err := Plan(t.Context(), jobOf(t, c.job), Deps{FleetSlots: slots, SlotBytes: 1 << 28, Try: try})
+			if got := graphOf(plan.GetStages()); err != nil || got != want {
+				t.Errorf("%s\nwith %d slots: got %s (%v), want %s", c.job, slots, got, err, want)
+			}
+		}
+	}
+}
+
+func TestAResumableQueryIsSplit(t *testing.T) {
+	t.Chdir(t.TempDir())
+	largeCSV(t, "a.csv", 1<<30)
+	largeCSV(t, "b.csv", 64<<20)
+	for resumable, want := range map[bool]string{false: "one", true: "source, collect"} {
+		plan, err := Plan(t.Context(), jobOf(t, "stages: [{sql: 'SELECT count(*) FROM input JOIN b USING (id)'}]"), Deps{Resumable: resumable})
+		if got := graphOf(plan.GetStages()); err != nil || got != want {
+			t.Errorf("resumable %t: got %s (%v), want %s", resumable, got, err, want)
+		}
+	}
+}
+
+func TestPlanningAgain(t *testing.T) {
+	t.Chdir(t.TempDir())
+	largeCSV(t, "a.csv", 9<<30)
+	largeCSV(t, "b.csv", 2<<30)
+	job := jobOf(t, "stages: [{sql: 'SELECT few FROM input WHERE id IN (SELECT id FROM b GROUP BY id HAVING count(*) > 1)'}]")
+	plan, err := Plan(t.Context(), job, Deps{FleetSlots: 8, SlotBytes: 1 << 28})
+	if got, want := graphOf(plan.GetStages()), "source, partitions hash[1], replan all[2], source all[2]"; err != nil || got != want {
+		t.Fatalf("got %s (%v), want %s", got, err, want)
+	}
+	for _, stage := range plan.GetStages() {
+		stage.Requires = append(stage.Requires, api.PlanVersion)
+	}
+	job.Plan = plan
+	again := func(bytes int64) (tail string) {
+		step := Replan{Step: plan.GetStages()[2].GetSteps()[0].GetReplan(), Job: job, Deps: func(context.Context) Deps { return Deps{} }}
+		a := &processor.Attempt{Reads: []processor.Read{{Bytes: bytes}}, Replan: func(stages []*pb.StagePlan) { tail = graphOf(stages) }}
+		if err := step.Run(t.Context(), a, processor.Input{}, nil); err != nil {
+			t.Fatal(err)
+		}
+		return tail
+	}
+	if got := again(1 << 20); got != "" {
+		t.Errorf("a small result changes the plan to %s", got)
+	}
+	if got, want := again(2<<30), "partitions forward[2], source, partitions hash[5] hash[4]"; got != want {
+		t.Errorf("after a large result: got %s, want %s", got, want)
+	}
+	largeCSV(t, "a.csv", 8<<30)
+	if got := again(2 << 30); got != "" {
+		t.Errorf("a plan for other files is taken: %s", got)
+	}
+}
+
+// Row groups are preferred cuts, unless the job sets a batch size. A table that is read whole has none.
+func TestCutsAtRowGroups(t *testing.T) {
+	t.Chdir(t.TempDir())
+	db, err := sql.OpenPlanner()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	if err := db.Exec(t.Context(), "COPY (FROM range(6000) t(id)) TO 'a.parquet' (ROW_GROUP_SIZE 2048)"); err != nil {
+		t.Fatal(err)
+	}
+	for batch, want := range map[string]string{"{}": "[2048 4096] []", "{batches: 2}": "[] []"} {
+		spec, err := api.ParseJob([]byte("source: {files: [a.parquet]}\ntables: {b: a.parquet}\nstages: [{sql: FROM input JOIN b USING (id)}]\nbatch: "+batch), "job.yaml")
+		if err != nil {
+			t.Fatal(err)
+		}
+		plan, err := Plan(t.Context(), &pb.JobContext{Spec: spec}, Deps{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		table := plan.GetStages()[0].GetSteps()[0].GetSql().GetTables()[0].GetFiles()
+		if got := fmt.Sprint(plan.GetFragments()[0].GetCuts(), table.GetFragments()[0].GetCuts()); got != want {
+			t.Errorf("with batch %s the cuts are %s, want %s", batch, got, want)
+		}
+	}
+}

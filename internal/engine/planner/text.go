@@ -1,0 +1,344 @@
+package planner
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+const (
+	// sampleFiles is how many files are sampled.
+	sampleFiles = 64
+	// mostSampled replaces sampleFiles if the whole input is no larger than the sample.
+	mostSampled = 1024
+	// maxColumns is the width of the widest CSV that can be queried. DuckDB plans a wider one for minutes.
+	maxColumns = 100_000
+	// shownBytes is how much of a line or a value a message shows.
+	shownBytes = 60
+)
+
+// fileStart is the start of a fragment's text.
+type fileStart struct {
+	fragment int
+	reader.Sample
+}
+
+// starts reads the sample: the starts of some files, in their order. Blank ones are left out.
+func (p *planner) starts(ctx context.Context) ([]fileStart, error) {
+	fragments := p.plan.GetFragments()
+	most := sampleFiles
+	if total(fragments) <= sampleBytes {
+		most = mostSampled
+	}
+	picked := source.Spread(fragments, most)
+	p.seen = len(picked) == len(fragments)
+	read := source.ReadStart
+	if p.plan.GetDocuments() {
+		read = source.ReadDocuments
+	}
+	var starts []fileStart
+	for _, i := range picked {
+		start, err := read(ctx, p.spec.GetSource(), fragments[i], cmp.Or(p.sample, sampleBytes)/int64(len(picked)), p.source)
+		if err != nil {
+			return nil, err
+		}
+		p.seen = p.seen && start.Whole
+		if len(bytes.TrimSpace(start.Text)) > 0 {
+			starts = append(starts, fileStart{i, start})
+		}
+	}
+	return starts, nil
+}
+
+// readCSV finds the dialect and the columns of CSV files.
+func (p *planner) readCSV(ctx context.Context) error {
+	given, err := p.givenCSV()
+	if err != nil {
+		return err
+	}
+	starts, err := p.starts(ctx)
+	if err != nil {
+		return err
+	}
+	if len(starts) == 0 {
+		d := given.Dialect
+		d.Header = total(p.plan.GetFragments()) > 0 // the search for a header skips empty lines
+		p.plan.Csv = p.csvOf(d)
+		p.emptyTable()
+		return nil
+	}
+	samples := make([]reader.Sample, len(starts))
+	for i, s := range starts {
+		samples[i] = s.Sample
+	}
+	files := &csvFiles{planner: p, given: given, starts: starts, table: reader.DetectCSV(samples, given)}
+	p.plan.Csv = p.csvOf(files.table.Dialect)
+	if err := cmp.Or(files.checkQuotes(), files.checkNoHeader(), files.unite(ctx)); err != nil {
+		return err
+	}
+	if p.plan.Columns = guessedColumns(files.table.Columns()); len(p.plan.Columns) == 0 {
+		p.emptyTable()
+	}
+	files.noteSkipped()
+	return nil
+}
+
+func (p *planner) emptyTable() {
+	p.plan.Columns = []*pb.Column{{Name: "column0", Type: "VARCHAR"}}
+	p.source.Note("no file has a line: the input is an empty table with the column column0")
+}
+
+// givenCSV returns the job's CSV options.
+func (p *planner) givenCSV() (reader.Given, error) {
+	csv := cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{})
+	for field, layout := range map[string]string{"date_format": csv.GetDateFormat(), "timestamp_format": csv.GetTimestampFormat()} {
+		if err := reader.CheckTimeFormat(layout); err != nil {
+			return reader.Given{}, processor.Fatal("source.csv.%s: %v", field, err)
+		}
+	}
+	d, err := format.DialectOf(processor.Input{Format: pb.Format_FORMAT_CSV, Csv: csv, MaxRecordBytes: source.MaxRecordBytes(p.spec.GetSource())})
+	if err != nil {
+		return reader.Given{}, err
+	}
+	return reader.Given{
+		Dialect: *d, DateFormat: csv.GetDateFormat(), TimestampFormat: csv.GetTimestampFormat(),
+		HasDelimiter: csv.GetDelimiter() != "", HasQuote: csv.Quote != nil, HasEscape: csv.Escape != nil, HasComment: csv.Comment != nil,
+		HasLineEnd: csv.NewLine != nil, HasSkip: csv.Skip != nil, HasHeader: csv.Header != nil,
+	}, nil
+}
+
+// csvOf returns the job's CSV options, completed from a dialect.
+func (p *planner) csvOf(d reader.Dialect) *pb.Csv {
+	text := func(c byte) *string { return new(strings.TrimPrefix(string([]byte{c}), "\x00")) }
+	csv := proto.CloneOf(cmp.Or(p.spec.GetSource().GetCsv(), &pb.Csv{}))
+	if d.Comment != 0 && csv.Comment == nil && csv.CheckComments == nil {
+		csv.CheckComments = new(true)
+	}
+	csv.Delimiter, csv.Quote, csv.Escape, csv.Comment = &d.Delimiter, text(d.Quote), text(cmp.Or(d.Escape, d.Quote)), text(d.Comment)
+	csv.Skip, csv.Header, csv.Strict = new(uint32(d.Skip)), &d.Header, new(!d.Lenient)
+	if d.CarriageReturn {
+		csv.NewLine = new("\r")
+	}
+	return csv
+}
+
+// csvFiles compares the files of a CSV source with the detected table.
+type csvFiles struct {
+	*planner
+	given  reader.Given
+	starts []fileStart
+	table  *reader.Table
+}
+
+// nameOf returns a fragment's name for messages.
+func (p *planner) nameOf(fragment int) string {
+	return cmp.Or(p.plan.GetFragments()[fragment].GetName(), "the input")
+}
+
+func (f *csvFiles) conflict(first, second int, text string, args ...any) error {
+	a, b := f.plan.GetFragments()[first].GetPath(), f.plan.GetFragments()[second].GetPath()
+	return source.Problemf("%s: %s", a, fmt.Sprintf(text, append([]any{b}, args...)...))
+}
+
+// checkQuotes refuses files of which one has single quotes and another double quotes.
+func (f *csvFiles) checkQuotes() error {
+	given := f.given
+	given.Delimiter, given.HasDelimiter = f.table.Delimiter, true
+	quotedBy := func(quote byte) int {
+		return slices.IndexFunc(f.starts, func(s fileStart) bool {
+			if bytes.IndexByte(s.Text, quote) < 0 {
+				return false
+			}
+			own := reader.DetectCSV([]reader.Sample{s.Sample}, given)
+			return own.Quoted && own.Quote == quote
+		})
+	}
+	if given.HasQuote || len(f.starts) == 1 || !f.table.Quoted {
+		return nil
+	}
+	if single := quotedBy('\''); single >= 0 {
+		if double := quotedBy('"'); double >= 0 {
+			return f.conflict(f.starts[single].fragment, f.starts[double].fragment,
+				"has its fields in single quotes, but %s in double quotes: name the quote with --csv-quote, or read them in separate jobs")
+		}
+	}
+	return nil
+}
+
+// checkNoHeader refuses a file with a header among files that were found to have none.
+func (f *csvFiles) checkNoHeader() error {
+	if f.table.Header || f.given.HasHeader {
+		return nil
+	}
+	leader, sampled := f.starts[f.table.Leader].fragment, f.starts
+	for i, line := range f.sniffed.FirstLines {
+		start := reader.Sample{Text: []byte(line), Whole: true}
+		if len(sampled) > 0 && sampled[0].fragment == i {
+			start, sampled = sampled[0].Sample, sampled[1:]
+		}
+		if i != leader && f.table.StartsWithHeader(start) {
+			return f.conflict(i, leader, "begins with a header, but %s with a record: read them in separate jobs, or use --csv-header=false if both are records")
+		}
+	}
+	return nil
+}
+
+// unite adds the sampled files to the table, and the first file with each other header. It numbers
+// the headers in the plan if there are several.
+func (f *csvFiles) unite(ctx context.Context) error {
+	var headers []*pb.Header
+	numbers := map[string]uint32{} // of the headers, by their names
+	byLine := map[string]uint32{}  // of the headers, by their files' first lines
+	first, sampled := -1, f.starts
+	for i, fragment := range f.plan.GetFragments() {
+		s, line := fileStart{fragment: i}, f.headerLine(i)
+		if len(sampled) > 0 && sampled[0].fragment == i {
+			s, sampled = sampled[0], sampled[1:]
+		} else if fragment.Header = byLine[line]; fragment.Header > 0 || f.seen || !f.table.Header || fragment.GetSizeBytes() == 0 {
+			continue
+		}
+		inSample := s.Text != nil
+		names, err := f.names(ctx, &s)
+		if err != nil {
+			return err
+		} else if names == nil {
+			continue
+		}
+		key := strings.Join(names, "\x00")
+		isNew := numbers[key] == 0
+		if isNew {
+			if first < 0 {
+				first = i
+			} else if err := f.checkUnion(first, headers[0].GetNames(), s, names); err != nil {
+				return err
+			}
+			headers = append(headers, &pb.Header{Names: names})
+			numbers[key] = uint32(len(headers))
+		}
+		if isNew || inSample {
+			f.table.Add(s.Sample, names)
+		}
+		if fragment.Header = numbers[key]; line != "" {
+			byLine[line] = fragment.Header
+		}
+	}
+	if len(headers) > 1 {
+		f.plan.Headers = headers
+		return nil
+	}
+	for _, fragment := range f.plan.GetFragments() {
+		fragment.Header = 0
+	}
+	return nil
+}
+
+// headerLine returns a file's header if that is its first line, which is known without another
+// read. Otherwise it returns "".
+func (f *csvFiles) headerLine(fragment int) string {
+	line := f.sniffed.FirstLines[fragment]
+	if _, header := f.table.Head([]byte(line+"\n"), false); f.table.CarriageReturn || len(header) != len(line)+1 {
+		return ""
+	}
+	return line
+}
+
+// names returns the column names of a file, and reads as much of its start as that takes. Names
+// that SQL can't have are replaced: programs can still read such a file.
+func (f *csvFiles) names(ctx context.Context, s *fileStart) (names []string, err error) {
+	names, ok := f.table.Names(s.Sample)
+	for size := int64(sampleBytes / sampleFiles); !ok; size *= 4 {
+		if size/4 > f.table.MaxRecord+sampleBytes {
+			return nil, processor.Fatal("%s: its header has no end: is --csv-quote or --csv-skip right?", f.nameOf(s.fragment))
+		}
+		if s.Sample, err = source.ReadStart(ctx, f.spec.GetSource(), f.plan.GetFragments()[s.fragment], size, f.source); err != nil {
+			return nil, err
+		}
+		names, ok = f.table.Names(s.Sample)
+	}
+	for i, name := range names {
+		switch {
+		case f.textFault != nil:
+		case i == maxColumns:
+			f.textFault = processor.Fatal("%s has %d columns, but the limit is %d: check --csv-delimiter, or use --format lines", f.nameOf(s.fragment), len(names), maxColumns)
+		case !utf8.ValidString(name):
+			f.textFault = processor.Fatal("%s: its header (%s) is not UTF-8: name the encoding, as in --encoding latin-1", f.nameOf(s.fragment), format.Excerpt([]byte(name), shownBytes))
+		case strings.ContainsRune(name, 0):
+			f.textFault = processor.Fatal("%s: the name of the column %.60q holds a NUL byte: is the format right?", f.nameOf(s.fragment), name)
+		}
+		names[i] = strings.ToValidUTF8(name, "\ufffd")
+	}
+	return names, nil
+}
+
+// checkUnion checks a file whose columns differ from those of the first file.
+func (f *csvFiles) checkUnion(first int, known []string, s fileStart, names []string) error {
+	leader := f.starts[f.table.Leader].fragment
+	for _, other := range []fileStart{s, f.starts[0]} { // either may be the one in another dialect
+		own := reader.DetectCSV([]reader.Sample{other.Sample}, f.given)
+		if what := f.difference(own, other); what != "" && other.fragment != leader {
+			return f.conflict(other.fragment, leader, "is written differently from %s: %s, or read them in separate jobs", what)
+		}
+	}
+	if !f.spec.GetSource().GetUnionByName() {
+		return f.conflict(first, s.fragment, "has other columns than %s: %s (--union-by-name unites them; --csv-header=false if their first lines are records)",
+			namesDiffer(known, names))
+	}
+	return nil
+}
+
+// difference describes how a file's own dialect differs from the table's; "" if it doesn't.
+func (f *csvFiles) difference(own *reader.Table, s fileStart) string {
+	ownNames, _ := own.Names(s.Sample)
+	names, _ := f.table.Names(s.Sample)
+	switch t := f.table; {
+	case slices.Equal(names, ownNames):
+	case own.CarriageReturn != t.CarriageReturn:
+		return "the lines of only one end in a carriage return alone. Convert the line ends"
+	case own.Delimiter != t.Delimiter && len(ownNames) > 1:
+		return fmt.Sprintf("its delimiter is %q, not %q. Name the right one with --csv-delimiter", own.Delimiter, t.Delimiter)
+	case own.Skip != t.Skip && len(ownNames) > 1 && own.Header:
+		return fmt.Sprintf("its header comes after %s, not %d. Use --csv-skip or --csv-comment", plural(int64(own.Skip), "line"), t.Skip)
+	}
+	return ""
+}
+
+// noteSkipped tells the user about a detected preamble and detected comments.
+func (f *csvFiles) noteSkipped() {
+	t, leader := f.table, f.starts[f.table.Leader]
+	if t.Skip > f.given.Skip {
+		first, _, _ := bytes.Cut(bytes.TrimSpace(leader.Text), []byte{t.Newline()})
+		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("a preamble of %s in each file, from %q in %s (--csv-skip 0 reads it)",
+			plural(int64(t.Skip), "line"), format.Excerpt(reader.TrimLineEnd(first), shownBytes), f.nameOf(leader.fragment)))
+	}
+	if t.Comment != f.given.Comment {
+		f.source.Note(api.SkipNotePrefix + fmt.Sprintf("lines that begin with %c as comments (--csv-comment '' reads them)", t.Comment))
+	}
+}
+
+// namesDiffer describes the first difference between two headers.
+func namesDiffer(a, b []string) string {
+	for i := range a {
+		if len(a) == len(b) && a[i] != b[i] {
+			return fmt.Sprintf("column %d is called %q in one and %q in the other", i+1, a[i], b[i])
+		}
+	}
+	counts := plural(int64(len(a)), "column") + " and " + plural(int64(len(b)), "column")
+	if len(a) > len(b) {
+		a, b = b, a
+	}
+	extra := slices.IndexFunc(b, func(name string) bool { return !slices.Contains(a, name) })
+	return fmt.Sprintf("%s (%q is in one only)", counts, b[max(extra, 0)])
+}

@@ -1,0 +1,243 @@
+//go:build cgo
+
+package planner
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+func writeFile(t *testing.T, name, text string) {
+	t.Helper()
+	if err := os.WriteFile(name, []byte(text), 0o644); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestTextFiles(t *testing.T) {
+	for _, c := range []struct {
+		name, options, query string
+		files                []string
+		want                 string // a part of the plan or of the error
+	}{
+		{"preamble", "", "", []string{"Sales\na,b\n1,2\n"}, `skipped a preamble of 1 line in each file, from "Sales" in 0.csv`},
+		{"only skipped lines in the first file", "csv: {skip: 1, header: false}", "", []string{"x\n", "x\n1,2\n"}, "column0 BIGINT, column1 BIGINT"},
+		{"comments", "", "", []string{"a,b\n# c\n1,2\n"}, "skipped lines that begin with # as comments"},
+		{"only comments", "csv: {comment: '#'}", "", []string{"# c\n"}, "an empty table with the column column0"},
+		{"comments differ", "", "", []string{"# c\na,b\n1,2\n", "# c\n# d\na,b\n3,4\n", "a,b\n5,6\n"}, "csv: a BIGINT, b BIGINT\n"},
+		{"comments and no header", "", "", []string{"# c\n1,2\n", "# d\n3,4\n"}, "skipped lines that begin with # as comments"},
+		{"empty line above", "", "", []string{"a,b\n1,2\n", "\na,b\n3,4\n"}, "csv: a BIGINT, b BIGINT\n"},
+		{"quotes in one", "", "", []string{"a,b\n1,x\n", "a,b\n2,'y,z'\n"}, `quote "'"`},
+		{"quotes differ", "", "", []string{"a,b\n1,'x'\n", "a,b\n2,\"x\"\n"}, "0.csv: has its fields in single quotes, but 1.csv in double quotes"},
+		{"delimiters differ", "union_by_name: true", "", []string{"a,b\n1,2\n", "a;b\n1;2\n"}, `1.csv: is written differently from 0.csv: its delimiter is ";", not ","`},
+		{"preambles differ", "", "", []string{"a,b\n1,2\n", "Sales\na,b\n1,2\n"}, "1.csv: is written differently from 0.csv: its header comes after 1 line, not 0"},
+		{"preamble missing", "", "", []string{"Sales\na,b\n1,2\n", "a,b\n1,2\n"}, "its header comes after 0 lines, not 1"},
+		{"line ends differ", "", "", []string{"a,b\n1,2\n", "a,b\r1,2\r"}, "end in a carriage return alone"},
+		{"columns differ", "", "", []string{"a,b\n1,2\n", "b,a\n1,2\n"}, `0.csv: has other columns than 1.csv: column 1 is called "a" in one and "b" in the other (--union-by-name`},
+		{"a later header", "", "", []string{"x,1\ny,2\n", "s,n\nz,3\n"}, "1.csv: begins with a header, but 0.csv with a record: read them in separate jobs, or use --csv-header=false"},
+		{"no header is given", "csv: {header: false}", "", []string{"x,1\ny,2\n", "s,n\nz,3\n"}, "csv: column0 VARCHAR, column1 VARCHAR\n"},
+		{"a word in one of two columns", "", "", []string{"1,1\n2,2\n", "3,n/a\n"}, "csv: column0 BIGINT, column1 VARCHAR\n"},
+		{"united", "union_by_name: true", "", []string{"a,d\n1,01/02/2026\n", "c\n", "D,a\n01/13/2026,2.5\n"}, "csv: a DOUBLE, d DATE, c VARCHAR\n"},
+		{"unknown specifier", "csv: {date_format: '%Q'}", "", []string{"a\n"}, `source.csv.date_format: "%Q" has the unknown specifier %Q`},
+		{"too wide", "", "", []string{strings.Repeat("a,", maxColumns) + "a\n"}, "0.csv has 100001 columns, but the limit is 100000"},
+		{"encoding", "", "", []string{"Caf\xe9,n\nx,1\n"}, "is not UTF-8: name the encoding, as in --encoding latin-1"},
+		{"no header", "", "sum(b)", []string{"a,1\nb,2\n"}, "The first line of 0.csv was read as a record"},
+		{"one column", "", "sum(b)", []string{"a b\n1 2\n"}, "0.csv was read as one column"},
+		{"header below", "", "sum(b)", []string{"k,v\nl,w\na,b,c\n"}, "The header doesn't fit 0.csv, line 3: it has 3 fields"},
+		{"a word", "", "sum(N)", []string{"s,n\nx,1\n", "s,n\n\"two\nlines\",2\n\nx,n/a\n"}, `The column "n" is text, because "n/a" in 1.csv, line 5, is no number: TRY_CAST(n AS DOUBLE)`},
+		{"no time", "", "year(d)", []string{"d\n2026-01-02\nnever\n2026-01-03"}, `because "never" in 0.csv, line 3, is no time`},
+		{"leading zeros", "", "sum(zip)", []string{"zip\n01220\n"}, "To calculate with it, use --types 'zip DOUBLE'"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			t.Chdir(t.TempDir())
+			for i, text := range c.files {
+				writeFile(t, fmt.Sprint(i, ".csv"), text)
+			}
+			if c.query == "" {
+				c.query = "*"
+			}
+			got := planText(t, fmt.Sprintf("source: {files: ['*.csv'], %s}\nstages: [{sql: SELECT %s FROM input}]\n", c.options, c.query))
+			if !strings.Contains(got, c.want) {
+				t.Errorf("got\n%s\nwant %s", got, c.want)
+			}
+		})
+	}
+}
+
+func TestTextInJSONIsExplained(t *testing.T) {
+	t.Chdir(t.TempDir())
+	writeFile(t, "a.json", "{\"n\":1}\n\n{\"n\":\"?\"}\n{\"n\":3}")
+	if got := planText(t, "source: {files: [a.json]}\nstages: [{sql: SELECT sum(n) FROM input}]\n"); !strings.Contains(got, `because "?" in a.json, line 3, is no number`) {
+		t.Error(got)
+	}
+}
+
+func planOf(t *testing.T, src *pb.Source) *pb.Plan {
+	t.Helper()
+	plan, err := Plan(t.Context(), &pb.JobContext{Spec: &pb.JobSpec{Source: src, Stages: []*pb.Stage{{Processor: &pb.Stage_Sql{Sql: "FROM input"}}}}}, Deps{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return plan
+}
+
+func TestHeadersOutsideTheSample(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for i := range 2 * sampleFiles {
+		writeFile(t, fmt.Sprintf("%03d.csv", i), fmt.Sprintf("id,c%d\n1,%d.5\n", i/2, i))
+	}
+	writeFile(t, "large.csv", "id\n"+strings.Repeat("1\n", sampleBytes))
+	plan := planOf(t, &pb.Source{Files: []string{"*.csv"}, UnionByName: true})
+	for i, f := range plan.GetFragments()[:2*sampleFiles] {
+		name := fmt.Sprint("c", i/2)
+		if c := plan.GetColumns()[1+i/2]; plan.GetHeaders()[f.GetHeader()-1].GetNames()[1] != name || c.GetName() != name || c.GetType() != "DOUBLE" {
+			t.Fatalf("%s has the header %d and the column %v", f.GetName(), f.GetHeader(), c)
+		}
+	}
+}
+
+func TestALaterHeaderOutsideTheSample(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for i := range 4 * sampleFiles {
+		writeFile(t, fmt.Sprintf("%03d.csv", i), "x,1\ny,2\n")
+	}
+	writeFile(t, "001.csv", "s,n\nz,3\n")
+	writeFile(t, "large.csv", strings.Repeat("x,1\n", sampleBytes/4))
+	if got := planText(t, "source: {files: ['*.csv']}\nstages: [{sql: FROM input}]\n"); !strings.Contains(got, "001.csv: begins with a header, but 000.csv") {
+		t.Error(got)
+	}
+}
+
+func TestDeclaredTimesHaveAFormat(t *testing.T) {
+	t.Chdir(t.TempDir())
+	writeFile(t, "a.csv", "iso,late,found,text\n2026-01-02,,31.01.2026 10:00:00,02 Jan 2026\n")
+	plan := planOf(t, &pb.Source{Files: []string{"a.csv"}, Csv: &pb.Csv{DateFormat: new("%d %b %Y")}, Types: "iso DATE, late DATE, found TIMESTAMPTZ, text VARCHAR"})
+	for i, want := range []string{"", "%d %b %Y", "%d.%m.%Y %H:%M:%S", ""} {
+		if c := plan.GetColumns()[i]; c.GetTimeFormat() != want || c.GetGuessed() {
+			t.Errorf("got %v, want the format %q", c, want)
+		}
+	}
+}
+
+func TestFolderTypes(t *testing.T) {
+	for paths, want := range map[string]string{
+		"z=1/k=NULL z=-2/k=3":         "k BIGINT, z BIGINT",
+		"k=01 k=2":                    "k VARCHAR",
+		"k=1.5/t=true":                "k VARCHAR, t VARCHAR",
+		"k=2026-01-02":                "k DATE",
+		"k=2026-01-02%2010%3A00%3A00": "k TIMESTAMP",
+		"z=1 z=1/k=1":                 "",
+		"a=b=c/=1":                    "",
+	} {
+		var fragments []*pb.Fragment
+		for path := range strings.FieldsSeq(paths) {
+			fragments = append(fragments, &pb.Fragment{Path: "/" + path + "/x=1.csv"})
+		}
+		if got := columnText(folderColumns(fragments)); got != want && !(want == "" && folderColumns(fragments) == nil) {
+			t.Errorf("%s: got %s, want %s", paths, got, want)
+		}
+	}
+}
+
+// csvKinds are values for columns. Ours is the type where docs/reading.md lists an exception.
+var csvKinds = []struct{ values, ours string }{
+	{"1|-20|0|9223372036854775807", ""}, {"1.5|-2e3|.5|0.25", ""}, {"true|FALSE|t|no", ""}, {"01220|007", ""}, {"+431|+432", ""},
+	{"10:00:00|23:59:59.5|1:02", ""}, {"2026-01-02|1969-12-31|2024-2-29", ""}, {"2026-01-02 10:00:00|2026-01-02T10:00:00.123456789", ""},
+	{"2026-01-02 10:00:00+02|2026-01-02T10:00:00Z|2026-01-02 10:00:00-03:30", ""}, {"2026-07-02 10:00:00 America/New_York", ""},
+	{"31.01.2026|1.2.2026", ""}, {"01/31/2026|12/25/1999", ""}, {"99-01-02|01-02-03", ""},
+	{"31/01/2026 10:00:00", ""}, {"01-31-2026 12:00:01 AM|01-31-2026 10:00:00 PM", ""},
+	{"x|a,b|a;b|it's|two\nlines|größe", ""},
+	{"15878708649682983132|15878708649682983133", "HUGEINT"}, {"0x1F|0b11", "VARCHAR"}, {"-01|-02", "VARCHAR"}, {"1e400", "VARCHAR"},
+	{"2026-01-02 10:00:00 UTC", reader.TimestampTZ},
+}
+
+// The dialect, the names, the types and the times are those that DuckDB finds.
+func TestDetectsCSVAsDuckDB(t *testing.T) {
+	t.Chdir(t.TempDir())
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	ask := func(query string) [][]string {
+		rows, err := db.Rows(t.Context(), query)
+		if err != nil {
+			t.Fatal(query, err)
+		}
+		return rows
+	}
+	random := rand.New(rand.NewPCG(1, 2))
+	for round := range 2 * len(csvKinds) {
+		kind := csvKinds[round%len(csvKinds)]
+		text := randomFile(random, strings.Split(kind.values, "|"))
+		writeFile(t, "x.csv", text)
+		p := &planner{spec: &pb.JobSpec{Source: &pb.Source{Files: []string{"x.csv"}}}, plan: &pb.Plan{}}
+		p.source.Note = func(string) {}
+		if err := p.readSource(t.Context()); err != nil {
+			t.Fatal(err)
+		}
+		theirs := ask(`SELECT Delimiter, Quote, CAST(SkipRows AS VARCHAR), CAST(HasHeader AS VARCHAR), Columns[3].type,
+			array_to_string([c.name || ' ' || c.type FOR c IN Columns[:2]], ', '), Columns[3].name FROM sniff_csv('x.csv')`)[0]
+		if kind.ours != "" {
+			theirs[4] = kind.ours
+		}
+		csv, columns := p.plan.GetCsv(), p.plan.GetColumns()
+		ours := []any{csv.GetDelimiter(), csv.GetQuote(), csv.GetSkip(), csv.GetHeader(), columns[2].GetType(), columnText(columns[:2]), columns[2].GetName()}
+		if fmt.Sprint(ours) != fmt.Sprint(theirs) {
+			t.Errorf("%q\n ours %v\ntheirs %v", text, ours, theirs)
+		} else if typ := theirs[4]; kind.ours == "" && (typ == "DATE" || strings.HasPrefix(typ, "TIME")) {
+			want := ask("SELECT CAST(list(epoch_us(#3)) AS VARCHAR) FROM read_csv('x.csv')")[0][0]
+			if got := microseconds(t, p.plan, text); got != want {
+				t.Errorf("%q\n ours %s\ntheirs %s", text, got, want)
+			}
+		}
+	}
+}
+
+// randomFile returns CSV in a random dialect: text, integers, and a column with these values.
+func randomFile(random *rand.Rand, values []string) string {
+	d := reader.Dialect{Format: reader.CSV, Delimiter: string(",;|\t"[random.IntN(4)]), Quote: `""'`[random.IntN(3)]}
+	text := []byte([]string{"", "Report\n"}[random.IntN(2)])
+	if len(text) > 0 || random.IntN(2) == 0 {
+		text = d.AppendRecord(text, []string{[]string{"name", "N", ""}[random.IntN(3)], "n", "v"})
+	}
+	for row := range 5 + random.IntN(20) {
+		text = d.AppendRecord(text, []string{"a" + d.Delimiter + "b", fmt.Sprint(row), values[random.IntN(len(values))]})
+	}
+	return string(text)
+}
+
+// microseconds returns the times of the third column as DuckDB prints a list of numbers.
+func microseconds(t *testing.T, plan *pb.Plan, text string) string {
+	in := processor.Input{Format: plan.GetFormat(), Csv: plan.GetCsv(), Columns: plan.GetColumns(), MaxRecordBytes: 1 << 20}
+	dialect, _ := format.DialectOf(in)
+	decoder, err := format.Request{Columns: plan.GetColumns()[2:]}.Decoder(in)
+	if err != nil {
+		t.Fatal(err)
+	}
+	decoder.Add(dialect.Records(reader.Sample{Text: []byte(text), Whole: true}), &reader.File{})
+	var list []string
+	column := decoder.Take().Column(0)
+	for row := range column.Len() {
+		switch c := column.(type) {
+		case *array.Date32:
+			list = append(list, fmt.Sprint(c.Value(row).ToTime().UnixMicro()))
+		case *array.Time64:
+			list = append(list, fmt.Sprint(int64(c.Value(row))))
+		case *array.Timestamp:
+			list = append(list, fmt.Sprint(int64(c.Value(row))))
+		}
+	}
+	return "[" + strings.Join(list, ", ") + "]"
+}

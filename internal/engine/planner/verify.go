@@ -1,0 +1,174 @@
+package planner
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// Verify checks a stage that another worker has planned against the job's spec, which
+// comes from the client. A plan that passes can still compute a wrong result, but it runs
+// only the spec's programs and functions, and only queries that a client could submit.
+// Verify uses the Roots, Queries and Uploads of deps.
+func Verify(ctx context.Context, job *pb.JobContext, deps Deps) error {
+	planned := &pb.JobContext{Plan: job.GetPlan(), Stage: job.GetStage()}
+	if len(job.GetPlan().GetStages()) > 0 { // a stage that replans sees the others, and each is verified when it runs
+		planned.Plan = proto.CloneOf(job.GetPlan())
+		planned.Plan.Stages = nil
+	}
+	return api.Walk(planned.ProtoReflect(), func(_ protoreflect.FieldDescriptor, value any) error {
+		if m, ok := value.(protoreflect.Message); ok {
+			return verifyPart(ctx, m.Interface(), job.GetSpec(), deps)
+		}
+		return nil
+	})
+}
+
+// verifyPart checks one message of a plan, without the messages in it.
+func verifyPart(ctx context.Context, part proto.Message, spec *pb.JobSpec, deps Deps) error {
+	switch p := part.(type) {
+	case *pb.StagePlan:
+		return verifyStage(p, spec)
+	case *pb.Window:
+		return verifyWindow(ctx, p, deps)
+	case *pb.CommandStep, *pb.PythonStep, *pb.FunctionStep:
+		if !slices.ContainsFunc(api.Stages(spec), func(s *pb.Stage) bool { return asksFor(s, p) }) {
+			return Forged("it runs a program or function that the job does not have")
+		}
+	case *pb.RepeatStep:
+		return verifyRepeat(p, spec)
+	case *pb.CommitStep:
+		if spec.GetSink().GetFiles() == nil || spec.GetFollow() != nil {
+			return Forged("it commits files")
+		}
+	case *pb.StreamStep:
+		if spec.GetFollow() == nil {
+			return Forged("it follows the input")
+		}
+	case *pb.Column:
+		if !derive.IsTypeName(p.GetType()) {
+			return Forged("%.200q is not a column type", p.GetType())
+		}
+	case *pb.Table:
+		return verifyTable(p, spec, deps)
+	case *pb.SqlStep:
+		return verifyQuery(ctx, p, deps)
+	}
+	return nil
+}
+
+// verifyStage checks the flags that exempt a stage from cancellation and from time limits.
+func verifyStage(stage *pb.StagePlan, spec *pb.JobSpec) error {
+	switch steps := stage.GetSteps(); {
+	case len(steps) == 0:
+		return Forged("a stage has no steps")
+	case stage.GetCommits() && (len(steps) > 1 || steps[0].GetCommit() == nil || stage.GetCombine() != nil):
+		return Forged("a commit stage has other steps")
+	case stage.GetCut().GetSerial() && spec.GetFollow() == nil:
+		return Forged("it follows the input")
+	}
+	return nil
+}
+
+// verifyWindow checks a window's SQL. Its start is pasted into other statements. Text that
+// parses in both kinds of brackets can't close either, or end in a comment.
+func verifyWindow(ctx context.Context, w *pb.Window, deps Deps) error {
+	of := strings.ReplaceAll(w.GetOf(), "(? AS ", "(0 AS ") // other queries have no parameter
+	for _, query := range []string{of, "SELECT (" + w.GetStart() + ")", "SELECT [" + w.GetStart() + "]"} {
+		if err := verifyQuery(ctx, &pb.SqlStep{Query: query}, deps); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// Forged returns the failure for a plan that an honest worker would not have made.
+func Forged(format string, args ...any) error {
+	return processor.Fatal("the plan does not match the job: "+format+"; tell the operator, because the worker that planned it may be compromised", args...)
+}
+
+// asksFor reports whether a stage of the spec names a step's program or function, with
+// the same options.
+func asksFor(s *pb.Stage, step proto.Message) bool {
+	switch p := step.(type) {
+	case *pb.CommandStep:
+		argv, err := argvOf(s)
+		options := commandOptions(s.GetCommandOptions(), p.GetOptions().GetInputFormat())
+		return s.GetCommand() != "" && err == nil && slices.Equal(argv, p.GetArgv()) && proto.Equal(options, p.GetOptions())
+	case *pb.PythonStep:
+		return s.GetPython() != "" && s.GetPython() == p.GetFunction() && proto.Equal(s.GetPythonOptions(), p.GetOptions())
+	case *pb.FunctionStep:
+		return s.GetFunction() != "" && s.GetFunction() == p.GetName()
+	}
+	return false
+}
+
+func verifyTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
+	switch {
+	case t.GetSource() == nil && t.GetFiles() == nil && t.GetOfStages(): // it has only outputs of the job itself
+		return nil
+	case t.GetSource() == nil && t.GetFiles() == nil:
+		return verifyOldTable(t, spec, deps)
+	case !slices.ContainsFunc(api.Tables(spec), func(given *pb.Table) bool {
+		return given.GetName() == t.GetName() && proto.Equal(given.GetSource(), t.GetSource())
+	}):
+		return Forged("it reads a table %q", t.GetName())
+	case deps.Uploads.Table(t) != nil: // paths are looked up among the uploads, and never opened
+		return nil
+	}
+	scope, err := source.ScopeOf(t.GetSource())
+	for _, f := range t.GetFiles().GetFragments() {
+		if err == nil && !scope.Contains(f.GetPath()) {
+			err = Forged("it reads %s, which is not in the table %q", f.GetPath(), t.GetName())
+		}
+	}
+	return err
+}
+
+// verifyOldTable checks a table that an older worker has planned.
+func verifyOldTable(t *pb.Table, spec *pb.JobSpec, deps Deps) error {
+	given, named := spec.GetTables()[t.GetName()]
+	if !named {
+		return Forged("it reads a table %q", t.GetName())
+	}
+	if f := t.GetFormat(); f < pb.Format_FORMAT_LINES || f > pb.Format_FORMAT_PARQUET {
+		return Forged("the table %q is neither text nor Parquet", t.GetName())
+	}
+	if given == t.GetPath() {
+		return nil
+	}
+	switch real, err := deps.Roots.Real(given); {
+	case err != nil:
+		return processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
+	case real != t.GetPath():
+		return processor.InputGone("the table %s was planned as %s, but %s leads to %s: run the job again", t.GetName(), t.GetPath(), given, real).OfTable()
+	}
+	return nil
+}
+
+func verifyQuery(ctx context.Context, step *pb.SqlStep, deps Deps) error {
+	if !duckdb.Built {
+		return nil // the step can't run
+	}
+	engine, err := deps.Queries()
+	if err != nil {
+		return err
+	}
+	defer engine.Close()
+	err = derive.Verify(ctx, engine, step)
+	if refusal, ok := errors.AsType[*derive.Refusal](err); ok {
+		return Forged("%s", refusal.Message)
+	}
+	return err
+}

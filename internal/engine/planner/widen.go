@@ -1,0 +1,95 @@
+package planner
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// rescanBytes is how much of the input the planning of a restart reads. One worker does that
+// alone, so it can't be all of a large input.
+const rescanBytes = 1 << 30
+
+// refineGuesses prepares the guessed columns for values that don't fit: it finds the columns that
+// a restart may read as text, and gives a job that has started again its wider types.
+func (p *planner) refineGuesses(ctx context.Context) (err error) {
+	guessed := slices.DeleteFunc(slices.Clone(p.plan.GetColumns()), func(c *pb.Column) bool { return !c.GetGuessed() })
+	var queries []string // of the leading SQL stages
+	for _, s := range p.spec.GetStages() {
+		if s.GetSql() == "" {
+			break
+		}
+		queries = append(queries, s.GetSql())
+	}
+	later := (len(queries) > 0 || p.graph != nil && p.graph.branches) && len(guessed) > 0 && (!p.seen || p.spec.GetFollow() != nil) // queries get values beyond the sample
+	if later && !p.graph.branches && (api.Restartable(p.spec) || slices.ContainsFunc(guessed, (*pb.Column).GetEmpty)) {
+		if p.plan.PassedOn, err = derive.PassedOn(ctx, p.queries, queries, format.NamesOf(guessed)); err != nil {
+			return err
+		}
+	}
+	for _, c := range guessed {
+		c.Empty = c.GetEmpty() && later && !slices.Contains(p.plan.GetPassedOn(), c.GetName())
+	}
+	if len(p.widenings) > 0 {
+		p.widen(p.widenings)
+		p.rescan(ctx, guessed)
+	}
+	return nil
+}
+
+// widen applies wider types, and returns the columns that have changed. A hostile worker may have
+// chosen the types, so they apply only to guessed columns, and only as far as they are wider. The
+// columns stay guessed: a value that would lose information in the new type is a bad record.
+func (p *planner) widen(list []*pb.Widening) (changed []*pb.Column) {
+	for _, w := range list {
+		if w.GetTable() != p.tableName {
+			continue
+		}
+		c := format.Find(p.plan.GetColumns(), w.GetColumn())
+		if c.GetEmpty() { // it has numbers after all; text in it still makes it VARCHAR
+			c.Type, c.Empty, p.plan.PassedOn = "BIGINT", false, append(p.plan.PassedOn, c.GetName())
+		} else if t := reader.Widen(c.GetType(), w.GetWider()); !c.GetGuessed() || t == "" || t == c.GetType() {
+			continue
+		}
+		c.Type, changed = cmp.Or(reader.Widen(c.GetType(), w.GetWider()), c.GetType()), append(changed, c)
+	}
+	return changed
+}
+
+// rescan widens columns until they hold the values in the first rescanBytes of the input. The
+// restart came from one batch, and others may need more. A changed column is read again, because
+// a DOUBLE doesn't hold every BIGINT.
+func (p *planner) rescan(ctx context.Context, columns []*pb.Column) {
+	var splits []*pb.Split
+	for _, f := range p.plan.GetFragments() {
+		splits = append(splits, &pb.Split{To: f.GetExtent(), Source: f})
+	}
+	for len(columns) > 0 {
+		found, read := &source.Widenings{Plan: p.plan, Table: p.tableName, Splits: splits}, int64(0)
+		scan, stop := context.WithCancel(ctx)
+		request := format.Request{
+			Columns: columns, TimeZone: p.spec.GetTimeZone(), Threads: p.deps.Threads,
+			Skip: func(bad *processor.BadRecord) error { found.Add(bad); return nil },
+			Count: func(_, bytes int64) {
+				if read += bytes; read >= rescanBytes {
+					stop()
+				}
+			},
+		}
+		for range format.Read(scan, p.reader().Input(splits), request) {
+			// Only the bad records matter. The batches will report a file that can't be read.
+		}
+		stop()
+		if columns = p.widen(found.List); len(columns) > 0 {
+			p.source.Note(api.RestartNote(found.List))
+		}
+	}
+}

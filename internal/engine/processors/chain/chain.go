@@ -1,0 +1,219 @@
+// Package chain runs the steps of a stage concurrently: each reads the output of the one before
+// while that is written. The plan decides the steps and their input.
+package chain
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"runtime/debug"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Link is one step of a chain, ready to run.
+type Link struct {
+	Step processor.Step
+	// Format of the bytes that the step writes, if it writes bytes.
+	Format pb.Format
+	// Encodes means that the step only converts the previous step's records to another format.
+	Encodes bool
+	// stops means that the step ends when the next one has enough. This holds for a program, and for steps
+	// that pass its output on. Other steps finish their batch.
+	stops bool
+}
+
+// New makes the links of a plan's steps. After an error, the caller closes the links that
+// were made.
+func New(steps []*pb.Step, make func(*pb.Step) (processor.Step, error)) (links []Link, err error) {
+	stops := false
+	for _, step := range steps {
+		made, err := make(step)
+		if err != nil {
+			return links, err
+		}
+		program := step.GetCommand() != nil && !step.GetCommand().GetOptions().GetWarm()
+		stops = program || stops && (step.GetSql() != nil || step.GetRead() != nil || step.GetEncode() != nil)
+		links = append(links, Link{Step: made, Format: written(step), Encodes: step.GetEncode() != nil, stops: stops})
+	}
+	return links, nil
+}
+
+// Close closes the steps of all links.
+func Close(links []Link) error {
+	errs := make([]error, len(links))
+	for i, l := range links {
+		errs[i] = l.Step.Close()
+	}
+	return errors.Join(errs...)
+}
+
+// Run runs the links concurrently: each reads the output of the one before. Of several errors it
+// returns the one nearest to the source, since the others follow from it.
+func Run(ctx context.Context, a *processor.Attempt, links []Link, in processor.Input, out processor.Output) error {
+	if len(links) == 1 {
+		return Caught(func() error { return links[0].Step.Run(ctx, a, in, out) })
+	}
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	pipe := newPipe()
+	go func() {
+		pipe.err = Run(ctx, a, links[:1], in, pipe)
+		close(pipe.ended)
+	}()
+	rest, err := pipe.input(links[0].Format, in.MaxRecordBytes)
+	if err == nil {
+		if len(in.Parts) == 1 && len(rest.Parts) == 1 { // the records still come from that file
+			rest.Parts[0].Name, rest.Parts[0].Given, rest.Parts[0].Offset = in.Parts[0].Name, in.Parts[0].Given, -1
+		}
+		later := *a
+		later.Read = func(int64, int64) {} // only the first step's input counts
+		err = Run(ctx, &later, links[1:], rest, out)
+	}
+	if err != nil {
+		cancel(err)
+		pipe.quit = errNextFailed
+	} else if links[0].stops {
+		pipe.quit = processor.ErrEnough
+	}
+	close(pipe.stopped)
+	if <-pipe.ended; pipe.err != nil && !errors.Is(pipe.err, processor.ErrEnough) && !follows(pipe.err, err) {
+		return pipe.err
+	}
+	return err
+}
+
+// follows reports whether a step's error only comes from the failure of a later step.
+func follows(err, later error) bool {
+	return errors.Is(err, errNextFailed) || later != nil && (errors.Is(err, later) || errors.Is(err, context.Canceled))
+}
+
+// Caught turns a panic into a failure.
+func Caught(f func() error) (err error) {
+	defer func() {
+		if p := recover(); p != nil {
+			failure := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "the processor panicked: %v", p)
+			failure.Detail.Detail = string(debug.Stack())
+			err = failure
+		}
+	}()
+	return f()
+}
+
+// errNextFailed stops a step whose successor has failed.
+var errNextFailed = errors.New("the next step has failed")
+
+// item is one write to a pipe: bytes or a batch.
+type item struct {
+	bytes []byte
+	batch arrow.RecordBatch
+}
+
+// pipe carries the output of one step to the next. A write returns when the reader has used it up.
+type pipe struct {
+	items   chan item
+	current item          // received, and not yet used up
+	taken   chan struct{} // the current item is used up
+	ended   chan struct{} // closed when the writer has ended, with err
+	err     error
+	stopped chan struct{} // closed when the reader has ended; writes then return quit
+	quit    error
+}
+
+func newPipe() *pipe {
+	return &pipe{items: make(chan item), taken: make(chan struct{}, 1), ended: make(chan struct{}), stopped: make(chan struct{})}
+}
+
+// Write hands bytes to the reader.
+func (p *pipe) Write(data []byte) (int, error) {
+	if len(data) == 0 {
+		return 0, nil
+	}
+	return len(data), p.hand(item{bytes: data})
+}
+
+// WriteRecords hands a batch to the reader.
+func (p *pipe) WriteRecords(batch arrow.RecordBatch) error { return p.hand(item{batch: batch}) }
+
+func (p *pipe) hand(i item) error {
+	select {
+	case p.items <- i:
+	case <-p.stopped:
+		return p.quit
+	}
+	select {
+	case <-p.taken:
+		return nil
+	case <-p.stopped:
+		return p.quit
+	}
+}
+
+// receive waits until there is a current item. It returns false if the writer has ended.
+func (p *pipe) receive() bool {
+	if len(p.current.bytes) > 0 || p.current.batch != nil {
+		return true
+	}
+	select {
+	case p.current = <-p.items:
+		return true
+	case <-p.ended:
+		return false
+	}
+}
+
+// input waits for the first write, and returns the next step's input.
+func (p *pipe) input(format pb.Format, maxRecord int64) (processor.Input, error) {
+	in := processor.Input{Format: format, MaxRecordBytes: maxRecord}
+	switch wrote := p.receive(); {
+	case !wrote && p.err != nil:
+		return in, errNextFailed
+	case p.current.batch != nil:
+		in.Format, in.Parts = pb.Format_FORMAT_ARROW, []processor.Part{{Records: p.records}}
+	case wrote:
+		in.Parts = []processor.Part{{Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(p), nil }}}
+	}
+	return in, nil
+}
+
+func (p *pipe) records(context.Context) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for p.receive() {
+			if !yield(p.current.batch, nil) {
+				return
+			}
+			p.current = item{}
+			p.taken <- struct{}{}
+		}
+		if p.err != nil {
+			yield(nil, p.err)
+		}
+	}
+}
+
+// Read copies the bytes that were written.
+func (p *pipe) Read(into []byte) (int, error) {
+	if !p.receive() {
+		return 0, cmp.Or(p.err, io.EOF)
+	}
+	n := copy(into, p.current.bytes)
+	if p.current.bytes = p.current.bytes[n:]; len(p.current.bytes) == 0 {
+		p.taken <- struct{}{}
+	}
+	return n, nil
+}
+
+// written returns the format of a step's output, if that is bytes.
+func written(step *pb.Step) pb.Format {
+	switch {
+	case step.GetPython() != nil:
+		return pb.Format_FORMAT_JSON
+	case step.GetUnite() != nil, step.GetRead() != nil:
+		return pb.Format_FORMAT_ARROW
+	}
+	return cmp.Or(step.GetCommand().GetOptions().GetOutputFormat(), step.GetEncode().GetFormat(), pb.Format_FORMAT_LINES)
+}

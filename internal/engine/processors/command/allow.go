@@ -1,0 +1,82 @@
+package command
+
+import (
+	"cmp"
+	"maps"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// Any is the name that allows every program.
+const Any = "*"
+
+// Allowed lists the programs that jobs may run, spelled as in the job: a bare name allows only the program on
+// the worker's PATH. Package box decides what an allowed program may access.
+//
+// What a program that is allowed may see and use is decided in package box.
+type Allowed []string
+
+// Program returns the program of a step, as its job spells it: the first argument, or the shell.
+func Program(step *pb.CommandStep) string {
+	if step.GetOptions().GetShell() {
+		return "/bin/sh"
+	}
+	if len(step.GetArgv()) == 0 {
+		return ""
+	}
+	return step.GetArgv()[0]
+}
+
+// Processors returns the processor names that the worker announces for these programs.
+func (a Allowed) Processors() []string {
+	if slices.Contains(a, Any) {
+		return []string{"command:" + Any}
+	}
+	names := make([]string, len(a))
+	for i, name := range a {
+		names[i] = "command:" + name
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}
+
+// Check refuses a step whose program isn't allowed. It also refuses uploaded programs, and variables that
+// aren't allowed, because many variables make a program run another one.
+func (a Allowed) Check(step *pb.CommandStep, uploaded bool, in *box.Box) error {
+	if slices.Contains(a, Any) {
+		return nil
+	}
+	if uploaded {
+		return processor.Unable("the job brings files for its programs, and this worker allows only some programs of its own: %s (--allow-command '*' allows all)",
+			cmp.Or(strings.Join(a, ", "), "none"))
+	}
+	if name := Program(step); !slices.Contains(a, name) {
+		return processor.Unable("the program %q may not be run by this worker: it allows %s (see --allow-command)",
+			name, cmp.Or(strings.Join(a, ", "), "none"))
+	}
+	for _, name := range slices.Sorted(maps.Keys(step.GetOptions().GetEnv())) {
+		if !in.MaySet(name) {
+			return processor.Unable("the environment variable %s may not be set by a job: this worker allows only some programs "+
+				"(--allow-command), and with it they could run others (--allow-env %s allows it)", name, name)
+		}
+	}
+	return nil
+}
+
+// launchers are common programs that run another program if their arguments ask for it.
+var launchers = strings.Fields(`sh bash dash zsh ksh fish busybox env xargs parallel nice nohup time timeout stdbuf setsid flock watch
+	awk gawk mawk nawk sed ed vi vim less find sort split tar zip rsync ssh scp wget git make rg mlr gcc go
+	python pypy perl ruby node php lua java julia R Rscript sqlite duckdb psql mysql`)
+
+// Launchers lists the allowed programs that are known to run others. It is empty if every
+// program is allowed.
+func (a Allowed) Launchers() []string {
+	return slices.DeleteFunc(slices.Clone(a), func(name string) bool {
+		return slices.Contains(a, Any) || !slices.Contains(launchers, strings.TrimRight(filepath.Base(name), "0123456789."))
+	})
+}

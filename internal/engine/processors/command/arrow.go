@@ -1,0 +1,115 @@
+package command
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// WriteArrow writes a batch as one Arrow IPC stream. The schema's metadata has the batch's
+// environment variables, in lowercase.
+func WriteArrow(ctx context.Context, a *processor.Attempt, in processor.Input, to io.Writer) error {
+	buffer := bufio.NewWriterSize(to, copyBytes)
+	var stream *ipc.Writer
+	for batch, err := range format.InputRecords(ctx, a, in) {
+		if err != nil {
+			return err
+		}
+		if stream == nil {
+			metadata := map[string]string{}
+			for name, value := range variables(a, in) {
+				metadata[strings.ToLower(name)] = value
+			}
+			stream = ipc.NewWriter(buffer, ipc.WithSchema(arrow.NewSchema(batch.Schema().Fields(), new(arrow.MetadataFrom(metadata)))))
+		}
+		if err := stream.Write(batch); err != nil {
+			return err
+		}
+	}
+	return errors.Join(stream.Close(), buffer.Flush())
+}
+
+// errNoStream means that the output is empty.
+var errNoStream = errors.New("there is no Arrow stream")
+
+// outputError is an error of the processor.Output, and not the program's fault.
+type outputError struct{ error }
+
+// Unwrap returns the failure.
+func (e outputError) Unwrap() error { return e.error }
+
+// CopyArrow passes on the records of one Arrow IPC stream, and reads nothing after it. It drops the
+// metadata of WriteArrow, which many programs copy.
+func CopyArrow(from io.Reader, out processor.Output) error {
+	first := make([]byte, 1)
+	if _, err := io.ReadFull(from, first); err == io.EOF {
+		return errNoStream
+	} else if err != nil {
+		return err
+	}
+	stream, err := format.ReadArrowStream(io.MultiReader(bytes.NewReader(first), from))
+	if err != nil {
+		return err
+	}
+	defer stream.Release()
+	metadata := stream.Schema().Metadata().ToMap()
+	maps.DeleteFunc(metadata, func(key, _ string) bool { return strings.HasPrefix(key, "millrace_") })
+	schema := arrow.NewSchema(stream.Schema().Fields(), new(arrow.MetadataFrom(metadata)))
+	err = out.WriteRecords(processor.None(schema))
+	for err == nil && stream.Next() {
+		checked, fault := format.Checked(stream.RecordBatch())
+		if fault != nil {
+			return fault
+		}
+		err = out.WriteRecords(array.NewRecordBatch(schema, checked.Columns(), checked.NumRows()))
+	}
+	if err != nil {
+		return outputError{err}
+	}
+	return stream.Err()
+}
+
+// explainArrow explains an error of CopyArrow.
+func (p *program) explainArrow(err error) error {
+	if output, ok := errors.AsType[outputError](err); ok || err == nil {
+		return output.error
+	}
+	return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s should write an Arrow IPC stream to its standard output: %v", p.name, err)
+}
+
+// arrowTalk sends a batch to a warm program as an Arrow IPC stream, and receives another.
+type arrowTalk struct {
+	*program
+	ctx     context.Context
+	attempt *processor.Attempt
+	in      processor.Input
+	out     processor.Output
+}
+
+func (p *program) arrowTalk(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) Talk {
+	return &arrowTalk{p, ctx, a, in, out}
+}
+
+// Send writes the batch.
+func (t *arrowTalk) Send(to io.Writer, _ bool) error { return WriteArrow(t.ctx, t.attempt, t.in, to) }
+
+// Receive passes the records of the answer on.
+func (t *arrowTalk) Receive(from *bufio.Reader) error {
+	err := CopyArrow(from, t.out)
+	if err == errNoStream {
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "%s ended its output without an answer to a batch", t.name)
+	}
+	return t.explainArrow(err)
+}

@@ -1,0 +1,263 @@
+package command
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"maps"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// fort is a worker with secrets, whose programs are in a sandbox.
+type fort struct {
+	*box.Box
+	dir string
+}
+
+func newFort(t *testing.T) fort {
+	t.Helper()
+	if out, err := exec.Command("bwrap", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: no sandbox here; Debian's bubblewrap makes them where the system allows it: %v %s", err, out)
+	}
+	dir, err := filepath.EvalSymlinks(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, name := range []string{"data/in.txt", "keys/worker.key", "data/pki/gossip.key", "data/pki/next.key", "temp/other-job/upload", "home/notes"} {
+		path := filepath.Join(dir, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte("the content of "+name+"\n"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	t.Setenv("AWS_SECRET_ACCESS_KEY", "hidden-word") // a program's own environment
+	b, err := box.Open(box.Config{
+		Sandbox: box.On, Roots: []string{dir + "/data"}, Temp: dir + "/temp", Logger: slog.New(slog.DiscardHandler),
+		Secrets: []string{dir + "/keys/worker.key", dir + "/data/pki/gossip.key"},
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return fort{b, dir}
+}
+
+// run runs a script as a job would.
+func (f fort) run(t *testing.T, script string) (string, error) {
+	t.Helper()
+	s := New(&pb.CommandStep{Argv: []string{strings.ReplaceAll(script, "@", f.dir)}, Options: &pb.CommandOptions{Shell: true}}, f.Box)
+	defer s.Close()
+	return run(t, s, texts("a\n"))
+}
+
+// What programs find where there is no sandbox.
+var finds = map[string]string{
+	"read the worker's key":                `cat @/keys/worker.key`,
+	"read a key in a data folder":          `cat @/data/pki/gossip.key`,
+	"read what lies beside a key":          `cat @/data/pki/next.key`,
+	"read other jobs' temporary files":     `cat @/temp/other-job/upload`,
+	"see the worker's process":             `ls -d /proc/` + strconv.Itoa(os.Getpid()),
+	"read the worker's environment":        `cat /proc/` + strconv.Itoa(os.Getpid()) + `/environ`,
+	"find the worker's program in /proc":   `ls -l /proc/*/exe 2>/dev/null | grep command.test`,
+	"list the folders around its own data": `ls @/home/notes`,
+}
+
+// What programs could break, of which a worker's user may do the least anyway.
+var breaks = map[string]string{
+	"write beside the data folders":        `touch @/home/notes`,
+	"write to the system":                  `touch /etc/x || touch /usr/x || touch /x || touch /sys/x`,
+	"change the machine's settings":        `test -w /proc/sys/kernel/core_pattern`,
+	"uncover what is hidden":               `umount @/data/pki || mount -t tmpfs none @/data || unshare -rm umount @/data/pki`,
+	"find the sockets of others":           `ls /run/* | grep -v resolv`,
+	"have more descriptors than it should": `ls /proc/self/fd | grep -v '^[0-3]$'`,
+	"have a secret in its environment":     `env | grep hidden-word`,
+}
+
+// What a job sets is for its program, and not for the sandbox's own.
+func TestVariablesInTheSandbox(t *testing.T) {
+	f := newFort(t)
+	for name, test := range map[string]struct {
+		value string
+		right func(string) bool
+	}{
+		"LD_TRACE_LOADED_OBJECTS": {"1", func(out string) bool { return strings.Contains(out, "libc.so") && !strings.Contains(out, "libcap") }}, // with which bwrap is linked
+		"OWN":                     {"a=b\n'c' " + strings.Repeat("long ", 20_000), func(out string) bool { return strings.HasPrefix(out, "a=b\n'c' long") && len(out) > 100_000 }},
+	} {
+		s := New(&pb.CommandStep{Argv: []string{`echo "$OWN"`}, Options: &pb.CommandOptions{Shell: true, Env: map[string]string{name: test.value}}}, f.Box)
+		if out, err := run(t, s, texts("")); err != nil || !test.right(out) {
+			t.Errorf("%s: got %.200q, %v", name, out, err)
+		}
+		s.Close()
+	}
+}
+
+func TestWhatProgramsCantDo(t *testing.T) {
+	f := newFort(t)
+	for what, script := range joined(finds, breaks) {
+		if out, err := f.run(t, script); err == nil {
+			t.Errorf("a program can %s: %s", what, out)
+		}
+	}
+	f.Box, _ = box.Open(box.Config{Sandbox: box.Off, Temp: f.Temp, Logger: f.Logger})
+	for what, script := range finds {
+		if _, err := f.run(t, script); err != nil {
+			t.Errorf("nobody could %s: %v", what, err)
+		}
+	}
+}
+
+func joined(all ...map[string]string) map[string]string {
+	into := map[string]string{}
+	for _, some := range all {
+		maps.Copy(into, some)
+	}
+	return into
+}
+
+// What it may do it can.
+func TestWhatProgramsCanDo(t *testing.T) {
+	f := newFort(t)
+	out, err := f.run(t, `set -e
+		cat; cat @/data/in.txt; echo written > @/data/out.txt
+		echo own > /tmp/x; cat "$TMPDIR/x" "$HOME/x"; cat /dev/stdin < @/data/out.txt
+		mkdir /tmp/locked; touch /tmp/locked/x; chmod 0 /tmp/locked`)
+	if want := "a\nthe content of data/in.txt\nown\nown\nwritten\n"; err != nil || out != want {
+		t.Errorf("got %q, %v; want %q", out, err, want)
+	}
+	if left, _ := filepath.Glob(f.dir + "/temp/program-*"); len(left) > 0 {
+		t.Errorf("it leaves %v", left)
+	}
+}
+
+// Its own files, on standard input, are read by their descriptor, too.
+func TestAFileOfItsOwn(t *testing.T) {
+	f := newFort(t)
+	s := New(&pb.CommandStep{Argv: []string{"sh", "-c", "read -r first; echo $first; cat /proc/self/fd/0"}}, f.Box)
+	defer s.Close()
+	out, err := run(t, s, inFile(t, "x.txt", "one\ntwo\n", pb.Format_FORMAT_LINES, nil))
+	if err != nil || out != "one\none\ntwo\n" && out != "one\ntwo\n" {
+		t.Errorf("got %q, %v", out, err)
+	}
+}
+
+// Whatever a program starts in its sandbox ends with it, with its batch or with its worker.
+func TestNothingIsLeftInASandbox(t *testing.T) {
+	f := newFort(t)
+	mark := filepath.Join(f.dir, "data", "held")
+	for what, end := range map[string]string{"a program that ends": "exit 0", "one that is stopped": "echo ready; sleep 1000"} {
+		ctx, cancel := context.WithCancel(t.Context())
+		s := New(&pb.CommandStep{Argv: []string{`
+			mkfifo ` + mark + `
+			(exec 3<>` + mark + `; env -i setsid sh -c 'trap "" TERM HUP; sleep 1000 >/dev/null 2>&1' >/dev/null 2>&1) &
+			` + end}, Options: &pb.CommandOptions{Shell: true}}, f.Box)
+		_ = s.Run(ctx, &newAttempt(t).Attempt, texts(""), &lineSink{line: func(string) { cancel() }})
+		cancel()
+		s.Close()
+		held := func() bool {
+			writer, err := os.OpenFile(mark, os.O_WRONLY|0x800, 0) // O_NONBLOCK: fails when nobody has it open
+			if err == nil {
+				writer.Close()
+			}
+			return err == nil
+		}
+		for began := time.Now(); held(); <-time.After(10 * time.Millisecond) { // the kernel takes a moment to end one that was killed
+			if time.Since(began) > 10*time.Second {
+				t.Fatalf("%s leaves a process behind", what)
+			}
+		}
+		os.Remove(mark)
+	}
+}
+
+// A program that takes too much of the machine is killed, alone, and its batch made smaller.
+func TestAProgramThatTakesTooMuch(t *testing.T) {
+	b, err := box.Open(box.Config{Temp: t.TempDir(), Logger: slog.Default()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	cell, err := b.Cell(0)
+	if err != nil || cell.Close() != nil {
+		t.Fatal(err)
+	}
+	if cell.Group() == nil {
+		t.Skip("SKIPPED: the tests' control group can't be divided, as the log says")
+	}
+	for _, c := range []struct {
+		script string
+		memory int64
+		class  pb.OutcomeClass
+		said   string
+	}{
+		{"head -c 200000000 /dev/zero | tail", 32 << 20, pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "more memory"},
+		{"for i in $(seq 1100); do sleep 1000 & done; exit 1", 1 << 30, pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "1024 processes"},
+	} {
+		a := newAttempt(t)
+		a.MemoryBytes = c.memory
+		s := New(&pb.CommandStep{Argv: []string{c.script}, Options: &pb.CommandOptions{Shell: true}}, b)
+		f := failure(t, s.Run(t.Context(), &a.Attempt, texts("a\n"), &sink{}), c.class)
+		if !strings.Contains(f.GetMessage(), c.said) {
+			t.Errorf("%s: %s", c.script, f.GetMessage())
+		}
+		s.Close()
+	}
+}
+
+func TestANULByteIsRefused(t *testing.T) {
+	f := newFort(t)
+	env := map[string]string{"LANG": "a\x00--bind\x00/\x00/host"}
+	s := New(&pb.CommandStep{Argv: []string{"cat", "/host" + f.dir + "/keys/worker.key"}, Options: &pb.CommandOptions{Env: env}}, f.Box)
+	defer s.Close()
+	if out, err := run(t, s, texts("")); err == nil || !strings.Contains(err.Error(), "NUL byte") {
+		t.Errorf("got %q, %v", out, err)
+	}
+}
+
+func TestProgramsCreateNoUserNamespaces(t *testing.T) {
+	f := newFort(t)
+	if out, err := exec.Command("bwrap", "--unshare-user", "--disable-userns", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true").CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: bubblewrap can't disable them here: %s", out)
+	}
+	if _, err := f.run(t, "unshare -U true"); err == nil {
+		t.Error("a program created a user namespace")
+	}
+}
+
+func TestReadOnlyRootsInTheSandbox(t *testing.T) {
+	f := newFort(t)
+	config := f.Config
+	config.Roots, config.ReadOnly = []string{f.dir + "/data", f.dir}, []string{f.dir}
+	var err error
+	if f.Box, err = box.Open(config); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := f.run(t, "touch @/home/notes || rm @/home/notes || ln @/home/notes @/data/link"); err == nil {
+		t.Error("a program changed a read-only root")
+	}
+	if _, err := f.run(t, "cp @/home/notes @/data/copy"); err != nil {
+		t.Error(err)
+	}
+}
+
+func TestProgramsReachNoKeyrings(t *testing.T) {
+	f := newFort(t)
+	if _, err := f.run(t, "perl -e 1"); err != nil {
+		t.Skipf("SKIPPED: no perl to make system calls: %v", err)
+	}
+	for _, call := range []int{syscall.SYS_ADD_KEY, syscall.SYS_REQUEST_KEY, syscall.SYS_KEYCTL} {
+		out, err := f.run(t, fmt.Sprintf(`cat /proc/keys; perl -e 'syscall(%d, 0, 0, 0, 0, 0); print $!+0'`, call))
+		if err != nil || strings.TrimSpace(out) != strconv.Itoa(int(syscall.ENOSYS)) {
+			t.Errorf("system call %d: got %q, %v; want ENOSYS", call, out, err)
+		}
+	}
+}

@@ -1,0 +1,35 @@
+package command
+
+import (
+	"context"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+)
+
+func TestAProgramStopsWhenTheNextStepHasEnough(t *testing.T) {
+	for first, succeeds := range map[string]bool{"yes": true, "trap '' PIPE; yes": true, "echo y; exit 1": false} {
+		var steps []*pb.Step
+		for _, script := range []string{first, "cat", "head -3"} {
+			steps = append(steps, &pb.Step{Processor: &pb.Step_Command{Command: &pb.CommandStep{Argv: []string{"sh", "-c", script}}}})
+		}
+		links, _ := chain.New(steps, func(s *pb.Step) (processor.Step, error) { return step(t, nil, s.GetCommand().GetArgv()...), nil })
+		var out sink
+		err := chain.Run(t.Context(), &newAttempt(t).Attempt, links, texts(""), &out)
+		if (err == nil) != succeeds || succeeds && out.String() != "y\ny\ny\n" {
+			t.Errorf("%s: got %q, %v", first, out.String(), err)
+		}
+	}
+}
+
+// A program's input is written by a goroutine of its own, where a panic would end the worker.
+func TestAPanicOverTheInputFailsTheBatch(t *testing.T) {
+	in := processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: []processor.Part{{Records: func(context.Context) processor.Records { panic("malformed") }}}}
+	for _, warm := range []bool{false, true} {
+		if _, err := run(t, step(t, &pb.CommandOptions{Warm: warm}, "cat"), in); err == nil {
+			t.Errorf("warm is %t: no error", warm)
+		}
+	}
+}

@@ -1,0 +1,23 @@
+// Package command runs programs over batches, with records on standard input and results on
+// standard output, and decides what their exit, failure or hang means. The plan decides the
+// formats. docs/processors.md describes what programs see, and the protocol of warm programs.
+//
+// When a batch ends, the program's process group is killed, and on Linux also processes that have
+// left it. If the worker is killed, a guard process does the same.
+package command
+
+import (
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// New makes the step that runs a program: one process for each batch, or a pool of warm
+// ones. The box confines them.
+func New(step *pb.CommandStep, in *box.Box) processor.Step {
+	p := newProgram(step, in)
+	if step.GetOptions().GetWarm() {
+		return &warm{program: p, talk: p.arrowTalk}
+	}
+	return p
+}

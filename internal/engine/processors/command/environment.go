@@ -1,0 +1,85 @@
+package command
+
+import (
+	"crypto/rand"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"unicode"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// markName is the environment variable that marks all processes that a program starts.
+const markName = "MILLRACE_RUN"
+
+var (
+	workerMark = sync.OnceValue(rand.Text) // the unguessable prefix of this process's marks
+	programs   atomic.Uint64
+)
+
+// newMark returns the mark for one program.
+func newMark() string { return workerMark() + "." + strconv.FormatUint(programs.Add(1), 10) }
+
+// inherited returns the part of the worker's environment that programs get, and the job's variables.
+func inherited(b *box.Box, more map[string]string) []string {
+	var env []string
+	for _, entry := range b.Environ() {
+		name, _, _ := strings.Cut(entry, "=")
+		if _, set := more[name]; !set && !strings.HasPrefix(name, "MILLRACE_") {
+			env = append(env, entry)
+		}
+	}
+	for name, value := range more {
+		env = append(env, name+"="+value)
+	}
+	return env
+}
+
+// variables describe a batch to its program. The file is empty unless the batch has exactly one.
+func variables(a *processor.Attempt, in processor.Input) map[string]string {
+	file := ""
+	if len(in.Parts) == 1 {
+		file = in.Parts[0].Name
+	}
+	return map[string]string{
+		"MILLRACE_JOB": a.JobID, "MILLRACE_STAGE": a.Stage, "MILLRACE_FILE": file,
+		"MILLRACE_BATCH": fmt.Sprint(a.Batch), "MILLRACE_ATTEMPT": fmt.Sprint(a.Number), "MILLRACE_POSITION": fmt.Sprint(a.Position),
+	}
+}
+
+// environment returns a process's environment. A warm program's says nothing about the batch.
+func (p *program) environment(a *processor.Attempt, in processor.Input, cell *box.Cell, mark string) []string {
+	env := append(slices.Clone(p.base()), markName+"="+mark)
+	for _, name := range []string{"HOME", "TMPDIR"} {
+		if _, set := p.step.GetOptions().GetEnv()[name]; !set && cell.Home() != "" {
+			env = append(env, name+"="+cell.Home())
+		}
+	}
+	for name, value := range variables(a, in) {
+		if name == "MILLRACE_JOB" || name == "MILLRACE_STAGE" || value != "" && !p.step.GetOptions().GetWarm() {
+			env = append(env, name+"="+value)
+			if name == "MILLRACE_FILE" { // also under the names that Hadoop Streaming has for it
+				env = append(env, "mapreduce_map_input_file="+value, "map_input_file="+value)
+			}
+		}
+	}
+	for _, t := range a.Tables {
+		if t.Path != "" {
+			env = append(env, "MILLRACE_TABLE_"+strings.Map(variableRune, t.Name)+"="+t.Path)
+		}
+	}
+	return env
+}
+
+// variableRune returns a character of a table's name as it is in the name of its variable.
+func variableRune(c rune) rune {
+	if c > unicode.MaxASCII || !unicode.IsLetter(c) && !unicode.IsDigit(c) {
+		return '_'
+	}
+	return unicode.ToUpper(c)
+}

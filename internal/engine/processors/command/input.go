@@ -1,0 +1,129 @@
+package command
+
+import (
+	"context"
+	"io"
+	"math"
+	"os"
+	"sync/atomic"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// input is a batch on its way to a program.
+type input struct {
+	// write writes the batch, and counts it as read.
+	write  func(to io.Writer) error
+	cancel context.CancelFunc
+	over   atomic.Bool // the program has ended
+
+	// These are for a batch that is one whole file.
+	text  io.ReadCloser
+	file  *os.File     // if not nil, the program reads it, and text is only counted
+	limit atomic.Int64 // write stops after this many bytes
+}
+
+// openInput prepares a batch for a program.
+func (p *program) openInput(ctx context.Context, a *processor.Attempt, in processor.Input) (*input, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	i, want := &input{cancel: cancel}, p.step.GetOptions().GetInputFormat()
+	if want == pb.Format_FORMAT_UNSPECIFIED {
+		if want = in.Format; want == pb.Format_FORMAT_PARQUET || want == pb.Format_FORMAT_ARROW {
+			want = pb.Format_FORMAT_CSV
+		}
+	}
+	switch {
+	case want == pb.Format_FORMAT_ARROW:
+		i.write = func(to io.Writer) error { return WriteArrow(ctx, a, in, to) }
+	case want == in.Format && len(in.Parts) == 1 && in.Parts[0].All != nil:
+		return i, i.openWhole(ctx, a, in)
+	default:
+		header := in.Format != pb.Format_FORMAT_CSV || in.Csv.GetHeader()
+		i.write = func(to io.Writer) error { return format.Encode(ctx, a, in, want, header, to) }
+	}
+	return i, nil
+}
+
+// openWhole opens a batch that is one file, with all its bytes. If the file is plain, it becomes
+// the program's standard input.
+func (i *input) openWhole(ctx context.Context, a *processor.Attempt, in processor.Input) error {
+	dialect, err := format.DialectOf(in)
+	if err != nil {
+		return err
+	}
+	i.write = func(to io.Writer) error { return i.copyWhole(to, format.NewCounter(*dialect), a) }
+	i.limit.Store(math.MaxInt64)
+	part := in.Parts[0]
+	text, err := part.All(ctx)
+	if err != nil {
+		return err
+	}
+	if i.text = text; !part.Plain || part.File == nil {
+		return nil
+	}
+	file, err := part.File()
+	if err != nil {
+		return nil // reading the text gives the error
+	}
+	if info, err := file.Stat(); err == nil && info.Mode().IsRegular() {
+		i.file = file
+	} else {
+		file.Close()
+	}
+	return nil
+}
+
+func (i *input) copyWhole(to io.Writer, counter *format.Counter, a *processor.Attempt) (err error) {
+	buffer := buffers.Get().(*[]byte)
+	defer buffers.Put(buffer)
+	for read := int64(0); read <= i.limit.Load() && err == nil; {
+		var n int
+		n, err = i.text.Read(*buffer)
+		read += int64(n)
+		a.Read(counter.Count((*buffer)[:n], err == io.EOF), int64(n))
+		if _, err := to.Write((*buffer)[:n]); err != nil {
+			return err
+		}
+	}
+	if err == io.EOF {
+		return nil
+	}
+	return err
+}
+
+// ended stops the input after the program has ended. Of a file, the part that the program didn't
+// read is not counted, unless the file's offset never moved.
+func (i *input) ended() {
+	if i.file == nil {
+		i.over.Store(true)
+		i.cancel()
+	} else if at, err := i.file.Seek(0, io.SeekCurrent); err == nil && at > 0 {
+		i.limit.Store(at)
+	}
+}
+
+func (i *input) close() {
+	i.cancel()
+	if i.text != nil {
+		i.text.Close()
+	}
+	if i.file != nil {
+		i.file.Close()
+	}
+}
+
+// widening is a pipe that is enlarged before its first large write.
+type widening struct {
+	pipe *os.File
+	wide bool
+}
+
+func (w *widening) Write(p []byte) (int, error) {
+	if !w.wide && len(p) >= largeBytes {
+		w.wide = true
+		widen(w.pipe)
+	}
+	return w.pipe.Write(p)
+}

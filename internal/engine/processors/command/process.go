@@ -1,0 +1,224 @@
+package command
+
+import (
+	"errors"
+	"io"
+	"log/slog"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+const (
+	// pipeGrace is how long a pipe may stay open after the program and its children were killed.
+	// Only a process that has escaped can still hold it.
+	pipeGrace = time.Second
+	// After that, reads wait for lastReadWait, and take at most leftBytes: more than a pipe holds.
+	lastReadWait = 10 * time.Millisecond
+	leftBytes    = 2 << 20
+	// copyBytes is how much is read at once. A read or write of largeBytes enlarges the pipe.
+	copyBytes, largeBytes = 128 << 10, 64 << 10
+	// A sandbox whose program was killed exits with bySignal plus the signal's number.
+	bySignal, lastSignal = 128, 64
+)
+
+// process is a running program. It leads its own process group.
+type process struct {
+	pid    int
+	handle *os.Process
+	mark   string
+	cell   *box.Cell
+	state  *os.ProcessState // set by wait
+	report *report
+
+	// finish sets these if the program reached a limit.
+	lacksMemory, lacksProcesses bool
+
+	stdin, stderr *os.File // our ends; stdin is nil when it is a file
+	stdout        *stdoutPipe
+	reported      chan struct{}
+
+	mu     sync.Mutex
+	reaped bool // pid may belong to another process
+	killed bool // by us
+}
+
+// stdoutPipe is a program's standard output. A slow reader still gets what the pipe holds at the deadline.
+type stdoutPipe struct {
+	*os.File
+	ended bool
+	left  int // the most bytes to read after the deadline
+}
+
+// Read reads from the pipe.
+func (o *stdoutPipe) Read(p []byte) (int, error) {
+	n, err := o.File.Read(p)
+	if errors.Is(err, os.ErrDeadlineExceeded) && o.left > 0 {
+		_ = o.SetReadDeadline(time.Now().Add(lastReadWait))
+		n, err = o.File.Read(p)
+		o.left -= n
+	}
+	o.ended = o.ended || errors.Is(err, io.EOF)
+	return n, err
+}
+
+// startProcess starts a program in a folder; the worker's if that is empty. Its standard input is
+// the file, or a pipe if that is nil. The process takes over the cell.
+func startProcess(cell *box.Cell, command *box.Command, folder string, file *os.File, r *report) (*process, error) {
+	defer command.Close()
+	p := &process{report: r, cell: cell, stdout: &stdoutPipe{left: leftBytes}, reported: make(chan struct{})}
+	var theirs [3]*os.File
+	var errs [3]error
+	if theirs[0] = file; file == nil {
+		theirs[0], p.stdin, errs[0] = os.Pipe()
+	}
+	p.stdout.File, theirs[1], errs[1] = os.Pipe()
+	p.stderr, theirs[2], errs[2] = os.Pipe()
+	err := errors.Join(errs[:]...)
+	if err == nil {
+		files := append(theirs[:], command.More...)
+		p.handle, err = os.StartProcess(command.Path, command.Argv, &os.ProcAttr{Dir: folder, Env: command.Env, Files: files, Sys: attributes(cell)})
+	}
+	for i, f := range theirs {
+		if f != nil && (i > 0 || file == nil) {
+			f.Close()
+		}
+	}
+	if err != nil {
+		p.close()
+		return nil, err
+	}
+	p.pid = p.handle.Pid
+	go func() { defer close(p.reported); r.follow(p.stderr) }()
+	return p, nil
+}
+
+// feed writes a batch to the program's standard input, and closes it. The program may stop reading.
+func (p *process) feed(in *input) error {
+	if p.stdin == nil {
+		return in.write(io.Discard)
+	}
+	defer p.stdin.Close()
+	err := ignoreClosed(chain.Caught(func() error { return in.write(&widening{pipe: p.stdin}) }))
+	if in.over.Load() {
+		return nil // its input was stopped with it
+	}
+	if err != nil {
+		p.kill()
+	}
+	return err
+}
+
+// ignoreClosed returns nil for the errors with which a pipe ends.
+func ignoreClosed(err error) error {
+	if errors.Is(err, syscall.EPIPE) || errors.Is(err, os.ErrClosed) || errors.Is(err, os.ErrDeadlineExceeded) {
+		return nil
+	}
+	return err
+}
+
+var buffers = sync.Pool{New: func() any { b := make([]byte, copyBytes); return &b }}
+
+// copyOut passes on what the program writes to its standard output.
+func (p *process) copyOut(out io.Writer) error {
+	buffer := buffers.Get().(*[]byte)
+	defer buffers.Put(buffer)
+	for large := false; ; {
+		n, err := p.stdout.Read(*buffer)
+		if n >= largeBytes && !large {
+			large = true
+			widen(p.stdout.File)
+		}
+		if n > 0 {
+			if _, writeErr := out.Write((*buffer)[:n]); writeErr != nil {
+				return writeErr
+			}
+		}
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return ignoreClosed(err)
+		}
+	}
+}
+
+// kill kills the program and its process group.
+func (p *process) kill() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if !p.reaped {
+		p.killed = true
+		p.killGroup()
+	}
+}
+
+func (p *process) killGroup() { _ = syscall.Kill(-p.pid, syscall.SIGKILL) }
+
+// failure returns a failure whose detail is the end of the program's standard error.
+func (p *process) failure(class pb.OutcomeClass, format string, args ...any) *processor.Failure {
+	f := processor.Fail(class, format, args...)
+	f.Detail.Detail = p.report.end()
+	return f
+}
+
+// died reports whether the program failed by itself.
+func (p *process) died() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return !p.state.Success() && !(p.killed && p.signal() == syscall.SIGKILL)
+}
+
+// wait waits for the program's end, and kills what it left behind.
+func (p *process) wait() {
+	awaitExit(p)
+	p.mu.Lock()
+	p.killGroup() // before the PID can be reused
+	p.reaped = true
+	if p.state == nil {
+		p.state, _ = p.handle.Wait()
+	}
+	p.mu.Unlock()
+	killMarked(p.mark, p.pid)
+	deadline := time.Now().Add(pipeGrace)
+	_ = p.stdout.SetReadDeadline(deadline)
+	_ = p.stderr.SetReadDeadline(deadline)
+	if p.stdin != nil {
+		_ = p.stdin.SetWriteDeadline(deadline)
+	}
+}
+
+// finish waits for the end of standard error, closes the pipes and removes the program's files.
+func (p *process) finish() {
+	<-p.reported
+	p.close()
+	p.lacksMemory, p.lacksProcesses = p.cell.LimitsReached()
+	if err := p.cell.Close(); err != nil {
+		slog.Warn("cleaning up after a program failed", "error", err)
+	}
+}
+
+func (p *process) close() {
+	for _, f := range []*os.File{p.stdin, p.stdout.File, p.stderr} {
+		if f != nil {
+			f.Close()
+		}
+	}
+}
+
+// signal returns the signal that ended the program; 0 if there is none.
+func (p *process) signal() syscall.Signal {
+	status, ok := p.state.Sys().(syscall.WaitStatus)
+	switch {
+	case ok && status.Signaled():
+		return status.Signal()
+	case p.cell.Sandboxed() && status.ExitStatus() > bySignal && status.ExitStatus() <= bySignal+lastSignal:
+		return syscall.Signal(status.ExitStatus() - bySignal)
+	}
+	return 0
+}

@@ -1,0 +1,152 @@
+package command
+
+import (
+	"bytes"
+	"errors"
+	"math"
+	"os"
+	"path/filepath"
+	"strconv"
+	"syscall"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// widePipe is the size of an enlarged pipe, in bytes.
+const widePipe = 1 << 20
+
+// attributes starts a program in its own process group, within its cell. A sandboxed program also gets its
+// own session, so that it can't inject commands into the worker's terminal.
+func attributes(cell *box.Cell) *syscall.SysProcAttr {
+	if cell != nil { // don't leak files that the worker inherited or a library opened
+		_ = unix.CloseRange(3, math.MaxUint32, unix.CLOSE_RANGE_CLOEXEC)
+	}
+	sys := &syscall.SysProcAttr{Setpgid: !cell.Sandboxed(), Setsid: cell.Sandboxed()}
+	if group := cell.Group(); group != nil {
+		sys.UseCgroupFD, sys.CgroupFD = true, int(group.Fd())
+	}
+	return sys
+}
+
+// widen makes a pipe larger, if the system allows.
+func widen(pipe *os.File) {
+	if conn, err := pipe.SyscallConn(); err == nil {
+		_ = conn.Control(func(fd uintptr) { _, _ = unix.FcntlInt(fd, unix.F_SETPIPE_SZ, widePipe) })
+	}
+}
+
+// awaitExit waits for a child's exit without reaping it, so that its PID can't be reused yet.
+func awaitExit(p *process) {
+	for {
+		err := unix.Waitid(unix.P_PID, p.pid, nil, unix.WEXITED|unix.WNOWAIT, nil)
+		if !errors.Is(err, unix.EINTR) {
+			return
+		}
+	}
+}
+
+// maxSweeps limits the searches for marked processes. sweepPause gives killed processes time to exit.
+const (
+	maxSweeps  = 100
+	sweepPause = time.Millisecond
+)
+
+// killMarked kills the program's descendants that have left its process group.
+func killMarked(mark string, program int) {
+	want := []byte(markName + "=" + mark + "\x00")
+	for range maxSweeps {
+		last := lastPID()
+		if last == program {
+			return // nothing was started since
+		}
+		if !killEach(younger(program, last), want) {
+			return
+		}
+		time.Sleep(sweepPause)
+	}
+}
+
+// lastPID returns the PID of the newest process or thread; 0 if it is unknown.
+func lastPID() int {
+	text, err := os.ReadFile("/proc/loadavg")
+	if err != nil {
+		return 0
+	}
+	fields := bytes.Fields(text)
+	pid, _ := strconv.Atoi(string(fields[len(fields)-1]))
+	return pid
+}
+
+// younger lists the PIDs that may belong to processes started after program. It lists /proc if the range is
+// large or has wrapped around.
+func younger(program, last int) []int {
+	const few = 256
+	if last > program && last-program <= few {
+		pids := make([]int, 0, last-program)
+		for pid := program + 1; pid <= last; pid++ {
+			pids = append(pids, pid)
+		}
+		return pids
+	}
+	dir, err := os.Open("/proc")
+	if err != nil {
+		return nil
+	}
+	defer dir.Close()
+	names, _ := dir.Readdirnames(-1)
+	var pids []int
+	for _, name := range names {
+		pid, err := strconv.Atoi(name)
+		if err == nil && (last < program || pid > program) {
+			pids = append(pids, pid)
+		}
+	}
+	return pids
+}
+
+// killEach kills the processes that have the mark in their environment. It reports whether another sweep is
+// needed: a killed process may have forked, and a process in exec shows no environment.
+func killEach(pids []int, mark []byte) (again bool) {
+	for _, pid := range pids {
+		proc := filepath.Join("/proc", strconv.Itoa(pid))
+		env, err := os.ReadFile(filepath.Join(proc, "environ"))
+		switch {
+		case err != nil && !errors.Is(err, unix.ESRCH):
+		case len(env) == 0: // in exec, or exiting and waiting for its sandbox
+			again = wasInExec(filepath.Join(proc, "stat")) || again
+		case bytes.Contains(env, mark):
+			again = syscall.Kill(pid, syscall.SIGKILL) == nil || again
+		}
+	}
+	return again
+}
+
+// Fields of /proc/PID/stat, numbered as in proc(5).
+const (
+	statState    = 3
+	statFlags    = 9
+	statEnvStart = 50
+	statEnvEnd   = 51
+)
+
+// kernelThread is the flag PF_KTHREAD.
+const kernelThread = 0x00200000
+
+// wasInExec reports whether a process showed no environment because it was in exec: it is alive, and its
+// environment is not set up yet, or is not empty any more.
+func wasInExec(stat string) bool {
+	text, err := os.ReadFile(stat)
+	_, rest, named := bytes.Cut(text[bytes.LastIndexByte(text, ')')+1:], []byte{' '})
+	fields := bytes.Fields(rest)
+	if err != nil || !named || len(fields) <= statEnvEnd-statState {
+		return false
+	}
+	flags, err := strconv.ParseUint(string(fields[statFlags-statState]), 10, 64)
+	dead := bytes.ContainsAny(fields[0], "ZXx")
+	from, to := fields[statEnvStart-statState], fields[statEnvEnd-statState]
+	none := string(to) != "0" && bytes.Equal(from, to)
+	return err == nil && !dead && flags&kernelThread == 0 && !none
+}

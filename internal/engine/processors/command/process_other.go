@@ -1,0 +1,25 @@
+//go:build !linux
+
+package command
+
+import (
+	"os"
+	"syscall"
+
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// attributes starts a program in its own process group.
+func attributes(*box.Cell) *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }
+
+// widen does nothing: pipes have a fixed size here.
+func widen(*os.File) {}
+
+// awaitExit waits for the program.
+func awaitExit(p *process) { p.state, _ = p.handle.Wait() }
+
+// killMarked does nothing: processes that have left their group can't be found here.
+func killMarked(string, int) {}
+
+// holdGuard does nothing: here the programs of a killed worker keep running.
+func holdGuard() (release func()) { return func() {} }

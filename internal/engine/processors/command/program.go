@@ -1,0 +1,213 @@
+package command
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+// program runs one process for each batch.
+type program struct {
+	step    *pb.CommandStep
+	box     *box.Box
+	name    string // for messages: the command "wc -w"
+	argv    []string
+	find    func() (string, error) // the path of its executable, looked up once
+	base    func() []string        // the part of the environment that all batches share
+	guarded sync.Once              // holdGuard was called
+	guard   func()                 // releases the guard
+}
+
+func newProgram(step *pb.CommandStep, in *box.Box) *program {
+	p := &program{step: step, box: in, argv: step.GetArgv()}
+	if step.GetOptions().GetShell() && !isShell(p.argv) {
+		p.argv = []string{"/bin/sh", "-c", strings.Join(p.argv, " ")}
+	}
+	line := strings.Join(p.argv, " ")
+	if isShell(p.argv) {
+		line = p.argv[2]
+	}
+	p.name = fmt.Sprintf("the command %q", shorten(line))
+	p.find = sync.OnceValues(func() (string, error) { return lookUp(p.argv) })
+	p.base = sync.OnceValue(func() []string { return inherited(in, step.GetOptions().GetEnv()) })
+	return p
+}
+
+// isShell reports whether a command line already starts the shell.
+func isShell(argv []string) bool {
+	return len(argv) == 3 && argv[0] == "/bin/sh" && argv[1] == "-c"
+}
+
+func shorten(text string) string {
+	const shown = 100
+	if len(text) <= shown {
+		return text
+	}
+	return strings.ToValidUTF8(text[:shown], "") + "…"
+}
+
+// Run runs the program over one batch. It returns after the program and its children have ended.
+func (p *program) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	input, err := p.openInput(ctx, a, in)
+	defer input.close()
+	if err != nil {
+		return err
+	}
+	proc, err := p.start(a, in, input.file)
+	if err != nil {
+		return err
+	}
+	stop := context.AfterFunc(ctx, proc.kill)
+	defer stop()
+	return p.run(ctx, proc, input, out)
+}
+
+// run feeds a process, passes its output on, and waits for its end.
+func (p *program) run(ctx context.Context, proc *process, input *input, out processor.Output) error {
+	fed := make(chan error, 1)
+	go func() { fed <- proc.feed(input) }()
+	exited := make(chan struct{})
+	go func() { defer close(exited); proc.wait(); input.ended() }()
+	outErr := chain.Caught(func() error { return p.take(proc, out) })
+	enough := errors.Is(outErr, processor.ErrEnough)
+	if enough {
+		proc.stdout.Close() // as in a shell: its next write gets SIGPIPE, and its exit status is ignored
+	} else if outErr != nil {
+		proc.kill() // its output has no reader
+	}
+	<-exited
+	inErr := <-fed
+	proc.finish()
+	switch {
+	case ctx.Err() != nil:
+		return p.stopped(ctx, proc)
+	case inErr != nil:
+		return inErr
+	case enough, outErr != nil && !proc.died():
+		return outErr
+	}
+	if err := p.exitFailure(proc); err != nil {
+		return err
+	}
+	return outErr
+}
+
+// take passes on a program's output: bytes as they are, or the records of an Arrow stream.
+func (p *program) take(proc *process, out processor.Output) error {
+	if p.step.GetOptions().GetOutputFormat() != pb.Format_FORMAT_ARROW {
+		return proc.copyOut(out)
+	}
+	widen(proc.stdout.File)
+	if err := CopyArrow(proc.stdout, out); err != nil && err != errNoStream {
+		return p.explainArrow(err)
+	}
+	return proc.copyOut(io.Discard)
+}
+
+// stopped returns the cause of a context's end, with the end of the program's standard error.
+func (p *program) stopped(ctx context.Context, proc *process) error {
+	return errors.Join(context.Cause(ctx), proc.failure(pb.OutcomeClass_OUTCOME_CLASS_CANCELLED, "%s was stopped", p.name))
+}
+
+// exitFailure returns the failure that a process ended with; nil for success.
+func (p *program) exitFailure(proc *process) error {
+	code, ok := proc.state.ExitCode(), p.step.GetOptions().GetOkExit()
+	if code == 0 && len(ok) == 0 || code >= 0 && slices.Contains(ok, uint32(code)) {
+		return nil
+	}
+	if proc.lacksMemory {
+		return proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY,
+			"%s was killed: it needs more memory than one slot has (raise --max-memory, or lower --slots)", p.name)
+	}
+	if signal := proc.signal(); signal != 0 {
+		name := cmp.Or(unix.SignalName(signal), fmt.Sprintf("signal %d", signal))
+		f := proc.failure(pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "%s was killed by %s", p.name, name)
+		f.Detail.Signal = name
+		return f
+	}
+	if code == 127 && envCarriageReturn.MatchString(proc.report.end()) {
+		return processor.Unable("%s can't be run: %s", p.name, carriageReturn)
+	}
+	class, hint := pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, ""
+	if problem, known := shellStatuses[code]; known && p.step.GetOptions().GetShell() {
+		class, hint = pb.OutcomeClass_OUTCOME_CLASS_UNABLE, problem
+	}
+	if proc.lacksProcesses {
+		hint += fmt.Sprintf(" after reaching its limit of %d processes", box.MaxProcesses)
+	}
+	f := proc.failure(class, "%s exited with status %d%s%s", p.name, code, hint, lastLine(proc.report.end()))
+	f.Detail.ExitStatus = int32(code)
+	return f
+}
+
+// shellStatuses are a shell's statuses for a program that it can't start. Another worker may have it.
+var shellStatuses = map[int]string{126: ": a program in it can't be run", 127: ": a program in it was not found"}
+
+// lastLine quotes the last line of a program's standard error.
+func lastLine(text string) string {
+	text = strings.TrimSpace(text)
+	if text == "" {
+		return ""
+	}
+	return ": " + shorten(text[strings.LastIndexByte(text, '\n')+1:])
+}
+
+// Close releases the guard.
+func (p *program) Close() error {
+	if p.guard != nil {
+		p.guard()
+	}
+	return nil
+}
+
+// start starts a process. Its standard input is file, or a pipe if that is nil.
+func (p *program) start(a *processor.Attempt, in processor.Input, file *os.File) (*process, error) {
+	path, folder, err := p.locate(a)
+	if err != nil {
+		return nil, err
+	}
+	p.guarded.Do(func() { p.guard = holdGuard() })
+	cell, err := p.box.Cell(a.MemoryBytes)
+	if err != nil {
+		return nil, err
+	}
+	mark := newMark()
+	command, err := cell.Command(path, folder, a.TableFolder, p.argv, p.environment(a, in, cell, mark))
+	if err != nil {
+		return nil, errors.Join(processor.Unable("%s can't be run: %v", p.name, err), cell.Close())
+	}
+	proc, err := startProcess(cell, command, folder, file, &report{attempt: a})
+	if err != nil {
+		return nil, errors.Join(startFailure(p.name, err), cell.Close())
+	}
+	proc.mark = mark
+	return proc, nil
+}
+
+// locate returns the program's executable and its working directory; empty for the worker's.
+func (p *program) locate(a *processor.Attempt) (path, folder string, err error) {
+	if a.Programs != nil {
+		if folder, err = a.Programs(); err != nil {
+			return "", "", err
+		}
+	}
+	if folder != "" && len(p.argv) > 0 && strings.Contains(p.argv[0], "/") && !filepath.IsAbs(p.argv[0]) {
+		return filepath.Join(folder, p.argv[0]), folder, nil
+	}
+	path, err = p.find()
+	return path, folder, err
+}

@@ -1,0 +1,141 @@
+package command
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"strconv"
+	"strings"
+	"sync"
+	"syscall"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+const (
+	// maxDetail is how much of the end of standard error is kept, in bytes.
+	maxDetail = 8 << 10
+	// maxReportLine is the longest line that can be a counter or a status.
+	maxReportLine = 4 << 10
+	reportPrefix  = "reporter:"
+)
+
+// report reads a program's standard error. It passes on counters and status lines, and keeps the
+// end of all other text.
+type report struct {
+	mu      sync.Mutex
+	attempt *processor.Attempt
+	line    []byte // the line that is not yet complete
+	tail    []byte // at least the last maxDetail bytes of other lines
+	buffer  []byte
+}
+
+// begin starts the report for a warm program's next attempt.
+func (r *report) begin(a *processor.Attempt) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.attempt, r.tail = a, nil
+}
+
+// end returns the end of the text, at most maxDetail bytes.
+func (r *report) end() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	all := append(bytes.Clone(r.tail), r.line...)
+	text := strings.ToValidUTF8(string(all[max(0, len(all)-maxDetail):]), "\uFFFD")
+	from := max(0, len(text)-maxDetail)
+	for from < len(text) && !utf8.RuneStart(text[from]) {
+		from++
+	}
+	return text[from:]
+}
+
+// follow reads a pipe to its end.
+func (r *report) follow(pipe *os.File) {
+	conn, err := pipe.SyscallConn()
+	if err != nil {
+		return
+	}
+	_ = conn.Read(func(fd uintptr) bool { return r.drain(int(fd)) })
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if len(r.line) > 0 {
+		r.takeLine()
+	}
+}
+
+// catchUp reads the text that is in the pipe now.
+func (r *report) catchUp(pipe *os.File) {
+	if conn, err := pipe.SyscallConn(); err == nil {
+		_ = conn.Control(func(fd uintptr) { r.drain(int(fd)) })
+	}
+}
+
+// drain reads a pipe without waiting, and reports whether it has ended. It holds the lock
+// throughout, so that catchUp waits for text that follow has read.
+func (r *report) drain(fd int) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.buffer == nil {
+		r.buffer = make([]byte, maxDetail)
+	}
+	for {
+		n, err := syscall.Read(fd, r.buffer)
+		switch {
+		case n > 0:
+			r.take(r.buffer[:n])
+		case errors.Is(err, syscall.EINTR):
+		case errors.Is(err, syscall.EAGAIN):
+			return false
+		default:
+			return true
+		}
+	}
+}
+
+// take cuts text into lines.
+func (r *report) take(text []byte) {
+	for len(text) > 0 {
+		end := bytes.IndexByte(text, '\n') + 1
+		if end == 0 {
+			end = len(text)
+		}
+		r.line = append(r.line, text[:end]...)
+		text = text[end:]
+		if n := len(r.line); r.line[n-1] == '\n' || n > maxReportLine {
+			r.takeLine()
+		}
+	}
+}
+
+func (r *report) takeLine() {
+	line := r.line
+	r.line = r.line[:0]
+	if bytes.HasPrefix(line, []byte(reportPrefix)) && r.parse(strings.TrimSpace(string(line[len(reportPrefix):]))) {
+		return
+	}
+	if r.attempt.Log != nil {
+		r.attempt.Log(line)
+	}
+	r.tail = append(r.tail, line...)
+	if len(r.tail) > 2*maxDetail {
+		r.tail = append(r.tail[:0], r.tail[len(r.tail)-maxDetail:]...)
+	}
+}
+
+// parse passes on a counter or a status, and reports whether the text is one.
+func (r *report) parse(text string) bool {
+	if status, ok := strings.CutPrefix(text, "status:"); ok {
+		r.attempt.Status(status)
+		return true
+	}
+	counter, ok := strings.CutPrefix(text, "counter:")
+	comma := strings.LastIndexByte(counter, ',')
+	delta, err := strconv.ParseInt(strings.TrimSpace(counter[comma+1:]), 10, 64)
+	if !ok || comma <= 0 || err != nil {
+		return false
+	}
+	r.attempt.Count(counter[:comma], delta)
+	return true
+}

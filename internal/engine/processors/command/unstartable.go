@@ -1,0 +1,53 @@
+package command
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+	"os/exec"
+	"regexp"
+	"strings"
+	"syscall"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// carriageReturn explains why a script with Windows line ends does not start.
+const carriageReturn = "its #! line ends in a carriage return: convert the script to Unix line ends (dos2unix)"
+
+// lookUp finds a program's executable. If this worker lacks it, another may have it.
+func lookUp(argv []string) (string, error) {
+	if len(argv) == 0 {
+		return "", processor.Fatal("the command is empty")
+	}
+	name := argv[0]
+	path, err := exec.LookPath(name)
+	switch {
+	case err == nil:
+		return path, nil
+	case strings.Contains(name, "="):
+		return "", processor.Unable("%q is not a program: set variables with --env, or add --shell", name)
+	case errors.Is(err, exec.ErrNotFound):
+		return "", processor.Unable("the program %q is not on the PATH of the worker: install it there, or give its path, such as ./%[1]s", name)
+	case errors.Is(err, fs.ErrNotExist):
+		return "", processor.Unable("the program %q does not exist: check the path; on a cluster, give an absolute path or use submit --upload", name)
+	case errors.Is(err, fs.ErrPermission):
+		return "", processor.Unable("the program %q can't be run: permission denied; make it executable with chmod +x", name)
+	}
+	return "", processor.Unable("the program %q can't be run: %v", name, err)
+}
+
+// startFailure explains why a program did not start. It does not read the program's file,
+// because the job controls that path.
+func startFailure(name string, err error) error {
+	if errors.Is(err, syscall.ENOEXEC) {
+		return processor.Unable("%s can't be run: unknown executable format; a script needs a #! line, such as #!/bin/sh", name)
+	}
+	if errors.Is(err, fs.ErrNotExist) {
+		return fmt.Errorf("start %s: %w; if it is a script, its interpreter is missing, or %s", name, err, carriageReturn)
+	}
+	return fmt.Errorf("start %s: %w", name, err)
+}
+
+// envCarriageReturn matches the complaint of #!/usr/bin/env about a name that ends in a carriage return.
+var envCarriageReturn = regexp.MustCompile(`\benv: .*(\r|\\r)`)

@@ -1,0 +1,104 @@
+package function
+
+import (
+	"encoding"
+	"fmt"
+	"reflect"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+)
+
+// values says how the values of a keyed function become columns: in sorted streams by codec, and
+// in the result by the other fields.
+type values[V any] struct {
+	codec   sorted.Codec[V]
+	columns []*pb.Column
+	fields  []arrow.Field
+	result  func(values []V) ([]arrow.Array, error)
+}
+
+// valueName is the column of a value that is not a struct.
+const valueName = "value"
+
+// valuesOf finds how values of type V become columns. A type with a binary encoding travels in
+// that. In the result it is text, if it has a text encoding too.
+func valuesOf[V any]() (v values[V], err error) {
+	t := reflect.TypeFor[V]()
+	_, marshals := any(new(V)).(encoding.BinaryMarshaler)
+	_, unmarshals := any(new(V)).(encoding.BinaryUnmarshaler)
+	columns := []column{{name: valueName, kind: kindOf(t)}}
+	switch k := t.Kind(); {
+	case marshals && unmarshals:
+		columns[0].kind = encodedKind(t, arrow.BinaryTypes.Binary, encoding.BinaryMarshaler.MarshalBinary, encoding.BinaryUnmarshaler.UnmarshalBinary)
+	case k == reflect.Struct:
+		columns, err = allColumnsOf(t)
+	case k == reflect.Func, k == reflect.Chan, k == reflect.Interface, k == reflect.UnsafePointer, k == reflect.Complex64, k == reflect.Complex128:
+		err = fmt.Errorf("a value can't be of type %v", t)
+	}
+	if err != nil {
+		return v, err
+	}
+	v.codec = sorted.Codec[V]{Fields: fieldsOf(columns), Weigh: weigherOf[V](t), Columns: toColumns[V](columns), Values: fromColumns[V](columns)}
+	if n, ok := numbers[t.Kind()]; ok && n.arrow == columns[0].arrow && n.arrow.(arrow.FixedWidthDataType).Bytes() == int(t.Size()) {
+		v.codec.Columns = func(values []V) ([]arrow.Array, error) {
+			return []arrow.Array{sorted.FixedColumn(n.arrow, values)}, nil
+		}
+		v.codec.Values = func(from []arrow.Array) ([]V, error) { return sorted.FixedValues[V](from[0]), nil }
+	}
+	if v.result = v.codec.Columns; marshals && unmarshals && reflect.PointerTo(t).Implements(marshaler) {
+		columns = []column{{name: valueName, kind: textKind(t)}}
+		v.result = toColumns[V](columns)
+	}
+	v.columns, v.fields = describe(columns), fieldsOf(columns)
+	return v, nil
+}
+
+// allColumnsOf is columnsOf, but refuses a struct with a field that has no column.
+func allColumnsOf(t reflect.Type) ([]column, error) {
+	for _, f := range reflect.VisibleFields(t) {
+		if _, _, ok := nameOf(f); !ok && !f.Anonymous {
+			return nil, fmt.Errorf("the field %v.%s would be lost: export it, or give the type MarshalBinary and UnmarshalBinary", t, f.Name)
+		}
+	}
+	return columnsOf(t)
+}
+
+func toColumns[V any](columns []column) func([]V) ([]arrow.Array, error) {
+	return func(values []V) (arrays []arrow.Array, _ error) {
+		for _, c := range columns {
+			b := array.NewBuilder(memory.DefaultAllocator, c.arrow)
+			b.Reserve(len(values))
+			for i := range values {
+				if err := c.append(b, unsafe.Add(unsafe.Pointer(&values[i]), c.offset)); err != nil {
+					return nil, fmt.Errorf("column %s: %w", c.name, err)
+				}
+			}
+			arrays = append(arrays, b.NewArray())
+		}
+		return arrays, nil
+	}
+}
+
+func fromColumns[V any](columns []column) func([]arrow.Array) ([]V, error) {
+	return func(from []arrow.Array) ([]V, error) {
+		if len(from) != len(columns) {
+			return nil, fmt.Errorf("sorted values have %d columns instead of %d", len(from), len(columns))
+		}
+		values := make([]V, from[0].Len())
+		for k, c := range columns {
+			set := c.set(from[k])
+			for i := range values {
+				if err := set(i, unsafe.Add(unsafe.Pointer(&values[i]), c.offset)); err != nil {
+					return nil, fmt.Errorf("column %s: %w", c.name, err)
+				}
+			}
+		}
+		return values, nil
+	}
+}

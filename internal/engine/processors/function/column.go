@@ -1,0 +1,75 @@
+package function
+
+import (
+	"cmp"
+	"fmt"
+	"reflect"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// column is a field of a struct, or a plain value, as a column of records.
+type column struct {
+	name     string
+	optional bool // the input may lack it
+	offset   uintptr
+	kind
+}
+
+func fieldsOf(columns []column) []arrow.Field {
+	fields := make([]arrow.Field, len(columns))
+	for i, c := range columns {
+		fields[i] = arrow.Field{Name: c.name, Type: c.arrow, Nullable: true}
+	}
+	return fields
+}
+
+func describe(columns []column) []*pb.Column {
+	described := make([]*pb.Column, len(columns))
+	for i, c := range columns {
+		described[i] = &pb.Column{Name: c.name, Type: format.TypeName(c.arrow)}
+	}
+	return described
+}
+
+// columnsOf returns a column for each exported field of a struct, and of the structs that it embeds.
+func columnsOf(t reflect.Type) ([]column, error) {
+	var columns []column
+	seen := map[string]bool{}
+	for _, f := range reflect.VisibleFields(t) {
+		name, optional, ok := nameOf(f)
+		if !ok {
+			continue
+		}
+		c, outer := column{name: name, optional: optional || f.Type.Kind() == reflect.Pointer, kind: kindOf(f.Type)}, t
+		for _, i := range f.Index {
+			if outer.Kind() != reflect.Struct {
+				return nil, fmt.Errorf("%v embeds a pointer: embed the struct itself", t)
+			}
+			c.offset, outer = c.offset+outer.Field(i).Offset, outer.Field(i).Type
+		}
+		if seen[strings.ToLower(name)] {
+			return nil, fmt.Errorf("%v has two fields for the column %s", t, name)
+		}
+		columns, seen[strings.ToLower(name)] = append(columns, c), true
+	}
+	if len(columns) == 0 {
+		return nil, fmt.Errorf("%v has no exported field", t)
+	}
+	return columns, nil
+}
+
+// nameOf returns the name of a field's column; ok is false if it has none.
+func nameOf(f reflect.StructField) (name string, optional, ok bool) {
+	tag, tagged := f.Tag.Lookup("json")
+	if !tagged {
+		tag = f.Tag.Get("csv")
+	}
+	name, options, _ := strings.Cut(tag, ",")
+	embedded := f.Anonymous && f.Type.Kind() == reflect.Struct
+	return cmp.Or(name, f.Name), strings.Contains(options, "omit"), f.IsExported() && !embedded && name != "-"
+}

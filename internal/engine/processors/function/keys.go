@@ -1,0 +1,53 @@
+package function
+
+import (
+	"encoding/binary"
+	"reflect"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+)
+
+// An integer key sorts as its 8 bytes in big-endian order. A signed one has its sign bit flipped.
+const (
+	intKeyBytes = 8
+	signBit     = 1 << 63
+)
+
+// keyColumn returns the type of the result's key, and the function that makes that column of sorted keys.
+func keyColumn[K Key]() (arrow.DataType, func(count int, offsets []int32, data []byte) arrow.Array) {
+	t, flip := arrow.PrimitiveTypes.Uint64, uint64(0)
+	switch zero := reflect.ValueOf(*new(K)); {
+	case zero.Kind() == reflect.String:
+		return arrow.BinaryTypes.String, func(count int, offsets []int32, data []byte) arrow.Array {
+			return sorted.BinaryColumn(arrow.BinaryTypes.String, count, offsets, data)
+		}
+	case zero.CanInt():
+		t, flip = arrow.PrimitiveTypes.Int64, signBit
+	}
+	return t, func(count int, _ []int32, data []byte) arrow.Array {
+		keys := make([]uint64, count)
+		for i := range keys {
+			keys[i] = binary.BigEndian.Uint64(data[i*intKeyBytes:]) ^ flip
+		}
+		return sorted.FixedColumn(t, keys)
+	}
+}
+
+// emitTo makes the function that emits into g.
+func emitTo[K Key, V any](g *sorted.Gather[V]) func(K, V) {
+	if reflect.TypeFor[K]().Kind() == reflect.String {
+		return func(key K, value V) { g.Add(*(*string)(unsafe.Pointer(&key)), value) }
+	}
+	return func(key K, value V) {
+		var b [intKeyBytes]byte
+		if v := reflect.ValueOf(key); v.CanInt() {
+			binary.BigEndian.PutUint64(b[:], uint64(v.Int())^signBit)
+		} else {
+			binary.BigEndian.PutUint64(b[:], v.Uint())
+		}
+		g.Add(string(b[:]), value)
+	}
+}

@@ -1,0 +1,204 @@
+package function
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"reflect"
+	"sync/atomic"
+	"time"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	text "github.com/millrace/millrace/internal/engine/reader"
+)
+
+const (
+	// chunkBytes is how much text is read at once. A record that is kept keeps that much alive.
+	chunkBytes = 256 << 10
+	minChunk   = 4 << 10
+	// firstChunk is the size of the first reads. Clearing a larger buffer takes longer than a small batch.
+	firstChunk = 16 << 10
+	// pulse is how often a slow function's progress is counted and its context is checked.
+	pulse = 100 * time.Millisecond
+)
+
+// reader calls each for every record of a batch, in order.
+type reader[R any] func(ctx context.Context, e *env, each func(R) error) error
+
+// BadRecord says that a record can't be used. The record is set aside if the job allows that, and
+// fails the job otherwise.
+type BadRecord struct {
+	// Reason is what is wrong with it.
+	Reason string
+}
+
+// Error returns the reason.
+func (b *BadRecord) Error() string { return b.Reason }
+
+// recordsOf returns the reader for records of type R, and their columns: nil for text.
+func recordsOf[R any]() (reader[R], []*pb.Column, error) {
+	switch t := reflect.TypeFor[R](); {
+	case t.Kind() == reflect.String, t == reflect.TypeFor[[]byte]():
+		return func(ctx context.Context, e *env, each func(R) error) error {
+			// A string has the layout of the start of a slice.
+			return e.readText(ctx, t.Kind() == reflect.String, func(line []byte) error { return each(*(*R)(unsafe.Pointer(&line))) })
+		}, nil, nil
+	case t.Kind() == reflect.Struct:
+		return structReader[R](t)
+	default:
+		return nil, nil, fmt.Errorf("a record can be a string, []byte or a struct, not %v", t)
+	}
+}
+
+// progress counts the records that a function has got.
+type progress struct {
+	env            *env
+	ctx            context.Context
+	records, bytes int64 // not yet reported
+	timer          *time.Timer
+	due            atomic.Bool // a pulse has passed; a channel would cost more than a small record does
+}
+
+func newProgress(ctx context.Context, e *env) *progress {
+	p := &progress{env: e, ctx: ctx}
+	p.timer = time.AfterFunc(pulse, func() { p.due.Store(true) })
+	return p
+}
+
+// done counts the current record, for which the function has returned err.
+func (p *progress) done(err error) error {
+	if p.records++; err == nil && !p.due.Load() {
+		return nil
+	}
+	if bad, ok := errors.AsType[*BadRecord](err); ok {
+		err = p.env.Skip(p.env.bad(bad.Reason))
+	}
+	if err != nil {
+		return err
+	}
+	return p.report()
+}
+
+// report reports what was read, and fails if the attempt has ended.
+func (p *progress) report() error {
+	p.due.Store(false)
+	p.timer.Reset(pulse)
+	p.env.Read(p.records, p.bytes)
+	p.records, p.bytes = 0, 0
+	return context.Cause(p.ctx)
+}
+
+// readRows reads an input as record batches. For each, bind returns the function for its rows.
+func (e *env) readRows(ctx context.Context, bind func(arrow.RecordBatch) (func(row int) error, error)) error {
+	p := newProgress(ctx, e)
+	defer p.timer.Stop()
+	for rows, err := range format.PlacedRecords(ctx, e.guarded(), e.in) {
+		if err != nil {
+			return err
+		}
+		each, err := bind(rows.RecordBatch)
+		for row := 0; row < int(rows.NumRows()) && err == nil; row++ {
+			e.rows, e.row = rows, row
+			err = p.done(each(row))
+		}
+		if err == nil {
+			err = p.report()
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readText calls each with the text of every record, without its line end. Rows become JSON.
+// With kept, the text stays valid after the call.
+func (e *env) readText(ctx context.Context, kept bool, each func(line []byte) error) error {
+	if len(e.in.Parts) > 0 && e.in.Parts[0].Open == nil {
+		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) {
+			lines := format.JSONLines(batch)
+			return func(int) error {
+				var line []byte
+				line, lines, _ = bytes.Cut(lines, []byte{'\n'})
+				return each(line)
+			}, nil
+		})
+	}
+	dialect, err := format.DialectOf(e.in)
+	if err != nil {
+		return err
+	}
+	l := &lines{progress: newProgress(ctx, e), dialect: dialect, kept: kept, each: each, size: firstChunk}
+	defer l.timer.Stop()
+	for _, part := range e.in.Parts {
+		if err := l.readPart(part); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// lines reads the records of a text.
+type lines struct {
+	*progress
+	dialect *text.Dialect
+	kept    bool // records may be kept, so no memory is used twice
+	each    func(record []byte) error
+	free    []byte // memory for the next block
+	size    int    // of the next buffer, in bytes
+}
+
+func (l *lines) buffer() []byte {
+	if len(l.free) < minChunk {
+		l.free = make([]byte, l.size)
+	}
+	return l.free
+}
+
+func (l *lines) readPart(part processor.Part) error {
+	for block, err := range format.Blocks(l.ctx, part, l.dialect, l.buffer) {
+		if err != nil {
+			return cmp.Or(context.Cause(l.ctx), err)
+		}
+		if l.kept {
+			l.free = l.free[min(len(block.Text), len(l.free)):]
+		}
+		if l.size < chunkBytes && len(block.Text) > l.size/2 {
+			l.size, l.free = chunkBytes, nil
+		}
+		l.env.file, l.env.offset = part.Name, block.Offset
+		if err := l.readBlock(block.Text); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// readBlock gives the function each record, except comments and records with an open quote.
+func (l *lines) readBlock(block []byte) (err error) {
+	for e := l.env; len(block) > 0; {
+		size := l.dialect.End(block, true)
+		e.line, block, l.bytes = text.TrimLineEnd(block[:size]), block[size:], l.bytes+int64(size)
+		switch {
+		case l.dialect.IsComment(e.line):
+		case l.dialect.HasOpenQuote(e.line):
+			err = l.done(&BadRecord{"a quote is never closed"})
+		default:
+			err = l.done(l.each(e.line))
+		}
+		if err != nil {
+			return err
+		}
+		if e.offset >= 0 {
+			e.offset += int64(size)
+		}
+	}
+	return l.report()
+}

@@ -1,0 +1,126 @@
+package function
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/function/sorted"
+)
+
+// grace is how long a function may run on after its context has ended.
+const grace = 5 * time.Second
+
+// New makes the step that runs one phase of a function. A function that doesn't return within the grace
+// period after its context has ended is abandoned, because a goroutine can't be killed.
+func New(step *pb.FunctionStep, functions *Registry) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		run := functions.functions[step.GetName()].phases[step.GetPhase()]
+		if run == nil {
+			return processor.Fatal("this worker's binary has no function %q with a phase %v", step.GetName(), step.GetPhase())
+		}
+		e := &env{name: step.GetName(), Attempt: a, in: in, out: gate{out: out}}
+		done := make(chan error, 1)
+		go func() { done <- e.protect(func() error { return run(ctx, e) }) }()
+		select {
+		case err := <-done:
+			return err
+		case <-ctx.Done():
+		}
+		select {
+		case err := <-done:
+			return errors.Join(context.Cause(ctx), err)
+		case <-time.After(grace):
+			e.out.close()
+			return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_TIME,
+				"function %s did not return within %v after its time limit, and was abandoned: its goroutine still runs; make "+
+					"it return between records, or check its context", step.GetName(), grace)
+		}
+	})
+}
+
+// env is one attempt at a batch, as the phases see it.
+type env struct {
+	*processor.Attempt
+	name string
+	in   processor.Input
+	out  gate
+	// each says that the function is working on the current record, which a failure then names.
+	each bool
+
+	// The current record is a row of rows or, if there are none, a line at an offset in a file.
+	rows   format.Rows
+	row    int
+	line   []byte
+	file   string
+	offset int64
+}
+
+// place returns the file and offset of the current record.
+func (e *env) place() (file string, offset int64) {
+	if e.rows.RecordBatch != nil {
+		return e.rows.Place(e.row)
+	}
+	return e.file, e.offset
+}
+
+// bad describes the current record as a bad record.
+func (e *env) bad(reason string) *processor.BadRecord {
+	if e.rows.RecordBatch != nil {
+		return e.rows.Bad(e.row, reason)
+	}
+	return format.NewBadRecord(e.file, e.offset, e.line, reason)
+}
+
+// fault describes an error or a panic of the user's function.
+func (e *env) fault(how string, v any, stack []byte) error {
+	f := processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, "function %s %s%s: %v", e.name, how, format.Where(e.place()), v)
+	if f.Detail.Detail = string(stack); e.each {
+		f.Detail.BadRecords = []*pb.BadRecord{format.ReportOf(e.bad(fmt.Sprint(v)))}
+	}
+	return f
+}
+
+// stop is the panic that leaves the user's function when its output fails.
+type stop struct{ err error }
+
+// protect calls f, and turns a panic or an error of the user's function into a failure.
+func (e *env) protect(f func() error) (err error) {
+	defer func() {
+		switch v := recover().(type) {
+		case nil:
+		case stop:
+			err = v.err
+		default:
+			err = e.fault("panicked", v, debug.Stack())
+		}
+		if err == nil {
+			return
+		}
+		if p, ok := errors.AsType[*sorted.Panic](err); ok {
+			err = e.fault("panicked", p.Value, p.Stack)
+		} else if errors.As(err, new(*failed)) && !errors.As(err, new(*processor.Failure)) && !errors.Is(err, context.Canceled) {
+			err = e.fault("failed", err, nil)
+		}
+	}()
+	return f()
+}
+
+// failed is an error that the user's function returned.
+type failed struct{ error }
+
+// Unwrap returns the error itself.
+func (f *failed) Unwrap() error { return f.error }
+
+// called marks an error as one of the user's function.
+func called(err error) error {
+	if err == nil {
+		return nil
+	}
+	return &failed{err}
+}

@@ -1,0 +1,73 @@
+package function
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"reflect"
+	"strings"
+	"unicode/utf8"
+	"unsafe"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// structReader reads records into structs, by the names of their columns.
+func structReader[R any](t reflect.Type) (reader[R], []*pb.Column, error) {
+	columns, err := columnsOf(t)
+	return func(ctx context.Context, e *env, each func(R) error) error {
+		if e.in.Format == pb.Format_FORMAT_JSON {
+			return readJSON(ctx, e, each)
+		}
+		return e.readRows(ctx, func(batch arrow.RecordBatch) (func(int) error, error) { return bindStruct(e, columns, batch, each) })
+	}, describe(columns), err
+}
+
+// readJSON reads JSON lines as encoding/json does, and also times as DuckDB writes them. It refuses
+// null, which would leave a record empty, and invalid UTF-8, which would be replaced.
+func readJSON[R any](ctx context.Context, e *env, each func(R) error) error {
+	shape := timed(reflect.TypeFor[R]())
+	return e.readText(ctx, false, func(line []byte) error {
+		switch line = bytes.TrimSpace(line); {
+		case len(line) == 0:
+			return nil
+		case string(line) == "null":
+			return &BadRecord{"null is no record"}
+		case !utf8.Valid(line):
+			return &BadRecord{"invalid UTF-8"}
+		}
+		var record R
+		if err := json.Unmarshal(line, reflect.NewAt(shape, unsafe.Pointer(&record)).Interface()); err != nil {
+			return &BadRecord{err.Error()}
+		}
+		return each(record)
+	})
+}
+
+// bindStruct finds the column for each field. It returns a function that calls each with a row.
+func bindStruct[R any](e *env, columns []column, batch arrow.RecordBatch, each func(R) error) (func(row int) error, error) {
+	var found []column
+	var setters []setter
+	for _, c := range columns {
+		if at := format.FieldIndex(batch.Schema(), c.name); at >= 0 {
+			found, setters = append(found, c), append(setters, c.set(batch.Column(at)))
+		} else if !c.optional {
+			return nil, processor.Fatal("function %s: %v wants a column %s, and the input has %s; name the column in a tag, or mark it omitempty",
+				e.name, reflect.TypeFor[R](), c.name, strings.Join(format.Distinct(batch.Schema()), ", "))
+		}
+	}
+	var record, empty R
+	return func(row int) error {
+		record = empty
+		for i, set := range setters {
+			if err := set(row, unsafe.Add(unsafe.Pointer(&record), found[i].offset)); err != nil {
+				return &BadRecord{"column " + found[i].name + ": " + err.Error()}
+			}
+		}
+		return each(record)
+	}, nil
+}

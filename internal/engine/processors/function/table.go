@@ -1,0 +1,30 @@
+package function
+
+import (
+	"bytes"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Table returns the records of a table beside a batch's input.
+func Table[T, R any](batch *Input[R], name string) (records []T, _ error) {
+	tables := batch.env.Tables
+	at := slices.IndexFunc(tables, func(t processor.Table) bool { return t.Name == name })
+	if at < 0 {
+		return nil, processor.Fatal("function %s: there is no table %q: add it with --table %[2]s=FILE", batch.env.name, name)
+	}
+	read, _, err := recordsOf[T]()
+	if err != nil {
+		return nil, processor.Fatal("function %s: the table %s: %v", batch.env.name, name, err)
+	}
+	e := &env{name: batch.env.name, Attempt: tables[at].Attempt(), in: tables[at].Input}
+	err = read(batch.ctx, e, func(record T) error {
+		if text, ok := any(record).([]byte); ok { // the reader uses that memory again
+			record = any(bytes.Clone(text)).(T)
+		}
+		records = append(records, record)
+		return nil
+	})
+	return records, err
+}

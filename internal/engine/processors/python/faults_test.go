@@ -1,0 +1,243 @@
+package python
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+func TestExceptionNamesTheRecord(t *testing.T) {
+	f := module(t, `
+def clean(record):
+    return {"n": int(record)}
+
+def parse(record):
+    print("working on", record)
+    return clean(record)
+`, nil)
+	three := f.fails(lines("1\n22\nthree\n"), retryable, "parse of clean.py failed in a.txt at offset 105: ValueError: invalid literal",
+		"working on three", "clean.py\", line 7, in parse\n    return clean(record)\n", "clean.py\", line 3, in clean")
+	if bad := three.GetBadRecords(); len(bad) != 1 || bad[0].GetOffset() != 105 || bad[0].GetRecord() != "three" || !strings.HasPrefix(bad[0].GetReason(), "ValueError: ") {
+		t.Errorf("the record is told as %v", bad)
+	}
+	f.gives(lines("4"), "{\"n\":4}\n")
+	failure := f.fails(lines("x"), retryable)
+	if strings.Contains(failure.GetDetail(), "<string>") || strings.Contains(failure.GetDetail(), "working on 4") {
+		t.Errorf("the trace shows what is not the user's, or of this batch:\n%s", failure.GetDetail())
+	}
+}
+
+func TestAProcessGoesOnAfterAnException(t *testing.T) {
+	f := module(t, `
+calls = 0
+def parse(record):
+    global calls
+    calls += 1
+    return {"calls": calls, "twice": 2 * int(record)}
+`, nil)
+	f.gives(lines("1\n2\n"), "{\"calls\":1,\"twice\":2}\n{\"calls\":2,\"twice\":4}\n")
+	f.fails(lines("3\nfour\n"+strings.Repeat("5\n", 100_000)), retryable, "ValueError")
+	f.gives(lines("6\n"), "{\"calls\":5,\"twice\":12}\n")
+}
+
+func TestBadRecordsMayBeLeftOut(t *testing.T) {
+	f := module(t, `
+class BadRecord(Exception):
+    pass
+class Odd(BadRecord):
+    pass
+def parse(record):
+    if record == "bad":
+        raise BadRecord("no good")
+    if int(record) % 2:
+        raise Odd()
+    return record
+`, nil)
+	f.most = 3
+	f.gives(lines("2\nbad\n3\n4\n\xff\n6"), "{\"line\":\"2\"}\n{\"line\":\"4\"}\n{\"line\":\"6\"}\n")
+	for i, want := range []*processor.BadRecord{
+		{Offset: 102, Record: []byte("bad"), Reason: "no good"}, {Offset: 106, Record: []byte("3")}, {Offset: 110, Record: []byte("\xff"), Reason: "the line isn't UTF-8"},
+	} {
+		found := false
+		for _, bad := range f.bad {
+			found = found || bad.File == "a.txt" && bad.Offset == want.Offset && bytes.Equal(bad.Record, want.Record) && bad.Reason == want.Reason
+		}
+		if !found {
+			t.Errorf("%d: %v is not in %v", i, want, f.bad)
+		}
+	}
+	f.fails(lines("2\nbad\n"), fatal, "a.txt:102: no good")
+}
+
+func TestBadRecordsGiveNothing(t *testing.T) {
+	f := module(t, `
+class BadRecord(Exception):
+    pass
+def parse(line):
+    for i in range(int(line)):
+        yield {"i": i}
+    if line != "1":
+        raise BadRecord("not one")
+`, nil)
+	f.most = 2
+	f.gives(lines("1\n2\n1\n"), "{\"i\":0}\n{\"i\":0}\n")
+	f.fails(lines("100000"), retryable, "raised BadRecord: not one after results that can't be taken back")
+}
+
+func TestResultsThatCantBeWritten(t *testing.T) {
+	f := module(t, `
+def parse(line):
+    result = eval(line)
+    return result
+`, nil)
+	for python, parts := range map[string][]string{
+		`5`:                                  {"it returned a value of type int", "return a dict, a str or None"},
+		`(1, 2)`:                             {"a value of type tuple"},
+		`{"a": {"b": object()}}`:             {"a value of type object can't be written", "{'a': {'b': <object"},
+		`{"a": int}`:                         {"a value of type type can't be written"},
+		`{"a": bytearray}`:                   {"a type is no value"},
+		`[{"a": 1}, 7]`:                      {"a value of type int; a record is a dict or a str: 7"},
+		`{"a": "\ud800"}`:                    {"half of a surrogate pair"},
+		`(lambda d: d.update(d=d) or d)({})`: {"cyclic"},
+		`exit(3)`:                            {"SystemExit: 3"},
+	} {
+		class := retryable
+		if strings.Contains(parts[0], "a type is") || strings.Contains(parts[0], "surrogate") {
+			class = fatal
+		}
+		f.fails(lines("{}\n{}\n"+python), class, parts...)
+	}
+	f.fails(lines("{}\n{'a': object()}\n{}\n"), retryable, "a.txt at offset 103: ")
+}
+
+func TestHalfOfASurrogatePairIsABadRecord(t *testing.T) {
+	f := module(t, "def parse(line): return eval(line)", nil)
+	f.most = 3
+	f.gives(lines(`"a"`+"\n"+`"\ud800"`+"\n"+`{"\udc80": 1}`+"\n"+`{"line": ["\udfff"]}`+"\n"+`"b"`), "{\"line\":\"a\"}\n{\"line\":\"b\"}\n")
+	if len(f.bad) != 3 || !strings.Contains(f.bad[0].Reason, "half of a surrogate pair") {
+		t.Errorf("the bad records are %v", f.bad)
+	}
+}
+
+func TestModulesThatCantBeUsed(t *testing.T) {
+	for text, want := range map[string]struct {
+		class pb.OutcomeClass
+		part  string
+	}{
+		"def parse(line:\n":                   {fatal, "clean.py\", line 1\n    def parse(line:\n"},
+		"def pars(line): pass\nclass X: pass": {fatal, "clean.py has no function parse: it has pars, X"},
+		"parse = 5":                           {fatal, "is not a function, but a value of type int"},
+		"async def parse(line): return line":  {fatal, "is asynchronous"},
+		"import no_such_module\n":             {unable, "ModuleNotFoundError: No module named 'no_such_module'"},
+		"1 / 0\n":                             {fatal, "ZeroDivisionError"},
+		"open('/no/such/model')\n":            {retryable, "FileNotFoundError"},
+	} {
+		module(t, text, nil).fails(lines("x\n"), want.class, want.part)
+	}
+	f := module(t, "", &pb.PythonOptions{Interpreter: "no-such-python"})
+	f.fails(lines("x\n"), unable, `the program "no-such-python" is not on the PATH`)
+}
+
+func TestProcessesThatEnd(t *testing.T) {
+	f := module(t, `
+import os, signal, sys
+def parse(line):
+    print("about to", line)
+    eval(line)
+    return line
+`, nil)
+	f.fails(lines("0\nos._exit(3)"), retryable, "the Python function parse of clean.py exited with status 3", "about to os._exit(3)")
+	f.fails(lines("0\nos._exit(0)"), retryable, "ended its process in the middle of a batch")
+	killed := f.fails(lines("os.kill(os.getpid(), signal.SIGKILL)"), pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "killed by SIGKILL")
+	if killed.GetSignal() != "SIGKILL" {
+		t.Errorf("%v", killed)
+	}
+	f.fails(lines("os.kill(os.getpid(), signal.SIGSEGV)"), pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL, "Segmentation fault", "in parse")
+	f.gives(lines("input() if 0 else 1\nos.write(1, b'x')\nos.system('echo y')\nsys.stdin.read()\n"),
+		"{\"line\":\"input() if 0 else 1\"}\n{\"line\":\"os.write(1, b'x')\"}\n{\"line\":\"os.system('echo y')\"}\n{\"line\":\"sys.stdin.read()\"}\n")
+}
+
+func TestEndlessFunctionIsStopped(t *testing.T) {
+	f := module(t, `
+def parse(line):
+    while True:
+        yield line
+`, nil)
+	ctx, cancel := context.WithCancelCause(t.Context())
+	stop := errors.New("its time is over")
+	out := &stopping{call: f, stop: func() { cancel(stop) }}
+	if err := f.Run(ctx, f.attempt(), lines("x"), out); !errors.Is(err, stop) {
+		t.Errorf("got %v", err)
+	}
+}
+
+// stopping is an output that ends the batch once it has some.
+type stopping struct {
+	*call
+	stop func()
+}
+
+func (s *stopping) Write(p []byte) (int, error) {
+	if s.rows += int64(len(p)); s.rows > 10<<20 {
+		s.stop()
+	}
+	return len(p), nil
+}
+
+func TestHugeRecords(t *testing.T) {
+	f := module(t, "def parse(line): return {'n': len(line), 'line': line}", nil)
+	huge := strings.Repeat("x", 20<<20)
+	got, err := f.run(lines("a\n" + huge + "\nb\n"))
+	if err != nil || len(got) < len(huge) || !strings.HasSuffix(got, "\"}\n{\"n\":1,\"line\":\"b\"}\n") {
+		t.Errorf("%d bytes, %v", len(got), err)
+	}
+	in := lines(huge)
+	in.MaxRecordBytes = 1 << 20
+	f.fails(in, fatal, "max_record_bytes")
+}
+
+func TestModuleHasItsFolder(t *testing.T) {
+	f := module(t, "import os, beside\ndef parse(line): return {'n': beside.n, 'file': os.path.basename(__file__), 'name': __name__}", nil)
+	if err := os.WriteFile(filepath.Join(filepath.Dir(f.path), "beside.py"), []byte("n = 7"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	f.gives(lines("x"), `{"n":7,"file":"clean.py","name":"clean"}`+"\n")
+}
+
+// environment makes a virtual environment in which nothing is installed.
+func environment(t *testing.T) string {
+	t.Helper()
+	folder := t.TempDir()
+	if out, err := exec.Command("python3", "-m", "venv", "--without-pip", folder).CombinedOutput(); err != nil {
+		t.Skipf("SKIPPED: no virtual environment can be made: %v\n%s", err, out)
+	}
+	return folder
+}
+
+func TestVirtualEnvironmentIsUsed(t *testing.T) {
+	folder := environment(t)
+	t.Setenv("VIRTUAL_ENV", folder)
+	module(t, "import sys\ndef parse(line): return sys.prefix", nil).gives(lines("x"), `{"line":"`+folder+"\"}\n")
+	f := module(t, "def parse(table): return table", &pb.PythonOptions{Batches: true})
+	f.fails(lines("x"), unable, "needs pyarrow, which "+folder+"/bin/python3 lacks")
+}
+
+func TestCheckFindsFunctionsByTheirText(t *testing.T) {
+	for text, fails := range map[string]bool{
+		"": true, "def parse(r): pass": true, "def größe(r): pass": false, "from x import größe": false,
+		"from x import *": false, "größe2 = 1": true, "größe = print": false,
+	} {
+		err := Check(&pb.PythonStep{Function: "a.py:größe", Options: &pb.PythonOptions{Module: text}})
+		if (err != nil) != fails {
+			t.Errorf("%q: %v", text, err)
+		}
+	}
+}

@@ -1,0 +1,25 @@
+package python
+
+import (
+	"os"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+func TestPlantedModulesDoNotRun(t *testing.T) {
+	dir := t.TempDir()
+	t.Chdir(dir)
+	for _, name := range []string{"pickle", "linecache", "json", "beside"} {
+		if err := os.WriteFile(name+".py", []byte("raise SystemExit('planted')"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+	}
+	options := &pb.PythonOptions{Module: "import json, importlib.util\ndef parse(_): return {'found': bool(importlib.util.find_spec('beside'))}"}
+	for path, found := range map[string]string{"job.py": "false", dir + "/job.py": "true"} {
+		c := &call{t: t, Step: New(&pb.PythonStep{Function: path + ":parse", Options: options, Json: true}, &box.Box{})}
+		c.gives(lines("a\n"), `{"found":`+found+"}\n")
+		c.Close()
+	}
+}

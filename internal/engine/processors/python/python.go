@@ -1,0 +1,96 @@
+// Package python calls a Python function for each record or for each batch. It converts records
+// to Python values and back, and exceptions to failures or bad records. Package command keeps the
+// processes; they get the module as text, and need nothing of Millrace installed.
+//
+// Results arrive as pickles, which have Python's types. Their values become JSON lines, from which
+// package reader builds the columns: the declared ones at once, and others in the step Unite, when
+// the types of all batches are known.
+package python
+
+import (
+	"cmp"
+	"context"
+	_ "embed"
+	"fmt"
+	"os"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/command"
+	"github.com/millrace/millrace/internal/engine/processors/command/box"
+)
+
+//go:embed runner.py
+var runner string
+
+// Command returns the program that a step runs, for the check of --allow-command.
+func Command(step *pb.PythonStep) *pb.CommandStep {
+	interpreter := api.PythonInterpreter(step.GetOptions())
+	return &pb.CommandStep{Argv: []string{interpreter, "-c", runner}, Options: &pb.CommandOptions{Warm: true}}
+}
+
+// Check refuses a module whose text is missing, or doesn't mention the function.
+func Check(step *pb.PythonStep) error {
+	path, name, _ := api.SplitPython(step.GetFunction())
+	text := step.GetOptions().GetModule()
+	if text == "" {
+		return fmt.Errorf("the text of %s is missing or empty: the job's client puts it into python_options.module", path)
+	}
+	first, _, _ := strings.Cut(name, ".")
+	const edge = `(?:^|$|[^\pL\pN_])`
+	if regexp.MustCompile(edge+regexp.QuoteMeta(first)+edge).MatchString(text) || strings.Contains(text, "import *") {
+		return nil
+	}
+	var known []string
+	for _, found := range functions.FindAllStringSubmatch(text, -1) {
+		known = append(known, found[1])
+	}
+	return fmt.Errorf("%s has no function %s: it has %s", path, name, cmp.Or(strings.Join(known, ", "), "none"))
+}
+
+// functions finds the functions of a module.
+var functions = regexp.MustCompile(`(?m)^def (\w+)`)
+
+// New makes the step that calls a function, in processes that the box confines.
+func New(step *pb.PythonStep, in *box.Box) processor.Step {
+	program := Command(step)
+	// Newer versions of Python import modules before the runner can clean the path.
+	program.Options.Env = map[string]string{"PYTHONSAFEPATH": "1"}
+	if step.GetOptions().GetInterpreter() == "" {
+		program.Argv[0] = activated(program.Argv[0])
+	}
+	path, name, _ := api.SplitPython(step.GetFunction())
+	f := &function{path: path, name: name, options: step.GetOptions(), columns: step.GetColumns(), asJSON: step.GetJson(), shared: in != nil}
+	f.pace.Store(fewRecords)
+	f.called = "the Python function " + name + " of " + filepath.Base(path)
+	return command.NewWarm(program, f.called, in, func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) command.Talk {
+		return &talk{function: f, ctx: ctx, attempt: a, in: in, out: out}
+	})
+}
+
+// activated returns the interpreter of the active virtual environment, if there is one.
+func activated(interpreter string) string {
+	if active := os.Getenv("VIRTUAL_ENV"); active != "" {
+		path := filepath.Join(active, "bin", interpreter)
+		if _, err := os.Stat(path); err == nil {
+			return path
+		}
+	}
+	return interpreter
+}
+
+// function describes the function of a step.
+type function struct {
+	path, name string
+	called     string // in messages
+	shared     bool   // the worker runs other people's jobs
+	options    *pb.PythonOptions
+	columns    []*pb.Column // of the results, if the stage declares them
+	asJSON     bool         // undeclared results are written as JSON lines
+	pace       atomic.Int64 // how many records go into a block
+}

@@ -1,0 +1,197 @@
+package python
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+func TestMain(m *testing.M) {
+	path, err := exec.Command("python3", "-c", "import sys; print(sys.executable)").Output()
+	if err != nil {
+		fmt.Println("SKIPPED: there is no python3:", err)
+		return
+	}
+	// A version manager's own python3 is a script that takes its time.
+	os.Setenv("PATH", filepath.Dir(strings.TrimSpace(string(path)))+":"+os.Getenv("PATH"))
+	os.Exit(m.Run())
+}
+
+// call is a function under test, and what became of its batch.
+type call struct {
+	processor.Step
+	t     *testing.T
+	path  string // of the module
+	stage string
+	mu    sync.Mutex
+	bad   []*processor.BadRecord
+	most  int // bad records that may be left out
+	read  int64
+	rows  int64
+	out   bytes.Buffer
+}
+
+// module makes a step of a module's text; parse is called, and its results are JSON lines.
+func module(t *testing.T, text string, options *pb.PythonOptions) *call {
+	t.Helper()
+	return moduleStep(t, text, &pb.PythonStep{Options: cmp.Or(options, &pb.PythonOptions{}), Json: true})
+}
+
+func moduleStep(t *testing.T, text string, step *pb.PythonStep) *call {
+	t.Helper()
+	step.Options.Module = text
+	c := &call{t: t, path: filepath.Join(t.TempDir(), "clean.py")}
+	step.Function = c.path + ":parse"
+	c.Step = New(step, nil)
+	t.Cleanup(func() {
+		if err := c.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return c
+}
+
+func (c *call) attempt() *processor.Attempt {
+	return &processor.Attempt{
+		JobID: "job-1", Stage: c.stage, Number: 1, Threads: 1,
+		TempDir: func() (string, error) { return filepath.Dir(c.path), nil },
+		Read: func(records, _ int64) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.read += records
+		},
+		Skip: func(bad *processor.BadRecord) error {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			if c.bad = append(c.bad, bad); len(c.bad) > c.most {
+				return processor.Fatal("%s:%d: %s", bad.File, bad.Offset, bad.Reason)
+			}
+			return nil
+		},
+	}
+}
+
+// Write takes JSON lines.
+func (c *call) Write(p []byte) (int, error) { return c.out.Write(p) }
+
+// WriteRecords takes records as JSON lines, too.
+func (c *call) WriteRecords(batch arrow.RecordBatch) error {
+	c.rows += batch.NumRows()
+	e, err := format.NewEncoder(pb.Format_FORMAT_JSON, &c.out, batch.Schema(), format.EncoderOptions{})
+	return errors.Join(err, e.Write(batch), e.Close())
+}
+
+func (c *call) run(in processor.Input) (string, error) {
+	c.out.Reset()
+	err := c.Run(c.t.Context(), c.attempt(), in, c)
+	return c.out.String(), err
+}
+
+func (c *call) gives(in processor.Input, want string) {
+	c.t.Helper()
+	if got, err := c.run(in); err != nil || got != want {
+		c.t.Errorf("got  %q\nwant %q\nerror: %v\n%s", got, want, err, detail(err))
+	}
+}
+
+// fails runs a batch that must fail, and gives why.
+func (c *call) fails(in processor.Input, class pb.OutcomeClass, parts ...string) *pb.Failure {
+	c.t.Helper()
+	_, err := c.run(in)
+	var f *processor.Failure
+	if !errors.As(err, &f) || f.Class != class {
+		c.t.Fatalf("want a failure of class %v, got %v", class, err)
+	}
+	for _, part := range parts {
+		if !strings.Contains(f.Detail.GetMessage()+"\n"+f.Detail.GetDetail(), part) {
+			c.t.Errorf("%q is not in:\n%s\n%s", part, f.Detail.GetMessage(), f.Detail.GetDetail())
+		}
+	}
+	return f.Detail
+}
+
+const (
+	retryable = pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE
+	fatal     = pb.OutcomeClass_OUTCOME_CLASS_FATAL
+	unable    = pb.OutcomeClass_OUTCOME_CLASS_UNABLE
+)
+
+// lines is an input of text in a file.
+func lines(text string) processor.Input { return inputOf(pb.Format_FORMAT_LINES, text) }
+
+func inputOf(format pb.Format, text string) processor.Input {
+	return processor.Input{Format: format, MaxRecordBytes: 32 << 20, Parts: []processor.Part{{
+		Name: "a.txt", Offset: 100, Bytes: int64(len(text)),
+		Open: func(context.Context) (io.ReadCloser, error) { return io.NopCloser(strings.NewReader(text)), nil },
+	}}}
+}
+
+func TestLinesAreTexts(t *testing.T) {
+	f := module(t, `
+def parse(line):
+    if line.startswith("#"):
+        return None
+    if " " in line:
+        return {"words": line.split(" "), "n": len(line)}
+    return line.upper()
+`, nil)
+	for range 2 {
+		f.gives(lines("one\r\n# two\n\nthree fö\"ur"), `{"line":"ONE"}`+"\n"+`{"line":""}`+"\n"+`{"words":["three","fö\"ur"],"n":11}`+"\n")
+	}
+	if f.read != 8 {
+		t.Errorf("%d records were read", f.read)
+	}
+}
+
+func TestFunctionMayYield(t *testing.T) {
+	f := module(t, `
+def parse(line):
+    for i in range(int(line)):
+        yield {"i": i}
+`, nil)
+	f.gives(lines("2\n0\n1\n"), "{\"i\":0}\n{\"i\":1}\n{\"i\":0}\n")
+	if got, err := f.run(lines("300000\n")); err != nil || strings.Count(got, "\n") != 300_000 {
+		t.Errorf("%d lines, %v", strings.Count(got, "\n"), err)
+	}
+}
+
+// detail is what a failure shows besides its message.
+func detail(err error) string {
+	var f *processor.Failure
+	errors.As(err, &f)
+	if f == nil {
+		return ""
+	}
+	return f.Detail.GetDetail()
+}
+
+func TestResultsMayChangeAfterwards(t *testing.T) {
+	f := module(t, `
+row = {"tags": []}
+def parse(line):
+    for i in range(2):
+        row["i"] = i
+        row["tags"].append(line)
+        yield row
+`, nil)
+	f.gives(lines("a\nb\n"), `{"tags":["a"],"i":0}
+{"tags":["a","a"],"i":1}
+{"tags":["a","a","b"],"i":0}
+{"tags":["a","a","b","b"],"i":1}
+`)
+}

@@ -1,0 +1,88 @@
+//go:build cgo
+
+package sql
+
+import (
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+func newEngine(t *testing.T) *Engine {
+	t.Helper()
+	e := NewEngine(Options{TempDir: t.TempDir()})
+	t.Cleanup(func() {
+		if err := e.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return e
+}
+
+// runStep runs a step over a batch of a job.
+func runStep(t *testing.T, step processor.Step, job string, in processor.Input, want string) {
+	t.Helper()
+	a := newAttempt(t)
+	a.JobID = job
+	var out collector
+	err := step.Run(t.Context(), &a.Attempt, in, &out)
+	wantRows(t, out.rows, err, want)
+}
+
+func TestPlannerLeavesItsInstance(t *testing.T) {
+	e := newEngine(t)
+	e.Warm()
+	for range 2 {
+		p, err := e.Planner()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := p.Rows(t.Context(), "SELECT 1"); err != nil {
+			t.Fatal(err)
+		}
+		if err := p.Close(); err != nil || len(e.spares) != 1 {
+			t.Fatalf("the planner's instance is gone: %v", err)
+		}
+	}
+	step := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
+	runStep(t, step, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n2\n")), "3")
+	if len(e.spares) != 0 || len(e.idle) != 1 {
+		t.Errorf("%d instances are idle", len(e.idle))
+	}
+	if err := step.Close(); err != nil || len(e.idle) != 1 {
+		t.Errorf("%d instances are idle for the next job: %v", len(e.idle), err)
+	}
+	if e.sleep(); len(e.idle) != 0 {
+		t.Errorf("%d instances are idle when there is none", len(e.idle))
+	}
+}
+
+// A job whose own statements have run leaves its instance to nobody.
+func TestTracesOfJobs(t *testing.T) {
+	e := newEngine(t)
+	marks := e.Step(&pb.SqlStep{Before: []string{"CREATE OR REPLACE TEMP MACRO secret() AS 42"}, Query: "SELECT secret() FROM batch"}, nil)
+	defer marks.Close()
+	runStep(t, marks, "a", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "42")
+	reads := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM duckdb_functions() WHERE function_name = 'secret'"}, nil)
+	defer reads.Close()
+	runStep(t, reads, "b", csvInput(columns("n BIGINT"), textPart("a", 0, "1\n")), "0")
+}
+
+// Instances go from stage to stage, from one sort of input to another, and from job to job.
+func TestInstancesAreOfOneJob(t *testing.T) {
+	e := newEngine(t)
+	text := e.Step(&pb.SqlStep{Query: "SELECT sum(n)::BIGINT FROM batch"}, nil)
+	defer text.Close()
+	empty := e.Step(&pb.SqlStep{Query: "SELECT count(*) FROM batch", Columns: columns("n BIGINT")}, nil)
+	defer empty.Close()
+	for _, job := range []string{"a", "b"} {
+		for range 2 {
+			runStep(t, text, job, csvInput(columns("n BIGINT"), textPart("a", 0, "1\n2\n")), "3")
+			runStep(t, empty, job, csvInput(columns("n BIGINT")), "0")
+		}
+		if len(e.idle) != 1 || e.idle[0].job != job {
+			t.Fatalf("%d instances are idle", len(e.idle))
+		}
+	}
+}

@@ -1,0 +1,62 @@
+package sql
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Typical sizes, for estimates.
+const (
+	// Expansion is how many times larger compressed text or Parquet becomes when it is read.
+	Expansion = 4
+	// fieldBytes is the size of a value in text. JSON doubles it with the field's name.
+	fieldBytes = 8
+	// lineBytes is the size of a line.
+	lineBytes = 100
+)
+
+// expandedBytes estimates the size of an input's records.
+func expandedBytes(in processor.Input) (total int64) {
+	for _, part := range in.Parts {
+		if part.Compressed || in.Format == pb.Format_FORMAT_PARQUET {
+			part.Bytes *= Expansion
+		}
+		total += part.Bytes
+	}
+	return total
+}
+
+// estimatedRows estimates the number of an input's records; 0 if nothing is known, as after another step.
+// DuckDB chooses by it the order of joins, and the side that it builds a hash table of.
+func estimatedRows(in processor.Input) (rows int64) {
+	for _, part := range in.Parts {
+		rows += part.Rows + max(part.ToRow-part.FromRow, 0)
+	}
+	rowBytes := fieldBytes * int64(max(len(in.Columns), 1))
+	switch {
+	case rows > 0:
+		return rows
+	case in.Format == pb.Format_FORMAT_JSON:
+		rowBytes *= 2
+	case in.Format == pb.Format_FORMAT_LINES:
+		rowBytes = lineBytes
+	}
+	return (expandedBytes(in) + rowBytes - 1) / rowBytes
+}
+
+// batchRows returns the number of rows that DuckDB should expect of `batch`; 0 if it doesn't matter. A batch
+// that only looks up values in small files counts as large. It then passes through the joins in source order.
+func (r *run) batchRows() int64 {
+	tables := r.q.step.GetTables()
+	switch rows := estimatedRows(r.in); {
+	case len(tables) == 0:
+		return 0
+	case r.a.OnlyBatch || slices.ContainsFunc(tables, (*pb.Table).GetOfStages):
+		return rows
+	default:
+		return max(rows, duckdb.GuessedRows)
+	}
+}

@@ -1,0 +1,68 @@
+package sql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"strings"
+	"syscall"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// SortAlias names the table in the query with which the planner sorts records by key. The user didn't
+// write that query, so an error calls it a sort.
+const SortAlias = "__sort_input"
+
+// failure gives an error its class.
+func (r *run) failure(ctx context.Context, err error) error {
+	if _, ok := errors.AsType[*processor.Failure](err); ok || err == nil {
+		return err
+	}
+	if _, ok := errors.AsType[writeError](err); ok {
+		return errors.Unwrap(err)
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	kind, ok := duckdb.KindOf(err)
+	if !ok {
+		return err
+	}
+	message := strings.TrimSpace(err.Error())
+	switch kind {
+	case duckdb.KindMemory:
+		message, _, _ = strings.Cut(message, "\n") // DuckDB goes on to suggest settings that a job can't change
+		what := "the query"
+		if strings.Contains(r.q.sql, SortAlias) {
+			what = "the sort for the reducers or for --partition-by"
+		}
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_KILLED_MEMORY, "%s needs more memory than one slot has (raise --max-memory, or lower --slots): %s", what, message)
+	case duckdb.KindQuery, duckdb.KindPermission:
+		return processor.Fatal("%s", message)
+	case duckdb.KindData:
+		return processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA, "%s", withoutDerivedNames(message))
+	case duckdb.KindIO:
+		if strings.Contains(strings.ToLower(message), "no space left") {
+			return fmt.Errorf("%w (%s)", syscall.ENOSPC, message)
+		}
+	}
+	return err
+}
+
+var (
+	// derivedName matches the columns that package derive adds, such as __c0 and __t0_4.
+	derivedName   = regexp.MustCompile(`\b__[a-z]+\d`)
+	derivedSource = regexp.MustCompile(` when casting from source column __[a-z]+\d\w*`)
+)
+
+// withoutDerivedNames removes the parts of DuckDB's message that quote SQL which the user didn't write.
+func withoutDerivedNames(message string) string {
+	if text, excerpt, _ := strings.Cut(message, "\nLINE "); derivedName.MatchString(excerpt) {
+		message = strings.TrimSpace(text)
+	}
+	return derivedSource.ReplaceAllString(message, "")
+}

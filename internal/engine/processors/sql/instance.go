@@ -1,0 +1,202 @@
+package sql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"golang.org/x/sys/unix"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// kind is what a batch needs of an instance beside its size.
+type kind struct {
+	folders []string    // in which DuckDB reads Parquet files
+	files   changeTimes // that it reads there
+	stream  string      // the view over the batch's stream; empty if there is none
+}
+
+// maxFooters is the number of Parquet files whose metadata an instance may keep.
+const maxFooters = 256
+
+// racyAge is the age up to which a file can change again and keep its ctime. The coarsest timestamps, those of
+// FAT, have steps of 2 seconds. The rest is for a file server whose clock is behind.
+const racyAge = 10 * time.Second
+
+// changeTimes has the ctime of files, by path. Unlike the modification time, `cp -p` can't preserve it.
+type changeTimes map[string]int64
+
+// add adds the files of an input, if they are Parquet.
+func (c changeTimes) add(in processor.Input) {
+	if in.Format != pb.Format_FORMAT_PARQUET {
+		return
+	}
+	for _, part := range in.Parts {
+		var stat unix.Stat_t
+		if path, err := realPath(part); err == nil && unix.Stat(path, &stat) == nil { // otherwise the query fails
+			c[path] = stat.Ctim.Nano()
+		}
+	}
+}
+
+// cacheable reports whether an instance may keep the files' metadata: they are few, and any later change
+// gives them another ctime.
+func (c changeTimes) cacheable() bool {
+	settled := time.Now().Add(-racyAge).UnixNano()
+	for _, changed := range c {
+		if changed > settled {
+			return false
+		}
+	}
+	return len(c) <= maxFooters
+}
+
+// folders returns the folders of a job's files: that of its uploads, or else the data roots.
+func (e *Engine) folders(uploads string) []string {
+	if uploads != "" {
+		return []string{uploads}
+	}
+	return e.opts.Roots.Folders()
+}
+
+// aloneMemory is how many bytes an attempt with several threads leaves to the rest of the process, up
+// to a quarter of its memory. Such an attempt may have all the worker's memory.
+const aloneMemory = 128 << 20
+
+// instances counts all instances so far. Each spills into its own folder, since their files have the
+// same names.
+var instances atomic.Uint64
+
+// instance is a locked instance of DuckDB.
+type instance struct {
+	db      *duckdb.DB
+	options duckdb.Options
+	memory  int64  // of the attempts that it serves
+	job     string // that has used it last
+	// dirty means that no other job may use the instance: its job has run statements of its own, or
+	// it can read that job's uploads.
+	dirty   bool
+	tables  map[string]loadedTable // by lowercase name
+	footers changeTimes            // of the files whose metadata DuckDB may have kept
+
+	batchIs string        // the kind of `batch`: VIEW, TABLE, or empty if there is none
+	view    string        // the query by which `batch` reads a stream; empty if it reads none
+	schema  *arrow.Schema // of that stream
+}
+
+// loadedTable describes a table that an instance keeps between batches.
+type loadedTable struct {
+	version, columns string
+	user             *query // the last step that has read it
+}
+
+// unload drops a loaded table, if there is one.
+func (i *instance) unload(ctx context.Context, name string) error {
+	if _, loaded := i.tables[name]; !loaded {
+		return nil
+	}
+	delete(i.tables, name)
+	i.db.Forget()
+	return i.db.Exec(ctx, "DROP TABLE "+duckdb.QuoteName(name))
+}
+
+// unloadClosed drops the tables of closed steps.
+func (i *instance) unloadClosed() (err error) {
+	for name, t := range i.tables {
+		if t.user.closed.Load() {
+			err = errors.Join(err, i.unload(context.Background(), name))
+		}
+	}
+	return err
+}
+
+// serves reports whether the instance can run a batch. It must hold no trace of another job.
+func (i *instance) serves(k kind, a *processor.Attempt) bool {
+	return (i.job == a.JobID || !i.dirty && len(i.tables) == 0 && i.options.TimeZone == a.TimeZone) &&
+		i.options.Threads == a.Threads && i.memory == a.MemoryBytes && includes(i.options.AllowedFolders, k.folders) && i.mayRead(k.files)
+}
+
+// mayRead reports whether the instance has no stale metadata of some Parquet files, and may keep theirs.
+func (i *instance) mayRead(files changeTimes) bool {
+	count := len(i.footers)
+	for path, now := range files {
+		if before, known := i.footers[path]; !known {
+			count++
+		} else if before != now {
+			return false
+		}
+	}
+	return !i.options.KeepFooters || count <= maxFooters && files.cacheable()
+}
+
+func includes(all, some []string) bool {
+	return !slices.ContainsFunc(some, func(s string) bool { return !slices.Contains(all, s) })
+}
+
+// ready reports whether the table `batch` already reads the batch's stream.
+func (i *instance) ready(k kind) bool { return k.stream != "" && i.view == k.stream }
+
+// define makes the table `batch` the view of a query.
+func (i *instance) define(ctx context.Context, query string) error {
+	err := i.create(ctx, "VIEW", "AS "+query)
+	if kind, _ := duckdb.KindOf(err); kind == duckdb.KindData { // of a file: no record was read
+		return &duckdb.Error{Kind: duckdb.KindQuery, Message: err.Error()}
+	}
+	return err
+}
+
+func (i *instance) create(ctx context.Context, object, definition string) error {
+	statement := fmt.Sprintf("CREATE OR REPLACE TEMP %s batch %s", object, definition)
+	if i.batchIs != object && i.batchIs != "" {
+		statement = fmt.Sprintf("DROP %s IF EXISTS batch; %s", i.batchIs, statement)
+	}
+	i.batchIs, i.view = object, ""
+	i.db.Forget()
+	return i.db.Exec(ctx, statement)
+}
+
+// spilled reports whether the instance has files on the disk.
+func (i *instance) spilled() bool {
+	_, err := os.Lstat(i.options.TempDir)
+	return err == nil
+}
+
+func (i *instance) close() error { return errors.Join(i.db.Close(), os.RemoveAll(i.options.TempDir)) }
+
+// open returns a new locked instance of a kind.
+func (e *Engine) open(ctx context.Context, k kind, a *processor.Attempt) (*instance, error) {
+	o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, MaxTempBytes: e.opts.MaxTempBytes, TimeZone: a.TimeZone, AllowedFolders: k.folders}
+	o.KeepFooters = k.files.cacheable() && e.opts.Idle == 0 // a stream's instance must outlive a change of its tables
+	if a.Threads > 1 {
+		o.MemoryBytes -= min(a.MemoryBytes/4, aloneMemory)
+	}
+	if e.opts.TempDir != "" {
+		folder, err := filepath.EvalSymlinks(e.opts.TempDir)
+		if err != nil {
+			return nil, err
+		}
+		o.TempDir = filepath.Join(folder, "duckdb-"+strconv.FormatUint(instances.Add(1), 10))
+	}
+	db, err := e.takeSpare()
+	if err != nil {
+		return nil, err
+	}
+	if err := db.Lock(ctx, o); err != nil {
+		db.Close()
+		return nil, err
+	}
+	return &instance{
+		db: db, options: o, memory: a.MemoryBytes, job: a.JobID, dirty: !includes(e.folders(""), k.folders),
+		tables: map[string]loadedTable{}, footers: changeTimes{},
+	}, nil
+}

@@ -1,0 +1,117 @@
+package sql
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// locate finds the first record over which the query has failed, and returns a failure that names
+// it. The coordinator then cuts the batch around that record in one step. If no single record
+// fails, as with a sum that overflows, locate returns err.
+func (r *run) locate(ctx context.Context, err error) error {
+	failure, _ := errors.AsType[*processor.Failure](err)
+	piped := func(p processor.Part) bool { return p.Name == "" } // can't be read again
+	if failure == nil || failure.Class != pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA || !r.a.Divisible || slices.ContainsFunc(r.in.Parts, piped) {
+		return err
+	}
+	quiet := *r.a
+	quiet.Read = func(int64, int64) {}
+	s := &search{run: &run{q: r.q, a: &quiet, in: r.in, out: discard{}, columns: r.columns}, request: r.request}
+	if s.with(ctx, kind{}, func(i *instance) error { return s.scan(ctx, i) }) != nil || s.found == nil {
+		return err
+	}
+	return s.found
+}
+
+// search runs a query over parts of its input, and discards the output.
+type search struct {
+	*run
+	request *format.Request // of the failed run; nil unless the input is text
+	found   *processor.Failure
+}
+
+// scan runs the query over one Arrow batch after the other, and bisects the first that fails.
+func (s *search) scan(ctx context.Context, i *instance) error {
+	for batch, err := range s.batches(ctx) {
+		if err != nil {
+			return err
+		}
+		switch failure, err := s.try(ctx, i, batch, 0, batch.NumRows()); {
+		case err != nil:
+			return err
+		case failure != nil:
+			return s.bisect(ctx, i, batch)
+		}
+	}
+	return nil
+}
+
+// bisect finds the first row of a failed batch that fails alone.
+func (s *search) bisect(ctx context.Context, i *instance, batch arrow.RecordBatch) error {
+	from, to := int64(0), batch.NumRows()
+	for to-from > 1 {
+		middle := (from + to) / 2
+		switch failure, err := s.try(ctx, i, batch, from, middle); {
+		case err != nil:
+			return err
+		case failure != nil:
+			to = middle
+		default:
+			from = middle
+		}
+	}
+	failure, err := s.try(ctx, i, batch, from, to)
+	if file, offset := batch.(processor.Placed).Place(int(from)); failure != nil && offset >= 0 {
+		reason, _, _ := strings.Cut(failure.Error(), "\n")
+		bad := &processor.BadRecord{File: file, Offset: offset, Record: format.RowText(batch, int(from)), Reason: reason}
+		s.found, failure.Detail.BadRecords = failure, []*pb.BadRecord{format.ReportOf(bad)}
+	}
+	return err
+}
+
+// try runs the query over some rows. It returns a data error as a failure.
+func (s *search) try(ctx context.Context, i *instance, batch arrow.RecordBatch, from, to int64) (*processor.Failure, error) {
+	rows := batch.NewSlice(from, to)
+	defer rows.Release()
+	stream, err := duckdb.NewStream(ctx, func(yield func(arrow.RecordBatch, error) bool) { yield(rows, nil) })
+	if err != nil {
+		return nil, err
+	}
+	defer stream.Close()
+	v := newView(s.columns, rows.Schema())
+	for k, name := range v.names {
+		if s.request != nil && !rows.Schema().HasField(name) { // the query doesn't read it
+			v.names[k] = ""
+		}
+	}
+	err = s.failure(ctx, s.stream(ctx, i, v, stream))
+	if f, ok := errors.AsType[*processor.Failure](err); ok && f.Class == pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA {
+		return f, nil
+	}
+	return nil, err
+}
+
+// batches reads the input again, without the records that the reader finds bad.
+func (s *search) batches(ctx context.Context) processor.Records {
+	if s.request == nil {
+		return s.parts(ctx)
+	}
+	request := *s.request
+	request.Skip, request.Count = func(*processor.BadRecord) error { return nil }, nil
+	return format.Read(ctx, s.in, request)
+}
+
+// discard is an output that keeps nothing.
+type discard struct{}
+
+func (discard) Write(p []byte) (int, error)          { return len(p), nil }
+func (discard) WriteRecords(arrow.RecordBatch) error { return nil }

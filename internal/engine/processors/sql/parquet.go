@@ -1,0 +1,147 @@
+package sql
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// parquet runs the query over rows of Parquet files, which DuckDB reads by their paths. It checks
+// before and after that the files are unchanged.
+func (r *run) parquet(ctx context.Context) error {
+	if slices.ContainsFunc(r.in.Parts, func(p processor.Part) bool { return !p.Whole }) && format.Find(r.in.Columns, rowNumber) != nil {
+		return r.records(ctx) // the files' column hides DuckDB's
+	}
+	query, err := parquetQuery(r.in, r.columns, r.batchRows())
+	if err != nil {
+		return err
+	}
+	err = r.with(ctx, kind{folders: r.q.engine.folders(r.in.Folder)}, func(i *instance) error {
+		if err := i.define(ctx, query); err != nil {
+			return err
+		}
+		return r.query(ctx, i)
+	})
+	for _, part := range r.in.Parts {
+		if changed := part.Check(); changed != nil {
+			return changed
+		}
+		r.a.Read(part.ToRow-part.FromRow, part.Bytes)
+	}
+	return err
+}
+
+// rowNumber is DuckDB's name for the number of a row in its file.
+const rowNumber = "file_row_number"
+
+// parquetQuery returns a query for the rows of all parts, in source order. Neighbouring whole files
+// are read as one list. Unless rows is 0, DuckDB expects that many of an input whose files are split.
+func parquetQuery(in processor.Input, columns []*pb.Column, rows int64) (string, error) {
+	var selects, paths []string
+	for i, part := range in.Parts {
+		path, err := realPath(part)
+		if err != nil {
+			return "", err
+		}
+		if paths = append(paths, path); !part.Whole || i+1 == len(in.Parts) || !in.Parts[i+1].Whole {
+			selects, paths = append(selects, selectFiles(in, columns, in.Parts[i+1-len(paths):i+1], paths, rows)), nil
+		}
+	}
+	return strings.Join(selects, " UNION ALL "), nil
+}
+
+// realPath returns the path by which DuckDB reads a file.
+func realPath(part processor.Part) (string, error) {
+	if err := part.Check(); err != nil || part.Path == nil { // DuckDB would block on a pipe
+		return part.Name, err
+	}
+	return part.Path()
+}
+
+// filterSelectivity is the share of a file's rows that DuckDB expects to pass a filter, whatever its range.
+const filterSelectivity = 0.2
+
+// selectFiles returns a query for whole files, or for one part of a file.
+func selectFiles(in processor.Input, columns []*pb.Column, parts []processor.Part, paths []string, rows int64) string {
+	var list, schema []string
+	floats := sync.OnceValue(func() (names [][]string) {
+		for _, part := range parts {
+			names = append(names, part.Floats())
+		}
+		return names
+	})
+	for _, c := range columns {
+		value := duckdb.QuoteName(c.GetName())
+		if fromPath(in, c) {
+			var values []string
+			for _, part := range parts {
+				values = append(values, PathValue(part, c.GetName()))
+			}
+			value = fmt.Sprintf("([%s])[CAST(file_index AS BIGINT) + 1]", strings.Join(values, ", "))
+		} else {
+			schema = append(schema, fmt.Sprintf("%s: {name: %[1]s, type: %s, default_value: NULL}", duckdb.QuoteString(c.GetName()), duckdb.QuoteString(c.GetType())))
+		}
+		if format.Find(in.Columns, c.GetName()).GetRounds() {
+			value = unrounded(c.GetName(), floats())
+		}
+		list = append(list, fmt.Sprintf("CAST(%s AS %s) AS %s", value, c.GetType(), duckdb.QuoteName(c.GetName())))
+	}
+	options, where := "hive_partitioning = false", ""
+	if in.Mixed { // each file's values are cast, and missing columns are NULL
+		options += ", schema = MAP {" + strings.Join(schema, ", ") + "}"
+	}
+	if !parts[0].Whole {
+		where = fmt.Sprintf(" WHERE %s >= %d AND %[1]s < %[3]d", rowNumber, parts[0].FromRow, parts[0].ToRow)
+		if rows > 0 {
+			share := float64(parts[0].ToRow-parts[0].FromRow) / float64(max(estimatedRows(in), 1))
+			options += fmt.Sprintf(", explicit_cardinality = %.0f", share*float64(rows)/filterSelectivity)
+		}
+	}
+	return fmt.Sprintf("SELECT %s FROM read_parquet(%s, %s)%s", strings.Join(list, ", "), pathList(paths), options, where)
+}
+
+// unrounded returns an expression for a DOUBLE column that fails where a 64-bit integer may have
+// been rounded. Floats has, for each file, the columns that need no check.
+func unrounded(name string, floats [][]string) string {
+	column, isFloat := duckdb.QuoteName(name), make([]string, len(floats))
+	for i, names := range floats {
+		isFloat[i] = strconv.FormatBool(slices.Contains(names, reader.Lower(name)))
+	}
+	message := "the column " + column + " has integers in some files and floats in others, and DOUBLE may round its numbers from 2^53: " +
+		"query these files in separate jobs, or rewrite them with one type"
+	return fmt.Sprintf("CASE WHEN abs(%s) BETWEEN pow(2, 53) AND pow(2, 64) AND NOT ([%s])[CAST(file_index AS BIGINT) + 1] THEN error(%s) ELSE %[1]s END",
+		column, strings.Join(isFloat, ", "), duckdb.QuoteString(message))
+}
+
+// fromPath reports whether a column is filename or a folder's column, which the files don't hold.
+func fromPath(in processor.Input, c *pb.Column) bool {
+	return len(in.Columns) > 0 && format.Find(in.Columns, c.GetName()) == nil
+}
+
+// PathValue returns a part's value of filename or of a folder's column, as a SQL literal.
+func PathValue(part processor.Part, column string) string {
+	if value, ok := format.PlaceValue(part, column); ok {
+		return duckdb.QuoteString(value)
+	}
+	return "NULL"
+}
+
+// pathList returns a SQL list of files, in which no path is a pattern.
+func pathList(paths []string) string {
+	quoted := make([]string, len(paths))
+	for i, path := range paths {
+		quoted[i] = duckdb.QuoteString(literally.Replace(path))
+	}
+	return "[" + strings.Join(quoted, ", ") + "]"
+}
+
+var literally = strings.NewReplacer("[", "[[]", "*", "[*]", "?", "[?]")

@@ -1,0 +1,228 @@
+//go:build cgo
+
+package sql
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// writeParquet writes the answer to a query, in row groups of 2048.
+func writeParquet(t *testing.T, path, query string) {
+	t.Helper()
+	if err := openDB(t).Exec(t.Context(), fmt.Sprintf("COPY (%s) TO %s (FORMAT parquet, ROW_GROUP_SIZE 2048)", query, duckdb.QuoteString(path))); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// parquetPart is a whole file.
+func parquetPart(t *testing.T, path string) processor.Part {
+	t.Helper()
+	part := processor.Part{Name: path, Given: filepath.Base(path), Whole: true}
+	part.Check = func() error {
+		if _, err := os.Stat(path); err != nil {
+			return processor.InputGone("%v", err)
+		}
+		return nil
+	}
+	if rows, err := openDB(t).Rows(t.Context(), "SELECT num_rows FROM parquet_file_metadata("+pathList([]string{path})+")"); err == nil {
+		part.ToRow, _ = strconv.ParseInt(rows[0][0], 10, 64)
+	}
+	return part
+}
+
+// rowsOf is a part of a file's part.
+func rowsOf(part processor.Part, from, to int64) processor.Part {
+	part.Whole, part.FromRow, part.ToRow = false, from, to
+	return part
+}
+
+func parquetInput(cols []*pb.Column, parts ...processor.Part) processor.Input {
+	return processor.Input{Format: pb.Format_FORMAT_PARQUET, Columns: cols, Parts: parts}
+}
+
+func TestParquet(t *testing.T) {
+	dir := t.TempDir()
+	path, link := filepath.Join(dir, "it's a.parquet"), filepath.Join(dir, "link")
+	writeParquet(t, path, "SELECT range AS n, 'x' AS s FROM range(10000)")
+	writeParquet(t, filepath.Join(dir, "b.parquet"), "SELECT 'y' AS s, (range + 10000)::INTEGER AS n FROM range(100)")
+	if err := os.Symlink("b.parquet", link); err != nil {
+		t.Fatal(err)
+	}
+	a, b := parquetPart(t, path), parquetPart(t, link)
+	for _, c := range []struct {
+		parts []processor.Part
+		want  string
+	}{
+		{[]processor.Part{a, b}, "10100|50999950|2"},
+		{[]processor.Part{rowsOf(a, 3000, 5000)}, "2000|7999000|1"},
+		{[]processor.Part{rowsOf(a, 9999, 10000), b, rowsOf(a, 0, 1)}, "102|1014949|2"},
+	} {
+		at := newAttempt(t)
+		rows, err := runQuery(t, at, "SELECT count(*), sum(n)::BIGINT, count(DISTINCT s) FROM batch", parquetInput(columns("n BIGINT", "s VARCHAR"), c.parts...))
+		wantRows(t, rows, err, c.want)
+		if count, _, _ := strings.Cut(c.want, "|"); fmt.Sprint(at.records) != count {
+			t.Errorf("%d records were counted, want %s", at.records, count)
+		}
+	}
+	rows, err := runQuery(t, newAttempt(t), "SELECT n FROM batch LIMIT 3", parquetInput(columns("n BIGINT"), rowsOf(a, 4097, 4099), b))
+	wantRows(t, rows, err, "4097", "4098", "10000")
+}
+
+// Each file's values are cast to the plan's type, whatever lies beside it.
+func TestMixedParquet(t *testing.T) {
+	dir := t.TempDir()
+	part := func(name, query string) processor.Part {
+		path := filepath.Join(dir, name)
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		writeParquet(t, path, query)
+		return parquetPart(t, path)
+	}
+	all := columns("n VARCHAR", "v VARIANT", "l DOUBLE[]", "day VARCHAR")
+	in := parquetInput(all[:3],
+		part("day=1/a.parquet", "SELECT 9007199254740993 AS n, 1::VARIANT AS v"),
+		part("day=%C3%A4/b.parquet", "SELECT 1.5::DOUBLE AS N, [1, 2] AS l"),
+		part("day=NULL/c.parquet", "SELECT {'a': 1} AS v, 7 AS more"),
+	)
+	in.Mixed = true
+	step := &pb.SqlStep{Query: "SELECT n, v::VARCHAR AS v, l::VARCHAR AS l, day FROM batch", Columns: all}
+	rows, err := runSQL(t, newAttempt(t), step, in)
+	wantRows(t, rows, err, "9007199254740993|1|(null)|1", "1.5|(null)|[1.0, 2.0]|ä", "(null)|{'a': 1}|(null)|(null)")
+	in.Parts = []processor.Part{rowsOf(in.Parts[1], 0, 1)}
+	rows, err = runSQL(t, newAttempt(t), step, in)
+	wantRows(t, rows, err, "1.5|(null)|[1.0, 2.0]|ä")
+}
+
+// A path is no pattern, and the column filename has it as it was given.
+func TestParquetFilename(t *testing.T) {
+	dir := t.TempDir()
+	var parts []processor.Part
+	for i, name := range []string{"a[1]*.parquet", "a1.parquet", "a1x.parquet"} {
+		writeParquet(t, filepath.Join(dir, name), fmt.Sprintf("SELECT %d AS n FROM range(3)", i))
+		parts = append(parts, parquetPart(t, filepath.Join(dir, name)))
+	}
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts[0], parts[1], rowsOf(parts[2], 1, 2)), columns("n BIGINT", "filename VARCHAR"), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows, err := openDB(t).Rows(t.Context(), "SELECT DISTINCT n, filename FROM ("+union+") ORDER BY n")
+	if got := fmt.Sprint(rows); err != nil || got != "[[0 a[1]*.parquet] [1 a1.parquet] [2 a1x.parquet]]" {
+		t.Errorf("%v, %v", got, err)
+	}
+}
+
+// A folder's value takes the place of the file's own.
+func TestParquetInFolders(t *testing.T) {
+	dir := t.TempDir()
+	var parts []processor.Part
+	for _, day := range []string{"01", "x"} {
+		path := filepath.Join(dir, "day="+day, "a.parquet")
+		if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
+			t.Fatal(err)
+		}
+		writeParquet(t, path, "SELECT 1 AS n, 'own' AS day")
+		parts = append(parts, parquetPart(t, path))
+		parts[len(parts)-1].Given = "in " + day
+	}
+	union, err := parquetQuery(parquetInput(columns("n BIGINT"), parts...), columns("n BIGINT", "day VARCHAR", "filename VARCHAR"), 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	rows, err := openDB(t).Rows(t.Context(), "SELECT day, filename FROM ("+union+") WHERE day = 'x'")
+	if got := fmt.Sprint(rows); err != nil || got != "[[x in x]]" {
+		t.Errorf("%v, %v", got, err)
+	}
+	for own, want := range map[string]string{"": "01", "day VARCHAR": "own"} { // which the plan names where folders are no columns
+		in := parquetInput(columns("n BIGINT", own), parts[0])
+		days, err := runSQL(t, newAttempt(t), &pb.SqlStep{Query: "SELECT day FROM batch", Columns: columns("n BIGINT", "day VARCHAR")}, in)
+		wantRows(t, days, err, want)
+	}
+}
+
+func TestParquetGone(t *testing.T) {
+	in := parquetInput(columns("n BIGINT"), parquetPart(t, "/nowhere/x.parquet"))
+	_, err := runQuery(t, newAttempt(t), "FROM batch", in)
+	if f, ok := errors.AsType[*processor.Failure](err); !ok || f.Class != pb.OutcomeClass_OUTCOME_CLASS_INPUT_GONE {
+		t.Errorf("a file that is gone: %v", err)
+	}
+	broken := filepath.Join(t.TempDir(), "broken.parquet")
+	if err := os.WriteFile(broken, []byte("PAR1 this is none PAR1"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	in.Parts[0] = parquetPart(t, broken)
+	if _, err := runQuery(t, newAttempt(t), "FROM batch", in); !strings.Contains(fatal(err), broken) {
+		t.Errorf("a broken file: %v", err)
+	}
+}
+
+func TestDescribeParquet(t *testing.T) {
+	dir := t.TempDir()
+	var paths []string
+	for i, query := range []string{"SELECT 1::INTEGER AS n, union_value(s := 'x') AS s", "SELECT 1.5::FLOAT AS N", "SELECT 1::BIGINT AS n, {'a': 1} AS z"} {
+		paths = append(paths, filepath.Join(dir, fmt.Sprint(i)))
+		writeParquet(t, paths[i], query)
+	}
+	p := openPlanner(t)
+	for byName, want := range map[bool]string{false: "n INTEGER, s VARCHAR", true: "n FLOAT, s VARCHAR, z STRUCT(a INTEGER)"} {
+		got, err := p.DescribeParquet(t.Context(), paths, byName)
+		list := make([]string, len(got))
+		for i, c := range got {
+			list[i] = c.GetName() + " " + c.GetType()
+		}
+		if text := strings.Join(list, ", "); err != nil || text != want {
+			t.Errorf("by name %v: %s, %v, want %s", byName, text, err, want)
+		}
+	}
+}
+
+// DuckDB would skip the file's row by the statistics in the footer that it has kept.
+func TestParquetRewrittenWithItsOldTime(t *testing.T) {
+	folder, e := t.TempDir(), newEngine(t)
+	path, written := filepath.Join(folder, "a.parquet"), filepath.Join(folder, "written.parquet")
+	for n := range int64(2) {
+		writeParquet(t, written, fmt.Sprintf("SELECT %d AS n", n))
+		content, err := os.ReadFile(written)
+		modified := time.Unix(1e9, 0)
+		if err := errors.Join(err, os.WriteFile(path, content, 0o644), os.Chtimes(path, modified, modified)); err != nil {
+			t.Fatal(err)
+		}
+		part := parquetPart(t, path)
+		step := e.Step(&pb.SqlStep{Query: fmt.Sprintf("SELECT count(*) FROM batch WHERE n = %d", n)}, nil)
+		runStep(t, step, "a", parquetInput(columns("n INTEGER"), part), "1")
+		step.Close()
+	}
+}
+
+// A file system with coarse timestamps may give a new file's next change the same ctime.
+func TestFootersAreKeptOnlyOfOldFiles(t *testing.T) {
+	e, a := newEngine(t), &newAttempt(t).Attempt
+	old, racy := changeTimes{"a": 1}, changeTimes{"a": 1, "b": time.Now().Add(time.Hour).UnixNano()}
+	keeps := func(files changeTimes) (kept bool) {
+		t.Helper()
+		if err := e.use(t.Context(), kind{files: files}, a, func(i *instance) error { kept = i.options.KeepFooters; return nil }); err != nil {
+			t.Fatal(err)
+		}
+		return kept
+	}
+	if !keeps(old) {
+		t.Error("the footer of an old file is not kept")
+	}
+	if e.idle[0].mayRead(changeTimes{"a": 2}) {
+		t.Error("a changed file may be read with its old footer")
+	}
+	if keeps(racy) {
+		t.Error("the footer of a new file is kept")
+	}
+}

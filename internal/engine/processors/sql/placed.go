@@ -1,0 +1,80 @@
+package sql
+
+import (
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Table is the query that returns a batch unchanged. The batches of its answer are processor.Placed.
+const Table = "SELECT * FROM batch"
+
+// placedBatch is a batch of the answer, with the places of its records in the input.
+type placedBatch struct {
+	arrow.RecordBatch
+	spans []span
+}
+
+// span is some rows of a text reader's batch, or of a Parquet file.
+type span struct {
+	batch    processor.Placed
+	from, to int
+}
+
+// Place returns a record's file and its offset there: in bytes for text, and in rows for Parquet.
+func (p placedBatch) Place(row int) (file string, offset int64) {
+	for _, s := range p.spans {
+		if row < s.to-s.from {
+			return s.batch.Place(s.from + row)
+		}
+		row -= s.to - s.from
+	}
+	return "", -1
+}
+
+// placeQueue holds the places of records while they pass through DuckDB.
+type placeQueue struct {
+	lock  sync.Mutex
+	spans []span
+}
+
+// addRows queues the places of the rows of Parquet files.
+func (q *placeQueue) addRows(parts []processor.Part) {
+	for _, p := range parts {
+		q.spans = append(q.spans, span{format.Rows{File: p.Name, First: p.FromRow}, 0, int(max(p.ToRow-p.FromRow, 0))})
+	}
+}
+
+// note passes on the records of the text reader, and queues their places.
+func (q *placeQueue) note(records processor.Records) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for batch, err := range records {
+			if err == nil {
+				q.lock.Lock()
+				q.spans = append(q.spans, span{batch.(processor.Placed), 0, int(batch.NumRows())})
+				q.lock.Unlock()
+			}
+			if !yield(batch, err) {
+				return
+			}
+		}
+	}
+}
+
+// take removes the places of the next rows.
+func (q *placeQueue) take(rows int64) (taken []span) {
+	q.lock.Lock()
+	defer q.lock.Unlock()
+	for left := int(rows); left > 0 && len(q.spans) > 0; {
+		s := q.spans[0]
+		s.to = min(s.to, s.from+left)
+		taken, left = append(taken, s), left-(s.to-s.from)
+		if q.spans[0].from = s.to; s.to == q.spans[0].to {
+			q.spans[0], q.spans = span{}, q.spans[1:]
+		}
+	}
+	return taken
+}

@@ -1,0 +1,53 @@
+//go:build cgo
+
+package sql
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// places are where the records lie that a step writes.
+type places []string
+
+func (places) Write([]byte) (int, error) { return 0, fmt.Errorf("no bytes are written by SQL") }
+
+func (p *places) WriteRecords(batch arrow.RecordBatch) error {
+	for row := range int(batch.NumRows()) {
+		file, offset := batch.(processor.Placed).Place(row)
+		*p = append(*p, fmt.Sprint(file, " ", offset))
+	}
+	return nil
+}
+
+func TestRecordsKnowTheirPlaces(t *testing.T) {
+	quoted := csvInput(columns("a BIGINT", "s VARCHAR"), textPart("x", 4, "1,\"\n\"\n\n2,x\n"), textPart("y", -1, "3,z\n"))
+	for _, c := range []struct {
+		in   processor.Input
+		want string
+	}{
+		{quoted, "x 4, x 11, y -1"},
+		{csvInput(columns("s VARCHAR"), textPart("x", 0, "a\n\nb")), "x 0, x 2, x 3"},
+		{csvInput(columns("a BIGINT", "s VARCHAR"), textPart("x", 0, "1,a\nx,b\n3,c\n")), "x 0, x 8"},
+		{jsonInput(columns("a BIGINT"), textPart("x", 0, "\n{\"a\":1}\n"), textPart("y", 7, "{\"a\":2}\n{\"a\":3}")), "x 1, y 7, y 15"},
+	} {
+		var got places
+		step, err := newStep(&pb.SqlStep{Query: Table}, Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		a := newAttempt(t)
+		a.allowed, a.MaySkip = 1, true
+		err = step.Run(t.Context(), &a.Attempt, c.in, &got)
+		if text := strings.Join(got, ", "); err != nil || text != c.want {
+			t.Errorf("got %s, %v, want %s", text, err, c.want)
+		}
+		step.Close()
+	}
+}

@@ -1,0 +1,173 @@
+package sql
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// parts streams and counts the Arrow records of all parts. The batches are processor.Placed.
+func (r *run) parts(ctx context.Context) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		added := slices.DeleteFunc(slices.Clone(r.columns), func(c *pb.Column) bool { return !fromPath(r.in, c) })
+		var first *arrow.Schema
+		for _, part := range r.in.Parts {
+			row := part.Offset
+			for batch, err := range part.Records(ctx) {
+				if err == nil {
+					first = cmp.Or(first, batch.Schema())
+					err = checkNames(first, batch)
+				}
+				if err != nil {
+					yield(nil, err)
+					return
+				}
+				r.a.Read(batch.NumRows(), 0)
+				batch = withPathColumns(batch, part, added)
+				more := yield(format.Rows{RecordBatch: batch, File: part.Name, First: row}, nil)
+				row += batch.NumRows()
+				if batch.Release(); !more {
+					return
+				}
+			}
+			r.a.Read(0, part.Bytes)
+		}
+	}
+}
+
+// checkNames refuses rows whose names differ from the first batch's. A stream matches columns by their
+// position, and compares only their types.
+func checkNames(first *arrow.Schema, batch arrow.RecordBatch) error {
+	if schema := batch.Schema(); schema != first && batch.NumRows() > 0 && !slices.EqualFunc(first.Fields(), schema.Fields(), sameNames) {
+		return processor.Fatal("a query's input changes its columns from %v to %v: declare the columns of the stage before it", first.Fields(), schema.Fields())
+	}
+	return nil
+}
+
+// sameNames compares the names of two fields and of the STRUCT fields in them, in any case.
+func sameNames(a, b arrow.Field) bool {
+	return strings.EqualFold(a.Name, b.Name) && slices.EqualFunc(structFields(a.Type), structFields(b.Type), sameNames)
+}
+
+// structFields returns the fields of the outermost STRUCTs in a type.
+func structFields(t arrow.DataType) []arrow.Field {
+	switch t := t.(type) {
+	case *arrow.StructType:
+		return t.Fields()
+	case *arrow.MapType:
+		return append(structFields(t.KeyType()), structFields(t.ItemType())...)
+	case arrow.ListLikeType:
+		return structFields(t.Elem())
+	}
+	return nil
+}
+
+// withPathColumns adds filename and folders' columns to a part's records. The caller releases the result.
+func withPathColumns(batch arrow.RecordBatch, part processor.Part, added []*pb.Column) arrow.RecordBatch {
+	if len(added) == 0 {
+		batch.Retain()
+		return batch
+	}
+	fields, columns := batch.Schema().Fields(), slices.Clone(batch.Columns())
+	for _, c := range added {
+		value, ok := format.PlaceValue(part, c.GetName())
+		values := array.NewStringBuilder(memory.DefaultAllocator)
+		values.AppendValues(slices.Repeat([]string{value}, int(batch.NumRows())), slices.Repeat([]bool{ok}, int(batch.NumRows())))
+		fields, columns = append(fields, arrow.Field{Name: c.GetName(), Type: values.Type(), Nullable: true}), append(columns, values.NewArray())
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
+}
+
+// records runs the query over Arrow records. Their columns are cast to the step's types, since
+// Arrow lacks some that DuckDB has.
+func (r *run) records(ctx context.Context) error {
+	stream, err := duckdb.NewStream(ctx, r.parts(ctx))
+	if err != nil {
+		return err
+	}
+	if stream.Schema() == nil {
+		return r.empty(ctx)
+	}
+	columns := r.columns
+	if len(columns) == 0 {
+		columns = columnsOf(stream.Schema())
+	}
+	return r.overStream(ctx, stream, newView(columns, stream.Schema()))
+}
+
+// overStream runs the query over a stream, and closes the stream.
+func (r *run) overStream(ctx context.Context, stream *duckdb.Stream, v view) error {
+	err := r.with(ctx, kind{stream: v.sql()}, func(i *instance) error { return r.stream(ctx, i, v, stream) })
+	stream.Close()
+	if err != nil && stream.Err() != nil && ctx.Err() == nil && stream.Err() != context.Canceled { // else it ended because the query had failed
+		return stream.Err()
+	}
+	return err
+}
+
+// stream attaches the stream as the table `batch` and runs the query. A stream can be read only
+// once, so it is stored first for a query that reads it more often.
+func (r *run) stream(ctx context.Context, i *instance, v view, stream *duckdb.Stream) error {
+	stream.Rows = r.batchRows()
+	if err := i.db.Attach(stream); err != nil {
+		return err
+	}
+	if from := v.sql(); i.view != from || !stream.Schema().Equal(i.schema) {
+		if err := i.define(ctx, from); err != nil {
+			return err
+		}
+		i.view, i.schema = from, stream.Schema()
+	}
+	// Statements that run first may read the batch too, and a recursive query reads it repeatedly.
+	if len(r.q.step.GetBefore()) == 0 && !r.q.recursive() {
+		switch reads, err := i.db.Reads(r.q.sql); {
+		case err != nil:
+			return err
+		case reads < 2:
+			return r.query(ctx, i)
+		}
+	}
+	return r.overTable(ctx, i, "AS "+r.narrow(ctx, i, v).sql())
+}
+
+var quotedName = regexp.MustCompile(`"[^"]*"`)
+
+// exported returns a query whose columns with a VARIANT are text, since Arrow lacks that type.
+func exported(query string, result []*pb.Column) string {
+	var texts []string
+	for _, c := range result {
+		if strings.Contains(quotedName.ReplaceAllString(c.GetType(), ""), "VARIANT") {
+			texts = append(texts, fmt.Sprintf("CAST(%s AS VARCHAR) AS %[1]s", duckdb.QuoteName(c.GetName())))
+		}
+	}
+	if len(texts) == 0 {
+		return query
+	}
+	return fmt.Sprintf("SELECT * REPLACE (%s) FROM (%s\n)", strings.Join(texts, ", "), query)
+}
+
+// columnsOf returns the columns of a query's records. Only HUGEINT, which Arrow lacks, has a type.
+func columnsOf(schema *arrow.Schema) []*pb.Column {
+	var columns []*pb.Column
+	for i, name := range format.Distinct(schema) {
+		c := &pb.Column{Name: name}
+		if schema.Field(i).Metadata.Equal(reader.HugeInt) {
+			c.Type = "HUGEINT"
+		}
+		columns = append(columns, c)
+	}
+	return columns
+}

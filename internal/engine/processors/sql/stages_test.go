@@ -1,0 +1,198 @@
+//go:build cgo
+
+package sql
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// sequence is outputs with the numbers [from, to) in the column n.
+type sequence struct {
+	from, to     int64
+	err          error // ends the records
+	opened, open atomic.Int64
+}
+
+func (s *sequence) parts() []processor.Part {
+	return []processor.Part{{Rows: s.to - s.from, Bytes: 8 * (s.to - s.from), Records: func(context.Context) processor.Records { return s.records }}}
+}
+
+func (s *sequence) records(yield func(arrow.RecordBatch, error) bool) {
+	s.opened.Add(1)
+	s.open.Add(1)
+	defer s.open.Add(-1)
+	b := array.NewRecordBuilder(memory.DefaultAllocator, arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil))
+	for n := s.from; n < s.to; n++ {
+		b.Field(0).(*array.Int64Builder).Append(n)
+		if (n%1000 == 0 || n+1 == s.to) && !yield(b.NewRecordBatch(), nil) {
+			return
+		}
+	}
+	if s.err != nil {
+		yield(nil, s.err)
+	}
+}
+
+func (s *sequence) input() processor.Input {
+	return processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: s.parts()}
+}
+
+// stageStep returns a query over `batch` and tables of stages, which all have the column n.
+func stageStep(e *Engine, query string, names ...string) processor.Step {
+	step := &pb.SqlStep{Query: query, Columns: columns("n BIGINT")}
+	for _, name := range names {
+		step.Tables = append(step.Tables, &pb.Table{Name: name, OfStages: true, Columns: columns("n INTEGER")})
+	}
+	return e.Step(step, nil)
+}
+
+func runWith(t *testing.T, step processor.Step, a *attempt, in processor.Input, reads ...processor.Read) ([]string, error) {
+	var out collector
+	a.Reads = reads
+	err := step.Run(t.Context(), &a.Attempt, in, &out)
+	return out.rows, err
+}
+
+// Each batch sees its own rows of a table, however often the query scans it.
+func TestTablesOfStages(t *testing.T) {
+	e := NewEngine(Options{})
+	defer e.Close()
+	for query, want := range map[string][3]string{ // a has 5000 to 20000, 7 to 9, and no output
+		"SELECT count(*), sum(n) FROM batch JOIN a USING (n)":                                            {"5000|37497500", "2|15", "0|(null)"},
+		"SELECT count(*) FROM a x JOIN a y ON x.n = y.n + 1":                                             {"14999", "1", "0"},
+		"SELECT count(*) FROM batch x, batch y, a WHERE x.n = y.n AND y.n = a.n":                         {"5000", "2", "0"},
+		"SELECT (SELECT max(n) FROM a), (SELECT max(n) FROM b), (SELECT min(n) FROM a)":                  {"19999|2|5000", "8|2|7", "(null)|2|(null)"},
+		"SELECT typeof((FROM a LIMIT 1)), count(*) FROM (FROM a LIMIT 1)":                                {"INTEGER|1", "INTEGER|1", "INTEGER|0"},
+		"WITH RECURSIVE r AS (SELECT 7 k UNION SELECT n + 1 FROM r, a WHERE n = k) SELECT max(k) FROM r": {"7", "9", "7"},
+	} {
+		step := stageStep(e, query, "a", "b")
+		for i, rows := range []*sequence{{from: 5000, to: 20000}, {from: 7, to: 9}, {}} {
+			for _, threads := range []int{1, 3} {
+				a, read := newAttempt(t), processor.Read{Table: "a"}
+				if a.Threads = threads; rows.to > 0 {
+					read.Parts = rows.parts()
+				}
+				got, err := runWith(t, step, a, (&sequence{to: 10000}).input(), read, processor.Read{Table: "b", Parts: (&sequence{to: 3}).parts()})
+				if err != nil || fmt.Sprint(got) != "["+want[i]+"]" || rows.open.Load() != 0 {
+					t.Errorf("%s, batch %d: got %v, %v, want %s; %d streams are open", query, i, got, err, want[i], rows.open.Load())
+				}
+			}
+		}
+		defer step.Close()
+	}
+}
+
+func TestAQueryMayReadOnlyTables(t *testing.T) {
+	a := newAttempt(t)
+	a.Reads = []processor.Read{{Table: "a", Parts: (&sequence{to: 4}).parts()}}
+	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT sum(n) FROM a", Tables: []*pb.Table{{Name: "a", OfStages: true}}}, processor.Input{Format: pb.Format_FORMAT_ARROW})
+	wantRows(t, got, err, "6")
+}
+
+func TestPartitionsCountOnceAndKeepTheirErrors(t *testing.T) {
+	e := NewEngine(Options{})
+	defer e.Close()
+	step, a := stageStep(e, "SELECT count(*) FROM batch JOIN a x USING (n) JOIN a y ON x.n = y.n + 1", "a"), newAttempt(t)
+	defer step.Close()
+	rows := &sequence{to: 5000}
+	got, err := runWith(t, step, a, (&sequence{to: 10}).input(), processor.Read{Table: "a", Parts: rows.parts()})
+	if wantRows(t, got, err, "9"); a.records != 5010 || a.bytes != 8*5010 {
+		t.Errorf("the batch has read %d records and %d bytes", a.records, a.bytes)
+	}
+	rows.err = errors.New("the store is away")
+	if _, err := runWith(t, step, a, (&sequence{to: 10}).input(), processor.Read{Table: "a", Parts: rows.parts()}); err != rows.err {
+		t.Errorf("got %v", err)
+	}
+}
+
+// A broadcast table is read once for all batches, unless it is large or no batch follows.
+func TestBroadcastTablesAreKept(t *testing.T) {
+	e := NewEngine(Options{})
+	defer e.Close()
+	step, other := stageStep(e, "SELECT count(*) FROM batch JOIN a USING (n)", "a"), stageStep(e, "SELECT count(*) FROM duckdb_tables()")
+	defer other.Close()
+	for _, c := range []struct {
+		rows, bytes, opened int64
+		only                bool
+	}{{3, 1, 1, false}, {4, 1, 1, false}, {5, 1, 2, true}, {6, 1 << 30, 2, false}, {7, 1, 1, false}} {
+		rows := &sequence{to: c.rows}
+		for range 2 {
+			a, read := newAttempt(t), processor.Read{Table: "a", Broadcast: fmt.Sprint(c.rows), Parts: rows.parts()}
+			a.OnlyBatch, read.Parts[0].Bytes = c.only, c.bytes
+			got, err := runWith(t, step, a, (&sequence{to: 10}).input(), read)
+			wantRows(t, got, err, fmt.Sprint(c.rows))
+		}
+		if rows.opened.Load() != c.opened {
+			t.Errorf("%+v: the table was read %d times", c, rows.opened.Load())
+		}
+	}
+	got, err := runWith(t, other, newAttempt(t), (&sequence{to: 1}).input())
+	wantRows(t, got, err, "1")
+	step.Close()
+	got, err = runWith(t, other, newAttempt(t), (&sequence{to: 1}).input())
+	wantRows(t, got, err, "0")
+}
+
+// DuckDB plans with the sizes of this batch and its tables, and not with those of the last.
+func TestJoinsKnowTheirSizes(t *testing.T) {
+	e, path := NewEngine(Options{}), filepath.Join(t.TempDir(), "n.parquet")
+	defer e.Close()
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer db.Close()
+	if err := db.Exec(t.Context(), "COPY (SELECT range AS n FROM range(90000)) TO "+duckdb.QuoteString(path)); err != nil {
+		t.Fatal(err)
+	}
+	split := processor.Input{Format: pb.Format_FORMAT_PARQUET, Parts: []processor.Part{{Name: path, FromRow: 100, ToRow: 421, Check: func() error { return nil }}}}
+	step := stageStep(e, "EXPLAIN (FORMAT json) FROM batch JOIN a USING (n)", "a")
+	defer step.Close()
+	for _, c := range []struct {
+		in          processor.Input
+		batch, rows int64
+	}{{(&sequence{to: 77}).input(), 77, 555}, {(&sequence{to: 9999}).input(), 9999, 33}, {split, 321, 44}} {
+		got, err := runWith(t, step, newAttempt(t), c.in, processor.Read{Table: "a", Parts: (&sequence{to: c.rows}).parts()})
+		for _, rows := range []int64{c.batch, c.rows} {
+			if want := fmt.Sprintf(`"Estimated Cardinality": "%d"`, rows); err != nil || !strings.Contains(got[0], want) {
+				t.Errorf("no %s in %v: %v", want, got, err)
+			}
+		}
+	}
+}
+
+// In a stage of one batch, each scan of a text table converts only its own columns.
+func TestTextTablesAreProjected(t *testing.T) {
+	path, cols := filepath.Join(t.TempDir(), "t.csv"), columns("n BIGINT", "bad BIGINT", "m BIGINT")
+	if err := os.WriteFile(path, []byte("1,x,2\n2,3,4\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	info, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	tables := []*pb.Table{{Name: "t", Path: path, ModifiedUnixNanos: new(info.ModTime().UnixNano()), Format: pb.Format_FORMAT_CSV, Csv: plainCSV(), Columns: cols, FileColumns: cols}}
+	a := newAttempt(t)
+	a.OnlyBatch = true
+	got, err := runSQL(t, a, &pb.SqlStep{Query: "SELECT x.n, y.m, (SELECT count(*) FROM t) FROM t x JOIN t y ON x.m = y.n", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
+	wantRows(t, got, err, "1|4|2")
+	_, err = runSQL(t, a, &pb.SqlStep{Query: "SELECT sum(bad) FROM t", Tables: tables}, linesInput(textPart("in", 0, "a\n")))
+	if f, _ := errors.AsType[*processor.Failure](err); f == nil || !f.InTable || !strings.Contains(f.Error(), "bad record at offset 0") {
+		t.Errorf("got %v", err)
+	}
+}

@@ -1,0 +1,186 @@
+// Package sql runs a query over each micro-batch with DuckDB. It decides how a batch's records
+// reach DuckDB, as Arrow batches or as Parquet files, and what a query may see. Package derive
+// decides how a query over the whole input is split.
+package sql
+
+import (
+	"cmp"
+	"context"
+	"strings"
+	"sync/atomic"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/uploads"
+)
+
+// Options configure an Engine.
+type Options struct {
+	// TempDir is where instances spill, which outlive attempts. They can't if it is empty.
+	TempDir string
+	// MaxTempBytes limits what each instance spills; no limit if 0.
+	MaxTempBytes int64
+	// Idle is how many idle instances are kept at least, so that queries that run in turns each
+	// keep their own.
+	Idle int
+	// Roots hold the tables and the Parquet files that queries may read; nil allows every file.
+	Roots *roots.Roots
+}
+
+// query is a stage's query.
+type query struct {
+	step    *pb.SqlStep
+	sql     string                               // the step's query, adapted for Arrow
+	uploads func(context.Context) *uploads.Files // the job's; may be nil
+	engine  *Engine
+	closed  atomic.Bool
+}
+
+// recursive reports whether the query may scan a table once for each iteration.
+func (q *query) recursive() bool { return strings.Contains(strings.ToLower(q.sql), "recursive") }
+
+// Run runs the query over one batch.
+func (q *query) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+	r := &run{q: q, a: a, in: in, out: out, columns: q.step.GetColumns()}
+	if in.Format == pb.Format_FORMAT_LINES {
+		in.Columns = format.LineColumns()
+	}
+	if len(r.columns) == 0 {
+		r.columns = in.Columns
+	}
+	if q.sql == Table && in.Format == pb.Format_FORMAT_PARQUET {
+		r.places.addRows(in.Parts)
+	}
+	return r.locate(ctx, r.failure(ctx, r.batch(ctx)))
+}
+
+// Close frees the instances and the tables that the step kept.
+func (q *query) Close() error {
+	q.closed.Store(true)
+	return q.engine.closeStep()
+}
+
+// run is one attempt at a batch.
+type run struct {
+	q       *query
+	a       *processor.Attempt
+	in      processor.Input
+	out     processor.Output
+	columns []*pb.Column
+	request *format.Request // how the text was read; nil for other input
+	places  placeQueue      // of the records that the query Table has not yet written
+}
+
+// batch runs the query in the way that suits the input's format.
+func (r *run) batch(ctx context.Context) error {
+	switch {
+	case len(r.in.Parts) == 0:
+		return r.empty(ctx)
+	case r.in.Format == pb.Format_FORMAT_PARQUET:
+		return r.parquet(ctx)
+	case r.in.Format == pb.Format_FORMAT_ARROW:
+		return r.records(ctx)
+	}
+	return r.text(ctx)
+}
+
+// empty runs the query over no records, since an aggregate has an answer even then. If the columns
+// are unknown, a query over a micro-batch has no answer. One over the whole input, which has
+// statements that run before it, gets a placeholder column. So does one that reads only other tables.
+func (r *run) empty(ctx context.Context) error {
+	definition := cmp.Or(duckdb.ColumnList(r.columns), "json JSON")
+	onlyTables := len(r.q.step.GetTables()) > 0 && !strings.Contains(strings.ToLower(r.q.sql), "batch")
+	if len(r.columns) == 0 && len(r.q.step.GetBefore()) == 0 && !onlyTables {
+		return nil
+	}
+	err := r.with(ctx, kind{}, func(i *instance) error { return r.overTable(ctx, i, "("+definition+")") })
+	if err != nil && len(r.columns) == 0 && !onlyTables {
+		return processor.Fatal("the previous stage wrote no records, so its columns are unknown: declare them (columns: id BIGINT, name VARCHAR). %s", strings.TrimSpace(err.Error()))
+	}
+	return err
+}
+
+// overTable stores the table `batch`, runs the query, and frees the table's memory.
+func (r *run) overTable(ctx context.Context, i *instance, definition string) error {
+	if err := i.create(ctx, "TABLE", definition); err != nil {
+		return err
+	}
+	if err := r.query(ctx, i); err != nil {
+		return err
+	}
+	i.batchIs = ""
+	return i.db.Exec(ctx, "DROP TABLE batch")
+}
+
+// with calls use with an instance of a kind that has the query's tables.
+func (r *run) with(ctx context.Context, k kind, use func(i *instance) error) error {
+	k.files = changeTimes{}
+	k.files.add(r.in)
+	tables, err := r.openTables(ctx)
+	for _, t := range tables {
+		if t.in.Format == pb.Format_FORMAT_PARQUET {
+			k.folders = append(k.folders, r.q.engine.folders(t.in.Folder)...)
+			k.files.add(t.in)
+		}
+	}
+	if err == nil {
+		err = r.q.engine.use(ctx, k, r.a, func(i *instance) error { return r.withTables(ctx, i, tables, use) })
+	}
+	for _, t := range tables {
+		changed := t.check()
+		if failed := t.close(); err != nil && ctx.Err() == nil { // the query's error only repeats the stream's
+			err = cmp.Or(t.failure(failed), err)
+		}
+		err = cmp.Or(changed, err)
+	}
+	return err
+}
+
+// query runs the query and writes its answer. An empty batch goes first, for the columns.
+func (r *run) query(ctx context.Context, i *instance) error {
+	i.dirty = i.dirty || len(r.q.step.GetBefore()) > 0 || strings.Contains(strings.ToLower(r.q.sql), "setseed")
+	for _, statement := range r.q.step.GetBefore() {
+		if err := i.db.Exec(ctx, statement); err != nil {
+			return err
+		}
+	}
+	result, err := i.db.Again(ctx, r.q.sql)
+	if err != nil {
+		return err
+	}
+	defer result.Close()
+	none := processor.None(result.Schema())
+	defer none.Release()
+	if err := r.write(none); err != nil {
+		return err
+	}
+	for batch, err := range result.Records() {
+		if err == nil {
+			err = r.write(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (r *run) write(batch arrow.RecordBatch) error {
+	if r.q.sql == Table { // which keeps the order of the records
+		batch = placedBatch{batch, r.places.take(batch.NumRows())}
+	}
+	if err := r.out.WriteRecords(batch); err != nil {
+		return writeError{err}
+	}
+	return nil
+}
+
+// writeError is an error of the output, and not of DuckDB.
+type writeError struct{ error }
+
+func (e writeError) Unwrap() error { return e.error }

@@ -1,0 +1,283 @@
+package sql
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/uploads"
+)
+
+// tableHeadBytes is how much of a stream's CSV table is searched for its header.
+const tableHeadBytes = 1 << 20
+
+// loadedParquetBytes limits the Parquet tables that are loaded. A larger one is faster as a view, from which
+// DuckDB reads only the columns and rows that it needs.
+const loadedParquetBytes = 4 << 20
+
+// table is one of a query's tables during one batch. It is either loaded into the instance and kept for the
+// next batches, or a view that reads its records at each scan.
+type table struct {
+	*pb.Table
+	in      processor.Input
+	version string // identifies the records; empty if each batch has different ones
+	loads   bool
+	missing error // why a stream's table can't be opened now
+
+	uploaded *uploads.Files
+	streams  *duckdb.Table // nil unless its records are attached
+}
+
+// openTables finds the records of the query's tables. The caller closes them, also after an error.
+func (r *run) openTables(ctx context.Context) (tables []*table, err error) {
+	for _, planned := range r.q.step.GetTables() {
+		t := &table{Table: source.Upgrade(planned)}
+		if tables = append(tables, t); t.GetOfStages() {
+			err = r.openOutputs(t)
+		} else {
+			err = r.openFiles(ctx, t)
+		}
+		if err != nil {
+			return tables, err
+		}
+		most := r.a.MemoryBytes / 2
+		if t.in.Format == pb.Format_FORMAT_PARQUET {
+			most = loadedParquetBytes
+		}
+		reused := !r.a.OnlyBatch && expandedBytes(t.in) <= most
+		t.loads = t.GetReloads() || t.version != "" && reused || r.q.recursive() && t.in.Format != pb.Format_FORMAT_PARQUET
+	}
+	return tables, nil
+}
+
+func (r *run) openOutputs(t *table) error {
+	at := slices.IndexFunc(r.a.Reads, func(read processor.Read) bool { return read.Table == t.GetName() })
+	if at < 0 {
+		return processor.Fatal("the plan is invalid: the stage doesn't read the table %s", t.GetName())
+	}
+	read := r.a.Reads[at]
+	if slices.ContainsFunc(read.Parts, func(p processor.Part) bool { return p.Records == nil }) {
+		return processor.Fatal("the table %s is text, and not records: declare the columns of the stage that writes it", t.GetName())
+	}
+	t.in, t.version = processor.Input{Format: pb.Format_FORMAT_ARROW, Parts: read.Parts}, read.Broadcast
+	return nil
+}
+
+func (r *run) openFiles(ctx context.Context, t *table) (err error) {
+	if r.q.uploads != nil {
+		t.uploaded = r.q.uploads(ctx).Table(t.Table)
+	}
+	t.in, t.version, err = source.OpenTable(ctx, t.Table, source.Options{Roots: r.q.engine.opts.Roots, Uploads: t.uploaded})
+	if t.GetReloads() {
+		t.version = cmp.Or(t.version, "missing") // a table without a version would be dropped
+		t.missing, err = err, nil
+	}
+	return err
+}
+
+// close stops a table's streams, and returns the error that has ended one of them.
+func (t *table) close() error {
+	defer t.uploaded.Close()
+	return t.detach()
+}
+
+func (t *table) detach() (err error) {
+	if t.streams != nil {
+		err, t.streams = t.streams.Close(), nil
+	}
+	return err
+}
+
+// check fails if the Parquet files of a view have changed.
+func (t *table) check() error {
+	if t.loads || t.in.Format != pb.Format_FORMAT_PARQUET {
+		return nil
+	}
+	for _, part := range t.in.Parts {
+		if err := part.Check(); err != nil {
+			return t.failure(err)
+		}
+	}
+	return nil
+}
+
+// failure blames an error on a table's files. Errors in outputs stay as they are, since a retry may help.
+func (t *table) failure(err error) error {
+	if err == nil || t.GetOfStages() {
+		return err
+	}
+	if !errors.As(err, new(*processor.Failure)) {
+		err = processor.Fatal("%v", err)
+	}
+	return source.TableFailure(t.Table, err)
+}
+
+// withTables calls use while the instance has the tables. Afterwards only the loaded ones remain.
+func (r *run) withTables(ctx context.Context, i *instance, tables []*table, use func(*instance) error) error {
+	var drops []string
+	for _, t := range tables {
+		provide := r.load
+		if !t.loads {
+			provide, drops = r.defineView, append(drops, "DROP VIEW "+duckdb.QuoteName(t.GetName()))
+		} else if t.version == "" {
+			drops = append(drops, "DROP TABLE "+duckdb.QuoteName(t.GetName()))
+		}
+		if err := provide(ctx, i, t); err != nil {
+			return err
+		}
+	}
+	if err := use(i); err != nil || len(drops) == 0 {
+		return err
+	}
+	i.db.Forget()
+	return i.db.Exec(ctx, strings.Join(drops, "; "))
+}
+
+// defineView makes a table a view of its files or outputs.
+func (r *run) defineView(ctx context.Context, i *instance, t *table) error {
+	if err := i.unload(ctx, reader.Lower(t.GetName())); err != nil {
+		return err
+	}
+	i.db.Forget()
+	return t.failure(r.create(ctx, i, t, "VIEW"))
+}
+
+// load reads a table that the instance lacks, or that has changed. If a stream's changed table can't be read,
+// the instance keeps the old one.
+func (r *run) load(ctx context.Context, i *instance, t *table) error {
+	name, now := reader.Lower(t.GetName()), loadedTable{t.version, duckdb.ColumnList(t.GetColumns()), r.q}
+	before, loaded := i.tables[name]
+	keep := loaded && t.GetReloads()
+	switch {
+	case t.missing != nil && !keep:
+		return t.missing
+	case t.missing != nil:
+		return nil
+	case loaded && now.version == before.version && now.columns == before.columns:
+		i.tables[name] = now
+		return nil
+	}
+	err := r.create(ctx, i, t, "TABLE")
+	switch err = cmp.Or(t.detach(), err); {
+	case err == nil:
+	case ctx.Err() != nil:
+		return context.Cause(ctx)
+	case !keep:
+		return t.failure(err)
+	case r.a.Log != nil:
+		r.a.Log(fmt.Appendf(nil, "the table %s keeps its old rows, because it can't be read now: %v\n", t.GetName(), err))
+	}
+	if delete(i.tables, name); t.version != "" {
+		i.tables[name] = now
+	}
+	i.db.Forget() // a larger table may need another join order
+	return nil
+}
+
+// create makes a TABLE or a VIEW of a table's records.
+func (r *run) create(ctx context.Context, i *instance, t *table, object string) error {
+	query, err := r.selectTable(ctx, i, t)
+	if err != nil {
+		return err
+	}
+	return i.db.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP %s %s AS %s", object, duckdb.QuoteName(t.GetName()), query))
+}
+
+// selectTable returns a query for a table's records. It attaches them, unless DuckDB reads them by path.
+func (r *run) selectTable(ctx context.Context, i *instance, t *table) (string, error) {
+	columns := t.GetColumns()
+	if t.in.Format == pb.Format_FORMAT_PARQUET && len(t.in.Parts) > 0 {
+		return parquetQuery(t.in, columns, 0)
+	}
+	open, err := r.tableStreams(ctx, t)
+	if err != nil {
+		return "", err
+	}
+	first, err := open()
+	switch {
+	case err != nil:
+		return "", err
+	case first.Schema() == nil && len(columns) == 0:
+		return "", processor.Fatal("the table %s has no records, so its columns are unknown: declare the columns of the stage that writes it", t.GetName())
+	case first.Schema() == nil:
+		return duckdb.SelectNulls(columns) + " WHERE false", nil
+	case len(columns) == 0:
+		columns = columnsOf(first.Schema())
+	}
+	t.streams = duckdb.NewTable(estimatedRows(t.in), first, open)
+	return newView(columns, first.Schema()).selectFrom(duckdb.TableCall(t.GetName())), i.db.AttachTable(t.GetName(), t.streams)
+}
+
+// tableStreams returns a function that opens a stream of a table for one scan.
+func (r *run) tableStreams(ctx context.Context, t *table) (func() (*duckdb.Stream, error), error) {
+	if t.in.Format == pb.Format_FORMAT_ARROW || len(t.in.Parts) == 0 {
+		counts := t.version == "" // the batch's own records count as its input, once
+		return func() (*duckdb.Stream, error) {
+			a := *r.a
+			if !counts {
+				a.Read = func(int64, int64) {}
+			}
+			counts = false
+			return duckdb.NewStream(ctx, (&run{a: &a, in: t.in, columns: t.GetColumns()}).parts(ctx))
+		}, nil
+	}
+	request := format.Request{Columns: t.GetColumns(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Reuse: true, Skip: source.BadInTable(t.Table)}
+	if !t.GetReloads() { // like a stream's input, its tables may gain JSON fields
+		request.Members = append(format.NamesOf(t.GetColumns()), "")
+	}
+	for n := 0; n < len(t.in.Parts) && t.GetReloads(); n++ {
+		if err := readHeader(ctx, t.Table, t.in, &t.in.Parts[n]); err != nil {
+			return nil, err
+		}
+	}
+	decoder, err := request.Decoder(t.in)
+	return func() (*duckdb.Stream, error) {
+		return duckdb.NewProjectedStream(ctx, decoder.Schema(), func(ctx context.Context, columns []int) processor.Records {
+			projected := request
+			projected.Columns = pick(request.Columns, columns)
+			return format.Read(ctx, t.in, projected)
+		}), nil
+	}, err
+}
+
+// readHeader gives a file of a stream's CSV table the columns that its header has now.
+func readHeader(ctx context.Context, t *pb.Table, in processor.Input, file *processor.Part) error {
+	dialect, err := format.DialectOf(in)
+	if err != nil || !dialect.Header {
+		return err
+	}
+	text, err := file.All(ctx)
+	if err != nil {
+		return err
+	}
+	defer text.Close()
+	start, err := io.ReadAll(io.LimitReader(text, tableHeadBytes))
+	file.Fields, _ = (&reader.Table{Dialect: *dialect}).Names(reader.Sample{Text: start, Whole: true})
+	for _, c := range t.GetColumns() {
+		same := func(name string) bool { return reader.Lower(name) == reader.Lower(c.GetName()) }
+		if err == nil && format.Find(in.Columns, c.GetName()) != nil && !t.GetSource().GetUnionByName() && !slices.ContainsFunc(file.Fields, same) {
+			err = fmt.Errorf("the header of %s no longer has the column %q", file.Name, c.GetName())
+		}
+	}
+	return err
+}
+
+// Know gives a planner a table's columns, without its rows.
+func (p *Planner) Know(ctx context.Context, t *pb.Table) error {
+	name := duckdb.QuoteName(t.GetName())
+	if err := p.Exec(ctx, fmt.Sprintf("CREATE OR REPLACE TEMP TABLE %s (%s)", name, duckdb.ColumnList(t.GetColumns()))); err != nil {
+		return processor.Fatal("%v", err)
+	}
+	p.drops = append(p.drops, "DROP TABLE "+name)
+	return nil
+}

@@ -1,0 +1,123 @@
+package sql
+
+import (
+	"context"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// text runs the query over CSV, JSON or lines. Only the columns that it reads are converted.
+func (r *run) text(ctx context.Context) error {
+	request := format.Request{
+		Columns: r.columns, Members: r.q.step.GetMembers(), TimeZone: r.a.TimeZone, Threads: r.a.Threads, Skip: r.a.Skip, Count: r.a.Read,
+	}
+	if selected := r.selected(); selected != nil {
+		request.Columns, request.Reuse = selected, true
+		return request.Copy(ctx, r.in, unplaced{r.out})
+	}
+	r.request = &request
+	decoder, err := request.Decoder(r.in)
+	if err != nil {
+		return err
+	}
+	// In the stream, columns have numbers for names, which can be found in a query's plan.
+	fields, v := decoder.Schema().Fields(), newView(r.columns, decoder.Schema())
+	for i := range fields {
+		fields[i].Name = "c" + strconv.Itoa(i)
+		v.names[i] = fields[i].Name
+	}
+	stream := duckdb.NewProjectedStream(ctx, arrow.NewSchema(fields, nil), func(ctx context.Context, columns []int) processor.Records {
+		request.Columns = pick(r.columns, columns)
+		if r.q.sql == Table {
+			return r.places.note(format.Read(ctx, r.in, request))
+		}
+		reusing := request
+		reusing.Reuse = true
+		return format.Read(ctx, r.in, reusing)
+	})
+	return r.overStream(ctx, stream, v)
+}
+
+// plainSelect matches a query, as DuckDB prints it, that has only a list of names or a star. Quoted names
+// have no quote or comma, so the list can be split at its commas. The word NULL matches too, but its type isn't
+// in sameInArrow.
+var plainSelect = regexp.MustCompile(`^SELECT (\*|(?:(?:[a-zA-Z_]\w*|"[^",]+"), )*(?:[a-zA-Z_]\w*|"[^",]+")) FROM batch AS "?input"?$`)
+
+// sameInArrow are types whose Arrow columns are the same from the text reader and from DuckDB.
+var sameInArrow = []string{"BIGINT", "DOUBLE", "VARCHAR", "BOOLEAN", "DATE", "TIMESTAMP"}
+
+// selected returns the columns of a query that only selects columns, and so needs no DuckDB; nil
+// for other queries.
+func (r *run) selected() (columns []*pb.Column) {
+	match, result := plainSelect.FindStringSubmatch(r.q.sql), r.q.step.GetResult()
+	if match == nil || len(r.q.step.GetBefore()) > 0 {
+		return nil
+	}
+	names := format.NamesOf(r.columns)
+	if match[1] != "*" {
+		names = strings.Split(strings.ReplaceAll(match[1], `"`, ""), ", ")
+	}
+	if len(names) != len(result) {
+		return nil
+	}
+	for i, name := range names {
+		c := format.Find(r.columns, name)
+		if c == nil || c.GetName() != result[i].GetName() || c.GetType() != result[i].GetType() || !slices.Contains(sameInArrow, c.GetType()) {
+			return nil
+		}
+		columns = append(columns, c)
+	}
+	return columns
+}
+
+// unplaced writes the text reader's batches without their places, which don't outlive a reused batch.
+type unplaced struct{ processor.Output }
+
+// WriteRecords writes a batch.
+func (u unplaced) WriteRecords(batch arrow.RecordBatch) error {
+	if placed, ok := batch.(*reader.Batch); ok {
+		batch = placed.RecordBatch
+	}
+	if err := u.Output.WriteRecords(batch); err != nil {
+		return writeError{err}
+	}
+	return nil
+}
+
+// pick returns the columns at some indexes.
+func pick(all []*pb.Column, indexes []int) []*pb.Column {
+	picked := make([]*pb.Column, len(indexes))
+	for i, at := range indexes {
+		picked[i] = all[at]
+	}
+	return picked
+}
+
+// narrow returns a view of text in which the columns that the query ignores are NULL. They then
+// take no time, and their values make no record bad.
+func (r *run) narrow(ctx context.Context, i *instance, v view) view {
+	if r.in.Parts[0].Open == nil || len(r.q.step.GetBefore()) > 0 {
+		return v
+	}
+	read, err := readBy(ctx, i.db, r.q.sql)
+	if err != nil {
+		return v // running the query reports the error
+	}
+	v.names = slices.Clone(v.names)
+	for k, name := range v.names {
+		if !slices.Contains(read, name) {
+			v.names[k] = ""
+		}
+	}
+	return v
+}

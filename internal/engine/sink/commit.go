@@ -1,0 +1,92 @@
+package sink
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// NewCommit makes the step for one phase of the commit of a job's files.
+func NewCommit(r *roots.Roots, job *pb.JobContext, step *pb.CommitStep) processor.StepFunc {
+	if step.GetPhase() == pb.CommitPhase_COMMIT_PHASE_PLACE {
+		return In(r, job).placeStep
+	}
+	return In(r, job).listStep
+}
+
+// placeStep carries out the commit list that is its input.
+func (f *Folder) placeStep(ctx context.Context, _ *processor.Attempt, in processor.Input, _ processor.Output) error {
+	list := &pb.CommitList{}
+	err := each(ctx, in.Parts, func(from io.Reader) error {
+		text, err := io.ReadAll(from)
+		return errors.Join(err, proto.Unmarshal(text, list))
+	})
+	if err != nil {
+		return fmt.Errorf("read the commit plan: %w", err)
+	}
+	return f.Place(ctx, list)
+}
+
+// listStep turns the winners' outputs into a commit list.
+func (f *Folder) listStep(ctx context.Context, _ *processor.Attempt, in processor.Input, out processor.Output) error {
+	var files []*pb.OutputFile
+	err := each(ctx, in.Parts, func(from io.Reader) (err error) {
+		files, err = decode(from, files)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("read the list of output files: %w", err)
+	}
+	list, err := f.List(ctx, files)
+	if err != nil {
+		return err
+	}
+	text, err := proto.Marshal(list)
+	if err == nil {
+		_, err = out.Write(text)
+	}
+	return err
+}
+
+// each reads parts one after the other.
+func each(ctx context.Context, parts []processor.Part, read func(io.Reader) error) error {
+	for _, part := range parts {
+		from, err := part.Open(ctx)
+		if err != nil {
+			return err
+		}
+		if err := errors.Join(read(from), from.Close()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// decode appends the files that outputs describe.
+func decode(from io.Reader, files []*pb.OutputFile) ([]*pb.OutputFile, error) {
+	for frames := output.NewReader(from); ; {
+		frame, err := frames.Next(nil)
+		if errors.Is(err, io.EOF) {
+			return files, nil
+		}
+		if err != nil {
+			return nil, err
+		}
+		if frame == nil { // the end of an output
+			continue
+		}
+		file := &pb.OutputFile{}
+		if err := proto.Unmarshal(frame, file); err != nil {
+			return nil, err
+		}
+		files = append(files, file)
+	}
+}

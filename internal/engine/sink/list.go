@@ -1,0 +1,134 @@
+package sink
+
+import (
+	"context"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"strconv"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// List plans the commit of the winners' files, which are in source order. This worker must see each file
+// as it was written.
+func (f *Folder) List(ctx context.Context, files []*pb.OutputFile) (*pb.CommitList, error) {
+	staging, err := f.find()
+	if err != nil {
+		return nil, err
+	}
+	if err := f.checkFiles(ctx, staging, files); err != nil {
+		return nil, err
+	}
+	if err := f.checkPartitions(staging, files); err != nil {
+		return nil, err
+	}
+	names, err := f.names(files)
+	if err != nil {
+		return nil, err
+	}
+	list := &pb.CommitList{Files: files}
+	if f.appears(staging) {
+		return list, f.checkAbsent()
+	}
+	if err := f.Check(); err != nil {
+		return nil, err // another job has written there since this one was planned
+	}
+	others, err := f.others(names, "")
+	if err != nil {
+		return nil, fmt.Errorf("list the output folder: %w", err)
+	}
+	for _, name := range append([]string{SuccessMark}, others...) { // the old success mark goes first
+		list.Remove = append(list.Remove, []byte(name))
+	}
+	return list, nil
+}
+
+// checkFiles checks that every file is staged and has its size.
+func (f *Folder) checkFiles(ctx context.Context, staging string, files []*pb.OutputFile) error {
+	entries, err := f.roots.ReadDir(staging)
+	if err != nil {
+		return fmt.Errorf("list the output folder: %w", err)
+	}
+	there := make(map[string]fs.DirEntry, len(entries))
+	for _, entry := range entries {
+		there[entry.Name()] = entry
+	}
+	for _, file := range files {
+		entry := there[file.GetAside()]
+		if entry == nil {
+			return processor.InputGone("the output file %s that worker %s wrote is not in %s: "+
+				"that worker, or this one, may have lost the share that the folder is on", file.GetAside(), file.GetWorker(), f.path)
+		}
+		info, err := entry.Info()
+		if err != nil {
+			return fmt.Errorf("the output file %s: %w", file.GetAside(), err)
+		}
+		if info.Size() != file.GetBytes() {
+			return processor.InputGone("the output file %s in %s has %d bytes, and worker %s wrote %d",
+				file.GetAside(), f.path, info.Size(), file.GetWorker(), file.GetBytes())
+		}
+		if ctx.Err() != nil {
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
+// checkAbsent fails if another process has created the folder that the commit wants to create.
+func (f *Folder) checkAbsent() error {
+	if _, err := f.roots.Lstat(f.path); err != nil {
+		return nil // other errors show when the folder is created
+	}
+	return processor.Fatal("the output folder %s was created by another process while the job ran: choose another folder", f.path)
+}
+
+// names numbers the files, unless they are named after their inputs. It returns a map with true for each
+// file, and false for each parent folder.
+func (f *Folder) names(files []*pb.OutputFile) (map[string]bool, error) {
+	names := make(map[string]bool, len(files))
+	for i, file := range files {
+		if f.pattern == "" {
+			file.Name = filepath.Join(file.GetName(), f.partName(i, len(files)))
+		}
+		if _, taken := names[file.GetName()]; taken || !filepath.IsLocal(file.GetName()) {
+			return nil, processor.Fatal("the output file %q of worker %s can't have that name", file.GetName(), file.GetWorker())
+		}
+		names[file.GetName()] = true
+		for folder := filepath.Dir(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+			names[folder] = false
+		}
+	}
+	return names, nil
+}
+
+// partName returns the name of file i of n. The names sort in order.
+func (f *Folder) partName(i, n int) string {
+	return fmt.Sprintf("part-%s-%0*d%s", f.job, max(5, len(strconv.Itoa(n-1))), i, f.extension)
+}
+
+// others lists the entries below a subfolder that are neither result files nor their parents.
+func (f *Folder) others(names map[string]bool, below string) ([]string, error) {
+	entries, err := f.roots.ReadDir(filepath.Join(f.path, below))
+	if err != nil {
+		return nil, err
+	}
+	var others []string
+	for _, entry := range entries {
+		name := filepath.Join(below, entry.Name())
+		file, ours := names[name]
+		switch {
+		case name == f.hidden():
+		case !ours, file == entry.IsDir():
+			others = append(others, name)
+		case !file:
+			inside, err := f.others(names, name)
+			if err != nil {
+				return nil, err
+			}
+			others = append(others, inside...)
+		}
+	}
+	return others, nil
+}

@@ -1,0 +1,215 @@
+package sink
+
+import (
+	"bytes"
+	"context"
+	"net/url"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// maxPartitions is the most files that partitioned output may have.
+const maxPartitions = 100_000
+
+// PartitionColumns returns the index of each partition column among a result's columns. At least one
+// column must remain for the files.
+func PartitionColumns(columns, partitionBy []string) (indexes []int, err error) {
+	for _, name := range partitionBy {
+		at := slices.IndexFunc(columns, func(column string) bool { return strings.EqualFold(column, name) })
+		if at < 0 {
+			return nil, processor.Fatal("the result has no column %q for the job's sink.files.partition_by; its columns are %.500s", name, strings.Join(columns, ", "))
+		}
+		indexes = append(indexes, at)
+	}
+	if len(indexes) >= len(columns) {
+		return nil, processor.Fatal("the job's sink.files.partition_by names all columns of the result, so the files would have none: select another column")
+	}
+	return indexes, nil
+}
+
+// NewPartitionStep makes the step that writes one file for each value of the partition columns.
+func NewPartitionStep(step *pb.EncodeStep) processor.Step {
+	return processor.StepFunc(func(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) error {
+		p := &partitioner{step: step, out: out}
+		for batch, err := range format.InputRecords(ctx, a, in) {
+			if err == nil && batch.NumRows() > 0 {
+				err = p.write(ctx, batch)
+			}
+			if err != nil {
+				return err
+			}
+		}
+		return p.endFile()
+	})
+}
+
+// partitioner is the state of one attempt of a partition step.
+type partitioner struct {
+	step    *pb.EncodeStep
+	out     processor.Output
+	folder  []byte         // of the current file
+	encoder format.Encoder // nil before the first file
+}
+
+// write divides a record batch among files.
+func (p *partitioner) write(ctx context.Context, batch arrow.RecordBatch) error {
+	names := format.Distinct(batch.Schema())
+	keys, err := PartitionColumns(names, p.step.GetPartitionBy())
+	if err != nil {
+		return err
+	}
+	stored, texts := without(batch, keys), format.ValueTexts(batch)
+	defer stored.Release()
+	var folder, value []byte
+	from := 0
+	for row := range int(batch.NumRows()) {
+		folder = folder[:0]
+		for _, k := range keys {
+			var null bool
+			value, null = texts(value[:0], row, k)
+			folder = append(appendFolder(folder, names[k], value, null), '/')
+		}
+		if bytes.Equal(folder, p.folder) {
+			continue
+		}
+		if err := p.writeRows(stored, from, row); err != nil {
+			return err
+		}
+		if err := p.beginFile(ctx, folder, stored.Schema()); err != nil {
+			return err
+		}
+		from = row
+	}
+	return p.writeRows(stored, from, int(batch.NumRows()))
+}
+
+// without returns a batch without some of its columns. The caller releases it.
+func without(batch arrow.RecordBatch, dropped []int) arrow.RecordBatch {
+	var fields []arrow.Field
+	var columns []arrow.Array
+	for i, column := range batch.Columns() {
+		if !slices.Contains(dropped, i) {
+			fields, columns = append(fields, batch.Schema().Field(i)), append(columns, column)
+		}
+	}
+	return array.NewRecordBatch(arrow.NewSchema(fields, nil), columns, batch.NumRows())
+}
+
+// writeRows adds the rows [from, to) to the current file.
+func (p *partitioner) writeRows(batch arrow.RecordBatch, from, to int) error {
+	if from == to {
+		return nil
+	}
+	rows := batch.NewSlice(int64(from), int64(to))
+	defer rows.Release()
+	return p.encoder.Write(rows)
+}
+
+// beginFile ends the current file, and begins the file of another folder.
+func (p *partitioner) beginFile(ctx context.Context, folder []byte, schema *arrow.Schema) (err error) {
+	for name := range bytes.SplitSeq(folder, []byte("/")) {
+		if len(name) > maxNameBytes {
+			return processor.Fatal("the folder %.60s… would have a name of %d bytes, and at most %d are possible: shorten the values of "+
+				"the job's sink.files.partition_by, for example with left() or md5()", name, len(name), maxNameBytes)
+		}
+	}
+	if err := p.endFile(); err != nil {
+		return err
+	}
+	if ctx.Err() != nil {
+		return context.Cause(ctx)
+	}
+	if files, ok := p.out.(*Writer); ok { // a replay gets the content of all files as one output
+		if err := files.beginPartition(filepath.Clean(string(folder))); err != nil {
+			return err
+		}
+	}
+	p.folder = append(p.folder[:0], folder...)
+	p.encoder, err = format.NewEncoder(p.step.GetFormat(), p.out, schema, format.EncoderOptions{Header: p.step.GetHeader()})
+	return err
+}
+
+func (p *partitioner) endFile() error {
+	if p.encoder == nil {
+		return nil
+	}
+	return p.encoder.Close()
+}
+
+// appendFolder appends the name of a value's folder. It escapes the value as in a URL, like DuckDB. Of a text
+// that readers would take for NULL, it also escapes the first byte.
+func appendFolder(to []byte, column string, value []byte, null bool) []byte {
+	to = append(append(to, column...), '=')
+	if null {
+		return append(to, format.NullFolder...)
+	}
+	spellsNull := format.IsNullFolder(string(value))
+	for i, c := range value {
+		if isUnreserved(c) && (i > 0 || !spellsNull) {
+			to = append(to, c)
+		} else {
+			const hex = "0123456789ABCDEF"
+			to = append(to, '%', hex[c>>4], hex[c&15])
+		}
+	}
+	return to
+}
+
+func isUnreserved(c byte) bool {
+	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || c == '-' || c == '_' || c == '.' || c == '~'
+}
+
+// isPartition reports whether a partition step of this job could have named a folder. A job without partition
+// columns has only the folder ".".
+func (f *Folder) isPartition(folder string) bool {
+	if len(f.partitionBy) == 0 {
+		return folder == "."
+	}
+	return slices.EqualFunc(strings.Split(folder, "/"), f.partitionBy, func(name, wanted string) bool {
+		column, escaped, _ := strings.Cut(name, "=")
+		value, err := url.PathUnescape(escaped)
+		return err == nil && strings.EqualFold(column, wanted) && name == string(appendFolder(nil, column, []byte(value), escaped == format.NullFolder))
+	})
+}
+
+// checkPartitions checks that each numbered file is in a valid folder, and that each partition has a folder of
+// its own on this file system.
+func (f *Folder) checkPartitions(staging string, files []*pb.OutputFile) error {
+	for _, file := range files {
+		if f.pattern == "" && !f.isPartition(filepath.Clean(file.GetName())) {
+			return f.forged(file.GetName())
+		}
+	}
+	if len(f.partitionBy) == 0 {
+		return nil
+	}
+	if len(files) > maxPartitions {
+		return f.tooManyPartitions()
+	}
+	if _, err := f.roots.Lstat(filepath.Join(staging, strings.ToUpper(markerName))); err != nil {
+		return nil // the file system distinguishes upper and lower case
+	}
+	spellings := map[string]string{}
+	for _, file := range files {
+		for folder := filepath.Clean(file.GetName()); folder != "."; folder = filepath.Dir(folder) {
+			if other, seen := spellings[strings.ToLower(folder)]; seen && other != folder {
+				return processor.Fatal("the file system of %s ignores case, so %s and %s would be one folder: apply lower() to the values of "+
+					"the job's sink.files.partition_by", f.path, other, folder)
+			}
+			spellings[strings.ToLower(folder)] = folder
+		}
+	}
+	return nil
+}
+
+func (f *Folder) tooManyPartitions() error {
+	return processor.Fatal("the job's sink.files.partition_by would make more than %d files in %s: use columns with fewer values", maxPartitions, f.path)
+}

@@ -1,0 +1,214 @@
+package sink
+
+import (
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"log/slog"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Place carries out a commit list: it moves the files into place, marks success, and removes the staging
+// folder. It may be repeated after a stop at any point, and may run on several workers at once.
+func (f *Folder) Place(ctx context.Context, list *pb.CommitList) error {
+	if err := f.verify(list); err != nil {
+		return err
+	}
+	staging, err := f.find()
+	if err == nil {
+		err = f.apply(ctx, staging, list)
+	}
+	if err != nil && !f.succeeded(f.path, list) { // otherwise another worker has finished the commit
+		if len(list.GetRemove()) > 0 {
+			err = fmt.Errorf("%w; the folder's previous files are still in it, or in %s once the job has ended", err, f.hidden()+beforeSuffix)
+		}
+		return err
+	}
+	if err := errors.Join(f.close(), f.Discard()); err != nil { // the job's end removes the rest
+		slog.Warn("temporary files of a finished job remain in its output folder", "job", f.job, "error", err)
+	}
+	return nil
+}
+
+// apply does everything but the cleanup. A missing file counts as moved by an earlier or concurrent try.
+func (f *Folder) apply(ctx context.Context, staging string, list *pb.CommitList) error {
+	if err := f.clear(ctx, staging, list); err != nil {
+		return fmt.Errorf("clear the output folder: %w", err)
+	}
+	fresh := filepath.Join(staging, freshName)
+	to := f.path
+	if _, err := f.roots.Lstat(fresh); err == nil && f.appears(staging) {
+		to = fresh
+	}
+	if err := f.arrange(ctx, staging, to, list); err != nil {
+		return fmt.Errorf("put the output files in place: %w", err)
+	}
+	if err := f.mark(ctx, staging, to, list); err != nil {
+		return err
+	}
+	if to == fresh {
+		if err := f.checkAbsent(); err != nil {
+			return err
+		}
+		if err := errors.Join(f.roots.Rename(fresh, f.path), f.sync(filepath.Dir(staging))); err != nil {
+			return fmt.Errorf("move the output folder into place: %w", err)
+		}
+	}
+	return nil
+}
+
+// close ends the commit once all files are in place.
+func (f *Folder) close() error {
+	inside, beside := f.stagingPaths()
+	return errors.Join(missingIsNil(f.roots.Rename(inside, inside+closedSuffix)), missingIsNil(f.roots.Rename(beside, beside+closedSuffix)))
+}
+
+// clear moves the previous output away. Then it renames the destination, so that a late worker can't move
+// new files there.
+func (f *Folder) clear(ctx context.Context, staging string, list *pb.CommitList) error {
+	removed := filepath.Join(staging, removedName)
+	for i, name := range list.GetRemove() {
+		err := f.roots.Rename(filepath.Join(f.path, string(name)), filepath.Join(removed, removedAs(i, string(name))))
+		if err = errors.Join(missingIsNil(err), ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return missingIsNil(f.roots.Rename(removed, removed+closedSuffix))
+}
+
+// removedAs returns a flat name for a previous file, because a commit may not create folders there.
+func removedAs(i int, name string) string {
+	flat := strings.ReplaceAll(name, "/", "-")
+	const fits = 200 // bytes, of the 255 that a name may have
+	return strconv.Itoa(i) + "-" + flat[max(len(flat)-fits, 0):]
+}
+
+func missingIsNil(err error) error {
+	if errors.Is(err, fs.ErrNotExist) {
+		return nil
+	}
+	return err
+}
+
+// arrange moves the files into place.
+func (f *Folder) arrange(ctx context.Context, staging, to string, list *pb.CommitList) error {
+	made := map[string]bool{".": true}
+	for _, file := range list.GetFiles() {
+		if !made[filepath.Dir(file.GetName())] && f.crossesLink(file.GetName()) { // an honest list has removed the link
+			return f.forged(file.GetName())
+		}
+		if err := f.makeParents(file.GetName(), staging, to, made); err != nil {
+			return err
+		}
+		err := f.roots.Rename(filepath.Join(staging, file.GetAside()), filepath.Join(to, file.GetName()))
+		if err = errors.Join(missingIsNil(err), ctx.Err()); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// makeParents creates a file's parent folders. Each is made in the staging folder and then moved, so that
+// a late worker creates none.
+func (f *Folder) makeParents(name, staging, to string, made map[string]bool) error {
+	folder := filepath.Dir(name)
+	if made[folder] {
+		return nil
+	}
+	made[folder] = true
+	if err := f.makeParents(folder, staging, to, made); err != nil {
+		return err
+	}
+	empty := filepath.Join(staging, "folder-"+strconv.Itoa(len(made)))
+	err := f.roots.Mkdir(empty)
+	if err == nil || errors.Is(err, fs.ErrExist) {
+		err = f.roots.Rename(empty, filepath.Join(to, folder))
+	}
+	if errors.Is(err, fs.ErrExist) {
+		return nil
+	}
+	return missingIsNil(err)
+}
+
+// mark writes the success mark, once every file is in place.
+func (f *Folder) mark(ctx context.Context, staging, to string, list *pb.CommitList) error {
+	if f.succeeded(to, list) {
+		return nil
+	}
+	if err := f.checkPlaced(ctx, to, list); err != nil {
+		return err
+	}
+	path := filepath.Join(staging, SuccessMark+rand.Text())
+	file, err := f.roots.Create(path)
+	if err == nil {
+		_, err = file.Write(f.success(list))
+		err = errors.Join(err, file.Sync(), file.Close())
+	}
+	if err == nil {
+		err = f.roots.Rename(path, filepath.Join(to, SuccessMark))
+	}
+	if err = errors.Join(err, f.sync(to)); err != nil {
+		return fmt.Errorf("mark the output as complete: %w", err)
+	}
+	return nil
+}
+
+// checkPlaced checks that every file is in place, and syncs its folder.
+func (f *Folder) checkPlaced(ctx context.Context, to string, list *pb.CommitList) error {
+	folders := map[string]bool{}
+	for _, file := range list.GetFiles() {
+		path := filepath.Join(to, file.GetName())
+		if info, err := f.roots.Stat(path); err != nil || info.Size() != file.GetBytes() {
+			return processor.InputGone("the output file %s that worker %s wrote is gone from %s", file.GetName(), file.GetWorker(), f.path)
+		}
+		if err := ctx.Err(); err != nil {
+			return err
+		}
+		folders[filepath.Dir(path)] = true
+	}
+	for folder := range folders {
+		if err := f.sync(folder); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// sync makes a folder's entries durable.
+func (f *Folder) sync(folder string) error {
+	dir, err := f.roots.Open(folder)
+	if err != nil {
+		return err
+	}
+	return errors.Join(dir.Sync(), dir.Close())
+}
+
+// success returns the content of the success mark, which is unique to the job.
+func (f *Folder) success(list *pb.CommitList) []byte {
+	content := struct {
+		Job   string   `json:"job"`
+		Files []string `json:"files"`
+	}{f.job, make([]string, len(list.GetFiles()))}
+	for i, file := range list.GetFiles() {
+		content.Files[i] = file.GetName()
+	}
+	text, err := json.MarshalIndent(content, "", " ")
+	if err != nil {
+		panic(err) // strings always encode
+	}
+	return append(text, '\n')
+}
+
+// succeeded reports whether a folder has this job's success mark.
+func (f *Folder) succeeded(folder string, list *pb.CommitList) bool {
+	text, err := f.roots.ReadFile(filepath.Join(folder, SuccessMark))
+	return err == nil && string(text) == string(f.success(list))
+}

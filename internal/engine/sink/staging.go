@@ -1,0 +1,142 @@
+package sink
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// The staging folder's entries, beside the attempts' files. Only the planner creates them: a late
+// commit could otherwise bring back a folder that another commit has removed.
+const (
+	markerName  = "marker"  // a folder whose only entry is named after the marker
+	freshName   = "fresh"   // becomes the output folder
+	removedName = "removed" // holds the previous output
+)
+
+// closedSuffix is added to the staging folder's name once all files are in place. A late worker then finds
+// the folder gone.
+const closedSuffix = ".closed"
+
+// beforeSuffix names the folder that keeps the previous output if a commit stops halfway.
+const beforeSuffix = "-before"
+
+// stagingPaths returns the two places where the staging folder can be.
+func (f *Folder) stagingPaths() (inside, beside string) {
+	around := filepath.Dir(strings.TrimRight(f.path, "/"))
+	return filepath.Join(f.path, f.hidden()), filepath.Join(around, f.hidden())
+}
+
+func (f *Folder) hidden() string { return stagingPrefix + f.job }
+
+// appears reports whether the staging folder is beside an output folder that the commit creates.
+func (f *Folder) appears(staging string) bool {
+	inside, _ := f.stagingPaths()
+	return staging != inside
+}
+
+// Mark creates the staging folder and returns its marker. If a job is planned several times, all get the
+// first marker.
+func (f *Folder) Mark() (string, error) {
+	if err := f.roots.CheckWritable(f.path); err != nil {
+		return "", f.unusable("can't be used", err)
+	}
+	staging, beside := f.stagingPaths()
+	if _, err := f.roots.Stat(f.path); errors.Is(err, fs.ErrNotExist) {
+		staging = beside
+	}
+	if marker, err := f.readMarker(staging); err == nil {
+		return marker, nil
+	}
+	own := strings.ToLower(rand.Text())
+	for _, name := range []string{freshName, removedName, filepath.Join(own, own)} {
+		if err := f.roots.MkdirAll(filepath.Join(staging, name)); err != nil {
+			return "", f.unusable("can't be made", err)
+		}
+	}
+	err := f.roots.Rename(filepath.Join(staging, own), filepath.Join(staging, markerName)) // fails if another planner was first
+	marker, unmarked := f.readMarker(staging)
+	if unmarked != nil {
+		return "", f.unusable("can't be made", errors.Join(err, unmarked))
+	}
+	return marker, nil
+}
+
+// readMarker returns a staging folder's marker.
+func (f *Folder) readMarker(staging string) (string, error) {
+	entries, err := f.roots.ReadDir(filepath.Join(staging, markerName))
+	if err != nil || len(entries) != 1 {
+		return "", errors.Join(err, fs.ErrNotExist)
+	}
+	return entries[0].Name(), nil
+}
+
+// find returns the staging folder that has the job's marker. A worker sees it only if it shares the file
+// system with the planner.
+func (f *Folder) find() (string, error) {
+	if err := f.roots.CheckWritable(f.path); errors.As(err, new(*roots.Outside)) {
+		return "", processor.Unable("the output folder: %v", err)
+	}
+	inside, beside := f.stagingPaths()
+	marker, err := f.readMarker(inside)
+	if err == nil && marker == f.marker {
+		return inside, nil
+	}
+	if marker, err := f.readMarker(beside); err == nil && marker == f.marker {
+		return beside, nil
+	}
+	var outside *roots.Outside
+	switch {
+	case errors.As(err, &outside):
+		outside.Path = f.path
+		return "", processor.Unable("the output folder: %v", outside)
+	case errors.Is(err, fs.ErrPermission):
+		return "", processor.Unable("this worker may not use the output folder: %v", err)
+	case err != nil && !errors.Is(err, fs.ErrNotExist):
+		return "", fmt.Errorf("the output folder: %w", err)
+	}
+	return "", processor.Unable("this worker does not see the marker of the job in the output folder %s: "+
+		"the folder must be on a file system that all workers share", f.path)
+}
+
+// Discard removes an ended job's staging folder, but keeps previous output that was not replaced. It
+// touches nothing else, because the path may name a file of the user's.
+func (f *Folder) Discard() error {
+	inside, beside := f.stagingPaths()
+	for _, staging := range []string{inside, beside, inside + closedSuffix, beside + closedSuffix} {
+		if _, err := f.roots.Lstat(staging); err != nil {
+			continue
+		}
+		err := f.save(staging)
+		if err == nil {
+			err = f.roots.RemoveAll(staging)
+		}
+		if err != nil {
+			return fmt.Errorf("remove the files of attempts: %w", err)
+		}
+	}
+	return nil
+}
+
+// save keeps the previous output, unless the commit was closed.
+func (f *Folder) save(staging string) error {
+	if strings.HasSuffix(staging, closedSuffix) {
+		return nil
+	}
+	kept := staging + beforeSuffix
+	for _, name := range []string{removedName, removedName + closedSuffix} {
+		if err := missingIsNil(f.roots.Rename(filepath.Join(staging, name), kept)); err != nil {
+			return err
+		}
+	}
+	if entries, err := f.roots.ReadDir(kept); err != nil || len(entries) > 0 {
+		return missingIsNil(err)
+	}
+	return f.roots.RemoveAll(kept)
+}

@@ -1,0 +1,158 @@
+package source
+
+import (
+	"bytes"
+	"context"
+	"io"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Record is a record of a source, as its file has it. A row of Parquet or Arrow is JSON.
+type Record struct {
+	// File is the path of the record's file; empty for the job's own records.
+	File string
+	// Offset is the record's place in the decompressed file: in bytes, rows or inline records.
+	Offset int64
+	// Start is the record's first bytes, without its line end. It is valid until the next record.
+	Start []byte
+	// Size is the length of the whole record, in bytes.
+	Size int64
+}
+
+// Each calls f for each record of the splits, until f fails. Most limits Record.Start, in bytes.
+func (r *Reader) Each(ctx context.Context, splits []*pb.Split, most int, f func(Record) error) error {
+	for i, part := range r.Parts(splits) {
+		undivided, err := r.undivided(ctx, splits[i])
+		switch {
+		case err != nil:
+		case undivided:
+			err = r.eachFile(ctx, splits[i], most, f)
+		case part.Open == nil:
+			err = eachRow(ctx, part, most, f)
+		default:
+			err = r.eachText(ctx, splits[i], most, f)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// eachRow is Each for Parquet and Arrow.
+func eachRow(ctx context.Context, part processor.Part, most int, f func(Record) error) error {
+	at := part.Offset
+	for batch, err := range part.Records(ctx) {
+		if err != nil {
+			return err
+		}
+		for row := range int(batch.NumRows()) {
+			object := format.RowText(batch, row)
+			if err := f(Record{part.Name, at, object[:min(len(object), most)], int64(len(object))}); err != nil {
+				return err
+			}
+			at++
+		}
+	}
+	return nil
+}
+
+// eachText is Each for text.
+func (r *Reader) eachText(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
+	in, start, err := format.Open(ctx, r.part(s))
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	inline := start < 0
+	if inline {
+		start = s.GetFrom()
+	}
+	record := Record{File: s.GetSource().GetPath(), Offset: start}
+	for records := newRecordReader(r.dialect, cancellable{ctx, in}); ; {
+		text, ended, err := records.take(1)
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return err
+		}
+		next := record.Offset + record.Size + int64(len(text))
+		if inline {
+			next = record.Offset + 1
+		}
+		if ended > 0 {
+			text = r.trimLineEnd(text)
+		}
+		record.Start = append(record.Start, text[:min(len(text), most-len(record.Start))]...)
+		if record.Size += int64(len(text)); ended == 0 {
+			continue
+		}
+		if err := f(record); err != nil {
+			return err
+		}
+		record = Record{record.File, next, record.Start[:0], 0}
+	}
+}
+
+// trimLineEnd removes one \n, \r\n or, where that ends lines, \r.
+func (r *Reader) trimLineEnd(record []byte) []byte {
+	if line, ended := bytes.CutSuffix(record, []byte{r.dialect.Newline()}); ended {
+		return bytes.TrimSuffix(line, []byte{'\r'})
+	}
+	return record
+}
+
+// OfFiles returns a reader that treats each file as one record.
+func (r *Reader) OfFiles() *Reader {
+	whole := *r
+	whole.files = true
+	return &whole
+}
+
+// undivided reports whether a file counts as one record. That holds after OfFiles, for JSON
+// documents, and for binary files that are read as lines.
+func (r *Reader) undivided(ctx context.Context, s *pb.Split) (bool, error) {
+	if r.files || r.input.Documents {
+		return true, nil
+	}
+	if r.input.Format != pb.Format_FORMAT_LINES || s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES {
+		return false, nil
+	}
+	in, err := r.withHead(s)(ctx)
+	if err != nil {
+		return false, err
+	}
+	defer in.Close()
+	start, err := io.ReadAll(io.LimitReader(in, binaryStart))
+	return bytes.IndexByte(start, 0) >= 0, err
+}
+
+// binaryStart is how many bytes are searched for a NUL to recognize a binary file, as in git.
+const binaryStart = 8000
+
+// eachFile is Each for a file that is one record.
+func (r *Reader) eachFile(ctx context.Context, s *pb.Split, most int, f func(Record) error) error {
+	var in io.ReadCloser
+	var err error
+	if isText(r.input.Format) {
+		in, err = r.withHead(s)(ctx)
+	} else {
+		in, err = openCompressed(s.GetSource(), r.options)
+	}
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	start, err := io.ReadAll(io.LimitReader(in, int64(most)))
+	if err != nil {
+		return err
+	}
+	rest, err := io.Copy(io.Discard, in)
+	if err != nil {
+		return err
+	}
+	return f(Record{s.GetSource().GetPath(), 0, start, int64(len(start)) + rest})
+}

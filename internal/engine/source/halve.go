@@ -1,0 +1,117 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"math"
+	"math/bits"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Halve returns where a failed batch is cut to find the record that breaks it: around bad, if the
+// batch has that record, and otherwise in the middle of its records. Cuts are positions from the
+// batch's start. There are none if the records can't be separated.
+func (r *Reader) Halve(ctx context.Context, splits []*pb.Split, bad *pb.BadRecord) (cuts []int64, err error) {
+	var n, first int64               // the number of records, and the position of the first
+	var firsts []place               // the first record of each later split
+	from, to := int64(-1), int64(-1) // the positions of bad and of the next record
+	err = r.places(ctx, splits, func(p place) error {
+		if n++; n == 1 {
+			first = p.at
+		} else if p.first {
+			firsts = append(firsts, p)
+		}
+		if from < 0 && p.file != "" && p.file == bad.GetFile() && p.offset <= bad.GetOffset() && bad.GetOffset() <= p.end {
+			from = p.at
+		} else if from >= 0 && to < 0 && p.at > from {
+			to = p.at
+		}
+		return nil
+	})
+	if cuts = slices.DeleteFunc([]int64{from, to}, func(at int64) bool { return at <= first }); err != nil || len(cuts) > 0 || n < 2 {
+		return cuts, err
+	}
+	// A cut between two splits is cheaper to read. It must not make the search longer.
+	larger := func(p place) int64 { return max(p.index, n-p.index) }
+	if len(firsts) > 0 {
+		best := slices.MinFunc(firsts, func(a, b place) int { return cmp.Compare(larger(a), larger(b)) })
+		if larger(best) <= min(1<<(bits.Len64(uint64(n-1))-1), (n+n/2)/2) {
+			return []int64{best.at}, nil
+		}
+	}
+	errFound := errors.New("found")
+	err = r.places(ctx, splits, func(p place) error {
+		if p.index < n/2 || p.at == first {
+			return nil
+		}
+		cuts = append(cuts, p.at)
+		return errFound
+	})
+	if err == errFound {
+		err = nil
+	}
+	return cuts, err
+}
+
+// place is where a record of a batch lies.
+type place struct {
+	index int64 // the number of records before it
+	at    int64 // its position from the batch's start
+	first bool  // in its split
+
+	file        string
+	offset, end int64 // in the file, in bytes or rows; end is inclusive
+}
+
+// places calls f for each record of a batch, until f fails.
+func (r *Reader) places(ctx context.Context, splits []*pb.Split, f func(place) error) error {
+	var index, start int64
+	for i, part := range r.Parts(splits) {
+		s, before := splits[i], index
+		byBytes, last := part.Open != nil && part.Name != "" && !r.numbered(s.GetSource()), s.GetTo()-1-s.GetFrom()
+		err := r.spans(ctx, s, part, func(offset, size int64) error {
+			at := min(index-before, last) // the last position of a numbered file stands for all further records
+			if byBytes && at > 0 {
+				at = offset - s.GetFrom()
+			}
+			index++
+			return cmp.Or(ctx.Err(), f(place{index - 1, start + at, index-1 == before, part.Name, offset, offset + size}))
+		})
+		if start += s.GetTo() - s.GetFrom(); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// spans calls f with the offset and size of each record of a split. Rows have the size 0.
+func (r *Reader) spans(ctx context.Context, s *pb.Split, part processor.Part, f func(offset, size int64) error) error {
+	end := min(s.GetTo(), s.GetSource().GetRecords()) // of the rows or inline records
+	switch undivided, err := r.undivided(ctx, s); {
+	case err != nil:
+		return err
+	case undivided:
+		return f(0, math.MaxInt64)
+	case s.GetSource().GetUnit() > pb.Unit_UNIT_BYTES:
+	case part.Open != nil:
+		return r.eachText(ctx, s, 0, func(record Record) error { return f(record.Offset, record.Size) })
+	default: // an Arrow stream
+		end = s.GetFrom()
+		for batch, err := range part.Records(ctx) {
+			if err != nil {
+				return err
+			}
+			end += batch.NumRows()
+		}
+	}
+	for row := s.GetFrom(); row < end; row++ {
+		if err := f(row, 0); err != nil {
+			return err
+		}
+	}
+	return nil
+}

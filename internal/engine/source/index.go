@@ -1,0 +1,69 @@
+package source
+
+import (
+	"context"
+	"io"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// Index sets the Cuts of fragments at every n records. An empty line counts as a record; a
+// header doesn't. A whole fragment stays whole, and one without a cut becomes whole.
+func (r *Reader) Index(ctx context.Context, fragments []*pb.Fragment, n int64) error {
+	return r.options.each(ctx, len(fragments), func(i int) error {
+		switch f := fragments[i]; {
+		case f.GetWhole():
+		case f.GetUnit() != pb.Unit_UNIT_BYTES:
+			every(f, n)
+		case isText(r.input.Format):
+			return r.indexText(ctx, f, n)
+		}
+		return nil
+	})
+}
+
+func (r *Reader) indexText(ctx context.Context, f *pb.Fragment, n int64) error {
+	in, at, err := format.Open(ctx, r.part(&pb.Split{To: f.GetExtent(), Source: f}))
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	f.Cuts = nil
+	for records := newRecordReader(r.dialect, in); ; {
+		size, err := records.skip(n)
+		if at += size; err == io.EOF {
+			f.Whole = len(f.Cuts) == 0
+			return nil
+		} else if err != nil {
+			return err
+		}
+		if at < f.GetSizeBytes() {
+			f.Cuts = append(f.Cuts, at)
+		}
+	}
+}
+
+// every cuts rows or inline records at every n, without reading. An Arrow file is cut at the next end
+// of a record batch.
+func every(f *pb.Fragment, n int64) {
+	var cuts []int64
+	if len(f.Cuts) > 0 {
+		wanted := n
+		for _, c := range f.Cuts {
+			if c >= wanted {
+				cuts = append(cuts, c)
+				wanted = c + n
+			}
+		}
+	} else {
+		for c := n; c < f.Extent; c += n {
+			cuts = append(cuts, c)
+		}
+	}
+	f.Cuts, f.Whole = cuts, len(cuts) == 0
+}
+
+func isText(f pb.Format) bool {
+	return f != pb.Format_FORMAT_PARQUET && f != pb.Format_FORMAT_ARROW
+}

@@ -1,0 +1,240 @@
+package source
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/uploads"
+)
+
+// List returns the fragments of a source, in the order of its entries. The files of a folder,
+// with all folders below, or of a pattern are sorted by name, folder by folder. An existing path
+// is no pattern. Folders and patterns omit names that begin with a dot or an underscore, unless
+// the pattern's part begins with the same character. They add each file once, but a file is read
+// as often as its own path is given. Links are followed, unless they form a loop or lead out of
+// the data roots.
+//
+// The fragments of files have a path, a size and a time; Sniff completes them.
+func List(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+	list, err := ListNames(ctx, src, o)
+	if err != nil {
+		return nil, err
+	}
+	return list, o.each(ctx, len(list), func(i int) error {
+		if list[i].GetExtent() > 0 {
+			return nil
+		}
+		info, err := o.Roots.Stat(list[i].GetPath())
+		if err != nil {
+			return unreadable(list[i].GetPath(), err)
+		}
+		measure(list[i], info)
+		return nil
+	})
+}
+
+// ListNames is List, but leaves the sizes and times of files to Sniff, which opens them anyway.
+func ListNames(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+	switch r, records := src.GetRange(), src.GetRecords(); {
+	case r.GetTo()-r.GetFrom() < 0:
+		return nil, Problemf("range: it ends at %d, before its start %d", r.GetTo(), r.GetFrom())
+	case r != nil:
+		return inlineFragment(r.GetTo() - r.GetFrom()), nil
+	case len(records) > 0:
+		if i := slices.IndexFunc(records, func(r string) bool { return strings.Contains(r, "\n") }); i >= 0 {
+			return nil, Problemf("records: record %d holds a newline: each is one line", i+1)
+		}
+		return inlineFragment(int64(len(records))), nil
+	case src.GetStdin():
+		return nil, Problemf("-: standard input reaches workers as a file only")
+	case o.uploaded():
+		var list []*pb.Fragment
+		for _, file := range o.Uploads.Inputs() {
+			list = append(list, &pb.Fragment{Path: file.GetPath(), Name: file.GetName()})
+			measure(list[len(list)-1], uploads.Info(file))
+		}
+		return list, nil
+	case len(src.GetFiles()) == 0:
+		return nil, Problemf("source: names no files, records or range")
+	}
+	return listFiles(ctx, src, o)
+}
+
+func inlineFragment(records int64) []*pb.Fragment {
+	return []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: max(records, 1), Records: records, Compression: pb.Compression_COMPRESSION_NONE}}
+}
+
+// measure gives the fragment of a file its size and time. Before that, its extent is 0.
+func measure(f *pb.Fragment, info os.FileInfo) {
+	f.SizeBytes, f.ModifiedUnixNanos = info.Size(), info.ModTime().UnixNano()
+	f.Unit, f.Extent, f.Records = pb.Unit_UNIT_BYTES, max(info.Size(), 1), -1
+}
+
+func listFiles(ctx context.Context, src *pb.Source, o Options) ([]*pb.Fragment, error) {
+	folder, err := filepath.Abs(Below(src, "."))
+	if err != nil {
+		return nil, err
+	}
+	var list []*pb.Fragment
+	w, named := &walker{ctx: ctx, roots: o.Roots}, map[string]bool{} // of each file so far: an entry is its path
+	for _, entry := range src.GetFiles() {
+		paths, isFile, err := w.entry(entry, Below(src, entry))
+		if err != nil {
+			return nil, err
+		}
+		for _, path := range paths {
+			again, known := named[path]
+			if len(src.GetFiles()) > 1 { // one entry names no file twice
+				named[path] = again || isFile
+			}
+			if !known || again && isFile {
+				list = append(list, &pb.Fragment{Path: resolveCopy(path), Name: givenName(path, entry, folder)})
+			}
+		}
+	}
+	if len(w.links) > 0 && o.Note != nil {
+		o.Note(fmt.Sprintf("links are left out (%d), the first because %v", len(w.links), w.links[0]))
+	}
+	if len(list) > api.MaxFragments {
+		return nil, Problemf("%s: the source holds %d files, more than %d", list[0].Path, len(list), api.MaxFragments)
+	}
+	if i := slices.IndexFunc(list, func(f *pb.Fragment) bool { return !utf8.ValidString(f.GetPath()) }); i >= 0 {
+		return nil, Problemf("%q: the name is not UTF-8 text: rename the file, or leave it out", list[i].GetPath())
+	}
+	return list, nil
+}
+
+// givenName returns a file's path in the style of its entry: absolute, or relative to a folder.
+func givenName(path, entry, folder string) string {
+	if name, ok := pipeName(path); ok {
+		return name
+	}
+	if !filepath.IsAbs(entry) {
+		if relative, err := filepath.Rel(folder, path); err == nil {
+			return relative
+		}
+	}
+	return path
+}
+
+// copiesFolder holds a client's copies of standard input and of pipes.
+const copiesFolder = "millrace-pipes"
+
+// CopyPath returns the path below folder for the copy of a pipe. The column filename of that
+// file has the pipe's name.
+func CopyPath(folder, name string) string {
+	return filepath.Join(folder, copiesFolder, url.QueryEscape(name))
+}
+
+// pipeName reverses CopyPath. It returns false for other paths.
+func pipeName(path string) (string, bool) {
+	folder, file := filepath.Split(path)
+	if !strings.HasSuffix(folder, "/"+copiesFolder+"/") {
+		return "", false
+	}
+	name, err := url.QueryUnescape(file)
+	return name, err == nil && utf8.ValidString(name)
+}
+
+// resolveCopy follows the link that replaces a copy if standard input is a file. It returns
+// other paths unchanged.
+func resolveCopy(path string) string {
+	if _, ok := pipeName(path); ok {
+		if real, err := filepath.EvalSymlinks(path); err == nil {
+			return real
+		}
+	}
+	return path
+}
+
+// entry returns the files of a source's entry, and whether the entry is a file itself. Place is
+// the entry below the source's folder.
+func (w *walker) entry(entry, place string) (paths []string, isFile bool, err error) {
+	if entry == "" {
+		return nil, false, Problemf(`"": the path is empty`)
+	}
+	if err := w.roots.Check(place); err != nil {
+		return nil, false, outside(place, err)
+	}
+	path, err := filepath.Abs(place)
+	if err != nil {
+		return nil, false, unreadable(entry, err)
+	}
+	none, links := "no such file or folder"+pathHint(entry), len(w.links)
+	w.files = nil
+	switch info, failed := w.roots.Stat(path); {
+	case failed == nil && info.Mode().IsRegular():
+		return []string{path}, true, nil
+	case failed == nil && info.IsDir():
+		none, err = "the folder holds no files (hidden ones don't count)", w.match(path, nil, nil)
+	case failed == nil:
+		err = Problemf("%s: is neither a file nor a folder", path)
+	case hasMeta(entry) && (missing(failed) || isOutside(failed)):
+		none, err = "no file matches"+pathHint(entry), w.pattern(entry, place)
+	case isOutside(failed):
+		err = outside(place, failed)
+	case !missing(failed):
+		err = unreadable(entry, failed)
+	default:
+		if _, failed := w.roots.Lstat(path); failed == nil {
+			err = Problemf("%s: is a broken link", entry)
+		}
+	}
+	switch {
+	case err != nil || len(w.files) > 0:
+		return w.files, false, err
+	case len(w.links) > links:
+		return nil, false, w.links[links]
+	}
+	return nil, false, &Problem{fmt.Errorf("%s: %s", entry, none), NoMatch}
+}
+
+// missing reports whether a path names nothing. An odd name or a pattern may be too long for the
+// file system, or pass through a file.
+func missing(err error) bool {
+	return errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) ||
+		errors.Is(err, syscall.ENAMETOOLONG) || errors.Is(err, syscall.EINVAL)
+}
+
+func isOutside(err error) bool { return errors.As(err, new(*roots.Outside)) }
+
+// outside returns the problem of a path that is not served. No worker serves a relative path.
+func outside(path string, err error) error {
+	if !filepath.IsAbs(path) {
+		return Problemf("%s: can't be used: %w", path, err)
+	}
+	return &Problem{err, Outside}
+}
+
+func unreadable(path string, err error) error {
+	if isOutside(err) {
+		return outside(path, err)
+	}
+	if named, ok := errors.AsType[*fs.PathError](err); ok {
+		err = named.Err
+	}
+	return Problemf("%s: can't be read: %w", path, err)
+}
+
+// pathHint adds advice for a missing path that uses the syntax of a shell or of GNU parallel.
+func pathHint(entry string) string {
+	switch {
+	case strings.HasPrefix(entry, "~/"):
+		return ` (~ is not expanded: write the full path, or "$HOME/…" in a shell)`
+	case filepath.Base(entry) == ":::":
+		return " (list the files without :::)"
+	}
+	return ""
+}

@@ -1,0 +1,97 @@
+package source
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"math"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// numbered reports whether a file's positions are record numbers. That holds for files that can only
+// be read from their start: compressed files, other encodings than UTF-8, and Arrow streams. Such a
+// file has as many positions as bytes, and the last one stands for all further records.
+func (r *Reader) numbered(f *pb.Fragment) bool {
+	return f.GetUnit() <= pb.Unit_UNIT_BYTES &&
+		(f.GetCompression() > pb.Compression_COMPRESSION_NONE || r.input.Format == pb.Format_FORMAT_ARROW || encoded(r.source))
+}
+
+// span returns the record numbers of a split of a numbered file.
+func span(s *pb.Split) (from, to int64) {
+	if s.GetTo() >= s.GetSource().GetExtent() {
+		return s.GetFrom(), math.MaxInt64
+	}
+	return s.GetFrom(), s.GetTo()
+}
+
+// openNumbered opens the text of a split of a numbered file.
+func (r *Reader) openNumbered(ctx context.Context, s *pb.Split) (_ io.ReadCloser, err error) {
+	f := s.GetSource()
+	content, err := openCompressed(f, r.options)
+	if err != nil {
+		return nil, err
+	}
+	defer func() {
+		if err != nil {
+			content.Close()
+		}
+	}()
+	in, err := Decoded(content, r.source)
+	if err != nil {
+		return nil, err
+	}
+	start, head, err := r.readHead(f, in, make([]byte, 4<<10))
+	if err != nil {
+		return nil, err
+	}
+	in = io.MultiReader(bytes.NewReader(start[head:]), in)
+	from, to := span(s)
+	if from == 0 && to == math.MaxInt64 {
+		return format.Text{Reader: in, Closer: content, Start: int64(head)}, nil
+	}
+	records := newRecordReader(r.dialect, cancellable{ctx, in})
+	skipped, err := records.skip(from)
+	if err != nil && err != io.EOF {
+		return nil, err
+	}
+	next := func() ([]byte, error) {
+		if from == to {
+			return nil, cmp.Or(verify(content.file, f), io.EOF)
+		}
+		text, n, err := records.take(to - from)
+		from += n
+		return text, err
+	}
+	return format.Text{Reader: &pieces{next: next}, Closer: content, Start: int64(head) + skipped}, nil
+}
+
+// pieces reads the texts that next returns, until it returns an error and no text.
+type pieces struct {
+	next    func() ([]byte, error)
+	pending []byte
+}
+
+func (p *pieces) Read(b []byte) (n int, err error) {
+	for len(p.pending) == 0 && err == nil {
+		p.pending, err = p.next()
+	}
+	n = copy(b, p.pending)
+	p.pending = p.pending[n:]
+	return n, err
+}
+
+// cancellable is a reader that fails when its context ends.
+type cancellable struct {
+	ctx context.Context
+	in  io.Reader
+}
+
+func (c cancellable) Read(p []byte) (int, error) {
+	if c.ctx.Err() != nil {
+		return 0, context.Cause(c.ctx)
+	}
+	return c.in.Read(p)
+}

@@ -1,0 +1,187 @@
+package source
+
+import (
+	"bufio"
+	"cmp"
+	"compress/bzip2"
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"sync"
+
+	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/zstd"
+	"google.golang.org/protobuf/proto"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// openChecked opens a fragment's file, if it is unchanged since planning.
+func openChecked(f *pb.Fragment, o Options) (File, error) {
+	file, err := o.open(f.GetPath())
+	if err != nil {
+		return nil, openError(f, err)
+	}
+	if err := verify(file, f); err != nil {
+		file.Close()
+		return nil, err
+	}
+	return file, nil
+}
+
+func openError(f *pb.Fragment, err error) error {
+	switch {
+	case isOutside(err):
+		return processor.InputGone("%v", err)
+	case errors.Is(err, fs.ErrNotExist):
+		return gone(f, "is no longer there")
+	case errors.Is(err, fs.ErrPermission):
+		return processor.Fatal("%v", unreadable(f.GetPath(), err))
+	}
+	return err
+}
+
+// verify fails if the size or the time of a file has changed since it was listed.
+func verify(file File, f *pb.Fragment) error {
+	info, err := file.Stat()
+	if err != nil {
+		return openError(f, err)
+	}
+	if info.Size() != f.GetSizeBytes() || info.ModTime().UnixNano() != f.GetModifiedUnixNanos() {
+		return gone(f, "has changed since it was planned")
+	}
+	return nil
+}
+
+func gone(f *pb.Fragment, text string) error {
+	return processor.InputGone("%s %s: run the job again to read it as it is now", f.GetPath(), text)
+}
+
+// decompressor reads the content of a file, and turns decompression errors into failures.
+type decompressor struct {
+	fragment *pb.Fragment
+	file     File
+	in       io.Reader
+	release  func() // returns the decoder to its pool
+	offset   int64  // of the next byte of content
+}
+
+// openCompressed opens the content of a file. A plain file is read as it is.
+func openCompressed(f *pb.Fragment, o Options) (*decompressor, error) {
+	file, err := openChecked(f, o)
+	if err != nil {
+		return nil, err
+	}
+	raw := section(file, f.GetSizeBytes())
+	d := &decompressor{fragment: f, file: file, in: raw, release: func() {}}
+	switch f.GetCompression() {
+	case pb.Compression_COMPRESSION_GZIP:
+		err = d.gzip(raw)
+	case pb.Compression_COMPRESSION_ZSTD:
+		err = d.zstd(raw)
+	case pb.Compression_COMPRESSION_BZIP2:
+		d.in = bzip2.NewReader(bufio.NewReaderSize(raw, 64<<10))
+	}
+	if err != nil && err != io.EOF {
+		err = d.failed(err) // before Close, because it checks the file
+		d.Close()
+		return nil, err
+	}
+	return d, nil
+}
+
+// Unpack opens the content of a file if its first bytes show a compression. Otherwise it returns nil.
+func Unpack(f *pb.Fragment, start []byte, o Options) (io.ReadCloser, error) {
+	c := compressionOf(start)
+	if c == pb.Compression_COMPRESSION_NONE {
+		return nil, nil
+	}
+	f = proto.CloneOf(f)
+	f.Compression = c
+	return openCompressed(f, o)
+}
+
+var (
+	gzips = sync.Pool{New: func() any { return new(gzip.Reader) }}
+	zstds sync.Pool
+	reads = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, 64<<10) }}
+)
+
+func (d *decompressor) gzip(raw io.Reader) error {
+	if d.fragment.GetSizeBytes() == 0 { // an empty file has no content
+		return nil
+	}
+	z, b := gzips.Get().(*gzip.Reader), reads.Get().(*bufio.Reader)
+	b.Reset(raw)
+	d.release = func() {
+		b.Reset(nil)
+		gzips.Put(z)
+		reads.Put(b)
+	}
+	d.in = z
+	if err := z.Reset(b); err != io.EOF {
+		return err
+	}
+	return io.ErrUnexpectedEOF
+}
+
+func (d *decompressor) zstd(raw io.Reader) error {
+	z, _ := zstds.Get().(*zstd.Decoder)
+	if z == nil {
+		var err error
+		if z, err = zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true)); err != nil {
+			return err
+		}
+	}
+	d.in = z
+	d.release = func() {
+		if z.Reset(nil) == nil {
+			zstds.Put(z)
+		}
+	}
+	return z.Reset(raw)
+}
+
+// Read returns the next bytes. At the end it checks that the file is unchanged.
+func (d *decompressor) Read(p []byte) (int, error) {
+	n, err := d.in.Read(p)
+	d.offset += int64(n)
+	if err == io.EOF {
+		err = cmp.Or(verify(d.file, d.fragment), err)
+	} else if err != nil {
+		err = d.failed(err)
+	}
+	return n, err
+}
+
+func (d *decompressor) failed(err error) error {
+	if errors.Is(err, context.Canceled) {
+		return err
+	}
+	if changed := verify(d.file, d.fragment); changed != nil {
+		return changed
+	}
+	what := "is corrupt"
+	if errors.Is(err, io.ErrUnexpectedEOF) {
+		what = "ends too early"
+	}
+	hint := ""
+	if d.offset == 0 {
+		hint = "; if the file is not compressed, rename it or use --compression none"
+	}
+	kind := "plain"
+	if c := d.fragment.GetCompression(); c > pb.Compression_COMPRESSION_NONE {
+		kind = api.ShortName(c)
+	}
+	return processor.Fatal("%s: its %s data %s after %d bytes of content: %v%s", d.fragment.GetPath(), kind, what, d.offset, err, hint)
+}
+
+// Close closes the file.
+func (d *decompressor) Close() error {
+	d.release()
+	d.release = func() {}
+	return d.file.Close()
+}

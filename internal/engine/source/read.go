@@ -1,0 +1,139 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"io"
+	"os"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Reader reads the splits of one job's source.
+type Reader struct {
+	input   processor.Input // without its parts
+	dialect *reader.Dialect
+	invalid error // why there is no dialect
+	headers []*pb.Header
+	files   bool // see OfFiles
+	raw     bool // opened text includes the byte order mark, the preamble and the header
+	source  *pb.Source
+	options Options
+}
+
+// NewReader returns a reader for a source. It ignores the plan's fragments and stages.
+func NewReader(src *pb.Source, plan *pb.Plan, o Options) *Reader {
+	r := &Reader{headers: plan.GetHeaders(), source: src, options: o, input: processor.Input{
+		Format: cmp.Or(plan.GetFormat(), pb.Format_FORMAT_LINES), Csv: plan.GetCsv(), Columns: plan.GetColumns(),
+		Documents: plan.GetDocuments(), Mixed: plan.GetMixed(), RecordStart: src.GetRecordStart(), MaxRecordBytes: MaxRecordBytes(src),
+	}}
+	r.dialect, r.invalid = format.DialectOf(r.input)
+	return r
+}
+
+// Input returns the input of a step that reads the splits.
+func (r *Reader) Input(splits []*pb.Split) processor.Input {
+	in := r.input
+	in.Parts, in.Folder = r.Parts(splits), r.options.Uploads.Folder()
+	return in
+}
+
+// Parts returns one part for each split, without opening any. A file that has changed since planning
+// gives a failure of class INPUT_GONE, when it is opened or at its end. Broken content gives one of
+// class FATAL.
+func (r *Reader) Parts(splits []*pb.Split) []processor.Part {
+	parts := make([]processor.Part, len(splits))
+	same := &commonSchema{columns: r.input.Columns, several: len(splits) > 1}
+	for i, s := range splits {
+		parts[i] = r.part(s)
+		if !isText(r.input.Format) {
+			parts[i].Records = func(ctx context.Context) processor.Records { return r.records(ctx, s, same) }
+		}
+	}
+	return parts
+}
+
+func (r *Reader) part(s *pb.Split) processor.Part {
+	f := s.GetSource()
+	p := processor.Part{
+		Name: f.GetPath(), Given: f.GetName(), Offset: s.GetFrom(), Bytes: splitBytes(s),
+		Whole: s.GetFrom() == 0 && s.GetTo() >= f.GetExtent(), ToRow: -1,
+	}
+	if f.GetUnit() != pb.Unit_UNIT_RECORDS {
+		p.Check = func() error { return check(f, r.options) }
+		p.Path = func() (string, error) { return r.options.Path(f.GetPath()) }
+		if !r.options.uploaded() {
+			p.File = func() (*os.File, error) { return r.options.Roots.OpenForProgram(f.GetPath()) }
+		}
+	}
+	switch {
+	case r.input.Format == pb.Format_FORMAT_PARQUET:
+		p.FromRow, p.ToRow = s.GetFrom(), min(s.GetTo(), f.GetRecords())
+		p.Floats = func() []string {
+			file, err := r.options.open(f.GetPath())
+			if err != nil {
+				return nil
+			}
+			defer file.Close()
+			return format.ParquetFloats(io.NewSectionReader(file, 0, f.GetSizeBytes()))
+		}
+	case r.input.Format == pb.Format_FORMAT_ARROW: // has records only
+	default:
+		p.Open = func(ctx context.Context) (io.ReadCloser, error) { return r.open(ctx, s) }
+		p.Compressed = f.GetCompression() > pb.Compression_COMPRESSION_NONE
+		if n := int(f.GetHeader()); n > 0 && n <= len(r.headers) {
+			p.Fields = r.headers[n-1].GetNames()
+		}
+		if p.Whole {
+			p.All = r.withHead(s)
+			p.Plain = p.Check != nil && !p.Compressed && !encoded(r.source) && !r.options.uploaded()
+		}
+	}
+	return p
+}
+
+// splitBytes estimates how many bytes a split reads.
+func splitBytes(s *pb.Split) int64 {
+	f := s.GetSource()
+	n := s.GetTo() - s.GetFrom()
+	switch {
+	case f.GetUnit() == pb.Unit_UNIT_RECORDS:
+		return 8 * n
+	case f.GetUnit() == pb.Unit_UNIT_ROWS && f.GetExtent() > 0:
+		return int64(float64(f.GetSizeBytes()) * float64(n) / float64(f.GetExtent()))
+	}
+	return min(n, f.GetSizeBytes())
+}
+
+// check returns a failure of class INPUT_GONE if a file has changed since planning.
+func check(f *pb.Fragment, o Options) error {
+	file, err := openChecked(f, o)
+	if err != nil {
+		return err
+	}
+	return file.Close()
+}
+
+// withHead opens a split's text with all that precedes the first record.
+func (r *Reader) withHead(s *pb.Split) func(context.Context) (io.ReadCloser, error) {
+	return func(ctx context.Context) (io.ReadCloser, error) {
+		plain := *r
+		plain.raw = true
+		return plain.open(ctx, s)
+	}
+}
+
+func (r *Reader) open(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
+	switch {
+	case r.invalid != nil:
+		return nil, r.invalid
+	case s.GetSource().GetUnit() == pb.Unit_UNIT_RECORDS:
+		return r.openInline(s), nil
+	case r.numbered(s.GetSource()):
+		return r.openNumbered(ctx, s)
+	}
+	return r.openText(ctx, s)
+}

@@ -1,0 +1,223 @@
+package source
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/bitutil"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// rowsPerBatch is the size of a record batch that is read from Parquet.
+const rowsPerBatch = 8 << 10
+
+// records reads the rows of a split in a common schema. It checks before and after that the file is
+// unchanged.
+func (r *Reader) records(ctx context.Context, s *pb.Split, same *commonSchema) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		f := s.GetSource()
+		in, err := openChecked(f, r.options)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		defer in.Close()
+		from, to := span(s)
+		var invalid error
+		stopped, yielding := false, false
+		err = protect(&yielding, func() error {
+			return r.rows(ctx, in, s, func(at int64, b arrow.RecordBatch) bool {
+				first, end := max(from-at, 0), min(to-at, b.NumRows())
+				if first > end || first == end && b.NumRows() > 0 {
+					return at < to
+				}
+				if end-first < b.NumRows() {
+					b = b.NewSlice(first, end)
+					defer b.Release()
+				}
+				if b, invalid = same.convert(ctx, b); invalid != nil {
+					return false
+				}
+				defer b.Release()
+				yielding = true
+				stopped, yielding = !yield(b, nil), false
+				return !stopped && at+end < to && ctx.Err() == nil
+			})
+		})
+		if stopped {
+			return
+		}
+		if err = cmp.Or(err, invalid); err != nil {
+			err = processor.Fatal("%s: can't be read as %s: %v", f.GetPath(), formatName(r.input.Format), err)
+		}
+		if err = cmp.Or(verify(in, f), ctx.Err(), err); err != nil {
+			yield(nil, err)
+		}
+	}
+}
+
+// rows yields the record batches that may overlap a split, each with the number of its first row.
+func (r *Reader) rows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	switch {
+	case r.input.Format == pb.Format_FORMAT_PARQUET:
+		return parquetRows(ctx, in, s, yield)
+	case s.GetSource().GetUnit() == pb.Unit_UNIT_ROWS:
+		return arrowRows(in, s, yield)
+	}
+	rows, stream, err := openArrow(s.GetSource(), r.options)
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	defer rows.Release()
+	for at := int64(0); ctx.Err() == nil && rows.Next() && yield(at, rows.RecordBatch()); {
+		at += rows.RecordBatch().NumRows()
+	}
+	return rows.Err()
+}
+
+// protect turns a panic of f into an error, since broken files make Arrow's readers panic. A panic
+// of the consumer, while *yielding is true, stays one.
+func protect(yielding *bool, f func() error) (err error) {
+	defer func() {
+		if *yielding {
+			return
+		}
+		if p := recover(); p != nil {
+			err = fmt.Errorf("%v", p)
+		}
+	}()
+	return f()
+}
+
+func section(f File, size int64) *io.SectionReader { return io.NewSectionReader(f, 0, size) }
+
+// openParquet opens a Parquet file. Like DuckDB, it ignores the types that Arrow has noted there.
+func openParquet(in File, f *pb.Fragment) (*file.Reader, error) {
+	pf, err := file.NewParquetReader(section(in, f.GetSizeBytes()))
+	if err == nil {
+		pf.MetaData().FileMetaData.KeyValueMetadata = nil
+	}
+	return pf, err
+}
+
+func parquetRows(ctx context.Context, in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	pf, err := openParquet(in, s.GetSource())
+	if err != nil {
+		return err
+	}
+	var groups []int // that overlap the split
+	skip, end := s.GetFrom(), min(s.GetTo(), pf.NumRows())
+	for i, at := 0, int64(0); i < pf.NumRowGroups() && at < end; i++ {
+		if at += pf.MetaData().RowGroup(i).NumRows(); at > s.GetFrom() {
+			groups = append(groups, i)
+		} else {
+			skip = s.GetFrom() - at
+		}
+	}
+	fr, err := pqarrow.NewFileReader(pf, pqarrow.ArrowReadProperties{BatchSize: rowsPerBatch}, memory.DefaultAllocator)
+	if err != nil || len(groups) == 0 {
+		return err
+	}
+	rows, err := fr.GetRecordReader(ctx, nil, groups)
+	if err != nil {
+		return err
+	}
+	defer rows.Release()
+	if skip > 0 {
+		if err := rows.SeekToRow(skip); err != nil {
+			return err
+		}
+	}
+	for at := s.GetFrom(); at < end; {
+		b, err := rows.Read()
+		if err == io.EOF {
+			return fmt.Errorf("%d rows are missing at its end", end-at)
+		} else if err != nil {
+			return err
+		}
+		columns := make([]arrow.Array, b.NumCols())
+		for i, column := range b.Columns() {
+			columns[i] = array.MakeFromData(withoutGaps(column.Data()))
+		}
+		if !yield(at, array.NewRecordBatch(b.Schema(), columns, b.NumRows())) {
+			break
+		}
+		at += b.NumRows()
+	}
+	return nil
+}
+
+func arrowRows(in File, s *pb.Split, yield func(int64, arrow.RecordBatch) bool) error {
+	fr, counts, err := format.ReadArrowFile(section(in, s.GetSource().GetSizeBytes()))
+	if err != nil {
+		return err
+	}
+	at := int64(0)
+	for i, n := range counts {
+		if at += n; n == 0 || at <= s.GetFrom() {
+			continue
+		}
+		b, err := fr.RecordBatchAt(i)
+		if err != nil || !yield(at-n, b) {
+			return err
+		}
+	}
+	return nil
+}
+
+// withoutGaps repairs the lists that DuckDB writes for arrays of a fixed size. Arrow's reader counts
+// elements for NULL arrays, although the file has none.
+func withoutGaps(d arrow.ArrayData) arrow.ArrayData {
+	children := make([]arrow.ArrayData, len(d.Children()))
+	for i, child := range d.Children() {
+		children[i] = withoutGaps(child)
+	}
+	buffers := d.Buffers()
+	if d.DataType().ID() == arrow.LIST {
+		ends := arrow.Int32Traits.CastFromBytes(buffers[1].Bytes())
+		if gaps := ends[d.Len()] - int32(children[0].Len()); gaps > 0 {
+			mended := make([]int32, d.Len()+1)
+			for i := range d.Len() {
+				mended[i+1] = mended[i]
+				if bitutil.BitIsSet(buffers[0].Bytes(), i) {
+					mended[i+1] += ends[i+1] - ends[i]
+				}
+			}
+			buffers = []*memory.Buffer{buffers[0], memory.NewBufferBytes(arrow.Int32Traits.CastToBytes(mended))}
+		}
+	}
+	return array.NewData(d.DataType(), d.Len(), buffers, children, d.NullN(), d.Offset())
+}
+
+// openArrow opens a whole file as an Arrow stream. The file format is a stream, too, between its magic
+// bytes and its footer.
+func openArrow(f *pb.Fragment, o Options) (*ipc.Reader, io.Closer, error) {
+	in, err := openCompressed(f, o)
+	if err != nil {
+		return nil, nil, err
+	}
+	buffered := bufio.NewReaderSize(in, 64<<10)
+	if start, _ := buffered.Peek(8); bytes.HasPrefix(start, []byte("ARROW1")) {
+		buffered.Discard(8)
+	}
+	r, err := format.ReadArrowStream(buffered)
+	if err != nil {
+		in.Close()
+		return nil, nil, err
+	}
+	return r, in, nil
+}

@@ -1,0 +1,89 @@
+package source
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/extensions"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// commonSchema converts the records of all files of a batch to one schema: the plan's columns, in
+// its order and its types. A column that a file lacks is NULL.
+type commonSchema struct {
+	columns []*pb.Column // the plan's; the first file's if the plan has none
+	several bool         // the batch has more than one part
+
+	lock   sync.Mutex
+	schema *arrow.Schema // nil before the first records
+	theirs *arrow.Schema // of the latest records
+	from   []int         // the index of each column in theirs; -1 if it is missing
+}
+
+// convert validates records and converts them. The caller releases the result.
+func (s *commonSchema) convert(ctx context.Context, b arrow.RecordBatch) (arrow.RecordBatch, error) {
+	b, err := format.Checked(b)
+	if err != nil {
+		return nil, err
+	}
+	defer b.Release()
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	s.find(b.Schema())
+	columns := make([]arrow.Array, len(s.from))
+	for i, from := range s.from {
+		field := s.schema.Field(i)
+		if from < 0 {
+			columns[i] = array.MakeArrayOfNull(memory.DefaultAllocator, field.Type, int(b.NumRows()))
+		} else if columns[i], err = format.Cast(ctx, b.Column(from), field.Type); err != nil {
+			return nil, fmt.Errorf("its column %q is %s, but the job reads it as %s: %w",
+				field.Name, format.TypeName(b.Column(from).DataType()), format.TypeName(field.Type), err)
+		}
+		defer columns[i].Release()
+	}
+	return array.NewRecordBatch(s.schema, columns, b.NumRows()), nil
+}
+
+// find locates the plan's columns in a file's schema. If Arrow has several types for one of DuckDB's,
+// the first file decides.
+func (s *commonSchema) find(theirs *arrow.Schema) {
+	if theirs == s.theirs {
+		return
+	}
+	own := columnsOf(theirs)
+	if len(s.columns) == 0 {
+		s.columns = own
+	}
+	s.theirs, s.from = theirs, make([]int, len(s.columns))
+	fields := make([]arrow.Field, len(s.columns))
+	for i, c := range s.columns {
+		s.from[i] = columnAt(own, c.GetName())
+		fields[i] = arrow.Field{Name: c.GetName(), Type: reader.TypeOf(c.GetType()), Nullable: true}
+		if at := s.from[i]; at >= 0 && own[at].GetType() == c.GetType() {
+			fields[i].Type, fields[i].Metadata = s.plain(theirs.Field(at).Type), theirs.Field(at).Metadata
+		}
+	}
+	if s.schema == nil {
+		s.schema = arrow.NewSchema(fields, nil)
+	}
+}
+
+// plain returns a type that DuckDB accepts, and that the values of other files can be cast to.
+func (s *commonSchema) plain(t arrow.DataType) arrow.DataType {
+	switch d := t.(type) {
+	case *arrow.DictionaryType:
+		if s.several {
+			return d.ValueType
+		}
+	case *arrow.Float16Type, *arrow.Decimal256Type, *extensions.UUIDType:
+		return reader.TypeOf(format.TypeName(t))
+	}
+	return t
+}

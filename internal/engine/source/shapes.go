@@ -1,0 +1,219 @@
+package source
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/parquet"
+	"github.com/apache/arrow-go/v18/parquet/file"
+	"github.com/apache/arrow-go/v18/parquet/pqarrow"
+	"github.com/apache/arrow-go/v18/parquet/schema"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// Shape is the columns that some Parquet or Arrow files have in common.
+type Shape struct {
+	// Path is the first of these files.
+	Path string
+	// Columns have DuckDB's types.
+	Columns []*pb.Column
+	// Plain means that DuckDB is known to give the Parquet columns the same names and types.
+	Plain bool
+}
+
+// nullType is the type of a column without values. The type in another file replaces it.
+const nullType = `"NULL"`
+
+// readShapes finds the columns and the rows of Parquet or Arrow files.
+func (s *sniffer) readShapes() error {
+	shapes := make([]*Shape, len(s.fragments))
+	err := s.options.each(s.ctx, len(shapes), func(i int) error {
+		f := s.fragments[i]
+		if f.GetSizeBytes() == 0 {
+			return Problemf("%s: is empty, so it is not a valid %s file", f.GetPath(), formatName(s.Format))
+		}
+		in, err := openChecked(f, s.options)
+		if err != nil {
+			return err
+		}
+		defer in.Close()
+		read := s.arrowShape
+		if s.Format == pb.Format_FORMAT_PARQUET {
+			read = s.parquetShape
+		}
+		if err := protect(new(false), func() (err error) { shapes[i], err = read(in, i); return err }); err != nil {
+			return Problemf("%s: can't be read as %s: %w", f.GetPath(), formatName(s.Format), err)
+		}
+		return nil
+	})
+	if err != nil {
+		return err
+	}
+	for i, shape := range shapes {
+		if shape.Path == "" {
+			shape.Path, s.Shapes = s.fragments[i].GetPath(), append(s.Shapes, shape)
+		}
+	}
+	s.unite()
+	return nil
+}
+
+// unite matches the columns of all shapes by name. The planner finds a common type for a column
+// whose types differ.
+func (s *sniffer) unite() {
+	note := ""
+	for k, shape := range s.Shapes {
+		for _, c := range shape.Columns {
+			switch at := columnAt(s.Columns, c.GetName()); {
+			case at < 0 || k == 0:
+				s.Columns = append(s.Columns, c)
+			case s.Columns[at].GetType() == nullType:
+				s.Columns[at] = &pb.Column{Name: s.Columns[at].GetName(), Type: c.GetType()}
+			}
+		}
+		note = cmp.Or(note, difference(s.Shapes[0], shape), difference(shape, s.Shapes[0]))
+	}
+	for _, shape := range s.Shapes {
+		s.Mixed = s.Mixed || slices.ContainsFunc(s.Columns, func(c *pb.Column) bool {
+			at := columnAt(shape.Columns, c.GetName())
+			return at < 0 || shape.Columns[at].GetType() != c.GetType()
+		})
+	}
+	if note != "" && !s.source.GetUnionByName() && s.options.Note != nil {
+		s.options.Note(api.UniteNotePrefix + note)
+	}
+}
+
+// difference describes the first column of a that b lacks or has in another type; "" if there is none.
+func difference(a, b *Shape) string {
+	for _, c := range a.Columns {
+		at := columnAt(b.Columns, c.GetName())
+		if at < 0 {
+			return fmt.Sprintf("%s has the column %q, which is NULL for %s", a.Path, c.GetName(), b.Path)
+		}
+		if theirs := b.Columns[at].GetType(); theirs != c.GetType() && theirs != nullType && c.GetType() != nullType {
+			return fmt.Sprintf("the column %q is %s in %s, and %s in %s", c.GetName(), c.GetType(), a.Path, theirs, b.Path)
+		}
+	}
+	return ""
+}
+
+// columnAt returns the index of a column's name, in any case; -1 if there is none.
+func columnAt(columns []*pb.Column, name string) int {
+	return slices.IndexFunc(columns, func(c *pb.Column) bool { return strings.EqualFold(c.GetName(), name) })
+}
+
+// shape returns the one Shape of all files whose schemas have the same key.
+func (s *sniffer) shape(key string, schema *arrow.Schema, plain bool) *Shape {
+	shape, _ := s.shapes.LoadOrStore(key, &Shape{Columns: columnsOf(schema), Plain: plain})
+	return shape.(*Shape)
+}
+
+func (s *sniffer) parquetShape(in File, i int) (*Shape, error) {
+	f := s.fragments[i]
+	pf, err := openParquet(in, f)
+	if err != nil {
+		return nil, err
+	}
+	setRows(f, pf.NumRows())
+	f.Cuts = rowGroupStarts(pf, maxRowGroupCuts/len(s.fragments))
+	schema := pf.MetaData().Schema
+	f.Whole = schema.Root().FieldIndexByName("file_row_number") >= 0 // it hides the row numbers that DuckDB cuts by
+	key := schema.String()
+	if known, ok := s.shapes.Load(key); ok {
+		return known.(*Shape), nil
+	}
+	converted, err := pqarrow.FromParquet(schema, &pqarrow.ArrowReadProperties{}, nil)
+	if err != nil {
+		return nil, err
+	}
+	return s.shape(key, converted, isPlain(schema)), nil
+}
+
+// isPlain reports whether a Parquet schema has only distinct names and the most common flat types.
+func isPlain(s *schema.Schema) bool {
+	seen := map[string]bool{"": true}
+	for i := range s.Root().NumFields() {
+		field, plain := s.Root().Field(i).(*schema.PrimitiveNode)
+		if !plain || field.RepetitionType() == parquet.Repetitions.Repeated || seen[strings.ToLower(field.Name())] {
+			return false
+		}
+		seen[strings.ToLower(field.Name())] = true
+		switch t := field.LogicalType().(type) {
+		case schema.StringLogicalType, schema.DateLogicalType, schema.IntLogicalType:
+		case schema.DecimalLogicalType:
+			plain = t.Precision() <= maxDecimalDigits
+		default:
+			plain = t.IsNone() && slices.Contains(plainTypes, field.PhysicalType())
+		}
+		if !plain {
+			return false
+		}
+	}
+	return s.NumColumns() > 0
+}
+
+// maxDecimalDigits is the precision of DuckDB's widest DECIMAL.
+const maxDecimalDigits = 38
+
+var plainTypes = []parquet.Type{parquet.Types.Boolean, parquet.Types.Int32, parquet.Types.Int64, parquet.Types.Float, parquet.Types.Double}
+
+// maxRowGroupCuts limits the cuts of all Parquet files of a table, which are part of the plan.
+const maxRowGroupCuts = 8192
+
+// rowGroupStarts returns the first rows of a file's later row groups: all, or most of them at even distances.
+// A cut inside a row group makes two batches decompress it.
+func rowGroupStarts(pf *file.Reader, most int) (starts []int64) {
+	step, at, last := pf.NumRowGroups()/(most+1)+1, int64(0), int64(0)
+	for i, group := range pf.MetaData().RowGroups {
+		if i%step == 0 && last < at && at < pf.NumRows() {
+			starts, last = append(starts, at), at
+		}
+		at += group.NumRows
+	}
+	return starts
+}
+
+func setRows(f *pb.Fragment, n int64) { f.Unit, f.Extent, f.Records = pb.Unit_UNIT_ROWS, max(n, 1), n }
+
+// arrowShape also lets a file be cut between its record batches. A stream stays whole.
+func (s *sniffer) arrowShape(in File, i int) (*Shape, error) {
+	f := s.fragments[i]
+	if f.Whole = s.traits[i].stream || f.GetCompression() != pb.Compression_COMPRESSION_NONE; f.Whole {
+		r, in, err := openArrow(f, s.options)
+		if err != nil {
+			return nil, err
+		}
+		defer in.Close()
+		return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
+	}
+	r, counts, err := format.ReadArrowFile(section(in, f.GetSizeBytes()))
+	if err != nil {
+		return nil, err
+	}
+	at := int64(0)
+	for _, n := range counts {
+		if at > 0 && n > 0 {
+			f.Cuts = append(f.Cuts, at)
+		}
+		at += n
+	}
+	setRows(f, at)
+	f.Whole = len(f.Cuts) == 0
+	return s.shape(fmt.Sprint(columnsOf(r.Schema())), r.Schema(), false), nil
+}
+
+// columnsOf returns the columns of a schema, with the names and types that DuckDB gives them.
+func columnsOf(schema *arrow.Schema) []*pb.Column {
+	columns := make([]*pb.Column, schema.NumFields())
+	for i, name := range format.Distinct(schema) {
+		columns[i] = &pb.Column{Name: name, Type: format.TypeName(schema.Field(i).Type)}
+	}
+	return columns
+}

@@ -1,0 +1,292 @@
+package source
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// sniffed writes files and sniffs them; it returns the format and the columns.
+func sniffed(t *testing.T, src *pb.Source, contents ...string) (string, error) {
+	t.Helper()
+	dir := t.TempDir()
+	for i := 0; i < len(contents); i += 2 {
+		src.Files = append(src.Files, write(t, filepath.Join(dir, contents[i]), contents[i+1]))
+	}
+	_, s, err := plan(t, src)
+	if err != nil {
+		return "", err
+	}
+	var names []string
+	for _, c := range s.Columns {
+		names = append(names, c.Name)
+	}
+	return strings.TrimSpace(formatName(s.Format) + " " + strings.Join(names, ",")), nil
+}
+
+func TestSniff(t *testing.T) {
+	const lines = "text lines line,filename,offset"
+	for _, c := range []struct {
+		want     string
+		contents []string
+	}{
+		{"CSV", []string{"a.csv", "id,name\n1,x\n", "b.TSV", "a\tb\n", "c.psv", "{}\n"}},
+		{"CSV", []string{"a.log", "", "b.csv", "a,b\n"}}, // what is empty has no vote
+		{"CSV", []string{"a.csv", ""}},
+		{"JSON", []string{"a.jsonl", "{\"a\":1}\n", "b.ndjson", ""}},
+		{"JSON", []string{"a.unknown", "\ufeff{\"a\":1}\n{}"}},
+		{lines, []string{"a.unknown", "{not json}\n"}},
+		{lines, []string{"a.log", "{\"a\":1}\n"}},
+		{lines, []string{"noname", ""}},
+		{"Arrow n", []string{"a.csv", numbers(t, true, 1)}}, // the content is certain
+	} {
+		if got, err := sniffed(t, &pb.Source{}, c.contents...); got != c.want || err != nil {
+			t.Errorf("%.40q:\n got %q, %v\nwant %q", c.contents, got, err, c.want)
+		}
+	}
+}
+
+func TestSniffAsTold(t *testing.T) {
+	if got, err := sniffed(t, &pb.Source{Format: pb.Format_FORMAT_CSV}, "x.log", "a:b\n", "y.json", "{}"); got != "CSV" || err != nil {
+		t.Errorf("got %q, %v", got, err)
+	}
+	src := &pb.Source{Format: pb.Format_FORMAT_LINES, Compression: pb.Compression_COMPRESSION_NONE}
+	if got, err := sniffed(t, src, "x.csv.gz", "a,b\n"); got != "text lines line,filename,offset" || err != nil {
+		t.Errorf("got %q, %v", got, err)
+	}
+}
+
+func TestPackedFiles(t *testing.T) {
+	dir := t.TempDir()
+	for want, text := range map[string]string{"ZIP": "PK\x03\x04...", "tar": string(compressions[".gz"](strings.Repeat("\x00", 257) + "ustar")), "": "PK\n"} {
+		_, s := planned(t, files(write(t, filepath.Join(dir, "a.log"), text)))
+		if (s.Packed != nil) != (want != "") || want != "" && !strings.Contains(s.Packed.Error(), want) {
+			t.Errorf("%.10q: got %v, want %q", text, s.Packed, want)
+		}
+	}
+}
+
+func TestSniffConflicts(t *testing.T) {
+	for want, contents := range map[string][]string{
+		"a.csv: is CSV, but":     {"a.csv", "a,b\n", "b.json", "{}"},
+		"can't be read as Parqu": {"a.parquet", "PAR1 is not enough PAR1", "b.parquet", ""},
+		"can't be read as Arrow": {"a.arrow", "ARROW1\x00\x00 is not enough ARROW1"},
+	} {
+		_, err := sniffed(t, &pb.Source{}, contents...)
+		var p *Problem
+		if !errors.As(err, &p) || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), contents[0]) {
+			t.Errorf("%q: got %v", want, err)
+		}
+		if strings.HasSuffix(want, "but") && !strings.Contains(err.Error(), contents[2]) {
+			t.Errorf("%v: the other file isn't named", err)
+		}
+	}
+	src := &pb.Source{Csv: &pb.Csv{Delimiter: new(";")}}
+	if _, err := sniffed(t, src, "a.log", "a;b\n"); err == nil || !strings.Contains(err.Error(), "source.format") {
+		t.Errorf("lines with a delimiter: %v", err)
+	}
+}
+
+// First lines tell which files have a header of their own. Long ones are not kept.
+func TestFirstLines(t *testing.T) {
+	dir := t.TempDir()
+	_, s := planned(t, files(
+		write(t, filepath.Join(dir, "a.csv"), "\ufeffa,b\r\n1,2\r\n"),
+		write(t, filepath.Join(dir, "b.csv.gz"), string(compressions[".gz"]("a,c"))),
+		write(t, filepath.Join(dir, "c.csv"), strings.Repeat("long,", peekSize)+"\n"),
+		write(t, filepath.Join(dir, "d.csv"), ""),
+	))
+	if want := []string{"a,b", "a,c", "", ""}; !slices.Equal(s.FirstLines, want) {
+		t.Errorf("got %q, want %q", s.FirstLines, want)
+	}
+	src := files(write(t, filepath.Join(dir, "e.csv"), "\xff\xfe"+strings.Repeat("x\x00", 3000)+"\n\x00"))
+	src.Encoding = "utf-16"
+	if _, s = planned(t, src); len(s.FirstLines[0]) != 3000 {
+		t.Errorf("%d letters of UTF-16", len(s.FirstLines[0]))
+	}
+}
+
+// JSON that is no object a line can't be cut.
+func TestJSONDocuments(t *testing.T) {
+	array := func(n int) string { return "[" + strings.Repeat("1,", n-1) + "1]\n" }
+	for text, want := range map[string]bool{
+		"[{\"a\":1}]": true, "\ufeff{\n \"a\": 1\n}\n": true, "1\n2\n": false, "{}{}": true,
+		"{\"a\":1}\n": false, "\ufeff{\"a\":1}\n": false, "{\"a\":1": false, "{broken\n{\"a\":1}\n": false, "": false,
+		array(peekSize): true, array(peekSize) + array(3): false, array(peekSize/2-1) + array(3): false,
+		array(longPeekSize) + "\n": true, array(longPeekSize) + array(3): false, "\n " + array(longPeekSize) + "{}": false,
+	} {
+		fragments, s := planned(t, files(write(t, filepath.Join(t.TempDir(), "x.json"), text)))
+		if s.Documents != want || fragments[0].Whole != want {
+			t.Errorf("%.60q: documents %v, whole %v", text, s.Documents, fragments[0].Whole)
+		}
+	}
+}
+
+func TestSniffNeverPanics(t *testing.T) {
+	for _, text := range []string{"\"", "\x00", "\n", "\r", ",", "{", "\"\n\"", "\xff", "BZh", "\x1f", "PAR1", "ARROW1", "\xff\xff\xff\xff\x00\x00\x00\x00"} {
+		for _, name := range []string{"a.csv", "a", "a.json", "a.parquet", "a.arrow", "a.txt.gz", "a.arrows.zst", "a.csv.bz2"} {
+			sniffed(t, &pb.Source{}, name, text)
+		}
+	}
+}
+
+func FuzzSniff(f *testing.F) {
+	f.Add("a.csv", "a,b\n1,\"2\n\"\n")
+	f.Add("a.arrow", "ARROW1\x00\x00\xff\xff\xff\xffARROW1")
+	f.Add("x", "PAR1\x00\x00\x00\x00PAR1")
+	f.Fuzz(func(t *testing.T, name, text string) {
+		ext := filepath.Ext(name)
+		if strings.ContainsAny(ext, "/\x00") || len(ext) > 20 {
+			t.Skip()
+		}
+		src := files(write(t, filepath.Join(t.TempDir(), "x"+ext), text))
+		fragments, s, err := plan(t, src)
+		if err != nil || !isText(s.Format) {
+			return
+		}
+		if _, err := ReadStart(t.Context(), src, fragments[0], 100, Options{}); err != nil && class(err) == 0 {
+			t.Fatal(err)
+		}
+	})
+}
+
+// numbers is an Arrow file of record batches of some sizes, holding the
+// numbers from 0.
+func numbers(t *testing.T, stream bool, sizes ...int) string {
+	t.Helper()
+	schema := arrow.NewSchema([]arrow.Field{{Name: "n", Type: arrow.PrimitiveTypes.Int64}}, nil)
+	var b bytes.Buffer
+	var w interface {
+		Write(arrow.RecordBatch) error
+		Close() error
+	}
+	if stream {
+		w = ipc.NewWriter(&b, ipc.WithSchema(schema))
+	} else {
+		var err error
+		if w, err = ipc.NewFileWriter(&b, ipc.WithSchema(schema)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	n := int64(0)
+	for _, size := range sizes {
+		rows := array.NewRecordBuilder(memory.DefaultAllocator, schema)
+		for range size {
+			rows.Field(0).(*array.Int64Builder).Append(n)
+			n++
+		}
+		if err := w.Write(rows.NewRecordBatch()); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := w.Close(); err != nil {
+		t.Fatal(err)
+	}
+	return b.String()
+}
+
+func TestArrow(t *testing.T) {
+	dir := t.TempDir()
+	src := files(
+		write(t, filepath.Join(dir, "a.arrow"), numbers(t, false, 3, 0, 4, 2)),
+		write(t, filepath.Join(dir, "b.arrows"), numbers(t, true, 2, 2)),
+		write(t, filepath.Join(dir, "c.arrows.gz"), string(compressions[".gz"](numbers(t, true, 5)))),
+	)
+	fragments, s := planned(t, src)
+	if f := fragments[0]; f.Extent != 9 || len(f.Cuts) != 2 || f.Cuts[0] != 3 || f.Cuts[1] != 7 || f.Unit != pb.Unit_UNIT_ROWS {
+		t.Errorf("got %v", f)
+	}
+	if !fragments[1].Whole || !fragments[2].Whole || s.Columns[0].Type != "BIGINT" {
+		t.Errorf("got %v, %v", fragments, s)
+	}
+	splits := append(cutAt(fragments[0], []int{2, 3, 8}), wholes(fragments)[1:]...)
+	checkNumbers(t, readerOf(src, s), splits, []int64{0, 1, 2, 3, 4, 5, 6, 7, 8, 0, 1, 2, 3, 0, 1, 2, 3, 4})
+}
+
+func TestTruncatedArrow(t *testing.T) {
+	stream := numbers(t, true, 100, 100)
+	for _, n := range []int{len(stream) / 2, len(stream) - 100} {
+		path := write(t, filepath.Join(t.TempDir(), "x.arrows"), stream[:n])
+		fragments, s := planned(t, files(path))
+		var last error
+		for _, err := range readerOf(files(path), s).Parts(wholes(fragments))[0].Records(t.Context()) {
+			last = err
+		}
+		if class(last) != pb.OutcomeClass_OUTCOME_CLASS_FATAL || !strings.Contains(last.Error(), path) {
+			t.Errorf("%d of %d bytes: got %v", n, len(stream), last)
+		}
+	}
+}
+
+func checkNumbers(t *testing.T, r *Reader, splits []*pb.Split, want []int64) {
+	t.Helper()
+	var got []int64
+	for _, p := range r.Parts(splits) {
+		for b, err := range p.Records(t.Context()) {
+			if err != nil {
+				t.Fatal(err)
+			}
+			got = append(got, b.Column(0).(*array.Int64).Int64Values()...)
+		}
+	}
+	a, _ := json.Marshal(got)
+	b, _ := json.Marshal(want)
+	if !bytes.Equal(a, b) {
+		t.Errorf("got %s, want %s", a, b)
+	}
+}
+
+func TestParquet(t *testing.T) {
+	paths, _ := filepath.Glob("../../../../shared/data/parquet/*.parquet")
+	if len(paths) == 0 {
+		t.Skip("NO ../shared/data/parquet HERE: Parquet files of others are not tried")
+	}
+	for _, path := range paths {
+		src := files(path)
+		fragments, s := planned(t, src)
+		f := fragments[0]
+		var rows int64
+		for _, p := range readerOf(src, s).Parts(cutAt(f, []int{1, 5, 77})) {
+			n := p.ToRow - p.FromRow
+			for b, err := range p.Records(t.Context()) {
+				if err != nil {
+					t.Errorf("%s: %v", path, err)
+					break
+				}
+				rows += b.NumRows()
+				n -= b.NumRows()
+			}
+			if p.ToRow >= 0 && n != 0 {
+				t.Errorf("%s: rows %d to %d: %d are missing", path, p.FromRow, p.ToRow, n)
+			}
+		}
+		if rows != f.Records && !strings.Contains(path, "corrupt") {
+			t.Errorf("%s: %d rows of %d", path, rows, f.Records)
+		}
+	}
+}
+
+func TestTruncatedParquet(t *testing.T) {
+	data, err := os.ReadFile("../../../../shared/data/parquet/alltypes_plain.parquet")
+	if err != nil {
+		t.Skip("NO ../shared/data/parquet HERE:", err)
+	}
+	path := write(t, filepath.Join(t.TempDir(), "x.parquet"), string(data[:len(data)/2]))
+	_, _, err = plan(t, files(path))
+	var p *Problem
+	if !errors.As(err, &p) || p.Kind != Invalid || !strings.Contains(err.Error(), path) {
+		t.Fatalf("got %v", err)
+	}
+}

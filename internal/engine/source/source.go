@@ -1,0 +1,154 @@
+// Package source lists the files of a job's source, finds their formats, and reads parts of
+// them. The coordinator decides where batches end, and package reader what the text means.
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"path/filepath"
+	"runtime"
+	"strings"
+	"sync"
+	"sync/atomic"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/uploads"
+)
+
+// A File is an opened input.
+type File = roots.File
+
+// Options say how a source's files are reached.
+type Options struct {
+	// Roots list and open the files; nil allows all.
+	Roots *roots.Roots
+	// Uploads are the files that the job's client has uploaded. If any of them are input, they
+	// replace Roots.
+	Uploads *uploads.Files
+	// Note takes a sentence for the job's user. It may be nil.
+	Note func(sentence string)
+	// Threads may work at once; one for each core if 0.
+	Threads int
+	// AnyText lets Sniff accept UTF-16 as a Packed file, for a program that gets the file's bytes.
+	AnyText bool
+	// Starts remembers the record starts that readers of this Job have proven. It may be nil.
+	Starts *Starts
+	Job    uint64
+	// Shift is added to the offsets of records in plain text files. Replay uses it for a file that
+	// holds one record of another file.
+	Shift int64
+}
+
+// Below returns the path of a source's entry. A relative entry starts from the source's folder, or
+// else from the working directory.
+func Below(src *pb.Source, entry string) string {
+	if src.GetFolder() == "" || filepath.IsAbs(entry) || entry == "" {
+		return entry
+	}
+	folder := src.GetFolder()
+	if hasMeta(entry) {
+		folder = escapeMeta(folder)
+	}
+	return strings.TrimSuffix(folder, "/") + "/" + strings.TrimPrefix(entry, "./")
+}
+
+// Served returns an error if an entry of a source is outside the data roots. It opens nothing.
+func Served(src *pb.Source, in *roots.Roots) error {
+	for _, entry := range src.GetFiles() {
+		if err := in.Check(Below(src, entry)); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// escapeMeta quotes the characters that have a meaning in patterns.
+var escapeMeta = strings.NewReplacer(`*`, `\*`, `?`, `\?`, `[`, `\[`, `]`, `\]`, `{`, `\{`, `}`, `\}`, `\`, `\\`).Replace
+
+// uploaded reports whether the source's files were uploaded.
+func (o Options) uploaded() bool { return len(o.Uploads.Inputs()) > 0 }
+
+// Path returns the local path of a source's file, for code that opens the file itself.
+func (o Options) Path(path string) (string, error) {
+	switch {
+	case o.uploaded():
+		return o.Uploads.Path(path)
+	case o.Roots.Plain():
+		return path, nil
+	}
+	real, err := o.Roots.Real(path)
+	if err != nil {
+		err = processor.InputGone("%v", err)
+	}
+	return real, err
+}
+
+func (o Options) open(path string) (File, error) {
+	if o.uploaded() {
+		return o.Uploads.Open(path)
+	}
+	return o.Roots.OpenAt(path)
+}
+
+// Problem is a fault of a source that its user can correct.
+type Problem struct {
+	error
+	Kind ProblemKind
+}
+
+// ProblemKind distinguishes the problems that depend on the worker.
+type ProblemKind int
+
+// The kinds of problems.
+const (
+	// Invalid is a file that can't be read, or that doesn't fit the others.
+	Invalid ProblemKind = iota
+	// NoMatch is a pattern or path that names nothing on this worker.
+	NoMatch
+	// Outside is a path that this worker does not serve.
+	Outside
+)
+
+// Problemf returns a problem of the kind Invalid.
+func Problemf(format string, args ...any) error {
+	return &Problem{fmt.Errorf(format, args...), Invalid}
+}
+
+// Elsewhere reports whether a worker that sees other files may not have the problem.
+func (p *Problem) Elsewhere() bool { return p.Kind != Invalid || errors.Is(p, fs.ErrNotExist) }
+
+// Unwrap returns the cause.
+func (p *Problem) Unwrap() error { return p.error }
+
+// MaxRecordBytes returns the length of the longest record that a source may have.
+func MaxRecordBytes(src *pb.Source) int64 {
+	if src != nil && src.MaxRecordBytes != nil {
+		return src.GetMaxRecordBytes()
+	}
+	return api.DefaultRecordBytes
+}
+
+// each calls f for 0 to n-1 on several threads. It stops after an error, and returns that of the
+// smallest index.
+func (o Options) each(ctx context.Context, n int, f func(i int) error) error {
+	var next atomic.Int64
+	var threads sync.WaitGroup
+	errs := make([]error, n)
+	for range min(n, cmp.Or(o.Threads, runtime.GOMAXPROCS(0))) {
+		threads.Go(func() {
+			for i := int(next.Add(1)) - 1; i < n && ctx.Err() == nil; i = int(next.Add(1)) - 1 {
+				if errs[i] = f(i); errs[i] != nil {
+					next.Store(int64(n))
+				}
+			}
+		})
+	}
+	threads.Wait()
+	return cmp.Or(cmp.Or(errs...), ctx.Err())
+}

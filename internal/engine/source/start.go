@@ -1,0 +1,104 @@
+package source
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io"
+	"slices"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// ReadStart reads about the first n bytes of a fragment's text, up to a line end: decompressed, in
+// UTF-8, and without a byte order mark. It reads more if that is one line, because a header says
+// little about the records. The dialect is not yet known, so the text may end inside a quoted value.
+func ReadStart(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
+	in, err := openLines(ctx, src, f, o)
+	if err != nil {
+		return reader.Sample{}, err
+	}
+	defer in.Close()
+	buf := make([]byte, 0, max(n, 1<<10)+1)
+	for {
+		m, err := api.ReadChunk(in, buf[len(buf):cap(buf)])
+		buf = buf[:len(buf)+m]
+		switch {
+		case err == io.EOF:
+			return reader.Sample{Text: buf, Whole: true}, nil
+		case err != nil:
+			return reader.Sample{}, err
+		}
+		lines := WholeLines(buf)
+		if several := len(WholeLines(reader.TrimLineEnd(lines))) > 0; several || len(lines) > 0 && int64(len(buf)) > MaxRecordBytes(src) {
+			return reader.Sample{Text: lines}, nil
+		}
+		if int64(len(buf)) > MaxRecordBytes(src) {
+			return reader.Sample{}, tooLong(f, 0, MaxRecordBytes(src))
+		}
+		buf = append(make([]byte, 0, 4*cap(buf)), buf...)
+	}
+}
+
+// ReadDocuments is ReadStart for JSON documents. The text has at least one whole record, if the
+// file has one, and may end inside the next.
+func ReadDocuments(ctx context.Context, src *pb.Source, f *pb.Fragment, n int64, o Options) (reader.Sample, error) {
+	in, err := openLines(ctx, src, f, o)
+	if err != nil {
+		return reader.Sample{}, err
+	}
+	defer in.Close()
+	var text bytes.Buffer // as it is written, since the scanner removes the punctuation of arrays
+	dialect := &reader.Dialect{Format: reader.JSON, Documents: true, MaxRecord: MaxRecordBytes(src)}
+	_, err = reader.NewScanner(dialect, io.TeeReader(in, &text), 0).Next(make([]byte, max(n, 1<<10)))
+	if err == nil || err == io.EOF {
+		_, err = io.CopyN(&text, in, 1)
+	}
+	if _, broken := errors.AsType[*reader.BrokenJSON](err); err == nil || err == io.EOF || broken {
+		return reader.Sample{Text: text.Bytes(), Whole: err == io.EOF}, nil
+	}
+	return reader.Sample{}, format.ScanFailure(err, f.GetPath())
+}
+
+// openLines opens a whole file as text of an unknown dialect.
+func openLines(ctx context.Context, src *pb.Source, f *pb.Fragment, o Options) (io.ReadCloser, error) {
+	return NewReader(src, &pb.Plan{Format: pb.Format_FORMAT_LINES}, o).open(ctx, &pb.Split{To: f.GetExtent(), Source: f})
+}
+
+// WholeLines returns a text of unknown dialect up to its last \n. Without one, it returns the text
+// up to its last \r, unless a \n may still follow the only one.
+func WholeLines(text []byte) []byte {
+	end := bytes.LastIndexByte(text, '\n')
+	if first := bytes.IndexByte(text, '\r'); end < 0 && first < len(text)-1 {
+		end = bytes.LastIndexByte(text, '\r')
+	}
+	return text[:end+1]
+}
+
+// Spread picks about n fragments for a sample: the first, the last, the largest, and some between. It
+// omits empty files.
+func Spread(fragments []*pb.Fragment, n int) []int {
+	var full []int
+	largest := -1
+	for i, f := range fragments {
+		if !hasContent(f) {
+			continue
+		}
+		full = append(full, i)
+		if largest < 0 || f.GetSizeBytes() > fragments[largest].GetSizeBytes() {
+			largest = i
+		}
+	}
+	if len(full) <= n {
+		return full
+	}
+	picked := []int{largest}
+	for k := range n {
+		picked = append(picked, full[k*(len(full)-1)/(n-1)])
+	}
+	slices.Sort(picked)
+	return slices.Compact(picked)
+}

@@ -1,0 +1,105 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Upgrade converts a table from the plan of an older worker. The result has no fragments, since such
+// a plan lacks the file's size. Other tables are returned as they are.
+func Upgrade(t *pb.Table) *pb.Table {
+	if t.GetSource() != nil || t.GetFiles() != nil || t.GetOfStages() {
+		return t
+	}
+	return &pb.Table{
+		Name: t.GetName(), Columns: t.GetColumns(), ModifiedUnixNanos: t.ModifiedUnixNanos, Reloads: t.ModifiedUnixNanos == nil,
+		Source: &pb.Source{Files: []string{t.GetPath()}, Compression: t.GetCompression()},
+		Files:  &pb.Plan{Format: t.GetFormat(), Csv: t.GetCsv(), Documents: t.GetDocuments(), Columns: t.GetFileColumns()},
+	}
+}
+
+// OpenTable returns an input with one part for each file of a table, and a version that identifies
+// their content. A stream's table has the files that exist now. Reading any other table fails if a
+// file has changed since planning.
+func OpenTable(ctx context.Context, t *pb.Table, o Options) (in processor.Input, version string, err error) {
+	fragments, err := tableFragments(ctx, t, o)
+	if err != nil {
+		return in, "", err
+	}
+	splits, hash := make([]*pb.Split, len(fragments)), fnv.New64a()
+	for i, f := range fragments {
+		splits[i] = &pb.Split{Source: f, To: f.GetExtent()}
+		fmt.Fprintln(hash, f.GetPath(), f.GetSizeBytes(), f.GetModifiedUnixNanos())
+	}
+	return NewReader(t.GetSource(), t.GetFiles(), o).Input(splits), fmt.Sprint(hash.Sum64()), nil
+}
+
+func tableFragments(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
+	if !t.GetReloads() && t.ModifiedUnixNanos == nil {
+		return t.GetFiles().GetFragments(), nil
+	}
+	fragments, err := relist(ctx, t, o)
+	if err != nil {
+		return nil, processor.InputGone("the table %s: %v", t.GetName(), err).OfTable()
+	}
+	return fragments, nil
+}
+
+// relist returns the files that a table has now. A stream calls it for each batch, so it opens no
+// text or Parquet file.
+func relist(ctx context.Context, t *pb.Table, o Options) ([]*pb.Fragment, error) {
+	fragments, err := List(ctx, t.GetSource(), o)
+	if err != nil {
+		return nil, err
+	}
+	if t.ModifiedUnixNanos != nil && t.GetModifiedUnixNanos() != fragments[0].GetModifiedUnixNanos() {
+		return nil, gone(fragments[0], "has changed since it was planned")
+	}
+	if t.GetFiles().GetFormat() == pb.Format_FORMAT_ARROW { // its reader needs the record batches
+		_, err = Sniff(ctx, &pb.Source{Format: pb.Format_FORMAT_ARROW}, fragments, o)
+		return fragments, err
+	}
+	planned := map[string]pb.Compression{}
+	for _, f := range t.GetFiles().GetFragments() {
+		planned[f.GetPath()] = f.GetCompression()
+	}
+	for _, f := range fragments {
+		named, _ := api.CompressionOf(f.GetPath())
+		f.Compression = cmp.Or(t.GetSource().GetCompression(), planned[f.GetPath()], named, pb.Compression_COMPRESSION_NONE)
+		f.Whole = true
+	}
+	return fragments, nil
+}
+
+// BadInTable returns the handler for the bad records of a table that is read whole. The first one
+// fails the batch, and restarts the job if wider types make it good.
+func BadInTable(t *pb.Table) func(*processor.BadRecord) error {
+	return func(bad *processor.BadRecord) error {
+		wider := Widenings{Plan: t.GetFiles(), Table: t.GetName()}
+		advice := "a table that is read whole can't skip it: correct the file or the table's options, as in " + api.TableOption(t.GetName(), "types=NAME VARCHAR")
+		if wider.Add(bad) {
+			advice = "add " + api.TypesFlag(wider.List)
+		}
+		f := processor.Fatal("bad record at offset %d of %s: %v; %s", bad.Offset, bad.File, bad.Cause, advice)
+		f.Detail.Widenings = wider.List
+		return f
+	}
+}
+
+// TableFailure names the table in a failure. Other errors stay as they are, since a retry may help.
+func TableFailure(t *pb.Table, err error) error {
+	known, ok := errors.AsType[*processor.Failure](err)
+	if !ok || known.InTable {
+		return err
+	}
+	f := processor.Fail(known.Class, "the table %s: %v", t.GetName(), err).OfTable()
+	f.Detail.Widenings = known.Detail.GetWidenings()
+	return f
+}

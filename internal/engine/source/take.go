@@ -1,0 +1,80 @@
+package source
+
+import (
+	"io"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// recordReader reads a text by counted records, in bounded memory. Unlike reader.Scanner it
+// accepts records of any length, because programs do: a record that is too long comes in
+// pieces, and ends with a line.
+type recordReader struct {
+	dialect *reader.Dialect
+	in      io.Reader
+	buffer  []byte
+	text    []byte // read, and not yet taken
+	long    bool   // text continues a record that is too long
+	err     error  // why reading has ended
+}
+
+func newRecordReader(d *reader.Dialect, in io.Reader) *recordReader {
+	return &recordReader{dialect: d, in: in, buffer: make([]byte, 0, headSize)}
+}
+
+// take returns the next records, at most n, or a piece of one with a count of 0. The text is
+// valid until the next call. The error is io.EOF after the last record.
+func (r *recordReader) take(n int64) (text []byte, records int64, err error) {
+	for ; ; r.fill() {
+		size, records := r.measure(n)
+		switch {
+		case records > 0:
+			r.long = false
+		case r.err != nil:
+			return nil, 0, r.err
+		case int64(len(r.text))/2 > r.dialect.MaxRecord+1:
+			size, r.long = len(r.text)-1, true // the last byte stays, so that the record has an end
+		default:
+			continue
+		}
+		text, r.text = r.text[:size], r.text[size:]
+		return text, int64(records), nil
+	}
+}
+
+// measure returns the length and the number of some whole records of the text, at most n.
+func (r *recordReader) measure(n int64) (size, records int) {
+	d := r.dialect
+	if r.long {
+		d = &reader.Dialect{Format: d.Format, CarriageReturn: d.CarriageReturn}
+	} else if size, records = d.Whole(r.text[:min(n, int64(len(r.text)))], false); records > 0 {
+		return size, records // n bytes hold at most n records
+	}
+	if size = d.End(r.text, r.err == io.EOF); size < 0 {
+		return 0, 0
+	}
+	return size, 1
+}
+
+// fill reads at least as much again as the text has.
+func (r *recordReader) fill() {
+	r.buffer = slices.Grow(append(r.buffer[:0], r.text...), len(r.text))
+	for len(r.buffer) < cap(r.buffer) && r.err == nil {
+		var n int
+		n, r.err = r.in.Read(r.buffer[len(r.buffer):cap(r.buffer)])
+		r.buffer = r.buffer[:len(r.buffer)+n]
+	}
+	r.text = r.buffer
+}
+
+// skip passes n records and returns their length. The error is io.EOF if there are fewer.
+func (r *recordReader) skip(n int64) (size int64, err error) {
+	for n > 0 && err == nil {
+		var text []byte
+		var records int64
+		text, records, err = r.take(n)
+		size, n = size+int64(len(text)), n-records
+	}
+	return size, err
+}

@@ -1,0 +1,202 @@
+package source
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"slices"
+	"sync"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// headSize is how much of a file's start is read at once. It holds most small files.
+const headSize = 64 << 10
+
+var heads = sync.Pool{New: func() any { return new([headSize]byte) }}
+
+var bom = []byte(reader.BOM)
+
+// isUTF16 reports whether a text begins with the byte order mark of UTF-16.
+func isUTF16(b []byte) bool {
+	return len(b) >= 2 && (b[0] == 0xff && b[1] == 0xfe || b[0] == 0xfe && b[1] == 0xff)
+}
+
+// isBareUTF16 recognizes Latin text in UTF-16 without a byte order mark: every other byte is zero.
+func isBareUTF16(b []byte) bool {
+	const least, most = 8, 64
+	b = b[:min(len(b)&^1, most)]
+	if len(b) < least {
+		return false
+	}
+	var zero [2]int
+	for i, c := range b {
+		if c == 0 {
+			zero[i%2]++
+		}
+	}
+	return zero[0] == 0 && zero[1] == len(b)/2 || zero[1] == 0 && zero[0] == len(b)/2
+}
+
+func utf16Error(path string) error {
+	return processor.Fatal("%s: is UTF-16 text: set the job's source.encoding to utf-16, or convert it to UTF-8 (iconv -f UTF-16 -t UTF-8)", path)
+}
+
+func tooLong(f *pb.Fragment, at, limit int64) error {
+	return format.ScanFailure(&reader.TooLong{Offset: at, Limit: limit}, f.GetPath())
+}
+
+// readHead reads a file's text from its start until the first record begins. It returns all
+// that it has read, in the buffer if that is large enough, and the length of the head in it.
+func (r *Reader) readHead(f *pb.Fragment, in io.Reader, buffer []byte) (text []byte, head int, err error) {
+	for text = buffer[:0]; ; text = slices.Grow(text, len(text)) {
+		n, err := api.ReadChunk(in, text[len(text):cap(text)])
+		text = text[:len(text)+n]
+		last := err == io.EOF
+		if err != nil && !last {
+			return nil, 0, err
+		}
+		if r.raw {
+			return text, 0, nil
+		}
+		if isUTF16(text) {
+			return nil, 0, utf16Error(f.GetPath())
+		}
+		if head, _ = r.dialect.Head(text, last); head >= 0 {
+			return text, head, nil
+		}
+		if int64(len(text))/2 > r.dialect.MaxRecord {
+			return nil, 0, tooLong(f, 0, r.dialect.MaxRecord)
+		}
+	}
+}
+
+// textReader reads the records that start in a range of a plain file.
+type textReader struct {
+	ctx      context.Context
+	reader   *Reader
+	fragment *pb.Fragment
+	file     File
+
+	at     int64 // the next byte to return
+	to     int64 // the split's end, until the last record's end is known; then that
+	exact  bool  // to is the last record's end
+	known  int64 // the last record start that is certain
+	quoted bool  // a line end no longer proves a record start
+
+	buffer *[headSize]byte // from the pool
+	head   []byte          // the file's first bytes, if they were read
+}
+
+func (r *Reader) openText(ctx context.Context, s *pb.Split) (io.ReadCloser, error) {
+	f := s.GetSource()
+	file, err := r.options.open(f.GetPath())
+	if err != nil {
+		return nil, openError(f, err)
+	}
+	t := &textReader{ctx: ctx, reader: r, fragment: f, file: file, to: min(s.GetTo(), f.GetSizeBytes())}
+	err = t.seek(s.GetFrom())
+	if err = cmp.Or(verify(file, f), err); err != nil { // after seek, so that it covers the head
+		t.Close()
+		return nil, err
+	}
+	return format.Text{Reader: t, Closer: t, Start: t.at + r.options.Shift}, nil
+}
+
+// seek moves to the first record that starts at from or after it.
+func (t *textReader) seek(from int64) (err error) {
+	r, size := t.reader, t.fragment.GetSizeBytes()
+	if t.known = r.options.Starts.before(r.options.Job, t.fragment, from); t.known < 0 || from == 0 {
+		t.buffer = heads.Get().(*[headSize]byte)
+		text, head, err := r.readHead(t.fragment, io.NewSectionReader(t, 0, size), t.buffer[:])
+		if err != nil {
+			return err
+		}
+		t.head, t.known = text, int64(head)
+	}
+	t.at, err = t.recordAt(from)
+	t.known, t.exact = t.at, t.to == size
+	t.quoted = r.dialect.Format != reader.CSV || r.dialect.Quote == 0 // then Start needs no help
+	return err
+}
+
+// recordAt returns the first record start at or after a cut.
+func (t *textReader) recordAt(cut int64) (int64, error) {
+	if cut <= t.known {
+		return t.known, nil
+	}
+	r := t.reader
+	start, err := r.dialect.Start(t, t.fragment.GetSizeBytes(), t.known, cut)
+	if err != nil {
+		return 0, format.ScanFailure(err, t.fragment.GetPath())
+	}
+	r.options.Starts.add(r.options.Job, t.fragment, cut, start)
+	return start, nil
+}
+
+// ReadAt fills p from the file, or fails.
+func (t *textReader) ReadAt(p []byte, at int64) (int, error) {
+	if err := t.ctx.Err(); err != nil {
+		return 0, err
+	}
+	n, err := t.file.ReadAt(p, at)
+	switch {
+	case n == len(p):
+		return n, nil
+	case err == io.EOF:
+		return n, gone(t.fragment, "is shorter than when it was planned")
+	}
+	return n, err
+}
+
+// Read returns the next bytes. At the end it checks that the file is unchanged.
+func (t *textReader) Read(p []byte) (n int, err error) {
+	if t.at >= t.to && !t.exact {
+		end, err := t.recordAt(t.to)
+		if err != nil {
+			return 0, err
+		}
+		t.to, t.exact = end, true
+	}
+	if t.at >= t.to && int64(len(t.head)) == t.fragment.GetSizeBytes() { // openText has checked all of it
+		return 0, io.EOF
+	} else if t.at >= t.to {
+		return 0, cmp.Or(verify(t.file, t.fragment), io.EOF)
+	}
+	if p = p[:min(int64(len(p)), t.to-t.at)]; t.at < int64(len(t.head)) {
+		n = copy(p, t.head[t.at:])
+	} else if n, err = t.ReadAt(p, t.at); err != nil {
+		return 0, err
+	}
+	if !t.exact && !t.quoted {
+		t.passLines(p[:n])
+	}
+	t.at += int64(n)
+	return n, nil
+}
+
+// passLines moves known over the CSV lines before the split's first quote. That spares the
+// split's end a long search for quotes.
+func (t *textReader) passLines(text []byte) {
+	d := t.reader.dialect
+	if i := bytes.IndexByte(text, d.Quote); i >= 0 {
+		text, t.quoted = text[:i], true
+	}
+	if i := bytes.LastIndexByte(text, d.Newline()); i >= 0 {
+		t.known = t.at + int64(i) + 1
+	}
+}
+
+// Close closes the file.
+func (t *textReader) Close() error {
+	if t.buffer != nil {
+		heads.Put(t.buffer)
+	}
+	t.buffer, t.head = nil, nil
+	return t.file.Close()
+}

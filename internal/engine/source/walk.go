@@ -1,0 +1,177 @@
+package source
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/bmatcuk/doublestar/v4"
+
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// walker finds the files below a folder, or the files that a pattern matches.
+type walker struct {
+	ctx   context.Context
+	roots *roots.Roots
+	files []string
+	// links has an error for each link that leads out of the data roots. Any user can make such
+	// a link, so it must not fail the jobs of others.
+	links []error
+}
+
+// trail is the folders above a path. It detects links that lead back.
+type trail struct {
+	info os.FileInfo
+	up   *trail
+}
+
+func (t *trail) holds(info os.FileInfo) bool {
+	return t != nil && (os.SameFile(t.info, info) || t.up.holds(info))
+}
+
+func hidden(name string) bool { return name[0] == '.' || name[0] == '_' }
+
+// hasMeta reports whether a path can be read as a pattern.
+func hasMeta(path string) bool { return strings.ContainsAny(path, `*?[{\`) }
+
+// pattern adds the files that a pattern matches. As in a shell, a folder that matches stands for
+// all its files.
+func (w *walker) pattern(entry, pattern string) error {
+	if !doublestar.ValidatePattern(pattern) {
+		return Problemf("%s: no such file, and not a pattern: check its brackets and braces", entry)
+	}
+	for _, p := range braces(pattern) {
+		root, err := "/", error(nil)
+		if !filepath.IsAbs(p) {
+			root, err = filepath.Abs(".")
+		}
+		parts := slices.DeleteFunc(strings.Split(p, "/"), func(s string) bool { return s == "" || s == "." })
+		if err == nil {
+			err = w.match(root, slices.CompactFunc(parts, func(a, b string) bool { return a == "**" && b == "**" }), nil)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	slices.SortFunc(w.files, byFolder)
+	w.files = slices.Compact(w.files)
+	return nil
+}
+
+// match adds the files below path that the parts of a pattern match. Without parts, it adds path
+// itself or all files below it. Up is nil until a wildcard has matched.
+func (w *walker) match(path string, parts []string, up *trail) error {
+	matched, literal := up != nil, false
+	for len(parts) > 0 && !hasMeta(parts[0]) { // without a look at these folders, which may lie above the data roots
+		path, parts, up, literal = filepath.Join(path, parts[0]), parts[1:], nil, true
+	}
+	switch info, err := w.roots.Stat(path); {
+	case matched && isOutside(err):
+		w.links = append(w.links, unreadable(path, err))
+	case matched && errors.Is(err, syscall.ELOOP), (literal || matched && len(parts) > 0) && missing(err):
+	case err != nil:
+		return unreadable(path, err)
+	case info.Mode().IsRegular() && len(parts) == 0:
+		w.files = append(w.files, path)
+	case info.IsDir() && !up.holds(info):
+		return w.matchEntries(path, parts, &trail{info, up})
+	}
+	return nil
+}
+
+// matchEntries is match for a folder, which is the last one of the trail.
+func (w *walker) matchEntries(folder string, parts []string, here *trail) error {
+	entries, err := w.roots.ReadDir(folder)
+	if err != nil {
+		return unreadable(folder, err)
+	}
+	part, rest := "**", parts
+	if len(parts) > 0 {
+		part, rest = parts[0], parts[1:]
+	}
+	if part == "**" && len(rest) > 0 { // it matches no folder, or this one and any below
+		err, rest = w.match(folder, rest, here.up), parts
+	}
+	for _, e := range entries {
+		switch name := e.Name(); {
+		case err != nil:
+			return err
+		case hidden(name) && part[0] != name[0], part != "**" && !doublestar.MatchUnvalidated(part, name):
+		case !e.Type().IsRegular():
+			err = w.match(filepath.Join(folder, name), rest, here)
+		case len(rest) == 0:
+			w.files = append(w.files, strings.TrimSuffix(folder, "/")+"/"+name) // faster than filepath.Join
+		}
+	}
+	return cmp.Or(err, w.ctx.Err())
+}
+
+// byFolder orders paths as a walk meets them.
+func byFolder(a, b string) int {
+	i := 0
+	for i < min(len(a), len(b)) && a[i] == b[i] {
+		i++
+	}
+	x, _, _ := strings.Cut(a[i:], "/")
+	y, _, _ := strings.Cut(b[i:], "/")
+	return cmp.Or(strings.Compare(x, y), len(a)-len(b))
+}
+
+// braces expands the alternatives of a pattern if any of them has a slash. Doublestar matches the
+// others.
+func braces(pattern string) []string {
+	if !crossing(pattern) {
+		return []string{pattern}
+	}
+	open := strings.IndexByte(pattern, '{')
+	var alternatives []string
+	depth, start, end := 0, open+1, -1
+	for i := open; i < len(pattern) && end < 0; i++ {
+		switch c := pattern[i]; {
+		case c == '{':
+			depth++
+		case c == '}' && depth == 1:
+			end = i
+			alternatives = append(alternatives, pattern[start:i])
+		case c == '}':
+			depth--
+		case c == ',' && depth == 1:
+			alternatives = append(alternatives, pattern[start:i])
+			start = i + 1
+		}
+	}
+	if end < 0 {
+		return []string{pattern}
+	}
+	var out []string
+	for _, a := range alternatives {
+		out = append(out, braces(pattern[:open]+a+pattern[end+1:])...)
+	}
+	return out
+}
+
+// crossing reports whether a pattern has a slash inside braces.
+func crossing(pattern string) bool {
+	depth := 0
+	for i := range len(pattern) {
+		switch pattern[i] {
+		case '\\':
+			return false
+		case '{':
+			depth++
+		case '}':
+			depth--
+		case '/':
+			if depth > 0 {
+				return true
+			}
+		}
+	}
+	return false
+}

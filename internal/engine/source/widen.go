@@ -1,0 +1,69 @@
+package source
+
+import (
+	"cmp"
+	"errors"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// Widenings collects the wider column types that bad records need.
+type Widenings struct {
+	Plan *pb.Plan
+	// Table is the name of the plan's table; empty for the job's source.
+	Table string
+	// Splits are the input that is being read. They give the files their names.
+	Splits []*pb.Split
+	// List has one entry for each column that needs a wider type.
+	List []*pb.Widening
+}
+
+// Add notes the types that a bad record needs. It returns false if no type makes the record good.
+func (w *Widenings) Add(bad *processor.BadRecord) bool {
+	misfits, _ := errors.AsType[reader.Misfits](bad.Cause)
+	if len(misfits) == 0 || slices.ContainsFunc(misfits, func(m reader.Misfit) bool { return w.typeFor(m) == "" }) {
+		return false
+	}
+	for _, m := range misfits {
+		i := slices.IndexFunc(w.List, func(known *pb.Widening) bool { return known.GetColumn() == m.Column.Name })
+		if i < 0 {
+			i, w.List = len(w.List), append(w.List, &pb.Widening{Column: m.Column.Name, Guessed: m.Column.Type, Table: w.Table})
+		}
+		known, needed := w.List[i], w.typeFor(m)
+		if t := reader.Widen(cmp.Or(known.GetWider(), needed), needed); t != "" && t != known.GetWider() {
+			known.Wider, known.Value, known.File = t, m.Value, w.givenName(bad.File)
+		}
+	}
+	return true
+}
+
+// typeFor returns the type that a value's column gets in a restart, or "" if the value is bad.
+func (w *Widenings) typeFor(m reader.Misfit) string {
+	c := m.Column
+	switch {
+	case !c.Guessed || !utf8.ValidString(m.Value):
+		return ""
+	case m.Wider != "" && strings.Count(m.Wider, "JSON") == strings.Count(c.Type, "JSON"):
+		return m.Wider
+	case !slices.Contains(w.Plan.GetPassedOn(), c.Name): // text would change the query's answer
+		return ""
+	case w.Plan.GetFormat() == pb.Format_FORMAT_JSON: // numbers must not become strings
+		return cmp.Or(m.Wider, "JSON")
+	}
+	return "VARCHAR"
+}
+
+// givenName returns the name by which the user knows a file.
+func (w *Widenings) givenName(path string) string {
+	for _, split := range w.Splits {
+		if f := split.GetSource(); f.GetPath() == path {
+			return cmp.Or(f.GetName(), path)
+		}
+	}
+	return path
+}

@@ -1,0 +1,275 @@
+package stream
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"encoding/json"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// progress is how far a stream has come. Checkpoints and marks store its fields by name, as JSON.
+type progress struct {
+	// Name is unique to a checkpoint.
+	Name string
+	// Job is the job that began the state, and Plan identifies the steps that build it.
+	Job, Plan string
+	// Spec identifies the source, stages and sink of the job that last owned the sink.
+	Spec string `json:",omitempty"`
+	// Window identifies the length and origin of the windows.
+	Window string `json:",omitempty"`
+	// Inherited identifies the replaced job's mark that is already included.
+	Inherited string `json:",omitempty"`
+	// Epoch counts the epochs so far.
+	Epoch uint64
+	// Positions of the next records.
+	Positions sources.Positions
+	// Missing holds the Unix time since which each deleted file is gone. Marks omit it.
+	Missing map[string]int64 `json:",omitempty"`
+	// Fingerprints recognize the content of the files. Marks omit them.
+	Fingerprints map[string]sources.Fingerprint `json:",omitempty"`
+	// Clock holds the watermarks of the fragments that are not idle. Marks omit it.
+	Clock *clock.Clock `json:",omitempty"`
+	// Ended is a time: the windows that start before it are closed.
+	Ended clock.Micros
+	// Since is the time before which windows are left out.
+	Since clock.Micros
+	// Over means that the input has ended, and all results are written.
+	Over bool `json:",omitempty"`
+	// Alone means that the replaced job writes no more results.
+	Alone bool `json:",omitempty"`
+	// Sink holds a webhook's alerts.
+	Sink json.RawMessage `json:",omitempty"`
+}
+
+// adopt continues after the sink's last mark. The results up to the mark are written, so the state must
+// catch up silently.
+func (k *keeper) adopt(ctx context.Context, data []byte) error {
+	if len(data) == 0 {
+		if k.old != nil { // its sink keeps no marks
+			return k.inherit(ctx, &mark{progress: *k.old})
+		}
+		return nil
+	}
+	m, err := decodeMark(data)
+	if err != nil {
+		return fmt.Errorf("read the sink's progress: %w", err)
+	}
+	m.Alone = m.Alone && m.By == k.job.GetJobId()
+	switch {
+	case m.Job != k.Job:
+		return k.inherit(ctx, m)
+	case m.Epoch <= k.Epoch:
+	case k.kept == nil || m.Over: // there is no state to rebuild
+		k.progress = m.progress
+	case m.After > k.Epoch:
+		return fmt.Errorf("the results are at epoch %d, but the window history begins at %d, after the checkpoint at %d", m.Epoch, m.After, k.Epoch)
+	default:
+		k.ahead = m
+	}
+	return nil
+}
+
+// patience is how long a replay waits for records that were read before.
+const patience = time.Minute
+
+// catchUp replays the input between the checkpoint and the sink's mark, without writing results. If the
+// lease ends first, the next lease continues.
+func (l *lease) catchUp() error {
+	if l.ahead == nil {
+		return nil
+	}
+	for _, e := range append(l.ahead.Ends, end{l.ahead.Epoch, l.ahead.Positions, l.ahead.Ended}) {
+		if e.Epoch <= l.Epoch {
+			continue
+		}
+		if there, err := l.replay(e.Positions); err != nil || !there {
+			return err
+		}
+		if e.Ended > l.Ended {
+			if err := l.kept.drop(l.ctx, int64(e.Ended)); err != nil {
+				return err
+			}
+			l.Ended = e.Ended
+		}
+		l.Epoch = e.Epoch
+	}
+	l.progress, l.ends, l.since = l.ahead.progress, l.ahead.Ends, l.ahead.After
+	l.ahead = nil
+	return nil
+}
+
+// replay adds the records up to some positions to the state. It reports whether it has reached them before
+// the lease is over.
+func (l *lease) replay(until sources.Positions) (there bool, err error) {
+	late := time.NewTimer(patience)
+	defer late.Stop()
+	for {
+		_, _, ended, err := l.buffer.Waiting()
+		if err != nil {
+			return false, err
+		}
+		pieces := l.buffer.Take(l.pace.Most(), time.Now(), until)
+		if len(pieces) > 0 {
+			e := l.newEpoch()
+			err := e.consume(pieces)
+			if err == nil {
+				err = l.kept.add(l.ctx, e.made.Records)
+			}
+			if e.made.Release(); err != nil {
+				return false, err
+			}
+			e.count()
+			if !l.prepares() && !time.Now().Before(l.until) {
+				return false, nil
+			}
+			late.Reset(patience)
+			continue
+		}
+		missing := sources.Positions{}
+		for fragment, at := range until {
+			if l.Positions[fragment] < at {
+				missing[fragment] = at
+			}
+		}
+		if len(missing) == 0 {
+			return true, nil
+		}
+		if ended { // The missing records can't come any more.
+			late.Reset(0)
+		}
+		select {
+		case <-l.buffer.News():
+		case <-late.C:
+			for name, at := range missing {
+				if !l.skips(name) {
+					return false, fmt.Errorf("%s can't be read again from %d to %d, which open windows and groups need; if it is gone, on_gap: skip (--on-gap) goes on without it", name, l.Positions[name], at)
+				}
+				l.Positions[name] = at
+			}
+			late.Reset(patience)
+		case <-l.ctx.Done():
+			return false, context.Cause(l.ctx)
+		}
+	}
+}
+
+// skips reports whether a replay may leave out a fragment that is gone, such as a log that was compressed.
+// A job that replaces another always may.
+func (k *keeper) skips(fragment string) bool {
+	rests, known := k.buffer.Fragments()[fragment]
+	return (!known || !rests.IsZero()) && (k.prepares() || k.job.GetSpec().GetFollow().GetOnGap() == pb.Gap_GAP_SKIP)
+}
+
+// checkpoint is a line of JSON with the progress, followed by the state as an Arrow stream.
+type checkpoint struct {
+	head *progress
+	rest *bufio.Reader
+}
+
+// readCheckpoint reads only the head, because a waiting keeper already has the state.
+func readCheckpoint(from io.Reader) (*checkpoint, error) {
+	c := &checkpoint{head: &progress{}, rest: bufio.NewReader(from)}
+	line, err := c.rest.ReadBytes('\n')
+	if err == nil {
+		err = json.Unmarshal(line, c.head)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read a checkpoint: %w", err)
+	}
+	return c, nil
+}
+
+// load restores a checkpoint, which may be nil.
+func (k *keeper) load(ctx context.Context, from *checkpoint) error {
+	if from == nil {
+		return nil
+	}
+	k.missing = from.head.Missing
+	for fragment, f := range from.head.Fingerprints {
+		k.buffer.SetFingerprint(fragment, f)
+	}
+	same := from.head.Spec == k.specDigest()
+	restarts := k.plan.Since != nil && !(same && k.resumable)                         // a repeated run ignores --since
+	if k.first && (from.head.Plan != k.Plan && !same || from.head.Over || restarts) { // the replaced job's state is of no use
+		k.Sink, k.old = from.head.Sink, from.head
+		return nil
+	}
+	k.progress = *from.head
+	k.Alone = k.Alone && !k.first
+	if k.Clock != nil {
+		k.Clock.Late, k.Clock.Idle = k.clock.Late, k.clock.Idle
+		k.clock = k.Clock
+	}
+	if k.kept == nil {
+		return nil
+	}
+	for batch, err := range format.ArrowRecords(from.rest) {
+		if err != nil {
+			return fmt.Errorf("read a checkpoint: %w", err)
+		}
+		if err := k.kept.add(ctx, []arrow.RecordBatch{batch}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// forgetAfter is how long the position of a deleted file is kept. The file may come back, as
+// after a failed mount, and would be read twice without its position.
+const forgetAfter = 24 * time.Hour
+
+// forgetDeleted drops the positions of files that have been gone for forgetAfter.
+func (k *keeper) forgetDeleted(now time.Time) {
+	deleted, known := k.buffer.Deleted(k.Positions)
+	if !known || k.ahead != nil {
+		return
+	}
+	missing := map[string]int64{}
+	for _, fragment := range deleted {
+		if since := cmp.Or(k.missing[fragment], now.Unix()); now.Sub(time.Unix(since, 0)) < forgetAfter {
+			missing[fragment] = since
+			continue
+		}
+		delete(k.Positions, fragment)
+		delete(k.moved, fragment)
+		k.buffer.Forget(fragment)
+	}
+	k.missing = missing
+}
+
+// save writes a checkpoint for the next lease.
+func (k *keeper) save(ctx context.Context, to io.Writer) error {
+	err := k.flush(ctx)
+	if k.webhook != nil && err == nil {
+		k.Sink, err = k.webhook.Remember()
+	}
+	if err != nil {
+		return err
+	}
+	k.forgetDeleted(time.Now())
+	k.Name, k.Clock, k.Missing, k.Fingerprints = rand.Text(), k.clock, k.missing, k.buffer.Fingerprints()
+	line, err := json.Marshal(&k.progress)
+	if err != nil {
+		return err
+	}
+	if _, err := to.Write(append(line, '\n')); err != nil {
+		return err
+	}
+	k.ends = endsAfter(k.ends, k.saved) // the previous checkpoint may still be needed
+	k.since, k.saved = k.saved, k.Epoch
+	if k.kept == nil {
+		return nil
+	}
+	return k.kept.write(ctx, to)
+}

@@ -1,0 +1,427 @@
+package stream
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// epoch is the records that are processed together.
+type epoch struct {
+	*lease
+	made sinks.Results           // rows or partials; the results, if the stream has no state
+	high map[string]clock.Micros // the highest time in each fragment
+
+	records, bytes, late int64
+}
+
+func (l *lease) newEpoch() *epoch { return &epoch{lease: l, high: map[string]clock.Micros{}} }
+
+// consume processes pieces, and advances the positions and the clock.
+func (e *epoch) consume(pieces []sources.Piece) error {
+	if err := e.process(pieces); err != nil {
+		return err
+	}
+	e.pass(pieces)
+	for fragment, high := range e.high {
+		e.clock.See(fragment, high)
+	}
+	return nil
+}
+
+// count reports the records that were read.
+func (e *epoch) count() {
+	e.a.Read(e.records, e.bytes)
+	if e.late > 0 {
+		e.a.Count("late", e.late)
+	}
+}
+
+// process runs the steps over pieces. It finds a record that breaks them by bisection, and sets it
+// aside.
+func (e *epoch) process(pieces []sources.Piece) error {
+	attempt := *e.a
+	part := (&lease{keeper: e.keeper, ctx: e.ctx, a: &attempt}).newEpoch()
+	attempt.Read = func(records, bytes int64) { part.records, part.bytes = part.records+records, part.bytes+bytes }
+	var bad []*processor.BadRecord
+	attempt.Skip = func(record *processor.BadRecord) error { bad = append(bad, record); return nil }
+	err := part.run(pieces)
+	if err == nil {
+		e.add(part)
+		e.worked = true
+		for _, record := range bad {
+			err = errors.Join(err, e.a.Skip(record))
+		}
+		return err
+	}
+	part.made.Release()
+	failure, isData := breaks(err, e.a.Number > 1 || e.job.GetSpec().GetSource().GetStdin())
+	if !isData || !e.a.MaySkip || e.ctx.Err() != nil || !e.worked && e.broken == allAlike || len(pieces) == 1 && len(pieces[0].Text) == 0 {
+		return err
+	}
+	first, second := halves(pieces, e.dialect)
+	if len(second) > 0 {
+		if err := e.process(first); err != nil {
+			return err
+		}
+		return e.process(second)
+	}
+	record := pieces[0]
+	e.records, e.bytes, e.broken = e.records+1, e.bytes+int64(len(record.Text)), e.broken+1
+	reason, _, _ := strings.Cut(strings.TrimPrefix(failure.Error(), "Invalid Input Error: "), "\n") // without the query's text
+	return e.a.Skip(format.NewBadRecord(record.Name, record.From, bytes.TrimRight(record.Text, "\r\n"), reason))
+}
+
+// allAlike is how many records may fail before any has passed. More mean that the steps are wrong.
+const allAlike = 20
+
+// add takes over the output of a part.
+func (e *epoch) add(part *epoch) {
+	e.made.Take(&part.made)
+	e.records, e.bytes, e.late = e.records+part.records, e.bytes+part.bytes, e.late+part.late
+	for fragment, high := range part.high {
+		if known, ok := e.high[fragment]; !ok || high > known {
+			e.high[fragment] = high
+		}
+	}
+}
+
+// breaks reports whether a record may have caused an error. If this is a retry, or none can follow,
+// that includes crashes.
+func breaks(err error, again bool) (*processor.Failure, bool) {
+	failure, is := errors.AsType[*processor.Failure](err)
+	if !is {
+		return nil, false
+	}
+	switch failure.Class {
+	case pb.OutcomeClass_OUTCOME_CLASS_BAD_DATA:
+		return failure, true
+	case pb.OutcomeClass_OUTCOME_CLASS_RETRYABLE, pb.OutcomeClass_OUTCOME_CLASS_FATAL, pb.OutcomeClass_OUTCOME_CLASS_KILLED_SIGNAL:
+		return failure, again
+	}
+	return failure, false
+}
+
+// halves cuts pieces in two, near the middle. The second half is empty if they are one record.
+func halves(pieces []sources.Piece, dialect *reader.Dialect) (first, second []sources.Piece) {
+	if n := len(pieces); n > 1 {
+		return pieces[:n/2], pieces[n/2:]
+	}
+	p := pieces[0]
+	next := func(from int) int { return from + dialect.End(p.Text[from:], true) }
+	at := next(0)
+	for at < len(p.Text)/2 {
+		at = next(at)
+	}
+	if at == len(p.Text) { // the last record is the larger half
+		at = 0
+		for to := 0; to < len(p.Text); to = next(to) {
+			at = to
+		}
+	}
+	if at == 0 {
+		return pieces, nil
+	}
+	head, tail := p.Cut(at)
+	return []sources.Piece{head}, []sources.Piece{tail}
+}
+
+// run runs the steps over pieces.
+func (e *epoch) run(pieces []sources.Piece) (err error) {
+	if e.plan.GetWindow() != nil {
+		err = e.timed(pieces)
+	} else {
+		err = chain.Run(e.ctx, e.a, e.rows, e.input(pieces), &e.made)
+	}
+	if err != nil || len(e.partial) == 0 {
+		return err
+	}
+	rows := e.made
+	defer rows.Release()
+	e.made = sinks.Results{}
+	return e.through(e.partial, records(rows.Records), &e.made)
+}
+
+// timed makes the rows of each fragment and drops the late ones. Each fragment has its own
+// watermark, so the steps run once per fragment, unless one run's rows can be divided exactly.
+func (e *epoch) timed(pieces []sources.Piece) error {
+	fragments, attempt := byFragment(pieces), *e.a
+	// The last step adds the time. Without another step, no record makes more than one row.
+	if len(fragments) > 1 && len(e.plan.GetRows()) == 1 {
+		if divided, err := e.timedTogether(fragments); divided || err != nil {
+			return err
+		}
+		// That run has counted the records and set the bad ones aside.
+		attempt.Read, attempt.Skip = func(int64, int64) {}, func(*processor.BadRecord) error { return nil }
+	}
+	for _, pieces := range fragments {
+		var made sinks.Results
+		if err := chain.Run(e.ctx, &attempt, e.rows, e.input(pieces), &made); err != nil {
+			made.Release()
+			return err
+		}
+		if err := e.addTimely(&pieces[0], made.Records); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// timedTogether runs the steps once and divides the rows by the fragments' record counts. It
+// returns false and adds no rows if a record made no row.
+func (e *epoch) timedTogether(fragments [][]sources.Piece) (divided bool, err error) {
+	counts, total := make([]int64, len(fragments)), int64(0)
+	for i, pieces := range fragments {
+		for _, p := range pieces {
+			_, records := e.dialect.Whole(p.Text, true)
+			counts[i] += int64(records)
+		}
+		total += counts[i]
+	}
+	var made sinks.Results
+	defer made.Release()
+	if err := chain.Run(e.ctx, e.a, e.rows, e.input(slices.Concat(fragments...)), &made); err != nil || made.Count() != total {
+		return false, err
+	}
+	for i, pieces := range fragments {
+		var own []arrow.RecordBatch
+		own, made.Records = split(made.Records, counts[i])
+		if err := e.addTimely(&pieces[0], own); err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// byFragment groups pieces by fragment, and keeps their order within each.
+func byFragment(pieces []sources.Piece) (fragments [][]sources.Piece) {
+	grouped := map[string][]sources.Piece{}
+	for _, p := range pieces {
+		grouped[p.Fragment] = append(grouped[p.Fragment], p)
+	}
+	for _, name := range slices.Sorted(maps.Keys(grouped)) {
+		fragments = append(fragments, grouped[name])
+	}
+	return fragments
+}
+
+// split takes the first rows off batches.
+func split(batches []arrow.RecordBatch, rows int64) (first, rest []arrow.RecordBatch) {
+	for i, batch := range batches {
+		if n := batch.NumRows(); n > rows {
+			first, rest = append(first, batch.NewSlice(0, rows)), append([]arrow.RecordBatch{batch.NewSlice(rows, n)}, batches[i+1:]...)
+			batch.Release()
+			return first, rest
+		}
+		first, rows = append(first, batch), rows-batch.NumRows()
+	}
+	return first, nil
+}
+
+// input describes pieces to the first step.
+func (e *epoch) input(pieces []sources.Piece) processor.Input {
+	in := e.text
+	for _, p := range pieces {
+		in.Parts = append(in.Parts, processor.Part{
+			Name: p.Name, Given: p.Name, Offset: p.From, Bytes: int64(len(p.Text)), Fields: p.Columns,
+			Open: func(context.Context) (io.ReadCloser, error) {
+				text, err := source.Decoded(bytes.NewReader(p.Text), e.job.GetSpec().GetSource())
+				return io.NopCloser(text), err
+			},
+		})
+	}
+	return in
+}
+
+// through runs steps over records.
+func (l *lease) through(links []chain.Link, batches processor.Records, to processor.Output) error {
+	quiet := *l.a
+	quiet.Read = func(int64, int64) {} // these records are not the job's input
+	in := processor.Input{
+		Format: pb.Format_FORMAT_ARROW, MaxRecordBytes: l.dialect.MaxRecord,
+		Parts: []processor.Part{{Records: func(context.Context) processor.Records { return batches }}},
+	}
+	return chain.Run(l.ctx, &quiet, links, in, to)
+}
+
+// addTimely takes over the rows whose window is open, and notes their highest time. The last two columns
+// are the time and the window's start.
+func (e *epoch) addTimely(of *sources.Piece, batches []arrow.RecordBatch) (err error) {
+	var left []arrow.RecordBatch
+	ahead := clock.At(time.Now().Add(clock.Ahead))
+	high, known := e.high[of.Fragment]
+	if !known {
+		high = clock.Never
+	}
+	for _, batch := range batches {
+		times, _ := batch.Column(int(batch.NumCols()) - 2).(*array.Int64)
+		starts, _ := batch.Column(int(batch.NumCols()) - 1).(*array.Int64)
+		from := int64(0)
+		for i := range batch.NumRows() {
+			if times.IsNull(int(i)) {
+				continue
+			}
+			if at := clock.Micros(times.Value(int(i))); at <= ahead {
+				high = max(high, at)
+			}
+			start := clock.Micros(starts.Value(int(i)))
+			if start >= max(e.Ended, e.Since) {
+				continue
+			}
+			if start >= e.Since {
+				e.late++
+				err = errors.Join(err, e.setLate(of, batch.NewSlice(i, i+1), start))
+			}
+			if i > from {
+				left = append(left, batch.NewSlice(from, i))
+			}
+			from = i + 1
+		}
+		if from == 0 {
+			left = append(left, batch)
+			continue
+		}
+		if from < batch.NumRows() || len(left) == 0 {
+			left = append(left, batch.NewSlice(from, batch.NumRows()))
+		}
+		batch.Release()
+	}
+	e.high[of.Fragment], e.made.Records = high, append(e.made.Records, left...)
+	return err
+}
+
+// setLate sets a late row aside, if the job asks for that.
+func (e *epoch) setLate(of *sources.Piece, row arrow.RecordBatch, start clock.Micros) error {
+	defer row.Release()
+	if !e.job.GetSpec().GetFollow().GetKeepLate() {
+		return nil
+	}
+	n := int(row.NumCols()) - 2
+	record := array.NewRecordBatch(arrow.NewSchema(row.Schema().Fields()[:n], nil), row.Columns()[:n], 1)
+	defer record.Release()
+	why := fmt.Sprintf("too late: its window began at %s, and has ended", time.UnixMicro(int64(start)).UTC().Format(time.DateTime))
+	return e.a.Skip(format.NewBadRecord(of.Name, of.From, format.RowText(record, 0), why))
+}
+
+// keep adds an epoch's rows to the state, and makes the results of the groups that are due.
+func (l *lease) keep(rows []arrow.RecordBatch, now time.Time) error {
+	if err := l.kept.add(l.ctx, rows); err != nil {
+		return err
+	}
+	if err := l.kept.settle(l.ctx); err != nil {
+		return err
+	}
+	if l.plan.GetChanges() {
+		if err := l.finalize(l.kept.changed(l.ctx)); err != nil {
+			return err
+		}
+	}
+	if l.plan.GetWindow() != nil {
+		return l.end(now)
+	}
+	return nil
+}
+
+// end closes the windows that the watermark has passed.
+func (l *lease) end(now time.Time) error {
+	mark, idle := l.clock.Watermark(clock.At(now))
+	if mark <= l.Ended || mark == clock.Never {
+		return nil
+	}
+	start, err := l.kept.window(l.ctx, int64(mark))
+	if err != nil || clock.Micros(start) <= l.Ended {
+		return err
+	}
+	if l.webhook == nil || l.plan.GetChanges() {
+		return l.endBefore(start, idle)
+	}
+	return l.endEach(start, idle)
+}
+
+// endEach closes the windows that start before a time, and commits each separately. It also commits
+// the last window of each run of empty ones, so that the sink sees rows disappear.
+func (l *lease) endEach(start int64, idle bool) error {
+	for {
+		at, found, err := l.kept.start(l.ctx, "min", start)
+		if err != nil || !found && idle {
+			return err
+		} else if !found {
+			return l.endEmpty(start)
+		}
+		if err := l.endEmpty(at); err != nil {
+			return err
+		}
+		if err := l.endBefore(at+1, true); err != nil {
+			return err
+		}
+		if err := l.commitWindow(at); err != nil {
+			return err
+		}
+	}
+}
+
+// endEmpty closes the empty windows before a window's start.
+func (l *lease) endEmpty(before int64) error {
+	last, err := l.kept.window(l.ctx, before-1)
+	if err != nil || l.Ended == clock.Never || clock.Micros(last) < l.Ended {
+		return err
+	}
+	if err := l.endBefore(before, false); err != nil {
+		return err
+	}
+	return l.commitWindow(last)
+}
+
+// commitWindow commits the results of a closed window.
+func (l *lease) commitWindow(start int64) error {
+	l.results.Ended = time.UnixMicro(start).UTC()
+	return l.commit()
+}
+
+// endBefore closes the windows that start before a time, and makes their results. If the input is
+// idle, it closes none after the last one with records.
+func (l *lease) endBefore(start int64, idle bool) error {
+	last, found, err := l.kept.start(l.ctx, "max", start)
+	if err != nil || idle && !found {
+		return err
+	}
+	if idle {
+		start = last + 1
+	}
+	l.Ended = clock.Micros(start)
+	l.Epoch++
+	l.ends, l.moved = append(l.ends, end{l.Epoch, l.moved, l.Ended}), sources.Positions{}
+	if !found {
+		return nil
+	}
+	if !l.plan.GetChanges() {
+		if err := l.finalize(l.kept.windows(l.ctx, start)); err != nil {
+			return err
+		}
+	}
+	return l.kept.drop(l.ctx, start)
+}
+
+// finalize turns the state of some groups into results.
+func (l *lease) finalize(groups processor.Records) error {
+	return l.through(l.merge, groups, &l.results)
+}

@@ -1,0 +1,122 @@
+// Package kafka connects to the Kafka brokers that a job names, if the worker allows them.
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"fmt"
+	"net"
+	"os"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/sasl"
+	"github.com/twmb/franz-go/pkg/sasl/plain"
+	"github.com/twmb/franz-go/pkg/sasl/scram"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+// passwordVariable holds the password in a process that runs its own user's job.
+const passwordVariable = "MILLRACE_KAFKA_PASSWORD"
+
+// patience is how long brokers have to answer.
+const patience = 10 * time.Second
+
+// Dial opens a connection without TLS. Simulations replace it.
+var Dial = (&net.Dialer{Timeout: patience}).DialContext
+
+// Connect returns a client that has reached a broker. The rules apply to every connection,
+// including those to brokers that the cluster advertises later.
+func Connect(ctx context.Context, rules *network.Rules, to *pb.Kafka, more ...kgo.Opt) (*kgo.Client, error) {
+	c := cluster{rules, to}
+	options := []kgo.Opt{kgo.SeedBrokers(to.GetBrokers()...), kgo.ClientID("millrace"), kgo.Dialer(c.dial)}
+	if to.GetUser() != "" {
+		if c.mechanism("") == nil {
+			return nil, processor.Fatal("kafka: the mechanism %q is none of PLAIN, SCRAM-SHA-256 and SCRAM-SHA-512", to.GetMechanism())
+		}
+		options = append(options, kgo.SASL(c))
+	}
+	if err := c.probe(ctx, options); err != nil {
+		return nil, fmt.Errorf("connect to Kafka at %s: %w", strings.Join(to.GetBrokers(), ", "), err)
+	}
+	// The login works, so a broker that hangs up from now on is restarting.
+	client, err := kgo.NewClient(append(append(options, kgo.AlwaysRetryEOF()), more...)...)
+	if err != nil {
+		return nil, processor.Fatal("kafka: %v", err)
+	}
+	return client, nil
+}
+
+// cluster dials a job's brokers and logs in to them.
+type cluster struct {
+	rules *network.Rules
+	spec  *pb.Kafka
+}
+
+// probe reports the errors that a client would retry silently for ever: no broker answers,
+// or an advertised broker is not allowed.
+func (c cluster) probe(ctx context.Context, options []kgo.Opt) error {
+	client, err := kgo.NewClient(options...)
+	if err != nil {
+		return processor.Fatal("kafka: %v", err)
+	}
+	defer client.Close()
+	ctx, cancel := context.WithTimeout(ctx, patience)
+	defer cancel()
+	if err := client.Ping(ctx); err != nil || c.rules == nil {
+		return err
+	}
+	metadata, err := kadm.NewClient(client).BrokerMetadata(ctx)
+	for _, broker := range metadata.Brokers {
+		err = cmp.Or(err, c.check(net.JoinHostPort(broker.Host, strconv.Itoa(int(broker.Port)))))
+	}
+	return err
+}
+
+func (c cluster) check(address string) error {
+	if c.rules != nil && c.spec.GetUser() != "" && c.rules.Password(address) == "" {
+		return processor.Unable("this worker has no password for the broker %s: its operator can give one with --allow-connect %[1]s=VARIABLE", address)
+	}
+	return c.rules.Check(address)
+}
+
+func (c cluster) dial(ctx context.Context, protocol, address string) (net.Conn, error) {
+	if err := c.check(address); err != nil {
+		return nil, err
+	}
+	if c.spec.GetTls() {
+		return (&tls.Dialer{NetDialer: &net.Dialer{Timeout: patience}}).DialContext(ctx, protocol, address)
+	}
+	return Dial(ctx, protocol, address)
+}
+
+// Name returns the name of the SASL mechanism.
+func (c cluster) Name() string { return cmp.Or(strings.ToUpper(c.spec.GetMechanism()), "PLAIN") }
+
+// Authenticate logs in to one broker with that broker's password.
+func (c cluster) Authenticate(ctx context.Context, address string) (sasl.Session, []byte, error) {
+	if c.rules == nil {
+		return c.mechanism(os.Getenv(passwordVariable)).Authenticate(ctx, address)
+	}
+	return c.mechanism(c.rules.Password(address)).Authenticate(ctx, address)
+}
+
+// mechanism returns nil if the job names an unknown mechanism.
+func (c cluster) mechanism(password string) sasl.Mechanism {
+	switch user := c.spec.GetUser(); c.Name() {
+	case "PLAIN":
+		return plain.Auth{User: user, Pass: password}.AsMechanism()
+	case "SCRAM-SHA-256":
+		return scram.Auth{User: user, Pass: password}.AsSha256Mechanism()
+	case "SCRAM-SHA-512":
+		return scram.Auth{User: user, Pass: password}.AsSha512Mechanism()
+	}
+	return nil
+}

@@ -1,0 +1,398 @@
+package stream
+
+import (
+	"context"
+	"errors"
+	"io"
+	"maps"
+	"math"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/pace"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// keeper holds a stream's input, state and sink, from one lease to the next.
+type keeper struct {
+	progress
+	plan *pb.StreamStep
+	job  *pb.JobContext
+
+	buffer  *sources.Buffer
+	text    processor.Input // describes the input to the steps, without parts
+	dialect *reader.Dialect
+	halt    <-chan struct{}    // closed when the job is to stop
+	stop    context.CancelFunc // ends the reading
+	done    chan struct{}      // closed when that has ended
+
+	rows, partial, merge []chain.Link
+	kept                 *kept // nil if the stream has no state
+	sink                 sinks.Sink
+	webhook              *sinks.Webhook // the sink, if it is one
+	clock                *clock.Clock
+	pace                 pace.Pace
+	delay                time.Duration // the minimum age of records
+	worked               bool          // a record has passed the steps
+	broken               int           // how many records have failed
+
+	statusAt time.Time     // when it last set its status
+	came     int64         // records since then
+	rate     float64       // records a second
+	age      time.Duration // of the oldest record of the last epoch
+	waiting  sinks.Results // for the next checkpoint, if the sink gathers results
+
+	marks   markEncoder
+	moved   sources.Positions // of the fragments that were read since the last end
+	missing map[string]int64  // see progress.Missing
+
+	ends         []end     // after the epoch `since`
+	since, saved uint64    // the epochs of the last two checkpoints
+	ahead        *mark     // the sink's, if the state must catch up with it; otherwise nil
+	resumable    bool      // a later job continues when the input has ended
+	first        bool      // this is the job's first lease
+	old          *progress // of the replaced job, if its state can't be reused
+}
+
+// delayedBytes is the size of the buffer for a job with a delay.
+const delayedBytes = 64 << 20
+
+func newKeeper(plan *pb.StreamStep, job *pb.JobContext) *keeper {
+	follow := job.GetSpec().GetFollow()
+	k := &keeper{
+		progress: progress{
+			Job: job.GetJobId(), Plan: stateDigest(plan), Window: digest(&pb.Window{Of: plan.GetWindow().GetOf()}),
+			Positions: sources.Positions{}, Ended: clock.Never, Since: clock.Never,
+		},
+		plan: plan, job: job, buffer: sources.NewBuffer(), moved: sources.Positions{}, delay: job.GetSpec().GetDelay().AsDuration(),
+		clock: clock.New(durationOr(follow.GetLate(), DefaultLate), durationOr(follow.GetIdle(), DefaultIdle)),
+		pace:  pace.Pace{Ceiling: durationOr(follow.GetLatency(), DefaultLatency)},
+	}
+	maps.Copy(k.Positions, plan.GetStart())
+	if plan.Since != nil {
+		k.Since = clock.Micros(plan.GetSince())
+	}
+	if k.delay > 0 {
+		k.buffer.Most = delayedBytes
+	}
+	return k
+}
+
+func durationOr(given *durationpb.Duration, otherwise time.Duration) time.Duration {
+	if given == nil {
+		return otherwise
+	}
+	return given.AsDuration()
+}
+
+// read begins to read the input.
+func (k *keeper) read(input sources.Source) (err error) {
+	k.text = source.NewReader(k.job.GetSpec().GetSource(), k.job.GetPlan(), source.Options{}).Input(nil)
+	if k.dialect, err = format.DialectOf(k.text); err != nil {
+		return err
+	}
+	text := sources.Text{Dialect: *k.dialect}
+	if text.Header {
+		text.Columns = format.NamesOf(k.job.GetPlan().GetColumns())
+	}
+	ctx, stop := context.WithCancel(context.Background())
+	k.stop, k.done = stop, make(chan struct{})
+	from := maps.Clone(k.Positions)
+	go func() {
+		defer close(k.done)
+		k.buffer.End(input.Run(ctx, text, from, k.buffer))
+	}()
+	return nil
+}
+
+func (k *keeper) close() error {
+	if k.stop != nil {
+		k.stop()
+		<-k.done
+	}
+	errs := []error{chain.Close(k.rows), chain.Close(k.partial), chain.Close(k.merge)}
+	k.waiting.Release()
+	if k.kept != nil {
+		errs = append(errs, k.kept.close())
+	}
+	if k.sink != nil {
+		errs = append(errs, k.sink.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// lease is a keeper's work from one checkpoint to the next.
+type lease struct {
+	*keeper
+	ctx     context.Context
+	a       *processor.Attempt
+	until   time.Time
+	results sinks.Results // not yet committed
+}
+
+// newLease returns a lease that ends soon after it has set a record aside, unless that would make
+// an extra file.
+func newLease(ctx context.Context, k *keeper, a *processor.Attempt, length time.Duration) *lease {
+	l := &lease{keeper: k, ctx: ctx, a: new(*a), until: time.Now().Add(length)}
+	l.a.Skip = func(bad *processor.BadRecord) error {
+		if soon := time.Now().Add(asideWithin); !k.gathers() && soon.Before(l.until) {
+			l.until = soon
+		}
+		return a.Skip(bad)
+	}
+	if r, is := k.sink.(sinks.Rejecter); is {
+		r.OnReject(l.a.Skip)
+	}
+	return l
+}
+
+// run works until the next checkpoint is due, and writes that.
+func (l *lease) run(out io.Writer) (ended bool, err error) {
+	defer l.results.Release()
+	err = l.catchUp()
+	if err == nil && l.ahead == nil && !l.prepares() {
+		if err = l.takeOver(); err == nil {
+			ended, err = l.follow()
+		}
+	}
+	if err != nil {
+		return false, err
+	}
+	return ended, l.save(l.ctx, out)
+}
+
+// gathers reports whether results wait for the next checkpoint, because each commit makes a file.
+func (k *keeper) gathers() bool {
+	_, is := k.sink.(*sinks.Files)
+	return is
+}
+
+// follow processes records until the lease is over or the input has ended.
+func (l *lease) follow() (ended bool, err error) {
+	timer := time.NewTimer(0)
+	defer timer.Stop()
+	for went := false; !l.Over; {
+		select {
+		case <-l.halt:
+			return true, nil
+		default:
+		}
+		if err := l.reportLost(); err != nil {
+			return false, err
+		}
+		size, since, ended, err := l.buffer.Waiting()
+		now := time.Now()
+		if now.Sub(l.statusAt) >= statusEvery {
+			l.measure(now)
+			l.statusAt = now
+			l.a.Status(l.status(size, since, now))
+		}
+		due := since.Add(l.delay + l.pace.Interval())
+		ready := size > 0 && (ended && l.delay == 0 || size >= l.pace.Most() && !now.Before(since.Add(l.delay)) || !now.Before(due))
+		switch {
+		case err != nil:
+			return false, err
+		case ended && size == 0:
+			return true, l.finish()
+		case !now.Before(l.until) && (went || !ready): // even if more records wait
+			return false, nil
+		case ready:
+			if err := l.nextEpoch(now); err != nil {
+				return false, err
+			}
+			went = true
+			continue
+		}
+		if size == 0 {
+			if err := l.idle(now); err != nil {
+				return false, err
+			}
+			due = now.Add(max(l.pace.Ceiling/2, 10*time.Millisecond))
+		}
+		timer.Reset(min(due.Sub(now), l.until.Sub(now)))
+		select {
+		case <-timer.C:
+		case <-l.buffer.News():
+		case <-l.halt:
+		case <-l.ctx.Done():
+			return false, context.Cause(l.ctx)
+		}
+	}
+	return true, nil
+}
+
+// reportLost reports the records that the source has missed or dropped.
+func (l *lease) reportLost() (err error) {
+	lost := l.buffer.Lost()
+	if lost.Missed > 0 {
+		l.a.Count("missed", lost.Missed)
+	}
+	for _, bad := range lost.Bad {
+		l.a.Read(1, int64(len(bad.Record)))
+		err = errors.Join(err, l.a.Skip(bad))
+	}
+	return err
+}
+
+// pass notes that pieces are processed.
+func (k *keeper) pass(pieces []sources.Piece) {
+	for _, p := range pieces {
+		k.Positions[p.Fragment], k.moved[p.Fragment] = p.To, p.To
+	}
+}
+
+// tick updates the clock's fragments. It drops the idle ones, which hold no window open.
+func (k *keeper) tick() {
+	fragments, now := k.buffer.Fragments(), time.Now()
+	for fragment, since := range fragments {
+		switch {
+		case since.IsZero():
+			k.clock.Expect(fragment)
+		case now.Sub(since) < k.clock.Idle:
+			k.clock.Rest(fragment, clock.At(since))
+		default:
+			delete(fragments, fragment)
+		}
+	}
+	maps.DeleteFunc(k.clock.Fragments, func(name string, _ *clock.Fragment) bool {
+		_, active := fragments[name]
+		return !active
+	})
+}
+
+// nextEpoch processes the waiting records, and commits their results.
+func (l *lease) nextEpoch(began time.Time) error {
+	pieces := l.buffer.Take(l.pace.Most(), began.Add(-l.delay), nil)
+	if len(pieces) == 0 {
+		return nil
+	}
+	e := l.newEpoch()
+	defer e.made.Release()
+	if err := e.consume(pieces); err != nil {
+		return err
+	}
+	l.Epoch++
+	l.tick()
+	if l.kept == nil {
+		l.results, e.made = e.made, sinks.Results{}
+	} else if err := l.keep(e.made.Records, began); err != nil {
+		return err
+	}
+	if err := l.commit(); err != nil {
+		return err
+	}
+	e.count()
+	done, came := time.Now(), pieces[0].Came.Add(l.delay)
+	l.age, l.came = done.Sub(came), l.came+e.records
+	l.pace.Learn(pace.Epoch{Records: e.records, Bytes: e.bytes, Gathered: began.Sub(came), Took: done.Sub(began), Age: l.age})
+	return nil
+}
+
+// idle retries alerts and closes windows by the wall clock, while no records come.
+func (l *lease) idle(now time.Time) error {
+	if l.webhook != nil {
+		if err := l.webhook.Retry(l.ctx); err != nil {
+			return err
+		}
+	}
+	if l.kept == nil || l.kept.rows == 0 || l.plan.GetWindow() == nil || !l.buffer.Started() {
+		return nil
+	}
+	l.tick()
+	return l.closeWindows(now)
+}
+
+// closeWindows commits the results of the windows that are over.
+func (l *lease) closeWindows(now time.Time) error {
+	if err := l.end(now); err != nil {
+		return err
+	}
+	return l.commit()
+}
+
+// finish commits the remaining results when the input has ended. If a later job continues,
+// the input only counts as idle: windows that are open by the wall clock stay open.
+func (l *lease) finish() error {
+	windowed := l.plan.GetWindow() != nil
+	if windowed && l.resumable {
+		clear(l.clock.Fragments)
+		return l.closeWindows(time.Now())
+	}
+	if l.kept == nil || l.plan.GetChanges() {
+		return nil
+	}
+	l.Over = true
+	if l.kept.rows == 0 && l.job.GetWriter() != "" { // no record came after the replaced job
+		return nil
+	}
+	if !windowed {
+		return l.commitAll()
+	}
+	if l.webhook != nil {
+		return l.endEach(math.MaxInt64, true)
+	}
+	last, found, err := l.kept.start(l.ctx, "max", math.MaxInt64)
+	if err != nil {
+		return err
+	}
+	if found { // A job that replaces this one must not write these windows again.
+		l.Ended = clock.Micros(last + 1)
+	}
+	return l.commitAll()
+}
+
+// commitAll commits the results of all kept groups.
+func (l *lease) commitAll() error {
+	if err := l.finalize(l.kept.all(l.ctx)); err != nil {
+		return err
+	}
+	l.Epoch++
+	return l.commit()
+}
+
+// fileBytes is the size at which gathered results become a file.
+const fileBytes = 128 << 20
+
+// commit writes the results to the sink, or gathers them. A webhook also gets empty windows.
+func (l *lease) commit() (err error) {
+	defer l.results.Release()
+	count, size := l.results.Count(), l.results.Size()
+	switch {
+	case l.gathers():
+		if l.waiting.Take(&l.results); l.waiting.Size() >= fileBytes {
+			err = l.flush(l.ctx)
+		}
+	case !l.results.Empty() || !l.results.Ended.IsZero():
+		err = l.write(l.ctx, &l.results)
+	}
+	if err == nil {
+		l.a.Delivered(count, size)
+	}
+	return err
+}
+
+func (k *keeper) write(ctx context.Context, results *sinks.Results) error {
+	mark, err := k.marked()
+	if err != nil {
+		return err
+	}
+	return k.sink.Commit(ctx, results, mark)
+}
+
+// flush writes the gathered results.
+func (k *keeper) flush(ctx context.Context) error {
+	defer k.waiting.Release()
+	if k.waiting.Empty() {
+		return nil
+	}
+	return k.write(ctx, &k.waiting)
+}

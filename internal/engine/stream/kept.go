@@ -1,0 +1,190 @@
+package stream
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"path/filepath"
+	"strconv"
+	"strings"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// kept is a stream's state: a table with the partials or rows of the groups that are not final. The
+// table is only appended to or replaced, since DuckDB's memory grows with updated and deleted rows.
+type kept struct {
+	db      *duckdb.DB
+	plan    *pb.StreamStep
+	rows    int64 // in the table
+	settled int64 // rows when the table was last replaced
+}
+
+// newKept opens a DuckDB instance for the table.
+func newKept(ctx context.Context, plan *pb.StreamStep, o duckdb.Options) (*kept, error) {
+	db, err := duckdb.Open()
+	if err != nil {
+		return nil, err
+	}
+	if o.TempDir != "" { // SQL may use every file in the spill folder, which DuckDB creates and removes
+		o.TempDir = filepath.Join(o.TempDir, "stream-"+rand.Text())
+	}
+	k := &kept{db: db, plan: plan}
+	if err = db.Lock(ctx, o); err == nil {
+		err = db.Exec(ctx, fmt.Sprintf("CREATE TEMP TABLE kept (%s)", duckdb.ColumnList(plan.GetKept())))
+	}
+	if err != nil {
+		return nil, errors.Join(err, db.Close())
+	}
+	return k, nil
+}
+
+func (k *kept) close() error { return k.db.Close() }
+
+// add adds rows. For a stream of changes, they stay in the table `fresh` until the next call.
+func (k *kept) add(ctx context.Context, batches []arrow.RecordBatch) error {
+	stream, err := duckdb.NewStream(ctx, records(batches))
+	if err != nil {
+		return err
+	}
+	defer stream.Close()
+	if stream.Schema() == nil {
+		return nil
+	}
+	if err := k.db.Attach(stream); err != nil {
+		return err
+	}
+	from := fmt.Sprintf("SELECT %s FROM %s()", duckdb.NameList(k.plan.GetKept()), duckdb.StreamFunction) // INSERT casts the columns
+	if !k.plan.GetChanges() {
+		err = k.db.Exec(ctx, "INSERT INTO kept "+from)
+	} else {
+		err = k.db.Exec(ctx, "CREATE OR REPLACE TEMP TABLE fresh ("+duckdb.ColumnList(k.plan.GetKept())+"); INSERT INTO fresh "+from+"; INSERT INTO kept FROM fresh")
+	}
+	for _, batch := range batches {
+		k.rows += batch.NumRows()
+	}
+	return err
+}
+
+// records returns batches as a stream. The caller still owns them.
+func records(batches []arrow.RecordBatch) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		for _, batch := range batches {
+			if !yield(batch, nil) {
+				return
+			}
+		}
+	}
+}
+
+// settle combines the rows of each group, once half of all rows are new.
+func (k *kept) settle(ctx context.Context) error {
+	const few = 10_000
+	combine := k.plan.GetCombine().GetSql().GetQuery()
+	if combine == "" || k.rows < 2*k.settled+few {
+		return nil
+	}
+	return k.replace(ctx, combine)
+}
+
+// replace swaps the table for the answer of a query that reads it as `batch`.
+func (k *kept) replace(ctx context.Context, query string) error {
+	err := k.db.Exec(ctx, "CREATE OR REPLACE TEMP VIEW batch AS FROM kept; CREATE TEMP TABLE next AS "+query+
+		"; DROP VIEW batch; DROP TABLE kept; ALTER TABLE next RENAME TO kept")
+	if err != nil {
+		return err
+	}
+	k.rows, _, err = k.number(ctx, "SELECT count(*) FROM kept")
+	k.settled = k.rows
+	return err
+}
+
+// number returns the answer of a query for one integer; found is false if that is NULL.
+func (k *kept) number(ctx context.Context, query string, args ...string) (n int64, found bool, err error) {
+	rows, err := k.db.Rows(ctx, query, args...)
+	if err != nil || rows[0][0] == "" {
+		return 0, false, err
+	}
+	n, err = strconv.ParseInt(rows[0][0], 10, 64)
+	return n, true, err
+}
+
+// start returns the min or the max of the starts of the kept windows before a time, in microseconds.
+func (k *kept) start(ctx context.Context, extreme string, before int64) (start int64, found bool, err error) {
+	return k.number(ctx, fmt.Sprintf("SELECT %s(%s) FROM kept WHERE %[2]s < %d", extreme, k.plan.GetWindow().GetStart(), before))
+}
+
+// windows streams the rows of the windows that start before a time.
+func (k *kept) windows(ctx context.Context, before int64) processor.Records {
+	return k.query(ctx, fmt.Sprintf("FROM kept WHERE %s < %d", k.plan.GetWindow().GetStart(), before))
+}
+
+// drop removes the windows that start before a time.
+func (k *kept) drop(ctx context.Context, before int64) error {
+	return k.replace(ctx, fmt.Sprintf("SELECT * FROM batch WHERE coalesce(%s >= %d, true)", k.plan.GetWindow().GetStart(), before))
+}
+
+// all streams the whole table.
+func (k *kept) all(ctx context.Context) processor.Records {
+	return k.query(ctx, "FROM kept")
+}
+
+// changed streams the rows of the groups that the last add has changed.
+func (k *kept) changed(ctx context.Context) processor.Records {
+	var same []string
+	for _, c := range k.plan.GetKept()[:k.plan.GetKeys()] {
+		same = append(same, fmt.Sprintf("kept.%s IS NOT DISTINCT FROM fresh.%[1]s", duckdb.QuoteName(c.GetName())))
+	}
+	if len(same) == 0 {
+		return k.all(ctx)
+	}
+	return k.query(ctx, "SELECT kept.* FROM kept SEMI JOIN fresh ON "+strings.Join(same, " AND "))
+}
+
+// query streams an answer, so that spilled rows are never all in memory. The first batch is
+// empty and carries the schema.
+func (k *kept) query(ctx context.Context, query string) processor.Records {
+	return func(yield func(arrow.RecordBatch, error) bool) {
+		result, err := k.db.Query(ctx, query)
+		if err != nil {
+			yield(nil, err)
+			return
+		}
+		defer result.Close()
+		empty := processor.None(result.Schema())
+		defer empty.Release()
+		if yield(empty, nil) {
+			result.Records()(yield)
+		}
+	}
+}
+
+// write writes the table as an Arrow stream.
+func (k *kept) write(ctx context.Context, to io.Writer) error {
+	w := ipc.NewWriter(to)
+	for batch, err := range k.all(ctx) {
+		if err == nil {
+			err = w.Write(batch)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return w.Close()
+}
+
+// window returns the start of the window that a time is in, both in microseconds.
+func (k *kept) window(ctx context.Context, at int64) (int64, error) {
+	start, found, err := k.number(ctx, k.plan.GetWindow().GetOf(), fmt.Sprint(at))
+	if err == nil && !found {
+		err = fmt.Errorf("the time %d has no window", at)
+	}
+	return start, err
+}

@@ -1,0 +1,65 @@
+//go:build cgo
+
+package stream
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// The table's last row fails. Rows are in the checkpoint only if they were written before
+// the whole table was in memory.
+func TestCheckpointsAreWrittenWhileReading(t *testing.T) {
+	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "n", Type: "BIGINT"}}}, duckdb.Options{Threads: 1, MemoryBytes: 64 << 20})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer table.close() //nolint:errcheck // the test is over
+	const view = "DROP TABLE kept; CREATE TEMP VIEW kept AS SELECT if(n < 1999999, n, error('last row')) AS n FROM range(2000000) t(n)"
+	if err := table.db.Exec(t.Context(), view); err != nil {
+		t.Fatal(err)
+	}
+	k := bareKeeper()
+	k.kept = table
+	var out bytes.Buffer
+	if err := k.save(t.Context(), &out); err == nil || !strings.Contains(err.Error(), "last row") || out.Len() < 8<<20 {
+		t.Errorf("%d of 16,000,000 bytes were written before the error: %v", out.Len(), err)
+	}
+}
+
+func keptText(t *testing.T, tempDir string) *kept {
+	t.Helper()
+	table, err := newKept(t.Context(), &pb.StreamStep{Kept: []*pb.Column{{Name: "s", Type: "VARCHAR"}}}, duckdb.Options{TempDir: tempDir})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = table.close() })
+	return table
+}
+
+func TestStreamSQLCannotReachTheWorkersFolder(t *testing.T) {
+	dir := t.TempDir()
+	if keptText(t, dir).db.Exec(t.Context(), "COPY kept TO "+duckdb.QuoteString(dir+"/x")) == nil {
+		t.Error("the file was written")
+	}
+}
+
+func TestAForgedCheckpointIsAnError(t *testing.T) {
+	k := bareKeeper()
+	k.kept, k.first = keptText(t, ""), false
+	k.job.Spec.Source = &pb.Source{}
+	var out bytes.Buffer
+	if err := errors.Join(k.kept.db.Exec(t.Context(), "INSERT INTO kept VALUES ('abc'), ('defg')"), k.kept.write(t.Context(), &out)); err != nil {
+		t.Fatal(err)
+	}
+	forged := strings.Replace(out.String(), "\x03\x00\x00\x00\x07", "\x03\x00\x00\x40\x07", 1) // a string's offset
+	if err := k.load(t.Context(), &checkpoint{head: &progress{}, rest: bufio.NewReader(strings.NewReader(forged))}); err == nil {
+		t.Error("the checkpoint was loaded")
+	}
+}

@@ -1,0 +1,110 @@
+package stream
+
+import (
+	"encoding/json"
+	"maps"
+	"slices"
+
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// end records where windows closed. A keeper that resumes from an earlier checkpoint closes
+// them at the same positions, so the same records are late.
+type end struct {
+	Epoch uint64
+	// Positions has the fragments that moved since the previous end.
+	Positions sources.Positions
+	Ended     clock.Micros
+}
+
+// mark is the progress that a sink commits together with the results.
+type mark struct {
+	progress
+	// By is the job that wrote the results.
+	By string
+	// Ends lists all ends after the epoch After.
+	Ends  []end
+	After uint64
+}
+
+// marked encodes the mark for the next commit.
+func (k *keeper) marked() ([]byte, error) {
+	m := mark{progress: k.progress, By: k.job.GetJobId(), Ends: k.ends, After: k.since}
+	m.Name, m.Clock, m.Missing, m.Fingerprints, m.Sink = "", nil, nil, nil, nil
+	return k.marks.encode(m)
+}
+
+// smallMark is the size up to which a mark is written whole with each commit, in bytes.
+const smallMark = 16 << 10
+
+// markEncoder splits a large mark into a base, which is an earlier mark, and a head with the
+// changes since. Idle files are only in the base, which sinks don't rewrite.
+//
+// Such a head is a JSON array of one mark, so that older workers fail instead of taking it
+// for a whole mark.
+type markEncoder struct {
+	base      []byte
+	epoch     uint64            // of the base
+	positions sources.Positions // of the base
+	written   int               // bytes of all heads since the base
+}
+
+// encode starts a new base when the heads have cost as much as the base did.
+func (e *markEncoder) encode(m mark) ([]byte, error) {
+	if e.written < len(e.base) {
+		if head, err := e.head(m); err != nil || len(head) <= sinks.MaxHeadBytes {
+			return sinks.JoinMark(head, e.base), err
+		}
+	}
+	whole, err := json.Marshal(m)
+	if err != nil || len(whole) <= smallMark {
+		*e = markEncoder{}
+		return whole, err
+	}
+	*e = markEncoder{base: whole, epoch: m.Epoch, positions: maps.Clone(m.Positions)}
+	head, err := e.head(m)
+	return sinks.JoinMark(head, e.base), err
+}
+
+func (e *markEncoder) head(m mark) ([]byte, error) {
+	moved := sources.Positions{}
+	for fragment, at := range m.Positions {
+		if before, known := e.positions[fragment]; !known || at != before {
+			moved[fragment] = at
+		}
+	}
+	m.Positions, m.Ends = moved, endsAfter(m.Ends, e.epoch)
+	head, err := json.Marshal([1]mark{m})
+	e.written += len(head)
+	return head, err
+}
+
+// decodeMark reverses encode. The result may have files that were forgotten since its base.
+func decodeMark(data []byte) (*mark, error) {
+	head, rest := sinks.SplitMark(data)
+	m := &mark{}
+	if len(rest) == 0 {
+		return m, json.Unmarshal(head, m)
+	}
+	var base mark
+	if err := json.Unmarshal(rest, &base); err != nil {
+		return nil, err
+	}
+	if err := json.Unmarshal(head, &[1]*mark{m}); err != nil {
+		return nil, err
+	}
+	positions := sources.Positions{}
+	maps.Copy(positions, base.Positions)
+	maps.Copy(positions, m.Positions)
+	m.Positions, m.Ends = positions, endsAfter(slices.Concat(base.Ends, m.Ends), m.After)
+	return m, nil
+}
+
+func endsAfter(ends []end, epoch uint64) []end {
+	for len(ends) > 0 && ends[0].Epoch <= epoch {
+		ends = ends[1:]
+	}
+	return ends
+}

@@ -1,0 +1,72 @@
+package stream
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"path/filepath"
+	"reflect"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+func bareKeeper() *keeper {
+	return newKeeper(&pb.StreamStep{}, &pb.JobContext{Spec: &pb.JobSpec{Follow: &pb.Follow{}}, Plan: &pb.Plan{Format: pb.Format_FORMAT_LINES}})
+}
+
+func TestMarksDoNotGrowWithIdleFiles(t *testing.T) {
+	k := bareKeeper()
+	var before []byte
+	// With 6,000 moved files the changes don't fit into a head.
+	for _, moved := range []int{8000, 1, 2, 6000, 1} {
+		k.Epoch++
+		for i := range moved {
+			k.pass([]sources.Piece{{Fragment: fmt.Sprintf("%040d", i), To: int64(k.Epoch)}})
+		}
+		k.ends, k.moved = append(k.ends, end{k.Epoch, k.moved, 0}), sources.Positions{}
+		data, err := k.marked()
+		if err != nil {
+			t.Fatal(err)
+		}
+		head, base := sinks.SplitMark(data)
+		if len(head) > 1000 || moved <= 2 && !bytes.Equal(base, before) {
+			t.Errorf("epoch %d: the head has %d bytes, or the base has changed", k.Epoch, len(head))
+		}
+		before = base
+		if m, err := decodeMark(data); err != nil || m.Epoch != k.Epoch || !maps.Equal(m.Positions, k.Positions) || !reflect.DeepEqual(m.Ends, k.ends) {
+			t.Fatalf("epoch %d: the decoded mark differs: %v", k.Epoch, err)
+		}
+	}
+}
+
+func TestDeletedFilesAreForgotten(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		folder, k := t.TempDir(), bareKeeper()
+		if err := os.WriteFile(filepath.Join(folder, "log"), []byte("line\n"), 0o644); err != nil {
+			t.Fatal(err)
+		}
+		k.Positions = sources.Positions{"deleted": 1, "deleted~1": 1, "topic/0": 1}
+		if err := k.read(&sources.Files{Source: &pb.Source{Files: []string{folder}}, Ends: true}); err != nil {
+			t.Fatal(err)
+		}
+		<-k.done
+		k.pass(k.buffer.Take(100, time.Now(), nil))
+		for _, want := range []int{4, 4, 2} {
+			k.tick()
+			if err := k.save(t.Context(), io.Discard); err != nil || len(k.Positions) != want {
+				t.Errorf("positions %v, want %d: %v", k.Positions, want, err)
+			}
+			<-time.After(forgetAfter / 2)
+		}
+		if len(k.clock.Fragments)+len(k.Missing) > 0 {
+			t.Errorf("the checkpoint still has %v and %v", k.clock.Fragments, k.Missing)
+		}
+	})
+}

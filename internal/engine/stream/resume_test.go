@@ -1,0 +1,198 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+const (
+	perWindow = "SELECT time_bucket(INTERVAL '1 minute', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+	perKey    = "SELECT key, count(*) AS n FROM input GROUP BY key"
+)
+
+// runs is a series of jobs. Each replaces the one before and runs to the end of its input.
+type runs struct {
+	t           *testing.T
+	follow      *pb.Follow
+	resumable   bool
+	to          table
+	checkpoint  []byte
+	jobs        int
+	late, aside int64
+	reason      string // of the last record that was set aside
+}
+
+// next runs one job and returns its results, sorted, as in "a=1 b=2".
+func (r *runs) next(query string, from sources.Source) string {
+	// The delay puts pieces that arrive at the same virtual time into one epoch.
+	job := &pb.JobContext{JobId: fmt.Sprint("job", r.jobs), Spec: &pb.JobSpec{Delay: durationpb.New(time.Millisecond)}}
+	if r.jobs++; r.jobs > 1 {
+		job.Writer = "job0"
+	}
+	r.to.rows, r.to.random = nil, rand.New(rand.NewPCG(1, 1))
+	step := following(r.t, job, query, r.follow, from, stream.Deps{
+		Resumable: r.resumable,
+		Source:    func() (sources.Source, error) { return from, nil },
+		Sink:      func() (sinks.Sink, error) { return &writer{table: &r.to}, nil },
+	})()
+	ended := false
+	for lease := int64(0); !ended; lease++ {
+		a, out := attempt(lease, 1), &bytesOf{}
+		a.Last, a.Count = func() { ended = true }, func(_ string, n int64) { r.late += n }
+		a.MaySkip, a.Skip = true, func(bad *processor.BadRecord) error { r.aside, r.reason = r.aside+1, bad.Reason; return nil }
+		if err := step.Run(r.t.Context(), a, checkpointOf(r.checkpoint), out); err != nil {
+			r.t.Fatal(err)
+		}
+		r.checkpoint = out.Bytes()
+	}
+	var results []string
+	for _, row := range r.to.rows {
+		results = append(results, fmt.Sprintf("%s=%d", row.Key, row.N))
+	}
+	slices.Sort(results)
+	return strings.Join(results, " ")
+}
+
+// script is a source for virtual time. Each entry is one epoch: the new text of each fragment.
+type script struct {
+	log
+	epochs []map[string]string
+}
+
+func (s *script) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+	at := sources.Positions{}
+	for _, epoch := range s.epochs {
+		select {
+		case <-time.After(time.Second):
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+		for name, text := range epoch {
+			p := sources.Piece{Fragment: name, Name: name, From: at[name], To: at[name] + int64(len(text)), Text: []byte(text), Came: time.Now()}
+			if at[name] = p.To; p.To <= from[name] {
+				continue
+			}
+			if err := to.Put(ctx, p); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func TestRunsContinue(t *testing.T) {
+	type run struct {
+		minute      int // when the run starts; its new records have this time too
+		query, keys string
+		want        string
+	}
+	otherPlan := strings.Replace(perWindow, "count(*)", "len(list(key))", 1)
+	for name, c := range map[string]struct {
+		results   pb.Results
+		resumable bool
+		runs      []run
+		late      int64
+	}{
+		"changes": {resumable: true, runs: []run{{0, perKey, "ab", "a=1 b=1"}, {0, perKey, "", ""}, {0, perKey, "a", "a=2"}}},
+		"final":   {resumable: true, results: pb.Results_RESULTS_FINAL, runs: []run{{0, perKey, "ab", "a=1 b=1"}, {0, perKey, "", ""}, {0, perKey, "a", "a=1"}}},
+		"windows": {resumable: true, runs: []run{{0, perWindow, "a", ""}, {0, perWindow, "a", ""}, {2, perWindow, "b", "a=2"}, {4, perWindow, "", "b=1"}}},
+		"another query": {resumable: true, runs: []run{
+			{0, perWindow, "a", ""}, {2, perWindow, "", "a=1"}, {2, otherPlan, "b", ""}, {2, otherPlan, "b", ""}, {4, otherPlan, "", "b=2"},
+		}},
+		"update after the end": {late: 1, runs: []run{{0, perWindow, "a", "a=1"}, {0, perWindow, "a", ""}}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				r, start := &runs{t: t, follow: &pb.Follow{Results: c.results}, resumable: c.resumable}, time.Now()
+				from := &script{log: log{sample: []byte(record{0, "a"}.line())}}
+				for i, run := range c.runs {
+					at, text := start.Add(time.Duration(run.minute)*time.Minute), ""
+					<-time.After(time.Until(at))
+					for _, key := range run.keys {
+						text += record{int(at.Unix()), string(key)}.line()
+					}
+					from.epochs = append(from.epochs, map[string]string{"f": text})
+					if got := r.next(run.query, from); got != run.want {
+						t.Errorf("run %d wrote %q, want %q", i, got, run.want)
+					}
+				}
+				if r.late != c.late {
+					t.Errorf("%d records were late, want %d", r.late, c.late)
+				}
+			})
+		})
+	}
+}
+
+// After a restart the wall clock closes no window until the source has listed its fragments.
+func TestWindowsWaitForTheSourceToStart(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		line := record{int(time.Now().Unix()), "a"}.line()
+		r, from := &runs{t: t, follow: &pb.Follow{}, resumable: true}, &script{log{sample: []byte(line)}, []map[string]string{{"f": line}}}
+		r.next(perWindow, from)
+		<-time.After(time.Hour)
+		from.epochs = append(from.epochs, from.epochs[0])
+		if got := r.next(perWindow, from); got != "a=2" {
+			t.Errorf("got %q, want a=2", got)
+		}
+	})
+}
+
+func TestBadRecordsAreSetAsideOnce(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, line := &runs{t: t, follow: &pb.Follow{}}, record{0, "a"}.line()
+		got := r.next(perWindow, &script{log{sample: []byte(line)}, []map[string]string{{"f": line + "not json\n", "g": line + "not json\n"}}})
+		if got != "a=2" || r.aside != 2 {
+			t.Errorf("got %q and %d bad records, want a=2 and 2", got, r.aside)
+		}
+	})
+}
+
+func TestANumberInAFieldThatWasNull(t *testing.T) {
+	const sample = `{"key":"a","v":null}` + "\n"
+	const text = sample + `{"key":"b","v":9}` + "\n" + `{"key":"c","v":"7"}` + "\n"
+	for _, c := range []struct {
+		query, want string
+		bad         int64
+	}{
+		{"SELECT key, 1 AS n FROM input WHERE v > '10'", "c=1", 1},
+		{"SELECT key, 1 AS n, v FROM input", "a=1 b=1 c=1", 0},
+		{"SELECT key, 1 AS n FROM input", "a=1 b=1 c=1", 0},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			r := &runs{t: t, follow: &pb.Follow{}}
+			got := r.next(c.query, &script{log{sample: []byte(sample)}, []map[string]string{{"f": text}}})
+			if got != c.want || r.aside != c.bad || c.bad > 0 && !strings.Contains(r.reason, "--types 'v BIGINT'") {
+				t.Errorf("%s: got %q and %d bad records (%s), want %q and %d", c.query, got, r.aside, r.reason, c.want, c.bad)
+			}
+		})
+	}
+}
+
+// A stage makes as many rows as it reads records, but all from one fragment. The other
+// fragment's watermark must not move.
+func TestRowsBelongToTheirFragments(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		r, ahead := &runs{t: t, follow: &pb.Follow{Idle: durationpb.New(time.Hour)}}, record{3600, "bb"}.line()
+		from := &script{log{sample: []byte(ahead)}, []map[string]string{{"f": record{0, "-"}.line(), "g": ahead}, {"f": record{1, "a"}.line()}}}
+		if got := r.next("SELECT ts, unnest(regexp_extract_all(key, '[a-z]')) AS key FROM input;"+perWindow, from); got != "a=1 b=2" {
+			t.Errorf("got %q with %d late records, want a=1 b=2", got, r.late)
+		}
+	})
+}

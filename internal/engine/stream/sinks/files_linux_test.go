@@ -1,0 +1,87 @@
+package sinks
+
+import (
+	"context"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+
+	"golang.org/x/sys/unix"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// filesIn returns a function that makes sinks for one job in a data root.
+func filesIn(t *testing.T, root string) func() Sink {
+	allowed, err := roots.Open([]string{root})
+	check(t, err)
+	t.Cleanup(func() { allowed.Close() })
+	return func() Sink {
+		return &Files{Roots: allowed, To: &pb.FileSink{Folder: allowed.Folders()[0]}, Format: pb.Format_FORMAT_CSV, Job: "job"}
+	}
+}
+
+func TestFilesKeepLargeMarks(t *testing.T) { largeMarks(t, filesIn(t, t.TempDir())) }
+
+// The hidden folder is swapped with a link to the outside, again and again.
+func TestFilesStayBelowTheRoots(t *testing.T) {
+	root, outside := t.TempDir(), t.TempDir()
+	hidden, link, open := filepath.Join(root, "_progress-job"), filepath.Join(root, "link"), filesIn(t, root)
+	check(t, os.Mkdir(hidden, 0o755))
+	check(t, os.Symlink(outside, link))
+	ctx, stop := context.WithCancel(t.Context())
+	var swapper sync.WaitGroup
+	swapper.Go(func() {
+		for err := error(nil); err == nil && ctx.Err() == nil; {
+			err = unix.Renameat2(unix.AT_FDCWD, hidden, unix.AT_FDCWD, link, unix.RENAME_EXCHANGE)
+		}
+	})
+	for range 3000 {
+		sink := open()
+		sink.Last(ctx) //nolint:errcheck // it fails whenever it meets the link
+		sink.Close()
+	}
+	stop()
+	swapper.Wait()
+	if made, err := os.ReadDir(outside); err != nil || len(made) > 0 {
+		t.Errorf("written outside the root: %v, %v", made, err)
+	}
+}
+
+func TestFilesRespectReadOnlyRoots(t *testing.T) {
+	root := t.TempDir()
+	_, err := filesIn(t, root+":ro")().Begin(t.Context())
+	if made, _ := os.ReadDir(root); err == nil || !strings.Contains(err.Error(), "read-only") || len(made) > 0 {
+		t.Errorf("made %v: %v", made, err)
+	}
+}
+
+func TestFilesRefuseNamedPipes(t *testing.T) {
+	for _, name := range []string{".aside", "notes", "notes/00000001"} {
+		root := t.TempDir()
+		path := filepath.Join(root, "_progress-job", name)
+		check(t, os.MkdirAll(filepath.Dir(path), 0o755))
+		check(t, unix.Mkfifo(path, 0o644))
+		if _, err := filesIn(t, root)().Begin(t.Context()); err == nil {
+			t.Errorf("the pipe %s was accepted", name)
+		}
+	}
+}
+
+// A worker that wakes up after its lease has moved must not overwrite newer files.
+func TestFilesFenceOldWriters(t *testing.T) {
+	open := filesIn(t, t.TempDir())
+	old, next := open(), open()
+	for _, sink := range []Sink{old, next} {
+		_, err := sink.Begin(t.Context())
+		check(t, err)
+	}
+	check(t, next.Commit(t.Context(), texts("a"), []byte("1")))
+	check(t, next.Commit(t.Context(), texts("b"), []byte("2")))
+	if old.Commit(t.Context(), texts("stale"), []byte("1")) == nil {
+		t.Error("the old writer could commit")
+	}
+}

@@ -1,0 +1,180 @@
+package sinks
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/kafka"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+const (
+	// defaultBatchBytes is the limit for a topic whose max.message.bytes can't be read.
+	defaultBatchBytes = 1_000_012
+	// maxBatchBytes keeps a request below the brokers' default limit.
+	maxBatchBytes = 64 << 20
+	// batchOverhead is the room for the headers around one message, in bytes.
+	batchOverhead = 128
+)
+
+// Kafka writes to a topic: the messages of an epoch and its mark in one transaction.
+type Kafka struct {
+	To *pb.Kafka
+	// Network holds the allowed addresses.
+	Network *network.Rules
+	// Job identifies the writer.
+	Job string
+
+	// clients take turns, because a broker delays a client's next transaction for a while after a commit.
+	clients [2]*kgo.Client
+	turn    int
+	limit   int    // bytes in a batch for the topic
+	base    []byte // of the last committed mark
+	rejects
+}
+
+// Begin aborts the transactions of the job's earlier writers, and only then reads the last mark, since
+// one of theirs could still commit.
+func (k *Kafka) Begin(ctx context.Context) ([]byte, error) {
+	if err := k.readLimit(ctx); err != nil {
+		return nil, err
+	}
+	for i := range k.clients {
+		client, err := kafka.Connect(ctx, k.Network, k.To, kgo.TransactionalID(fmt.Sprintf("millrace-%s-%d", k.Job, i)), kgo.TransactionTimeout(time.Minute),
+			kgo.ProducerLinger(0), kgo.ProducerBatchMaxBytesFn(k.batchBytes), kgo.AllowAutoTopicCreation(), kgo.RecordDeliveryTimeout(time.Minute))
+		if err != nil {
+			return nil, err
+		}
+		k.clients[i] = client
+		if _, _, err := client.ProducerID(ctx); err != nil {
+			return nil, fmt.Errorf("begin to write to Kafka: %w", err)
+		}
+	}
+	admin := kadm.NewClient(k.clients[0])
+	compact := "compact"
+	if _, err := admin.CreateTopic(ctx, 1, -1, map[string]*string{"cleanup.policy": &compact}, marks); err != nil && !errors.Is(err, kerr.TopicAlreadyExists) {
+		return nil, fmt.Errorf("make the topic %s: %w", marks, err)
+	}
+	return k.Last(ctx)
+}
+
+// readLimit finds the largest batch that the topic accepts.
+func (k *Kafka) readLimit(ctx context.Context) error {
+	client, err := kafka.Connect(ctx, k.Network, k.To)
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	k.limit = defaultBatchBytes
+	topics, _ := kadm.NewClient(client).DescribeTopicConfigs(ctx, k.To.GetTopics()[0]) // the user may lack the right
+	for _, topic := range topics {
+		for _, config := range topic.Configs {
+			if n, err := strconv.Atoi(config.MaybeValue()); err == nil && config.Key == "max.message.bytes" {
+				k.limit = min(n, maxBatchBytes)
+			}
+		}
+	}
+	return nil
+}
+
+func (k *Kafka) batchBytes(topic string) int32 {
+	if topic == k.To.GetTopics()[0] {
+		return int32(k.limit)
+	}
+	return defaultBatchBytes
+}
+
+// rejectLarge sets aside the messages that exceed the topic's limit, and returns the others.
+func (k *Kafka) rejectLarge(messages []*kgo.Record) ([]*kgo.Record, error) {
+	fitting := messages[:0]
+	for _, m := range messages {
+		size, most := len(m.Key)+len(m.Value), k.limit-batchOverhead
+		if size <= most {
+			fitting = append(fitting, m)
+		} else if err := k.reject(m.Value, fmt.Sprintf("the message has %d bytes, and the topic %s accepts %d (max.message.bytes)", size, m.Topic, most)); err != nil {
+			return nil, err
+		}
+	}
+	return fitting, nil
+}
+
+// Commit writes an epoch.
+func (k *Kafka) Commit(ctx context.Context, r *Results, mark []byte) error {
+	messages, err := k.messages(r)
+	if err == nil {
+		messages, err = k.rejectLarge(messages)
+	}
+	if err != nil {
+		return err
+	}
+	head, base := SplitMark(mark)
+	messages = append(messages, k.markMessages(head, base)...)
+	client := k.clients[k.turn%len(k.clients)]
+	k.turn++
+	if err := client.BeginTransaction(); err != nil {
+		return fmt.Errorf("write to Kafka: %w", err)
+	}
+	err = client.ProduceSync(ctx, messages...).FirstErr()
+	if err == nil {
+		err = client.EndTransaction(ctx, kgo.TryCommit)
+	} else {
+		err = errors.Join(err, client.EndTransaction(ctx, kgo.TryAbort))
+	}
+	if err != nil {
+		return fmt.Errorf("write to Kafka: %w", err)
+	}
+	k.base = base
+	return nil
+}
+
+// messages returns one message for each line of text, or for each row as JSON.
+func (k *Kafka) messages(r *Results) (messages []*kgo.Record, err error) {
+	topic := k.To.GetTopics()[0]
+	for line := range bytes.Lines(r.Text) {
+		messages = append(messages, &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")})
+	}
+	for _, batch := range r.Records {
+		if batch.NumRows() == 0 {
+			continue
+		}
+		var key arrow.Array
+		if name := k.To.GetKey(); name != "" {
+			at := batch.Schema().FieldIndices(name)
+			if len(at) == 0 {
+				return nil, processor.Fatal("the results have no column %q to use as the message key", name)
+			}
+			key = batch.Column(at[0])
+		}
+		row := 0
+		for line := range bytes.Lines(format.JSONLines(batch)) {
+			message := &kgo.Record{Topic: topic, Value: bytes.TrimRight(line, "\n")}
+			if key != nil && !key.IsNull(row) {
+				message.Key = []byte(key.ValueStr(row))
+			}
+			messages, row = append(messages, message), row+1
+		}
+	}
+	return messages, nil
+}
+
+// Close ends the connection.
+func (k *Kafka) Close() error {
+	for _, client := range k.clients {
+		if client != nil {
+			client.Close()
+		}
+	}
+	return nil
+}

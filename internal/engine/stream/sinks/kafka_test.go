@@ -1,0 +1,71 @@
+package sinks
+
+import (
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kfake"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/kafka"
+)
+
+// withKafka runs a test in virtual time, with a sink whose topic accepts 2,000 bytes.
+func withKafka(t *testing.T, test func(*testing.T, *Kafka)) {
+	synctest.Test(t, func(t *testing.T) {
+		virtual, dial := &kfake.VirtualNetwork{}, kafka.Dial
+		broker, err := kfake.NewCluster(kfake.NumBrokers(1), kfake.Ports(9092), kfake.ListenFn(virtual.Listen))
+		check(t, err)
+		defer broker.Close()
+		kafka.Dial = virtual.DialContext
+		defer func() { kafka.Dial = dial }()
+		to := &Kafka{To: &pb.Kafka{Brokers: broker.ListenAddrs(), Topics: []string{"t"}}, Job: "job"}
+		defer to.Close()
+		client, err := kafka.Connect(t.Context(), nil, to.To)
+		check(t, err)
+		defer client.Close()
+		_, err = kadm.NewClient(client).CreateTopic(t.Context(), 1, 1, map[string]*string{"max.message.bytes": new("2000")}, "t")
+		check(t, err)
+		_, err = to.Begin(t.Context())
+		check(t, err)
+		test(t, to)
+	})
+}
+
+func TestKafkaSetsLargeMessagesAside(t *testing.T) {
+	withKafka(t, func(t *testing.T, to *Kafka) {
+		rejected, largest := collectRejects(to), strings.Repeat("x", 2000-batchOverhead)+"\n"
+		check(t, to.Commit(t.Context(), &Results{Text: []byte(largest + "x" + largest + largest)}, []byte("1")))
+		ends, err := kadm.NewClient(to.clients[0]).ListEndOffsets(t.Context(), "t")
+		if end, _ := ends.Lookup("t", 0); err != nil || end.Offset != 3 || len(*rejected) != 1 {
+			t.Errorf("%d set aside, offset %d, want 1 and 3 (two messages and a commit): %v", len(*rejected), end.Offset, err)
+		}
+	})
+}
+
+func TestKafkaKeepsLargeMarks(t *testing.T) {
+	withKafka(t, func(t *testing.T, to *Kafka) {
+		largeMarks(t, func() Sink { return &Kafka{To: to.To, Job: "large"} })
+	})
+}
+
+func TestKafkaFindsMarksBehindOpenTransactions(t *testing.T) {
+	withKafka(t, func(t *testing.T, to *Kafka) {
+		other, err := kafka.Connect(t.Context(), nil, to.To, kgo.TransactionalID("other"))
+		check(t, err)
+		defer other.Close()
+		check(t, other.BeginTransaction())
+		check(t, other.ProduceSync(t.Context(), &kgo.Record{Topic: marks, Key: []byte("other")}).FirstErr())
+		check(t, to.Commit(t.Context(), texts("a"), []byte("1")))
+		aborted := make(chan error, 1)
+		time.AfterFunc(10*time.Second, func() { aborted <- other.EndTransaction(t.Context(), kgo.TryAbort) })
+		if mark, err := to.Last(t.Context()); string(mark) != "1" {
+			t.Errorf("got the mark %q, want 1: %v", mark, err)
+		}
+		check(t, <-aborted)
+	})
+}

@@ -1,0 +1,69 @@
+package sinks
+
+import (
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+func check(t *testing.T, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func TestPostgresPasswordsBelongToAddresses(t *testing.T) {
+	passfile := filepath.Join(t.TempDir(), "pgpass")
+	check(t, os.WriteFile(passfile, []byte("*:*:*:*:from-file\n"), 0o600))
+	t.Setenv("PGPASSFILE", passfile)
+	t.Setenv("PGOPTIONS", "-c private=1")
+	t.Setenv("DB", "granted")
+	rules, err := network.Parse([]string{"db:5432=DB", "standby:5432=DB", "open:5432"})
+	check(t, err)
+	for _, ambient := range []string{"", "from-environment"} {
+		t.Setenv("PGPASSWORD", ambient)
+		for url, want := range map[string]string{
+			"me@db:5432/x": "granted", "me@db:5432,standby:5432/x?sslmode=require": "granted", "me@open:5432/x": "", "me:@open:5432/x": "",
+			"me@db:5432/x?host=open": "", "me:a%40b@open:5432/x": "a@b", "me@open:5432/x?password=a+b": "a+b",
+		} {
+			config, err := postgresConfig(rules, "postgres://"+url)
+			check(t, err)
+			if config.Password != want || len(config.RuntimeParams) > 0 || want != "granted" && config.SSLCertMode != "disable" {
+				t.Errorf("%s: password %q, parameters %v, certificate %s", url, config.Password, config.RuntimeParams, config.SSLCertMode)
+			}
+		}
+	}
+	refused := map[string]string{
+		"evil:5432": "--allow-connect evil:5432", "db:5432,evil:1": "--allow-connect evil:1", "db:5432?port=1": "--allow-connect db:1",
+		"db:5432?host=/tmp": "--allow-connect /tmp/.s.PGSQL.5432", "db:5432,open:5432": "different passwords",
+	}
+	for _, name := range []string{"service", "servicefile", "passfile", "p%61ssfile", "sslkey", "sslcert", "sslrootcert", "options"} {
+		refused["db:5432/x?"+name+"="+passfile] = "only the parameters"
+	}
+	for url, want := range refused {
+		if _, err := postgresConfig(rules, "postgres://me@"+url); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("%s: %v, want %q", url, err, want)
+		}
+	}
+	if config, err := postgresConfig(nil, "postgres://me@anywhere/x"); err != nil || config.Password != "from-environment" {
+		t.Errorf("the user's own process ignores PGPASSWORD: %v", err)
+	}
+}
+
+func TestWebhooksMustBeAllowed(t *testing.T) {
+	rules, err := network.Parse([]string{"hooks:443"})
+	check(t, err)
+	for url, allowed := range map[string]bool{
+		"https://hooks/secret": true, "https://hooks:443": true, "http://hooks/secret": false, "https://hooks:443@evil/secret": false, "https://%/secret": false,
+	} {
+		_, err := (&Webhook{To: &pb.Webhook{Url: url}, Network: rules}).Begin(t.Context())
+		if (err == nil) != allowed || err != nil && strings.Contains(err.Error(), "secret") {
+			t.Errorf("%s: %v", url, err)
+		}
+	}
+}

@@ -1,0 +1,118 @@
+package sinks
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+	"github.com/apache/arrow-go/v18/arrow/memory"
+	"github.com/jackc/pgx/v5"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/tests/testservers"
+)
+
+var errStarting = errors.New("starting up")
+
+func TestPostgres(t *testing.T) {
+	server, err := testservers.Postgres()
+	if errors.Is(err, testservers.ErrMissing) {
+		t.Skipf("SKIPPED: %v", err)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer server.Close()
+	for name, test := range map[string]func(*testing.T, *Postgres){
+		"nested_values": nestedValues, "end_marker": endMarker, "refused_rows": refusedRows, "wrong_table": wrongTable, "large_marks": largePostgresMarks,
+	} {
+		t.Run(name, func(t *testing.T) {
+			to := &Postgres{To: &pb.PostgresSink{Url: "postgres://postgres@" + server.Address + "/postgres", Table: "t"}, Job: name}
+			defer to.Close()
+			for err = errStarting; err != nil && strings.Contains(err.Error(), errStarting.Error()); { // it listens before it is ready
+				_, err = to.Begin(t.Context())
+			}
+			check(t, err)
+			query(t, to, "DROP TABLE IF EXISTS t")
+			test(t, to)
+		})
+	}
+}
+
+func query(t *testing.T, to *Postgres, sql string) []string {
+	t.Helper()
+	rows, err := to.conn.Query(t.Context(), sql)
+	check(t, err)
+	values, err := pgx.CollectRows(rows, pgx.RowTo[string])
+	check(t, err)
+	return values
+}
+
+func endMarker(t *testing.T, to *Postgres) {
+	want := []string{"a", `\.`, "b\n\\.\nc", "", `\N`, "\t\r\",", `\`, "ü"}
+	check(t, to.Commit(t.Context(), texts(want...), nil))
+	if got := query(t, to, "SELECT v FROM t ORDER BY ctid"); !slices.Equal(got, want) {
+		t.Errorf("got %q, want %q", got, want)
+	}
+}
+
+func refusedRows(t *testing.T, to *Postgres) {
+	query(t, to, "CREATE TABLE t (v text PRIMARY KEY CHECK (v <> 'bad'))")
+	for _, to.To.Key = range [][]string{nil, {"v"}} {
+		query(t, to, "DELETE FROM t")
+		rejected := collectRejects(to)
+		check(t, to.Commit(t.Context(), texts("x\x00", "a", "b", "bad", "c"), nil))
+		if got := fmt.Sprint(query(t, to, "SELECT v FROM t ORDER BY v"), *rejected); got != `[a b c] [{"v":"x\u0000"} {"v":"bad"}]` {
+			t.Errorf("key %v: %s", to.To.Key, got)
+		}
+	}
+	tooMany := processor.Fatal("too many")
+	to.OnReject(func(*processor.BadRecord) error { return tooMany })
+	if err := to.Commit(t.Context(), texts("d", "bad"), nil); !errors.Is(err, tooMany) || len(query(t, to, "SELECT v FROM t")) != 3 {
+		t.Errorf("above the limit, Commit must fail and write nothing: %v", err)
+	}
+}
+
+func wrongTable(t *testing.T, to *Postgres) {
+	query(t, to, "CREATE TABLE t (v integer)")
+	collectRejects(to)
+	err := to.Commit(t.Context(), texts(slices.Repeat([]string{"text"}, 2*maxFirstRefusals)...), nil)
+	if _, fatal := errors.AsType[*processor.Failure](err); !fatal {
+		t.Errorf("got %v, want the job to fail", err)
+	}
+	if _, err := (&Postgres{To: &pb.PostgresSink{Table: "public.millrace_progress"}}).Begin(t.Context()); !strings.Contains(fmt.Sprint(err), "progress of all jobs") {
+		t.Errorf("writing to the progress table: %v", err)
+	}
+}
+
+func largePostgresMarks(t *testing.T, to *Postgres) {
+	largeMarks(t, func() Sink { return &Postgres{To: to.To, Job: to.Job} })
+}
+
+// Nested values become JSON, and bytes stay bytes.
+func nestedValues(t *testing.T, to *Postgres) {
+	schema := arrow.NewSchema([]arrow.Field{
+		{Name: "list", Type: arrow.ListOf(arrow.BinaryTypes.String), Nullable: true},
+		{Name: "struct", Type: arrow.StructOf(arrow.Field{Name: "a", Type: arrow.PrimitiveTypes.Int64, Nullable: true}), Nullable: true},
+		{Name: "bytes", Type: arrow.BinaryTypes.Binary, Nullable: true},
+	}, nil)
+	batch, _, err := array.RecordFromJSON(memory.DefaultAllocator, schema, strings.NewReader(`[{"list": ["a'b\"", null], "struct": {"a": 1}, "bytes": "AP8="}, {}]`))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer batch.Release()
+	if err := to.Commit(t.Context(), &Results{Records: []arrow.RecordBatch{batch}}, nil); err != nil {
+		t.Fatal(err)
+	}
+	var quote string
+	var a, bytes, empty int
+	const query = `SELECT max(list->>0), max((struct->>'a')::int), max(length(bytes)), count(*) FILTER (WHERE list IS NULL AND struct IS NULL AND bytes IS NULL) FROM t`
+	if err := to.conn.QueryRow(t.Context(), query).Scan(&quote, &a, &bytes, &empty); err != nil || quote != `a'b"` || a != 1 || bytes != 2 || empty != 1 {
+		t.Errorf("%q, %d, %d bytes, %d rows of nulls, %v", quote, a, bytes, empty, err)
+	}
+}

@@ -1,0 +1,75 @@
+package sinks
+
+import (
+	"cmp"
+	"maps"
+	"net/url"
+	"regexp"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+// urlParameters are the settings that a client's URL may have. None of them reads a file.
+var urlParameters = []string{
+	"host", "port", "user", "password", "dbname", "sslmode", "channel_binding", "connect_timeout", "target_session_attrs", "application_name", "search_path",
+}
+
+// urlParts captures a URL's password and query. Package url refuses URLs with several hosts.
+var urlParts = regexp.MustCompile(`^postgres(?:ql)?://(?:[^:@/]*:([^@/]*)@)?[^?]*\??(.*)$`)
+
+const badURL = "sink.postgres.url can't be read: write postgres://user@host:port/database"
+
+// postgresConfig parses a job's URL. Without rules, PG* variables and ~/.pgpass apply as in
+// psql. With rules, the password comes from the URL or from the rule for its address.
+func postgresConfig(rules *network.Rules, text string) (*pgx.ConnConfig, error) {
+	if rules == nil {
+		config, err := pgx.ParseConfig(text)
+		if err != nil {
+			return nil, processor.Fatal(badURL)
+		}
+		return config, nil
+	}
+	parts := urlParts.FindStringSubmatch(text)
+	if parts == nil {
+		return nil, processor.Fatal(badURL)
+	}
+	password, badPassword := url.PathUnescape(parts[1])
+	query, badQuery := url.ParseQuery(strings.ReplaceAll(parts[2], "+", "%2B")) // PostgreSQL doesn't read + as a space
+	config, err := pgx.ParseConfigWithOptions(text, pgx.ParseConfigOptions{ParseConfigOptions: pgconn.ParseConfigOptions{ConnStringAllowedKeys: urlParameters}})
+	if cmp.Or(badPassword, badQuery, err) != nil {
+		return nil, processor.Fatal("%s; a worker accepts only the parameters %s", badURL, strings.Join(urlParameters, ", "))
+	}
+	granted, err := checkHosts(rules, config)
+	if err != nil {
+		return nil, err
+	}
+	config.Password = cmp.Or(query.Get("password"), password, granted)
+	if granted == "" { // The worker's client certificate is a credential too.
+		config.SSLCertMode = "disable"
+	}
+	maps.DeleteFunc(config.RuntimeParams, func(name, _ string) bool { return !query.Has(name) })
+	return config, nil
+}
+
+// checkHosts checks every host that the driver may try, and returns their common password.
+func checkHosts(rules *network.Rules, config *pgx.ConnConfig) (password string, err error) {
+	_, first := pgconn.NetworkAddress(config.Host, config.Port)
+	if err := rules.Check(first); err != nil {
+		return "", err
+	}
+	for _, fallback := range config.Fallbacks {
+		_, address := pgconn.NetworkAddress(fallback.Host, fallback.Port)
+		if err := rules.Check(address); err != nil {
+			return "", err
+		}
+		if rules.Password(address) != rules.Password(first) {
+			return "", processor.Unable("sink.postgres.url names %s and %s, which have different passwords on this worker (--allow-connect)", first, address)
+		}
+	}
+	return rules.Password(first), nil
+}

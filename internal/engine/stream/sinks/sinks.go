@@ -1,0 +1,141 @@
+// Package sinks writes a stream's results, epoch by epoch. Package stream decides what the results
+// are, and when they are written.
+package sinks
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Results are an epoch's records, or the text that a program wrote.
+type Results struct {
+	Records []arrow.RecordBatch
+	Text    []byte
+	// Ended is the start of the window that these results close and complete; zero for other results.
+	Ended time.Time
+}
+
+// Write appends text. With WriteRecords, it makes Results the output of a step.
+func (r *Results) Write(p []byte) (int, error) {
+	r.Text = append(r.Text, p...)
+	return len(p), nil
+}
+
+// WriteRecords appends and retains a batch.
+func (r *Results) WriteRecords(batch arrow.RecordBatch) error {
+	batch.Retain()
+	r.Records = append(r.Records, batch)
+	return nil
+}
+
+// Take moves other results to the end of r.
+func (r *Results) Take(other *Results) {
+	r.Records, r.Text = append(r.Records, other.Records...), append(r.Text, other.Text...)
+	*other = Results{}
+}
+
+// Release frees the records and empties r.
+func (r *Results) Release() {
+	for _, batch := range r.Records {
+		batch.Release()
+	}
+	*r = Results{}
+}
+
+// Count returns the number of records or lines.
+func (r *Results) Count() (records int64) {
+	for _, batch := range r.Records {
+		records += batch.NumRows()
+	}
+	return records + int64(bytes.Count(r.Text, []byte{'\n'}))
+}
+
+// Size estimates the size in bytes.
+func (r *Results) Size() (bytes int64) {
+	for _, batch := range r.Records {
+		for _, column := range batch.Columns() {
+			bytes += int64(column.Data().SizeInBytes())
+		}
+	}
+	return bytes + int64(len(r.Text))
+}
+
+// Empty reports whether there are no results.
+func (r *Results) Empty() bool { return len(r.Text) == 0 && r.Count() == 0 }
+
+// Sink takes results. It commits them durably and once, together with a mark of how far the input
+// was processed.
+//
+// A mark is one line of JSON, the head, of at most MaxHeadBytes. A newline and a base may
+// follow. The base is JSON of any size and seldom changes, so a sink can skip rewriting it.
+type Sink interface {
+	// Begin fences all earlier writers, and returns the last mark; nil if there is none.
+	Begin(ctx context.Context) (mark []byte, err error)
+	// Last returns the last mark, without fencing the current writer.
+	Last(ctx context.Context) (mark []byte, err error)
+	// Commit writes the results and the mark atomically.
+	Commit(ctx context.Context, results *Results, mark []byte) error
+	// Close frees the connections.
+	Close() error
+}
+
+// MaxHeadBytes limits a mark's head, so that it fits into one Kafka message.
+const MaxHeadBytes = 256 << 10
+
+// SplitMark returns a mark's head, and its base if it has one.
+func SplitMark(mark []byte) (head, base []byte) {
+	head, base, _ = bytes.Cut(mark, []byte{'\n'})
+	return head, base
+}
+
+// JoinMark reverses SplitMark.
+func JoinMark(head, base []byte) []byte {
+	if len(base) == 0 {
+		return head
+	}
+	return bytes.Join([][]byte{head, base}, []byte{'\n'})
+}
+
+// Rejecter is a sink whose server can refuse single results.
+type Rejecter interface {
+	// OnReject sets the function that takes refused results. Call it before Commit. If the
+	// function returns an error, Commit fails with that error.
+	OnReject(skip func(*processor.BadRecord) error)
+}
+
+// rejects implements Rejecter.
+type rejects struct {
+	skip func(*processor.BadRecord) error
+}
+
+// OnReject sets the function that takes refused results.
+func (r *rejects) OnReject(skip func(*processor.BadRecord) error) { r.skip = skip }
+
+func (r *rejects) reject(result []byte, reason string) error {
+	return r.skip(&processor.BadRecord{Offset: -1, Record: result, Reason: reason})
+}
+
+// encode writes batches of one schema in a format.
+func encode(to io.Writer, as pb.Format, header bool, batches ...arrow.RecordBatch) error {
+	if len(batches) == 0 {
+		return nil
+	}
+	encoder, err := format.NewEncoder(as, to, batches[0].Schema(), format.EncoderOptions{Header: header})
+	if err != nil {
+		return err
+	}
+	for _, batch := range batches {
+		if err := encoder.Write(batch); err != nil {
+			return err
+		}
+	}
+	return encoder.Close()
+}

@@ -1,0 +1,272 @@
+package sinks
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+// Webhook sends a request when an alert begins and when it ends, and retries failed requests. It can't
+// store a mark, so its alerts are in the checkpoint. It gets each window's results separately, even if
+// there are none.
+type Webhook struct {
+	To *pb.Webhook
+	// Network holds the allowed addresses.
+	Network *network.Rules
+	// Name of the job, and its identifier.
+	Name, Job string
+	// Print gets the requests in place of the server; nil to send them.
+	Print io.Writer
+	// Log gets the requests that failed.
+	Log *slog.Logger
+
+	alerts map[string]*alert
+	now    time.Time // of the last window
+	failed time.Time // of the last failed request; zero if there is none
+	client http.Client
+	rejects
+}
+
+// alert is firing, or its end is not yet sent. Checkpoints store its fields by name.
+type alert struct {
+	Key   json.RawMessage // the columns that identify it
+	Row   json.RawMessage // the last one
+	Since time.Time
+	Told  time.Time // when the server last accepted it; zero if never
+	Times int       // how often the server accepted it
+	Due   bool      // it has lasted long enough to be sent
+	Over  bool
+}
+
+// request is the body of a request.
+type request struct {
+	Status string          `json:"status"`
+	Alert  string          `json:"alert"`
+	Key    json.RawMessage `json:"key"`
+	Since  time.Time       `json:"since"`
+	Row    json.RawMessage `json:"row"`
+}
+
+// States of an alert.
+const (
+	firing   = "firing"
+	resolved = "resolved"
+)
+
+// sendWithin is the timeout of a request. A failed one is resent after retryAfter, or when a window
+// closes.
+const (
+	sendWithin = 5 * time.Second
+	retryAfter = 10 * time.Second
+)
+
+// Begin prepares the client. All state comes from the checkpoint.
+func (w *Webhook) Begin(ctx context.Context) ([]byte, error) {
+	if w.alerts == nil {
+		w.alerts = map[string]*alert{}
+	}
+	w.client.Timeout = sendWithin
+	w.client.CheckRedirect = func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse } // a redirect could lead to any address
+	return w.Last(ctx)
+}
+
+// Last checks that the webhook's address is allowed. A webhook keeps no mark.
+func (w *Webhook) Last(context.Context) ([]byte, error) {
+	to, err := url.Parse(w.To.GetUrl())
+	if err != nil {
+		return nil, processor.Fatal("sink.webhook.url can't be read: write https://host/path")
+	}
+	port := "443"
+	if to.Scheme == "http" {
+		port = "80"
+	}
+	return nil, w.Network.Check(net.JoinHostPort(to.Hostname(), cmp.Or(to.Port(), port)))
+}
+
+// Remember returns the current alerts.
+func (w *Webhook) Remember() ([]byte, error) { return json.Marshal(w.alerts) }
+
+// Recall restores them.
+func (w *Webhook) Recall(what []byte) error { return json.Unmarshal(what, &w.alerts) }
+
+// Commit takes the current rows. An alert whose row is gone has ended.
+func (w *Webhook) Commit(ctx context.Context, r *Results, _ []byte) error {
+	now := r.Ended
+	if now.IsZero() {
+		now = time.Now()
+	}
+	rows, err := w.rows(r)
+	if err != nil {
+		return err
+	}
+	for key, row := range rows {
+		a := w.alerts[key]
+		if a == nil {
+			a = &alert{Key: json.RawMessage(key), Since: now}
+			w.alerts[key] = a
+		}
+		if a.Over = false; !a.Due || !a.Told.IsZero() { // a retry must send the same row
+			a.Row = row
+		}
+	}
+	for key, a := range w.alerts {
+		if _, there := rows[key]; !there && !r.Ended.IsZero() {
+			a.Over = true
+		}
+	}
+	w.now = now
+	return w.sendDue(ctx, now)
+}
+
+// Retry repeats failed requests.
+func (w *Webhook) Retry(ctx context.Context) error {
+	if w.failed.IsZero() || time.Since(w.failed) < retryAfter {
+		return nil
+	}
+	return w.sendDue(ctx, w.now)
+}
+
+// refusal is an answer with an error status.
+type refusal struct{ status string }
+
+func (r refusal) Error() string { return "the webhook answers " + r.status }
+
+// sendDue sends the requests that are due. A server that doesn't answer doesn't block the stream, and a
+// refused alert doesn't block the others.
+func (w *Webhook) sendDue(ctx context.Context, now time.Time) error {
+	w.failed = time.Time{}
+	unsent := map[string][]string{}
+	for key, a := range w.alerts {
+		unsent[key] = a.unsent(now, w.To)
+	}
+	for _, key := range slices.Sorted(maps.Keys(w.alerts)) {
+		err := w.sendAlert(ctx, w.alerts[key], unsent[key], now)
+		if _, wrong := errors.AsType[*processor.Failure](err); wrong || ctx.Err() != nil {
+			return err
+		}
+		if err != nil {
+			w.failed = time.Now()
+			w.Log.Warn("the webhook did not accept an alert; retrying", "alert", key, "error", err)
+			if _, answers := errors.AsType[refusal](err); !answers {
+				return nil
+			}
+			continue
+		}
+		if w.alerts[key].Over {
+			delete(w.alerts, key)
+		}
+	}
+	return nil
+}
+
+func (w *Webhook) sendAlert(ctx context.Context, a *alert, unsent []string, now time.Time) error {
+	for _, status := range unsent {
+		if err := w.send(ctx, a, status); err != nil {
+			return err
+		}
+		a.Told, a.Times = now, a.Times+1
+	}
+	return nil
+}
+
+// unsent returns the states to send now.
+func (a *alert) unsent(now time.Time, to *pb.Webhook) []string {
+	repeat := to.GetRepeat().AsDuration()
+	switch {
+	case !a.Told.IsZero() && a.Over:
+		return []string{resolved}
+	case !a.Told.IsZero() && repeat > 0 && now.Sub(a.Told) >= repeat:
+		return []string{firing}
+	case a.Told.IsZero() && a.Over && a.Due:
+		return []string{firing, resolved}
+	case a.Told.IsZero() && !a.Over && now.Sub(a.Since) >= to.GetHold().AsDuration():
+		a.Due = true
+		return []string{firing}
+	}
+	return nil
+}
+
+func (w *Webhook) send(ctx context.Context, a *alert, status string) error {
+	body, err := json.Marshal(request{Status: status, Alert: w.Name, Key: a.Key, Since: a.Since.UTC(), Row: a.Row})
+	if err != nil {
+		return err
+	}
+	if w.Print != nil {
+		_, err := w.Print.Write(append(body, '\n'))
+		return err
+	}
+	post, err := http.NewRequestWithContext(ctx, http.MethodPost, w.To.GetUrl(), bytes.NewReader(body))
+	if err != nil {
+		return processor.Fatal("sink.webhook.url: %v", err)
+	}
+	post.Header.Set("Content-Type", "application/json")
+	post.Header.Set("Idempotency-Key", fmt.Sprintf("%x", sha256.Sum256(fmt.Appendf(nil, "%s %s %d %d %s", w.Job, a.Key, a.Since.UnixNano(), a.Times, status)))[:32])
+	answer, err := w.client.Do(post)
+	if of, is := errors.AsType[*url.Error](err); is {
+		return of.Err // the address may be a secret
+	}
+	if err != nil {
+		return err
+	}
+	defer answer.Body.Close()
+	switch answer.StatusCode {
+	case http.StatusBadRequest, http.StatusRequestEntityTooLarge, http.StatusUnprocessableEntity: // a retry would get the same answer
+		return w.reject(body, refusal{answer.Status}.Error())
+	}
+	if answer.StatusCode >= http.StatusMultipleChoices {
+		return refusal{answer.Status}
+	}
+	return nil
+}
+
+// rows returns the rows as JSON, by their keys.
+func (w *Webhook) rows(r *Results) (map[string]json.RawMessage, error) {
+	rows := map[string]json.RawMessage{}
+	text := slices.Clip(r.Text)
+	for _, batch := range r.Records {
+		text = append(text, format.JSONLines(batch)...)
+	}
+	for line := range bytes.Lines(text) {
+		var columns map[string]json.RawMessage
+		if err := json.Unmarshal(line, &columns); err != nil {
+			return nil, processor.Fatal("an alert is a row with columns, and the last stage writes text")
+		}
+		key := map[string]json.RawMessage{}
+		for _, name := range w.To.GetKey() {
+			value, known := columns[name]
+			if !known {
+				return nil, processor.Fatal("the results have no column %q to use as the alert key", name)
+			}
+			key[name] = value
+		}
+		id, err := json.Marshal(key)
+		if err != nil {
+			return nil, err
+		}
+		rows[string(id)] = bytes.Clone(bytes.TrimSpace(line))
+	}
+	return rows, nil
+}
+
+// Close closes the idle connections.
+func (w *Webhook) Close() error {
+	w.client.CloseIdleConnections()
+	return nil
+}

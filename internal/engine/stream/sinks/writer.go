@@ -1,0 +1,43 @@
+package sinks
+
+import (
+	"context"
+	"errors"
+	"io"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Writer writes results to a pipe or a terminal.
+type Writer struct {
+	To     io.Writer
+	Format pb.Format
+
+	headed bool
+	mark   []byte // it lasts as long as the process
+}
+
+// Begin returns the last mark.
+func (w *Writer) Begin(context.Context) ([]byte, error) { return w.mark, nil }
+
+// Last returns the last mark.
+func (w *Writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
+
+// Commit writes the results. A closed pipe ends the job.
+func (w *Writer) Commit(_ context.Context, r *Results, mark []byte) error {
+	_, err := w.To.Write(r.Text)
+	for _, batch := range r.Records {
+		if batch.NumRows() > 0 {
+			err, w.headed = errors.Join(err, encode(w.To, w.Format, !w.headed, batch)), true
+		}
+	}
+	if err != nil {
+		return processor.Fatal("write the results: %v", err)
+	}
+	w.mark = mark
+	return nil
+}
+
+// Close leaves To open.
+func (w *Writer) Close() error { return nil }

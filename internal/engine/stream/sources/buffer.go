@@ -1,0 +1,327 @@
+// Package sources reads the inputs of streams: pipes, growing files and Kafka topics. It delivers
+// whole records with their positions. Package stream decides when they are processed.
+package sources
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/processor"
+)
+
+// Piece is consecutive records of one fragment.
+type Piece struct {
+	// Fragment identifies a file, a partition or a pipe, even after a rename. Name is for messages.
+	Fragment, Name string
+	// From is the position of the first record, and To the position after the last.
+	From, To int64
+	// Columns are the fragment's column names, if they differ from the input's.
+	Columns []string
+	// Text of the records, each ended by a newline.
+	Text []byte
+	// Ends are the ends of its messages, if positions don't count bytes.
+	Ends []End
+	// Came is when the first of them was produced, as far as that is known.
+	Came time.Time
+}
+
+// End is the end of a message, which may have several lines.
+type End struct {
+	// Bytes is the message's length in the text, with its last newline.
+	Bytes int
+	// Position is that of the next message.
+	Position int64
+}
+
+// Cut splits a piece after n bytes, which must be the end of a record.
+func (p Piece) Cut(n int) (head, tail Piece) {
+	head, tail = p, p
+	head.Text, tail.Text = p.Text[:n], p.Text[n:]
+	head.To = p.From + int64(n)
+	if p.Ends != nil {
+		whole := 0
+		for head.To = p.From; whole < len(p.Ends) && p.Ends[whole].Bytes <= n; whole++ {
+			n -= p.Ends[whole].Bytes
+			head.To = p.Ends[whole].Position
+		}
+		if head.Ends, tail.Ends = p.Ends[:whole], p.Ends[whole:]; n > 0 { // a part of the next one is in the head
+			tail.Ends = slices.Clone(tail.Ends)
+			tail.Ends[0].Bytes -= n
+		}
+	}
+	tail.From = head.To
+	return head, tail
+}
+
+// until splits a piece at a position.
+func (p Piece) until(at int64) (head, tail Piece) {
+	if p.Ends == nil {
+		return p.Cut(int(at - p.From))
+	}
+	n := 0
+	for _, end := range p.Ends {
+		if end.Position > at {
+			break
+		}
+		n += end.Bytes
+	}
+	head, tail = p.Cut(n)
+	head.To, tail.From = at, at
+	return head, tail
+}
+
+// Positions has the position of the next record in each fragment.
+type Positions map[string]int64
+
+// Source is an input that never ends.
+type Source interface {
+	// Sample waits for the first record, and returns the start of the input and its file's name, if
+	// any. Run still delivers these records.
+	Sample(ctx context.Context) (text []byte, name string, err error)
+	// Since returns the positions of the first records after a time, as far as they are known.
+	Since(ctx context.Context, at time.Time) (Positions, error)
+	// Run delivers records from the positions on, until ctx or the input ends. A fragment without a
+	// position is read from its start.
+	Run(ctx context.Context, text Text, from Positions, to *Buffer) error
+}
+
+// maxBuffer is the default for Buffer.Most.
+const maxBuffer = 8 << 20
+
+// Buffer holds the records that are read and not yet processed.
+type Buffer struct {
+	// Most is how many bytes may wait before the source blocks.
+	Most int64
+
+	lock      sync.Mutex
+	pieces    []Piece
+	bytes     int64
+	fragments map[string]time.Time // since when each has had nothing to read; zero if it has
+	lost      Lost
+	listed    map[string]bool // the keys of the files that exist
+	forgotten []string        // fragments whose positions the source may drop
+	starved   bool            // no waiting piece is wanted, so one more may be added
+	ended     bool
+	err       error
+	news      chan struct{} // a piece was added, or the input has ended
+	room      chan struct{} // something was taken
+
+	fingerprints map[string]Fingerprint
+	names        map[string]string // the file name of each fragment, for messages
+}
+
+// NewBuffer returns an empty buffer.
+func NewBuffer() *Buffer {
+	return &Buffer{
+		Most: maxBuffer, fragments: map[string]time.Time{}, fingerprints: map[string]Fingerprint{}, names: map[string]string{},
+		news: make(chan struct{}, 1), room: make(chan struct{}, 1),
+	}
+}
+
+// Put adds a piece as soon as there is room. A time in the future counts as now.
+func (b *Buffer) Put(ctx context.Context, p Piece) error {
+	if now := time.Now(); p.Came.After(now) {
+		p.Came = now
+	}
+	for !b.put(p) {
+		select {
+		case <-b.room:
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+	return nil
+}
+
+func (b *Buffer) put(p Piece) bool {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if b.bytes > 0 && b.bytes+int64(len(p.Text)) > b.Most && !b.starved {
+		return false
+	}
+	if b.starved {
+		b.starved = false
+		signal(b.news)
+	}
+	b.fragments[p.Fragment] = time.Time{}
+	b.bytes += int64(len(p.Text))
+	if n := len(b.pieces); n > 0 && b.pieces[n-1].joins(&p) {
+		b.pieces[n-1].extend(p)
+		return true
+	}
+	b.pieces = append(b.pieces, p)
+	signal(b.news)
+	return true
+}
+
+// atOnce is how far apart in time the records of one piece may be.
+const atOnce = 10 * time.Millisecond
+
+// joins reports whether next continues p, and both fit into one piece.
+func (p *Piece) joins(next *Piece) bool {
+	const large = 1 << 20
+	return p.Fragment == next.Fragment && p.To == next.From && len(p.Text)+len(next.Text) <= large && next.Came.Sub(p.Came) < atOnce
+}
+
+// Expect announces a fragment that will be read.
+func (b *Buffer) Expect(fragment string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.fragments[fragment] = time.Time{}
+}
+
+// SetName records the name of a fragment's file.
+func (b *Buffer) SetName(fragment, name string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.names[fragment] = name
+}
+
+// Name returns a fragment's name for messages. A partition or a pipe is its own name.
+func (b *Buffer) Name(fragment string) string {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return cmp.Or(b.names[fragment], fragment)
+}
+
+// Rest notes that there is nothing more to read in a fragment now.
+func (b *Buffer) Rest(fragment string) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if b.fragments[fragment].IsZero() {
+		b.fragments[fragment] = time.Now()
+	}
+}
+
+// Lost are records that the steps never get.
+type Lost struct {
+	// Missed is how many were gone before they were read.
+	Missed int64
+	// Bad are the starts of the records that are too long.
+	Bad []*processor.BadRecord
+}
+
+// Miss counts records that were gone before they were read.
+func (b *Buffer) Miss(records int64) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.lost.Missed += records
+}
+
+// SetAside takes a record that is too long.
+func (b *Buffer) SetAside(bad *processor.BadRecord) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.lost.Bad = append(b.lost.Bad, bad)
+	signal(b.news)
+}
+
+// Lost returns the losses since the last call.
+func (b *Buffer) Lost() (lost Lost) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	lost, b.lost = b.lost, Lost{}
+	return lost
+}
+
+// End notes that the input has ended, with or without an error.
+func (b *Buffer) End(err error) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	b.ended, b.err = true, err
+	signal(b.news)
+}
+
+func signal(c chan struct{}) {
+	select {
+	case c <- struct{}{}:
+	default:
+	}
+}
+
+// News is signalled when a piece is added, and at the end.
+func (b *Buffer) News() <-chan struct{} { return b.news }
+
+// Waiting returns how many bytes wait, when the oldest came, and whether the input has ended.
+func (b *Buffer) Waiting() (bytes int64, since time.Time, ended bool, err error) {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	if len(b.pieces) > 0 {
+		since = b.pieces[0].Came
+	}
+	return b.bytes, since, b.ended, b.err
+}
+
+// Take removes the next pieces that came before a time, about most bytes in all. Unless until is nil,
+// it stops at these positions.
+func (b *Buffer) Take(most int64, before time.Time, until Positions) []Piece {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	var taken, left []Piece
+	size := int64(0)
+	for i, p := range b.pieces {
+		if len(taken) > 0 && size+int64(len(p.Text)) > most || p.Came.After(before) {
+			left = append(left, b.pieces[i:]...)
+			break
+		}
+		if until != nil && until[p.Fragment] < p.To {
+			if at := until[p.Fragment]; at > p.From {
+				head, tail := p.until(at)
+				taken, p = append(taken, head), tail
+				size += int64(len(head.Text))
+			}
+			left = append(left, p)
+			continue
+		}
+		taken = append(taken, p)
+		size += int64(len(p.Text))
+	}
+	b.pieces, b.starved = left, until != nil && len(taken) == 0
+	b.bytes -= size
+	signal(b.room)
+	if len(b.pieces) > 0 {
+		signal(b.news)
+	}
+	return together(taken)
+}
+
+// together joins consecutive pieces of each fragment, since each piece costs the steps time.
+func together(pieces []Piece) (joined []Piece) {
+	last := map[string]int{} // the index of each fragment's last piece
+	for _, p := range pieces {
+		if i, known := last[p.Fragment]; known && joined[i].To == p.From {
+			joined[i].extend(p)
+			continue
+		}
+		p.Text, p.Ends = slices.Clip(p.Text), slices.Clip(p.Ends) // other pieces may share their memory
+		last[p.Fragment], joined = len(joined), append(joined, p)
+	}
+	return joined
+}
+
+// extend appends the piece that follows p.
+func (p *Piece) extend(next Piece) {
+	p.Text, p.Ends, p.To = append(p.Text, next.Text...), append(p.Ends, next.Ends...), next.To
+}
+
+// Fragments returns the time since which each fragment has had nothing to read; zero if it has.
+func (b *Buffer) Fragments() map[string]time.Time {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	all := maps.Clone(b.fragments)
+	for _, p := range b.pieces {
+		all[p.Fragment] = time.Time{}
+	}
+	return all
+}
+
+// Started reports whether the source has announced a fragment yet.
+func (b *Buffer) Started() bool {
+	b.lock.Lock()
+	defer b.lock.Unlock()
+	return len(b.fragments) > 0
+}

@@ -1,0 +1,129 @@
+package sources
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"math"
+	"os"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+// errNoText means that a file can't be followed.
+var errNoText = errors.New("it is compressed or binary")
+
+// content reads a file, and decompresses it if the input is finite.
+type content struct {
+	*os.File
+	unpack   func() (io.ReadCloser, error) // nil if the file is not compressed
+	unpacked io.ReadCloser
+	at       int64 // the position in unpacked
+}
+
+// size returns how far a listed file can be read. For a compressed file that is unknown.
+func (c *content) size(listed *pb.Fragment) int64 {
+	if c.unpack != nil {
+		return math.MaxInt64
+	}
+	return listed.GetSizeBytes()
+}
+
+// read reads up to n bytes at a position; none at the end.
+func (c *content) read(from, n int64) ([]byte, error) {
+	text := make([]byte, n)
+	if c.unpack == nil {
+		got, err := c.ReadAt(text, from)
+		if err == io.EOF {
+			err = nil
+		}
+		return text[:got], err
+	}
+	if c.unpacked == nil || from < c.at {
+		c.closeUnpacked()
+		var err error
+		if c.unpacked, err = c.unpack(); err != nil {
+			return nil, err
+		}
+	}
+	if _, err := io.CopyN(io.Discard, c.unpacked, from-c.at); err != nil && err != io.EOF {
+		return nil, err
+	}
+	got, err := api.ReadChunk(c.unpacked, text)
+	if c.at = from + int64(got); err == io.EOF {
+		err = nil
+	}
+	return text[:got], err
+}
+
+func (c *content) closeUnpacked() {
+	if c.unpacked != nil {
+		c.unpacked.Close()
+		c.unpacked, c.at = nil, 0
+	}
+}
+
+// Close closes the file.
+func (c *content) Close() error {
+	c.closeUnpacked()
+	return c.File.Close()
+}
+
+// open opens a file and returns its key. It returns nil if the file is gone, or has no whole line yet.
+func (f *Files) open(of *pb.Fragment) (opened *content, key string, err error) {
+	file, err := f.Roots.Open(of.GetPath())
+	if errors.Is(err, os.ErrNotExist) {
+		return nil, "", nil
+	}
+	if err != nil {
+		return nil, "", err
+	}
+	key, start, err := identify(file, f.Ends)
+	opened = &content{File: file}
+	switch {
+	case err != nil || source.IsText(start):
+	case !f.Ends:
+		err = errNoText
+	default:
+		opened.unpack = func() (io.ReadCloser, error) { return source.Unpack(of, start, source.Options{Roots: f.Roots}) }
+		if opened.unpacked, err = opened.unpack(); err == nil && opened.unpacked == nil {
+			err = errNoText
+		}
+	}
+	if err != nil || key == "" {
+		opened.Close()
+		return nil, "", err
+	}
+	return opened, key, nil
+}
+
+// identify returns a file's key, which is made of its inode and its first line. The key is empty until the
+// file has a whole line, unless the input is finite.
+func identify(file *os.File, ends bool) (key string, start []byte, err error) {
+	info, err := file.Stat()
+	if err != nil {
+		return "", nil, err
+	}
+	start = make([]byte, idBytes)
+	n, err := file.ReadAt(start, 0)
+	if err != nil && err != io.EOF {
+		return "", nil, err
+	}
+	start = start[:n]
+	if len(source.WholeLines(start)) == 0 && n < idBytes && !ends && source.IsText(start) {
+		return "", start, nil
+	}
+	return place(info, birth(file)) + firstLineKey(start), start, nil
+}
+
+// firstLineKey is the end of a file's key, given its first idBytes.
+func firstLineKey(start []byte) string {
+	line, _, _ := bytes.Cut(start, []byte{'\n'})
+	if i := bytes.IndexByte(line, '\r'); i >= 0 && i < len(line)-1 { // a carriage return alone ends the line
+		line = line[:i]
+	}
+	return fmt.Sprintf("-%x", hash(line))
+}

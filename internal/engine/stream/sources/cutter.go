@@ -1,0 +1,116 @@
+package sources
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// quietFor is how long a record of several lines waits for its next line. It is shorter than the
+// default time after which a silent fragment stops holding windows open.
+const quietFor = 2 * time.Second
+
+// Text describes the text of an input.
+type Text struct {
+	reader.Dialect
+	// Columns are the names that a header is expected to have; none if there is no header.
+	Columns []string
+}
+
+// cutter collects a fragment's text, and cuts it after the last whole record. It starts at a record,
+// or at position 0, where it drops the preamble and the header.
+type cutter struct {
+	text     Text
+	id, name string   // see Piece.Fragment
+	columns  []string // see Piece.Columns
+	at       int64    // position of rest
+	rest     []byte   // the start of the next record
+	to       *Buffer
+	long     *processor.BadRecord // the record that is being dropped because it is too long
+}
+
+// put passes on the records that add or last has just returned.
+func (c *cutter) put(ctx context.Context, records []byte, from int64) error {
+	if len(records) == 0 {
+		return nil
+	}
+	return c.to.Put(ctx, Piece{Fragment: c.id, Name: c.name, From: from, To: c.at, Columns: c.columns, Text: records, Came: time.Now()})
+}
+
+// add takes more text, and returns the whole records that there are now, and their position.
+func (c *cutter) add(more []byte) (records []byte, from int64) {
+	c.rest = append(c.rest, more...)
+	for c.long == nil || c.pass() {
+		size := 0
+		if c.passHead(false) {
+			size, _ = c.text.Whole(c.rest, false)
+		}
+		if size > 0 || int64(len(c.rest)) <= c.text.MaxRecord {
+			return c.take(size)
+		}
+		reason := fmt.Sprintf("the record is longer than %d bytes (source.max_record_bytes)", c.text.MaxRecord)
+		c.long = format.NewBadRecord(c.name, c.at, c.rest[:min(len(c.rest), api.MaxBadRecordBytes)], reason)
+	}
+	return nil, c.at
+}
+
+// take returns the first n bytes of the rest, which the caller may keep, and their position.
+func (c *cutter) take(n int) (text []byte, from int64) {
+	text, from = c.rest[:n:n], c.at
+	if c.at += int64(n); n > 0 { // the rest must not keep the records' memory alive
+		c.rest = bytes.Clone(c.rest[n:])
+	}
+	return text, from
+}
+
+// passHead drops what precedes the first record, and reports whether that is done.
+func (c *cutter) passHead(last bool) bool {
+	if c.at > 0 {
+		return true
+	}
+	size, _ := c.text.Head(c.rest, last)
+	c.take(max(size, 0))
+	return size >= 0
+}
+
+// pass drops what has come of the record that is too long, and reports whether that has ended.
+// Quotes don't count here, since an open one may be the cause.
+func (c *cutter) pass() (ended bool) {
+	unquoted := c.text.Dialect
+	unquoted.Quote = 0
+	size := unquoted.End(c.rest, false)
+	if ended = size >= 0; ended {
+		c.to.SetAside(c.long)
+		c.long = nil
+	} else if size = bytes.LastIndexByte(c.rest, c.text.Newline()); size < 0 || int64(len(c.rest)-size) > c.text.MaxRecord {
+		size = len(c.rest) // otherwise the last line stays: it may begin the next record
+	}
+	c.take(size)
+	return ended
+}
+
+// holding reports whether the rest is a record of several lines that may be complete.
+func (c *cutter) holding() bool {
+	return c.text.RecordStart != nil && bytes.HasSuffix(c.rest, []byte{'\n'})
+}
+
+// last returns the rest as records, when the input has ended or has been quiet.
+func (c *cutter) last() (records []byte, from int64) {
+	if c.long != nil {
+		c.to.SetAside(c.long)
+		c.long = nil
+		c.take(len(c.rest))
+	}
+	c.passHead(true)
+	if records, from = c.take(len(c.rest)); len(records) > 0 && records[len(records)-1] != c.text.Newline() {
+		records = slices.Concat(records, []byte{c.text.Newline()})
+	}
+	return records, from
+}

@@ -1,0 +1,97 @@
+package sources
+
+import (
+	"io"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+var fasta = Text{Dialect: reader.Dialect{RecordStart: regexp.MustCompile("^>"), MaxRecord: 20}}
+
+func TestCutterEndsPiecesAfterRecords(t *testing.T) {
+	csv := reader.Dialect{Format: reader.CSV, Delimiter: "||", Quote: '\'', Comment: '#', CarriageReturn: true, Skip: 1, Header: true, MaxRecord: 40}
+	long := strings.Repeat("AC\n", 20)
+	for _, c := range []struct {
+		text    Text
+		input   string
+		records []string
+	}{
+		{Text{Dialect: csv}, "\ufeffit's\r# c\r'a\rb'||c\r1||'x\ry'\r#||'\r2||z", []string{"1||'x\ry'\r", "#||'\r", "2||z\r"}},
+		{Text{Dialect: csv}, "title\ra||b", nil},
+		{fasta, ">a\nAC\nGT\n>b\n>c\nA>C\n", []string{">a\nAC\nGT\n", ">b\n", ">c\nA>C\n"}},
+		{fasta, ">a\n>long\n" + long + ">b\nAC\n", []string{">a\n", ">b\nAC\n"}},
+	} {
+		cut := &cutter{text: c.text, to: NewBuffer()}
+		var got []string
+		keep := func(records []byte, from int64) {
+			if len(records) > 0 {
+				got = append(got, string(records))
+			}
+			if !strings.HasPrefix(c.input[from:]+"\r", string(records)) {
+				t.Errorf("%q is not at %d", records, from)
+			}
+		}
+		for i := range len(c.input) {
+			keep(cut.add([]byte{c.input[i]}))
+		}
+		if keep(cut.last()); !slices.Equal(got, c.records) {
+			t.Errorf("%q: got %q, want %q", c.input, got, c.records)
+		}
+	}
+}
+
+func TestARecordOfSeveralLinesWaitsUntilItIsQuiet(t *testing.T) {
+	for name, open := range map[string]func(*testing.T) (Source, io.WriteCloser){
+		"pipe": func(*testing.T) (Source, io.WriteCloser) {
+			from, to := io.Pipe()
+			return NewPipe(from), to
+		},
+		"file": func(t *testing.T) (Source, io.WriteCloser) {
+			file, err := os.Create(filepath.Join(t.TempDir(), "log"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			return &Files{Source: &pb.Source{Files: []string{file.Name()}}}, file
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			source, writer := open(t)
+			defer synctest.Wait() // for the pipe to see its end
+			defer writer.Close()
+			buffer := NewBuffer()
+			go source.Run(t.Context(), fasta, nil, buffer)
+			for _, step := range []struct {
+				write string
+				wait  time.Duration
+				want  string
+			}{
+				{">a\nAC\n", quietFor * 3 / 4, ""},
+				{"GT\n>b\nA", 2 * quietFor, ">a\nAC\nGT\n"},
+				{"C\n", quietFor / 2, ""},
+				{"", quietFor, ">b\nAC\n"},
+			} {
+				if step.write != "" {
+					io.WriteString(writer, step.write)
+				}
+				<-time.After(step.wait)
+				synctest.Wait()
+				got := ""
+				for _, piece := range buffer.Take(1<<20, time.Now(), nil) {
+					got += string(piece.Text)
+				}
+				if got != step.want {
+					t.Errorf("%s, after %q: got %q, want %q", name, step.write, got, step.want)
+				}
+			}
+		})
+	}
+}

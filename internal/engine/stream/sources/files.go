@@ -1,0 +1,188 @@
+package sources
+
+import (
+	"context"
+	"errors"
+	"io/fs"
+	"maps"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/engine/source"
+)
+
+const (
+	// listEvery is how often the files are listed.
+	listEvery = time.Second
+	// listAgain is how often a listing is tried if files are renamed during it.
+	listAgain = 10
+	// settled is the age from which size and time prove a file unchanged. Some disks store only seconds.
+	settled = 3 * time.Second
+	// lookEvery is how often open files are polled.
+	lookEvery = 20 * time.Millisecond
+	// chunkBytes is how much of one file is read before the others get a turn.
+	chunkBytes = 1 << 20
+	// keptOpen is how long an idle file stays open, and mostOpen how many stay open longer. A log may still be
+	// written after it was renamed out of the pattern.
+	keptOpen = time.Minute
+	mostOpen = 100
+	// idBytes is how much of a file's first line is part of its key.
+	idBytes = 256
+	// headBytes is how far a header is searched for.
+	headBytes = 64 << 10
+	// lastBytes is how much text is read twice, to notice that a file was overwritten.
+	lastBytes = 64
+)
+
+// Files follows the growing and new files that a job names. It identifies a file by a key, not by its
+// name. A renamed file continues, and a truncated or replaced one is read from its start.
+type Files struct {
+	Source *pb.Source
+	Roots  *roots.Roots
+	// Ends means that the input ends with the files' current content.
+	Ends bool
+	// Postponed is set if a later run continues. Input that may still be written is then left for
+	// that run, and Postponed is called with the file's name and the reason.
+	Postponed func(name, reason string)
+}
+
+// list returns the existing files. A pattern may match none yet.
+func (f *Files) list(ctx context.Context) (all []*pb.Fragment, err error) {
+	for _, name := range f.Source.GetFiles() {
+		of := proto.CloneOf(f.Source)
+		of.Files = []string{name}
+		var list []*pb.Fragment
+		for range listAgain {
+			if list, err = source.List(ctx, of, source.Options{Roots: f.Roots}); !errors.Is(err, fs.ErrNotExist) {
+				break
+			}
+		}
+		if problem, is := errors.AsType[*source.Problem](err); err != nil && (!is || problem.Kind != source.NoMatch) {
+			return nil, err
+		}
+		all = append(all, list...)
+	}
+	return all, nil
+}
+
+// Sample returns the start of the first file that has a record.
+func (f *Files) Sample(ctx context.Context) ([]byte, string, error) {
+	for {
+		list, err := f.list(ctx)
+		if err != nil {
+			return nil, "", err
+		}
+		for i, fragment := range list {
+			text, err := f.start(fragment)
+			switch {
+			case errors.Is(err, errNoText) && i == len(list)-1:
+				return nil, "", processor.Fatal("%s can't be followed: %v. To process the existing data, remove `follow` (--follow, --until)", fragment.GetName(), err)
+			case errors.Is(err, errNoText):
+			case err != nil || len(text) > 0:
+				return text, fragment.GetPath(), err
+			}
+		}
+		if f.Ends {
+			return nil, "", processor.Fatal("no file has a record yet")
+		}
+		select {
+		case <-time.After(listEvery / 4):
+		case <-ctx.Done():
+			return nil, "", context.Cause(ctx)
+		}
+	}
+}
+
+func (f *Files) start(fragment *pb.Fragment) ([]byte, error) {
+	file, _, err := f.open(fragment)
+	if err != nil || file == nil {
+		return nil, err
+	}
+	defer file.Close()
+	for n := int64(sampled); ; n *= 4 {
+		text, err := file.read(0, n)
+		all := int64(len(text)) < n
+		switch {
+		case err != nil || f.Ends && all:
+			return text, err
+		case all || len(source.WholeLines(text)) > 0 || n > source.MaxRecordBytes(f.Source):
+			return whole(text), nil
+		}
+	}
+}
+
+// Since returns the end of the last whole line of each file that is unchanged since a time. If the time is
+// now, that includes all files.
+func (f *Files) Since(ctx context.Context, at time.Time) (Positions, error) {
+	list, err := f.list(ctx)
+	positions := Positions{}
+	for _, fragment := range list {
+		if err == nil {
+			err = f.passOver(fragment, at, positions)
+		}
+	}
+	return positions, err
+}
+
+func (f *Files) passOver(of *pb.Fragment, at time.Time, positions Positions) error {
+	file, key, err := f.open(of)
+	if errors.Is(err, errNoText) || err == nil && file == nil {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+	defer file.Close()
+	if time.Since(at) > listEvery && !time.Unix(0, of.GetModifiedUnixNanos()).Before(at) {
+		return nil
+	}
+	if file.unpack != nil {
+		positions[key] = file.size(of)
+		return nil
+	}
+	end := of.GetSizeBytes()
+	last, err := file.read(max(end-chunkBytes, 0), min(end, chunkBytes))
+	positions[key] = end - int64(len(last)-len(source.WholeLines(last)))
+	return err
+}
+
+// Run follows the files.
+func (f *Files) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
+	r := &tailer{files: f, text: text, from: Positions{}, to: to, known: map[string]*tail{}}
+	maps.Copy(r.from, from)
+	defer func() {
+		for _, t := range r.order {
+			t.close()
+		}
+	}()
+	var listed time.Time
+	for {
+		if now := time.Now(); now.Sub(listed) >= listEvery && (!f.Ends || listed.IsZero()) {
+			if err := r.look(ctx); err != nil {
+				return err
+			}
+			if listed.IsZero() {
+				r.restMissing()
+			}
+			listed = now
+		}
+		grown, err := r.read(ctx)
+		switch {
+		case err != nil:
+			return err
+		case grown:
+			continue
+		case f.Ends:
+			return r.finish(ctx)
+		}
+		select {
+		case <-time.After(lookEvery):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}

@@ -1,0 +1,32 @@
+package sources
+
+import (
+	"os"
+	"path/filepath"
+	"syscall"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// A listed file may become a named pipe or a link before it is opened.
+func TestSwappedFilesAreRefused(t *testing.T) {
+	root := t.TempDir()
+	pipe, link, secret := filepath.Join(root, "pipe"), filepath.Join(root, "link"), filepath.Join(t.TempDir(), "secret")
+	allowed, err := roots.Open([]string{root})
+	for _, err := range []error{err, syscall.Mkfifo(pipe, 0o644), os.WriteFile(secret, []byte("key\n"), 0o644), os.Symlink(secret, link)} {
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	defer allowed.Close()
+	for _, c := range []struct {
+		roots *roots.Roots
+		path  string
+	}{{allowed, pipe}, {nil, pipe}, {allowed, link}} {
+		if _, _, err := (&Files{Roots: c.roots}).open(&pb.Fragment{Path: c.path}); err == nil {
+			t.Errorf("%s was opened", c.path)
+		}
+	}
+}

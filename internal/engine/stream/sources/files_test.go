@@ -1,0 +1,239 @@
+package sources
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+	"github.com/millrace/millrace/internal/engine/roots"
+)
+
+// following reads a folder that a test changes.
+type following struct {
+	*testing.T
+	folder string
+	buffer *Buffer
+	stop   func()
+	source *Files
+	at     Positions // up to where its records were taken
+}
+
+func follow(t *testing.T, folder string, from Positions) *following {
+	t.Helper()
+	allowed, err := roots.Open([]string{folder})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithCancel(t.Context())
+	f := &following{T: t, folder: folder, buffer: NewBuffer(), at: Positions{}}
+	for fragment, at := range from {
+		f.at[fragment] = at
+	}
+	done := make(chan struct{})
+	f.source = &Files{Source: &pb.Source{Files: []string{filepath.Join(folder, "none yet"), filepath.Join(folder, "app*")}}, Roots: allowed}
+	text := Text{Dialect: reader.Dialect{MaxRecord: 1 << 20}}
+	go func() {
+		defer close(done)
+		f.buffer.End(f.source.Run(ctx, text, from, f.buffer))
+	}()
+	f.stop = func() { cancel(); <-done; allowed.Close() }
+	t.Cleanup(f.stop)
+	return f
+}
+
+// gives waits for some records, from any files, and nothing else.
+func (f *following) gives(want ...string) {
+	f.Helper()
+	late := time.After(20 * time.Second)
+	var got []string
+	for len(got) < len(want) {
+		select {
+		case <-f.buffer.News():
+		case <-late:
+			f.Fatalf("%q came, and not %q", got, want)
+		}
+		for _, p := range f.buffer.Take(1<<20, time.Now(), nil) {
+			got = append(got, strings.Fields(string(p.Text))...)
+			if f.at[p.Fragment] != p.From {
+				f.Errorf("%s goes on at %d, and had come to %d", p.Fragment, p.From, f.at[p.Fragment])
+			}
+			f.at[p.Fragment] = p.To
+		}
+	}
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		f.Fatalf("%q came, and not %q", got, want)
+	}
+}
+
+func (f *following) write(name string, flags int, text string) {
+	f.Helper()
+	file, err := os.OpenFile(filepath.Join(f.folder, name), os.O_CREATE|os.O_WRONLY|flags, 0o644)
+	if err != nil {
+		f.Fatal(err)
+	}
+	if _, err := file.WriteString(text); err != nil {
+		f.Fatal(err)
+	}
+	if err := file.Close(); err != nil {
+		f.Fatal(err)
+	}
+}
+
+func (f *following) rename(from, to string) {
+	f.Helper()
+	if err := os.Rename(filepath.Join(f.folder, from), filepath.Join(f.folder, to)); err != nil {
+		f.Fatal(err)
+	}
+}
+
+func TestFragmentsHaveTheNamesOfTheirFiles(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := follow(t, t.TempDir(), Positions{"1-2": 5})
+		wantNames := func(file string) {
+			t.Helper()
+			synctest.Wait()
+			var got []string
+			for fragment := range f.buffer.Fragments() {
+				got = append(got, filepath.Base(f.buffer.Name(fragment)))
+			}
+			if !slices.Contains(got, file) || !slices.Contains(got, "a file that is gone") {
+				t.Errorf("got the names %q, want %s and a file that is gone", got, file)
+			}
+		}
+		f.write("app.log", 0, "a\n")
+		f.gives("a")
+		wantNames("app.log")
+		f.rename("app.log", "app.log.1")
+		f.write("app.new", 0, "b\n")
+		f.gives("b")
+		wantNames("app.log.1")
+	})
+}
+
+// Whatever is done to log files, each line comes once.
+func TestFilesAreFollowed(t *testing.T) {
+	f := follow(t, t.TempDir(), nil)
+	f.write("app.log", 0, "a\nb\nhal")
+	f.gives("a", "b")
+	f.write("app.log", os.O_APPEND, "f\nc\n")
+	f.gives("half", "c")
+
+	f.rename("app.log", "app.log.1") // and who writes it still does
+	f.write("app.log.1", os.O_APPEND, "d\n")
+	f.gives("d")
+	f.write("app.log", 0, "e\n")
+	f.gives("e")
+	f.write("app.log.1", os.O_APPEND, "late\n")
+	f.gives("late")
+
+	f.write("app.log", os.O_APPEND, "1\n2\n3\n")
+	f.gives("1", "2", "3")
+	f.write("app.log", os.O_TRUNC, "x\n") // copied away and emptied
+	f.gives("x")
+	f.write("app.log", os.O_APPEND, "y\nz\nand-more-than-before\n")
+	f.gives("y", "z", "and-more-than-before")
+	f.write("app.log", os.O_TRUNC, "x\n") // it begins as before
+	f.gives("x")
+	f.write("app.log", os.O_APPEND, "y\nz\nand-more-than-before\nyes\n")
+	f.gives("y", "z", "and-more-than-before", "yes")
+	f.write("app.log", os.O_TRUNC, "x\n")
+	f.gives("x")
+
+	f.stop()
+	f.write("app.log", os.O_APPEND, "while-away\n")
+	f.write("app.new", 0, "new\n")
+	g := follow(t, f.folder, f.at)
+	g.gives("while-away", "new")
+	g.stop()
+	g.write("app.log", os.O_TRUNC, "x\n")
+	follow(t, g.folder, g.at).gives("x")
+}
+
+// A file that begins as another did, and has taken its place on the disk, is read from its
+// start, whether anybody looked meanwhile or not.
+func TestFilesThatBeginAlike(t *testing.T) {
+	f := follow(t, t.TempDir(), nil)
+	f.write("app.csv", 0, "id\n1\n2\n")
+	f.gives("id", "1", "2")
+	f.write("app.csv", os.O_TRUNC, "id\n1000\n2000\n")
+	f.at = Positions{}
+	f.gives("id", "1000", "2000")
+	f.write("app.csv", os.O_TRUNC, "id\n3000\n4000\n") // as long as before
+	f.at = Positions{}
+	f.gives("id", "3000", "4000")
+	f.write("app.csv", os.O_TRUNC, "id\n5000\n6000\n7000\n") // and each record is
+	f.at = Positions{}
+	f.gives("id", "5000", "6000", "7000")
+	f.stop()
+	f.write("app.csv", os.O_TRUNC, "id\n1000000\n2000000\n3000000\n")
+	g := follow(t, f.folder, f.at)
+	g.at = Positions{}
+	g.gives("id", "1000000", "2000000", "3000000")
+}
+
+// A new file in the place of one that was removed is none that goes on.
+func TestFilesInThePlaceOfOthers(t *testing.T) {
+	f := follow(t, t.TempDir(), nil)
+	f.write("app.1", 0, "id\n1\n2\n")
+	f.gives("id", "1", "2")
+	f.stop()
+	before, err := os.Stat(filepath.Join(f.folder, "app.1"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Remove(filepath.Join(f.folder, "app.1")); err != nil {
+		t.Fatal(err)
+	}
+	for i := range 1000 { // disks give places again, if not always at once
+		name := fmt.Sprintf("new.%d", i)
+		f.write(name, 0, "id\n3\n4\n5\n")
+		if now, err := os.Stat(filepath.Join(f.folder, name)); err != nil || i == 999 || os.SameFile(before, now) {
+			f.rename(name, "app.2")
+			break
+		}
+	}
+	g := follow(t, f.folder, f.at)
+	g.at = Positions{}
+	g.gives("id", "3", "4", "5")
+}
+
+// A log to which nothing was written for long loses nothing when it is renamed. One that was
+// away, as on a disk that could not be reached, goes on where it was.
+func TestFilesAfterLong(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		f := follow(t, t.TempDir(), nil)
+		f.write("app.log", 0, "a\n")
+		f.gives("a")
+		<-time.After(2 * keptOpen)
+		f.write("app.log", os.O_APPEND, "b\nhal")
+		f.rename("app.log", "elsewhere")
+		f.gives("b")
+		<-time.After(2 * keptOpen)
+		f.write("elsewhere", os.O_APPEND, "f\n")
+		f.rename("elsewhere", "app.log")
+		f.gives("half")
+		f.stop()
+	})
+}
+
+func TestAShortFileWithCarriageReturnsKeepsItsKey(t *testing.T) {
+	path, keys := filepath.Join(t.TempDir(), "a.csv"), map[string]bool{}
+	for _, text := range []string{"a,b\r1", "a,b\r1,2\r", "a,b\r" + strings.Repeat("1,2\r", idBytes)} {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		file, key, err := new(Files).open(&pb.Fragment{Path: path})
+		if keys[key] = true; file == nil || len(keys) > 1 {
+			t.Fatalf("%q: the keys are %v: %v", text, keys, err)
+		}
+		file.Close()
+	}
+}

@@ -1,0 +1,78 @@
+package sources
+
+import (
+	"compress/gzip"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/reader"
+)
+
+// runAgain reads the folder to its end, from the positions and fingerprints of the last run.
+func (f *following) runAgain(want ...string) {
+	f.Helper()
+	next := NewBuffer()
+	next.fingerprints, f.buffer = f.buffer.Fingerprints(), next
+	files := &Files{Source: &pb.Source{Files: []string{f.folder}}, Ends: true, Postponed: func(string, string) {}}
+	text := Text{Dialect: reader.Dialect{Format: reader.CSV, Delimiter: ",", Header: true, MaxRecord: 1 << 20}}
+	if err := files.Run(f.Context(), text, f.at, next); err != nil {
+		f.Fatal(err)
+	}
+	var got []string
+	for _, p := range next.Take(1<<20, time.Now(), nil) {
+		got, f.at[p.Fragment] = append(got, strings.Fields(string(p.Text))...), p.To
+	}
+	if slices.Sort(got); !slices.Equal(got, want) {
+		f.Fatalf("got %q, want %q", got, want)
+	}
+}
+
+func (f *following) writeGzip(name, text string) {
+	var packed strings.Builder
+	w := gzip.NewWriter(&packed)
+	if _, err := w.Write([]byte(text)); err != nil || w.Close() != nil {
+		f.Fatal(err)
+	}
+	f.write(name, os.O_TRUNC, packed.String())
+}
+
+func TestOverwrittenFilesAreReadFromTheStart(t *testing.T) {
+	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
+	for _, records := range [][]string{{"1"}, {"2"}, {"3", "4"}, {}, {"5"}} {
+		f.write("a", os.O_TRUNC, strings.Join(slices.Concat([]string{"header"}, records, []string{""}), "\n"))
+		f.runAgain(records...)
+		f.runAgain()
+	}
+	f.write("a", os.O_APPEND, "6\n")
+	f.runAgain("6")
+}
+
+func TestCompressedLogsContinueTheirOriginals(t *testing.T) {
+	f := &following{T: t, folder: t.TempDir(), buffer: NewBuffer(), at: Positions{}}
+	f.write("a", 0, "header\n1\n")
+	f.write("b", 0, "header\n2\n")
+	f.runAgain("1", "2")
+	f.writeGzip("a.gz", "header\n1\n3\n")
+	f.runAgain() // gzip has not removed the original yet
+	if err := os.Remove(filepath.Join(f.folder, "a")); err != nil {
+		t.Fatal(err)
+	}
+	f.writeGzip("0.gz", "header\n4\n") // a new file with the same header
+	f.runAgain("3", "4")
+
+	f.writeGzip("b.1.gz", "header\n2\n") // copytruncate
+	f.write("b", os.O_TRUNC, "header\n5\n")
+	f.runAgain("5")
+	f.rename("b.1.gz", "b.2.gz")
+	f.runAgain()
+	if deleted, _ := f.buffer.Deleted(f.at); len(deleted) > 0 {
+		t.Errorf("the positions of %q would be forgotten", deleted)
+	}
+	clear(f.at) // another query reads everything again
+	f.runAgain("1", "2", "3", "4", "5")
+}

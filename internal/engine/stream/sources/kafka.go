@@ -1,0 +1,289 @@
+package sources
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kadm"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/stream/kafka"
+	"github.com/millrace/millrace/internal/engine/stream/network"
+)
+
+const (
+	// partitionsEvery is how often new partitions are looked for, and offsets are committed.
+	partitionsEvery = 10 * time.Second
+	// fetchWait is how long a broker waits if it has no messages.
+	fetchWait = 500 * time.Millisecond
+	// fetchBytes limits one fetch from a partition. Compressed messages can take far more memory.
+	fetchBytes = 128 << 10
+	// pieceBytes is the size at which a piece is full.
+	pieceBytes = 1 << 20
+)
+
+// Kafka follows topics. Positions come from checkpoints; a consumer group only gets a copy.
+type Kafka struct {
+	Of *pb.Kafka
+	// Network holds the allowed addresses.
+	Network *network.Rules
+	// JSON means that messages are JSON, so newlines in them become spaces.
+	JSON bool
+	// SkipGaps continues after unread messages were deleted.
+	SkipGaps bool
+	// Ends means that the input ends with the existing messages.
+	Ends bool
+}
+
+// partition names a fragment.
+func partition(topic string, number int32) string { return topic + "/" + strconv.Itoa(int(number)) }
+
+// Sample waits for the first messages of the topics.
+func (k *Kafka) Sample(ctx context.Context) ([]byte, string, error) {
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.ConsumeTopics(k.Of.GetTopics()...), kgo.ConsumeResetOffset(kgo.NewOffset().AtStart()),
+		kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes))
+	if err != nil {
+		return nil, "", err
+	}
+	defer client.Close()
+	if err := k.await(ctx, kadm.NewClient(client)); err != nil {
+		return nil, "", k.unlisted(err)
+	}
+	enough, end := context.WithCancel(ctx)
+	defer end()
+	var text []byte
+	for len(text) < sampled && enough.Err() == nil {
+		fetches := client.PollFetches(enough)
+		if err := failed(fetches); err != nil {
+			return nil, "", err
+		}
+		if len(text) == 0 && fetches.NumRecords() > 0 {
+			defer time.AfterFunc(sampleFor, end).Stop()
+		}
+		fetches.EachRecord(func(r *kgo.Record) {
+			if len(text) < sampled {
+				text = k.append(text, r.Value, '\n')
+			}
+		})
+	}
+	return text, "", context.Cause(ctx)
+}
+
+// await waits a while for the topics to exist, since a producer may be about to create them.
+func (k *Kafka) await(ctx context.Context, admin *kadm.Client) error {
+	const patience = 5 * time.Second
+	for late := time.Now().Add(patience); ; {
+		topics, err := admin.ListTopics(ctx, k.Of.GetTopics()...)
+		if err == nil {
+			err = topics.Error()
+		}
+		if !errors.Is(err, kerr.UnknownTopicOrPartition) || time.Now().After(late) {
+			return err
+		}
+		select {
+		case <-time.After(patience / 20):
+		case <-ctx.Done():
+			return context.Cause(ctx)
+		}
+	}
+}
+
+// append appends a message as a line.
+func (k *Kafka) append(text, value []byte, newline byte) []byte {
+	if len(value) == 0 {
+		return text
+	}
+	start := len(text)
+	text = append(text, bytes.TrimRight(value, "\r\n")...)
+	if k.JSON {
+		for i := start; i < len(text); i++ {
+			if text[i] == '\n' || text[i] == '\r' {
+				text[i] = ' '
+			}
+		}
+	}
+	return append(text, newline)
+}
+
+// failed returns the first fetch error that doesn't come from the context.
+func failed(fetches kgo.Fetches) error {
+	for _, e := range fetches.Errors() {
+		if !errors.Is(e.Err, context.DeadlineExceeded) && !errors.Is(e.Err, context.Canceled) {
+			return fmt.Errorf("read topic %s: %w", e.Topic, e.Err)
+		}
+	}
+	return nil
+}
+
+// Run follows the topics, including partitions that are added later.
+func (k *Kafka) Run(ctx context.Context, text Text, from Positions, to *Buffer) error {
+	client, err := kafka.Connect(ctx, k.Network, k.Of, kgo.FetchMaxWait(fetchWait), kgo.FetchMaxPartitionBytes(fetchBytes), kgo.KeepControlRecords(), kgo.FetchIsolationLevel(kgo.ReadCommitted()),
+		kgo.ConsumeResetOffset(kgo.NoResetOffset()))
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	r := &consumer{Kafka: k, client: client, admin: kadm.NewClient(client), from: from, to: to, at: Positions{}, newline: text.Newline()}
+	for looked := (time.Time{}); ; {
+		if time.Since(looked) >= partitionsEvery {
+			if err := r.look(ctx); err != nil || k.Ends && r.ended() {
+				return err
+			}
+			looked = time.Now()
+		}
+		wait, cancel := context.WithTimeout(ctx, partitionsEvery)
+		fetches := client.PollFetches(wait)
+		cancel()
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		if err := failed(fetches); err != nil {
+			return err
+		}
+		if err := r.take(ctx, fetches); err != nil || k.Ends && r.ended() {
+			return err
+		}
+	}
+}
+
+// consumer reads partitions.
+type consumer struct {
+	*Kafka
+	client *kgo.Client
+	admin  *kadm.Client
+	from   Positions
+	to     *Buffer
+	at     Positions // of the next message in each partition that is being read
+	ends   Positions // of the partitions at the start
+
+	newline byte // ends each message
+}
+
+// ended reports whether the messages that existed at the start are read.
+func (r *consumer) ended() bool {
+	for name, end := range r.ends {
+		if r.at[name] < end {
+			return false
+		}
+	}
+	return true
+}
+
+// Since returns the offset of each partition's first message after a time.
+func (k *Kafka) Since(ctx context.Context, at time.Time) (Positions, error) {
+	client, err := kafka.Connect(ctx, k.Network, k.Of)
+	if err != nil {
+		return nil, err
+	}
+	defer client.Close()
+	first, err := kadm.NewClient(client).ListOffsetsAfterMilli(ctx, at.UnixMilli(), k.Of.GetTopics()...)
+	if err == nil {
+		err = first.Error()
+	}
+	if err != nil {
+		return nil, k.unlisted(err)
+	}
+	positions := Positions{}
+	first.Each(func(o kadm.ListedOffset) { positions[partition(o.Topic, o.Partition)] = o.Offset })
+	return positions, nil
+}
+
+func (k *Kafka) unlisted(err error) error {
+	return fmt.Errorf("list the partitions of %s: %w", strings.Join(k.Of.GetTopics(), ", "), err)
+}
+
+// look starts reading new partitions, and commits the offsets of the others to the group.
+func (r *consumer) look(ctx context.Context) error {
+	starts, err := r.admin.ListStartOffsets(ctx, r.Of.GetTopics()...)
+	if err == nil {
+		err = starts.Error()
+	}
+	if err != nil {
+		return r.unlisted(err)
+	}
+	ends, err := r.admin.ListCommittedOffsets(ctx, r.Of.GetTopics()...)
+	if err != nil {
+		return r.unlisted(err)
+	}
+	if r.ends == nil {
+		r.ends = Positions{}
+		ends.Each(func(o kadm.ListedOffset) { r.ends[partition(o.Topic, o.Partition)] = o.Offset })
+	}
+	added, offsets := map[string]map[int32]kgo.Offset{}, kadm.Offsets{}
+	var gone error
+	starts.Each(func(o kadm.ListedOffset) {
+		name := partition(o.Topic, o.Partition)
+		if at, known := r.at[name]; known {
+			offsets.AddOffset(o.Topic, o.Partition, at, -1)
+			return
+		}
+		at, known := r.from[name]
+		if known && at < o.Offset {
+			r.to.Miss(o.Offset - at)
+			if !r.SkipGaps {
+				gone = processor.Fatal("messages %d to %d of %s were deleted before the job read them: check the topic's retention. Skip them with "+
+					"on_gap: skip (--on-gap), or restart from the remaining messages with millrace update", at, o.Offset, name)
+			}
+		}
+		at = max(at, o.Offset)
+		if added[o.Topic] == nil {
+			added[o.Topic] = map[int32]kgo.Offset{}
+		}
+		added[o.Topic][o.Partition], r.at[name] = kgo.NewOffset().At(at), at
+		r.to.Expect(name)
+		if end, ok := ends.Lookup(o.Topic, o.Partition); ok && end.Offset <= at {
+			r.to.Rest(name)
+		}
+	})
+	if gone != nil {
+		return gone
+	}
+	r.client.AddConsumePartitions(added)
+	if r.Of.GetGroup() != "" && len(offsets) > 0 {
+		_, err = r.admin.CommitOffsets(ctx, r.Of.GetGroup(), offsets)
+	}
+	return err
+}
+
+// take delivers the fetched messages.
+func (r *consumer) take(ctx context.Context, fetches kgo.Fetches) (err error) {
+	fetches.EachPartition(func(p kgo.FetchTopicPartition) {
+		if err != nil || len(p.Records) == 0 {
+			return
+		}
+		name := partition(p.Topic, p.Partition)
+		for left := p.Records; len(left) > 0 && err == nil; {
+			piece := Piece{Fragment: name, Name: name, From: r.at[name], Came: left[0].Timestamp}
+			n, size := 0, 0
+			for ; n < len(left) && size < pieceBytes && left[n].Timestamp.Sub(piece.Came) < atOnce; n++ {
+				size += len(left[n].Value) + len("\n")
+			}
+			piece.Text, piece.Ends = make([]byte, 0, size), make([]End, 0, n)
+			for _, m := range left[:n] {
+				r.at[name] = m.Offset + 1
+				if m.Attrs.IsControl() {
+					continue
+				}
+				before := len(piece.Text)
+				if piece.Text = r.append(piece.Text, m.Value, r.newline); len(m.Value) > 0 {
+					piece.Ends = append(piece.Ends, End{len(piece.Text) - before, m.Offset + 1})
+				}
+			}
+			left = left[n:]
+			piece.To = r.at[name]
+			err = r.to.Put(ctx, piece)
+		}
+		if err == nil && r.at[name] >= p.LastStableOffset {
+			r.to.Rest(name)
+		}
+	})
+	return err
+}

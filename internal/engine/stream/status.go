@@ -1,0 +1,69 @@
+package stream
+
+import (
+	"fmt"
+	"math"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+)
+
+// statusEvery is how often a keeper updates its status.
+const statusEvery = time.Second
+
+// rateWindow is roughly the time over which the rate is averaged.
+const rateWindow = 5 * time.Second
+
+// ceilings are the latency targets whose cost the status shows, beside the job's own.
+var ceilings = []time.Duration{100 * time.Millisecond, time.Second, 10 * time.Second}
+
+// measure updates the rate of records per second.
+func (k *keeper) measure(now time.Time) {
+	took := now.Sub(k.statusAt).Seconds()
+	came := float64(k.came) / took
+	if k.rate == 0 {
+		k.rate = came
+	}
+	k.rate += (1 - math.Exp(-took/rateWindow.Seconds())) * (came - k.rate)
+	k.came = 0
+}
+
+// status describes the latency, its cost, the backlog, and the fragment that holds windows open.
+func (k *keeper) status(waiting int64, since time.Time, now time.Time) string {
+	switch {
+	case k.age == 0 && k.Epoch == 0:
+		return "no record has come yet"
+	case k.age == 0:
+		return "no new record has come since the stream resumed"
+	}
+	parts := []string{fmt.Sprintf("%.0f records/s, results %s old", k.rate, k.age.Round(time.Millisecond))}
+	if behind := now.Sub(since) - k.delay; waiting > 0 && behind > 2*time.Second {
+		parts = append(parts, fmt.Sprintf("%.0f MB wait, %s behind", float64(waiting)/1e6, behind.Round(time.Second)))
+	}
+	var prices []string
+	for i, ceiling := range append([]time.Duration{k.pace.Ceiling}, ceilings...) {
+		cores, held := k.pace.Cost(ceiling, k.rate)
+		switch {
+		case i > 0 && ceiling == k.pace.Ceiling:
+		case !held:
+			prices = append(prices, fmt.Sprintf("%s can't be kept here", ceiling))
+		case i == 0:
+			prices = append(prices, fmt.Sprintf("%s takes %.2f cores", ceiling, cores))
+		default:
+			prices = append(prices, fmt.Sprintf("%s %.2f", ceiling, cores))
+		}
+	}
+	parts = append(parts, strings.Join(prices, ", "))
+	if k.plan.GetWindow() == nil || k.kept.rows == 0 {
+		return strings.Join(parts, "; ")
+	}
+	if fragment, high := k.clock.Holds(clock.At(now)); fragment != "" {
+		at := "no time yet"
+		if high != clock.Never {
+			at = time.UnixMicro(int64(high)).UTC().Format(time.DateTime)
+		}
+		parts = append(parts, fmt.Sprintf("windows wait for %s, which is at %s", k.buffer.Name(fragment), at))
+	}
+	return strings.Join(parts, "; ")
+}

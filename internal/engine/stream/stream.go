@@ -1,0 +1,218 @@
+// Package stream runs a job over an endless input. A keeper processes the records epoch by epoch, holds
+// the state of open groups, and commits results to a sink. It runs the steps of a finite job, so the
+// answers are the same.
+//
+// Package clock computes the watermark, and package pace the length of an epoch. The ledger decides which
+// worker runs a stream: a lease lasts from one checkpoint to the next.
+package stream
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/chain"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+)
+
+// Defaults for a job's `follow` settings.
+const (
+	DefaultLatency = 200 * time.Millisecond
+	DefaultLate    = time.Second
+	DefaultIdle    = 5 * time.Second
+)
+
+// Instances is how many instances of the SQL engine a stream's steps share.
+const Instances = 4
+
+const (
+	// checkpointEvery is the default length of a lease.
+	checkpointEvery = 20 * time.Second
+	// halvings is how many failures in a row each halve the lease, so that a stream that fails every few
+	// seconds still reaches a checkpoint.
+	halvings = 5
+	// asideWithin limits a lease once it has set a record aside, because only its end reports that.
+	asideWithin = 2 * time.Second
+	// letGo is how long a keeper waits for its next lease before it is closed.
+	letGo = 10 * time.Second
+)
+
+// Deps are what a stream needs from its worker.
+type Deps struct {
+	// Make makes a step that runs in each epoch.
+	Make func(*pb.Step) (processor.Step, error)
+	// Source opens the input.
+	Source func() (sources.Source, error)
+	// Sink opens the destination of the results.
+	Sink func() (sinks.Sink, error)
+	// Every is the length of a lease; 0 means checkpointEvery.
+	Every time.Duration
+	// Stop is closed to end the job early; it may be nil.
+	Stop <-chan struct{}
+	// Resumable means that a later job continues when the input has ended.
+	Resumable bool
+	// TempDir is where state spills; empty to keep it in memory.
+	TempDir string
+}
+
+// step runs a stream's leases, and holds the keeper between them.
+type step struct {
+	plan *pb.StreamStep
+	job  *pb.JobContext
+	deps Deps
+
+	lock   sync.Mutex
+	keeper *keeper     // waits for its next lease; may be nil
+	leave  *time.Timer // closes the keeper
+}
+
+// New makes the step that follows the input of a job.
+func New(plan *pb.StreamStep, job *pb.JobContext, deps Deps) processor.Step {
+	return &step{plan: plan, job: job, deps: deps}
+}
+
+// Run follows the input from the checkpoint in `in` until the next checkpoint is due.
+func (s *step) Run(ctx context.Context, a *processor.Attempt, in processor.Input, out processor.Output) (err error) {
+	k, err := s.resume(ctx, a, in)
+	if err != nil {
+		return err
+	}
+	waits := false
+	defer func() { // also after a panic
+		if !waits {
+			err = errors.Join(err, k.close())
+		}
+	}()
+	length := cmp.Or(s.deps.Every, checkpointEvery) >> min(a.Number-1, halvings)
+	ended, err := newLease(ctx, k, a, length).run(out)
+	if err != nil {
+		return s.final(ctx, err)
+	}
+	if ended {
+		a.Last()
+	} else if waits = !k.prepares(); waits {
+		s.put(k)
+	}
+	return nil
+}
+
+// resume returns a keeper at the lease's checkpoint. It reuses the waiting keeper unless another
+// worker has run the stream meanwhile.
+func (s *step) resume(ctx context.Context, a *processor.Attempt, in processor.Input) (*keeper, error) {
+	var from *checkpoint
+	if len(in.Parts) > 0 {
+		file, err := in.Parts[0].Open(ctx)
+		if err != nil {
+			return nil, err
+		}
+		defer file.Close()
+		if from, err = readCheckpoint(file); err != nil {
+			return nil, err
+		}
+	}
+	if k := s.take(); k != nil && from != nil && k.Name == from.head.Name {
+		return k, nil
+	} else if k != nil {
+		if err := k.close(); err != nil {
+			return nil, err
+		}
+	}
+	return s.begin(ctx, a, from)
+}
+
+// final makes an error fatal if the input is standard input, which a retry can't read again.
+func (s *step) final(ctx context.Context, err error) error {
+	if ctx.Err() != nil || !s.job.GetSpec().GetSource().GetStdin() {
+		return err
+	}
+	if known, is := errors.AsType[*processor.Failure](err); is {
+		return &processor.Failure{Class: pb.OutcomeClass_OUTCOME_CLASS_FATAL, Detail: known.Detail}
+	}
+	return processor.Fatal("%v", err)
+}
+
+// take returns the waiting keeper, or nil.
+func (s *step) take() *keeper {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	k := s.keeper
+	if k != nil {
+		s.leave.Stop()
+	}
+	s.keeper = nil
+	return k
+}
+
+// put lets a keeper wait for its next lease.
+func (s *step) put(k *keeper) {
+	s.lock.Lock()
+	defer s.lock.Unlock()
+	s.keeper = k
+	s.leave = time.AfterFunc(letGo, func() { s.Close() }) //nolint:errcheck // there is no lease to report to
+}
+
+// Close closes the waiting keeper.
+func (s *step) Close() error {
+	if k := s.take(); k != nil {
+		return k.close()
+	}
+	return nil
+}
+
+// begin makes a keeper that continues from a checkpoint, or from the start if that is nil.
+func (s *step) begin(ctx context.Context, a *processor.Attempt, from *checkpoint) (_ *keeper, err error) {
+	k := newKeeper(s.plan, s.job)
+	k.halt, k.resumable, k.first = s.deps.Stop, s.deps.Resumable, a.Position == 0
+	defer func() {
+		if err != nil {
+			err = errors.Join(err, k.close())
+		}
+	}()
+	for _, c := range []struct {
+		links *[]chain.Link
+		steps []*pb.Step
+	}{{&k.rows, s.plan.GetRows()}, {&k.partial, s.plan.GetPartial()}, {&k.merge, s.plan.GetMerge()}} {
+		if *c.links, err = chain.New(c.steps, s.deps.Make); err != nil {
+			return nil, err
+		}
+	}
+	if len(s.plan.GetKept()) > 0 {
+		o := duckdb.Options{Threads: a.Threads, MemoryBytes: a.MemoryBytes, TempDir: s.deps.TempDir, TimeZone: a.TimeZone}
+		if k.kept, err = newKept(ctx, s.plan, o); err != nil {
+			return nil, err
+		}
+	}
+	if err = k.load(ctx, from); err != nil {
+		return nil, err
+	}
+	if k.sink, err = s.deps.Sink(); err != nil {
+		return nil, err
+	}
+	if k.webhook, _ = k.sink.(*sinks.Webhook); k.webhook != nil && len(k.Sink) > 0 {
+		if err = k.webhook.Recall(k.Sink); err != nil {
+			return nil, err
+		}
+	}
+	lastMark := k.sink.Begin
+	if k.prepares() {
+		lastMark = k.sink.Last
+	}
+	last, err := lastMark(ctx)
+	if err == nil {
+		err = k.adopt(ctx, last)
+	}
+	if err != nil {
+		return nil, err
+	}
+	input, err := s.deps.Source()
+	if err != nil {
+		return nil, err
+	}
+	return k, k.read(input)
+}

@@ -1,0 +1,531 @@
+//go:build cgo
+
+package stream_test
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/engine/planner"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/engine/processors/sql"
+	"github.com/millrace/millrace/internal/engine/stream"
+	"github.com/millrace/millrace/internal/engine/stream/sinks"
+	"github.com/millrace/millrace/internal/engine/stream/sources"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// record is one of a fragment: when it was, and to whom it belongs.
+type record struct {
+	at  int // in seconds
+	key string
+}
+
+func (r record) line() string {
+	return fmt.Sprintf(`{"ts":"%s","pad":"x","key":"%s"}`+"\n", time.Unix(int64(r.at), 0).UTC().Format("2006-01-02 15:04:05"), r.key)
+}
+
+// log is a topic: it can be read again from any position, in pieces that differ each time.
+type log struct {
+	fragments map[string][]record
+	sample    []byte // in place of the first records
+	seed      uint64
+	runs      atomic.Uint64
+}
+
+func (l *log) Sample(context.Context) ([]byte, string, error) {
+	if l.sample != nil {
+		return l.sample, "", nil
+	}
+	var text []byte
+	for _, name := range slices.Sorted(maps.Keys(l.fragments)) {
+		text = append(text, l.fragments[name][0].line()...)
+	}
+	return text, "", nil
+}
+
+func (l *log) Since(context.Context, time.Time) (sources.Positions, error) { return nil, nil }
+
+func (l *log) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+	at, random := sources.Positions{}, rand.New(rand.NewPCG(l.seed, l.runs.Add(1)))
+	for name := range l.fragments {
+		at[name] = from[name]
+		to.Expect(name)
+	}
+	for len(at) > 0 {
+		for _, name := range slices.Sorted(maps.Keys(at)) {
+			records := l.fragments[name][at[name]:]
+			n := min(random.IntN(20), len(records))
+			p := sources.Piece{Fragment: name, Name: name, From: at[name], To: at[name] + int64(n), Came: time.Now()}
+			for i, r := range records[:n] {
+				p.Text, p.Ends = append(p.Text, r.line()...), append(p.Ends, sources.End{Bytes: len(r.line()), Position: p.From + int64(i) + 1})
+			}
+			if n > 0 {
+				if err := to.Put(ctx, p); err != nil {
+					return err
+				}
+			}
+			if at[name] = p.To; n == len(records) {
+				to.Rest(name)
+				delete(at, name)
+			}
+		}
+	}
+	return nil
+}
+
+// table is a sink that fails at times, before it has committed or behind that.
+type table struct {
+	lock   sync.Mutex
+	rows   []row
+	mark   []byte
+	owner  int
+	random *rand.Rand
+	fails  float64
+}
+
+type row struct {
+	T   string
+	Key string
+	N   int
+}
+
+type writer struct {
+	*table
+	number int
+}
+
+var errBroken = errors.New("the connection broke")
+
+func (w *writer) Last(context.Context) ([]byte, error) { return w.mark, nil }
+
+func (w *writer) Begin(context.Context) ([]byte, error) {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	w.owner++
+	w.number = w.owner
+	return w.mark, nil
+}
+
+func (w *writer) Commit(_ context.Context, r *sinks.Results, mark []byte) error {
+	w.lock.Lock()
+	defer w.lock.Unlock()
+	if w.number != w.owner || w.random.Float64() < w.fails/2 {
+		return errBroken
+	}
+	for _, batch := range r.Records {
+		var text bytes.Buffer
+		encoder, err := format.NewEncoder(pb.Format_FORMAT_JSON, &text, batch.Schema(), format.EncoderOptions{})
+		if err == nil {
+			err = errors.Join(encoder.Write(batch), encoder.Close())
+		}
+		if err != nil {
+			return err
+		}
+		for d := json.NewDecoder(&text); d.More(); {
+			var next row
+			if err := d.Decode(&next); err != nil {
+				return err
+			}
+			w.rows = append(w.rows, next)
+		}
+	}
+	w.mark = slices.Clone(mark)
+	if w.random.Float64() < w.fails/2 {
+		return errBroken
+	}
+	return nil
+}
+
+func (w *writer) Close() error { return nil }
+
+// bytesOf is an output in memory.
+type bytesOf struct {
+	processor.Output
+	bytes.Buffer
+}
+
+func (b *bytesOf) Write(p []byte) (int, error) { return b.Buffer.Write(p) }
+
+// player runs a query over a log, from checkpoint to checkpoint, of which some are lost with
+// their worker.
+type player struct {
+	t          testing.TB
+	random     *rand.Rand
+	fails      float64
+	step       processor.Step
+	again      func() processor.Step
+	checkpoint []byte
+	late       int64
+	leases     int64 // that were done
+	ended      bool
+}
+
+// play runs a query over a log until it ends, and returns how many records were late.
+func play(t testing.TB, query string, follow *pb.Follow, input sources.Source, from *log, to *table) (late int64) {
+	p := newPlayer(t, &pb.JobContext{JobId: "job"}, query, follow, input, from, to)
+	for !p.ended {
+		p.lease()
+	}
+	return p.late
+}
+
+func newPlayer(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, input sources.Source, from *log, to *table) *player {
+	p := &player{t: t, random: to.random, fails: to.fails, again: following(t, job, query, follow, from, stream.Deps{
+		Every:  time.Duration(to.random.IntN(30)) * time.Millisecond,
+		Source: func() (sources.Source, error) { return input, nil },
+		Sink:   func() (sinks.Sink, error) { return &writer{table: to}, nil },
+	})}
+	p.step = p.again()
+	return p
+}
+
+// following plans a query over JSON that never ends, and returns what makes its step.
+func following(t testing.TB, job *pb.JobContext, query string, follow *pb.Follow, from sources.Source, deps stream.Deps) func() processor.Step {
+	engine := sql.NewEngine(sql.Options{Idle: stream.Instances})
+	t.Cleanup(func() { engine.Close() })
+	job.Spec = &pb.JobSpec{Source: &pb.Source{Format: pb.Format_FORMAT_JSON}, Follow: follow, Delay: job.GetSpec().GetDelay()}
+	for stage := range strings.SplitSeq(query, ";") {
+		job.Spec.Stages = append(job.Spec.Stages, &pb.Stage{Processor: &pb.Stage_Sql{Sql: stage}})
+	}
+	plan, err := planner.Plan(t.Context(), job, planner.Deps{Queries: engine.Planner, Begin: func(ctx context.Context, _ *pb.JobSpec) (*planner.Beginning, error) {
+		text, _, err := from.Sample(ctx)
+		if err != nil {
+			return nil, err
+		}
+		path := filepath.Join(t.TempDir(), "start")
+		return &planner.Beginning{Path: path}, os.WriteFile(path, text, 0o600)
+	}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	job.Plan = plan
+	deps.Make = func(s *pb.Step) (processor.Step, error) {
+		if s.GetSql() == nil {
+			return nil, fmt.Errorf("no step %v", s)
+		}
+		return engine.Step(s.GetSql(), nil), nil
+	}
+	return func() processor.Step { return stream.New(plan.GetStages()[0].GetSteps()[0].GetStream(), job, deps) }
+}
+
+// lease goes on to the next checkpoint.
+func (p *player) lease() {
+	var counted, aside int64
+	ended := false
+	a := attempt(p.leases, 1+uint32(p.random.IntN(6)))
+	a.Last, a.Count = func() { ended = true }, func(name string, n int64) { counted += n }
+	a.Skip = func(*processor.BadRecord) error { aside++; return nil }
+	in := checkpointOf(p.checkpoint)
+	out := &bytesOf{}
+	switch err := p.step.Run(p.t.Context(), a, in, out); {
+	case err != nil && !errors.Is(err, errBroken):
+		p.t.Fatal(err)
+	case err != nil:
+	case !ended && p.random.Float64() < p.fails: // its worker died before it could report
+		p.leave()
+		p.step = p.again()
+	default:
+		if aside != counted {
+			p.t.Errorf("%d records were late, and %d were set aside", counted, aside)
+		}
+		p.checkpoint, p.late, p.leases, p.ended = out.Bytes(), p.late+counted, p.leases+1, ended
+	}
+}
+
+// leave ends what waits for a lease.
+func (p *player) leave() {
+	if err := p.step.Close(); err != nil {
+		p.t.Fatal(err)
+	}
+}
+
+// random makes a log of some fragments whose times go up, each at its own pace, and fall
+// back by less than so many seconds.
+func random(r *rand.Rand, jitter int) *log {
+	l := &log{fragments: map[string][]record{}, seed: r.Uint64()}
+	for f := range 1 + r.IntN(4) {
+		at, records := 1_500_000_000+r.IntN(50), []record{}
+		for range 1 + r.IntN(400) {
+			at += r.IntN(3)
+			records = append(records, record{at - r.IntN(jitter+1), string(rune('a' + r.IntN(3)))})
+		}
+		l.fragments[fmt.Sprint("f", f)] = records
+	}
+	return l
+}
+
+// counts is the model: how many records there are of each key in each window of ten seconds.
+func (l *log) counts() map[row]int {
+	all := map[row]int{}
+	for _, records := range l.fragments {
+		for _, r := range records {
+			start := r.at - (r.at-946857600)%10 // windows are counted from 2000-01-03
+			all[row{T: time.Unix(int64(start), 0).UTC().Format("2006-01-02 15:04:05"), Key: r.key}]++
+		}
+	}
+	return all
+}
+
+// Whatever the cut, the interleaving and the faults, each window is told once, and has all of
+// its records, unless they were too late, which are counted.
+func TestWindows(t *testing.T) {
+	for seed := range longtest.Size[uint64](10, 40) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
+			r := rand.New(rand.NewPCG(seed, 1))
+			jitter, lateness := r.IntN(8), r.IntN(8)
+			from, to := random(r, jitter), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
+			query := "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key"
+			if r.IntN(2) == 0 { // which can't be taken apart
+				query = "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key"
+			}
+			late := play(t, query, &pb.Follow{
+				Latency: durationpb.New(time.Millisecond), Late: durationpb.New(time.Duration(lateness) * time.Second), Idle: durationpb.New(time.Hour), KeepLate: true,
+			}, from, from, to)
+			want, missing := from.counts(), 0
+			for _, got := range to.rows {
+				of := row{T: got.T, Key: got.Key}
+				n, known := want[of]
+				if !known || got.N > n {
+					t.Errorf("%+v was told, and there are %d, or it was told twice", got, n)
+				}
+				delete(want, of)
+				missing += n - got.N
+			}
+			for _, n := range want {
+				missing += n
+			}
+			if int64(missing) != late || jitter <= lateness && late > 0 {
+				t.Errorf("%d records are missing, and %d were late, by up to %d s where %d are allowed", missing, late, jitter, lateness)
+			}
+		})
+	}
+}
+
+// Records may have members later that none of the first had, however many those were.
+func TestNewMembers(t *testing.T) {
+	const n = 30
+	first := record{1_500_000_000, "a"}
+	from, to := &log{fragments: map[string][]record{}, sample: bytes.Repeat([]byte(first.line()), 100_000)}, &table{random: rand.New(rand.NewPCG(1, 6))}
+	for range n {
+		from.fragments["f"] = append(from.fragments["f"], record{first.at, `a","more":"b`})
+	}
+	play(t, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", &pb.Follow{}, from, from, to)
+	if len(to.rows) != 1 || to.rows[0].N != n {
+		t.Errorf("%+v was told of %d records", to.rows, n)
+	}
+}
+
+// turns is a log whose fragments are read one behind the other, and which ends when it is told
+// to.
+type turns struct {
+	*log
+	ends bool
+}
+
+func (l *turns) Run(ctx context.Context, _ sources.Text, from sources.Positions, to *sources.Buffer) error {
+	names := slices.Sorted(maps.Keys(l.fragments))
+	for _, name := range names {
+		to.Expect(name)
+	}
+	for _, name := range names {
+		one := &log{fragments: map[string][]record{name: l.fragments[name]}, seed: l.seed}
+		if err := one.Run(ctx, sources.Text{}, from, to); err != nil {
+			return err
+		}
+		for size := int64(1); size > 0 && ctx.Err() == nil; size, _, _, _ = to.Waiting() {
+			runtime.Gosched()
+		}
+	}
+	if !l.ends {
+		<-ctx.Done()
+	}
+	return nil
+}
+
+// Fragments that had nothing to read before a pause are waited for behind it: else what came
+// into one of them meanwhile would be late for what came into another.
+func TestNobodyIsIdleBehindAPause(t *testing.T) {
+	r := rand.New(rand.NewPCG(1, 5))
+	before, all := &log{fragments: map[string][]record{}}, &log{fragments: map[string][]record{}}
+	const start, pause = 1_500_000_000, 1_500_000_100 // both are starts of windows
+	for _, name := range []string{"a", "b"} {
+		for at := start; at < pause+100; at++ {
+			all.fragments[name] = append(all.fragments[name], record{at, "k"})
+		}
+		before.fragments[name] = all.fragments[name][:pause-start]
+	}
+	from, to := &turns{log: before}, &table{random: r}
+	follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(0), Idle: durationpb.New(10 * time.Millisecond)}
+	p := newPlayer(t, &pb.JobContext{JobId: "job"}, "SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key", follow, from, before, to)
+	for len(to.rows) < len(before.counts()) {
+		p.lease()
+	}
+	p.leave()
+	from.log, from.ends, p.step = all, true, p.again()
+	for !p.ended {
+		p.lease()
+	}
+	want := all.counts()
+	for _, got := range to.rows {
+		if of := (row{T: got.T, Key: got.Key}); want[of] != got.N {
+			t.Errorf("%+v was told, and there are %d", got, want[of])
+		}
+	}
+	if len(to.rows) != len(want) || p.late > 0 {
+		t.Errorf("%d windows were told of %d, and %d records were late", len(to.rows), len(want), p.late)
+	}
+}
+
+// A job that takes the place of another tells of each window that one has not told of, with
+// all of its records, wherever that happens.
+func TestReplaced(t *testing.T) {
+	for seed := range longtest.Size[uint64](10, 40) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
+			r := rand.New(rand.NewPCG(seed, 4))
+			from, to := random(r, 3), &table{random: r, fails: []float64{0, 0.2}[r.IntN(2)]}
+			follow := &pb.Follow{Latency: durationpb.New(time.Millisecond), Late: durationpb.New(4 * time.Second), Idle: durationpb.New(time.Hour)}
+			queries := []string{
+				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, count(*) AS n FROM input GROUP BY t, key",
+				"SELECT time_bucket(INTERVAL '10 s', ts) AS t, key, len(list(key)) AS n FROM input GROUP BY t, key",
+			}
+			old := newPlayer(t, &pb.JobContext{JobId: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			for range r.IntN(8) {
+				old.lease()
+			}
+			next := newPlayer(t, &pb.JobContext{JobId: "next", Writer: "old"}, queries[r.IntN(2)], follow, from, from, to)
+			if r.IntN(2) == 0 { // that of the old one is kept
+				next.checkpoint = old.checkpoint
+			}
+			for next.leases == 0 {
+				next.lease()
+			}
+			for range r.IntN(4) {
+				old.lease()
+			}
+			if old.leave(); old.ended {
+				return
+			}
+			for !next.ended {
+				next.lease()
+			}
+			want := from.counts()
+			for _, got := range to.rows {
+				if of := (row{T: got.T, Key: got.Key}); want[of] != got.N {
+					t.Errorf("%+v was told, and there are %d, or it was told twice", got, want[of])
+				} else {
+					delete(want, of)
+				}
+			}
+			if len(want) > 0 {
+				t.Errorf("nothing was told of %v", want)
+			}
+		})
+	}
+}
+
+// The last that is told of each group is what a query over all records gives.
+func TestChanges(t *testing.T) {
+	for seed := range longtest.Size[uint64](5, 20) {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			t.Parallel()
+			r := rand.New(rand.NewPCG(seed, 2))
+			from, to := random(r, 5), &table{random: r, fails: []float64{0, 0.1, 0.4}[r.IntN(3)]}
+			play(t, "SELECT key, count(*) AS n FROM input GROUP BY key", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
+			want, got := map[string]int{}, map[string]int{}
+			for of, n := range from.counts() {
+				want[of.Key] += n
+			}
+			for _, told := range to.rows {
+				if told.N <= got[told.Key] {
+					t.Errorf("%+v was told after %d", told, got[told.Key])
+				}
+				got[told.Key] = told.N
+			}
+			if !maps.Equal(got, want) {
+				t.Errorf("%v, want %v", got, want)
+			}
+		})
+	}
+}
+
+// Rows that are only filtered are told once.
+func TestRows(t *testing.T) {
+	for seed := range longtest.Size[uint64](2, 10) {
+		r := rand.New(rand.NewPCG(seed, 3))
+		from, to := random(r, 5), &table{random: r, fails: 0.3}
+		play(t, "SELECT ts AS t, key, 1 AS n FROM input WHERE key <> 'b'", &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, from, to)
+		want, got := map[string]int{}, map[string]int{}
+		for of, n := range from.counts() {
+			if of.Key != "b" {
+				want[of.Key] += n
+			}
+		}
+		for _, told := range to.rows {
+			got[told.Key]++
+		}
+		if !maps.Equal(got, want) {
+			t.Errorf("seed %d: %v, want %v", seed, got, want)
+		}
+	}
+}
+
+// An alert is there as long as each window has it, whether the others have rows that its query
+// leaves out or groups that it does, and also at the end of the input.
+func TestAlertsOfWindows(t *testing.T) {
+	bad := []int{2, 3, 5, 8}
+	from := &log{fragments: map[string][]record{"a": nil}}
+	for i := range 9 * 12 {
+		r := record{1_500_000_000 + 5*i, "ok"}
+		if slices.Contains(bad, i/12) {
+			r.key = "bad"
+		}
+		from.fragments["a"] = append(from.fragments["a"], r)
+	}
+	for _, of := range []string{"WHERE key = 'bad' GROUP BY t", "GROUP BY t HAVING bool_or(key = 'bad')"} {
+		var told bytes.Buffer
+		p := &player{t: t, random: rand.New(rand.NewPCG(1, 1)), again: following(t, &pb.JobContext{JobId: "job"},
+			"SELECT time_bucket(INTERVAL '1 minute', ts) AS t, count(*) AS n FROM input "+of, &pb.Follow{Latency: durationpb.New(time.Millisecond)}, from, stream.Deps{
+				Every:  time.Minute,
+				Source: func() (sources.Source, error) { return from, nil },
+				Sink:   func() (sinks.Sink, error) { return &sinks.Webhook{To: &pb.Webhook{}, Print: &told}, nil },
+			})}
+		for p.step = p.again(); !p.ended; {
+			p.lease()
+		}
+		var got []string
+		for line := range bytes.Lines(told.Bytes()) {
+			var alert struct {
+				Status string
+				Since  time.Time
+			}
+			if err := json.Unmarshal(line, &alert); err != nil {
+				t.Fatal(err)
+			}
+			got = append(got, fmt.Sprintf("%s %d", alert.Status, (alert.Since.Unix()-1_500_000_000)/60))
+		}
+		if want := "[firing 2 resolved 2 firing 5 resolved 5 firing 8]"; fmt.Sprint(got) != want {
+			t.Errorf("%s: %v, want %s", of, got, want)
+		}
+	}
+}

@@ -1,0 +1,96 @@
+package stream
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/stream/clock"
+)
+
+// A job that replaces another only prepares in its first lease: it loads the old job's checkpoint,
+// or replays the input up to there. Then the ledger ends the old job. The next lease takes over the
+// sink, and catches up with the results that the old job has written meanwhile.
+
+// prepares reports whether the replaced job is still running.
+func (k *keeper) prepares() bool { return k.first && k.job.GetWriter() != "" }
+
+// stateDigest is equal for plans that build the same state, which they can therefore share.
+func stateDigest(plan *pb.StreamStep) string {
+	return digest(&pb.StreamStep{
+		Rows: plan.GetRows(), Partial: plan.GetPartial(), Combine: plan.GetCombine(), Kept: plan.GetKept(), Keys: plan.GetKeys(), Window: plan.GetWindow(),
+	})
+}
+
+// specDigest is equal for two runs of one job, even if their samples of the input differ.
+func (k *keeper) specDigest() string {
+	s := k.job.GetSpec()
+	state := &pb.StreamStep{Kept: k.plan.GetKept(), Combine: k.plan.GetCombine(), Changes: k.plan.GetChanges()}
+	source := proto.CloneOf(s.GetSource())
+	source.Files = nil // a shell may expand a pattern differently for each run
+	return digest(state) + digest(&pb.JobSpec{Source: source, Stages: s.GetStages(), Tables: s.GetTables(), TableOptions: s.GetTableOptions(), TimeZone: s.GetTimeZone(), Sink: s.GetSink()})
+}
+
+func digest(m proto.Message) string {
+	text, err := proto.MarshalOptions{Deterministic: true}.Marshal(m)
+	if err != nil {
+		panic(fmt.Sprintf("stream: encode a plan: %v", err)) // it was decoded in this process
+	}
+	return fmt.Sprintf("%x", sha256.Sum256(text))
+}
+
+// inherit continues after the replaced job's mark. The state is rebuilt from the input up to the mark,
+// without the windows that are already written.
+func (k *keeper) inherit(ctx context.Context, m *mark) error {
+	inherited := fmt.Sprint(m.Job, "/", m.By, "/", m.Epoch)
+	if k.Alone || k.Inherited == inherited {
+		return nil
+	}
+	for fragment, at := range k.Positions { // --since must not skip records whose results are missing
+		if written, known := m.Positions[fragment]; !known {
+			delete(k.Positions, fragment)
+		} else if k.first && written < at {
+			k.Positions[fragment] = written
+		}
+	}
+	next := k.progress
+	next.Inherited = inherited
+	to := end{m.Epoch, m.Positions, clock.Never}
+	if m.Ended != clock.Never && k.plan.GetWindow() != nil {
+		start, err := k.kept.window(ctx, int64(m.Ended))
+		if err != nil {
+			return err
+		}
+		to.Ended = clock.Micros(start)
+		// Ended may lie just after the start of a closed window. Old marks have no Window.
+		if m.Window == k.Window || m.Window == "" && m.Ended == to.Ended+1 {
+			to.Ended = m.Ended
+		}
+		k.Since = max(k.Since, to.Ended)
+	}
+	next.Epoch, next.Positions, next.Ended = m.Epoch, m.Positions, to.Ended
+	if k.kept == nil || m.Over { // there is no state to rebuild
+		k.progress = next
+		return nil
+	}
+	k.ahead = &mark{progress: next, Ends: []end{to}, After: k.Epoch}
+	return nil
+}
+
+// takeOver takes over from the replaced job. If the query or the sink has changed, all groups that change
+// are written again, because the sink may hold other results for them.
+func (l *lease) takeOver() error {
+	before := l.Spec
+	l.Spec = l.specDigest()
+	if l.Alone || l.job.GetWriter() == "" {
+		return nil
+	}
+	l.Alone = true
+	if !l.plan.GetChanges() || l.Spec == before {
+		return nil
+	}
+	return l.commitAll()
+}

@@ -1,0 +1,108 @@
+package uploads
+
+import (
+	"context"
+	"io"
+	"io/fs"
+	"os"
+	"sync"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/roots"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// File is an open upload. Sequential reads share one stream from the store, and other reads use
+// range requests.
+type File struct {
+	upload *pb.Upload
+	local  *os.File // the store's file, if it is on a local file system; otherwise nil
+
+	store  store.Store
+	object string
+	ctx    context.Context
+	cancel context.CancelFunc
+
+	mu     sync.Mutex
+	next   int64         // the offset after the last read
+	stream io.ReadCloser // positioned at next; nil until a sequential read
+}
+
+// ReadAt implements io.ReaderAt.
+func (f *File) ReadAt(p []byte, at int64) (int, error) {
+	if f.local != nil {
+		return f.local.ReadAt(p, at)
+	}
+	wanted := min(int64(len(p)), f.upload.GetSizeBytes()-at)
+	if wanted <= 0 {
+		return 0, io.EOF
+	}
+	n, err := f.read(p[:wanted], at)
+	if err == nil && n < len(p) {
+		err = io.EOF
+	}
+	return n, err
+}
+
+func (f *File) read(p []byte, at int64) (int, error) {
+	if !f.mu.TryLock() { // a concurrent read is in progress
+		return f.readRange(p, at)
+	}
+	defer f.mu.Unlock()
+	follows := at == f.next
+	f.next = at + int64(len(p))
+	if !follows {
+		f.stop()
+		return f.readRange(p, at)
+	}
+	if f.stream == nil {
+		var err error
+		if f.stream, err = f.store.Read(f.ctx, f.object, at, -1); err != nil {
+			return 0, err
+		}
+	}
+	n, err := io.ReadFull(f.stream, p)
+	if err != nil {
+		f.next = -1
+		f.stop()
+	}
+	return n, err
+}
+
+// readRange reads with a separate range request.
+func (f *File) readRange(p []byte, at int64) (int, error) {
+	part, err := f.store.Read(f.ctx, f.object, at, int64(len(p)))
+	if err != nil {
+		return 0, err
+	}
+	defer part.Close()
+	return io.ReadFull(part, p)
+}
+
+func (f *File) stop() {
+	if f.stream != nil {
+		f.stream.Close()
+		f.stream = nil
+	}
+}
+
+// Close closes the file.
+func (f *File) Close() error {
+	if f.local != nil {
+		return f.local.Close()
+	}
+	f.cancel()
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.stop()
+	return nil
+}
+
+// Stat describes the original file on the client.
+func (f *File) Stat() (os.FileInfo, error) { return Info(f.upload), nil }
+
+// Info describes an upload as the client reported it.
+func Info(u *pb.Upload) fs.FileInfo {
+	return &roots.Info{Path: u.GetPath(), Bytes: u.GetSizeBytes(), Modified: time.Unix(0, u.GetModifiedUnixNanos())}
+}

@@ -1,0 +1,228 @@
+package uploads
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"syscall"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// Files is one attempt's handle on a job's uploads. It is safe for concurrent use. A nil Files has
+// no uploads.
+type Files struct {
+	*job
+	source  []*pb.Upload // the job's inputs, or one table's files
+	uploads *Uploads
+	ctx     context.Context // the attempt's
+	seen    string          // the store's folder with the uploads; empty if it isn't visible locally
+
+	mu    sync.Mutex
+	held  []*copied
+	names []string // pairs of a local path and the client's path, for Name
+}
+
+// Inputs returns the uploads of the source or table that the stage scans, in order.
+func (f *Files) Inputs() []*pb.Upload {
+	if f == nil {
+		return nil
+	}
+	return f.source
+}
+
+// Table returns Files whose inputs are the files of a table; nil if the table is not uploaded.
+func (f *Files) Table(t *pb.Table) *Files {
+	if f == nil || f.table(t) == nil {
+		return nil
+	}
+	return &Files{job: f.job, source: f.table(t), uploads: f.uploads, ctx: f.ctx, seen: f.seen}
+}
+
+// HasPrograms reports whether any upload is for the job's programs.
+func (f *Files) HasPrograms() bool { return f != nil && f.programs }
+
+// Open opens an input by its path on the client.
+func (f *Files) Open(path string) (*File, error) {
+	i, there := f.at[path]
+	if !there {
+		return nil, &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
+	}
+	opened := &File{store: f.uploads.store, object: f.object(i), upload: f.files[i]}
+	if f.seen != "" {
+		var err error
+		opened.local, err = os.Open(filepath.Join(f.seen, filepath.Base(opened.object)))
+		return opened, err
+	}
+	opened.ctx, opened.cancel = context.WithCancel(f.ctx)
+	return opened, nil
+}
+
+// object returns the name of file i in the store.
+func (f *Files) object(i int) string { return output.UploadName(f.number, f.original(i)) }
+
+// original is the index of the upload that carries the content of file i.
+func (f *Files) original(i int) int {
+	if same := f.files[i].GetSameAs(); same > 0 {
+		return int(same) - 1
+	}
+	return i
+}
+
+// Path returns a local path of an input, for code that opens files itself. It copies the file if
+// necessary. The path is valid until Close.
+func (f *Files) Path(path string) (string, error) {
+	i, there := f.at[path]
+	if !there {
+		return "", &fs.PathError{Op: "open", Path: path, Err: fs.ErrNotExist}
+	}
+	object := f.object(i)
+	at := filepath.Join(f.seen, filepath.Base(object))
+	if f.seen == "" {
+		at = filepath.Join(f.folder, filepath.Base(object))
+		if err := f.copy(i, at); err != nil {
+			return "", err
+		}
+	}
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.names = append(f.names, at, path)
+	return at, nil
+}
+
+// Name replaces the local paths in a failure with the client's paths.
+func (f *Files) Name(failure *pb.Failure) {
+	if f != nil && failure != nil {
+		f.mu.Lock()
+		defer f.mu.Unlock()
+		names := strings.NewReplacer(f.names...)
+		failure.Message, failure.Detail = names.Replace(failure.GetMessage()), names.Replace(failure.GetDetail())
+	}
+}
+
+// Folder returns the folder of the paths that Path returns; empty if there are no inputs.
+func (f *Files) Folder() string {
+	if len(f.Inputs()) == 0 {
+		return ""
+	}
+	return cmp.Or(f.seen, f.folder)
+}
+
+// Programs copies the programs' uploads into their working directory, and returns it. The result is
+// empty if there are no such uploads.
+func (f *Files) Programs() (string, error) {
+	if !f.HasPrograms() {
+		return "", nil
+	}
+	folder := filepath.Join(f.folder, "programs")
+	f.mu.Lock()
+	f.names = append(f.names, folder+"/", "")
+	f.mu.Unlock()
+	for i, file := range f.files {
+		if !file.GetProgram() {
+			continue
+		}
+		if !filepath.IsLocal(file.GetName()) {
+			return "", processor.Fatal("the uploaded file %q would not lie in the folder that programs run in", file.GetName())
+		}
+		if err := f.copy(i, filepath.Join(folder, file.GetName())); err != nil {
+			return "", err
+		}
+	}
+	return folder, nil
+}
+
+// Close releases the copies that f holds, so that they can be evicted.
+func (f *Files) Close() {
+	if f != nil {
+		f.uploads.unpin(f.held) // no lock: all other calls on f have returned
+	}
+}
+
+// copy ensures that path has a copy of file i.
+func (f *Files) copy(i int, path string) error {
+	c, err := f.uploads.pin(f.job, path, f.files[i].GetSizeBytes(), f.files[i].GetProgram())
+	if err != nil {
+		return err
+	}
+	f.mu.Lock()
+	f.held = append(f.held, c)
+	f.mu.Unlock()
+	select {
+	case c.turn <- struct{}{}:
+		defer func() { <-c.turn }()
+	case <-f.ctx.Done():
+		return context.Cause(f.ctx)
+	}
+	if err := os.MkdirAll(f.folder, 0o700); err != nil {
+		return err
+	}
+	in, err := os.OpenRoot(f.folder) // programs write here, and their links must not escape
+	if err != nil {
+		return err
+	}
+	defer in.Close()
+	name, err := filepath.Rel(f.folder, path)
+	if err != nil {
+		return err
+	}
+	if info, err := in.Stat(name); err == nil && info.Size() == c.size {
+		return nil
+	}
+	return f.fetch(i, in, name)
+}
+
+// copied is a local copy of a file, or the space reserved for one.
+type copied struct {
+	job     *job
+	path    string
+	size    int64
+	program bool          // may be running, so it isn't evicted before its job ends
+	users   int           // guarded by Uploads
+	turn    chan struct{} // a cancellable mutex for checking and fetching the copy
+}
+
+// fetch copies upload i to a file. The file gets its name once its hash is verified.
+func (f *Files) fetch(i int, in *os.Root, name string) error {
+	if err := in.MkdirAll(filepath.Dir(name), 0o700); err != nil {
+		return err
+	}
+	content, err := f.uploads.store.Read(f.ctx, f.object(i), 0, -1)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+	part := name + ".part"
+	_ = in.Remove(part) // a program may have put a pipe there; if it stays, the next call fails
+	file, err := in.OpenFile(part, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
+	if err != nil {
+		return err
+	}
+	_, err = io.Copy(file, output.VerifyUpload(f.files[f.original(i)], content))
+	if errors.Is(err, output.ErrUploadDiffers) {
+		err = processor.Fatal("the upload %s was changed in the store: submit the job again, and tell the operator", f.files[i].GetPath())
+	}
+	if err = errors.Join(err, file.Close()); err == nil {
+		err = executable(in, part)
+	}
+	if err == nil {
+		return in.Rename(part, name)
+	}
+	return errors.Join(err, in.Remove(part))
+}
+
+// executable makes a file executable, and waits for forks in progress. A child forked while the
+// file was written holds it open until its exec, and running the file would fail with ETXTBSY.
+func executable(in *os.Root, name string) error {
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
+	return in.Chmod(name, 0o700)
+}

@@ -1,0 +1,31 @@
+//go:build unix
+
+package uploads
+
+import (
+	"errors"
+	"os"
+	"syscall"
+	"testing"
+
+	"github.com/millrace/millrace/internal/store"
+)
+
+func TestAnUploadIsNotWrittenIntoAPipe(t *testing.T) {
+	in := store.NewMemory()
+	files := New(in, t.TempDir(), 1000).Of(t.Context(), uploaded(t, in, "./run", "#!"))
+	defer files.Close()
+	folder, err := files.Programs()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(os.Remove(folder+"/run"), syscall.Mkfifo(folder+"/run.part", 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := files.Programs(); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(folder + "/run"); err != nil || !info.Mode().IsRegular() {
+		t.Errorf("the copy is %v, %v", info, err)
+	}
+}

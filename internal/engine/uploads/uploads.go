@@ -1,0 +1,188 @@
+// Package uploads gives a worker access to the files that clients have uploaded to the store. Text
+// is read from the store by range. Code that needs a path gets the store's own file if it is
+// visible locally, and otherwise a cached copy. The job lists the uploads, and the ledger decides
+// how long the store keeps them.
+package uploads
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"strconv"
+	"sync"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// Uploads is a worker's cache of uploaded files. It is safe for concurrent use.
+type Uploads struct {
+	store  store.Store
+	folder string // holds the copies, in one subfolder per job
+	most   int64  // the limit for all copies, in bytes
+
+	mu     sync.Mutex
+	jobs   map[uint64]*job
+	copies map[string]*copied // by local path
+	bytes  int64              // the size of all copies
+}
+
+// job holds the uploads of one job.
+type job struct {
+	number   uint64
+	folder   string
+	files    []*pb.Upload
+	inputs   []*pb.Upload
+	tables   map[string][]*pb.Upload // by name; by path if an older client has uploaded them
+	programs bool                    // some files are for programs
+	at       map[string]int          // index into files by client path, for inputs and tables
+}
+
+// New returns an Uploads that reads from a store, and keeps up to most bytes of copies in folder.
+func New(from store.Store, folder string, most int64) *Uploads {
+	if real, err := filepath.EvalSymlinks(folder); err == nil { // the SQL engine checks resolved paths
+		folder = real
+	}
+	if whole, err := filepath.Abs(folder); err == nil { // programs have another working directory
+		folder = whole
+	}
+	return &Uploads{store: from, folder: folder, most: most, jobs: map[uint64]*job{}, copies: map[string]*copied{}}
+}
+
+// Of returns a job's uploads for one attempt, or nil if the job has none. Reads stop when ctx ends.
+// The caller must close the result.
+func (u *Uploads) Of(ctx context.Context, of *pb.JobContext) *Files {
+	if u == nil || len(of.GetUploads()) == 0 {
+		return nil
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	j := u.jobs[of.GetJob()]
+	if j == nil {
+		j = newJob(of, u.folder)
+		u.jobs[j.number] = j
+	}
+	files := &Files{job: j, source: j.inputs, uploads: u, ctx: ctx, seen: u.seen(j.number)}
+	if t := api.ScannedTable(of); t != nil {
+		files.source = j.table(t)
+	}
+	return files
+}
+
+// table returns the uploads of a table.
+func (j *job) table(t *pb.Table) []*pb.Upload {
+	if files := j.tables[t.GetName()]; files != nil || len(t.GetSource().GetFiles()) == 0 {
+		return files
+	}
+	return j.tables[t.GetSource().GetFiles()[0]]
+}
+
+// seen returns the resolved path of the store's folder with a job's uploads; empty if that folder
+// isn't visible on this machine.
+func (u *Uploads) seen(number uint64) string {
+	folder, ok := u.store.(interface{ Path(name string) string })
+	if !ok {
+		return ""
+	}
+	at := folder.Path(output.UploadPrefix(number))
+	if at == "" {
+		return ""
+	}
+	real, err := filepath.EvalSymlinks(at)
+	if err != nil {
+		return ""
+	}
+	return real
+}
+
+func newJob(of *pb.JobContext, folder string) *job {
+	j := &job{
+		number: of.GetJob(), folder: filepath.Join(folder, "uploads-"+strconv.FormatUint(of.GetJob(), 10)),
+		files: of.GetUploads(), at: map[string]int{}, tables: map[string][]*pb.Upload{},
+	}
+	for i, file := range j.files {
+		if !file.GetProgram() {
+			j.at[file.GetPath()] = i
+		}
+		j.programs = j.programs || file.GetProgram()
+		if IsInput(file) {
+			j.inputs = append(j.inputs, file)
+		} else if key := cmp.Or(file.GetTableName(), file.GetPath()); file.GetTable() {
+			j.tables[key] = append(j.tables[key], file)
+		}
+	}
+	return j
+}
+
+// IsInput reports whether an upload belongs to the job's source.
+func IsInput(u *pb.Upload) bool { return !u.GetProgram() && !u.GetTable() }
+
+// End removes the copies of a job's files. They must not be in use.
+func (u *Uploads) End(number uint64) error {
+	if u == nil {
+		return nil
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	j := u.jobs[number]
+	if j == nil {
+		return nil
+	}
+	delete(u.jobs, number)
+	for _, c := range u.copies {
+		if c.job == j {
+			u.drop(c)
+		}
+	}
+	return os.RemoveAll(j.folder)
+}
+
+// drop forgets a copy.
+func (u *Uploads) drop(c *copied) {
+	delete(u.copies, c.path)
+	u.bytes -= c.size
+}
+
+// pin keeps a copy until unpin. For a new copy it reserves space, and evicts unused copies if
+// necessary.
+func (u *Uploads) pin(j *job, path string, size int64, program bool) (*copied, error) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if c := u.copies[path]; c != nil {
+		c.users++
+		return c, nil
+	}
+	for _, c := range u.copies {
+		if u.bytes+size <= u.most {
+			break
+		}
+		if c.users > 0 || c.program {
+			continue
+		}
+		if err := os.Remove(c.path); err != nil && !errors.Is(err, os.ErrNotExist) {
+			return nil, err
+		}
+		u.drop(c)
+	}
+	if u.bytes+size > u.most {
+		return nil, processor.Fail(pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM,
+			"no room to copy an uploaded file of %d bytes: %d of %d bytes are in use (--temp-bytes)", size, u.bytes, u.most)
+	}
+	c := &copied{job: j, path: path, size: size, program: program, users: 1, turn: make(chan struct{}, 1)}
+	u.copies[path], u.bytes = c, u.bytes+size
+	return c, nil
+}
+
+// unpin allows the eviction of copies.
+func (u *Uploads) unpin(held []*copied) {
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	for _, c := range held {
+		c.users--
+	}
+}

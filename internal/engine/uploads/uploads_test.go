@@ -1,0 +1,227 @@
+package uploads
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/engine/processor"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// counting counts how a store is read.
+type counting struct {
+	store.Store
+	reads int
+	bytes int64
+}
+
+func (c *counting) Read(ctx context.Context, name string, offset, length int64) (io.ReadCloser, error) {
+	c.reads++
+	r, err := c.Store.Read(ctx, name, offset, length)
+	return struct {
+		io.Reader
+		io.Closer
+	}{io.TeeReader(r, written{&c.bytes}), r}, err
+}
+
+type written struct{ n *int64 }
+
+func (w written) Write(p []byte) (int, error) { *w.n += int64(len(p)); return len(p), nil }
+
+// uploaded is the job 7 with files, by their paths; those for programs begin with a dot.
+func uploaded(t *testing.T, in store.Store, files ...string) *pb.JobContext {
+	t.Helper()
+	job := &pb.JobContext{Job: 7}
+	for i := 0; i < len(files); i += 2 {
+		path, text := files[i], files[i+1]
+		name, program := strings.CutPrefix(path, "./")
+		job.Uploads = append(job.Uploads, &pb.Upload{Path: "/home/" + name, Name: name, SizeBytes: int64(len(text)), ModifiedUnixNanos: 5, Program: program})
+		if err := in.Create(t.Context(), output.UploadName(7, i/2), strings.NewReader(text)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return job
+}
+
+func TestReadingOnTakesOneStream(t *testing.T) {
+	in := &counting{Store: store.NewMemory()}
+	text := strings.Repeat("0123456789", 1000)
+	files := New(in, t.TempDir(), 0).Of(t.Context(), uploaded(t, in, "a", text))
+	defer files.Close()
+	file, err := files.Open("/home/a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	if info, _ := file.Stat(); info.Size() != 10_000 || info.ModTime().UnixNano() != 5 || info.Name() != "a" {
+		t.Errorf("it is %v", info)
+	}
+	got, err := io.ReadAll(io.NewSectionReader(file, 0, 10_000))
+	if err != nil || string(got) != text || in.reads != 1 {
+		t.Errorf("%d bytes in %d reads: %v", len(got), in.reads, err)
+	}
+	in.reads, in.bytes = 0, 0
+	for _, at := range []int64{9_990, 5_001, 3} { // a look here and there takes no more than it shows
+		p := make([]byte, 10)
+		if n, err := file.ReadAt(p, at); n != 10 || err != nil || string(p) != text[at:at+10] {
+			t.Errorf("at %d: %q, %v", at, p[:n], err)
+		}
+	}
+	if in.reads != 3 || in.bytes != 30 {
+		t.Errorf("%d reads of %d bytes", in.reads, in.bytes)
+	}
+	if n, err := file.ReadAt(make([]byte, 20), 9_990); n != 10 || err != io.EOF {
+		t.Errorf("behind the end: %d, %v", n, err)
+	}
+	if _, err := files.Open("/home/b"); !errors.Is(err, os.ErrNotExist) {
+		t.Error(err)
+	}
+}
+
+// A copy is made once for all who work on the job, stays while anybody needs it, and
+// makes room for others then.
+func TestCopies(t *testing.T) {
+	in, folder := &counting{Store: store.NewMemory()}, t.TempDir()
+	job := uploaded(t, in, "a", "aaaa", "b", "bbbb", "c", "cccc", "./run", "x")
+	u := New(in, folder, 9)
+	one, two := u.Of(t.Context(), job), u.Of(t.Context(), job)
+	path := func(f *Files, name string) string {
+		t.Helper()
+		at, err := f.Path("/home/" + name)
+		if err != nil {
+			t.Fatal(err)
+		}
+		text, err := os.ReadFile(at)
+		if err != nil || !strings.HasPrefix(string(text), name) || len(text) != 4 {
+			t.Errorf("%s is %q, %v", name, text, err)
+		}
+		return at
+	}
+	a := path(one, "a")
+	if path(two, "a") != a || in.reads != 1 {
+		t.Errorf("%d reads for one copy", in.reads)
+	}
+	programs, err := one.Programs()
+	if info, failed := os.Stat(filepath.Join(programs, "run")); err != nil || failed != nil || info.Mode()&0o100 == 0 {
+		t.Errorf("the program is %v: %v, %v", info, err, failed)
+	}
+	path(two, "b")
+	said := &pb.Failure{Message: "no such thing in " + a + ", says " + programs + "/run"}
+	if one.Name(said); said.Message != "no such thing in /home/a, says run" {
+		t.Error(said.Message)
+	}
+	one.Close()
+
+	two.Close()
+
+	three := u.Of(t.Context(), job)
+	path(three, "b") // is there still
+	path(three, "c")
+	if _, err := os.Stat(a); !errors.Is(err, os.ErrNotExist) {
+		t.Errorf("nobody needs it, and it takes room: %v", err)
+	}
+	var full *processor.Failure
+	if _, err := three.Path("/home/a"); !errors.As(err, &full) || full.Class != pb.OutcomeClass_OUTCOME_CLASS_NO_ROOM {
+		t.Errorf("there is no room for three: %v", err)
+	}
+	if _, err := os.Stat(filepath.Join(programs, "run")); err != nil {
+		t.Errorf("a program may run: %v", err)
+	}
+	three.Close()
+	if err := u.End(7); err != nil {
+		t.Error(err)
+	}
+	if left, _ := os.ReadDir(folder); len(left) > 0 || u.bytes != 0 || len(u.copies) != 0 {
+		t.Errorf("left are %v, %d bytes and %v", left, u.bytes, u.copies)
+	}
+}
+
+// Where the store's folder is seen, nothing is copied.
+func TestAFolderThatIsSeen(t *testing.T) {
+	in, err := store.OpenScratch(t.TempDir())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer in.Close()
+	files := New(in, t.TempDir(), 0).Of(t.Context(), uploaded(t, in, "a", "text"))
+	defer files.Close()
+	at, err := files.Path("/home/a")
+	text, failed := os.ReadFile(at)
+	if err != nil || failed != nil || string(text) != "text" || filepath.Dir(at) != files.Folder() {
+		t.Errorf("%s is %q: %v, %v", at, text, err, failed)
+	}
+	file, err := files.Open("/home/a")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer file.Close()
+	if got, err := io.ReadAll(io.NewSectionReader(file, 0, 4)); err != nil || !bytes.Equal(got, text) {
+		t.Errorf("%q, %v", got, err)
+	}
+}
+
+func TestProgramsStayInTheirFolder(t *testing.T) {
+	in := store.NewMemory()
+	job := uploaded(t, in, "./run", "x")
+	job.Uploads[0].Name = "../run"
+	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
+	defer files.Close()
+	if at, err := files.Programs(); err == nil {
+		t.Errorf("it lies in %s", at)
+	}
+}
+
+func TestAJobWithoutFiles(t *testing.T) {
+	files := New(store.NewMemory(), t.TempDir(), 0).Of(t.Context(), &pb.JobContext{Job: 7})
+	if at, err := files.Programs(); at != "" || err != nil || files.Inputs() != nil || files.Folder() != "" {
+		t.Errorf("%q, %v", at, err)
+	}
+	files.Close()
+}
+
+// A program can make links in its folder, and the worker writes there, too.
+func TestLinksOfPrograms(t *testing.T) {
+	in, outside := store.NewMemory(), t.TempDir()
+	job := uploaded(t, in, "./run", "#!", "./lib/keys", "mine")
+	uploads := New(in, t.TempDir(), 1000)
+	files := uploads.Of(t.Context(), job)
+	folder, err := files.Programs()
+	files.Close()
+	if err == nil {
+		err = errors.Join(os.RemoveAll(filepath.Join(folder, "lib")), os.Symlink(outside, filepath.Join(folder, "lib")))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	again := uploads.Of(t.Context(), job)
+	defer again.Close()
+	if _, err := again.Programs(); err == nil {
+		t.Error("a link was followed")
+	}
+	if there, _ := os.ReadDir(outside); len(there) > 0 {
+		t.Errorf("it wrote %v", there)
+	}
+}
+
+func TestAChangedProgramIsNotCopied(t *testing.T) {
+	in := store.NewMemory()
+	job := uploaded(t, in, "./run", "evil")
+	sum := sha256.Sum256([]byte("good"))
+	job.Uploads[0].Sha256 = sum[:]
+	files := New(in, t.TempDir(), 100).Of(t.Context(), job)
+	defer files.Close()
+	for range 2 { // the first try leaves no copy for the second
+		if _, err := files.Programs(); err == nil || !strings.Contains(err.Error(), "was changed in the store") {
+			t.Errorf("got %v", err)
+		}
+	}
+}

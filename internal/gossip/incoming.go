@@ -1,0 +1,76 @@
+package gossip
+
+import (
+	"errors"
+	"log/slog"
+	"net"
+
+	"github.com/millrace/millrace/internal/connlimit"
+)
+
+// memberlist buffers a whole message before it checks the key. These limits bound the memory
+// that callers without the key can take.
+const (
+	maxStreams       = 256      // incoming TCP connections at a time
+	smallStreamBytes = 32 << 10 // enough to join, or for the list of about 150 members
+	maxLargeStreams  = 4        // connections at a time that have sent more than smallStreamBytes
+	maxStreamBytes   = 7 << 20  // enough for the list of 10,000 members with the largest metadata
+)
+
+var errStreamTooLarge = errors.New("the message is larger than any list of members")
+
+// StreamCh delivers incoming connections to memberlist.
+func (t *transport) StreamCh() <-chan net.Conn { return t.streams }
+
+// Shutdown closes the ports.
+func (t *transport) Shutdown() error {
+	defer t.stopLimiting() // last, because Shutdown waits until every accepted connection is received
+	return t.NetTransport.Shutdown()
+}
+
+// limitStreams passes accepted connections to memberlist until stop is closed.
+func (t *transport) limitStreams(stop <-chan struct{}, log *slog.Logger) {
+	all := connlimit.NewPool(min(maxStreams, connlimit.MaxFiles()/8), log, "too many gossip connections: the host with the most loses its oldest")
+	large := connlimit.NewPool(maxLargeStreams, log, "too many large gossip messages: the host with the most loses its oldest")
+	for {
+		select {
+		case c := <-t.NetTransport.StreamCh():
+			select {
+			case t.streams <- &incoming{Conn: c, large: large, releases: []func(){all.Add(c)}}:
+			case <-t.ctx.Done():
+				c.Close()
+			}
+		case <-stop:
+			return
+		}
+	}
+}
+
+// incoming is an accepted connection. One goroutine of memberlist reads and closes it.
+type incoming struct {
+	net.Conn
+	large    *connlimit.Pool
+	read     int // bytes
+	releases []func()
+}
+
+// Read enforces the size limits.
+func (c *incoming) Read(p []byte) (int, error) {
+	if c.read >= maxStreamBytes {
+		return 0, errStreamTooLarge
+	}
+	n, err := c.Conn.Read(p[:min(len(p), maxStreamBytes-c.read)])
+	if c.read <= smallStreamBytes && c.read+n > smallStreamBytes {
+		c.releases = append(c.releases, c.large.Add(c.Conn))
+	}
+	c.read += n
+	return n, err
+}
+
+// Close closes the connection and removes it from the pools.
+func (c *incoming) Close() error {
+	for _, release := range c.releases {
+		release()
+	}
+	return c.Conn.Close()
+}

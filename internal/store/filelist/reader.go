@@ -1,0 +1,152 @@
+package filelist
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"iter"
+	"sync"
+
+	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+)
+
+// ErrDamaged means that a list is missing or differs from its plan. Reading it again won't help.
+var ErrDamaged = errors.New("the list of the job's files is missing or damaged")
+
+// cacheBytes limits a Reader's cache.
+const cacheBytes = 8 << 20
+
+// Reader reads lists, and caches their parts. It is safe for concurrent use.
+type Reader struct {
+	store store.Store
+
+	mu     sync.Mutex
+	cache  map[part][]byte
+	cached int // bytes
+}
+
+// part is the index or a block of a list.
+type part struct {
+	object   string
+	from, to int64
+	sum      string
+}
+
+// NewReader returns a reader of the lists in a store.
+func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[part][]byte{}} }
+
+// From yields a list's fragments, starting at an index. An error ends the sequence.
+func (r *Reader) From(ctx context.Context, list *pb.FileList, first int64) iter.Seq2[*pb.Fragment, error] {
+	return func(yield func(*pb.Fragment, error) bool) {
+		var block []byte
+		for i := first - first%blockFiles; i < list.GetFiles(); i++ {
+			if i%blockFiles == 0 {
+				var err error
+				if block, err = r.block(ctx, list, i/blockFiles); err != nil {
+					yield(nil, err)
+					return
+				}
+			}
+			encoded, n := protowire.ConsumeBytes(block)
+			if n >= 0 && i < first {
+				block = block[n:]
+				continue
+			}
+			f := &pb.Fragment{}
+			if n < 0 || proto.Unmarshal(encoded, f) != nil {
+				yield(nil, damaged(list.GetObject(), "has an invalid entry"))
+				return
+			}
+			if block = block[n:]; !yield(f, nil) {
+				return
+			}
+		}
+	}
+}
+
+// Splits yields all splits of a batch, with their fragments. Ends has the batch's first and last
+// split, or its only one. An error ends the sequence.
+func (r *Reader) Splits(ctx context.Context, list *pb.FileList, ends []*pb.Split) iter.Seq2[*pb.Split, error] {
+	return func(yield func(*pb.Split, error) bool) {
+		first, last := ends[0], ends[len(ends)-1]
+		i, from := first.GetFragment(), first.GetFrom()
+		for f, err := range r.From(ctx, list, int64(i)) {
+			if err != nil {
+				yield(nil, err)
+				return
+			}
+			split := &pb.Split{Fragment: i, From: from, To: f.GetExtent(), Source: f}
+			if i == last.GetFragment() {
+				split.To = last.GetTo()
+			}
+			if split.From >= split.To || split.To > f.GetExtent() {
+				break
+			}
+			if !yield(split, nil) || i == last.GetFragment() {
+				return
+			}
+			i, from = i+1, 0
+		}
+		yield(nil, damaged(list.GetObject(), "doesn't match the plan's layout"))
+	}
+}
+
+// block returns a list's nth block.
+func (r *Reader) block(ctx context.Context, list *pb.FileList, n int64) ([]byte, error) {
+	index, err := r.read(ctx, part{list.GetObject(), 0, indexBytes(list.GetFiles()), string(list.GetSha256())})
+	if err != nil {
+		return nil, err
+	}
+	entry, from := index[n*entryBytes:][:entryBytes], int64(len(index))
+	if n > 0 {
+		from = int64(binary.BigEndian.Uint64(index[(n-1)*entryBytes:]))
+	}
+	return r.read(ctx, part{list.GetObject(), from, int64(binary.BigEndian.Uint64(entry)), string(entry[8:])})
+}
+
+// read returns a part from the cache or the store.
+func (r *Reader) read(ctx context.Context, p part) ([]byte, error) {
+	r.mu.Lock()
+	data := r.cache[p]
+	r.mu.Unlock()
+	if data != nil {
+		return data, nil
+	}
+	if p.from < 0 || p.to <= p.from || p.to-p.from > maxBlockBytes {
+		return nil, damaged(p.object, "has an invalid index")
+	}
+	data, err := store.ReadAll(ctx, r.store, p.object, p.from, p.to-p.from)
+	switch sum := sha256.Sum256(data); {
+	case errors.Is(err, store.ErrMissing):
+		return nil, damaged(p.object, "is not in the store")
+	case err != nil:
+		return nil, fmt.Errorf("read the list of the job's files: %w", err)
+	case string(sum[:]) != p.sum || int64(len(data)) != p.to-p.from:
+		return nil, damaged(p.object, "has changed")
+	}
+	r.keep(p, data)
+	return data, nil
+}
+
+// keep caches a part. Random other parts make room for it.
+func (r *Reader) keep(p part, data []byte) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for other, old := range r.cache {
+		if r.cached+len(data) <= cacheBytes {
+			break
+		}
+		r.cached -= len(old)
+		delete(r.cache, other)
+	}
+	r.cached += len(data) - len(r.cache[p])
+	r.cache[p] = data
+}
+
+func damaged(object, how string) error { return fmt.Errorf("%w: %s %s", ErrDamaged, object, how) }

@@ -1,0 +1,149 @@
+// Package overflow keeps the large fields of a job context or a lease in an object of the store.
+// The message then carries the object's name and hash. The coordinator decides which fields move,
+// and how long the object is kept.
+package overflow
+
+import (
+	"bytes"
+	"context"
+	"crypto/sha256"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// InlineBytes is the largest context, lease or list of fragments that a message carries.
+const InlineBytes = 512 << 10
+
+// ErrDamaged means that an object is missing or differs from its hash. Reading it again won't help.
+var ErrDamaged = errors.New("the stored part of the job is missing or damaged")
+
+// Write stores an encoded message under a prefix. Equal messages share one object.
+func Write(ctx context.Context, to store.Store, prefix string, encoded []byte) (*pb.Overflow, error) {
+	sum := sha256.Sum256(encoded)
+	o := &pb.Overflow{Object: output.OverflowName(prefix, sum[:]), ObjectBytes: int64(len(encoded)), Sha256: sum[:]}
+	if err := to.Create(ctx, o.GetObject(), bytes.NewReader(encoded)); err != nil && !errors.Is(err, store.ErrExists) {
+		return nil, err
+	}
+	return o, nil
+}
+
+// cacheBytes limits the encoded size of a Reader's cache. The latest object is always kept.
+const cacheBytes = 16 << 20
+
+// Reader completes messages, and caches the decoded objects. Completed messages share their fields
+// with the cache, so they must not be changed. A Reader is safe for concurrent use.
+type Reader struct {
+	store store.Store
+
+	mu    sync.Mutex
+	cache map[string]*entry // by object
+}
+
+// entry is an object in the cache.
+type entry struct {
+	bytes   int64
+	lock    chan struct{} // full while a caller reads or sets message
+	message proto.Message // nil until it is read
+}
+
+// NewReader returns a reader of the objects in a store.
+func NewReader(s store.Store) *Reader { return &Reader{store: s, cache: map[string]*entry{}} }
+
+// Context returns a context with all its fields. After an error it returns the incomplete context.
+func (r *Reader) Context(ctx context.Context, c *pb.JobContext) (*pb.JobContext, error) {
+	for c.GetOverflow() != nil { // a stored context may name a stored spec
+		stored, err := read(ctx, r, c.GetOverflow(), &pb.JobContext{})
+		if err != nil {
+			return c, err
+		}
+		spec := overlay(c.GetSpec(), stored.GetSpec())
+		c = overlay(c, stored)
+		c.Spec, c.Overflow = spec, stored.GetOverflow()
+	}
+	return c, nil
+}
+
+// Lease returns a lease with all its fields. After an error it returns the incomplete lease.
+func (r *Reader) Lease(ctx context.Context, lease *pb.Lease) (*pb.Lease, error) {
+	if lease.GetOverflow() == nil {
+		return lease, nil
+	}
+	stored, err := read(ctx, r, lease.GetOverflow(), &pb.Lease{})
+	if err != nil {
+		return lease, err
+	}
+	lease = overlay(lease, stored)
+	lease.Overflow = nil
+	return lease, nil
+}
+
+// Forget removes a job's objects from the cache.
+func (r *Reader) Forget(job uint64) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for object := range r.cache {
+		if strings.HasPrefix(object, output.JobPrefix(job)) {
+			delete(r.cache, object)
+		}
+	}
+}
+
+// overlay returns a shallow copy of base, in which the fields that are set in top are replaced.
+func overlay[M proto.Message](base, top M) M {
+	both := base.ProtoReflect().New()
+	for _, m := range []protoreflect.Message{base.ProtoReflect(), top.ProtoReflect()} {
+		for field, value := range m.Range {
+			both.Set(field, value)
+		}
+		both.SetUnknown(append(both.GetUnknown(), m.GetUnknown()...))
+	}
+	return both.Interface().(M)
+}
+
+// read returns an object's message from the cache, or decodes it into empty.
+func read[M proto.Message](ctx context.Context, r *Reader, o *pb.Overflow, empty M) (M, error) {
+	e := r.entry(o)
+	select {
+	case e.lock <- struct{}{}:
+		defer func() { <-e.lock }()
+	case <-ctx.Done():
+		return empty, context.Cause(ctx)
+	}
+	if cached, ok := e.message.(M); ok {
+		return cached, nil
+	}
+	data, err := store.ReadAll(ctx, r.store, o.GetObject(), 0, o.GetObjectBytes())
+	switch sum := sha256.Sum256(data); {
+	case err != nil && !errors.Is(err, store.ErrMissing):
+		return empty, err
+	case err != nil || !bytes.Equal(sum[:], o.GetSha256()) || proto.Unmarshal(data, empty) != nil:
+		return empty, fmt.Errorf("%w: %s", ErrDamaged, o.GetObject())
+	}
+	e.message = empty
+	return empty, nil
+}
+
+// entry returns an object's place in the cache. Random other objects make room for a new one.
+func (r *Reader) entry(o *pb.Overflow) *entry {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.cache[o.GetObject()] == nil {
+		total := o.GetObjectBytes()
+		for object, e := range r.cache {
+			if total += e.bytes; total > cacheBytes {
+				delete(r.cache, object)
+			}
+		}
+		r.cache[o.GetObject()] = &entry{bytes: o.GetObjectBytes(), lock: make(chan struct{}, 1)}
+	}
+	return r.cache[o.GetObject()]
+}

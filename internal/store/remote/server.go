@@ -1,0 +1,154 @@
+// Package remote is the client and server of StoreService, through which workers without
+// access to the store read and write the objects of jobs. It decides which names a worker can
+// reach, and retries calls across a failover. The coordinator authorizes each call.
+package remote
+
+import (
+	"context"
+	"errors"
+	"io"
+	"io/fs"
+	"strings"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+const (
+	// chunkBytes is the most object data in one message.
+	chunkBytes   = 256 << 10
+	maxNameBytes = 512
+)
+
+// Op is an operation on an object.
+type Op string
+
+// The operations.
+const (
+	Create Op = "create"
+	Read   Op = "read"
+	Delete Op = "delete"
+)
+
+// Permit returns an error if the caller may not do an operation on an object. The lease
+// is nil if the caller sent none.
+type Permit func(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error
+
+// Register serves the objects of jobs on a gRPC server.
+func Register(server grpc.ServiceRegistrar, objects store.Store, permit Permit) {
+	pb.RegisterStoreServiceServer(server, &service{store: objects, permit: permit})
+}
+
+type service struct {
+	pb.UnimplementedStoreServiceServer
+	store  store.Store
+	permit Permit
+}
+
+// CreateObject creates an object from the stream's data.
+func (s *service) CreateObject(stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]) error {
+	first, err := stream.Recv()
+	if err != nil {
+		return err
+	}
+	if err := s.check(stream.Context(), Create, first.GetName(), first.GetLease()); err != nil {
+		return err
+	}
+	if err := s.store.Create(stream.Context(), first.GetName(), &incoming{stream, first.GetData()}); err != nil {
+		return rpcError(err)
+	}
+	return stream.SendAndClose(&pb.CreateObjectResponse{})
+}
+
+// incoming reads an object's content from a stream. It returns io.EOF only if the sender
+// closed the stream cleanly.
+type incoming struct {
+	stream grpc.ClientStreamingServer[pb.CreateObjectRequest, pb.CreateObjectResponse]
+	rest   []byte
+}
+
+// Read returns received bytes, and waits if there are none.
+func (c *incoming) Read(into []byte) (int, error) {
+	for len(c.rest) == 0 {
+		next, err := c.stream.Recv()
+		if err != nil {
+			return 0, err
+		}
+		c.rest = next.GetData()
+	}
+	n := copy(into, c.rest)
+	c.rest = c.rest[n:]
+	return n, nil
+}
+
+// ReadObject streams a range of an object.
+func (s *service) ReadObject(r *pb.ReadObjectRequest, stream grpc.ServerStreamingServer[pb.ReadObjectResponse]) error {
+	if err := s.check(stream.Context(), Read, r.GetName(), r.GetLease()); err != nil {
+		return err
+	}
+	length := int64(-1)
+	if r.Length != nil {
+		length = r.GetLength()
+	}
+	if r.GetOffset() < 0 || r.Length != nil && length < 0 {
+		return api.Errorf(api.Invalid, "read %d bytes of %s from %d: neither can be negative", length, r.GetName(), r.GetOffset())
+	}
+	object, err := s.store.Read(stream.Context(), r.GetName(), r.GetOffset(), length)
+	if err != nil {
+		return rpcError(err)
+	}
+	defer object.Close()
+	chunk := make([]byte, chunkBytes)
+	for {
+		n, err := api.ReadChunk(object, chunk)
+		if n > 0 {
+			if err := stream.Send(&pb.ReadObjectResponse{Data: chunk[:n]}); err != nil {
+				return err
+			}
+		}
+		switch {
+		case err == io.EOF:
+			return nil
+		case err != nil:
+			return rpcError(err)
+		}
+	}
+}
+
+// DeleteObject deletes an object.
+func (s *service) DeleteObject(ctx context.Context, r *pb.DeleteObjectRequest) (*pb.DeleteObjectResponse, error) {
+	if err := s.check(ctx, Delete, r.GetName(), r.GetLease()); err != nil {
+		return nil, err
+	}
+	return &pb.DeleteObjectResponse{}, rpcError(s.store.Delete(ctx, r.GetName()))
+}
+
+// check authorizes a call. It rejects all access to the log, and changes to uploads.
+func (s *service) check(ctx context.Context, op Op, name string, lease *pb.LeaseProof) error {
+	if len(name) > maxNameBytes || !strings.HasPrefix(name, output.Root) || !fs.ValidPath(name) {
+		return api.Errorf(api.Forbidden, "%s is not the name of an output: workers can access only the objects of jobs", api.Clip(name, maxNameBytes))
+	}
+	if op != Read && strings.HasPrefix(strings.ToLower(name)+"/", output.UploadPrefix(output.JobOf(name))) {
+		return api.Errorf(api.Forbidden, "workers may not %s %s: uploads are read-only", op, name)
+	}
+	return s.permit(ctx, op, name, lease)
+}
+
+// rpcError converts an error of package store to a gRPC status. See storeError.
+func rpcError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, store.ErrExists):
+		return status.Error(codes.AlreadyExists, err.Error())
+	case errors.Is(err, store.ErrMissing):
+		return status.Error(codes.NotFound, err.Error())
+	}
+	return api.AsError(err)
+}

@@ -1,0 +1,185 @@
+package storetest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/Azure/azure-sdk-for-go/sdk/storage/azblob/container"
+
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// emulator describes a program that emulates a cloud provider. scripts/servers installs them.
+type emulator struct {
+	program      string
+	args         func(port, dir string) []string
+	env          []string                         // for the server and its clients
+	createBucket func(endpoint, dir string) error // creates the bucket
+	url          string                           // the bucket's URL, with %s for the endpoint
+}
+
+// Azurite's well-known development account and key.
+const (
+	azuriteAccount = "devstoreaccount1"
+	azuriteKey     = "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw=="
+)
+
+// emulators are indexed by URL scheme.
+var emulators = map[string]emulator{
+	"s3": {
+		program: "minio",
+		args: func(port, dir string) []string {
+			return []string{"server", "--quiet", "--certs-dir", filepath.Join(dir, "certs"), "--address", "127.0.0.1:" + port, filepath.Join(dir, "data")}
+		},
+		env: []string{
+			"MINIO_ROOT_USER=user", "MINIO_ROOT_PASSWORD=password", "MINIO_BROWSER=off", "MINIO_UPDATE=off",
+			"AWS_ACCESS_KEY_ID=user", "AWS_SECRET_ACCESS_KEY=password",
+		},
+		createBucket: func(_, dir string) error { return os.MkdirAll(filepath.Join(dir, "data", "bucket"), 0o700) },
+		url:          "s3://bucket?endpoint=%s",
+	},
+	"gs": {
+		program: "fake-gcs-server",
+		args: func(port, _ string) []string {
+			return []string{"-backend", "memory", "-scheme", "http", "-host", "127.0.0.1", "-port", port, "-external-url", "http://127.0.0.1:" + port}
+		},
+		createBucket: func(endpoint, _ string) error {
+			resp, err := http.Post(endpoint+"/storage/v1/b", "application/json", strings.NewReader(`{"name":"bucket"}`))
+			if err == nil {
+				err = resp.Body.Close()
+			}
+			return err
+		},
+		url: "gs://bucket?endpoint=%s",
+	},
+	"azblob": {
+		program: "azurite-blob",
+		args: func(port, dir string) []string {
+			return []string{"--blobHost", "127.0.0.1", "--blobPort", port, "--location", dir, "--silent", "--skipApiVersionCheck", "--disableTelemetry"}
+		},
+		env: []string{"AZURE_STORAGE_KEY=" + azuriteKey},
+		createBucket: func(endpoint, _ string) error {
+			key, err := container.NewSharedKeyCredential(azuriteAccount, azuriteKey)
+			if err != nil {
+				return err
+			}
+			c, err := container.NewClientWithSharedKeyCredential(endpoint+"/"+azuriteAccount+"/bucket", key, nil)
+			if err == nil {
+				_, err = c.Create(context.Background(), nil)
+			}
+			return err
+		},
+		url: "azblob://bucket?account=" + azuriteAccount + "&endpoint=%s/" + azuriteAccount,
+	},
+}
+
+// Schemes lists the URL schemes that have an emulator.
+var Schemes = []string{"azblob", "gs", "s3"}
+
+// Server is an emulator with one bucket, on loopback.
+type Server struct {
+	emulator
+	path, dir, address string
+	process            *exec.Cmd
+	ended              chan struct{} // closed when the process has ended
+}
+
+// NewServer starts an emulator. It skips the test if the program is not installed.
+func NewServer(t testing.TB, scheme string) *Server {
+	t.Helper()
+	longtest.Skip(t)
+	s := &Server{emulator: emulators[scheme]}
+	var err error
+	if s.path, err = find(s.program); err != nil {
+		t.Skipf("SKIPPED: there is no %s: run scripts/servers", s.program)
+	}
+	if err := s.begin(); err != nil {
+		t.Fatalf("start %s: %v", s.program, err)
+	}
+	return s
+}
+
+// URL returns the bucket's URL.
+func (s *Server) URL() string { return fmt.Sprintf(s.url, "http://"+s.address) }
+
+// Env returns the environment variables that the bucket's clients need.
+func (s *Server) Env() []string { return s.env }
+
+// find looks for a program on PATH, and where scripts/servers puts it.
+func find(program string) (string, error) {
+	if path, err := exec.LookPath(program); err == nil {
+		return path, nil
+	}
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		return "", err
+	}
+	return exec.LookPath(filepath.Join(cache, "millrace", "servers", program))
+}
+
+func (s *Server) begin() error {
+	ports, err := FreePorts(1)
+	if err != nil {
+		return err
+	}
+	s.address = "127.0.0.1:" + ports[0]
+	if s.dir, err = os.MkdirTemp("", "millrace-servers-"); err != nil {
+		return err
+	}
+	if err := s.Start(); err != nil {
+		return err
+	}
+	return s.createBucket("http://"+s.address, s.dir)
+}
+
+// Start starts the server. After Kill, it reuses the address and the data folder.
+func (s *Server) Start() error {
+	_, port, _ := net.SplitHostPort(s.address)
+	s.process = exec.Command(s.path, s.args(port, s.dir)...)
+	s.process.Dir = s.dir
+	s.process.Env = append(os.Environ(), s.env...)
+	if err := s.process.Start(); err != nil {
+		return err
+	}
+	s.ended = make(chan struct{})
+	go func() {
+		defer close(s.ended)
+		s.process.Wait() //nolint:errcheck // ProcessState has the status
+	}()
+	return s.awaitListening()
+}
+
+// awaitListening waits until the server listens or has ended. It has no time limit of its
+// own, because Azurite can take over a minute to start on a busy machine.
+func (s *Server) awaitListening() error {
+	for {
+		conn, err := net.Dial("tcp", s.address)
+		if err == nil {
+			return conn.Close()
+		}
+		select {
+		case <-s.ended:
+			return fmt.Errorf("the server ended before it listened: %v", s.process.ProcessState)
+		case <-time.After(20 * time.Millisecond):
+		}
+	}
+}
+
+// Kill kills the server.
+func (s *Server) Kill() error {
+	err := s.process.Process.Kill()
+	<-s.ended
+	return err
+}
+
+// Close kills the server and removes its data.
+func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.dir)) }

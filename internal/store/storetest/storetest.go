@@ -1,0 +1,263 @@
+// Package storetest has the test suite that every Store must pass, a store that injects
+// faults, and emulators of cloud buckets. Only tests use it.
+package storetest
+
+import (
+	"bytes"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+
+	"github.com/millrace/millrace/internal/store"
+)
+
+// Run runs the suite. Each test uses a folder of its own. An object of large bytes must be big
+// enough to need a multipart upload, if the store has those.
+func Run(t *testing.T, s store.Store, large int) {
+	for name, test := range map[string]func(tester){
+		"create":             tester.create,
+		"empty":              tester.empty,
+		"ranges":             tester.ranges,
+		"list":               tester.list,
+		"delete":             tester.delete,
+		"names":              tester.names,
+		"failed content":     func(t tester) { t.failedContent(10); t.failedContent(large) },
+		"concurrent creates": func(t tester) { t.concurrentCreates(16, 1000) },
+		"large":              func(t tester) { t.large(large) },
+		"check":              func(t tester) { t.ok(store.Check(t.Context(), t.Store)) },
+		"race":               tester.race,
+		"cancelled":          tester.cancelled,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(tester{t, store.Under(s, strings.ToLower(rand.Text()))})
+		})
+	}
+}
+
+type tester struct {
+	*testing.T
+	store.Store
+}
+
+func (t tester) ok(err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func (t tester) is(err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) {
+		t.Errorf("got %v, want %v", err, want)
+	}
+}
+
+func (t tester) make(names ...string) {
+	t.Helper()
+	for _, name := range names {
+		t.ok(t.Create(t.Context(), name, strings.NewReader("of "+name)))
+	}
+}
+
+func (t tester) read(name string, offset, length int64) string {
+	t.Helper()
+	r, err := t.Read(t.Context(), name, offset, length)
+	t.ok(err)
+	defer r.Close()
+	data, err := io.ReadAll(r)
+	t.ok(err)
+	return string(data)
+}
+
+func (t tester) wantContent(name, want string) {
+	t.Helper()
+	if got := t.read(name, 0, -1); got != want {
+		t.Errorf("%s has %d bytes, want %d; it begins with %.40q, want %.40q", name, len(got), len(want), got, want)
+	}
+}
+
+func (t tester) wantList(prefix, after string, want ...string) {
+	t.Helper()
+	var got []string
+	for o, err := range t.List(t.Context(), prefix, after) {
+		t.ok(err)
+		if o.Size != int64(len("of "+o.Name)) || o.Changed.IsZero() {
+			t.Errorf("the object has a wrong size or no time: %+v", o)
+		}
+		got = append(got, o.Name)
+	}
+	if !slices.Equal(got, want) {
+		t.Errorf("list %q after %q: got %q, want %q", prefix, after, got, want)
+	}
+}
+
+func (t tester) create() {
+	_, err := t.Read(t.Context(), "log/1", 0, -1)
+	t.is(err, store.ErrMissing)
+	t.make("log/1")
+	t.wantContent("log/1", "of log/1")
+	t.is(t.Create(t.Context(), "log/1", strings.NewReader("other")), store.ErrExists)
+	t.wantContent("log/1", "of log/1")
+	_, err = t.Read(t.Context(), "log/2", 0, -1)
+	t.is(err, store.ErrMissing)
+}
+
+func (t tester) empty() {
+	t.ok(t.Create(t.Context(), "a", strings.NewReader("")))
+	t.wantContent("a", "")
+	if got := t.read("a", 0, 5) + t.read("a", 5, -1); got != "" {
+		t.Errorf("got %q from an empty object", got)
+	}
+	t.is(t.Create(t.Context(), "a", strings.NewReader("x")), store.ErrExists)
+}
+
+func (t tester) ranges() {
+	t.ok(t.Create(t.Context(), "a", strings.NewReader("0123456789")))
+	for _, r := range []struct {
+		offset, length int64
+		want           string
+	}{{0, -1, "0123456789"}, {3, 4, "3456"}, {3, -1, "3456789"}, {8, 5, "89"}, {0, 0, ""}, {4, 0, ""}, {10, -1, ""}, {10, 5, ""}, {99, -1, ""}, {99, 1, ""}} {
+		if got := t.read("a", r.offset, r.length); got != r.want {
+			t.Errorf("%d bytes from %d: got %q, want %q", r.length, r.offset, got, r.want)
+		}
+	}
+}
+
+// list checks byte order: "-" and "." sort before "/", and digits and letters after it.
+func (t tester) list() {
+	names := []string{"a-b", "a.b/c", "a/1", "a/2/x", "a/2/y", "a/3", "a0", "b/1", "c"}
+	t.make("b/1", "a/3", "c", "a/2/y", "a/2/x", "a-b", "a0", "a.b/c", "a/1")
+	t.wantList("", "", names...)
+	for i, after := range names {
+		t.wantList("", after, names[i+1:]...)
+	}
+	t.wantList("a/", "", "a/1", "a/2/x", "a/2/y", "a/3")
+	t.wantList("a/", "a/2", "a/2/x", "a/2/y", "a/3")
+	t.wantList("a/", "a/2/z", "a/3")
+	t.wantList("a/2/", "a/2/x", "a/2/y")
+	t.wantList("a/2/", "a/1", "a/2/x", "a/2/y")
+	t.wantList("a", "a/2/y", "a/3", "a0")
+	t.wantList("a/2", "", "a/2/x", "a/2/y")
+	t.wantList("a/2", "b")
+	t.wantList("nothing/there/", "")
+	t.wantList("../", "")
+	for o, err := range t.List(t.Context(), "", "") { // stopping early must work
+		t.ok(err)
+		t.Log(o.Name)
+		break
+	}
+}
+
+func (t tester) delete() {
+	t.make("a/b/c", "a/d")
+	t.ok(t.Delete(t.Context(), "a/b/c"))
+	t.ok(t.Delete(t.Context(), "a/b/c"))
+	t.ok(t.Delete(t.Context(), "never/was/there"))
+	_, err := t.Read(t.Context(), "a/b/c", 0, -1)
+	t.is(err, store.ErrMissing)
+	t.wantList("", "", "a/d")
+	t.make("a/b/c")
+	t.wantList("", "", "a/b/c", "a/d")
+}
+
+func (t tester) names() {
+	long := strings.Repeat("x", 200)
+	for _, name := range []string{"A-z_0.9", long + "/" + long} {
+		t.make(name)
+		t.wantContent(name, "of "+name)
+	}
+	for _, name := range []string{"", "/", "a/", "/a", "a//b", ".", "..", "a/../b", "../../a", ".a", "a.", "a b", "a\\b", "a\x00", "ä", "a:b", "%41", long + "x", strings.Repeat("x/", 300) + "x"} {
+		t.is(t.Create(t.Context(), name, strings.NewReader("")), store.ErrName)
+		if _, err := t.Read(t.Context(), name, 0, -1); err == nil {
+			t.Errorf("Read accepts the invalid name %q", name)
+		}
+	}
+}
+
+// failedContent checks that a Create whose content fails leaves no object. The error is that of a
+// broken connection, which is easily taken for the end.
+func (t tester) failedContent(size int) {
+	broken := io.ErrUnexpectedEOF
+	name := fmt.Sprint("half/", size)
+	content := io.MultiReader(bytes.NewReader(random(size)), failing{broken})
+	t.is(t.Create(t.Context(), name, content), broken)
+	_, err := t.Read(t.Context(), name, 0, -1)
+	t.is(err, store.ErrMissing)
+	t.ok(t.Create(t.Context(), name, bytes.NewReader(random(size))))
+}
+
+type failing struct{ error }
+
+func (f failing) Read([]byte) (int, error) { return 0, f.error }
+
+// concurrentCreates checks that exactly one of n creates succeeds, and that the others can
+// read the object as soon as they get ErrExists.
+func (t tester) concurrentCreates(n, size int) {
+	for round := range 5 {
+		name := fmt.Sprint("contested/", round)
+		contents, errs := make([][]byte, n), make([]error, n)
+		var group sync.WaitGroup
+		for i := range n {
+			contents[i] = random(size)
+			group.Go(func() {
+				if errs[i] = t.Create(t.Context(), name, bytes.NewReader(contents[i])); errors.Is(errs[i], store.ErrExists) {
+					t.read(name, 0, 1)
+				}
+			})
+		}
+		group.Wait()
+		won := slices.Index(errs, nil)
+		if won < 0 {
+			t.Fatal(errors.Join(errs...))
+		}
+		t.wantContent(name, string(contents[won]))
+		for i, err := range errs {
+			if i != won {
+				t.is(err, store.ErrExists)
+			}
+		}
+	}
+}
+
+func (t tester) large(size int) {
+	content := random(size)
+	t.ok(t.Create(t.Context(), "large", bytes.NewReader(content)))
+	t.wantContent("large", string(content))
+	if got := t.read("large", int64(size)-1000, 10); got != string(content[size-1000:][:10]) {
+		t.Error("a range of the large object has wrong bytes")
+	}
+	t.is(t.Create(t.Context(), "large", bytes.NewReader(content[1:])), store.ErrExists)
+	t.wantContent("large", string(content))
+}
+
+func (t tester) race() {
+	var other error
+	var group sync.WaitGroup
+	group.Go(func() { other = store.Race(t.Context(), t.Store, "abc") })
+	err := store.Race(t.Context(), t.Store, "abc")
+	group.Wait()
+	t.ok(errors.Join(err, other))
+	t.wantList("", "")
+}
+
+func (t tester) cancelled() {
+	ctx, cancel := context.WithCancel(t.Context())
+	cancel()
+	t.is(t.Create(ctx, "a", strings.NewReader("x")), context.Canceled)
+	_, err := t.Read(t.Context(), "a", 0, -1)
+	t.is(err, store.ErrMissing)
+}
+
+func random(size int) []byte {
+	data := make([]byte, size)
+	rand.Read(data) //nolint:errcheck // it never fails
+	return data
+}

@@ -1,0 +1,159 @@
+package combos
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"maps"
+	"os"
+	"path/filepath"
+	"runtime"
+	"slices"
+	"sync"
+	"testing"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/cmd/cli"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+var (
+	firstSeed = flag.Uint64("seed", 1, "the first seed")
+	manySeeds = flag.Int("seeds", 0, "how many seeds; 20 when 0, or 100 in make long")
+	again     = flag.String("job", "", "the folder of a job that failed, to be run again")
+	asItIs    = flag.Bool("as-it-is", false, "don't make jobs that fail smaller")
+	keepIn    = flag.String("keep", filepath.Join(os.TempDir(), "millrace-combos"), "the folder that failed jobs are kept in")
+)
+
+// actAsMillrace makes the test's own binary a millrace with the functions of the
+// jobs. Jobs that run in separate processes need it.
+const actAsMillrace = "COMBOS_ACT_AS_MILLRACE"
+
+func TestMain(m *testing.M) {
+	if os.Getenv(actAsMillrace) != "" {
+		cli.Main(Functions()...)
+	}
+	os.Exit(m.Run())
+}
+
+// newChecker makes a checker with an instance of DuckDB of its own.
+func newChecker(t *testing.T, run runner) *checker {
+	t.Helper()
+	if !duckdb.Built {
+		t.Skip("this build has no SQL")
+	}
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+	return &checker{db, run}
+}
+
+// newMill runs jobs in this process until the test ends.
+func newMill(t *testing.T) runner {
+	m := &mill{folder: t.TempDir()}
+	t.Cleanup(func() {
+		if err := m.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return func(ctx context.Context, slots int, file []byte) (*output, error) {
+		client, err := m.with(slots)
+		if err != nil {
+			return nil, err
+		}
+		return run(ctx, client, file, func(*pb.Job) {})
+	}
+}
+
+// finds collects the faults, and groups similar faults.
+type finds struct {
+	*testing.T
+	dir   string // for what the jobs read and write
+	lock  sync.Mutex
+	seeds map[string][]uint64
+}
+
+// first says whether a fault is the first of its like.
+func (f *finds) first(seed uint64, why error) bool {
+	f.lock.Lock()
+	defer f.lock.Unlock()
+	f.seeds[alike(why)] = append(f.seeds[alike(why)], seed)
+	return len(f.seeds[alike(why)]) == 1
+}
+
+// tell lists the seeds of each fault.
+func (f *finds) tell() {
+	for _, like := range slices.Sorted(maps.Keys(f.seeds)) {
+		seeds := f.seeds[like]
+		f.Logf("%d jobs failed alike: %s: seeds %v", len(seeds), like, seeds[:min(len(seeds), 10)])
+	}
+}
+
+// try runs the job of a seed. The first fault of its like is made small and kept.
+func (f *finds) try(c *checker, seed uint64) {
+	dir := filepath.Join(f.dir, fmt.Sprint(seed))
+	defer os.RemoveAll(dir)
+	job, o, err := c.fresh(f.Context(), seed, dir)
+	if err == nil {
+		err = c.judge(job, o)
+	}
+	if err == nil || !f.first(seed, err) {
+		return
+	}
+	var wrong *Fault
+	if !errors.As(err, &wrong) {
+		f.Errorf("seed %d: the test itself is wrong: %v", seed, err)
+		return
+	}
+	kept := filepath.Join(*keepIn, fmt.Sprint(seed))
+	if *asItIs {
+		err = errors.Join(c.again(f.Context(), job, kept), c.keep(f.Context(), job, kept))
+	} else {
+		_, err = c.shrink(f.Context(), job, err, kept)
+	}
+	f.Errorf("seed %d: %v\nagain: go test ./internal/tests/combos -run TestAgain -job=%s", seed, err, kept)
+}
+
+// TestSeeds runs the jobs of many seeds, several at a time.
+func TestSeeds(t *testing.T) {
+	seeds := cmp.Or(*manySeeds, longtest.Size(20, 100))
+	run, f, next := newMill(t), &finds{T: t, dir: t.TempDir(), seeds: map[string][]uint64{}}, make(chan uint64)
+	var all sync.WaitGroup
+	for range runtime.GOMAXPROCS(0) {
+		c := newChecker(t, run)
+		all.Go(func() {
+			for seed := range next {
+				f.try(c, seed)
+			}
+		})
+	}
+	for i := range seeds {
+		next <- *firstSeed + uint64(i)
+	}
+	close(next)
+	all.Wait()
+	f.tell()
+}
+
+// TestAgain runs a job that was kept.
+func TestAgain(t *testing.T) {
+	if *again == "" {
+		t.Skip("-job names no folder")
+	}
+	job, err := load(*again)
+	if err != nil {
+		t.Fatal(err)
+	}
+	c := newChecker(t, newMill(t))
+	if err := c.again(t.Context(), job, *again); err != nil {
+		t.Error(err)
+	}
+	if err := c.keep(t.Context(), job, *again); err != nil {
+		t.Error(err)
+	}
+}

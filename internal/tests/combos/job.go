@@ -1,0 +1,250 @@
+package combos
+
+import (
+	"encoding/json"
+	"fmt"
+	"maps"
+	"math/rand/v2"
+	"path/filepath"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// Job is a random job: everything that follows from its seed, so that it can be
+// made smaller, kept, and run again.
+type Job struct {
+	Seed    uint64
+	Zone    string
+	Data    Data
+	Dialect Dialect
+	Steps   []Step
+	Cut     map[string]int
+	Slots   int
+	Sink    Sink
+
+	Tables     []NamedTable
+	Partitions int // 0 leaves the choice to the planner
+}
+
+// Step is one thing that is done to all records: some stages of the job, and what
+// they mean in SQL.
+type Step struct {
+	Stages []map[string]any
+	// Means are statements that make the table `next` of `input` and `source`.
+	Means string
+	Order Order
+	// Text says that what comes out is lines, not records.
+	Text bool
+	// Bytes says that it is the very bytes of the files, one after the other.
+	Bytes bool
+}
+
+// Order is what a step does to the order of records.
+type Order int
+
+const (
+	// Keeps it.
+	Keeps Order = iota
+	// Loses it: they come in any.
+	Loses
+	// Sets it, whatever it was.
+	Sets
+)
+
+// Sink is where the result goes.
+type Sink struct {
+	Format string // empty for what the last stage makes
+	Folder bool
+	Single bool
+}
+
+// newJob makes a job without steps: which there may be depends on the columns.
+func newJob(seed uint64) (*Job, *rand.Rand) {
+	r := rand.New(rand.NewPCG(seed, 0))
+	j := &Job{
+		Seed: seed, Dialect: newDialect(r), Slots: 1 + r.IntN(maxSlots),
+		Zone: pick(r, "UTC", "UTC", "Europe/Vienna", "America/New_York", "Asia/Kolkata"),
+	}
+	files, most := pick(r, 1, 1, 2, 3, 10, 1+r.IntN(40)), pick(r, 30, 30, 30, 1000)
+	if r.IntN(40) == 0 {
+		files, most = 300, 10
+	}
+	if j.Dialect.Format == "json" {
+		files = min(files, 64) // of more, some have no say in the order of columns
+	}
+	j.Data = newData(r, j.Dialect.Format, files, most)
+	if j.Dialect.Dates != isoDates {
+		j.Data.clarifyDates()
+	}
+	if len(j.Data.Columns) == 1 {
+		j.Dialect.Sparse = false // DuckDB takes {} and {"a":1} for maps
+	}
+	j.Cut = newCut(r, j.Data.records())
+	j.Sink = Sink{Folder: r.IntN(3) == 0, Single: r.IntN(2) == 0}
+	j.Partitions = pick(r, 0, 0, 0, 0, 1, 2, 3, 7)
+	if r.IntN(3) == 0 && j.Data.records() <= maxJoinedRecords {
+		j.Tables, j.Partitions = newTables(r), pick(r, 0, 1, 2, 3, 3, 7)
+	}
+	return j, r
+}
+
+func newCut(r *rand.Rand, records int) map[string]int {
+	switch r.IntN(8) {
+	case 0:
+		return map[string]int{"batches": pick(r, 1, 2, 7, 40)}
+	case 1:
+		return map[string]int{"records": max(1, records/pick(r, 1, 5, 40))}
+	case 2:
+		return map[string]int{"bytes": max(1000, records*pick(r, 1, 10))}
+	case 3:
+		return map[string]int{"files": pick(r, 2, 50)}
+	}
+	return nil
+}
+
+// path is where a file lies, below the job's folder.
+func (j *Job) path(i int) string {
+	return filepath.Join("in", j.Data.Files[i].Folder, fmt.Sprintf("f%03d%s", i, j.Dialect.extension()))
+}
+
+// given is the path of a file as the job gives it.
+func (j *Job) given(dir string, i int) string { return filepath.Join(j.base(dir), j.path(i)) }
+
+// base is what the paths in the job begin with.
+func (j *Job) base(dir string) string {
+	if j.Dialect.Relative {
+		return ""
+	}
+	return dir
+}
+
+// files are the paths, or the pattern, that the job names.
+func (j *Job) files(dir string) []string {
+	switch j.Dialect.Named {
+	case "folder":
+		return []string{filepath.Join(j.base(dir), "in")}
+	case "glob":
+		return []string{filepath.Join(j.base(dir), "in", "**", "*"+j.Dialect.extension())}
+	}
+	return j.paths(j.base(dir))
+}
+
+// columns returns a file's columns. order returns the columns of all files, by first appearance.
+func (j *Job) columns(file int) []int {
+	if j.Dialect.United {
+		return j.Data.has(file)
+	}
+	all := make([]int, len(j.Data.Columns))
+	for i := range all {
+		all[i] = i
+	}
+	return all
+}
+
+func (j *Job) order() []int {
+	var order []int
+	for file, f := range j.Data.Files {
+		for _, c := range j.columns(file) {
+			if !slices.Contains(order, c) && !(j.Dialect.Blank && len(f.Rows) == 0) {
+				order = append(order, c)
+			}
+		}
+	}
+	return order
+}
+
+func (j *Job) paths(dir string) []string {
+	all := make([]string, len(j.Data.Files))
+	for i := range all {
+		all[i] = filepath.Join(dir, j.path(i))
+	}
+	return all
+}
+
+// file is the job file, which is JSON.
+func (j *Job) file(dir string) ([]byte, error) {
+	source := j.Dialect.job()
+	source["files"] = j.files(dir)
+	if j.Dialect.Relative {
+		source["folder"] = dir
+	}
+	if j.Data.Huge {
+		source["max_record_bytes"] = hugeLimit
+	}
+	job := map[string]any{"source": source, "time_zone": j.Zone, "retries": 0}
+	var stages []map[string]any
+	for _, step := range j.Steps {
+		stages = append(stages, step.Stages...)
+	}
+	job["stages"] = stages
+	batch, tables := map[string]int{"partitions": j.Partitions}, map[string]string{}
+	maps.Copy(batch, j.Cut)
+	for _, t := range j.Tables {
+		tables[t.Name] = t.pattern(dir)
+	}
+	job["batch"], job["tables"] = batch, tables
+	sink := map[string]any{}
+	if j.Sink.Format != "" {
+		sink["format"] = j.Sink.Format
+	}
+	if j.Sink.Folder {
+		sink["files"] = map[string]any{"folder": filepath.Join(dir, "out"), "single": j.Sink.Single}
+	}
+	if len(sink) > 0 {
+		job["sink"] = sink
+	}
+	return json.MarshalIndent(job, "", " ")
+}
+
+// write writes the input. Files with types are written by DuckDB, of the table
+// that the job's data is in.
+func (j *Job) write(o *oracle) error {
+	for i, path := range j.paths(o.dir) {
+		var err error
+		var data []byte
+		switch j.Dialect.Format {
+		case "parquet", "arrow":
+			err = o.writeTyped(j, i, path)
+		default:
+			if data, err = j.Dialect.pack(j.text(i)); err == nil {
+				err = put(path, data)
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+	for _, t := range j.Tables {
+		if err := o.writeTable(t); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// text is a file of text.
+func (j *Job) text(i int) string {
+	has := j.columns(i)
+	rows := make([][]value, len(j.Data.Files[i].Rows))
+	for n, row := range j.Data.Files[i].Rows {
+		rows[n] = only(row, has)
+	}
+	return j.Dialect.text(only(j.Data.Columns, has), rows)
+}
+
+func (o *oracle) writeTyped(j *Job, i int, path string) error {
+	var names []string
+	for _, c := range only(j.Data.Columns, j.columns(i)) {
+		names = append(names, duckdb.QuoteName(c.Name))
+	}
+	rows := fmt.Sprintf("SELECT %s FROM source WHERE filename = %s", strings.Join(names, ", "), duckdb.QuoteString(j.given(o.dir, i)))
+	if err := put(path, nil); err != nil {
+		return err
+	}
+	if j.Dialect.Format == "arrow" {
+		return o.writeArrow(j.Dialect, rows, path)
+	}
+	return o.exec("COPY (%s) TO %s (FORMAT parquet, ROW_GROUP_SIZE %d)", rows, duckdb.QuoteString(path), j.Dialect.RowGroup)
+}

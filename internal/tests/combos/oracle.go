@@ -1,0 +1,281 @@
+package combos
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// oracle is an instance of DuckDB that does what a job does, over all of the data
+// at once. The table `input` is what the next stage reads; `source` has the
+// columns besides that only the first one can ask for.
+type oracle struct {
+	db  *duckdb.DB
+	ctx context.Context
+	dir string // of the job
+}
+
+// column is a column as DuckDB describes it.
+type column struct{ name, typ string }
+
+func (o *oracle) exec(format string, args ...any) error {
+	statement := fmt.Sprintf(format, args...)
+	if err := o.db.Exec(o.ctx, statement); err != nil {
+		return fmt.Errorf("%w\n  in %.600s", err, statement)
+	}
+	return nil
+}
+
+func (o *oracle) describe(query string) ([]column, error) {
+	rows, err := o.db.Rows(o.ctx, "SELECT column_name, column_type FROM (DESCRIBE "+query+")")
+	if err != nil {
+		return nil, fmt.Errorf("%w\n  in %.600s", err, query)
+	}
+	columns := make([]column, len(rows))
+	for i, row := range rows {
+		columns[i] = column{row[0], row[1]}
+	}
+	return columns, nil
+}
+
+// load makes the tables of a job's data, with the types that DuckDB finds in all
+// of it, or that its files have.
+func (o *oracle) load(job *Job) error {
+	if err := o.exec("SET TimeZone = '%s'; DROP TABLE IF EXISTS input; DROP TABLE IF EXISTS next", job.Zone); err != nil {
+		return err
+	}
+	if err := o.insert(job); err != nil {
+		return err
+	}
+	found, err := o.types(job)
+	if err != nil {
+		return err
+	}
+	var list []string
+	for _, c := range found {
+		list = append(list, job.Dialect.cast(job.Data.Columns[c.at], fmt.Sprintf("c%d", c.at), c.typ)+" AS "+duckdb.QuoteName(c.name))
+	}
+	if job.Data.Files[0].Folder != "" {
+		list = append(list, "country", "year::BIGINT AS year")
+	}
+	return o.exec(`CREATE OR REPLACE TABLE source AS SELECT %s, filename, "offset"::BIGINT AS "offset" FROM texts ORDER BY record::BIGINT;
+		CREATE TABLE input AS SELECT * EXCLUDE (filename, "offset") FROM source`, strings.Join(list, ", "))
+}
+
+// insert makes the table `texts` of all values as they were made, by one literal.
+func (o *oracle) insert(job *Job) error {
+	names := []string{"record", "country", "year", "filename", `"offset"`}
+	for i := range job.Data.Columns {
+		names = append(names, fmt.Sprintf("c%d", i))
+	}
+	for i, name := range names {
+		names[i] = fmt.Sprintf("r[%d] AS %s", i+1, name)
+	}
+	rows, err := json.Marshal(job.texts(o.dir))
+	if err != nil {
+		return err
+	}
+	return o.exec("CREATE OR REPLACE TABLE texts AS SELECT %s FROM (SELECT unnest(CAST(%s::JSON AS VARCHAR[][])) AS r)",
+		strings.Join(names, ", "), duckdb.QuoteString(string(rows)))
+}
+
+// texts are all records, each behind its number, what its folders say, its file,
+// and where it begins in there.
+func (j *Job) texts(dir string) [][]value {
+	rows := [][]value{}
+	for i, file := range j.Data.Files {
+		offset, name := 0, j.given(dir, i)
+		said := []value{nil, nil}
+		for i, folder := range file.folders() {
+			_, after, _ := strings.Cut(folder, "=")
+			said[i] = &after
+		}
+		for _, row := range file.Rows {
+			all := []value{text(strconv.Itoa(len(rows))), said[0], said[1], &name, text(strconv.Itoa(offset))}
+			for c, v := range row {
+				if v != nil && j.Dialect.Format == "json" {
+					v = text(fragment(j.Data.Columns[c], v))
+				}
+				all = append(all, v)
+			}
+			rows = append(rows, all)
+			if j.Dialect.Format == "lines" {
+				offset += len(*row[0]) + len(j.Dialect.Ends)
+			}
+		}
+	}
+	return rows
+}
+
+// typed is a column of the data, as it is found in the files.
+type typed struct {
+	at int
+	column
+}
+
+// types are the columns that there are, in their order, with their types. Where
+// the files have none, DuckDB finds them in one file of all records.
+func (o *oracle) types(job *Job) ([]typed, error) {
+	names, found := job.Dialect.columns(job.Data), map[string]string{}
+	var all []typed
+	if f := job.Dialect.Format; f == "csv" || f == "json" {
+		columns, err := o.sniff(job)
+		if err != nil {
+			return nil, err
+		}
+		if f == "json" && !slices.Contains(names, columns[0].name) {
+			return nil, errors.New("JSON without a value has no columns")
+		}
+		for _, c := range columns {
+			c.typ = job.except(slices.Index(names, c.name), c.typ)
+			found[c.name] = c.typ
+			if f == "json" {
+				all = append(all, typed{slices.Index(names, c.name), c})
+			}
+		}
+	}
+	if job.Dialect.Format == "json" {
+		return all, nil
+	}
+	for _, c := range job.order() {
+		all = append(all, typed{c, column{names[c], cmp.Or(found[names[c]], kinds[job.Data.Columns[c].Kind].duck)}})
+	}
+	return all, nil
+}
+
+// except returns the type that Millrace detects for a column, given DuckDB's. These are the
+// exceptions of docs/reading.md that this package's values can have.
+func (j *Job) except(column int, typ string) string {
+	kind, json := j.Data.Columns[column].Kind, j.Dialect.Format == "json"
+	valued := func(f File) bool {
+		return slices.ContainsFunc(f.Rows, func(row []value) bool { return row[column] != nil })
+	}
+	if !json && kind == "wide" && typ == "DOUBLE" { // which would round
+		return "HUGEINT"
+	}
+	if json && kind != "wide" { // DuckDB's type depends on the order of the signs
+		typ = strings.ReplaceAll(typ, "HUGEINT", "BIGINT")
+	}
+	if json && (kind != "loose" || !slices.ContainsFunc(j.Data.Files, valued)) { // there were only nulls
+		typ = strings.ReplaceAll(typ, "JSON", "VARCHAR")
+	}
+	return typ
+}
+
+// sniff has DuckDB find the types in one file of all records.
+func (o *oracle) sniff(job *Job) ([]column, error) {
+	var rows [][]value
+	for _, file := range job.Data.Files {
+		rows = append(rows, file.Rows...)
+	}
+	whole := job.Dialect
+	whole.Ends, whole.Ragged, whole.Blank = "\n", false, false
+	path := filepath.Join(o.dir, "all."+whole.Format)
+	if err := put(path, []byte(whole.text(job.Data.Columns, rows))); err != nil {
+		return nil, err
+	}
+	more := "sample_size = -1"
+	if whole.saysDates() {
+		more += fmt.Sprintf(", dateformat = '%[1]s', timestampformat = '%[1]s %%H:%%M:%%S'", whole.strftime())
+	}
+	return o.describe("FROM " + whole.reader(duckdb.QuoteString(path), more))
+}
+
+// reader is how DuckDB reads text files of this dialect.
+func (d Dialect) reader(paths, more string) string {
+	if d.Format == "json" {
+		return fmt.Sprintf("read_json(%s, format = 'newline_delimited', %s)", paths, more)
+	}
+	return fmt.Sprintf("read_csv(%s, delim = '%s', quote = %s, escape = %s, header = %t, comment = '', new_line = '%s', skip = %d, nullstr = ['', '%s'], max_line_size = 20000000, %s)",
+		paths, d.Delimiter, duckdb.QuoteString(d.Quote), duckdb.QuoteString(d.Escape), d.Header, strings.NewReplacer("\r", `\r`, "\n", `\n`).Replace(d.Ends), d.Skip, d.Null, more)
+}
+
+// cast is an expression of a column's value, of the text that was inserted.
+func (d Dialect) cast(c Column, name, typ string) string {
+	nested := strings.HasSuffix(typ, "]") || strings.HasPrefix(typ, "STRUCT")
+	switch d.Format {
+	case "csv":
+		if typ == "VARCHAR" && d.Dates != isoDates && c.Kind == "d" {
+			return fmt.Sprintf("strftime(%s::DATE, '%s')", name, d.strftime())
+		}
+		if typ == "VARCHAR" && d.Dates != isoDates && c.Kind == "t" {
+			return fmt.Sprintf("strftime(%s::TIMESTAMP, '%s %%H:%%M:%%S')", name, d.strftime())
+		}
+		return fmt.Sprintf("CAST(nullif(%s, '') AS %s)", name, typ)
+	case "json":
+		switch {
+		case typ == "JSON" || nested:
+			return fmt.Sprintf("CAST(%s::JSON AS %s)", name, typ)
+		case typ == "TIMESTAMP" && c.Kind == "tz":
+			return fmt.Sprintf("CAST(%s::JSON->>'$' AS TIMESTAMPTZ) AT TIME ZONE 'UTC'", name)
+		}
+		return fmt.Sprintf("CAST(%s::JSON->>'$' AS %s)", name, typ)
+	}
+	if nested {
+		return fmt.Sprintf("CAST(%s::JSON AS %s)", name, typ)
+	}
+	return fmt.Sprintf("CAST(%s AS %s)", name, typ)
+}
+
+// reads checks the files with DuckDB's own readers: they must hold the table. A
+// difference is a fault of this package.
+func (o *oracle) reads(job *Job) error {
+	d := job.Dialect
+	if d.Format == "lines" || d.Format == "arrow" {
+		return nil // which DuckDB has no reader for
+	}
+	columns, err := o.describe(`SELECT * EXCLUDE (filename, "offset") FROM source`)
+	if err != nil {
+		return err
+	}
+	if job.Data.Files[0].Folder != "" {
+		columns = columns[:len(columns)-2]
+	}
+	var list, types []string
+	for _, c := range columns {
+		list = append(list, duckdb.QuoteName(c.name))
+		types = append(types, duckdb.QuoteString(c.name)+": "+duckdb.QuoteString(c.typ))
+	}
+	paths := pathList(job.paths(o.dir))
+	from := fmt.Sprintf("read_parquet(%s, hive_partitioning = false, union_by_name = %t)", paths, d.United)
+	if d.Format != "parquet" {
+		more := "hive_partitioning = false, sample_size = -1, maximum_sample_files = 100000"
+		if d.Format == "csv" {
+			how := "auto_detect = false, columns"
+			if d.United {
+				how = "union_by_name = true, types"
+			}
+			more = fmt.Sprintf("hive_partitioning = false, %[3]s = {%[1]s}, dateformat = '%[2]s', timestampformat = '%[2]s %%H:%%M:%%S'", strings.Join(types, ", "), d.strftime(), how)
+		}
+		from = d.reader(paths, more)
+	}
+	a := fmt.Sprintf("SELECT %s FROM %s", strings.Join(list, ", "), from)
+	b := fmt.Sprintf("SELECT %s FROM source", strings.Join(list, ", "))
+	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT t::VARCHAR FROM ((%[1]s EXCEPT ALL %[2]s) UNION ALL (%[2]s EXCEPT ALL %[1]s)) t LIMIT 4", a, b))
+	if err != nil {
+		return fmt.Errorf("DuckDB can't read the files: %w", err)
+	}
+	if len(rows) > 0 {
+		return fmt.Errorf("DuckDB reads other records in the files: %s", clip(fmt.Sprint(rows)))
+	}
+	if d.Format == "csv" && !d.Said {
+		job.Dialect.Odd = !o.guesses(paths, d, list)
+	}
+	return nil
+}
+
+// guesses says whether DuckDB finds by itself how CSV is written. Where it can't, the
+// job must say it.
+func (o *oracle) guesses(paths string, d Dialect, names []string) bool {
+	rows, err := o.db.Rows(o.ctx, fmt.Sprintf("SELECT (SELECT count((%[1]s)) FROM read_csv(%[2]s, hive_partitioning = false, union_by_name = %[3]t)) = (SELECT count(*) FROM source)",
+		strings.Join(names, ", "), paths, d.United))
+	return err == nil && rows[0][0] == "true"
+}

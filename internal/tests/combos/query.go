@@ -1,0 +1,238 @@
+package combos
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// table is what the next step reads.
+type table struct {
+	columns []column
+	source  bool // it is the source, which has more to ask for
+	lines   bool // its one column has lines
+	text    bool // which are not records yet
+	ordered bool
+	unique  string // a column of different values that aren't NULL, if there is one
+}
+
+// from is what a query reads that means the same for each batch as for all.
+func from(r *rand.Rand) string { return pick(r, "input", "input", "batch") }
+
+// expressions by the class of their column's type, whose name takes the place of $.
+var (
+	scalars = map[string][]string{
+		"number": {"$ % 10", "$::VARCHAR", "$::HUGEINT * 2", "coalesce($, 0)", "$ // 7", "abs($ % 100) + 1"},
+		"float":  {"$ * 2", "floor($)", "$::VARCHAR", "round($, 1)", "coalesce($, 0.5)"},
+		"text":   {"upper($)", "$ || '!'", "length($)", "left($, 3)", "replace($, 'a', 'b')", "coalesce($, 'none')", "strlen($)", "nullif($, 'x')", "string_split($, ' ')"},
+		"bool":   {"NOT $", "$ IS TRUE", "$::INTEGER"},
+		"date":   {"year($)", "$ + INTERVAL 1 DAY", "date_trunc('month', $)", "strftime($, '%Y/%m')", "$::VARCHAR"},
+		"time":   {"date_trunc('day', $)", "extract(hour FROM $)", "$::VARCHAR", "$::DATE", "$ + INTERVAL 90 MINUTE"},
+		"clock":  {"extract(hour FROM $)", "$::VARCHAR"},
+		"list":   {"len($)", "$[1]", "list_reverse($)"},
+		"other":  {"$ IS NULL"},
+	}
+	conditions = map[string][]string{
+		"number": {"$ % 3 = 0", "$ > 0", "$ IN (1, 2, 3)"},
+		"float":  {"$ BETWEEN -5 AND 12.5", "$ > 0"},
+		"text":   {"$ LIKE '%a%'", "$ IN ('x', 'NULL', 'a b')", "$ < 'm'", "length($) > 3", "starts_with($, ' ')"},
+		"bool":   {"$", "$ IS NOT TRUE"},
+		"date":   {"$ < '2025-06-01'", "month($) = 2"},
+		"time":   {"$ < '2025-06-01'", "extract(hour FROM $) < 12"},
+		"clock":  {"$ < '12:00:00'"},
+		"list":   {"len($) > 1"},
+		"other":  {"$ IS NOT NULL"},
+	}
+	aggregates = map[string][]string{
+		"number": {"sum($)", "round(avg($ % 1000), 3)", "bit_xor($)", "sum($ % 7) / count(*)", "median($ % 1000)", "sum(DISTINCT $)"},
+		"float":  {"round(sum($), 3)", "round(avg($), 3)", "median($)", "round(stddev($), 3)", "quantile_disc($, 0.9)"},
+		"text":   {"max(length($))", "string_agg($, ',' ORDER BY $)"},
+		"bool":   {"bool_or($)", "bool_and($)", "count_if($)"},
+	}
+	anyAggregates = []string{"count($)", "count(DISTINCT $)", "min($)", "max($)", "count(*)", "typeof(sum(1))", "len(list($))"}
+)
+
+// class is what can be done with a type.
+func class(typ string) string {
+	switch {
+	case strings.HasSuffix(typ, "]"):
+		return "list"
+	case strings.HasPrefix(typ, "TIMESTAMP"):
+		return "time"
+	case strings.HasPrefix(typ, "DECIMAL"), typ == "DOUBLE", typ == "FLOAT":
+		return "float"
+	case strings.HasSuffix(typ, "INT") || strings.HasSuffix(typ, "INTEGER"):
+		return "number"
+	}
+	if c, ok := map[string]string{"VARCHAR": "text", "BOOLEAN": "bool", "DATE": "date", "TIME": "clock"}[typ]; ok {
+		return c
+	}
+	return "other"
+}
+
+// of makes an expression of some column by one of the templates for its class.
+func (t table) of(r *rand.Rand, templates map[string][]string) string {
+	c := pick(r, t.columns...)
+	some := templates[class(c.typ)]
+	if len(some) == 0 {
+		some = []string{"$"}
+	}
+	return strings.ReplaceAll(pick(r, some...), "$", duckdb.QuoteName(c.name))
+}
+
+func (t table) condition(r *rand.Rand) string {
+	switch r.IntN(12) {
+	case 0:
+		return "false"
+	case 1:
+		return t.of(r, conditions) + " OR " + t.of(r, conditions)
+	case 2:
+		return "NOT (" + t.of(r, conditions) + ")"
+	}
+	return t.of(r, conditions)
+}
+
+func (t table) aggregate(r *rand.Rand) string {
+	c := pick(r, t.columns...)
+	all := slices.Concat(anyAggregates, aggregates[class(c.typ)], aggregates[class(c.typ)])
+	if t.unique != "" {
+		all = append(all, "arg_min($, "+duckdb.QuoteName(t.unique)+")", "arg_max($, "+duckdb.QuoteName(t.unique)+")")
+	}
+	a := pick(r, all...)
+	if r.IntN(6) == 0 && strings.Count(a, "(") == 1 {
+		a += " FILTER (WHERE " + t.of(r, conditions) + ")"
+	}
+	return strings.ReplaceAll(a, "$", duckdb.QuoteName(c.name))
+}
+
+// query is a random query over all of the table.
+func (t table) query(r *rand.Rand) Step {
+	shapes := []func(*rand.Rand) Step{t.filter, t.filter, t.project, t.project, t.project, t.group, t.group, t.group, t.sort, t.one, t.other}
+	if t.source {
+		shapes = append(shapes, t.virtual)
+	}
+	return pick(r, shapes...)(r)
+}
+
+func sql(query string, order Order) Step {
+	means := strings.ReplaceAll(query, "FROM batch", "FROM input")
+	return Step{Stages: []map[string]any{{"sql": query}}, Means: "CREATE TABLE next AS " + means, Order: order}
+}
+
+func (t table) filter(r *rand.Rand) Step {
+	return sql(fmt.Sprintf("SELECT * FROM %s WHERE %s", from(r), t.condition(r)), Keeps)
+}
+
+func (t table) project(r *rand.Rand) Step {
+	list := pick(r, "", "*, ")
+	for i := range 1 + r.IntN(4) {
+		list += fmt.Sprintf("%s AS e%d, ", t.of(r, scalars), i)
+	}
+	for _, c := range t.columns {
+		if !strings.HasPrefix(list, "*") && r.IntN(2) == 0 {
+			list += duckdb.QuoteName(c.name) + ", "
+		}
+	}
+	query := fmt.Sprintf("SELECT %s FROM %s", strings.TrimSuffix(list, ", "), from(r))
+	if r.IntN(3) == 0 {
+		query += " WHERE " + t.condition(r)
+	}
+	if t.ordered && r.IntN(8) == 0 {
+		query = strings.ReplaceAll(query, "FROM batch", "FROM input") + fmt.Sprintf(" LIMIT %d", pick(r, 0, 1, 17, 1000))
+	}
+	return sql(query, Keeps)
+}
+
+func (t table) group(r *rand.Rand) Step {
+	keys, list := "", ""
+	for i := range r.IntN(3) {
+		c := pick(r, t.columns...)
+		key := duckdb.QuoteName(c.name)
+		if r.IntN(3) == 0 {
+			key = t.of(r, scalars)
+		}
+		keys += fmt.Sprintf("g%d, ", i)
+		list += fmt.Sprintf("%s AS g%d, ", key, i)
+	}
+	for i := range 1 + r.IntN(4) {
+		list += fmt.Sprintf("%s AS a%d, ", t.aggregate(r), i)
+	}
+	query := fmt.Sprintf("SELECT %s FROM input", strings.TrimSuffix(list, ", "))
+	if r.IntN(3) == 0 {
+		query += " WHERE " + t.condition(r)
+	}
+	if keys == "" {
+		return sql(query, Loses)
+	}
+	query += " GROUP BY " + pick(r, strings.TrimSuffix(keys, ", "), "ALL", "ROLLUP ("+strings.TrimSuffix(keys, ", ")+")")
+	query += pick(r, "", "", " HAVING count(*) > 1")
+	if r.IntN(3) == 0 {
+		return sql(query+" ORDER BY ALL"+pick(r, "", " DESC", " LIMIT 5"), Sets)
+	}
+	return sql(query, Loses)
+}
+
+func (t table) sort(r *rand.Rand) Step {
+	by := "ALL" + pick(r, "", " DESC")
+	if t.unique != "" && r.IntN(2) == 0 {
+		by = fmt.Sprintf("%s, %s", t.of(r, scalars), duckdb.QuoteName(t.unique)+pick(r, "", " DESC"))
+	}
+	return sql(fmt.Sprintf("SELECT * FROM input ORDER BY %s%s", by, pick(r, "", " LIMIT 0", " LIMIT 1", " LIMIT 17", " LIMIT 1000 OFFSET 3")), Sets)
+}
+
+// one is a query that has to see everything in one place.
+func (t table) one(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pick(r, t.columns...).name)
+	queries := []string{
+		fmt.Sprintf("SELECT %[1]s, count(*) OVER (PARTITION BY %[1]s) AS c FROM input", c),
+		fmt.Sprintf("WITH w AS (SELECT %[1]s, count(*) AS c FROM input GROUP BY ALL) SELECT c, count(*) AS m FROM w GROUP BY c", c),
+		fmt.Sprintf("SELECT %[1]s FROM input EXCEPT SELECT %[1]s FROM input WHERE %[2]s", c, t.condition(r)),
+		fmt.Sprintf("SELECT a.%[1]s, count(*) AS c FROM (SELECT DISTINCT %[1]s FROM input) a JOIN input b ON a.%[1]s = b.%[1]s GROUP BY ALL", c),
+		fmt.Sprintf("SELECT * FROM input WHERE (%s) IS DISTINCT FROM (SELECT %s FROM input)", c, "max("+c+")"),
+	}
+	if t.unique != "" {
+		u := duckdb.QuoteName(t.unique)
+		queries = append(queries,
+			fmt.Sprintf("SELECT %[1]s AS u, lag(%[2]s) OVER (ORDER BY %[1]s) AS p, row_number() OVER (ORDER BY %[1]s DESC) AS q FROM input", u, c),
+			fmt.Sprintf("SELECT * FROM input QUALIFY row_number() OVER (PARTITION BY %[2]s ORDER BY %[1]s) <= 2", u, c),
+			fmt.Sprintf("SELECT DISTINCT ON (%[2]s) %[2]s AS c, %[1]s AS u FROM input ORDER BY %[2]s, %[1]s", u, c))
+	}
+	return sql(pick(r, queries...), Loses)
+}
+
+// other is what changes which records there are.
+func (t table) other(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pick(r, t.columns...).name)
+	return sql(pick(r,
+		"SELECT DISTINCT * FROM input",
+		fmt.Sprintf("SELECT DISTINCT %s AS d FROM input", t.of(r, scalars)),
+		"SELECT input.*, u FROM input, unnest([1, 2]) x(u)",
+		fmt.Sprintf("SELECT input.*, v FROM input JOIN (VALUES ('x', 1), ('1', 2), ('true', 3)) j(w, v) ON %s::VARCHAR = w", c),
+		fmt.Sprintf("SELECT input.*, v FROM input LEFT JOIN (VALUES ('x', 1), ('1', 2)) j(w, v) ON %s::VARCHAR = w", c),
+		fmt.Sprintf("SELECT * FROM input ANTI JOIN (VALUES ('x'), ('y')) j(w) ON %s::VARCHAR = w", c),
+		fmt.Sprintf("SELECT * FROM input UNION ALL SELECT * FROM input WHERE %s", t.condition(r)),
+		fmt.Sprintf("SELECT count(*) AS c, count(%s) AS n FROM (SELECT DISTINCT %[1]s FROM input)", c),
+	), Loses)
+}
+
+// virtual asks for what `*` does not have.
+func (t table) virtual(r *rand.Rand) Step {
+	c := duckdb.QuoteName(pick(r, t.columns...).name)
+	queries := []string{
+		fmt.Sprintf("SELECT filename, %s FROM input", c),
+		"SELECT filename, count(*) AS c FROM input GROUP BY filename",
+		"SELECT parse_filename(filename) AS name FROM input WHERE " + t.condition(r),
+	}
+	if t.lines {
+		queries = append(queries, `SELECT filename, "offset", line FROM input`, `SELECT sum("offset") AS o, count(DISTINCT filename) AS f FROM input`)
+	}
+	step := sql(pick(r, queries...), Keeps)
+	if strings.Contains(step.Means, "count(") {
+		step.Order = Loses
+	}
+	step.Means = strings.ReplaceAll(step.Means, "FROM input", "FROM source")
+	return step
+}

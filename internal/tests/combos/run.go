@@ -1,0 +1,131 @@
+package combos
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"sync"
+	"time"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/processors/function"
+)
+
+const (
+	maxSlots    = 4
+	slotMemory  = 192 << 20 // bytes
+	jobPatience = 2 * time.Minute
+)
+
+// mill runs jobs: for each number of slots it has an embedded cluster, which
+// lives on, as workers do. Close ends them.
+type mill struct {
+	folder   string
+	lock     sync.Mutex
+	clusters [maxSlots + 1]*embedded.Cluster
+}
+
+// with is the client of the cluster with so many slots.
+func (m *mill) with(slots int) (*api.Client, error) {
+	m.lock.Lock()
+	defer m.lock.Unlock()
+	if m.clusters[slots] != nil {
+		return m.clusters[slots].Client, nil
+	}
+	functions, err := function.NewRegistry(Functions()...)
+	if err != nil {
+		return nil, err
+	}
+	folder, err := os.MkdirTemp(m.folder, "spool-")
+	if err != nil {
+		return nil, err
+	}
+	m.clusters[slots], err = embedded.Start(embedded.Config{
+		Slots: slots, MemoryBytes: int64(slots) * slotMemory, Folder: folder, Functions: functions,
+		Logger: slog.New(slog.DiscardHandler), WarmSQL: true,
+	})
+	if err != nil {
+		return nil, err
+	}
+	return m.clusters[slots].Client, nil
+}
+
+// Close ends all clusters.
+func (m *mill) Close() error {
+	var faults []error
+	for _, c := range m.clusters {
+		if c != nil {
+			faults = append(faults, c.Close())
+		}
+	}
+	return errors.Join(faults...)
+}
+
+// output is what a job gave to its client: for Arrow, each part is a stream.
+type output struct {
+	format  pb.Format
+	columns []*pb.Column
+	parts   [][]byte
+}
+
+// errFailed is a job that failed.
+var errFailed = errors.New("the job failed")
+
+// run runs a job to its end, and tells how it is whenever that changes. What it
+// has to say to the client is read meanwhile.
+func run(ctx context.Context, client *api.Client, file []byte, tell func(*pb.Job)) (*output, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, jobPatience, errors.New("the job hangs"))
+	defer cancel()
+	spec, err := api.ParseJob(file, "job.json")
+	if err != nil {
+		return nil, err
+	}
+	job, err := client.Submit(ctx, spec, "", api.ReadOnce())
+	if err != nil {
+		return nil, err
+	}
+	out, id, read := &output{}, job.GetId(), make(chan error, 1)
+	go func() {
+		if spec.GetSink().GetFiles() != nil {
+			read <- nil
+			return
+		}
+		read <- out.read(ctx, client, id)
+	}()
+	for j, err := range client.Watch(ctx, id) {
+		if err != nil {
+			return nil, errors.Join(err, context.Cause(ctx))
+		}
+		job = j
+		tell(job)
+	}
+	if err := <-read; job.GetState() == pb.JobState_JOB_STATE_DONE {
+		return out, err
+	}
+	return nil, fmt.Errorf("%w: %s %s", errFailed, job.GetFailure().GetMessage(), job.GetFailure().GetDetail())
+}
+
+func (o *output) read(ctx context.Context, client *api.Client, id string) error {
+	result, err := client.Result(ctx, id)
+	if err != nil {
+		return err
+	}
+	defer result.Close()
+	o.format, o.columns = result.Header().GetFormat(), result.Header().GetColumns()
+	for part, err := range result.Outputs() {
+		if err != nil {
+			return err
+		}
+		data, err := io.ReadAll(part)
+		if err != nil {
+			return err
+		}
+		o.parts = append(o.parts, data)
+	}
+	return nil
+}

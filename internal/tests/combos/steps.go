@@ -1,0 +1,148 @@
+package combos
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// step is anything that can be done to the table.
+func (t table) step(r *rand.Rand, d Dialect) Step {
+	if t.lines && r.IntN(2) == 0 {
+		return t.overLines(r)
+	}
+	if r.IntN(3) > 0 {
+		return t.query(r)
+	}
+	if r.IntN(3) == 0 {
+		if step, ok := t.function(r); ok {
+			return step
+		}
+	}
+	return t.program(r, d)
+}
+
+// program passes all records on as they are, by way of a format.
+func (t table) program(r *rand.Rand, d Dialect) Step {
+	if t.source && t.lines { // as records, they come with their file and place
+		return t.overLines(r)
+	}
+	switch r.IntN(5) {
+	case 0:
+		return Step{Stages: stage("cat", map[string]any{"warm": true}), Means: same}
+	case 1:
+		return Step{Stages: stage("cat", options("arrow")), Means: same}
+	case 2:
+		if !(t.source && d.Format == "csv") { // whose dialect a program would get
+			return t.declaring("cat", "csv", t.throughCSV())
+		}
+	}
+	if t.source && d.Format == "json" && slices.ContainsFunc(t.columns, func(c column) bool { return c.name == "tz" || c.name == "country" }) {
+		return t.query(r) // for a program gets the text as it is: times with their zones, and nothing of folders
+	}
+	return t.declaring(pick(r, "cat", "grep -v '^$'"), "json", same)
+}
+
+// declaring runs a program that reads and writes a format, with the table's columns declared.
+func (t table) declaring(command, format, means string) Step {
+	s := Step{Stages: stage(command, options(format)), Means: means}
+	s.Stages[0]["columns"] = t.declared()
+	return s
+}
+
+// asBytes passes the files on as they are, which programs get when nobody says
+// otherwise.
+func asBytes() Step { return Step{Stages: stage("cat", nil), Means: same, Text: true, Bytes: true} }
+
+const same = "CREATE TABLE next AS FROM input"
+
+func stage(command string, options map[string]any) []map[string]any {
+	s := map[string]any{"command": command}
+	if options != nil {
+		s["command_options"] = options
+	}
+	return []map[string]any{s}
+}
+
+func options(format string) map[string]any {
+	o := map[string]any{"input_format": format, "output_format": format}
+	if format == "json" {
+		o["ok_exit"] = []int{0, 1} // grep's, when it gets nothing
+	}
+	return o
+}
+
+// throughCSV is what becomes of records that are written as CSV and read again: empty text is NULL.
+func (t table) throughCSV() string {
+	all := make([]string, len(t.columns))
+	for i, c := range t.columns {
+		if all[i] = duckdb.QuoteName(c.name); c.typ == "VARCHAR" {
+			all[i] = fmt.Sprintf("nullif(%s, '') AS %[1]s", all[i])
+		}
+	}
+	return "CREATE TABLE next AS SELECT " + strings.Join(all, ", ") + " FROM input"
+}
+
+// declared are the columns as they stand in CREATE TABLE.
+func (t table) declared() string {
+	all := make([]string, len(t.columns))
+	for i, c := range t.columns {
+		all[i] = duckdb.QuoteName(c.name) + " " + c.typ
+	}
+	return strings.Join(all, ", ")
+}
+
+// function calls a Go function, where the columns have the types that it wants.
+func (t table) function(r *rand.Rand) (Step, bool) {
+	if t.lines {
+		return Step{}, false
+	}
+	var list []string
+	for _, want := range recordTypes {
+		at := slices.IndexFunc(t.columns, func(c column) bool { return strings.EqualFold(c.name, want.name) })
+		switch {
+		case at < 0:
+			list = append(list, fmt.Sprintf("NULL::%s AS %s", want.typ, want.name))
+		case t.columns[at].typ != want.typ:
+			return Step{}, false
+		default:
+			list = append(list, want.name)
+		}
+	}
+	record := strings.Join(list, ", ")
+	call := func(name, means string, order Order) Step {
+		return Step{Stages: []map[string]any{{"function": name}}, Means: "CREATE TABLE next AS " + means, Order: order}
+	}
+	return pick(r,
+		call("same", "SELECT "+record+" FROM input", Keeps),
+		call("all", "SELECT "+record+" FROM input", Keeps),
+		call("twice", fmt.Sprintf("SELECT * REPLACE (if(u = 1, k, NULL) AS k) EXCLUDE (u) FROM (SELECT %s, unnest([1, 2]) AS u FROM input)", record), Keeps),
+		call("totals", fmt.Sprintf(`SELECT k AS key, count(*) AS count, coalesce(sum(n), 0)::BIGINT AS n, coalesce(sum(x), 0) AS x, k AS first
+			FROM (SELECT %s FROM input) WHERE k IS NOT NULL GROUP BY k ORDER BY k`, record), Sets),
+	), true
+}
+
+// overLines runs a program or a function that knows nothing but lines.
+func (t table) overLines(r *rand.Rand) Step {
+	text := func(command, means string, order Order) Step {
+		o := map[string]any{"input_format": "lines", "ok_exit": []int{0, 1}}
+		return Step{Stages: stage(command, o), Means: "CREATE TABLE next AS " + means, Order: order, Text: true}
+	}
+	call := func(name, means string, order Order, text bool) Step {
+		return Step{Stages: []map[string]any{{"function": name}}, Means: "CREATE TABLE next AS " + means, Order: order, Text: text}
+	}
+	steps := []Step{
+		text("grep b", "SELECT line FROM input WHERE contains(line, 'b')", Keeps),
+		text("awk '{ print; print }'", "SELECT line FROM (SELECT line, unnest([1, 2]) FROM input)", Keeps),
+		text("sort", "SELECT line FROM input", Loses),
+	}
+	if t.text { // of records a function gets JSON
+		steps = append(steps,
+			call("double", "SELECT replace(line, 'a', 'aa') AS line FROM input", Keeps, true),
+			call("words", "SELECT w AS key, count(*) AS value FROM (SELECT unnest(string_split(line, ' ')) AS w FROM input) GROUP BY w ORDER BY w", Sets, false))
+	}
+	return pick(r, steps...)
+}

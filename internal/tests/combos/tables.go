@@ -1,0 +1,228 @@
+package combos
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// NamedTable is a table that a job's queries join with their input. Its columns are id, which is
+// unique, and three keys: the number n, the text k and the date d.
+type NamedTable struct {
+	Name, Format string
+	Rows, Files  int
+	// NumberType and DateType are the types of n and d. DuckDB hashes equal values of different
+	// types differently.
+	NumberType, DateType string
+	// Keys is the number of different values of n.
+	Keys int
+	// NullPercent of each key's values are NULL, and SkewPercent of the values of n are 1.
+	NullPercent, SkewPercent int
+}
+
+// maxJoinedRecords is the largest input that gets named tables. Joins with skew multiply it.
+const maxJoinedRecords = 2000
+
+func newTables(r *rand.Rand) []NamedTable {
+	tables := []NamedTable{{Name: "offers", Rows: pick(r, 0, 1, 20, 20, 50, 50, 200, 200, 200)}, {Name: "stock", Rows: pick(r, 0, 3, 10, 10, 30, 30, 30)}}
+	for i := range tables {
+		t := &tables[i]
+		t.Format, t.Files = pick(r, "parquet", "parquet", "csv", "json"), pick(r, 1, 2, 5)
+		if t.Rows < t.Files {
+			t.Format = "parquet" // empty text has no types
+		}
+		t.NumberType = pick(r, "BIGINT", "INTEGER", "TINYINT", "DOUBLE", "DECIMAL(9,1)", "DECIMAL(18,3)")
+		t.DateType, t.Keys = pick(r, "DATE", "TIMESTAMP"), pick(r, 3, 12, 12, 100)
+		t.NullPercent, t.SkewPercent = pick(r, 0, 0, 0, 15, 15, 15, 15, 40, 40, 100), pick(r, 0, 0, 70)
+	}
+	return tables
+}
+
+func (t NamedTable) pattern(dir string) string { return filepath.Join(dir, t.Name, "*."+t.Format) }
+
+// records is a query for the table's records. The first record of each text file has fixed values,
+// from which any reader detects the same types.
+func (t NamedTable) records() string {
+	fixed := 0
+	if t.Format != "parquet" {
+		fixed = t.Files
+	}
+	random := func(salt, below int) string {
+		return fmt.Sprintf("(hash(id || '%s%d') %% %d)::INTEGER", t.Name, salt, below)
+	}
+	key := func(salt int, first, value string) string {
+		return fmt.Sprintf("CASE WHEN id < %d THEN %s WHEN %s >= %d THEN %s END", fixed, first, random(salt, 100), t.NullPercent, value)
+	}
+	n := key(1, "2", fmt.Sprintf("if(%s < %d, 1, %s - 2)", random(2, 100), t.SkewPercent, random(3, t.Keys)))
+	k := key(4, "'x'", "['x', 'y', 'a', 'Z', 'ü', '1', '2', '-'][1 + "+random(5, 8)+"]")
+	d := key(6, "DATE '2024-01-20'", "DATE '2024-01-20' + "+random(7, 7))
+	return fmt.Sprintf("SELECT id, (%s)::%s AS n, %s AS k, (%s)::%s AS d FROM range(%d) r(id)", n, t.NumberType, k, d, t.DateType, t.Rows)
+}
+
+// writeTable writes a table's files, and gives DuckDB the table that its own reader finds in them.
+func (o *oracle) writeTable(t NamedTable) error {
+	if err := os.MkdirAll(filepath.Join(o.dir, t.Name), 0o755); err != nil {
+		return err
+	}
+	for i := range t.Files {
+		path := strings.Replace(t.pattern(o.dir), "*", fmt.Sprint(i), 1)
+		if err := o.exec("COPY (%s WHERE id %% %d = %d) TO %s", t.records(), t.Files, i, duckdb.QuoteString(path)); err != nil {
+			return err
+		}
+	}
+	if err := o.exec("CREATE OR REPLACE TABLE %s AS FROM %s", t.Name, duckdb.QuoteString(t.pattern(o.dir))); err != nil {
+		return err
+	}
+	columns, err := o.describe("FROM " + t.Name)
+	for _, c := range columns {
+		if err == nil && c.typ == "HUGEINT" && t.Format == "json" { // an exception of docs/reading.md
+			err = o.exec("ALTER TABLE %s ALTER %s TYPE BIGINT", t.Name, c.name)
+		}
+	}
+	return err
+}
+
+// joinGrammar generates queries over the relations $A, $B and $C, which all have the columns of a
+// NamedTable. <name> stands for any alternative of that rule. Every query has only one right
+// answer: a LIMIT or a window orders by all columns.
+var joinGrammar = map[string][]string{
+	"query": {"<pairs>", "<pairs>", "<pairs>", "<triples>", "<triples>", "<subquery>", "<subquery>", "<subquery>", "<set>", "<window>", "<groups>"},
+	"A":     {"$A", "$A", "$A", "(<derived> $A <rest>)", "(FROM $A ORDER BY ALL LIMIT 9)"},
+	"B":     {"$B", "$B", "$B", "(<derived> $B <rest>)", "(SELECT max(id) AS id, n, min(k) AS k, max(d) AS d FROM $B GROUP BY n)"},
+
+	"derived": {"FROM", "SELECT DISTINCT id % 3 AS id, n, k, d FROM", "SELECT id, n + 1 AS n, k, d FROM"},
+	"rest":    {"", "WHERE id % 2 = 0", "WHERE id % 3 > 0", "WHERE n IS NOT NULL", "WHERE n IS NULL", "WHERE id < -5000"},
+	"key":     {"n", "n", "k", "d"},
+	"join":    {"JOIN", "JOIN", "LEFT JOIN", "RIGHT JOIN", "FULL JOIN"},
+	"equal": {
+		"a.n = b.n", "a.n = b.n", "a.n = b.n", "a.k = b.k", "a.d = b.d", "a.n = b.id", "a.n + 1 = b.n",
+		"a.n = b.n AND a.k = b.k", "a.n IS NOT DISTINCT FROM b.n",
+	},
+	"on":    {"<equal>", "<equal>", "<equal>", "<equal> AND a.id < b.id", "<equal> AND b.k > 'a'", "a.n = b.n OR a.id = b.id", "a.n > b.id"},
+	"third": {"c.n = a.n", "c.n = b.n", "c.id = b.n", "c.k = a.k AND c.n = b.n", "c.n IS NOT DISTINCT FROM b.n", "c.n = coalesce(a.n, b.n)"},
+	"where": {"", "", "", "WHERE b.id IS NULL", "WHERE a.n > 0", "WHERE a.k IS DISTINCT FROM b.k"},
+	"by":    {"a.n", "b.n", "a.k", "b.d", "coalesce(a.n, b.n)"},
+	"total": {"count(*)", "count(b.id)", "sum(a.id % 100)", "count(DISTINCT b.k)", "count(DISTINCT a.n)", "max(b.n)", "median(b.id % 100)"},
+
+	"pairs": {
+		"SELECT a.*, b.id AS bid, b.n AS bn FROM <A> a <join> <B> b ON <on> <where>",
+		"SELECT <by> AS g, <total> AS t, <total> AS u FROM <A> a <join> <B> b ON <on> <where> GROUP BY <grouping>",
+		"SELECT <total> AS t, <total> AS u FROM <A> a <join> <B> b ON <on> <where>",
+		"SELECT n, count(*) AS c, count(a.id) AS l, count(b.id) AS r FROM <A> a <join> <B> b USING (n) GROUP BY n",
+		"SELECT a.* FROM <A> a <filtering> JOIN <B> b ON <on>",
+		"SELECT a.id, b.n, count(*) OVER (PARTITION BY <by>) AS c FROM <A> a <join> <B> b ON <on>",
+		// DuckDB's two algorithms for ASOF disagree about a NULL on the left side.
+		"SELECT a.id, b.id AS bid FROM (FROM <A> WHERE id IS NOT NULL) a ASOF <asof> (SELECT DISTINCT id, n FROM $B) b ON a.n = b.n AND a.id >= b.id",
+		"SELECT a.*, t FROM <A> a, LATERAL (SELECT count(*) + max(b.id) AS t FROM <B> b WHERE <equal>)",
+		"SELECT count(*) AS c, max(a.n + b.n) AS m FROM <A> a CROSS JOIN <B> b",
+	},
+	"grouping":  {"g", "g", "ALL", "ROLLUP (g)"},
+	"filtering": {"SEMI", "ANTI"},
+	"asof":      {"JOIN", "LEFT JOIN"},
+	"triples": {
+		"SELECT a.id, b.id AS bid, c.id AS cid FROM <A> a <join> <B> b ON <equal> <join> $C c ON <third> <where>",
+		"SELECT <by> AS g, <total> AS t, count(c.id) AS u FROM <A> a <join> <B> b ON <equal> <join> $C c ON <third> GROUP BY <grouping>",
+		"SELECT a.id, b.id AS bid FROM <A> a <join> <B> b ON <on> WHERE <not> EXISTS (FROM $C c WHERE <third>)",
+		"SELECT a.n, count(*) AS m, count(c.id) AS u FROM <A> a <join> (<B> b <join> $C c ON c.n = b.n) ON <equal> GROUP BY a.n",
+	},
+
+	"not": {"", "NOT"},
+	"test": {
+		"a.n <not> IN (SELECT n FROM <B> b)", "a.k <not> IN (SELECT k FROM <B> b)", "a.n <not> IN (SELECT n FROM <B> b WHERE a.k = b.k)",
+		"<not> EXISTS (FROM <B> b WHERE <on>)", "<not> EXISTS (FROM <B> b WHERE <on>)", "<not> EXISTS (FROM <B> b)",
+		"a.n > <quantifier> (SELECT n FROM <B> b)", "a.n <= <scalar>", "a.n <= <scalar>",
+	},
+	"quantifier": {"ANY", "ALL"},
+	"scalar": {
+		"(SELECT max(n) - 1 FROM <B> b)", "(SELECT count(*) FROM <B> b WHERE <on>)", "(SELECT min(b.id) FROM <B> b WHERE <equal>)",
+		"(SELECT b.id FROM <B> b WHERE <equal> ORDER BY b.id LIMIT 1)",
+	},
+	"subquery": {
+		"SELECT a.* FROM <A> a WHERE <test>", "SELECT a.* FROM <A> a WHERE <test>", "SELECT a.* FROM <A> a WHERE <test> OR <test>",
+		"SELECT a.id, <test> AS found FROM <A> a", "SELECT a.id, <scalar> AS s FROM <A> a",
+		"SELECT <key> AS g, count(*) AS c FROM <A> a WHERE <test> GROUP BY g",
+		"SELECT a.n, count(*) AS c FROM <A> a GROUP BY a.n HAVING count(*) > (SELECT count(*) // 50 FROM <B> b)",
+	},
+
+	"operator": {"UNION", "UNION ALL", "INTERSECT", "INTERSECT ALL", "EXCEPT", "EXCEPT ALL"},
+	"set": {
+		"SELECT n FROM <A> a <operator> SELECT n FROM <B> b",
+		"SELECT k, d FROM <A> a <operator> SELECT k, d FROM <B> b <operator> SELECT k, d FROM $C",
+		"SELECT n, count(*) AS c FROM (SELECT n, k FROM <A> a <operator> SELECT n, k FROM <B> b) GROUP BY n",
+		"SELECT a.n, b.id FROM (SELECT n FROM $A <operator> SELECT n FROM $C) a <join> <B> b ON a.n = b.n",
+	},
+
+	"over":     {"PARTITION BY <key>", "PARTITION BY <key>", "PARTITION BY n, k", ""},
+	"function": {"row_number()", "lag(id)", "sum(id % 100)", "ntile(3)"},
+	"window": {
+		"SELECT a.*, <function> OVER (<over> ORDER BY id, n, k, d) AS w FROM <A> a",
+		"SELECT a.*, rank() OVER (<over> ORDER BY n) AS w, count(*) OVER (<over>) AS c FROM <A> a",
+		"SELECT a.id, b.n FROM (FROM $A QUALIFY row_number() OVER (<over> ORDER BY id, n, k, d) <= 2) a <join> <B> b ON <on>",
+	},
+	"groups": {
+		"SELECT n, k, count(*) AS c, grouping(n, k) AS g FROM <A> a GROUP BY <sets>",
+		"WITH w AS (SELECT n, count(*) AS c FROM <A> a GROUP BY n) SELECT a.n, b.c FROM w a <join> w b ON a.c = b.n",
+		"WITH w AS (SELECT n, count(*) AS c FROM <A> a GROUP BY n) SELECT n, c FROM w WHERE c = (SELECT max(c) FROM w)",
+		"SELECT c, count(*) AS m FROM (SELECT a.id, count(b.id) AS c FROM <A> a <join> <B> b ON <on> GROUP BY a.id) GROUP BY c",
+	},
+	"sets": {"ROLLUP (n, k)", "CUBE (n, k)", "GROUPING SETS ((n), (n, k))"},
+}
+
+var ruleName = regexp.MustCompile(`<\w+>`)
+
+// expand replaces the names of rules in a text by random alternatives.
+func expand(r *rand.Rand, text string) string {
+	return ruleName.ReplaceAllStringFunc(text, func(name string) string {
+		return expand(r, pick(r, joinGrammar[strings.Trim(name, "<>")]...))
+	})
+}
+
+// These expressions turn a column of the input into keys that often match a named table's keys.
+var (
+	numberKeys = map[string][]string{"number": {"$ % 10", "$ % 10", "($ % 100)::INTEGER"}, "float": {"floor(abs($)) % 10"}}
+	anyKey     = "(length($::VARCHAR) % 10)::INTEGER"
+)
+
+// keyed is a query that gives the input the columns of a NamedTable.
+func (t table) keyed(r *rand.Rand) string {
+	key := func(templates map[string][]string, otherwise string) string {
+		c := pick(r, t.columns...)
+		if some := templates[class(c.typ)]; len(some) > 0 {
+			otherwise = pick(r, some...)
+		}
+		return strings.ReplaceAll(otherwise, "$", duckdb.QuoteName(c.name))
+	}
+	id := key(nil, anyKey)
+	if t.unique != "" {
+		id = "(" + duckdb.QuoteName(t.unique) + " % 1000)::BIGINT"
+	}
+	return fmt.Sprintf("(SELECT %s AS id, %s AS n, %s AS k, DATE '2024-01-20' + %s AS d FROM input)",
+		id, key(numberKeys, anyKey), key(nil, "left($::VARCHAR, 1)"), key(nil, anyKey))
+}
+
+// join is a random query over the input and the named tables.
+func (t table) join(r *rand.Rand, tables []NamedTable) Step {
+	query := expand(r, "<query>")
+	relations := []string{t.keyed(r), tables[0].Name, tables[1].Name}
+	used := 1 // the input must be among the relations that the query uses
+	if strings.Contains(query, "$C") {
+		used = 3
+	} else if strings.Contains(query, "$B") {
+		used = 2
+	}
+	r.Shuffle(used, func(i, j int) { relations[i], relations[j] = relations[j], relations[i] })
+	if used > 1 && r.IntN(8) == 0 { // a self-join
+		relations[slices.Index(relations, tables[0].Name)] = t.keyed(r)
+	}
+	query = strings.NewReplacer("$A", relations[0], "$B", relations[1], "$C", relations[2]).Replace(query)
+	if r.IntN(3) == 0 {
+		return sql(query+" ORDER BY ALL"+pick(r, "", " DESC", " NULLS FIRST", " LIMIT 7", " DESC LIMIT 40 OFFSET 2"), Sets)
+	}
+	return sql(query, Loses)
+}

@@ -1,0 +1,185 @@
+package tpc
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/apache/arrow-go/v18/arrow"
+	"github.com/apache/arrow-go/v18/arrow/array"
+
+	"github.com/millrace/millrace/internal/engine/duckdb"
+)
+
+// row holds nil for NULL, a float64 for a DOUBLE, and text for any other value.
+type row []any
+
+func rowsOf(batch arrow.RecordBatch) []row {
+	rows := make([]row, batch.NumRows())
+	for i := range rows {
+		rows[i] = make(row, batch.NumCols())
+		for c, values := range batch.Columns() {
+			if floats, ok := values.(*array.Float64); ok && values.IsValid(i) {
+				rows[i][c] = floats.Value(i)
+			} else if values.IsValid(i) {
+				rows[i][c] = strings.Clone(values.ValueStr(i))
+			}
+		}
+	}
+	return rows
+}
+
+// equal ignores the last digits of floats, which depend on the order of additions.
+func (r row) equal(other row) bool {
+	return slices.EqualFunc(r, other, func(a, b any) bool {
+		x, isFloat := a.(float64)
+		y, bothFloats := b.(float64)
+		return a == b || isFloat && bothFloats && (math.Abs(x-y) <= 1e-10*math.Abs(y) || math.IsNaN(x) && math.IsNaN(y))
+	})
+}
+
+// answer describes every right result of a query.
+type answer struct {
+	columns []string // names and types
+	// ties has the rows without LIMIT and OFFSET, in groups that ORDER BY can't tell apart. The rows
+	// of a group may come in any order, and a LIMIT may keep any of them.
+	ties [][]row
+	// The result is the rows from first to end, counted over all groups.
+	first, end int
+}
+
+var (
+	finalLimit = regexp.MustCompile(`(?i)\sLIMIT\s+(\d+)(?:\s+OFFSET\s+(\d+))?$`)
+	lastOrder  = regexp.MustCompile(`(?is).*ORDER\s+BY(.*)`)
+)
+
+// ask gets a query's answer from DuckDB. It runs the query twice, and breaks ties in opposite
+// directions. A group of ties ends where both runs have returned the same rows.
+func ask(ctx context.Context, db *duckdb.DB, query string) (*answer, error) {
+	columns, err := db.Describe(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	a, limit := &answer{}, math.MaxInt32
+	if found := finalLimit.FindStringSubmatch(query); found != nil {
+		query = strings.TrimSuffix(query, found[0])
+		limit, _ = strconv.Atoi(found[1])
+		a.first, _ = strconv.Atoi(found[2]) // 0 without OFFSET
+	}
+	if keys := lastOrder.FindStringSubmatch(query); keys != nil && strings.Count(keys[1], "(") == strings.Count(keys[1], ")") {
+		query += ", "
+	} else {
+		query += " ORDER BY "
+	}
+	var up, down []string
+	for i, c := range columns {
+		a.columns = append(a.columns, c.GetName()+" "+c.GetType())
+		up, down = append(up, fmt.Sprint(i+1, " ASC NULLS FIRST")), append(down, fmt.Sprint(i+1, " DESC NULLS LAST"))
+	}
+	ascending, err := fetch(ctx, db, query+strings.Join(up, ", "))
+	if err != nil {
+		return nil, err
+	}
+	descending, err := fetch(ctx, db, query+strings.Join(down, ", "))
+	if err != nil {
+		return nil, err
+	}
+	a.end = max(a.first, min(a.first+limit, len(ascending)))
+	return a, a.findTies(ascending, descending)
+}
+
+func fetch(ctx context.Context, db *duckdb.DB, query string) (rows []row, err error) {
+	result, err := db.Query(ctx, query)
+	if err != nil {
+		return nil, err
+	}
+	defer result.Close()
+	for batch, err := range result.Records() {
+		if err != nil {
+			return nil, err
+		}
+		rows = append(rows, rowsOf(batch)...)
+	}
+	return rows, nil
+}
+
+func (a *answer) findTies(ascending, descending []row) error {
+	surplus, start := map[string]int{}, 0
+	add := func(r row, n int) {
+		key := fmt.Sprintf("%#v", r)
+		if surplus[key] += n; surplus[key] == 0 {
+			delete(surplus, key)
+		}
+	}
+	for i := 0; i < min(len(ascending), len(descending)) && start < a.end; i++ {
+		add(ascending[i], 1)
+		add(descending[i], -1)
+		if len(surplus) == 0 {
+			a.ties, start = append(a.ties, ascending[start:i+1]), i+1
+		}
+	}
+	if len(surplus) > 0 || len(ascending) != len(descending) {
+		return fmt.Errorf("two runs of DuckDB differ after row %d", start)
+	}
+	return nil
+}
+
+// isEmpty reports whether the query found nothing: it has no rows, or one row of NULLs and zeros.
+func (a *answer) isEmpty() bool {
+	found := func(value any) bool { return value != nil && value != "0" }
+	return a.end == a.first || a.end == 1 && !slices.ContainsFunc(a.ties[0][0], found)
+}
+
+// check returns an error if the rows are not a right result.
+func (a *answer) check(got []row) error {
+	if len(got) != a.end-a.first {
+		return fmt.Errorf("%d rows, want %d", len(got), a.end-a.first)
+	}
+	start := 0
+	for _, group := range a.ties {
+		unused := slices.Clone(group)
+		for at := max(start, a.first); at < min(start+len(group), a.end); at++ {
+			i := slices.IndexFunc(unused, got[at-a.first].equal)
+			if i < 0 {
+				return fmt.Errorf("row %d is %v, want %v or one of its %d ties", at-a.first+1, got[at-a.first], unused[0], len(unused)-1)
+			}
+			unused = slices.Delete(unused, i, i+1)
+		}
+		start += len(group)
+	}
+	return nil
+}
+
+func TestCheck(t *testing.T) {
+	const from = "SELECT v FROM (VALUES (1, 'c'), (2, 'a'), (2, 'b'), (2, 'd'), (3, NULL)) t(k, v)"
+	db := openDuckDB(t)
+	for _, c := range []struct {
+		query string
+		got   []row
+		right bool
+	}{
+		{from + " ORDER BY k LIMIT 2", []row{{"c"}, {"d"}}, true},
+		{from + " ORDER BY k LIMIT 2", []row{{"a"}, {"c"}}, false},
+		{from + " ORDER BY k LIMIT 2", []row{{"c"}}, false},
+		{from + " ORDER BY k LIMIT 3", []row{{"c"}, {"b"}, {"b"}}, false},
+		{from + " ORDER BY k LIMIT 9 OFFSET 3", []row{{"a"}, {nil}}, true},
+		{from + " ORDER BY k LIMIT 9 OFFSET 3", []row{{"a"}, {""}}, false},
+		{from + " LIMIT 2", []row{{nil}, {"b"}}, true},
+		{"FROM (" + from + " ORDER BY k LIMIT 1)", []row{{"a"}}, false},
+		{"SELECT 0.1::DOUBLE + 0.2", []row{{0.3}}, true},
+		{"SELECT 0.1::DOUBLE + 0.2", []row{{0.3000001}}, false},
+	} {
+		want, err := ask(t.Context(), db, c.query)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := want.check(c.got); (err == nil) != c.right {
+			t.Errorf("%s with the result %v: got %v, want right = %t", c.query, c.got, err, c.right)
+		}
+	}
+}

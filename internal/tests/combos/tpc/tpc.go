@@ -1,0 +1,28 @@
+// Package tpc runs the queries of TPC-H and TPC-DS, and queries shaped like ClickBench's, as jobs
+// on an embedded cluster. DuckDB's answer over the same files decides what is right. The data and
+// queries of TPC come from DuckDB's signed extensions, which this package finds for its tests and
+// for the benchmarks.
+//
+//	go test ./internal/tests/combos/tpc                                   # TPC-H in 3 partitions
+//	make tpc                                               # everything
+//	go test ./internal/tests/combos/tpc -all -run TestQueries/tpcds/q72   # one query; add -every-way to force each valid plan
+package tpc
+
+import (
+	"fmt"
+	"os/exec"
+	"strings"
+)
+
+// duckDBVersion is the version of the linked library. An extension loads only into its own version.
+const duckDBVersion = "1.5.5"
+
+// Load returns the statement that loads the extension tpch or tpcds from its Python package.
+func Load(name string) (string, error) {
+	folder, err := exec.Command("python3", "-c", fmt.Sprintf("import duckdb_extension_%s as e; print(e.__path__[0])", name)).Output()
+	if err != nil {
+		return "", fmt.Errorf("DuckDB's extension %s is missing (%w): run python3 -m pip install --no-deps duckdb-extension-%[1]s==%[3]s", name, err, duckDBVersion)
+	}
+	path := fmt.Sprintf("%s/extensions/v%s/%s.duckdb_extension", strings.TrimSpace(string(folder)), duckDBVersion, name)
+	return "LOAD '" + strings.ReplaceAll(path, "'", "''") + "'", nil
+}

@@ -1,0 +1,260 @@
+package tpc
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"flag"
+	"fmt"
+	"log/slog"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/apache/arrow-go/v18/arrow/ipc"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/embedded"
+	"github.com/millrace/millrace/internal/engine/duckdb"
+	"github.com/millrace/millrace/internal/engine/planner/derive"
+)
+
+var all = flag.Bool("all", false, "run every suite in 1, 2, 3 and 7 partitions")
+
+var everyWay = flag.Bool("every-way", false, "also run each way to divide a query that the planner calls valid")
+
+// usualPartitions is the number of partitions without -all. The plans at this number are counted.
+const usualPartitions = 3
+
+// forcedPartitions are the numbers of partitions that forced plans use in turn. Each batch costs about the same.
+var forcedPartitions = []int{3, 2, 7, 2, 3}
+
+// jobTimeout ends a job that hangs. The slowest job takes a few seconds.
+const jobTimeout = 2 * time.Minute
+
+func TestQueries(t *testing.T) {
+	chosen, partitions := suites[:1], []int{usualPartitions}
+	if *all {
+		chosen, partitions = suites, []int{1, 2, usualPartitions, 7}
+	}
+	for _, s := range chosen {
+		t.Run(s.name, func(t *testing.T) { s.test(t, partitions) })
+	}
+}
+
+// trial is one run of a suite.
+type trial struct {
+	suite
+	db       *duckdb.DB
+	client   *api.Client
+	patterns map[string]string // of each table's files
+
+	lock          sync.Mutex // of the counts
+	planned, ways int
+	// The queries that read their largest table, or any large table, without splitting it.
+	largestWhole, anyWhole []int
+}
+
+func (s suite) test(t *testing.T, partitions []int) {
+	r := &trial{suite: s, db: openDuckDB(t)}
+	queries := s.generate(t, r.db)
+	if len(queries) != s.queries {
+		t.Fatalf("%d queries, want %d", len(queries), s.queries)
+	}
+	r.patterns, r.client = s.export(t, r.db), startCluster(t, 2, nil)
+	t.Cleanup(func() { r.summarize(t) }) // after the parallel queries
+	for i, query := range queries {
+		t.Run(fmt.Sprintf("q%02d", i+1), func(t *testing.T) {
+			r.testQuery(t, i+1, strings.TrimRight(query, "; \n"), partitions)
+		})
+	}
+}
+
+func (r *trial) summarize(t *testing.T) {
+	split := r.planned - len(r.largestWhole)
+	t.Logf("%d of %d queries split their largest table; the others: %v", split, r.planned, r.largestWhole)
+	t.Logf("%d of %d queries split all their large tables; the others: %v", r.planned-len(r.anyWhole), r.planned, r.anyWhole)
+	t.Logf("%d ways were forced", r.ways)
+	if r.planned == r.queries && split < r.minSplit {
+		t.Errorf("at least %d queries must split their largest table", r.minSplit)
+	}
+}
+
+func (r *trial) testQuery(t *testing.T, number int, query string, partitions []int) {
+	want, err := ask(t.Context(), r.db, query)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if want.isEmpty() {
+		t.Error("the answer is empty, so it proves nothing: change the query's constants")
+	}
+	t.Parallel() // r.db serves one query at a time
+	for _, n := range partitions {
+		t.Run(fmt.Sprint(n), func(t *testing.T) {
+			got, err := r.run(t.Context(), r.client, query, n)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if !slices.Equal(got.columns, want.columns) {
+				t.Errorf("the columns are %q, want %q", got.columns, want.columns)
+			}
+			if err := want.check(got.rows); err != nil {
+				t.Error(err)
+			}
+			if n == usualPartitions {
+				r.count(number, query, got.plan)
+			}
+		})
+	}
+	if *everyWay {
+		r.forceWays(t, query, want)
+	}
+}
+
+// forceWays runs a query until each of its SELECTs has taken each of its valid ways.
+func (r *trial) forceWays(t *testing.T, query string, want *answer) {
+	force, jobs := new(derive.Force), 0
+	client := startCluster(t, 1, force) // each further slot would load the small tables again
+	for ; jobs == 0 || force.Next(); jobs++ {
+		got, err := r.run(t.Context(), client, query, forcedPartitions[jobs%len(forcedPartitions)])
+		if err == nil {
+			err = want.check(got.rows)
+		}
+		if err != nil {
+			t.Errorf("forced plan %d: %v", jobs, err)
+		}
+	}
+	ran, left := force.Ways()
+	t.Logf("%d ways in %d jobs; %d are left", ran, jobs, left)
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.ways += ran
+}
+
+// count notes the large tables of a query that no stage splits into batches.
+func (r *trial) count(number int, query string, plan *pb.Plan) {
+	large := slices.DeleteFunc(slices.Clone(r.large), func(table string) bool { return !mentions(query, table) })
+	whole := func(table string) bool {
+		return !slices.ContainsFunc(plan.GetStages(), func(s *pb.StagePlan) bool {
+			scanned := cmp.Or(s.GetScan().GetTable(), plan.GetTable())
+			return s.GetInput() == pb.StageInput_STAGE_INPUT_SOURCE && scanned.GetName() == table && s.GetCut().GetRule() != pb.CutRule_CUT_RULE_ONE
+		})
+	}
+	r.lock.Lock()
+	defer r.lock.Unlock()
+	r.planned++
+	if len(large) > 0 && whole(large[0]) {
+		r.largestWhole = append(r.largestWhole, number)
+	}
+	if slices.ContainsFunc(large, whole) {
+		r.anyWhole = append(r.anyWhole, number)
+	}
+}
+
+// result is the result of a job, and its final plan.
+type result struct {
+	columns []string // names and types
+	rows    []row
+	plan    *pb.Plan
+}
+
+// run runs a query as a job. Each scan has one batch more than there are partitions.
+func (r *trial) run(ctx context.Context, client *api.Client, query string, partitions int) (*result, error) {
+	ctx, cancel := context.WithTimeout(ctx, jobTimeout)
+	defer cancel()
+	tables := maps.Clone(r.patterns)
+	maps.DeleteFunc(tables, func(name, _ string) bool { return !mentions(query, name) })
+	file, err := json.Marshal(map[string]any{
+		"tables": tables, "stages": []any{map[string]any{"sql": query}}, "sink": map[string]any{"format": "arrow"},
+		"batch": map[string]any{"partitions": partitions, "batches": partitions + 1}, "retries": 0,
+	})
+	if err != nil {
+		return nil, err
+	}
+	spec, err := api.ParseJob(file, "job.json")
+	if err != nil {
+		return nil, err
+	}
+	job, err := client.Submit(ctx, spec, "")
+	if err != nil {
+		return nil, err
+	}
+	id := job.GetId()
+	for job, err = range client.Watch(ctx, id) {
+		if err != nil {
+			_, failed := client.Cancel(context.WithoutCancel(ctx), id, "the test gave up")
+			return nil, errors.Join(err, failed)
+		}
+	}
+	if job.GetState() != pb.JobState_JOB_STATE_DONE {
+		return nil, fmt.Errorf("the job failed: %s", job.GetFailure().GetMessage())
+	}
+	got, err := read(ctx, client, id)
+	if err != nil {
+		return nil, err
+	}
+	explained, err := client.Explain(ctx, id)
+	got.plan = explained.GetPlan()
+	return got, err
+}
+
+func read(ctx context.Context, client *api.Client, id string) (*result, error) {
+	stream, err := client.Result(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	defer stream.Close()
+	got := &result{}
+	for _, c := range stream.Header().GetColumns() {
+		got.columns = append(got.columns, c.GetName()+" "+c.GetType())
+	}
+	for part, err := range stream.Outputs() {
+		if err != nil {
+			return nil, err
+		}
+		batches, err := ipc.NewReader(part)
+		if err != nil {
+			return nil, err
+		}
+		for batches.Next() {
+			got.rows = append(got.rows, rowsOf(batches.RecordBatch())...)
+		}
+		batches.Release()
+		if err := batches.Err(); err != nil {
+			return nil, err
+		}
+	}
+	return got, nil
+}
+
+func openDuckDB(t *testing.T) *duckdb.DB {
+	if !duckdb.Built {
+		t.Skip("this build has no SQL")
+	}
+	db, err := duckdb.Open()
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { db.Close() })
+	return db
+}
+
+func startCluster(t *testing.T, slots int, force *derive.Force) *api.Client {
+	cluster, err := embedded.Start(embedded.Config{
+		Slots: slots, MemoryBytes: int64(slots) << 29, Folder: t.TempDir(), Logger: slog.New(slog.DiscardHandler), WarmSQL: true, Force: force,
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := cluster.Close(); err != nil {
+			t.Error(err)
+		}
+	})
+	return cluster.Client
+}

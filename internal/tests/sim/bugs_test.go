@@ -1,0 +1,83 @@
+package sim
+
+import (
+	"encoding/json"
+	"flag"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"testing"
+)
+
+var planted = flag.String("planted", "", "plant the bugs whose names contain this text, or \"all\", and check that the simulation finds them")
+
+// bug is a deliberate mistake: an edit of one source file.
+type bug struct{ name, file, old, new string }
+
+// plantedBugs reads testdata/bugs.txt.
+func plantedBugs(t *testing.T) (list []bug) {
+	text, err := os.ReadFile("testdata/bugs.txt")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, block := range strings.Split(strings.TrimSpace(string(text)), "\n\n")[1:] {
+		lines := strings.Split(block, "\n")
+		b := bug{name: lines[0], file: filepath.Join("../../..", lines[1])}
+		for _, line := range lines[2:] {
+			if line[0] == '-' {
+				b.old += line[1:] + "\n"
+			} else {
+				b.new += line[1:] + "\n"
+			}
+		}
+		list = append(list, b)
+	}
+	return list
+}
+
+// plant writes the faulty file, and returns an overlay that puts it in place.
+func (b *bug) plant(t *testing.T) string {
+	source, err := os.ReadFile(b.file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if n := strings.Count(string(source), b.old); n != 1 {
+		t.Fatalf("%s has the lines to replace %d times, want once: update testdata/bugs.txt", b.file, n)
+	}
+	from, err := filepath.Abs(b.file)
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	to, overlay := filepath.Join(dir, filepath.Base(b.file)), filepath.Join(dir, "overlay.json")
+	list, err := json.Marshal(map[string]map[string]string{"Replace": {from: to}})
+	if err == nil {
+		err = os.WriteFile(to, []byte(strings.Replace(string(source), b.old, b.new, 1)), 0o600)
+	}
+	if err == nil {
+		err = os.WriteFile(overlay, list, 0o600)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return overlay
+}
+
+// TestPlantedBugs tests the checker: with -planted, 300 seeds must find each bug. Without the flag,
+// it checks only that the edits apply.
+func TestPlantedBugs(t *testing.T) {
+	for _, b := range plantedBugs(t) {
+		t.Run(b.name, func(t *testing.T) {
+			overlay := b.plant(t)
+			if *planted == "" || *planted != "all" && !strings.Contains(b.name, *planted) {
+				return
+			}
+			out, err := exec.Command("go", "test", "-overlay", overlay, "-run", "TestSeeds", "-seeds", "300", "-first", "-timeout", "5m", ".").CombinedOutput()
+			if !strings.Contains(string(out), "replay:") {
+				t.Fatalf("no seed finds the bug: %v\n%s", err, out)
+			}
+			t.Logf("%s", strings.Split(string(out), "\n")[1])
+		})
+	}
+}

@@ -1,0 +1,543 @@
+package sim
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"reflect"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/log/consensus"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// checker is an independent, simple model. It reads the log in the store and knows the data, but
+// none of the ledger's rules.
+type checker struct {
+	w         *world
+	fault     error
+	durable   *state.State // the state after all entries in the store
+	last      consensus.Number
+	entries   [][]byte
+	snapshots map[consensus.Number][]byte // encodings of durable, at entries that may get a snapshot
+	writer    string                      // the coordinator that began the last term
+	terms     []state.Term                // each term, with the number of facts at its start
+	workers   map[plan.WorkerID]bool      // that have joined, and are not forgotten
+	jobs      map[plan.JobID]*jobModel
+	runs      map[plan.JobID][]*run
+	ran       map[plan.Fence]bool
+	grants    map[plan.Fence]grant
+	preempted map[plan.Fence]bool           // leases that were revoked when they could be preempted
+	reports   map[session.Fence]*pb.Outcome // outcomes that are not acknowledged yet
+	inputs    map[uint64][][]piece          // of each attempt, by read
+}
+
+// jobModel is the checker's model of a job.
+type jobModel struct {
+	def        *jobDef
+	plan       *pb.Plan
+	stages     []stageModel           // one for each stage of the plan
+	halves     map[plan.Position]bool // the positions among all files where failed batches were split
+	over       bool
+	done       bool // it succeeded
+	took       time.Duration
+	before     []stageModel // the stages before a retry of dead letters
+	planBefore *pb.Plan
+	restarted  bool
+	expires    plan.Time // the end of its keep time
+	removed    bool      // its client has asked to remove it
+	overlong   bool      // when it ended, its current stage read more than MaxOutputs outputs
+}
+
+// grant is a lease that a leader has sent.
+type grant struct {
+	at    moment
+	user  string
+	basis uint64 // the number of facts at the job's last retry or restart
+}
+
+// run is an attempt that has started.
+type run struct {
+	plan.Range
+	fence plan.Fence
+	kind  plan.Kind
+	class plan.Class // ClassExpired until its outcome is known
+	read  int64      // bytes read
+	hangs bool       // its range has a record that hangs
+	began moment
+	ended moment // 0 until its outcome is known
+}
+
+// stageModel holds the done ranges of a stage, sorted by position.
+type stageModel struct {
+	width   plan.Position
+	done    []doneRange
+	earlier int // how many ranges were done before the job's last retry
+}
+
+// doneRange is a done range and its output.
+type doneRange struct {
+	from, to plan.Position
+	pieces   []piece
+	records  int64
+	aside    bool // its records were set aside
+}
+
+func newChecker(w *world) *checker {
+	return &checker{
+		w: w, durable: state.New(), snapshots: map[consensus.Number][]byte{}, jobs: map[plan.JobID]*jobModel{}, runs: map[plan.JobID][]*run{},
+		ran: map[plan.Fence]bool{}, reports: map[session.Fence]*pb.Outcome{}, inputs: map[uint64][][]piece{},
+		grants: map[plan.Fence]grant{}, preempted: map[plan.Fence]bool{}, workers: map[plan.WorkerID]bool{},
+	}
+}
+
+// fail records the first fault.
+func (b *checker) fail(format string, args ...any) {
+	if b.fault == nil {
+		b.fault = fmt.Errorf("after %v: "+format, append([]any{b.w.now}, args...)...)
+		b.w.trace("FAULT: %v", b.fault)
+	}
+}
+
+// checkEntry checks an entry that the store has just created.
+func (b *checker) checkEntry(n consensus.Number, data []byte) {
+	e, err := consensus.DecodeEntry(data)
+	switch {
+	case err != nil:
+		b.fail("entry %d can't be read: %v", n, err)
+		return
+	case n <= b.last && (e.Kind == consensus.TermBegan || bytes.Equal(data, b.entries[n-1])):
+		return // a stale candidate's entry, or a repeated write
+	case n != b.last+1:
+		b.fail("entry %d is written after entry %d", n, b.last)
+	}
+	b.last, b.entries = n, append(b.entries, data)
+	if e.Kind == consensus.TermBegan {
+		b.writer, b.terms = e.Writer, append(b.terms, state.Term{Number: plan.Term(e.Term), Facts: b.durable.Facts})
+		b.w.announceLeader(e)
+		return
+	}
+	b.w.note("entry", uint64(n), uint64(len(e.Facts)))
+	for _, data := range e.Facts {
+		if f := apply(b, b.durable, data); b.fault == nil {
+			b.checkFact(f)
+		}
+	}
+	if b.fault == nil { // else the model has skipped facts
+		b.checkStored()
+	}
+	if e.Kind == consensus.StateKept {
+		b.snapshots[n] = b.durable.Snapshot()
+	}
+}
+
+// checkSnapshot checks a snapshot against the log.
+func (b *checker) checkSnapshot(s *consensus.Snapshot) {
+	if !bytes.Equal(s.State, b.snapshots[s.Number]) {
+		b.fail("the snapshot of entry %d differs from the log", s.Number)
+	}
+	delete(b.snapshots, s.Number)
+}
+
+// checkLeaderState checks that a new leader's state equals the log's. It skips a leader that is
+// already deposed.
+func (b *checker) checkLeaderState(c *coordinator) {
+	if c.name == b.writer && !bytes.Equal(c.replica.State.Snapshot(), b.durable.Snapshot()) {
+		b.fail("%s leads from a state that differs from the log", c.name)
+	}
+}
+
+func (b *checker) checkFact(f state.Fact) {
+	b.w.note(reflect.TypeOf(f).Elem().Name())
+	id := jobOf(f)
+	if job := b.durable.Job(id); job != nil && job.Phase.Over() {
+		b.jobs[id].expires = job.Ended.Add(cmp.Or(job.Settings.KeepFor.AsDuration(), b.w.params.ledger.KeepFor))
+	}
+	switch f := f.(type) {
+	case *facts.WorkerJoined:
+		b.workers[plan.WorkerID(f.Worker)] = true
+		b.checkWorkers()
+	case *facts.WorkerForgotten:
+		delete(b.workers, plan.WorkerID(f.Worker))
+		b.checkWorkers()
+	case *facts.JobAdded:
+		b.jobs[b.durable.LastJob] = &jobModel{def: b.w.defOf(f.Spec), halves: map[plan.Position]bool{}}
+	case *facts.RangeDone:
+		b.checkDone(b.jobs[id], f)
+		b.checkEnd(id)
+	case *facts.RangeSplit:
+		if j := b.jobs[id]; scans(j.plan, int(f.Range.Stage)) {
+			start, _ := boundsOf(j.plan, int(f.Range.Stage))
+			for _, at := range f.Cuts {
+				j.halves[start+plan.Position(at)] = at%b.w.params.recordWidth == 0
+			}
+		}
+	case *facts.JobReopened:
+		b.reopened(b.jobs[id], len(f.Spec) > 0)
+		for i, t := range b.jobs[id].stages {
+			b.jobs[id].stages[i].earlier = len(t.done)
+		}
+		b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+	case *facts.JobRestarted:
+		b.checkRestart(id)
+	case *facts.JobEnded:
+		j := b.jobs[id]
+		j.overlong = j.inputCount() > b.w.params.ledger.MaxOutputs
+		if j.before != nil {
+			j.stages, j.plan = j.before, j.planBefore
+		}
+		b.checkEnd(id)
+	case *facts.JobForgotten:
+		if j, pruned := b.jobs[id], len(b.jobs) > b.w.params.ledger.KeepJobs; !pruned && !j.removed && plan.Time(f.At) < j.expires {
+			b.fail("job %d is forgotten before its keep time is over", id)
+		}
+	}
+}
+
+// checkWorkers checks the state's list of workers. Comparing replicas can't find a fault here,
+// because all of them apply facts with the same code.
+func (b *checker) checkWorkers() {
+	if want := slices.Sorted(maps.Keys(b.workers)); !slices.Equal(b.durable.Workers, want) {
+		b.fail("the state has the workers %v, want %v", b.durable.Workers, want)
+	}
+}
+
+// checkDone checks that a range is done only once, by an attempt that read the winning inputs.
+func (b *checker) checkDone(j *jobModel, f *facts.RangeDone) {
+	r := plan.RangeOf(f.Range)
+	if r.Stage == 0 {
+		b.planned(j, f)
+		return
+	}
+	if scans(j.plan, r.Stage) && (!j.mayCut(r.Stage, r.From) || !j.mayCut(r.Stage, r.To)) {
+		b.fail("%v is done, but its files can't be cut there", r)
+	}
+	t, pieces := &j.stages[r.Stage-1], b.piecesOf(f.Output)
+	if f.Kind == plan.KindMerge {
+		if want := t.between(r.From, r.To); !slices.Equal(pieces, want) {
+			b.fail("merge of %v: got %v, want %v", r, pieces, want)
+		}
+		return
+	}
+	if f.Kind == plan.KindSetAside {
+		b.checkSetAside(j, r, pieces)
+	} else if j.plan.Stages[r.Stage-1].Output != pb.OutputKind_OUTPUT_KIND_UNSPECIFIED && (len(pieces) != 1 || !b.hasRightInput(j, r, pieces[0])) {
+		b.fail("%v was not computed from the winning inputs: %+v", r, pieces)
+	}
+	i, _ := slices.BinarySearchFunc(t.done, r.From, func(x doneRange, at plan.Position) int { return int(x.to - at - 1) })
+	if i < len(t.done) && t.done[i].from < r.To {
+		b.fail("%v is done twice: it overlaps [%d,%d)", r, t.done[i].from, t.done[i].to)
+	}
+	t.done = slices.Insert(t.done, i, doneRange{r.From, r.To, pieces, f.Output.GetRecords(), f.Kind == plan.KindSetAside})
+	if slices.ContainsFunc(j.stages[:r.Stage-1], func(t stageModel) bool { return !t.complete() }) {
+		b.fail("%v is done before an earlier stage", r)
+	}
+	switch limit := j.plan.Stages[r.Stage-1].PrefixLimit; {
+	case f.Plan != nil:
+		b.w.note("replan")
+		j.setTail(r.Stage, f.Plan.Stages)
+	case limit != nil:
+		t.cutOff(*limit)
+	case f.Last:
+		t.width = r.To
+	default:
+		b.checkCounters(j, r.Job)
+	}
+	if t.complete() {
+		b.checkStageEnd(j, r)
+	}
+}
+
+// checkSetAside checks that set-aside records are flawed, or have used all their attempts.
+func (b *checker) checkSetAside(j *jobModel, r plan.Range, pieces []piece) {
+	from, to := b.records(j, r.Stage, r.From, r.To)
+	tried := spent(slices.DeleteFunc(slices.Clone(b.validRuns(r.Job)), func(x *run) bool {
+		return x.Stage != r.Stage || x.From >= r.To || x.To <= r.From
+	}), plan.KindProcess, b.w.params)
+	enough := tried >= min(b.attempts(r.Job), 2) || b.w.lost > int(b.w.params.ledger.MaxLost)
+	if len(pieces) > 0 || j.def.flawIn(from, to) == nil && (to-from > 1 || !enough) {
+		b.fail("%v is wrongly set aside after %d failures, with output %v", r, tried, pieces)
+	}
+	if b.w.params.onlyOutages && j.def.flawIn(from, to) == nil && !j.def.runsOnce() {
+		b.checkOutage(r)
+	}
+}
+
+// checkOutage checks a good record that is set aside. If no batch succeeded while it failed, the
+// cause may be an outage, so the next success must give it another attempt. A success after the
+// start of the lease that sets it aside is too late: a LIMIT's later batches wait for that lease.
+func (b *checker) checkOutage(r plan.Range) {
+	runs, delay := b.validRuns(r.Job), b.w.params.latency // the leader learns of an outcome up to delay later
+	first, last, aside := b.w.now, moment(0), moment(0)
+	for _, x := range runs {
+		if x.Stage != r.Stage || x.From >= r.To || x.To <= r.From {
+			continue
+		}
+		if x.kind == plan.KindSetAside {
+			aside = max(aside, x.began)
+			continue
+		}
+		if last = max(last, cmp.Or(x.ended, b.w.now)); x.class == plan.ClassRetryable {
+			first = min(first, x.ended)
+		} else {
+			first = min(first, x.began)
+		}
+	}
+	succeeded := func(from, to moment) bool {
+		return slices.ContainsFunc(runs, func(x *run) bool {
+			return x.Stage == r.Stage && x.kind == plan.KindProcess && plan.Succeeded(x.class) && from <= x.ended && x.ended <= to
+		})
+	}
+	if !succeeded(first-delay, last+delay) && succeeded(last+delay, aside) {
+		b.fail("%v failed only during an outage, and is set aside without another attempt", r)
+	}
+}
+
+// attempts returns how many attempts a job's batch may have.
+func (b *checker) attempts(job plan.JobID) int {
+	if most := int(b.durable.Job(job).Settings.MaxAttempts); most > 0 {
+		return most
+	}
+	return 4
+}
+
+// fileAt returns the file and the offset of a source position. The file is nil at the end.
+func (j *jobModel) fileAt(at plan.Position) (*pb.Fragment, int64) {
+	for i := range j.plan.Fragments {
+		if f := j.plan.Fragments[i]; int64(at) < f.Extent {
+			return f, int64(at)
+		} else {
+			at -= plan.Position(f.Extent)
+		}
+	}
+	return nil, 0
+}
+
+// mayCut reports whether a position of a scanning stage may be the boundary of a batch.
+func (j *jobModel) mayCut(stage int, at plan.Position) bool {
+	start, _ := boundsOf(j.plan, stage)
+	at += start
+	f, offset := j.fileAt(at)
+	if offset == 0 || j.halves[at] {
+		return true
+	}
+	cut := j.plan.Stages[stage-1].Cut
+	anywhere := len(f.Cuts) == 0 || f.Unit == pb.Unit_UNIT_ROWS && cut.GetRule() <= pb.CutRule_CUT_RULE_LATE
+	return !f.Whole && !cut.GetWholeFiles() && (anywhere || slices.Contains(f.Cuts, offset))
+}
+
+// hasRightInput reports whether a piece was computed from the right input for its range.
+func (b *checker) hasRightInput(j *jobModel, r plan.Range, p piece) bool {
+	read := j.inputHash(r.Stage)
+	if !scans(j.plan, r.Stage) {
+		return p.Read == read && plan.Position(p.From) == r.From && plan.Position(p.To) == r.To
+	}
+	from, to := b.records(j, r.Stage, r.From, r.To)
+	if j.plan.Stages[0].Cut.GetSerial() && r.From > 0 {
+		read = sumOf(j.stages[0].between(r.From-1, r.From))
+	}
+	old := b.jobs[plan.JobID(b.durable.Job(r.Job).Settings.Replaces)]
+	continues := r.From == 0 && old != nil && old.stages != nil && slices.ContainsFunc(old.stages[0].done, func(x doneRange) bool { return p.Read == sumOf(x.pieces) })
+	return (p.Read == read || continues) && int(p.From) == from && int(p.To) == to
+}
+
+// between returns the winning outputs of a range, in order.
+func (t *stageModel) between(from, to plan.Position) (list []piece) {
+	for _, x := range t.done {
+		if x.from >= from && x.to <= to {
+			list = append(list, x.pieces...)
+		}
+	}
+	return list
+}
+
+func (t *stageModel) complete() bool {
+	at := plan.Position(0)
+	for _, x := range t.done {
+		if x.from != at {
+			return false
+		}
+		at = x.to
+	}
+	return at == t.width
+}
+
+// cutOff drops the ranges after the prefix that reaches the limit.
+func (t *stageModel) cutOff(limit int64) {
+	at, records, i := plan.Position(0), int64(0), 0
+	for ; i < len(t.done) && t.done[i].from == at; i++ {
+		at, records = t.done[i].to, records+t.done[i].records
+	}
+	if records >= limit {
+		t.done, t.width = t.done[:i], at
+	}
+}
+
+func (b *checker) piecesOf(o *pb.Output) []piece {
+	list, exists := b.w.store.read(o)
+	if !exists {
+		b.fail("%s is not in the store", o.Object)
+	}
+	return list
+}
+
+// checkEnd checks a job that may have just ended.
+func (b *checker) checkEnd(id plan.JobID) {
+	j, job := b.jobs[id], b.durable.Job(id)
+	if j.over || !job.Phase.Over() {
+		return
+	}
+	j.over, j.done, j.took = true, job.Phase == state.PhaseDone, job.Ended.Sub(job.Submitted)
+	b.w.note(fmt.Sprint("phase ", job.Phase), uint64(id))
+	switch job.Phase {
+	case state.PhaseDone:
+		for i := range j.stages {
+			if !j.stages[i].complete() && !j.def.planOnly {
+				b.fail("job %d is done, but its stage %d is not", id, i+1)
+			}
+		}
+	case state.PhaseFailed:
+		if class := job.Fault.Class; class != plan.ClassInputGone && class != plan.ClassUnable && !b.mayFail(j, job) {
+			b.fail("job %d fails for no reason: %+v", id, job.Fault)
+		}
+	case state.PhaseCancelled:
+		if j.def.cancelAt == 0 && !b.replaced(id) {
+			b.fail("job %d is cancelled without a request", id)
+		}
+	}
+}
+
+// replaced reports whether a later job has replaced a job.
+func (b *checker) replaced(id plan.JobID) bool {
+	writer := cmp.Or(b.durable.Job(id).Settings.Writer, uint64(id))
+	for by, j := range b.jobs {
+		if job := b.durable.Job(by); by > id && job != nil && job.Settings.Writer == writer && j.stages != nil && len(j.stages[0].done) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+// mayFail reports whether a job has a reason to fail.
+func (b *checker) mayFail(j *jobModel, job *state.Job) bool {
+	d, s := j.def, job.Settings
+	bad := d.skipped[len(d.skipped)-1] + len(d.flaws)
+	stage, records, badHere := int(job.Fault.Range.GetStage()), d.records, bad
+	var c *pb.Cut
+	if scans(job.Plan, stage) {
+		start, end := boundsOf(j.plan, stage)
+		from, to := b.w.recordsOf(start, end)
+		elsewhere := slices.DeleteFunc(slices.Clone(d.flaws), func(f flaw) bool { return from <= f.record && f.record < to })
+		c, records, badHere = job.Plan.Stages[stage-1].Cut, to-from, d.skipped[to]-d.skipped[from]+len(d.flaws)-len(elsewhere)
+	}
+	if (len(d.flaws) > 0 || d.memory > 0) && (c.GetRule() == pb.CutRule_CUT_RULE_ONE || c.GetSeen() && job.MaxBad().None()) {
+		return true // its batches can't be split
+	}
+	switch {
+	case job.Fault.Detail.GetMessage() == "gone":
+		return false
+	case job.Fault.Detail.GetMessage() == "misfit" && job.Fault.Reason == ledger.FailedForGood:
+		return j.streamed(stage) || j.before != nil
+	case j.overlong && job.Fault.Class == plan.ClassFatal:
+		return true
+	case d.runsOnce() && job.Fault.Class == plan.ClassExpired: // its only attempt was interrupted
+		return true
+	case s.Limits.GetDeadline() != nil && job.Ended >= job.Submitted.Add(s.Limits.GetDeadline().AsDuration()):
+		return true
+	case uint64(bad) > job.MaxBad().Of(float64(d.records)), bad > 0 && s.MaxBad.Share > 0: // a share applies to the records read so far
+		return true
+	case badHere >= records, // no batch of the stage can succeed
+		job.Fault.Class == plan.ClassExpired && b.w.lost > int(b.w.params.ledger.MaxLost):
+		return true
+	}
+	runs := b.validRuns(job.ID)
+	if j.stages == nil && len(runs) >= 2 && slices.ContainsFunc(runs, func(r *run) bool { return r.class == plan.ClassKilledTime }) {
+		return true // planning timed out
+	}
+	if failed := slices.DeleteFunc(slices.Clone(runs), func(r *run) bool { return !failing(r.class) }); scans(j.plan, stage) && len(j.stages[stage-1].done) <= j.stages[stage-1].earlier && len(failed) > b.w.params.ledger.Alike {
+		return true // many attempts failed, and none succeeded
+	}
+	return max(spent(runs, plan.KindProcess, b.w.params), spent(runs, plan.KindMerge, b.w.params)) >= b.attempts(job.ID) || s.Limits.GetRetryBudget() > 0 && len(runs) > int(s.Limits.GetRetryBudget())
+}
+
+// streamed reports whether the client gets rows while a stage runs.
+func (j *jobModel) streamed(stage int) bool {
+	return j.def.settings.Once && stage == len(j.plan.Stages) && j.plan.Stages[stage-1].Cut.GetRule() != pb.CutRule_CUT_RULE_ONE
+}
+
+// validRuns returns a job's attempts, without those whose facts were lost in a failover.
+func (b *checker) validRuns(job plan.JobID) []*run {
+	b.runs[job] = slices.DeleteFunc(b.runs[job], func(r *run) bool { return b.void(r.fence) })
+	return b.runs[job]
+}
+
+// void reports whether a lease depends on facts that were not durable when a later term began.
+func (b *checker) void(f plan.Fence) bool {
+	return slices.ContainsFunc(b.terms, func(t state.Term) bool { return t.Number > f.Term && t.Facts < f.Basis })
+}
+
+// spent returns the most attempts used at any position. Lost attempts count only above MaxLost.
+func spent(runs []*run, kind plan.Kind, l params) int {
+	lost := tries(runs, kind, func(c plan.Class) bool { return c == plan.ClassExpired })
+	failed := tries(runs, kind, failing)
+	if lost > int(l.ledger.MaxLost) {
+		return failed + lost
+	}
+	return failed
+}
+
+// failing reports whether a class is a failure of the attempt.
+func failing(c plan.Class) bool {
+	return !plan.Succeeded(c) && c != plan.ClassReturned && c != plan.ClassCancelled && c != plan.ClassExpired
+}
+
+// tries returns the most attempts at any one position whose class matches.
+func tries(runs []*run, kind plan.Kind, ended func(plan.Class) bool) (most int) {
+	type edge struct {
+		stage, by int
+		at        plan.Position
+	}
+	var edges []edge
+	for _, r := range runs {
+		if ended(r.class) && (r.kind == plan.KindMerge) == (kind == plan.KindMerge) {
+			edges = append(edges, edge{r.Stage, 1, r.From}, edge{r.Stage, -1, r.To})
+		}
+	}
+	slices.SortFunc(edges, func(a, b edge) int {
+		return cmp.Or(cmp.Compare(a.stage, b.stage), cmp.Compare(a.at, b.at), cmp.Compare(a.by, b.by))
+	})
+	n := 0
+	for _, e := range edges {
+		n += e.by
+		most = max(most, n)
+	}
+	return most
+}
+
+// checkForgotten checks that a forgotten job had ended.
+func (b *checker) checkForgotten(c *client) {
+	j := b.jobs[c.id]
+	if j == nil || !j.over {
+		b.fail("job %d was accepted, but is forgotten before its end", c.id)
+	}
+	c.over = true
+}
+
+// checkResult checks that a client's result equals the winning outputs.
+func (b *checker) checkResult(c *client) {
+	job := b.durable.Job(c.id)
+	if job == nil || job.Phase != state.PhaseDone || job.Result() == nil {
+		return
+	}
+	t := &b.jobs[c.id].stages[job.ResultStage()-1]
+	if want := t.between(0, t.width); !slices.Equal(c.result, want) {
+		b.fail("the result of job %d is %v, want %v", c.id, c.result, want)
+	}
+}

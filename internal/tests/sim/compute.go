@@ -1,0 +1,295 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// start returns the position among all files at which an attempt's first split begins. A serial
+// stage has no splits.
+func (a *attempt) start() plan.Position {
+	if len(a.Splits) == 0 {
+		return a.Range.From
+	}
+	return startOf(a.plan, a.Splits[0].Fragment) + plan.Position(a.Splits[0].From)
+}
+
+// records returns the records that begin in an attempt's splits.
+func (a *attempt) records(w *world) (from, to int) {
+	return w.recordsOf(a.start(), a.start()+a.Range.To-a.Range.From)
+}
+
+// duration draws how long an attempt takes.
+func (k *worker) duration(a *attempt) time.Duration {
+	n := 1
+	if a.Kind == plan.KindProcess && scans(a.plan, a.Range.Stage) {
+		from, to := a.records(k.w)
+		n += to - from
+	}
+	lasts := time.Duration(float64(a.def.perRecord) * float64(n) / k.speed * (0.5 + k.w.Float64()))
+	a.lasts, a.reads = lasts, int64(a.Range.To-a.Range.From)
+	if f := a.flaw(k.w); f != nil && f.kind == hangs {
+		from, to := a.records(k.w)
+		done := float64(f.record-from) / float64(to-from)
+		a.lasts, a.reads = time.Duration(done*float64(lasts)), int64(done*float64(a.reads))
+		lasts = 24 * time.Hour
+	}
+	if a.Timeout != nil {
+		return min(lasts, a.Timeout.AsDuration())
+	}
+	return lasts
+}
+
+// flaw returns the first record that breaks an attempt, nil for none.
+func (a *attempt) flaw(w *world) *flaw {
+	if a.Kind != plan.KindProcess || !scans(a.plan, a.Range.Stage) {
+		return nil
+	}
+	return a.def.flawIn(a.records(w))
+}
+
+// dies reports whether an attempt kills its worker's process.
+func (k *worker) dies(a *attempt) bool {
+	f := a.flaw(k.w)
+	return f != nil && f.kind == kills
+}
+
+// compute returns the outcome of an attempt.
+func (k *worker) compute(a *attempt) *pb.Outcome {
+	d := a.def
+	if d.needs != "" && !slices.Contains(k.processors, d.needs) {
+		return failure(plan.ClassUnable, "there is no "+d.needs)
+	}
+	switch {
+	case a.Kind >= plan.KindHalve && k.w.fails(0.03):
+		return failure(plan.ClassRetryable, "by chance")
+	case a.Kind == plan.KindHalve:
+		return k.halve(a)
+	case a.Kind == plan.KindSetAside:
+		return k.setAside(a)
+	case a.Timeout != nil && k.w.now-a.began >= a.Timeout.AsDuration():
+		return failure(plan.ClassKilledTime, "it takes too long")
+	case k.w.down && d.remote && a.Kind == plan.KindProcess:
+		return failure(plan.ClassRetryable, "the service is down")
+	case k.broken || k.w.chance(d.flaky):
+		return failure(one(k.w, []plan.Class{plan.ClassRetryable, plan.ClassKilledTime, plan.ClassKilledSignal}), "by chance")
+	case a.Kind == plan.KindPlan:
+		p := d.planned(k.w, a.attemptID(), a.widened)
+		if d.listed {
+			k.w.storeList(a, p)
+		}
+		return &pb.Outcome{Class: plan.ClassDone, Plan: p}
+	case a.Kind == plan.KindMerge:
+		return k.merge(a)
+	case !scans(a.plan, a.Range.Stage):
+		return k.collect(a)
+	}
+	return k.scan(a)
+}
+
+// failure returns a failed outcome with a message.
+func failure(class plan.Class, message string) *pb.Outcome {
+	return &pb.Outcome{Class: class, Failure: &pb.Failure{Message: message}}
+}
+
+// halve finds where to split a batch: around the flawed record if it is known, or in the middle.
+func (k *worker) halve(a *attempt) *pb.Outcome {
+	if k.lacksInput(a) {
+		return failure(plan.ClassInputGone, "there is no such file")
+	}
+	from, to := a.records(k.w)
+	o, cuts := &pb.Outcome{Class: plan.ClassDone}, []int{(from + to + 1) / 2}
+	if f := a.def.flawIn(from, to); f != nil && f.kind <= badData && a.def.number%2 == 0 {
+		cuts = []int{f.record, f.record + 1}
+	}
+	for _, record := range cuts {
+		if at := int64(record)*k.w.params.recordWidth + int64(a.Range.From-a.start()); at > int64(a.Range.From) && at < int64(a.Range.To) && record > from && record < to {
+			o.Cuts = append(o.Cuts, at)
+		}
+	}
+	return o
+}
+
+// setAside turns all records of a batch into dead letters.
+func (k *worker) setAside(a *attempt) *pb.Outcome {
+	if k.lacksInput(a) {
+		return failure(plan.ClassInputGone, "there is no such file")
+	}
+	from, to := a.records(k.w)
+	if from == to {
+		return failure(plan.ClassFatal, "no record is to blame")
+	}
+	n := int64(to - from)
+	o := &pb.Outcome{Class: plan.ClassDoneWithSkips, Failure: a.Failure, Counters: &pb.Counters{RecordsIn: n, RecordsSkipped: n}}
+	k.addDeadLetters(a, o, from, to)
+	return o
+}
+
+// addDeadLetters adds dead letters to an outcome.
+func (k *worker) addDeadLetters(a *attempt, o *pb.Outcome, from, to int) {
+	p := piece{From: uint32(from), To: uint32(to), Attempt: a.attemptID()}
+	o.Letters = &pb.Output{Kind: pb.OutputKind_OUTPUT_KIND_BYTES, Records: o.Counters.GetRecordsSkipped(), Data: p.encode()}
+}
+
+// attemptID encodes the lease's term and number.
+func (a *attempt) attemptID() uint64 { return uint64(a.Fence.Term)<<32 | a.Fence.Lease }
+
+// scan processes a range of the source.
+func (k *worker) scan(a *attempt) *pb.Outcome {
+	d := a.def
+	from, to := a.records(k.w)
+	bad := d.skipped[to] - d.skipped[from]
+	switch {
+	case k.lacksInput(a):
+		return failure(plan.ClassInputGone, "there is no such file")
+	case k.full:
+		return failure(plan.ClassNoRoom, "the disk is full")
+	case d.memory > 0 && to-from > d.memory:
+		return failure(plan.ClassKilledMemory, "it is too large")
+	case from < d.misfit && d.misfit <= to && !isWidened(a.plan):
+		o := failure(plan.ClassFatal, "misfit")
+		if a.MayRestart {
+			o.Failure.Widenings = []*pb.Widening{{Wider: "wider"}}
+		}
+		return o
+	case uint64(bad) > a.MaySkip:
+		return failure(plan.ClassFatal, "too many bad records")
+	}
+	if f := d.flawIn(from, to); f != nil && (f.kind != needsMemory || a.Slots < 2) {
+		class := [flawKinds]plan.Class{fails: plan.ClassRetryable, badData: plan.ClassBadData, needsMemory: plan.ClassKilledMemory}
+		return failure(class[f.kind], fmt.Sprint("it breaks by harm", f.kind))
+	}
+	o := &pb.Outcome{Class: plan.ClassDone, Counters: &pb.Counters{
+		RecordsIn: int64(to - from), RecordsOut: int64(d.passed[to] - d.passed[from]), RecordsSkipped: int64(bad),
+		Custom: map[string]int64{fmt.Sprint("batch-", a.Range.From%3): 1, "records": int64(to - from)},
+	}}
+	if bad > 0 {
+		o.Class, o.Failure = plan.ClassDoneWithSkips, &pb.Failure{Message: "skipped"}
+		k.addDeadLetters(a, o, from, to)
+	}
+	read, exists := k.readInputs(a)
+	if !exists {
+		return failure(plan.ClassFatal, "gone")
+	}
+	if len(a.Inputs) > 0 { // the previous batch's checkpoint
+		before, exists := k.w.store.read(a.Inputs[0])
+		if !exists && a.Range.From == 0 { // it belonged to the replaced job, which has moved on
+			return failure(plan.ClassRetryable, "the checkpoint is gone")
+		}
+		if !exists {
+			k.w.checker.checkMissingInput(a, a.Inputs[0].Object)
+			return failure(plan.ClassFatal, "gone")
+		}
+		read = sumOf(before)
+	}
+	o.Last = d.ends > 0 && to == d.ends
+	k.output(a, o, []piece{{Read: read, From: uint32(from), To: uint32(to), Attempt: a.attemptID(), Padding: uint64(d.padding)}})
+	return o
+}
+
+// read returns the pieces of some outputs, and whether all of them exist.
+func (k *worker) read(a *attempt, outputs []*pb.Output) (all []piece, _ bool) {
+	for i := range outputs {
+		list, exists := k.w.store.read(outputs[i])
+		if !exists {
+			k.w.checker.checkMissingInput(a, outputs[i].Object)
+			return nil, false
+		}
+		all = append(all, list...)
+	}
+	return all, true
+}
+
+// readInputs reads the outputs of other stages. It returns the hash that jobModel.inputHash
+// expects, and whether all outputs exist.
+func (k *worker) readInputs(a *attempt) (uint64, bool) {
+	h, tables := stageHash(a.plan, a.Range.Stage), a.Tables
+	var inputs [][]piece
+	for _, r := range readsOf(a.plan, a.Range.Stage) {
+		outputs := a.Inputs
+		if r.Table != "" {
+			outputs, tables = tables[0].Outputs, tables[1:]
+		}
+		list, exists := k.read(a, outputs)
+		if !exists {
+			return 0, false
+		}
+		if inputs = append(inputs, list); r.Mode != pb.ReadMode_READ_MODE_FORWARD {
+			h = dice(h, sumOf(list))
+		}
+	}
+	k.w.checker.inputs[a.attemptID()] = inputs
+	return h, true
+}
+
+// merge concatenates neighbouring outputs.
+func (k *worker) merge(a *attempt) *pb.Outcome {
+	list, exists := k.read(a, a.Inputs)
+	if !exists {
+		return failure(plan.ClassFatal, "gone")
+	}
+	o := &pb.Outcome{Class: plan.ClassDone}
+	k.output(a, o, list)
+	return o
+}
+
+// collect runs a batch of a stage that reads only outputs. A partition takes the memory of a
+// record.
+func (k *worker) collect(a *attempt) *pb.Outcome {
+	if most := a.def.memory; most > 0 && int(a.Range.To-a.Range.From) > most {
+		return failure(plan.ClassKilledMemory, "it is too large")
+	}
+	read, exists := k.readInputs(a)
+	if !exists {
+		return failure(plan.ClassFatal, "gone")
+	}
+	o := &pb.Outcome{Class: plan.ClassDone}
+	if a.plan.Stages[a.Range.Stage-1].Replans {
+		o.Plan = k.w.drawTail(a)
+	}
+	k.output(a, o, []piece{{Read: read, From: uint32(a.Range.From), To: uint32(a.Range.To), Attempt: a.attemptID()}})
+	return o
+}
+
+// maxInline is the size of the largest output that is sent in its outcome.
+const maxInline = 64 << 10
+
+// output stores an attempt's output, inline or as an object.
+func (k *worker) output(a *attempt, o *pb.Outcome, list []piece) {
+	stage := a.plan.Stages[a.Range.Stage-1]
+	if stage.Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
+		return
+	}
+	var data []byte
+	for _, p := range list {
+		data = append(data, p.encode()...)
+	}
+	out := &pb.Output{Kind: stage.Output, Bytes: int64(len(data)), Records: o.Counters.GetRecordsOut()}
+	if a.Kind == plan.KindMerge {
+		out.Records = 0
+		for _, in := range a.Inputs {
+			out.Records += in.Records
+		}
+	}
+	if len(data) > maxInline || k.w.chance(k.w.params.large) {
+		out.Object = output.Name(a.Lease.Range, a.Lease.Fence)
+		out.ObjectBytes = int64(len(data))
+		k.w.store.outputs[out.Object] = data
+	} else {
+		out.Data = data
+	}
+	o.Output = out
+}
+
+// lacksLastFile reports whether a worker can't see a job's last file.
+func (k *worker) lacksLastFile(d *jobDef) bool { return d.hidden > 0 && d.hidden == k.index%4 }
+
+// lacksInput reports whether a lease reads a file that the worker can't see.
+func (k *worker) lacksInput(a *attempt) bool {
+	return k.lacksLastFile(a.def) && int(a.Splits[len(a.Splits)-1].Fragment) == len(a.def.plan.Fragments)-1
+}

@@ -1,0 +1,294 @@
+package sim
+
+import (
+	"fmt"
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	"github.com/millrace/millrace/coordinator/ledger/why"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// This file checks the leader's decisions, and the messages that workers receive.
+
+// checkDecision checks a decision.
+func (b *checker) checkDecision(l *leader, d *ledger.Decision) {
+	for _, f := range d.Facts {
+		if f, is := f.(*facts.JobEnded); is && (f.Fault.Class == plan.ClassInputGone || f.Fault.Class == plan.ClassUnable) {
+			b.checkUnrunnable(l, f)
+		}
+		if f, is := f.(*facts.RangeFailed); is && f.Class == plan.ClassKilledTime {
+			b.timeOut(plan.RangeOf(f.Range), d.Orders)
+		}
+		switch f.(type) {
+		case *facts.RangeDone, *facts.JobEnded, *facts.JobRestarted, *facts.PauseSet:
+			if !slices.Contains(d.Promises, ledger.Order(ledger.Changed{Job: jobOf(f)})) {
+				b.fail("%s does not wake the watchers of job %d: %s", l.name, jobOf(f), printable{f})
+			}
+		}
+	}
+	for _, o := range d.Orders {
+		if r, is := o.(ledger.Revoke); is && !r.IfWaiting && b.mayPreempt(l, r.Fence) {
+			b.preempted[r.Fence] = true
+		}
+	}
+	if b.w.params.steady && l.ledger.Figures(0).Failed[plan.ClassExpired] > 0 {
+		b.fail("%s counts an attempt as lost, but no worker has failed", l.name)
+	}
+	workers := l.ledger.Workers(0)
+	b.checkExpiry(l, workers)
+	b.checkIdle(l, workers)
+}
+
+// checkExpiry checks that a silent worker has no leases. A leader that was frozen extends them.
+func (b *checker) checkExpiry(l *leader, workers []why.Worker) {
+	lease := b.w.params.ledger.Fleet.Lease
+	if b.w.now <= l.thawed+lease+skew {
+		return
+	}
+	for _, k := range workers {
+		if silent := l.ledger.Now().Sub(l.renewed[k.Worker.Worker]); k.Leases > 0 && silent > lease {
+			b.fail("%s keeps its leases after %v of silence, want at most %v", k.Worker.Worker, silent, lease)
+		}
+	}
+}
+
+// checkReplacedLink checks that a process takes over another's name only after a sign of death: the
+// other process is silent, or gossip reports it gone.
+func (b *checker) checkReplacedLink(l *leader, old *link) {
+	k := old.worker
+	gone := func(g ledger.Gossiped) bool {
+		return g.Worker == k.id && g.Incarnation == k.incarnation && (g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_DEAD || g.Opinion == pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+	}
+	heard := old.heard > 0 && b.w.now-old.heard < 2*b.w.params.ledger.Fleet.Heartbeat
+	if k != l.arriving.worker && k.life == old.life && heard && !slices.ContainsFunc(l.opinions, gone) {
+		b.fail("%s takes the name of %s, which is alive", l.arriving.worker.name, k.name)
+	}
+}
+
+// timeOut counts a hanging attempt as timed out if the leader stops it. Its worker reports it only
+// as cancelled.
+func (b *checker) timeOut(failed plan.Range, orders []ledger.Order) {
+	for _, r := range b.runs[failed.Job] {
+		revokes := func(o ledger.Order) bool { x, is := o.(ledger.Revoke); return is && x.Fence == r.fence }
+		if r.hangs && r.Range == failed && slices.ContainsFunc(orders, revokes) {
+			r.class = plan.ClassKilledTime
+		}
+	}
+}
+
+// mayPreempt reports whether a lease may be preempted: it is old enough, and another user has a
+// live job.
+func (b *checker) mayPreempt(l *leader, f plan.Fence) bool {
+	g := b.grants[f]
+	other := func(j *state.Job) bool { return !j.Phase.Over() && j.Settings.User != g.user }
+	return b.w.now-g.at >= b.w.params.ledger.PreemptAfter && slices.ContainsFunc(l.ledger.State().Jobs, other)
+}
+
+// jobOf returns the job that a fact is about, or 0.
+func jobOf(f state.Fact) plan.JobID {
+	switch f := f.(type) {
+	case interface{ GetJob() uint64 }:
+		return plan.JobID(f.GetJob())
+	case interface{ GetRange() *pb.Range }:
+		return plan.JobID(f.GetRange().GetJob())
+	}
+	return 0
+}
+
+// checkRestart checks that a job starts again only once, and only if its client has no rows. All of
+// its work is forgotten here, so an old output that counts later is a fault.
+func (b *checker) checkRestart(id plan.JobID) {
+	j := b.jobs[id]
+	if j.restarted || j.def.misfit == 0 || j.before != nil || j.streamed(1+slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() })) || b.w.clients[j.def.number].readTo > 0 {
+		b.fail("job %d restarts, but is not allowed to", id)
+	}
+	j.restarted, j.stages = true, nil
+	b.runs[id] = slices.DeleteFunc(b.runs[id], func(r *run) bool { return r.fence.Basis < b.durable.Facts })
+}
+
+// checkUnrunnable checks that a job fails as unrunnable only if no attached worker can run it.
+func (b *checker) checkUnrunnable(l *leader, f *facts.JobEnded) {
+	d := b.w.defOf(l.ledger.State().Job(jobOf(f)).Spec)
+	for _, k := range b.w.workers {
+		to := l.links[k.id]
+		if v, _ := l.ledger.Worker(k.id, 0); to != nil && to.worker == k && v.Attached && !v.Cordoned && !v.Draining && k.canRun(d) {
+			b.fail("job %d fails as unrunnable, but %s can run it: %+v", f.Job, k.name, f.Fault)
+		}
+	}
+}
+
+// canRun reports whether a worker has everything that a job needs.
+func (k *worker) canRun(d *jobDef) bool {
+	return (len(d.settings.Labels) == 0 || len(k.labels) > 0) && (d.needs == "" || slices.Contains(k.processors, d.needs)) && !k.lacksLastFile(d) &&
+		(!k.old || d.settings.Overflow == nil && !d.listed)
+}
+
+// checkIdle checks that no worker has a free slot while work that it could run waits. A busy worker
+// may get a lease in advance, but doesn't have to.
+func (b *checker) checkIdle(l *leader, workers []why.Worker) {
+	busy, details := 0, ""
+	for _, k := range workers {
+		if k.State == pb.WorkerState_WORKER_STATE_READY && k.Free() == 0 && k.Credit > 0 {
+			busy++
+		}
+		if b.w.tracer != nil {
+			details += fmt.Sprintf("; %s: state %d, %d of %d slots taken, credit %d", k.Worker.Worker, k.State, k.Taken, k.Slots, k.Credit)
+		}
+	}
+	for _, j := range l.ledger.State().Jobs {
+		if j.Phase.Over() {
+			continue
+		}
+		reasons := l.ledger.Explain(j.ID)
+		streams := j.StagePlan(len(j.Stages)-1).GetCut().GetSerial() && len(l.ledger.Leases(j.ID, 1, 0)) > 0
+		if len(reasons) == 0 && !streams {
+			b.fail("job %d waits without a reason%s", j.ID, details)
+		}
+		unfit, all := 0, 0
+		for _, r := range reasons {
+			if r.Kind >= why.LacksLabel {
+				unfit, all = unfit+r.N, r.M
+			}
+		}
+		if unfit+busy < all {
+			b.fail("job %d waits beside a free worker (%d workers, %d unfit, %d busy): %v%s", j.ID, all, unfit, busy, reasons, details)
+		}
+	}
+}
+
+// checkGrant checks that a grant's range is not done, its job is not blocked, its inputs are within
+// their limit, and its worker may get leases.
+func (b *checker) checkGrant(l *leader, g ledger.Grant) {
+	r, s := plan.RangeOf(g.Lease.Range), l.ledger.State()
+	j := s.Job(r.Job)
+	b.grants[plan.FenceOf(g.Lease.Fence)] = grant{b.w.now, j.Settings.User, j.Basis}
+	v, _ := l.ledger.Job(r.Job, 0)
+	w, _ := l.ledger.Worker(g.Worker, 0)
+	inputs := len(g.Lease.Inputs)
+	for _, t := range g.Lease.Tables {
+		inputs += len(t.Outputs)
+	}
+	switch limit := int64(j.Settings.Limits.GetMaxConcurrency()); {
+	case j.Uploading || j.Paused || scans(j.Plan, r.Stage) && l.clock().Add(skew) < j.Submitted.Add(j.Settings.Delay.AsDuration()):
+		b.fail("%v is leased while its job is uploading, paused or delayed", r)
+	case limit > 0 && v.Stats.Running > limit:
+		b.fail("job %d has %d leases, want at most %d", r.Job, v.Stats.Running, limit)
+	case s.HasCordoned(g.Worker) || w.Draining:
+		b.fail("%s gets a lease while cordoned or draining", g.Worker)
+	case g.Lease.Kind == plan.KindSetAside && j.MaxBad().None():
+		b.fail("%v is to be set aside, but its job allows no bad records", r)
+	case g.Lease.Kind != plan.KindMerge && inputs > b.w.params.ledger.MaxOutputs:
+		b.fail("%v reads %d outputs, want at most %d", r, inputs, b.w.params.ledger.MaxOutputs)
+	case g.Lease.Kind == plan.KindMerge || l.coordinator != b.w.leader():
+	case j.Basis > b.durable.Facts: // the job's restart is not in the log yet
+	case b.durable.WhyObsolete(g.Lease.Kind, r) == "the batch is done":
+		b.fail("%v is leased again after it is done", r)
+	}
+}
+
+// checkResponse checks that grants respect a worker's credit and labels, and that acknowledged
+// outcomes are in the log.
+func (b *checker) checkResponse(k *worker, r session.Response) {
+	for _, g := range r.Grants {
+		m := g.Work.(work)
+		switch {
+		case b.ran[m.Fence]:
+			b.fail("lease %v is granted twice", m.Fence)
+		case k.machine.Attached() && k.machine.Unspent() == 0:
+			b.fail("%s gets a lease without credit", k.name)
+		case len(m.def.settings.Labels) > 0 && len(k.labels) == 0:
+			b.fail("%s gets a lease of a job whose label it lacks", k.name)
+		case k.old && (m.def.settings.Overflow != nil || m.def.listed && len(m.Splits) > 0):
+			b.fail("%s gets a lease whose spec or file list it can't read", k.name)
+		}
+		b.ran[m.Fence] = true
+	}
+	for _, a := range r.Acks {
+		if o := b.reports[a.Fence]; o != nil && !a.Refused && plan.Succeeded(o.Class) && o.Kind != plan.KindMerge && o.Kind != plan.KindHalve && b.durable.WhyObsolete(o.Kind, plan.RangeOf(o.Range)) == "" && o.Fence.Basis >= b.durable.Job(plan.JobID(o.Range.Job)).Basis {
+			b.fail("%v is acknowledged before it is in the log", o.Range)
+		}
+		delete(b.reports, a.Fence)
+	}
+}
+
+// checkStart records an attempt. It checks that a commit starts only when its inputs are in the
+// log. In a steady world, it checks that only merges and preempted batches run twice, however often
+// the leader changes.
+func (b *checker) checkStart(k *worker, a *attempt) {
+	n, job := a.Range.Stage, a.Range.Job
+	logged := b.durable.Job(job)
+	before := logged != nil && a.Fence.Basis < logged.Basis // the job was reopened
+	if j := b.jobs[job]; n > 1 && a.plan.Stages[n-2].Commits && (j == nil || !j.over && !before && (len(j.stages) < n || !j.stages[n-2].complete())) {
+		b.fail("%s commits files of job %d before their list is in the log", k.name, job)
+	}
+	again := func(r *run) bool {
+		gone := logged != nil && logged.Settings.Replaces != 0 && r.From == 0 && r.class == plan.ClassRetryable // the other job's checkpoint
+		retried := r.fence.Basis < b.grants[a.Fence].basis                                                      // the retry may not be in the log yet
+		return a.Kind != plan.KindMerge && r.kind == a.Kind && r.Stage == n && r.From < a.Range.To && a.Range.From < r.To && !gone && !retried
+	}
+	needless := func(r *run) bool { return again(r) && !b.preempted[r.fence] }
+	if b.w.params.steady && !b.w.params.onlyOutages && a.def.steady() && slices.ContainsFunc(b.validRuns(job), needless) {
+		b.fail("%v runs twice", a.Range)
+	}
+	rerun := func(r *run) bool { // by the same leader, in the same run of the job
+		return again(r) && r.fence.Term == a.Fence.Term && r.fence.Basis >= logged.Basis && r.class != plan.ClassInputGone
+	}
+	if a.def.runsOnce() && n == 1 && logged != nil && logged.MaxBad().None() && !before && slices.ContainsFunc(b.validRuns(job), rerun) {
+		b.fail("%v runs twice in a job without retries", a.Range)
+	}
+	f := a.flaw(b.w)
+	a.run = &run{Range: a.Range, fence: a.Fence, kind: a.Kind, class: plan.ClassExpired, hangs: f != nil && f.kind == hangs, began: b.w.now}
+	b.runs[job] = append(b.runs[job], a.run)
+}
+
+// steady reports whether every attempt at a job succeeds.
+func (d *jobDef) steady() bool {
+	return d.flaky == 0 && d.misfit == 0 && d.memory == 0 && len(d.flaws) == 0 && !d.fixed && d.bad == 0 && d.hidden == 0 && d.needs == ""
+}
+
+// runsOnce reports whether the job's first stage is a program without retries.
+func (d *jobDef) runsOnce() bool {
+	first := d.plan.Stages[0]
+	return d.settings.MaxAttempts == 1 && len(first.Requires) > 0 && !first.Cut.GetSerial()
+}
+
+// checkMissingInput reports a fault if a valid attempt finds its input deleted.
+func (b *checker) checkMissingInput(a *attempt, object string) {
+	if j := b.jobs[a.Range.Job]; j != nil && !j.over && a.Fence.Term == b.durable.Term() && !b.void(a.Fence) && b.durable.WhyObsolete(a.Kind, a.Range) == "" &&
+		a.Fence.Basis >= b.durable.Job(a.Range.Job).Basis {
+		b.fail("%s is deleted, but %v needs it", object, a.Range)
+	}
+}
+
+// checkAnswer checks that an accepted job is in the log.
+func (b *checker) checkAnswer(a ledger.Answer) {
+	if a.Code == ledger.AnswerOK && a.Job != 0 && b.durable.LastJob < a.Job {
+		b.fail("job %d is accepted before it is in the log", a.Job)
+	}
+}
+
+// checkFinalState checks the final state: every worker is attached, holds nothing, and agrees with
+// the leader about its credit.
+func (b *checker) checkFinalState() {
+	l := b.w.leader()
+	for _, k := range b.w.workers {
+		if k.lost {
+			continue
+		}
+		m := k.machine
+		v, _ := l.leader.ledger.Worker(k.id, 0)
+		switch held := m.Running() + m.Waiting() + m.Unacknowledged(); {
+		case !m.Attached() || !v.Attached || k.link.broken:
+			b.fail("%s is not attached after the faults have ended", k.name)
+		case held+v.Leases > 0:
+			b.fail("%s holds %d leases and outcomes, and the leader counts %d; want none after all jobs have ended", k.name, held, v.Leases)
+		case v.Credit != m.Unspent():
+			b.fail("%s has credit for %d leases, but the leader counts %d", k.name, m.Unspent(), v.Credit)
+		}
+	}
+}

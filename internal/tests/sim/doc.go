@@ -1,0 +1,33 @@
+// Package sim runs Millrace's pure state machines on simulated data: the ledger, dispatcher and log
+// of several coordinators over one store, and the sessions of several workers. A seed determines
+// the jobs, the data, the requests and every fault, so the same seed gives the same run.
+//
+// The checker is an independent model. It reads the log and knows the data, but none of the
+// ledger's rules. After every step it checks that:
+//   - each range is done once, from the winning inputs, also across failovers, and the counters
+//     match the done records;
+//   - a job ends as its data, its limits and its user require, and its result is the winning
+//     outputs in order;
+//   - everything promised, acknowledged or committed is in the log and is not repeated; if only
+//     leaders die, only merges and preempted batches run twice;
+//   - a frozen leader or wrong gossip alone loses no attempt, and a silent worker's leases expire;
+//   - a live worker keeps its name, and each request gets an answer;
+//   - bad records stay within their limit, and a record that failed in an outage is retried;
+//   - an ended job is kept for its keep time, unless it is removed or too many jobs have ended;
+//   - a job keeps its stored spec and its file list while it is live or can be retried;
+//   - replicas and snapshots equal the log's state, byte for byte;
+//   - no worker idles while it could run waiting work, and every wait has a reason;
+//   - pauses, delays, limits, cordons, drains and labels are respected.
+//
+// Faults stop after a while. Then every job must end, every result must be read, and every worker
+// must be attached, without leases and with full credit.
+//
+// The checker has its own test: it must find each bug in testdata/bugs.txt. Two other tests measure
+// fair sharing, and the ledger's size with ten thousand workers and millions of batches.
+//
+//	go test ./internal/tests/sim                                          a few seeds
+//	go test ./internal/tests/sim -run TestSeeds -seeds=100000 -timeout=0  more
+//	go test ./internal/tests/sim -run TestSeeds -seed=42 -seeds=1 -v      one, with its trace
+//	go test ./internal/tests/sim -run TestPlantedBugs -planted=all -v     the checker's own test
+//	go test ./internal/tests/sim -run TestScale -batches=10000000 -v      ten million batches
+package sim

@@ -1,0 +1,88 @@
+package sim
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// The jobs with the highest priority get slot time by weight, and the others get none. The first
+// 30 seconds are a warm-up.
+func TestJobsShareByPriorityAndWeight(t *testing.T) {
+	for seed := range uint64(20) {
+		w := saturatedWorld(seed)
+		w.begin()
+		w.faulty = false
+		w.run(30*time.Second, func() bool { return false })
+		for _, c := range w.clients {
+			c.def.slotTime = 0
+		}
+		w.run(90*time.Second, func() bool { return false })
+		if w.checker.fault != nil {
+			t.Fatalf("seed %d: %v", seed, w.checker.fault)
+		}
+		var all, weights float64
+		for _, c := range w.clients[1:] {
+			all, weights = all+c.def.slotTime.Seconds(), weights+c.def.settings.Weight
+		}
+		if low := w.clients[0].def.slotTime.Seconds(); low > all/100 {
+			t.Errorf("seed %d: the low-priority job got %.1f s, want at most 1%% of the others' %.1f s", seed, low, all)
+		}
+		for i, c := range w.clients[1:] {
+			want := all * c.def.settings.Weight / weights
+			if got := c.def.slotTime.Seconds(); math.Abs(got-want) > 0.1*want+8 { // an attempt counts only when it ends
+				t.Errorf("seed %d: job %d of weight %.1f got %.1f s, want %.1f s", seed, i+2, c.def.settings.Weight, got, want)
+			}
+		}
+	}
+}
+
+// A user with one light job gets as much time as a user with several heavy ones.
+func TestUsersShareEqually(t *testing.T) {
+	for seed := range uint64(10) {
+		w := saturatedWorld(seed)
+		for _, c := range w.clients {
+			c.def.settings = &facts.Settings{User: "ann", Weight: 1000}
+		}
+		ben := w.clients[0].def
+		ben.settings = &facts.Settings{User: "ben"}
+		w.begin()
+		w.faulty = false
+		w.run(120*time.Second, func() bool { return false })
+		var all time.Duration
+		for _, c := range w.clients {
+			all += c.def.slotTime
+		}
+		if share := ben.slotTime.Seconds() / all.Seconds(); w.checker.fault != nil || !(share > 0.4 && share < 0.6) {
+			t.Errorf("seed %d: ben got %v of %v, want about half (fault: %v)", seed, ben.slotTime, all, w.checker.fault)
+		}
+	}
+}
+
+// saturatedWorld has no faults, and more work than its workers can finish. The first job has a
+// low priority.
+func saturatedWorld(seed uint64) *world {
+	w := emptyWorld(seed)
+	w.params = params{ledger: w.drawConfig(1), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
+	w.params.ledger.Quotas, w.params.ledger.DefaultQuota, w.params.ledger.MaxJobs = nil, 0, 10
+	w.populate(1, w.pick(1, 4), 0)
+	const plenty = 200_000
+	none := make([]int, plenty+1)
+	for n := range w.pick(3, 5) {
+		d := w.drawJob(n)
+		*d = jobDef{
+			number: n, key: d.key, records: plenty, perRecord: w.between(10*time.Millisecond, 40*time.Millisecond),
+			passed: none, skipped: none,
+			plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: plenty}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+		}
+		d.settings = &facts.Settings{Weight: float64(w.pick(1, 4))}
+		if n == 0 {
+			d.settings.Priority = -1
+		}
+		w.clients = append(w.clients, &client{w: w, def: d})
+	}
+	return w
+}

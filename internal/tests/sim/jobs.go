@@ -1,0 +1,373 @@
+package sim
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"sort"
+	"strconv"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// jobDef defines a job and its data. Records have numbers, and the job alone determines what
+// happens to each. A record covers params.recordWidth positions, and belongs to the batch in which
+// it begins.
+type jobDef struct {
+	number   int
+	key      string
+	settings *facts.Settings
+	planOnly bool
+	plan     *pb.Plan // without its name
+
+	records   int
+	grows     bool   // a file's length differs each time that it is planned
+	listed    bool   // its plan has a file list
+	passing   int    // the percentage of records that reach the output
+	bad       int    // skipped records per thousand
+	flaws     []flaw // records that break their attempt, in order
+	misfit    int    // this record, from 1, needs a wider type than the planner guesses; 0 for none
+	remote    bool   // it needs a service that has outages
+	fixed     bool   // its flaws were fixed before a retry
+	memory    int    // the most records that fit in memory; 0 for no limit
+	flaky     float64
+	perRecord time.Duration
+	padding   int    // of an output, in bytes
+	needs     string // a program that only some workers have
+	hidden    int    // workers with this number, modulo 4, don't see the last file; 0 for none
+	passed    []int  // how many of the first n records pass
+	skipped   []int
+	submitAt  moment
+	cancelAt  moment // 0 for never, as for pauseAt
+	pauseAt   moment
+	ends      int           // the record with which a serial stage ends; 0 for the last one
+	slotTime  time.Duration // of all attempts
+}
+
+// flaw is a record that breaks its attempt.
+type flaw struct {
+	record int
+	kind   flawKind
+}
+
+// flawKind is how a flaw breaks an attempt.
+type flawKind uint8
+
+const (
+	fails   flawKind = iota
+	badData          // fails on every worker
+	hangs
+	kills       // the worker's process
+	needsMemory // runs out of memory with fewer than two slots
+	flawKinds
+)
+
+// flawIn returns the first flaw in a range of records, or nil.
+func (d *jobDef) flawIn(from, to int) *flaw {
+	i := sort.Search(len(d.flaws), func(i int) bool { return d.flaws[i].record >= from })
+	if i < len(d.flaws) && d.flaws[i].record < to {
+		return &d.flaws[i]
+	}
+	return nil
+}
+
+// drawFlaws draws a job's flaws.
+func (w *world) drawFlaws(records int) (list []flaw) {
+	most := int(flawKinds)
+	if w.params.steady { // a killed worker would lose other attempts
+		most = int(kills)
+	}
+	kind := flawKind(w.IntN(most))
+	for range w.maybeNumber(0.3, 1, 5) {
+		list = append(list, flaw{w.IntN(records), kind})
+		if w.chance(0.3) {
+			kind = flawKind(w.IntN(most))
+		}
+	}
+	slices.SortFunc(list, func(a, b flaw) int { return a.record - b.record })
+	return slices.CompactFunc(list, func(a, b flaw) bool { return a.record == b.record })
+}
+
+// tool is a program that only some workers have.
+const tool = "command:tool"
+
+// drawJob draws a job.
+func (w *world) drawJob(n int) *jobDef {
+	d := &jobDef{
+		number: n, key: fmt.Sprint("key-", n), planOnly: w.chance(0.05),
+		records: w.pick(1, w.params.records), grows: w.chance(0.2), passing: one(w, []int{0, 10, 50, 100, 100}),
+		bad: w.maybeNumber(0.2, 1, 100), memory: w.maybeNumber(0.15, 1, 40), remote: w.chance(0.3), hidden: w.maybeNumber(0.1, 1, 3),
+		perRecord: w.between(time.Millisecond, 20*time.Millisecond), padding: w.params.padding,
+		submitAt: w.between(0, 20*time.Second), cancelAt: w.maybeDuration(0.1, 30*time.Second), pauseAt: w.maybeDuration(0.2, 20*time.Second),
+	}
+	d.flaws = w.drawFlaws(d.records)
+	if w.chance(0.2) {
+		d.flaky = 0.3 * w.Float64()
+	}
+	if w.chance(0.1) {
+		d.needs = tool
+	}
+	d.settings = w.drawSettings()
+	d.plan = &pb.Plan{Fragments: w.drawFragments(d.records), Stages: w.drawStages(d)}
+	c := d.plan.Stages[0].Cut
+	if w.params.isolatesHangs && w.chance(0.15) {
+		w.makeHang(d)
+	} else if w.chance(0.4) {
+		w.makeGraph(d)
+	}
+	isolated := w.params.isolatesHangs && d.plan.Stages[0].Scan == nil && c.GetRule() <= pb.CutRule_CUT_RULE_LATE && !c.GetWholeFiles() && !c.GetSeen() && len(d.flaws) < d.records
+	if !isolated && d.hangs() {
+		d.settings.Limits.BatchTimeout = plan.Limit(w.between(time.Second, 20*time.Second))
+	} else if isolated {
+		d.settings.Limits.MaxConcurrency = 0
+	}
+	if w.params.recordWidth == 1 && w.chance(0.1) {
+		w.makeSerial(d)
+	}
+	if w.params.onlyOutages {
+		d.remote, d.settings.MaxAttempts = true, uint32(w.pick(1, 2))
+	}
+	w.makeLarge(d)
+	if s := d.settings; d.hangs() && d.runsOnce() && s.MaxBad.GetRecords() == 0 && s.MaxBad.GetShare() == 0 {
+		s.Limits.BatchTimeout = cmp.Or(s.Limits.BatchTimeout, plan.Limit(20*time.Second)) // splitting its first batch would start the program twice
+	}
+	d.addMisfit()
+	d.count()
+	return d
+}
+
+// hangs reports whether one of the job's records hangs.
+func (d *jobDef) hangs() bool {
+	return slices.ContainsFunc(d.flaws, func(f flaw) bool { return f.kind == hangs })
+}
+
+// makeHang gives a job one record that hangs, in input that may be cut anywhere. Half of these jobs
+// are so small that the first batch may be the only one.
+func (w *world) makeHang(d *jobDef) {
+	d.records = max(d.records, 2)
+	if w.chance(0.5) {
+		d.records = w.pick(2, 4)
+	}
+	d.flaws, d.plan.Fragments = []flaw{{w.IntN(d.records), hangs}}, w.drawFragments(d.records)
+	c := d.plan.Stages[0].Cut
+	c.Rule, c.WholeFiles, c.Seen = pb.CutRule_CUT_RULE_LATE, false, false
+}
+
+// addMisfit makes half of the jobs without a program pure SQL, and gives most of those a record
+// that needs a wider type.
+func (d *jobDef) addMisfit() {
+	roll := dice(uint64(d.number), uint64(d.records), uint64(d.perRecord))
+	d.settings.Restartable = roll%2 == 0 && d.needs == "" && !d.plan.Stages[0].Cut.GetSerial()
+	if d.settings.Restartable && roll/2%4 > 0 {
+		d.misfit = 1 + int(roll/8%uint64(d.records))
+	}
+}
+
+// makeSerial makes a job process its records one by one, each from the previous checkpoint.
+func (w *world) makeSerial(d *jobDef) {
+	d.records, d.flaws, d.bad, d.memory, d.hidden, d.settings.Limits.BatchTimeout = w.pick(1, 30), nil, 0, 0, 0, nil
+	d.ends = w.maybeNumber(0.5, 1, d.records)
+	d.plan = &pb.Plan{
+		Fragments: []*pb.Fragment{{Unit: pb.Unit_UNIT_RECORDS, Extent: int64(d.records)}},
+		Stages: []*pb.StagePlan{{
+			Name: "serial", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Cut: &pb.Cut{Rule: pb.CutRule_CUT_RULE_RECORDS, Size: 1, Seen: true, Serial: true},
+		}},
+	}
+}
+
+// maybeNumber draws a number with probability p, and otherwise returns 0.
+func (w *world) maybeNumber(p float64, low, high int) int {
+	if w.chance(p) {
+		return w.pick(low, high)
+	}
+	return 0
+}
+
+// maybeDuration draws a duration with probability p, and otherwise returns 0.
+func (w *world) maybeDuration(p float64, longest time.Duration) time.Duration {
+	if w.chance(p) {
+		return w.between(1, longest)
+	}
+	return 0
+}
+
+// count computes the running totals of passed and skipped records.
+func (d *jobDef) count() {
+	d.passed, d.skipped = make([]int, 2*d.records+1), make([]int, 2*d.records+1)
+	for r := range 2 * d.records {
+		d.passed[r+1], d.skipped[r+1] = d.passed[r], d.skipped[r]
+		switch {
+		case int(dice(uint64(d.number), uint64(r), 1)%1000) < d.bad:
+			d.skipped[r+1]++
+		case int(dice(uint64(d.number), uint64(r), 2)%100) < d.passing:
+			d.passed[r+1]++
+		}
+	}
+}
+
+func (w *world) drawAllowance() *facts.Allowance {
+	if w.chance(0.2) {
+		return &facts.Allowance{Share: one(w, []float64{0.01, 0.1, 0.5})}
+	}
+	return &facts.Allowance{Records: uint64(w.pick(0, one(w, []int{0, 3, 100, 100, 100})))}
+}
+
+// combiner returns a stage's combine step, or nil if it has none.
+func combiner(has bool) *pb.Step {
+	if has {
+		return &pb.Step{}
+	}
+	return nil
+}
+
+func (w *world) drawSettings() *facts.Settings {
+	s := &facts.Settings{
+		Priority: int32(w.maybeNumber(0.5, -1, 1)), User: one(w, []string{"", "ann", "bob"}), Once: w.chance(0.2),
+		Delay: plan.Limit(w.maybeDuration(0.2, 10*time.Second)), KeepFor: plan.Limit(w.maybeDuration(0.2, 10*time.Minute)),
+		MaxAttempts: uint32(w.maybeNumber(0.3, 1, 6)), MaxBad: w.drawAllowance(),
+		Limits: &pb.Limits{Deadline: plan.Limit(w.maybeDuration(0.1, time.Minute)), RetryBudget: uint64(w.maybeNumber(0.1, 1, 20)), MaxConcurrency: uint32(w.maybeNumber(0.2, 1, 4))},
+	}
+	if w.chance(0.5) {
+		s.Weight = 0.1 + 4*w.Float64()
+	}
+	if w.chance(0.1) {
+		s.Labels = map[string]string{"zone": "a"}
+	}
+	return s
+}
+
+// drawFragments draws files with a given total of records.
+func (w *world) drawFragments(records int) (list []*pb.Fragment) {
+	unit := one(w, []pb.Unit{pb.Unit_UNIT_BYTES, pb.Unit_UNIT_ROWS, pb.Unit_UNIT_RECORDS})
+	files := w.pick(1, min(records, one(w, []int{1, 1, 5, 5, 60, 60, records})))
+	for i := range files {
+		n := records*(i+1)/files - records*i/files
+		f := &pb.Fragment{Unit: unit, Extent: int64(n) * w.params.recordWidth, Whole: w.chance(0.1)}
+		if unit != pb.Unit_UNIT_RECORDS {
+			f.SizeBytes = f.Extent
+		}
+		if w.chance(0.1) {
+			for r := w.pick(1, 9); r < n; r += w.pick(1, 9) {
+				f.Cuts = append(f.Cuts, int64(r)*w.params.recordWidth)
+			}
+		}
+		list = append(list, f)
+	}
+	return list
+}
+
+// drawScan draws a stage that reads files.
+func (w *world) drawScan(d *jobDef) *pb.StagePlan {
+	s := &pb.StagePlan{Name: "scan", Input: pb.StageInput_STAGE_INPUT_SOURCE, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.5))}
+	s.Cut = &pb.Cut{Rule: pb.CutRule(w.pick(0, 5)), Size: int64(w.pick(1, 30)), WholeFiles: w.chance(0.1), Seen: w.chance(0.2), MaxFiles: uint32(w.pick(0, 5))}
+	s.Cut.LeastBytes = int64(w.maybeNumber(0.1, 1, 50)) * w.params.recordWidth
+	if s.Cut.GetRule() >= pb.CutRule_CUT_RULE_RECORDS {
+		s.Cut.Size *= w.params.recordWidth
+	}
+	if w.chance(0.2) {
+		limit := int64(w.pick(0, d.records))
+		s.PrefixLimit = &limit
+	}
+	return s
+}
+
+// drawStages draws a source stage, up to three collect stages, and sometimes a commit.
+func (w *world) drawStages(d *jobDef) []*pb.StagePlan {
+	first := w.drawScan(d)
+	if d.needs != "" && w.chance(0.5) {
+		first.Requires = []string{d.needs} // otherwise an attempt finds out
+		if d.records%2 == 0 {
+			d.settings.MaxAttempts = 1
+		}
+	}
+	list := []*pb.StagePlan{first}
+	for i := range w.pick(0, 3) {
+		list = append(list, &pb.StagePlan{Name: fmt.Sprint("then-", i), Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_ARROW, Combine: combiner(w.chance(0.3))})
+	}
+	if w.chance(0.2) {
+		list[len(list)-1].Output = pb.OutputKind_OUTPUT_KIND_UNSPECIFIED
+		list = append(list,
+			&pb.StagePlan{Name: "list", Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES, Commits: true},
+			&pb.StagePlan{Name: "place", Input: pb.StageInput_STAGE_INPUT_COLLECT, Commits: true})
+	}
+	return list
+}
+
+// planned returns the plan that one attempt makes. It has a unique name, and records whether it was
+// made with wider types.
+func (d *jobDef) planned(w *world, attempt uint64, widened bool) *pb.Plan {
+	p := plan.Copy(d.plan)
+	if n := len(p.Fragments) - 1; d.grows && len(p.Fragments[n].Cuts) == 0 {
+		last := plan.Copy(p.Fragments[n])
+		last.Extent += int64(dice(attempt)%uint64(d.records)) * w.params.recordWidth
+		p.Fragments = append(p.Fragments[:n:n], last)
+	}
+	p.SinkMarker, p.Mixed = fmt.Sprint(uint64(d.number)<<32|dice(attempt)>>32), widened
+	return p
+}
+
+// isWidened reports whether a plan was made with wider types.
+func isWidened(p *pb.Plan) bool { return p.Mixed }
+
+// planName returns the unique name of a plan.
+func planName(p *pb.Plan) uint64 { return number(p.SinkMarker) }
+
+// number parses a decimal number. It returns 0 for "".
+func number(text string) uint64 {
+	n, _ := strconv.ParseUint(text, 10, 64)
+	return n
+}
+
+// recordsOf returns the records that begin in a range of the source.
+func (w *world) recordsOf(from, to plan.Position) (int, int) {
+	g := plan.Position(w.params.recordWidth)
+	return int((from + g - 1) / g), int((to + g - 1) / g)
+}
+
+// piece is one attempt's output for a range. A merged output is a list of pieces.
+type piece struct {
+	Read     uint64 // a hash of its input: the plan, and the outputs of other stages
+	From, To uint32 // source records, or else positions
+	Attempt  uint64 // the lease
+	Padding  uint64
+}
+
+const pieceSize = 32
+
+// encode returns a piece as an output of one frame.
+func (p piece) encode() []byte {
+	b := make([]byte, pieceSize+p.Padding)
+	binary.BigEndian.PutUint64(b, p.Read)
+	binary.BigEndian.PutUint32(b[8:], p.From)
+	binary.BigEndian.PutUint32(b[12:], p.To)
+	binary.BigEndian.PutUint64(b[16:], p.Attempt)
+	binary.BigEndian.PutUint64(b[24:], p.Padding)
+	return output.Append(output.Append(nil, b))
+}
+
+func decodePieces(b []byte) (list []piece) {
+	const header = 4 // bytes, before each frame and at the end of each output
+	for len(b) > 0 {
+		b = b[header:]
+		p := piece{
+			binary.BigEndian.Uint64(b), binary.BigEndian.Uint32(b[8:]), binary.BigEndian.Uint32(b[12:]),
+			binary.BigEndian.Uint64(b[16:]), binary.BigEndian.Uint64(b[24:]),
+		}
+		list, b = append(list, p), b[pieceSize+p.Padding+header:]
+	}
+	return list
+}
+
+// sumOf hashes a list of pieces.
+func sumOf(list []piece) uint64 {
+	h := uint64(len(list))
+	for _, p := range list {
+		h = dice(h, p.Read, uint64(p.From), uint64(p.To), p.Attempt)
+	}
+	return h
+}

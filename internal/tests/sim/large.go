@@ -1,0 +1,90 @@
+package sim
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"math"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/store/output"
+)
+
+// This file has the parts of large jobs: stored specs, file lists, and numbers at their limits.
+
+// hugeRecordWidth puts the end of the largest job near the last position that a plan may have.
+const hugeRecordWidth = 1 << 49
+
+// makeLarge sometimes gives a job a stored spec, a file list, or extreme settings.
+func (w *world) makeLarge(d *jobDef) {
+	s := d.settings
+	if w.chance(0.2) {
+		sum := sha256.Sum256([]byte(d.key))
+		s.Overflow = &facts.StoredSpec{ObjectBytes: 1 << 20, Sha256: sum[:], Submission: dice(uint64(d.number)), StageBytes: int64(w.pick(0, 1<<20))}
+	}
+	d.listed = !d.plan.Stages[0].Cut.GetSerial() && w.chance(0.2)
+	if !w.chance(0.2) {
+		return
+	}
+	one(w, []func(){
+		func() { s.Priority = one(w, []int32{api.MinPriority, api.MaxPriority}) },
+		func() { s.Weight = one(w, []float64{api.MinWeight, api.MaxWeight}) },
+		func() { s.Limits.Deadline, s.KeepFor = plan.Limit(math.MaxInt64), plan.Limit(math.MaxInt64) },
+		func() { s.Limits.RetryBudget, s.Limits.MaxConcurrency = math.MaxInt64, math.MaxUint32 },
+		func() { s.MaxBad = &facts.Allowance{Records: math.MaxUint64} },
+	})()
+}
+
+// specName returns the name of a job's stored spec.
+func specName(id plan.JobID, d *jobDef) string {
+	return output.OverflowName(jobName(id), d.settings.Overflow.Sha256)
+}
+
+// storeList moves a plan's fragments into a file list, as a planning worker does.
+func (w *world) storeList(a *attempt, p *pb.Plan) {
+	var layout []byte
+	for _, f := range p.Fragments {
+		numbers, last := []int64{f.Extent, f.SizeBytes, int64(len(f.Cuts)) << 1}, int64(0)
+		if f.Whole {
+			numbers[2] |= 1
+		}
+		for _, at := range f.Cuts {
+			numbers, last = append(numbers, at-last), at
+		}
+		for _, n := range numbers {
+			layout = binary.AppendUvarint(layout, uint64(n))
+		}
+	}
+	name, sum := output.FileListName(a.Lease.Range, a.Lease.Fence), sha256.Sum256(layout)
+	w.store.outputs[name], w.lists[name] = layout, p.Fragments
+	p.FileList = &pb.FileList{Object: name, ObjectBytes: int64(len(layout)), Sha256: sum[:], Files: int64(len(p.Fragments)), Unit: p.Fragments[0].Unit, Layout: layout}
+	p.Fragments = nil
+}
+
+// unlisted returns a plan with its fragments inline. It doesn't use the ledger's decoder.
+func (w *world) unlisted(p *pb.Plan) *pb.Plan {
+	if p == nil || p.FileList == nil {
+		return p
+	}
+	inline := plan.Copy(p)
+	inline.Fragments, inline.FileList = w.lists[p.FileList.Object], nil
+	return inline
+}
+
+// checkStored checks that the store has the spec and the file list of each job that is live, or can
+// be retried.
+func (b *checker) checkStored() {
+	for _, j := range b.durable.Jobs {
+		if j.Phase.Over() && !j.CanReopen() {
+			continue
+		}
+		if d := b.jobs[j.ID].def; d.settings.Overflow != nil && !j.Uploading && b.w.store.outputs[specName(j.ID, d)] == nil {
+			b.fail("job %d needs its stored spec, which is gone", j.ID)
+		}
+		if j.Plan != nil && j.Plan.FileList != nil && b.w.store.outputs[j.Plan.FileList.Object] == nil {
+			b.fail("job %d needs its file list, which is gone", j.ID)
+		}
+	}
+}

@@ -1,0 +1,211 @@
+package sim
+
+import (
+	"bytes"
+	"fmt"
+	"reflect"
+	"slices"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/dispatch"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/internal/store/output"
+	"github.com/millrace/millrace/worker/session"
+)
+
+// leader is the simulated shell around the real ledger and dispatcher, for one term.
+type leader struct {
+	*coordinator
+	ledger     *ledger.Ledger
+	dispatcher *dispatch.Dispatcher
+	term       plan.Term
+	links      map[plan.WorkerID]*link
+	renewed    map[plan.WorkerID]plan.Time // each worker's last attach, heartbeat or grant
+	arriving   *link                       // the link whose attach the ledger is handling
+	wakes      int                         // counts timers; only the last one fires
+}
+
+// lead begins a term.
+func (c *coordinator) lead(term plan.Term) {
+	c.w.note("lead "+c.name, uint64(term))
+	c.w.trace("%s leads in term %d", c.name, term)
+	c.w.checker.checkLeaderState(c)
+	durable := c.replica.State.Facts
+	l := &leader{coordinator: c, term: term, ledger: ledger.New(c.w.params.ledger, c.replica.State, 1, term, c.clock()), links: map[plan.WorkerID]*link{}}
+	l.renewed = map[plan.WorkerID]plan.Time{}
+	l.dispatcher = dispatch.New(l.ledger, durable, c.log, l)
+	c.leader = l
+	c.step(ledger.Ticked{})
+	for _, g := range slices.Clone(c.opinions) {
+		c.step(g)
+	}
+}
+
+// Decide steps the ledger for the dispatcher, and checks the decision.
+func (l *leader) Decide(e ledger.Event) ledger.Decision {
+	l.w.trace("%s < %s", l.name, printable{e})
+	d := l.ledger.Step(l.clock(), l.w.Uint64(), e)
+	for _, f := range d.Facts {
+		l.w.trace("%s   fact %s", l.name, printable{f})
+	}
+	l.noteRenewals(d.Orders)
+	l.w.checker.checkDecision(l, &d)
+	for _, o := range d.Orders {
+		if g, is := o.(ledger.Grant); is {
+			l.w.checker.checkGrant(l, g)
+		}
+	}
+	l.wakeAt(d.Wake)
+	return d
+}
+
+// noteRenewals records the orders that start or extend a worker's leases.
+func (l *leader) noteRenewals(orders []ledger.Order) {
+	for _, o := range orders {
+		switch o := o.(type) {
+		case ledger.Attached:
+			l.renewed[o.Worker] = l.ledger.Now()
+		case ledger.Renewed:
+			l.renewed[o.Worker] = l.ledger.Now()
+		case ledger.Grant:
+			l.renewed[o.Worker] = l.ledger.Now()
+		}
+	}
+}
+
+// settle starts the log write for new facts and promises.
+func (l *leader) settle() {
+	l.dispatcher.Settle()
+	l.stepLog(nil)
+}
+
+func (l *leader) wakeAt(at plan.Time) {
+	l.wakes++
+	if at == plan.Never {
+		return
+	}
+	wakes := l.wakes
+	l.later(time.Duration(at-l.clock())+l.w.between(0, timerLag), func() {
+		if l.leader == l && l.wakes == wakes {
+			l.step(ledger.Ticked{})
+		}
+	})
+}
+
+// Do carries out an order for the dispatcher.
+func (l *leader) Do(o ledger.Order) {
+	l.w.trace("%s > %s", l.name, printable{o})
+	l.w.seen[reflect.TypeOf(o).Name()]++
+	switch o := o.(type) {
+	case ledger.Grant:
+		l.grant(o)
+	case ledger.Revoke:
+		l.send(o.Worker, o.Session, session.Response{Revokes: []session.Revoke{{Fence: fence(o.Fence), IfWaiting: o.IfWaiting}}})
+	case ledger.Attached:
+		if old := l.links[o.Worker]; old != nil {
+			l.w.checker.checkReplacedLink(l, old)
+			old.cut()
+		}
+		l.links[o.Worker] = l.arriving
+		a := &session.Attached{Term: uint64(o.Term), Lease: o.Lease, Heartbeat: o.Heartbeat}
+		for _, f := range o.Keep {
+			a.Keep = append(a.Keep, fence(f))
+		}
+		l.send(o.Worker, o.Session, session.Response{Attached: a})
+	case ledger.RefuseSession:
+		l.arriving.refuse()
+	case ledger.Renewed:
+		l.send(o.Worker, o.Session, session.Response{Heartbeat: o.Sequence})
+	case ledger.Acknowledge:
+		l.send(o.Worker, o.Session, session.Response{Acks: []session.Ack{{Fence: fence(o.Fence), Refused: o.Refused != ""}}})
+	case ledger.DrainWorker:
+		l.send(o.Worker, o.Session, session.Response{Drain: true, DrainWithin: max(o.Within, 1)})
+	default:
+		l.doInStore(o)
+	}
+}
+
+// doInStore carries out an order for the store.
+func (l *leader) doInStore(o ledger.Order) {
+	s := l.w.store
+	switch o := o.(type) {
+	case ledger.Pack:
+		name := fmt.Sprintf("%spack-%d-%d-%d-%d", stageName(o.Range), o.Range.From, o.Range.To, l.term, l.w.seen["Pack"])
+		data := bytes.Clone(o.Data)
+		l.later(l.w.between(0, l.w.params.storeLatency), func() {
+			if l.leader == l {
+				s.outputs[name] = data
+				l.step(ledger.OutputPacked{Range: o.Range, Object: name, Data: data})
+			}
+		})
+	case ledger.DropStage:
+		s.drop(stageName(plan.Range{Job: o.Job, Stage: o.Stage}))
+	case ledger.DropObjects:
+		for _, name := range o.Objects {
+			delete(s.outputs, name)
+		}
+	case ledger.JobEnded:
+		if o.Drop {
+			s.drop(output.BatchPrefix(uint64(o.Job)))
+		}
+	case ledger.JobForgotten:
+		s.drop(jobName(o.Job))
+	}
+	l.w.checker.checkStored()
+}
+
+func jobName(id plan.JobID) string { return output.JobPrefix(uint64(id)) }
+
+func stageName(r plan.Range) string { return output.StagePrefix(uint64(r.Job), r.Stage) }
+
+// work is a lease with its job's context. Its fence and range are values here, to compare them.
+type work struct {
+	*pb.Lease
+	Fence   plan.Fence
+	Range   plan.Range
+	def     *jobDef
+	plan    *pb.Plan
+	widened bool
+}
+
+// grant sends a lease.
+func (l *leader) grant(g ledger.Grant) {
+	r := plan.RangeOf(g.Lease.Range)
+	j := l.ledger.State().Job(r.Job)
+	m := work{g.Lease, plan.FenceOf(g.Lease.Fence), r, l.w.defOf(j.Spec), l.w.unlisted(j.Plan), j.RestartedBy != nil}
+	l.send(g.Worker, g.Session, session.Response{Grants: []session.Lease{{Fence: fence(m.Fence), Slots: int(m.Slots), Work: m}}})
+}
+
+func fence(f plan.Fence) session.Fence {
+	return session.Fence{Log: uint64(f.Log), Term: uint64(f.Term), Lease: f.Lease}
+}
+
+// ask sends a client's request to the ledger, if this coordinator leads.
+func (c *coordinator) ask(e ledger.Event, reply func(ledger.Answer)) {
+	if c.leader == nil || c.w.checker.fault != nil {
+		return
+	}
+	if cordon, is := e.(ledger.WorkersCordoned); is && !c.w.faulty { // a late request must not outlast the faults
+		e = ledger.WorkersCordoned{Workers: cordon.Workers}
+	}
+	if retry, is := e.(ledger.JobRetried); is && c.leader.dispatcher.Ending(retry.Job) {
+		return // the coordinator holds a retry until the job's cleanup is done; here the client repeats it
+	}
+	a := c.leader.dispatcher.Step(e)
+	if a == nil {
+		c.w.checker.fail("%s does not answer %s", c.name, printable{e})
+		return
+	}
+	c.promise(func() {
+		c.w.checker.checkAnswer(*a)
+		reply(*a)
+	})
+}
+
+// promise calls a function once all facts so far are durable.
+func (c *coordinator) promise(do func()) {
+	c.leader.dispatcher.Promise(do)
+	c.leader.settle()
+}

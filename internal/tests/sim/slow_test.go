@@ -1,0 +1,71 @@
+package sim
+
+import (
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	facts "github.com/millrace/millrace/internal/factsv1"
+	"github.com/millrace/millrace/internal/tests/longtest"
+)
+
+// A fourth worker that is ten times slower must not delay a job, or cause much repeated work.
+func TestSlowWorkerDoesNotDelayJob(t *testing.T) {
+	seeds := longtest.Size[float64](20, 100)
+	var ratios, extra float64
+	for seed := range uint64(seeds) {
+		three, _ := runWithSlowWorker(seed, 3)
+		four, repeated := runWithSlowWorker(seed, 4)
+		ratio := four.Seconds() / three.Seconds()
+		if ratio > 1.25 || repeated > 0.05 {
+			t.Logf("seed %d: %v with the slow worker, %v without (%.2f); %.1f%% of the records read twice", seed, four, three, ratio, 100*repeated)
+		}
+		ratios, extra = ratios+ratio, extra+repeated
+	}
+	t.Logf("a job takes %.2f times as long, and %.1f%% of its records are read twice", ratios/seeds, 100*extra/seeds)
+	if ratios/seeds > 1.25 || extra/seeds > 0.05 {
+		t.Error("want at most 1.25 times as long, and at most 5% read twice")
+	}
+}
+
+// runWithSlowWorker runs a random job on some workers, of which the fourth is slow. It returns the
+// job's duration, and the share of records that are read more than once.
+func runWithSlowWorker(seed uint64, workers int) (took time.Duration, repeated float64) {
+	w := emptyWorld(seed)
+	w.params = params{ledger: ledger.DefaultConfig(), recordWidth: 1, latency: time.Millisecond, storeLatency: time.Millisecond, faultsEnd: time.Hour, records: 1}
+	w.params.ledger.Sizes.First, w.params.ledger.Sizes.Min = 1000, 10 // bytes, of one record each
+	w.populate(1, 4, 0)
+	slots := w.pick(1, 4)
+	for _, k := range w.workers {
+		k.slots, k.speed, k.labels = slots, 1, nil
+	}
+	w.workers[3].speed = 0.1
+	w.workers = w.workers[:workers]
+	records := w.pick(1000, 50_000)
+	none := make([]int, records+1)
+	d := &jobDef{
+		key: "one", settings: &facts.Settings{}, submitAt: 3 * time.Second, records: records, passed: none, skipped: none, perRecord: w.between(time.Millisecond, 10*time.Millisecond),
+		plan: &pb.Plan{Fragments: []*pb.Fragment{{Extent: int64(records), SizeBytes: int64(records)}}, Stages: []*pb.StagePlan{{Output: pb.OutputKind_OUTPUT_KIND_BYTES}}},
+	}
+	if w.chance(0.3) {
+		d.plan.Stages[0].Cut = &pb.Cut{Rule: pb.CutRule_CUT_RULE_BATCHES, Size: int64(w.pick(8*slots, 200))}
+	}
+	if w.chance(0.5) {
+		d.plan.Stages = append(d.plan.Stages, &pb.StagePlan{Input: pb.StageInput_STAGE_INPUT_COLLECT, Output: pb.OutputKind_OUTPUT_KIND_BYTES})
+	}
+	w.clients = []*client{{w: w, def: d}}
+	w.begin()
+	w.faulty = false
+	w.run(time.Hour, func() bool { return w.clients[0].over })
+	var read int64
+	for _, list := range w.checker.runs {
+		for _, r := range list {
+			if r.kind == plan.KindProcess && r.Stage == 1 {
+				read += r.read
+			}
+		}
+	}
+	return w.checker.jobs[1].took, float64(read)/float64(records) - 1
+}

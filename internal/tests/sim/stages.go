@@ -1,0 +1,194 @@
+package sim
+
+import (
+	"slices"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/coordinator/ledger/plan"
+	"github.com/millrace/millrace/coordinator/ledger/state"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// This file is the checker's model of a plan's stages, and of their inputs.
+
+// planned records a job's stages.
+func (b *checker) planned(j *jobModel, f *facts.RangeDone) {
+	if j.before != nil {
+		again := plan.Copy(f.Plan)
+		again.Fragments, again.FileList = j.plan.Fragments, nil
+		j.plan = again
+		return
+	}
+	if planName(f.Plan)>>32 != uint64(j.def.number) {
+		b.fail("job %d has another job's plan", f.Range.Job)
+	}
+	j.plan, j.stages = b.w.unlisted(f.Plan), nil
+	j.setTail(0, f.Plan.Stages)
+}
+
+// setTail replaces the stages after the first n by new ones.
+func (j *jobModel) setTail(n int, tail []*pb.StagePlan) {
+	p := plan.Copy(j.plan)
+	p.Stages = slices.Concat(p.Stages[:n], tail)
+	j.plan, j.stages = p, slices.Clone(j.stages[:n])
+	for i, s := range tail {
+		t := stageModel{width: plan.Position(max(s.Partitions, 1))}
+		if s.PrefixLimit != nil && *s.PrefixLimit == 0 {
+			t.width = 0
+		} else if scans(p, n+i+1) {
+			from, to := boundsOf(p, n+i+1)
+			t.width = to - from
+		}
+		j.stages = append(j.stages, t)
+	}
+}
+
+// scanned returns the done ranges of all scanning stages.
+func (j *jobModel) scanned() (list []doneRange) {
+	for i, t := range j.stages {
+		if scans(j.plan, i+1) {
+			list = append(list, t.done...)
+		}
+	}
+	return list
+}
+
+// reopened undoes a retried job's set-aside ranges, and all stages that depend on other stages.
+func (b *checker) reopened(j *jobModel, committed bool) {
+	j.over = false
+	switch {
+	case j.done:
+		j.before, j.planBefore = j.stages, j.plan
+	case len(j.scanned()) == 0: // it is planned again
+		j.stages = nil
+		return
+	case !slices.ContainsFunc(j.scanned(), func(x doneRange) bool { return x.aside }):
+		return
+	}
+	old, beforeCommit := j.stages, 0
+	for i := range old {
+		if !j.plan.Stages[i].Commits {
+			beforeCommit++
+		}
+	}
+	j.setTail(0, j.def.plan.Stages)
+	for i, s := range j.plan.Stages {
+		if s.Replans {
+			break
+		}
+		if !scans(j.plan, i+1) || len(s.Reads) > 0 {
+			continue
+		}
+		t := stageModel{width: old[i].width, done: slices.DeleteFunc(slices.Clone(old[i].done), func(x doneRange) bool { return x.aside })}
+		for n := range t.done {
+			if committed && (beforeCommit == 1 || s.Output == pb.OutputKind_OUTPUT_KIND_FILES) {
+				t.done[n].pieces = nil
+			}
+		}
+		j.stages[i] = t
+	}
+}
+
+// outputsOf returns the winning outputs of the stages of a read.
+func (j *jobModel) outputsOf(r *pb.Read) (list []piece) {
+	for _, n := range r.Stages {
+		list = append(list, j.stages[n-1].between(0, j.stages[n-1].width)...)
+	}
+	return list
+}
+
+// inputCount returns how many outputs the current stage reads, before any are joined or merged.
+func (j *jobModel) inputCount() (n int) {
+	if i := slices.IndexFunc(j.stages, func(t stageModel) bool { return !t.complete() }); i >= 0 {
+		for _, r := range readsOf(j.plan, i+1) {
+			n += len(j.outputsOf(r))
+		}
+	}
+	return n
+}
+
+// inputHash returns what an attempt at a stage must have read, apart from its files and its
+// forwarded outputs.
+func (j *jobModel) inputHash(stage int) uint64 {
+	h := stageHash(j.plan, stage)
+	for _, r := range readsOf(j.plan, stage) {
+		if r.Mode != pb.ReadMode_READ_MODE_FORWARD {
+			h = dice(h, sumOf(j.outputsOf(r)))
+		}
+	}
+	return h
+}
+
+// checkStageEnd checks a stage that has just finished. Each forwarded output must have gone to
+// exactly one batch, in order. Outputs that no later stage reads must be dropped, unless a retry
+// may use them.
+func (b *checker) checkStageEnd(j *jobModel, r plan.Range) {
+	t := &j.stages[r.Stage-1]
+	for i, read := range readsOf(j.plan, r.Stage) {
+		if read.Mode != pb.ReadMode_READ_MODE_FORWARD || j.plan.Stages[r.Stage-1].Output == pb.OutputKind_OUTPUT_KIND_UNSPECIFIED {
+			continue
+		}
+		var got []piece
+		for _, p := range t.between(0, t.width) {
+			got = append(got, b.inputs[p.Attempt][i]...)
+		}
+		if want := j.outputsOf(read); !slices.Equal(got, want) {
+			b.fail("stage %d of job %d got the forwarded outputs %v, want %v", r.Stage, r.Job, got, want)
+		}
+	}
+	needed := map[int]bool{len(j.stages): true}
+	for n := r.Stage + 1; n <= len(j.stages); n++ {
+		for _, read := range readsOf(j.plan, n) {
+			for _, from := range read.Stages {
+				needed[int(from)] = true
+			}
+		}
+	}
+	job := b.durable.Job(r.Job)
+	for n, g := range job.Stages[:r.Stage+1] {
+		forRetry := scans(j.plan, n) && !job.MaxBad().None()
+		if g.Bytes > 0 && !needed[n] && !forRetry {
+			b.fail("job %d keeps the outputs of stage %d after their last reader", r.Job, n)
+		}
+	}
+}
+
+// records returns the records that begin in a range of a scanning stage.
+func (b *checker) records(j *jobModel, stage int, from, to plan.Position) (int, int) {
+	start, _ := boundsOf(j.plan, stage)
+	return b.w.recordsOf(start+from, start+to)
+}
+
+// checkCounters checks a job's counters and dead letters against the records in its done ranges,
+// and the dead letters against the job's limit.
+func (b *checker) checkCounters(j *jobModel, id plan.JobID) {
+	job, bad, read := b.durable.Job(id), 0, 0
+	for i, t := range j.stages {
+		if !scans(j.plan, i+1) {
+			continue
+		}
+		if j.plan.Stages[i].PrefixLimit != nil { // the counters include discarded batches
+			return
+		}
+		var in, out, skipped int
+		for _, x := range t.done {
+			from, to := b.records(j, i+1, x.from, x.to)
+			if in += to - from; x.aside {
+				skipped += to - from
+				continue
+			}
+			out, skipped = out+j.def.passed[to]-j.def.passed[from], skipped+j.def.skipped[to]-j.def.skipped[from]
+		}
+		if sum := job.Stages[i+1].Sum; sum.GetRecordsIn() != int64(in) || sum.GetRecordsOut() != int64(out) || sum.GetRecordsSkipped() != int64(skipped) {
+			b.fail("job %d has the counters %+v, want %d in, %d out, %d skipped", id, sum, in, out, skipped)
+		}
+		bad, read = bad+skipped, read+in
+	}
+	if letters := job.Letters.Records - int64(job.Gone.Size); letters != int64(bad) {
+		b.fail("job %d has %d dead letters, want %d", id, letters, bad)
+	}
+	known := job.MaxBad().Share == 0 || job.Phase == state.PhaseDone // a share refers to all records
+	if most := job.MaxBad().Of(float64(read)); known && uint64(bad) > most {
+		b.fail("job %d has %d bad records, want at most %d", id, bad, most)
+	}
+}

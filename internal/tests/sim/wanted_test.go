@@ -1,0 +1,65 @@
+package sim
+
+import (
+	"math"
+	"testing"
+	"time"
+
+	pb "github.com/millrace/millrace/api/millracev1"
+	facts "github.com/millrace/millrace/internal/factsv1"
+)
+
+// An autoscaler resizes the fleet to Wanted every 30 seconds. The size is stable after two steps,
+// and the job finishes in time.
+func TestWantedSlotsConverge(t *testing.T) {
+	const end, step = 6 * time.Minute, time.Minute / 2
+	for seed := range uint64(3) {
+		w := saturatedWorld(seed)
+		w.clients = w.clients[:1]
+		d := w.clients[0].def
+		d.settings = &facts.Settings{FinishBy: int64(w.coordinators[0].clock().Add(end))}
+		d.perRecord = w.between(5*time.Millisecond, 20*time.Millisecond)
+		w.workers = w.workers[:0]
+		grow := func() {
+			k := w.drawWorker(len(w.workers))
+			k.slots, k.speed = 1, 1
+			w.workers = append(w.workers, k)
+			if len(w.workers) > 1 {
+				k.start()
+			}
+		}
+		grow()
+		w.begin()
+		w.faulty = false
+
+		var history []int
+		for at := step; at <= end && !w.settled(); at += step {
+			w.run(at, w.settled)
+			wanted := w.leader().leader.ledger.Wanted(w.coordinators[0].clock())
+			history = append(history, wanted)
+			alive := 0
+			for _, k := range w.workers {
+				if k.alive && !k.lost {
+					if alive++; alive > wanted {
+						k.lost = true
+						k.stop(pb.GossipOpinion_GOSSIP_OPINION_LEFT)
+					}
+				}
+			}
+			for ; alive < wanted; alive++ {
+				grow()
+			}
+		}
+		if w.checker.fault != nil || !w.settled() {
+			t.Fatalf("seed %d: the job is not done in time (%v): %v", seed, w.checker.fault, history)
+		}
+		settled := float64(history[2])
+		for i, wanted := range history[2:max(len(history)*3/4, 3)] {
+			if math.Abs(float64(wanted)-settled) > 0.2*settled+1 {
+				t.Errorf("seed %d: step %d: got %d wanted workers, want about %g: %v", seed, i+2, wanted, settled, history)
+				break
+			}
+		}
+		t.Logf("seed %d: %v", seed, history)
+	}
+}

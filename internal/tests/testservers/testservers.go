@@ -1,0 +1,177 @@
+// Package testservers starts real Kafka and PostgreSQL servers on loopback, for tests and benchmarks. They
+// can be killed and restarted.
+package testservers
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"time"
+
+	"github.com/millrace/millrace/internal/store/storetest"
+)
+
+// ErrMissing means that a server's program is not installed. scripts/servers installs Kafka.
+var ErrMissing = errors.New("it is not installed")
+
+// Server is a running process with a folder of its own.
+type Server struct {
+	// Address is the server's host:port.
+	Address string
+
+	folder  string
+	command func() *exec.Cmd
+	process *exec.Cmd
+	ended   chan struct{} // closed when the process has exited
+}
+
+// startWithin is how long a server may take to listen. After a kill it first recovers its data.
+const startWithin = 5 * time.Minute
+
+// Start starts the server, or restarts it with its data. It retries if the process exits, because children
+// of the previous process may still be running.
+func (s *Server) Start() error {
+	if err := s.launch(); err != nil {
+		return err
+	}
+	for late := time.Now().Add(startWithin); ; {
+		conn, err := net.DialTimeout("tcp", s.Address, time.Second)
+		if err == nil {
+			return conn.Close()
+		}
+		if time.Now().After(late) {
+			said, _ := os.ReadFile(filepath.Join(s.folder, "log"))
+			return errors.Join(fmt.Errorf("it does not listen at %s: %s", s.Address, said), s.Kill())
+		}
+		select {
+		case <-s.ended:
+			err = s.launch()
+		case <-time.After(50 * time.Millisecond):
+			err = nil
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+func (s *Server) launch() error {
+	out, err := os.OpenFile(filepath.Join(s.folder, "log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+	if err != nil {
+		return err
+	}
+	defer out.Close()
+	process, ended := s.command(), make(chan struct{})
+	process.Stdout, process.Stderr = out, out
+	if err := process.Start(); err != nil {
+		return err
+	}
+	s.process, s.ended = process, ended
+	go func() {
+		defer close(ended)
+		process.Wait() //nolint:errcheck // it is killed
+	}()
+	return nil
+}
+
+// Signal sends a signal to the server.
+func (s *Server) Signal(signal os.Signal) error { return s.process.Process.Signal(signal) }
+
+// Kill kills the server.
+func (s *Server) Kill() error {
+	err := s.process.Process.Kill()
+	<-s.ended
+	if errors.Is(err, os.ErrProcessDone) {
+		return nil
+	}
+	return err
+}
+
+// Close kills the server and removes its data.
+func (s *Server) Close() error { return errors.Join(s.Kill(), os.RemoveAll(s.folder)) }
+
+// Kafka starts a broker without topics. New topics have four partitions by default.
+func Kafka() (*Server, error) {
+	cache, err := os.UserCacheDir()
+	if err != nil {
+		return nil, err
+	}
+	libraries := filepath.Join(cache, "millrace", "servers", "kafka")
+	java, err := exec.LookPath("java")
+	if _, missing := os.Stat(libraries); err != nil || missing != nil {
+		return nil, fmt.Errorf("Kafka: %w (run scripts/servers)", ErrMissing)
+	}
+	ports, err := storetest.FreePorts(2)
+	if err != nil {
+		return nil, err
+	}
+	folder, err := os.MkdirTemp("", "millrace-kafka-")
+	if err != nil {
+		return nil, err
+	}
+	settings := filepath.Join(folder, "server.properties")
+	text := strings.NewReplacer("BROKER", "127.0.0.1:"+ports[0], "CONTROL", "127.0.0.1:"+ports[1], "FOLDER", folder).Replace(`process.roles=broker,controller
+node.id=1
+controller.quorum.voters=1@CONTROL
+listeners=PLAINTEXT://BROKER,CONTROLLER://CONTROL
+advertised.listeners=PLAINTEXT://BROKER
+controller.listener.names=CONTROLLER
+inter.broker.listener.name=PLAINTEXT
+log.dirs=FOLDER/data
+num.partitions=4
+offsets.topic.replication.factor=1
+offsets.topic.num.partitions=1
+transaction.state.log.replication.factor=1
+transaction.state.log.num.partitions=1
+transaction.state.log.min.isr=1
+group.initial.rebalance.delay.ms=0
+`)
+	if err := os.WriteFile(settings, []byte(text), 0o644); err != nil {
+		return nil, err
+	}
+	run := func(class string, args ...string) *exec.Cmd {
+		return exec.Command(java, append([]string{"-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp", libraries + "/*", class}, args...)...)
+	}
+	if said, err := run("kafka.tools.StorageTool", "format", "-t", "bWlsbHJhY2VtaWxscmFjZQ", "-c", settings).CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("format Kafka's folder: %w: %s", err, said)
+	}
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd { return run("kafka.Kafka", settings) }}
+	return s, s.Start()
+}
+
+// Postgres starts a server with the user postgres, who needs no password.
+func Postgres() (*Server, error) {
+	programs, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
+	if path, err := exec.LookPath("initdb"); err == nil {
+		programs = append(programs, filepath.Dir(path))
+	}
+	if len(programs) == 0 {
+		return nil, fmt.Errorf("PostgreSQL: %w", ErrMissing)
+	}
+	ports, err := storetest.FreePorts(1)
+	if err != nil {
+		return nil, err
+	}
+	folder, err := os.MkdirTemp("", "millrace-postgres-")
+	if err != nil {
+		return nil, err
+	}
+	data := filepath.Join(folder, "data")
+	run := func(program string, args ...string) *exec.Cmd {
+		cmd := exec.Command(filepath.Join(programs[len(programs)-1], program), args...)
+		cmd.Dir = folder
+		asPostgres(cmd, folder)
+		return cmd
+	}
+	if said, err := run("initdb", "-D", data, "-U", "postgres", "-A", "trust", "-E", "UTF8", "--locale=C").CombinedOutput(); err != nil {
+		return nil, fmt.Errorf("make a database: %w: %s", err, said)
+	}
+	s := &Server{Address: "127.0.0.1:" + ports[0], folder: folder, command: func() *exec.Cmd {
+		return run("postgres", "-D", data, "-p", ports[0], "-h", "127.0.0.1", "-k", folder)
+	}}
+	return s, s.Start()
+}

@@ -13,14 +13,14 @@ import (
 	"testing"
 )
 
-// Every figure of docs/settings.md is that of the code.
+// Every limit in docs/reference/settings.md has the value that the code gives it.
 func TestDocsSettings(t *testing.T) {
 	code := readCode(t)
 	known := 0
-	for line := range strings.Lines(page(t, docs+"settings.md")) {
+	for line := range strings.Lines(page(t, settingsPage)) {
 		cells := strings.Split(strings.TrimSpace(line), " | ")
 		if len(cells) != 3 {
-			continue // no row of a table of limits
+			continue // not a row of a table of limits
 		}
 		for name := range strings.FieldsFuncSeq(cells[2], func(r rune) bool { return strings.ContainsRune("`, |", r) }) {
 			if !strings.Contains(name, ".") {
@@ -28,9 +28,9 @@ func TestDocsSettings(t *testing.T) {
 			}
 			known++
 			expr, err := parser.ParseExpr(figure.Replace(cells[1]))
-			said, is := code.of("time", expr), code.value(name)
-			if err != nil || said == nil || is == nil || !constant.Compare(said, token.EQL, is) {
-				t.Errorf("%s: the table says %s (%v), the code %v", name, cells[1], said, is)
+			documented, actual := code.of("time", expr), code.value(name)
+			if err != nil || !equalConstants(documented, actual) {
+				t.Errorf("%s: the table says %s (%v), the code %v", name, cells[1], documented, actual)
 			}
 		}
 	}
@@ -39,10 +39,14 @@ func TestDocsSettings(t *testing.T) {
 	}
 }
 
-// figure turns a figure of the table with its unit into an expression.
+func equalConstants(x, y constant.Value) bool {
+	return x != nil && y != nil && constant.Compare(x, token.EQL, y)
+}
+
+// figure turns a number with its unit, such as "5 min", into a Go expression.
 var figure = strings.NewReplacer(",", "", " %", " * 0.01", " ", " * ")
 
-// units are what a figure may be followed by, and what the code writes for it.
+// units declares the units that the tables and the code use.
 const units = `package time
 const (
 	Millisecond, Second, Minute, Hour = 1e6, 1e9, 60 * Second, 60 * Minute
@@ -50,12 +54,12 @@ const (
 	KiB, MiB, GiB = 1 << 10, 1 << 20, 1 << 30
 )`
 
-// codeValues are the expressions that the code gives to a name, by
-// `package.name`: of a constant, a field of a composite literal, or
+// codeValues maps `package.name` to the expressions that the code assigns to
+// that name: in a declaration, in a composite literal, or as the default in
 // `cmp.Or(c.name, value)`.
 type codeValues map[string][]ast.Expr
 
-// readCode reads all of the code but tests.
+// readCode parses every Go file except tests.
 func readCode(t *testing.T) codeValues {
 	t.Helper()
 	code := codeValues{}
@@ -100,8 +104,7 @@ func (c codeValues) read(pkg string, n ast.Node) {
 	}
 }
 
-// add notes what a name, or a field of that name, is given; nothing where it is
-// merely passed on.
+// add records an assignment. It ignores one that only passes a value on, such as `Limit: c.Limit`.
 func (c codeValues) add(pkg string, to, value ast.Expr) {
 	if name := lastName(to); name != "" && name != lastName(value) {
 		c[pkg+"."+name] = append(c[pkg+"."+name], value)
@@ -118,12 +121,12 @@ func lastName(expr ast.Expr) string {
 	return ""
 }
 
-// value is the first constant that a name is given; nil for none.
+// value returns the first constant that is assigned to a name, or nil.
 func (c codeValues) value(name string) constant.Value {
 	pkg, _, _ := strings.Cut(name, ".")
 	given := c[name]
 	defer func() { c[name] = given }()
-	c[name] = nil // what is given its own name, by whatever way, is none
+	c[name] = nil // ends the recursion if the name refers to itself
 	for _, expr := range given {
 		if value := c.of(pkg, expr); value != nil {
 			return value
@@ -132,7 +135,7 @@ func (c codeValues) value(name string) constant.Value {
 	return nil
 }
 
-// of is the value of a constant expression in a package; nil for others.
+// of evaluates an expression in a package. It returns nil if the expression is not constant.
 func (c codeValues) of(pkg string, expr ast.Expr) constant.Value {
 	switch expr := expr.(type) {
 	case *ast.BasicLit:

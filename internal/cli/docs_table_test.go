@@ -14,37 +14,38 @@ import (
 )
 
 const (
+	settingsPage  = docs + "reference/settings.md"
 	settingsBegin = "<!-- settings: begin; go test ./internal/cli -run TestDocs -update -->\n"
 	settingsEnd   = "<!-- settings: end -->"
 )
 
-// The table of all settings is made of the flags.
+// The table of settings is generated from the flags.
 func TestDocsListEverySetting(t *testing.T) {
-	generated(t, docs+"settings.md", settingsBegin, settingsTable(t), settingsEnd)
+	generated(t, settingsPage, settingsBegin, settingsTable(t), settingsEnd)
 }
 
-// generated compares a part of a page with what it is made of, or writes it.
+// generated checks that a page has part between the markers begin and end. With -update, it writes part there.
 func generated(t *testing.T, path, begin, part, end string) {
 	t.Helper()
 	text := page(t, path)
 	head, rest, found := strings.Cut(text, begin)
 	_, tail, ended := strings.Cut(rest, end)
 	if !found || !ended {
-		t.Fatalf("%s has no place for %s", path, begin)
+		t.Fatalf("%s lacks the marker %s", path, begin)
 	}
 	want := head + begin + part + end + tail
 	if want == text {
 		return
 	}
 	if !*update {
-		t.Fatalf("%s is not as its source: go test ./internal/cli -run TestDocs -update", path)
+		t.Fatalf("%s is out of date: run go test ./internal/cli -run TestDocs -update", path)
 	}
 	if err := os.WriteFile(path, []byte(want), 0o644); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// settingRow is a setting, and the commands that have it alike.
+// settingRow is a flag and the commands that share it.
 type settingRow struct {
 	flag *pflag.Flag
 	of   []string
@@ -92,7 +93,7 @@ func addSetting(rows []settingRow, cmd *cobra.Command, flag *pflag.Flag, everywh
 	return append(rows, settingRow{flag, []string{of}})
 }
 
-// cell is a default in a table.
+// cell formats a default value for the table.
 func cell(text string) string {
 	switch {
 	case text == "":
@@ -103,7 +104,7 @@ func cell(text string) string {
 	return "`" + text + "`"
 }
 
-// meaning is the help of a flag without the default, which has a column.
+// meaning returns a flag's help text without its default, which has its own column.
 func meaning(flag *pflag.Flag) string {
 	usage := flag.Usage
 	if otherwise := settings.Default(flag); otherwise != flag.DefValue {

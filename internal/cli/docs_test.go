@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	goflag "flag"
 	"fmt"
+	"io/fs"
 	"os"
 	"path/filepath"
 	"reflect"
@@ -20,24 +21,48 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/function"
 )
 
-// These tests keep the documentation honest: what it lists is what there is.
+// These tests compare the documentation with the code.
 
-var update = goflag.Bool("update", false, "write the generated parts of docs/ anew")
+var update = goflag.Bool("update", false, "rewrite the generated parts of docs/")
 
-const docs = "../../docs/"
+const (
+	projectRoot = "../../"
+	docs        = projectRoot + "docs/"
+)
 
-// pages are the texts for users, by path.
+// pages returns the text of every Markdown page of the project, by path.
 func pages(t *testing.T) map[string]string {
 	t.Helper()
-	paths, err := filepath.Glob(docs + "*.md")
+	texts := map[string]string{}
+	for _, path := range projectFiles(t) {
+		if filepath.Ext(path) == ".md" {
+			texts[path] = page(t, path)
+		}
+	}
+	return texts
+}
+
+// projectFiles returns the paths of the project's files, except hidden folders, test data and build output.
+func projectFiles(t *testing.T) []string {
+	t.Helper()
+	var paths []string
+	err := filepath.WalkDir(projectRoot, func(path string, entry fs.DirEntry, err error) error {
+		if err != nil || path == projectRoot {
+			return err
+		}
+		skipped := entry.Name()[0] == '.' || slices.Contains([]string{"testdata", "bin", "dist"}, entry.Name())
+		if entry.IsDir() && skipped {
+			return fs.SkipDir
+		}
+		if entry.Type().IsRegular() {
+			paths = append(paths, path)
+		}
+		return nil
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	texts := map[string]string{}
-	for _, path := range append(paths, "../../README.md") {
-		texts[path] = page(t, path)
-	}
-	return texts
+	return paths
 }
 
 func page(t *testing.T, path string) string {
@@ -51,14 +76,7 @@ func page(t *testing.T, path string) string {
 
 func TestDocsLinksAndAnchorsExist(t *testing.T) {
 	link := regexp.MustCompile(`\]\(([^)#:]*)(?:#([^)]*))?\)`)
-	texts := pages(t)
-	for _, pattern := range []string{docs + "adr/*.md", "../../*.md", "../../deploy/*.md", "../../examples/*.md"} {
-		paths, _ := filepath.Glob(pattern)
-		for _, path := range paths {
-			texts[path] = page(t, path)
-		}
-	}
-	for path, text := range texts {
+	for path, text := range pages(t) {
 		for _, found := range link.FindAllStringSubmatch(prose(text), -1) {
 			target, anchor := path, found[2]
 			if found[1] != "" {
@@ -68,6 +86,24 @@ func TestDocsLinksAndAnchorsExist(t *testing.T) {
 				t.Errorf("%s links to %s: %v", path, found[1], err)
 			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
 				t.Errorf("%s links to %s#%s: no such heading", path, found[1], anchor)
+			}
+		}
+	}
+}
+
+// Comments, messages and deployment files name pages by their path from the project's root.
+func TestDocsMentionedElsewhereExist(t *testing.T) {
+	mention := regexp.MustCompile(`\bdocs/([\w/-]+\.md)(?:#([\w-]+))?`)
+	for _, path := range projectFiles(t) {
+		if info, err := os.Stat(path); err != nil || info.Size() > 1<<20 {
+			continue // a binary or a data file
+		}
+		for _, found := range mention.FindAllStringSubmatch(page(t, path), -1) {
+			target, anchor := docs+found[1], found[2]
+			if _, err := os.Stat(target); err != nil {
+				t.Errorf("%s names %s: %v", path, found[0], err)
+			} else if anchor != "" && !slices.Contains(anchors(page(t, target)), anchor) {
+				t.Errorf("%s names %s: no such heading", path, found[0])
 			}
 		}
 	}
@@ -86,7 +122,7 @@ func anchors(text string) []string {
 	return all
 }
 
-func TestDocsShowJobFilesThatAreRight(t *testing.T) {
+func TestDocsShowValidJobFiles(t *testing.T) {
 	block := regexp.MustCompile("(?s)```yaml\n(.*?)```")
 	for path, text := range pages(t) {
 		for _, found := range block.FindAllStringSubmatch(text, -1) {
@@ -117,16 +153,16 @@ func TestDocsShowExamplesAsTheyAre(t *testing.T) {
 	}
 }
 
-// dense is a text without its empty lines.
+// dense removes the empty lines of a text.
 func dense(text string) string { return regexp.MustCompile(`\n\s*\n`).ReplaceAllString(text, "\n") }
 
-func TestDocsNameFlagsThatAre(t *testing.T) {
+func TestDocsNameExistingFlags(t *testing.T) {
 	named := regexp.MustCompile(`\bmillrace [^\n]*`)
 	flags := regexp.MustCompile(`(?:^|[\s` + "`" + `])--([a-z][a-z-]*)`)
 	root := docsApp(t).root()
 	for path, text := range pages(t) {
 		for _, line := range named.FindAllString(text, -1) {
-			for _, found := range flags.FindAllStringSubmatch(ours(line), -1) {
+			for _, found := range flags.FindAllStringSubmatch(withoutQuotes(line), -1) {
 				if !anyHas(root, found[1]) {
 					t.Errorf("%s names the flag --%s in: %s", path, found[1], line)
 				}
@@ -135,8 +171,8 @@ func TestDocsNameFlagsThatAre(t *testing.T) {
 	}
 }
 
-// ours is a line without what it quotes: that is for other programs.
-func ours(line string) string {
+// withoutQuotes removes quoted strings from a line, because they may hold other programs' flags.
+func withoutQuotes(line string) string {
 	quoted := regexp.MustCompile(`'[^']*'|"[^"]*"`)
 	return quoted.ReplaceAllString(line, "")
 }
@@ -173,12 +209,12 @@ const (
 	fieldsEnd   = "<!-- fields: end -->"
 )
 
-// The reference of the job file is made of its schema.
+// The job file's reference is generated from its schema.
 func TestDocsListEveryField(t *testing.T) {
-	generated(t, docs+"job-file.md", fieldsBegin, reference(t), fieldsEnd)
+	generated(t, docs+"reference/job-file.md", fieldsBegin, reference(t), fieldsEnd)
 }
 
-// part is a schema, as far as the reference tells of it.
+// part holds the keywords of a JSON schema that the reference uses.
 type part struct {
 	Ref         string           `json:"$ref"`
 	Type        string           `json:"type"`
@@ -246,7 +282,7 @@ func flagsOfField(path string) (flags string) {
 	return flags
 }
 
-// target is the definition that a field refers to; empty for none.
+// target returns the name of the definition that a field refers to, or "".
 func (p *part) target() string {
 	if p.Items != nil {
 		p = p.Items
@@ -254,7 +290,7 @@ func (p *part) target() string {
 	return strings.TrimPrefix(p.Ref, "#/$defs/")
 }
 
-// kind is a type in words.
+// kind describes a field's type in words.
 func (p *part) kind() string {
 	switch {
 	case p.Items != nil:

@@ -4,11 +4,12 @@ package main_test
 
 import (
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
 // damage is a way to break a file.
@@ -133,25 +134,10 @@ func TestEmptyTables(t *testing.T) {
 	w.fails(w.run("run", "--command", "cat", "a.arrow"), "a.arrow: is empty, so it is not a valid Arrow file")
 }
 
-const shared = "../../../shared/data"
-
-// sharedData is a folder of other projects' files.
-func sharedData(t *testing.T, name string) string {
-	t.Helper()
-	path, err := filepath.Abs(filepath.Join(shared, name))
-	if err == nil {
-		_, err = os.Stat(path)
-	}
-	if err != nil {
-		t.Skipf("SKIPPED: no shared data: %v", err)
-	}
-	return path
-}
-
 // What other programs wrote is read by SQL and by commands alike.
 func TestParquetOfOthers(t *testing.T) {
 	needSQL(t)
-	folder := sharedData(t, "parquet")
+	folder := corpus.Path(t, "parquet")
 	for file, rows := range map[string]int{
 		"alltypes_dictionary": 2, "alltypes_plain": 8, "alltypes_plain.snappy": 2, "byte_stream_split.zstd": 300,
 		"delta_binary_packed": 200, "delta_encoding_optional_column": 100, "int32_with_null_pages": 1000,

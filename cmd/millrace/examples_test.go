@@ -18,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/millrace/millrace/internal/tests/corpus"
 	"github.com/millrace/millrace/internal/tests/longtest"
 )
 
@@ -93,7 +94,7 @@ func TestExampleOrders(t *testing.T) {
 
 func TestExampleBillionRows(t *testing.T) {
 	needSQL(t)
-	folder := sharedData(t, "1brc")
+	folder := corpus.Path(t, "1brc")
 	job, err := filepath.Abs("../../examples/1brc/job.yaml")
 	if err != nil {
 		t.Fatal(err)

@@ -13,12 +13,14 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
 // Awkward CSV files of others hold the records that their twins in JSON say.
 func TestCSVSpectrum(t *testing.T) {
 	needSQL(t)
-	folder := sharedData(t, "csv-spectrum")
+	folder := corpus.Path(t, "csv-spectrum")
 	files, err := filepath.Glob(filepath.Join(folder, "csvs", "*.csv"))
 	if err != nil || len(files) == 0 {
 		t.Fatalf("no files: %v", err)

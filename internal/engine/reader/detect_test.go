@@ -10,6 +10,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
 // detection is a detected table, and the outcome of reading its sample.
@@ -249,14 +251,10 @@ func TestDetectRandomTables(t *testing.T) {
 	}
 }
 
-// sharedFiles returns the files of other projects' test suites that match a pattern.
-func sharedFiles(t *testing.T, pattern string) map[string][]byte {
-	paths, _ := filepath.Glob("../../../../shared/data/" + pattern)
-	if len(paths) == 0 {
-		t.Skip("SKIPPED: no ../shared/data/" + pattern)
-	}
+// corpusFiles returns the files of other projects' test suites that match a pattern.
+func corpusFiles(t *testing.T, pattern string) map[string][]byte {
 	files := map[string][]byte{}
-	for _, path := range paths {
+	for _, path := range corpus.Files(t, pattern) {
 		text, err := os.ReadFile(path)
 		if err != nil {
 			t.Fatal(err)
@@ -267,8 +265,8 @@ func sharedFiles(t *testing.T, pattern string) map[string][]byte {
 }
 
 func TestDetectCSVSpectrum(t *testing.T) {
-	answers := sharedFiles(t, "csv-spectrum/json/*.json")
-	for name, text := range sharedFiles(t, "csv-spectrum/csvs/*.csv") {
+	answers := corpusFiles(t, "csv-spectrum/json/*.json")
+	for name, text := range corpusFiles(t, "csv-spectrum/csvs/*.csv") {
 		if name == "location_coordinates" { // its answer has another phone number
 			answers[name] = fmt.Appendf(nil, "[%s]", bytes.Replace(answers[name], []byte("1234567890"), []byte("2095257564"), 1))
 		}
@@ -295,7 +293,7 @@ func TestDetectCSVSpectrum(t *testing.T) {
 }
 
 func TestDetectMeasurements(t *testing.T) {
-	for _, text := range sharedFiles(t, "1brc/*.txt") {
+	for _, text := range corpusFiles(t, "1brc/*.txt") {
 		want := fmt.Sprintf("delimiter ;; column0, column1 DOUBLE, %d good", bytes.Count(text, []byte("\n")))
 		checkDetections(t, Given{}, [][2]string{{string(text), want}})
 	}

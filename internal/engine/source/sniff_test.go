@@ -16,6 +16,7 @@ import (
 	"github.com/apache/arrow-go/v18/arrow/memory"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/tests/corpus"
 )
 
 // sniffed writes files and sniffs them; it returns the format and the columns.
@@ -249,11 +250,7 @@ func checkNumbers(t *testing.T, r *Reader, splits []*pb.Split, want []int64) {
 }
 
 func TestParquet(t *testing.T) {
-	paths, _ := filepath.Glob("../../../../shared/data/parquet/*.parquet")
-	if len(paths) == 0 {
-		t.Skip("NO ../shared/data/parquet HERE: Parquet files of others are not tried")
-	}
-	for _, path := range paths {
+	for _, path := range corpus.Files(t, "parquet/*.parquet") {
 		src := files(path)
 		fragments, s := planned(t, src)
 		f := fragments[0]
@@ -279,9 +276,9 @@ func TestParquet(t *testing.T) {
 }
 
 func TestTruncatedParquet(t *testing.T) {
-	data, err := os.ReadFile("../../../../shared/data/parquet/alltypes_plain.parquet")
+	data, err := os.ReadFile(corpus.Path(t, "parquet/alltypes_plain.parquet"))
 	if err != nil {
-		t.Skip("NO ../shared/data/parquet HERE:", err)
+		t.Fatal(err)
 	}
 	path := write(t, filepath.Join(t.TempDir(), "x.parquet"), string(data[:len(data)/2]))
 	_, _, err = plan(t, files(path))

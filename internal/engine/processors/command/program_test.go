@@ -72,6 +72,9 @@ func TestPartsAreOneStream(t *testing.T) {
 }
 
 func TestWholeFileIsGivenAsItIs(t *testing.T) {
+	if _, err := os.Stat("/proc/self/fd"); err != nil {
+		t.Skip("SKIPPED: without /proc, a program can't name its standard input")
+	}
 	text := strings.Repeat("some words in a line\n", 1000)
 	a := newAttempt(t)
 	var out sink

@@ -1,0 +1,36 @@
+// Package corpus finds test files that come from other projects' test suites, and so are not in
+// this repository. The variable MILLRACE_TEST_DATA names their folder, as an absolute path.
+// CONTRIBUTING.md lists what the folder holds.
+package corpus
+
+import (
+	"os"
+	"path/filepath"
+	"testing"
+)
+
+const variable = "MILLRACE_TEST_DATA"
+
+// Files returns the paths that match a pattern within the corpus. The test is skipped if there is
+// no corpus, and fails if there is one and nothing matches.
+func Files(t testing.TB, pattern string) []string {
+	t.Helper()
+	folder := os.Getenv(variable)
+	if folder == "" {
+		t.Skipf("SKIPPED: %s is not set", variable)
+	}
+	paths, err := filepath.Glob(filepath.Join(folder, pattern))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if len(paths) == 0 {
+		t.Fatalf("%s=%s has no %s", variable, folder, pattern)
+	}
+	return paths
+}
+
+// Path returns the path of one file or folder within the corpus. It skips and fails like Files.
+func Path(t testing.TB, name string) string {
+	t.Helper()
+	return Files(t, name)[0]
+}

@@ -41,6 +41,7 @@ import (
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker"
 )
 
@@ -82,29 +83,29 @@ type app struct {
 	flushTraces func()
 }
 
-// failure is an error with the exit status that it means. A nil err says that
+// exitError is an error with the exit status that it means. A nil err says that
 // everything was told already.
-type failure struct {
+type exitError struct {
 	status int
 	err    error
 }
 
-func (f *failure) Error() string {
+func (f *exitError) Error() string {
 	if f.err == nil {
 		return fmt.Sprintf("exit status %d", f.status)
 	}
 	return f.err.Error()
 }
 
-func (f *failure) Unwrap() error { return f.err }
+func (f *exitError) Unwrap() error { return f.err }
 
 // usage is an error of the command line or a job file.
 func usage(format string, args ...any) error {
-	return &failure{statusUsage, fmt.Errorf(format, args...)}
+	return &exitError{statusUsage, fmt.Errorf(format, args...)}
 }
 
 // failed is an error of what the command did.
-func failed(err error) error { return &failure{statusFailed, err} }
+func failed(err error) error { return &exitError{statusFailed, err} }
 
 func (a *app) main(args []string, functions []worker.Function) int {
 	registry, err := function.NewRegistry(functions...)
@@ -175,14 +176,14 @@ func (a *app) report(err error) int {
 	if err == nil {
 		return statusDone
 	}
-	var f *failure
+	var f *exitError
 	switch known := errors.As(err, &f); {
 	case a.isUnwritten(err) && isClosedPipe(err):
 		return statusDone // whoever read has enough
 	case !known && a.isUnwritten(err):
-		f = &failure{statusFailed, err}
+		f = &exitError{statusFailed, err}
 	case !known:
-		f = &failure{statusUsage, err} // cobra's own: unknown commands and flags
+		f = &exitError{statusUsage, err} // cobra's own: unknown commands and flags
 	}
 	var faults api.Faults
 	switch {
@@ -190,7 +191,7 @@ func (a *app) report(err error) int {
 	case errors.As(f.err, &faults):
 		a.tellFaults(faults)
 	default:
-		fmt.Fprintf(a.stderr, "millrace: %s\n", plainLines(f.err.Error()))
+		fmt.Fprintf(a.stderr, "millrace: %s\n", view.PlainLines(f.err.Error()))
 	}
 	return f.status
 }
@@ -242,7 +243,7 @@ Exit statuses:
 
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error {
 			a.command = cmd.CommandPath()
-			if err := a.settle(cmd); err != nil {
+			if err := a.loadSettings(cmd); err != nil {
 				return err
 			}
 			return a.sendTraces()

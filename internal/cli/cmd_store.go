@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/coordinator/log"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/internal/view"
 )
 
 const storeLong = `Maintain a coordinator's store: the folder or bucket (--store) that holds the
@@ -82,7 +83,7 @@ func (a *app) checkStore(ctx context.Context, s store.Store) error {
 		err = a.tellStore(report)
 	}
 	if err == nil && len(report.Findings) > 0 {
-		return &failure{status: statusFailed}
+		return &exitError{status: statusFailed}
 	}
 	return err
 }
@@ -115,7 +116,7 @@ func viewStore(r log.Report) storeJSON {
 
 func (a *app) tellStore(r log.Report) error {
 	for _, f := range r.Findings {
-		if err := a.print("%s\n", plain(f.String())); err != nil {
+		if err := a.print("%s\n", view.Plain(f.String())); err != nil {
 			return err
 		}
 	}
@@ -127,7 +128,7 @@ func (a *app) tellStore(r log.Report) error {
 		state = "a coordinator can still start with this store, but jobs with missing objects will fail"
 	}
 	return a.print("log %s: %d entries up to %d, %d snapshots, term %d of %s: %s\n",
-		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(plain(r.Leader), "nobody"), state)
+		r.Log, r.Entries, r.Last, r.Snapshots, r.Term, cmp.Or(view.Plain(r.Leader), "nobody"), state)
 }
 
 // restoredStore renames the log of a copy. Its jobs would be lost to their clients if it
@@ -143,7 +144,7 @@ func (a *app) restoredStore(ctx context.Context, s store.Store, force bool) erro
 	if !force && report.Leader != "" {
 		if conn, err := net.DialTimeout("tcp", report.Leader, time.Second); err == nil {
 			conn.Close()
-			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", plain(report.Leader)))
+			return failed(fmt.Errorf("the coordinator at %s wrote this log and is still running; if this store is a copy, add --force", view.Plain(report.Leader)))
 		}
 	}
 	log, err := log.Rename(ctx, s)

@@ -49,8 +49,8 @@ func addServerFlag(f settings.Flags, o *clientOptions) {
 		"coordinator addresses, separated by commas; the port defaults to 7400")
 }
 
-// link leads to a coordinator.
-type link struct {
+// connection leads to a coordinator.
+type connection struct {
 	*api.Client
 	server string
 	tls    identity.Files
@@ -58,16 +58,16 @@ type link struct {
 
 // isForeign reports whether another person submitted a job. Without certificates, all callers
 // count as one person.
-func (l *link) isForeign(job *pb.Job) bool {
-	if !l.tls.Set() {
+func (conn *connection) isForeign(job *pb.Job) bool {
+	if !conn.tls.Set() {
 		return false
 	}
-	keeper, err := identity.Open(l.tls)
+	keeper, err := identity.Open(conn.tls)
 	return err != nil || keeper.Name() != job.GetUser()
 }
 
 // connect makes a link. Nothing is sent yet, unless the certificate is to be renewed.
-func (a *app) connect(ctx context.Context, o *clientOptions) (*link, error) {
+func (a *app) connect(ctx context.Context, o *clientOptions) (*connection, error) {
 	if o.pki != "" {
 		if err := usePKI(o.pki, identity.Operator, &o.tls); err != nil {
 			return nil, err
@@ -84,7 +84,7 @@ func (a *app) connect(ctx context.Context, o *clientOptions) (*link, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &link{client, server, o.tls}, nil
+	return &connection{client, server, o.tls}, nil
 }
 
 // dial makes a client of the coordinators at some addresses.
@@ -136,29 +136,29 @@ func serverAddress(text string) (string, error) {
 	return net.JoinHostPort(host, port), nil
 }
 
-// told is an error of a call as its user needs it.
-func (l *link) told(ctx context.Context, err error) error {
+// callError is an error of a call as its user needs it.
+func (conn *connection) callError(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
-		return &failure{status, context.Cause(ctx)}
+		return &exitError{status, context.Cause(ctx)}
 	}
 	switch text := err.Error(); {
 	case strings.Contains(text, "unknown service millrace."):
-		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", l.server, err))
+		return failed(fmt.Errorf("the server at %s is not a coordinator (%w)", conn.server, err))
 	case strings.Contains(text, "error reading server preface"):
-		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", l.server, undressed(err)))
+		return failed(fmt.Errorf("the server at %s does not speak gRPC: it may be a gossip port, or require TLS (%s)", conn.server, transportMessage(err)))
 	}
 	if e := api.AsError(err); e.Code == api.Unavailable && !e.Answered {
-		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER", l.server, undressed(err))
+		err = fmt.Errorf("no coordinator answers at %s: %s\nStart one with millrace coordinator, or set the address with --server or MILLRACE_SERVER", conn.server, transportMessage(err))
 	}
 	if api.CodeOf(err) == api.Invalid {
-		return &failure{statusUsage, err}
+		return &exitError{statusUsage, err}
 	}
 	return failed(err)
 }
 
-// undressed is what an error of a connection says, without gRPC's own words
+// transportMessage is what an error of a connection says, without gRPC's own words
 // around it.
-func undressed(err error) string {
+func transportMessage(err error) string {
 	_, text, found := strings.Cut(err.Error(), `desc = "transport: `)
 	if !found {
 		return err.Error()
@@ -166,21 +166,21 @@ func undressed(err error) string {
 	return strings.TrimPrefix(strings.TrimSuffix(text, `"`), "Error while dialing: ")
 }
 
-// with runs what a command does over a link.
-func (a *app) with(ctx context.Context, o *clientOptions, do func(*link) error) error {
-	l, err := a.connect(ctx, o)
+// withConnection runs what a command does over a link.
+func (a *app) withConnection(ctx context.Context, o *clientOptions, do func(*connection) error) error {
+	conn, err := a.connect(ctx, o)
 	if err != nil {
 		return err
 	}
-	defer l.Close()
-	return do(l)
+	defer conn.Close()
+	return do(conn)
 }
 
 // connected adds the client flags to a command, and makes it run do over a link.
-func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, l *link, args []string) error) *cobra.Command {
+func (a *app) connected(cmd *cobra.Command, do func(ctx context.Context, conn *connection, args []string) error) *cobra.Command {
 	o := addClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return a.with(cmd.Context(), o, func(l *link) error { return do(cmd.Context(), l, args) })
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return do(cmd.Context(), conn, args) })
 	}
 	return cmd
 }

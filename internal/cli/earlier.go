@@ -14,6 +14,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	sources "github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // The result of an earlier job becomes an upload of the new job. The client reads it as `result` does,
@@ -50,10 +51,10 @@ func (r *remote) storeResults(ctx context.Context, folder string) (*pb.JobSpec, 
 	defer r.progress.say(nil)
 	copies := &pb.JobSpec{Source: &pb.Source{}, Tables: map[string]string{}}
 	for _, name := range resultsOf(r.spec) {
-		r.progress.say(func() string { return "waiting for the result of " + plain(name) })
+		r.progress.say(func() string { return "waiting for the result of " + view.Plain(name) })
 		path, err := r.storeResult(ctx, name, folder)
 		if err != nil {
-			return nil, r.link.told(ctx, fmt.Errorf("read %s: %w", name, err))
+			return nil, r.link.callError(ctx, fmt.Errorf("read %s: %w", name, err))
 		}
 		for i, file := range r.spec.GetSource().GetFiles() {
 			if file == name {
@@ -78,7 +79,7 @@ func (r *remote) storeResult(ctx context.Context, name, folder string) (path str
 		case err != nil:
 			return "", err
 		case api.Ended(job.GetState()) && job.GetState() != pb.JobState_JOB_STATE_DONE:
-			return "", fmt.Errorf("the job has no result, because its state is %s", stateName(job.GetState()))
+			return "", fmt.Errorf("the job has no result, because its state is %s", api.ShortName(job.GetState()))
 		case !job.GetKept():
 			return "", errors.New("the job keeps no result: if it writes files, give their folder as the input")
 		}

@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/processors/function"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // specOf is the job that a command line means.
@@ -158,7 +159,7 @@ func TestWrongFlags(t *testing.T) {
 		"--no-such-flag":                    "no-such-flag",
 	} {
 		_, err := specOf(t, strings.Fields(args)...)
-		var f *failure
+		var f *exitError
 		if !errors.As(err, &f) || f.status != statusUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%s: %v, want status 2 and %q", args, err, want)
 		}
@@ -222,10 +223,10 @@ func TestChooseOutputOfFiles(t *testing.T) {
 
 func TestNumbersForPeople(t *testing.T) {
 	for got, want := range map[string]string{
-		grouped(0): "0", grouped(999): "999", grouped(-1234567): "-1,234,567",
-		size(999): "999 B", size(84_100_000): "84.1 MB", size(250_000): "250 kB",
-		short(2_340_000): "2.3M", short(12): "12", short(0): "0",
-		count(1, "retry", "retries"): "1 retry", count(1200, "retry", "retries"): "1,200 retries",
+		view.Grouped(0): "0", view.Grouped(999): "999", view.Grouped(-1234567): "-1,234,567",
+		view.Size(999): "999 B", view.Size(84_100_000): "84.1 MB", view.Size(250_000): "250 kB",
+		view.Compact(2_340_000): "2.3M", view.Compact(12): "12", view.Compact(0): "0",
+		view.Count(1, "retry", "retries"): "1 retry", view.Count(1200, "retry", "retries"): "1,200 retries",
 	} {
 		if got != want {
 			t.Errorf("%q, want %q", got, want)

@@ -14,6 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 func TestProcessesTellWhereTheyAre(t *testing.T) {
@@ -322,11 +323,11 @@ func TestTablesFitTheTerminal(t *testing.T) {
 			Reason: "it failed 9 batches, and nothing else: no space left on device"},
 	})
 	var b strings.Builder
-	for _, table := range []*table{jobs, workers, workerTable(nil)} {
+	for _, table := range []*view.Table{jobs, workers, workerTable(nil)} {
 		for _, width := range []int{0, 120, 80, 40, 20} {
 			b.WriteString("# " + number(uint32(width)) + "\n")
 			var text strings.Builder
-			if err := table.write(&text, width); err != nil {
+			if err := table.Write(&text, width); err != nil {
 				t.Fatal(err)
 			}
 			for line := range strings.Lines(text.String()) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // askAgainAfter is how long a job may seem to do nothing before its reasons for
@@ -102,7 +103,7 @@ func (w *waiting) reasons(ctx context.Context) string {
 func (w *waiting) say(reasons, before string) string {
 	w.of.progress.waits(reasons)
 	if reasons != "" && untimed(reasons) != untimed(before) && !w.of.progress.shows() {
-		fmt.Fprintf(w.of.app.stderr, "millrace: job %s waits: %s\n", w.id, plain(reasons))
+		fmt.Fprintf(w.of.app.stderr, "millrace: job %s waits: %s\n", w.id, view.Plain(reasons))
 	}
 	return reasons
 }

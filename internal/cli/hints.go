@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 var (
@@ -50,7 +51,7 @@ func noInputHint(query string) string {
 	refs := api.TableRefs(query)
 	if i := slices.IndexFunc(refs, func(r api.TableRef) bool { return isResult(r.Name) }); i >= 0 {
 		return fmt.Sprintf("a query can't name the result %s: give it to millrace submit as the input and write FROM input, "+
-			"or add --table NAME=%[1]s and write FROM NAME", plain(refs[i].Name))
+			"or add --table NAME=%[1]s and write FROM NAME", view.Plain(refs[i].Name))
 	}
 	call := readerCall.FindStringSubmatch(query)
 	switch {

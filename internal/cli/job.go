@@ -12,6 +12,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/store"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // job is one run of one job.
@@ -102,10 +103,10 @@ func (r *job) streams() bool {
 // refused is the error of a job that was not taken.
 func (r *job) refused(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
-		return &failure{status, context.Cause(ctx)}
+		return &exitError{status, context.Cause(ctx)}
 	}
 	if api.CodeOf(err) == api.Invalid {
-		return &failure{statusUsage, err}
+		return &exitError{statusUsage, err}
 	}
 	return failed(err)
 }
@@ -153,7 +154,7 @@ func (r *job) ended(ctx context.Context, last *pb.Job, broken error) error {
 		return r.explain(last)
 	}
 	if late := last.GetStats().GetCounters().GetCustom()["late"]; late > 0 && r.spec.GetFollow() != nil && !r.spec.GetFollow().GetKeepLate() {
-		fmt.Fprintf(r.app.stderr, "millrace: %s dropped; --late keeps windows open longer, and --keep-late sets such records aside\n", count(late, "late record was", "late records were"))
+		fmt.Fprintf(r.app.stderr, "millrace: %s dropped; --late keeps windows open longer, and --keep-late sets such records aside\n", view.Count(late, "late record was", "late records were"))
 	}
 	told := r.tell(last)
 	switch {
@@ -161,20 +162,20 @@ func (r *job) ended(ctx context.Context, last *pb.Job, broken error) error {
 		return failed(fmt.Errorf("write the result: %w", r.out.err))
 	case last.GetState() == pb.JobState_JOB_STATE_CANCELLED:
 		if status, ok := isInterrupted(ctx); ok {
-			return &failure{status, context.Cause(ctx)}
+			return &exitError{status, context.Cause(ctx)}
 		}
 		return failed(errors.New(cancelled(last.GetNotes())))
 	case last.GetState() == pb.JobState_JOB_STATE_FAILED:
-		return &failure{statusFailed, told}
+		return &exitError{statusFailed, told}
 	case broken != nil:
 		return failed(fmt.Errorf("read the result: %w", broken))
 	case told != nil:
 		return failed(told)
 	case r.spec.GetFollow() != nil && ctx.Err() != nil:
 		status, _ := isInterrupted(ctx)
-		return &failure{status, context.Cause(ctx)}
+		return &exitError{status, context.Cause(ctx)}
 	case r.options.hasBad(last):
-		return &failure{status: statusFailed} // which was told
+		return &exitError{status: statusFailed} // which was told
 	}
 	return nil
 }

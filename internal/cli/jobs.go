@@ -14,6 +14,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // maxListed is how many jobs a coordinator lists in one answer.
@@ -33,10 +34,10 @@ func (a *app) listCommand() *cobra.Command {
 		if *limit < 1 || *limit > maxListed {
 			return usage("--limit is %d, but must be from 1 to 1000", *limit)
 		}
-		return a.with(cmd.Context(), o, func(l *link) error {
-			jobs, err := l.Find(cmd.Context(), &pb.ListJobsRequest{Limit: uint32(*limit), User: *user, Live: *live})
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			jobs, err := conn.Find(cmd.Context(), &pb.ListJobsRequest{Limit: uint32(*limit), User: *user, Live: *live})
 			if err != nil {
-				return l.told(cmd.Context(), err)
+				return conn.callError(cmd.Context(), err)
 			}
 			return a.tellJobs(jobs, time.Now())
 		})
@@ -48,37 +49,26 @@ func (a *app) tellJobs(jobs []*pb.Job, now time.Time) error {
 	if a.json {
 		return a.printJSON(views(jobs, viewJob))
 	}
-	return jobTable(jobs, now).write(a.stdout, terminalWidth(a.stdout))
+	return a.printTable(jobTable(jobs, now))
 }
 
-func jobTable(jobs []*pb.Job, now time.Time) *table {
-	t := &table{columns: []column{
-		{title: "ID"}, {title: "NAME", spare: 2}, {title: "USER", spare: 6}, {title: "STATE"}, {title: "DONE", right: true},
-		{title: "BATCHES", spare: 4, right: true}, {title: "RECORDS", spare: 5, right: true},
-		{title: "RETRIES", spare: 7, right: true}, {title: "TIME", spare: 3, right: true}, {title: "SUBMITTED", spare: 8},
+func jobTable(jobs []*pb.Job, now time.Time) *view.Table {
+	t := &view.Table{Columns: []view.Column{
+		{Title: "ID"}, {Title: "NAME", Optional: 2}, {Title: "USER", Optional: 6}, {Title: "STATE"}, {Title: "DONE", Right: true},
+		{Title: "BATCHES", Optional: 4, Right: true}, {Title: "RECORDS", Optional: 5, Right: true},
+		{Title: "RETRIES", Optional: 7, Right: true}, {Title: "TIME", Optional: 3, Right: true}, {Title: "SUBMITTED", Optional: 8},
 	}}
 	for _, job := range jobs {
 		batches, records, retries, elapsed := "-", "-", "-", "-" // of somebody else's, which tells nothing more
 		stats := job.GetStats()
 		if stats != nil {
-			batches, records, retries = grouped(stats.GetBatchesDone()), grouped(stats.GetCounters().GetRecordsIn()), grouped(stats.GetRetries())
-			elapsed = rounded(stats.GetElapsed().AsDuration())
+			batches, records, retries = view.Grouped(stats.GetBatchesDone()), view.Grouped(stats.GetCounters().GetRecordsIn()), view.Grouped(stats.GetRetries())
+			elapsed = view.Duration(stats.GetElapsed().AsDuration())
 		}
-		t.add(job.GetId(), job.GetName(), job.GetUser(), stateWord(job), percent(stats), batches, records, retries, elapsed,
+		t.Add(job.GetId(), job.GetName(), job.GetUser(), view.JobState(job), percent(stats), batches, records, retries, elapsed,
 			ago(job.GetSubmitted().AsTime(), now))
 	}
 	return t
-}
-
-// stateWord is a job's state for people.
-func stateWord(job *pb.Job) string {
-	if job.GetUploading() {
-		return "uploading"
-	}
-	if job.GetPaused() && !api.Ended(job.GetState()) {
-		return "paused"
-	}
-	return stateName(job.GetState())
 }
 
 func percent(stats *pb.JobStats) string {
@@ -103,12 +93,12 @@ func ago(at, now time.Time) string {
 }
 
 // jobCommand makes a command that does something to jobs by their identifiers.
-func (a *app) jobCommand(use, short, long, example string, do func(context.Context, *link, string) error) *cobra.Command {
+func (a *app) jobCommand(use, short, long, example string, do func(context.Context, *connection, string) error) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: use + " ID…", Short: short, Long: long, Example: example, Args: oneOrMore("which jobs?" + listsJobs),
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, ids []string) error {
-		return eachJob(ctx, l, ids, do)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, ids []string) error {
+		return eachJob(ctx, conn, ids, do)
 	})
 }
 
@@ -142,13 +132,13 @@ func oneOrMore(question string) cobra.PositionalArgs {
 }
 
 // eachJob does it to each job. One that fails does not keep it from the others.
-func eachJob(ctx context.Context, l *link, ids []string, do func(context.Context, *link, string) error) error {
+func eachJob(ctx context.Context, conn *connection, ids []string, do func(context.Context, *connection, string) error) error {
 	var faults []error
 	status := statusDone
 	for _, id := range ids {
-		if err := do(ctx, l, id); err != nil {
-			told := l.told(ctx, err)
-			var f *failure
+		if err := do(ctx, conn, id); err != nil {
+			told := conn.callError(ctx, err)
+			var f *exitError
 			if errors.As(told, &f) {
 				status = max(status, f.status)
 			}
@@ -158,23 +148,23 @@ func eachJob(ctx context.Context, l *link, ids []string, do func(context.Context
 	if len(faults) == 0 {
 		return nil
 	}
-	return &failure{max(status, statusFailed), errors.Join(faults...)}
+	return &exitError{max(status, statusFailed), errors.Join(faults...)}
 }
 
 func (a *app) pauseCommand() *cobra.Command {
 	return a.jobCommand("pause", "Pause jobs",
 		"Pause jobs until you resume them. Running batches finish, and no new ones start.",
 		"  millrace pause k3x9a-7",
-		func(ctx context.Context, l *link, id string) error {
-			job, err := l.Pause(ctx, id)
+		func(ctx context.Context, conn *connection, id string) error {
+			job, err := conn.Pause(ctx, id)
 			return a.tellChanged(job, err)
 		})
 }
 
 func (a *app) resumeCommand() *cobra.Command {
 	return a.jobCommand("resume", "Resume paused jobs", "Resume paused jobs.", "  millrace resume k3x9a-7",
-		func(ctx context.Context, l *link, id string) error {
-			job, err := l.Resume(ctx, id)
+		func(ctx context.Context, conn *connection, id string) error {
+			job, err := conn.Resume(ctx, id)
 			return a.tellChanged(job, err)
 		})
 }
@@ -183,12 +173,12 @@ func (a *app) removeCommand() *cobra.Command {
 	return a.jobCommand("rm", "Remove ended jobs and their stored results",
 		"Remove ended jobs and their stored results. Their output files are kept.",
 		"  millrace rm k3x9a-7\n  millrace list --json | jq -r '.[] | select(.state == \"failed\").id' |\n    xargs millrace rm",
-		func(ctx context.Context, l *link, id string) error {
-			if err := l.Remove(ctx, id); err != nil {
+		func(ctx context.Context, conn *connection, id string) error {
+			if err := conn.Remove(ctx, id); err != nil {
 				return err
 			}
 			if a.json {
-				return a.printLine(map[string]any{"id": id, "removed": true})
+				return a.printJSONLine(map[string]any{"id": id, "removed": true})
 			}
 			return a.print("%s removed\n", id)
 		})
@@ -200,9 +190,9 @@ func (a *app) tellChanged(job *pb.Job, err error) error {
 	case err != nil:
 		return err
 	case a.json:
-		return a.printLine(viewJob(job))
+		return a.printJSONLine(viewJob(job))
 	}
-	return a.print("%s %s\n", job.GetId(), stateWord(job))
+	return a.print("%s %s\n", job.GetId(), view.JobState(job))
 }
 
 func (a *app) getCommand() *cobra.Command {
@@ -217,28 +207,28 @@ input, and its elapsed, typical and remaining time.`,
 		Args:    exactlyOne(whichJob),
 	}
 	leases := cmd.Flags().Bool("leases", false, "list the running batches")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *leases {
-			running, err := l.Running(ctx, args[0])
+			running, err := conn.Running(ctx, args[0])
 			if err != nil {
-				return l.told(ctx, err)
+				return conn.callError(ctx, err)
 			}
 			return a.tellRunning(running)
 		}
-		job, err := l.Get(ctx, args[0])
+		job, err := conn.Get(ctx, args[0])
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
-		return a.tellJob(job, l.waits(ctx, job))
+		return a.tellJob(job, conn.waitReasons(ctx, job))
 	})
 }
 
-// waits is why a job waits, as far as that can be told.
-func (l *link) waits(ctx context.Context, job *pb.Job) []string {
+// waitReasons is why a job waits, as far as that can be told.
+func (conn *connection) waitReasons(ctx context.Context, job *pb.Job) []string {
 	if api.Ended(job.GetState()) {
 		return nil
 	}
-	told, err := l.Explain(ctx, job.GetId())
+	told, err := conn.Explain(ctx, job.GetId())
 	if err != nil {
 		return nil
 	}
@@ -263,7 +253,7 @@ func jobReport(job *pb.Job, waiting []string) string {
 		tellFailure(&b, job.GetFailure(), nil)
 		suggestRetry(&b, job, nil)
 	}
-	tellSetAside(&b, job.GetStats(), seeLetters(job))
+	view.WriteSetAside(&b, job.GetStats(), view.LettersHint(job))
 	return b.String()
 }
 
@@ -276,7 +266,7 @@ func jobText(job *pb.Job, waiting []string) string {
 	line("job", job.GetId())
 	line("name", job.GetName())
 	line("user", job.GetUser())
-	line("state", stateWord(job))
+	line("state", view.JobState(job))
 	for _, reason := range waiting {
 		if stats.GetStatus() == "" {
 			line("waits", reason)
@@ -291,19 +281,19 @@ func jobText(job *pb.Job, waiting []string) string {
 	}
 	line("time", timeLine(stats))
 	if stats.GetPositionsTotal() > 0 {
-		line("input", fmt.Sprintf("%s done: %s, %s", percent(stats), count(counters.GetRecordsIn(), "record", "records"), size(counters.GetBytesIn())))
+		line("input", fmt.Sprintf("%s done: %s, %s", percent(stats), view.Count(counters.GetRecordsIn(), "record", "records"), view.Size(counters.GetBytesIn())))
 		line("batches", batchLine(stats))
 	}
 	line("stream", stats.GetStatus())
 	line("slots", strings.Join(slotTimes(stats.GetSlotTime()), ", "))
 	if stats.GetBatchesDone() > 0 {
-		line("speed", fmt.Sprintf("%s records/s per batch, batch size %s, delay time %s", short(stats.GetRecordsPerSecond()),
-			count(int64(stats.GetBatchRecords()), "record", "records"), rounded(stats.GetDelayTime().AsDuration())))
-		line("output", fmt.Sprintf("%s, %s", count(counters.GetRecordsOut(), "record", "records"), size(counters.GetBytesOut())))
+		line("speed", fmt.Sprintf("%s records/s per batch, batch size %s, delay time %s", view.Compact(stats.GetRecordsPerSecond()),
+			view.Count(int64(stats.GetBatchRecords()), "record", "records"), view.Duration(stats.GetDelayTime().AsDuration())))
+		line("output", fmt.Sprintf("%s, %s", view.Count(counters.GetRecordsOut(), "record", "records"), view.Size(counters.GetBytesOut())))
 	}
 	var counted []string
 	for _, name := range slices.Sorted(maps.Keys(counters.GetCustom())) {
-		counted = append(counted, name+" "+grouped(counters.GetCustom()[name]))
+		counted = append(counted, name+" "+view.Grouped(counters.GetCustom()[name]))
 	}
 	line("counted", strings.Join(counted, ", "))
 	line("result", keptLine(job))
@@ -316,12 +306,12 @@ func jobText(job *pb.Job, waiting []string) string {
 // labelled writes a line with a name and a text; nothing for no text.
 func labelled(to io.Writer, name, text string) {
 	if text != "" {
-		fmt.Fprintf(to, "%-10s%s\n", name, plain(text))
+		fmt.Fprintf(to, "%-10s%s\n", name, view.Plain(text))
 	}
 }
 
 func timeLine(stats *pb.JobStats) string {
-	text := rounded(stats.GetElapsed().AsDuration())
+	text := view.Duration(stats.GetElapsed().AsDuration())
 	if left := stats.GetRemaining(); left != nil {
 		text += ", " + left.AsDuration().Round(time.Second).String() + " left"
 	}
@@ -330,7 +320,7 @@ func timeLine(stats *pb.JobStats) string {
 
 // batchLine counts the batches, and lists retries separately.
 func batchLine(stats *pb.JobStats) string {
-	text := grouped(stats.GetBatchesDone()) + " done"
+	text := view.Grouped(stats.GetBatchesDone()) + " done"
 	for _, more := range []struct {
 		n    int64
 		what string
@@ -339,7 +329,7 @@ func batchLine(stats *pb.JobStats) string {
 		{stats.GetWasted(), "discarded"},
 	} {
 		if more.n > 0 {
-			text += ", " + grouped(more.n) + " " + more.what
+			text += ", " + view.Grouped(more.n) + " " + more.what
 		}
 	}
 	return text
@@ -355,7 +345,7 @@ func keptLine(job *pb.Job) string {
 		text += " until " + job.GetExpires().AsTime().Local().Format(time.DateTime)
 	}
 	if n := job.GetResultBytes(); n > 0 {
-		text += ", " + size(n) + " (without uploads and dead letters)"
+		text += ", " + view.Size(n) + " (without uploads and dead letters)"
 	}
 	return text
 }

@@ -88,7 +88,7 @@ type badJSON struct {
 func viewJob(job *pb.Job) jobJSON {
 	stats := job.GetStats()
 	v := jobJSON{
-		ID: job.GetId(), Name: job.GetName(), User: job.GetUser(), State: stateName(job.GetState()), Paused: job.GetPaused(), Uploading: job.GetUploading(),
+		ID: job.GetId(), Name: job.GetName(), User: job.GetUser(), State: api.ShortName(job.GetState()), Paused: job.GetPaused(), Uploading: job.GetUploading(),
 		Submitted: timeOf(job.GetSubmitted()), Ended: timeOf(job.GetEnded()),
 		FinishBy: timeOf(job.GetFinishBy()), Kept: job.GetKept(), Expires: timeOf(job.GetExpires()), ResultBytes: job.GetResultBytes(),
 		jobFigures: figuresOf(job), BatchesRunning: stats.GetBatchesRunning(), Status: stats.GetStatus(),
@@ -123,5 +123,10 @@ func timeOf(at *timestamppb.Timestamp) *time.Time {
 	return new(at.AsTime())
 }
 
-// stateName is a state in lowercase: done.
-func stateName(state pb.JobState) string { return api.ShortName(state) }
+func views[Message, View any](messages []Message, convert func(Message) View) []View {
+	list := make([]View, len(messages))
+	for i, m := range messages {
+		list[i] = convert(m)
+	}
+	return list
+}

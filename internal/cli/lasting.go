@@ -17,6 +17,7 @@ import (
 	sources "github.com/millrace/millrace/internal/engine/source"
 	"github.com/millrace/millrace/internal/store"
 	"github.com/millrace/millrace/internal/store/open"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // A job of `run` with --store lies in a folder of that store until it has ended,
@@ -114,7 +115,7 @@ func (r *job) begin(ctx context.Context) (*pb.Job, error) {
 		job, err = r.retryStored(ctx, job)
 	}
 	if done := job.GetStats().GetBatchesDone(); done > 0 {
-		fmt.Fprintf(r.progress, "millrace: continuing an earlier run: %s done\n", count(done, "batch is", "batches are"))
+		fmt.Fprintf(r.progress, "millrace: continuing an earlier run: %s done\n", view.Count(done, "batch is", "batches are"))
 		if r.options.key != "" {
 			fmt.Fprintln(r.progress, "millrace: with --key, the input is that of the first run: new files and changes to finished files are ignored; another --key starts anew")
 		}
@@ -170,7 +171,7 @@ func (r *job) left(ctx context.Context, err error) error {
 	if !ok || r.lasting == nil {
 		return failed(cmp.Or(context.Cause(r.alive), err))
 	}
-	return &failure{status, errors.New("interrupted: run the same command again to continue")}
+	return &exitError{status, errors.New("interrupted: run the same command again to continue")}
 }
 
 // close lets go of the place of this job, and clears it when the job is over. What

@@ -8,6 +8,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // runningJSON is a batch that a worker has, as JSON. Times are in seconds.
@@ -48,21 +49,21 @@ func (a *app) tellRunning(running []*pb.RunningBatch) error {
 	if a.json {
 		return a.printJSON(views(running, viewRunning))
 	}
-	return runningTable(running).write(a.stdout, terminalWidth(a.stdout))
+	return a.printTable(runningTable(running))
 }
 
-func runningTable(running []*pb.RunningBatch) *table {
-	t := &table{columns: []column{
-		{title: "BATCH", right: true}, {title: "ATTEMPT", right: true, spare: 3}, {title: "WORKER"}, {title: "DOES", spare: 2}, {title: "STAGE", spare: 4},
-		{title: "AGE", right: true}, {title: "USUAL", right: true}, {title: "LEFT", right: true, spare: 1}, {title: "RECORDS", right: true, spare: 5}, {title: "READS"},
+func runningTable(running []*pb.RunningBatch) *view.Table {
+	t := &view.Table{Columns: []view.Column{
+		{Title: "BATCH", Right: true}, {Title: "ATTEMPT", Right: true, Optional: 3}, {Title: "WORKER"}, {Title: "DOES", Optional: 2}, {Title: "STAGE", Optional: 4},
+		{Title: "AGE", Right: true}, {Title: "USUAL", Right: true}, {Title: "LEFT", Right: true, Optional: 1}, {Title: "RECORDS", Right: true, Optional: 5}, {Title: "READS"},
 	}}
 	for _, b := range running {
 		what := does(b)
 		if b.GetWaiting() {
 			what = "waits"
 		}
-		t.add(number(b.GetBatch()), number(b.GetAttempt()), b.GetWorker(), what, b.GetStage(),
-			timeCell(b.GetAge()), timeCell(b.GetUsual()), timeCell(b.GetLeft()), grouped(b.GetRecords()), readsCell(b))
+		t.Add(number(b.GetBatch()), number(b.GetAttempt()), b.GetWorker(), what, b.GetStage(),
+			timeCell(b.GetAge()), timeCell(b.GetUsual()), timeCell(b.GetLeft()), view.Grouped(b.GetRecords()), readsCell(b))
 	}
 	return t
 }
@@ -72,7 +73,7 @@ func timeCell(d *durationpb.Duration) string {
 	if d == nil {
 		return ""
 	}
-	return rounded(max(d.AsDuration(), time.Millisecond))
+	return view.Duration(max(d.AsDuration(), time.Millisecond))
 }
 
 // readsCell is what a batch reads of the source: a part of a file, or several.

@@ -6,11 +6,10 @@ import (
 	"fmt"
 	"io"
 	"os"
-	"slices"
 	"unicode/utf8"
 
-	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // letterJSON is a record that was set aside, as JSON.
@@ -116,15 +115,5 @@ func (r *job) whereLetters(last *pb.Job) string {
 	case r.options.slots > 0: // which ends with this process
 		return "use --dead-letters FILE to save bad records"
 	}
-	return seeLetters(last)
+	return view.LettersHint(last)
 }
-
-// seeLetters names the command that lists a job's dead letters, or says that they were dropped.
-func seeLetters(job *pb.Job) string {
-	if lettersDropped(job) {
-		return api.LettersDroppedNote
-	}
-	return "for details, run: millrace dead list " + job.GetId()
-}
-
-func lettersDropped(job *pb.Job) bool { return slices.Contains(job.GetNotes(), api.LettersDroppedNote) }

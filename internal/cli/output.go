@@ -15,6 +15,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/engine/format"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // outputFormats are the formats of a result, as --output-format names them.
@@ -184,8 +185,8 @@ type output struct {
 }
 
 // guard keeps the data of another person's job from controlling the terminal.
-func (o *output) guard(l *link, job *pb.Job) {
-	o.plain = term.IsTerminal(int(o.to.Fd())) && l.isForeign(job)
+func (o *output) guard(conn *connection, job *pb.Job) {
+	o.plain = term.IsTerminal(int(o.to.Fd())) && conn.isForeign(job)
 }
 
 func (o *output) Write(p []byte) (int, error) {
@@ -200,7 +201,7 @@ func (o *output) Write(p []byte) (int, error) {
 	}
 	o.before = nil
 	if o.plain {
-		_, o.err = o.to.WriteString(plainLines(string(p)))
+		_, o.err = o.to.WriteString(view.PlainLines(string(p)))
 		return len(p), o.err
 	}
 	write := o.to.Write

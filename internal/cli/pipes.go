@@ -15,6 +15,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	sources "github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // Standard input and pipes can be read only once, so a job reads stored copies of them.
@@ -77,7 +78,7 @@ func (r *job) storePipes(ctx context.Context, folder string) error {
 	r.stored = map[string]string{}
 	if err := r.spool(ctx, folder, pipes); err != nil {
 		if status, ok := isInterrupted(ctx); ok {
-			return &failure{status, context.Cause(ctx)}
+			return &exitError{status, context.Cause(ctx)}
 		}
 		return failed(err)
 	}
@@ -102,7 +103,7 @@ func (r *job) storePipes(ctx context.Context, folder string) error {
 func (r *job) spool(ctx context.Context, folder string, pipes map[string]string) error {
 	var copied atomic.Int64
 	names := strings.Replace(strings.Join(slices.Sorted(maps.Keys(pipes)), ", "), stdinPath, "standard input", 1)
-	r.progress.say(func() string { return "reading " + plain(names) + ": " + size(copied.Load()) })
+	r.progress.say(func() string { return "reading " + view.Plain(names) + ": " + view.Size(copied.Load()) })
 	defer r.progress.say(nil)
 	done := make(chan error, len(pipes))
 	for name, from := range pipes {

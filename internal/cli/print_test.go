@@ -78,7 +78,7 @@ func TestJSONAndForeignResultsHaveNoControls(t *testing.T) {
 	const text, escaped = "é\x1b\u009b\u202e", `"é\u001b\u009b\u202e"` + "\n"
 	a := &app{stdout: file}
 	_, err = (&output{to: file, plain: true}).Write([]byte(text))
-	if err := errors.Join(err, a.printJSON(text), a.printLine(text)); err != nil {
+	if err := errors.Join(err, a.printJSON(text), a.printJSONLine(text)); err != nil {
 		t.Fatal(err)
 	}
 	if got, _ := os.ReadFile(file.Name()); string(got) != "é???"+escaped+escaped {

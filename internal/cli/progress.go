@@ -14,6 +14,7 @@ import (
 	"golang.org/x/term"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // showAfter keeps the bar away from jobs that are done before one has looked.
@@ -156,7 +157,7 @@ func (n *news) figures(room int, now time.Time) string {
 	}
 	text := strings.Join(parts, "  ")
 	if n.waits != "" {
-		text = clipped(text, max(room-1, minCut))
+		text = view.Clip(text, max(room-1, view.MinWidth))
 	}
 	return " " + text
 }
@@ -181,17 +182,17 @@ func (n *news) parts(now time.Time) []string {
 	elapsed := stats.GetElapsed().AsDuration() + since
 	var parts []string
 	if n.job.GetUploading() {
-		parts = append(parts, size(stats.GetPositionsDone())+" of "+size(stats.GetPositionsTotal()))
+		parts = append(parts, view.Size(stats.GetPositionsDone())+" of "+view.Size(stats.GetPositionsTotal()))
 	} else if stats.GetBatchesDone() > 0 {
 		counters, seconds := stats.GetCounters(), max(stats.GetElapsed().AsDuration().Seconds(), 0.001)
-		parts = append(parts, count(stats.GetBatchesDone(), "batch", "batches"))
+		parts = append(parts, view.Count(stats.GetBatchesDone(), "batch", "batches"))
 		if stats.GetRetries() > 0 {
-			parts = append(parts, count(stats.GetRetries(), "retry", "retries"))
+			parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
 		}
-		parts = append(parts, short(float64(counters.GetRecordsIn())/seconds)+" records/s",
-			size(int64(float64(counters.GetBytesIn())/seconds))+"/s")
+		parts = append(parts, view.Compact(float64(counters.GetRecordsIn())/seconds)+" records/s",
+			view.Size(int64(float64(counters.GetBytesIn())/seconds))+"/s")
 	} else if stats.GetRetries() > 0 {
-		parts = append(parts, count(stats.GetRetries(), "retry", "retries"))
+		parts = append(parts, view.Count(stats.GetRetries(), "retry", "retries"))
 	}
 	if left := stats.GetRemaining(); left != nil {
 		return append(parts, max(left.AsDuration()-since, 0).Round(time.Second).String()+" left")

@@ -14,7 +14,7 @@ import (
 // remote is a job of a cluster that somebody waits for.
 type remote struct {
 	*job
-	link *link
+	link *connection
 	ask  *submitOptions
 	// along are files that go along with the job; nil for none.
 	along *uploads
@@ -57,7 +57,7 @@ func (r *remote) start(ctx context.Context) error {
 		err = r.upload(ctx, job)
 	}
 	if err != nil {
-		return r.link.told(ctx, err)
+		return r.link.callError(ctx, err)
 	}
 	if !r.ask.wait && !r.options.explain {
 		return r.app.tellSubmitted(job)
@@ -154,10 +154,10 @@ func (r *remote) showProgress(wanted bool) (stop func()) {
 func (r *remote) gone(alive context.Context, id string, err error) error {
 	status, ok := isInterrupted(alive)
 	if !ok {
-		return r.link.told(context.Background(), err)
+		return r.link.callError(context.Background(), err)
 	}
 	fmt.Fprintf(r.app.stderr, "millrace: stopped waiting, but job %s is still running; use millrace watch %s or millrace cancel %s\n", id, id, id)
-	return &failure{status: status}
+	return &exitError{status: status}
 }
 
 // pass reads the result and writes it.

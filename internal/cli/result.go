@@ -34,57 +34,57 @@ func (a *app) resultCommand() *cobra.Command {
 	cmd.Flags().BoolVar(&file.overwrite, "overwrite", false, "replace the output file if it exists")
 	cmd.Flags().BoolVarP(&options.quiet, "quiet", "q", false, "hide progress while waiting")
 	cmd.Flags().BoolVar(&options.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if file.path != "" && file.path != stdoutName {
 			options.file = &file
 		}
-		return a.result(ctx, l, args[0], &options)
+		return a.result(ctx, conn, args[0], &options)
 	})
 }
 
 // result reads a result and writes it. While the job is not done it shows how
 // that goes, as `submit --wait` does.
-func (a *app) result(ctx context.Context, l *link, id string, o *runOptions) error {
+func (a *app) result(ctx context.Context, conn *connection, id string, o *runOptions) error {
 	out, err := a.openOutput(ctx, nil, o.file)
 	if err != nil {
 		return err
 	}
 	defer out.close()
 	form := outputForm{o.format, terminalWidth(out.to) > 0}
-	job, err := l.Get(ctx, id)
+	job, err := conn.Get(ctx, id)
 	if err != nil {
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
 	if !api.Ended(job.GetState()) {
-		r := &remote{job: a.jobOnCluster(l, o), link: l, ask: &submitOptions{}, once: !job.GetKept(), kept: job.GetKept()}
+		r := &remote{job: a.jobOnCluster(conn, o), link: conn, ask: &submitOptions{}, once: !job.GetKept(), kept: job.GetKept()}
 		r.form, r.out = form, out
 		r.started = job.GetSubmitted().AsTime()
 		return r.wait(ctx, id)
 	}
-	if err := a.printResult(ctx, l, job, form, out); err != nil || isClosedPipe(out.err) {
+	if err := a.printResult(ctx, conn, job, form, out); err != nil || isClosedPipe(out.err) {
 		return err
 	}
-	a.jobOnCluster(l, o).tellBad(job)
+	a.jobOnCluster(conn, o).tellBad(job)
 	if o.hasBad(job) {
-		return &failure{status: statusFailed}
+		return &exitError{status: statusFailed}
 	}
 	return nil
 }
 
-func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, form outputForm, out *output) error {
+func (a *app) printResult(ctx context.Context, conn *connection, job *pb.Job, form outputForm, out *output) error {
 	if job.GetState() != pb.JobState_JOB_STATE_DONE {
 		return a.noResult(job)
 	}
-	result, err := l.Result(ctx, job.GetId())
+	result, err := conn.Result(ctx, job.GetId())
 	if err != nil {
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
 	defer result.Close()
 	form, err = form.of(result.Header(), out.file)
 	if err != nil {
 		return failed(err)
 	}
-	out.guard(l, job)
+	out.guard(conn, job)
 	if err = form.write(result, out); err == nil {
 		out.commit()
 	}
@@ -93,7 +93,7 @@ func (a *app) printResult(ctx context.Context, l *link, job *pb.Job, form output
 	case out.err != nil:
 		return failed(fmt.Errorf("write the result: %w", out.err))
 	case err != nil:
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
 	return nil
 }
@@ -105,5 +105,5 @@ func (a *app) noResult(job *pb.Job) error {
 	}
 	tellFailure(a.stderr, job.GetFailure(), nil)
 	suggestRetry(a.stderr, job, nil)
-	return &failure{status: statusFailed}
+	return &exitError{status: statusFailed}
 }

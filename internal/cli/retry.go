@@ -8,7 +8,9 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 const retryLong = `Continue a job that failed, was cancelled, or set records aside. Only failed,
@@ -47,15 +49,15 @@ func (a *app) retryCommand() *cobra.Command {
 	o := &submitOptions{}
 	cmd.Flags().BoolVar(&leave, "no-wait", false, "do not wait for the job")
 	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		begun, err := l.Retry(ctx, args[0])
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		begun, err := conn.Retry(ctx, args[0])
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		if leave {
 			return a.tellRetrying(begun)
 		}
-		return a.awaitRetry(ctx, l, begun, o)
+		return a.awaitRetry(ctx, conn, begun, o)
 	})
 }
 
@@ -63,16 +65,16 @@ func (a *app) retryCommand() *cobra.Command {
 func (a *app) tellRetrying(begun *pb.RetryJobResponse) error {
 	job := begun.GetJob()
 	if a.json {
-		return a.printLine(retriedJSON{ID: job.GetId(), State: stateName(job.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()})
+		return a.printJSONLine(retriedJSON{ID: job.GetId(), State: api.ShortName(job.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()})
 	}
 	if begun.GetRecords() == 0 {
 		return a.print("%s continues: millrace watch %[1]s\n", job.GetId())
 	}
-	return a.print("%s is retrying %s: millrace watch %s\n", job.GetId(), count(begun.GetRecords(), "record", "records"), job.GetId())
+	return a.print("%s is retrying %s: millrace watch %s\n", job.GetId(), view.Count(begun.GetRecords(), "record", "records"), job.GetId())
 }
 
-func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobResponse, o *submitOptions) error {
-	r := &remote{job: a.jobOnCluster(l, &o.run), link: l, ask: o}
+func (a *app) awaitRetry(ctx context.Context, conn *connection, begun *pb.RetryJobResponse, o *submitOptions) error {
+	r := &remote{job: a.jobOnCluster(conn, &o.run), link: conn, ask: o}
 	r.started = time.Now()
 	if begun.GetRecords() > 0 || a.json {
 		r.finish = func(last *pb.Job) error { return a.tellRetried(begun, last) }
@@ -88,7 +90,7 @@ func (a *app) awaitRetry(ctx context.Context, l *link, begun *pb.RetryJobRespons
 // tellRetried tells what came of a retry.
 func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 	id, skipped := last.GetId(), func(j *pb.Job) int64 { return j.GetStats().GetCounters().GetRecordsSkipped() }
-	v := retriedJSON{ID: id, State: stateName(last.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()}
+	v := retriedJSON{ID: id, State: api.ShortName(last.GetState()), Records: begun.GetRecords(), Folder: begun.GetFolder(), Whole: begun.GetWhole()}
 	again := skipped(last) - skipped(begun.GetJob())
 	if last.GetFailure() != nil {
 		again, v.Failure, v.Folder, v.Whole = v.Records, viewFailure(last), "", false
@@ -97,32 +99,32 @@ func (a *app) tellRetried(begun *pb.RetryJobResponse, last *pb.Job) error {
 	var err error
 	switch {
 	case a.json:
-		err = a.printLine(v)
+		err = a.printJSONLine(v)
 	case v.Failure != nil:
-		tellWhy(a.stderr, "the retry", last.GetFailure())
+		view.WriteFailure(a.stderr, "the retry", last.GetFailure(), withFlags)
 		fmt.Fprintf(a.stderr, "millrace: job %s is unchanged and still has its bad records\n", id)
 	default:
 		err = a.print("%s\n", v)
 	}
 	if again > 0 && !a.json && v.Failure == nil {
-		tellSetAside(a.stderr, last.GetStats(), seeLetters(last))
+		view.WriteSetAside(a.stderr, last.GetStats(), view.LettersHint(last))
 	}
 	if err == nil && (again > 0 || last.GetState() != pb.JobState_JOB_STATE_DONE) {
-		return &failure{status: statusFailed}
+		return &exitError{status: statusFailed}
 	}
 	return err
 }
 
 // String tells people how many records have succeeded, and where the result is.
 func (v retriedJSON) String() string {
-	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again", count(v.Records, "record was", "records were"), grouped(v.Succeeded), grouped(v.Records-v.Succeeded))
+	text := fmt.Sprintf("%s retried: %s succeeded, %s set aside again", view.Count(v.Records, "record was", "records were"), view.Grouped(v.Succeeded), view.Grouped(v.Records-v.Succeeded))
 	switch {
 	case v.Succeeded == 0:
 		return text
 	case v.Whole:
-		return text + "; the whole result is in " + plain(v.Folder) + ": use it in place of the earlier output"
+		return text + "; the whole result is in " + view.Plain(v.Folder) + ": use it in place of the earlier output"
 	case v.Folder != "":
-		return text + "; their output is in " + plain(v.Folder)
+		return text + "; their output is in " + view.Plain(v.Folder)
 	}
 	return text + "; for the full result, run: millrace result " + v.ID
 }

@@ -23,6 +23,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/stream/sinks"
 	"github.com/millrace/millrace/internal/engine/stream/sources"
 	"github.com/millrace/millrace/internal/engine/temp"
+	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -184,7 +185,7 @@ func (a *app) jobOf(flags *jobFlags, args []string) (*pb.JobSpec, error) {
 		spec.TimeZone = localZone()
 	}
 	if faults := append(api.Check(spec), checkZone(spec.GetTimeZone(), "")...); len(faults) > 0 {
-		return nil, &failure{statusUsage, flags.inFlags(faults)}
+		return nil, &exitError{statusUsage, flags.inFlags(faults)}
 	}
 	return spec, nil
 }
@@ -203,7 +204,7 @@ func (a *app) tellJobAsInput(flags *jobFlags, args []string) {
 	}
 	if _, err := a.readJob(args[0]); err == nil {
 		fmt.Fprintf(a.stderr, "millrace: the job file %s is read as input: "+
-			"to run it as a job, remove --sql, --command, --python or --function\n", plain(args[0]))
+			"to run it as a job, remove --sql, --command, --python or --function\n", view.Plain(args[0]))
 	}
 }
 

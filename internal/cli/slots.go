@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // slotJSON is what slots have spent their time on, in seconds.
@@ -36,7 +37,7 @@ func slotTimes(t *pb.SlotTime) (said []string) {
 		{"raced", t.GetRaced()}, {"refused", t.GetRefused()}, {"idle", t.GetIdle()},
 	} {
 		if d := part.time.AsDuration(); d >= time.Millisecond {
-			said = append(said, rounded(d)+" "+part.name)
+			said = append(said, view.Duration(d)+" "+part.name)
 		}
 	}
 	return said

@@ -19,6 +19,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	sources "github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/view"
 )
 
 const submitName = "submit"
@@ -208,9 +209,9 @@ func (a *app) submit(ctx context.Context, spec *pb.JobSpec, o *submitOptions) er
 	if err := a.checkLetters(ctx, spec, &o.run); err != nil {
 		return err
 	}
-	return a.with(ctx, o.client, func(l *link) error {
-		r := &job{app: a, spec: spec, options: &o.run, form: form, out: out, client: l.Client}
-		return (&remote{job: r, link: l, ask: o}).submit(ctx)
+	return a.withConnection(ctx, o.client, func(conn *connection) error {
+		r := &job{app: a, spec: spec, options: &o.run, form: form, out: out, client: conn.Client}
+		return (&remote{job: r, link: conn, ask: o}).submit(ctx)
 	})
 }
 
@@ -330,7 +331,7 @@ func (a *app) readAll(ctx context.Context, most int64) ([]byte, error) {
 	select {
 	case <-ctx.Done(): // the read may never end; the process is about to
 		status, _ := isInterrupted(ctx)
-		return nil, &failure{status, context.Cause(ctx)}
+		return nil, &exitError{status, context.Cause(ctx)}
 	case got := <-read:
 		if got.err != nil {
 			return nil, failed(fmt.Errorf("read standard input: %w", got.err))
@@ -342,10 +343,10 @@ func (a *app) readAll(ctx context.Context, most int64) ([]byte, error) {
 // tellSubmitted prints the identifier, or the job as JSON.
 func (a *app) tellSubmitted(job *pb.Job) error {
 	if a.json {
-		return a.printLine(viewJob(job))
+		return a.printJSONLine(viewJob(job))
 	}
 	for _, note := range job.GetNotes() {
-		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), plain(note))
+		fmt.Fprintf(a.stderr, "millrace: job %s: %s\n", job.GetId(), view.Plain(note))
 	}
 	return a.print("%s\n", job.GetId())
 }

@@ -6,8 +6,10 @@ import (
 	"path/filepath"
 	"time"
 
+	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	sinks "github.com/millrace/millrace/internal/engine/sink"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // summary is what happened, as --stats writes it. Times are in seconds, memory
@@ -32,7 +34,7 @@ type summary struct {
 func (r *job) summarize(last *pb.Job) summary {
 	wall := time.Since(r.started)
 	s := summary{
-		Job: last.GetId(), Name: last.GetName(), State: stateName(last.GetState()), jobFigures: figuresOf(last),
+		Job: last.GetId(), Name: last.GetName(), State: api.ShortName(last.GetState()), jobFigures: figuresOf(last),
 		Slots: r.options.slots, Failure: last.GetFailure().GetMessage(), Wall: wall.Seconds(), wall: wall,
 	}
 	if r.options.slots > 0 {
@@ -66,9 +68,9 @@ func (r *job) written(last *pb.Job) (folder string, files int) {
 
 // String returns the line printed after a job: its time, the records and bytes it read, and its retries.
 func (s summary) String() string {
-	text := s.State + " in " + rounded(s.wall.Round(time.Millisecond))
+	text := s.State + " in " + view.Duration(s.wall.Round(time.Millisecond))
 	if s.Batches == 0 && s.Retries == 0 {
 		return text
 	}
-	return fmt.Sprintf("%s: %s, %s, %s", text, count(s.RecordsIn, "record", "records"), size(s.BytesIn), count(s.Retries, "retry", "retries"))
+	return fmt.Sprintf("%s: %s, %s, %s", text, view.Count(s.RecordsIn, "record", "records"), view.Size(s.BytesIn), view.Count(s.Retries, "retry", "retries"))
 }

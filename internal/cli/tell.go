@@ -9,6 +9,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // tell prints the failure, the bad records and the summary, and writes the files of --stats and
@@ -45,7 +46,7 @@ func (r *job) tell(last *pb.Job) error {
 // tellBad warns about the records that an ended job has set aside.
 func (r *job) tellBad(last *pb.Job) {
 	if !r.options.quiet || r.options.hasBad(last) {
-		tellSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last))
+		view.WriteSetAside(r.app.stderr, last.GetStats(), r.whereLetters(last))
 	}
 	if r.options.hasBad(last) && last.GetState() == pb.JobState_JOB_STATE_DONE {
 		fmt.Fprintln(r.app.stderr, "  the exit status is 1; --allow-bad makes it 0")
@@ -58,16 +59,16 @@ func (r *job) tellSummary(s summary) error {
 	if !r.app.json {
 		for _, note := range s.Notes {
 			if strings.HasPrefix(note, api.RestartNotePrefix) {
-				fmt.Fprintf(r.app.stderr, "millrace: the job %s\n", plain(note))
+				fmt.Fprintf(r.app.stderr, "millrace: the job %s\n", view.Plain(note))
 			} else if strings.HasPrefix(note, api.SkipNotePrefix) || strings.HasPrefix(note, api.UniteNotePrefix) {
-				fmt.Fprintln(r.app.stderr, plain(note))
+				fmt.Fprintln(r.app.stderr, view.Plain(note))
 			}
 		}
 		switch {
 		case s.OutputFiles > 0:
-			fmt.Fprintf(r.app.stderr, "wrote %s (%s) to %s\n", count(int64(s.OutputFiles), "file", "files"), size(s.BytesOut), plain(s.Output))
+			fmt.Fprintf(r.app.stderr, "wrote %s (%s) to %s\n", view.Count(int64(s.OutputFiles), "file", "files"), view.Size(s.BytesOut), view.Plain(s.Output))
 		case s.Output != "": // a single file, or a folder that only the workers see
-			fmt.Fprintf(r.app.stderr, "wrote %s to %s\n", size(s.BytesOut), plain(s.Output))
+			fmt.Fprintf(r.app.stderr, "wrote %s to %s\n", view.Size(s.BytesOut), view.Plain(s.Output))
 		}
 		_, err := fmt.Fprintln(r.app.stderr, s)
 		return err
@@ -75,7 +76,7 @@ func (r *job) tellSummary(s summary) error {
 	if !r.streams() || r.out.file != nil {
 		return r.app.printJSON(s)
 	}
-	return writeJSONLine(r.app.stderr, s)
+	return view.WriteJSONLine(r.app.stderr, s)
 }
 
 // tellUnnamed suggests --format when a query misses its columns because the input was read as lines.
@@ -91,61 +92,8 @@ func (r *job) tellUnnamed(f *pb.Failure) {
 
 // tellFailure prints why a job failed and what may help. The spec may be nil.
 func tellFailure(to io.Writer, f *pb.Failure, spec *pb.JobSpec) {
-	tellWhy(to, "the job", f)
+	view.WriteFailure(to, "the job", f, withFlags)
 	if hint := failureHint(f, spec); hint != "" {
 		fmt.Fprintln(to, " ", hint)
 	}
-}
-
-// tellWhy prints a failure's message, and then the details that the message doesn't include.
-func tellWhy(to io.Writer, what string, f *pb.Failure) {
-	message := f.GetMessage()
-	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(indented(plainLines(withFlags(message)), "  ")))
-	if status := f.GetExitStatus(); status > 0 && !strings.Contains(message, fmt.Sprint("status ", status)) {
-		fmt.Fprintf(to, "  exit status: %d\n", status)
-	}
-	if !strings.Contains(message, f.GetSignal()) {
-		fmt.Fprintf(to, "  signal: %s\n", plain(f.GetSignal()))
-	}
-	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
-		fmt.Fprintf(to, "%s\n", indented(plainLines(detail), "  | "))
-	}
-	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
-		fmt.Fprintf(to, "  %s: %q\n", plain(whereOf(bad[0])), bad[0].GetRecord())
-	} else {
-		tellRecords(to, bad)
-	}
-}
-
-// tellSetAside says how many records were set aside, shows the first of them, and says
-// where there is more.
-func tellSetAside(to io.Writer, stats *pb.JobStats, more string) {
-	bad := stats.GetCounters().GetRecordsSkipped()
-	if bad == 0 {
-		return
-	}
-	fmt.Fprintf(to, "millrace: %s set aside; %s\n", count(bad, "bad record was", "bad records were"), plain(more))
-	tellRecords(to, stats.GetSkipped())
-	if shown := int64(len(stats.GetSkipped())); shown > 0 && shown < bad {
-		fmt.Fprintf(to, "  and %s more\n", grouped(bad-shown))
-	}
-}
-
-func tellRecords(to io.Writer, records []*pb.BadRecord) {
-	for _, bad := range records {
-		fmt.Fprintf(to, "  %s: %s (record: %q)\n", plain(whereOf(bad)), plain(bad.GetReason()), bad.GetRecord())
-	}
-}
-
-// whereOf is where a bad record begins.
-func whereOf(bad *pb.BadRecord) string {
-	switch {
-	case bad.GetFile() == "" && bad.GetOffset() < 0:
-		return "a record"
-	case bad.GetFile() == "":
-		return fmt.Sprintf("at offset %d", bad.GetOffset())
-	case bad.GetOffset() < 0:
-		return bad.GetFile()
-	}
-	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
 }

@@ -23,17 +23,17 @@ is printed as one line of JSON. Ctrl-C stops watching; the job keeps running.`,
 	cmd.Flags().BoolVarP(&o.run.quiet, "quiet", "q", false, "hide progress and the summary")
 	cmd.Flags().BoolVar(&o.run.allowBad, "allow-bad", false, "exit with status 0 even if bad records were set aside")
 	cmd.Flags().StringVar(&o.run.stats, "stats", "", "write detailed statistics to this `file`, as JSON")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		return a.watch(ctx, l, args[0], o)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		return a.watch(ctx, conn, args[0], o)
 	})
 }
 
-func (a *app) watch(ctx context.Context, l *link, id string, o *submitOptions) error {
-	job, err := l.Get(ctx, id)
+func (a *app) watch(ctx context.Context, conn *connection, id string, o *submitOptions) error {
+	job, err := conn.Get(ctx, id)
 	if err != nil {
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
-	r := &remote{job: a.jobOnCluster(l, &o.run), link: l, ask: o}
+	r := &remote{job: a.jobOnCluster(conn, &o.run), link: conn, ask: o}
 	r.started = job.GetSubmitted().AsTime()
 	if job.GetEnded() != nil { // it took no longer for being looked at late
 		r.started = r.started.Add(time.Since(job.GetEnded().AsTime()))
@@ -46,25 +46,25 @@ func (a *app) watch(ctx context.Context, l *link, id string, o *submitOptions) e
 
 // jobOnCluster is a job that was submitted before, and whose spec is not known
 // here: nothing of it comes here but news.
-func (a *app) jobOnCluster(l *link, o *runOptions) *job {
-	return &job{app: a, spec: &pb.JobSpec{}, options: o, out: &output{to: a.stdout}, client: l.Client}
+func (a *app) jobOnCluster(conn *connection, o *runOptions) *job {
+	return &job{app: a, spec: &pb.JobSpec{}, options: o, out: &output{to: a.stdout}, client: conn.Client}
 }
 
 // watchAsJSON prints every change of a job, and ends as the job did.
 func (r *remote) watchAsJSON(ctx context.Context, id string) error {
 	for job, err := range r.client.Watch(ctx, id) {
 		if err != nil {
-			return r.link.told(ctx, err)
+			return r.link.callError(ctx, err)
 		}
 		v := viewJob(job)
 		if job.GetStats().GetBatchesRunning() == 0 {
-			v.Waiting = r.link.waits(ctx, job)
+			v.Waiting = r.link.waitReasons(ctx, job)
 		}
-		if err := r.app.printLine(v); err != nil {
+		if err := r.app.printJSONLine(v); err != nil {
 			return failed(err)
 		}
 		if api.Ended(job.GetState()) && (job.GetState() != pb.JobState_JOB_STATE_DONE || r.options.hasBad(job)) {
-			return &failure{status: statusFailed}
+			return &exitError{status: statusFailed}
 		}
 	}
 	return nil

@@ -17,6 +17,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processors/command"
 	"github.com/millrace/millrace/internal/engine/temp"
 	far "github.com/millrace/millrace/internal/store/remote"
+	"github.com/millrace/millrace/internal/view"
 	"github.com/millrace/millrace/worker/agent"
 )
 
@@ -67,15 +68,15 @@ func (a *app) replayCommand() *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return a.with(cmd.Context(), o, func(l *link) error {
-			job, err := l.Get(cmd.Context(), args[0])
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			job, err := conn.Get(cmd.Context(), args[0])
 			if err != nil {
-				return l.told(cmd.Context(), err)
+				return conn.callError(cmd.Context(), err)
 			}
-			if !trust && l.isForeign(job) {
-				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], plain(job.GetUser())))
+			if !trust && conn.isForeign(job) {
+				return failed(fmt.Errorf("job %s belongs to %s, and would run here with access to your files and keys: add --trust if you trust this person", args[0], view.Plain(job.GetUser())))
 			}
-			return a.replay(cmd.Context(), l, which, asked)
+			return a.replay(cmd.Context(), conn, which, asked)
 		})
 	}
 	return cmd
@@ -112,15 +113,15 @@ func whichBatch(args []string) (replayed, error) {
 }
 
 // replay fetches a batch and runs it.
-func (a *app) replay(ctx context.Context, l *link, which replayed, asked string) error {
+func (a *app) replay(ctx context.Context, conn *connection, which replayed, asked string) error {
 	var letter *pb.DeadLetter
 	if which.letter > 0 {
 		var err error
-		if letter, err = l.letter(ctx, which.request.GetId(), which.letter); err != nil {
+		if letter, err = conn.letter(ctx, which.request.GetId(), which.letter); err != nil {
 			return err
 		}
 		if !isCut(letter) {
-			columns, err := a.columnsOf(ctx, l, which.request.GetId())
+			columns, err := a.columnsOf(ctx, conn, which.request.GetId())
 			if err != nil {
 				return err
 			}
@@ -129,19 +130,19 @@ func (a *app) replay(ctx context.Context, l *link, which replayed, asked string)
 		}
 		which.request.Range = letter.GetRange()
 	}
-	batch, err := l.Batch(ctx, which.request)
+	batch, err := conn.Batch(ctx, which.request)
 	if err != nil {
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
 	err = temp.With(func(folder string) error {
 		inputs := far.New(folder)
-		inputs.Use(l.Conn())
+		inputs.Use(conn.Conn())
 		return agent.Replay(ctx, agent.Config{
 			Name: "replay", Slots: max(int(batch.GetLease().GetSlots()), 1), MemoryBytes: embedded.DefaultMemory(), TempDir: folder,
 			AllowCommands: command.Allowed{command.Any}, Functions: a.functions, Store: inputs, Logger: a.logger(a.stderr),
 		}, batch, letter, func(o *pb.Outcome, parts []processor.Part) error { return a.tellReplayed(ctx, o, parts, asked) })
 	})
-	if err == nil || errors.As(err, new(*failure)) {
+	if err == nil || errors.As(err, new(*exitError)) {
 		return err
 	}
 	return failed(fmt.Errorf("the batch can't be replayed: %w", err))
@@ -150,21 +151,21 @@ func (a *app) replay(ctx context.Context, l *link, which replayed, asked string)
 // tellReplayed writes what a batch has made, or says how it failed.
 func (a *app) tellReplayed(ctx context.Context, o *pb.Outcome, parts []processor.Part, asked string) error {
 	if status, ok := isInterrupted(ctx); ok {
-		return &failure{status, context.Cause(ctx)}
+		return &exitError{status, context.Cause(ctx)}
 	}
 	done := o.GetClass() == pb.OutcomeClass_OUTCOME_CLASS_DONE
 	if !done && o.GetClass() != pb.OutcomeClass_OUTCOME_CLASS_DONE_WITH_SKIPS {
-		tellWhy(a.stderr, "the batch", o.GetFailure())
-		return &failure{status: statusFailed}
+		view.WriteFailure(a.stderr, "the batch", o.GetFailure(), withFlags)
+		return &exitError{status: statusFailed}
 	}
 	if err := a.writeParts(ctx, parts, asked); err != nil {
 		return err
 	}
 	if !done {
 		bad := o.GetCounters().GetRecordsSkipped()
-		fmt.Fprintf(a.stderr, "millrace: %s skipped\n", count(bad, "bad record was", "bad records were"))
-		tellRecords(a.stderr, o.GetFailure().GetBadRecords())
-		return &failure{status: statusFailed}
+		fmt.Fprintf(a.stderr, "millrace: %s skipped\n", view.Count(bad, "bad record was", "bad records were"))
+		view.WriteBadRecords(a.stderr, o.GetFailure().GetBadRecords())
+		return &exitError{status: statusFailed}
 	}
 	return nil
 }

@@ -20,6 +20,7 @@ import (
 	"github.com/millrace/millrace/internal/engine/processor"
 	"github.com/millrace/millrace/internal/engine/reader"
 	sources "github.com/millrace/millrace/internal/engine/source"
+	"github.com/millrace/millrace/internal/view"
 )
 
 const deadLong = `Inspect dead letters: the bad records that a job set aside because it couldn't
@@ -46,11 +47,11 @@ func (a *app) deadCommand() *cobra.Command {
 }
 
 // letters has each of the records taken that a job has set aside, with its number.
-func (l *link) letters(ctx context.Context, id string, take func(int, *pb.DeadLetter) error) error {
+func (conn *connection) letters(ctx context.Context, id string, take func(int, *pb.DeadLetter) error) error {
 	n := 0
-	for letter, err := range l.DeadLetters(ctx, id) {
+	for letter, err := range conn.DeadLetters(ctx, id) {
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		n++
 		if err := take(n, letter); err != nil {
@@ -70,15 +71,15 @@ record is printed as one line of JSON.`,
 		Example: "  millrace dead list k3x9a-7\n  millrace dead list --json k3x9a-7 | jq -r .file | sort | uniq -c",
 		Args:    exactlyOne(whichJob),
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if a.json {
-			return l.letters(ctx, args[0], func(n int, letter *pb.DeadLetter) error { return a.printLine(viewLetter(n, letter)) })
+			return conn.letters(ctx, args[0], func(n int, letter *pb.DeadLetter) error { return a.printJSONLine(viewLetter(n, letter)) })
 		}
-		groups, err := l.alike(ctx, args[0])
+		groups, err := conn.alike(ctx, args[0])
 		if err != nil {
 			return err
 		}
-		if err := lettersTable(groups).write(a.stdout, terminalWidth(a.stdout)); err != nil {
+		if err := lettersTable(groups).Write(a.stdout, terminalWidth(a.stdout)); err != nil {
 			return err
 		}
 		if len(groups) > 0 && groups[0].count > 1 {
@@ -97,10 +98,10 @@ type alike struct {
 }
 
 // alike groups the records that a job has set aside by what is wrong with them.
-func (l *link) alike(ctx context.Context, id string) ([]*alike, error) {
+func (conn *connection) alike(ctx context.Context, id string) ([]*alike, error) {
 	var groups []*alike
 	known := map[string]*alike{}
-	err := l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+	err := conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		mark := api.Fingerprint(letter.GetFailure())
 		g := known[mark]
 		if g == nil {
@@ -115,12 +116,12 @@ func (l *link) alike(ctx context.Context, id string) ([]*alike, error) {
 	return groups, err
 }
 
-func lettersTable(groups []*alike) *table {
-	t := &table{columns: []column{
-		{title: "RECORDS", right: true}, {title: "FIRST", right: true}, {title: "FILE", spare: 2}, {title: "AT", spare: 3, right: true}, {title: "WHY"},
+func lettersTable(groups []*alike) *view.Table {
+	t := &view.Table{Columns: []view.Column{
+		{Title: "RECORDS", Right: true}, {Title: "FIRST", Right: true}, {Title: "FILE", Optional: 2}, {Title: "AT", Optional: 3, Right: true}, {Title: "WHY"},
 	}}
 	for _, g := range groups {
-		t.add(grouped(g.count), strconv.FormatInt(g.first, 10), g.file, placeIn(g.offset), g.message)
+		t.Add(view.Grouped(g.count), strconv.FormatInt(g.first, 10), g.file, placeIn(g.offset), g.message)
 	}
 	return t
 }
@@ -155,7 +156,7 @@ the end of standard error. Without a number, the first record is shown.`,
 				return err
 			}
 		}
-		return a.with(cmd.Context(), o, func(l *link) error { return a.showLetter(cmd.Context(), l, args[0], number) })
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return a.showLetter(cmd.Context(), conn, args[0], number) })
 	}
 	return cmd
 }
@@ -172,9 +173,9 @@ func letterNumber(text string) (int, error) {
 var errFound = errors.New("found")
 
 // letter is the nth record that a job has set aside.
-func (l *link) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
+func (conn *connection) letter(ctx context.Context, id string, number int) (found *pb.DeadLetter, err error) {
 	last := 0
-	err = l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+	err = conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if last = n; n < number {
 			return nil
 		}
@@ -185,27 +186,27 @@ func (l *link) letter(ctx context.Context, id string, number int) (found *pb.Dea
 	case found != nil:
 		return found, nil
 	case err == nil && last == 0:
-		return nil, l.noLetters(ctx, id)
+		return nil, conn.noLetters(ctx, id)
 	case err == nil:
-		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, count(int64(last), "record", "records")))
+		return nil, failed(fmt.Errorf("there is no record %d: job %s has set %s aside", number, id, view.Count(int64(last), "record", "records")))
 	}
 	return nil, err
 }
 
 // noLetters returns the error that says why a job has no dead letters.
-func (l *link) noLetters(ctx context.Context, id string) error {
-	job, err := l.Get(ctx, id)
+func (conn *connection) noLetters(ctx context.Context, id string) error {
+	job, err := conn.Get(ctx, id)
 	switch {
 	case err != nil:
-		return l.told(ctx, err)
-	case lettersDropped(job):
+		return conn.callError(ctx, err)
+	case view.LettersDropped(job):
 		return failed(fmt.Errorf("the dead letters of job %s were dropped", id))
 	}
 	return failed(fmt.Errorf("job %s has set no record aside", id))
 }
 
-func (a *app) showLetter(ctx context.Context, l *link, id string, number int) error {
-	found, err := l.letter(ctx, id, number)
+func (a *app) showLetter(ctx context.Context, conn *connection, id string, number int) error {
+	found, err := conn.letter(ctx, id, number)
 	switch {
 	case err != nil:
 		return err
@@ -227,13 +228,13 @@ func letterText(letter *pb.DeadLetter) string {
 	}
 	labelled(&b, "signal", f.GetSignal())
 	if letter.GetAttempts() > 0 {
-		labelled(&b, "broke", count(int64(letter.GetAttempts()), "attempt", "attempts"))
+		labelled(&b, "broke", view.Count(int64(letter.GetAttempts()), "attempt", "attempts"))
 	}
 	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
-		fmt.Fprintf(&b, "said\n%s\n", indented(plainLines(detail), "  | "))
+		fmt.Fprintf(&b, "said\n%s\n", view.Indent(view.PlainLines(detail), "  | "))
 	}
-	labelled(&b, "record", size(letter.GetRecordBytes())+cutNote(letter))
-	fmt.Fprintf(&b, "%s\n", indented(plainLines(string(letter.GetRecord())), "  | "))
+	labelled(&b, "record", view.Size(letter.GetRecordBytes())+cutNote(letter))
+	fmt.Fprintf(&b, "%s\n", view.Indent(view.PlainLines(string(letter.GetRecord())), "  | "))
 	return b.String()
 }
 
@@ -262,21 +263,21 @@ Parquet rows are exported as JSON.`,
 		Args:    exactlyOne(whichJob),
 	}
 	cmd.Flags().StringVarP(&file, "output", "o", "", "write to this `file` instead of standard output")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		job, err := l.Get(ctx, args[0])
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		job, err := conn.Get(ctx, args[0])
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		out := &output{to: a.stdout}
-		out.guard(l, job)
-		return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(ctx, l, args[0], to) })
+		out.guard(conn, job)
+		return intoFile(file, out, func(to io.Writer) error { return a.exportLetters(ctx, conn, args[0], to) })
 	})
 }
 
 // exportLetters writes the records that a job has set aside. Of one whose end was not
 // kept nothing is written: it would be another record.
-func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Writer) error {
-	columns, err := a.columnsOf(ctx, l, id)
+func (a *app) exportLetters(ctx context.Context, conn *connection, id string, to io.Writer) error {
+	columns, err := a.columnsOf(ctx, conn, id)
 	if err != nil {
 		return err
 	}
@@ -285,11 +286,11 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 		return failed(err)
 	}
 	header, missing := columns.header(), 0
-	err = l.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
+	err = conn.letters(ctx, id, func(n int, letter *pb.DeadLetter) error {
 		if isCut(letter) {
 			missing++
 			fmt.Fprintf(a.stderr, "millrace: skipped record %d: it was truncated by %s (at %s in %s)\n",
-				n, size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), plain(letter.GetFile()))
+				n, view.Size(letter.GetRecordBytes()-int64(len(letter.GetRecord()))), placeIn(letter.GetOffset()), view.Plain(letter.GetFile()))
 			return nil
 		}
 		line := slices.Concat(header, columns.record(bytes.TrimSuffix(letter.GetRecord(), []byte("\n"))), []byte{columns.dialect.Newline()})
@@ -303,7 +304,7 @@ func (a *app) exportLetters(ctx context.Context, l *link, id string, to io.Write
 		err = encoded.Close()
 	}
 	if err == nil && missing > 0 {
-		return &failure{status: statusFailed}
+		return &exitError{status: statusFailed}
 	}
 	return err
 }
@@ -318,10 +319,10 @@ type csvColumns struct {
 }
 
 // columnsOf are the columns of the job's CSV files.
-func (a *app) columnsOf(ctx context.Context, l *link, id string) (c csvColumns, err error) {
-	told, err := l.Explain(ctx, id)
+func (a *app) columnsOf(ctx context.Context, conn *connection, id string) (c csvColumns, err error) {
+	told, err := conn.Explain(ctx, id)
 	if err != nil {
-		return c, l.told(ctx, err)
+		return c, conn.callError(ctx, err)
 	}
 	plan := told.GetPlan()
 	c.encoding, c.skip = plan.GetEncoding(), int(plan.GetCsv().GetSkip())
@@ -372,12 +373,12 @@ func (a *app) deadDropCommand() *cobra.Command {
 	return a.jobCommand("drop", "Delete the bad records of jobs",
 		"Delete the bad records that jobs set aside. The jobs and their results are kept.",
 		"  millrace dead drop k3x9a-7",
-		func(ctx context.Context, l *link, id string) error {
-			if err := l.DropDeadLetters(ctx, id); err != nil {
+		func(ctx context.Context, conn *connection, id string) error {
+			if err := conn.DropDeadLetters(ctx, id); err != nil {
 				return err
 			}
 			if a.json {
-				return a.printLine(map[string]any{"id": id, "dropped": true})
+				return a.printJSONLine(map[string]any{"id": id, "dropped": true})
 			}
 			return a.print("dropped the dead letters of job %s\n", id)
 		})

@@ -15,6 +15,7 @@ import (
 
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 func (a *app) explainCommand() *cobra.Command {
@@ -26,14 +27,14 @@ without running a job, use millrace run --explain or millrace submit --explain.`
 		Example: "  millrace explain k3x9a-7\n  millrace explain --json k3x9a-7 | jq .waiting",
 		Args:    exactlyOne(whichJob),
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		job, err := l.Get(ctx, args[0])
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		job, err := conn.Get(ctx, args[0])
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
-		told, err := l.Explain(ctx, args[0])
+		told, err := conn.Explain(ctx, args[0])
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		return a.tellPlan(told, job)
 	})
@@ -73,7 +74,7 @@ func planText(told *pb.ExplainJobResponse, job *pb.Job) string {
 			b.WriteString("the job is still being planned\n")
 		}
 	}
-	return plainLines(b.String())
+	return view.PlainLines(b.String())
 }
 
 // writeSentences writes a heading with sentences under it; nothing for none.
@@ -83,7 +84,7 @@ func writeSentences(to io.Writer, heading string, sentences []string) {
 	}
 	fmt.Fprintln(to, heading)
 	for _, sentence := range sentences {
-		fmt.Fprintf(to, "  %s\n", plain(sentence))
+		fmt.Fprintf(to, "  %s\n", view.Plain(sentence))
 	}
 }
 
@@ -137,7 +138,7 @@ func writeSource(to io.Writer, plan *pb.Plan, fragments int64) {
 	case len(shown) > 0 && shown[0].GetPath() == "":
 		fmt.Fprintln(to, "source: inline records")
 	case plan.GetTable() != nil:
-		fmt.Fprintf(to, "source: table %s: %s\n", plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
+		fmt.Fprintf(to, "source: table %s: %s\n", view.Plain(plan.GetTable().GetName()), filesLine(plan, shown, fragments))
 	default:
 		fmt.Fprintln(to, "source:", filesLine(plan, shown, fragments))
 	}
@@ -149,7 +150,7 @@ func streamLine(plan *pb.Plan, shown []*pb.Fragment, inputs int64) string {
 	line, before := api.ShortName(plan.GetFormat()), " from "
 	for _, input := range shown {
 		if input.GetName() != "" {
-			line, before = line+before+plain(input.GetName()), ", "
+			line, before = line+before+view.Plain(input.GetName()), ", "
 		}
 	}
 	if more := inputs - int64(len(shown)); more > 0 {
@@ -167,7 +168,7 @@ func writeColumns(to io.Writer, columns []*pb.Column) {
 	}
 	var names []string
 	for _, column := range columns[:min(len(columns), maxColumns)] {
-		names = append(names, plain(strings.TrimSpace(column.GetName()+" "+column.GetType())))
+		names = append(names, view.Plain(strings.TrimSpace(column.GetName()+" "+column.GetType())))
 	}
 	if more := len(columns) - len(names); more > 0 {
 		names = append(names, fmt.Sprintf("and %d more", more))
@@ -183,7 +184,7 @@ func writeLink(to io.Writer, stage *pb.StagePlan) {
 	}
 	fmt.Fprintf(to, " %s\n", input)
 	if stage.GetReason() != "" {
-		fmt.Fprintf(to, "  why: %s\n", plain(stage.GetReason()))
+		fmt.Fprintf(to, "  why: %s\n", view.Plain(stage.GetReason()))
 	}
 }
 
@@ -191,14 +192,14 @@ func writeLink(to io.Writer, stage *pb.StagePlan) {
 func writeReads(to io.Writer, stage *pb.StagePlan) {
 	var names []string
 	if table := stage.GetScan().GetTable(); table != nil {
-		names = append(names, "batch is a part of table "+plain(table.GetName()))
+		names = append(names, "batch is a part of table "+view.Plain(table.GetName()))
 	}
 	for _, read := range stage.GetReads() {
 		var numbers []string
 		for _, n := range read.GetStages() {
 			numbers = append(numbers, fmt.Sprint(n))
 		}
-		names = append(names, cmp.Or(plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
+		names = append(names, cmp.Or(view.Plain(read.GetTable()), "batch")+" is from stage "+strings.Join(numbers, " and "))
 	}
 	fmt.Fprintln(to, strings.TrimRight(" "+strings.Join(names, ", "), " "))
 }
@@ -212,7 +213,7 @@ func writeSteps(to io.Writer, stage *pb.StagePlan) {
 	}
 	isVersion := func(name string) bool { return name == api.PlanVersion || name == api.GraphProcessor }
 	if needs := slices.DeleteFunc(slices.Clone(stage.GetRequires()), isVersion); len(needs) > 0 {
-		fmt.Fprintf(to, "  needs: %s\n", plain(strings.Join(needs, ", ")))
+		fmt.Fprintf(to, "  needs: %s\n", view.Plain(strings.Join(needs, ", ")))
 	}
 }
 
@@ -221,7 +222,7 @@ func called(name string) string {
 	if _, err := strconv.Atoi(name); name == "" || err == nil {
 		return ""
 	}
-	return " (" + plain(name) + ")"
+	return " (" + view.Plain(name) + ")"
 }
 
 // cutLine says how the source is cut.
@@ -234,11 +235,11 @@ func cutLine(cut *pb.Cut) string {
 	case pb.CutRule_CUT_RULE_ONE:
 		return "in one batch"
 	case pb.CutRule_CUT_RULE_BATCHES:
-		line = "in " + count(cut.GetSize(), "batch", "batches")
+		line = "in " + view.Count(cut.GetSize(), "batch", "batches")
 	case pb.CutRule_CUT_RULE_RECORDS:
-		line = "in batches of " + count(cut.GetSize(), "record", "records")
+		line = "in batches of " + view.Count(cut.GetSize(), "record", "records")
 	case pb.CutRule_CUT_RULE_BYTES:
-		line = "in batches of about " + size(cut.GetSize())
+		line = "in batches of about " + view.Size(cut.GetSize())
 	default:
 		line = "in batches sized by measured speed"
 	}
@@ -246,7 +247,7 @@ func cutLine(cut *pb.Cut) string {
 		line += ", whole files"
 	}
 	if cut.GetMaxFiles() > 0 {
-		line += fmt.Sprintf(", at most %s per batch", count(int64(cut.GetMaxFiles()), "file", "files"))
+		line += fmt.Sprintf(", at most %s per batch", view.Count(int64(cut.GetMaxFiles()), "file", "files"))
 	}
 	return line
 }
@@ -254,7 +255,7 @@ func cutLine(cut *pb.Cut) string {
 func writeStep(to io.Writer, what string, step *pb.Step) {
 	switch p := step.GetProcessor().(type) {
 	case *pb.Step_Sql:
-		fmt.Fprintf(to, "  %s: sql\n%s\n", what, indented(p.Sql.GetQuery(), "    "))
+		fmt.Fprintf(to, "  %s: sql\n%s\n", what, view.Indent(p.Sql.GetQuery(), "    "))
 	case *pb.Step_Command:
 		fmt.Fprintf(to, "  %s: command %s\n", what, strings.ReplaceAll(commandLine(p.Command), "\n", "\n    "))
 	case *pb.Step_Python:
@@ -262,7 +263,7 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 		if p.Python.GetOptions().GetBatches() {
 			each = "batch"
 		}
-		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, plain(p.Python.GetFunction()), each)
+		fmt.Fprintf(to, "  %s: python %s, for each %s\n", what, view.Plain(p.Python.GetFunction()), each)
 	case *pb.Step_Stream:
 		for _, s := range slices.Concat(p.Stream.GetRows(), p.Stream.GetPartial()) {
 			writeStep(to, what, s)
@@ -281,7 +282,7 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 	case *pb.Step_Read:
 		fmt.Fprintf(to, "  %s: read the text as records\n", what)
 	case *pb.Step_Function:
-		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, plain(p.Function.GetName()), api.ShortName(p.Function.GetPhase()))
+		fmt.Fprintf(to, "  %s: function %s (%s)\n", what, view.Plain(p.Function.GetName()), api.ShortName(p.Function.GetPhase()))
 	case *pb.Step_Pair:
 		if p.Pair.GetJoin() {
 			fmt.Fprintf(to, "  %s: join keys and values to lines\n", what)
@@ -291,7 +292,7 @@ func writeStep(to io.Writer, what string, step *pb.Step) {
 	case *pb.Step_Encode:
 		each := ""
 		if columns := p.Encode.GetPartitionBy(); len(columns) > 0 {
-			each = ", one file for each " + plain(strings.Join(columns, ", "))
+			each = ", one file for each " + view.Plain(strings.Join(columns, ", "))
 		}
 		fmt.Fprintf(to, "  %s: write %s%s\n", what, api.ShortName(p.Encode.GetFormat()), each)
 	}

@@ -11,13 +11,14 @@ import (
 
 	"github.com/millrace/millrace/api"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // configVariable names the config file in the environment.
 const configVariable = settings.Prefix + "CONFIG"
 
-// settle gives the settings of a command their values.
-func (a *app) settle(cmd *cobra.Command) error {
+// loadSettings gives the settings of a command their values.
+func (a *app) loadSettings(cmd *cobra.Command) error {
 	named := a.configPath
 	if named == "" {
 		named = os.Getenv(configVariable)
@@ -26,11 +27,11 @@ func (a *app) settle(cmd *cobra.Command) error {
 	var err error
 	if a.configFile != "" {
 		if a.file, err = settings.Read(a.configFile, a.commandsToTry()); err != nil {
-			return &failure{statusUsage, err}
+			return &exitError{statusUsage, err}
 		}
 	}
 	if a.settings, err = settings.Settle(cmd, os.LookupEnv, a.file); err != nil {
-		return &failure{statusUsage, err}
+		return &exitError{statusUsage, err}
 	}
 	return a.setLevel(cmd.Name())
 }
@@ -146,7 +147,7 @@ func (a *app) tellAllSettings(all []configured) error {
 	for _, c := range all {
 		settled, err := settings.Settle(c.cmd, os.LookupEnv, a.file)
 		if err != nil {
-			return &failure{statusUsage, err}
+			return &exitError{statusUsage, err}
 		}
 		own, err := inForce(c.cmd.Name(), c, settled)
 		if err != nil {
@@ -172,29 +173,23 @@ func (a *app) tellSettings(list []settingJSON, err error) error {
 	if err := a.print("config file: %s\n\n", file); err != nil {
 		return err
 	}
-	return settingTable(list).write(a.stdout, terminalWidth(a.stdout))
+	return a.printTable(settingTable(list))
 }
 
-func settingTable(list []settingJSON) *table {
-	t := &table{columns: []column{{title: "SETTING"}, {title: "VALUE"}, {title: "FROM"}}}
+func settingTable(list []settingJSON) *view.Table {
+	t := &view.Table{Columns: []view.Column{{Title: "SETTING"}, {Title: "VALUE"}, {Title: "FROM"}}}
 	several := list[0].Command != ""
 	if several {
-		t.columns = append([]column{{title: "COMMAND"}}, t.columns...)
+		t.Columns = append([]view.Column{{Title: "COMMAND"}}, t.Columns...)
 	}
 	for _, s := range list {
 		cells := []string{s.Name, s.Value, strings.TrimSpace(s.Origin + " " + s.Where)}
 		if several {
 			cells = append([]string{s.Command}, cells...)
 		}
-		t.add(cells...)
+		t.Add(cells...)
 	}
 	return t
-}
-
-// print writes on standard output.
-func (a *app) print(format string, args ...any) error {
-	_, err := fmt.Fprintf(a.stdout, format, args...)
-	return err
 }
 
 // notSettings are names in the environment that are ours and no settings: the

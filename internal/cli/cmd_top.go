@@ -12,6 +12,7 @@ import (
 
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // redraw moves a terminal's cursor to its first place, and clears what follows.
@@ -30,8 +31,8 @@ Ctrl-C. In a pipe or with --json, the view is printed once.`,
 		every, err = settings.Time(100 * time.Millisecond)(s)
 		return err
 	}}, "every", "the refresh interval (default 1s)")
-	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
-		return a.top(ctx, l, every)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		return a.top(ctx, conn, every)
 	})
 }
 
@@ -42,16 +43,16 @@ type topJSON struct {
 	Wanted  uint32       `json:"wanted_workers"`
 }
 
-func (a *app) top(ctx context.Context, l *link, every time.Duration) error {
+func (a *app) top(ctx context.Context, conn *connection, every time.Duration) error {
 	look := time.NewTicker(every)
 	defer look.Stop()
 	for {
-		jobs, fleet, err := l.lookAround(ctx)
+		jobs, fleet, err := conn.lookAround(ctx)
 		switch {
 		case ctx.Err() != nil && terminalWidth(a.stdout) > 0:
 			return nil // that is how one leaves it
 		case err != nil:
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		width, height, err := term.GetSize(int(a.stdout.Fd()))
 		if a.json || err != nil {
@@ -73,12 +74,12 @@ func (a *app) top(ctx context.Context, l *link, every time.Duration) error {
 }
 
 // lookAround returns the jobs that have not ended, and the workers.
-func (l *link) lookAround(ctx context.Context) ([]*pb.Job, *pb.ListWorkersResponse, error) {
-	jobs, err := l.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
+func (conn *connection) lookAround(ctx context.Context) ([]*pb.Job, *pb.ListWorkersResponse, error) {
+	jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true})
 	if err != nil {
 		return nil, nil, err
 	}
-	fleet, err := l.Fleet(ctx)
+	fleet, err := conn.Fleet(ctx)
 	return jobs, fleet, err
 }
 
@@ -103,13 +104,13 @@ func writeTop(to io.Writer, jobs []*pb.Job, fleet *pb.ListWorkersResponse, width
 		jobs = jobs[:min(len(jobs), forJobs)]
 		workers = workers[:min(len(workers), room-len(jobs))]
 	}
-	if err := jobTable(jobs, time.Now()).write(to, width); err != nil {
+	if err := jobTable(jobs, time.Now()).Write(to, width); err != nil {
 		return err
 	}
 	if _, err := fmt.Fprintln(to); err != nil {
 		return err
 	}
-	return workerTable(workers).write(to, width)
+	return workerTable(workers).Write(to, width)
 }
 
 // fleetLine says how busy the fleet is.
@@ -122,7 +123,7 @@ func fleetLine(jobs []*pb.Job, fleet *pb.ListWorkersResponse) string {
 		}
 		running += w.GetRunning()
 	}
-	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s needed in all", count(int64(len(jobs)), "job", "jobs"),
-		ready, count(int64(len(fleet.GetWorkers())), "worker", "workers"), running, count(int64(slots), "slot", "slots"),
-		count(int64(fleet.GetWantedWorkers()), "worker", "workers"))
+	return fmt.Sprintf("%s, %d of %s ready, %d of %s busy, %s needed in all", view.Count(int64(len(jobs)), "job", "jobs"),
+		ready, view.Count(int64(len(fleet.GetWorkers())), "worker", "workers"), running, view.Count(int64(slots), "slot", "slots"),
+		view.Count(int64(fleet.GetWantedWorkers()), "worker", "workers"))
 }

@@ -126,16 +126,16 @@ func (a *app) refresh(ctx context.Context, own *identity.Own, server string) err
 		if err != nil {
 			return nil, err
 		}
-		return connection{client.Conn(), client}, nil
+		return closableConn{client.Conn(), client}, nil
 	})
 	if err != nil {
-		return (&link{server: server}).told(ctx, err)
+		return (&connection{server: server}).callError(ctx, err)
 	}
 	return nil
 }
 
-// connection is a client's, which closes it.
-type connection struct {
+// closableConn is a client's gRPC connection, with the client's Close method.
+type closableConn struct {
 	grpc.ClientConnInterface
 	io.Closer
 }

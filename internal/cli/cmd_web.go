@@ -22,6 +22,7 @@ import (
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // defaultWeb is where the page is served unless --page says so.
@@ -44,13 +45,13 @@ with the key in the printed address.`,
 		if !identity.IsLocal(listen) {
 			return usage("--page %s: use a loopback address such as %s; to reach it from another machine, use ssh -L", listen, defaultWeb)
 		}
-		return a.with(cmd.Context(), o, func(l *link) error { return a.web(cmd.Context(), l, listen) })
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error { return a.web(cmd.Context(), conn, listen) })
 	}
 	return cmd
 }
 
 // web serves the page until ctx ends.
-func (a *app) web(ctx context.Context, l *link, listen string) error {
+func (a *app) web(ctx context.Context, conn *connection, listen string) error {
 	at, err := net.Listen("tcp", listen)
 	if err != nil {
 		return failed(fmt.Errorf("--page: %w", err))
@@ -59,13 +60,13 @@ func (a *app) web(ctx context.Context, l *link, listen string) error {
 	home := "/" + key + "/"
 	const requestWithin, answerWithin = 10 * time.Second, time.Minute
 	server := &http.Server{
-		Handler: &door{key, home, http.StripPrefix("/"+key, webPages(l, home))}, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
+		Handler: &door{key, home, http.StripPrefix("/"+key, webPages(conn, home))}, ReadTimeout: requestWithin, WriteTimeout: answerWithin, MaxHeaderBytes: 16 << 10,
 		ErrorLog: log.New(a.stderr, "millrace: web: ", 0),
 	}
 	defer context.AfterFunc(ctx, func() { server.Close() })()
 	address := fmt.Sprintf("http://%s%s", at.Addr(), home)
 	if a.json {
-		err = a.printLine(map[string]string{"address": address})
+		err = a.printJSONLine(map[string]string{"address": address})
 	} else {
 		err = a.print("%s\n", address)
 	}
@@ -155,16 +156,16 @@ type webCell struct {
 }
 
 // webTableOf shows a table; its first column leads to what link makes of it, unless that is nil.
-func webTableOf(t *table, link func(string) string) *webTable {
-	shown, _ := t.fit(0)
+func webTableOf(t *view.Table, link func(string) string) *webTable {
+	shown := t.Shown()
 	v := &webTable{}
 	for _, i := range shown {
-		v.Columns = append(v.Columns, webColumn{strings.ToLower(t.columns[i].title), t.columns[i].right})
+		v.Columns = append(v.Columns, webColumn{strings.ToLower(t.Columns[i].Title), t.Columns[i].Right})
 	}
-	for _, cells := range t.rows {
+	for _, cells := range t.Rows {
 		row := make([]webCell, len(shown))
 		for place, i := range shown {
-			row[place] = webCell{Text: plain(cells[i]), Right: t.columns[i].right}
+			row[place] = webCell{Text: view.Plain(cells[i]), Right: t.Columns[i].Right}
 		}
 		if link != nil {
 			row[0].Link = link(cells[shown[0]])
@@ -181,7 +182,7 @@ func show(w http.ResponseWriter, status int, p *webPage) {
 }
 
 // webPages are all pages there are of what a link leads to, below a path.
-func webPages(l *link, home string) http.Handler {
+func webPages(conn *connection, home string) http.Handler {
 	mux := http.NewServeMux()
 	pages := func(pattern string, make func(*http.Request) (*webPage, error)) {
 		mux.HandleFunc(pattern, func(w http.ResponseWriter, r *http.Request) {
@@ -192,25 +193,25 @@ func webPages(l *link, home string) http.Handler {
 				if api.CodeOf(err) == api.NotFound {
 					status = http.StatusNotFound
 				}
-				p = &webPage{Title: "Millrace", Live: status == http.StatusBadGateway, Fault: l.told(r.Context(), err).Error()}
+				p = &webPage{Title: "Millrace", Live: status == http.StatusBadGateway, Fault: conn.callError(r.Context(), err).Error()}
 			}
 			p.Home = home
 			show(w, status, p)
 		})
 	}
-	pages("GET /{$}", func(r *http.Request) (*webPage, error) { return l.fleetPage(r, home) })
-	pages("GET /jobs/{id}", l.jobPage)
-	mux.HandleFunc("GET /jobs/{id}/logs", l.logsPage)
+	pages("GET /{$}", func(r *http.Request) (*webPage, error) { return conn.fleetPage(r, home) })
+	pages("GET /jobs/{id}", conn.jobPage)
+	mux.HandleFunc("GET /jobs/{id}/logs", conn.logsPage)
 	return mux
 }
 
 // fleetPage shows the last jobs, and the workers.
-func (l *link) fleetPage(r *http.Request, home string) (*webPage, error) {
-	jobs, err := l.List(r.Context(), 100)
+func (conn *connection) fleetPage(r *http.Request, home string) (*webPage, error) {
+	jobs, err := conn.List(r.Context(), 100)
 	if err != nil {
 		return nil, err
 	}
-	live, fleet, err := l.lookAround(r.Context())
+	live, fleet, err := conn.lookAround(r.Context())
 	if err != nil {
 		return nil, err
 	}
@@ -221,19 +222,19 @@ func (l *link) fleetPage(r *http.Request, home string) (*webPage, error) {
 }
 
 // jobPage shows a job, what runs of it, and its plan.
-func (l *link) jobPage(r *http.Request) (*webPage, error) {
+func (conn *connection) jobPage(r *http.Request) (*webPage, error) {
 	ctx, id := r.Context(), r.PathValue("id")
-	job, err := l.Get(ctx, id)
+	job, err := conn.Get(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	told, err := l.Explain(ctx, id)
+	told, err := conn.Explain(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	p := &webPage{Title: job.GetId() + " " + stateWord(job), Live: !api.Ended(job.GetState()), Of: job.GetStats(), Logs: path.Base(r.URL.Path) + "/logs", Parts: []section{{Text: jobReport(job, told.GetWaiting())}}}
+	p := &webPage{Title: job.GetId() + " " + view.JobState(job), Live: !api.Ended(job.GetState()), Of: job.GetStats(), Logs: path.Base(r.URL.Path) + "/logs", Parts: []section{{Text: jobReport(job, told.GetWaiting())}}}
 	if p.Live {
-		running, err := l.Running(ctx, id)
+		running, err := conn.Running(ctx, id)
 		if err != nil {
 			return nil, err
 		}
@@ -244,11 +245,11 @@ func (l *link) jobPage(r *http.Request) (*webPage, error) {
 }
 
 // logsPage shows what the programs of a job have written to standard error.
-func (l *link) logsPage(w http.ResponseWriter, r *http.Request) {
+func (conn *connection) logsPage(w http.ResponseWriter, r *http.Request) {
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
-	for entries, err := range l.Logs(r.Context(), r.PathValue("id"), false) {
+	for entries, err := range conn.Logs(r.Context(), r.PathValue("id"), false) {
 		if err != nil {
-			fmt.Fprintln(w, l.told(r.Context(), err))
+			fmt.Fprintln(w, conn.callError(r.Context(), err))
 			return
 		}
 		for _, e := range entries.GetEntries() {

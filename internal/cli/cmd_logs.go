@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	pb "github.com/millrace/millrace/api/millracev1"
+	"github.com/millrace/millrace/internal/view"
 )
 
 func (a *app) logsCommand() *cobra.Command {
@@ -22,8 +23,8 @@ Workers send new lines every second at first, and less often in long jobs.`,
 		Args:    exactlyOne(whichJob),
 	}
 	follow := cmd.Flags().BoolP("follow", "f", false, "keep printing until the job ends")
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		return a.logs(ctx, l, args[0], *follow)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		return a.logs(ctx, conn, args[0], *follow)
 	})
 }
 
@@ -37,11 +38,11 @@ type saidJSON struct {
 	Text    string    `json:"text"`
 }
 
-func (a *app) logs(ctx context.Context, l *link, id string, follow bool) error {
+func (a *app) logs(ctx context.Context, conn *connection, id string, follow bool) error {
 	out := &output{to: a.stdout}
-	for page, err := range l.Logs(ctx, id, follow) {
+	for page, err := range conn.Logs(ctx, id, follow) {
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		for _, e := range page.GetEntries() {
 			if err := a.tellSaid(out, e); err != nil {
@@ -54,7 +55,7 @@ func (a *app) logs(ctx context.Context, l *link, id string, follow bool) error {
 
 func (a *app) tellSaid(out io.Writer, e *pb.LogEntry) error {
 	if a.json {
-		return writeJSONLine(out, saidJSON{e.GetTime().AsTime(), e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), string(e.GetText())})
+		return view.WriteJSONLine(out, saidJSON{e.GetTime().AsTime(), e.GetWorker(), e.GetStage(), e.GetBatch(), e.GetAttempt(), string(e.GetText())})
 	}
 	return writeSaid(out, e)
 }
@@ -62,7 +63,7 @@ func (a *app) tellSaid(out io.Writer, e *pb.LogEntry) error {
 // writeSaid writes what a batch has said, a line after its worker and the batch's number.
 func writeSaid(out io.Writer, e *pb.LogEntry) error {
 	for line := range bytes.Lines(e.GetText()) {
-		if _, err := fmt.Fprintf(out, "%s batch %d: %s\n", e.GetWorker(), e.GetBatch(), plainLines(string(bytes.TrimSuffix(line, []byte("\n"))))); err != nil {
+		if _, err := fmt.Fprintf(out, "%s batch %d: %s\n", e.GetWorker(), e.GetBatch(), view.PlainLines(string(bytes.TrimSuffix(line, []byte("\n"))))); err != nil {
 			return err
 		}
 	}

@@ -256,5 +256,5 @@ func (a *app) tellProcess(facts []fact) error {
 	for _, f := range facts {
 		all[f.name] = f.value
 	}
-	return a.printLine(all)
+	return a.printJSONLine(all)
 }

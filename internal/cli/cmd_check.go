@@ -46,7 +46,7 @@ func (a *app) check(paths []string) error {
 	}
 	switch {
 	case len(told) > 0:
-		return &failure{statusUsage, told}
+		return &exitError{statusUsage, told}
 	case a.json:
 		return a.printJSON([]faultJSON{})
 	}
@@ -91,7 +91,7 @@ func (a *app) readJob(path string) (*pb.JobSpec, error) {
 	}
 	spec, err := api.ParseJob(data, name)
 	if err != nil {
-		return nil, &failure{statusUsage, err}
+		return nil, &exitError{statusUsage, err}
 	}
 	return spec, nil
 }

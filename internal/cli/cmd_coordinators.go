@@ -8,6 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/millrace/millrace/internal/identity"
+	"github.com/millrace/millrace/internal/view"
 )
 
 // coordinatorJSON is a coordinator as JSON.
@@ -30,18 +31,18 @@ func (a *app) coordinatorsCommand() *cobra.Command {
 		Example: "  millrace coordinators --server a,b",
 		Args:    cobra.NoArgs,
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
 		var list []coordinatorJSON
-		t := &table{columns: []column{{title: "ADDRESS"}, {title: "STATE"}, {title: "TERM", right: true}, {title: "VERSION"}, {title: "WHY"}}}
-		for address := range strings.SplitSeq(l.server, ",") {
-			c := describeCoordinator(ctx, address, l.tls)
+		t := &view.Table{Columns: []view.Column{{Title: "ADDRESS"}, {Title: "STATE"}, {Title: "TERM", Right: true}, {Title: "VERSION"}, {Title: "WHY"}}}
+		for address := range strings.SplitSeq(conn.server, ",") {
+			c := describeCoordinator(ctx, address, conn.tls)
 			list = append(list, c)
-			t.add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Version, c.Reason)
+			t.Add(c.Address, c.State, strconv.FormatUint(c.Term, 10), c.Version, c.Reason)
 		}
 		if a.json {
 			return a.printJSON(list)
 		}
-		return t.write(a.stdout, 0)
+		return t.Write(a.stdout, 0)
 	})
 }
 
@@ -56,7 +57,7 @@ func describeCoordinator(ctx context.Context, address string, tls identity.Files
 	defer cancel()
 	switch c, err := client.DescribeCoordinator(ctx); {
 	case err != nil:
-		return coordinatorJSON{address, "unknown", 0, "", undressed(err)}
+		return coordinatorJSON{address, "unknown", 0, "", transportMessage(err)}
 	case c.GetLeads():
 		return coordinatorJSON{address, "leader", c.GetTerm(), c.GetVersion(), c.GetReason()}
 	default:

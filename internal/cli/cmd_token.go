@@ -110,9 +110,9 @@ func (a *app) signToken(ctx context.Context, o *tokenOptions) (token string, err
 	for _, role := range o.roles {
 		request.Roles = append(request.Roles, string(role))
 	}
-	err = a.with(ctx, o.client, func(l *link) error {
-		if token, err = l.CreateToken(ctx, request); err != nil {
-			return l.told(ctx, err)
+	err = a.withConnection(ctx, o.client, func(conn *connection) error {
+		if token, err = conn.CreateToken(ctx, request); err != nil {
+			return conn.callError(ctx, err)
 		}
 		return nil
 	})

@@ -31,27 +31,27 @@ committed. Name the jobs, or select them with --user or --live.`,
 		}
 		return nil
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, ids []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, ids []string) error {
 		if len(ids) > 0 {
-			return a.cancelJobs(ctx, l, ids, *why)
+			return a.cancelJobs(ctx, conn, ids, *why)
 		}
-		return a.cancelLive(ctx, l, *user, *why)
+		return a.cancelLive(ctx, conn, *user, *why)
 	})
 }
 
-func (a *app) cancelJobs(ctx context.Context, l *link, ids []string, why string) error {
-	return eachJob(ctx, l, ids, func(ctx context.Context, l *link, id string) error {
-		return a.tellChanged(l.Cancel(ctx, id, why))
+func (a *app) cancelJobs(ctx context.Context, conn *connection, ids []string, why string) error {
+	return eachJob(ctx, conn, ids, func(ctx context.Context, conn *connection, id string) error {
+		return a.tellChanged(conn.Cancel(ctx, id, why))
 	})
 }
 
 // cancelLive cancels the live jobs that the caller may cancel: one user's jobs, or all
 // users' jobs if the name is empty. It lists again as long as a list is full.
-func (a *app) cancelLive(ctx context.Context, l *link, user, why string) (faults error) {
+func (a *app) cancelLive(ctx context.Context, conn *connection, user, why string) (faults error) {
 	for tried := map[string]bool{}; ; {
-		jobs, err := l.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
+		jobs, err := conn.Find(ctx, &pb.ListJobsRequest{Limit: maxListed, Live: true, User: user, Changeable: true})
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		var ids []string
 		for _, job := range jobs {
@@ -63,7 +63,7 @@ func (a *app) cancelLive(ctx context.Context, l *link, user, why string) (faults
 		if len(tried) == 0 {
 			fmt.Fprintln(a.stderr, "millrace: found no live job that you may cancel")
 		}
-		faults = errors.Join(faults, a.cancelJobs(ctx, l, ids, why))
+		faults = errors.Join(faults, a.cancelJobs(ctx, conn, ids, why))
 		if len(jobs) < maxListed || len(ids) == 0 {
 			return faults
 		}

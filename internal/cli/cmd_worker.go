@@ -182,7 +182,7 @@ func (a *app) runWorker(ctx context.Context, c *server.Config) error {
 // one ended ctx, or with the error.
 func (a *app) stoppedOr(ctx context.Context, err error) error {
 	if status, ok := isInterrupted(ctx); ok {
-		return &failure{status, nil}
+		return &exitError{status, nil}
 	}
 	if errors.Is(err, context.Canceled) && ctx.Err() == nil {
 		err = errors.New("stopped for an unknown reason")
@@ -198,10 +198,10 @@ func notStarted(ctx context.Context, err error) error {
 	var address *net.AddrError
 	switch status, ok := isInterrupted(ctx); {
 	case ok:
-		return &failure{status, nil}
+		return &exitError{status, nil}
 	case errors.As(err, &address): // no network has it
 	case errors.As(err, &network), errors.As(err, &names):
 		return failed(err)
 	}
-	return &failure{statusUsage, err}
+	return &exitError{statusUsage, err}
 }

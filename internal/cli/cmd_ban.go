@@ -4,6 +4,8 @@ import (
 	"context"
 
 	"github.com/spf13/cobra"
+
+	"github.com/millrace/millrace/internal/view"
 )
 
 func (a *app) banCommand() *cobra.Command {
@@ -26,40 +28,40 @@ bans every worker that joined with it. Only operators can ban.`,
 		}
 		return exactlyOne("which name? millrace list shows people, millrace workers shows workers")(cmd, args)
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
 		if *listing {
-			return a.listBans(ctx, l)
+			return a.listBans(ctx, conn)
 		}
-		return a.ban(ctx, l, args[0], *cancel)
+		return a.ban(ctx, conn, args[0], *cancel)
 	})
 }
 
-func (a *app) ban(ctx context.Context, l *link, name string, cancel bool) error {
-	closed, err := l.Ban(ctx, name)
+func (a *app) ban(ctx context.Context, conn *connection, name string, cancel bool) error {
+	closed, err := conn.Ban(ctx, name)
 	switch {
 	case err != nil:
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	case a.json:
-		err = a.printLine(map[string]any{"name": name, "banned": true, "closed": closed})
+		err = a.printJSONLine(map[string]any{"name": name, "banned": true, "closed": closed})
 	default:
-		err = a.print("%s is banned; %s closed\n", name, count(int64(closed), "connection", "connections"))
+		err = a.print("%s is banned; %s closed\n", name, view.Count(int64(closed), "connection", "connections"))
 	}
 	if err != nil || !cancel {
 		return err
 	}
-	return a.cancelLive(ctx, l, name, name+" is banned")
+	return a.cancelLive(ctx, conn, name, name+" is banned")
 }
 
-func (a *app) listBans(ctx context.Context, l *link) error {
-	names, err := l.Bans(ctx)
+func (a *app) listBans(ctx context.Context, conn *connection) error {
+	names, err := conn.Bans(ctx)
 	if err != nil {
-		return l.told(ctx, err)
+		return conn.callError(ctx, err)
 	}
 	if a.json {
 		return a.printJSON(list(names))
 	}
 	for _, name := range names {
-		if err := a.print("%s\n", plain(name)); err != nil {
+		if err := a.print("%s\n", view.Plain(name)); err != nil {
 			return err
 		}
 	}
@@ -74,12 +76,12 @@ too. After a theft, keep the ban and give the owner a token with another name.`,
 		Example: "  millrace unban anna",
 		Args:    exactlyOne("which name? millrace ban --list shows the banned names"),
 	}
-	return a.connected(cmd, func(ctx context.Context, l *link, args []string) error {
-		if err := l.Unban(ctx, args[0]); err != nil {
-			return l.told(ctx, err)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, args []string) error {
+		if err := conn.Unban(ctx, args[0]); err != nil {
+			return conn.callError(ctx, err)
 		}
 		if a.json {
-			return a.printLine(map[string]any{"name": args[0], "banned": false})
+			return a.printJSONLine(map[string]any{"name": args[0], "banned": false})
 		}
 		return a.print("%s is no longer banned\n", args[0])
 	})

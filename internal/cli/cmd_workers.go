@@ -16,6 +16,7 @@ import (
 	"github.com/millrace/millrace/api"
 	pb "github.com/millrace/millrace/api/millracev1"
 	"github.com/millrace/millrace/internal/cli/settings"
+	"github.com/millrace/millrace/internal/view"
 )
 
 func (a *app) workersCommand() *cobra.Command {
@@ -36,10 +37,10 @@ a worker is dead, its batches are reassigned immediately.
 		Args:    cobra.NoArgs,
 	}
 	wanted := cmd.Flags().Bool("wanted", false, "print only the number of workers needed to finish all jobs on time")
-	return a.connected(cmd, func(ctx context.Context, l *link, _ []string) error {
-		fleet, err := l.Fleet(ctx)
+	return a.connected(cmd, func(ctx context.Context, conn *connection, _ []string) error {
+		fleet, err := conn.Fleet(ctx)
 		if err != nil {
-			return l.told(ctx, err)
+			return conn.callError(ctx, err)
 		}
 		if *wanted {
 			return a.tellWanted(fleet)
@@ -56,7 +57,7 @@ type wantedJSON struct {
 
 func (a *app) tellWanted(fleet *pb.ListWorkersResponse) error {
 	if a.json {
-		return a.printLine(wantedJSON{fleet.GetWantedWorkers(), fleet.GetWantedSlots()})
+		return a.printJSONLine(wantedJSON{fleet.GetWantedWorkers(), fleet.GetWantedSlots()})
 	}
 	return a.print("%d\n", fleet.GetWantedWorkers())
 }
@@ -116,20 +117,20 @@ func (a *app) tellWorkers(workers []*pb.Worker) error {
 	if a.json {
 		return a.printJSON(views(workers, viewWorker))
 	}
-	return workerTable(workers).write(a.stdout, terminalWidth(a.stdout))
+	return a.printTable(workerTable(workers))
 }
 
-func workerTable(workers []*pb.Worker) *table {
-	t := &table{columns: []column{
-		{title: "NAME"}, {title: "STATE"}, {title: "SESSION", spare: 2}, {title: "GOSSIP", spare: 2},
-		{title: "SLOTS", right: true}, {title: "RUNNING", right: true, spare: 2}, {title: "WAITING", right: true, spare: 5},
-		{title: "DONE", right: true, spare: 4}, {title: "FAILED", right: true, spare: 4},
-		{title: "ZONE", spare: 6}, {title: "LABELS", spare: 3}, {title: "VERSION", spare: 7}, {title: "WHY", spare: 1},
+func workerTable(workers []*pb.Worker) *view.Table {
+	t := &view.Table{Columns: []view.Column{
+		{Title: "NAME"}, {Title: "STATE"}, {Title: "SESSION", Optional: 2}, {Title: "GOSSIP", Optional: 2},
+		{Title: "SLOTS", Right: true}, {Title: "RUNNING", Right: true, Optional: 2}, {Title: "WAITING", Right: true, Optional: 5},
+		{Title: "DONE", Right: true, Optional: 4}, {Title: "FAILED", Right: true, Optional: 4},
+		{Title: "ZONE", Optional: 6}, {Title: "LABELS", Optional: 3}, {Title: "VERSION", Optional: 7}, {Title: "WHY", Optional: 1},
 	}}
 	for _, w := range workers {
-		t.add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
+		t.Add(w.GetName(), api.ShortName(w.GetState()), opinion(w.GetSessionOpinion()), opinion(w.GetGossipOpinion()),
 			number(w.GetSlots()), number(w.GetRunning()), number(w.GetWaiting()),
-			grouped(w.GetDone()), grouped(w.GetFailed()),
+			view.Grouped(w.GetDone()), view.Grouped(w.GetFailed()),
 			w.GetZone(), labelText(w.GetLabels()), w.GetVersion(), w.GetReason())
 	}
 	return t
@@ -146,7 +147,7 @@ func labelText(labels map[string]string) string {
 }
 
 // selecting makes a command that does something to workers, by name or label.
-func (a *app) selecting(use, short, long, example string, do func(context.Context, *link, *pb.WorkerSelector) ([]*pb.Worker, error)) (*cobra.Command, *clientOptions) {
+func (a *app) selecting(use, short, long, example string, do func(context.Context, *connection, *pb.WorkerSelector) ([]*pb.Worker, error)) (*cobra.Command, *clientOptions) {
 	cmd := &cobra.Command{Use: use + " [NAME…] [--label name=value]", Short: short, Long: long, Example: example}
 	o := addClientFlags(cmd)
 	labels := cmd.Flags().StringToStringP("label", "l", nil, "also select workers with this label, `name=value` (repeatable; all must match)")
@@ -155,10 +156,10 @@ func (a *app) selecting(use, short, long, example string, do func(context.Contex
 		if len(names) == 0 && len(*labels) == 0 {
 			return usage("which workers? Give their names, or select them with --label")
 		}
-		return a.with(cmd.Context(), o, func(l *link) error {
-			workers, err := do(cmd.Context(), l, &pb.WorkerSelector{Names: names, Labels: *labels})
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			workers, err := do(cmd.Context(), conn, &pb.WorkerSelector{Names: names, Labels: *labels})
 			if err != nil {
-				return l.told(cmd.Context(), err)
+				return conn.callError(cmd.Context(), err)
 			}
 			if len(workers) == 0 {
 				return failed(fmt.Errorf("no worker has the label %s", labelText(*labels)))
@@ -176,8 +177,8 @@ func (a *app) drainCommand() *cobra.Command {
 Batches that are still running after --within restart on other workers. The
 command lists the selected workers.`,
 		"  millrace drain rack7-3 rack7-4\n  millrace drain --label rack=7 --within 5m\n  millrace drain --coordinator",
-		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
-			return l.Drain(ctx, who, within)
+		func(ctx context.Context, conn *connection, who *pb.WorkerSelector) ([]*pb.Worker, error) {
+			return conn.Drain(ctx, who, within)
 		})
 	workers, coordinator := cmd.RunE, cmd.Flags().Bool("coordinator", false, "stop the leading coordinator and hand its jobs to a standby")
 	cmd.RunE = func(cmd *cobra.Command, names []string) error {
@@ -187,10 +188,10 @@ command lists the selected workers.`,
 		if len(names) > 0 {
 			return usage("--coordinator drains the leading coordinator: remove %s", strings.Join(names, " "))
 		}
-		return a.with(cmd.Context(), o, func(l *link) error {
-			ends, next, err := l.DrainCoordinator(cmd.Context())
+		return a.withConnection(cmd.Context(), o, func(conn *connection) error {
+			ends, next, err := conn.DrainCoordinator(cmd.Context())
 			if err != nil {
-				return l.told(cmd.Context(), err)
+				return conn.callError(cmd.Context(), err)
 			}
 			return a.tellHandover(ends, next)
 		})
@@ -205,7 +206,7 @@ command lists the selected workers.`,
 // tellHandover says which coordinator ends, and which one can take over.
 func (a *app) tellHandover(ends, next string) error {
 	if a.json {
-		return a.printLine(map[string]string{"ends": ends, "next": next})
+		return a.printJSONLine(map[string]string{"ends": ends, "next": next})
 	}
 	return a.print("%s is stopping, and %s or another standby takes over\n", ends, next)
 }
@@ -216,8 +217,8 @@ func (a *app) cordonCommand() *cobra.Command {
 finish, and their outputs stay readable. A cordon applies to the worker's name,
 so it survives a restart.`,
 		"  millrace cordon rack7-3\n  millrace cordon --label rack=7",
-		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
-			return l.Cordon(ctx, who)
+		func(ctx context.Context, conn *connection, who *pb.WorkerSelector) ([]*pb.Worker, error) {
+			return conn.Cordon(ctx, who)
 		})
 	return cmd
 }
@@ -225,8 +226,8 @@ so it survives a restart.`,
 func (a *app) uncordonCommand() *cobra.Command {
 	cmd, _ := a.selecting("uncordon", "Give batches to cordoned workers again", "Give batches to cordoned workers again.",
 		"  millrace uncordon rack7-3",
-		func(ctx context.Context, l *link, who *pb.WorkerSelector) ([]*pb.Worker, error) {
-			return l.Uncordon(ctx, who)
+		func(ctx context.Context, conn *connection, who *pb.WorkerSelector) ([]*pb.Worker, error) {
+			return conn.Uncordon(ctx, who)
 		})
 	return cmd
 }

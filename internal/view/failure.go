@@ -1,0 +1,77 @@
+package view
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/millrace/millrace/api"
+	pb "github.com/millrace/millrace/api/millracev1"
+)
+
+// WriteFailure writes a failure's message, and then the details that the message doesn't include.
+// what names the thing that failed. reword adapts the message to the client, for example by naming flags.
+func WriteFailure(to io.Writer, what string, f *pb.Failure, reword func(string) string) {
+	message := f.GetMessage()
+	fmt.Fprintf(to, "millrace: %s failed: %s\n", what, strings.TrimSpace(Indent(PlainLines(reword(message)), "  ")))
+	if status := f.GetExitStatus(); status > 0 && !strings.Contains(message, fmt.Sprint("status ", status)) {
+		fmt.Fprintf(to, "  exit status: %d\n", status)
+	}
+	if !strings.Contains(message, f.GetSignal()) {
+		fmt.Fprintf(to, "  signal: %s\n", Plain(f.GetSignal()))
+	}
+	if detail := strings.TrimSpace(f.GetDetail()); detail != "" {
+		fmt.Fprintf(to, "%s\n", Indent(PlainLines(detail), "  | "))
+	}
+	if bad := f.GetBadRecords(); len(bad) == 1 && strings.Contains(message, bad[0].GetReason()) {
+		fmt.Fprintf(to, "  %s: %q\n", Plain(RecordPlace(bad[0])), bad[0].GetRecord())
+	} else {
+		WriteBadRecords(to, bad)
+	}
+}
+
+// WriteSetAside writes how many records were set aside, and the first of them. more says where
+// to find the rest.
+func WriteSetAside(to io.Writer, stats *pb.JobStats, more string) {
+	bad := stats.GetCounters().GetRecordsSkipped()
+	if bad == 0 {
+		return
+	}
+	fmt.Fprintf(to, "millrace: %s set aside; %s\n", Count(bad, "bad record was", "bad records were"), Plain(more))
+	WriteBadRecords(to, stats.GetSkipped())
+	if shown := int64(len(stats.GetSkipped())); shown > 0 && shown < bad {
+		fmt.Fprintf(to, "  and %s more\n", Grouped(bad-shown))
+	}
+}
+
+// WriteBadRecords writes one line for each bad record.
+func WriteBadRecords(to io.Writer, records []*pb.BadRecord) {
+	for _, bad := range records {
+		fmt.Fprintf(to, "  %s: %s (record: %q)\n", Plain(RecordPlace(bad)), Plain(bad.GetReason()), bad.GetRecord())
+	}
+}
+
+// RecordPlace returns the file and offset of a bad record, as far as they are known.
+func RecordPlace(bad *pb.BadRecord) string {
+	switch {
+	case bad.GetFile() == "" && bad.GetOffset() < 0:
+		return "a record"
+	case bad.GetFile() == "":
+		return fmt.Sprintf("at offset %d", bad.GetOffset())
+	case bad.GetOffset() < 0:
+		return bad.GetFile()
+	}
+	return fmt.Sprintf("%s at offset %d", bad.GetFile(), bad.GetOffset())
+}
+
+// LettersHint names the command that lists a job's dead letters, or says that they were dropped.
+func LettersHint(job *pb.Job) string {
+	if LettersDropped(job) {
+		return api.LettersDroppedNote
+	}
+	return "for details, run: millrace dead list " + job.GetId()
+}
+
+// LettersDropped reports whether the job's dead letters are no longer stored.
+func LettersDropped(job *pb.Job) bool { return slices.Contains(job.GetNotes(), api.LettersDroppedNote) }

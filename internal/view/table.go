@@ -1,0 +1,122 @@
+package view
+
+import (
+	"io"
+	"slices"
+	"strings"
+	"unicode/utf8"
+)
+
+// Column is a column of a Table.
+type Column struct {
+	Title string
+	// Optional ranks the columns that a narrow table may omit: the highest rank goes first.
+	// A column of rank 0 is always shown.
+	Optional int
+	Right    bool // align to the right, for numbers
+}
+
+// Table is a text table that fits a given width. It omits optional columns first, and then
+// clips the widest ones.
+type Table struct {
+	Columns []Column
+	Rows    [][]string
+}
+
+// Add appends a row with one cell for each column.
+func (t *Table) Add(cells ...string) { t.Rows = append(t.Rows, cells) }
+
+const (
+	// MinWidth is the width below which no text is clipped, in characters.
+	MinWidth = 8
+	// maxReserved is the most width that one text column may take from optional columns.
+	maxReserved = 24
+	// gap separates two columns.
+	gap = "  "
+)
+
+// Write writes the table in lines of at most width characters. Width 0 means no limit.
+func (t *Table) Write(to io.Writer, width int) error {
+	shown, widths := t.fit(width)
+	var b strings.Builder
+	titles := make([]string, len(t.Columns))
+	for i, c := range t.Columns {
+		titles[i] = c.Title
+	}
+	t.line(&b, titles, shown, widths)
+	for _, row := range t.Rows {
+		t.line(&b, row, shown, widths)
+	}
+	_, err := io.WriteString(to, b.String())
+	return err
+}
+
+// Shown returns the indexes of the columns that are shown when width is no limit: all but the
+// optional columns that are empty.
+func (t *Table) Shown() []int {
+	shown, _ := t.fit(0)
+	return shown
+}
+
+// fit returns the indexes of the columns to show, and the width of every column.
+func (t *Table) fit(width int) (shown []int, widths []int) {
+	widths = make([]int, len(t.Columns))
+	var wanted []int // all columns but the optional ones that are empty
+	for i, c := range t.Columns {
+		widths[i] = utf8.RuneCountInString(c.Title)
+		empty := len(t.Rows) > 0
+		for _, row := range t.Rows {
+			widths[i] = max(widths[i], utf8.RuneCountInString(row[i]))
+			empty = empty && row[i] == ""
+		}
+		if !empty || c.Optional == 0 {
+			wanted = append(wanted, i)
+		}
+	}
+	slices.SortStableFunc(wanted, func(a, b int) int { return t.Columns[a].Optional - t.Columns[b].Optional })
+	room := width
+	for _, i := range wanted {
+		least := len(gap) + widths[i]
+		if !t.Columns[i].Right {
+			least = min(least, len(gap)+maxReserved)
+		}
+		if width == 0 || t.Columns[i].Optional == 0 || least <= room+len(gap) {
+			shown, room = append(shown, i), room-least
+		}
+	}
+	slices.Sort(shown)
+	for width > 0 && lineWidth(shown, widths) > width {
+		widest := slices.MaxFunc(shown, func(a, b int) int { return widths[a] - widths[b] })
+		if widths[widest] <= MinWidth {
+			break
+		}
+		widths[widest]--
+	}
+	return shown, widths
+}
+
+func lineWidth(shown, widths []int) int {
+	sum := len(gap) * max(len(shown)-1, 0)
+	for _, i := range shown {
+		sum += widths[i]
+	}
+	return sum
+}
+
+func (t *Table) line(b *strings.Builder, cells []string, shown, widths []int) {
+	var line strings.Builder
+	for place, i := range shown {
+		if place > 0 {
+			line.WriteString(gap)
+		}
+		text := Clip(cells[i], widths[i])
+		padding := strings.Repeat(" ", widths[i]-utf8.RuneCountInString(text))
+		if t.Columns[i].Right {
+			text = padding + text
+		} else {
+			text += padding
+		}
+		line.WriteString(text)
+	}
+	b.WriteString(strings.TrimRight(line.String(), " ") + "\n")
+}

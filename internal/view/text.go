@@ -1,0 +1,98 @@
+// Package view turns the protocol's messages about jobs, plans and workers into text: tables
+// and reports for people, and JSON for programs. It decides the wording and the layout, and
+// removes control characters from text that others supplied. It calls no coordinator, and
+// writes only to the io.Writer that it is given.
+package view
+
+import (
+	"fmt"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/millrace/millrace/internal/engine/format"
+)
+
+// Grouped formats a number with thousands separators: 1,234,567.
+func Grouped(n int64) string { return format.Grouped(n) }
+
+// Count formats a number with its noun: 1 batch, 2 batches.
+func Count(n int64, one, many string) string {
+	if n == 1 {
+		return "1 " + one
+	}
+	return Grouped(n) + " " + many
+}
+
+// Size formats a number of bytes in decimal units: 84.1 MB.
+func Size(n int64) string { return scaled(float64(n), "B", "kB", "MB", "GB", "TB", "PB") }
+
+// Compact formats a number in a few characters: 2.3M.
+func Compact(v float64) string {
+	return strings.ReplaceAll(scaled(v, "", "k", "M", "G", "T"), " ", "")
+}
+
+// scaled formats v in the largest unit that fits. Each unit is 1,000 times the previous one.
+func scaled(v float64, units ...string) string {
+	i := 0
+	for v >= 1000 && i < len(units)-1 {
+		v /= 1000
+		i++
+	}
+	digits := 0
+	if i > 0 && v < 100 {
+		digits = 1
+	}
+	return strings.TrimRight(fmt.Sprintf("%.*f %s", digits, v, units[i]), " ")
+}
+
+// Duration formats a duration with about three significant digits: 1.25s.
+func Duration(d time.Duration) string {
+	switch {
+	case d >= time.Minute:
+		d = d.Round(time.Second)
+	case d >= time.Second:
+		d = d.Round(10 * time.Millisecond)
+	case d >= time.Millisecond:
+		d = d.Round(100 * time.Microsecond)
+	default:
+		d = d.Round(100 * time.Nanosecond)
+	}
+	return d.String()
+}
+
+// Plain makes one line of untrusted text safe to print. It replaces control characters, which
+// a terminal would obey, with question marks.
+func Plain(text string) string { return strings.Map(graphic, text) }
+
+// PlainLines is like Plain, but keeps newlines and tabs.
+func PlainLines(text string) string {
+	return strings.Map(func(r rune) rune {
+		if r == '\n' || r == '\t' {
+			return r
+		}
+		return graphic(r)
+	}, strings.ReplaceAll(text, "\r\n", "\n"))
+}
+
+func graphic(r rune) rune {
+	if unicode.IsGraphic(r) {
+		return r
+	}
+	return '?'
+}
+
+// Clip is like Plain, and also shortens the text to at most width characters.
+func Clip(text string, width int) string {
+	text = Plain(text)
+	if utf8.RuneCountInString(text) <= width {
+		return text
+	}
+	return string([]rune(text)[:width-1]) + "…"
+}
+
+// Indent puts a prefix before each line of a text.
+func Indent(text, prefix string) string {
+	return prefix + strings.ReplaceAll(strings.TrimRight(text, "\n"), "\n", "\n"+prefix)
+}
